@@ -11,7 +11,7 @@ use crate::{
     store::{Store, StoreConfig},
     swarm::{BadSource, BadSources, Swarm, SwarmConfig},
     task::TaskFailure,
-    transport::{RDMA, TCP, rdma::Fabric},
+    transport::{rdma::Fabric, told::Told},
 };
 use anyhow::Context;
 use mooncake_proto::{
@@ -144,10 +144,15 @@ impl Node {
             tracing::info!("no --allow-source: this node reads no source, it only receives from other nodes");
         }
 
-        let rdma = match settings.rdma {
-            Some(config) => start_rdma(config, settings.rdma_required).await?,
+        let devices = match settings.rdma {
+            Some(config) => Some(start_rdma(config, settings.rdma_required).await?),
             None => None,
         };
+        let transports = Told::new(devices.as_deref());
+        // Without the library nothing can change before the next start: other nodes need not ask.
+        let rdma = devices
+            .filter(|rdma| rdma.report().hindrance() != Some("library"))
+            .map(Fabric::new);
         let hello = Arc::new(HelloConfig {
             cluster_id: settings.cluster_id,
             secret: settings.secret,
@@ -191,7 +196,6 @@ impl Node {
             store_id: store.store_id().to_owned(),
             http_address: reachable(http_address, &advertise),
             data_address: advertise,
-            transports: transports(rdma.as_deref()),
             labels: settings.labels.into_iter().collect(),
             max_transfers: settings.max_transfers.unwrap_or(0),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -207,6 +211,7 @@ impl Node {
             Facts {
                 store: store.clone(),
                 reports: reports.clone(),
+                transports,
             },
             executor.clone(),
         )
@@ -344,8 +349,8 @@ impl Node {
     }
 }
 
-/// This node's RDMA, if it has what is needed: the library at least, for a device may come later.
-async fn start_rdma(config: mooncake_rdma::Config, required: bool) -> anyhow::Result<Option<Arc<Fabric>>> {
+/// What looks after this node's RDMA devices, also if there are none: one may come.
+async fn start_rdma(config: mooncake_rdma::Config, required: bool) -> anyhow::Result<Arc<Rdma>> {
     let started = tokio::task::spawn_blocking(move || Rdma::start(config));
     let rdma = started
         .await?
@@ -360,22 +365,7 @@ async fn start_rdma(config: mooncake_rdma::Config, required: bool) -> anyhow::Re
         }
         Some(what) => tracing::info!(what, rdma = %report, "RDMA cannot be used here; blocks go over TCP"),
     }
-    // Without the library nothing can change before the next start: other nodes need not ask.
-    Ok((report.hindrance() != Some("library")).then(|| Fabric::new(rdma)))
-}
-
-/// What this node tells the masters of its transports, for people to see. What keeps a device from being used is said, too;
-/// a node without any has none to speak of.
-fn transports(rdma: Option<&Fabric>) -> Vec<String> {
-    let mut all = vec![TCP.to_owned()];
-    if let Some(fabric) = rdma {
-        match fabric.rdma().report().hindrance() {
-            None => all.push(RDMA.to_owned()),
-            Some("device" | "library") => {}
-            Some(what) => all.push(format!("{RDMA}-off:{what}")),
-        }
-    }
-    all
+    Ok(rdma)
 }
 
 /// Where others reach a port that listens on every address: at the host of the advertised address.

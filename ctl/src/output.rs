@@ -10,7 +10,10 @@ use mooncake_proto::api::{
 };
 use mooncake_proto::backup::BackupInfo;
 use serde::Serialize;
-use std::io::{IsTerminal, Write};
+use std::{
+    collections::BTreeMap,
+    io::{IsTerminal, Write},
+};
 
 /// A reader that has seen enough (`mooncakectl … | head`) ends this program silently, as it ends others.
 pub fn die_on_closed_pipe() {
@@ -285,10 +288,31 @@ pub fn node_list(list: &NodeList) -> String {
         ]);
     }
     if list.nodes.is_empty() {
-        "no nodes: start mooncake_client on some".into()
-    } else {
-        render(t)
+        return "no nodes: start mooncake_client on some".into();
     }
+    render(t) + &transport_problems(list)
+}
+
+/// Nodes that are named one by one where several have the same problem.
+const MAX_NAMED: usize = 3;
+
+/// What keeps nodes from using a transport that they should, below the table: each once, for a fleet often has it everywhere.
+fn transport_problems(list: &NodeList) -> String {
+    let mut whose = BTreeMap::<&str, Vec<&str>>::new();
+    for node in &list.nodes {
+        for problem in &node.transport_problems {
+            whose.entry(problem).or_default().push(node.node_id.as_str());
+        }
+    }
+    let lines = whose.into_iter().map(|(problem, nodes)| {
+        let more = match nodes.len().saturating_sub(MAX_NAMED) {
+            0 => String::new(),
+            n => format!(" and {n} more"),
+        };
+        let named = nodes[..nodes.len().min(MAX_NAMED)].join(", ");
+        format!("\n{named}{more}: no RDMA: {problem}\n")
+    });
+    lines.collect()
 }
 
 /// `models`.
@@ -413,5 +437,27 @@ mod tests {
         assert_eq!((percent(0, 0), percent(5, 5), percent(7, 5)), (100, 100, 100));
         assert_eq!(percent(u64::MAX / 2, u64::MAX), 49);
         assert_eq!(name(JobStatus::Replicating), "replicating");
+    }
+
+    #[test]
+    fn what_keeps_nodes_from_rdma_is_said_once() {
+        let node = |n: usize, problem: Option<&str>| {
+            serde_json::json!({
+                "node_id": format!("n{n}:25001"), "status": "up", "data_address": "", "http_address": "",
+                "transports": ["tcp"], "transport_problems": Vec::from_iter(problem), "labels": {}, "incarnation": 1,
+                "version": "", "capacity_bytes": 0, "free_bytes": 0, "staged_models": 0, "since": "",
+            })
+        };
+        let mut nodes: Vec<_> = (1..=5).map(|n| node(n, Some("too little; raise it"))).collect();
+        nodes.extend([node(6, Some("it is down; pull it up")), node(7, None)]);
+        let list = serde_json::from_value(serde_json::json!({ "nodes": nodes })).unwrap();
+        let said = node_list(&list);
+        for line in [
+            "\nn1:25001, n2:25001, n3:25001 and 2 more: no RDMA: too little; raise it\n",
+            "\nn6:25001: no RDMA: it is down; pull it up\n",
+        ] {
+            assert!(said.contains(line), "{said}");
+        }
+        assert!(!said.contains("n7:25001: "), "{said}");
     }
 }

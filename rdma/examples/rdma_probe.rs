@@ -312,7 +312,7 @@ async fn fetch(
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::new(read);
     let keeper = rdma.clone();
-    let offer = tokio::task::spawn_blocking(move || keeper.offer()).await?;
+    let offer = tokio::task::spawn_blocking(move || keeper.offer(0)).await?;
     let offer = offer.map_err(|e: SetUpError| anyhow::anyhow!("{e}"))?;
     let way = offer.describe();
     write

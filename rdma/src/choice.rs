@@ -1,6 +1,6 @@
 //! What goes with what: which GID a port is spoken to by, which of this node's ways fits a peer's. Pure.
 
-use std::fmt;
+use std::{collections::BTreeSet, fmt};
 
 /// What a port's frames are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -211,6 +211,21 @@ impl Endpoint {
     }
 }
 
+/// Those, of what is given (not empty), whose GIDs rank best; after each failure with a peer those that rank next, and the best
+/// again after all others. Who dials knows nothing of the peer's ports yet, and offers one that others are likeliest to reach:
+/// not in turn with one that has a link-local address only, unless that is where the peer is.
+pub fn best_ranked<T>(ways: &[T], gid: impl Fn(&T) -> Gid, failures: u32) -> Vec<&T> {
+    let rank = |way: &T| gid(way).rank().unwrap_or(u32::MAX);
+    let ranks: Vec<u32> = ways
+        .iter()
+        .map(rank)
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect();
+    let due = ranks[failures as usize % ranks.len()];
+    ways.iter().filter(|way| rank(way) == due).collect()
+}
+
 /// The GID, of those given, that fits a peer's best, and how well; the first of equals.
 pub fn best_fit<'a, T>(
     ways: impl IntoIterator<Item = (&'a T, &'a [Gid])>,
@@ -277,6 +292,29 @@ mod tests {
             v4(3, GidKind::RoceV2, [10, 1, 0, 1]),
         ];
         assert_eq!(chosen(&two), Some(3), "the lower index of equals");
+    }
+
+    #[test]
+    fn only_ports_with_the_best_addresses_are_offered() {
+        let ways = [
+            v6(0, GidKind::RoceV2, "fe80::1"),
+            v4(1, GidKind::RoceV2, [10, 0, 0, 1]),
+            v4(2, GidKind::RoceV1, [10, 0, 0, 1]),
+            v4(3, GidKind::RoceV2, [10, 1, 0, 1]),
+        ];
+        let offered = |ways: &[Gid], failures| {
+            let best = best_ranked(ways, |gid| *gid, failures);
+            best.iter().map(|gid| gid.index).collect::<Vec<_>>()
+        };
+        assert_eq!(offered(&ways, 0), [1, 3]);
+        assert_eq!(offered(&ways[..1], 0), [0], "better than none");
+        // Which a person named.
+        assert_eq!(offered(&[v6(7, GidKind::RoceV2, "::")], 1), [7]);
+        // The peer may be where only the others lead.
+        let mut all: Vec<u32> = (0..3).flat_map(|failures| offered(&ways, failures)).collect();
+        all.sort_unstable();
+        assert_eq!(all, [0, 1, 2, 3]);
+        assert_eq!(offered(&ways, 3), [1, 3]);
     }
 
     #[test]

@@ -76,6 +76,8 @@ pub struct OutOfOrder {
 pub struct Reads<T> {
     depth: usize,
     next: u64,
+    /// The last one whose completion was taken from the queue, well or not.
+    completed: u64,
     /// In the order of posting.
     under_way: VecDeque<(u64, Instant, T)>,
 }
@@ -86,6 +88,7 @@ impl<T> Reads<T> {
         Self {
             depth: depth.clamp(1, MAX_DEPTH) as usize,
             next: 1,
+            completed: 0,
             under_way: VecDeque::new(),
         }
     }
@@ -115,6 +118,16 @@ impl<T> Reads<T> {
         assert!(self.has_room(), "a read beyond {}", self.depth);
         self.under_way.push_back((self.next, deadline, into));
         self.next += 1;
+    }
+
+    /// The completion of the read of this number was taken from the queue; what it says is seen to in its turn.
+    pub fn completed(&mut self, number: u64) {
+        self.completed = self.completed.max(number);
+    }
+
+    /// Whether no completion is to come any more. They come in order, those of a queue pair that has failed too.
+    pub fn are_drained(&self) -> bool {
+        self.under_way.is_empty() || self.completed + 1 == self.next
     }
 
     /// The read of this number has ended well.
@@ -261,6 +274,29 @@ mod tests {
         assert_eq!(reads.into_rest().collect::<Vec<_>>(), ["c"]);
         let mut none = Reads::<()>::new(1);
         assert_eq!(none.ended(7), Err(OutOfOrder { got: 7, due: None }));
+    }
+
+    #[test]
+    fn reads_are_drained_when_the_last_completion_was_taken() {
+        let now = Instant::now();
+        let mut reads = Reads::new(4);
+        assert!(reads.are_drained(), "none ever began");
+        for _ in 0..3 {
+            reads.begin(now, ());
+        }
+        // The first one fails, and the others with it: nobody asks for them one by one then.
+        reads.completed(1);
+        assert!(!reads.are_drained());
+        reads.completed(2);
+        reads.completed(3);
+        assert!(reads.are_drained());
+        assert_eq!(
+            reads.len(),
+            3,
+            "their memory is kept until the queue pair is gone"
+        );
+        reads.begin(now, ());
+        assert!(!reads.are_drained());
     }
 
     #[test]

@@ -1,13 +1,14 @@
-//! Devices: what there is, opened ones, their ports. Everything here asks the kernel and may block.
+//! Open devices and their ports. Everything here asks the kernel and may block.
 
 use crate::{
     choice::{Gid, GidKind, Layer, Mtu},
+    host::{self, DeviceName, Host, List},
+    memlock,
     sys::{self, DeviceAttr, IbvContext, IbvCq, IbvPd, LoadError, PortAttr, Verbs},
 };
 use std::{
     ffi::{CStr, c_int},
     fmt, io,
-    path::Path,
     ptr::NonNull,
     sync::Arc,
 };
@@ -15,8 +16,6 @@ use tokio_util::sync::CancellationToken;
 
 /// Most GID table entries that are looked at: cards have 16 to 256, each look is a system call.
 const MAX_GIDS: u32 = 256;
-/// Where the kernel shows what a GID is for.
-const SYSFS: &str = "/sys/class/infiniband";
 /// What the library calls InfiniBand's transport, RoCE's too.
 const TRANSPORT_INFINIBAND: c_int = 0;
 /// Port states and layers as the verbs number them.
@@ -53,6 +52,21 @@ pub enum DeviceError {
         /// As the system said it.
         source: io::Error,
     },
+    /// The kernel pins no more memory for this process. That it has none left is seldom the reason: so it answers whoever
+    /// is past the limit of locked memory.
+    #[error(
+        "{device}: registering {} KiB of memory failed: {source}; it is past what this process may lock: {}",
+        bytes >> 10,
+        memlock::REMEDY
+    )]
+    Memlock {
+        /// The device.
+        device: String,
+        /// How much was to be registered.
+        bytes: usize,
+        /// As the system said it.
+        source: io::Error,
+    },
 }
 
 impl DeviceError {
@@ -60,75 +74,32 @@ impl DeviceError {
     fn means_no_device(&self) -> bool {
         matches!(self, Self::NoKernel(error) if error.kind() == io::ErrorKind::NotFound)
     }
-}
 
-/// A device as it is listed: `name` (`mlx5_0`) is a person's, `node` (`uverbs3`) the kernel's, which a device that comes
-/// back may have changed.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct DeviceName {
-    /// Its name.
-    pub name: String,
-    /// Its device node.
-    pub node: String,
-}
-
-/// Where the kernel lists its RDMA devices, once it has any.
-const CLASS: &str = "/sys/class/infiniband";
-
-/// The list of devices, freed when dropped.
-struct List {
-    verbs: &'static Verbs,
-    devices: NonNull<*mut sys::IbvDevice>,
-    len: usize,
-}
-
-impl List {
-    fn get() -> Result<Self, DeviceError> {
-        let verbs = Verbs::get()?;
-        // The library asks the kernel for devices in a way that makes it look for a module, each time.
-        std::fs::metadata(CLASS).map_err(DeviceError::NoKernel)?;
-        let mut len: c_int = 0;
-        // SAFETY: `len` outlives the call; the result is null or a list that is freed in `drop`.
-        let devices = unsafe { (verbs.get_device_list)(&mut len) };
-        let devices =
-            NonNull::new(devices).ok_or_else(|| DeviceError::NoKernel(io::Error::last_os_error()))?;
-        let len = usize::try_from(len).unwrap_or(0);
-        Ok(Self { verbs, devices, len })
+    /// Whether it is the answer that a program gets of a device which it had open when it was taken away.
+    fn is_cut_off(&self) -> bool {
+        matches!(self, Self::Call { source, .. } if source.raw_os_error() == Some(libc::EIO))
     }
 
-    fn iter(&self) -> impl Iterator<Item = (NonNull<sys::IbvDevice>, DeviceName)> {
-        (0..self.len).filter_map(|at| {
-            // SAFETY: the list has `len` entries and lives as long as `self`.
-            let device = NonNull::new(unsafe { *self.devices.as_ptr().add(at) })?;
-            let text = |field: &[libc::c_char; 64]| {
-                let bytes: Vec<u8> = field.iter().map(|c| *c as u8).take_while(|b| *b != 0).collect();
-                String::from_utf8_lossy(&bytes).into_owned()
-            };
-            // SAFETY: an entry is a device, which is only read.
-            let about = unsafe { device.as_ref() };
-            let name = DeviceName {
-                name: text(&about.name),
-                node: text(&about.dev_name),
-            };
-            Some((device, name))
-        })
+    /// What is to be said of a device that could not be opened.
+    pub(crate) fn with_advice(&self) -> String {
+        match self.is_cut_off() {
+            true => format!("{self}; look at the kernel's log (`dmesg`) for what its driver says"),
+            false => self.to_string(),
+        }
     }
 }
 
-impl Drop for List {
-    fn drop(&mut self) {
-        // SAFETY: it came from the call that makes such lists; opened devices do not need it.
-        unsafe { (self.verbs.free_device_list)(self.devices.as_ptr()) }
-    }
-}
-
-/// The devices that there are now.
-pub fn list() -> Result<Vec<DeviceName>, DeviceError> {
-    Ok(List::get()?.iter().map(|(_, name)| name).collect())
+/// Whether a device that gives these answers, one of each port, was taken away from this process, whatever the list says.
+pub(crate) fn is_cut_off<T>(answers: &[Result<T, DeviceError>]) -> bool {
+    !answers.is_empty()
+        && answers
+            .iter()
+            .all(|a| a.as_ref().is_err_and(DeviceError::is_cut_off))
 }
 
 /// An open device with its protection domain. What is made of it keeps it open.
 pub struct Device {
+    host: &'static Host,
     pub(crate) verbs: &'static Verbs,
     pub(crate) context: NonNull<IbvContext>,
     pub(crate) domain: NonNull<IbvPd>,
@@ -171,8 +142,8 @@ impl fmt::Debug for Device {
 
 impl Device {
     /// Opens the device of this name.
-    pub fn open(name: &DeviceName) -> Result<Arc<Self>, DeviceError> {
-        let list = List::get()?;
+    pub(crate) fn open(host: &'static Host, name: &DeviceName) -> Result<Arc<Self>, DeviceError> {
+        let list = List::get(host)?;
         let failed = |what| {
             let source = io::Error::last_os_error();
             let device = name.name.clone();
@@ -223,6 +194,7 @@ impl Device {
         };
         let small = |n: c_int| u8::try_from(n.clamp(1, 255)).expect("in range");
         let device = Self {
+            host,
             verbs,
             context: context.context,
             domain,
@@ -264,12 +236,27 @@ impl Device {
         }
     }
 
+    /// Registering `bytes` bytes was answered so.
+    pub(crate) fn not_registered(&self, bytes: usize, source: io::Error) -> DeviceError {
+        match source.raw_os_error() {
+            Some(libc::ENOMEM) => DeviceError::Memlock {
+                device: self.name.name.clone(),
+                bytes,
+                source,
+            },
+            _ => self.call_failed("registering memory", source),
+        }
+    }
+
     /// Whether what a call was to destroy is gone, by the call's answer `rc`. May ask the kernel.
     pub(crate) fn destroyed(&self, rc: c_int) -> io::Result<()> {
-        destroyed(rc, || match list() {
-            Ok(devices) => devices.contains(&self.name),
-            // Whoever cannot look knows nothing, and the card may still write.
-            Err(error) => !error.means_no_device(),
+        destroyed(rc, || {
+            !self.gone.is_cancelled()
+                && match host::list(self.host) {
+                    Ok(devices) => devices.contains(&self.name),
+                    // Whoever cannot look knows nothing, and the card may still write.
+                    Err(error) => !error.means_no_device(),
+                }
         })
     }
 
@@ -327,10 +314,7 @@ impl Device {
         }
         let kind = match layer {
             Layer::Infiniband => GidKind::Infiniband,
-            Layer::Ethernet => {
-                let path = format!("{SYSFS}/{}/ports/{port}/gid_attrs/types/{index}", self.name.name);
-                roce_kind(&std::fs::read_to_string(Path::new(&path)).unwrap_or_default())
-            }
+            Layer::Ethernet => roce_kind(&(self.host.gid_type)(&self.name.name, port, index)),
         };
         Some(Gid {
             index,
@@ -359,7 +343,7 @@ impl Drop for Device {
                 (self.verbs.close_device)(self.context.as_ptr()),
             ]
         };
-        if rcs != [0; 3] {
+        if rcs.iter().any(|rc| self.destroyed(*rc).is_err()) {
             tracing::warn!(device = %self.name.name, ?rcs, "an RDMA device was not closed cleanly");
         }
     }
@@ -423,10 +407,11 @@ pub(crate) fn check(rc: c_int) -> io::Result<()> {
 
 /// When a card is pulled out, the kernel destroys all that a process has of it and from then on answers every call with EIO,
 /// those that are to destroy something too. A driver may say EIO of a card that is still there and may still write: so the
-/// device must have gone from the list.
-fn destroyed(rc: c_int, listed: impl FnOnce() -> bool) -> io::Result<()> {
+/// device must have gone from the list, or be given up for good. (Should one that is given up still write: the kernel keeps
+/// the pages of a registration that did not end, so that they are nobody else's when this process unmaps them.)
+fn destroyed(rc: c_int, is_there: impl FnOnce() -> bool) -> io::Result<()> {
     check(rc).or_else(|error| match error.raw_os_error() {
-        Some(libc::EIO) if !listed() => Ok(()),
+        Some(libc::EIO) if !is_there() => Ok(()),
         _ => Err(error),
     })
 }

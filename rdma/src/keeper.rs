@@ -3,12 +3,14 @@
 //!
 //! Devices are looked at every [`SCAN_INTERVAL`], in the list that the kernel gives: a software device that is being deleted
 //! goes on working until whoever has it open lets go of it, and sends no event; so that its absence from the list is the one
-//! sign that every kind of device gives.
+//! sign that every kind of device gives. One that went and came back between two looks is another one ([`DeviceName::birth`]);
+//! and one that only gives errors is let go of and tried anew, whatever the list says.
 
 use crate::{
-    device::{self, Device, DeviceError, DeviceName, Port},
+    device::{Device, DeviceError, Port, is_cut_off},
+    host::{self, DeviceName, Host},
     node::Rdma,
-    preflight::{self, Facts, Memlock},
+    preflight::{self, Facts},
     reader::Asking,
     server::Answering,
 };
@@ -84,10 +86,10 @@ fn start_with(
 ) -> std::io::Result<bool> {
     let weak = Arc::downgrade(rdma);
     let (looked, first) = mpsc::sync_channel(1);
+    let mut scanner = Scanner::new(rdma.host());
     std::thread::Builder::new()
         .name("rdma-keeper".into())
         .spawn(move || {
-            let mut scanner = Scanner::default();
             if let Some(rdma) = weak.upgrade() {
                 first_look(&rdma, &mut scanner);
             }
@@ -120,8 +122,10 @@ fn run(rdma: &Weak<Rdma>, inbox: &mpsc::Receiver<Remains>, mut scanner: Scanner)
 }
 
 /// What is open, and what was seen of it.
-#[derive(Default)]
 pub(crate) struct Scanner {
+    host: &'static Host,
+    /// Whether this process ever saw a device.
+    had_device: bool,
     open: BTreeMap<DeviceName, Open>,
     quiet: (u64, u32),
     reported: Option<String>,
@@ -131,51 +135,66 @@ struct Open {
     device: Result<Arc<Device>, DeviceError>,
     ports: Vec<Port>,
     looks: u32,
+    /// It answers nothing but errors.
+    cut_off: bool,
 }
 
 impl Open {
-    fn new(name: &DeviceName) -> Self {
+    fn new(host: &'static Host, name: &DeviceName) -> Self {
         let mut open = Self {
-            device: Device::open(name),
+            device: Device::open(host, name),
             ports: Vec::new(),
             looks: 0,
+            cut_off: false,
         };
         open.look();
+        if let (true, Ok(device)) = (open.cut_off, &open.device) {
+            // Not one that was taken away, then: one that cannot be used.
+            let error = std::io::Error::from_raw_os_error(libc::EIO);
+            open.device = Err(device.call_failed("asking for its ports", error));
+        }
         open
     }
 
     fn look(&mut self) {
         let Ok(device) = &self.device else { return };
+        let numbers = 1..=device.limits().ports;
+        let states: Vec<_> = numbers.clone().map(|n| device.port_state(n)).collect();
+        self.cut_off = is_cut_off(&states);
         // A port whose state cannot be asked for is none.
+        let now = numbers
+            .clone()
+            .zip(states)
+            .filter_map(|(n, s)| Some((n, s.ok()?)));
         let all = self.looks.is_multiple_of(SCANS_PER_GID_LOOK);
         self.looks += 1;
-        let number = 1..=device.limits().ports;
-        if all || changed(device, &self.ports).unwrap_or(false) {
-            self.ports = number.filter_map(|n| device.port(n).ok()).collect();
+        if all || !now.eq(self.ports.iter().map(|p| (p.number, p.state))) {
+            self.ports = numbers.filter_map(|n| device.port(n).ok()).collect();
         }
     }
-}
-
-/// Whether a port's state is another one by now.
-fn changed(device: &Device, ports: &[Port]) -> Result<bool, DeviceError> {
-    for port in ports {
-        if device.port_state(port.number)? != port.state {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 impl Scanner {
+    fn new(host: &'static Host) -> Self {
+        Self {
+            host,
+            had_device: false,
+            open: BTreeMap::new(),
+            quiet: (0, 0),
+            reported: None,
+        }
+    }
+
     /// Opens what is new, lets go of what is gone, and tells `rdma` which ways there are.
     pub(crate) fn scan(&mut self, rdma: &Rdma) {
-        let listed = device::list();
-        if let Ok(listed) = &listed {
-            self.follow(rdma, listed);
-        }
         for open in self.open.values_mut() {
             open.look();
         }
+        let listed = host::list(self.host);
+        if let Ok(listed) = &listed {
+            self.follow(rdma, listed);
+        }
+        self.had_device |= !self.open.is_empty() || (listed.is_err() && (self.host.has_device)());
         let config = rdma.config();
         let facts = Facts {
             devices: match &listed {
@@ -191,9 +210,12 @@ impl Scanner {
             unopened: self
                 .open
                 .iter()
-                .filter_map(|(name, open)| Some((name.name.clone(), open.device.as_ref().err()?.to_string())))
+                .filter_map(|(name, open)| {
+                    Some((name.name.clone(), open.device.as_ref().err()?.with_advice()))
+                })
                 .collect(),
-            memlock: Memlock::read(),
+            memlock: (self.host.memlock)(),
+            had_device: self.had_device,
         };
         let report = preflight::judge(&facts, config);
         let ways = report
@@ -219,7 +241,7 @@ impl Scanner {
     fn follow(&mut self, rdma: &Rdma, listed: &[DeviceName]) {
         let wanted = |name: &DeviceName| rdma.config().wants(&name.name);
         self.open.retain(|name, open| {
-            let stays = listed.contains(name);
+            let stays = listed.contains(name) && !open.cut_off;
             if !stays && let Ok(device) = &open.device {
                 tracing::warn!(device = %name.name, "an RDMA device was taken away");
                 // In this order: what comes back from now on is not kept.
@@ -231,7 +253,7 @@ impl Scanner {
         });
         for name in listed.iter().filter(|n| wanted(n)) {
             if !self.open.contains_key(name) {
-                self.open.insert(name.clone(), Open::new(name));
+                self.open.insert(name.clone(), Open::new(self.host, name));
             }
         }
     }

@@ -20,8 +20,12 @@
 pub mod choice;
 pub mod connection;
 pub mod device;
+#[cfg(any(test, feature = "fake"))]
+pub mod fake;
+mod host;
 pub mod keeper;
 pub mod ledger;
+pub mod memlock;
 pub mod node;
 pub mod pool;
 pub mod preflight;
@@ -30,8 +34,11 @@ pub mod reader;
 pub mod server;
 pub mod slab;
 mod sys;
+#[cfg(test)]
+mod tests;
 
 pub use choice::{Endpoint, Gid, GidKind, Mtu};
+pub use host::DeviceName;
 pub use node::{Config, Rdma, SetUpError};
 pub use pool::{Lease, Pool, Room};
 pub use reader::{Offer, Reader, ReaderError, Remote};

@@ -1,8 +1,9 @@
 //! A node's RDMA: its devices, its two pools, and the making of connections.
 
 use crate::{
-    choice::{Endpoint, Gid, Mtu, best_fit},
+    choice::{Endpoint, Gid, Mtu, best_fit, best_ranked},
     device::{Device, DeviceError},
+    host::{Host, KERNEL},
     keeper::{self, Graveyard},
     pool::Pool,
     preflight::{Report, UsableWay},
@@ -19,6 +20,7 @@ use std::{
     },
     time::Duration,
 };
+use tokio::sync::watch;
 
 /// What a person may set.
 #[derive(Clone, Debug)]
@@ -69,11 +71,13 @@ type OpenWay = (Arc<Device>, UsableWay);
 
 /// See the module.
 pub struct Rdma {
+    host: &'static Host,
     config: Config,
     serving: Arc<Pool>,
     receiving: Arc<Pool>,
     /// Short sections.
-    state: Mutex<(Vec<OpenWay>, Arc<Report>)>,
+    ways: Mutex<Vec<OpenWay>>,
+    report: watch::Sender<Arc<Report>>,
     /// Which way the next connection takes: in turn.
     next: AtomicUsize,
     graveyard: Graveyard,
@@ -91,12 +95,18 @@ impl Rdma {
     /// Looks at the devices, once before this returns unless a driver takes longer than [`keeper::FIRST_LOOK_TIMEOUT`], and
     /// follows them from then on. That there is none is not an error: one may come. Blocks.
     pub fn start(config: Config) -> std::io::Result<Arc<Self>> {
+        Self::start_on(&KERNEL, config)
+    }
+
+    pub(crate) fn start_on(host: &'static Host, config: Config) -> std::io::Result<Arc<Self>> {
         let (graveyard, inbox) = keeper::channel();
         let half = config.memory_bytes / 2;
         let rdma = Arc::new(Self {
+            host,
             serving: Pool::new(Purpose::Serve, half),
             receiving: Pool::new(Purpose::Receive, half),
-            state: Mutex::default(),
+            ways: Mutex::default(),
+            report: watch::Sender::default(),
             next: AtomicUsize::new(0),
             config,
             graveyard,
@@ -112,9 +122,18 @@ impl Rdma {
         &self.config
     }
 
+    pub(crate) fn host(&self) -> &'static Host {
+        self.host
+    }
+
     /// How things were at the last look.
     pub fn report(&self) -> Arc<Report> {
-        self.state.lock().1.clone()
+        self.report.borrow().clone()
+    }
+
+    /// The same, and how they will be.
+    pub fn reports(&self) -> watch::Receiver<Arc<Report>> {
+        self.report.subscribe()
     }
 
     /// Memory that peers read.
@@ -134,20 +153,22 @@ impl Rdma {
     }
 
     fn ways(&self) -> Result<Vec<OpenWay>, SetUpError> {
-        let state = self.state.lock();
-        let alive = state.0.iter().filter(|(d, _)| !d.gone().is_cancelled());
+        let ways = self.ways.lock();
+        let alive = ways.iter().filter(|(d, _)| !d.gone().is_cancelled());
         let ways: Vec<_> = alive.cloned().collect();
         match ways.is_empty() {
-            true => Err(SetUpError::Nothing(state.1.to_string())),
+            true => Err(SetUpError::Nothing(self.report().to_string())),
             false => Ok(ways),
         }
     }
 
-    /// One end of a new connection, to be offered to a peer; ports take turns. Blocks; must be called in a runtime.
-    pub fn offer(&self) -> Result<Offer, SetUpError> {
+    /// One end of a new connection, to be offered to a peer with which RDMA failed so often of late; the ports that it is
+    /// likeliest to reach take turns. Blocks; must be called in a runtime.
+    pub fn offer(&self, failures: u32) -> Result<Offer, SetUpError> {
         let ways = self.ways()?;
+        let best = best_ranked(&ways, |(_, way)| way.gid, failures);
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        let (device, way) = &ways[turn % ways.len()];
+        let (device, way) = best[turn % best.len()];
         let limits = (self.config.depth, way.largest_message);
         let graveyard = self.graveyard.clone();
         Ok(Offer::new(
@@ -188,18 +209,28 @@ impl Rdma {
 
     /// Says so, unless the look has ended meanwhile.
     fn not_looked_at(&self, waited: Duration) {
-        let mut state = self.state.lock();
-        if *state.1 == Report::default() {
-            state.1 = Arc::new(Report::unanswered(waited));
-        }
+        self.report.send_if_modified(|report| {
+            let is_first = **report == Report::default();
+            if is_first {
+                *report = Arc::new(Report::unanswered(waited));
+            }
+            is_first
+        });
     }
 
     pub(crate) fn set_ways(&self, ways: Vec<OpenWay>, report: Report) {
-        *self.state.lock() = (ways, Arc::new(report));
+        *self.ways.lock() = ways;
+        self.report.send_if_modified(|last| {
+            let is_news = **last != report;
+            if is_news {
+                *last = Arc::new(report);
+            }
+            is_news
+        });
     }
 
     pub(crate) fn forget(&self, device: &Arc<Device>) {
-        self.state.lock().0.retain(|(d, _)| !Arc::ptr_eq(d, device));
+        self.ways.lock().retain(|(d, _)| !Arc::ptr_eq(d, device));
         self.serving.forget(device);
         self.receiving.forget(device);
     }

@@ -82,7 +82,8 @@ impl Pool {
         self.ledger.lock().peak_bytes()
     }
 
-    pub(crate) fn lent(&self) -> (u64, bool) {
+    /// How many slabs were ever lent, and whether none is now.
+    pub fn lent(&self) -> (u64, bool) {
         let ledger = self.ledger.lock();
         (ledger.lent(), ledger.is_quiet())
     }

@@ -3,48 +3,11 @@
 use crate::{
     choice::{Gid, GidKind, Layer, Mtu, choose_gid},
     device::Port,
+    memlock::{Memlock, REMEDY},
     node::Config,
     pool::MAX_SLAB_BYTES,
 };
 use std::fmt;
-
-/// The bit of `CapEff` in `/proc/self/status` that lifts the locked-memory limit.
-const CAP_IPC_LOCK: u32 = 14;
-
-/// How much memory this process may pin.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Memlock {
-    /// As much as it likes: no limit, or privileged.
-    Unlimited,
-    /// So many bytes.
-    Bytes(u64),
-}
-
-impl Memlock {
-    /// This process's.
-    pub fn read() -> Self {
-        let mut limit = libc::rlimit {
-            rlim_cur: 0,
-            rlim_max: 0,
-        };
-        // SAFETY: `limit` outlives the call.
-        let rc = unsafe { libc::getrlimit(libc::RLIMIT_MEMLOCK, &mut limit) };
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        if rc != 0 || limit.rlim_cur == libc::RLIM_INFINITY || may_lock(&status) {
-            return Self::Unlimited;
-        }
-        Self::Bytes(limit.rlim_cur)
-    }
-}
-
-/// Whether the status file shows CAP_IPC_LOCK.
-fn may_lock(status: &str) -> bool {
-    status
-        .lines()
-        .find_map(|line| line.strip_prefix("CapEff:"))
-        .and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
-        .is_some_and(|bits| bits >> CAP_IPC_LOCK & 1 == 1)
-}
 
 /// A device's name and its ports.
 pub type DevicePorts<'a> = (String, &'a [Port]);
@@ -59,6 +22,8 @@ pub struct Facts<'a> {
     pub unopened: Vec<(String, String)>,
     /// The limit.
     pub memlock: Memlock,
+    /// Whether there is, or was, a device since this process started, usable or not.
+    pub had_device: bool,
 }
 
 /// A port that a connection can go by.
@@ -106,6 +71,8 @@ pub struct Report {
     pub ways: Vec<UsableWay>,
     /// In the order in which to mend them.
     pub findings: Vec<Finding>,
+    /// Whether somebody may wonder why RDMA is not used: there is, or was, a device, or one is named.
+    pub is_expected: bool,
 }
 
 impl Report {
@@ -122,6 +89,7 @@ impl Report {
                 remedy: "look at the kernel's log (`dmesg`) for the one that hangs".into(),
                 fatal: true,
             }],
+            is_expected: true,
         }
     }
 
@@ -142,6 +110,15 @@ impl Report {
             ),
         }
     }
+
+    /// Why RDMA is not used although it is expected, each with what to do about it; empty if it is, or nobody expects it.
+    pub fn problems(&self) -> Vec<String> {
+        if self.is_usable() || !self.is_expected {
+            return Vec::new();
+        }
+        let fatal = self.findings.iter().filter(|f| f.fatal);
+        fatal.map(|f| format!("{}; {}", f.problem, f.remedy)).collect()
+    }
 }
 
 impl fmt::Display for Report {
@@ -161,7 +138,10 @@ impl fmt::Display for Report {
 
 /// Judges what was seen by what a person wants.
 pub fn judge(facts: &Facts<'_>, config: &Config) -> Report {
-    let mut report = Report::default();
+    let mut report = Report {
+        is_expected: facts.had_device || !config.devices.is_empty(),
+        ..Report::default()
+    };
     let mut find = |what, fatal, problem: String, remedy: &str| {
         report.findings.push(Finding {
             what,
@@ -214,9 +194,7 @@ pub fn judge(facts: &Facts<'_>, config: &Config) -> Report {
             limit >> 10,
             needed >> 10
         );
-        let remedy = "set LimitMEMLOCK=infinity in the systemd unit (`ulimit -l unlimited` in a shell, \
-                      `--ulimit memlock=-1` for a container), or lower --rdma-memory";
-        find("memlock", true, problem, remedy);
+        find("memlock", true, problem, REMEDY);
     }
     let mut ways = Vec::new();
     for (device, ports) in devices {
@@ -379,6 +357,7 @@ mod tests {
             devices: Ok(vec![("rxe0".to_owned(), ports)]),
             unopened: Vec::new(),
             memlock,
+            had_device: true,
         };
         judge(&facts, config)
     }
@@ -503,6 +482,7 @@ mod tests {
                 devices,
                 unopened: vec![],
                 memlock: Memlock::Unlimited,
+                had_device: false,
             };
             judge(&facts, config)
         };
@@ -527,6 +507,7 @@ mod tests {
             devices: Ok(vec![("rxe0".into(), &ports[..])]),
             unopened: vec![("mlx5_0".into(), "permission denied".into())],
             memlock: Memlock::Unlimited,
+            had_device: true,
         };
         let report = judge(&facts, &config());
         assert!(report.is_usable(), "the other one works");
@@ -534,14 +515,36 @@ mod tests {
     }
 
     #[test]
-    fn a_privileged_process_has_no_limit() {
-        assert!(may_lock("Name:\tx\nCapEff:\t000001ffffffffff\n"));
-        assert!(may_lock("CapEff:\t0000000000004000\n"));
-        assert!(!may_lock("CapEff:\t0000000000000000\n"));
+    fn whoever_has_a_device_is_told_why_it_is_not_used() {
+        let too_little = judged(&[port()], Memlock::Bytes(8 << 20), &config());
+        let said = too_little.problems();
+        assert_eq!(said.len(), 1);
         assert!(
-            !may_lock("CapEff:\t00000000a00425fb\n"),
-            "a container's usual ones"
+            said[0].contains("may lock 8192 KiB") && said[0].contains("; set LimitMEMLOCK"),
+            "{said:?}"
         );
-        assert!(!may_lock(""));
+        assert_eq!(
+            judged(&[port()], Memlock::Unlimited, &config()).problems(),
+            [""; 0]
+        );
+        let facts = |had_device| Facts {
+            devices: Ok(vec![]),
+            unopened: vec![],
+            memlock: Memlock::Unlimited,
+            had_device,
+        };
+        assert_eq!(
+            judge(&facts(false), &config()).problems(),
+            [""; 0],
+            "a node without any"
+        );
+        assert_eq!(
+            judge(&facts(true), &config()).problems().len(),
+            1,
+            "it was taken away"
+        );
+        let mut named = config();
+        named.devices = vec!["mlx5_9".into()];
+        assert!(judge(&facts(false), &named).problems()[1].contains("mlx5_9"));
     }
 }

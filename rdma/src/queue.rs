@@ -238,7 +238,7 @@ impl Drop for CompletionQueue {
                 (self.device.verbs.destroy_comp_channel)(self.channel.as_ptr()),
             ]
         };
-        if rcs != [0; 2] {
+        if rcs.iter().any(|rc| self.device.destroyed(*rc).is_err()) {
             tracing::warn!(device = %self.device.name().name, ?rcs, "a completion queue was not destroyed cleanly");
         }
     }

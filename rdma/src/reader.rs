@@ -16,7 +16,7 @@ use std::{
 
 /// How long the reads that are under way may take to come back once their queue pair has ended: the card only has to
 /// look at each of them.
-const DRAIN_TIME: Duration = Duration::from_secs(1);
+pub(crate) const DRAIN_TIME: Duration = Duration::from_secs(1);
 /// Pause between two looks while it does.
 const DRAIN_PAUSE: Duration = Duration::from_millis(1);
 
@@ -93,14 +93,14 @@ impl Asking {
     pub(crate) fn bury(mut self, gone: bool) {
         self.pair.fail();
         let until = Instant::now() + DRAIN_TIME;
-        let last = self.reads.next_number() - 1;
-        let mut seen = self.reads.is_empty() || gone;
         let mut completions = Vec::new();
-        while !seen && Instant::now() < until && self.queue.poll(&mut completions).is_ok() {
-            seen = completions.iter().any(|c| c.number == last);
-            completions.clear();
-            if !seen {
-                std::thread::sleep(DRAIN_PAUSE);
+        while !gone && !self.reads.are_drained() && Instant::now() < until {
+            if self.queue.poll(&mut completions).is_err() {
+                break;
+            }
+            match completions.is_empty() {
+                true => std::thread::sleep(DRAIN_PAUSE),
+                false => completions.drain(..).for_each(|c| self.reads.completed(c.number)),
             }
         }
         match self.pair.destroy() {
@@ -288,6 +288,7 @@ impl Reader {
                 biased;
                 () = self.device.gone().cancelled() => return Err(ReaderError::Gone { device: device() }),
                 waited = asking.queue.wait(self.spin, &mut self.completions) => {
+                    self.completions.iter().for_each(|c| asking.reads.completed(c.number));
                     waited.map_err(|source| ReaderError::Call { device: device(), source })?;
                 }
                 () = tokio::time::sleep_until(deadline.into()) => return Err(ReaderError::TimedOut { device: device() }),

@@ -93,7 +93,7 @@ impl Slab {
             (device.verbs.reg_mr)(device.domain.as_ptr(), pages.start.as_ptr().cast(), len, access)
         };
         let Some(region) = NonNull::new(region) else {
-            return Err(device.call_failed("registering memory", io::Error::last_os_error()));
+            return Err(device.not_registered(len, io::Error::last_os_error()));
         };
         // SAFETY: the library made it.
         let (lkey, rkey) = unsafe { (region.as_ref().lkey, region.as_ref().rkey) };

@@ -10,7 +10,8 @@
 #   RDMA_TEST_KERNELS    of --all: "stock 6.12"; see run.sh for what can stand there
 #   RDMA_TEST_BIN_DIR    test the programs that are in this folder, build none. Some tests of --all need a client there
 #                        with failpoints, called mooncake_client_failpoints; without it they count as ignored
-#   RDMA_SHORT_LIMIT_S   the short set fails if it takes longer: 600 under emulation, 180 with RDMA_VM_ACCEL=kvm
+#   RDMA_SHORT_LIMIT_S   the short set fails if it takes longer: 180 with RDMA_VM_ACCEL=kvm. Under emulation, which is as
+#                        fast as what else the host does lets it be, that is only judged if this is set
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 cd "$here/../.."
@@ -18,8 +19,8 @@ cd "$here/../.."
 
 SHORT=(job_over_rdma pool_bound device_removed_and_back no_device no_library memlock)
 # In machines of their own kind or by the host, so not by name.
-LONG=("${SHORT[@]}" job_over_tcp relay tcp_only_peer device_back_in_mid_transfer killed_peer frozen_peer corrupt_bytes
-    wrong_key thousand_connections)
+LONG=("${SHORT[@]}" job_over_tcp jobs_leave_nothing relay tcp_only_peer device_back_in_mid_transfer killed_peer frozen_peer
+    corrupt_bytes wrong_key thousand_connections)
 # With a client that is built to fail.
 FAILING=(client_meets_wrong_key client_meets_damage)
 FIGURES=(bandwidth whole_path)
@@ -41,7 +42,7 @@ limit=${RDMA_TEST_LIMIT_S:-$([ -n "$all" ] && echo 3600 || echo 600)}
 size=${RDMA_TEST_SIZE_MIB:-$([ -n "$all" ] && echo 256 || echo 64)}
 # Five copies of the model, the programs, and the processes.
 memory=$((size * 6 + 1024))
-short_limit=${RDMA_SHORT_LIMIT_S:-$([ "${RDMA_VM_ACCEL:-}" = kvm ] && echo 180 || echo 600)}
+short_limit=${RDMA_SHORT_LIMIT_S:-$([ "${RDMA_VM_ACCEL:-}" != kvm ] || echo 180)}
 passed=0 failed=0 ignored=0
 tmp=$(mktemp -d "${TMPDIR:-/tmp}/rdma-test.XXXXXX")
 running=()
@@ -149,15 +150,17 @@ in_machine() {
     count "$kernel" "$tmp/log" $code "$@"
 }
 
-# short_set: how long it takes is a test, too. What is made once per host does not count.
+# short_set: how long it takes is a test, too, where there is a limit. What is made once per host does not count.
 short_set() {
     local begun took
     RDMA_VM_KERNEL=stock "$here/image.sh" >/dev/null || true # the runner says what is wrong
     begun=$SECONDS
     in_machine stock "${SHORT[@]}"
     took=$((SECONDS - begun))
-    echo "the short set took $took s, of $short_limit that it may take (RDMA_SHORT_LIMIT_S)"
-    if [ $took -le "$short_limit" ]; then
+    echo "the short set took $took s${short_limit:+, of $short_limit that it may take (RDMA_SHORT_LIMIT_S)}"
+    if [ -z "$short_limit" ]; then
+        return
+    elif [ $took -le "$short_limit" ]; then
         passed=$((passed + 1))
         echo "test short_set_in_time ... ok"
     else
@@ -168,7 +171,7 @@ short_set() {
 
 # between_machines KERNEL: two of them with a link between; each side is a test.
 between_machines() {
-    local kernel=$1 side code names=(between_hosts_seed between_hosts_follower)
+    local kernel=$1 side code names=(between_hosts_first between_hosts_second)
     echo "in two machines with kernel $kernel, a model of $size MiB:"
     head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n' >"$tmp/secret"
     chmod 600 "$tmp/secret"

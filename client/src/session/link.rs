@@ -409,6 +409,7 @@ impl Fixed {
             capacity_bytes: self.capacity_bytes.load(Ordering::Relaxed),
             free_bytes: self.free_bytes.load(Ordering::Relaxed),
             highest_fence: Some(highest_fence?.into()),
+            transports: self.facts.transports.clone().now().names,
             ..self.register.clone()
         })
     }

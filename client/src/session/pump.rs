@@ -1,4 +1,4 @@
-//! The facts of this node, sent to the master of one session: the inventory, then what changes, and reports.
+//! The facts of this node, sent to the master of one session: its transports, the inventory, then what changes, and reports.
 //!
 //! Runs on the node's main runtime, apart from the session's thread: whatever it waits for (a disk, a lock of
 //! the store) never delays a heartbeat.
@@ -6,6 +6,7 @@
 use crate::{
     executor::{Cursor, Reports},
     store::{ArtifactState, Holding, Store},
+    transport::told::Told,
 };
 use mooncake_proto::{
     ids::ModelRef,
@@ -29,6 +30,8 @@ pub struct Facts {
     pub store: Store,
     /// Reports.
     pub reports: Arc<Reports>,
+    /// How blocks can go to and from this node.
+    pub transports: Told,
 }
 
 /// Sends until the session ends (`out` closes).
@@ -39,7 +42,19 @@ pub async fn pump(facts: Facts, out: mpsc::Sender<pb::NodeFrame>) {
     let mut cursor = Cursor::default();
     let mut complete = false;
     let mut holdings_due = Some(Instant::now());
+    let mut transports = facts.transports.clone();
+    let mut told = None;
     loop {
+        let now = transports.now();
+        if told.as_ref() != Some(&now) {
+            let frame = pb::NodeFrame {
+                body: Some(Body::Transports(now.clone())),
+            };
+            if out.send(frame).await.is_err() {
+                return;
+            }
+            told = Some(now);
+        }
         if holdings_due.is_some_and(|at| at <= Instant::now()) {
             holdings_due = None;
             holdings_changed.borrow_and_update();
@@ -84,6 +99,7 @@ pub async fn pump(facts: Facts, out: mpsc::Sender<pb::NodeFrame>) {
             () = out.closed() => return,
             () = tick => {}
             () = collected => {}
+            () = transports.changed() => {}
             // Both senders live as long as `facts`.
             _ = reports_changed.changed() => {}
             _ = holdings_changed.changed(), if holdings_due.is_none() => {

@@ -572,13 +572,13 @@ impl Fetch {
 }
 
 impl Fetch {
-    /// Leaves one peer whose blocks came over TCP because RDMA had failed, if it may be tried again: it is dialled anew.
+    /// Leaves one peer to which there is a connection by RDMA by now: it is dialled anew, and that is the one which it gets.
     /// What was asked of it is asked again.
     fn renew(&mut self) {
         let links = &self.swarm.links;
         let outdated = self.sessions.iter().find(|(_, s)| links.may_be_better(&s.link));
         if let Some((&peer, session)) = outdated {
-            tracing::info!(model = %self.artifact.model(), node = %session.node_id, "dialling a peer anew, to try RDMA again");
+            tracing::info!(model = %self.artifact.model(), node = %session.node_id, "leaving a connection over TCP for one by RDMA");
             self.leave(peer, false);
         }
     }

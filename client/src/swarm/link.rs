@@ -4,14 +4,15 @@
 //! once (the budget's permit for the block's bytes travels with the request, so that what may arrive is
 //! always paid for). The connection closes when the last fetch lets go of its `Arc`.
 
+mod links;
+
+pub(super) use links::Links;
+
 use super::{chooser::Decline, words::PeerIndex};
 use crate::{
     store::Artifact,
     transport::{
-        BlockGate, ConnectError, Connection, Frame, FrameReceiver, FrameSender, PING_INTERVAL, PeerAddress,
-        RDMA, Transport,
-        buffer::{BlockBuffer, BufferPool},
-        rdma::Fabric,
+        BlockGate, Connection, Frame, FrameReceiver, FrameSender, PING_INTERVAL, RDMA, buffer::BlockBuffer,
     },
 };
 use mooncake_proto::{digest::Digest, pb::peer as pb};
@@ -22,16 +23,13 @@ use std::{
     collections::HashMap,
     io,
     sync::{
-        Arc, Weak,
-        atomic::{AtomicU64, Ordering},
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::Instant,
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Most connections that this node dials, to all peers: one per peer of each fetch, shared by fetches.
-const MAX_LINKS: usize = 1024;
 /// Most digests in one frame.
 pub(super) const DIGESTS_PER_FRAME: u32 = 4096;
 
@@ -151,8 +149,8 @@ pub(super) struct Link {
     /// each part of the one digest list that a fetch reads at a time, a subscription and its end for each time that a
     /// fetch dials, which backs off. A peer that takes nothing ends the link (`NO_PROGRESS_TIMEOUT`), and the queue.
     outgoing: mpsc::UnboundedSender<Bytes>,
-    /// If it does not go by the best transport of both ends: from when on another connection may.
-    better_from: Option<Instant>,
+    /// There is a better one to the same peer by now.
+    superseded: AtomicBool,
     stop: CancellationToken,
     _stop: DropGuard,
 }
@@ -163,7 +161,6 @@ pub(super) struct Closed;
 
 impl Link {
     fn start(connection: Connection, slot: OwnedSemaphorePermit, received: Arc<Received>) -> Arc<Self> {
-        let better_from = connection.better_from;
         let shared = Arc::new(Shared {
             node_id: connection.peer.node_id.clone(),
             transport: connection.transport,
@@ -198,15 +195,21 @@ impl Link {
         });
         Arc::new(Self {
             shared,
-            better_from,
+            superseded: AtomicBool::new(false),
             outgoing,
             _stop: stop.clone().drop_guard(),
             stop,
         })
     }
 
-    fn alive(&self) -> bool {
+    pub(super) fn alive(&self) -> bool {
         self.shared.state.lock().dead.is_none()
+    }
+
+    /// By which its blocks come.
+    #[cfg(test)]
+    pub(super) fn transport(&self) -> &'static str {
+        self.shared.transport
     }
 
     /// Closes a link whose peer answers no requests any more, for every fetch that shares it: from now on nobody gets
@@ -544,90 +547,5 @@ impl Shared {
                 })
                 .await;
         }
-    }
-}
-
-type Slot = Arc<tokio::sync::Mutex<Weak<Link>>>;
-
-/// The open links of this node.
-pub(super) struct Links {
-    /// Preferred first; the last one (TCP) always works.
-    transports: Vec<Arc<dyn Transport>>,
-    rdma: Option<Arc<Fabric>>,
-    buffers: Arc<BufferPool>,
-    /// By node id and address. The outer lock is held for the look-up only, a slot's lock across a dial, so
-    /// that fetches that want the same peer share it.
-    slots: Mutex<HashMap<(String, String), Slot>>,
-    open: Arc<Semaphore>,
-    received: Arc<Received>,
-}
-
-impl Links {
-    pub(super) fn new(
-        transports: Vec<Arc<dyn Transport>>,
-        rdma: Option<Arc<Fabric>>,
-        buffers: Arc<BufferPool>,
-    ) -> Self {
-        Self {
-            transports,
-            rdma,
-            buffers,
-            slots: Mutex::default(),
-            open: Arc::new(Semaphore::new(MAX_LINKS)),
-            received: Arc::default(),
-        }
-    }
-
-    pub(super) fn received(&self) -> &Received {
-        &self.received
-    }
-
-    /// Whether a new connection may be a better one than this link's: one by RDMA, if this node can now.
-    pub(super) fn may_be_better(&self, link: &Link) -> bool {
-        let outdated = link.better_from.is_some_and(|from| from <= Instant::now());
-        outdated && self.rdma.as_ref().is_some_and(|rdma| rdma.is_usable())
-    }
-
-    /// The link to a peer, dialled if there is none.
-    pub(super) async fn get(&self, peer: &PeerAddress) -> Result<Arc<Link>, ConnectError> {
-        let slot = {
-            let mut slots = self.slots.lock();
-            // Forget slots that nobody uses, so that the map does not grow with every peer ever seen.
-            slots.retain(|_, s| Arc::strong_count(s) > 1 || s.try_lock().is_ok_and(|l| l.strong_count() > 0));
-            slots
-                .entry((peer.node_id.clone(), peer.data_address.clone()))
-                .or_default()
-                .clone()
-        };
-        let mut slot = slot.lock().await;
-        let usable = |link: &Arc<Link>| link.alive() && !self.may_be_better(link);
-        if let Some(link) = slot.upgrade().filter(usable) {
-            return Ok(link);
-        }
-        let permit = self
-            .open
-            .clone()
-            .try_acquire_owned()
-            .map_err(|_| ConnectError::TooMany { limit: MAX_LINKS })?;
-        let link = Link::start(self.dial(peer).await?, permit, self.received.clone());
-        *slot = Arc::downgrade(&link);
-        Ok(link)
-    }
-
-    async fn dial(&self, peer: &PeerAddress) -> Result<Connection, ConnectError> {
-        let (last, preferred) = self.transports.split_last().expect("TCP is always there");
-        for transport in preferred {
-            if !peer.transports.iter().any(|t| t == transport.name()) {
-                continue;
-            }
-            match transport.connect(peer, self.buffers.clone()).await {
-                Ok(connection) => return Ok(connection),
-                Err(error) => tracing::warn!(
-                    node = %peer.node_id, transport = transport.name(), %error,
-                    "falling back to {}", last.name()
-                ),
-            }
-        }
-        last.connect(peer, self.buffers.clone()).await
     }
 }

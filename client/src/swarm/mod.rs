@@ -153,7 +153,7 @@ impl SwarmConfig {
 struct Inner {
     hello: Arc<HelloConfig>,
     config: SwarmConfig,
-    links: Links,
+    links: Arc<Links>,
     server: Arc<Server>,
     /// In units of [`BUDGET_UNIT_BYTES`].
     budget: Arc<Semaphore>,

@@ -7,7 +7,7 @@ use crate::store::{
 };
 use mooncake_proto::{
     digest::{Algorithm, Digest},
-    hello::Secret,
+    hello::{FEATURE_RDMA, Secret},
     ids::ModelRef,
     manifest::{Checksum, Manifest, ManifestFile, ObjectIds},
 };
@@ -18,6 +18,7 @@ use tokio::task::JoinHandle;
 mod bounds;
 mod lies;
 mod peers;
+mod rdma;
 mod transfer;
 
 const BLOCK: u32 = 256 << 10;
@@ -92,6 +93,7 @@ struct Options {
     cluster: &'static str,
     secret: Option<&'static str>,
     config: SwarmConfig,
+    rdma: Option<Arc<crate::transport::rdma::Fabric>>,
 }
 
 impl Default for Options {
@@ -100,6 +102,7 @@ impl Default for Options {
             cluster: "test",
             secret: Some("a secret of the tests"),
             config: SwarmConfig::default(),
+            rdma: None,
         }
     }
 }
@@ -142,9 +145,9 @@ impl Node {
             node_id: format!("{name}:25001"),
             instance_id: store.store_id().into(),
             software: "test".into(),
-            features: 0,
+            features: if options.rdma.is_some() { FEATURE_RDMA } else { 0 },
         };
-        let swarm = Swarm::new(store.clone(), Arc::new(hello), options.config);
+        let swarm = Swarm::with_rdma(store.clone(), Arc::new(hello), options.config, options.rdma);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();

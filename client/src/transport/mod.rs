@@ -17,6 +17,7 @@ pub mod buffer;
 pub mod frame;
 pub mod rdma;
 pub mod tcp;
+pub mod told;
 
 use buffer::{BlockBuffer, BufferPool};
 use futures_util::future::BoxFuture;

@@ -117,6 +117,7 @@ fn node_view(id: &str, status: NodeStatus) -> NodeView {
         data_address: id.into(),
         http_address: "h:9300".into(),
         transports: vec!["tcp".into()],
+        transport_problems: vec![],
         labels: BTreeMap::from([("rack".into(), "a".into())]),
         incarnation: 1,
         version: "0.1.0".into(),

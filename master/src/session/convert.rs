@@ -7,7 +7,7 @@ use mooncake_proto::{
     manifest::Seal,
     pb::session as pb,
 };
-use mooncake_state::NodeAbout;
+use mooncake_state::{NodeAbout, NodeTransports};
 
 /// Longest free text that is kept of what a node sends (error messages, paths).
 const MAX_TEXT_BYTES: usize = 4096;
@@ -18,6 +18,8 @@ const MAX_LABEL_BYTES: usize = 256;
 const MAX_LABELS_BYTES: usize = 4096;
 /// Transports a node may name.
 const MAX_TRANSPORTS: usize = 8;
+/// What keeps them from being used: more than these is not kept.
+const MAX_TRANSPORT_PROBLEMS: usize = 8;
 
 /// Cuts a text to what is kept.
 pub(super) fn bounded(mut text: String) -> String {
@@ -74,6 +76,29 @@ pub(super) fn holding(holding: pb::Holding) -> Result<(ModelRef, Option<Held>), 
     Ok((model, Some(held)))
 }
 
+fn long(text: &String) -> bool {
+    text.len() > MAX_LABEL_BYTES
+}
+
+fn check_transports(names: &[String]) -> Result<(), String> {
+    match names.len() > MAX_TRANSPORTS || names.iter().any(long) {
+        true => Err(format!(
+            "a node names at most {MAX_TRANSPORTS} transports of {MAX_LABEL_BYTES} bytes"
+        )),
+        false => Ok(()),
+    }
+}
+
+/// How blocks can go to and from a node.
+pub(super) fn transports(told: pb::Transports) -> Result<NodeTransports, String> {
+    check_transports(&told.names)?;
+    let problems = told.problems.into_iter().take(MAX_TRANSPORT_PROBLEMS);
+    Ok(NodeTransports {
+        names: told.names,
+        problems: problems.map(bounded).collect(),
+    })
+}
+
 /// Checks what a node says of itself.
 pub(super) fn register(register: &pb::Register) -> Result<(NodeId, NodeAbout), String> {
     let node = NodeId::parse(&register.node_id).map_err(|e| format!("node id: {e}"))?;
@@ -84,7 +109,6 @@ pub(super) fn register(register: &pb::Register) -> Result<(NodeId, NodeAbout), S
     if !register.http_address.is_empty() {
         NodeId::parse(&register.http_address).map_err(|e| format!("HTTP address: {e}"))?;
     }
-    let long = |text: &String| text.len() > MAX_LABEL_BYTES;
     if register.labels.len() > MAX_LABELS || register.labels.iter().any(|(k, v)| long(k) || long(v)) {
         return Err(format!(
             "a node has at most {MAX_LABELS} labels of {MAX_LABEL_BYTES} bytes"
@@ -96,11 +120,7 @@ pub(super) fn register(register: &pb::Register) -> Result<(NodeId, NodeAbout), S
             "the node's labels have {labels_bytes} bytes together, the limit is {MAX_LABELS_BYTES}: give it fewer or shorter ones"
         ));
     }
-    if register.transports.len() > MAX_TRANSPORTS || register.transports.iter().any(long) {
-        return Err(format!(
-            "a node names at most {MAX_TRANSPORTS} transports of {MAX_LABEL_BYTES} bytes"
-        ));
-    }
+    check_transports(&register.transports)?;
     let about = NodeAbout {
         data_address: register.data_address.clone(),
         http_address: register.http_address.clone(),

@@ -12,7 +12,9 @@ use mooncake_proto::{
     ids::{ModelRef, NodeId},
     pb::session as pb,
 };
-use mooncake_state::{Command, Failure, Fence, Live, LiveProgress, ReportId, State, Transfers};
+use mooncake_state::{
+    Command, Failure, Fence, Live, LiveProgress, NodeTransports, ReportId, State, Transfers,
+};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     num::NonZeroU32,
@@ -54,6 +56,8 @@ struct Connected {
     orders: mpsc::Sender<Order>,
     /// Ends the session.
     cancel: CancellationToken,
+    /// What it said of its transports since it registered.
+    transports: Option<NodeTransports>,
     /// The stream ended: the session is only kept so that a short interruption is no event.
     lost: Option<Instant>,
 }
@@ -162,6 +166,7 @@ impl Facts {
             store_id: store_id.to_owned(),
             orders,
             cancel,
+            transports: None,
             lost: None,
         };
         self.connected.insert(node.clone(), connected);
@@ -303,6 +308,20 @@ impl Facts {
             space.free_bytes = free_bytes;
             space.measured_ms = now_ms;
         }
+    }
+
+    /// How blocks can go to and from the node by now.
+    pub(super) fn transports_changed(
+        &mut self,
+        node: &NodeId,
+        number: u64,
+        told: pb::Transports,
+    ) -> Result<(), Violation> {
+        let transports = convert::transports(told).map_err(Violation)?;
+        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
+            connected.transports = Some(transports);
+        }
+        Ok(())
     }
 
     /// What the node holds.
@@ -531,6 +550,10 @@ impl Live for Facts {
 
     fn free_bytes(&self, node: &NodeId) -> Option<u64> {
         Some(self.observed.sessions.get(node)?.space?.free_bytes)
+    }
+
+    fn node_transports(&self, node: &NodeId) -> Option<NodeTransports> {
+        self.connected.get(node)?.transports.clone()
     }
 
     fn transfers(&self, state: &State, node: &NodeId) -> Option<Transfers> {

@@ -491,6 +491,9 @@ impl Opening {
                     ..Default::default()
                 }));
             }
+            Some(node_frame::Body::Transports(told)) => {
+                ctx.sessions.facts_mut().transports_changed(node, number, told)?
+            }
             Some(node_frame::Body::Holdings(holdings)) => {
                 let complete = holdings.inventory_complete;
                 ctx.sessions.facts_mut().holdings(

@@ -34,7 +34,7 @@ pub use bytes::Bytes;
 pub use command::*;
 pub use state::{SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SUPPORTED_CLUSTER_VERSION, State};
 pub use types::*;
-pub use views::{Live, LiveProgress, Transfers};
+pub use views::{Live, LiveProgress, NodeTransports, Transfers};
 
 #[cfg(test)]
 mod tests;

@@ -23,6 +23,10 @@ pub trait Live {
     fn free_bytes(&self, _node: &NodeId) -> Option<u64> {
         None
     }
+    /// How blocks can go to and from the node, as it said last.
+    fn node_transports(&self, _node: &NodeId) -> Option<NodeTransports> {
+        None
+    }
     /// How many model versions the node fetches, if it is known to have a limit.
     fn transfers(&self, _state: &State, _node: &NodeId) -> Option<Transfers> {
         None
@@ -30,6 +34,15 @@ pub trait Live {
 }
 
 impl Live for () {}
+
+/// How blocks can go to and from a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeTransports {
+    /// As in [`NodeAbout::transports`](crate::types::NodeAbout::transports).
+    pub names: Vec<String>,
+    /// What keeps one from being used that should be, each with what to do about it.
+    pub problems: Vec<String>,
+}
 
 /// What a node fetches at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,12 +159,17 @@ impl State {
             let placement = self.artifact(m).and_then(|a| a.placements.get(id));
             placement.is_some_and(|p| p.state == PlacementState::Staged && p.incarnation == node.incarnation)
         });
+        let transports = live.node_transports(id).unwrap_or_else(|| NodeTransports {
+            names: node.about.transports.clone(),
+            problems: Vec::new(),
+        });
         Some(NodeView {
             node_id: id.clone(),
             status: node.status,
             data_address: node.about.data_address.clone(),
             http_address: node.about.http_address.clone(),
-            transports: node.about.transports.clone(),
+            transports: transports.names,
+            transport_problems: transports.problems,
             labels: node.about.labels.clone(),
             incarnation: node.incarnation,
             version: node.about.version.clone(),

@@ -94,6 +94,16 @@ async fn a_lost_node_is_suspected_then_down_and_comes_back() -> Result<()> {
             a.body["free_bytes"] == json!(4711)
         })
         .await?;
+    node.send(Up::Transports(pb::Transports {
+        names: vec!["tcp".into(), "rdma-off:link".into()],
+        problems: vec!["it is down; pull it up".into()],
+    }))
+    .await?;
+    cluster
+        .until(0, &format!("/api/v1/nodes/{NODE}"), |a| {
+            a.body["transport_problems"] == json!(["it is down; pull it up"])
+        })
+        .await?;
     Ok(())
 }
 

@@ -240,8 +240,12 @@ pub struct NodeView {
     pub data_address: String,
     /// Its own HTTP address.
     pub http_address: String,
-    /// `tcp`, `rdma`.
+    /// `tcp`, `rdma`; `rdma-off:memlock` and the like where it has a device that cannot be used. As the node said last
+    /// (leader only, else as registered).
     pub transports: Vec<String>,
+    /// Why a transport is not used that should be, each with what to do about it (leader only).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub transport_problems: Vec<String>,
     /// E.g. `rack`, `zone`.
     pub labels: BTreeMap<String, String>,
     /// Counts up when the node comes back with another disk.

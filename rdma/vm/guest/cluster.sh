@@ -149,6 +149,9 @@ sent() { metric "$1" sent_bytes_total "${2:+transport=\"$2\"}"; }
 
 says() { grep -qE -- "$2" "$dir/$1.node.log" || fault "the log of node $1 does not say '$2'"; }
 
+# nodes_say PATTERN: `mooncakectl nodes` has it in one line. For `poll`.
+nodes_say() { mooncakectl --endpoint "$endpoint" nodes | grep -qE -- "$1"; }
+
 # ---- models and jobs -------------------------------------------------------------------------------------
 
 # repeatable MIB: bytes that are the same in every machine, and of which no two blocks are.

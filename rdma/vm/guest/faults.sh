@@ -11,9 +11,11 @@ moving() { [ "$(received "$1" "$2")" -ge "$3" ]; }
 # what is under way when something fails is near the bound, and the bound tight.
 DEPTH=2
 UNDER_WAY=$((DEPTH * BLOCK))
-# The same of a connection over TCP, which --rdma-depth does not bound: what a peer of which nothing is known is asked for at
-# once. Later it is less, for a receiver that is held to a limit asks for one block after the other.
-ASKED_OVER_TCP=$((4 * BLOCK))
+# The same of a connection over TCP, which --rdma-depth does not bound: a receiver that is held to a limit asks for one block
+# after the other.
+ASKED_OVER_TCP=$BLOCK
+# How long after its device's return a node may do without it: its pauses grow by every attempt that failed while it was away.
+RETURN_S=120
 counted() { start "$@" --rdma-depth $DEPTH; }
 
 # sent_again SENT MODEL BOUND: what was sent beyond the model's own bytes is within the bound. That is counted where it was
@@ -55,19 +57,23 @@ device_removed_and_back() {
     grep -q 'RDMA failed; blocks go over TCP for now' "$dir"/[12].node.log || fault "neither node says that RDMA failed"
     at_least $(($(metric 1 rdma_fallbacks_total) + $(metric 2 rdma_fallbacks_total))) 1 "fallbacks"
     echo "measured: $(received 2 rdma) bytes over RDMA, then $(received 2 tcp) over TCP"
+    # Both registered when it was there: what people see is how things are now.
+    poll nodes_say "$(node 2) .*tcp,rdma-off:device"
+    poll nodes_say "$(node 1), $(node 2): no RDMA: there is no RDMA device; .*rdma link add"
 
-    # Its pause grows by every attempt that failed; jobs go on meanwhile.
+    # Jobs go on meanwhile.
     restore_device
     make_model small 8
     before=$(received 2 rdma)
-    local until=$((SECONDS + WAIT_S)) try=0
+    local until=$((SECONDS + RETURN_S)) try=0
     until moving 2 rdma $((before + 1)); do
-        [ $SECONDS -lt $until ] || fault "no byte over RDMA within $WAIT_S s of the device's return"
+        [ $SECONDS -lt $until ] || fault "no byte over RDMA within $RETURN_S s of the device's return"
         try=$((try + 1))
         REVISION=back$number-$try post small "back$try" 1 1 2
         completed "back$try" small
         sleep 1
     done
+    poll nodes_say "$(node 2) .*tcp,rdma "
     echo "measured: over RDMA again with job $try after the device's return"
 }
 
@@ -90,11 +96,10 @@ device_back_in_mid_transfer() {
     now=$(($(received 2 rdma) + $(received 2 tcp)))
     at_most "$now" $((size - BLOCK)) "bytes that node 2 had when it used RDMA again (or the job was over: it must last longer)"
     completed job model
-    says 2 'dialling a peer anew, to try RDMA again'
+    says 2 'leaving a connection over TCP for one by RDMA'
     came_by job '"rdma","tcp"'
-    # Lost with the device, and on a TCP connection when it was left for a better one: once, or twice if node 2 saw the device
-    # before node 1 did.
-    sent_again "$(sent 1)" model $((UNDER_WAY + 2 * ASKED_OVER_TCP))
+    # Lost with the device, and on the TCP connection when it was left: once, for it is left when there is a better one only.
+    sent_again "$(sent 1)" model $((UNDER_WAY + ASKED_OVER_TCP))
     echo "measured: over RDMA again $((now - before)) bytes after the device was lost; $(received 2 tcp) of $(model_bytes model) came over TCP"
 }
 
@@ -134,10 +139,16 @@ interrupted() {
     sent_again $(($(sent 1) - earlier + theirs)) model $UNDER_WAY
 }
 
-killed_peer() { interrupted eval 'kill -KILL $(cat "$dir/2.pid")'; }
+killed_peer() {
+    interrupted eval 'kill -KILL $(cat "$dir/2.pid")'
+    says 3 "lost a peer; dialling it again .*node=$(node 2) "
+}
 
 # The kernel of a frozen process goes on answering reads of its memory; its promises end.
-frozen_peer() { interrupted freeze 2; }
+frozen_peer() {
+    interrupted freeze 2
+    says 3 "a peer (is stalled; asking others|delivers nothing; leaving it for now) .*node=$(node 2)"
+}
 
 # ---- clients that are built to fail: with the feature `failpoints`, see test.sh ------------------------------
 

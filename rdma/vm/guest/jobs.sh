@@ -52,6 +52,41 @@ relay() {
     at_least "$((all - $(metric 1 served_bytes_total)))" "$size" "bytes that the followers had from each other"
 }
 
+# Nothing is left of a connection when its job is over, at either end. Each job makes a new one: it is closed with the last
+# transfer that has use for it.
+jobs_leave_nothing() {
+    local jobs=36 blocks=4 i kind now kinds=(ctx pd cq qp) made
+    declare -A before
+    start_master
+    make_model tiny 1
+    start 1
+    start 2
+    one_job() {
+        REVISION=r$number-$1 prepare tiny "job$1" $((1 + $1 % 2)) $((2 - $1 % 2))
+        post_prepared "job$1"
+        poll is_completed "job$1"
+    }
+    # What a node makes once, it has made then.
+    for i in 1 2; do one_job "$i"; done
+    sleep 2
+    for kind in "${kinds[@]}"; do before[$kind]=$(objects "$kind"); done
+    for ((i = 3; i < 3 + jobs; i++)); do one_job "$i"; done
+    made=$(cat "$dir"/[12].node.log | grep -c 'fetching by RDMA')
+    at_least "$made" $jobs "connections by RDMA"
+    # Behind the last connection.
+    sleep 2
+    for kind in "${kinds[@]}"; do
+        now=$(objects "$kind")
+        echo "measured: $kind: ${before[$kind]} after 2 jobs, $now after $((2 + jobs))"
+        at_most "$now" "${before[$kind]}" "objects of kind $kind after the jobs"
+    done
+    # Each node keeps as much memory as it had in use at once, to serve from and to receive into: a model's blocks, and what a
+    # connection is tried out with.
+    now=$(objects mr)
+    at_most "$now" $((4 * (blocks + 1))) "objects of kind mr after the jobs"
+    echo "measured: mr: $now after $((2 + jobs))"
+}
+
 # What a process may have pinned beside the pool's slabs: nothing is known that it has.
 PIN_SLACK=$((256 << 10))
 
@@ -204,5 +239,6 @@ memlock() {
     start 1
     start 2
     job_by_tcp 'may lock 64 KiB.*LimitMEMLOCK'
+    poll nodes_say "$(node 1), $(node 2): no RDMA: this process may lock 64 KiB .*LimitMEMLOCK"
     refused 'may lock 64 KiB.*LimitMEMLOCK'
 }

@@ -16,7 +16,7 @@ use super::{
 };
 use futures_util::future::BoxFuture;
 use mooncake_proto::pb::peer as pb;
-use mooncake_rdma::{Lease, Reader, Remote, Room as SlabRoom};
+use mooncake_rdma::{Lease, Reader, Remote};
 use prost::{Message, bytes::Bytes};
 use std::{
     collections::VecDeque,
@@ -199,13 +199,7 @@ impl Fetching {
         Box::pin(async move {
             let turn = buffers.turn().await;
             let room = fabric.rdma.receiving().room(len as usize).await;
-            let lease = match room.take_idle(&device) {
-                Ok(lease) => lease,
-                Err(room) => fabric
-                    .blocking(move || SlabRoom::take(room, &device))
-                    .await?
-                    .map_err(io::Error::other)?,
-            };
+            let lease = fabric.take(room, &device).await.map_err(io::Error::other)?;
             Ok((turn, lease))
         })
     }

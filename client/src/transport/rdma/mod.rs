@@ -3,7 +3,9 @@
 //!
 //! A connection begins as one over TCP, with the same hello: only who passed it learns of a queue pair or a key. Both ends
 //! then say whether they can; if not, blocks go over the connection itself, so that a failed set-up costs one exchange.
-//! After a failure RDMA rests with that peer, longer each time ([`rests`]), and connections in the meantime are plain ones.
+//! Before a connection by RDMA is used at all, the one who fetches reads something by it: a network that lets the set-up
+//! through and not the reads is found out then. After a failure RDMA rests with that peer, longer each time ([`rests`]), and
+//! connections in the meantime are plain ones.
 //!
 //! Guaranteed: a device that is missing, fails or is taken away costs a connection at most, never more: the next one goes
 //! over TCP. Registered memory stays within its bound, and one connection gets at most a quarter of what is served from. Not
@@ -16,11 +18,14 @@ mod serving;
 
 pub(super) use serving::GrantRoom;
 
-use super::{Connection, RDMA, buffer::BufferPool, frame::Kind, tcp};
+use super::{Connection, RDMA, block_time, buffer::BufferPool, frame::Kind, tcp};
 use fetching::Fetching;
 use frames::{Frames, Writer};
 use mooncake_proto::{hello::PeerInfo, pb::peer as pb};
-use mooncake_rdma::{Endpoint, Gid, GidKind, Mtu, Offer, Rdma, SetUpError};
+use mooncake_rdma::{
+    Endpoint, Gid, GidKind, Lease, Mtu, Offer, Pool, Rdma, Reader, Remote, Room as SlabRoom, Server,
+    SetUpError, device::Device,
+};
 use parking_lot::Mutex;
 use prost::Message;
 use rests::Rests;
@@ -44,9 +49,17 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait for a call of a card's driver, and for its turn. One that hangs must not keep a connection from being a plain
 /// one.
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(4);
-/// Calls that may block in the kernel at once, for set-ups and for memory to read into: each takes a thread. (Memory to serve
-/// from is registered by the threads that fill it, which the upload slots bound.)
+/// Calls that may block in the kernel at once, for set-ups and for memory: each takes a thread.
 pub const MAX_KERNEL_CALLS: usize = 8;
+/// What is read before a connection is used. Several packets, of the largest size that the ports bear: what is wrong with a
+/// network is often that it drops those.
+const TRIAL_BYTES: u32 = 64 << 10;
+/// Longest wait for that: cards give up after about four seconds.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(8);
+/// Longest wait for memory for it, of either end: at one that is busy others have their turn first.
+const TRIAL_ROOM_TIMEOUT: Duration = Duration::from_secs(1);
+/// The request that it answers: those of blocks begin with 1.
+const TRIAL_ID: u64 = 0;
 /// Longest reason of a peer that is shown.
 const MAX_SHOWN_CHARS: usize = 256;
 
@@ -111,6 +124,12 @@ impl Fabric {
         })
     }
 
+    /// Until when RDMA is not to be tried with a peer that this node fetches from, if it is not.
+    pub fn rests_until(&self, node_id: &str) -> Option<Instant> {
+        let rests = self.rests.lock();
+        rests.resting(node_id, Instant::now()).map(|(until, _)| until)
+    }
+
     /// RDMA with this peer failed on the way in (`fetching`) or out. Until when it rests.
     fn failed(&self, node_id: &str, why: &str, lasted: Duration, fetching: bool) -> Instant {
         let now = Instant::now();
@@ -122,15 +141,23 @@ impl Fabric {
         until
     }
 
-    /// An end to be offered to the peer; or until when not, and why.
-    async fn offer(&self, node_id: &str) -> Result<Offer, (Instant, String)> {
+    /// An end to be offered to the peer, and room to try it out; or until when not, and why.
+    async fn offer(&self, node_id: &str) -> Result<(Offer, SlabRoom), (Instant, String)> {
         let now = Instant::now();
-        if let Some((until, why)) = self.rests.lock().resting(node_id, now) {
-            return Err((until, format!("it failed before: {why}")));
-        }
+        let failures = {
+            let rests = self.rests.lock();
+            if let Some((until, why)) = rests.resting(node_id, now) {
+                return Err((until, format!("it failed before: {why}")));
+            }
+            rests.failures(node_id)
+        };
+        let room = match trial_room(self.rdma.receiving()).await {
+            Ok(room) => room,
+            Err(why) => return Err((now + rests::FIRST, why)),
+        };
         let rdma = self.rdma.clone();
-        let why = match self.blocking(move || rdma.offer()).await {
-            Ok(Ok(offer)) => return Ok(offer),
+        let why = match self.blocking(move || rdma.offer(failures)).await {
+            Ok(Ok(offer)) => return Ok((offer, room)),
             // Others have nothing to do with it, and it may be over soon.
             Ok(Err(error @ SetUpError::Nothing(_))) => return Err((now + rests::FIRST, error.to_string())),
             Ok(Err(error)) => error.to_string(),
@@ -152,12 +179,14 @@ impl Fabric {
             Err(refusal) => (None, Some(refusal)),
         };
         let said = pb::RdmaSetUp {
-            endpoint: offer.as_ref().map(|o| to_wire(&o.endpoint())),
+            endpoint: offer.as_ref().map(|(o, _)| to_wire(&o.endpoint())),
             why_not: refusal.as_ref().map(|(_, why)| shown(why)).unwrap_or_default(),
-            depth: offer.as_ref().map_or(0, Offer::depth),
+            depth: offer.as_ref().map_or(0, |(o, _)| o.depth()),
+            tries: offer.is_some(),
+            trial: None,
         };
         writer.write(Kind::SetUp, 0, &said.encode_to_vec()).await?;
-        let Some(offer) = offer else {
+        let Some((offer, room)) = offer else {
             let (until, why) = refusal.unwrap_or((Instant::now(), String::new()));
             return Ok(plain(frames, writer, peer, buffers, until, &why));
         };
@@ -186,11 +215,19 @@ impl Fabric {
             }
             Err(why) => Err(format!("the peer offers {why}")),
         };
-        let (reader, depth, way) = connected.map_err(|why| {
+        let tried = match connected {
+            Ok((reader, depth, way)) => match self.try_out(reader, room, answer.trial).await {
+                Ok(reader) => Ok((reader, depth, way)),
+                Err(why) => Err(format!("a read to try it out, by {way}: {why}")),
+            },
+            Err(why) => Err(why),
+        };
+        let (reader, depth, way) = tried.map_err(|why| {
             // The other end believes in it: this connection cannot become a plain one any more.
             self.failed(&peer.node_id, &why, Duration::ZERO, true);
             io::Error::other(format!("cannot set up RDMA: {why}"))
         })?;
+        writer.write(Kind::Done, TRIAL_ID, &[]).await?;
         tracing::info!(node = %peer.node_id, by = %way, "fetching by RDMA");
         let writer = Arc::new(writer);
         Ok(Connection {
@@ -208,6 +245,42 @@ impl Fabric {
         })
     }
 
+    /// Reads what the peer has given for that.
+    async fn try_out(
+        &self,
+        mut reader: Reader,
+        room: SlabRoom,
+        trial: Option<pb::RdmaGrant>,
+    ) -> Result<Reader, String> {
+        let trial = trial.ok_or("the peer gives nothing to read: it is of an earlier version")?;
+        let slab = self.take(room, reader.device()).await?;
+        let from = Remote {
+            address: trial.address,
+            key: trial.key,
+        };
+        let begun = reader.begin(slab, trial.length, from, TRIAL_TIMEOUT);
+        begun.map_err(|e| e.to_string())?;
+        match reader.next().await {
+            Ok(_) => Ok(reader),
+            Err(error) => Err(format!(
+                "{error}; does a firewall stop RoCE (UDP port 4791), or a switch frames as large as the interfaces' MTU?"
+            )),
+        }
+    }
+
+    /// The slab that there is room for. Waits for the driver, but not for ever.
+    async fn take(&self, room: SlabRoom, device: &Arc<Device>) -> Result<Lease, String> {
+        let room = match room.take_idle(device) {
+            Ok(slab) => return Ok(slab),
+            Err(room) => room,
+        };
+        let own = device.clone();
+        match self.blocking(move || room.take(&own)).await {
+            Ok(taken) => taken.map_err(|e| e.to_string()),
+            Err(e) => Err(format!("{}: registering memory: {e}", device.name().name)),
+        }
+    }
+
     /// Goes on with a connection that a peer dialled, to serve it.
     pub(super) async fn accepted(
         self: &Arc<Self>,
@@ -221,19 +294,21 @@ impl Fabric {
             let why = format!("the peer says: {}", shown(&offered.why_not));
             return Ok(plain(frames, writer, peer, buffers, Instant::now(), &why));
         };
-        let answered = self.answer(&peer.node_id, endpoint).await;
+        let answered = self.answer(&peer.node_id, endpoint, offered.tries).await;
         let depth = match offered.depth {
             0 => 1,
             depth => depth.min(self.rdma.config().depth),
         };
         let said = pb::RdmaSetUp {
-            endpoint: answered.as_ref().ok().map(|(_, own)| to_wire(own)),
+            endpoint: answered.as_ref().ok().map(|(_, own, _)| to_wire(own)),
             why_not: answered.as_ref().err().map(|why| shown(why)).unwrap_or_default(),
             depth,
+            tries: false,
+            trial: answered.as_ref().ok().and_then(|(.., trial)| *trial),
         };
         writer.write(Kind::SetUp, 0, &said.encode_to_vec()).await?;
         let server = match answered {
-            Ok((server, _)) => Arc::new(server),
+            Ok((server, ..)) => Arc::new(server),
             Err(why) => return Ok(plain(frames, writer, peer, buffers, Instant::now(), &why)),
         };
         tracing::info!(node = %peer.node_id, by = %server.describe(), "serving by RDMA");
@@ -249,26 +324,58 @@ impl Fabric {
         })
     }
 
-    /// The end that answers a peer's, or why there is none.
+    /// The end that answers a peer's, with something to read for one that `tries`; or why there is none.
     async fn answer(
         &self,
         node_id: &str,
         offered: &pb::RdmaEndpoint,
-    ) -> Result<(mooncake_rdma::Server, Endpoint), String> {
+        tries: bool,
+    ) -> Result<(Server, Endpoint, Option<pb::RdmaGrant>), String> {
         if let Some((_, why)) = self.own_rests.lock().resting(node_id, Instant::now()) {
             return Err(format!("it failed before: {why}"));
         }
         let offered = from_wire(offered).map_err(|why| format!("the offer has {why}"))?;
         let rdma = self.rdma.clone();
-        let why = match self.blocking(move || rdma.answer(&offered)).await {
-            Ok(Ok(answered)) => return Ok(answered),
+        let answered = match self.blocking(move || rdma.answer(&offered)).await {
+            Ok(Ok(answered)) => Ok(answered),
             Ok(Err(error @ SetUpError::Nothing(_))) => return Err(error.to_string()),
-            Ok(Err(error)) => error.to_string(),
-            Err(error) => error.to_string(),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(error) => Err(error.to_string()),
         };
-        self.failed(node_id, &why, Duration::ZERO, false);
-        Err(why)
+        let answered = match answered {
+            Ok((server, own)) if tries => match trial_room(self.rdma.serving()).await {
+                Ok(room) => self
+                    .trial(&server, room)
+                    .await
+                    .map(|trial| (server, own, Some(trial))),
+                // Nobody's fault, and over soon.
+                Err(why) => return Err(why),
+            },
+            Ok((server, own)) => Ok((server, own, None)),
+            Err(why) => Err(why),
+        };
+        answered.inspect_err(|why| {
+            self.failed(node_id, why, Duration::ZERO, false);
+        })
     }
+
+    /// Something for a peer to read before it relies on the connection. An error is of a device that would have no memory for
+    /// blocks either.
+    async fn trial(&self, server: &Server, room: SlabRoom) -> Result<pb::RdmaGrant, String> {
+        let slab = self.take(room, server.device()).await?;
+        let at = server.grant(TRIAL_ID, slab, block_time(TRIAL_BYTES), Box::new(()));
+        Ok(pb::RdmaGrant {
+            address: at.address,
+            key: at.key,
+            length: TRIAL_BYTES,
+        })
+    }
+}
+
+/// Room for what a connection is tried out with.
+async fn trial_room(pool: &Arc<Pool>) -> Result<SlabRoom, String> {
+    let room = timeout(TRIAL_ROOM_TIMEOUT, pool.room(TRIAL_BYTES as usize)).await;
+    room.map_err(|_| "all of its registered memory is in use at the moment".to_owned())
 }
 
 /// The connection as it is, for blocks too.

@@ -45,6 +45,11 @@ impl Rests {
         until
     }
 
+    /// How often RDMA with `peer` failed of late.
+    pub fn failures(&self, peer: &str) -> u32 {
+        self.peers.get(peer).map_or(0, |r| r.failures)
+    }
+
     /// Until when `peer` rests, if it does, and why.
     pub fn resting(&self, peer: &str, now: Instant) -> Option<(Instant, &str)> {
         let rest = self.peers.get(peer).filter(|r| now < r.until)?;

@@ -15,17 +15,21 @@ use mooncake_rdma::{
     Lease, Rdma, Room as SlabRoom, Server,
     pool::{MIN_SLAB_BYTES, slab_bytes},
 };
+use parking_lot::Mutex;
 use prost::{Message, bytes::Bytes};
 use std::{
     io,
     os::unix::fs::FileExt,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// How often it is looked whether the peer is overdue with something, or silent.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a peer that has nothing granted waits while no memory is lent to anybody, before its blocks go over TCP: as long
+/// as whoever holds the memory has at least to read it ([`block_time`]).
+const MAX_DROUGHT: Duration = NO_PROGRESS_TIMEOUT;
 
 /// What one peer may have granted at a time: so many blocks, and so many bytes.
 #[derive(Clone, Debug)]
@@ -70,10 +74,10 @@ struct Credit {
     _units: OwnedSemaphorePermit,
 }
 
-/// A credit of the peer's and a slab's place in the pool.
+/// A credit of the peer's and registered memory.
 pub struct GrantRoom {
     credit: Credit,
-    slab: SlabRoom,
+    slab: Lease,
 }
 
 /// What both halves share.
@@ -83,6 +87,10 @@ pub(super) struct Serving {
     server: Arc<Server>,
     credits: Credits,
     since: Instant,
+    /// How many slabs had been lent when it was looked last, and when that became so. Short sections.
+    lent: Mutex<(u64, tokio::time::Instant)>,
+    /// Why RDMA failed, once it has: for whoever was not waiting when it did.
+    over: OnceLock<String>,
 }
 
 impl Serving {
@@ -93,6 +101,8 @@ impl Serving {
             server,
             credits,
             since: Instant::now(),
+            lent: Mutex::new((0, tokio::time::Instant::now())),
+            over: OnceLock::new(),
         }
     }
 
@@ -107,9 +117,65 @@ impl Serving {
 
     /// RDMA is what failed, at this end.
     fn broken(&self, why: &str) -> io::Error {
-        self.fabric
-            .failed(&self.node_id, why, self.since.elapsed(), false);
+        // Both halves, and what nobody waits for any more, may find out: it is one failure.
+        if self.over.set(why.to_owned()).is_ok() {
+            self.fabric
+                .failed(&self.node_id, why, self.since.elapsed(), false);
+        }
         io::Error::new(io::ErrorKind::ConnectionAborted, why.to_owned())
+    }
+
+    /// A credit and memory for a block of `len` bytes. Whoever waits for it holds nothing that others wait for, and may give
+    /// up at any time.
+    async fn room(self: Arc<Self>, len: u32) -> io::Result<GrantRoom> {
+        if let Some(why) = self.over.get() {
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why.clone()));
+        }
+        let credit = self.credits.take(len).await;
+        let room = self.place(len).await?;
+        // On its own: a driver may take longer than anybody waits here, and what it comes to must not be lost.
+        let slab = tokio::spawn(self.register(room))
+            .await
+            .map_err(io::Error::other)??;
+        Ok(GrantRoom { credit, slab })
+    }
+
+    /// The pool is everybody's, and who waits is served in turn. So if none of it changes hands for long, it is lost, or held by
+    /// peers that do not read, and this one is better off without RDMA than with being told `busy` for ever.
+    async fn place(&self, len: u32) -> io::Result<SlabRoom> {
+        let pool = self.fabric.rdma.serving();
+        let stuck = async {
+            // While something is granted to it, the peer itself may be what is slow.
+            while self.server.granted() > 0 || self.last_lent().elapsed() < MAX_DROUGHT {
+                tokio::time::sleep(LOOK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            room = pool.room(len as usize) => Ok(room),
+            () = stuck => {
+                let (s, all) = (MAX_DROUGHT.as_secs(), pool.max_bytes() >> 10);
+                Err(self.broken(&format!(
+                    "none of the {all} KiB of registered memory to serve from was free for {s} s: other peers hold it, or a \
+                     device did not give it back; give this node more --rdma-memory, or restart it"
+                )))
+            }
+        }
+    }
+
+    /// When memory was last lent to anybody, as far as this connection has looked.
+    fn last_lent(&self) -> tokio::time::Instant {
+        let (count, _) = self.fabric.rdma.serving().lent();
+        let mut lent = self.lent.lock();
+        if lent.0 != count {
+            *lent = (count, tokio::time::Instant::now());
+        }
+        lent.1
+    }
+
+    async fn register(self: Arc<Self>, room: SlabRoom) -> io::Result<Lease> {
+        let taken = self.fabric.take(room, self.server.device()).await;
+        taken.map_err(|why| self.broken(&why))
     }
 }
 
@@ -128,7 +194,7 @@ enum Filled {
 impl Granting {
     async fn block(&mut self, id: u64, source: Box<dyn BlockSource>, room: Room) -> io::Result<Sent> {
         let server = &self.serving.server;
-        let Some(GrantRoom { credit, slab: room }) = room.0 else {
+        let Some(GrantRoom { credit, slab }) = room.0 else {
             return Ok(Sent::NoRoom);
         };
         if server.grants(id) {
@@ -136,10 +202,8 @@ impl Granting {
                 "asked again under {id}, which it was granted already"
             )));
         }
-        let device = server.device().clone();
-        let filled = tokio::task::spawn_blocking(move || fill(room, &*source, &device));
-        let filled = filled.await.map_err(io::Error::other)?;
-        let (slab, len) = match filled.map_err(|e| self.serving.broken(&e.to_string()))? {
+        let filled = tokio::task::spawn_blocking(move || fill(slab, &*source));
+        let (slab, len) = match filled.await.map_err(io::Error::other)? {
             Filled::Slab(slab, len) => (slab, len),
             Filled::Unreadable(error) => return Ok(Sent::Unreadable(error)),
             Filled::NoRoom => return Ok(Sent::NoRoom),
@@ -158,25 +222,20 @@ impl Granting {
 }
 
 /// From the page cache into a slab. Blocking; the upload slot is held until it is done.
-fn fill(
-    room: SlabRoom,
-    source: &dyn BlockSource,
-    device: &Arc<mooncake_rdma::device::Device>,
-) -> Result<Filled, mooncake_rdma::device::DeviceError> {
+fn fill(mut slab: Lease, source: &dyn BlockSource) -> Filled {
     let (file, offset, len) = match source.open() {
         Ok(opened) => opened,
-        Err(e) => return Ok(Filled::Unreadable(e)),
+        Err(e) => return Filled::Unreadable(e),
     };
-    if len as usize > room.size() {
-        return Ok(Filled::NoRoom);
+    if len as usize > slab.len() {
+        return Filled::NoRoom;
     }
-    let mut slab = room.take(device)?;
     let bytes = slab.bytes_mut(len as usize);
     if let Err(e) = file.read_exact_at(bytes, offset) {
-        return Ok(Filled::Unreadable(e));
+        return Filled::Unreadable(e);
     }
     damage(bytes);
-    Ok(Filled::Slab(slab, len))
+    Filled::Slab(slab, len)
 }
 
 /// The key that the peer is told; another one where a test wants to see what comes of it.
@@ -201,11 +260,7 @@ impl FrameSender for Granting {
 
     fn room(&self, len: u32) -> BoxFuture<'static, io::Result<Room>> {
         let serving = self.serving.clone();
-        Box::pin(async move {
-            let credit = serving.credits.take(len).await;
-            let slab = serving.fabric.rdma.serving().room(len as usize).await;
-            Ok(Room(Some(GrantRoom { credit, slab })))
-        })
+        Box::pin(async move { Ok(Room(Some(serving.room(len).await?))) })
     }
 
     fn send_block(

@@ -10,6 +10,8 @@ use prost::bytes::Bytes;
 use std::{fs::File, io::Write};
 use tokio::net::{TcpListener, TcpStream};
 
+mod devices;
+
 fn hello(node: &str, features: u64) -> Arc<HelloConfig> {
     Arc::new(HelloConfig {
         cluster_id: "test".into(),

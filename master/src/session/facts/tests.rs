@@ -177,6 +177,35 @@ fn a_goodbye_only_costs_the_grace_when_it_costs_nobody_a_job() {
     assert_eq!(said.iter().map(status).collect::<Vec<_>>(), [NodeStatus::Down]);
 }
 
+/// A device may fail long after the node has registered, and be mended.
+#[test]
+fn a_nodes_transports_are_those_that_it_said_last() {
+    let (mut facts, state, number) = with_job();
+    let told = |names: &[&str], problems: &[&str]| pb::Transports {
+        names: names.iter().map(ToString::to_string).collect(),
+        problems: problems.iter().map(ToString::to_string).collect(),
+    };
+    let off = told(&["tcp", "rdma-off:link"], &["it is down; pull it up"]);
+    facts.transports_changed(&node(), number, off).unwrap();
+    let view = state.node_view(&node(), &facts).unwrap();
+    assert_eq!(view.transports, ["tcp", "rdma-off:link"]);
+    assert_eq!(view.transport_problems, ["it is down; pull it up"]);
+    facts
+        .transports_changed(&node(), number, told(&["tcp", "rdma"], &[]))
+        .unwrap();
+    facts
+        .transports_changed(&node(), number + 1, told(&[], &[]))
+        .unwrap();
+    let view = state.node_view(&node(), &facts).unwrap();
+    assert_eq!(view.transports, ["tcp", "rdma"]);
+    assert!(view.transport_problems.is_empty());
+    assert!(
+        facts
+            .transports_changed(&node(), number, told(&["t"; 9], &[]))
+            .is_err()
+    );
+}
+
 #[test]
 fn what_a_node_names_is_bounded() {
     let mut facts = led();

@@ -1,0 +1,182 @@
+//! The open links of this node, one for each peer, and the search for better ones.
+
+use super::{Link, Received};
+use crate::transport::{
+    ConnectError, Connection, PeerAddress, TCP, Transport, buffer::BufferPool, rdma::Fabric,
+};
+use parking_lot::Mutex;
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak, atomic::Ordering},
+    time::{Duration, Instant},
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Most connections that this node dials, to all peers: one per peer of each fetch, shared by fetches.
+const MAX_LINKS: usize = 1024;
+/// How often it is looked whether this node can use RDMA again, and how long a peer is left alone that cannot be dialled a
+/// second time.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time between two attempts to dial a peer a second time: the pause doubles with each that fails.
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// How long a better link is kept for those who have left the old one and have not dialled again.
+const HAND_OVER: Duration = Duration::from_secs(10);
+
+type Slot = Arc<tokio::sync::Mutex<Weak<Link>>>;
+
+/// See the module.
+pub(in crate::swarm) struct Links {
+    /// Preferred first; the last one (TCP) always works.
+    transports: Vec<Arc<dyn Transport>>,
+    rdma: Option<Arc<Fabric>>,
+    buffers: Arc<BufferPool>,
+    /// By node id and address. The outer lock is held for the look-up only, a slot's lock across a dial, so
+    /// that fetches that want the same peer share it.
+    slots: Mutex<HashMap<(String, String), Slot>>,
+    open: Arc<Semaphore>,
+    received: Arc<Received>,
+}
+
+impl Links {
+    pub(in crate::swarm) fn new(
+        transports: Vec<Arc<dyn Transport>>,
+        rdma: Option<Arc<Fabric>>,
+        buffers: Arc<BufferPool>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            transports,
+            rdma,
+            buffers,
+            slots: Mutex::default(),
+            open: Arc::new(Semaphore::new(MAX_LINKS)),
+            received: Arc::default(),
+        })
+    }
+
+    pub(in crate::swarm) fn received(&self) -> &Received {
+        &self.received
+    }
+
+    /// Whether there is a better link to the same peer by now, by RDMA: [`Links::get`] gives that one. This one works as before.
+    pub(in crate::swarm) fn may_be_better(&self, link: &Link) -> bool {
+        link.superseded.load(Ordering::Relaxed)
+    }
+
+    /// The link to a peer, dialled if there is none.
+    pub(in crate::swarm) async fn get(
+        self: &Arc<Self>,
+        peer: &PeerAddress,
+    ) -> Result<Arc<Link>, ConnectError> {
+        let slot = {
+            let mut slots = self.slots.lock();
+            // Forget slots that nobody uses, so that the map does not grow with every peer ever seen.
+            slots.retain(|_, s| Arc::strong_count(s) > 1 || s.try_lock().is_ok_and(|l| l.strong_count() > 0));
+            slots
+                .entry((peer.node_id.clone(), peer.data_address.clone()))
+                .or_default()
+                .clone()
+        };
+        let mut open = slot.lock().await;
+        if let Some(link) = open.upgrade().filter(|link| link.alive()) {
+            return Ok(link);
+        }
+        let permit = self.permit()?;
+        let connection = self.dial(peer).await?;
+        let better_from = connection.better_from;
+        let link = Link::start(connection, permit, self.received.clone());
+        *open = Arc::downgrade(&link);
+        if let (Some(from), Some(rdma)) = (better_from, &self.rdma) {
+            let search = Search {
+                links: self.clone(),
+                rdma: rdma.clone(),
+                peer: peer.clone(),
+                slot: slot.clone(),
+                old: Arc::downgrade(&link),
+            };
+            tokio::spawn(search.run(from));
+        }
+        Ok(link)
+    }
+
+    fn permit(&self) -> Result<OwnedSemaphorePermit, ConnectError> {
+        let permit = self.open.clone().try_acquire_owned();
+        permit.map_err(|_| ConnectError::TooMany { limit: MAX_LINKS })
+    }
+
+    async fn dial(&self, peer: &PeerAddress) -> Result<Connection, ConnectError> {
+        let (last, preferred) = self.transports.split_last().expect("TCP is always there");
+        for transport in preferred {
+            if !peer.transports.iter().any(|t| t == transport.name()) {
+                continue;
+            }
+            match transport.connect(peer, self.buffers.clone()).await {
+                Ok(connection) => return Ok(connection),
+                Err(error) => tracing::warn!(
+                    node = %peer.node_id, transport = transport.name(), %error,
+                    "falling back to {}", last.name()
+                ),
+            }
+        }
+        last.connect(peer, self.buffers.clone()).await
+    }
+}
+
+/// Looks for a link by RDMA to a peer whose blocks come over TCP, for as long as they do. The peer is dialled beside the link
+/// that there is, which goes on: nobody leaves what works for what may not.
+struct Search {
+    links: Arc<Links>,
+    rdma: Arc<Fabric>,
+    peer: PeerAddress,
+    slot: Slot,
+    old: Weak<Link>,
+}
+
+impl Search {
+    async fn run(self, from: Instant) {
+        let Some(closed) = self.old.upgrade().map(|old| old.stop.clone()) else {
+            return;
+        };
+        let Some(better) = closed.run_until_cancelled(self.find(from)).await else {
+            return;
+        };
+        {
+            let mut open = self.slot.lock().await;
+            // Unless it was lost meanwhile, and the peer dialled anew.
+            let Some(old) = self.old.upgrade().filter(|_| open.ptr_eq(&self.old)) else {
+                return;
+            };
+            *open = Arc::downgrade(&better);
+            old.superseded.store(true, Ordering::Relaxed);
+        }
+        closed.cancelled().await;
+        tokio::time::sleep(HAND_OVER).await;
+    }
+
+    async fn find(&self, mut from: Instant) -> Arc<Link> {
+        let mut pause = LOOK_INTERVAL;
+        loop {
+            tokio::time::sleep_until(from.into()).await;
+            from = Instant::now() + LOOK_INTERVAL;
+            if !self.rdma.is_usable() {
+                continue;
+            }
+            if let Some(until) = self.rdma.rests_until(&self.peer.node_id) {
+                from = until;
+                continue;
+            }
+            let Ok(permit) = self.links.permit() else { continue };
+            match self.links.dial(&self.peer).await {
+                Ok(connection) if connection.transport != TCP => {
+                    return Link::start(connection, permit, self.links.received.clone());
+                }
+                Ok(connection) => from = connection.better_from.unwrap_or(from).max(from),
+                // Whoever uses the old link finds out by itself if the peer is gone.
+                Err(error) => {
+                    tracing::debug!(node = %self.peer.node_id, %error, "no link by RDMA");
+                    from = Instant::now() + pause;
+                    pause = (2 * pause).min(LONGEST_PAUSE);
+                }
+            }
+        }
+    }
+}

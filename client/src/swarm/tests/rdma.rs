@@ -1,0 +1,79 @@
+//! From TCP to RDMA, between nodes whose devices are in this process.
+
+use super::*;
+use crate::{
+    rate::{Limit, Rate},
+    transport::{RDMA, TCP, rdma::Fabric},
+};
+use mooncake_rdma::fake::FakeDevice;
+
+fn with_rdma(device: &FakeDevice) -> Options {
+    Options {
+        rdma: Some(Fabric::new(device.start())),
+        ..Default::default()
+    }
+}
+
+async fn until(what: &str, holds: impl AsyncFn() -> bool) {
+    let waited = tokio::time::timeout(PATIENCE, async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    });
+    assert!(waited.await.is_ok(), "{what}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_link_is_left_only_for_one_by_rdma() {
+    let (m, _, _) = model_of(1);
+    let (ours, theirs) = (FakeDevice::new(), FakeDevice::new());
+    theirs.plug(false);
+    let a = Node::start_with("a", &m, with_rdma(&theirs)).await;
+    let b = Node::start_with("b", &m, with_rdma(&ours)).await;
+    let links = &b.swarm.inner.links;
+    let link = links.get(&a.peer(true)).await.unwrap();
+    assert_eq!(link.transport(), TCP);
+    // It is asked again, by another connection; this one stays what it is.
+    until("RDMA is not tried again", async || {
+        a.swarm.inner.server.connections_ever() >= 2
+    })
+    .await;
+    let same = links.get(&a.peer(true)).await.unwrap();
+    assert!(Arc::ptr_eq(&link, &same) && !links.may_be_better(&link));
+    theirs.plug(true);
+    until("there is no better link", async || links.may_be_better(&link)).await;
+    let better = links.get(&a.peer(true)).await.unwrap();
+    assert_eq!(better.transport(), RDMA);
+    // What went by it goes on until it is left.
+    assert!(link.alive());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transfer_goes_over_to_rdma_once_it_can_be_had() {
+    let (m, bytes, seal) = model_of(200);
+    let (ours, theirs) = (FakeDevice::new(), FakeDevice::new());
+    theirs.plug(false);
+    let a = Node::start_with("a", &m, with_rdma(&theirs)).await;
+    a.fill(&bytes, a.all());
+    let mut slowly = with_rdma(&ours);
+    slowly.config.download = Arc::new(Rate::new(Some(Limit(4 << 20))));
+    let b = Node::start_with("b", &m, slowly).await;
+    let (_p, peers) = watch::channel(vec![a.peer(true)]);
+    let (_s, seal_rx) = sealed(Some(seal));
+    let (task, _cancel) = b.fetch(&peers, &seal_rx);
+    b.wait_for("a block", |x| x.have_count() > 0).await;
+    theirs.plug(true);
+    finish(task).await.unwrap();
+    b.assert_equals(&bytes);
+    let received = b.swarm.received();
+    let by = |bytes: &std::sync::atomic::AtomicU64| bytes.load(Ordering::Relaxed);
+    assert!(
+        by(&received.tcp_bytes) > 0 && by(&received.rdma_bytes) > 0,
+        "{received:?}"
+    );
+    // What was under way when the connection was left may come twice.
+    let (once, twice) = b.counters.load();
+    assert_eq!(once, m.total_size_bytes);
+    assert!(twice <= u64::from(BLOCK), "{twice} bytes came twice");
+    assert!(b.bad.lock().is_empty());
+}

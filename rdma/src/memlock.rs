@@ -1,0 +1,71 @@
+//! How much memory this process may pin: what is registered with a device counts against the limit of locked memory.
+
+/// The bit of `CapEff` in `/proc/self/status` that lifts the locked-memory limit.
+const CAP_IPC_LOCK: u32 = 14;
+/// What raises the locked-memory limit, or keeps below it.
+pub(crate) const REMEDY: &str = "set LimitMEMLOCK=infinity in the systemd unit (`ulimit -l unlimited` in a shell, \
+     `--ulimit memlock=-1` for a container), or lower --rdma-memory";
+
+/// How much memory this process may pin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Memlock {
+    /// As much as it likes: no limit, or privileged.
+    Unlimited,
+    /// So many bytes.
+    Bytes(u64),
+}
+
+impl Memlock {
+    /// This process's.
+    pub fn read() -> Self {
+        let mut limit = libc::rlimit {
+            rlim_cur: 0,
+            rlim_max: 0,
+        };
+        // SAFETY: `limit` outlives the call.
+        let rc = unsafe { libc::getrlimit(libc::RLIMIT_MEMLOCK, &mut limit) };
+        let read = |file| std::fs::read_to_string(format!("/proc/self/{file}")).ok();
+        let is_privileged = may_lock(read("status").as_deref(), read("uid_map").as_deref());
+        if rc != 0 || limit.rlim_cur == libc::RLIM_INFINITY || is_privileged {
+            return Self::Unlimited;
+        }
+        Self::Bytes(limit.rlim_cur)
+    }
+}
+
+/// Whether these files of the process show CAP_IPC_LOCK, and that it counts: in a user namespace (a rootless container) a
+/// process may have every capability, over what belongs to that namespace, which locked memory does not.
+fn may_lock(status: Option<&str>, uid_map: Option<&str>) -> bool {
+    let has_capability = status
+        .unwrap_or_default()
+        .lines()
+        .find_map(|line| line.strip_prefix("CapEff:"))
+        .and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
+        .is_some_and(|bits| bits >> CAP_IPC_LOCK & 1 == 1);
+    // The first namespace maps every user to itself. A kernel that knows no others has no such file.
+    let is_first = uid_map.is_none_or(|map| map.split_whitespace().eq(["0", "0", "4294967295"]));
+    has_capability && is_first
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_privileged_process_has_no_limit() {
+        let first = Some("         0          0 4294967295\n");
+        let all = Some("Name:\tx\nCapEff:\t000001ffffffffff\n");
+        assert!(may_lock(all, first) && may_lock(all, None));
+        assert!(may_lock(Some("CapEff:\t0000000000004000\n"), first));
+        assert!(!may_lock(Some("CapEff:\t0000000000000000\n"), first));
+        let usual = Some("CapEff:\t00000000a00425fb\n");
+        assert!(!may_lock(usual, first), "a container's usual ones");
+        assert!(!may_lock(Some(""), first) && !may_lock(None, None));
+        for inner in ["0 1000 1\n", "0 1000 1\n1 100000 65536\n", ""] {
+            assert!(
+                !may_lock(all, Some(inner)),
+                "root of a namespace of its own: {inner}"
+            );
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Connections over devices of this process.
+
+use crate::{
+    Offer, Rdma, Reader, Remote, Server,
+    choice::GidKind,
+    device::DeviceError,
+    fake::FakeDevice,
+    pool::{MAX_SLAB_BYTES, MIN_SLAB_BYTES},
+    reader::ReaderError,
+};
+use std::{
+    net::{Ipv4Addr, Ipv6Addr},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+const LEN: u32 = 300_000;
+const PATIENCE: Duration = Duration::from_secs(30);
+
+fn connect(from: &Rdma, to: &Rdma) -> (Reader, Server) {
+    let offer: Offer = from.offer(0).unwrap();
+    let (server, endpoint) = to.answer(&offer.endpoint()).unwrap();
+    (offer.connect(&endpoint).unwrap(), server)
+}
+
+/// Grants a block of this byte as the answer to request `id`.
+async fn grant(node: &Arc<Rdma>, server: &Server, id: u64, byte: u8) -> Remote {
+    let room = node.serving().room(LEN as usize).await;
+    let mut lease = room.take(server.device()).unwrap();
+    lease.bytes_mut(LEN as usize).fill(byte);
+    server.grant(id, lease, PATIENCE, Box::new(()))
+}
+
+async fn begin(node: &Arc<Rdma>, reader: &mut Reader, from: Remote) {
+    let room = node.receiving().room(LEN as usize).await;
+    let lease = room.take(reader.device()).unwrap();
+    reader.begin(lease, LEN, from, PATIENCE).unwrap();
+}
+
+/// Waits for what threads do in their own time.
+async fn until(what: &str, holds: impl Fn() -> bool) {
+    let begun = Instant::now();
+    while !holds() {
+        assert!(begun.elapsed() < PATIENCE, "{what}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+#[tokio::test]
+async fn blocks_are_read_and_nothing_is_left_of_a_connection() {
+    let device = FakeDevice::new();
+    let node = device.start();
+    let before = device.objects();
+    for _ in 0..3 {
+        let (mut reader, server) = connect(&node, &node);
+        for id in 1..=2 {
+            let at = grant(&node, &server, id, id as u8).await;
+            begin(&node, &mut reader, at).await;
+        }
+        for id in 1..=2 {
+            let lease = reader.next().await.unwrap();
+            assert_eq!(lease.bytes(LEN as usize), vec![id as u8; LEN as usize]);
+            server.done(id).unwrap();
+        }
+    }
+    // Two slabs each way are kept for the next one.
+    until("something is left", || device.objects() == before + 4).await;
+    assert_eq!(node.serving().bytes(), 4 * MIN_SLAB_BYTES);
+}
+
+/// A driver that is unbound and bound again: the names are the same ones, and were there at every look.
+#[tokio::test]
+async fn a_device_that_went_and_came_back_between_two_looks_is_opened_anew() {
+    let device = FakeDevice::new();
+    let node = device.start();
+    let (mut reader, server) = connect(&node, &node);
+    let at = grant(&node, &server, 1, 1).await;
+    device.swallow_reads(true);
+    begin(&node, &mut reader, at).await;
+    device.plug(true);
+    device.swallow_reads(false);
+    let ended = tokio::time::timeout(PATIENCE, reader.next()).await.unwrap();
+    assert!(matches!(ended, Err(ReaderError::Gone { .. })), "{ended:?}");
+    drop((reader, server));
+    // What it had is not kept as if the card could still reach it.
+    until("its memory is not given back", || {
+        node.serving().bytes() + node.receiving().bytes() == 0
+    })
+    .await;
+    until("it is not used again", || node.offer(0).is_ok()).await;
+    let (mut reader, server) = connect(&node, &node);
+    let at = grant(&node, &server, 1, 7).await;
+    begin(&node, &mut reader, at).await;
+    assert_eq!(reader.next().await.unwrap().bytes(1), [7]);
+}
+
+#[tokio::test]
+async fn a_device_that_only_gives_errors_is_let_go_of_and_tried_anew() {
+    let device = FakeDevice::new();
+    let node = device.start();
+    let (mut reader, _server) = connect(&node, &node);
+    device.fail(true);
+    let ended = tokio::time::timeout(PATIENCE, reader.next()).await.unwrap();
+    assert!(matches!(ended, Err(ReaderError::Gone { .. })), "{ended:?}");
+    until("it is said to be usable", || !node.report().is_usable()).await;
+    let said = node.report().problems().join(". ");
+    assert!(said.contains("cannot be used"), "{said}");
+    device.fail(false);
+    until("it is not used again", || node.offer(0).is_ok()).await;
+}
+
+/// The first of several reads fails, and the others with it: all of them have completed before anybody buries them.
+#[tokio::test]
+async fn what_has_completed_is_not_waited_for() {
+    let device = FakeDevice::new();
+    let node = device.start();
+    let before = device.objects();
+    let (mut reader, server) = connect(&node, &node);
+    let at = grant(&node, &server, 1, 1).await;
+    let wrong = Remote { key: !at.key, ..at };
+    for from in [wrong, at, at] {
+        begin(&node, &mut reader, from).await;
+    }
+    let error = reader.next().await.unwrap_err();
+    assert!(error.to_string().contains("remote access error"), "{error}");
+    let begun = Instant::now();
+    drop((reader, server));
+    // One slab to serve from, three to receive into.
+    until("something is left", || device.objects() == before + 4).await;
+    // Both ends are buried one after the other; whoever waited did it for all of that time.
+    assert!(
+        begun.elapsed() < crate::reader::DRAIN_TIME,
+        "{:?}",
+        begun.elapsed()
+    );
+}
+
+#[tokio::test]
+async fn whoever_is_past_the_limit_of_locked_memory_is_told_how_to_raise_it() {
+    let device = FakeDevice::new();
+    let node = device.start();
+    let (_reader, server) = connect(&node, &node);
+    let refused = async |errno| {
+        device.refuse_memory(errno);
+        let room = node.serving().room(MAX_SLAB_BYTES).await;
+        room.take(server.device()).unwrap_err()
+    };
+    let error = refused(libc::ENOMEM).await;
+    assert!(matches!(error, DeviceError::Memlock { .. }));
+    let text = error.to_string();
+    for word in ["4096 KiB", "LimitMEMLOCK=infinity", "--rdma-memory"] {
+        assert!(text.contains(word), "{text}");
+    }
+    let error = refused(libc::EINVAL).await.to_string();
+    assert!(!error.contains("LimitMEMLOCK"), "{error}");
+}
+
+#[tokio::test]
+async fn a_port_that_few_can_reach_is_not_offered_in_turn() {
+    let octets = |text: &str| text.parse::<Ipv6Addr>().unwrap().octets();
+    let reachable = [[10, 0, 0, 5], [10, 1, 0, 5]].map(|ip| Ipv4Addr::from(ip).to_ipv6_mapped().octets());
+    let device = FakeDevice::with_ports(&[octets("fe80::5"), reachable[0], reachable[1]]);
+    let node = device.start();
+    let offered: Vec<_> = (0..6).map(|_| node.offer(0).unwrap().endpoint().gid).collect();
+    assert!(offered.iter().all(|gid| gid.kind == GidKind::RoceV2));
+    for address in reachable {
+        assert_eq!(
+            offered.iter().filter(|gid| gid.raw == address).count(),
+            3,
+            "{offered:?}"
+        );
+    }
+}
