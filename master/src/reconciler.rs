@@ -1,7 +1,7 @@
 //! The reconciler: what the leader does by itself.
 //!
 //! It runs only while this master leads: wakes on an applied entry, a session's news or a tick, reads the state and
-//! the facts, asks the pure [`plan`], sends orders and proposes commands. Nothing it holds is worth saving: it
+//! the facts, asks the pure [`Planner`], sends orders and proposes commands. Nothing it holds is worth saving: it
 //! begins every term with a look at everything.
 //!
 //! Guaranteed: reports of one artifact reach the log in the order in which they came; what a report says is in the
@@ -12,7 +12,7 @@
 use crate::{
     consensus::ProposeError,
     context::MasterContext,
-    plan::{Intent, plan},
+    plan::{Intent, Planner},
     session::Facts,
 };
 use futures_util::{StreamExt, stream};
@@ -63,9 +63,10 @@ pub(crate) async fn run(ctx: Arc<MasterContext>, cancel: CancellationToken) {
 async fn lead(ctx: &MasterContext) {
     let mut applied = ctx.consensus.applied();
     let tick = ctx.options.tick;
+    let mut planner = Planner::default();
     loop {
         let (began, mut accounted) = (Instant::now(), Duration::ZERO);
-        let worked = cycle(ctx, &mut accounted).await;
+        let worked = cycle(ctx, &mut planner, &mut accounted).await;
         if worked == Worked::InVain {
             // The log refused everything: the state will not be asked the same again at once.
             tokio::time::sleep(tick).await;
@@ -150,7 +151,7 @@ enum Worked {
     InVain,
 }
 
-async fn cycle(ctx: &MasterContext, accounted: &mut Duration) -> Worked {
+async fn cycle(ctx: &MasterContext, planner: &mut Planner, accounted: &mut Duration) -> Worked {
     awaited(accounted, set_limits(ctx)).await;
     let reports = {
         let mut facts = ctx.sessions.facts_mut();
@@ -170,7 +171,7 @@ async fn cycle(ctx: &MasterContext, accounted: &mut Duration) -> Worked {
     let commands = computed(accounted, || {
         let intents = {
             let facts = ctx.sessions.facts();
-            plan(&ctx.consensus.state(), &facts.observed, now_ms)
+            planner.plan(&ctx.consensus.state(), &facts.observed, now_ms)
         };
         hand_out(&mut ctx.sessions.facts_mut(), intents, now_ms)
     });

@@ -1,7 +1,7 @@
 //! The planner: what the leader does next, as a pure function of the replicated state and of what it observes.
 //!
 //! Guaranteed: no clock, no I/O; the same input gives the same intents. An intent is only given while the state
-//! asks for it, so calling [`plan`] again and again converges: once everything proposed is applied, everything
+//! asks for it, so calling [`Planner::plan`] again and again converges: once everything proposed is applied, everything
 //! sent is noted with [`Observed::sent`] and nothing new is observed, it returns nothing.
 //! Not guaranteed: that a proposal still matches when it is applied (it is fenced and then refused as stale), nor
 //! that an order arrives (it is sent again in the next session).
@@ -26,29 +26,38 @@ use mooncake_proto::ids::{ModelRef, NodeId};
 use mooncake_state::{Command, State};
 use std::collections::BTreeMap;
 
-/// See the module.
-pub fn plan(state: &State, observed: &Observed, now_ms: u64) -> Vec<Intent> {
-    let mut plan = Plan {
-        state,
-        observed,
-        now_ms,
-        intents: Vec::new(),
-        downloads: BTreeMap::new(),
-        places: BTreeMap::new(),
-        can_be_had: BTreeMap::new(),
-        given_bytes: BTreeMap::new(),
-    };
-    plan.upkeep();
-    plan.judge_nodes();
-    plan.compare_holdings();
-    plan.judge_standstill();
-    plan.authorise();
-    plan.order();
-    plan.stop_unwanted();
-    plan.intents
+/// See the module. What it keeps from one plan to the next saves work and changes no intent.
+#[derive(Debug, Default)]
+pub struct Planner {
+    /// Of the artifacts that are being copied.
+    graphs: BTreeMap<ModelRef, peers::Graph>,
 }
 
-/// One call of [`plan`].
+impl Planner {
+    /// What is to be done at `now_ms`.
+    pub fn plan(&mut self, state: &State, observed: &Observed, now_ms: u64) -> Vec<Intent> {
+        let mut plan = Plan {
+            state,
+            observed,
+            now_ms,
+            intents: Vec::new(),
+            downloads: BTreeMap::new(),
+            places: BTreeMap::new(),
+            can_be_had: BTreeMap::new(),
+            given_bytes: BTreeMap::new(),
+        };
+        plan.upkeep();
+        plan.judge_nodes();
+        plan.compare_holdings();
+        plan.judge_standstill();
+        plan.authorise();
+        plan.order(&mut self.graphs);
+        plan.stop_unwanted();
+        plan.intents
+    }
+}
+
+/// One call of [`Planner::plan`].
 struct Plan<'a> {
     state: &'a State,
     observed: &'a Observed,

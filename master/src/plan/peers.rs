@@ -1,8 +1,7 @@
 //! Who a node is told to copy from: its neighbours in the [`Mesh`] of everyone who has or gets the artifact.
 //!
-//! What it costs: the mesh of an artifact that is being copied is made anew for each plan, its members times the
-//! logarithm of their number, and a list is looked up for each of its running copies. Per node both stay as they are
-//! however many nodes there are.
+//! What it costs: the graph of an artifact that is being copied is made anew when a member comes or goes, and kept from plan to
+//! plan otherwise. A plan compares each running copy's list, of at most [`MAX_PEERS`], with what it was told.
 
 use super::{
     observed::{Held, HeldState, Observed},
@@ -33,11 +32,34 @@ enum Rank {
     Receiver,
 }
 
+/// The mesh of one artifact, as lists.
+#[derive(Debug, Default)]
+pub(super) struct Graph {
+    /// What it follows from: each member's hash, its rack, and whether it stands where a seed does.
+    members: Vec<(u64, String, bool)>,
+    /// Of each member, as places in `members`.
+    neighbours: Vec<Vec<usize>>,
+}
+
+impl Graph {
+    fn update(&mut self, members: Vec<(u64, String, bool)>) {
+        if self.members == members {
+            return;
+        }
+        let mut mesh = Mesh::new();
+        for (at, (hash, rack, seed)) in members.iter().enumerate() {
+            mesh.insert(at, *hash, rack, *seed);
+        }
+        self.neighbours = (0..members.len()).map(|at| mesh.neighbours(&at)).collect();
+        self.members = members;
+    }
+}
+
 /// Everyone who has or gets one artifact.
 pub(super) struct Candidates<'a> {
-    state: &'a State,
-    ranks: BTreeMap<&'a NodeId, Rank>,
-    mesh: Mesh<&'a NodeId>,
+    /// Ascending by id, as the graph's members are.
+    peers: Vec<Peer>,
+    graph: &'a Graph,
 }
 
 /// Whether the node says that it holds every byte of what is sealed.
@@ -50,11 +72,13 @@ pub(super) fn holds_sealed(artifact: &Artifact, held: &Held) -> bool {
 }
 
 impl<'a> Candidates<'a> {
+    /// Brings `graph` up to date, whatever it was of before.
     pub(super) fn new(
-        state: &'a State,
-        observed: &'a Observed,
+        state: &State,
+        observed: &Observed,
         model: &ModelRef,
-        artifact: &'a Artifact,
+        artifact: &Artifact,
+        graph: &'a mut Graph,
     ) -> Self {
         let mut ranks = BTreeMap::new();
         for (id, placement) in &artifact.placements {
@@ -87,39 +111,38 @@ impl<'a> Candidates<'a> {
             let only = ranks.values_mut().filter(|r| **r == Rank::Holder);
             only.for_each(|rank| *rank = Rank::Seed);
         }
-        let mut mesh = Mesh::new();
-        for (id, rank) in &ranks {
-            let rack = state.node(id).and_then(|n| n.about.labels.get("rack"));
-            let rack = rack.map_or("", String::as_str);
+        let peer = |(id, rank)| Some(Peer::new(id, state.node(id)?, rank == Rank::Seed));
+        let peers: Vec<Peer> = ranks.into_iter().filter_map(peer).collect();
+        let members = peers.iter().map(|peer| {
             // Who brought it in stays where it is in the graph when others have all of it too: those who copy from it go on to.
             let brought_in = |p: &Placement| p.kind == TaskKind::Acquire;
-            let seed = *rank == Rank::Seed || artifact.placements.get(*id).is_some_and(brought_in);
-            mesh.insert(*id, hash_id(&id.0), rack, seed);
-        }
-        Self { state, ranks, mesh }
+            let seed = peer.seed || artifact.placements.get(&peer.node).is_some_and(brought_in);
+            let rack = peer.labels.get("rack").cloned().unwrap_or_default();
+            (hash_id(&peer.node.0), rack, seed)
+        });
+        graph.update(members.collect());
+        Self { peers, graph }
     }
 
     /// The list for `node`, or `None` if `before`, which it was told, still serves.
     pub(super) fn list(&self, node: &NodeId, before: Option<&[Peer]>) -> Option<Vec<Peer>> {
-        let neighbours = self.mesh.neighbours(&node);
-        let list: Vec<Peer> = neighbours.iter().filter_map(|id| self.peer(id)).collect();
+        let at = self.peers.binary_search_by(|peer| peer.node.cmp(node));
+        let neighbours = at.map_or(&[][..], |at| &self.graph.neighbours[at]);
+        let list = || neighbours.iter().map(|at| &self.peers[*at]);
         let told = |before: &[Peer]| {
-            before.len() == list.len() && before.iter().zip(&list).all(|(b, l)| serves_as(b, l))
+            before.len() == neighbours.len() && before.iter().zip(list()).all(|(b, l)| serves_as(b, l))
         };
-        (!before.is_some_and(told)).then_some(list)
-    }
-
-    fn peer(&self, id: &NodeId) -> Option<Peer> {
-        Some(Peer::new(
-            id,
-            self.state.node(id)?,
-            self.ranks.get(id) == Some(&Rank::Seed),
-        ))
+        (!before.is_some_and(told)).then(|| list().cloned().collect())
     }
 }
 
 /// Whether who was told of `before` needs not hear of `now`: that a seed is done does not matter to who knows it.
 fn serves_as(before: &Peer, now: &Peer) -> bool {
-    let seed = before.seed;
-    *before == Peer { seed, ..now.clone() } && (before.seed || !now.seed)
+    before == now
+        || (before.seed
+            && *before
+                == Peer {
+                    seed: true,
+                    ..now.clone()
+                })
 }

@@ -4,7 +4,7 @@ use super::{
     Plan,
     observed::{HeldState, Session},
     order::{Intent, Order, OrderBody},
-    peers::{Candidates, holds_sealed},
+    peers::{Candidates, Graph, holds_sealed},
 };
 use mooncake_proto::{
     MAX_ACQUISITIONS,
@@ -291,8 +291,9 @@ impl<'a> Plan<'a> {
         Some(reserve_bytes)
     }
 
-    /// Every running attempt has its order, its peers and its seal.
-    pub(super) fn order(&mut self) {
+    /// Every running attempt has its order, its peers and its seal. Of `graphs` those are left that are in use.
+    pub(super) fn order(&mut self, graphs: &mut BTreeMap<ModelRef, Graph>) {
+        let mut earlier = std::mem::take(graphs);
         for model in self.running_models() {
             let Some(artifact) = self.state.artifact(model) else {
                 continue;
@@ -302,7 +303,9 @@ impl<'a> Plan<'a> {
             if !artifact.placements.values().any(acquiring) {
                 continue;
             }
-            let candidates = Candidates::new(self.state, self.observed, model, artifact);
+            let graph = earlier.remove(model).unwrap_or_default();
+            let graph = graphs.entry(model.clone()).or_insert(graph);
+            let candidates = Candidates::new(self.state, self.observed, model, artifact, graph);
             for (id, placement) in &artifact.placements {
                 if !acquiring(placement) {
                     continue;

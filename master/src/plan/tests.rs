@@ -23,6 +23,11 @@ mod standstill;
 const MIB: u64 = 1 << 20;
 const BLOCK: u32 = 256 << 10;
 
+/// By a planner that remembers nothing.
+fn plan(state: &State, observed: &Observed, now_ms: u64) -> Vec<Intent> {
+    Planner::default().plan(state, observed, now_ms)
+}
+
 fn node(i: usize) -> NodeId {
     NodeId(format!("10.0.{:03}.{:03}:25001", i / 256, i % 256))
 }
@@ -90,6 +95,7 @@ struct Fake {
 struct Sim {
     state: State,
     observed: Observed,
+    planner: Planner,
     index: u64,
     now: u64,
     fakes: BTreeMap<NodeId, Fake>,
@@ -100,6 +106,7 @@ impl Sim {
         let now = 1_800_000_000_000;
         let mut sim = Self {
             state: State::new(),
+            planner: Planner::default(),
             observed: Observed::new(now, PlanConfig::default()),
             index: 0,
             now,
@@ -231,7 +238,12 @@ impl Sim {
 
     /// One round of the reconciler, without any work on the nodes. Returns what was planned.
     fn reconcile(&mut self) -> Vec<Intent> {
-        let intents = plan(&self.state, &self.observed, self.now);
+        let intents = self.planner.plan(&self.state, &self.observed, self.now);
+        assert_eq!(
+            intents,
+            plan(&self.state, &self.observed, self.now),
+            "what it remembers changes nothing"
+        );
         for intent in &intents {
             match intent {
                 Intent::Propose(command) => {
