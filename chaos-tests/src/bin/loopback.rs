@@ -15,7 +15,7 @@ use std::{path::PathBuf, process::ExitCode, sync::Arc};
 /// Moves a model from one node to another over unshaped links, in turn with a floor that only reads, digests, writes and
 /// syncs, and compares CPU seconds per GiB of the receivers and throughput.
 ///
-/// Exit code 0: the receiver takes at most 1.5 times the CPU of the floor's and has at least 0.8 times its throughput;
+/// Exit code 0: the receiver takes at most 256 MiB and 1.5 times the CPU of the floor, and has at least 0.8 times its throughput;
 /// 2: one of them does not hold; 1: it could not be measured. Needs root, Debian's iproute2 and nftables, and below the
 /// temporary folder (TMPDIR) five times the size. Measure on a machine that does nothing else.
 #[derive(Parser)]
@@ -123,8 +123,8 @@ fn measure(arguments: &Arguments) -> Result<bool> {
 
 async fn all(runs: usize, loopback: &Loopback, report: &Mutex<Report>) -> Result<()> {
     let bar = ProgressBar::new(runs as u64);
-    for _ in 0..runs {
-        let measured = loopback.run().await?;
+    for turn in 0..runs {
+        let measured = loopback.run(turn).await?;
         report.lock().add(measured);
         bar.inc(1);
     }

@@ -26,6 +26,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 /// Registrations under way at once.
 const JOINING: usize = 32;
 const CHUNK_BYTES: u64 = 4 << 20;
+/// By what part the slowest node takes longer than the quickest: tasks that end one by one wake the planner one by one.
+const STAGGER: f64 = 0.25;
 /// Until the job is complete; far beyond what is worth a number.
 const PATIENCE: Duration = Duration::from_secs(600);
 /// Until all simulated nodes have taken note that they are to stop.
@@ -44,7 +46,7 @@ pub struct Plan {
     pub chunks: u64,
     /// How long nothing is asked for.
     pub idle: Duration,
-    /// How long a node works at its task.
+    /// How long the quickest node works at its task.
     pub task: Duration,
 }
 
@@ -57,7 +59,9 @@ pub struct Measured {
     pub idle: Option<Phase>,
     /// From the job's POST until it was complete.
     pub job: Option<Phase>,
-    /// Entries of the log meanwhile.
+    /// While nothing was asked for afterwards, with the model on every node.
+    pub idle_after: Option<Phase>,
+    /// Entries of the log during the job.
     pub entries: u64,
     /// Peak resident memory of the leader, of all that.
     pub leader_peak_bytes: u64,
@@ -148,7 +152,7 @@ struct Fleet {
     nodes: TaskTracker,
 }
 
-/// Registers the nodes, lets them be, and gives them a job.
+/// Registers the nodes, lets them be, gives them a job, and lets them be again.
 async fn phases(
     plan: Plan,
     cluster: &mut Cluster,
@@ -181,6 +185,11 @@ async fn phases(
         .buffer_unordered(JOINING);
     while let Some(joined) = joining.next().await {
         let (id, session) = joined?;
+        let later = STAGGER * fleet.nodes.len() as f64 / plan.nodes as f64;
+        let work = Work {
+            takes: plan.task.mul_f64(1.0 + later),
+            ..work
+        };
         let (counts, stop, failed) = (Arc::clone(counts), fleet.stop.clone(), failed.clone());
         fleet.nodes.spawn(async move {
             let node = Node {
@@ -200,9 +209,12 @@ async fn phases(
 
     let pid = cluster.masters[leader].pid().context("the leader is gone")?;
     progress("nothing is asked for");
-    let look = Look::now(pid, counts)?;
-    tokio::time::sleep(plan.idle).await;
-    let idle = look.since(pid, counts)?;
+    let rest = || async {
+        let look = Look::now(pid, counts)?;
+        tokio::time::sleep(plan.idle).await;
+        look.since(pid, counts)
+    };
+    let idle = rest().await?;
     measured(&|m| m.idle = Some(idle.clone()));
 
     progress("one job with all nodes");
@@ -225,6 +237,10 @@ async fn phases(
         m.entries = entries;
         m.leader_peak_bytes = peak_bytes;
     });
+
+    progress("nothing is asked for of nodes that hold the model");
+    let idle = rest().await?;
+    measured(&|m| m.idle_after = Some(idle.clone()));
     Ok(())
 }
 

@@ -56,7 +56,8 @@ impl Report {
         if let Some(fleet) = &self.fleet {
             let per_target = fleet.entries as f64 / self.fleet_plan.nodes as f64;
             let (before, after) = fleet.terms;
-            let idle_cores = fleet.idle.as_ref().map_or(0.0, |idle| idle.leader_cores);
+            let idle = fleet.idle.iter().chain(&fleet.idle_after);
+            let idle_cores = idle.map(|idle| idle.leader_cores).fold(0.0, f64::max);
             if let Some(why) = &fleet.ended {
                 broken.push(format!("a node's session ended before its time: {why}"));
             }
@@ -118,7 +119,7 @@ impl Report {
             let plan = self.fleet_plan;
             let _ = writeln!(
                 text,
-                "\n{} nodes registered in {:.1} s. The job: {} targets x {} chunks, each at work for {} s.",
+                "\n{} nodes registered in {:.1} s. The job: {} targets x {} chunks, each at work for {} s or more.",
                 plan.nodes,
                 fleet.joined_s,
                 plan.nodes,
@@ -136,7 +137,11 @@ impl Report {
                 "p99 ms",
                 "max ms",
             ]);
-            for (name, phase) in [("idle", &fleet.idle), ("job", &fleet.job)] {
+            for (name, phase) in [
+                ("idle", &fleet.idle),
+                ("job", &fleet.job),
+                ("idle after it", &fleet.idle_after),
+            ] {
                 let Some(phase) = phase else { continue };
                 let [p50, p99, max] = phase.heartbeat_ms;
                 rows.add_row(vec![
@@ -211,6 +216,7 @@ impl Report {
                 "joined_s": fleet.joined_s,
                 "idle": fleet.idle.as_ref().map(phase),
                 "job": fleet.job.as_ref().map(phase),
+                "idle_after": fleet.idle_after.as_ref().map(phase),
                 "log_entries": fleet.entries,
                 "leader_peak_bytes": fleet.leader_peak_bytes,
                 "terms": [fleet.terms.0, fleet.terms.1],
@@ -268,7 +274,7 @@ mod tests {
         report.fleet = Some(fleet.clone());
         assert!(report.broken().is_empty(), "{:?}", report.broken());
         fleet.entries = 201;
-        fleet.idle = Some(idle(0.21));
+        fleet.idle_after = Some(idle(0.21));
         fleet.ended = Some("node 1".into());
         fleet.terms = (1, 2);
         report.fleet = Some(fleet);

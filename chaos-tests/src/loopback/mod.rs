@@ -113,8 +113,9 @@ impl Loopback {
         })
     }
 
-    /// The floor, the product and whoever else, one after the other, on a testbed of their own.
-    pub async fn run(&self) -> Result<Measured> {
+    /// The floor, the product and whoever else, one after the other, on a testbed of their own. With each `turn` another
+    /// one is first: who comes later finds other caches.
+    pub async fn run(&self, turn: usize) -> Result<Measured> {
         let size = self.setup.size_bytes;
         // One for each size of chunks, and the floor's.
         let copies = self.setup.chunks.len() as u64 + 1;
@@ -131,16 +132,23 @@ impl Loopback {
         let patience = PATIENCE_PER_GIB * gib + SPARE;
         let mut measured = Measured::new();
         let file = self.folder.join(MODEL);
-        let floor = tokio::time::timeout(patience, floor::transfer(&bed, &self.setup, &file));
-        measured.insert(Side::Floor, floor.await.context("the floor does not end")??);
-        for chunk_bytes in self.setup.chunks.iter().copied() {
-            let product = tokio::time::timeout(patience, self.product(&mut bed, chunk_bytes, patience)).await;
-            let product = product.with_context(|| format!("no end\n{}", bed.cluster.log_tails()))??;
-            measured.insert(Side::Product { chunk_bytes }, product);
-        }
-        if let Some(python) = &self.store {
-            let got = tokio::time::timeout(patience, store::get(&bed, python, size));
-            measured.insert(Side::Store, got.await.context("Mooncake Store does not end")??);
+        let mut sides = Side::all(&self.setup, self.store.is_some());
+        let first = turn % sides.len();
+        sides.rotate_left(first);
+        for side in sides {
+            let transfer = async {
+                match side {
+                    Side::Floor => floor::transfer(&bed, &self.setup, &file).await,
+                    Side::Product { chunk_bytes } => self.product(&mut bed, chunk_bytes, patience).await,
+                    Side::Store => {
+                        store::get(&bed, self.store.as_ref().expect("else it is no side"), size).await
+                    }
+                }
+            };
+            let sample = tokio::time::timeout(patience, transfer).await;
+            let sample = sample
+                .with_context(|| format!("{} does not end\n{}", side.name(), bed.cluster.log_tails()))??;
+            measured.insert(side, sample);
         }
         bed.finish();
         Ok(measured)

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 const CPU: f64 = 1.5;
 /// Throughput of the product by that of the floor.
 const THROUGHPUT: f64 = 0.8;
+/// Resident memory of the product's receiver, whatever the sizes of model and chunks: four times its budget for blocks.
+const RSS_MIB: u64 = 256;
 const GIB: f64 = (1u64 << 30) as f64;
 
 /// Who takes the file in.
@@ -27,6 +29,15 @@ pub enum Side {
 }
 
 impl Side {
+    pub(super) fn all(setup: &Setup, with_store: bool) -> Vec<Self> {
+        let products = setup
+            .chunks
+            .iter()
+            .map(|&chunk_bytes| Self::Product { chunk_bytes });
+        let all = std::iter::once(Self::Floor).chain(products);
+        all.chain(with_store.then_some(Self::Store)).collect()
+    }
+
     fn tool(self) -> &'static str {
         match self {
             Self::Floor => "floor",
@@ -42,7 +53,7 @@ impl Side {
         }
     }
 
-    fn name(self) -> String {
+    pub(super) fn name(self) -> String {
         match self.chunk_bytes() {
             Some(bytes) => format!("{}, chunks of {}", self.tool(), size_text(bytes)),
             None => self.tool().to_owned(),
@@ -83,14 +94,14 @@ impl Report {
     }
 
     fn products(&self) -> impl Iterator<Item = Side> {
-        let chunks = self.setup.chunks.iter();
-        chunks.map(|&chunk_bytes| Side::Product { chunk_bytes })
+        self.sides()
+            .into_iter()
+            .filter(|side| side.chunk_bytes().is_some())
     }
 
     fn sides(&self) -> Vec<Side> {
         let store = self.measured.iter().any(|m| m.contains_key(&Side::Store));
-        let all = std::iter::once(Side::Floor).chain(self.products());
-        all.chain(store.then_some(Side::Store)).collect()
+        Side::all(&self.setup, store)
     }
 
     fn median(&self, side: Side, of: impl Fn(&Sample) -> f64) -> Option<f64> {
@@ -117,6 +128,13 @@ impl Report {
                 continue;
             };
             let name = side.name();
+            let samples = self.measured.iter().filter_map(|m| m.get(&side));
+            let rss_mib = samples.map(|s| s.peak_rss_bytes >> 20).max().unwrap_or(0);
+            if rss_mib > RSS_MIB {
+                broken.push(format!(
+                    "{name}: the receiver had {rss_mib} MiB resident, at most {RSS_MIB} is wanted"
+                ));
+            }
             if cpu > CPU {
                 broken.push(format!(
                     "{name}: the receiver's CPU is {cpu:.2} times the floor's, at most {CPU} is wanted"
@@ -310,6 +328,11 @@ mod tests {
         assert_eq!(lines[6]["cpu_ratio"], 1.4);
         assert_eq!(lines[6]["cpu_ratio_to_store"], Value::Null);
         assert_eq!(report(&[outlier]).broken().len(), 2);
+        let whole_chunk = Sample {
+            peak_rss_bytes: 1 << 30,
+            ..good.1
+        };
+        assert!(report(&[(good.0, whole_chunk)]).broken()[0].contains("1024 MiB resident"));
         assert_eq!(report(&[]).broken().len(), 0);
         assert!(report(&[]).text().contains("0 of 5"));
     }

@@ -29,8 +29,10 @@ def main():
     if code != 0:
         fail("setup", code)
     memory = mmap.mmap(-1, size)
-    if role == "seed":
-        memory.write(b"\x5a" * size)
+    # The receiver's too: its pages are to be there before the clock starts.
+    filling = (b"\x5a" if role == "seed" else b"\x00") * MIB
+    for at in range(0, size, MIB):
+        memory.write(filling[: size - at])
     start = ctypes.addressof(ctypes.c_char.from_buffer(memory))
     code = store.register_buffer(start, size)
     if code != 0:

@@ -19,7 +19,7 @@ use std::{
 #[derive(Debug, Parser)]
 #[command(name = "simulate_broadcast")]
 struct Cli {
-    /// Run only these of the built-in scenarios (their names, or the beginnings of them).
+    /// Run only these of the built-in scenarios (their names, or the first words of them: `nodes`).
     #[arg(long, value_delimiter = ',', conflicts_with = "nodes")]
     scenario: Vec<String>,
     /// Followers of a scenario of your own, which the flags below describe.
@@ -129,7 +129,11 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
         }],
         None => {
             let wanted = |n: &Named| {
-                cli.scenario.is_empty() || cli.scenario.iter().any(|w| n.name.starts_with(w.as_str()))
+                cli.scenario.is_empty()
+                    || cli
+                        .scenario
+                        .iter()
+                        .any(|w| n.name == w || n.name.starts_with(&format!("{w}-")))
             };
             named().into_iter().filter(wanted).collect()
         }

@@ -81,10 +81,12 @@ pub fn spread(s: &mut Scenario, count: usize, mut change: impl FnMut(&mut NodeSp
     let is_plain = |n: &NodeSpec| {
         n.counts && !n.corrupts && n.joins_us == 0 && n.dies_us.is_none() && n.frozen_us.is_none()
     };
-    let plain: Vec<usize> = (1..s.nodes.len()).filter(|i| is_plain(&s.nodes[*i])).collect();
-    for i in 0..count.min(plain.len()) {
-        // An odd step, so that every rack gets its part.
-        change(&mut s.nodes[plain[(i * plain.len() / count + i) % plain.len()]]);
+    let mut plain: Vec<usize> = (1..s.nodes.len()).filter(|i| is_plain(&s.nodes[*i])).collect();
+    // Rack by rack, so that each gets its part.
+    plain.sort_by_key(|i| s.nodes[*i].rack);
+    let count = count.min(plain.len());
+    for i in 0..count {
+        change(&mut s.nodes[plain[i * plain.len() / count]]);
     }
 }
 
