@@ -10,12 +10,13 @@
 //! - Who is far behind its relays, and gets all from them that it can take in, leaves first copies to others.
 //! - A block that the rack has is not asked of another rack. One that it has not is brought in by one of its
 //!   gateways (those of its members that have peers elsewhere; by rendezvous hashing again), unless it is a first
-//!   copy, which whoever gets it brings in.
+//!   copy, which whoever gets it brings in: where all know the seed, it may cross to another rack and back.
 //! - Rarest first, ties in an order of this node's own, so that nodes differ.
 //! - Each peer has a window of outstanding requests which follows the bandwidth-delay product; it is one block
 //!   until a block of that peer was verified.
 //! - A seed that has no first copies left helps out where relays alone were seen to bring clearly less than this node can
-//!   take in (less than 0.4 of it): who copies beside slow ones is not slowed down by them for long.
+//!   take in (less than 0.4 of it): who copies beside slow ones is not slowed down by them for long. Then peers in other
+//!   racks that are well ahead help out too, so that a slow gateway does not hold up its rack.
 //! - Starved (nothing to ask by these rules although somebody has what is missing, and little outstanding, for
 //!   [`choice::STARVED_US`]): whoever has it is asked, seed or not, near or far, whosever share it is.
 //! - Endgame: when everything missing is asked for, the last blocks are asked of a second, idle peer if the
@@ -61,6 +62,8 @@ struct Asked {
     /// How many were outstanding at the peer before.
     depth: usize,
     canceled: bool,
+    /// It was asked for to help relays out: what it brings is not theirs.
+    helps: bool,
 }
 
 #[derive(Debug)]
@@ -390,10 +393,19 @@ impl Chooser {
 
     /// A block arrived from `peer`, in answer to a request.
     pub fn delivered(&mut self, peer: PeerIndex, block: u32, bytes: u64, now_us: u64) -> Delivery {
+        let (helps, was_measured) = self.peers.get(&peer).map_or((false, false), |p| {
+            (
+                p.asked.get(&block).is_some_and(|a| a.helps),
+                p.pace.rate().is_some(),
+            )
+        });
         self.answered(peer, block, Some(bytes), now_us);
         self.delivered_us = now_us;
         if let Some(p) = self.peers.get(&peer) {
-            self.intake.delivered(bytes, !p.traits.seed, now_us);
+            self.intake.delivered(bytes, !p.traits.seed && !helps, now_us);
+            if let Some(rate) = p.pace.rate().filter(|_| p.traits.seed && !was_measured) {
+                self.intake.probed(rate);
+            }
         }
         if self.have.get(block) || self.verifying.get(block) {
             return Delivery {

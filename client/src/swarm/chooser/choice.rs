@@ -31,8 +31,10 @@ type Score = (bool, u16, u64);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     Strict,
-    /// Seeds that have no first copies to give are asked for what relays have; far ones, as always, for what nobody in this
-    /// rack has.
+    /// Seeds that have no first copies to give are asked for what relays have, to learn their rate; far ones, as always, for
+    /// what nobody in this rack has.
+    Probing,
+    /// Such seeds, and far relays that are well ahead, are asked whatever this rack has and whosever import it is.
     Relieved,
     Starved,
 }
@@ -43,12 +45,14 @@ impl Chooser {
         if self.missing() == 0 {
             return None;
         }
+        let mut helps = false;
         let pick = if self.wanted.ones() == 0 {
             self.endgame(now_us)
         } else if let Some(pick) = self.choose(now_us, Mode::Strict) {
             self.starved_since_us = None;
             Some(pick)
         } else if let Some(pick) = self.relieved(now_us) {
+            helps = true;
             Some(pick)
         } else {
             self.starved(now_us)
@@ -65,6 +69,7 @@ impl Chooser {
                     at_us: now_us,
                     depth,
                     canceled: false,
+                    helps,
                 },
             );
             match self.asked.get_mut(&pick.block) {
@@ -77,14 +82,19 @@ impl Chooser {
     }
 
     /// All that relays can be asked for they are asked for. If that is less than this node can take in, and a seed has
-    /// nothing left that only it has, then the seed may as well send what slow relays would be long about.
+    /// nothing left that only it has, then the seed may as well send what slow relays would be long about; and
+    /// another rack what a slow gateway would.
     fn relieved(&mut self, now_us: u64) -> Option<Pick> {
         // What this node can take in may be more than its relays ever showed: a seed that had no first copies for it is
         // tried, until its rate is known.
-        let untried = |p: &Peer| p.traits.seed && !p.pace.is_measured();
-        let allowed =
-            self.intake.needs_relief() || (self.intake.relays_suffice() && self.peers.values().any(untried));
-        allowed.then(|| self.choose(now_us, Mode::Relieved)).flatten()
+        let untried = |p: &Peer| p.traits.seed && p.pace.rate().is_none();
+        if self.intake.needs_relief() {
+            self.choose(now_us, Mode::Relieved)
+        } else if self.intake.relays_suffice() && self.peers.values().any(untried) {
+            self.choose(now_us, Mode::Probing)
+        } else {
+            None
+        }
     }
 
     /// By the rules there is nothing to ask for.
@@ -111,9 +121,14 @@ impl Chooser {
             self.fresh.clear(block);
         }
         let leaves_seeds = mode == Mode::Strict && self.is_behind();
+        let well_ahead = (self.have.ones() + BEHIND_LEAST).min(self.have.len());
         let is_open = |p: &Peer| match mode {
             Mode::Strict => !(leaves_seeds && p.traits.seed),
-            Mode::Relieved => p.traits.seed,
+            Mode::Probing => p.traits.seed,
+            // Where all wait for a source that has slowed down nobody is ahead, and nothing needs to cross twice.
+            Mode::Relieved => {
+                (p.traits.seed && p.traits.near) || (!p.traits.near && p.has.ones() >= well_ahead)
+            }
             Mode::Starved => true,
         };
         // The best peer mostly has something: the order of the others is not worth a list.
@@ -150,12 +165,12 @@ impl Chooser {
         // What this node brings in, from a seed or from another rack, is what others wait for. In need, those come
         // last.
         let class = match (mode, p.traits.seed, p.traits.near) {
-            (Mode::Strict | Mode::Relieved, true, _) => 0,
-            (Mode::Strict | Mode::Relieved, false, false) => 1,
-            (Mode::Strict | Mode::Relieved, false, true) => 2,
             (Mode::Starved, false, true) => 3,
             (Mode::Starved, false, false) => 4,
             (Mode::Starved, true, _) => 5,
+            (_, true, _) => 0,
+            (_, false, false) => 1,
+            (_, false, true) => 2,
         };
         let load = p.asked.len() as u32 * 1024 / p.pace.window();
         (class, load, weight(self.node, peer))
@@ -186,7 +201,9 @@ impl Chooser {
         let p = &self.peers[&peer];
         let strict = mode == Mode::Strict;
         let only_here = |block: u32| self.holders[block as usize].relays == 0;
-        if mode == Mode::Relieved && p.asked.keys().any(|block| only_here(*block)) {
+        let seed_helps = p.traits.seed && matches!(mode, Mode::Probing | Mode::Relieved);
+        let spares_spine = !p.traits.near && mode != Mode::Relieved;
+        if seed_helps && p.asked.keys().any(|block| only_here(*block)) {
             return None;
         }
         let words = self.wanted.words();
@@ -203,13 +220,13 @@ impl Chooser {
                 let block = w as u32 * 64 + bit;
                 let holders = self.holders[block as usize];
                 let first = holders.relays == 0;
-                if mode == Mode::Relieved && first {
+                if seed_helps && first {
                     return None;
                 }
                 if mode != Mode::Starved {
                     let elsewhere = strict && p.traits.seed && !first;
-                    let nearer = !p.traits.near && holders.near > 0;
-                    let not_my_import = !p.traits.near && !first && !self.imports.owns(block);
+                    let nearer = spares_spine && holders.near > 0;
+                    let not_my_import = spares_spine && !first && !self.imports.owns(block);
                     let anothers = p.traits.seed && self.fresh.get(block) && !self.shares.owns(block);
                     if elsewhere || nearer || not_my_import || anothers {
                         continue;

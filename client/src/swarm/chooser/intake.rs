@@ -15,6 +15,8 @@ const SHORT_US: u64 = 1_000_000;
 /// alone again, for nothing else tells whether they still fall short.
 const RELIEF_US: u64 = 1_000_000;
 const RELIEF_MAX_US: u64 = 16_000_000;
+/// Blocks of a seed that may all come within a small part of a span, so that no span shows its rate.
+const FEW_BLOCKS: u32 = 32;
 
 /// See the module.
 #[derive(Debug)]
@@ -25,6 +27,9 @@ pub(super) struct Intake {
     /// Bytes per microsecond: the most of any span, and what relays brought in the last one.
     most: f64,
     relayed: f64,
+    /// A seed's rate by its first blocks, until relays were compared with it; and how many blocks were not relays'.
+    probed: Option<f64>,
+    unrelayed: u32,
     /// For how long relays were alone and did not suffice.
     short_us: u64,
     /// For how long a seed helps out yet, and for how long it will the next time.
@@ -40,6 +45,8 @@ impl Default for Intake {
             relayed_bytes: 0,
             most: 0.0,
             relayed: 0.0,
+            probed: None,
+            unrelayed: 0,
             short_us: 0,
             relief_us: 0,
             next_relief_us: RELIEF_US,
@@ -48,7 +55,7 @@ impl Default for Intake {
 }
 
 impl Intake {
-    /// A block came, from a relay or from a seed.
+    /// A block came, from a relay, or from a seed or whoever else helps out.
     pub(super) fn delivered(&mut self, bytes: u64, relay: bool, now_us: u64) {
         let span_us = now_us.saturating_sub(self.from_us);
         if span_us >= SPAN_US {
@@ -59,13 +66,24 @@ impl Intake {
             (self.from_us, self.bytes, self.relayed_bytes) = (now_us, 0, 0);
         }
         self.bytes += bytes;
+        self.unrelayed = self.unrelayed.saturating_add(u32::from(!relay));
         self.relayed_bytes += if relay { bytes } else { 0 };
+    }
+
+    /// The first blocks of a seed came at `rate` bytes per microsecond. If no more than a few follow, and relays bring far less,
+    /// it helps out once, which shows what this node can take in.
+    pub(super) fn probed(&mut self, rate: f64) {
+        self.probed = Some(rate);
     }
 
     /// After a span. One in which seeds sent says nothing about relays: what seeds send takes its part of the link.
     fn judge(&mut self, relays_alone: bool, span_us: u64) {
         if !relays_alone {
             self.relief_us = self.relief_us.saturating_sub(span_us);
+        } else if self.unrelayed <= FEW_BLOCKS
+            && self.probed.take().is_some_and(|rate| self.relayed < SHORT * rate)
+        {
+            self.relief_us = RELIEF_US;
         } else if self.relayed >= SHORT * self.most {
             (self.short_us, self.relief_us, self.next_relief_us) = (0, 0, RELIEF_US);
         } else if self.relief_us == 0 {

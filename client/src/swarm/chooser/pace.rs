@@ -75,9 +75,9 @@ impl Pace {
         self.window
     }
 
-    /// Whether enough came to say at what rate.
-    pub(super) fn is_measured(&self) -> bool {
-        self.rate > 0.0
+    /// Bytes per microsecond, once enough came to say.
+    pub(super) fn rate(&self) -> Option<f64> {
+        (self.rate > 0.0).then_some(self.rate)
     }
 
     /// Time from request to block without a queue of our own making, if any block came.

@@ -111,6 +111,16 @@ fn a_rack_gets_its_content_brought_in_once() {
 }
 
 #[test]
+fn a_gateway_with_a_slow_uplink_does_not_hold_up_its_rack() {
+    let mut s = shaped(16).in_racks(2);
+    // An eighth of what its rack gets is its to bring in: passing that on would take it 12 times the bound.
+    s.nodes[3].up_bytes_per_s /= 100.0;
+    s.nodes[3].counts = false;
+    let r = run(&s);
+    assert!(r.ratio() <= 1.6, "{r:?}");
+}
+
+#[test]
 fn the_dead_do_not_stop_the_rest() {
     let mut s = many(120);
     for i in 0..6 {

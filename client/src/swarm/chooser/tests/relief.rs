@@ -54,12 +54,14 @@ fn fetch(blocks: u32, peers: &[(std::ops::Range<u32>, u64)], down_us: u64) -> Fe
 fn an_idle_seed_helps_out_beside_a_slow_relay() {
     const BLOCKS: u32 = 4000;
     let alone = u64::from(BLOCKS) * 2_000;
-    // The relay has nearly all, or all but one; from it alone it would take a hundred times as long, or a thousand, and then
+    // The relay has nearly all, or all but one; from it alone it would take ten times as long, a hundred, or a thousand, and then
     // it takes longer to see that it is slow.
     for (relayed, takes_us, times) in [
         (BLOCKS * 9 / 10, 200_000, 3),
         (BLOCKS * 9 / 10, 2_000_000, 5),
         (BLOCKS - 1, 200_000, 3),
+        (BLOCKS - 1, 20_000, 3),
+        (BLOCKS - 8, 20_000, 3),
     ] {
         let fetched = fetch(BLOCKS, &[(0..BLOCKS, 2_000), (0..relayed, takes_us)], 0);
         assert!(
@@ -72,7 +74,7 @@ fn an_idle_seed_helps_out_beside_a_slow_relay() {
 
 /// What it sends crosses from rack to rack: so does what a far relay sends, but not what a near one does.
 #[test]
-fn a_far_seed_helps_out_beside_far_relays_only() {
+fn a_far_seed_is_probed_beside_far_relays_only() {
     for near_relay in [true, false] {
         let far = |peer, seed| PeerTraits {
             near: false,
