@@ -172,7 +172,7 @@ impl Node {
             ..swarm_config(settings.max_uploads)
         };
         memory::warm(source::limits::MAX_BUFFERS + swarm_config.max_received);
-        let swarm = Swarm::with_rdma(store.clone(), hello.clone(), swarm_config, rdma.clone());
+        let swarm = Swarm::new(store.clone(), hello.clone(), swarm_config, rdma.clone());
         let (server, server_stop) = (swarm.clone(), stop.clone());
         vital.spawn(async move {
             server.serve(data, server_stop).await;

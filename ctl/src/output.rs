@@ -8,7 +8,7 @@ use mooncake_proto::api::{
     ClusterStatus, JobList, JobSnapshot, JobStatus, MembershipAnswer, ModelList, NodeList, NodeStatus,
     PlacementState,
 };
-use mooncake_proto::backup::BackupInfo;
+use mooncake_proto::{backup::BackupInfo, transport::RDMA};
 use serde::Serialize;
 use std::{
     collections::BTreeMap,
@@ -296,21 +296,26 @@ pub fn node_list(list: &NodeList) -> String {
 /// Nodes that are named one by one where several have the same problem.
 const MAX_NAMED: usize = 3;
 
-/// What keeps nodes from using a transport that they should, below the table: each once, for a fleet often has it everywhere.
+/// What is the matter with nodes' RDMA, below the table: each once, for a fleet often has it everywhere.
 fn transport_problems(list: &NodeList) -> String {
-    let mut whose = BTreeMap::<&str, Vec<&str>>::new();
+    let mut whose = BTreeMap::<(bool, &str), Vec<&str>>::new();
     for node in &list.nodes {
+        let works = node.transports.iter().any(|t| t == RDMA);
         for problem in &node.transport_problems {
-            whose.entry(problem).or_default().push(node.node_id.as_str());
+            whose
+                .entry((works, problem))
+                .or_default()
+                .push(node.node_id.as_str());
         }
     }
-    let lines = whose.into_iter().map(|(problem, nodes)| {
+    let lines = whose.into_iter().map(|((works, problem), nodes)| {
         let more = match nodes.len().saturating_sub(MAX_NAMED) {
             0 => String::new(),
             n => format!(" and {n} more"),
         };
         let named = nodes[..nodes.len().min(MAX_NAMED)].join(", ");
-        format!("\n{named}{more}: no RDMA: {problem}\n")
+        let verdict = if works { "RDMA works, but" } else { "no RDMA:" };
+        format!("\n{named}{more}: {verdict} {problem}\n")
     });
     lines.collect()
 }
@@ -450,11 +455,14 @@ mod tests {
         };
         let mut nodes: Vec<_> = (1..=5).map(|n| node(n, Some("too little; raise it"))).collect();
         nodes.extend([node(6, Some("it is down; pull it up")), node(7, None)]);
+        nodes.push(node(8, Some("its MTU is small; raise it")));
+        nodes[7]["transports"] = serde_json::json!(["tcp", "rdma"]);
         let list = serde_json::from_value(serde_json::json!({ "nodes": nodes })).unwrap();
         let said = node_list(&list);
         for line in [
             "\nn1:25001, n2:25001, n3:25001 and 2 more: no RDMA: too little; raise it\n",
             "\nn6:25001: no RDMA: it is down; pull it up\n",
+            "\nn8:25001: RDMA works, but its MTU is small; raise it\n",
         ] {
             assert!(said.contains(line), "{said}");
         }

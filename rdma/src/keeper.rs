@@ -13,6 +13,7 @@ use crate::{
     preflight::{self, Facts},
     reader::Asking,
     server::Answering,
+    slab::Slab,
 };
 use std::{
     collections::BTreeMap,
@@ -22,20 +23,23 @@ use std::{
     },
     time::{Duration, Instant},
 };
+use tokio::sync::OwnedSemaphorePermit;
 
 /// How often the list of devices is read.
 pub const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node's start waits for the first look. Cards answer within milliseconds.
-pub(crate) const FIRST_LOOK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a look may be overdue, the first one too, before the drivers count as hanging. Cards answer within milliseconds.
+pub(crate) const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Every so many looks at a port, its addresses are read too: they are up to 256 calls.
 const SCANS_PER_GID_LOOK: u32 = 10;
 /// Looks without anything lent after which idle registered memory is given back.
 const SCANS_UNTIL_TRIM: u32 = 60;
 
-/// An end of a connection that is used no more.
+/// What is used no more: an end of a connection, or memory of a device that is gone.
 pub(crate) enum Remains {
     Asking(Asking, Arc<Device>),
     Answering(Answering),
+    /// With its part of the pool's bound, which is not free while it is registered.
+    Slab(Slab, OwnedSemaphorePermit),
 }
 
 impl Remains {
@@ -46,11 +50,12 @@ impl Remains {
                 drop(device);
             }
             Self::Answering(answering) => answering.bury(),
+            Self::Slab(slab, permit) => drop((slab, permit)),
         }
     }
 }
 
-/// Where the ends of connections go. Bounded by the connections that there are.
+/// Where [`Remains`] go. Bounded by the connections and slabs that there are: no new ones are made while the thread hangs.
 #[derive(Clone, Debug)]
 pub(crate) struct Graveyard(mpsc::Sender<Remains>);
 
@@ -73,9 +78,7 @@ pub(crate) fn channel() -> (Graveyard, Inbox) {
 
 /// Starts the thread, which ends when nobody else has `rdma`, and waits for its first look; whether it came in time.
 pub(crate) fn start(rdma: &Arc<Rdma>, inbox: Inbox) -> std::io::Result<bool> {
-    start_with(rdma, inbox, FIRST_LOOK_TIMEOUT, |rdma, scanner| {
-        scanner.scan(rdma)
-    })
+    start_with(rdma, inbox, LOOK_TIMEOUT, |rdma, scanner| scanner.scan(rdma))
 }
 
 fn start_with(

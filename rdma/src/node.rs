@@ -18,7 +18,7 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 use tokio::sync::watch;
 
@@ -77,6 +77,8 @@ pub struct Rdma {
     receiving: Arc<Pool>,
     /// Short sections.
     ways: Mutex<Vec<OpenWay>>,
+    /// When the keeper last said which there are. Short sections.
+    looked: Mutex<Instant>,
     report: watch::Sender<Arc<Report>>,
     /// Which way the next connection takes: in turn.
     next: AtomicUsize,
@@ -92,7 +94,7 @@ impl std::fmt::Debug for Rdma {
 }
 
 impl Rdma {
-    /// Looks at the devices, once before this returns unless a driver takes longer than [`keeper::FIRST_LOOK_TIMEOUT`], and
+    /// Looks at the devices, once before this returns unless a driver takes longer than [`keeper::LOOK_TIMEOUT`], and
     /// follows them from then on. That there is none is not an error: one may come. Blocks.
     pub fn start(config: Config) -> std::io::Result<Arc<Self>> {
         Self::start_on(&KERNEL, config)
@@ -103,16 +105,17 @@ impl Rdma {
         let half = config.memory_bytes / 2;
         let rdma = Arc::new(Self {
             host,
-            serving: Pool::new(Purpose::Serve, half),
-            receiving: Pool::new(Purpose::Receive, half),
+            serving: Pool::new(Purpose::Serve, half, graveyard.clone()),
+            receiving: Pool::new(Purpose::Receive, half, graveyard.clone()),
             ways: Mutex::default(),
+            looked: Mutex::new(Instant::now()),
             report: watch::Sender::default(),
             next: AtomicUsize::new(0),
             config,
             graveyard,
         });
         if !keeper::start(&rdma, inbox)? {
-            rdma.not_looked_at(keeper::FIRST_LOOK_TIMEOUT);
+            rdma.notice_hang();
         }
         Ok(rdma)
     }
@@ -152,7 +155,13 @@ impl Rdma {
         (self.serving.max_bytes() / 4).max(crate::pool::MAX_SLAB_BYTES)
     }
 
+    /// Why no connection can be made now, if none can. Does not block, whatever the drivers do.
+    pub fn check(&self) -> Result<(), SetUpError> {
+        self.ways().map(drop)
+    }
+
     fn ways(&self) -> Result<Vec<OpenWay>, SetUpError> {
+        self.notice_hang();
         let ways = self.ways.lock();
         let alive = ways.iter().filter(|(d, _)| !d.gone().is_cancelled());
         let ways: Vec<_> = alive.cloned().collect();
@@ -207,18 +216,20 @@ impl Rdma {
         }
     }
 
-    /// Says so, unless the look has ended meanwhile.
-    fn not_looked_at(&self, waited: Duration) {
-        self.report.send_if_modified(|report| {
-            let is_first = **report == Report::default();
-            if is_first {
-                *report = Arc::new(Report::unanswered(waited));
-            }
-            is_first
-        });
+    /// While the keeper hangs in a driver nobody would end a connection or see a device go: there is no way until its next look.
+    fn notice_hang(&self) {
+        let looked = self.looked.lock();
+        if looked.elapsed() >= keeper::LOOK_TIMEOUT {
+            self.publish(Vec::new(), Report::unanswered(keeper::LOOK_TIMEOUT));
+        }
     }
 
     pub(crate) fn set_ways(&self, ways: Vec<OpenWay>, report: Report) {
+        *self.looked.lock() = Instant::now();
+        self.publish(ways, report);
+    }
+
+    fn publish(&self, ways: Vec<OpenWay>, report: Report) {
         *self.ways.lock() = ways;
         self.report.send_if_modified(|last| {
             let is_news = **last != report;

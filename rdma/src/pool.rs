@@ -6,6 +6,7 @@
 
 use crate::{
     device::{Device, DeviceError},
+    keeper::{Graveyard, Remains},
     ledger::{Ledger, Lent},
     slab::{Purpose, Slab},
 };
@@ -43,6 +44,7 @@ pub struct Pool {
     units: Arc<Semaphore>,
     /// Short sections: no call into the kernel.
     ledger: Mutex<Ledger<Group, Slab>>,
+    graveyard: Graveyard,
 }
 
 impl fmt::Debug for Pool {
@@ -57,13 +59,14 @@ impl fmt::Debug for Pool {
 
 impl Pool {
     /// At most `max_bytes`, but two of the largest slabs at least: one is filled while the other is read.
-    pub fn new(purpose: Purpose, max_bytes: usize) -> Arc<Self> {
+    pub(crate) fn new(purpose: Purpose, max_bytes: usize, graveyard: Graveyard) -> Arc<Self> {
         let max_bytes = max_bytes.max(2 * MAX_SLAB_BYTES) / MIN_SLAB_BYTES * MIN_SLAB_BYTES;
         Arc::new(Self {
             purpose,
             max_bytes,
             units: Arc::new(Semaphore::new(max_bytes / MIN_SLAB_BYTES)),
             ledger: Mutex::new(Ledger::new(max_bytes)),
+            graveyard,
         })
     }
 
@@ -137,7 +140,7 @@ impl Room {
             Some(slab) => Ok(Lease {
                 slab: Some(slab),
                 pool: self.pool,
-                _permit: self.permit,
+                permit: self.permit,
             }),
             None => Err(self),
         }
@@ -161,7 +164,7 @@ impl Room {
         Ok(Lease {
             slab: Some(slab),
             pool: self.pool,
-            _permit: self.permit,
+            permit: self.permit,
         })
     }
 }
@@ -171,7 +174,7 @@ pub struct Lease {
     slab: Option<Slab>,
     pool: Arc<Pool>,
     // After the slab is back: the next one in turn finds it.
-    _permit: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
 impl fmt::Debug for Lease {
@@ -212,7 +215,14 @@ impl Drop for Lease {
         let keep = !slab.device().gone().is_cancelled();
         let surplus = ledger.give_back(group, size, slab, keep);
         drop(ledger);
-        drop(surplus);
+        // Leases end in async tasks, and the driver of a device that is going may take long over a registration.
+        if let Some(slab) = surplus {
+            let permit = self
+                .permit
+                .split(self.permit.num_permits())
+                .expect("it has as many");
+            self.pool.graveyard.bury(Remains::Slab(slab, permit));
+        }
     }
 }
 
@@ -237,7 +247,7 @@ mod tests {
     /// Rooms without slabs: no device is needed.
     #[tokio::test]
     async fn rooms_are_bounded_and_given_in_turn() {
-        let pool = Pool::new(Purpose::Serve, 0);
+        let pool = Pool::new(Purpose::Serve, 0, crate::keeper::channel().0);
         assert_eq!(pool.max_bytes(), 2 * MAX_SLAB_BYTES, "the least that works");
         let first = pool.room(MAX_SLAB_BYTES).await;
         let small = pool.room(1).await;

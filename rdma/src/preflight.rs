@@ -111,13 +111,12 @@ impl Report {
         }
     }
 
-    /// Why RDMA is not used although it is expected, each with what to do about it; empty if it is, or nobody expects it.
+    /// What keeps RDMA from being used or, where it is used, from being as good as it could be; each with what to do about it.
+    /// Empty where nobody expects it.
     pub fn problems(&self) -> Vec<String> {
-        if self.is_usable() || !self.is_expected {
-            return Vec::new();
-        }
-        let fatal = self.findings.iter().filter(|f| f.fatal);
-        fatal.map(|f| format!("{}; {}", f.problem, f.remedy)).collect()
+        let matters = |f: &&Finding| self.is_expected && (f.fatal || self.is_usable());
+        let findings = self.findings.iter().filter(matters);
+        findings.map(|f| format!("{}; {}", f.problem, f.remedy)).collect()
     }
 }
 
@@ -465,6 +464,7 @@ mod tests {
         for (port, memlock, config, usable, what, words) in cases {
             let report = judged(&[port], memlock, &config);
             assert_eq!(report.is_usable(), usable, "{report}");
+            assert_eq!(report.problems().len(), 1, "the masters hear of it: {report}");
             assert_eq!(report.findings.len(), 1, "{report}");
             assert_eq!(
                 (report.findings[0].what, report.findings[0].fatal),

@@ -16,7 +16,7 @@ use std::{
 
 /// How long the reads that are under way may take to come back once their queue pair has ended: the card only has to
 /// look at each of them.
-pub(crate) const DRAIN_TIME: Duration = Duration::from_secs(1);
+const DRAIN_TIME: Duration = Duration::from_secs(1);
 /// Pause between two looks while it does.
 const DRAIN_PAUSE: Duration = Duration::from_millis(1);
 

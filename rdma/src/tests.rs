@@ -123,16 +123,51 @@ async fn what_has_completed_is_not_waited_for() {
     }
     let error = reader.next().await.unwrap_err();
     assert!(error.to_string().contains("remote access error"), "{error}");
-    let begun = Instant::now();
+    let polls = device.polls();
     drop((reader, server));
     // One slab to serve from, three to receive into.
     until("something is left", || device.objects() == before + 4).await;
-    // Both ends are buried one after the other; whoever waited did it for all of that time.
-    assert!(
-        begun.elapsed() < crate::reader::DRAIN_TIME,
-        "{:?}",
-        begun.elapsed()
-    );
+    assert_eq!(device.polls(), polls);
+}
+
+#[tokio::test]
+async fn memory_that_a_card_may_still_write_is_never_lent_again() {
+    for is_destroyed in [true, false] {
+        let (device, other) = (FakeDevice::new(), FakeDevice::new());
+        let (node, peer) = (device.start(), other.start());
+        let (mut reader, server) = connect(&node, &peer);
+        let at = grant(&peer, &server, 1, 1).await;
+        device.swallow_reads(true);
+        begin(&node, &mut reader, at).await;
+        device.keep_pairs(!is_destroyed);
+        let polls = device.polls();
+        drop(reader);
+        until("it is not buried", || device.polls() > polls).await;
+        // The thread that buries is the one that looks: when it has seen this, it is done with the reader.
+        device.plug(false);
+        until("nobody looks", || !node.report().is_usable()).await;
+        let (_, is_back) = node.receiving().lent();
+        assert_eq!(is_back, is_destroyed);
+    }
+}
+
+/// Ending a registration hangs: on the keeper's thread, not on that of whoever had the memory.
+#[tokio::test]
+async fn no_connection_is_made_while_the_keeper_hangs() {
+    let device = FakeDevice::new();
+    let node = device.start();
+    let (_reader, server) = connect(&node, &node);
+    let lease = node.serving().room(1).await.take(server.device()).unwrap();
+    device.plug(true);
+    server.device().gone().cancelled().await;
+    until("it is not opened anew", || node.offer(0).is_ok()).await;
+    device.stall_memory(true);
+    drop(lease);
+    tokio::time::sleep(crate::keeper::LOOK_TIMEOUT).await;
+    until("connections are still made", || node.check().is_err()).await;
+    assert_eq!(node.report().hindrance(), Some("driver"));
+    device.stall_memory(false);
+    until("it is not used again", || node.offer(0).is_ok()).await;
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ cd "$here/../.."
 SHORT=(job_over_rdma pool_bound device_removed_and_back no_device no_library memlock)
 # In machines of their own kind or by the host, so not by name.
 LONG=("${SHORT[@]}" job_over_tcp jobs_leave_nothing relay tcp_only_peer device_back_in_mid_transfer killed_peer frozen_peer
-    corrupt_bytes wrong_key thousand_connections)
+    corrupt_bytes wrong_key thousand_connections two_devices)
 # With a client that is built to fail.
 FAILING=(client_meets_wrong_key client_meets_damage)
 FIGURES=(bandwidth whole_path)

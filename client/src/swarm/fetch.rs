@@ -38,6 +38,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 const EVENT_QUEUE: usize = 64;
 /// How often stalls, retries and deferred blocks are looked at while something is missing.
 const TICK: Duration = Duration::from_millis(50);
+/// A tick or a write that is so late says that this node itself stands still.
+const OWN_STALL: Duration = Duration::from_secs(3);
 /// How often a fetch that gets nowhere says so in the log.
 pub const REPORT_EVERY: Duration = Duration::from_secs(30);
 
@@ -115,6 +117,8 @@ pub(super) struct Fetch {
     pub(super) seal: Option<Seal>,
     started: Instant,
     last_progress: Instant,
+    /// When the log last said that there is none.
+    last_report: Instant,
     /// Bytes that were asked for and have not been waited for at the node's limit yet; below zero after some that were
     /// waited for and then declined.
     owed: i64,
@@ -154,6 +158,7 @@ impl Fetch {
             seal: None,
             started: Instant::now(),
             last_progress: Instant::now(),
+            last_report: Instant::now(),
             owed: 0,
         }
     }
@@ -199,7 +204,7 @@ impl Fetch {
             // Not only when nothing else is to be done: a peer that never stops talking must not keep those that
             // deliver nothing from being noticed.
             if !self.chooser.whole() && ticked.elapsed() >= TICK {
-                self.tick();
+                self.tick(ticked.elapsed());
                 ticked = Instant::now();
             }
             self.sync_with_store();
@@ -481,7 +486,7 @@ impl Fetch {
                     Err(e @ (WriteError::DigestMismatch { .. } | WriteError::WrongLength { .. })) => {
                         self.chooser.failed(block);
                         let reason = format!("sent bytes that are not what it had announced: {e}");
-                        if !self.excuse(peer, &reason) {
+                        if !self.excuse(peer, &reason) && !self.fall_back(peer, &reason) {
                             self.blame(peer, reason);
                         }
                     }
@@ -515,7 +520,10 @@ impl Fetch {
         }
     }
 
-    fn tick(&mut self) {
+    fn tick(&mut self, since_last: Duration) {
+        // While this process stands still, or its disk takes nothing, nothing is read from anybody: that is not the peers' fault.
+        let disk_works = self.writing == 0 || self.last_progress.elapsed() < OWN_STALL;
+        let was_listening = disk_works && since_last < OWN_STALL;
         let now_us = self.now_us();
         for stall in self.chooser.tick(now_us) {
             for block in &stall.cancel {
@@ -525,8 +533,7 @@ impl Fetch {
                 let (model, node) = (self.artifact.model(), &session.node_id);
                 if stall.drop {
                     tracing::warn!(%model, %node, "a peer delivers nothing; leaving it for now");
-                    // While this node's own disk takes nothing, nothing is read from anybody.
-                    if self.writing == 0 {
+                    if was_listening {
                         let (node_id, reason) = (node.clone(), DELIVERED_NOTHING.to_owned());
                         (self.bad_sources)(BadSource { node_id, reason });
                     }
@@ -552,8 +559,8 @@ impl Fetch {
         self.renew();
         self.dial_due();
         self.list_overdue();
-        if !self.chooser.whole() && self.last_progress.elapsed() >= REPORT_EVERY {
-            self.last_progress = Instant::now();
+        if !self.chooser.whole() && self.last_progress.max(self.last_report).elapsed() >= REPORT_EVERY {
+            self.last_report = Instant::now();
             let errors: Vec<_> = self
                 .listed
                 .iter()
@@ -568,19 +575,6 @@ impl Fetch {
             );
         }
         Ok(())
-    }
-}
-
-impl Fetch {
-    /// Leaves one peer to which there is a connection by RDMA by now: it is dialled anew, and that is the one which it gets.
-    /// What was asked of it is asked again.
-    fn renew(&mut self) {
-        let links = &self.swarm.links;
-        let outdated = self.sessions.iter().find(|(_, s)| links.may_be_better(&s.link));
-        if let Some((&peer, session)) = outdated {
-            tracing::info!(model = %self.artifact.model(), node = %session.node_id, "leaving a connection over TCP for one by RDMA");
-            self.leave(peer, false);
-        }
     }
 }
 

@@ -206,8 +206,12 @@ impl Link {
         self.shared.state.lock().dead.is_none()
     }
 
+    /// Whether there is a better link to the same peer by now, by RDMA: [`Links::get`] gives that one. This one works as before.
+    pub(super) fn is_superseded(&self) -> bool {
+        self.superseded.load(Ordering::Relaxed)
+    }
+
     /// By which its blocks come.
-    #[cfg(test)]
     pub(super) fn transport(&self) -> &'static str {
         self.shared.transport
     }

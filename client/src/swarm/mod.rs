@@ -11,7 +11,8 @@
 //! # Guaranteed
 //! - Nothing is recorded whose bytes did not match the digest that their sender had announced for them; a
 //!   sender of other bytes is reported and left. The fault may have been the wire's, so it may come back after a penalty that quadruples:
-//!   one that sent good bytes too, whenever that is over; one that did not, if it is needed.
+//!   a seed or one that sent good bytes too, whenever that is over; any other, if it is needed. Wrong bytes that came by RDMA
+//!   bring no penalty: the peer is asked again over TCP.
 //! - [`Swarm::fetch`] returns `Ok` only when every block is held and the node's own digest list reproduces the
 //!   seal. A peer that lied before the seal was known costs work: the right list is fetched from a peer, proven
 //!   against the root, and what differs is forgotten and fetched again.
@@ -50,7 +51,6 @@ use crate::{
     store::{Artifact, Store},
     task::{DRAIN_TIMEOUT, TaskFailure, TransferCounters},
     transport::{
-        Transport,
         buffer::{BufferPool, MIN_RECEIVED},
         rdma::{self, Fabric},
         tcp::{self, Tcp},
@@ -169,47 +169,22 @@ pub struct Swarm {
 }
 
 impl Swarm {
-    /// Serves from `store`, says `hello` on every connection.
-    pub fn new(store: Store, hello: Arc<HelloConfig>, config: SwarmConfig) -> Self {
-        Self::with_rdma(store, hello, config, None)
-    }
-
-    /// Like [`Swarm::new`]; blocks go by RDMA to and from peers that can, too. `hello` shows the feature then.
-    pub fn with_rdma(
+    /// Serves from `store`, says `hello` on every connection. With `rdma` blocks go by it to and from peers that can, too;
+    /// `hello` shows the feature then.
+    pub fn new(
         store: Store,
         hello: Arc<HelloConfig>,
         config: SwarmConfig,
         rdma: Option<Arc<Fabric>>,
     ) -> Self {
-        let tcp: Arc<dyn Transport> = Arc::new(Tcp::with_rdma(hello.clone(), rdma.clone()));
-        Self::build(store, hello, config, rdma, vec![tcp])
-    }
-
-    /// Like [`Swarm::new`], dialling with `transports`: preferred ones first, TCP last.
-    pub fn with_transports(
-        store: Store,
-        hello: Arc<HelloConfig>,
-        config: SwarmConfig,
-        transports: Vec<Arc<dyn Transport>>,
-    ) -> Self {
-        Self::build(store, hello, config, None, transports)
-    }
-
-    fn build(
-        store: Store,
-        hello: Arc<HelloConfig>,
-        config: SwarmConfig,
-        rdma: Option<Arc<Fabric>>,
-        transports: Vec<Arc<dyn Transport>>,
-    ) -> Self {
-        assert!(!transports.is_empty(), "at least TCP");
+        let transport = Arc::new(Tcp::with_rdma(hello.clone(), rdma.clone()));
         let buffers = Arc::new(BufferPool::new(config.max_received));
         // Two of the largest blocks must fit, or a fetch could not move at all.
         let least = 2 * *BLOCK_SIZE_RANGE.end() as usize;
         let budget = config.buffer_bytes.max(least) / BUDGET_UNIT_BYTES as usize;
         Self {
             inner: Arc::new(Inner {
-                links: Links::new(transports, rdma.clone(), buffers.clone()),
+                links: Links::new(transport, rdma.clone(), buffers.clone()),
                 server: Arc::new(Server::new(
                     store,
                     hello.clone(),

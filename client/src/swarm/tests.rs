@@ -147,7 +147,7 @@ impl Node {
             software: "test".into(),
             features: if options.rdma.is_some() { FEATURE_RDMA } else { 0 },
         };
-        let swarm = Swarm::with_rdma(store.clone(), Arc::new(hello), options.config, options.rdma);
+        let swarm = Swarm::new(store.clone(), Arc::new(hello), options.config, options.rdma);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
@@ -171,7 +171,6 @@ impl Node {
         PeerAddress {
             node_id: self.node_id.clone(),
             data_address: self.address.to_string(),
-            transports: vec!["tcp".into()],
             labels: BTreeMap::new(),
             seed,
         }

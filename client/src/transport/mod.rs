@@ -49,8 +49,6 @@ pub struct PeerAddress {
     pub node_id: String,
     /// `host:port` of its data port.
     pub data_address: String,
-    /// What it can speak; `tcp` is always tried last.
-    pub transports: Vec<String>,
     /// `rack`, `zone` and the like.
     pub labels: BTreeMap<String, String>,
     /// Whether all copies start from it: it acquires from outside, or is the only one that has all. Its digests count
@@ -63,7 +61,6 @@ impl From<mooncake_proto::pb::session::Peer> for PeerAddress {
         Self {
             node_id: p.node_id,
             data_address: p.data_address,
-            transports: p.transports,
             labels: p.labels.into_iter().collect(),
             seed: p.seed,
         }
@@ -215,10 +212,8 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-/// Makes connections of one kind.
+/// Makes connections.
 pub trait Transport: Send + Sync {
-    /// Its name in [`PeerAddress::transports`].
-    fn name(&self) -> &'static str;
     /// Dials `peer` and says hello.
     fn connect<'a>(
         &'a self,

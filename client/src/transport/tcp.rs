@@ -119,9 +119,6 @@ impl Tcp {
 }
 
 impl Transport for Tcp {
-    fn name(&self) -> &'static str {
-        super::TCP
-    }
     fn connect<'a>(
         &'a self,
         peer: &'a PeerAddress,

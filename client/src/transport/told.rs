@@ -26,12 +26,10 @@ impl Told {
         if let Some(report) = report {
             match report.hindrance() {
                 None => told.names.push(RDMA.to_owned()),
-                Some(what) if report.is_expected => {
-                    told.names.push(format!("{RDMA}-off:{what}"));
-                    told.problems = report.problems();
-                }
+                Some(what) if report.is_expected => told.names.push(format!("{RDMA}-off:{what}")),
                 Some(_) => {}
             }
+            told.problems = report.problems();
         }
         told
     }

@@ -243,7 +243,7 @@ pub struct NodeView {
     /// `tcp`, `rdma`; `rdma-off:memlock` and the like where it has a device that cannot be used. As the node said last
     /// (leader only, else as registered).
     pub transports: Vec<String>,
-    /// Why a transport is not used that should be, each with what to do about it (leader only).
+    /// What keeps a transport from being used, or from its best, each with what to do about it (leader only).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transport_problems: Vec<String>,
     /// E.g. `rack`, `zone`.

@@ -2,7 +2,7 @@
 # Sourced in the virtual machine: what goes wrong in the middle of a transfer.
 
 # A receiver takes so many bytes per second, so that there is a middle.
-SLOWLY=(--download-limit "${SLOW_MIB:-8}MiB")
+SLOWLY=(--download-limit "${SLOW_MIB:-$((SIZE_MIB > 64 ? SIZE_MIB / 8 : 8))}MiB")
 
 # moving N TRANSPORT BYTES: node N has so many over it. For `poll`.
 moving() { [ "$(received "$1" "$2")" -ge "$3" ]; }
@@ -180,29 +180,25 @@ bad_sources() { get "$endpoint/metrics" | awk '$1 == "mooncake_bad_sources_total
 
 more_bad_sources() { [ "$(bad_sources)" -gt "$1" ]; }
 
-# A block that is right on the sender's disk and wrong in its registered memory.
+# Every block is right on the only sender's disk and wrong in its registered memory.
 client_meets_damage() {
     local before
     start_master
     make_model model "$SIZE_MIB"
-    start 1
-    failing 2 'rdma::damage=1*return'
-    post model first 1 1 2
-    completed first model
-    start 3
+    failing 1 'rdma::damage=return'
+    start 2
     before=$(bad_sources)
-    post model second 1 3
-    completed second model
-    says 3 "leaving a bad peer.* node=$(node 2) .*sent bytes that are not what it had announced"
+    post model job 1 1 2
+    completed job model
+    says 2 'RDMA failed; blocks go over TCP for now.*sent bytes that are not what it had announced'
+    at_least "$(received 2 tcp)" "$size" "bytes over TCP to node 2"
     poll more_bad_sources "$before"
-    # Taken, found to be wrong, and fetched again.
-    at_least "$(metric 3 refetched_bytes_total)" 1 "bytes that node 3 fetched again"
-    at_most "$(received 3 tcp)" 0 "bytes over TCP to node 3"
+    echo "measured: $(received 2 rdma) wrong bytes over RDMA"
 }
 
 # Node 2 holds what it should not; whoever gets that takes it from somebody else.
 corrupt_bytes() {
-    local file at
+    local file at before
     start_master
     make_model model "$SIZE_MIB"
     start 1
@@ -215,9 +211,13 @@ corrupt_bytes() {
     for ((at = 100; at < size; at += BLOCK)); do
         printf 'damaged' | dd of="$file" bs=1 seek=$at conv=notrunc 2>/dev/null
     done
-    start 3
+    start 3 "${SLOWLY[@]}"
+    before=$(bad_sources)
     post model second 1 3
     completed second model
-    says 3 'sent bytes that are not what it had announced'
-    at_most "$(received 3 tcp)" 0 "bytes over TCP to node 3"
+    says 3 "leaving a bad peer.* node=$(node 2) .*sent bytes that are not what it had announced"
+    poll more_bad_sources "$before"
+    # The block that shows that it is the peer and not a device; the small file, which is right, may earn it a window.
+    at_most "$(received 3 tcp)" $((5 * BLOCK)) "bytes over TCP to node 3"
+    at_least "$(received 3 rdma)" "$size" "bytes over RDMA to node 3"
 }

@@ -5,17 +5,12 @@
 BLOCK=$((256 << 10))
 size=$((SIZE_MIB << 20))
 
-# flag VALUE: to choose the transport, of a client that has a choice.
-transport() {
-    if mooncake_client --help | grep -q -e --transport; then echo --transport "$1"; fi
-}
-
 # Without RDMA at all: what the tests beside it are measured by, and that they can run here.
 job_over_tcp() {
     start_master
     make_model model "$SIZE_MIB"
-    start 1 $(transport tcp)
-    start 2 $(transport tcp)
+    start 1 --transport tcp
+    start 2 --transport tcp
     post model job 1 1 2
     completed job model
     at_least "$(metric 2 fetched_bytes_total)" "$size" "bytes that node 2 fetched"
@@ -34,6 +29,31 @@ job_over_rdma() {
     at_least "$(metric 1 sent_bytes_total 'transport="rdma"')" "$size" "bytes that node 1 gave to be read"
     at_most "$(metric 2 rdma_fallbacks_total)" 0 "fallbacks of node 2"
     came_by job '"rdma"'
+}
+
+# A node with two devices uses them in turn; one that is told which uses that one. Its completions are spun for.
+two_devices() {
+    local job
+    start_master
+    make_model small 8
+    ip link add second type dummy
+    trap 'ip link delete second' EXIT
+    ip address add 10.78.0.1/24 dev second
+    ip link set second mtu 1500 up
+    rdma link add rxe1 type rxe netdev second
+    poll grep -q ACTIVE /sys/class/infiniband/rxe1/ports/1/state
+    start 1
+    start 2
+    start 3 --rdma-device rxe1 --rdma-spin-us 50
+    for job in 2a 2b 3a; do
+        REVISION=r$number-$job post small "job$job" 1 1 "${job:0:1}"
+        completed "job$job" small
+        came_by "job$job" '"rdma"'
+    done
+    says 2 'fetching by RDMA.*rxe0 port 1.*MTU 4096'
+    says 2 'fetching by RDMA.*rxe1 port 1.*MTU 1024'
+    says 3 'fetching by RDMA.*rxe1 port 1'
+    poll nodes_say 'RDMA works, but rxe1 port 1 uses an MTU of 1024.*jumbo frames'
 }
 
 # Each takes its part from the others, not everything from the seed.

@@ -55,10 +55,10 @@ pub(super) struct Listed {
 impl Listed {
     /// Whether it may be dialled by now. One that sent wrong bytes and never good ones has to be needed for it
     /// ([`Chooser::needs_anyone`](crate::swarm::chooser::Chooser::needs_anyone)): else each of its neighbours would take
-    /// another wrong block of a liar whenever its penalty is over.
+    /// another wrong block of a liar whenever its penalty is over. A seed is always needed.
     fn is_due(&self, now: Instant, needs_anyone: bool) -> bool {
         matches!(self.contact, Contact::Waiting(from) if from <= now)
-            && (self.strikes == 0 || self.proved || needs_anyone)
+            && (self.strikes == 0 || self.proved || self.address.seed || needs_anyone)
     }
 }
 
@@ -260,6 +260,30 @@ impl Fetch {
         true
     }
 
+    /// Whether bad bytes of this peer came by RDMA, so that they may be a device's fault: that is reported, and the peer is
+    /// dialled anew without a penalty, over TCP.
+    pub(super) fn fall_back(&mut self, peer: PeerIndex, reason: &str) -> bool {
+        let session = self.sessions.get(&peer);
+        let Some(session) = session.filter(|s| self.swarm.links.fall_back(&s.link, reason)) else {
+            return false;
+        };
+        (self.bad_sources)(BadSource {
+            node_id: session.node_id.clone(),
+            reason: format!("by RDMA, where it may be the fault of either end's device: {reason}"),
+        });
+        self.leave(peer, false);
+        true
+    }
+
+    /// Leaves one peer to which there is a connection by RDMA by now: it is dialled anew, and that is the one which it gets.
+    /// What was asked of it is asked again.
+    pub(super) fn renew(&mut self) {
+        if let Some((&peer, session)) = self.sessions.iter().find(|(_, s)| s.link.is_superseded()) {
+            tracing::info!(model = %self.artifact.model(), node = %session.node_id, "leaving a connection over TCP for one by RDMA");
+            self.leave(peer, false);
+        }
+    }
+
     /// A block of this peer was verified.
     pub(in crate::swarm) fn credit(&mut self, peer: PeerIndex) {
         let node = self.sessions.get(&peer).map(|s| &s.node_id);
@@ -310,7 +334,6 @@ mod tests {
             address: PeerAddress {
                 node_id: "a".into(),
                 data_address: "a:1".into(),
-                transports: Vec::new(),
                 labels: BTreeMap::new(),
                 seed: false,
             },
@@ -330,6 +353,9 @@ mod tests {
             "one wrong block among good ones is no liar's"
         );
         assert_eq!(due(1, false), [false, true]);
+        let mut seed = listed(1, false);
+        seed.address.seed = true;
+        assert!(seed.is_due(now, false), "first copies come from nobody else");
         let later = Listed {
             contact: Contact::Waiting(now + RETRY_MIN),
             ..listed(0, true)

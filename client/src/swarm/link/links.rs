@@ -26,8 +26,7 @@ type Slot = Arc<tokio::sync::Mutex<Weak<Link>>>;
 
 /// See the module.
 pub(in crate::swarm) struct Links {
-    /// Preferred first; the last one (TCP) always works.
-    transports: Vec<Arc<dyn Transport>>,
+    transport: Arc<dyn Transport>,
     rdma: Option<Arc<Fabric>>,
     buffers: Arc<BufferPool>,
     /// By node id and address. The outer lock is held for the look-up only, a slot's lock across a dial, so
@@ -39,12 +38,12 @@ pub(in crate::swarm) struct Links {
 
 impl Links {
     pub(in crate::swarm) fn new(
-        transports: Vec<Arc<dyn Transport>>,
+        transport: Arc<dyn Transport>,
         rdma: Option<Arc<Fabric>>,
         buffers: Arc<BufferPool>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            transports,
+            transport,
             rdma,
             buffers,
             slots: Mutex::default(),
@@ -57,9 +56,15 @@ impl Links {
         &self.received
     }
 
-    /// Whether there is a better link to the same peer by now, by RDMA: [`Links::get`] gives that one. This one works as before.
-    pub(in crate::swarm) fn may_be_better(&self, link: &Link) -> bool {
-        link.superseded.load(Ordering::Relaxed)
+    /// Wrong bytes came by `link`. If it is one by RDMA the fault may be a device's: it is closed, the next one goes over TCP,
+    /// and the answer is `true`.
+    pub(in crate::swarm) fn fall_back(&self, link: &Link, why: &str) -> bool {
+        let Some(rdma) = self.rdma.as_ref().filter(|_| link.transport() != TCP) else {
+            return false;
+        };
+        rdma.damaged(&link.shared.node_id, why);
+        link.abandon(why);
+        true
     }
 
     /// The link to a peer, dialled if there is none.
@@ -81,7 +86,13 @@ impl Links {
             return Ok(link);
         }
         let permit = self.permit()?;
-        let connection = self.dial(peer).await?;
+        let rest = || self.rdma.as_ref()?.rests_until(&peer.node_id);
+        let before = rest();
+        let connection = match self.dial(peer).await {
+            // RDMA failed, not the peer: while it rests the connection is a plain one.
+            Err(_) if rest() > before => self.dial(peer).await?,
+            dialled => dialled?,
+        };
         let better_from = connection.better_from;
         let link = Link::start(connection, permit, self.received.clone());
         *open = Arc::downgrade(&link);
@@ -104,20 +115,7 @@ impl Links {
     }
 
     async fn dial(&self, peer: &PeerAddress) -> Result<Connection, ConnectError> {
-        let (last, preferred) = self.transports.split_last().expect("TCP is always there");
-        for transport in preferred {
-            if !peer.transports.iter().any(|t| t == transport.name()) {
-                continue;
-            }
-            match transport.connect(peer, self.buffers.clone()).await {
-                Ok(connection) => return Ok(connection),
-                Err(error) => tracing::warn!(
-                    node = %peer.node_id, transport = transport.name(), %error,
-                    "falling back to {}", last.name()
-                ),
-            }
-        }
-        last.connect(peer, self.buffers.clone()).await
+        self.transport.connect(peer, self.buffers.clone()).await
     }
 }
 

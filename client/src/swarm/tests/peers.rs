@@ -1,6 +1,7 @@
 //! Peers that go, come back, have nothing to say, or are strangers.
 
 use super::*;
+use crate::transport::Transport;
 
 /// Greets one puller, says that it holds all of `seal`, answers pings and nothing else; tells when it was asked
 /// for its digest list.
@@ -305,9 +306,8 @@ async fn a_link_is_shared_for_as_long_as_no_better_one_can_be_had() {
             );
         }
     });
-    let transport: Arc<dyn crate::transport::Transport> =
-        Arc::new(tcp::Tcp::with_rdma(ours, Some(fabric.clone())));
-    let links = link::Links::new(vec![transport], Some(fabric), Arc::default());
+    let transport: Arc<dyn Transport> = Arc::new(tcp::Tcp::with_rdma(ours, Some(fabric.clone())));
+    let links = link::Links::new(transport, Some(fabric), Arc::default());
     let link = links.get(&peer).await.unwrap();
     tokio::time::sleep(rdma::rests::FIRST + Duration::from_millis(200)).await;
     let again = links.get(&peer).await.unwrap();

@@ -14,6 +14,13 @@ fn with_rdma(device: &FakeDevice) -> Options {
     }
 }
 
+fn blames_the_peer(node: &Node) -> bool {
+    node.bad
+        .lock()
+        .iter()
+        .any(|bad| !bad.reason.starts_with("by RDMA"))
+}
+
 async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     let waited = tokio::time::timeout(PATIENCE, async {
         while !holds().await {
@@ -39,9 +46,9 @@ async fn a_link_is_left_only_for_one_by_rdma() {
     })
     .await;
     let same = links.get(&a.peer(true)).await.unwrap();
-    assert!(Arc::ptr_eq(&link, &same) && !links.may_be_better(&link));
+    assert!(Arc::ptr_eq(&link, &same) && !link.is_superseded());
     theirs.plug(true);
-    until("there is no better link", async || links.may_be_better(&link)).await;
+    until("there is no better link", async || link.is_superseded()).await;
     let better = links.get(&a.peer(true)).await.unwrap();
     assert_eq!(better.transport(), RDMA);
     // What went by it goes on until it is left.
@@ -75,5 +82,48 @@ async fn a_transfer_goes_over_to_rdma_once_it_can_be_had() {
     let (once, twice) = b.counters.load();
     assert_eq!(once, m.total_size_bytes);
     assert!(twice <= u64::from(BLOCK), "{twice} bytes came twice");
+    // What comes after the connection was left, only the sender counts.
+    let again = by(&a.swarm.stats().uploaded_bytes).saturating_sub(once);
+    assert!(again <= 4 * u64::from(BLOCK), "{again} bytes were sent again");
     assert!(b.bad.lock().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_device_that_fails_for_good_does_not_stop_a_transfer() {
+    let faults = [FakeDevice::deafen, FakeDevice::damage_reads];
+    for (fault, is_reported) in faults.into_iter().zip([false, true]) {
+        let (m, bytes, seal) = model_of(20);
+        let (ours, theirs) = (FakeDevice::new(), FakeDevice::new());
+        fault(&ours, true);
+        let a = Node::start_with("a", &m, with_rdma(&theirs)).await;
+        a.fill(&bytes, a.all());
+        let b = Node::start_with("b", &m, with_rdma(&ours)).await;
+        let first = b.swarm.inner.links.get(&a.peer(true)).await;
+        assert!(first.is_ok(), "the peer is within reach: {first:?}");
+        let (_p, peers) = watch::channel(vec![a.peer(true)]);
+        let (_s, seal_rx) = sealed(Some(seal));
+        finish(b.fetch(&peers, &seal_rx).0).await.unwrap();
+        b.assert_equals(&bytes);
+        assert_eq!(!b.bad.lock().is_empty(), is_reported);
+        assert!(!blames_the_peer(&b), "{:?}", b.bad);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_whose_bytes_are_wrong_over_tcp_too_is_blamed() {
+    let (m, bytes, seal) = model_of(20);
+    let (ours, theirs) = (FakeDevice::new(), FakeDevice::new());
+    let a = Node::start_with("a", &m, with_rdma(&theirs)).await;
+    a.fill(&bytes, a.all());
+    a.rot("model.bin");
+    let b = Node::start_with("b", &m, with_rdma(&ours)).await;
+    let (_p, peers) = watch::channel(vec![a.peer(false)]);
+    let (_s, seal_rx) = sealed(Some(seal));
+    let _fetch = b.fetch(&peers, &seal_rx);
+    until("it is not reported", async || blames_the_peer(&b)).await;
+    assert_eq!(
+        b.swarm.received().tcp_bytes.load(Ordering::Relaxed),
+        u64::from(BLOCK)
+    );
+    assert_eq!(b.artifact.have_count(), 0);
 }

@@ -30,6 +30,9 @@ use std::{
 const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 /// How often it is looked whether the peer has fallen silent.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest wait for registered memory. Less than the peer waits for a read ([`block_time`]), so that the failure is noted at the
+/// node whose it is.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The half that asks: control messages only.
 pub(super) struct Asking {
@@ -198,7 +201,14 @@ impl Fetching {
         );
         Box::pin(async move {
             let turn = buffers.turn().await;
-            let room = fabric.rdma.receiving().room(len as usize).await;
+            let room = tokio::time::timeout(MEMORY_TIMEOUT, fabric.rdma.receiving().room(len as usize));
+            let room = room.await.map_err(|_| {
+                io::Error::other(format!(
+                    "no registered memory to receive into was free for {} s: the disk is slow, or a device did not give it \
+                     back; give this node more --rdma-memory, or restart it",
+                    MEMORY_TIMEOUT.as_secs()
+                ))
+            })?;
             let lease = fabric.take(room, &device).await.map_err(io::Error::other)?;
             Ok((turn, lease))
         })

@@ -8,7 +8,7 @@
 //! connections in the meantime are plain ones.
 //!
 //! Guaranteed: a device that is missing, fails or is taken away costs a connection at most, never more: the next one goes
-//! over TCP. Registered memory stays within its bound, and one connection gets at most a quarter of what is served from. Not
+//! over TCP. Registered memory stays within its bound, and one connection within [`Rdma::granted_bytes_per_peer`]. Not
 //! guaranteed: that a peer which answers pings reads what it asked for; after [`block_time`] its connection is closed.
 
 mod fetching;
@@ -96,7 +96,7 @@ impl Fabric {
 
     /// Whether a device can be used now.
     pub fn is_usable(&self) -> bool {
-        self.rdma.report().is_usable()
+        self.rdma.check().is_ok()
     }
 
     /// How often RDMA failed, in set-up or in use, so that TCP was used instead.
@@ -130,6 +130,11 @@ impl Fabric {
         rests.resting(node_id, Instant::now()).map(|(until, _)| until)
     }
 
+    /// What was read from this peer is not what it should be: RDMA rests with it, as after any failure.
+    pub fn damaged(&self, node_id: &str, why: &str) {
+        self.failed(node_id, why, Duration::ZERO, true);
+    }
+
     /// RDMA with this peer failed on the way in (`fetching`) or out. Until when it rests.
     fn failed(&self, node_id: &str, why: &str, lasted: Duration, fetching: bool) -> Instant {
         let now = Instant::now();
@@ -149,8 +154,12 @@ impl Fabric {
             if let Some((until, why)) = rests.resting(node_id, now) {
                 return Err((until, format!("it failed before: {why}")));
             }
-            rests.failures(node_id)
+            rests.failures(node_id, now)
         };
+        // Before a turn in the kernel is waited for: a driver that hangs keeps them all.
+        self.rdma
+            .check()
+            .map_err(|e| (now + rests::FIRST, e.to_string()))?;
         let room = match trial_room(self.rdma.receiving()).await {
             Ok(room) => room,
             Err(why) => return Err((now + rests::FIRST, why)),
@@ -227,7 +236,9 @@ impl Fabric {
             self.failed(&peer.node_id, &why, Duration::ZERO, true);
             io::Error::other(format!("cannot set up RDMA: {why}"))
         })?;
-        writer.write(Kind::Done, TRIAL_ID, &[]).await?;
+        if answer.trial.is_some() {
+            writer.write(Kind::Done, TRIAL_ID, &[]).await?;
+        }
         tracing::info!(node = %peer.node_id, by = %way, "fetching by RDMA");
         let writer = Arc::new(writer);
         Ok(Connection {
@@ -245,14 +256,14 @@ impl Fabric {
         })
     }
 
-    /// Reads what the peer has given for that.
+    /// Reads what the peer has given for that; one of an earlier version gives nothing.
     async fn try_out(
         &self,
         mut reader: Reader,
         room: SlabRoom,
         trial: Option<pb::RdmaGrant>,
     ) -> Result<Reader, String> {
-        let trial = trial.ok_or("the peer gives nothing to read: it is of an earlier version")?;
+        let Some(trial) = trial else { return Ok(reader) };
         let slab = self.take(room, reader.device()).await?;
         let from = Remote {
             address: trial.address,
@@ -335,6 +346,7 @@ impl Fabric {
             return Err(format!("it failed before: {why}"));
         }
         let offered = from_wire(offered).map_err(|why| format!("the offer has {why}"))?;
+        self.rdma.check().map_err(|e| e.to_string())?;
         let rdma = self.rdma.clone();
         let answered = match self.blocking(move || rdma.answer(&offered)).await {
             Ok(Ok(answered)) => Ok(answered),

@@ -33,11 +33,12 @@ impl Rests {
         if self.peers.len() >= MAX_PEERS && !self.peers.contains_key(peer) {
             self.make_room(now);
         }
-        let before = self.peers.get(peer).filter(|r| {
-            // Nor does a failure of long ago.
-            lasted < FORGIVEN_AFTER && now < r.until + FORGIVEN_AFTER
-        });
-        let failures = before.map_or(0, |r| r.failures).saturating_add(1);
+        let before = if lasted < FORGIVEN_AFTER {
+            self.failures(peer, now)
+        } else {
+            0
+        };
+        let failures = before.saturating_add(1);
         let rest = FIRST.saturating_mul(1 << (failures - 1).min(16)).min(LONGEST);
         let until = now + rest;
         let why = why.to_owned();
@@ -46,8 +47,9 @@ impl Rests {
     }
 
     /// How often RDMA with `peer` failed of late.
-    pub fn failures(&self, peer: &str) -> u32 {
-        self.peers.get(peer).map_or(0, |r| r.failures)
+    pub fn failures(&self, peer: &str, now: Instant) -> u32 {
+        let recent = self.peers.get(peer).filter(|r| now < r.until + FORGIVEN_AFTER);
+        recent.map_or(0, |r| r.failures)
     }
 
     /// Until when `peer` rests, if it does, and why.
@@ -98,6 +100,8 @@ mod tests {
         let until = rests.failed("a", "x", S, now);
         assert_eq!(until - now, 2 * FIRST);
         let later = until + FORGIVEN_AFTER;
+        // The count picks the port: the best one has its turn again.
+        assert_eq!([until, later].map(|at| rests.failures("a", at)), [2, 0]);
         assert_eq!(rests.failed("a", "x", S, later) - later, FIRST, "long ago");
     }
 

@@ -27,7 +27,6 @@ fn peer(listener: &TcpListener) -> PeerAddress {
     PeerAddress {
         node_id: "b:1".into(),
         data_address: listener.local_addr().unwrap().to_string(),
-        transports: vec![],
         labels: Default::default(),
         seed: false,
     }

@@ -20,7 +20,6 @@ async fn pair() -> (Connection, Connection) {
     let peer = PeerAddress {
         node_id: "b:1".into(),
         data_address: listener.local_addr().unwrap().to_string(),
-        transports: vec![],
         labels: Default::default(),
         seed: false,
     };

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::transport::NO_PROGRESS_TIMEOUT;
+use mooncake_proto::hello::Purpose;
 use mooncake_rdma::{fake::FakeDevice, pool::MAX_SLAB_BYTES};
 
 /// More than what a connection is tried out with: a slab for it has yet to be registered.
@@ -161,4 +162,74 @@ async fn a_peer_that_gets_no_memory_for_long_is_sent_to_tcp() {
     let error = ask().await.unwrap().unwrap_err().to_string();
     assert!(error.contains("--rdma-memory"), "{error}");
     assert_eq!(nodes.accepting.1.fallbacks(), 1);
+}
+
+#[tokio::test]
+async fn a_receiver_that_gets_no_memory_for_long_goes_to_tcp() {
+    let nodes = Pair::new();
+    let (mut serves, mut fetches) = nodes.serving().await;
+    let pool = nodes.dialling.1.rdma().receiving();
+    let _all = [pool.room(MAX_SLAB_BYTES).await, pool.room(MAX_SLAB_BYTES).await];
+    let file = tempfile::tempfile().unwrap();
+    file.set_len(5000).unwrap();
+    let room = serves.sender.room(5000).await.unwrap();
+    let block = Box::new(Part(Arc::new(file), 5000));
+    serves.sender.send_block(9, block, room).await.unwrap();
+    let error = fetches.receiver.receive(&Due(9, 5000)).await.unwrap_err();
+    assert!(error.to_string().contains("--rdma-memory"), "{error}");
+    assert_eq!(nodes.dialling.1.fallbacks(), 1);
+}
+
+/// A server of the version before gives nothing to read, and would end the connection over a `Done` that it does not expect.
+#[tokio::test]
+async fn a_server_that_gives_nothing_to_try_is_used_untried() {
+    let nodes = Pair::new();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let earlier = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let hello = hello("b:1", FEATURE_RDMA);
+        mooncake_proto::hello::accept(&mut stream, &hello, &[Purpose::Data])
+            .await
+            .unwrap();
+        let (read, write) = stream.into_split();
+        let (mut frames, writer) = (Frames::new(read), Writer::new(write));
+        let offered = set_up(&mut frames).await.unwrap().endpoint.unwrap();
+        let (_server, own, _) = nodes.accepting.1.answer("a:1", &offered, false).await.unwrap();
+        let said = pb::RdmaSetUp {
+            endpoint: Some(to_wire(&own)),
+            depth: 4,
+            ..Default::default()
+        };
+        writer.write(Kind::SetUp, 0, &said.encode_to_vec()).await.unwrap();
+        frames.next().await.unwrap().0.kind
+    };
+    let dial = async {
+        let tcp = Tcp::with_rdma(hello("a:1", FEATURE_RDMA), Some(nodes.dialling.1.clone()));
+        let mut dialled = tcp.connect(&peer(&listener), Arc::default()).await.unwrap();
+        dialled
+            .sender
+            .send_control(Bytes::from_static(b"x"))
+            .await
+            .unwrap();
+        dialled.transport
+    };
+    assert_eq!(tokio::join!(earlier, dial), (Kind::Control, RDMA));
+}
+
+#[tokio::test]
+async fn nothing_is_left_of_a_thousand_connections() {
+    let nodes = Pair::new();
+    let objects = || [&nodes.dialling, &nodes.accepting].map(|(device, _)| device.objects());
+    // Each end keeps the slab that connections are tried out with.
+    let expected = objects().map(|before| before + 1);
+    for _ in 0..1000 {
+        assert_eq!(nodes.serving().await.0.transport, RDMA);
+    }
+    let buried = async {
+        while objects() != expected {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let waited = timeout(Duration::from_secs(30), buried).await;
+    assert!(waited.is_ok(), "{:?} objects, not {expected:?}", objects());
 }
