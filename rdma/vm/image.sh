@@ -112,8 +112,8 @@ if [ "$(cat "$image/base.stamp" 2>/dev/null)" != "$stamp" ]; then
     root=$work/root
     new_root "$root"
     for applet in $(busybox --list); do ln -s busybox "$root/usr/bin/$applet"; done
-    # Over busybox's of the same name, which know less.
-    for program in busybox bash ip rdma modprobe setpriv ibv_devinfo ibv_rc_pingpong ib_read_bw; do
+    # Over busybox's of the same name, which know less (its cmp takes ten times as long).
+    for program in busybox bash cmp ip rdma modprobe setpriv ibv_devinfo ibv_rc_pingpong ib_read_bw; do
         add_program "$root" "$(command -v "$program")" "/usr/bin/$program"
     done
     ln -sf bash "$root/usr/bin/sh"

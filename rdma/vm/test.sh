@@ -6,7 +6,7 @@
 #        test.sh --all        everything: larger models, relays, faults, figures, two machines, two kernels
 #        test.sh NAME ...     these tests, on the stock kernel or RDMA_VM_KERNEL; between_hosts: the one in two machines
 #   RDMA_TEST_LIMIT_S    how long one machine may run: 600, with --all 3600; a busy host needs more
-#   RDMA_TEST_SIZE_MIB   size of the model: 64, with --all 256
+#   RDMA_TEST_SIZE_MIB   size of the model: 64; with --all 256 for a plain job, the relays and the two machines
 #   RDMA_TEST_KERNELS    of --all: "stock 6.12"; see run.sh for what can stand there
 #   RDMA_TEST_BIN_DIR    test the programs that are in this folder, build none. Some tests of --all need a client there
 #                        with failpoints, called mooncake_client_failpoints; without it they count as ignored
@@ -19,10 +19,12 @@ cd "$here/../.."
 
 SHORT=(job_over_rdma pool_bound device_removed_and_back no_device no_library memlock)
 # In machines of their own kind or by the host, so not by name.
-LONG=("${SHORT[@]}" job_over_tcp jobs_leave_nothing relay tcp_only_peer device_back_in_mid_transfer killed_peer frozen_peer
+LONG=("${SHORT[@]}" job_over_tcp jobs_leave_nothing tcp_only_peer device_back_in_mid_transfer killed_peer frozen_peer
     corrupt_bytes wrong_key thousand_connections two_devices)
 # With a client that is built to fail.
 FAILING=(client_meets_wrong_key client_meets_damage)
+# With the larger model. What a fault does is the same with the smaller one.
+LARGE=(job_over_rdma relay)
 FIGURES=(bandwidth whole_path)
 
 all='' tests=()
@@ -39,9 +41,7 @@ while [ $# -gt 0 ]; do
     shift
 done
 limit=${RDMA_TEST_LIMIT_S:-$([ -n "$all" ] && echo 3600 || echo 600)}
-size=${RDMA_TEST_SIZE_MIB:-$([ -n "$all" ] && echo 256 || echo 64)}
-# Five copies of the model, the programs, and the processes.
-memory=$((size * 6 + 1024))
+size=${RDMA_TEST_SIZE_MIB:-64} large=${RDMA_TEST_SIZE_MIB:-256}
 short_limit=${RDMA_SHORT_LIMIT_S:-$([ "${RDMA_VM_ACCEL:-}" != kvm ] || echo 180)}
 passed=0 failed=0 ignored=0
 tmp=$(mktemp -d "${TMPDIR:-/tmp}/rdma-test.XXXXXX")
@@ -111,6 +111,8 @@ done
 # has the programs and the tests in it. An array, not a function that runs it: what is started in the background is
 # then the runner itself, which ends its machine with it.
 machine() {
+    # Five copies of the model, the programs, and the processes.
+    local memory=$((size * 6 + 1024))
     machine=("$here/run.sh" --kernel "$1" --limit "$limit" --memory "$memory" --file "$here/guest=/vm/guest" "${programs[@]}"
         --env "SIZE_MIB=$size" --env "WAIT_S=$((limit / 3))" "${@:2}" -- /bin/bash /vm/guest/main.sh)
 }
@@ -228,7 +230,8 @@ else
     for kernel in ${RDMA_TEST_KERNELS:-stock 6.12}; do
         in_machine "$kernel" "${LONG[@]}" "${FAILING[@]}"
         in_machine "$kernel" "${FIGURES[@]}"
-        between_machines "$kernel"
+        size=$large in_machine "$kernel" "${LARGE[@]}"
+        size=$large between_machines "$kernel"
     done
 fi
 finish

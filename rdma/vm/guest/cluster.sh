@@ -178,7 +178,7 @@ make_model() {
 }
 
 # model_bytes NAME: of all its files.
-model_bytes() { cat "$work/$1"/* | wc -c; }
+model_bytes() { stat -c %s "$work/$1"/* | awk '{sum += $1} END {printf "%.0f\n", sum}'; }
 
 # post NAME JOB SEED NODE...: a job that copies the model NAME, as a version of its own, from node SEED to these.
 post() {

@@ -2,7 +2,7 @@
 # Sourced in the virtual machine: what goes wrong in the middle of a transfer.
 
 # A receiver takes so many bytes per second, so that there is a middle.
-SLOWLY=(--download-limit "${SLOW_MIB:-$((SIZE_MIB > 64 ? SIZE_MIB / 8 : 8))}MiB")
+SLOWLY=(--download-limit "${SLOW_MIB:-8}MiB")
 
 # moving N TRANSPORT BYTES: node N has so many over it. For `poll`.
 moving() { [ "$(received "$1" "$2")" -ge "$3" ]; }
