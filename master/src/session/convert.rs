@@ -76,8 +76,8 @@ pub(super) fn holding(holding: pb::Holding) -> Result<(ModelRef, Option<Held>), 
     Ok((model, Some(held)))
 }
 
-fn long(text: &String) -> bool {
-    text.len() > MAX_LABEL_BYTES
+fn long(text: impl AsRef<str>) -> bool {
+    text.as_ref().len() > MAX_LABEL_BYTES
 }
 
 fn check_transports(names: &[String]) -> Result<(), String> {

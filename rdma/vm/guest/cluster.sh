@@ -165,7 +165,10 @@ repeatable() {
 
 # make_model NAME MIB: files of random bytes, and their manifest with the revision REVISION; once per machine.
 make_model() {
-    [ ! -e "$work/$1.json" ] || return 0
+    if [ -e "$work/$1.json" ]; then
+        [ "$(stat -c %s "$work/$1/weights.bin")" = $(($2 << 20)) ] || fault "an earlier test made the model $1 with another size"
+        return
+    fi
     mkdir -p "$work/$1"
     if [ -z "${REPEATABLE:-}" ]; then
         head -c $(($2 << 20)) /dev/urandom >"$work/$1/weights.bin"

@@ -78,11 +78,11 @@ jobs_leave_nothing() {
     local jobs=36 blocks=4 i kind now kinds=(ctx pd cq qp) made
     declare -A before
     start_master
-    make_model tiny 1
+    make_model least 1
     start 1
     start 2
     one_job() {
-        REVISION=r$number-$1 prepare tiny "job$1" $((1 + $1 % 2)) $((2 - $1 % 2))
+        REVISION=r$number-$1 prepare least "job$1" $((1 + $1 % 2)) $((2 - $1 % 2))
         post_prepared "job$1"
         poll is_completed "job$1"
     }
