@@ -433,9 +433,11 @@ impl Artifact {
                 return Err(e);
             }
         }
-        let written = self
-            .file(range.file)
-            .and_then(|file| file.write_all_at(bytes, range.offset));
+        let written = self.file(range.file).and_then(|file| {
+            file.write_all_at(bytes, range.offset)?;
+            self.write_back_tail(&file, range);
+            Ok(())
+        });
         let mut state = self.state.lock();
         state.busy.remove(&block);
         self.idle.notify_all();

@@ -5,8 +5,10 @@ use super::{
     crash::{broken, step},
     error::{StoreError, io_error},
     journal::{Entry, Journal},
+    plumbing::FLUSH_BATCH_BYTES,
 };
-use std::{collections::BTreeSet, io};
+use mooncake_proto::manifest::BlockRange;
+use std::{collections::BTreeSet, fs::File, io, os::fd::AsRawFd};
 
 impl Artifact {
     /// The blocks' digests were proved wrong: they are not held any more, durably so.
@@ -108,6 +110,19 @@ impl Artifact {
         step("flush::after_sync_journal");
         self.plumbing.release(bytes);
         result.inspect_err(|e| self.fail(journal, e))
+    }
+
+    /// Starts the disk on a block that was just written, if it is among the last two batches' worth. Earlier batches are synced
+    /// while more arrives; the last one nothing hides, and the job waits for it. A hint: errors are the sync's to report.
+    pub(super) fn write_back_tail(&self, file: &File, range: BlockRange) {
+        let tail = (2 * FLUSH_BATCH_BYTES / u64::from(self.blocks.block_size())) as u32;
+        // Small models are left to one sync: a call for each of their blocks would cost more than it saves.
+        if self.have_count() < self.blocks.len().saturating_sub(tail).max(tail) {
+            return;
+        }
+        let (offset, len) = (range.offset as i64, range.len.into());
+        // SAFETY: the descriptor is open, and the call touches no memory of this process.
+        unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE) };
     }
 
     fn sync_data(&self, batch: &[u32]) -> Result<(), StoreError> {

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 const MAX_OPEN_FILES: usize = 256;
 /// Pending bytes from which the flusher does not wait for the interval: large enough that a sync is shared
 /// by several blocks, and a quarter of the default budget, so that writers seldom wait.
-const FLUSH_BATCH_BYTES: u64 = 16 << 20;
+pub(super) const FLUSH_BATCH_BYTES: u64 = 16 << 20;
 /// How soon an artifact whose journal was in use (it is being published, say) is looked at again: often enough for
 /// writers that wait for its bytes, seldom enough to cost nothing.
 const LOCKED_RETRY: Duration = Duration::from_millis(20);
