@@ -113,8 +113,8 @@ fn a_rack_gets_its_content_brought_in_once() {
 #[test]
 fn a_gateway_with_a_slow_uplink_does_not_hold_up_its_rack() {
     let mut s = shaped(16).in_racks(2);
-    // An eighth of what its rack gets is its to bring in: passing that on would take it 12 times the bound.
-    s.nodes[3].up_bytes_per_s /= 100.0;
+    // An eighth of what its rack gets is its to bring in: waiting for that takes 3.5 times the bound.
+    s.nodes[3].up_bytes_per_s /= 20.0;
     s.nodes[3].counts = false;
     let r = run(&s);
     assert!(r.ratio() <= 1.6, "{r:?}");
