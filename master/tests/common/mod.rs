@@ -48,10 +48,13 @@ pub fn own_loopback() -> Ipv4Addr {
     )
 }
 
-/// Ports that were free a moment ago.
+/// Free ports that this process has not given out before: the kernel would give one that is not in use yet a second time.
 pub fn free_ports<const N: usize>(ip: Ipv4Addr) -> [u16; N] {
-    let held: [TcpListener; N] = std::array::from_fn(|_| TcpListener::bind((ip, 0)).unwrap());
-    std::array::from_fn(|at| held[at].local_addr().unwrap().port())
+    // Below those that outgoing connections get.
+    static NEXT: AtomicU32 = AtomicU32::new(20_000);
+    let ports = std::iter::from_fn(|| u16::try_from(NEXT.fetch_add(1, Ordering::Relaxed)).ok());
+    let mut free = ports.filter(|port| TcpListener::bind((ip, *port)).is_ok());
+    std::array::from_fn(|_| free.next().expect("a free port"))
 }
 
 /// For tests of anything but elections: a machine that stands still for seconds starts none. (A leader whose process
