@@ -76,6 +76,20 @@ impl State {
     }
 }
 
+/// Of a node in a test that uses only the device of this name, with the least memory.
+pub fn config(device: &str) -> Config {
+    Config {
+        devices: vec![device.to_owned()],
+        port: None,
+        gid_index: None,
+        mtu: None,
+        traffic_class: 0,
+        memory_bytes: 0,
+        depth: 4,
+        spin: Duration::ZERO,
+    }
+}
+
 /// A device with one port for each address that it was made with. It is gone when this is dropped.
 pub struct FakeDevice(Arc<State>);
 
@@ -99,17 +113,7 @@ impl FakeDevice {
 
     /// A node that uses this device, with the least memory.
     pub fn start(&self) -> Arc<Rdma> {
-        let config = Config {
-            devices: vec![self.0.name()],
-            port: None,
-            gid_index: None,
-            mtu: None,
-            traffic_class: 0,
-            memory_bytes: 0,
-            depth: 4,
-            spin: Duration::ZERO,
-        };
-        Rdma::start_on(&HOST, config).expect("a thread can be started")
+        Rdma::start_on(&HOST, config(&self.0.name())).expect("a thread can be started")
     }
 
     /// It is taken away, and what is open of it gives errors; or it comes back.

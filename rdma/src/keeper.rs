@@ -278,21 +278,10 @@ impl Scanner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::Config;
 
     #[test]
     fn a_driver_that_hangs_does_not_hold_up_the_start() {
-        let rdma = Rdma::start(Config {
-            devices: vec!["no such device".into()],
-            port: None,
-            gid_index: None,
-            mtu: None,
-            traffic_class: 0,
-            memory_bytes: 0,
-            depth: 1,
-            spin: Duration::ZERO,
-        })
-        .unwrap();
+        let rdma = Rdma::start(crate::fake::config("no such device")).unwrap();
         let (answers, hangs) = mpsc::channel::<()>();
         let look = move |_: &Rdma, _: &mut Scanner| assert!(hangs.recv().is_err());
         let (_graveyard, inbox) = channel();

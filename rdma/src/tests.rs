@@ -163,7 +163,6 @@ async fn no_connection_is_made_while_the_keeper_hangs() {
     until("it is not opened anew", || node.offer(0).is_ok()).await;
     device.stall_memory(true);
     drop(lease);
-    tokio::time::sleep(crate::keeper::LOOK_TIMEOUT).await;
     until("connections are still made", || node.check().is_err()).await;
     assert_eq!(node.report().hindrance(), Some("driver"));
     device.stall_memory(false);

@@ -466,16 +466,7 @@ fn from_wire(e: &pb::RdmaEndpoint) -> Result<Endpoint, String> {
 /// On a host without devices, or with some that are called otherwise.
 #[cfg(test)]
 pub(crate) fn without_device() -> Arc<Fabric> {
-    let config = mooncake_rdma::Config {
-        devices: vec!["no such device".into()],
-        port: None,
-        gid_index: None,
-        mtu: None,
-        traffic_class: 0,
-        memory_bytes: 0,
-        depth: 4,
-        spin: Duration::ZERO,
-    };
+    let config = mooncake_rdma::fake::config("no such device");
     Fabric::new(Rdma::start(config).unwrap())
 }
 
