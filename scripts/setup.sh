@@ -50,3 +50,13 @@ if [ "$(printf '%s\n' "$want" "$have" | sort -V | head -n 1)" != "$want" ]; then
     echo "setup: Rust $have is too old, $want or newer is needed: run 'rustup update stable'" >&2
     exit 1
 fi
+
+# Optional: without micromamba or conda-forge, cargo compiles RocksDB from source.
+. scripts/env.sh
+if [ -z "${ROCKSDB_COMPILE:-}${ROCKSDB_LIB_DIR:-}" ] && command -v micromamba >/dev/null; then
+    echo "setup: installing RocksDB $rocksdb_version from conda-forge"
+    if ! micromamba create --quiet --yes --prefix "$rocksdb_prefix" --channel conda-forge "rocksdb=$rocksdb_version"; then
+        rm -rf "$rocksdb_prefix"
+        echo "setup: no prebuilt RocksDB is available; it will be compiled from source" >&2
+    fi
+fi

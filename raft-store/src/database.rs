@@ -123,6 +123,8 @@ impl Database {
         let column_family = |name| {
             let mut options = Options::default();
             options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+            // A prebuilt RocksDB compresses by default, and one built from source could not read its files.
+            options.set_compression_type(rocksdb::DBCompressionType::None);
             ColumnFamilyDescriptor::new(name, options)
         };
         let families = ["default", CF_LOG, CF_META].map(column_family);

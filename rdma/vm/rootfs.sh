@@ -14,7 +14,7 @@ new_root() {
 # add_library ROOT FILE: under the path that it has here, and what it needs.
 add_library() {
     local path=$2
-    [[ $path = /usr/* ]] || path=/usr$path
+    [[ $path != /lib* ]] || path=/usr$path
     if [ ! -e "$1$path" ]; then
         install -D -m 755 "$2" "$1$path"
         add_needed "$1" "$2"
