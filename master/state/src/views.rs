@@ -180,6 +180,7 @@ impl State {
                 .transfers(self, id)
                 .map(|t| u32::try_from(t.most).unwrap_or(u32::MAX)),
             since: rfc3339(node.since_ms),
+            draining: false,
         })
     }
 
@@ -216,6 +217,7 @@ impl State {
                     node_id: node.clone(),
                     state: p.state,
                     local_path: p.local_path.clone(),
+                    last_error: p.last_error.clone(),
                 })
                 .collect(),
         })

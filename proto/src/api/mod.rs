@@ -1,17 +1,21 @@
 //! The HTTP JSON types. Field names and lower-case states are the RFC's; what it does not name stands beside.
 
 mod cluster;
+mod lifecycle;
 mod problem;
 mod request;
+mod source;
 mod views;
 
 pub use cluster::{
     ALIVE_WITHIN, AddMember, ClusterStatus, MemberId, MemberView, MembershipAnswer, TransferLeadership,
 };
+pub use lifecycle::*;
 pub use problem::{Problem, ProblemCode};
 pub use request::{
     ArtifactSpec, ChunkLayout, CreateJobRequest, FileSpec, JobPolicy, ManifestSpec, ModelSpec, ReplicaPolicy,
 };
+pub use source::*;
 pub use views::*;
 
 /// Header on every answer: the master (its Raft id) that served it.

@@ -264,6 +264,9 @@ pub struct NodeView {
     pub max_transfers: Option<u32>,
     /// RFC 3339: since when it has this status.
     pub since: String,
+    /// New jobs cannot target the node.
+    #[serde(default)]
+    pub draining: bool,
 }
 
 /// `GET /api/v1/models`.
@@ -311,6 +314,9 @@ pub struct ModelPlacementView {
     pub state: PlacementState,
     /// The final folder, once staged.
     pub local_path: Option<String>,
+    /// Why the copy is not staged: the damage that was found, or the last failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_error: Option<String>,
 }
 
 /// `GET /api/v1/objects?key=`.
