@@ -333,6 +333,13 @@ impl Artifact {
         state.has(block).then(|| state.digests[block as usize])
     }
 
+    /// The digest that the seal proves for a block of a published copy, even if the block is damaged.
+    pub fn sealed_digest(&self, block: u32) -> Option<Digest> {
+        let state = self.state.lock();
+        let digest = state.digests.get(block as usize).copied();
+        digest.filter(|_| matches!(state.phase, Phase::Staged))
+    }
+
     /// All digests, once every block is verified.
     pub fn digests(&self) -> Option<Vec<Digest>> {
         let state = self.state.lock();

@@ -33,7 +33,7 @@
 
 mod artifact;
 pub(crate) mod crash;
-mod durable;
+pub(crate) mod durable;
 mod error;
 mod fences;
 mod flush;

@@ -264,6 +264,7 @@ fn placement_view(job: &Job, at: usize, node: &NodeId, live: &dyn Live) -> Place
         last_error: view.last_error.clone(),
         requested: job.is_requested(at),
         attempt: view.attempt,
+        failures: view.failures,
         transports: match view.state {
             PlacementState::Planned => Vec::new(),
             _ => live

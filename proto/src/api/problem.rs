@@ -63,6 +63,20 @@ pub enum ProblemCode {
     OutcomeUnknown,
     /// A fault of this program.
     Internal,
+    /// An unfinished job needs the copies that were to be deleted.
+    ModelInUse,
+    /// The job targets a node that is being drained.
+    NodeDraining,
+    /// The node is running, or has the only copy of a model.
+    NodeInUse,
+    /// The job did not fail, or its manifest is no longer stored.
+    NotRetryable,
+    /// Too few nodes match the request.
+    NoMatchingNodes,
+    /// No node could list the source.
+    SourceUnavailable,
+    /// Some masters run an older version that lacks this feature.
+    UpgradeRequired,
 }
 
 impl ProblemCode {
@@ -84,7 +98,14 @@ impl ProblemCode {
             | Self::MemberUnreachable
             | Self::MemberBehind
             | Self::QuorumAtRisk
-            | Self::ChangeInProgress => 409,
+            | Self::ChangeInProgress
+            | Self::ModelInUse
+            | Self::NodeDraining
+            | Self::NodeInUse
+            | Self::NotRetryable
+            | Self::NoMatchingNodes
+            | Self::UpgradeRequired => 409,
+            Self::SourceUnavailable => 422,
             Self::BodyTimeout => 408,
             Self::BodyTooLarge => 413,
             Self::UnsupportedMediaType => 415,
@@ -119,6 +140,13 @@ impl ProblemCode {
             Self::MemberBehind => "The master is too far behind",
             Self::QuorumAtRisk => "Too few voters would be left alive",
             Self::ChangeInProgress => "Another membership change is under way",
+            Self::ModelInUse => "A job needs the model",
+            Self::NodeDraining => "The node is being drained",
+            Self::NodeInUse => "The node cannot be removed",
+            Self::NotRetryable => "The job cannot be retried",
+            Self::NoMatchingNodes => "Too few nodes match the request",
+            Self::SourceUnavailable => "The source cannot be listed",
+            Self::UpgradeRequired => "The masters must be upgraded first",
             Self::Overloaded => "The cluster is overloaded",
             Self::NoLeader => "The cluster has no leader at the moment",
             Self::NotLeader => "This master does not lead",
