@@ -1,0 +1,140 @@
+//! Signs that a set of files is not a usable model.
+
+use crate::Sample;
+use mooncake_proto::api::Warning;
+use std::collections::{BTreeMap, BTreeSet};
+
+const MAX_INDEX_BYTES: u64 = 16 << 20;
+const LFS_POINTER_BYTES: std::ops::Range<u64> = 120..1024;
+const LFS_POINTER_START: &[u8] = b"version https://git-lfs.github.com/spec/";
+const PARTIAL_SUFFIXES: [&str; 6] = [
+    ".incomplete",
+    ".part",
+    ".partial",
+    ".crdownload",
+    ".aria2",
+    ".gstmp",
+];
+
+/// Whether [`check_model`] reads this file as the index of a sharded checkpoint. Remote sources can fetch these
+/// files beforehand.
+pub fn is_shard_index(path: &str, size_bytes: u64) -> bool {
+    path.contains(".index.") && path.ends_with(".json") && size_bytes <= MAX_INDEX_BYTES
+}
+
+/// Warns of missing shards, Git LFS pointers and partial downloads among `files` (path and size).
+///
+/// `read` is asked for the content of shard indexes and of files under 1 KiB. `None` skips that file's check.
+pub fn check_model<'a>(
+    files: impl IntoIterator<Item = (&'a str, u64)>,
+    mut read: impl FnMut(&str) -> Option<Vec<u8>>,
+) -> Vec<Warning> {
+    let files: BTreeMap<&str, u64> = files.into_iter().collect();
+    let [mut missing, mut pointers, mut partial] = <[Sample; 3]>::default();
+    let mut series = BTreeMap::<Series, BTreeSet<usize>>::new();
+    for (path, &size) in &files {
+        if PARTIAL_SUFFIXES.iter().any(|suffix| path.ends_with(suffix)) {
+            partial.add(path);
+            continue;
+        }
+        if size == 0 && crate::spec::format_of(path).is_some() {
+            partial.add(path);
+        }
+        if let Some((of, number)) = Series::parse(path) {
+            series.entry(of).or_default().insert(number);
+        }
+        if LFS_POINTER_BYTES.contains(&size) && read(path).is_some_and(|c| c.starts_with(LFS_POINTER_START)) {
+            pointers.add(path);
+        }
+    }
+    for (of, present) in &series {
+        of.add_gaps(present, &mut missing);
+    }
+    for (path, _) in files.iter().filter(|(path, size)| is_shard_index(path, **size)) {
+        let directory = &path[..path.rfind('/').map_or(0, |slash| slash + 1)];
+        for shard in read(path).map(|index| shards_in(&index)).unwrap_or_default() {
+            let shard = format!("{directory}{}", shard.trim_start_matches("./"));
+            let counted = Series::parse(&shard).is_some_and(|(of, _)| series.contains_key(&of));
+            if !counted && !files.contains_key(shard.as_str()) {
+                missing.add(&shard);
+            }
+        }
+    }
+    let warnings = [
+        missing.warning(
+            "missing_shard",
+            "missing shards",
+            "Check the download and the include and exclude patterns",
+        ),
+        pointers.warning(
+            "lfs_pointer",
+            "Git LFS pointers instead of content",
+            "Run `git lfs pull`",
+        ),
+        partial.warning(
+            "partial_download",
+            "partial downloads",
+            "Finish the download or exclude them",
+        ),
+    ];
+    warnings.into_iter().flatten().collect()
+}
+
+fn shards_in(index: &[u8]) -> BTreeSet<String> {
+    #[derive(serde::Deserialize)]
+    struct Index<'a> {
+        #[serde(borrow)]
+        weight_map: BTreeMap<&'a str, String>,
+    }
+    let index = serde_json::from_slice::<Index>(index);
+    index
+        .map(|index| index.weight_map.into_values().collect())
+        .unwrap_or_default()
+}
+
+/// Files named like `model-00001-of-00004.safetensors`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Series<'a> {
+    prefix: &'a str,
+    width: usize,
+    total: usize,
+    /// Everything after `-of-`.
+    rest: &'a str,
+}
+
+impl<'a> Series<'a> {
+    /// The series that `path` belongs to, and its number in it.
+    fn parse(path: &'a str) -> Option<(Self, usize)> {
+        let (head, rest) = path.rsplit_once("-of-")?;
+        let prefix = head.trim_end_matches(|c: char| c.is_ascii_digit());
+        let width = head.len() - prefix.len();
+        let number = head[prefix.len()..].parse().ok()?;
+        let total = rest.split('.').next()?.parse::<u32>().ok()? as usize;
+        ((3..10).contains(&width) && number <= total).then_some((
+            Self {
+                prefix,
+                width,
+                total,
+                rest,
+            },
+            number,
+        ))
+    }
+
+    fn add_gaps(&self, present: &BTreeSet<usize>, missing: &mut Sample) {
+        let Self {
+            prefix,
+            width,
+            total,
+            rest,
+        } = *self;
+        // TensorFlow counts from 0.
+        let first = usize::from(!present.contains(&0));
+        let expected = first..first + total;
+        let count = missing.count + total - present.range(expected.clone()).count();
+        for n in expected.filter(|n| !present.contains(n)).take(Sample::SIZE) {
+            missing.add(&format!("{prefix}{n:0width$}-of-{rest}"));
+        }
+        missing.count = count;
+    }
+}

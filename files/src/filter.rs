@@ -1,0 +1,139 @@
+//! Include and exclude patterns.
+
+use crate::{Error, Sample};
+use glob::Pattern;
+use mooncake_proto::{api::Warning, manifest::MAX_FILES, text::cut};
+use std::collections::BTreeSet;
+
+/// Code of the warning that `.git` or `.cache/huggingface` was skipped.
+pub const METADATA_SKIPPED: &str = "metadata_skipped";
+
+const METADATA: [&str; 2] = [".git", ".cache/huggingface"];
+const MAX_PATTERNS: usize = 1024;
+const MAX_PATTERN_BYTES: usize = 4096;
+
+/// Selects the files of one listing.
+///
+/// Patterns work as in `hf download`: they match the whole relative path, case-sensitively; `*` also matches `/`;
+/// a trailing `/` selects a directory; exclusion wins.
+#[derive(Clone, Debug, Default)]
+pub struct Filter {
+    /// Each with whether it has matched a file.
+    include: Vec<(Pattern, bool)>,
+    exclude: Vec<Pattern>,
+    keep_metadata: bool,
+    skipped: BTreeSet<&'static str>,
+    rejected: Sample,
+    accepted: usize,
+}
+
+impl Filter {
+    /// An empty `include` selects every file. `keep_metadata` keeps `.git` and `.cache/huggingface`.
+    pub fn new(include: &[String], exclude: &[String], keep_metadata: bool) -> Result<Self, Error> {
+        Ok(Self {
+            include: compile(include)?.into_iter().map(|p| (p, false)).collect(),
+            exclude: compile(exclude)?,
+            keep_metadata,
+            ..Self::default()
+        })
+    }
+
+    /// Whether the file at this relative path is selected. Fails once too many files are.
+    pub fn accept(&mut self, path: &str) -> Result<bool, Error> {
+        if self.skip_metadata(path) {
+            return Ok(false);
+        }
+        if !self.matches(path) {
+            self.rejected.add(path);
+            return Ok(false);
+        }
+        for (pattern, used) in &mut self.include {
+            *used = *used || pattern.matches(path);
+        }
+        self.accepted += 1;
+        if self.accepted > MAX_FILES {
+            return Err(Error::TooManyFiles);
+        }
+        Ok(true)
+    }
+
+    /// Warns of skipped metadata and unused include patterns. Fails if no file was selected.
+    pub fn finish(self) -> Result<Vec<Warning>, Error> {
+        match (self.accepted, self.rejected.count) {
+            (0, 0) => return Err(Error::Empty),
+            (0, _) => return Err(Error::NothingSelected(self.rejected.list())),
+            _ => {}
+        }
+        let (mut skipped, mut unused) = (Sample::default(), Sample::default());
+        self.skipped.iter().for_each(|name| skipped.add(name));
+        for (pattern, _) in self.include.iter().filter(|(_, used)| !used) {
+            unused.add(pattern.as_str());
+        }
+        let warnings = [
+            skipped.warning(
+                METADATA_SKIPPED,
+                "skipped metadata",
+                "Use --keep-metadata to distribute it",
+            ),
+            unused.warning(
+                "pattern_unused",
+                "include patterns that select no file",
+                "Patterns match whole paths",
+            ),
+        ];
+        Ok(warnings.into_iter().flatten().collect())
+    }
+
+    pub(crate) fn matches(&self, path: &str) -> bool {
+        (self.include.is_empty() || self.include.iter().any(|(p, _)| p.matches(path)))
+            && !self.exclude.iter().any(|p| p.matches(path))
+    }
+
+    /// Whether nothing below this directory can be selected, so that it need not be readable.
+    pub(crate) fn skip_directory(&mut self, path: &str) -> bool {
+        let prefix = format!("{path}/");
+        let excluded = self
+            .exclude
+            .iter()
+            .any(|p| p.as_str().ends_with('*') && p.matches(&prefix));
+        if excluded {
+            self.rejected.add(&prefix);
+        }
+        excluded || self.skip_metadata(path)
+    }
+
+    fn skip_metadata(&mut self, path: &str) -> bool {
+        if self.keep_metadata {
+            return false;
+        }
+        let path = format!("/{path}/");
+        let found = METADATA
+            .into_iter()
+            .find(|name| path.contains(&format!("/{name}/")));
+        self.skipped.extend(found);
+        found.is_some()
+    }
+}
+
+fn compile(patterns: &[String]) -> Result<Vec<Pattern>, Error> {
+    let compile_one = |text: &String| {
+        let invalid = |reason: String| Error::Pattern {
+            pattern: cut(text).into(),
+            reason,
+        };
+        if patterns.len() > MAX_PATTERNS || !(1..=MAX_PATTERN_BYTES).contains(&text.len()) {
+            return Err(invalid(format!(
+                "use at most {MAX_PATTERNS} patterns of 1 to {MAX_PATTERN_BYTES} bytes"
+            )));
+        }
+        let mut chars: Vec<char> = text.trim_start_matches("./").chars().collect();
+        if text.ends_with('/') {
+            chars.push('*');
+        }
+        // `**` has no special meaning in fnmatch.
+        chars.dedup_by(|a, b| (*a, *b) == ('*', '*'));
+        Pattern::new(&String::from_iter(chars))
+            .map_err(|e| invalid(format!("{}. Write a literal [ as [[]", e.msg)))
+    };
+    patterns.iter().map(compile_one).collect()
+}

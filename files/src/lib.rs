@@ -1,0 +1,71 @@
+//! Turns a list of files into a manifest, the same way in `mooncakectl` and on a node that lists a source.
+//!
+//! For a remote source, pass each path to [`Filter::accept`], then call [`Filter::finish`] and [`check_model`].
+//! For a local path, [`walk`] does all three. [`manifest`] builds the result.
+
+mod check;
+mod filter;
+mod local;
+mod spec;
+
+pub use check::{check_model, is_shard_index};
+pub use filter::{Filter, METADATA_SKIPPED};
+pub use local::{LocalFile, Tree, walk};
+pub use spec::{Entry, derive_revision, guess_format, manifest};
+
+use mooncake_proto::{api::Warning, manifest::MAX_FILES, text::cut};
+use std::path::PathBuf;
+
+/// Why no list of files could be made.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs)]
+pub enum Error {
+    #[error("invalid pattern {pattern:?}: {reason}")]
+    Pattern { pattern: String, reason: String },
+    #[error("the source holds no file. Check its path")]
+    Empty,
+    #[error("the include and exclude patterns select no file. Patterns match whole paths, such as {0}")]
+    NothingSelected(String),
+    #[error("the source has more than {MAX_FILES} files. Select fewer with include or exclude patterns")]
+    TooManyFiles,
+    #[error("cannot read {}: {cause}", .path.display())]
+    Io { path: PathBuf, cause: std::io::Error },
+    #[error("the name of {0:?} is not UTF-8. Rename or exclude it")]
+    NotUtf8(PathBuf),
+    #[error("{} resolves to a path that --allow-source does not cover", .0.display())]
+    NotAllowed(PathBuf),
+}
+
+/// The first few of any number of names, for a message of bounded length.
+#[derive(Clone, Debug, Default)]
+struct Sample {
+    names: Vec<String>,
+    count: usize,
+}
+
+impl Sample {
+    const SIZE: usize = 5;
+
+    fn add(&mut self, name: &str) {
+        self.count += 1;
+        if self.names.len() < Self::SIZE {
+            self.names.push(format!("{:?}", cut(name)));
+        }
+    }
+
+    fn list(&self) -> String {
+        match self.count - self.names.len() {
+            0 => self.names.join(", "),
+            more => format!("{} and {more} more", self.names.join(", ")),
+        }
+    }
+
+    /// `None` if no name was added.
+    fn warning(&self, code: &str, problem: &str, remedy: &str) -> Option<Warning> {
+        (self.count > 0).then(|| Warning {
+            code: code.into(),
+            pointer: None,
+            detail: format!("{problem}: {}. {remedy}", self.list()),
+        })
+    }
+}

@@ -1,0 +1,174 @@
+//! Lists a local directory or file.
+
+use crate::{Error, Filter, Sample, check_model};
+use mooncake_proto::api::{ModelSpec, Warning};
+use std::{
+    fs::{self, File},
+    io::{self, Read},
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+/// One selected file.
+#[derive(Clone, Debug)]
+pub struct LocalFile {
+    /// Relative to the model's directory.
+    pub path: String,
+    /// Absolute, with symbolic links resolved.
+    pub real: PathBuf,
+    /// Its size when it was listed.
+    pub size_bytes: u64,
+    /// Its modification time when it was listed.
+    pub modified: Option<SystemTime>,
+}
+
+/// The result of [`walk`].
+#[derive(Clone, Debug)]
+pub struct Tree {
+    /// The listed path, with symbolic links resolved.
+    pub root: PathBuf,
+    /// The default model id: the directory's name, or the file's name without its extension.
+    pub name: String,
+    /// Sorted by path; never empty.
+    pub files: Vec<LocalFile>,
+    /// What was skipped, what a manifest cannot represent, and the findings of [`check_model`].
+    pub warnings: Vec<Warning>,
+}
+
+impl Tree {
+    /// Advice for a directory in a Hugging Face cache, whose name is not the model's.
+    pub fn hub_cache_warning(&self, given: &ModelSpec) -> Option<Warning> {
+        let mut parts = self.root.iter().filter_map(|part| part.to_str());
+        let id = parts
+            .find_map(|part| part.strip_prefix("models--"))?
+            .replace("--", "/");
+        let detail = match (parts.next(), parts.next()) {
+            (Some("snapshots"), Some(commit)) if given.model_id.is_none() => format!(
+                "this is a Hugging Face cache snapshot. To use its real name, pass --model-id {id} --revision {commit}"
+            ),
+            (None | Some("snapshots"), None) => format!(
+                "this is the Hugging Face cache of {id}, not one revision. Distribute a directory in snapshots/, or hf://{id}"
+            ),
+            _ => return None,
+        };
+        Some(Warning {
+            code: "hub_cache".into(),
+            pointer: None,
+            detail,
+        })
+    }
+}
+
+/// Lists the regular files that `filter` selects below `source`, or `source` itself if it is a file. Blocks.
+///
+/// Symbolic links are followed; a broken one is an error unless it is filtered out. `allowed` is asked about the
+/// resolved path of every directory and selected file, and a refusal is an error.
+pub fn walk(source: &Path, mut filter: Filter, allowed: impl Fn(&Path) -> bool) -> Result<Tree, Error> {
+    let resolve = |path: &Path| match path.canonicalize().map_err(|e| io_error(path, e))? {
+        real if allowed(&real) => Ok(real),
+        _ => Err(Error::NotAllowed(path.into())),
+    };
+    let root = resolve(source)?;
+    // A single file keeps the name it was given: in a hub cache, the link's target is named after its hash.
+    let (start, base, name) = match source.parent() {
+        Some(parent) if !root.is_dir() => (source, parent, source.file_stem()),
+        _ => (&*root, &*root, root.file_name()),
+    };
+    let name = name.map_or("model".into(), |name| name.to_string_lossy().into_owned());
+    let mut files = Vec::new();
+    let [mut executable, mut empty, mut special] = <[Sample; 3]>::default();
+    let mut entries = walkdir::WalkDir::new(start).follow_links(true).into_iter();
+    while let Some(entry) = entries.next() {
+        let at = entry
+            .as_ref()
+            .map_or_else(|e| e.path().unwrap_or(start), |e| e.path())
+            .to_owned();
+        let relative = at.strip_prefix(base).unwrap_or(&at);
+        let path = relative.to_string_lossy();
+        let metadata = match entry.and_then(|entry| entry.metadata()) {
+            Ok(metadata) => metadata,
+            Err(_) if at.is_dir() && filter.skip_directory(&path) => continue,
+            Err(_) if !at.is_dir() && !filter.matches(&path) => continue,
+            Err(e) => {
+                let cause = e
+                    .into_io_error()
+                    .unwrap_or_else(|| io::Error::other("symbolic link loop"));
+                return Err(io_error(&at, cause));
+            }
+        };
+        if metadata.is_dir() {
+            if at != root && filter.skip_directory(&path) {
+                entries.skip_current_dir();
+            } else if fs::read_dir(resolve(&at)?).is_ok_and(|mut d| d.next().is_none())
+                && filter.matches(&path)
+            {
+                empty.add(&path);
+            }
+        } else if !metadata.is_file() {
+            if filter.matches(&path) {
+                special.add(&path);
+            }
+        } else if filter.accept(&path)? {
+            if metadata.permissions().mode() & 0o111 != 0 {
+                executable.add(&path);
+            }
+            files.push(LocalFile {
+                path: relative
+                    .to_str()
+                    .ok_or_else(|| Error::NotUtf8(at.clone()))?
+                    .into(),
+                real: resolve(&at)?,
+                size_bytes: metadata.len(),
+                modified: metadata.modified().ok(),
+            });
+        }
+    }
+    files.sort_by(|a, b| a.path.cmp(&b.path));
+    let mut warnings = filter.finish()?;
+    let dropped = [
+        executable.warning(
+            "executable_dropped",
+            "staged without the executable bit",
+            "Run them through an interpreter or from a copy",
+        ),
+        empty.warning(
+            "empty_directory_skipped",
+            "skipped empty directories",
+            "Add a file to keep one",
+        ),
+        special.warning(
+            "special_file_skipped",
+            "skipped sockets, pipes or devices",
+            "Only regular files are distributed",
+        ),
+    ];
+    warnings.extend(dropped.into_iter().flatten());
+    let sizes = files.iter().map(|f| (f.path.as_str(), f.size_bytes));
+    warnings.extend(check_model(sizes, |path| read(&files, path)));
+    Ok(Tree {
+        root,
+        name,
+        files,
+        warnings,
+    })
+}
+
+/// An unreadable file is reported when it is hashed, not here.
+fn read(files: &[LocalFile], path: &str) -> Option<Vec<u8>> {
+    let file = &files[files.binary_search_by_key(&path, |f| &f.path).ok()?];
+    let mut content = Vec::new();
+    File::open(&file.real)
+        .ok()?
+        .take(file.size_bytes)
+        .read_to_end(&mut content)
+        .ok()?;
+    Some(content)
+}
+
+fn io_error(path: &Path, cause: io::Error) -> Error {
+    Error::Io {
+        path: path.into(),
+        cause,
+    }
+}
