@@ -1,13 +1,16 @@
-//! Flags and the configuration file, which uses the same names; checked as a whole before anything starts.
-//!
-//! Names may be written with `-` or `_`, in flags and in the file. A flag wins over the file.
+//! The client's settings, validated before anything starts. [`mooncake_program::config`] loads them.
 
 mod rdma;
 
+pub use mooncake_program::logging::LogFormat;
 pub use rdma::{RdmaArgs, TransportChoice};
 
 use crate::{rate::Limit, source::AllowList};
-use clap::{CommandFactory, FromArgMatches, Parser, parser::ValueSource};
+use clap::{
+    ArgAction, Parser,
+    builder::{BoolishValueParser, RangedU64ValueParser},
+};
+use mooncake_program::{config, input, units};
 use mooncake_proto::{
     DEFAULT_CLUSTER_ID,
     hello::{Secret, check_listen},
@@ -19,21 +22,22 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     str::FromStr,
+    time::Duration,
 };
 
 const EXAMPLES: &str = "\
 Examples:
-  One node beside three masters on one machine, models from a folder:
+  A node on the same machine as three masters, reading models from a directory:
     mooncake_client --node-id 127.0.0.1:25001 --data-address 127.0.0.1:25001 \\
         --root /srv/models --masters 127.0.0.1:50051,127.0.0.1:50061,127.0.0.1:50071 \\
         --allow-source /srv/incoming
 
-  A node of a fleet (beyond loopback a cluster secret is required):
+  A node in a fleet (non-loopback addresses require a cluster secret):
     mooncake_client --data-address 10.0.0.7:50052 --root /nvme/models \\
         --masters m1:50051,m2:50051,m3:50051 --cluster-secret-file /etc/mooncake/secret \\
         --allow-source https://models.example.com/ --label rack=r12
 
-  The same from a file (TOML or YAML, the flags' names): mooncake_client --config client.toml
+  The same settings in a file: mooncake_client --config client.toml
     data_address = \"10.0.0.7:50052\"
     root = \"/nvme/models\"
     masters = [\"m1:50051\", \"m2:50051\", \"m3:50051\"]
@@ -41,39 +45,41 @@ Examples:
     allow_source = [\"https://models.example.com/\"]
     label = { rack = \"r12\" }
 
-Staged models are plain folders below --root: <provider>/<model_id>/<revision>/<format>.
-What this node holds: curl http://127.0.0.1:9300/api/v1/holdings";
+Every flag can also be set in the environment (MOONCAKE_CLIENT_DATA_ADDRESS) or in the --config file \
+(data_address). Flags override the environment, which overrides the file.
 
-/// The node of Mooncake distribution: stages model versions on this machine's disk and passes them on to
-/// other nodes, as the masters order.
+Staged models are plain directories below --root: <provider>/<model_id>/<revision>/<format>.
+List them with: curl http://127.0.0.1:9300/api/v1/holdings";
+
+/// Mooncake distribution node: stages models on the local disk and serves them to other nodes.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "mooncake_client", version, after_help = EXAMPLES, max_term_width = 110, args_override_self = true)]
 pub struct Args {
-    /// TOML or YAML file with these settings under the same names; flags win over it
-    #[arg(long, value_name = "FILE")]
+    /// TOML or YAML configuration file; its keys are the flag names
+    #[arg(long, value_name = "FILE", value_parser = input::path())]
     pub config: Option<PathBuf>,
 
-    /// This node's id in jobs, host:port; by default the address that peers dial
+    /// This node's id in jobs [default: the advertised address]
     #[arg(long, value_name = "HOST:PORT")]
     pub node_id: Option<String>,
 
-    /// Where to listen for other nodes; port 0 takes a free one
+    /// Listen address for peer transfers; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:50052")]
     pub data_address: String,
 
-    /// The address that other nodes dial, if it is not --data-address (behind NAT, or listening on 0.0.0.0)
+    /// Address that peers connect to, for use behind NAT or with 0.0.0.0 [default: --data-address]
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise_address: Option<String>,
 
-    /// Where to serve health, metrics, holdings and objects over HTTP; port 0 takes a free one
+    /// Listen address for health checks, metrics, inventory and objects; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9300")]
     pub http_address: String,
 
-    /// The folder of the models; created if missing. Used by one client at a time
-    #[arg(long, value_name = "DIR", default_value = "./mooncake-models")]
+    /// Model store directory, created if missing. Only one client can use it at a time
+    #[arg(long, value_name = "DIR", default_value = "./mooncake-models", value_parser = input::path())]
     pub root: PathBuf,
 
-    /// The masters' RPC addresses, separated by commas; any subset that is alive will do
+    /// RPC addresses of the masters. One reachable master is enough
     #[arg(
         long,
         value_name = "HOST:PORT,…",
@@ -82,54 +88,87 @@ pub struct Args {
     )]
     pub masters: Vec<String>,
 
-    /// The cluster this node belongs to
+    /// Cluster name; must match the masters'
     #[arg(long, value_name = "ID", default_value = DEFAULT_CLUSTER_ID)]
     pub cluster_id: String,
 
-    /// File with the cluster's secret; required to listen beyond loopback
-    #[arg(long, value_name = "FILE")]
+    /// File with the shared cluster secret; required for non-loopback addresses
+    #[arg(long, value_name = "FILE", value_parser = input::path())]
     pub cluster_secret_file: Option<PathBuf>,
 
-    /// A folder or a URL prefix from which models may be read; repeatable. Without it nothing may be read
+    /// Directory or URL prefix that models may be read from, e.g. /models, hf:// or s3://bucket/; repeatable
+    /// [default: none]
     #[arg(long, value_name = "PREFIX")]
     pub allow_source: Vec<String>,
 
-    /// A label of this node, e.g. rack=r12 or zone=a; repeatable. Peers of the same rack are asked first
+    /// Node label for selectors, e.g. pool=a; repeatable. Peers with the same rack label are preferred
     #[arg(long, value_name = "KEY=VALUE")]
     pub label: Vec<Label>,
 
-    /// Blocks sent to other nodes at once
+    /// Maximum concurrent block uploads to peers, 1 to 256
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = max_uploads)]
     pub max_uploads: usize,
 
-    /// Most bytes per second sent to other nodes, e.g. 500MiB; at least 2MiB. Without it as fast as can be
-    #[arg(long, value_name = "BYTES/S")]
+    /// Upload bandwidth limit, e.g. 500MiB/s or 10Gbit; at least 2MiB/s [default: unlimited]
+    #[arg(long, value_name = "RATE")]
     pub upload_limit: Option<Limit>,
 
-    /// Most bytes per second taken from other nodes and from sources together
-    #[arg(long, value_name = "BYTES/S")]
+    /// Download bandwidth limit for peers and sources combined [default: unlimited]
+    #[arg(long, value_name = "RATE")]
     pub download_limit: Option<Limit>,
 
-    /// Model versions fetched at once, 1 to 10000, from other nodes and from sources; more wait for their turn, by the
-    /// priority and the age of their jobs. Without it as many as there are, but at most 8 from sources
+    /// Maximum concurrent model transfers, 1 to 10000. Others queue by job priority, then age [default:
+    /// unlimited, but at most 8 from sources]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MOST_TRANSFERS)))]
     pub max_transfers: Option<u32>,
 
-    /// By which transport, and by which devices
+    /// Maximum concurrent connections to sources, 1 to 1024. The node adapts below this limit [default: 128]
+    #[arg(long, value_name = "N", value_parser = RangedU64ValueParser::<usize>::new().range(1..=1024))]
+    pub source_connections: Option<usize>,
+
+    /// Maximum total size of staged, partial and quarantined models, e.g. 2TB [default: unlimited]
+    #[arg(long, value_name = "SIZE", value_parser = units::positive_size)]
+    pub max_store_size: Option<u64>,
+
+    /// When space is short, delete the least recently used models. Never deletes a model that is in use, is needed
+    /// by a job, or is the last copy
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = ArgAction::Set)]
+    #[arg(default_value_t = false, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub evict: bool,
+
+    /// Disk read rate of the background scrub, which verifies staged models; 0 disables it
+    #[arg(long, value_name = "RATE", default_value = "32MiB", value_parser = units::rate)]
+    pub scrub_rate: u64,
+
+    /// How often the scrub rereads each staged model
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = units::positive_duration)]
+    pub scrub_interval: Duration,
+
+    /// Delete a partial download that no job needs this long after its last write
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = units::seconds)]
+    pub staging_expire_s: u64,
+
+    /// Format of the log on standard error
+    #[arg(long, value_name = "FORMAT", default_value = "text", ignore_case = true)]
+    pub log_format: LogFormat,
+
+    /// Log level (error, warn, info, debug, trace) or a filter such as info,mooncake_client::swarm=debug
+    #[arg(
+        long,
+        visible_alias = "log-filter",
+        value_name = "FILTER,...",
+        env = "RUST_LOG",
+        default_value = "info"
+    )]
+    pub log_level: String,
+
+    /// Transport and RDMA devices
     #[command(flatten)]
     pub rdma: RdmaArgs,
 
-    /// Staging that no job wants is removed this long after it was last written
-    #[arg(long, value_name = "SECONDS", default_value_t = 86_400)]
-    pub staging_expire_s: u64,
-
-    /// The form of the log, on standard error
-    #[arg(long, value_name = "FORMAT", default_value = "text")]
-    pub log_format: LogFormat,
-
-    /// What to log: error, warn, info, debug, trace, or a filter such as info,mooncake_client::swarm=debug
-    #[arg(long, value_name = "FILTER", env = "RUST_LOG", default_value = "info")]
-    pub log_level: String,
+    /// Found by [`Args::read`], before there is a logger; logged by [`Args::check`].
+    #[arg(skip)]
+    pub warnings: Vec<String>,
 }
 
 /// `key=value`.
@@ -158,15 +197,6 @@ fn max_uploads(text: &str) -> Result<usize, String> {
 
 /// As many jobs as the masters keep that have not ended: beyond it the limit could never be reached.
 const MOST_TRANSFERS: u32 = 10_000;
-
-/// How log lines look.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum LogFormat {
-    /// For people.
-    Text,
-    /// One JSON object per line.
-    Json,
-}
 
 /// Checked settings.
 #[derive(Clone, Debug)]
@@ -204,55 +234,45 @@ pub struct Settings {
     /// Whether the node does not start without it.
     pub rdma_required: bool,
     /// See [`crate::store::STAGING_MAX_AGE`].
-    pub staging_expire: std::time::Duration,
+    pub staging_expire: Duration,
+    /// Limit on staged, staging and quarantined bytes together.
+    pub max_store_size: Option<u64>,
+    /// Delete the least recently used models when space is short.
+    pub evict: bool,
+    /// Bytes per second that the background scrub reads; 0 disables it.
+    pub scrub_rate: u64,
+    /// How often the scrub rereads each staged model.
+    pub scrub_interval: Duration,
+    /// Upper bound on concurrent source connections; `None` means 128.
+    pub source_connections: Option<usize>,
 }
 
 /// Most masters that can be named.
 const MAX_MASTERS: usize = 64;
-/// Longest cluster id, in bytes: it is in every hello, which is bounded.
-const MAX_CLUSTER_ID_BYTES: usize = 128;
 
 impl Args {
     /// Reads the command line (with the program's name first) and the file it names. An error prints itself
     /// with `exit`, as `clap` does it.
     pub fn read(command_line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Self, clap::Error> {
-        let command = Self::command;
-        let mut line: Vec<OsString> = command_line
-            .into_iter()
-            .map(|arg| hyphenated(arg.into()))
-            .collect();
-        let matches = command().try_get_matches_from(&line)?;
-        let Some(file) = matches.get_one::<PathBuf>("config") else {
-            return Self::from_arg_matches(&matches);
-        };
-        let fault = |why: String| command().error(clap::error::ErrorKind::InvalidValue, why);
-        let known: Vec<String> = Self::command()
-            .get_arguments()
-            .map(|a| a.get_id().to_string())
-            .filter(|id| !matches!(id.as_str(), "config" | "help" | "version"))
-            .collect();
-        for (name, value) in read_file(file).map_err(fault)? {
-            let id = name.replace('-', "_");
-            if !known.contains(&id) {
-                let names = known.join(", ");
-                return Err(fault(format!(
-                    "{}: there is no setting '{name}'; known are: {names}",
-                    file.display()
-                )));
-            }
-            if matches.value_source(&id) == Some(ValueSource::CommandLine) {
-                continue;
-            }
-            let flag = id.replace('_', "-");
-            for text in texts(&value).map_err(|why| fault(format!("{}: {name}: {why}", file.display())))? {
-                line.push(format!("--{flag}={text}").into());
-            }
-        }
-        Self::from_arg_matches(&command().try_get_matches_from(&line)?)
+        let loaded = config::load::<Self>(command_line.into_iter().map(Into::into), "MOONCAKE_CLIENT_")?;
+        Ok(Self {
+            warnings: loaded.empty_keys,
+            ..loaded.flags
+        })
     }
 
     /// Checks everything that can be checked without starting. Looks up the names of listen addresses.
     pub fn check(self) -> Result<Settings, String> {
+        for warning in &self.warnings {
+            tracing::warn!("{warning}");
+        }
+        for Label(key, value) in self
+            .label
+            .iter()
+            .filter(|l| l.1.contains(',') && l.1.contains('='))
+        {
+            tracing::warn!("label {key:?} has the value {value:?}. Repeat --label to set several labels");
+        }
         let parse = |flag: &str, text: &str| NodeId::parse(text).map_err(|e| format!("{flag}: {e}"));
         let node_id = self.node_id.map(|id| parse("--node-id", &id)).transpose()?;
         let advertise = self
@@ -288,13 +308,11 @@ impl Args {
         for master in &masters {
             parse("--masters", master)?;
         }
-        if self.cluster_id.is_empty() || self.cluster_id.len() > MAX_CLUSTER_ID_BYTES {
-            return Err(format!("--cluster-id: give 1 to {MAX_CLUSTER_ID_BYTES} bytes"));
-        }
+        config::check_cluster_id(&self.cluster_id)?;
         let secret = self.cluster_secret_file.map(Secret::read_file).transpose()?;
         check_listen("--data-address", &data_listen, secret.as_ref())?;
         check_listen("--http-address", &http_listen, secret.as_ref())?;
-        let allow = AllowList::parse(&self.allow_source).map_err(|e| format!("--allow-source: {e}"))?;
+        let allow = allow_list(&self.allow_source)?;
         Ok(Settings {
             node_id,
             data_listen,
@@ -312,23 +330,39 @@ impl Args {
             max_transfers: self.max_transfers,
             rdma: self.rdma.config(),
             rdma_required: self.rdma.transport == TransportChoice::Rdma,
-            staging_expire: std::time::Duration::from_secs(self.staging_expire_s),
+            staging_expire: Duration::from_secs(self.staging_expire_s),
+            max_store_size: self.max_store_size,
+            evict: self.evict,
+            scrub_rate: self.scrub_rate,
+            scrub_interval: self.scrub_interval,
+            source_connections: self.source_connections,
         })
     }
 }
 
-/// `--node_id=x` as `--node-id=x`; anything else as it is.
-fn hyphenated(arg: OsString) -> OsString {
-    match arg.to_str().and_then(|text| text.strip_prefix("--")) {
-        Some(text) => {
-            let (name, value) = text.split_once('=').map_or((text, None), |(n, v)| (n, Some(v)));
-            let name = name.replace('_', "-");
-            value
-                .map_or_else(|| format!("--{name}"), |v| format!("--{name}={v}"))
-                .into()
-        }
-        None => arg,
+fn allow_list(values: &[String]) -> Result<AllowList, String> {
+    let mut prefixes = Vec::new();
+    for prefix in values.iter().flat_map(|value| split_prefixes(value)) {
+        let prefix = input::expand_home(prefix.into()).map_err(|e| format!("--allow-source: {e}"))?;
+        prefixes.push(prefix.to_string_lossy().into_owned());
     }
+    AllowList::parse(&prefixes)
+}
+
+/// Splits `a,b` only if it is clearly a list: splitting a name that contains a comma would allow other sources.
+fn split_prefixes(value: &str) -> Vec<&str> {
+    if !value.contains(',') || Path::new(value).exists() {
+        return vec![value];
+    }
+    let parts: Vec<&str> = value.split(',').map(str::trim).collect();
+    let is_rooted = |part: &&str| {
+        part.contains("://") || (*part != "/" && ["/", "./", "~/"].iter().any(|root| part.starts_with(root)))
+    };
+    if parts[1..].iter().all(is_rooted) || parts.iter().all(|part| *part != "/" && Path::new(part).is_dir()) {
+        return parts;
+    }
+    tracing::warn!("--allow-source {value:?} is read as one prefix. Repeat the flag to allow several");
+    vec![value]
 }
 
 /// A literal is never looked up.
@@ -349,44 +383,10 @@ fn listen_address(flag: &str, text: &str) -> Result<SocketAddr, String> {
         .ok_or_else(|| format!("{flag}: '{text}' has no address; {example}"))
 }
 
-/// The file as names and values. TOML by default, YAML by its suffix.
-fn read_file(path: &Path) -> Result<BTreeMap<String, serde_json::Value>, String> {
-    let shown = path.display();
-    let text = std::fs::read_to_string(path).map_err(|e| format!("cannot read --config {shown}: {e}"))?;
-    let yaml = matches!(path.extension().and_then(|e| e.to_str()), Some("yaml" | "yml"));
-    if yaml {
-        let read: Option<BTreeMap<String, serde_json::Value>> = serde_yaml_ng::from_str(&text)
-            .map_err(|e| format!("--config {shown} is not YAML of this form: {e}"))?;
-        return Ok(read.unwrap_or_default());
-    }
-    toml::from_str(&text).map_err(|e| {
-        format!("--config {shown} is not TOML of this form (YAML files end in .yaml or .yml): {e}")
-    })
-}
-
-/// A value as the flag would be given: a list is the flag repeated, a table of texts is KEY=VALUE repeated.
-fn texts(value: &serde_json::Value) -> Result<Vec<String>, String> {
-    use serde_json::Value;
-    let scalar = |v: &Value| match v {
-        Value::String(s) => Ok(s.clone()),
-        Value::Number(n) => Ok(n.to_string()),
-        Value::Bool(b) => Ok(b.to_string()),
-        _ => Err("a text, a number or a list of them is expected".to_owned()),
-    };
-    match value {
-        Value::Array(list) => list.iter().map(scalar).collect(),
-        Value::Object(table) => table
-            .iter()
-            .map(|(k, v)| Ok(format!("{k}={}", scalar(v)?)))
-            .collect(),
-        Value::Null => Ok(Vec::new()),
-        other => scalar(other).map(|s| vec![s]),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use clap::CommandFactory;
     use std::io::Write;
 
     fn read(args: &[&str]) -> Result<Args, clap::Error> {
@@ -490,6 +490,42 @@ mod tests {
         }
         assert!(read(&["--label", "norack"]).is_err());
         assert!(read(&["--log-format", "xml"]).is_err());
+    }
+
+    #[test]
+    fn a_comma_separates_only_clear_prefixes() {
+        assert_eq!(split_prefixes("/a, ~/b,hf://"), ["/a", "~/b", "hf://"]);
+        assert_eq!(split_prefixes("src,tests"), ["src", "tests"]);
+        for one in ["https://h/a,src", "/models/a,b", "/models/a,/"] {
+            assert_eq!(split_prefixes(one), [one]);
+        }
+    }
+
+    #[test]
+    fn store_settings() {
+        let store = |args: &[&str]| {
+            let s = read(args).unwrap().check().unwrap();
+            (
+                s.max_store_size,
+                s.evict,
+                s.scrub_rate,
+                s.scrub_interval.as_secs(),
+            )
+        };
+        assert_eq!(
+            store(&["--cluster-id", &"c".repeat(256)]),
+            (None, false, 32 << 20, 604_800)
+        );
+        let file = file(
+            ".YML",
+            "max_store_size: 500MB\nevict: yes\nscrub_rate: 0\nscrub_interval: 1h30m",
+        );
+        assert_eq!(
+            store(&["--config", file.path().to_str().unwrap()]),
+            (Some(500_000_000), true, 0, 5400)
+        );
+        assert!(store(&["--evict"]).1);
+        assert!(read(&["--source-connections=1025"]).is_err());
     }
 
     #[test]

@@ -2,12 +2,15 @@
 
 use anyhow::Context;
 use mooncake_client::{
-    config::{Args, LogFormat},
+    config::Args,
     node::{Node, blocking_calls},
 };
-use std::{convert::Infallible, io::IsTerminal, process::ExitCode};
-use tokio::signal::unix::{SignalKind, signal};
-use tracing_subscriber::{EnvFilter, fmt, prelude::*};
+use mooncake_program::{
+    logging,
+    process::{Signals, raise_open_files},
+};
+use mooncake_proto::text::escape;
+use std::{convert::Infallible, process::ExitCode};
 
 /// Exit code for faults of the command line or the configuration, as `clap` has it.
 const EXIT_USAGE: u8 = 2;
@@ -17,36 +20,7 @@ fn main() -> ExitCode {
     #[cfg(feature = "failpoints")]
     let _failpoints = fail::FailScenario::setup();
     let args = Args::read(std::env::args_os()).unwrap_or_else(|e| e.exit());
-    let filter = match EnvFilter::try_new(&args.log_level) {
-        Ok(filter) => filter,
-        Err(e) => return usage(&format!("--log-level (or RUST_LOG) '{}': {e}", args.log_level)),
-    };
-    let (text, json) = match args.log_format {
-        // Colours are for terminals, not for files and journals.
-        LogFormat::Text => {
-            let is_terminal = std::io::stderr().is_terminal();
-            (
-                Some(fmt::layer().with_ansi(is_terminal).with_writer(std::io::stderr)),
-                None,
-            )
-        }
-        LogFormat::Json => (
-            None,
-            Some(
-                fmt::layer()
-                    .json()
-                    .flatten_event(true)
-                    .with_writer(std::io::stderr),
-            ),
-        ),
-    };
-    tracing_subscriber::registry()
-        .with(filter)
-        .with(text)
-        .with(json)
-        .init();
-
-    let settings = match args.check() {
+    let settings = match logging::init(args.log_format, &args.log_level, "info").and_then(|()| args.check()) {
         Ok(settings) => settings,
         Err(why) => return usage(&why),
     };
@@ -61,19 +35,16 @@ fn main() -> ExitCode {
         Err(e) => return failed(&anyhow::anyhow!("cannot start the runtime: {e}")),
     };
     let ended: anyhow::Result<Infallible> = runtime.block_on(async {
-        let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
-        let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for SIGINT")?;
+        let mut signals = Signals::new().context("cannot wait for signals")?;
         let mut node = Node::start(settings).await?;
         let fault = tokio::select! {
-            _ = terminate.recv() => None,
-            _ = interrupt.recv() => None,
+            _ = signals.next() => None,
             fault = node.failed() => Some(fault),
         };
         // A second signal while it stops: the default would be lost to the handlers above.
         let stopped = tokio::select! {
             () = node.stop() => true,
-            _ = terminate.recv() => false,
-            _ = interrupt.recv() => false,
+            _ = signals.next() => false,
         };
         if !stopped {
             tracing::warn!("a second signal: stopping at once; what was journaled is kept");
@@ -101,6 +72,7 @@ fn end(fault: Option<anyhow::Error>) -> ! {
 }
 
 fn usage(why: &str) -> ExitCode {
+    let why = escape(why);
     eprintln!("error: {why}\n\nFor more information, try 'mooncake_client --help'.");
     ExitCode::from(EXIT_USAGE)
 }
@@ -111,17 +83,10 @@ fn failed(error: &anyhow::Error) -> ExitCode {
 }
 
 fn tell(error: &anyhow::Error) {
-    tracing::error!("{error:#}");
-    eprintln!("error: {error:#}");
-}
-
-/// Every staged model keeps a folder open and every peer a socket: take as many files as the system allows.
-fn raise_open_files() {
-    use rustix::process::{Resource, getrlimit, setrlimit};
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = limit.maximum;
-    if let Err(error) = setrlimit(Resource::Nofile, limit) {
-        tracing::warn!(%error, "cannot raise the number of open files; many models or peers may exceed it");
+    if tracing::enabled!(tracing::Level::ERROR) {
+        tracing::error!("{error:#}");
+    } else {
+        eprintln!("error: {}", escape(&format!("{error:#}")));
     }
 }
 

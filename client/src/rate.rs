@@ -51,35 +51,18 @@ impl std::fmt::Display for Limit {
 impl FromStr for Limit {
     type Err = String;
 
-    /// Bytes per second: a number, with `KiB`, `MiB` or `GiB` behind it if wanted.
+    /// See [`mooncake_program::units::rate`].
     fn from_str(text: &str) -> Result<Self, String> {
-        let (digits, factor) =
-            unit(text).map_err(|other| format!("'{other}' is no unit: use KiB, MiB or GiB, per second"))?;
-        let limit = digits
-            .parse::<u64>()
-            .ok()
-            .and_then(|n| n.checked_mul(factor))
-            .map(Limit)
-            .ok_or_else(|| format!("'{digits}' is no number of bytes per second, such as 100MiB"))?;
+        let limit = Limit(mooncake_program::units::rate(text)?);
         match (LEAST..=MOST).contains(&limit) {
             true => Ok(limit),
-            false => Err(format!("give {} to {}", LEAST.0, MOST.0)),
+            false => Err(format!(
+                "must be {} MiB/s to {} GiB/s",
+                LEAST.0 >> 20,
+                MOST.0 >> 30
+            )),
         }
     }
-}
-
-/// A number of bytes as a person writes it: the digits, and by what `KiB`, `MiB` or `GiB` behind them multiplies. The error is
-/// what is there instead, in lower case.
-pub(crate) fn unit(text: &str) -> Result<(&str, u64), String> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let factor = match text[digits.len()..].to_ascii_lowercase().as_str() {
-        "" => 1,
-        "kib" => 1 << 10,
-        "mib" => 1 << 20,
-        "gib" => 1 << 30,
-        other => return Err(other.to_owned()),
-    };
-    Ok((digits, factor))
 }
 
 #[derive(Debug)]
@@ -205,7 +188,7 @@ mod tests {
         assert_eq!("100MiB".parse(), Ok(Limit(100 << 20)));
         assert_eq!("2gib".parse(), Ok(Limit(2 << 30)));
         assert_eq!("4194304".parse(), Ok(Limit(4 << 20)));
-        for wrong in ["", "fast", "1000", "1MiB", "100MB", "-1MiB", "99999999999GiB"] {
+        for wrong in ["", "fast", "1000", "1MiB", "100Mb", "-1MiB", "99999999999GiB"] {
             assert!(wrong.parse::<Limit>().is_err(), "{wrong}");
         }
     }

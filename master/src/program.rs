@@ -3,9 +3,9 @@
 
 use std::process::ExitCode;
 
-use crate::config::{Config, ConfigError, LogFormat};
+use crate::config::{Config, ConfigError};
 use crate::{consensus, offline, server};
-use tracing_subscriber::EnvFilter;
+use mooncake_program::{logging, process::raise_open_files};
 
 /// openraft tells of every failed heartbeat, twenty a second, and calls requests that meet a stop errors; what matters
 /// of it is logged by the consensus module, when it changes, and storage failures by the store.
@@ -28,7 +28,8 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    if let Err(reason) = log_to_stderr(&config) {
+    let filter = config.log_filter.as_deref().unwrap_or_default();
+    if let Err(reason) = logging::init(config.log_format, filter, DEFAULT_FILTER) {
         eprintln!("error: {reason}");
         return ExitCode::from(2);
     }
@@ -51,32 +52,4 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
     // stopped while it opened: `exit` would run RocksDB's destructors under them, and now and then die of a signal.
     // SAFETY: `_exit` only ends the process; standard error, where the log goes, is not buffered.
     unsafe { libc::_exit(code.into()) }
-}
-
-/// Every long poll keeps a socket open, and one more where it is passed on: take as many files as the system allows.
-fn raise_open_files() {
-    use rustix::process::{Resource, getrlimit, setrlimit};
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = limit.maximum;
-    if let Err(error) = setrlimit(Resource::Nofile, limit) {
-        tracing::warn!(%error, "cannot raise the number of open files; many long polls may exceed it");
-    }
-}
-
-fn log_to_stderr(config: &Config) -> Result<(), String> {
-    let filter = match (&config.log_filter, std::env::var("RUST_LOG")) {
-        (Some(filter), _) => EnvFilter::try_new(filter).map_err(|error| format!("--log-filter: {error}"))?,
-        (None, Ok(filter)) => EnvFilter::try_new(filter).map_err(|error| format!("RUST_LOG: {error}"))?,
-        (None, Err(_)) => EnvFilter::new(DEFAULT_FILTER),
-    };
-    let subscriber = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr);
-    match config.log_format {
-        LogFormat::Text => subscriber
-            .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-            .init(),
-        LogFormat::Json => subscriber.json().flatten_event(true).init(),
-    }
-    Ok(())
 }

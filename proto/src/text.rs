@@ -16,6 +16,49 @@ pub fn cut(text: &str) -> Cow<'_, str> {
     }
 }
 
+/// Control characters, line separators and bidirectional overrides.
+fn is_unsafe(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+fn replace(text: &str, matches: fn(char) -> bool, with: fn(char) -> String) -> Cow<'_, str> {
+    if !text.contains(matches) {
+        return Cow::Borrowed(text);
+    }
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        if matches(c) {
+            out.push_str(&with(c))
+        } else {
+            out.push(c)
+        }
+    }
+    Cow::Owned(out)
+}
+
+/// Outside text as one line that is safe for a terminal or log. Escaping twice changes nothing.
+pub fn escape(text: &str) -> Cow<'_, str> {
+    replace(text, is_unsafe, |c| c.escape_default().collect())
+}
+
+/// Like [`escape`], but keeps line feeds.
+pub fn escape_lines(text: &str) -> Cow<'_, str> {
+    replace(
+        text,
+        |c| c != '\n' && is_unsafe(c),
+        |c| c.escape_default().collect(),
+    )
+}
+
+/// Escapes the unsafe characters that JSON allows in strings. The document's value does not change.
+pub fn escape_json(json: &str) -> Cow<'_, str> {
+    replace(
+        json,
+        |c| c > ' ' && is_unsafe(c),
+        |c| format!("\\u{:04x}", u32::from(c)),
+    )
+}
+
 /// An error in one line, with the causes behind it that say something new.
 pub fn chain(error: &dyn Error) -> String {
     let text = error.to_string();

@@ -397,15 +397,8 @@ impl Network {
 
 /// `400mbit`, `1gbit`, `800kbit`, `1000000` (bits) as bits per second, in `tc`'s units.
 pub fn parse_rate(text: &str) -> Result<u64, String> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = match &text[digits.len()..] {
-        "gbit" => 1_000_000_000,
-        "mbit" => 1_000_000,
-        "kbit" => 1_000,
-        "bit" | "" => 1,
-        other => return Err(format!("'{other}' is no unit: write 400mbit, 1gbit or 800kbit")),
-    };
-    match digits.parse::<u64>().ok().and_then(|n| n.checked_mul(unit)) {
+    let with_unit = || mooncake_program::units::rate(text).ok()?.checked_mul(8);
+    match text.parse().ok().or_else(with_unit) {
         Some(rate) if rate >= 8_000 => Ok(rate),
         _ => Err(format!("'{text}' is no rate of at least 8kbit, such as 400mbit")),
     }
@@ -420,7 +413,7 @@ mod tests {
         assert_eq!(parse_rate("400mbit"), Ok(400_000_000));
         assert_eq!(parse_rate("800kbit"), Ok(800_000));
         assert_eq!(parse_rate("9000"), Ok(9_000));
-        for bad in ["", "mbit", "4 mbit", "1kbit", "4mib", "99999999999gbit"] {
+        for bad in ["", "mbit", "1kbit", "4mb", "99999999999gbit"] {
             assert!(parse_rate(bad).is_err(), "{bad}");
         }
     }

@@ -1,6 +1,5 @@
 //! How blocks go between nodes, and by which devices.
 
-use crate::rate::unit;
 use clap::ValueEnum;
 use mooncake_rdma::{Config, Mtu, connection::MAX_DEPTH, pool::MAX_SLAB_BYTES};
 use std::time::Duration;
@@ -15,52 +14,52 @@ const MAX_MEMORY_BYTES: usize = 16 << 30;
 /// How blocks go between this node and others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum TransportChoice {
-    /// By RDMA with nodes that can, over TCP with others.
+    /// Use RDMA with peers that support it, otherwise TCP.
     #[default]
     Auto,
-    /// The same, but the node does not start where RDMA cannot be used.
+    /// Like auto, but fail to start if RDMA is unavailable.
     Rdma,
-    /// Over TCP.
+    /// Use TCP only.
     Tcp,
 }
 
 /// The flags of RDMA.
 #[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "RDMA")]
 pub struct RdmaArgs {
-    /// How blocks go to and from other nodes. auto: by RDMA with nodes that can, else over TCP. rdma: the same, but this node
-    /// does not start where it cannot use RDMA. A failing device never stops a transfer: it goes on over TCP
+    /// Transport for blocks between nodes. If an RDMA device fails, transfers continue over TCP
     #[arg(long, value_name = "TRANSPORT", default_value = "auto")]
     pub transport: TransportChoice,
 
-    /// Use only this RDMA device, e.g. mlx5_0; repeatable. Without it all of them
+    /// RDMA device to use, e.g. mlx5_0; repeatable [default: all]
     #[arg(long, value_name = "NAME")]
     pub rdma_device: Vec<String>,
 
-    /// Use only this port of each RDMA device
+    /// Port to use on each RDMA device [default: all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
     pub rdma_port: Option<u8>,
 
-    /// Use this entry of the ports' GID tables. Without it RoCE v2 with an IPv4 address goes first, link-local ones last
+    /// GID table index [default: prefer RoCE v2 with IPv4; link-local addresses last]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8))]
     pub rdma_gid_index: Option<u8>,
 
-    /// Largest RDMA packets: 256, 512, 1024, 2048 or 4096 bytes. Without it as large as both ports bear
+    /// Maximum path MTU: 256, 512, 1024, 2048 or 4096 [default: the largest that both ports support]
     #[arg(long, value_name = "BYTES", value_parser = mtu)]
     pub rdma_mtu: Option<u32>,
 
-    /// Most memory registered with RDMA devices, half of it to serve from and half to receive into
-    #[arg(long, value_name = "BYTES", default_value = "128MiB", value_parser = memory)]
+    /// Maximum registered memory, split equally between send and receive buffers
+    #[arg(long, value_name = "SIZE", default_value = "128MiB", value_parser = memory)]
     pub rdma_memory: usize,
 
-    /// Blocks that are read from one node at the same time
+    /// Maximum concurrent block reads per peer
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_DEPTH)))]
     pub rdma_depth: u32,
 
-    /// Look for the end of a read for so long before sleeping until it comes: takes processor time, saves some latency
+    /// Busy-poll for completions this long before sleeping. Trades CPU time for latency
     #[arg(long, value_name = "MICROSECONDS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=MAX_SPIN_US))]
     pub rdma_spin_us: u64,
 
-    /// Traffic class of RDMA packets, where the network keeps them apart by DSCP: four times the code point
+    /// Traffic class of RDMA packets: the DSCP value times four
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub rdma_traffic_class: u8,
 }
@@ -86,13 +85,8 @@ fn mtu(text: &str) -> Result<u32, String> {
     bytes.ok_or_else(|| "an RDMA MTU is 256, 512, 1024, 2048 or 4096".to_owned())
 }
 
-/// Bytes, with `KiB`, `MiB` or `GiB` behind the number if wanted.
 fn memory(text: &str) -> Result<usize, String> {
-    let (digits, factor) =
-        unit(text).map_err(|other| format!("'{other}' is no unit: use KiB, MiB or GiB"))?;
-    let bytes = digits.parse::<u64>().ok().and_then(|n| n.checked_mul(factor));
-    let bytes = bytes.and_then(|bytes| usize::try_from(bytes).ok());
-    match bytes {
+    match usize::try_from(mooncake_program::units::size(text)?).ok() {
         Some(bytes) if (MIN_MEMORY_BYTES..=MAX_MEMORY_BYTES).contains(&bytes) => Ok(bytes),
         _ => Err(format!(
             "give {} MiB to {} GiB",
@@ -111,7 +105,7 @@ mod tests {
         assert_eq!(memory("128MiB"), Ok(128 << 20));
         assert_eq!(memory("16777216"), Ok(16 << 20));
         assert_eq!(memory("1gib"), Ok(1 << 30));
-        for wrong in ["", "8MiB", "17GiB", "x", "64MB", "-1"] {
+        for wrong in ["", "8MiB", "17GiB", "x", "-1"] {
             assert!(memory(wrong).is_err(), "{wrong}");
         }
         assert_eq!(mtu("1024"), Ok(1024));

@@ -2,19 +2,11 @@
 
 use std::path::PathBuf;
 
-use clap::{ArgAction, Parser, ValueEnum};
+use clap::{ArgAction, Parser, ValueEnum, builder::BoolishValueParser};
+use mooncake_program::{input, logging::LogFormat, units};
 
 use super::address::{InitialCluster, ListenAddress, dialled};
 use crate::consensus::Timers;
-
-/// Form of the log lines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum LogFormat {
-    /// For people.
-    Text,
-    /// One object per line.
-    Json,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum DigestAlgorithm {
@@ -26,239 +18,161 @@ pub(super) enum DigestAlgorithm {
 #[command(
     name = "mooncake_master",
     version,
-    about = "A master of Mooncake distribution: takes jobs, survives the loss of a minority of masters.",
-    long_about = "A master of Mooncake distribution. Three masters make a cluster that no single failure stops.\n\n\
-        Every flag may be written --rpc_port or --rpc-port, may be set in the environment as \
-        MOONCAKE_MASTER_RPC_PORT, and may stand in the file of --config as rpc_port. Flags win over the \
-        environment, the environment wins over the file.",
+    about = "Mooncake distribution master: accepts jobs and assigns transfers to nodes.",
+    long_about = "Mooncake distribution master: accepts jobs and assigns transfers to nodes. A cluster of three \
+        tolerates the loss of one.\n\n\
+        Every flag (--rpc-port or --rpc_port) can also be set in the environment (MOONCAKE_MASTER_RPC_PORT) or in \
+        the --config file (rpc_port). Flags override the environment, which overrides the file.",
     after_long_help = "A cluster of three on one machine, each in its own terminal:\n\n  \
         C=1=127.0.0.1:50051/127.0.0.1:9003,2=127.0.0.1:50061/127.0.0.1:9013,3=127.0.0.1:50071/127.0.0.1:9023\n  \
         mooncake_master --node-id 1 --data-dir m1 --rpc-port 50051 --http-port 9003 --initial-cluster $C --bootstrap\n  \
         mooncake_master --node-id 2 --data-dir m2 --rpc-port 50061 --http-port 9013 --initial-cluster $C --bootstrap\n  \
         mooncake_master --node-id 3 --data-dir m3 --rpc-port 50071 --http-port 9023 --initial-cluster $C --bootstrap\n\n\
-        --bootstrap makes a cluster of empty data folders, once; later it does nothing, so it may stay in a unit file. \
-        A master whose data folder was lost must not come back under its old id.\n\n\
-        Signals: SIGTERM or SIGINT stops gracefully (not ready, hand leadership over, finish, stop); a second one stops at once.\n\n\
-        Work on a data folder while no master runs on it, each with its own --help:\n\n  \
-        mooncake_master restore          make a new data folder from a backup\n  \
-        mooncake_master recover          after the loss of a majority: go on with this master alone\n  \
-        mooncake_master snapshot verify  look at a backup",
+        --bootstrap has no effect once the cluster exists, so it can stay in a unit file. \
+        A master that lost its data directory must rejoin with a new id.\n\n\
+        On SIGTERM or SIGINT the master reports not ready, transfers leadership, finishes its requests and exits. \
+        A second signal stops it immediately.\n\n\
+        Offline commands, each with its own --help:\n\n  \
+        mooncake_master restore          create a data directory from a backup\n  \
+        mooncake_master recover          continue with this master alone after losing quorum\n  \
+        mooncake_master snapshot verify  verify a backup",
     args_override_self = true
 )]
 pub(super) struct Flags {
-    /// TOML or YAML file with the same names as the flags
-    #[arg(long, value_name = "FILE", env = "MOONCAKE_MASTER_CONFIG")]
+    /// TOML or YAML configuration file; its keys are the flag names
+    #[arg(long, value_name = "FILE", value_parser = input::path())]
     pub(super) config: Option<PathBuf>,
 
-    /// This master's id in the cluster, from 1; never give an id to another disk
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..), env = "MOONCAKE_MASTER_NODE_ID", help_heading = "Cluster")]
+    /// Raft id of this master, from 1. Never reuse an id with another data directory
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..), help_heading = "Cluster")]
     pub(super) node_id: u64,
-    /// Name of the cluster; processes of different clusters refuse each other
-    #[arg(long, default_value = mooncake_proto::DEFAULT_CLUSTER_ID, env = "MOONCAKE_MASTER_CLUSTER_ID", help_heading = "Cluster")]
+    /// Cluster name. Connections from other clusters are rejected
+    #[arg(long, default_value = mooncake_proto::DEFAULT_CLUSTER_ID, help_heading = "Cluster")]
     pub(super) cluster_id: String,
-    /// Folder of the Raft log and snapshots
-    #[arg(
-        long,
-        default_value = "mooncake-master-data",
-        value_name = "DIR",
-        env = "MOONCAKE_MASTER_DATA_DIR",
-        help_heading = "Cluster"
-    )]
+    /// Directory for the Raft log and snapshots
+    #[arg(long, default_value = "mooncake-master-data", value_name = "DIR", help_heading = "Cluster", value_parser = input::path())]
     pub(super) data_dir: PathBuf,
-    /// All masters of a new cluster as ID=RPC_HOST:PORT/HTTP_HOST:PORT,…; the same for all of them
-    #[arg(
-        long,
-        value_name = "MEMBERS",
-        env = "MOONCAKE_MASTER_INITIAL_CLUSTER",
-        help_heading = "Cluster"
-    )]
+    /// Members of a new cluster, each as ID=RPC_HOST:PORT/HTTP_HOST:PORT. Must be the same on every master
+    #[arg(long, value_name = "MEMBER,...", help_heading = "Cluster")]
     pub(super) initial_cluster: Option<InitialCluster>,
-    /// Make a new cluster of the empty masters of --initial-cluster (give it to all of them); without that list, a
-    /// cluster of this master alone
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", action = ArgAction::Set, env = "MOONCAKE_MASTER_BOOTSTRAP", help_heading = "Cluster")]
+    /// Create a cluster if the data directory is empty. Pass it to every master in --initial-cluster; without
+    /// that list, creates a single-master cluster
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true")]
+    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), action = ArgAction::Set, help_heading = "Cluster")]
     pub(super) bootstrap: bool,
-    /// File with the secret that all masters and clients share; required to listen beyond loopback
-    #[arg(
-        long,
-        value_name = "FILE",
-        env = "MOONCAKE_MASTER_CLUSTER_SECRET_FILE",
-        help_heading = "Cluster"
-    )]
+    /// File with the shared cluster secret; required for non-loopback addresses
+    #[arg(long, value_name = "FILE", help_heading = "Cluster", value_parser = input::path())]
     pub(super) cluster_secret_file: Option<PathBuf>,
 
-    /// Where masters and clients reach this master, HOST[:PORT]
+    /// Listen address for Raft and node sessions
     #[arg(
         long,
         default_value = "127.0.0.1",
         value_name = "HOST[:PORT]",
-        env = "MOONCAKE_MASTER_RPC_ADDRESS",
         help_heading = "Addresses"
     )]
     pub(super) rpc_address: ListenAddress,
-    /// Port of --rpc-address [default: 50051]; 0 takes a free one and logs it
-    #[arg(long, env = "MOONCAKE_MASTER_RPC_PORT", help_heading = "Addresses")]
+    /// Port of --rpc-address; 0 picks a free port and logs it [default: 50051]
+    #[arg(long, help_heading = "Addresses")]
     pub(super) rpc_port: Option<u16>,
-    /// The HTTP API, administration and metrics, HOST[:PORT]
+    /// Listen address for the HTTP API and metrics
     #[arg(
         long,
         default_value = "127.0.0.1",
         value_name = "HOST[:PORT]",
-        env = "MOONCAKE_MASTER_HTTP_ADDRESS",
         help_heading = "Addresses"
     )]
     pub(super) http_address: ListenAddress,
-    /// Port of --http-address [default: 9003]; 0 takes a free one and logs it
-    #[arg(
-        long,
-        alias = "metrics-port",
-        env = "MOONCAKE_MASTER_HTTP_PORT",
-        help_heading = "Addresses"
-    )]
+    /// Port of --http-address; 0 picks a free port and logs it [default: 9003]
+    #[arg(long, alias = "metrics-port", help_heading = "Addresses")]
     pub(super) http_port: Option<u16>,
-    /// What others dial for the RPC port, if it is not the address listened on
-    #[arg(long, value_name = "HOST:PORT", value_parser = dialled, env = "MOONCAKE_MASTER_ADVERTISE_RPC_ADDRESS", help_heading = "Addresses")]
+    /// RPC address that others connect to [default: the listen address]
+    #[arg(long, value_name = "HOST:PORT", value_parser = dialled, help_heading = "Addresses")]
     pub(super) advertise_rpc_address: Option<String>,
-    /// What others dial for the HTTP port, if it is not the address listened on
-    #[arg(long, value_name = "HOST:PORT", value_parser = dialled, env = "MOONCAKE_MASTER_ADVERTISE_HTTP_ADDRESS", help_heading = "Addresses")]
+    /// HTTP address that others connect to [default: the listen address]
+    #[arg(long, value_name = "HOST:PORT", value_parser = dialled, help_heading = "Addresses")]
     pub(super) advertise_http_address: Option<String>,
 
-    /// A node whose session is lost is suspected, and declared down after this many seconds more
-    #[arg(
-        long,
-        default_value_t = 30,
-        env = "MOONCAKE_MASTER_NODE_GRACE_S",
-        help_heading = "Nodes and jobs"
-    )]
+    /// Grace period before a disconnected node is marked down
+    #[arg(long, default_value = "30s", help_heading = "Nodes and jobs", value_name = "DURATION", value_parser = units::seconds)]
     pub(super) node_grace_s: u64,
-    /// A download or copy that stands still for this many seconds on a connected node has failed; 0: never
-    #[arg(
-        long,
-        default_value_t = 600,
-        env = "MOONCAKE_MASTER_NO_PROGRESS_S",
-        help_heading = "Nodes and jobs"
-    )]
+    /// Fail a transfer attempt that stalls this long on a connected node; 0 disables the timeout
+    #[arg(long, default_value = "10m", help_heading = "Nodes and jobs", value_name = "DURATION", value_parser = units::seconds)]
     pub(super) no_progress_s: u64,
     /// How long a new leader waits for nodes to reconnect before it suspects any
-    #[arg(
-        long,
-        default_value_t = 5,
-        env = "MOONCAKE_MASTER_RECONNECT_WINDOW_S",
-        help_heading = "Nodes and jobs"
-    )]
+    #[arg(long, default_value = "5s", help_heading = "Nodes and jobs", value_name = "DURATION", value_parser = units::seconds)]
     pub(super) reconnect_window_s: u64,
-    /// Refuse manifests whose checksums are no SHA-256 digests (otherwise accepted with a warning)
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", action = ArgAction::Set, env = "MOONCAKE_MASTER_REQUIRE_CHECKSUMS", help_heading = "Nodes and jobs")]
+    /// Reject manifests with missing or unusable checksums instead of warning
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true")]
+    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), action = ArgAction::Set, help_heading = "Nodes and jobs")]
     pub(super) require_checksums: bool,
-    /// Digest of the blocks of new models
-    #[arg(
-        long,
-        value_enum,
-        default_value = "blake3",
-        env = "MOONCAKE_MASTER_DIGEST_ALGORITHM",
-        help_heading = "Nodes and jobs"
-    )]
+    /// Hash algorithm for the blocks of new models
+    #[arg(long, value_enum, default_value = "blake3", help_heading = "Nodes and jobs")]
     pub(super) digest_algorithm: DigestAlgorithm,
-    /// Ended jobs are kept this many seconds [7 days] …
-    #[arg(
-        long,
-        default_value_t = 604_800,
-        env = "MOONCAKE_MASTER_JOB_RETENTION_S",
-        help_heading = "Nodes and jobs"
-    )]
+    /// How long finished jobs are kept
+    #[arg(long, default_value = "7d", help_heading = "Nodes and jobs", value_name = "DURATION", value_parser = units::seconds)]
     pub(super) job_retention_s: u64,
-    /// … but at most this many
+    /// Maximum number of finished jobs to keep
     #[arg(
         long,
         default_value_t = 10_000,
-        env = "MOONCAKE_MASTER_JOB_RETENTION_COUNT",
-        help_heading = "Nodes and jobs"
+        help_heading = "Nodes and jobs",
+        value_name = "N"
     )]
     pub(super) job_retention_count: u64,
-    /// Ids of forgotten jobs are recognised for this many seconds [30 days] …
-    #[arg(
-        long,
-        default_value_t = 2_592_000,
-        env = "MOONCAKE_MASTER_ID_RETENTION_S",
-        help_heading = "Nodes and jobs"
-    )]
+    /// How long the ids of expired jobs are kept to detect retries
+    #[arg(long, default_value = "30d", help_heading = "Nodes and jobs", value_name = "DURATION", value_parser = units::seconds)]
     pub(super) id_retention_s: u64,
-    /// … but at most this many
+    /// Maximum number of expired job ids to keep
     #[arg(
         long,
         default_value_t = 1_000_000,
-        env = "MOONCAKE_MASTER_ID_RETENTION_COUNT",
-        help_heading = "Nodes and jobs"
+        help_heading = "Nodes and jobs",
+        value_name = "N"
     )]
     pub(super) id_retention_count: u64,
-    /// Staging that no live job wants is deleted after this many seconds [24 hours]
-    #[arg(
-        long,
-        default_value_t = 86_400,
-        env = "MOONCAKE_MASTER_STAGING_RETENTION_S",
-        help_heading = "Nodes and jobs"
-    )]
+    /// How long partial downloads that no job needs are kept
+    #[arg(long, default_value = "1d", help_heading = "Nodes and jobs", value_name = "DURATION", value_parser = units::seconds)]
     pub(super) staging_retention_s: u64,
 
-    /// Between the leader's heartbeats
-    #[arg(
-        long,
-        default_value_t = Timers::DEFAULT.heartbeat_ms,
-        env = "MOONCAKE_MASTER_HEARTBEAT_MS",
-        help_heading = "Raft"
-    )]
+    /// Interval between the leader's heartbeats
+    #[arg(long, default_value_t = Timers::DEFAULT.heartbeat_ms, help_heading = "Raft", value_name = "MS", value_parser = units::millis)]
     pub(super) heartbeat_ms: u64,
-    /// A follower elects after the larger of the two plus a random time between them without a heartbeat
-    #[arg(
-        long,
-        default_value_t = Timers::DEFAULT.election_min_ms,
-        env = "MOONCAKE_MASTER_ELECTION_MIN_MS",
-        help_heading = "Raft"
-    )]
+    /// Minimum random election delay. A follower starts an election after receiving no heartbeat for
+    /// --election-max-ms plus this delay, chosen between the minimum and maximum
+    #[arg(long, default_value_t = Timers::DEFAULT.election_min_ms, help_heading = "Raft", value_name = "MS", value_parser = units::millis)]
     pub(super) election_min_ms: u64,
-    /// See --election-min-ms
-    #[arg(
-        long,
-        default_value_t = Timers::DEFAULT.election_max_ms,
-        env = "MOONCAKE_MASTER_ELECTION_MAX_MS",
-        help_heading = "Raft"
-    )]
+    /// Maximum random election delay; see --election-min-ms
+    #[arg(long, default_value_t = Timers::DEFAULT.election_max_ms, help_heading = "Raft", value_name = "MS", value_parser = units::millis)]
     pub(super) election_max_ms: u64,
     /// Build a snapshot after this many log entries
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..), env = "MOONCAKE_MASTER_SNAPSHOT_EVERY", help_heading = "Raft")]
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..), help_heading = "Raft", value_name = "N")]
     pub(super) snapshot_every: u64,
-    /// Keep this many entries that a snapshot covers, for followers that were away for a moment
-    #[arg(
-        long,
-        default_value_t = 2_000,
-        env = "MOONCAKE_MASTER_SNAPSHOT_KEEP",
-        help_heading = "Raft"
-    )]
+    /// Log entries to keep behind a snapshot, so that lagging followers can catch up without it
+    #[arg(long, default_value_t = 2_000, help_heading = "Raft", value_name = "N")]
     pub(super) snapshot_keep: u64,
-    /// After a stop signal: how long to be not ready before leadership is handed over; about one health-check
-    /// interval of the load balancer
-    #[arg(
-        long,
-        default_value_t = 1_000,
-        env = "MOONCAKE_MASTER_DRAIN_MS",
-        help_heading = "Raft"
-    )]
+    /// On shutdown, how long to report not ready before transferring leadership. Use about one load balancer
+    /// health-check interval
+    #[arg(long, default_value_t = 1_000, help_heading = "Raft", value_name = "MS", value_parser = units::millis)]
     pub(super) drain_ms: u64,
 
-    /// Form of the log lines on stderr
+    /// Format of the log on standard error
     #[arg(
         long,
         value_enum,
         default_value = "text",
-        env = "MOONCAKE_MASTER_LOG_FORMAT",
-        help_heading = "Logging"
+        help_heading = "Logging",
+        ignore_case = true
     )]
     pub(super) log_format: LogFormat,
-    /// What is logged, e.g. "debug" or "info,mooncake_master::consensus=debug"; RUST_LOG does the same
+    /// Log level (error, warn, info, debug, trace) or a filter such as info,mooncake_master::consensus=debug
+    /// [default: info]
     #[arg(
         long,
-        value_name = "FILTER",
-        env = "MOONCAKE_MASTER_LOG_FILTER",
-        help_heading = "Logging"
+        value_name = "FILTER,...",
+        help_heading = "Logging",
+        visible_alias = "log-level",
+        env = "RUST_LOG"
     )]
     pub(super) log_filter: Option<String>,
 }

@@ -2,10 +2,9 @@
 //!
 //! Names are the same everywhere: `--rpc-port` on the command line (or `--rpc_port`, as Mooncake's operators write
 //! it), `MOONCAKE_MASTER_RPC_PORT` in the environment, `rpc_port` (or `rpc-port`) in the file of `--config`, which is
-//! TOML or, if its name ends in `.yaml` or `.yml`, YAML. A name that is not known is refused, wherever it stands.
+//! TOML or, if its name ends in `.yaml` or `.yml`, YAML. A name that is not known is refused as a flag or in the file.
 
 mod address;
-mod file;
 mod flags;
 
 use std::collections::BTreeMap;
@@ -14,7 +13,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Parser as _;
+use mooncake_program::config;
 use mooncake_proto::digest::Algorithm;
 use mooncake_raft_store::NodeId;
 use mooncake_state::Limits;
@@ -23,16 +22,14 @@ use crate::consensus::Timers;
 
 pub use address::{InitialCluster, Listen, ListenAddress, MemberAddress};
 pub(crate) use address::{MAX_MEMBERS, check_address, dialled};
-pub(crate) use file::hyphens;
-pub use flags::LogFormat;
 use flags::{DigestAlgorithm, Flags};
+pub(crate) use mooncake_program::config::{MAX_CLUSTER_ID_BYTES, hyphens};
+pub use mooncake_program::logging::LogFormat;
 
 /// Default port of the RPC address.
 pub const DEFAULT_RPC_PORT: u16 = 50051;
 /// Default port of the HTTP address.
 pub const DEFAULT_HTTP_PORT: u16 = 9003;
-/// Longest cluster id; it is part of every hello, which is bounded.
-pub(crate) const MAX_CLUSTER_ID_BYTES: usize = 256;
 const ENV_PREFIX: &str = "MOONCAKE_MASTER_";
 
 /// The master's configuration, checked.
@@ -107,38 +104,17 @@ impl std::error::Error for ConfigError {}
 impl Config {
     /// From command line, environment and file.
     pub fn load(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, ConfigError> {
-        let mut arguments: Vec<OsString> = arguments.into_iter().map(hyphens).collect();
-        if let Some(path) = file::config_file(&arguments) {
-            let from_file = file::read_file(&path).map_err(|error| {
-                ConfigError::Invalid(format!("configuration file {}: {error}", path.display()))
-            })?;
-            let program = arguments
-                .first()
-                .cloned()
-                .unwrap_or_else(|| "mooncake_master".into());
-            // Alone first: an error then names the file and not a flag that nobody gave.
-            Flags::try_parse_from(std::iter::once(&program).chain(&from_file)).map_err(|error| {
-                let text = error.render().to_string();
-                let reason = text
-                    .split("\n\n")
-                    .next()
-                    .unwrap_or(&text)
-                    .trim_start_matches("error: ");
-                ConfigError::Invalid(format!("configuration file {}: {reason}", path.display()))
-            })?;
-            let at = arguments.len().min(1);
-            arguments.splice(at..at, from_file);
+        let mut loaded = config::load(arguments, ENV_PREFIX).map_err(ConfigError::Usage)?;
+        // Falling back to the default id or data directory could start a second cluster.
+        match loaded.empty_keys.pop() {
+            Some(message) => Err(ConfigError::Invalid(message)),
+            None => Self::checked(loaded.flags),
         }
-        Self::checked(Flags::try_parse_from(arguments).map_err(ConfigError::Usage)?)
     }
 
     fn checked(flags: Flags) -> Result<Self, ConfigError> {
         let invalid = |text: String| Err(ConfigError::Invalid(text));
-        if flags.cluster_id.is_empty() || flags.cluster_id.len() > MAX_CLUSTER_ID_BYTES {
-            return invalid(format!(
-                "--cluster-id must have 1 to {MAX_CLUSTER_ID_BYTES} bytes"
-            ));
-        }
+        config::check_cluster_id(&flags.cluster_id).map_err(ConfigError::Invalid)?;
         let initial_cluster = flags.initial_cluster.unwrap_or_default().0;
         if !initial_cluster.is_empty() && !initial_cluster.contains_key(&flags.node_id) {
             let ids: Vec<_> = initial_cluster.keys().map(u64::to_string).collect();

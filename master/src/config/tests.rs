@@ -1,6 +1,5 @@
 use clap::CommandFactory as _;
 
-use super::file::file_arguments;
 use super::*;
 
 fn load(arguments: &[&str]) -> Result<Config, ConfigError> {
@@ -166,6 +165,7 @@ fn faults_of_a_file_name_the_file() {
     for (text, why) in [
         ("nod_id = 2", "no setting 'nod_id'"),
         ("heartbeat_ms = \"fast\"", "invalid value 'fast'"),
+        ("node_grace_s = \"500ms\"", "node_grace_s: invalid value"),
         ("node_id = ", "m.toml"),
         ("config = \"x\"", "no setting 'config'"),
     ] {
@@ -177,28 +177,21 @@ fn faults_of_a_file_name_the_file() {
 }
 
 #[test]
-fn the_environment_stands_between_flags_and_file() {
-    let text = "rpc_port = 1\nhttp_port = 2";
-    let arguments = file_arguments(text, false, |name| name == "MOONCAKE_MASTER_RPC_PORT").unwrap();
-    assert_eq!(arguments, ["--http-port=2"]);
-    let set: Vec<_> = Flags::command()
-        .get_arguments()
-        .filter(|argument| {
-            argument
-                .get_long()
-                .is_some_and(|long| long != "help" && long != "version")
-        })
-        .filter(|argument| {
-            let want = format!(
-                "{ENV_PREFIX}{}",
-                argument.get_long().unwrap().replace('-', "_").to_uppercase()
-            );
-            argument.get_env().and_then(|env| env.to_str()) != Some(&want)
-        })
-        .map(|argument| argument.get_id().to_string())
-        .collect();
-    assert!(
-        set.is_empty(),
-        "every flag has its variable, these differ: {set:?}"
+fn durations_take_units() {
+    let config = load(&[
+        "--no-progress-s=1h30m",
+        "--drain-ms=2s",
+        "--heartbeat-ms=30",
+        "--log-level=warn",
+    ])
+    .unwrap();
+    assert_eq!(
+        (
+            config.no_progress.as_secs(),
+            config.drain.as_secs(),
+            config.timers.heartbeat_ms
+        ),
+        (5400, 2, 30)
     );
+    assert_eq!(config.log_filter.as_deref(), Some("warn"));
 }

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
+use mooncake_program::input;
 
 use crate::config::{InitialCluster, dialled, hyphens};
 
@@ -14,7 +15,7 @@ pub(super) const NAMES: [&str; 3] = ["recover", "restore", "snapshot"];
 #[command(
     name = "mooncake_master",
     version,
-    about = "Works on a master's data folder while no master runs on it."
+    about = "Offline maintenance of a stopped master's data directory."
 )]
 struct Line {
     #[command(subcommand)]
@@ -23,11 +24,11 @@ struct Line {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Offline {
-    /// After a majority of the masters is lost for good: make this master's data a cluster of this master alone
+    /// Turn this master into a single-master cluster after permanently losing quorum
     #[command(after_long_help = "\
-Use it only when a majority of the masters' disks is lost: whatever was acknowledged and is not on this disk is lost. \
-Of several disks choose the one whose last log entry has the highest term, and of equal terms the highest index: a longer \
-log of a lower term holds less. --dry-run shows both and changes nothing.
+Use this only if a majority of the masters' disks is permanently lost. Acknowledged writes that are not on this disk \
+are lost. If several disks survive, choose the one whose last log entry has the highest term, then the highest index. \
+--dry-run shows both.
 
   systemctl stop mooncake-master
   sudo -u mooncake mooncake_master recover --dry-run --data-dir /var/lib/mooncake-master
@@ -36,45 +37,44 @@ log of a lower term holds less. --dry-run shows both and changes nothing.
 
 Afterwards delete the data folders of all other old masters, and add new ones (mooncakectl cluster add).")]
     Recover(RecoverFlags),
-    /// Make a new data folder from a backup (mooncakectl cluster snapshot save)
+    /// Create a data directory from a backup (mooncakectl cluster snapshot save)
     #[command(after_long_help = "\
-A cluster of one, to which others are added afterwards (mooncakectl cluster add --promote):
+Restore one master, then add the others (mooncakectl cluster add --promote):
 
   mooncake_master restore --snapshot backup.mcb --data-dir m1 --node-id 1 --initial-cluster 1=10.0.0.1:50051/10.0.0.1:9003
 
-Three at once: the same command on each machine with its own --node-id, the same file and the same --recovery-epoch \
-(date +%s, taken once, for this restore). Run it once per machine: a master that is lost later is replaced, never restored \
-again.
+To restore three masters, run the command on each machine with its own --node-id, the same backup and the same \
+--recovery-epoch (run `date +%s` once). Restore each machine only once; if a master is lost later, replace it.
 
-Run it as the user that the master runs as; where that one may not make the folder:
+Run the command as the master's user. If that user cannot create the directory:
 
   install -d -o mooncake -g mooncake -m 0700 /var/lib/mooncake-master
 
-Then start the masters as usual; --bootstrap changes nothing any more.")]
+Then start the masters as usual; --bootstrap has no effect.")]
     Restore(RestoreFlags),
-    /// Look at a backup
+    /// Inspect backups
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
 }
 
 #[derive(Args, Debug)]
 pub(super) struct RecoverFlags {
-    /// Says that you know: the other masters are gone for good
+    /// Confirm that the other masters are permanently lost
     #[arg(long, required_unless_present = "dry_run")]
     pub(super) force_new_cluster: bool,
-    /// Show where the log on this disk ends and what it holds, and change nothing
+    /// Show the last log entry and a summary of the state, and change nothing
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Folder of the Raft log and snapshots
-    #[arg(long, value_name = "DIR", env = "MOONCAKE_MASTER_DATA_DIR")]
+    /// Directory of the Raft log and snapshots
+    #[arg(long, value_name = "DIR", value_parser = input::path(), env = "MOONCAKE_MASTER_DATA_DIR")]
     pub(super) data_dir: PathBuf,
-    /// Refuse the folder if it is not this master's
+    /// Fail unless the directory belongs to the master with this id
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) node_id: Option<u64>,
-    /// What others dial for the RPC port from now on; left out: as before
+    /// New advertised RPC address [default: unchanged]
     #[arg(long, value_name = "HOST:PORT", value_parser = dialled)]
     pub(super) advertise_rpc_address: Option<String>,
-    /// What others dial for the HTTP port from now on; left out: as before
+    /// New advertised HTTP address [default: unchanged]
     #[arg(long, value_name = "HOST:PORT", value_parser = dialled)]
     pub(super) advertise_http_address: Option<String>,
     #[command(flatten)]
@@ -83,22 +83,22 @@ pub(super) struct RecoverFlags {
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct EpochFlags {
-    /// What tells the new life of the cluster from every older one; left out: the time in seconds. Needed, and the same on
-    /// all of them, where several masters are restored side by side
+    /// Distinguishes the recovered cluster from its predecessors. When restoring several masters, pass the same
+    /// value to all [default: current Unix time]
     #[arg(long, value_name = "SECONDS")]
     pub(super) recovery_epoch: Option<u64>,
-    /// Take a recovery epoch that is more than an hour from now
+    /// Accept a recovery epoch that is more than an hour from the current time
     #[arg(long, requires = "recovery_epoch")]
     pub(super) force_epoch: bool,
 }
 
 #[derive(Args, Debug)]
 pub(super) struct RestoreFlags {
-    /// The backup
-    #[arg(long, value_name = "FILE")]
+    /// Backup file
+    #[arg(long, value_name = "FILE", value_parser = input::path())]
     pub(super) snapshot: PathBuf,
-    /// The new folder; must not exist, or be empty (but for lost+found)
-    #[arg(long, value_name = "DIR")]
+    /// New data directory; must be missing or empty (lost+found is allowed)
+    #[arg(long, value_name = "DIR", value_parser = input::path())]
     pub(super) data_dir: PathBuf,
     /// This master's id in the new cluster
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
@@ -106,7 +106,7 @@ pub(super) struct RestoreFlags {
     /// All masters of the new cluster as ID=RPC_HOST:PORT/HTTP_HOST:PORT,…
     #[arg(long, value_name = "MEMBERS")]
     pub(super) initial_cluster: InitialCluster,
-    /// Name of the new cluster; left out: that of the backup
+    /// Name of the new cluster [default: the name in the backup]
     #[arg(long)]
     pub(super) cluster_id: Option<String>,
     #[command(flatten)]
@@ -115,10 +115,10 @@ pub(super) struct RestoreFlags {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum SnapshotCommand {
-    /// Check a backup to its last byte, its state included, and show what is in it
+    /// Verify a backup's checksum and state, and show a summary
     Verify {
-        /// The backup
-        #[arg(value_name = "FILE")]
+        /// Backup file
+        #[arg(value_name = "FILE", value_parser = input::path())]
         file: PathBuf,
     },
 }

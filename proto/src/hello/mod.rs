@@ -58,6 +58,19 @@ impl Secret {
         }
         Ok(Self(bytes.into()))
     }
+
+    /// The same secret with a UTF-8 byte order mark added or removed.
+    ///
+    /// Earlier releases use the mark as part of the key, so stripping it would split a cluster during a rolling
+    /// upgrade. Instead the opener continues with whichever form the acceptor has proved.
+    fn toggle_bom(&self) -> Self {
+        const BOM: &[u8] = "\u{feff}".as_bytes();
+        Self(
+            self.0
+                .strip_prefix(BOM)
+                .map_or_else(|| [BOM, &self.0].concat().into(), Into::into),
+        )
+    }
 }
 
 impl fmt::Debug for Secret {
@@ -237,8 +250,11 @@ where
     let (theirs, _): (pb::Proof, _) = read(stream).await?;
     let mut own = pb::Proof::default();
     if let Some(secret) = &config.secret {
-        verify(secret, b"server", &transcript, &theirs.proof)?;
-        own = prove(secret, b"client", &transcript);
+        let respond = |secret: &Secret| {
+            verify(secret, b"server", &transcript, &theirs.proof)
+                .map(|()| prove(secret, b"client", &transcript))
+        };
+        own = respond(secret).or_else(|_| respond(&secret.toggle_bom()))?;
     }
     write(stream, &own).await?;
     let (verdict, _): (pb::Verdict, _) = read(stream).await?;
@@ -431,7 +447,7 @@ fn verify(secret: &Secret, role: &[u8], transcript: &[u8], proof: &[u8]) -> Resu
     mac(secret, role, transcript).verify_slice(proof).map_err(|_| {
         refused(
             "wrong_secret",
-            "the two ends have different cluster secrets: compare their --cluster-secret-file",
+            "the two ends have different cluster secrets: compare their --cluster-secret-file, including its encoding and line ends",
         )
     })
 }

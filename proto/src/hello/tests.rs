@@ -220,3 +220,18 @@ async fn a_long_name_is_refused_and_not_repeated() {
         assert!(message.len() < 400, "{}", message.len());
     }
 }
+
+#[tokio::test]
+async fn a_byte_order_mark_in_the_secret_is_ignored() {
+    let marked = &*format!("\u{feff}{SECRET}");
+    for (opener, acceptor) in [(marked, SECRET), (SECRET, marked), (marked, marked)] {
+        let (c, s) = shake(config("a", Some(opener)), config("a", Some(acceptor))).await;
+        assert!(c.is_ok() && s.is_ok(), "{c:?} {s:?}");
+    }
+    let (c, _) = shake(
+        config("a", Some(marked)),
+        config("a", Some("another-long-secret")),
+    )
+    .await;
+    assert_eq!(code(c), "wrong_secret");
+}

@@ -1,0 +1,311 @@
+//! Settings from flags, the environment and a TOML or YAML file, in this order of precedence.
+//!
+//! A program declares its settings once, as clap flags that all take a value, including `--config`. Values from the
+//! environment and the file go through the same parsers.
+
+use crate::input;
+use clap::{Arg, ArgAction, Command, Parser, error::ErrorKind, parser::ValueSource};
+use mooncake_proto::text::{cut, escape, escape_lines};
+use serde_json::{Map, Value};
+use std::{
+    collections::BTreeMap,
+    ffi::OsString,
+    path::{Path, PathBuf},
+};
+
+/// Longest cluster id. It is part of every handshake, whose size is bounded.
+pub const MAX_CLUSTER_ID_BYTES: usize = 256;
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// Validates `--cluster-id`.
+pub fn check_cluster_id(id: &str) -> Result<(), String> {
+    match id.len() {
+        1..=MAX_CLUSTER_ID_BYTES => Ok(()),
+        _ => Err(format!(
+            "--cluster-id must have 1 to {MAX_CLUSTER_ID_BYTES} bytes"
+        )),
+    }
+}
+
+/// Rewrites `--rpc_port=1` as `--rpc-port=1`. Values are left alone.
+pub fn hyphens(argument: OsString) -> OsString {
+    let Some(text) = argument.to_str().filter(|text| text.starts_with("--")) else {
+        return argument;
+    };
+    let (name, value) = text.split_at(text.find('=').unwrap_or(text.len()));
+    (name.replace('_', "-") + value).into()
+}
+
+/// The result of [`load`].
+#[derive(Debug)]
+pub struct Loaded<T> {
+    /// The settings.
+    pub flags: T,
+    /// One message for each key in the file that has no value, so that its default applies.
+    pub empty_keys: Vec<String>,
+}
+
+/// Parses `arguments` (program name first), the variables that start with `env_prefix`, and the `--config` file.
+pub fn load<T: Parser>(
+    arguments: impl IntoIterator<Item = OsString>,
+    env_prefix: &str,
+) -> Result<Loaded<T>, clap::Error> {
+    load_from(arguments, env_prefix, |name| std::env::var_os(name))
+}
+
+fn load_from<T: Parser>(
+    arguments: impl IntoIterator<Item = OsString>,
+    env_prefix: &str,
+    env: impl Fn(&str) -> Option<OsString>,
+) -> Result<Loaded<T>, clap::Error> {
+    let command = T::command();
+    let mut line: Vec<OsString> = arguments.into_iter().map(hyphens).collect();
+    if line.is_empty() {
+        line.push(command.get_name().into());
+    }
+    let is_set = |matches: &clap::ArgMatches, arg: &Arg| {
+        matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine)
+    };
+
+    let matches = command.clone().try_get_matches_from(&line)?;
+    for arg in command.get_arguments().filter(|arg| !is_set(&matches, arg)) {
+        let names = arg.get_long_and_visible_aliases().unwrap_or_default();
+        let mut variables = names
+            .iter()
+            .map(|name| env_prefix.to_owned() + &name.replace('-', "_").to_uppercase());
+        if let Some((value, variable)) = variables.find_map(|variable| Some((env(&variable)?, variable))) {
+            let values = match value.to_str().filter(|_| is_repeatable(arg)) {
+                Some(list) => list
+                    .split_terminator(',')
+                    .map(|item| item.trim().into())
+                    .collect(),
+                None => vec![value],
+            };
+            insert(&mut line, &command, arg, values).map_err(|why| invalid(&variable, &why))?;
+        }
+    }
+
+    let matches = command.clone().try_get_matches_from(&line)?;
+    let mut empty_keys = Vec::new();
+    if let Some(path) = matches.get_one::<PathBuf>("config") {
+        let origin = format!("configuration file {}", path.display());
+        let mut seen = BTreeMap::new();
+        for (key, value) in read_file(path).map_err(|why| invalid(&origin, &why))? {
+            let arg = find(&command, &key).map_err(|why| invalid(&origin, &why))?;
+            let origin = format!("{origin}: {key}");
+            if let Some((other, earlier)) = seen.insert(arg.get_id(), (key, value.clone()))
+                && earlier != value
+                && !is_repeatable(arg)
+            {
+                return Err(invalid(
+                    &origin,
+                    &format!("conflicts with {other}. Remove one of them"),
+                ));
+            }
+            if is_set(&matches, arg) {
+                continue;
+            }
+            if value.is_null() {
+                let default = arg
+                    .get_default_values()
+                    .first()
+                    .map_or("none".into(), |d| d.to_string_lossy());
+                empty_keys.push(format!(
+                    "{origin} has no value (default: {default}). Set it or remove the key"
+                ));
+                continue;
+            }
+            values(arg, &value)
+                .and_then(|values| insert(&mut line, &command, arg, values))
+                .map_err(|why| invalid(&origin, &why))?;
+        }
+    }
+    Ok(Loaded {
+        flags: T::try_parse_from(line)?,
+        empty_keys,
+    })
+}
+
+fn invalid(origin: &str, why: &str) -> clap::Error {
+    clap::Error::raw(
+        ErrorKind::InvalidValue,
+        format!("{}: {}\n", escape(origin), escape_lines(why)),
+    )
+}
+
+fn is_repeatable(arg: &Arg) -> bool {
+    matches!(arg.get_action(), ArgAction::Append)
+}
+
+/// Adds `values` to the command line. They are parsed alone first, so that an error can name their origin.
+fn insert(
+    line: &mut Vec<OsString>,
+    command: &Command,
+    arg: &Arg,
+    values: Vec<OsString>,
+) -> Result<(), String> {
+    let prefix = OsString::from(format!("--{}=", arg.get_long().unwrap_or_default()));
+    let flags: Vec<OsString> = values
+        .into_iter()
+        .map(|value| [prefix.clone(), value].into_iter().collect())
+        .collect();
+    if let Err(error) = command.clone().no_binary_name(true).try_get_matches_from(&flags) {
+        let text = error.to_string();
+        return Err(text
+            .split("\n\n")
+            .next()
+            .unwrap_or_default()
+            .trim_start_matches("error: ")
+            .into());
+    }
+    line.splice(1..1, flags);
+    Ok(())
+}
+
+fn find<'a>(command: &'a Command, key: &str) -> Result<&'a Arg, String> {
+    let name = key.replace('_', "-");
+    let settings = || command.get_arguments().filter(|arg| arg.get_id() != "config");
+    let is_named = |arg: &&Arg| {
+        arg.get_long() == Some(&name)
+            || arg
+                .get_all_aliases()
+                .is_some_and(|all| all.contains(&name.as_str()))
+    };
+    settings().find(is_named).ok_or_else(|| {
+        let advice = match input::closest(&name, settings().filter_map(Arg::get_long)) {
+            Some(name) => format!("Did you mean '{}'?", name.replace('-', "_")),
+            None => format!("See {} --help", command.get_name()),
+        };
+        format!("there is no setting '{}'. {advice}", escape(&cut(key)))
+    })
+}
+
+fn read_file(path: &Path) -> Result<Map<String, Value>, String> {
+    let text = input::read_text(path, MAX_FILE_BYTES)?;
+    let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
+    let value = match extension.to_str() {
+        Some("yaml" | "yml") => serde_yaml_ng::from_str(&text).map_err(|e| format!("not YAML: {e}"))?,
+        _ => toml::from_str(&text).map_err(|e| format!("not TOML (YAML files end in .yaml or .yml): {e}"))?,
+    };
+    match value {
+        Value::Object(settings) => Ok(settings),
+        Value::Null => Ok(Map::new()),
+        _ => Err("expected `name: value` lines".into()),
+    }
+}
+
+/// A table is a list of `KEY=VALUE`. A list repeats the flag, or is joined if the flag's value name ends in `,...`.
+fn values(arg: &Arg, value: &Value) -> Result<Vec<OsString>, String> {
+    let scalar = |value: &Value| match value {
+        Value::String(text) => Ok(text.clone()),
+        Value::Number(_) | Value::Bool(_) => Ok(value.to_string()),
+        _ => Err(format!(
+            "expected a string, number or boolean, found {}",
+            cut(&value.to_string())
+        )),
+    };
+    let pair = |(key, value)| scalar(value).map(|value| format!("{key}={value}"));
+    let mut items = Vec::new();
+    for item in value
+        .as_array()
+        .map_or(std::slice::from_ref(value), Vec::as_slice)
+    {
+        match item {
+            Value::Object(table) => items.extend(table.iter().map(pair)),
+            other => items.push(scalar(other)),
+        }
+    }
+    let items: Vec<String> = items.into_iter().collect::<Result<_, _>>()?;
+    if is_repeatable(arg) || (items.len() <= 1 && !value.is_object()) {
+        Ok(items.into_iter().map(Into::into).collect())
+    } else if arg
+        .get_value_names()
+        .is_some_and(|names| names.iter().any(|name| name.ends_with(",...")))
+    {
+        Ok(vec![items.join(",").into()])
+    } else {
+        Err("expected one value, found a list or table".into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct Flags {
+        #[arg(long)]
+        config: Option<PathBuf>,
+        #[arg(long, visible_alias = "port")]
+        rpc_port: Option<u16>,
+        #[arg(long, default_value = "models", value_parser = input::path())]
+        root: PathBuf,
+        #[arg(long)]
+        label: Vec<String>,
+    }
+
+    fn read(yaml: impl AsRef<[u8]>, env: &[(&str, &str)], args: &str) -> Result<Loaded<Flags>, String> {
+        let file = tempfile::Builder::new().suffix(".YAML").tempfile().unwrap();
+        std::fs::write(&file, yaml).unwrap();
+        let env = |name: &str| match name {
+            "X_CONFIG" => Some(file.path().into()),
+            _ => env
+                .iter()
+                .find(|(key, _)| *key == name)
+                .map(|(_, value)| value.into()),
+        };
+        let line = ["x"].into_iter().chain(args.split_whitespace()).map(Into::into);
+        load_from(line, "X_", env).map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn flags_override_the_environment_which_overrides_the_file() {
+        let env = [("X_PORT", "2"), ("X_LABEL", "b=2, c=3")];
+        for (env, args, port, labels) in [
+            (&[][..], "", 1, "a=1"),
+            (&env, "", 2, "b=2 c=3"),
+            (&env, "--rpc_port 3 --label d=4", 3, "d=4"),
+        ] {
+            let flags = read("rpc_port: 1\nlabel: {a: 1}", env, args).unwrap().flags;
+            assert_eq!((flags.rpc_port, &*flags.label.join(" ")), (Some(port), labels));
+        }
+        assert!(
+            read("", &[("X_RPC_PORT", "x")], "")
+                .unwrap_err()
+                .contains("X_RPC_PORT: invalid value")
+        );
+    }
+
+    #[test]
+    fn windows_encodings_and_the_home_directory() {
+        let text = "\u{feff}root: ~/modèles\r\nport: 1\r\n";
+        for bytes in [
+            Vec::from(text),
+            text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        ] {
+            assert_eq!(
+                read(bytes, &[], "").unwrap().flags.root,
+                std::env::home_dir().unwrap().join("modèles")
+            );
+        }
+    }
+
+    #[test]
+    fn mistakes_name_the_key() {
+        for (text, says) in [
+            ("rpcPort: 1", "Did you mean 'rpc_port'?"),
+            ("rpc_port: yes", "YAML: rpc_port: invalid value 'yes'"),
+            ("port: 1\nrpc_port: 2", "rpc_port: conflicts with port"),
+            ("root: [a, b]", "root: expected one value"),
+            ("root: ''", "root: a value is required"),
+            ("root: $DATA/m", "cannot expand \"$DATA\""),
+            ("\"a\\n\\e\": 1", "'a\\n\\u{1b}'"),
+        ] {
+            let error = read(text, &[], "").unwrap_err();
+            assert!(error.contains(says), "{error}");
+        }
+        assert!(
+            read("root:", &[], "").unwrap().empty_keys[0].contains("root has no value (default: models)")
+        );
+    }
+}

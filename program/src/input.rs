@@ -1,0 +1,61 @@
+//! Paths, text files and names as people write them.
+
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use std::{
+    fs::File,
+    io::Read,
+    path::{Path, PathBuf},
+};
+
+/// Reads at most `max_bytes` of UTF-8, or of UTF-16 with a byte order mark. The mark is removed.
+pub fn read_text(path: &Path, max_bytes: u64) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(max_bytes + 1).read_to_end(&mut bytes))
+        .map_err(|e| e.to_string())?;
+    if bytes.len() as u64 > max_bytes {
+        return Err(format!("it is larger than the limit of {max_bytes} bytes"));
+    }
+    let utf16 = |body: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (pairs, rest) = body.as_chunks();
+        let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
+        text.ok().filter(|_| rest.is_empty())
+    };
+    let text = match bytes.as_slice() {
+        [0xff, 0xfe, body @ ..] => utf16(body, u16::from_le_bytes),
+        [0xfe, 0xff, body @ ..] => utf16(body, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, body @ ..] => str::from_utf8(body).ok().map(String::from),
+        _ => String::from_utf8(bytes).ok(),
+    };
+    text.ok_or_else(|| "unsupported text encoding. Save it as UTF-8".into())
+}
+
+/// Expands a leading `~` or `$HOME`, which no shell does in a configuration file.
+///
+/// A path that exists as written is kept: an earlier release may have put its data there.
+pub fn expand_home(path: PathBuf) -> Result<PathBuf, String> {
+    let mut parts = path.iter();
+    let first = parts.next().and_then(|part| part.to_str()).unwrap_or_default();
+    if !first.starts_with(['~', '$']) || path.exists() {
+        return Ok(path);
+    }
+    match (first, std::env::home_dir()) {
+        ("~" | "$HOME" | "${HOME}", Some(home)) => Ok(home.join(parts.as_path())),
+        _ => Err(format!("cannot expand {first:?}. Write the full path")),
+    }
+}
+
+/// A clap parser for paths that applies [`expand_home`].
+pub fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(expand_home)
+}
+
+/// The known name that `given` is probably a misspelling of.
+pub fn closest<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let given = mooncake_proto::text::cut(given).to_lowercase();
+    let scored = known.into_iter().map(|name| (strsim::jaro(&given, name), name));
+    scored
+        .filter(|(score, _)| *score > 0.8)
+        .max_by(|a, b| a.0.total_cmp(&b.0))
+        .map(|(_, name)| name)
+}

@@ -1,0 +1,7 @@
+//! Configuration, units, logging and signals, shared by all programs.
+
+pub mod config;
+pub mod input;
+pub mod logging;
+pub mod process;
+pub mod units;
