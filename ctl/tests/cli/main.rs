@@ -82,7 +82,8 @@ fn snapshot(id: &str, status: JobStatus, staged: u64, version: u64) -> JobSnapsh
             checksum_verified: state == PlacementState::Staged,
             last_error: (state == PlacementState::Failed).then(|| "disk full".into()),
             requested: true,
-            attempt: 1,
+            attempt: 7,
+            failures: 0,
             transports: vec!["tcp".into()],
             transitions: BTreeMap::new(),
         }],
@@ -126,6 +127,7 @@ fn node_view(id: &str, status: NodeStatus) -> NodeView {
         staged_models: 2,
         max_transfers: None,
         since: "2026-01-01T00:00:00Z".into(),
+        draining: false,
     }
 }
 
@@ -632,6 +634,7 @@ async fn nodes_models_and_cluster() {
                     node_id: node("n7:25001"),
                     state: PlacementState::Staged,
                     local_path: None,
+                    last_error: None,
                 }],
             }],
             next_page_token: None,
