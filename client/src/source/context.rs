@@ -4,14 +4,16 @@ use super::{
     AllowList, Location, SourceConfig,
     http::Fetcher,
     limits::{self, Stuck},
+    provenance::Records,
 };
 use crate::{
-    store::Artifact,
+    store::{Artifact, WriteError},
     task::{TaskFailure, TransferCounters, quiet},
 };
 use mooncake_proto::manifest::Checksum;
 use parking_lot::Mutex;
 use std::{
+    collections::HashMap,
     fmt::Display,
     ops::Range,
     sync::{Arc, OnceLock},
@@ -59,6 +61,15 @@ impl SourceFile {
         )
     }
 
+    fn differs_from_seal(&self) -> TaskFailure {
+        let message = format!(
+            "{} (the source of '{}') no longer has the sealed content. Restore the original file, or distribute \
+             the new content under another revision",
+            self.location, self.path
+        );
+        TaskFailure::permanent("source_changed", message)
+    }
+
     /// The source is not what it was when this acquisition began.
     pub(super) fn changed(&self, how: impl Display) -> TaskFailure {
         TaskFailure::retryable(
@@ -90,6 +101,14 @@ pub(super) struct Context {
     pub(super) config: SourceConfig,
     pub(super) buffers: Arc<limits::Buffers>,
     pub(super) connections: limits::Connections,
+    /// Whether the result will be compared with an existing seal.
+    pub(super) sealed: bool,
+    /// As last saved. A leaf lock.
+    pub(super) provenance: Mutex<Records>,
+    /// Held while the records are saved.
+    pub(super) provenance_writer: Mutex<()>,
+    /// Validator changes that were left to the checksum to judge, by the file's first block. A leaf lock.
+    pub(super) validator_changes: Mutex<HashMap<u32, String>>,
     /// Made for the first file that needs it.
     fetcher: OnceLock<Result<Fetcher, TaskFailure>>,
     /// Files whose blocks proved wrong and may not have been forgotten yet. A leaf lock.
@@ -113,10 +132,24 @@ impl Context {
             config,
             buffers,
             connections: limits::Connections::default(),
+            sealed: false,
+            provenance: Mutex::default(),
+            provenance_writer: Mutex::default(),
+            validator_changes: Mutex::default(),
             fetcher: OnceLock::new(),
             condemned: Mutex::default(),
             tracker: TaskTracker::new(),
         }
+    }
+
+    /// Whether wrong content would be detected, wherever the file's blocks came from.
+    pub(super) fn can_verify(&self, file: &SourceFile) -> bool {
+        self.sealed || file.checksum.is_digest()
+    }
+
+    /// Whether blocks are missing, or only the source can confirm that the held ones are current.
+    pub(super) fn needs_source(&self, file: &SourceFile) -> bool {
+        !self.can_verify(file) || file.blocks.clone().any(|b| !self.artifact.has(b))
     }
 
     pub(super) fn fetcher(&self) -> Result<&Fetcher, TaskFailure> {
@@ -178,10 +211,11 @@ impl Context {
 
     /// Hashes and writes one block; it needs nobody to wait for it. From here on only the own disk decides how long
     /// the buffer is needed: it does not count for its source any more.
-    pub(super) fn write(&self, file: &SourceFile, block: u32, mut buffer: limits::Buffer) -> Writing {
+    pub(super) fn write(&self, file: &Arc<SourceFile>, block: u32, mut buffer: limits::Buffer) -> Writing {
         buffer.arrived();
         let artifact = self.artifact.clone();
         let token = file.writes.token();
+        let file = file.clone();
         let handle = self.tracker.spawn(async move {
             let turn = limits::WRITE_TURNS.acquire().await.expect("never closed");
             let work = tokio::task::spawn_blocking(move || {
@@ -189,7 +223,10 @@ impl Context {
                 artifact
                     .write_own_block(block, &buffer.bytes)
                     .map(drop)
-                    .map_err(|e| disk_failure(e.code(), &e))
+                    .map_err(|e| match e {
+                        WriteError::DigestMismatch { .. } => file.differs_from_seal(),
+                        e => disk_failure(e.code(), &e),
+                    })
             });
             finished(work.await)
         });
@@ -220,9 +257,11 @@ impl Context {
         Ok(())
     }
 
-    /// Durably gives blocks up.
+    /// Durably gives blocks up, except those that were checked against their sealed digest.
     pub(super) async fn forget(&self, blocks: Range<u32>) -> Result<(), TaskFailure> {
-        let held = blocks.filter(|&b| self.artifact.has(b)).collect();
+        let held = blocks
+            .filter(|&b| self.artifact.has(b) && self.artifact.sealed_digest(b).is_none())
+            .collect();
         self.give_up(held).await
     }
 

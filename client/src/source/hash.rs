@@ -1,16 +1,27 @@
-//! The declared SHA-256 of a file, computed in file order behind whatever order the bytes arrive in.
+//! The declared digest of a file, computed in file order behind whatever order the bytes arrive in.
 
 use super::{
     context::{Context, SourceFile},
     limits,
 };
-use crate::task::TaskFailure;
-use mooncake_proto::{
-    digest::{Algorithm, Digest, Hasher},
-    manifest::Checksum,
-};
-use std::{ops::Range, sync::Arc};
+use crate::{store::Artifact, task::TaskFailure};
+use mooncake_proto::manifest::Checksum;
+use sha2::digest::DynDigest;
+use std::{io, ops::Range, os::unix::fs::FileExt, sync::Arc};
 use tokio_util::sync::CancellationToken;
+
+type Hasher = Box<dyn DynDigest + Send>;
+
+/// The hasher for a file's declared digest, the digest's prefix, and its hex digits.
+fn declared(file: &SourceFile) -> Option<(Hasher, &'static str, String)> {
+    if let Some(digest) = file.checksum.sha256() {
+        return Some((Box::new(sha2::Sha256::default()), "sha256:", digest.to_string()));
+    }
+    let id = file.checksum.git_blob_id()?;
+    let mut hasher = Box::new(sha1::Sha1::default());
+    hasher.update(format!("blob {}\0", file.size_bytes).as_bytes());
+    Some((hasher, Checksum::GIT_BLOB_PREFIX, id.to_ascii_lowercase()))
+}
 
 /// Returns once the whole file is held and its checksum, if one was declared, is right. Reads back what was
 /// written (mostly from the page cache): what is checked is what peers and users get.
@@ -20,11 +31,12 @@ pub(super) async fn check(
     file: &SourceFile,
     fetched: &CancellationToken,
 ) -> Result<(), TaskFailure> {
-    let Checksum::Sha256(expected) = file.checksum else {
+    // A repair checks every block against its sealed digest.
+    let repair = context.artifact.sealed_digest(file.blocks.start).is_some();
+    let Some((mut hasher, prefix, expected)) = declared(file).filter(|_| !repair) else {
         return Ok(());
     };
     let mut progress = context.artifact.progress();
-    let mut hasher = Algorithm::Sha256.hasher();
     let mut next = file.blocks.start;
     while next < file.blocks.end {
         let no_more = fetched.is_cancelled();
@@ -45,12 +57,30 @@ pub(super) async fn check(
             }
         }
     }
-    let actual = hasher.finish();
+    let actual: String = hasher
+        .finalize()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
     if actual == expected {
-        Ok(())
-    } else {
-        Err(mismatch(file, expected, actual))
+        return Ok(());
     }
+    Err(
+        match context.validator_changes.lock().remove(&file.blocks.start) {
+            Some(how) => file.changed(format!("{how}, and the checksum does not match")),
+            None => mismatch(file, prefix, &expected, &actual),
+        },
+    )
+}
+
+fn hash_block(artifact: &Artifact, block: u32, hasher: &mut Hasher, scratch: &mut [u8]) -> io::Result<()> {
+    let (file, offset, len) = artifact.block_file(block)?;
+    for done in (0..len as usize).step_by(scratch.len()) {
+        let piece = scratch.len().min(len as usize - done);
+        file.read_exact_at(&mut scratch[..piece], offset + done as u64)?;
+        hasher.update(&scratch[..piece]);
+    }
+    Ok(())
 }
 
 /// Hashes the run of held blocks at `next`, at most [`limits::HASH_STEP_BYTES`].
@@ -69,14 +99,12 @@ async fn step(
             let mut next = blocks.start;
             let mut scratch = vec![0; limits::HASH_PIECE_BYTES];
             while next < blocks.end && hashed < limits::HASH_STEP_BYTES && artifact.has(next) {
-                artifact
-                    .hash_block(next, &mut hasher, &mut scratch)
-                    .map_err(|e| {
-                        let message = format!(
-                            "cannot read back block {next} of '{path}' from staging: {e}; check the disk"
-                        );
-                        TaskFailure::retryable("disk_error", message)
-                    })?;
+                hash_block(&artifact, next, &mut hasher, &mut scratch).map_err(|e| {
+                    let message = format!(
+                        "cannot read back block {next} of '{path}' from staging: {e}; check the disk"
+                    );
+                    TaskFailure::retryable("disk_error", message)
+                })?;
                 let len = u64::from(artifact.blocks().locate(next).map_or(0, |r| r.len));
                 // Block by block: on a slow disk this is all that shows that the attempt gets on.
                 counters.add_checked(len);
@@ -88,9 +116,9 @@ async fn step(
         .await
 }
 
-fn mismatch(file: &SourceFile, expected: Digest, actual: Digest) -> TaskFailure {
+fn mismatch(file: &SourceFile, prefix: &str, expected: &str, actual: &str) -> TaskFailure {
     let what = format!(
-        "'{}' from {} does not have the declared checksum: expected sha256:{expected}, got sha256:{actual}; what was \
+        "'{}' from {} does not have the declared checksum: expected {prefix}{expected}, got {prefix}{actual}; what was \
          read of it is discarded",
         file.path, file.location
     );

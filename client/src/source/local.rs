@@ -9,7 +9,7 @@
 use super::{
     AllowList, Location,
     context::{Context, SourceFile},
-    limits,
+    limits, provenance,
 };
 use crate::task::TaskFailure;
 use futures_util::{StreamExt, stream::FuturesUnordered};
@@ -28,6 +28,7 @@ const BLOCKS_AT_ONCE: usize = 2;
 /// Which version of a file was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Version {
+    inode: u64,
     size_bytes: u64,
     modified: (i64, i64),
     changed: (i64, i64),
@@ -36,6 +37,7 @@ pub(super) struct Version {
 impl Version {
     fn of(meta: &Metadata) -> Self {
         Self {
+            inode: meta.ino(),
             size_bytes: meta.size(),
             modified: (meta.mtime(), meta.mtime_nsec()),
             changed: (meta.ctime(), meta.ctime_nsec()),
@@ -159,12 +161,7 @@ pub(super) async fn look(context: &Arc<Context>, file: &SourceFile) -> Result<()
 
 /// Copies what is missing of one file.
 pub(super) async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
-    let mut missing = file
-        .blocks
-        .clone()
-        .filter(|&b| !context.artifact.has(b))
-        .peekable();
-    if missing.peek().is_none() {
+    if !context.needs_source(file) {
         return Ok(());
     }
     let (looked_at, what) = (context.clone(), file.clone());
@@ -175,6 +172,8 @@ pub(super) async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Res
         Ok((Source::new(source, looked_at.buffers.clone()), version))
     });
     let (source, version) = opened.await?;
+    provenance::bind(context, file, Some(format!("{version:?}"))).await?;
+    let mut missing = file.blocks.clone().filter(|&b| !context.artifact.has(b));
     let source = Arc::new(source);
     let mut copies = FuturesUnordered::new();
     loop {

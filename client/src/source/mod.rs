@@ -11,6 +11,8 @@
 //! - Blocks that came from peers are not taken for the source's: with a declared SHA-256 they are kept as far
 //!   as it holds (else the file is read anew, at once), without one they are given up and read again. A copy
 //!   that reproduces the expected seal is proven as a whole, and needs no source.
+//! - Without a checksum or seal, only blocks of the same version of the same source are resumed (`provenance`).
+//!   With an expected seal, all held blocks are kept and the seal decides.
 //! - A file whose checksum, size or version turned out wrong is forgotten as a whole, also if another file
 //!   fails first or the task is canceled: none of its blocks is offered again, and it is read from its start.
 //! - Bytes beyond a file's declared size and bodies of error answers are never written.
@@ -23,8 +25,7 @@
 //! Not guaranteed:
 //! - That peers did not receive blocks which a later checksum condemned: they hold them with the digests of
 //!   the condemned copy, which the seal will not reproduce.
-//! - For a file without a SHA-256, that an interrupted acquisition which goes on in another process reads the
-//!   same version of it: versions (ETag, modification time) are compared only within one acquisition.
+//! - For a file without a checksum, detecting a change that leaves its ETag or timestamps as they were.
 //! - Sources on this machine while more of them hang than [`limits::MAX_LOCAL_BUFFERS`] (or
 //!   [`limits::SOURCE_CALLS`]) leaves room for: the others are then refused, as retryable, and say so.
 //! - A minimal speed beyond [`SourceConfig::floor_bytes`] per connection.
@@ -35,6 +36,7 @@ mod hash;
 pub mod http;
 pub mod limits;
 mod local;
+mod provenance;
 #[cfg(test)]
 mod tests;
 
@@ -87,7 +89,9 @@ pub async fn acquire(
         counters,
     } = task;
     let model = artifact.model().clone();
-    let context = Arc::new(Context::new(artifact, allow, counters, config));
+    let mut context = Context::new(artifact, allow, counters, config);
+    context.sealed = expected_seal.is_some();
+    let context = Arc::new(context);
     let mut files = JoinSet::new();
     let whole = async {
         if let Some(proven) = proven(&context, expected_seal).await? {
@@ -195,34 +199,37 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
             failure
         })?;
         let blocks = context.artifact.blocks().of_file(index);
-        if matches!(file.checksum, Checksum::Opaque(_)) {
-            // Nothing would tell whether what peers said of them is true.
-            context.give_up(context.artifact.unproven(blocks.clone())).await?;
-        }
-        let held = blocks.clone().filter(|&b| context.artifact.has(b)).count();
-        let carried_over = held > 0;
-        if held < blocks.len() {
-            allowed(context, &file.path, &location)?;
-        }
         files.push(SourceFile {
             path: file.path.clone(),
             size_bytes: file.size_bytes,
             checksum: file.checksum.clone(),
             location,
             blocks,
-            carried_over,
+            carried_over: false,
             writes: TaskTracker::new(),
         });
+    }
+    for file in files.iter().filter(|file| context.needs_source(file)) {
+        allowed(context, &file.path, &file.location)?;
     }
     // One look per distinct source is enough for the list; sizes are compared per file.
     let mut seen = BTreeSet::new();
     for file in &files {
         if let Location::Path(path) = &file.location
-            && !whole(context, file)
+            && context.needs_source(file)
             && seen.insert((path, file.size_bytes))
         {
             local::look(context, file).await?;
         }
+    }
+    provenance::load(context).await?;
+    let unusable = files
+        .iter()
+        .flat_map(|file| provenance::unusable(context, file))
+        .collect();
+    context.give_up(unusable).await?;
+    for file in &mut files {
+        file.carried_over = file.blocks.clone().any(|b| context.artifact.has(b));
     }
     Ok(files)
 }
@@ -248,10 +255,6 @@ fn allowed(context: &Context, path: &str, location: &Location) -> Result<(), Tas
         Location::Url(url) if !context.allow.allows_url(url) => Err(context.allow.refusal(path, location)),
         _ => Ok(()),
     }
-}
-
-fn whole(context: &Context, file: &SourceFile) -> bool {
-    file.blocks.clone().all(|b| context.artifact.has(b))
 }
 
 /// Transfers one file; once more, from its start, if what was there before it began proves wrong.
@@ -307,7 +310,7 @@ async fn seal(
     for (index, file) in artifact.manifest().files.iter().enumerate() {
         // A peer's block that landed while its file was read is no more proven than one from before.
         let unproven = artifact.unproven(artifact.blocks().of_file(index));
-        if matches!(file.checksum, Checksum::Opaque(_)) && !unproven.is_empty() {
+        if expected.is_none() && !file.checksum.is_digest() && !unproven.is_empty() {
             context.give_up(unproven).await?;
             return Err(blocks_lost(&artifact));
         }

@@ -10,12 +10,14 @@
 //! checksums; the seed finds that out.
 
 mod blocks;
+mod checksum;
 mod distinct;
 mod faults;
 mod objects;
 mod validate;
 
 pub use blocks::{BlockMap, BlockRange, block_size_for, root};
+pub use checksum::Checksum;
 pub use faults::{Fault, Faults, MAX_FAULTS};
 pub use objects::ObjectIds;
 pub use validate::{Examined, ValidJob, ValidateOptions, examine, validate};
@@ -98,26 +100,6 @@ impl ManifestFile {
         assert!(index < self.chunk_count, "chunk {index} of {}", self.chunk_count);
         let start = index * self.chunk_size_bytes;
         start..self.size_bytes.min(start.saturating_add(self.chunk_size_bytes))
-    }
-}
-
-/// A file's declared checksum.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Checksum {
-    /// `sha256:<hex>` or bare hex.
-    Sha256(Digest),
-    /// Anything else, e.g. the RFC's `"dummy"`: accepted with a warning, checks nothing.
-    Opaque(String),
-}
-
-impl Checksum {
-    /// Reads the JSON form.
-    pub fn parse(text: &str) -> Self {
-        let hex = text.strip_prefix("sha256:").unwrap_or(text);
-        match hex.parse() {
-            Ok(digest) => Self::Sha256(digest),
-            Err(_) => Self::Opaque(text.to_owned()),
-        }
     }
 }
 

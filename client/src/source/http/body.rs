@@ -14,6 +14,8 @@ use tokio::time::Instant;
 
 pub(super) struct Body {
     answer: Response,
+    /// The bytes of the file that a 206 response contains.
+    pub(super) range: Option<std::ops::Range<u64>>,
     /// Received, not yet taken.
     rest: Bytes,
     received: u64,
@@ -33,6 +35,7 @@ impl Body {
         Self {
             marks_its_end: marks_its_end(answer.headers()),
             answer,
+            range: None,
             rest: Bytes::new(),
             received: 0,
             ended: false,

@@ -269,8 +269,8 @@ impl Fetcher {
     }
 }
 
-/// Codes with which a signed URL that has expired may be refused.
-const REFUSALS: [&str; 2] = ["source_forbidden", "source_not_found"];
+/// Codes with which a signed URL that has expired may be refused. GCS responds with 400.
+const REFUSALS: [&str; 3] = ["source_refused", "source_forbidden", "source_not_found"];
 
 /// The server does not speak HTTP as it should.
 pub(super) fn protocol(file: &SourceFile, what: impl std::fmt::Display) -> TaskFailure {
@@ -379,6 +379,13 @@ mod tests {
             Err("it leaves https")
         );
         let from = Url::parse("http://1.1.1.1/x").unwrap();
+        for link_local in ["http://169.254.0.1/", "http://[fe80::1]/"] {
+            let to = Url::parse(link_local).unwrap();
+            assert!(
+                fetcher.check_redirect(&from, &to, Scope::Loopback).is_err(),
+                "{link_local}"
+            );
+        }
         for literal in [
             "http://127.0.0.1/",
             "http://10.0.0.1/",

@@ -1,7 +1,7 @@
 //! What the head of an answer says. Pure.
 
 use reqwest::header::{
-    CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderMap, HeaderName, HeaderValue, LAST_MODIFIED,
+    CONTENT_LENGTH, CONTENT_RANGE, DATE, ETAG, HeaderMap, HeaderName, HeaderValue, LAST_MODIFIED,
 };
 use std::time::{Duration, SystemTime};
 
@@ -70,6 +70,7 @@ pub(super) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Durati
 pub(super) struct Version {
     etag: Option<HeaderValue>,
     last_modified: Option<HeaderValue>,
+    date: Option<HeaderValue>,
 }
 
 impl Version {
@@ -77,7 +78,24 @@ impl Version {
         Self {
             etag: headers.get(ETAG).cloned(),
             last_modified: headers.get(LAST_MODIFIED).cloned(),
+            date: headers.get(DATE).cloned(),
         }
+    }
+
+    /// A value that changes whenever the content does (RFC 9110, 8.8.1). A modification time qualifies only once
+    /// its second has passed.
+    pub(super) fn strong_validator(&self) -> Option<String> {
+        if let Some(tag) = self.etag.as_ref().and_then(|tag| tag.to_str().ok())
+            && !tag.is_empty()
+            && !tag.starts_with("W/")
+        {
+            return Some(tag.trim_matches('"').to_owned());
+        }
+        let time =
+            |value: &Option<HeaderValue>| httpdate::parse_http_date(value.as_ref()?.to_str().ok()?).ok();
+        let modified = time(&self.last_modified)?;
+        (modified < time(&self.date).unwrap_or_else(SystemTime::now))
+            .then(|| httpdate::fmt_http_date(modified))
     }
 
     /// The condition under which a further request may be answered. Weak tags never match `If-Match`.

@@ -6,6 +6,9 @@
 //! block boundary. If the server answers with the whole file, that very answer is read from its start, as a
 //! single stream; after a cut such a file begins anew, a bounded number of times.
 //!
+//! If a checksum or seal will verify the file, requests are unconditional: mirrors may disagree on the ETag. If
+//! nothing will and the server offers no strong validator, the whole file must come from one response.
+//!
 //! Redirects: at most ten; from https only to https; to other hosts (signed URLs of storage services are the
 //! norm), but never from a public server to an address of this machine or of a private network, and never to a
 //! link-local address; see [`scope`]. A place that the allow list names may always be redirected to.
@@ -18,7 +21,7 @@ mod scope;
 
 use super::{
     context::{Context, SourceFile, Writing},
-    limits,
+    limits, provenance,
 };
 use crate::task::TaskFailure;
 use body::Body;
@@ -36,25 +39,35 @@ use std::{collections::VecDeque, ops::Range, sync::Arc};
 use tokio::sync::watch;
 use url::Url;
 
+/// Most requests for one block, from a server that sends shorter ranges than requested.
+const MAX_REQUESTS_PER_BLOCK: usize = 1024;
+
 /// Fetches what is missing of one file.
 pub(super) async fn fetch(
     context: &Arc<Context>,
     file: &Arc<SourceFile>,
     url: &Url,
 ) -> Result<(), TaskFailure> {
-    let mut queue = parts(context, file);
-    let Some(first) = queue.pop_front() else {
+    if !context.needs_source(file) {
         return Ok(());
-    };
-    let helpers = queue.len().min(limits::CONNECTIONS_PER_FILE - 1);
+    }
     let transfer = Transfer {
         context,
         file,
         fetcher: context.fetcher()?,
         target: Target::new(url.clone()),
         version: Mutex::default(),
-        queue: Mutex::new(queue),
+        queue: Mutex::default(),
     };
+    if file.carried_over && !context.can_verify(file) {
+        transfer.revalidate().await?;
+    }
+    let mut queue = parts(context, file);
+    let Some(first) = queue.pop_front() else {
+        return Ok(());
+    };
+    let helpers = queue.len().min(limits::CONNECTIONS_PER_FILE - 1);
+    *transfer.queue.lock() = queue;
     let (known, ranges) = watch::channel(false);
     let lead = transfer.lead(first, known);
     let help = try_join_all((0..helpers).map(|_| transfer.help(ranges.clone())));
@@ -81,8 +94,8 @@ struct Transfer<'a> {
     file: &'a Arc<SourceFile>,
     fetcher: &'a Fetcher,
     target: Target,
-    /// Of the first answer; all others must be the same. A leaf lock.
-    version: Mutex<Option<Version>>,
+    /// Version and strong validator of the first response. A leaf lock.
+    version: Mutex<Option<(Version, Option<String>)>>,
     /// What nobody has begun yet. A leaf lock.
     queue: Mutex<VecDeque<Range<u32>>>,
 }
@@ -95,7 +108,34 @@ enum Ranged {
     Refused(Option<Response>),
 }
 
+/// The response to one range request.
+enum Opened {
+    Range(Box<Body>),
+    /// See [`Ranged::Refused`].
+    Refused(Option<Response>),
+}
+
+fn range_header(first: u64, last: u64) -> HeaderMap {
+    let range = HeaderValue::from_str(&format!("bytes={first}-{last}")).expect("digits");
+    HeaderMap::from_iter([(RANGE, range)])
+}
+
 impl Transfer<'_> {
+    /// Discards the held blocks unless the source still has the version that they came from.
+    async fn revalidate(&self) -> Result<(), TaskFailure> {
+        let mut retry = Retry::new(self.file, &self.context.config);
+        loop {
+            let permit = self.context.connections.take().await;
+            let opened = self.open(0, 0, false).await;
+            drop(permit);
+            match opened {
+                Ok(Opened::Refused(Some(answer))) => return self.same_version(&answer).await,
+                Ok(_) => return Ok(()),
+                Err(trouble) => retry.after(trouble, self.fetcher).await?,
+            }
+        }
+    }
+
     /// Finds out whether ranges are honoured, and goes on accordingly.
     async fn lead(&self, first: Range<u32>, known: watch::Sender<bool>) -> Result<(), TaskFailure> {
         match self.part(first, Some(&known)).await? {
@@ -144,13 +184,7 @@ impl Transfer<'_> {
             }
             match result {
                 Ok(ranged) => return Ok(ranged),
-                Err(Trouble::Final(failure)) => return Err(failure),
-                Err(Trouble::Transient { why, retry_after }) => {
-                    if let Some(pause) = retry_after {
-                        self.fetcher.pause(self.file, pause)?;
-                    }
-                    tokio::time::sleep(retry.failed(&why)?).await;
-                }
+                Err(trouble) => retry.after(trouble, self.fetcher).await?,
             }
         }
     }
@@ -163,16 +197,33 @@ impl Transfer<'_> {
         known: Option<&watch::Sender<bool>>,
     ) -> Result<Ranged, Trouble> {
         let (first, last) = self.bytes(*next..end);
-        let mut headers = HeaderMap::new();
-        let range = format!("bytes={first}-{last}");
-        headers.insert(RANGE, HeaderValue::from_str(&range).expect("digits"));
-        if let Some((name, value)) = self.version.lock().as_ref().and_then(Version::condition) {
-            headers.insert(name, value);
-        }
         self.fetcher.turn().await;
         let _permit = self.context.connections.take().await;
-        let answer = self.fetcher.get(self.file, &self.target, &headers).await?;
         let honoured = known.is_none_or(|k| *k.borrow());
+        let mut body = match self.open(first, last, honoured).await? {
+            Opened::Range(body) => body,
+            Opened::Refused(answer) => return Ok(Ranged::Refused(answer)),
+        };
+        if let Some(known) = known {
+            known.send_replace(true);
+        }
+        self.read(&mut body, *next..end, next, false).await?;
+        Ok(Ranged::Done)
+    }
+
+    /// Requests bytes `first..=last`. `honoured`: the server has served a range before, so a refusal is an error.
+    async fn open(&self, first: u64, last: u64, honoured: bool) -> Result<Opened, Trouble> {
+        let mut headers = range_header(first, last);
+        let range = format!("bytes={first}-{last}");
+        if !self.context.can_verify(self.file) {
+            headers.extend(
+                self.version
+                    .lock()
+                    .as_ref()
+                    .and_then(|(version, _)| version.condition()),
+            );
+        }
+        let answer = self.fetcher.get(self.file, &self.target, &headers).await?;
         match answer.status() {
             StatusCode::PARTIAL_CONTENT => {}
             StatusCode::PRECONDITION_FAILED => {
@@ -183,12 +234,12 @@ impl Transfer<'_> {
             }
             StatusCode::RANGE_NOT_SATISFIABLE => return Err(self.unsatisfiable(&answer, &range).into()),
             _ if honoured => {
-                self.same_version(&answer)?;
+                self.same_version(&answer).await?;
                 return Err(Trouble::transient(
                     "it answered a request for a range with the whole file",
                 ));
             }
-            _ => return Ok(Ranged::Refused(Some(answer))),
+            _ => return Ok(Opened::Refused(Some(answer))),
         }
         self.identity(&answer)?;
         let Some(content) = ContentRange::of(answer.headers()) else {
@@ -198,43 +249,68 @@ impl Transfer<'_> {
             )
             .into());
         };
-        match content.total {
-            Some(total) if total != self.file.size_bytes => {
-                return Err(self.file.size_mismatch(format!("{total} bytes")).into());
-            }
-            // The size cannot be checked: one stream, read to its end, shows it.
-            None if !honoured => return Ok(Ranged::Refused(None)),
-            _ => {}
+        if let Some(total) = content.total.filter(|&total| total != self.file.size_bytes) {
+            return Err(self.file.size_mismatch(format!("{total} bytes")).into());
         }
-        let length = last - first + 1;
-        if content.range != Some((first, last))
-            || content_length(answer.headers()).is_some_and(|l| l != length)
-        {
+        self.same_version(&answer).await?;
+        // One stream, read to its end, shows the size and is of one version.
+        if !honoured && (content.total.is_none() || self.needs_one_response()) {
+            return Ok(Opened::Refused(None));
+        }
+        // A server may send less than was requested (RFC 9110, 15.3.7).
+        let sent = content.range.filter(|&(from, to)| {
+            from == first
+                && (first..=last).contains(&to)
+                && content_length(answer.headers()).is_none_or(|length| length == to - from + 1)
+        });
+        let Some((_, to)) = sent else {
             let got = answer.headers().get(reqwest::header::CONTENT_RANGE);
             let what = format!("answers a request for {range} with another range ({got:?})");
             return Err(protocol(self.file, what).into());
+        };
+        let mut body = Box::new(Body::new(answer, self.context));
+        body.range = Some(first..to + 1);
+        Ok(Opened::Range(body))
+    }
+
+    /// Reads the first of `blocks` into `buffer`. Where a short range ends, requests the rest of `blocks`.
+    async fn fill(&self, body: &mut Body, buffer: &mut Vec<u8>, blocks: Range<u32>) -> Result<(), Trouble> {
+        let (first, last) = self.bytes(blocks.start..blocks.start + 1);
+        for _ in 0..MAX_REQUESTS_PER_BLOCK {
+            let end = body
+                .range
+                .as_ref()
+                .map_or(u64::MAX, |range| range.end)
+                .min(last + 1);
+            body.fill(buffer, (end - first) as usize).await?;
+            if end > last {
+                return Ok(());
+            }
+            body.end(self.file).await?;
+            *body = match self.open(end, self.bytes(blocks.clone()).1, true).await? {
+                Opened::Range(body) => *body,
+                Opened::Refused(_) => unreachable!("only the first request may be refused"),
+            };
         }
-        self.same_version(&answer)?;
-        if let Some(known) = known {
-            known.send_replace(true);
-        }
-        let mut body = Body::new(answer, self.context);
-        let blocks = *next..end;
-        self.read(&mut body, blocks, next, false).await?;
-        Ok(Ranged::Done)
+        Err(protocol(
+            self.file,
+            format!("needs over {MAX_REQUESTS_PER_BLOCK} requests to send one block"),
+        )
+        .into())
     }
 
     /// Reads the file as a single stream, beginning with `answer` if there is one.
     async fn whole(&self, mut answer: Option<Response>) -> Result<(), TaskFailure> {
         let mut retry = Retry::new(self.file, &self.context.config);
         let mut in_vain = 0;
+        let mut furthest = self.held();
         loop {
-            let before = self.held();
             let (result, began) = match self.whole_answer(answer.take()).await {
                 Ok((mut body, _permit)) => (self.whole_body(&mut body).await, true),
                 Err(trouble) => (Err(trouble), false),
             };
-            if self.held() > before {
+            if self.held() > furthest {
+                furthest = self.held();
                 retry.progress();
                 in_vain = 0;
             } else if began {
@@ -250,16 +326,15 @@ impl Transfer<'_> {
                     "source_interrupted",
                     format!(
                         "{} (the source of '{}') was cut off {in_vain} times in a row without getting any further \
-                         ({why}), and the server does not honour ranges, so that every try begins at the start: use \
-                         a server that honours ranges, or copy the file to a folder of the seed node first",
+                         ({why}), and the server does not honour ranges or sends no ETag, so that every try begins \
+                         at the start: use a server that does both, or copy the file to a folder of the seed node first",
                         self.file.location, self.file.path
                     ),
                 ));
             }
-            if let Some(pause) = retry_after {
-                self.fetcher.pause(self.file, pause)?;
-            }
-            tokio::time::sleep(retry.failed(&why)?).await;
+            retry
+                .after(Trouble::Transient { why, retry_after }, self.fetcher)
+                .await?;
         }
     }
 
@@ -287,7 +362,10 @@ impl Transfer<'_> {
             }
             _ => {}
         }
-        self.same_version(&answer)?;
+        self.same_version(&answer).await?;
+        if self.needs_one_response() {
+            self.context.forget(self.file.blocks.clone()).await?;
+        }
         Ok((Body::new(answer, self.context), permit))
     }
 
@@ -324,13 +402,6 @@ impl Transfer<'_> {
         let mut writing: Option<Writing> = None;
         let mut trouble = None;
         for block in blocks.clone() {
-            let len = self
-                .context
-                .artifact
-                .blocks()
-                .locate(block)
-                .expect("a block of this file")
-                .len as usize;
             let limit = self.context.config.no_progress_timeout;
             let Ok(mut buffer) = self.context.buffers.take(limit).await else {
                 if let Some(earlier) = writing.take() {
@@ -342,7 +413,7 @@ impl Transfer<'_> {
                 )));
                 break;
             };
-            let mut read = body.fill(&mut buffer.bytes, len).await;
+            let mut read = self.fill(body, &mut buffer.bytes, block..blocks.end).await;
             let ends = if whole {
                 block + 1 == self.file.blocks.end
             } else {
@@ -397,16 +468,44 @@ impl Transfer<'_> {
             .count()
     }
 
-    /// Remembers the first answer's version; refuses another one.
-    fn same_version(&self, answer: &Response) -> Result<(), TaskFailure> {
+    /// Whether nothing could show that two responses belong to the same version.
+    fn needs_one_response(&self) -> bool {
+        !self.context.can_verify(self.file)
+            && self
+                .version
+                .lock()
+                .as_ref()
+                .is_none_or(|(_, validator)| validator.is_none())
+    }
+
+    /// Binds the file to the first response's version, and refuses any other unless the content will be verified.
+    /// The first response is never concurrent with another.
+    async fn same_version(&self, answer: &Response) -> Result<(), TaskFailure> {
         let version = Version::of(answer.headers());
-        let mut pinned = self.version.lock();
-        match pinned.as_ref().and_then(|first| first.changed(&version)) {
-            Some(how) => Err(self.file.changed(how)),
-            None => {
-                pinned.get_or_insert(version);
+        let validator = version.strong_validator();
+        let pinned = self.version.lock().clone();
+        let Some((first, first_validator)) = pinned else {
+            // A validator is specific to one resource, and a redirect may lead to another next time.
+            let scoped = validator
+                .as_ref()
+                .map(|value| format!("{} {value}", answer.url().path()));
+            *self.version.lock() = Some((version, validator));
+            return provenance::bind(self.context, self.file, scoped).await;
+        };
+        let lost = first_validator.is_some() && first_validator != validator;
+        let change = first
+            .changed(&version)
+            .or_else(|| lost.then(|| "its ETag or Last-Modified differs".to_owned()));
+        match change {
+            Some(how) if self.context.can_verify(self.file) => {
+                self.context
+                    .validator_changes
+                    .lock()
+                    .insert(self.file.blocks.start, how);
                 Ok(())
             }
+            Some(how) if lost => Err(self.file.changed(how)),
+            _ => Ok(()),
         }
     }
 

@@ -1,5 +1,6 @@
 //! When to try again, and when to give up.
 
+use super::{Fetcher, Trouble};
 use crate::{
     source::{SourceConfig, context::SourceFile},
     task::TaskFailure,
@@ -31,8 +32,23 @@ impl<'a> Retry<'a> {
         self.delays = delays(self.config);
     }
 
+    /// Waits until the request may be retried, or fails if it must not be.
+    pub(super) async fn after(&mut self, trouble: Trouble, fetcher: &Fetcher) -> Result<(), TaskFailure> {
+        match trouble {
+            Trouble::Final(failure) => Err(failure),
+            Trouble::Transient { why, retry_after } => {
+                if let Some(pause) = retry_after {
+                    fetcher.pause(self.file, pause)?;
+                }
+                tokio::time::sleep(self.failed(&why)?).await;
+                fetcher.turn().await;
+                Ok(())
+            }
+        }
+    }
+
     /// How long to wait before the next try, or the end.
-    pub(super) fn failed(&mut self, why: &str) -> Result<Duration, TaskFailure> {
+    fn failed(&mut self, why: &str) -> Result<Duration, TaskFailure> {
         self.failures += 1;
         let delay = self.delays.next();
         tracing::debug!(file = %self.file.path, source = %self.file.location, failures = self.failures, "source failed: {why}");

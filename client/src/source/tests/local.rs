@@ -45,13 +45,16 @@ async fn a_folder_is_read_once() {
     assert_eq!(node.bytes(), [big.clone(), small, odd].concat());
     assert_eq!(node.counters.load(), (node.artifact.blocks().total_bytes(), 0));
 
-    // Whole already: no source is needed.
+    // Whole already: only the file without a checksum needs its source.
     let again = node
-        .acquire(&["/gone/1", "", "/gone/2", "/gone/3"], &[])
+        .acquire(&["/gone/1", "", "/gone/2", &sources[3]], &[&root])
         .await
         .unwrap();
     assert_eq!(again, seal);
-    assert_eq!(node.counters.load().0, node.artifact.blocks().total_bytes());
+    assert_eq!(
+        node.counters.load().0,
+        node.artifact.blocks().total_bytes() + BLOCK as u64
+    );
 }
 
 #[tokio::test]
@@ -113,6 +116,7 @@ async fn one_bad_source_stops_the_job_before_the_first_byte() {
         manifest_file("b", data.len(), sha),
     ]);
     let missing = format!("{root}/missing");
+    let server = server::Server::good(data.clone()).await;
     failed(
         node.acquire(&[&good, &missing], &[&root]).await,
         "source_not_found",
@@ -120,7 +124,7 @@ async fn one_bad_source_stops_the_job_before_the_first_byte() {
         &[&missing, "'b'"],
     );
     failed(
-        node.acquire(&[&good, "http://127.0.0.1:1/x"], &[&root]).await,
+        node.acquire(&[&good, &server.url("x")], &[&root]).await,
         "source_not_allowed",
         false,
         &[],
@@ -217,8 +221,8 @@ async fn what_peers_announced_is_not_the_source() {
     let path = source(&root, "f", &data);
     let opaque = || manifest_file("f", data.len(), Checksum::Opaque("dummy".into()));
     let sha = || manifest_file("f", data.len(), Checksum::Sha256(Digest::sha256(&data)));
-    // Without a checksum only the own block counts; with one all are tried: first one is read, then all.
-    for (file, blocks_read) in [(opaque(), 3), (sha(), 1 + 4)] {
+    // Without a checksum no block of unknown origin counts; with one all are tried: first one is read, then all.
+    for (file, blocks_read) in [(opaque(), 4), (sha(), 1 + 4)] {
         let mut node = Node::new(vec![file]);
         node.write(0, &part(&data, 0));
         node.write_from_peer(1, &part(&data, 1));
@@ -260,8 +264,8 @@ async fn a_copy_that_reproduces_the_seal_needs_no_source() {
     assert_eq!(run(expecting(&node, seal.root)).await, Ok(seal));
     failed(
         run(expecting(&node, Digest::sha256(b"other"))).await,
-        "source_not_allowed",
-        false,
+        "source_changed",
+        true,
         &[],
     );
 }
@@ -280,7 +284,8 @@ async fn only_files_that_miss_blocks_need_their_source() {
         node.write(block, &data[(block as usize % 2) * BLOCK..][..BLOCK]);
     }
     node.restart();
-    for gone in ["/gone/a", "http://127.0.0.1:1/a"] {
+    let server = server::Server::good(Vec::new()).await;
+    for gone in ["/gone/a", &server.url("a")] {
         node.acquire(&[gone, &path], &[&root]).await.unwrap();
     }
     assert_eq!(node.counters.load().0, BLOCK as u64);

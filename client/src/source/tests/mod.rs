@@ -2,6 +2,7 @@
 
 mod local;
 mod server;
+mod versions;
 mod web;
 mod web_environment;
 mod web_faults;
@@ -102,6 +103,10 @@ impl Node {
             data.len(),
             Checksum::Sha256(Digest::sha256(data)),
         )])
+    }
+
+    fn without_checksum(size: usize) -> Self {
+        Self::new(vec![manifest_file("f", size, Checksum::Opaque(String::new()))])
     }
 
     fn task(&self, sources: &[&str], allow: &[&str]) -> AcquireTask {

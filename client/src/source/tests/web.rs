@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 async fn ranges_fetch_every_byte_once() {
     let data = noise(13 * BLOCK + 5, 1);
     let server = Server::good(data.clone()).await;
-    let node = Node::with_file(&data);
+    let node = Node::without_checksum(data.len());
     node.acquire_from(&server.url("f")).await.unwrap();
     assert_eq!(node.bytes(), data);
     assert_eq!(server.served(), data.len() as u64);
@@ -192,13 +192,18 @@ async fn redirects_are_followed_and_remembered() {
 
 #[tokio::test]
 async fn an_expired_signed_url_is_asked_for_again() {
+    expires_with("403 Forbidden").await;
+    expires_with("400 Bad Request").await;
+}
+
+async fn expires_with(status: &'static str) {
     let data = noise(8 * BLOCK, 1);
     let (d, expired) = (data.clone(), AtomicBool::new(false));
     let storage = Server::start(move |r| {
         // The first URL works twice.
         if r.path.ends_with("=0") && r.number >= 2 {
             expired.store(true, Ordering::SeqCst);
-            return Reply::sized("403 Forbidden", b"<Error>expired</Error>");
+            return Reply::sized(status, b"<Error>expired</Error>");
         }
         good(&d, "\"v\"", r)
     })

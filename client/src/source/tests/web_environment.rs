@@ -71,7 +71,9 @@ async fn proxies_are_honoured() {
     assert_eq!(proxy.served(), data().len() as u64);
 
     let direct = Server::good(data()).await;
-    let environment = [("HTTP_PROXY", "http://127.0.0.1:1"), ("NO_PROXY", "127.0.0.1")];
+    let broken = Server::start(|_| server::Reply::sized("403 Forbidden", b"")).await;
+    let unused = broken.url("");
+    let environment = [("HTTP_PROXY", unused.as_str()), ("NO_PROXY", "127.0.0.1")];
     succeeded(&run_child(&direct.url("f"), &environment).await);
 }
 

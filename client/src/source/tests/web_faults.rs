@@ -411,7 +411,7 @@ async fn a_source_that_changes_is_left() {
         })
     })
     .await;
-    let node = Node::with_file(&data);
+    let node = Node::without_checksum(data.len());
     failed(
         node.acquire_from(&server.url("f")).await,
         "source_changed",
@@ -507,16 +507,14 @@ async fn redirects_that_are_not_followed() {
         Server::start(move |_| Reply::sized(&format!("302 Found\nLocation: {to}"), b""))
     };
     let node = Node::with_file(&data);
-    // The test server is on loopback, from where only link-local places are forbidden; the rules by address
-    // are tested with the scopes.
+    // The rules by address are tested without sockets, in `fetcher` and `scope`.
+    let other = Server::good(data.clone()).await;
     for to in [
-        "http://169.254.169.254/latest/meta-data",
-        "http://[fe80::1]/x",
-        "ftp://127.0.0.1/x",
-        "file:///etc/passwd",
-        "http://u:p@127.0.0.1/x",
+        format!("ftp://{}/x", other.address),
+        format!("file://{}", node.root.path().display()),
+        format!("http://u:p@{}/x", other.address),
     ] {
-        let server = redirect(to).await;
+        let server = redirect(&to).await;
         let failure = failed(
             node.acquire_from(&server.url("f")).await,
             "redirect_refused",

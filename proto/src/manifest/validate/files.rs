@@ -217,12 +217,25 @@ impl Validator {
 
     fn checksum(&mut self, text: Option<String>, base: &str, size: Option<u64>) -> Checksum {
         let pointer = format!("{base}/checksum");
-        let checksum = Checksum::parse(&self.text(text, pointer.clone()));
-        if let Checksum::Opaque(text) = &checksum {
+        let text = self.text(text, pointer.clone());
+        let checksum = Checksum::parse(&text);
+        let shown = cut(&text);
+        let shown = shown.escape_debug();
+        if let Some(why) = checksum.near_miss() {
+            // Applies to new jobs only: a job that an earlier release accepted can still be retried.
+            let detail = format!("'{shown}' is malformed: {why}. Correct it or leave it out");
+            self.policy.push(pointer, "invalid_checksum", detail);
+        } else if checksum.source_version().is_some() && !self.options.require_checksums {
+            const CODE: &str = "source_has_no_checksums";
+            if !self.warnings.iter().any(|warning| warning.code == CODE) {
+                let detail = "the source provides no checksums; files are checked by size and by ETag or modification time";
+                self.warn("/manifest/files", CODE, detail);
+            }
+        } else if !checksum.is_digest() {
             let what = if text.is_empty() {
                 "no checksum is given".to_owned()
             } else {
-                format!("'{}' is not a SHA-256 digest", cut(text))
+                format!("'{shown}' is not a SHA-256 digest")
             };
             let what = format!("{what} (sha256:<64 hex digits>)");
             if self.options.require_checksums {
@@ -235,7 +248,7 @@ impl Validator {
                     format!("{what}: the file's checksum cannot be compared with the source; only its size is checked there"),
                 );
             }
-        } else if size == Some(0) && checksum != Checksum::Sha256(Digest::sha256(b"")) {
+        } else if size == Some(0) && checksum.excludes_empty_file() {
             let detail = format!(
                 "the file is empty, but this is not the SHA-256 of an empty text ({})",
                 Digest::sha256(b"")

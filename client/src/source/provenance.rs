@@ -1,0 +1,150 @@
+//! Records which version of which source the staged blocks of a file came from.
+//!
+//! Needed only where neither a checksum nor a seal would detect a mixture of two versions. The invariant: if a
+//! file has a record, every block of it that this node downloaded belongs to the recorded version. So older blocks
+//! are durably forgotten before the record changes, and the record is durable before new blocks are written.
+//! A file without a record is downloaded again. Records contain only hashes, because URLs may contain secrets.
+
+use super::{
+    Location,
+    context::{Context, SourceFile, disk_failure},
+};
+use crate::{
+    store::{Artifact, durable},
+    task::TaskFailure,
+};
+use mooncake_proto::digest::Digest;
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, sync::Arc};
+use url::{Position, Url};
+
+pub(super) const FILE_NAME: &str = "provenance";
+const KIND: durable::Kind = durable::Kind {
+    magic: b"MCSOURCE",
+    version: 1,
+    points: durable::ANY_POINTS,
+};
+/// Files up to this size get no record: downloading them again is cheaper than syncing one.
+const SMALL_FILE_BYTES: u64 = 1 << 20;
+/// Bounds the side file, which is rewritten for each record: a file needs at least this fraction of the model.
+const MAX_RECORDS: u64 = 4096;
+/// Query parameters of signed URLs (S3, GCS, CloudFront, Azure) that do not select the object.
+const SIGNING_PARAMETERS: &str = "signature expires awsaccesskeyid googleaccessid policy key-pair-id \
+    sig se st sp sv sr ss srt si sip spr skoid sktid skt ske sks skv";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    identity: Digest,
+    validator: Digest,
+}
+
+/// By the file's first block.
+pub(super) type Records = BTreeMap<u32, Record>;
+
+/// Loads the records of earlier attempts. An unreadable side file counts as empty.
+pub(super) async fn load(context: &Arc<Context>) -> Result<(), TaskFailure> {
+    let shared = context.clone();
+    context
+        .on_disk(move || {
+            let path = shared.artifact.staging_folder().join(FILE_NAME);
+            let records = match durable::read(&path, KIND) {
+                Ok(None) => return Ok(()),
+                Ok(Some(bytes)) => postcard::from_bytes(&bytes).ok(),
+                Err(error) => {
+                    tracing::warn!(%error, "files without a checksum will be downloaded again");
+                    None
+                }
+            };
+            // A download against a seal adds blocks without recording them, which would break the invariant.
+            match records.filter(|_| !shared.sealed) {
+                Some(records) => *shared.provenance.lock() = records,
+                None => save(&shared.artifact, &Records::new())?,
+            }
+            Ok(())
+        })
+        .await
+}
+
+/// The blocks that cannot be resumed, whichever version the source has now.
+pub(super) fn unusable(context: &Context, file: &SourceFile) -> Vec<u32> {
+    if context.can_verify(file) {
+        return Vec::new();
+    }
+    let record = context.provenance.lock().get(&file.blocks.start).copied();
+    if record.is_some_and(|record| record.identity == identity(&file.location)) {
+        context.artifact.unproven(file.blocks.clone())
+    } else {
+        file.blocks.clone().filter(|&b| context.artifact.has(b)).collect()
+    }
+}
+
+/// Declares the version that is about to be read, and discards blocks of any other. `None` matches no version.
+/// No write to the file may be in progress.
+pub(super) async fn bind(
+    context: &Arc<Context>,
+    file: &SourceFile,
+    validator: Option<String>,
+) -> Result<(), TaskFailure> {
+    if context.can_verify(file) {
+        return Ok(());
+    }
+    let small = SMALL_FILE_BYTES.max(context.artifact.blocks().total_bytes() / MAX_RECORDS);
+    let record = validator
+        .filter(|_| file.size_bytes > small)
+        .map(|validator| Record {
+            identity: identity(&file.location),
+            validator: Digest::sha256(validator.as_bytes()),
+        });
+    let key = file.blocks.start;
+    let unchanged = context.provenance.lock().get(&key) == record.as_ref();
+    if record.is_none() || !unchanged {
+        context.forget(file.blocks.clone()).await?;
+    }
+    if unchanged {
+        return Ok(());
+    }
+    let shared = context.clone();
+    context
+        .on_disk(move || {
+            let _writer = shared.provenance_writer.lock();
+            let mut records = shared.provenance.lock().clone();
+            records.remove(&key);
+            records.extend(record.map(|record| (key, record)));
+            save(&shared.artifact, &records)?;
+            *shared.provenance.lock() = records;
+            Ok(())
+        })
+        .await
+}
+
+fn save(artifact: &Artifact, records: &Records) -> Result<(), TaskFailure> {
+    let bytes = postcard::to_stdvec(records).expect("integers and digests serialize");
+    artifact
+        .check_open()
+        .and_then(|()| durable::write(&artifact.staging_folder().join(FILE_NAME), KIND, &bytes))
+        .map_err(|e| disk_failure(e.code(), &e))
+}
+
+/// Identifies the object behind a location. Signing a URL again does not change it.
+pub(super) fn identity(location: &Location) -> Digest {
+    match location {
+        Location::Path(path) => Digest::sha256(path.as_os_str().as_encoded_bytes()),
+        Location::Url(url) => Digest::sha256(unsigned(url).as_bytes()),
+    }
+}
+
+fn unsigned(url: &Url) -> String {
+    let pairs = url.query().unwrap_or_default().split('&');
+    let name = |pair: &str| pair.split('=').next().unwrap_or_default().to_ascii_lowercase();
+    let signed = pairs
+        .clone()
+        .map(name)
+        .any(|name| name == "sig" || name.ends_with("signature"));
+    let signs = |name: String| {
+        name.starts_with("x-amz-")
+            || name.starts_with("x-goog-")
+            || SIGNING_PARAMETERS.split(' ').any(|p| p == name)
+    };
+    let kept: Vec<_> = pairs.filter(|pair| !(signed && signs(name(pair)))).collect();
+    format!("{}?{}", &url[..Position::AfterPath], kept.join("&"))
+}

@@ -1,0 +1,187 @@
+//! Declared checksums and their spellings.
+//!
+//! The stored form is part of a manifest's identity, so [`Checksum::parse`] is frozen: a request must keep naming
+//! the model version that it named in earlier releases. Further spellings are stored verbatim and interpreted by
+//! the accessors. Use those instead of matching on the variants.
+
+use crate::digest::Digest;
+use serde::{Deserialize, Serialize};
+
+/// A file's declared checksum.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Checksum {
+    /// `sha256:<hex>` or bare hex.
+    Sha256(Digest),
+    /// Any other text, verbatim. It may still contain a digest: see [`Checksum::is_digest`].
+    Opaque(String),
+}
+
+impl Checksum {
+    /// Precedes a git blob id: the SHA-1 of `blob <size>\0<content>`.
+    pub const GIT_BLOB_PREFIX: &str = "git-blob-sha1:";
+    /// Precedes the ETag or modification time that a file had when its source was listed.
+    pub const SOURCE_VERSION_PREFIX: &str = "source-version:";
+
+    /// Reads the JSON form.
+    pub fn parse(text: &str) -> Self {
+        let hex = text.strip_prefix("sha256:").unwrap_or(text);
+        match hex.parse() {
+            Ok(digest) => Self::Sha256(digest),
+            Err(_) => Self::Opaque(text.to_owned()),
+        }
+    }
+
+    /// Whether this is a digest of the content, which the seed verifies.
+    pub fn is_digest(&self) -> bool {
+        self.sha256().is_some() || self.git_blob_id().is_some()
+    }
+
+    /// The declared SHA-256, in any supported spelling.
+    pub fn sha256(&self) -> Option<Digest> {
+        match self {
+            Self::Sha256(digest) => Some(*digest),
+            Self::Opaque(text) => split_label(text).1.parse().ok(),
+        }
+    }
+
+    /// The declared git blob id: 40 hex digits.
+    pub fn git_blob_id(&self) -> Option<&str> {
+        self.after(Self::GIT_BLOB_PREFIX)
+            .filter(|id| id.len() == 40 && id.bytes().all(|b| b.is_ascii_hexdigit()))
+    }
+
+    /// The version that the source must still have when the seed reads it.
+    pub fn source_version(&self) -> Option<&str> {
+        self.after(Self::SOURCE_VERSION_PREFIX)
+    }
+
+    /// Whether this is a digest that an empty file cannot have.
+    pub fn excludes_empty_file(&self) -> bool {
+        const EMPTY_BLOB: &str = "e69de29bb2d1d6434b8b29ae775ad8c2e48c5391";
+        self.sha256().is_some_and(|digest| digest != Digest::sha256(b""))
+            || self
+                .git_blob_id()
+                .is_some_and(|id| !id.eq_ignore_ascii_case(EMPTY_BLOB))
+    }
+
+    /// What is wrong with text that was evidently meant to be a digest.
+    pub(super) fn near_miss(&self) -> Option<String> {
+        let text = self.after("").filter(|_| !self.is_digest())?;
+        if text.starts_with(Self::GIT_BLOB_PREFIX) {
+            return Some("a git blob id has 40 hex digits".into());
+        }
+        let (labelled, value) = split_label(text);
+        let length = value.chars().count();
+        let invalid = value.chars().filter(|c| !c.is_ascii_hexdigit()).count();
+        // SHA-224 (56 digits) and SHA-384 (96) are other algorithms, not typing errors.
+        (labelled || ((57..=72).contains(&length) && invalid <= 2)).then(|| {
+            format!(
+                "a SHA-256 has 64 hex digits, but this has {} and {invalid} other characters",
+                length - invalid
+            )
+        })
+    }
+
+    fn after(&self, prefix: &str) -> Option<&str> {
+        match self {
+            Self::Sha256(_) => None,
+            Self::Opaque(text) => text.strip_prefix(prefix),
+        }
+    }
+}
+
+/// Whether `text` names SHA-256, and the word where the digits belong.
+fn split_label(text: &str) -> (bool, &str) {
+    // sha256sum starts a line with a backslash if it escaped the file name.
+    let text = text.trim_matches(|c: char| c.is_whitespace() || "\u{feff}\"'\\".contains(c));
+    let rest = ["sha256sum", "sha256", "sha-256", "sha_256", "sha2-256"]
+        .iter()
+        .find_map(|label| {
+            let (head, rest) = text.split_at_checked(label.len())?;
+            head.eq_ignore_ascii_case(label).then(|| rest.trim_start())
+        });
+    let value = match rest {
+        // BSD and OpenSSL: `SHA256 (name) = digits`.
+        Some(rest) if rest.starts_with('(') => rest.rsplit('=').next().unwrap_or_default(),
+        Some(rest) => rest.trim_start_matches([':', '=', '-']),
+        None => text,
+    };
+    // Several lines are a list of checksums; picking one would be a guess.
+    if text.contains('\n')
+        && value
+            .split_whitespace()
+            .next()
+            .is_some_and(|word| word.len() == 64)
+    {
+        return (true, text);
+    }
+    (
+        rest.is_some(),
+        value.split_whitespace().next().unwrap_or_default(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spellings_are_understood_and_keep_their_stored_form() {
+        let digest = Digest::sha256(b"x");
+        for form in [
+            "SHA256:@",
+            "sha-256:@",
+            " sha256: @\n",
+            "@ ",
+            "sha256=@",
+            "sha256-@",
+            "\"@\"",
+            "@  my model.bin\n",
+            "@ *w.bin",
+            "\\@  a\\nb",
+            "SHA256 (a=b.bin) = @",
+            "SHA2-256(w.bin)= @",
+        ] {
+            let text = form.replace('@', &digest.to_string());
+            let checksum = Checksum::parse(&text);
+            assert_eq!(
+                (checksum.sha256(), checksum.near_miss()),
+                (Some(digest), None),
+                "{form}"
+            );
+            assert_eq!(checksum, Checksum::Opaque(text));
+        }
+    }
+
+    #[test]
+    fn near_misses_differ_from_placeholders_and_other_algorithms() {
+        let parse = |form: &str| Checksum::parse(&form.replace('@', &"a".repeat(63)));
+        for form in [
+            "@",
+            "@aa",
+            "@O",
+            "0x@a",
+            "sha256:@",
+            "SHA256:",
+            "@  w.bin",
+            "@a  x\n@b  y",
+            "git-blob-sha1:1",
+        ] {
+            assert!(parse(form).near_miss().is_some(), "{form}");
+        }
+        for form in [
+            "",
+            "dummy",
+            "ééééééé",
+            "blake3:@a",
+            "@@aa",
+            "source-version:@",
+            &"a".repeat(32),
+        ] {
+            assert!(
+                parse(form).near_miss().is_none() && !parse(form).is_digest(),
+                "{form}"
+            );
+        }
+    }
+}
