@@ -8,7 +8,7 @@
 use crate::error::Failure;
 use mooncake_proto::{
     api::{Problem, ProblemCode},
-    text::chain,
+    text::{chain, escape},
 };
 use reqwest::{Client, Method, StatusCode};
 use serde::{Serialize, de::DeserializeOwned};
@@ -18,6 +18,10 @@ use std::{
 };
 use url::Url;
 
+/// Path of the job collection.
+pub(crate) const JOBS: [&str; 4] = ["api", "v1", "model-distribution", "jobs"];
+/// Entries requested per page.
+pub(crate) const PAGE: u32 = 100;
 /// Times the list of endpoints is gone through: enough to outlast an election.
 const ROUNDS: u32 = 5;
 /// The pause after a round; doubles.
@@ -128,6 +132,27 @@ impl Api {
         self.call(Method::POST, path, &[], body, self.timeout).await
     }
 
+    /// POSTs a request that may take `extra` longer than others.
+    pub async fn post_slow<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        body: &impl Serialize,
+        extra: Duration,
+    ) -> Result<T, Failure> {
+        self.call(Method::POST, path, &[], Some(body), self.timeout + extra)
+            .await
+    }
+
+    /// DELETEs `path`.
+    pub async fn delete<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+    ) -> Result<T, Failure> {
+        self.call(Method::DELETE, path, query, None::<&()>, self.timeout)
+            .await
+    }
+
     /// GETs `path` and gives the bytes of the answer to `take` as they come. When an answer breaks off, `begin` is
     /// called again and the next endpoint is asked.
     pub async fn download<W>(
@@ -147,7 +172,9 @@ impl Api {
                 {
                     Tried::Answer(()) => return Ok(into),
                     Tried::Refused(failure) => return Err(failure),
-                    Tried::Next(why, _) => last = Failure::Unreachable(format!("{}: {why}", endpoint.base)),
+                    Tried::Next(why, _) => {
+                        last = Failure::Unreachable(format!("{}: {}", endpoint.base, escape(&why)))
+                    }
                 }
             }
             if round + 1 < ROUNDS {
@@ -199,7 +226,7 @@ impl Api {
             .endpoints
             .iter()
             .zip(&why)
-            .map(|(e, why)| format!("\n  {}: {why}", e.base))
+            .map(|(e, why)| format!("\n  {}: {}", e.base, escape(why)))
             .collect();
         Err(Failure::Unreachable(format!(
             "no master could serve the request:{}\nAre the masters running, and are these \
@@ -333,7 +360,7 @@ fn judge<T: DeserializeOwned>(status: StatusCode, body: &[u8], after: Option<Dur
         Some(problem) => Tried::Refused(Failure::Refused(Box::new(problem))),
         None => match detail_of(body) {
             // A newer master may have codes that this program does not know.
-            Some(detail) => Tried::Refused(Failure::Usage(format!("the master answered {status}: {detail}"))),
+            Some(detail) => Tried::Refused(Failure::usage(format!("the master answered {status}: {detail}"))),
             None => Tried::Next(
                 format!("answered {status}, but not as this API does: is it a master?"),
                 None,

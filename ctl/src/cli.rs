@@ -2,9 +2,14 @@
 // Doc comments are the help texts here; flattened groups of options have none of their own.
 #![allow(missing_docs)]
 
+mod lifecycle;
+
+pub use lifecycle::{DeleteArgs, Group, ModelName, ModelsCommand, NewJobArgs, NodesCommand};
+
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use mooncake_program::units::{positive_duration as parse_duration, positive_size as parse_size};
 use mooncake_proto::{
-    api::JobStatus,
+    api::{JobStatus, ModelSpec},
     ids::{JobId, NodeId},
 };
 use std::{path::PathBuf, time::Duration};
@@ -12,30 +17,25 @@ use url::Url;
 
 const EXAMPLES: &str = "\
 Examples:
+  mooncakectl distribute hf://distilbert/distilgpt2 --all --watch
   mooncakectl nodes
-      Which nodes there are, and whether they are up.
-  mooncakectl distribute /models/llama --all --seed 10.0.0.1:25001 --watch
-      Copy a folder that is on node 10.0.0.1:25001 to every node, and wait until it is there.
-  mooncakectl manifest create /models/llama --url-prefix https://store/models/llama -o llama.json
-  mooncakectl distribute llama.json --to 10.0.0.1:25001,10.0.0.2:25001
-      The same in two steps, with the files fetched from a web server.
-  mooncakectl jobs watch 019d3ca8-c2e7-7d73-ab73-445f9143d1eb
+  mooncakectl models verify llama@v2 --watch
+  mooncakectl models delete llama@v1 --all
 
 Exit codes:
-  0  success (with --watch: the job completed)
-  1  the job failed or was canceled
-  2  bad usage, a file that cannot be read, or a request that the cluster refused
-  3  no master could be reached, or none gave a usable answer in time
-  above 128: ended by a signal, 128 and its number
+  0      success (with --watch: the job completed)
+  1      the job failed or was canceled, or a drain did not finish
+  2      invalid usage, unreadable input, or a request that the cluster rejected
+  3      no master responded in time
+  128+N  interrupted by signal N
 
-Every request goes to the first endpoint that answers. A request that fails there is repeated at the others;
-that never makes two jobs, because every create request carries a job id.";
+Failed requests are retried at the other endpoints. Retries never create a second job.";
 
-/// Operates a Mooncake distribution cluster: puts model folders onto nodes and shows how far they are.
+/// Manages a Mooncake distribution cluster: distributes, verifies and deletes models.
 #[derive(Debug, Parser)]
 #[command(name = "mooncakectl", version, after_help = EXAMPLES, after_long_help = EXAMPLES)]
 pub struct Cli {
-    /// A master's HTTP address or the load balancer's; repeat it, or separate several by commas
+    /// HTTP address of a master or load balancer; repeatable or comma-separated
     #[arg(
         long = "endpoint",
         env = "MOONCAKE_ENDPOINTS",
@@ -43,14 +43,14 @@ pub struct Cli {
         value_delimiter = ',',
         default_value = DEFAULT_ENDPOINT,
         value_parser = parse_endpoint,
-        global = true
+        global = true, display_order = 100
     )]
     endpoints: Vec<Option<Url>>,
-    /// How long one request may take before the next endpoint is tried
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration, global = true)]
+    /// Request timeout, after which the next endpoint is tried
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration, global = true, display_order = 100)]
     pub timeout: Duration,
     /// Short for --output json
-    #[arg(long, global = true)]
+    #[arg(long, global = true, display_order = 100)]
     pub json: bool,
     /// What to do
     #[command(subcommand)]
@@ -79,43 +79,51 @@ impl Cli {
 /// Every command.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Make manifests
+    /// Create manifests
     #[command(subcommand)]
     Manifest(ManifestCommand),
-    /// Put a model onto nodes: a folder, or a manifest made before
+    /// Distribute a model from a URL, directory, file or manifest
     #[command(after_help = DISTRIBUTE_EXAMPLES)]
     Distribute(Box<DistributeArgs>),
-    /// Look at, follow and cancel distribution jobs
+    /// List, watch, retry and cancel jobs
     #[command(subcommand)]
     Jobs(JobsCommand),
-    /// List the nodes
-    Nodes(OutputArgs),
-    /// List the models and where they are
-    Models(OutputArgs),
-    /// Look at the masters, change who they are, back them up
+    /// List, drain and remove nodes
+    Nodes(Group<NodesCommand>),
+    /// List, verify and delete models
+    Models(Group<ModelsCommand>),
+    /// Manage the masters: status, membership and backups
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Print a shell completion script
+    #[command(
+        alias = "completions",
+        after_help = "Example:\n  source <(mooncakectl completion bash)"
+    )]
+    Completion {
+        /// Shell to generate the script for
+        shell: clap_complete::Shell,
+    },
 }
 
 const DISTRIBUTE_EXAMPLES: &str = "\
 Examples:
-  mooncakectl distribute ./llama --all --watch
-  mooncakectl distribute ./llama --to node1:25001,node2:25001 --seed node1:25001 --revision v2
+  mooncakectl distribute hf://distilbert/distilgpt2 --all --watch
+  mooncakectl distribute s3://models/llama/ --selector pool=a --exclude '*.bin'
+  mooncakectl distribute ./llama --to n1:25001,n2:25001 --revision v2
+  mooncakectl distribute ./llama.gguf --count 2 --dry-run
   mooncakectl distribute llama.json --all --job-id nightly-2026-01-31
 
-A folder is hashed first. Its files are read by the seed node, from the same paths: they must exist there, and
-its client must have been started with --allow-source for them. With --url-prefix they are fetched from a web
-server instead.
-
-Without --revision a folder's revision is made from its content, so that the same folder is the same model
-version, and another content is another one.";
+One node, the seed, downloads the model; its --allow-source must cover the source. A URL is listed by a node, with \
+that node's credentials. A local path is hashed here and must exist at the same location on the seed, unless you \
+pass --url-prefix.";
 
 /// Which format standard output has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// For people
+    /// Human-readable tables
     Table,
-    /// For programs: what the API answered
+    /// The API response
     Json,
 }
 
@@ -123,28 +131,37 @@ pub enum Format {
 #[derive(Clone, Copy, Debug, Args)]
 pub struct OutputArgs {
     /// Format of standard output
-    #[arg(short, long, value_enum, default_value = "table")]
+    #[arg(
+        short,
+        long,
+        value_enum,
+        default_value = "table",
+        global = true,
+        display_order = 100
+    )]
     pub output: Format,
 }
 
 /// `manifest …`.
 #[derive(Debug, Subcommand)]
 pub enum ManifestCommand {
-    /// Hash a folder and write its manifest
+    /// Hash a local directory or file and write its manifest
     #[command(after_help = "\
 Examples:
   mooncakectl manifest create /models/llama -o llama.json
   mooncakectl manifest create /models/llama --url-prefix https://store/llama --model-id meta/llama --revision r1
 
-Files in sub-folders, dotfiles and empty files are part of the model; symbolic links are followed. The manifest
-is what `mooncakectl distribute` takes, and the `manifest` member of a create request.")]
+Subdirectories, dotfiles and empty files are included, and symbolic links are followed. Pass the result to \
+`mooncakectl distribute`, or use it as the `manifest` field of a create request.")]
     Create {
-        /// The folder
-        #[arg(value_name = "DIR")]
+        /// Model directory or file
+        #[arg(value_name = "PATH")]
         folder: PathBuf,
         #[command(flatten)]
         model: ModelArgs,
-        /// Where to write the manifest; left out: standard output
+        #[command(flatten)]
+        filter: FilterArgs,
+        /// Output file [default: standard output]
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
     },
@@ -153,58 +170,96 @@ is what `mooncakectl distribute` takes, and the `manifest` member of a create re
 /// How a folder becomes a model version.
 #[derive(Clone, Debug, Default, Args)]
 pub struct ModelArgs {
-    /// Name of the model, e.g. org/name; left out: the folder's name
+    /// Model id, e.g. org/name [default: the source's name]
     #[arg(long, value_name = "ID")]
     pub model_id: Option<String>,
-    /// Its revision; left out: made from the content
+    /// Revision to store the model under [default: derived from the source's content or version]
     #[arg(long, value_name = "REVISION")]
     pub revision: Option<String>,
-    /// Its format; left out: guessed from the file names
+    /// Model format [default: guessed from file extensions]
     #[arg(long, value_name = "FORMAT")]
     pub format: Option<String>,
-    /// Where it comes from; left out: local
+    /// Provider [default: the kind of source, e.g. local or hf]
     #[arg(long, value_name = "NAME")]
     pub provider: Option<String>,
-    /// The files are fetched from below this URL instead of the folder
+    /// Have the seed download the files from this URL prefix instead of the local path
     #[arg(long, value_name = "URL", value_parser = parse_prefix)]
     pub url_prefix: Option<Url>,
-    /// Size of an object, e.g. 4MiB; left out: chosen so that there are enough
+    /// Chunk size for a local path, e.g. 4MiB [default: about 1/1000 of the model, 1MiB to 1GiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub chunk_size: Option<u64>,
+}
+
+impl ModelArgs {
+    /// The parts of the model's name that were given.
+    pub fn name(&self) -> ModelSpec {
+        ModelSpec {
+            model_id: self.model_id.clone(),
+            revision: self.revision.clone(),
+            format: self.format.clone(),
+            provider: self.provider.clone(),
+        }
+    }
+}
+
+/// Which files belong to the model.
+#[derive(Clone, Debug, Default, Args)]
+pub struct FilterArgs {
+    /// Select only paths that match this pattern, e.g. '*.safetensors' or 'onnx/'; repeatable
+    #[arg(long, value_name = "GLOB")]
+    pub include: Vec<String>,
+    /// Skip paths that match this pattern; repeatable, overrides --include
+    #[arg(long, value_name = "GLOB")]
+    pub exclude: Vec<String>,
+    /// Do not skip .git and .cache/huggingface
+    #[arg(long)]
+    pub keep_metadata: bool,
 }
 
 /// `distribute …`.
 #[derive(Debug, Args)]
 pub struct DistributeArgs {
-    /// A folder, or a manifest (or whole create request) as JSON
-    #[arg(value_name = "DIR|MANIFEST")]
+    /// An hf://, s3://, gs://, az://, http(s):// or file:// URL, a local directory or model file, or a JSON
+    /// manifest or create request
+    #[arg(value_name = "SOURCE")]
     pub what: PathBuf,
-    /// The nodes that shall have it, separated by commas; left out: those of the create request
-    #[arg(long, value_name = "NODE,…", value_delimiter = ',', value_parser = NodeId::parse)]
+    /// Target nodes, comma-separated
+    #[arg(long, value_name = "NODE,…", value_delimiter = ',', value_parser = parse_node)]
     pub to: Vec<NodeId>,
-    /// Every node that is up
-    #[arg(long, conflicts_with = "to")]
+    /// Target every node that is up and not draining
+    #[arg(long, conflicts_with_all = ["to", "count"])]
     pub all: bool,
-    /// The node that reads the sources; left out: that of the create request, else the first target
-    #[arg(long, value_name = "NODE", value_parser = NodeId::parse)]
+    /// Target the nodes that have all of these labels
+    #[arg(long, short = 'l', value_name = "KEY=VALUE,...", value_delimiter = ',', value_parser = parse_label, conflicts_with = "to")]
+    pub selector: Vec<(String, String)>,
+    /// Target this many of the matching nodes
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), conflicts_with = "to")]
+    pub count: Option<u32>,
+    /// Show the files, name and nodes without creating a job
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Node that downloads from the source [default: chosen automatically for a URL, otherwise the first target]
+    #[arg(long, value_name = "NODE", value_parser = parse_node)]
     pub seed: Option<NodeId>,
-    /// Wait for the end, with live progress
+    /// Show progress until the job finishes
     #[arg(long, short)]
     pub watch: bool,
-    /// Id of the job, to repeat the command safely; left out: a new one
+    /// Job id; makes the command safe to rerun [default: a new UUID]
     #[arg(long, value_name = "ID", value_parser = JobId::parse)]
     pub job_id: Option<JobId>,
-    /// Attempts per node, 1 to 10
+    /// Maximum attempts per node, 1 to 10 [default: 3]
     #[arg(long, value_name = "N")]
     pub max_attempts: Option<u32>,
-    /// Who goes first where a node takes no more at once: -10 to 10, the higher the sooner; left out: 0
+    /// Job priority, -10 to 10. When transfers are queued, higher values start first [default: 0]
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub priority: Option<i64>,
-    /// The job fails if it is not done by then, e.g. 2h
+    /// Fail the job if it takes longer than this, e.g. 1h30m
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub deadline: Option<Duration>,
     #[command(flatten)]
     pub model: ModelArgs,
+    #[command(flatten)]
+    pub filter: FilterArgs,
     #[command(flatten)]
     pub output: OutputArgs,
 }
@@ -218,36 +273,46 @@ pub enum JobsCommand {
         #[arg(long, value_parser = parse_status)]
         status: Option<JobStatus>,
         /// Only jobs that name this node
-        #[arg(long, value_parser = NodeId::parse)]
+        #[arg(long, value_parser = parse_node)]
         node: Option<NodeId>,
         /// Only jobs of this model
         #[arg(long)]
         model_id: Option<String>,
-        /// At most so many
+        /// Maximum number of jobs to list
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Show one job with all its placements
+    /// Show a job and its state on each node
     Get {
-        /// Its id
+        /// Job id
         #[arg(value_parser = JobId::parse)]
         job_id: JobId,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Follow one job to its end; the exit code tells how it ended
+    /// Show progress until a job finishes; exits with code 1 unless it completed
     Watch {
-        /// Its id
+        /// Job id
         #[arg(value_parser = JobId::parse)]
         job_id: JobId,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Cancel one job; what other jobs want goes on
+    /// Start a new job that retries a failed or canceled one
+    Retry {
+        /// Id of the job to retry
+        #[arg(value_name = "JOB_ID", value_parser = JobId::parse)]
+        original: JobId,
+        #[command(flatten)]
+        job: NewJobArgs,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Cancel a job. Transfers that other jobs need continue
     Cancel {
-        /// Its id
+        /// Job id
         #[arg(value_parser = JobId::parse)]
         job_id: JobId,
         #[command(flatten)]
@@ -258,20 +323,20 @@ pub enum JobsCommand {
 /// `cluster …`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Show the masters, who leads, and how far each one is
+    /// Show the masters, their roles and their replication lag
     Status(OutputArgs),
-    /// Take a new master into the cluster, as a learner that does not vote
+    /// Add a master as a non-voting learner
     #[command(after_help = "\
-Start it first, with an id that no master of this cluster ever had and an empty data folder, and without --bootstrap:
+Start the master first, with a new id, an empty data directory and no --bootstrap:
   mooncake_master --node-id 4 --data-dir m4 --rpc-address 10.0.0.4:50051 --http-address 10.0.0.4:9003
   mooncakectl cluster add 10.0.0.4:50051 --promote
 
-Repeating the command is harmless.")]
+The command is safe to retry.")]
     Add {
-        /// Its RPC address, as the other masters and the nodes reach it
+        /// Advertised RPC address of the new master
         #[arg(value_name = "HOST:PORT")]
         rpc_address: String,
-        /// Refuse it if it has another id
+        /// Fail unless the master has this id
         #[arg(long, value_name = "ID")]
         id: Option<u64>,
         #[command(flatten)]
@@ -279,31 +344,31 @@ Repeating the command is harmless.")]
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Let a learner vote; refused while it lags behind
+    /// Promote a learner that has caught up to a voter
     Promote {
-        /// Its id
+        /// Master id
         #[arg(value_name = "ID")]
         id: u64,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Take a master out of the cluster for good: it stops by itself, and its id must not be used again
+    /// Remove a master permanently. It shuts down, and its id cannot be reused
     #[command(after_help = "\
-Refused if too few of the other voters answer, since writes would stop. The leader hands leadership over first.
-Repeating the command is harmless.")]
+Rejected if the remaining voters would have no quorum. A leader transfers leadership first.
+The command is safe to retry.")]
     Remove {
-        /// Its id
+        /// Master id
         #[arg(value_name = "ID")]
         id: u64,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Put a new master in the place of one that is lost: add, wait until it has the log, promote, remove the old one
+    /// Replace a lost master: add and promote the new one, then remove the old one
     #[command(after_help = "\
-Start the new master first (see `cluster add --help`). Interrupted, the same command goes on where it stopped.
+Start the new master first (see `cluster add --help`). If interrupted, rerun the command to resume.
   mooncakectl cluster replace 2 10.0.0.4:50051
 
-The new one may be at the addresses of the old one: the same machine, an empty data folder, a new --node-id.")]
+The new master can reuse the old addresses, with an empty data directory and a new --node-id.")]
     Replace {
         /// The id of the lost master
         #[arg(value_name = "OLD_ID")]
@@ -317,9 +382,9 @@ The new one may be at the addresses of the old one: the same machine, an empty d
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Hand leadership over; no request fails meanwhile
+    /// Transfer leadership without failing requests
     Transfer {
-        /// The id of the next leader; left out: the master closest behind the log
+        /// Id of the new leader [default: the most up-to-date voter]
         #[arg(value_name = "ID")]
         to: Option<u64>,
         #[command(flatten)]
@@ -333,7 +398,7 @@ The new one may be at the addresses of the old one: the same machine, an empty d
 /// `--promote`.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct PromoteArgs {
-    /// Wait until it has the log, and let it vote then
+    /// Wait for the learner to catch up, then promote it
     #[arg(long)]
     pub promote: bool,
     /// How long it may take to catch up
@@ -346,21 +411,20 @@ pub struct PromoteArgs {
 pub enum SnapshotCommand {
     /// Take a backup
     #[command(after_help = "\
-It holds everything that was acknowledged before the command began, and is checked before it gets its name. An older
-file of the same name is replaced in one step. Only you may read it: the sources of live jobs are in it, which may be
-signed URLs. Restore it with `mooncake_master restore`.
+The backup contains every write acknowledged before the command started. It is verified, then atomically replaces \
+FILE. Its mode is 0600, because unfinished jobs may contain signed URLs. Restore it with `mooncake_master restore`.
   mooncakectl cluster snapshot save /backup/mooncake-$(date +%F).mcb")]
     Save {
-        /// Where to write it
+        /// Output file
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// What the endpoint itself has, though it may be behind: works without a leader
+        /// Back up the endpoint's local state, which may be out of date. Works without a leader
         #[arg(long)]
         stale: bool,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Check a backup and show what is in it; asks no master
+    /// Verify a backup file and show a summary, offline
     Status {
         /// The backup
         #[arg(value_name = "FILE")]
@@ -414,43 +478,19 @@ fn parse_status(text: &str) -> Result<JobStatus, String> {
         .map_err(|_| "use planned, seeding, replicating, completed, failed or canceled".into())
 }
 
-fn split_unit(text: &str) -> (&str, &str) {
-    let text = text.trim();
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
-    (number, unit.trim())
+fn parse_node(text: &str) -> Result<NodeId, String> {
+    NodeId::parse(text.trim())
 }
 
-fn parse_duration(text: &str) -> Result<Duration, String> {
-    let (number, unit) = split_unit(text);
-    let unit_ms: u64 = match unit {
-        "ms" => 1,
-        "s" | "" => 1000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err("use a number and ms, s, m, h or d, e.g. 30s".into()),
-    };
-    let number: u64 = number.parse().map_err(|_| "use a number and a unit, e.g. 30s")?;
-    match number.checked_mul(unit_ms) {
-        Some(0) | None => Err("must be above zero, and not absurdly long".into()),
-        Some(ms) => Ok(Duration::from_millis(ms)),
-    }
-}
-
-fn parse_size(text: &str) -> Result<u64, String> {
-    let (number, unit) = split_unit(text);
-    let shift = match unit.to_ascii_lowercase().as_str() {
-        "" | "b" => 0,
-        "k" | "kib" => 10,
-        "m" | "mib" => 20,
-        "g" | "gib" => 30,
-        _ => return Err("use bytes, or KiB, MiB, GiB, e.g. 4MiB".into()),
-    };
-    let number: u64 = number.parse().map_err(|_| "use a number and a unit, e.g. 4MiB")?;
-    match number.checked_mul(1 << shift) {
-        Some(0) | None => Err("must be above zero, and below 2^64".into()),
-        Some(bytes) => Ok(bytes),
+fn parse_label(text: &str) -> Result<(String, String), String> {
+    match text
+        .split_once('=')
+        .map(|(key, value)| (key.trim(), value.trim()))
+    {
+        Some((key, value)) if !key.is_empty() && !key.ends_with('!') && !value.is_empty() => {
+            Ok((key.into(), value.into()))
+        }
+        _ => Err("expected KEY=VALUE; other operators are not supported".into()),
     }
 }
 
@@ -487,7 +527,7 @@ mod tests {
             (parse_size("4MiB"), parse_size("1g"), parse_size("5")),
             (Ok(4 << 20), Ok(1 << 30), Ok(5))
         );
-        assert!(["", "MiB", "0", "1TB"].iter().all(|t| parse_size(t).is_err()));
+        assert!(["", "MiB", "0", "1XB"].iter().all(|t| parse_size(t).is_err()));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use crate::{
     error::Failure,
     output,
 };
+use mooncake_program::process::Signals;
 use mooncake_proto::{
     api::{
         ALIVE_WITHIN, AddMember, ClusterStatus, MemberId, MemberView, MembershipAnswer, ProblemCode,
@@ -21,7 +22,6 @@ use std::{
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
-use tokio::signal::unix::{SignalKind, signal};
 
 const CLUSTER: [&str; 3] = ["api", "v1", "cluster"];
 /// The role of a member without a vote.
@@ -149,7 +149,7 @@ async fn caught_up(api: &Api, id: u64, wait: Duration) -> Result<MembershipAnswe
                     return Err(Failure::Refused(problem));
                 }
                 if said.is_none_or(|at| at.elapsed() >= REMARK_INTERVAL) {
-                    eprintln!("mooncakectl: {}", problem.detail);
+                    output::note(&problem.detail);
                     said = Some(Instant::now());
                 }
                 tokio::time::sleep(PROMOTE_INTERVAL).await;
@@ -165,7 +165,7 @@ async fn replace(
     rpc_address: &str,
     wait: Duration,
 ) -> Result<MembershipAnswer, Failure> {
-    let step = |answer: &MembershipAnswer| eprintln!("mooncakectl: {}", answer.detail);
+    let step = |answer: &MembershipAnswer| output::note(&answer.detail);
     check_replaced(&members(api).await?.members, old, rpc_address)?;
     let added = add(api, rpc_address, None).await?;
     if added.id == old {
@@ -203,12 +203,10 @@ fn check_replaced(members: &[MemberView], old: u64, rpc_address: &str) -> Result
 
 /// What was begun is undone when a person or a supervisor wants the program to end.
 async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let watch = |kind| signal(kind).map_err(|e| Failure::Usage(format!("cannot wait for signals: {e}")));
-    let (mut interrupt, mut terminate) = (watch(SignalKind::interrupt())?, watch(SignalKind::terminate())?);
+    let mut signals = Signals::new().map_err(|e| Failure::Usage(format!("cannot wait for signals: {e}")))?;
     tokio::select! {
         done = work => done,
-        _ = interrupt.recv() => Err(Failure::Interrupted(SignalKind::interrupt().as_raw_value())),
-        _ = terminate.recv() => Err(Failure::Interrupted(SignalKind::terminate().as_raw_value())),
+        signal = signals.next() => Err(Failure::Interrupted(signal as i32)),
     }
 }
 

@@ -1,12 +1,16 @@
 //! How a command fails, and with which exit code. The codes are part of the interface: never renumber.
 
 use crate::output;
-use mooncake_proto::api::Problem;
+use mooncake_proto::{
+    api::{Problem, ProblemCode},
+    manifest::Fault,
+    text::{escape, escape_lines},
+};
 
 /// Why a command did not succeed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// The job ended as `failed` or `canceled`. Exit code 1.
+    /// The job ended as `failed` or `canceled`, or a drain did not finish. Exit code 1.
     #[error("{0}")]
     Job(String),
     /// What was asked for cannot be done as asked: files that cannot be read, options that do not fit.
@@ -24,7 +28,28 @@ pub enum Failure {
     Interrupted(i32),
 }
 
+impl From<mooncake_files::Error> for Failure {
+    fn from(error: mooncake_files::Error) -> Self {
+        Self::usage(error)
+    }
+}
+
 impl Failure {
+    /// A one-line usage error that may contain outside text.
+    pub(crate) fn usage(message: impl std::fmt::Display) -> Self {
+        Self::Usage(escape(&message.to_string()).into())
+    }
+
+    /// Validation errors that were found without asking a master.
+    pub(crate) fn invalid(faults: &[Fault]) -> Self {
+        Self::Usage(format!("this cannot be distributed:{}", fault_lines(faults)))
+    }
+
+    /// Whether a master rejected the request with `code`.
+    pub(crate) fn is(&self, code: ProblemCode) -> bool {
+        matches!(self, Self::Refused(problem) if problem.code == code)
+    }
+
     /// 1: the job failed or was canceled; 2: bad usage or a refused request; 3: unreachable; above 128: a signal.
     pub const fn exit_code(&self) -> u8 {
         match self {
@@ -37,19 +62,38 @@ impl Failure {
 
     /// Tells the person.
     pub fn print(&self) {
-        eprintln!("{} {self}", output::red_on_stderr("mooncakectl:"));
+        eprintln!(
+            "{} {}",
+            output::red_on_stderr("mooncakectl:"),
+            escape_lines(&self.to_string())
+        );
     }
 }
 
 fn problem_text(problem: &Problem) -> String {
-    let mut text = format!("{} ({}): {}", problem.title, problem.status, problem.detail);
-    for fault in &problem.errors {
+    let detail = match problem.code {
+        // Their detail only repeats or counts the errors.
+        ProblemCode::InvalidRequest | ProblemCode::InvalidJson if !problem.errors.is_empty() => String::new(),
+        _ => format!(" {}", escape(&problem.detail)),
+    };
+    format!(
+        "{} ({}):{detail}{}",
+        escape(&problem.title),
+        problem.status,
+        fault_lines(&problem.errors)
+    )
+}
+
+fn fault_lines(faults: &[Fault]) -> String {
+    let mut text = String::new();
+    for fault in faults {
         let at = if fault.pointer.is_empty() {
             "the request"
         } else {
             &fault.pointer
         };
-        text.push_str(&format!("\n  {at}: {} [{}]", fault.detail, fault.code));
+        text += "\n  ";
+        text += &escape(&format!("{at}: {} [{}]", fault.detail, fault.code));
     }
     text
 }
@@ -57,7 +101,6 @@ fn problem_text(problem: &Problem) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mooncake_proto::{api::ProblemCode, manifest::Fault};
 
     #[test]
     fn every_fault_of_a_refused_request_is_shown() {

@@ -1,105 +1,84 @@
-//! A folder becomes a manifest.
+//! Hashes a local directory or file into a manifest.
 //!
-//! Guaranteed: every regular file below the folder is in it, dotfiles, empty files and files in sub-folders
-//! included, in the order of their paths; symbolic links are followed; a file that changes while it is hashed,
-//! a name that is not UTF-8, a broken link and anything that is not a file or folder is an error, never left
-//! out. Not guaranteed: that nobody changes a file afterwards; the seed finds that out.
+//! A file that changes while it is hashed is an error. The seed detects later changes by their checksums.
 
-use crate::{cli::ModelArgs, error::Failure, output};
+use crate::{
+    cli::{FilterArgs, ModelArgs},
+    error::Failure,
+    output,
+};
+use mooncake_files::{Entry, Filter, LocalFile, Tree, derive_revision};
 use mooncake_proto::{
-    api::{ChunkLayout, CreateJobRequest, FileSpec, ManifestSpec, ModelSpec},
+    api::{CreateJobRequest, ManifestSpec, ModelSpec},
     digest::{Algorithm, Digest},
-    manifest::{MAX_FILES, ValidateOptions, validate},
+    manifest::{ValidateOptions, validate},
 };
 use rayon::prelude::*;
 use std::{
     fs::{self, File, Metadata},
     io::Read,
-    path::{Path, PathBuf},
+    path::Path,
 };
 use url::Url;
 
-/// Version of the layout of manifests made here, in `file_manifest_version`.
-const FILE_MANIFEST_VERSION: &str = "v1";
-/// Smallest and largest chunk chosen here, in bytes.
-const CHUNK_SIZE_RANGE: (u64, u64) = (1 << 20, 1 << 30);
-/// About how many chunks a model has, where its size allows: progress in objects is then shown in per mille.
-const CHUNKS_WANTED: u64 = 1000;
-/// Read at once while hashing.
-const READ_BYTES: usize = 1 << 20;
-/// Digits of the content's digest in a revision made here: 48 bits tell versions of one model apart.
-const REVISION_DIGITS: usize = 12;
+/// Read buffer per hashing thread.
+const READ_BYTES: usize = 256 << 10;
 
-/// One file found in the folder.
-struct Found {
-    /// Relative to the folder, with `/`.
-    path: String,
-    /// Where its bytes are, links resolved.
-    real: PathBuf,
-    size_bytes: u64,
+/// Hashes `folder`, with a progress bar on a terminal. Warnings go to standard error.
+pub fn create(folder: &Path, args: &ModelArgs) -> Result<ManifestSpec, Failure> {
+    create_filtered(folder, args, &FilterArgs::default())
 }
 
-/// Hashes `folder`, with a progress bar on a terminal.
-pub fn create(folder: &Path, args: &ModelArgs) -> Result<ManifestSpec, Failure> {
-    let root = folder
-        .canonicalize()
-        .map_err(|e| Failure::Usage(format!("cannot read {}: {e}", folder.display())))?;
-    if !root.is_dir() {
-        return Err(Failure::Usage(format!("{} is not a folder", folder.display())));
-    }
-    let files = find(&root)?;
-    let total: u64 = files.iter().map(|f| f.size_bytes).sum();
-    let bar = output::bytes_bar(total, "hashing");
-    // Big ones first: the last file to be hashed is then a small one.
-    let mut order: Vec<usize> = (0..files.len()).collect();
-    order.sort_by_key(|&i| std::cmp::Reverse(files[i].size_bytes));
-    let hashed: Result<Vec<(usize, Digest)>, Failure> = order
-        .par_iter()
-        .map(|&i| Ok((i, hash(&files[i], &|n| bar.inc(n))?)))
+/// Like [`create`], for the files that `filter` selects.
+pub fn create_filtered(path: &Path, args: &ModelArgs, filter: &FilterArgs) -> Result<ManifestSpec, Failure> {
+    let tree = list(path, filter, args)?;
+    output::warn(&tree.warnings);
+    hash_tree(&tree, args)
+}
+
+pub(crate) fn filter(args: &FilterArgs) -> Result<Filter, Failure> {
+    Ok(Filter::new(&args.include, &args.exclude, args.keep_metadata)?)
+}
+
+pub(crate) fn list(path: &Path, patterns: &FilterArgs, args: &ModelArgs) -> Result<Tree, Failure> {
+    let mut tree = mooncake_files::walk(path, filter(patterns)?, |_| true)?;
+    tree.warnings.extend(tree.hub_cache_warning(&args.name()));
+    Ok(tree)
+}
+
+pub(crate) fn hash_tree(tree: &Tree, args: &ModelArgs) -> Result<ManifestSpec, Failure> {
+    let bar = output::bytes_bar(tree.files.iter().map(|f| f.size_bytes).sum(), "hashing");
+    // Largest first, so that no thread starts a large file when the others are done.
+    let mut files: Vec<&LocalFile> = tree.files.iter().collect();
+    files.sort_by_key(|file| std::cmp::Reverse(file.size_bytes));
+    let hashed: Result<Vec<_>, Failure> = files
+        .into_iter()
+        .par_bridge()
+        .map(|file| Ok((file, hash(file, &|n| bar.inc(n))?)))
         .collect();
     bar.finish_and_clear();
-    let mut digests = vec![None; files.len()];
-    for (i, digest) in hashed? {
-        digests[i] = Some(digest);
-    }
-    let digests: Vec<Digest> = digests.into_iter().flatten().collect();
-    let chunk_size = args.chunk_size.unwrap_or_else(|| chunk_size_for(total));
-    let spec = ManifestSpec {
-        model_id: Some(args.model_id.clone().unwrap_or_else(|| name_of(&root))),
-        revision: Some(
-            args.revision
-                .clone()
-                .unwrap_or_else(|| revision_of(&files, &digests)),
-        ),
-        format: Some(
-            args.format
-                .clone()
-                .unwrap_or_else(|| format_of(&files).to_owned()),
-        ),
-        provider: Some(args.provider.clone().unwrap_or_else(|| "local".to_owned())),
-        total_size_bytes: Some(total),
-        file_manifest_version: Some(FILE_MANIFEST_VERSION.to_owned()),
-        files: Some(
-            files
+    let mut hashed = hashed?;
+    hashed.sort_by_key(|(file, _)| &file.path);
+    let derived = ModelSpec {
+        model_id: Some(tree.name.clone()),
+        revision: Some(derive_revision(
+            hashed
                 .iter()
-                .zip(&digests)
-                .map(|(file, digest)| {
-                    Ok(FileSpec {
-                        path: Some(file.path.clone()),
-                        size_bytes: Some(file.size_bytes),
-                        checksum: Some(format!("sha256:{digest}")),
-                        download_url: Some(url_of(file, args.url_prefix.as_ref())?),
-                        artifact: None,
-                        chunk_layout: Some(ChunkLayout {
-                            chunk_size_bytes: Some(chunk_size),
-                            chunk_count: Some(file.size_bytes.div_ceil(chunk_size)),
-                            object_prefix: None,
-                        }),
-                    })
-                })
-                .collect::<Result<_, Failure>>()?,
-        ),
+                .map(|(file, digest)| (&*file.path, digest.as_bytes())),
+        )),
+        format: None,
+        provider: Some("local".into()),
     };
+    let mut entries = Vec::new();
+    for (file, digest) in hashed {
+        entries.push(Entry {
+            path: file.path.clone(),
+            size_bytes: file.size_bytes,
+            checksum: Some(format!("sha256:{digest}")),
+            url: url_of(file, args.url_prefix.as_ref())?,
+        });
+    }
+    let spec = mooncake_files::manifest(&args.name(), derived, entries, args.chunk_size);
     check(&spec)?;
     Ok(spec)
 }
@@ -114,53 +93,13 @@ pub fn model_of(spec: &ManifestSpec) -> ModelSpec {
     }
 }
 
-/// Everything below `root`, sorted by path.
-fn find(root: &Path) -> Result<Vec<Found>, Failure> {
-    let mut files = Vec::new();
-    for entry in walkdir::WalkDir::new(root).follow_links(true) {
-        let entry = entry.map_err(|e| Failure::Usage(format!("cannot read the folder: {e}")))?;
-        let at = entry.path();
-        let kind = entry.file_type();
-        if kind.is_dir() {
-            continue;
-        }
-        if !kind.is_file() {
-            return Err(Failure::Usage(format!(
-                "{} is neither a file nor a folder: move it away",
-                at.display()
-            )));
-        }
-        let relative = at.strip_prefix(root).expect("the walk stays below its root");
-        let path = relative
-            .to_str()
-            .ok_or_else(|| Failure::Usage(format!("the name of {} is not UTF-8: rename it", at.display())))?;
-        let cannot = |e: &dyn std::fmt::Display| Failure::Usage(format!("cannot read {}: {e}", at.display()));
-        files.push(Found {
-            path: path.to_owned(),
-            real: at.canonicalize().map_err(|e| cannot(&e))?,
-            size_bytes: entry.metadata().map_err(|e| cannot(&e))?.len(),
-        });
-        if files.len() > MAX_FILES {
-            return Err(Failure::Usage(format!(
-                "{} holds more than {MAX_FILES} files, the limit",
-                root.display()
-            )));
-        }
-    }
-    if files.is_empty() {
-        return Err(Failure::Usage(format!("{} holds no file", root.display())));
-    }
-    files.sort_by(|a, b| a.path.cmp(&b.path));
-    Ok(files)
-}
-
 fn version(meta: &Metadata) -> (u64, Option<std::time::SystemTime>) {
     (meta.len(), meta.modified().ok())
 }
 
 /// SHA-256 of a file that nobody changes meanwhile.
-fn hash(found: &Found, progress: &dyn Fn(u64)) -> Result<Digest, Failure> {
-    let cannot = |e: std::io::Error| Failure::Usage(format!("cannot read {}: {e}", found.real.display()));
+fn hash(found: &LocalFile, progress: &dyn Fn(u64)) -> Result<Digest, Failure> {
+    let cannot = |e: std::io::Error| Failure::usage(format!("cannot read {}: {e}", found.real.display()));
     let mut file = File::open(&found.real).map_err(cannot)?;
     let before = version(&file.metadata().map_err(cannot)?);
     let mut hasher = Algorithm::Sha256.hasher();
@@ -177,7 +116,7 @@ fn hash(found: &Found, progress: &dyn Fn(u64)) -> Result<Digest, Failure> {
     }
     let after = version(&fs::metadata(&found.real).map_err(cannot)?);
     if read != found.size_bytes || before != after || after.0 != read {
-        return Err(Failure::Usage(format!(
+        return Err(Failure::usage(format!(
             "{} changed while it was hashed: let nobody write to the folder, then try again",
             found.real.display()
         )));
@@ -185,72 +124,24 @@ fn hash(found: &Found, progress: &dyn Fn(u64)) -> Result<Digest, Failure> {
     Ok(hasher.finish())
 }
 
-/// A power of two that makes about [`CHUNKS_WANTED`] chunks.
-fn chunk_size_for(total: u64) -> u64 {
-    let (min, max) = CHUNK_SIZE_RANGE;
-    total.div_ceil(CHUNKS_WANTED).clamp(min, max).next_power_of_two()
-}
-
-fn name_of(root: &Path) -> String {
-    root.file_name()
-        .map_or_else(|| "model".to_owned(), |n| n.to_string_lossy().into_owned())
-}
-
-/// The same content has the same revision, wherever it lies.
-fn revision_of(files: &[Found], digests: &[Digest]) -> String {
-    let mut hasher = Algorithm::Sha256.hasher();
-    hasher.update(b"mooncakectl revision v1\0");
-    for (file, digest) in files.iter().zip(digests) {
-        hasher.update(&(file.path.len() as u64).to_be_bytes());
-        hasher.update(file.path.as_bytes());
-        hasher.update(digest.as_bytes());
-    }
-    hasher.finish().to_string()[..REVISION_DIGITS].to_owned()
-}
-
-/// By the kind of file that holds most of the bytes.
-fn format_of(files: &[Found]) -> &'static str {
-    const KNOWN: [(&str, &str); 7] = [
-        ("safetensors", "safetensors"),
-        ("gguf", "gguf"),
-        ("bin", "pytorch"),
-        ("pt", "pytorch"),
-        ("pth", "pytorch"),
-        ("onnx", "onnx"),
-        ("engine", "tensorrt"),
-    ];
-    let format = |f: &Found| {
-        let (_, extension) = f.path.rsplit_once('.')?;
-        KNOWN
-            .iter()
-            .find(|(e, _)| e.eq_ignore_ascii_case(extension))
-            .map(|(_, format)| *format)
-    };
-    let largest = files
-        .iter()
-        .filter_map(|f| Some((f.size_bytes, format(f)?)))
-        .max_by_key(|(size, _)| *size);
-    largest.map_or("files", |(_, format)| format)
-}
-
-fn url_of(file: &Found, prefix: Option<&Url>) -> Result<String, Failure> {
+fn url_of(file: &LocalFile, prefix: Option<&Url>) -> Result<String, Failure> {
     match prefix {
         Some(prefix) => {
             let mut url = prefix.clone();
             match url.path_segments_mut() {
                 Ok(mut segments) => segments.pop_if_empty().extend(file.path.split('/')),
-                Err(()) => return Err(Failure::Usage(format!("{prefix} cannot be a prefix"))),
+                Err(()) => return Err(Failure::usage(format!("{prefix} cannot be a prefix"))),
             };
             Ok(url.into())
         }
         None => Url::from_file_path(&file.real)
             .map(Into::into)
-            .map_err(|()| Failure::Usage(format!("{} cannot be written as a URL", file.real.display()))),
+            .map_err(|()| Failure::usage(format!("{} cannot be written as a URL", file.real.display()))),
     }
 }
 
-/// Whether a master would take it, without asking one.
-fn check(spec: &ManifestSpec) -> Result<(), Failure> {
+/// Validates `spec` as a master would, and returns its manifest digest.
+pub(crate) fn check(spec: &ManifestSpec) -> Result<Digest, Failure> {
     let anyone = "node:1".to_owned();
     let request = CreateJobRequest {
         model: Some(model_of(spec)),
@@ -265,24 +156,15 @@ fn check(spec: &ManifestSpec) -> Result<(), Failure> {
             require_checksums: true,
         },
     )
-    .map(drop)
-    .map_err(|faults| {
-        let list: Vec<_> = faults
-            .iter()
-            .map(|f| format!("\n  {}: {}", f.pointer, f.detail))
-            .collect();
-        Failure::Usage(format!(
-            "this folder cannot be distributed as it is:{}",
-            list.concat()
-        ))
-    })
+    .map(|job| job.manifest.digest())
+    .map_err(|faults| Failure::invalid(&faults))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mooncake_proto::manifest::MAX_CHUNKS;
     use std::os::unix::fs::symlink;
+    use std::path::PathBuf;
 
     fn folder() -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
@@ -345,7 +227,7 @@ mod tests {
         let (_dir, root) = folder();
         let revision = |root: &Path| create(root, &ModelArgs::default()).unwrap().revision.unwrap();
         let first = revision(&root);
-        assert_eq!(first.len(), REVISION_DIGITS);
+        assert_eq!(first, "347de41d1d50", "as in earlier releases");
         let moved = root.with_file_name("elsewhere");
         fs::rename(&root, &moved).unwrap();
         assert_eq!(revision(&moved), first);
@@ -411,12 +293,10 @@ mod tests {
     #[test]
     fn folders_that_are_none() {
         let (dir, root) = folder();
-        for bad in [dir.path().join("missing"), root.join("config.json")] {
-            assert!(matches!(
-                create(&bad, &ModelArgs::default()),
-                Err(Failure::Usage(_))
-            ));
-        }
+        assert!(matches!(
+            create(&dir.path().join("missing"), &ModelArgs::default()),
+            Err(Failure::Usage(_))
+        ));
         let empty = dir.path().join("nothing");
         fs::create_dir(&empty).unwrap();
         assert!(
@@ -433,15 +313,5 @@ mod tests {
                 .to_string()
                 .contains("control character")
         );
-    }
-
-    #[test]
-    fn chunk_sizes() {
-        assert_eq!(chunk_size_for(0), 1 << 20);
-        assert_eq!(chunk_size_for(256 << 20), 1 << 20);
-        assert_eq!(chunk_size_for(16 << 30), 32 << 20);
-        for total in [1u64 << 30, 1 << 40, 1 << 45] {
-            assert!(total.div_ceil(chunk_size_for(total)) < MAX_CHUNKS);
-        }
     }
 }

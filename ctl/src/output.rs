@@ -1,19 +1,30 @@
 //! What people see: tables, numbers, colour, progress bars. Colour and bars only on a terminal; `NO_COLOR` is
 //! honoured.
 
+mod lifecycle;
+mod table;
+
+pub use lifecycle::{deleted, deletions, drain, model, preview};
+
 use crate::{cli::Format, error::Failure};
-use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table, presets};
+use comfy_table::{Cell, Color};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mooncake_proto::api::{
     ClusterStatus, JobList, JobSnapshot, JobStatus, MembershipAnswer, ModelList, NodeList, NodeStatus,
-    PlacementState,
+    PlacementState, Warning,
 };
-use mooncake_proto::{backup::BackupInfo, transport::RDMA};
+use mooncake_proto::{
+    backup::BackupInfo,
+    text::{escape, escape_json},
+    transport::RDMA,
+};
 use serde::Serialize;
 use std::{
     collections::BTreeMap,
+    fmt::Display,
     io::{IsTerminal, Write},
 };
+use table::{cell, render, table};
 
 /// A reader that has seen enough (`mooncakectl … | head`) ends this program silently, as it ends others.
 pub fn die_on_closed_pipe() {
@@ -92,7 +103,9 @@ pub fn name(value: impl Serialize) -> String {
 /// Prints `value` as JSON or as what `table` makes of it.
 pub fn print<T: Serialize>(format: Format, value: &T, table: impl FnOnce(&T) -> String) {
     let text = match format {
-        Format::Json => serde_json::to_string_pretty(value).expect("plain data always encodes"),
+        Format::Json => {
+            escape_json(&serde_json::to_string_pretty(value).expect("plain data always encodes")).into()
+        }
         Format::Table => table(value),
     };
     println!("{}", text.trim_end());
@@ -121,30 +134,54 @@ pub fn write_file(path: &std::path::Path, text: &str) -> Result<(), Failure> {
     })
 }
 
-fn table(header: &[&str]) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING);
-    // Never wrapped: a path must stay in one piece, for eyes and for copying.
-    table.set_content_arrangement(ContentArrangement::Disabled);
-    if no_color() {
-        table.force_no_tty();
-    }
-    table.set_header(header.iter().map(|h| Cell::new(h).add_attribute(Attribute::Bold)));
-    table
+/// Prints one escaped line on standard error.
+pub(crate) fn note(text: impl AsRef<str>) {
+    eprintln!("mooncakectl: {}", escape(text.as_ref()));
 }
 
-fn render(mut table: Table) -> String {
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
+pub(crate) fn warn(warnings: &[Warning]) {
+    for warning in warnings {
+        note(format!("warning: {}", warning_text(warning)));
     }
-    table
-        .lines()
-        .map(|line| line.trim_end().to_owned() + "\n")
+}
+
+fn warning_text(warning: &Warning) -> String {
+    match &warning.pointer {
+        Some(pointer) => format!("{pointer}: {}", warning.detail),
+        None => warning.detail.clone(),
+    }
+}
+
+fn warning_lines(warnings: &[Warning]) -> String {
+    warnings
+        .iter()
+        .map(|w| line("warning", warning_text(w)))
         .collect()
 }
 
+/// The first few items, escaped, and the number of the others.
+pub(crate) fn names(items: impl IntoIterator<Item = impl Display>) -> String {
+    const SHOWN: usize = 10;
+    let mut items = items.into_iter();
+    let first: Vec<_> = items
+        .by_ref()
+        .take(SHOWN)
+        .map(|item| escape(&item.to_string()).into_owned())
+        .collect();
+    match items.count() {
+        _ if first.is_empty() => "none".into(),
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
+    }
+}
+
+/// A label and its escaped value.
+fn line(label: &str, value: impl Display) -> String {
+    format!("{label:7} {}\n", escape(&value.to_string()))
+}
+
 fn job_cell(status: JobStatus) -> Cell {
-    let cell = Cell::new(name(status));
+    let cell = cell(name(status));
     match status {
         JobStatus::Completed => cell.fg(Color::Green),
         JobStatus::Failed => cell.fg(Color::Red),
@@ -154,7 +191,7 @@ fn job_cell(status: JobStatus) -> Cell {
 }
 
 fn placement_cell(state: PlacementState) -> Cell {
-    let cell = Cell::new(name(state));
+    let cell = cell(name(state));
     match state {
         PlacementState::Staged => cell.fg(Color::Green),
         PlacementState::Failed => cell.fg(Color::Red),
@@ -175,14 +212,14 @@ pub fn job_list(list: &JobList) -> String {
     for job in &list.jobs {
         let p = &job.progress;
         t.add_row(vec![
-            Cell::new(&job.job_id),
+            cell(&job.job_id),
             job_cell(job.status),
-            Cell::new(job.priority),
-            Cell::new(&job.model_ref),
-            Cell::new(format!("{}/{}", p.placements_staged, p.placements_total)),
-            Cell::new(format!("{}%", percent(p.bytes_staged, p.bytes_total))),
-            Cell::new(&job.created_at),
-            Cell::new(shown(job.last_error.as_deref())),
+            cell(job.priority),
+            cell(&job.model_ref),
+            cell(format!("{}/{}", p.placements_staged, p.placements_total)),
+            cell(format!("{}%", percent(p.bytes_staged, p.bytes_total))),
+            cell(&job.created_at),
+            cell(shown(job.last_error.as_deref())),
         ]);
     }
     let more = list
@@ -197,55 +234,68 @@ pub fn job_list(list: &JobList) -> String {
 
 /// `jobs get`, and the end of a watch.
 pub fn job(job: &JobSnapshot) -> String {
+    job_details(job, true)
+}
+
+pub(crate) fn job_details(job: &JobSnapshot, with_error: bool) -> String {
     let p = &job.progress;
     let mut text = format!(
         "job     {}\nstatus  {}\nmodel   {}\nseed    {}\nbytes   {} of {} ({}%), {}/s\n",
-        job.job_id,
+        escape(job.job_id.as_str()),
         name(job.status),
-        job.model_ref,
-        job.seed_node_id,
+        escape(&job.model_ref.to_string()),
+        escape(job.seed_node_id.as_str()),
         bytes(p.bytes_staged),
         bytes(p.bytes_total),
         percent(p.bytes_staged, p.bytes_total),
         bytes(p.bytes_per_second),
     );
     for (status, at) in &job.transitions {
-        text.push_str(&format!("        {at} {}\n", name(status)));
+        text += &line("", format!("{at} {}", name(status)));
     }
     if job.priority != 0 {
         text.push_str(&format!("priority {}\n", job.priority));
     }
-    if let Some(error) = &job.last_error {
-        text.push_str(&format!("error   {error}\n"));
+    if with_error && let Some(error) = &job.last_error {
+        text += &line("error", error);
     }
     if let Some(what) = &job.waiting_for {
-        text.push_str(&format!("waits   {what}\n"));
+        text += &line("waits", what);
     }
-    for warning in &job.warnings {
-        let at = warning
-            .pointer
-            .as_deref()
-            .map(|p| format!(" {p}:"))
-            .unwrap_or_default();
-        text.push_str(&format!("warning{at} {}\n", warning.detail));
-    }
+    text += &warning_lines(&job.warnings);
+    let mut first_with_error = BTreeMap::new();
     let mut t = table(&[
-        "NODE", "STATE", "BYTES", "VERIFIED", "ATTEMPT", "BY", "PATH", "ERROR",
+        "NODE", "STATE", "BYTES", "VERIFIED", "FAILURES", "BY", "PATH", "ERROR",
     ]);
     for placement in &job.placements {
+        let error = match &placement.last_error {
+            None => "-".into(),
+            Some(error)
+                if job
+                    .last_error
+                    .as_ref()
+                    .is_some_and(|e| e.contains(error) || error.contains(e)) =>
+            {
+                "see job error".into()
+            }
+            Some(error) => match *first_with_error.entry(error).or_insert(&placement.node_id) {
+                first if *first == placement.node_id => error.clone(),
+                first => format!("same as {first}"),
+            },
+        };
         let remark = if placement.requested { "" } else { " (seed only)" };
         t.add_row(vec![
-            Cell::new(format!("{}{remark}", placement.node_id)),
+            cell(format!("{}{remark}", placement.node_id)),
             placement_cell(placement.state),
-            Cell::new(bytes(placement.staged_bytes)),
-            Cell::new(if placement.checksum_verified { "yes" } else { "no" }),
-            Cell::new(placement.attempt),
-            Cell::new(match placement.transports.is_empty() {
+            cell(bytes(placement.staged_bytes)),
+            cell(if placement.checksum_verified { "yes" } else { "no" }),
+            cell(placement.failures),
+            cell(match placement.transports.is_empty() {
                 true => "-".into(),
                 false => placement.transports.join(","),
             }),
-            Cell::new(shown(placement.local_path.as_deref())),
-            Cell::new(shown(placement.last_error.as_deref())),
+            cell(shown(placement.local_path.as_deref())),
+            cell(error),
         ]);
     }
     text + "\n" + &render(t)
@@ -265,26 +315,27 @@ pub fn node_list(list: &NodeList) -> String {
         "VERSION",
     ]);
     for node in &list.nodes {
-        let status = Cell::new(name(node.status)).fg(match node.status {
+        let draining = if node.draining { ",draining" } else { "" };
+        let status = cell(name(node.status) + draining).fg(match node.status {
             NodeStatus::Up => Color::Green,
             NodeStatus::Suspected => Color::Yellow,
             NodeStatus::Down => Color::Red,
         });
         let labels: Vec<_> = node.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
         t.add_row(vec![
-            Cell::new(&node.node_id),
+            cell(&node.node_id),
             status,
-            Cell::new(&node.since),
-            Cell::new(bytes(node.free_bytes)),
-            Cell::new(bytes(node.capacity_bytes)),
-            Cell::new(node.staged_models),
-            Cell::new(node.transports.join(",")),
-            Cell::new(if labels.is_empty() {
+            cell(&node.since),
+            cell(bytes(node.free_bytes)),
+            cell(bytes(node.capacity_bytes)),
+            cell(node.staged_models),
+            cell(node.transports.join(",")),
+            cell(if labels.is_empty() {
                 "-".into()
             } else {
                 labels.join(",")
             }),
-            Cell::new(&node.version),
+            cell(&node.version),
         ]);
     }
     if list.nodes.is_empty() {
@@ -315,7 +366,7 @@ fn transport_problems(list: &NodeList) -> String {
         };
         let named = nodes[..nodes.len().min(MAX_NAMED)].join(", ");
         let verdict = if works { "RDMA works, but" } else { "no RDMA:" };
-        format!("\n{named}{more}: {verdict} {problem}\n")
+        format!("\n{}{more}: {verdict} {}\n", escape(&named), escape(problem))
     });
     lines.collect()
 }
@@ -340,14 +391,14 @@ pub fn model_list(list: &ModelList) -> String {
             .map(|p| p.node_id.as_str())
             .collect();
         t.add_row(vec![
-            Cell::new(&model.model_ref.model_id),
-            Cell::new(&model.model_ref.revision),
-            Cell::new(&model.model_ref.format),
-            Cell::new(&model.model_ref.provider),
-            Cell::new(bytes(model.total_size_bytes)),
-            Cell::new(model.files),
-            Cell::new(if model.sealed { "yes" } else { "no" }),
-            Cell::new(if staged.is_empty() {
+            cell(&model.model_ref.model_id),
+            cell(&model.model_ref.revision),
+            cell(&model.model_ref.format),
+            cell(&model.model_ref.provider),
+            cell(bytes(model.total_size_bytes)),
+            cell(model.files),
+            cell(if model.sealed { "yes" } else { "no" }),
+            cell(if staged.is_empty() {
                 "-".into()
             } else {
                 staged.join(",")
@@ -368,7 +419,7 @@ pub fn cluster(status: &ClusterStatus) -> String {
         .map_or_else(|| "none".to_owned(), |id| id.to_string());
     let text = format!(
         "cluster  {}\nleader   {leader}\nterm     {}\napplied  {} of {}, the last of term {} (on master {})\nversion  {}\nepoch    {}\n",
-        status.cluster_id,
+        escape(&status.cluster_id),
         status.term,
         status.applied_index,
         status.last_log_index,
@@ -380,13 +431,13 @@ pub fn cluster(status: &ClusterStatus) -> String {
     let mut t = table(&["MASTER", "ROLE", "HTTP", "RPC", "LAG", "SILENT", "DISK"]);
     for member in &status.members {
         t.add_row(vec![
-            Cell::new(member.id),
-            Cell::new(&member.role),
-            Cell::new(&member.http_address),
-            Cell::new(&member.rpc_address),
-            Cell::new(member.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string())),
+            cell(member.id),
+            cell(&member.role),
+            cell(&member.http_address),
+            cell(&member.rpc_address),
+            cell(member.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string())),
             silence_cell(member.silent_ms),
-            Cell::new(&member.disk_id),
+            cell(&member.disk_id),
         ]);
     }
     text + "\n" + &render(t)
@@ -395,9 +446,9 @@ pub fn cluster(status: &ClusterStatus) -> String {
 /// A second is nothing: it is many heartbeats, but a busy machine is late now and then.
 fn silence_cell(silent_ms: Option<u64>) -> Cell {
     match silent_ms {
-        None => Cell::new("-"),
-        Some(ms) if ms < 1000 => Cell::new(format!("{ms} ms")),
-        Some(ms) => Cell::new(format!("{} s", ms / 1000)).fg(Color::Red),
+        None => cell("-"),
+        Some(ms) if ms < 1000 => cell(format!("{ms} ms")),
+        Some(ms) => cell(format!("{} s", ms / 1000)).fg(Color::Red),
     }
 }
 
@@ -406,10 +457,10 @@ pub fn backup(info: &BackupInfo) -> String {
     format!(
         "cluster   {}\ntaken     {} by master {} ({})\nlog       index {}, term {}\njobs      {} ({} not ended)\n\
          models    {}\nnodes     {}\nversion   {}\nepoch     {}\nmasters   {}\n",
-        info.cluster_id,
-        info.taken_at,
+        escape(&info.cluster_id),
+        escape(&info.taken_at),
         info.taken_by,
-        info.software,
+        escape(&info.software),
         info.index,
         info.term,
         info.jobs,
@@ -418,13 +469,13 @@ pub fn backup(info: &BackupInfo) -> String {
         info.nodes,
         info.cluster_version,
         info.recovery_epoch,
-        info.members.join(", "),
+        escape(&info.members.join(", ")),
     )
 }
 
 /// The end of every change of the masters.
 pub fn membership(answer: &MembershipAnswer) -> String {
-    format!("{}\n\n{}", answer.detail, cluster(&answer.cluster))
+    format!("{}\n\n{}", escape(&answer.detail), cluster(&answer.cluster))
 }
 
 #[cfg(test)]

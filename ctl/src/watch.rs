@@ -8,8 +8,9 @@ use crate::{
 };
 use indicatif::{ProgressBar, ProgressStyle};
 use mooncake_proto::{
-    api::{JobSnapshot, JobStatus, PlacementState},
+    api::{JobSnapshot, JobStatus, PlacementState, Warning},
     ids::JobId,
+    text::escape,
 };
 use std::time::{Duration, Instant};
 
@@ -29,8 +30,52 @@ pub async fn get(api: &Api, id: &JobId) -> Result<JobSnapshot, Failure> {
         .await
 }
 
+/// Prints or follows the job that a request with job id `id` has created.
+pub(crate) async fn created(
+    api: &Api,
+    id: &JobId,
+    response: Result<JobSnapshot, Failure>,
+    watch: bool,
+    format: Format,
+) -> Result<(), Failure> {
+    let job = response.map_err(|failure| match failure {
+        Failure::Unreachable(why) => Failure::Unreachable(format!(
+            "{why}\nThe job may have been created. Check with `mooncakectl jobs get {id}`, or rerun the command with --job-id {id}"
+        )),
+        other => other,
+    })?;
+    if watch {
+        output::note(format!(
+            "job {id}: {} on {}",
+            job.model_ref,
+            output::names(&job.target_nodes)
+        ));
+        output::warn(&job.warnings);
+        return finish(&until_finished(api, id, format).await?, &job.warnings, format);
+    }
+    if job.status == JobStatus::Failed {
+        return finish(&job, &[], format);
+    }
+    output::print(format, &job, output::job);
+    Ok(())
+}
+
+/// Prints a finished job without the warnings already `shown`. Its error goes to standard error only.
+fn finish(job: &JobSnapshot, shown: &[Warning], format: Format) -> Result<(), Failure> {
+    output::print(format, job, |job| {
+        let mut job = job.clone();
+        job.warnings.retain(|warning| !shown.contains(warning));
+        output::job_details(&job, false)
+    });
+    outcome(job)
+}
+
 /// Follows `id`; the last snapshot is printed in `format`. Fails if the job did not complete.
 pub async fn follow(api: &Api, id: &JobId, format: Format) -> Result<(), Failure> {
+    finish(&until_finished(api, id, format).await?, &[], format)
+}
+
+async fn until_finished(api: &Api, id: &JobId, format: Format) -> Result<JobSnapshot, Failure> {
     let mut view = View::new(format);
     let mut job = get(api, id).await?;
     let mut silent_since: Option<Instant> = None;
@@ -68,8 +113,7 @@ pub async fn follow(api: &Api, id: &JobId, format: Format) -> Result<(), Failure
         }
     }
     view.end();
-    output::print(format, &job, output::job);
-    outcome(&job)
+    Ok(job)
 }
 
 /// Success only for a completed job.
@@ -77,7 +121,7 @@ pub fn outcome(job: &JobSnapshot) -> Result<(), Failure> {
     match job.status {
         JobStatus::Completed => Ok(()),
         status => {
-            let why = job.last_error.as_deref().unwrap_or("no reason is given");
+            let why = escape(job.last_error.as_deref().unwrap_or("no reason is given"));
             Err(Failure::Job(format!(
                 "job {} is {}: {why}",
                 job.job_id,
@@ -156,7 +200,7 @@ impl View {
                     let (staged, total) = (bytes(p.bytes_staged), bytes(p.bytes_total));
                     eprintln!(
                         "{}: {state}, {staged} of {total} ({done}%), {}/s",
-                        job.job_id,
+                        escape(job.job_id.as_str()),
                         bytes(p.bytes_per_second)
                     );
                     *last = state;

@@ -9,11 +9,17 @@ use std::{
 
 /// Reads at most `max_bytes` of UTF-8, or of UTF-16 with a byte order mark. The mark is removed.
 pub fn read_text(path: &Path, max_bytes: u64) -> Result<String, String> {
+    let file = File::open(path).map_err(|e| e.to_string())?;
+    // A pipe has no size until it is read.
+    let size = file.metadata().map_or(0, |metadata| metadata.len());
     let mut bytes = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(max_bytes + 1).read_to_end(&mut bytes))
-        .map_err(|e| e.to_string())?;
-    if bytes.len() as u64 > max_bytes {
+    if size > max_bytes
+        || file
+            .take(max_bytes + 1)
+            .read_to_end(&mut bytes)
+            .map_err(|e| e.to_string())? as u64
+            > max_bytes
+    {
         return Err(format!("it is larger than the limit of {max_bytes} bytes"));
     }
     let utf16 = |body: &[u8], unit: fn([u8; 2]) -> u16| {

@@ -72,6 +72,15 @@ impl Fake {
         Self { url, log, task }
     }
 
+    /// The bodies of the POST requests whose path ends with `suffix`.
+    pub fn posted(&self, suffix: &str) -> Vec<serde_json::Value> {
+        let log = self.log.lock().unwrap();
+        log.iter()
+            .filter(|r| r.method == Method::POST && r.path.ends_with(suffix))
+            .map(|r| r.body.clone())
+            .collect()
+    }
+
     pub fn lines(&self) -> Vec<String> {
         self.log.lock().unwrap().iter().map(Request::line).collect()
     }

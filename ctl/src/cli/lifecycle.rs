@@ -1,0 +1,116 @@
+//! Arguments of `models` and `nodes`.
+
+use super::OutputArgs;
+use clap::{Args, Subcommand};
+use mooncake_program::units::{duration, positive_duration};
+use mooncake_proto::ids::{JobId, NodeId};
+use std::time::Duration;
+
+/// A command group that lists its objects when it has no subcommand.
+#[derive(Debug, Args)]
+pub struct Group<C: Subcommand> {
+    #[command(subcommand)]
+    pub command: Option<C>,
+    #[command(flatten)]
+    pub output: OutputArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum ModelsCommand {
+    /// List model versions and the nodes that have them (the default)
+    List,
+    /// Show a model version and the state of each copy
+    Get(ModelName),
+    /// Reread every byte of a model's copies and repair any damage
+    Verify {
+        #[command(flatten)]
+        name: ModelName,
+        /// Nodes to verify [default: every node that has a copy and is not down]
+        #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = super::parse_node)]
+        on: Vec<NodeId>,
+        #[command(flatten)]
+        job: NewJobArgs,
+    },
+    /// Delete a model version from some or all nodes
+    Delete(DeleteArgs),
+    /// List deletions that nodes have not confirmed yet
+    Deletions,
+}
+
+#[derive(Debug, Args)]
+pub struct ModelName {
+    /// Model id and revision. A hexadecimal revision can be shortened to a unique prefix of 4 or more digits
+    #[arg(value_name = "ID@REV")]
+    pub model: String,
+    /// Model format, if several versions match
+    #[arg(long)]
+    pub format: Option<String>,
+    /// Provider, if several versions match
+    #[arg(long)]
+    pub provider: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct NewJobArgs {
+    /// Show progress until the job finishes
+    #[arg(long, short)]
+    pub watch: bool,
+    /// Id of the new job; makes the command safe to rerun [default: a new UUID]
+    #[arg(long, value_name = "ID", value_parser = JobId::parse)]
+    pub job_id: Option<JobId>,
+}
+
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("scope").required(true))]
+pub struct DeleteArgs {
+    #[command(flatten)]
+    pub name: ModelName,
+    /// Delete every copy and free the name
+    #[arg(long, group = "scope")]
+    pub all: bool,
+    /// Delete the copies on these nodes
+    #[arg(long, group = "scope", value_name = "NODE,...", value_delimiter = ',', value_parser = super::parse_node)]
+    pub from: Vec<NodeId>,
+    /// Do not ask for confirmation. Requires the full revision
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Show what would be deleted, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// How long to wait for connected nodes to remove their files
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
+    pub wait_timeout: Duration,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum NodesCommand {
+    /// List the nodes (the default)
+    List,
+    /// Keep new jobs off a node, and replicate the models that only it has
+    Drain {
+        /// Node id, as HOST:PORT
+        #[arg(value_parser = super::parse_node)]
+        node: NodeId,
+        /// Wait until the node can be stopped safely
+        #[arg(long)]
+        wait: bool,
+        /// Time limit for --wait
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = positive_duration, requires = "wait")]
+        wait_timeout: Duration,
+    },
+    /// Return a drained node to service
+    Undrain {
+        /// Node id, as HOST:PORT
+        #[arg(value_parser = super::parse_node)]
+        node: NodeId,
+    },
+    /// Remove a stopped node from the cluster
+    Remove {
+        /// Node id, as HOST:PORT
+        #[arg(value_parser = super::parse_node)]
+        node: NodeId,
+        /// Remove it even if it has the only copy of a model
+        #[arg(long)]
+        force: bool,
+    },
+}

@@ -1,0 +1,185 @@
+//! `distribute`: creates a job from a source URL, a local path or a manifest.
+
+mod document;
+mod targets;
+
+use crate::{
+    api::{Api, JOBS},
+    cli::{DistributeArgs, FilterArgs, Format},
+    error::Failure,
+    manifest, models, output, watch,
+};
+use mooncake_files::{METADATA_SKIPPED, Tree};
+use mooncake_proto::{
+    api::{CreateJobRequest, JobPolicy, JobPreview, ManifestSpec, SourceJobRequest},
+    ids::{JobId, NodeId},
+    manifest::{ValidateOptions, validate},
+};
+use std::time::Duration;
+use targets::Targets;
+
+/// The master responds only after a node has listed the source.
+const LISTING_TIME: Duration = Duration::from_secs(120);
+
+pub async fn run(api: &Api, args: &DistributeArgs, format: Format) -> Result<(), Failure> {
+    match args.what.to_str() {
+        Some(url) if url.contains("://") && !args.what.exists() => {
+            from_source(api, args, url.trim(), format).await
+        }
+        _ => from_path(api, args, format).await,
+    }
+}
+
+async fn from_source(api: &Api, args: &DistributeArgs, source: &str, format: Format) -> Result<(), Failure> {
+    reject_local_options(args)?;
+    manifest::filter(&args.filter)?;
+    let selector = targets::selector(args)?;
+    if selector.is_none() && args.to.is_empty() {
+        return Err(targets::missing());
+    }
+    let id = args.job_id.clone().unwrap_or_else(JobId::generate);
+    let request = SourceJobRequest {
+        job_id: Some(id.to_string()),
+        source: source.into(),
+        include: args.filter.include.clone(),
+        exclude: args.filter.exclude.clone(),
+        keep_metadata: args.filter.keep_metadata,
+        model: args.model.name(),
+        seed_node_id: args.seed.as_ref().map(NodeId::to_string),
+        target_nodes: selector
+            .is_none()
+            .then(|| args.to.iter().map(NodeId::to_string).collect()),
+        selector,
+        count: args.count,
+        policy: policy(args, None),
+        priority: args.priority,
+        dry_run: args.dry_run,
+    };
+    if output::is_live() {
+        output::note("listing the source");
+    }
+    if args.dry_run {
+        output::print(
+            format,
+            &api.post_slow(&JOBS, &request, LISTING_TIME).await?,
+            output::preview,
+        );
+        return Ok(());
+    }
+    let response = api.post_slow(&JOBS, &request, LISTING_TIME).await;
+    watch::created(api, &id, response, args.watch, format).await
+}
+
+async fn from_path(api: &Api, args: &DistributeArgs, format: Format) -> Result<(), Failure> {
+    let is_document = document::is_document(&args.what)?;
+    let mut request = CreateJobRequest::default();
+    if is_document {
+        reject_local_options(args)?;
+        request = document::read(args)?;
+    }
+    let id = args.job_id.clone().or_else(|| request.job_id.take().map(JobId));
+    // Hashing can take hours, so find the nodes first.
+    let targets = Targets::find(api, args, &request, id.as_ref()).await?;
+    if !is_document {
+        request.manifest = Some(hash_local(api, args).await?);
+    }
+    // If a request's own `model` differs from its manifest, the master reports it.
+    if request.model.is_none() {
+        request.model = request.manifest.as_ref().map(manifest::model_of);
+    }
+    targets.apply(api, args, &mut request).await?;
+    let id = id.unwrap_or_else(JobId::generate);
+    request.job_id = Some(id.to_string());
+    request.policy = policy(args, request.policy);
+    request.priority = args.priority.or(request.priority);
+    if args.dry_run {
+        output::print(format, &preview(request)?, output::preview);
+        return Ok(());
+    }
+    let response = api.post(&JOBS, Some(&request)).await;
+    watch::created(api, &id, response, args.watch, format).await
+}
+
+fn reject_local_options(args: &DistributeArgs) -> Result<(), Failure> {
+    if args.model.url_prefix.is_some() || args.model.chunk_size.is_some() {
+        return Err(Failure::usage(
+            "--url-prefix and --chunk-size apply only to a local directory or model file",
+        ));
+    }
+    Ok(())
+}
+
+fn policy(args: &DistributeArgs, mut base: Option<JobPolicy>) -> Option<JobPolicy> {
+    if args.max_attempts.is_some() || args.deadline.is_some() {
+        let policy = base.get_or_insert_default();
+        policy.max_attempts = args.max_attempts.or(policy.max_attempts);
+        policy.deadline_s = args.deadline.map(|d| d.as_secs().max(1)).or(policy.deadline_s);
+    }
+    base
+}
+
+async fn hash_local(api: &Api, args: &DistributeArgs) -> Result<ManifestSpec, Failure> {
+    let mut tree = manifest::list(&args.what, &args.filter, &args.model)?;
+    let mut existing = None;
+    if let Some(at) = tree.warnings.iter().position(|w| w.code == METADATA_SKIPPED) {
+        existing = existing_with_metadata(api, args, &tree).await?;
+        if existing.is_some() {
+            tree.warnings[at].detail =
+                "keeping .git and .cache/huggingface, because the cluster already has this \
+                version with them. Use --exclude to create a version without them"
+                    .into();
+        }
+    }
+    output::warn(&tree.warnings);
+    existing.map_or_else(|| manifest::hash_tree(&tree, &args.model), Ok)
+}
+
+/// Earlier releases always included metadata. The same command must still name the version that it created then.
+async fn existing_with_metadata(
+    api: &Api,
+    args: &DistributeArgs,
+    tree: &Tree,
+) -> Result<Option<ManifestSpec>, Failure> {
+    let filter = FilterArgs {
+        keep_metadata: true,
+        ..args.filter.clone()
+    };
+    let Ok(whole) = manifest::list(&args.what, &filter, &args.model) else {
+        return Ok(None);
+    };
+    let shape = (
+        whole.files.len() as u64,
+        whole.files.iter().map(|f| f.size_bytes).sum(),
+    );
+    let id = args.model.model_id.as_ref().unwrap_or(&tree.name);
+    let versions = models::list(api, Some(id)).await?.models;
+    if whole.files.len() == tree.files.len()
+        || !versions.iter().any(|v| (v.files, v.total_size_bytes) == shape)
+    {
+        return Ok(None);
+    }
+    let spec = manifest::hash_tree(&whole, &args.model)?;
+    let digest = manifest::check(&spec)?.to_string();
+    Ok(versions
+        .iter()
+        .any(|v| v.manifest_digest == digest)
+        .then_some(spec))
+}
+
+/// Validates locally: a master would ignore `dry_run` in a request with a manifest and create the job.
+fn preview(request: CreateJobRequest) -> Result<JobPreview, Failure> {
+    let job = validate(request, ValidateOptions::default()).map_err(|faults| Failure::invalid(&faults))?;
+    Ok(JobPreview {
+        files: job
+            .manifest
+            .files
+            .iter()
+            .map(|f| (f.path.clone(), f.size_bytes))
+            .collect(),
+        total_size_bytes: job.manifest.total_size_bytes,
+        model_ref: job.manifest.model,
+        seed_node_id: job.seed,
+        target_nodes: job.targets,
+        warnings: job.warnings,
+    })
+}

@@ -1,0 +1,181 @@
+//! Reads a JSON document: a manifest, or a whole create request.
+
+use crate::{
+    cli::{DistributeArgs, ModelArgs},
+    error::Failure,
+    output::{self, note},
+};
+use mooncake_files::Filter;
+use mooncake_program::input;
+use mooncake_proto::{
+    api::{CreateJobRequest, ManifestSpec},
+    text::cut,
+};
+use serde::{
+    Deserialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
+use std::{fmt::Display, fs::File, io::Read, path::Path};
+
+/// Room for the largest request that a master accepts, indented.
+const MAX_BYTES: u64 = 128 << 20;
+/// Larger text is a model file unless its name or its first fields say otherwise.
+const SMALL_TEXT_BYTES: u64 = 1 << 20;
+const HEAD_BYTES: u64 = 64 << 10;
+const MAX_UNKNOWN_FIELDS: usize = 10;
+/// For spelling suggestions only.
+const FIELDS: &str = "job_id model manifest seed_node_id target_nodes replica_policy policy priority model_id \
+    revision format provider total_size_bytes file_manifest_version files path size_bytes checksum download_url \
+    artifact chunk_layout artifact_key object_ids chunk_size_bytes chunk_count object_prefix target_replica_count \
+    max_attempts deadline_s";
+
+/// Whether `path` is meant as a document rather than as the model itself. Small text counts as a document, so
+/// that a malformed manifest is reported instead of being distributed.
+pub fn is_document(path: &Path) -> Result<bool, Failure> {
+    let unreadable = |e| {
+        Failure::usage(format!(
+            "cannot read {}: {e}. Pass a directory, a model file, a URL such as hf://org/name, or the output of `mooncakectl manifest create`",
+            path.display()
+        ))
+    };
+    let metadata = path.metadata().map_err(unreadable)?;
+    if !metadata.is_file() {
+        // A pipe can be read only once.
+        return Ok(!metadata.is_dir());
+    }
+    if mooncake_files::guess_format([(&*path.to_string_lossy(), 0)]) != "files" {
+        return Ok(false);
+    }
+    let mut head = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(HEAD_BYTES).read_to_end(&mut head))
+        .map_err(unreadable)?;
+    let is_text = !head.contains(&0) || head.starts_with(b"\xff\xfe{\0");
+    let head = String::from_utf8_lossy(&head);
+    let has_fields = ["\"files\"", "\"manifest\"", "\"target_nodes\""]
+        .iter()
+        .any(|field| head.contains(field));
+    let is_json = path.extension().is_some_and(|e| e.eq_ignore_ascii_case("json"));
+    Ok(is_json || (is_text && (has_fields || metadata.len() <= SMALL_TEXT_BYTES)))
+}
+
+/// The request in the file, with the name and filter options applied.
+pub fn read(args: &DistributeArgs) -> Result<CreateJobRequest, Failure> {
+    #[derive(Deserialize)]
+    #[serde(expecting = "a JSON object")]
+    struct Shape {
+        manifest: Option<IgnoredAny>,
+        files: Option<IgnoredAny>,
+    }
+
+    let path = &args.what;
+    let invalid = |why: &dyn Display| {
+        Failure::usage(format!("cannot use {} as a JSON manifest: {why}", path.display()))
+    };
+    let other_file = |why: &dyn Display| {
+        invalid(&format!(
+            "{why}. To distribute the file itself, pass its directory and --include"
+        ))
+    };
+    let text = input::read_text(path, MAX_BYTES).map_err(|e| other_file(&e))?;
+    let shape: Shape = serde_json::from_str(&text).map_err(|e| other_file(&cut(&e.to_string())))?;
+    let request = match (shape.manifest, shape.files) {
+        (Some(_), _) => parse(&text),
+        (None, Some(_)) => parse(&text).map(|manifest| CreateJobRequest {
+            manifest,
+            ..Default::default()
+        }),
+        (None, None) => return Err(other_file(&"it has neither `files` nor `manifest`")),
+    };
+    let mut request = request.map_err(|e| invalid(&e))?;
+    rename(&mut request, &args.model);
+    if let Some(manifest) = &mut request.manifest {
+        select_files(manifest, args)?;
+        let files = manifest
+            .files
+            .iter()
+            .flatten()
+            .filter_map(|f| Some((f.path.as_deref()?, f.size_bytes?)));
+        output::warn(&mooncake_files::check_model(files, |_| None));
+    }
+    Ok(request)
+}
+
+/// Warns of unknown fields, which the master never sees. An error names its field.
+fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    let mut unknown = 0;
+    let mut warn = |path: serde_ignored::Path| {
+        unknown += 1;
+        if unknown <= MAX_UNKNOWN_FIELDS {
+            // `?` stands for an `Option`.
+            let path = path.to_string().replace("?.", "");
+            let field = path.rsplit('.').next().unwrap_or_default();
+            let advice = match input::closest(field, FIELDS.split(' ')) {
+                Some(known) if known == field => ". It belongs in another object".into(),
+                Some(known) => format!(". Did you mean `{known}`?"),
+                None => String::new(),
+            };
+            note(format!(
+                "warning: ignoring unknown field `{}`{advice}",
+                cut(&path)
+            ));
+        }
+    };
+    let mut json = serde_json::Deserializer::from_str(text);
+    let parsed = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(&mut json, &mut warn));
+    if unknown > MAX_UNKNOWN_FIELDS {
+        note(format!(
+            "warning: ignoring {} more unknown fields",
+            unknown - MAX_UNKNOWN_FIELDS
+        ));
+    }
+    parsed.map_err(|e| cut(&e.to_string()).replace("expected u64", "expected a non-negative integer"))
+}
+
+fn rename(request: &mut CreateJobRequest, name: &ModelArgs) {
+    let set = |fields: [&mut Option<String>; 4]| {
+        let given = [&name.model_id, &name.revision, &name.format, &name.provider];
+        for (given, field) in given.into_iter().zip(fields) {
+            if given.is_some() {
+                field.clone_from(given);
+            }
+        }
+    };
+    if let Some(m) = &mut request.manifest {
+        set([&mut m.model_id, &mut m.revision, &mut m.format, &mut m.provider]);
+    }
+    if let Some(m) = &mut request.model {
+        set([&mut m.model_id, &mut m.revision, &mut m.format, &mut m.provider]);
+    }
+}
+
+/// Metadata that a manifest lists explicitly is kept.
+fn select_files(manifest: &mut ManifestSpec, args: &DistributeArgs) -> Result<(), Failure> {
+    if args.filter.include.is_empty() && args.filter.exclude.is_empty() {
+        return Ok(());
+    }
+    let mut filter = Filter::new(&args.filter.include, &args.filter.exclude, true)?;
+    let all = manifest.files.take().unwrap_or_default();
+    let count = all.len();
+    let mut kept = Vec::new();
+    for file in all {
+        // A file without a path stays, so that validation reports it.
+        if file
+            .path
+            .as_deref()
+            .map_or(Ok(true), |path| filter.accept(path))?
+        {
+            kept.push(file);
+        } else if let Some(total) = &mut manifest.total_size_bytes {
+            *total = total.saturating_sub(file.size_bytes.unwrap_or_default());
+        }
+    }
+    output::warn(&filter.finish()?);
+    if kept.len() < count && args.model.revision.is_none() {
+        note(
+            "warning: this subset uses the revision of the whole manifest. Pass --revision to keep them apart",
+        );
+    }
+    manifest.files = Some(kept);
+    Ok(())
+}

@@ -1,0 +1,151 @@
+//! Chooses the nodes of a job that has a manifest. For a source job the master does this.
+
+use crate::{api::Api, cli::DistributeArgs, error::Failure, models, nodes, output::note, watch};
+use mooncake_proto::{
+    api::{CreateJobRequest, ModelSpec, NodeStatus, NodeView, PlacementState, ProblemCode},
+    ids::{JobId, NodeId},
+};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+type Labels = BTreeMap<String, String>;
+
+/// The labels that targets must have, or `None` if the targets are listed explicitly.
+pub fn selector(args: &DistributeArgs) -> Result<Option<Labels>, Failure> {
+    let mut labels = Labels::new();
+    for (key, value) in &args.selector {
+        if labels
+            .insert(key.clone(), value.clone())
+            .is_some_and(|other| other != *value)
+        {
+            return Err(Failure::usage(format!(
+                "--selector has two values for {key:?}, but a node must match all labels. Create one job per value"
+            )));
+        }
+    }
+    Ok((args.all || args.count.is_some() || !labels.is_empty()).then_some(labels))
+}
+
+pub fn missing() -> Failure {
+    Failure::usage("no target nodes. Pass --all, --to NODE,..., --selector KEY=VALUE or --count N")
+}
+
+pub enum Targets {
+    /// Those in the request file.
+    Unchanged,
+    Fixed {
+        nodes: Vec<NodeId>,
+        seed: Option<NodeId>,
+    },
+    /// `--count` chooses among them once the model's name is known.
+    Candidates(Vec<NodeView>),
+}
+
+impl Targets {
+    pub async fn find(
+        api: &Api,
+        args: &DistributeArgs,
+        request: &CreateJobRequest,
+        id: Option<&JobId>,
+    ) -> Result<Self, Failure> {
+        let Some(labels) = selector(args)? else {
+            return match request.target_nodes.as_deref() {
+                _ if !args.to.is_empty() => Ok(Self::Fixed {
+                    nodes: args.to.clone(),
+                    seed: None,
+                }),
+                Some([_, ..]) => Ok(Self::Unchanged),
+                _ => Err(missing()),
+            };
+        };
+        // A rerun must send the same request, whichever nodes are up now.
+        if let Some(id) = id {
+            match watch::get(api, id).await {
+                Ok(job) => {
+                    note(format!(
+                        "job {id} exists; using its {} nodes",
+                        job.target_nodes.len()
+                    ));
+                    return Ok(Self::Fixed {
+                        nodes: job.target_nodes,
+                        seed: Some(job.seed_node_id),
+                    });
+                }
+                Err(e) if e.is(ProblemCode::JobNotFound) => {}
+                Err(e) => return Err(e),
+            }
+        }
+        candidates(api, &labels, args.count).await.map(Self::Candidates)
+    }
+
+    /// Sets the request's targets and seed.
+    pub async fn apply(
+        self,
+        api: &Api,
+        args: &DistributeArgs,
+        request: &mut CreateJobRequest,
+    ) -> Result<(), Failure> {
+        let (nodes, seed) = match self {
+            Self::Unchanged => (None, None),
+            Self::Fixed { nodes, seed } => (Some(nodes), seed),
+            Self::Candidates(mut nodes) => {
+                if let (Some(count), Some(model)) = (args.count, &request.model) {
+                    let holders = holders(api, model).await?;
+                    nodes.sort_by_key(|n| {
+                        Reverse((
+                            holders.contains(&n.node_id),
+                            args.seed.as_ref() == Some(&n.node_id),
+                            n.free_bytes,
+                        ))
+                    });
+                    nodes.truncate(count as usize);
+                }
+                (Some(nodes.into_iter().map(|n| n.node_id).collect()), None)
+            }
+        };
+        if let Some(nodes) = nodes {
+            request.target_nodes = Some(nodes.iter().map(NodeId::to_string).collect());
+            // It counted the targets that were replaced.
+            request.replica_policy = None;
+        }
+        let first = request.target_nodes.iter().flatten().next().cloned();
+        let seed = args.seed.clone().or(seed).map(|seed| seed.0);
+        request.seed_node_id = seed.or(request.seed_node_id.take()).or(first);
+        Ok(())
+    }
+}
+
+async fn candidates(api: &Api, labels: &Labels, count: Option<u32>) -> Result<Vec<NodeView>, Failure> {
+    let mut nodes = nodes::list(api).await?.nodes;
+    let total = nodes.len();
+    nodes.retain(|n| labels.iter().all(|(key, value)| n.labels.get(key) == Some(value)));
+    let matching = nodes.len();
+    nodes.retain(|n| n.status == NodeStatus::Up && !n.draining);
+    let (available, needed) = (nodes.len(), count.unwrap_or(1) as usize);
+    if available < needed {
+        return Err(Failure::usage(format!(
+            "too few nodes: {matching} of {total} match, {available} of those are up and not draining, {needed} needed. See `mooncakectl nodes`"
+        )));
+    }
+    if available < matching && count.is_none() {
+        note(format!(
+            "{} of {matching} nodes are not up or are draining; skipping them",
+            matching - available
+        ));
+    }
+    Ok(nodes)
+}
+
+/// The nodes that have the model or are receiving it.
+async fn holders(api: &Api, model: &ModelSpec) -> Result<BTreeSet<NodeId>, Failure> {
+    let wanted = [&model.model_id, &model.revision, &model.format, &model.provider].map(Option::as_deref);
+    let versions = models::list(api, wanted[0]).await?.models.into_iter();
+    Ok(versions
+        .filter(|v| v.model_ref.components().map(|(_, value)| Some(value)) == wanted)
+        .flat_map(|v| v.placements)
+        .filter(|p| p.state != PlacementState::Failed)
+        .map(|p| p.node_id)
+        .collect())
+}

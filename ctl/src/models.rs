@@ -1,0 +1,215 @@
+//! `models …`.
+
+use crate::{
+    api::Api,
+    cli::{DeleteArgs, Format, ModelName, ModelsCommand},
+    error::Failure,
+    output::{self, names, note},
+    watch,
+};
+use mooncake_proto::{
+    api::{
+        DeleteModel, DeletionList, ModelDeleted, ModelList, ModelView, NodeStatus, ProblemCode, VerifyModel,
+    },
+    ids::{JobId, ModelRef},
+};
+use std::{
+    io::IsTerminal,
+    time::{Duration, Instant},
+};
+
+const DELETE: [&str; 4] = ["api", "v1", "models", "delete"];
+const DELETIONS: [&str; 4] = ["api", "v1", "models", "deletions"];
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const MIN_PREFIX_DIGITS: usize = 4;
+
+pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> Result<(), Failure> {
+    match command {
+        None | Some(ModelsCommand::List) => {
+            output::print(format, &list(api, None).await?, output::model_list)
+        }
+        Some(ModelsCommand::Get(name)) => output::print(format, &resolve(api, name).await?, output::model),
+        Some(ModelsCommand::Verify { name, on, job }) => {
+            let id = job.job_id.clone().unwrap_or_else(JobId::generate);
+            let request = VerifyModel {
+                model: resolve(api, name).await?.model_ref,
+                nodes: on.clone(),
+                job_id: Some(id.to_string()),
+            };
+            let response = api.post(&["api", "v1", "models", "verify"], Some(&request)).await;
+            watch::created(api, &id, response, job.watch, format).await?;
+        }
+        Some(ModelsCommand::Delete(args)) => delete(api, args, format).await?,
+        Some(ModelsCommand::Deletions) => {
+            output::print(format, &api.get(&DELETIONS, &[]).await?, output::deletions)
+        }
+    }
+    Ok(())
+}
+
+/// Every version of `model_id`, or of all models.
+pub async fn list(api: &Api, model_id: Option<&str>) -> Result<ModelList, Failure> {
+    let mut all = ModelList {
+        models: Vec::new(),
+        next_page_token: None,
+    };
+    loop {
+        let mut query = vec![("limit", crate::api::PAGE.to_string())];
+        query.extend(model_id.map(|id| ("model_id", id.to_owned())));
+        query.extend(all.next_page_token.take().map(|t| ("page_token", t)));
+        let page: ModelList = api.get(&["api", "v1", "models"], &query).await?;
+        all.models.extend(page.models);
+        all.next_page_token = page.next_page_token;
+        if all.next_page_token.is_none() {
+            return Ok(all);
+        }
+    }
+}
+
+async fn resolve(api: &Api, name: &ModelName) -> Result<ModelView, Failure> {
+    let text = &name.model;
+    // Ids and revisions can both contain `@`.
+    let splits = text
+        .rmatch_indices('@')
+        .map(|(at, _)| (&text[..at], Some(&text[at + 1..])));
+    for (id, revision) in splits.chain([(text.as_str(), None)]) {
+        let mut versions = list(api, Some(id)).await?.models;
+        // Job output shows PROVIDER/ID, and a source is hf://ID.
+        if versions.is_empty()
+            && let Some((provider, id)) = id.split_once("://").or(id.split_once('/'))
+        {
+            versions = list(api, Some(id)).await?.models;
+            versions.retain(|v| v.model_ref.provider == provider);
+        }
+        if !versions.is_empty() {
+            return choose(versions, name, revision);
+        }
+    }
+    Err(Failure::Usage(format!(
+        "there is no model {text:?}. See `mooncakectl models`"
+    )))
+}
+
+fn choose(
+    mut versions: Vec<ModelView>,
+    name: &ModelName,
+    revision: Option<&str>,
+) -> Result<ModelView, Failure> {
+    let known = names(versions.iter().map(|v| &v.model_ref));
+    let fits = |wanted: &Option<String>, value: &String| wanted.as_ref().is_none_or(|w| w == value);
+    versions
+        .retain(|v| fits(&name.format, &v.model_ref.format) && fits(&name.provider, &v.model_ref.provider));
+    if let Some(revision) = revision {
+        let is_prefix = revision.len() >= MIN_PREFIX_DIGITS
+            && revision.bytes().all(|b| b.is_ascii_hexdigit())
+            && versions.iter().all(|v| v.model_ref.revision != revision);
+        versions.retain(|v| {
+            v.model_ref
+                .revision
+                .strip_prefix(revision)
+                .is_some_and(|rest| is_prefix || rest.is_empty())
+        });
+    }
+    let text = &name.model;
+    match versions.len() {
+        1 => Ok(versions.remove(0)),
+        0 => Err(Failure::Usage(format!(
+            "no version matches {text:?}. Known versions: {known}"
+        ))),
+        _ => Err(Failure::Usage(format!(
+            "{text:?} is ambiguous: {}. Give the full revision, --format or --provider",
+            names(versions.iter().map(|v| &v.model_ref))
+        ))),
+    }
+}
+
+async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Failure> {
+    let view = resolve(api, &args.name).await?;
+    let model = &view.model_ref;
+    let mut request = DeleteModel {
+        model: model.clone(),
+        all: args.all,
+        nodes: args.from.clone(),
+        generation: Some(view.generation),
+        dry_run: true,
+    };
+    let plan: ModelDeleted = api.post(&DELETE, Some(&request)).await?;
+    if args.dry_run {
+        output::print(format, &plan, output::deleted);
+        return Ok(());
+    }
+    if !args.yes {
+        confirm(&plan)?;
+    } else if !args.name.model.ends_with(&format!("@{}", model.revision)) {
+        // Otherwise a script that runs twice could delete a second version.
+        return Err(Failure::usage(format!(
+            "--yes requires the full revision: {}@{}",
+            model.model_id, model.revision
+        )));
+    }
+    request.dry_run = false;
+    let deleted = match api.post(&DELETE, Some(&request)).await {
+        // It existed for the dry run, so an attempt whose response was lost has deleted it.
+        Err(e) if e.is(ProblemCode::ModelNotFound) => ModelDeleted {
+            dry_run: false,
+            ..plan
+        },
+        other => other?,
+    };
+    if let Err(e) = report_pending(api, model, args.wait_timeout).await {
+        note(format!(
+            "the deletion is committed, but its progress is unknown: {e}"
+        ));
+    }
+    output::print(format, &deleted, output::deleted);
+    Ok(())
+}
+
+fn confirm(plan: &ModelDeleted) -> Result<(), Failure> {
+    if !std::io::stdin().is_terminal() {
+        return Err(Failure::usage(
+            "cannot ask for confirmation without a terminal. Pass --yes, or --dry-run to preview",
+        ));
+    }
+    eprint!("{}\nDelete? [y/N] ", output::deleted(plan));
+    let reply = std::io::stdin()
+        .lines()
+        .next()
+        .and_then(Result::ok)
+        .unwrap_or_default();
+    match reply.trim().to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Failure::usage("nothing was deleted")),
+    }
+}
+
+/// Waits for the nodes that can remove their copies now, then names those that have not.
+async fn report_pending(api: &Api, model: &ModelRef, timeout: Duration) -> Result<(), Failure> {
+    let start = Instant::now();
+    loop {
+        let mut pending: DeletionList = api.get(&DELETIONS, &[]).await?;
+        pending.deletions.retain(|d| d.model_ref == *model);
+        if pending.deletions.is_empty() {
+            return Ok(());
+        }
+        let active = pending
+            .deletions
+            .iter()
+            .any(|d| d.node_status == NodeStatus::Up && d.last_error.is_none());
+        if !active || start.elapsed() >= timeout {
+            let nodes = pending.deletions.into_iter().map(|d| {
+                format!(
+                    "{} ({})",
+                    d.node_id,
+                    d.last_error.unwrap_or_else(|| output::name(d.node_status))
+                )
+            });
+            note(format!(
+                "still pending on {}. See `mooncakectl models deletions`",
+                names(nodes)
+            ));
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

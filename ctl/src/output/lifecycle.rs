@@ -1,0 +1,101 @@
+//! Output of dry runs, deletions, drains and single models.
+
+use super::{bytes, cell, line, name, names, placement_cell, render, shown, table, warning_lines};
+use mooncake_proto::api::{DeletionList, DrainStatus, JobPreview, ModelDeleted, ModelView};
+
+/// `distribute --dry-run`.
+pub fn preview(preview: &JobPreview) -> String {
+    let mut files = table(&["FILE", "SIZE"]);
+    for (path, size) in &preview.files {
+        files.add_row(vec![cell(path), cell(bytes(*size))]);
+    }
+    [
+        render(files) + "\n",
+        line("model", &preview.model_ref),
+        line(
+            "files",
+            format!("{} ({})", preview.files.len(), bytes(preview.total_size_bytes)),
+        ),
+        line("seed", &preview.seed_node_id),
+        line("targets", names(&preview.target_nodes)),
+        warning_lines(&preview.warnings),
+        "\ndry run: no job was created".into(),
+    ]
+    .concat()
+}
+
+/// `models get`.
+pub fn model(model: &ModelView) -> String {
+    let mut copies = table(&["NODE", "STATE", "PATH", "ERROR"]);
+    for p in &model.placements {
+        copies.add_row(vec![
+            cell(&p.node_id),
+            placement_cell(p.state),
+            cell(shown(p.local_path.as_deref())),
+            cell(shown(p.last_error.as_deref())),
+        ]);
+    }
+    [
+        line("model", &model.model_ref),
+        line(
+            "files",
+            format!("{} ({})", model.files, bytes(model.total_size_bytes)),
+        ),
+        line("seal", shown(model.root.as_deref())) + "\n",
+        render(copies),
+    ]
+    .concat()
+}
+
+/// `models delete`.
+pub fn deleted(deleted: &ModelDeleted) -> String {
+    format!(
+        "{} {}, {} per copy, from: {}{}",
+        if deleted.dry_run {
+            "would delete"
+        } else {
+            "deleted"
+        },
+        names([&deleted.model_ref]),
+        bytes(deleted.total_size_bytes),
+        names(&deleted.nodes),
+        if deleted.name_freed {
+            "\nThis leaves no copy and frees the name."
+        } else {
+            ""
+        },
+    )
+}
+
+/// `models deletions`.
+pub fn deletions(list: &DeletionList) -> String {
+    if list.deletions.is_empty() {
+        return "no pending deletions".into();
+    }
+    let mut t = table(&["NODE", "STATUS", "MODEL", "ERROR"]);
+    for d in &list.deletions {
+        t.add_row(vec![
+            cell(&d.node_id),
+            cell(name(d.node_status)),
+            cell(&d.model_ref),
+            cell(shown(d.last_error.as_deref())),
+        ]);
+    }
+    render(t)
+}
+
+/// `nodes drain` and `nodes undrain`.
+pub fn drain(status: &DrainStatus) -> String {
+    let node = names([&status.node_id]);
+    if !status.draining {
+        format!("{node} is in service")
+    } else if status.jobs.is_empty() && status.only_copies.is_empty() {
+        format!("{node} is drained and can be stopped")
+    } else {
+        format!(
+            "{node} is draining\nunfinished jobs: {}\nonly copies: {}",
+            names(&status.jobs),
+            names(&status.only_copies)
+        )
+    }
+}

@@ -1,0 +1,87 @@
+//! Tables that fit the terminal.
+
+use comfy_table::{Attribute, Cell, ContentArrangement, presets};
+use mooncake_proto::text::escape;
+use std::fmt::Display;
+
+const GAP: u16 = 2;
+
+/// A cell with escaped content.
+pub fn cell(content: impl Display) -> Cell {
+    Cell::new(escape(&content.to_string()))
+}
+
+pub struct Table {
+    header: &'static [&'static str],
+    rows: Vec<Vec<Cell>>,
+}
+
+pub fn table(header: &'static [&'static str]) -> Table {
+    Table {
+        header,
+        rows: Vec::new(),
+    }
+}
+
+/// Piped output always has one line per row.
+pub fn render(table: Table) -> String {
+    let terminal = comfy_table::Table::new().width().filter(|width| *width > 0);
+    table.fit(terminal.map_or(usize::MAX, usize::from))
+}
+
+impl Table {
+    pub fn add_row(&mut self, row: Vec<Cell>) {
+        self.rows.push(row);
+    }
+
+    /// Moves the widest columns to lines below their rows until the rest fits. Values are never cut or wrapped, so
+    /// that paths and ids can be copied.
+    fn fit(&self, width: usize) -> String {
+        let mut columns: Vec<usize> = (0..self.header.len()).collect();
+        let widths = self.layout(&columns).column_max_content_widths();
+        let gap = usize::from(GAP);
+        while columns
+            .iter()
+            .map(|&c| usize::from(widths[c]) + gap)
+            .sum::<usize>()
+            - gap
+            > width
+            && let Some(widest) = (1..columns.len()).max_by_key(|&at| widths[columns[at]])
+        {
+            columns.remove(widest);
+        }
+        let rows = std::iter::once(&[][..]).chain(self.rows.iter().map(Vec::as_slice));
+        let mut text = String::new();
+        for (line, row) in self.layout(&columns).lines().zip(rows) {
+            text += &format!("{}\n", line.trim_end());
+            for (column, cell) in row.iter().enumerate() {
+                if !columns.contains(&column) && cell.content() != "-" {
+                    text += &format!("  {}: {}\n", self.header[column].to_lowercase(), cell.content());
+                }
+            }
+        }
+        text
+    }
+
+    fn layout(&self, columns: &[usize]) -> comfy_table::Table {
+        let mut table = comfy_table::Table::new();
+        table.load_style(presets::NOTHING);
+        table.set_content_arrangement(ContentArrangement::Disabled);
+        table.style_text_only();
+        if super::no_color() {
+            table.force_no_tty();
+        }
+        table.set_header(
+            columns
+                .iter()
+                .map(|&c| Cell::new(self.header[c]).add_attribute(Attribute::Bold)),
+        );
+        for row in &self.rows {
+            table.add_row(columns.iter().map(|&c| row[c].clone()));
+        }
+        for column in table.column_iter_mut() {
+            column.set_padding((0, GAP));
+        }
+        table
+    }
+}

@@ -1,0 +1,146 @@
+//! `models`, `nodes` and `jobs retry`.
+
+use crate::*;
+
+#[tokio::test]
+async fn a_name_resolves_to_exactly_one_version() {
+    let fake = Fake::start(|r| {
+        let versions = [
+            ("abcd12", "bin"),
+            ("abcd34", "bin"),
+            ("v10", "bin"),
+            ("v10", "gguf"),
+            ("a@b", "bin"),
+        ];
+        let views = versions.map(|(revision, format)| {
+            model_view(ModelRef {
+                revision: revision.into(),
+                format: format.into(),
+                ..model()
+            })
+        });
+        model_page(r, views.into())
+    })
+    .await;
+    for (name, found) in [
+        ("org/m@abcd3", "@abcd34"),
+        ("local/org/m@v10 --format gguf", "@v10 (gguf)"),
+        ("org/m@a@b -o json", "\"a@b\""),
+    ] {
+        prints(&run(&fake, &format!("models get {name}")).await, found);
+    }
+    for (name, says) in [
+        ("org/m@abcd", "ambiguous"),
+        ("org/m@v10", "--format"),
+        ("org/m@v1", "Known versions"),
+        ("org/m@", "Known versions"),
+        ("hf/org/m@v10", "no model"),
+    ] {
+        exits(&run(&fake, &format!("models get {name}")).await, 2, &[says]);
+    }
+}
+
+#[tokio::test]
+async fn verify_and_retry_keep_their_job_id_across_failover() {
+    let lost = Fake::start(|r| match r.method.as_str() {
+        "POST" => problem(ProblemCode::OutcomeUnknown, "the leader died"),
+        _ => friendly(r),
+    })
+    .await;
+    let good = Fake::start(friendly).await;
+    for (line, path) in [
+        ("models verify org/m@r1 --on n:1 -w", "/models/verify"),
+        ("jobs retry old -w", "/jobs/old/retry"),
+    ] {
+        prints(
+            &ctl(&[&lost.url, &good.url], &line.split(' ').collect::<Vec<_>>()).await,
+            "completed",
+        );
+        assert!(good.posted(path)[0]["job_id"].is_string());
+        assert_eq!(lost.posted(path), good.posted(path));
+    }
+    assert_eq!(good.posted("/verify")[0]["nodes"], json!(["n:1"]));
+}
+
+/// A master on which the real deletion finds the model gone, as after a lost response.
+pub fn deleting(r: &Request) -> axum::response::Response {
+    match r.path.as_str() {
+        "/api/v1/models/delete" if r.body["dry_run"] == true => {
+            ok(json!({"model_ref": model(), "generation": 1,
+            "total_size_bytes": 5, "nodes": ["n:1", "n:2"], "name_freed": true, "dry_run": true}))
+        }
+        "/api/v1/models/delete" => problem(ProblemCode::ModelNotFound, "gone"),
+        "/api/v1/models/deletions" => {
+            ok(json!({"deletions": [{"model_ref": model(), "node_id": "n:2", "node_status": "down"}]}))
+        }
+        _ => friendly(r),
+    }
+}
+
+#[tokio::test]
+async fn delete_needs_consent_and_names_pending_nodes() {
+    let fake = Fake::start(deleting).await;
+    for (args, says) in [
+        ("org/m@r1 --all", "--yes"),
+        ("org/m@r1 --yes", "--all|--from"),
+        ("org/m --all --yes", "full revision"),
+    ] {
+        exits(&run(&fake, &format!("models delete {args}")).await, 2, &[says]);
+    }
+    prints(
+        &run(&fake, "models delete org/m@r1 --all --dry-run --yes").await,
+        "would delete",
+    );
+    assert!(fake.posted("/delete").iter().all(|body| body["dry_run"] == true));
+    exits(
+        &run(&fake, "models delete org/m@r1 --from n:1,n:2 --yes").await,
+        0,
+        &["pending on n:2 (down)"],
+    );
+    let expected =
+        json!({"model": model(), "all": false, "nodes": ["n:1", "n:2"], "generation": 1, "dry_run": false});
+    assert_eq!(fake.posted("/delete").pop(), Some(expected));
+    prints(&run(&fake, "models deletions").await, "n:2   down");
+}
+
+fn draining(jobs: &[&str], only_copies: &[ModelRef]) -> axum::response::Response {
+    ok(json!({"node_id": "n:1", "draining": true, "jobs": jobs, "only_copies": only_copies}))
+}
+
+#[tokio::test]
+async fn drain_waits_until_it_is_done_or_cannot_proceed() {
+    let fake = Fake::start(|r| match r.number {
+        1 => draining(&[], &[]),
+        2 => draining(&[], &[model()]),
+        _ if r.method == "GET" => ok(snapshot("j", JobStatus::Failed, 0, 1)),
+        n => draining(&[&format!("j{n}")], &[model()]),
+    })
+    .await;
+    prints(&run(&fake, "nodes drain n:1 --wait").await, "can be stopped");
+    exits(
+        &run(&fake, "nodes drain n:1 --wait").await,
+        1,
+        &["cannot replicate"],
+    );
+    exits(&run(&fake, "nodes drain n:1 --wait").await, 1, &["disk full"]);
+    exits(
+        &run(&fake, "nodes drain n:1 --wait --wait-timeout 1ms").await,
+        1,
+        &["still draining"],
+    );
+    exits(&run(&fake, "nodes undrain n:1").await, 0, &[]);
+    assert_eq!(fake.posted("/nodes/n:1/undrain").len(), 1);
+}
+
+#[tokio::test]
+async fn remove_tells_a_lost_response_from_an_unknown_node() {
+    let fake = Fake::start(|r| match r.method.as_str() {
+        "DELETE" if r.query.is_empty() => problem(ProblemCode::NodeInUse, "only copy"),
+        "DELETE" => problem(ProblemCode::NodeNotFound, "unknown"),
+        _ => friendly(r),
+    })
+    .await;
+    exits(&run(&fake, "nodes remove n3:25001").await, 2, &["only copy"]);
+    prints(&run(&fake, "nodes remove n3:25001 --force").await, "removed");
+    exits(&run(&fake, "nodes remove typo:1 --force").await, 2, &["unknown"]);
+}

@@ -1,0 +1,95 @@
+//! What reaches the terminal.
+
+use crate::*;
+
+/// Runs a bash script in which `$CTL` is the program.
+async fn bash(fake: &Fake, script: &str) -> Output {
+    let env = [
+        ("CTL", env!("CARGO_BIN_EXE_mooncakectl")),
+        ("MOONCAKE_ENDPOINTS", &fake.url),
+        ("NO_COLOR", "1"),
+        ("SHELL", "/bin/sh"),
+    ];
+    tokio::process::Command::new("bash")
+        .args(["-c", script])
+        .envs(env)
+        .output()
+        .await
+        .unwrap()
+}
+
+/// Runs on a pseudo-terminal of 60 columns, on which one line is typed.
+async fn on_terminal(fake: &Fake, args: &str, typed: &str) -> Output {
+    bash(
+        fake,
+        &format!(r#"echo {typed} | script -qec 'stty cols 60 rows 24; "$CTL" {args}' /dev/null"#),
+    )
+    .await
+}
+
+#[tokio::test]
+async fn tables_fit_without_cutting_values() {
+    let fake = Fake::start(friendly).await;
+    for (args, value) in [
+        ("jobs get j", "/models/local/org--m/r1/bin"),
+        ("nodes list", "2026-01-01T00:00:00Z"),
+    ] {
+        let output = on_terminal(&fake, args, "-n").await;
+        prints(&output, value);
+        assert!(
+            stdout(&output).lines().all(|line| line.len() <= 60),
+            "{}",
+            stdout(&output)
+        );
+    }
+    // The fencing token is 7.
+    prints(&run(&fake, "jobs get j").await, "yes       0         tcp");
+}
+
+#[tokio::test]
+async fn delete_asks_for_confirmation() {
+    for (typed, code) in [("", 2), ("y", 0)] {
+        let fake = Fake::start(lifecycle::deleting).await;
+        let output = on_terminal(&fake, "models delete org/m --all", typed).await;
+        exits(&output, code, &[]);
+        assert_eq!(
+            fake.posted("/delete").iter().any(|body| body["dry_run"] == false),
+            code == 0
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_error_is_escaped_and_printed_once() {
+    const TEXT: &str = "bad\nforged\x1b[2J\u{9b}";
+    let fake = Fake::start(|r| {
+        if r.path.ends_with("/nodes") {
+            let fault = Fault {
+                pointer: "/x".into(),
+                code: "c".into(),
+                detail: TEXT.into(),
+            };
+            return refuse(&Problem::new(ProblemCode::InvalidRequest, TEXT).with_errors(vec![fault]));
+        }
+        let mut job = snapshot("j", JobStatus::Failed, 0, 1);
+        job.last_error = Some(format!("n1: {TEXT}"));
+        job.placements[0].last_error = Some(TEXT.into());
+        job.placements[0].local_path = Some("\x1b".into());
+        job.warnings[0].detail = "\x1b".into();
+        ok(job)
+    })
+    .await;
+    for (line, code) in [("jobs get j", 0), ("jobs watch j", 1), ("nodes", 2)] {
+        let output = run(&fake, line).await;
+        exits(&output, code, &[]);
+        let all = stdout(&output) + &stderr(&output);
+        assert_eq!(all.matches(r"bad\nforged\u{1b}[2J\u{9b}").count(), 1, "{all}");
+    }
+}
+
+#[tokio::test]
+async fn bash_completes_subcommands() {
+    let script = r#"source <("$CTL" completion bash); COMP_WORDS=(mooncakectl models ver); COMP_CWORD=2
+        _mooncakectl mooncakectl ver models; echo "<${COMPREPLY[*]}>""#;
+    prints(&bash(&Fake::start(friendly).await, script).await, "<verify>");
+}
