@@ -8,6 +8,11 @@
 //! Not guaranteed: anything about what a web server hands out below an allowed prefix. Redirects have rules
 //! of their own, see [`super::http`].
 
+use super::{
+    backend::{self, SourceError},
+    bucket::Object,
+    hub::{self, HubPath},
+};
 use crate::task::TaskFailure;
 use std::{
     fmt,
@@ -28,6 +33,11 @@ pub struct AllowList {
 enum Entry {
     Folder(PathBuf),
     Prefix(Url),
+    /// A hub or object store: the leading components of `org/name` or `bucket/key`.
+    Store {
+        scheme: String,
+        prefix: Vec<String>,
+    },
 }
 
 /// Where a file's bytes come from.
@@ -35,13 +45,14 @@ enum Entry {
 pub enum Location {
     /// An absolute path, as given (not yet resolved).
     Path(PathBuf),
-    /// `http` or `https`.
+    /// `http`, `https`, `hf`, `s3`, `gs` or `az`.
     Url(Url),
 }
 
 impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Path(path) if path.to_string_lossy().contains(char::is_control) => write!(f, "{path:?}"),
             Self::Path(path) => write!(f, "{}", path.display()),
             Self::Url(url) => f.write_str(&redact(url)),
         }
@@ -65,13 +76,13 @@ pub fn redact(url: &Url) -> String {
 }
 
 impl Location {
-    /// Reads `file://…`, an absolute path or `http(s)://…`. The error never repeats the text: it may be signed.
+    /// Reads `file://…`, an absolute path or a remote URL. The error never repeats the text: it may be signed.
     pub fn parse(text: &str) -> Result<Self, TaskFailure> {
         let invalid = |why: String| {
-            let forms = "use file:///absolute/path, /absolute/path, http://… or https://…";
+            let forms = "use file:///absolute/path, /absolute/path, http(s)://…, hf://ORG/NAME, s3://…, gs://… or az://…";
             TaskFailure::permanent(
                 "source_invalid",
-                format!("the download_url cannot be used: {why}; {forms}"),
+                format!("the source cannot be used: {why}; {forms}"),
             )
         };
         if text.is_empty() {
@@ -88,6 +99,11 @@ impl Location {
         }
         match url.scheme() {
             "http" | "https" => Ok(Self::Url(url)),
+            "hf" | "s3" | "gs" | "az" => {
+                let location = Self::Url(url);
+                backend::open(&location)?;
+                Ok(location)
+            }
             "file" => match url.to_file_path() {
                 Ok(path) => Ok(Self::Path(path)),
                 Err(()) => Err(invalid("a file:// URL names no host".into())),
@@ -98,7 +114,7 @@ impl Location {
 }
 
 impl AllowList {
-    /// Reads the flag's values: a folder (or `file://` URL of one) or an `http(s)://` prefix. A folder need
+    /// Reads the flag's values: a folder (or `file://` URL of one) or a URL prefix. A folder need
     /// not exist yet.
     pub fn parse<S: AsRef<str>>(prefixes: &[S]) -> Result<Self, String> {
         let entries = prefixes
@@ -115,9 +131,13 @@ impl AllowList {
 
     /// Whether `url` may be read.
     pub fn allows_url(&self, url: &Url) -> bool {
-        self.entries
-            .iter()
-            .any(|e| matches!(e, Entry::Prefix(prefix) if url_below(prefix, url)))
+        self.entries.iter().any(|e| match e {
+            Entry::Folder(_) => false,
+            Entry::Prefix(prefix) => url_below(prefix, url),
+            Entry::Store { scheme, prefix } => {
+                scheme == url.scheme() && components(url).is_ok_and(|all| all.starts_with(prefix))
+            }
+        })
     }
 
     /// Whether `resolved`, which is `written` with every symbolic link resolved, may be read. Looks at the
@@ -128,7 +148,7 @@ impl AllowList {
         let folders = || {
             self.entries.iter().filter_map(|e| match e {
                 Entry::Folder(folder) => Some(folder),
-                Entry::Prefix(_) => None,
+                Entry::Prefix(_) | Entry::Store { .. } => None,
             })
         };
         let leads_there = |folder: &PathBuf| {
@@ -195,12 +215,29 @@ impl Entry {
         }
         match url.scheme() {
             "http" | "https" => Ok(Self::Prefix(url)),
+            scheme @ ("hf" | "s3" | "gs" | "az") => {
+                let rest = url[url::Position::BeforeHost..].to_ascii_lowercase();
+                let mut prefix: Vec<_> = rest.split_terminator('/').map(str::to_owned).collect();
+                if text.contains('*') {
+                    return Err(wrong(
+                        "wildcards are not supported; a prefix covers everything below it",
+                    ));
+                } else if scheme != "hf" && !prefix.is_empty() {
+                    prefix = components(&url).map_err(|e| wrong(&e.to_string()))?;
+                } else if prefix.len() > 2 || !prefix.iter().all(|name| hub::is_name(name)) {
+                    return Err(wrong("use hf://, hf://ORG/ or hf://ORG/NAME"));
+                }
+                Ok(Self::Store {
+                    scheme: scheme.into(),
+                    prefix,
+                })
+            }
             "file" => url
                 .to_file_path()
                 .map(Self::Folder)
                 .map_err(|()| wrong("a file:// URL names no host")),
             other => Err(wrong(&format!(
-                "'{other}:' is not supported; use a folder, http:// or https://"
+                "'{other}:' is not supported; use a folder, http(s)://, hf://, s3://, gs:// or az://"
             ))),
         }
     }
@@ -211,8 +248,42 @@ impl fmt::Display for Entry {
         match self {
             Self::Folder(folder) => write!(f, "{}", folder.display()),
             Self::Prefix(url) => f.write_str(url.as_str()),
+            Self::Store { scheme, prefix } => write!(f, "{scheme}://{}", prefix.join("/")),
         }
     }
+}
+
+/// What an [`Entry::Store`] is compared with. Hub names are case-insensitive.
+fn components(url: &Url) -> Result<Vec<String>, SourceError> {
+    if url.scheme() == "hf" {
+        let HubPath { org, name, .. } = HubPath::parse(url)?;
+        return Ok(vec![org.to_ascii_lowercase(), name.to_ascii_lowercase()]);
+    }
+    let key = Object::parse(url)?.key;
+    Ok(url
+        .host_str()
+        .into_iter()
+        .chain(key.as_ref().split_terminator('/'))
+        .map(str::to_owned)
+        .collect())
+}
+
+/// Undoes percent-encoding.
+pub(super) fn decode(text: &str) -> Result<String, SourceError> {
+    let decoded = percent_encoding::percent_decode_str(text).decode_utf8();
+    decoded
+        .map(Into::into)
+        .map_err(|_| SourceError::Invalid("the path is not UTF-8. Write a literal % as %25"))
+}
+
+/// Appends path segments, percent-encoding each.
+pub(super) fn append<'a>(base: &Url, segments: impl IntoIterator<Item = &'a str>) -> Url {
+    let mut url = base.clone();
+    url.path_segments_mut()
+        .expect("a URL with a host")
+        .pop_if_empty()
+        .extend(segments);
+    url
 }
 
 /// Whether `url` is `prefix` or below it; with credentials in it, it is not: an entry has none. Dot segments (encoded ones too) were resolved by the URL parser.
@@ -309,6 +380,46 @@ mod tests {
         );
         assert!(!list.allows_as_written(&root.join("alias/../models-private/b")));
         assert!(!AllowList::default().allows_resolved(&inside.join("a"), &inside.join("a")));
+    }
+
+    #[test]
+    fn hubs_and_buckets_are_compared_by_component() {
+        let list = AllowList::parse(&[
+            "hf://Org/",
+            "hf://other/m",
+            "s3://b/my models/",
+            "gs://",
+            "az://c",
+        ])
+        .unwrap();
+        for good in [
+            "hf://org/x",
+            "hf://other/m@v1/f",
+            "s3://b/my%20models/f",
+            "gs://any/f",
+            "az://c/f",
+        ] {
+            assert!(list.allows_url(&url(good)), "{good}");
+        }
+        for bad in [
+            "hf://org2/x",
+            "hf://other/m2",
+            "s3://b",
+            "s3://b/my models2",
+            "s3://b/my models/..%2Ff",
+            "s3://c/f",
+        ] {
+            assert!(!list.allows_url(&url(bad)), "{bad}");
+        }
+        for bad in [
+            "hf://o/m@main",
+            "hf://o/m/f",
+            "s3://b/*",
+            "s3://host:9000/b",
+            "s3:///b",
+        ] {
+            assert!(AllowList::parse(&[bad]).is_err(), "{bad}");
+        }
     }
 
     #[test]

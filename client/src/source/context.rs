@@ -2,6 +2,7 @@
 
 use super::{
     AllowList, Location, SourceConfig,
+    connections::Connections,
     http::Fetcher,
     limits::{self, Stuck},
     provenance::Records,
@@ -38,6 +39,38 @@ pub(super) struct SourceFile {
 }
 
 impl SourceFile {
+    /// Stands for a source in the error messages of a listing.
+    pub(super) fn named(name: &str, location: Location) -> Self {
+        Self {
+            path: name.into(),
+            size_bytes: 0,
+            checksum: Checksum::Opaque(String::new()),
+            location,
+            blocks: 0..0,
+            carried_over: false,
+            writes: TaskTracker::new(),
+        }
+    }
+
+    /// Fails if the manifest pins another version of the source than `found`.
+    pub(super) fn check_listed_version(&self, found: &str) -> Result<(), TaskFailure> {
+        let Some(listed) = self.checksum.source_version().filter(|&listed| listed != found) else {
+            return Ok(());
+        };
+        let message = format!(
+            "{} changed after it was listed: its version was {listed:?} and is now {found:?}. Create a new job to \
+             distribute the current content",
+            self.location
+        );
+        Err(TaskFailure::permanent("source_changed", message))
+    }
+
+    /// Whether this is an object whose ETag is compared with the manifest on every read.
+    pub(super) fn is_pinned_object(&self) -> bool {
+        self.checksum.source_version().is_some()
+            && matches!(&self.location, Location::Url(url) if matches!(url.scheme(), "s3" | "gs" | "az"))
+    }
+
     /// The size of the source is not the manifest's.
     pub(super) fn size_mismatch(&self, found: impl Display) -> TaskFailure {
         TaskFailure::permanent(
@@ -100,7 +133,7 @@ pub(super) struct Context {
     pub(super) counters: Arc<TransferCounters>,
     pub(super) config: SourceConfig,
     pub(super) buffers: Arc<limits::Buffers>,
-    pub(super) connections: limits::Connections,
+    pub(super) connections: Arc<Connections>,
     /// Whether the result will be compared with an existing seal.
     pub(super) sealed: bool,
     /// As last saved. A leaf lock.
@@ -131,7 +164,7 @@ impl Context {
             counters,
             config,
             buffers,
-            connections: limits::Connections::default(),
+            connections: Arc::default(),
             sealed: false,
             provenance: Mutex::default(),
             provenance_writer: Mutex::default(),
@@ -147,9 +180,14 @@ impl Context {
         self.sealed || file.checksum.is_digest()
     }
 
+    /// Whether only a provenance record can tell which version the downloaded blocks belong to.
+    pub(super) fn needs_provenance(&self, file: &SourceFile) -> bool {
+        !self.can_verify(file) && !file.is_pinned_object()
+    }
+
     /// Whether blocks are missing, or only the source can confirm that the held ones are current.
     pub(super) fn needs_source(&self, file: &SourceFile) -> bool {
-        !self.can_verify(file) || file.blocks.clone().any(|b| !self.artifact.has(b))
+        self.needs_provenance(file) || file.blocks.clone().any(|b| !self.artifact.has(b))
     }
 
     pub(super) fn fetcher(&self) -> Result<&Fetcher, TaskFailure> {
@@ -299,7 +337,7 @@ impl Writing {
     }
 }
 
-fn finished<T>(result: Result<Result<T, TaskFailure>, JoinError>) -> Result<T, TaskFailure> {
+pub(super) fn finished<T>(result: Result<Result<T, TaskFailure>, JoinError>) -> Result<T, TaskFailure> {
     match result {
         Ok(result) => result,
         Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),

@@ -37,18 +37,29 @@ pub const DISK_STEPS: usize = 8;
 /// Most blocks being hashed and written at once, in the whole process.
 pub const WRITES: usize = 8;
 /// HTTP requests that each acquisition may have under way whatever the others do: a slow source takes none from them.
-const OWN_CONNECTIONS: usize = 1;
-/// Most HTTP requests beyond these, in the whole process: who is alone fills a link with them.
-const SHARED_CONNECTIONS: usize = 5;
-/// Most HTTP requests under way at once, in the whole process.
+pub(super) const OWN_CONNECTIONS: usize = 1;
+/// Further HTTP requests that use the shared buffers, in the whole process.
+pub(super) const SHARED_CONNECTIONS: usize = 5;
+/// Most HTTP requests that use the shared buffers, in the whole process.
 pub const CONNECTIONS: usize = MAX_ACQUISITIONS * OWN_CONNECTIONS + SHARED_CONNECTIONS;
 const _: () = assert!(
     CONNECTIONS < MAX_BUFFERS,
     "there is room even if every connection stalls with a block half filled"
 );
-/// Most HTTP requests under way at once for one file: enough to fill a link that one TCP stream does not.
+/// Default for [`set_max_connections`](super::set_max_connections).
+pub const DEFAULT_MAX_CONNECTIONS: usize = 128;
+/// Most pages of one listing; a page usually has 1,000 entries.
+pub(super) const MAX_PAGES: usize = 10_000;
+/// Largest page of a listing.
+pub(super) const MAX_PAGE_BYTES: usize = 32 << 20;
+/// Most local directories being listed concurrently; each takes a thread.
+pub(super) const LOCAL_LISTINGS: usize = 4;
+/// Smallest request into which a file is split.
+pub(super) const MIN_PART_BYTES: u64 = 2 << 20;
+/// The former fixed limit per file.
+#[deprecated(note = "concurrency is adaptive; see `set_max_connections`")]
 pub const CONNECTIONS_PER_FILE: usize = 4;
-/// Most files of one model that are read at once: many small files cost one round trip each.
+/// Files of one model that are read concurrently at first: many small files cost one round trip each.
 pub const FILES_AT_ONCE: usize = 8;
 /// Most files whose SHA-256 is computed at once, in the whole process; each keeps one core busy.
 pub const HASHERS: usize = 4;
@@ -56,7 +67,7 @@ pub const HASHERS: usize = 4;
 pub const HASH_STEP_BYTES: u64 = 16 << 20;
 /// Bytes read at once to be hashed: they fit a core's cache, and the call costs nothing beside their hash.
 pub const HASH_PIECE_BYTES: usize = 64 << 10;
-/// Bytes asked for in one request: few requests per model, yet the file's front stays close to its back, so
+/// Most bytes asked for in one request: few requests per model, yet the file's front stays close to its back, so
 /// that the file hasher keeps up.
 pub const PART_BYTES: u64 = 32 << 20;
 /// Most redirects followed for one request.
@@ -120,8 +131,6 @@ static SHARES: LazyLock<Mutex<HashMap<PathBuf, Weak<Share>>>> = LazyLock::new(Mu
 pub(super) static DISK_TURNS: Semaphore = Semaphore::const_new(DISK_STEPS);
 /// For [`WRITES`].
 pub(super) static WRITE_TURNS: Semaphore = Semaphore::const_new(WRITES);
-static CONNECTION_PERMITS: LazyLock<Arc<Semaphore>> =
-    LazyLock::new(|| Arc::new(Semaphore::new(SHARED_CONNECTIONS)));
 static HASHER_PERMITS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(HASHERS)));
 
 async fn permit(semaphore: &Arc<Semaphore>, n: u32) -> OwnedSemaphorePermit {
@@ -130,31 +139,6 @@ async fn permit(semaphore: &Arc<Semaphore>, n: u32) -> OwnedSemaphorePermit {
         .acquire_many_owned(n)
         .await
         .expect("these semaphores are never closed")
-}
-
-/// The HTTP requests of one acquisition.
-#[derive(Debug)]
-pub(super) struct Connections {
-    own: Arc<Semaphore>,
-}
-
-impl Default for Connections {
-    fn default() -> Self {
-        Self {
-            own: Arc::new(Semaphore::new(OWN_CONNECTIONS)),
-        }
-    }
-}
-
-impl Connections {
-    /// Waits for the right to have one HTTP request under way.
-    pub(super) async fn take(&self) -> OwnedSemaphorePermit {
-        tokio::select! {
-            biased;
-            own = permit(&self.own, 1) => own,
-            shared = permit(&CONNECTION_PERMITS, 1) => shared,
-        }
-    }
 }
 
 /// Waits for the right to hash one step of a file.
@@ -310,8 +294,20 @@ impl Buffers {
             bytes: Block::take(self.block_size),
             share: Some(self.share.clone()),
             until_arrived,
-            _permit: permit,
+            _permit: Some(permit),
+            _connection: None,
         })
+    }
+
+    /// The buffer of a connection that has its own; see `Slot::buffer_permit`.
+    pub(super) fn dedicated(&self, connection: Arc<OwnedSemaphorePermit>) -> Buffer {
+        Buffer {
+            bytes: Block::take(self.block_size),
+            share: None,
+            until_arrived: Vec::new(),
+            _permit: None,
+            _connection: Some(connection),
+        }
     }
 }
 
@@ -322,7 +318,8 @@ pub(super) struct Buffer {
     /// Of the bounds on what one source, or all on this machine, may keep.
     until_arrived: Vec<Permit>,
     share: Option<Arc<Share>>,
-    _permit: Permit,
+    _permit: Option<Permit>,
+    _connection: Option<Arc<OwnedSemaphorePermit>>,
 }
 
 impl Buffer {

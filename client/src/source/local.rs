@@ -8,29 +8,82 @@
 
 use super::{
     AllowList, Location,
+    backend::{self, Lister, SourceError, Tree},
     context::{Context, SourceFile},
-    limits, provenance,
+    limits, listing, provenance,
 };
 use crate::task::TaskFailure;
+use async_trait::async_trait;
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use mooncake_files::{Entry, Filter};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use std::{
     fs::{File, Metadata},
     io,
     os::unix::fs::{FileExt, MetadataExt},
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
+    time::SystemTime,
 };
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 
 /// Blocks of one file between disk and disk at once: one is read while the other is hashed and written.
 const BLOCKS_AT_ONCE: usize = 2;
+
+/// A file or directory on this node.
+pub(super) struct Local(pub(super) PathBuf);
+
+#[async_trait]
+impl backend::Source for Local {
+    async fn list(&self, lister: &Lister<'_>, filter: Filter) -> Result<Tree, SourceError> {
+        static SLOTS: Semaphore = Semaphore::const_new(limits::LOCAL_LISTINGS);
+        let slot = SLOTS.acquire().await.expect("never closed");
+        let (path, allow, subject) = (self.0.clone(), lister.allow.clone(), lister.subject.clone());
+        let cancel = CancellationToken::new();
+        let _stop_walking = cancel.clone().drop_guard();
+        let walk = tokio::task::spawn_blocking(move || {
+            let _slot = slot;
+            resolve(&allow, &subject, &path)?;
+            let allowed = |real: &Path| !cancel.is_cancelled() && allow.allows_resolved(&path, real);
+            mooncake_files::walk(&path, filter, allowed).map_err(|e| SourceError::from(e).into())
+        });
+        let mut tree = super::context::finished(walk.await)?;
+        tree.warnings.extend(tree.hub_cache_warning(lister.given));
+        let entries = tree.files.into_iter().map(|file| Entry {
+            path: file.path,
+            size_bytes: file.size_bytes,
+            checksum: Some(listing::pin(&timestamp(file.modified))),
+            url: url::Url::from_file_path(file.real)
+                .expect("an absolute path")
+                .into(),
+        });
+        Ok(Tree {
+            provider: "local",
+            model_id: tree.name,
+            revision: None,
+            entries: entries.collect(),
+            warnings: tree.warnings,
+        })
+    }
+
+    async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError> {
+        Ok(fetch(context, file).await?)
+    }
+}
+
+/// Nanoseconds since 1970.
+fn timestamp(time: Option<SystemTime>) -> String {
+    let since = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+    since.unwrap_or_default().as_nanos().to_string()
+}
 
 /// Which version of a file was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Version {
     inode: u64,
     size_bytes: u64,
-    modified: (i64, i64),
+    modified: Option<SystemTime>,
     changed: (i64, i64),
 }
 
@@ -39,17 +92,14 @@ impl Version {
         Self {
             inode: meta.ino(),
             size_bytes: meta.size(),
-            modified: (meta.mtime(), meta.mtime_nsec()),
+            modified: meta.modified().ok(),
             changed: (meta.ctime(), meta.ctime_nsec()),
         }
     }
 }
 
-/// Opens a file's source after all checks. Blocking.
-pub(super) fn open(allow: &AllowList, file: &SourceFile) -> Result<(File, Version), TaskFailure> {
-    let Location::Path(path) = &file.location else {
-        unreachable!("only called for paths")
-    };
+/// Resolves symbolic links and checks the result against the allow list. Blocking.
+fn resolve(allow: &AllowList, file: &SourceFile, path: &Path) -> Result<PathBuf, TaskFailure> {
     let resolved = match path.canonicalize() {
         Ok(resolved) => resolved,
         // Whether a path outside exists is nobody's business.
@@ -59,6 +109,15 @@ pub(super) fn open(allow: &AllowList, file: &SourceFile) -> Result<(File, Versio
     if !allow.allows_resolved(path, &resolved) {
         return Err(allow.refusal(&file.path, &file.location));
     }
+    Ok(resolved)
+}
+
+/// Opens a file's source after all checks. Blocking.
+pub(super) fn open(allow: &AllowList, file: &SourceFile) -> Result<(File, Version), TaskFailure> {
+    let Location::Path(path) = &file.location else {
+        unreachable!("only called for paths")
+    };
+    let resolved = resolve(allow, file, path)?;
     let opened = open_resolved(&resolved).map_err(|e| cannot_read(file, &e))?;
     let meta = opened.metadata().map_err(|e| cannot_read(file, &e))?;
     if !meta.is_file() {
@@ -160,7 +219,7 @@ pub(super) async fn look(context: &Arc<Context>, file: &SourceFile) -> Result<()
 }
 
 /// Copies what is missing of one file.
-pub(super) async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
+async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
     if !context.needs_source(file) {
         return Ok(());
     }
@@ -172,7 +231,12 @@ pub(super) async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Res
         Ok((Source::new(source, looked_at.buffers.clone()), version))
     });
     let (source, version) = opened.await?;
-    provenance::bind(context, file, Some(format!("{version:?}"))).await?;
+    let modified = timestamp(version.modified);
+    if !context.sealed {
+        file.check_listed_version(&modified)?;
+    }
+    let validator = format!("{} {modified} {:?}", version.inode, version.changed);
+    provenance::bind(context, file, Some(validator)).await?;
     let mut missing = file.blocks.clone().filter(|&b| !context.artifact.has(b));
     let source = Arc::new(source);
     let mut copies = FuturesUnordered::new();

@@ -16,7 +16,8 @@
 //! - A file whose checksum, size or version turned out wrong is forgotten as a whole, also if another file
 //!   fails first or the task is canceled: none of its blocks is offered again, and it is read from its start.
 //! - Bytes beyond a file's declared size and bodies of error answers are never written.
-//! - Memory in block buffers is bounded for the whole process ([`limits::MAX_BUFFERS`]).
+//! - Memory in block buffers is bounded for the whole process ([`limits::MAX_BUFFERS`], plus one block for each
+//!   additional connection: see [`set_max_connections`]).
 //! - Canceling ends it within one operation of the own disk; verified blocks stay. A source that hangs is not waited
 //!   for, nor is the own disk for ever: then the artifact's handle ends, so that nothing which lands later counts.
 //! - A source on this machine that hangs stops only what needs it: calls to sources, buffers for them, and work on
@@ -31,17 +32,24 @@
 //! - A minimal speed beyond [`SourceConfig::floor_bytes`] per connection.
 
 pub mod allow;
+mod backend;
+mod bucket;
+mod connections;
 mod context;
 mod hash;
 pub mod http;
+mod hub;
 pub mod limits;
+mod listing;
 mod local;
 mod provenance;
 #[cfg(test)]
 mod tests;
 
 pub use allow::{AllowList, Location, redact};
+pub use connections::set_max_connections;
 pub use limits::SourceConfig;
+pub use listing::list;
 
 use crate::{
     store::{Artifact, ArtifactState},
@@ -57,9 +65,9 @@ use std::{collections::BTreeSet, panic::AssertUnwindSafe, sync::Arc};
 use tokio::task::JoinSet;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// Most blocking calls under way at once; of the web's, a look-up of a name for each connection.
+/// Most blocking calls under way at once; of the web's, [`limits::CONNECTIONS`] name look-ups.
 pub const BLOCKING_CALLS: usize =
-    limits::SOURCE_CALLS + limits::DISK_STEPS + limits::WRITES + limits::CONNECTIONS;
+    limits::SOURCE_CALLS + limits::DISK_STEPS + limits::WRITES + limits::CONNECTIONS + limits::LOCAL_LISTINGS;
 
 /// One MODEL_DOWNLOAD.
 pub struct AcquireTask {
@@ -150,7 +158,7 @@ async fn proven(context: &Context, expected: Option<Seal>) -> Result<Option<Seal
     context.on_disk(work).await
 }
 
-/// Reads and hashes all files, [`limits::FILES_AT_ONCE`] at a time, in file order. Gives whether some blocks
+/// Reads and hashes all files, enough at a time to use every connection, in file order. Gives whether some blocks
 /// are from an earlier acquisition.
 async fn run(
     context: &Arc<Context>,
@@ -161,7 +169,7 @@ async fn run(
     let carried_over = files.iter().any(|f| f.carried_over);
     let mut files = files.into_iter();
     loop {
-        while running.len() < limits::FILES_AT_ONCE
+        while running.len() < limits::FILES_AT_ONCE.max(context.connections.limit() * 4 / 3)
             && let Some(file) = files.next()
         {
             running.spawn(one_file(context.clone(), Arc::new(file)));
@@ -198,6 +206,7 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
             failure.message = format!("'{}': {}", file.path, failure.message);
             failure
         })?;
+        let location = hub::recognize(location, &context.allow, false);
         let blocks = context.artifact.blocks().of_file(index);
         files.push(SourceFile {
             path: file.path.clone(),
@@ -209,8 +218,14 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
             writes: TaskTracker::new(),
         });
     }
-    for file in files.iter().filter(|file| context.needs_source(file)) {
-        allowed(context, &file.path, &file.location)?;
+    provenance::load(context).await?;
+    let mut unusable = Vec::new();
+    for file in &files {
+        let blocks = provenance::unusable(context, file);
+        if context.needs_source(file) || !blocks.is_empty() {
+            allowed(context, &file.path, &file.location)?;
+        }
+        unusable.extend(blocks);
     }
     // One look per distinct source is enough for the list; sizes are compared per file.
     let mut seen = BTreeSet::new();
@@ -222,11 +237,6 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
             local::look(context, file).await?;
         }
     }
-    provenance::load(context).await?;
-    let unusable = files
-        .iter()
-        .flat_map(|file| provenance::unusable(context, file))
-        .collect();
     context.give_up(unusable).await?;
     for file in &mut files {
         file.carried_over = file.blocks.clone().any(|b| context.artifact.has(b));
@@ -278,10 +288,11 @@ async fn one_file(context: Arc<Context>, file: Arc<SourceFile>) -> Result<(), Ta
 async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
     let fetched = CancellationToken::new();
     let fetch = async {
-        match &file.location {
-            Location::Path(_) => local::fetch(context, file).await?,
-            Location::Url(url) => http::fetch(context, file, url).await?,
+        // Blocks may have been lost since the plan found the file complete.
+        if context.needs_source(file) {
+            allowed(context, &file.path, &file.location)?;
         }
+        backend::open(&file.location)?.fetch(context, file).await?;
         fetched.cancel();
         Ok(())
     };

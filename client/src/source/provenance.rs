@@ -71,7 +71,7 @@ pub(super) fn unusable(context: &Context, file: &SourceFile) -> Vec<u32> {
         return Vec::new();
     }
     let record = context.provenance.lock().get(&file.blocks.start).copied();
-    if record.is_some_and(|record| record.identity == identity(&file.location)) {
+    if file.is_pinned_object() || record.is_some_and(|record| record.identity == identity(&file.location)) {
         context.artifact.unproven(file.blocks.clone())
     } else {
         file.blocks.clone().filter(|&b| context.artifact.has(b)).collect()
@@ -85,7 +85,7 @@ pub(super) async fn bind(
     file: &SourceFile,
     validator: Option<String>,
 ) -> Result<(), TaskFailure> {
-    if context.can_verify(file) {
+    if !context.needs_provenance(file) {
         return Ok(());
     }
     let small = SMALL_FILE_BYTES.max(context.artifact.blocks().total_bytes() / MAX_RECORDS);
@@ -128,7 +128,7 @@ fn save(artifact: &Artifact, records: &Records) -> Result<(), TaskFailure> {
 /// Identifies the object behind a location. Signing a URL again does not change it.
 pub(super) fn identity(location: &Location) -> Digest {
     match location {
-        Location::Path(path) => Digest::sha256(path.as_os_str().as_encoded_bytes()),
+        Location::Path(path) => Digest::sha256(path.components().as_path().as_os_str().as_encoded_bytes()),
         Location::Url(url) => Digest::sha256(unsigned(url).as_bytes()),
     }
 }
@@ -146,5 +146,9 @@ fn unsigned(url: &Url) -> String {
             || SIGNING_PARAMETERS.split(' ').any(|p| p == name)
     };
     let kept: Vec<_> = pairs.filter(|pair| !(signed && signs(name(pair)))).collect();
-    format!("{}?{}", &url[..Position::AfterPath], kept.join("&"))
+    format!(
+        "{}?{}",
+        url[..Position::AfterPath].trim_end_matches('/'),
+        kept.join("&")
+    )
 }

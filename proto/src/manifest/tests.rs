@@ -386,7 +386,7 @@ fn faults_do_not_hide_each_other() {
 fn every_fault_at_once() {
     let got = faults_of(&[
         ("/manifest/files/0/path", Some(json!("../../x"))),
-        ("/manifest/files/0/download_url", Some(json!("s3://b/k"))),
+        ("/manifest/files/0/download_url", Some(json!("ftp://b/k"))),
         ("/seed_node_id", Some(json!(":"))),
         ("/manifest/total_size_bytes", Some(json!(1))),
         ("/replica_policy/target_replica_count", Some(json!(9))),

@@ -3,14 +3,32 @@
 use super::{fetcher::Trouble, marks_its_end};
 use crate::{
     rate::Rate,
-    source::context::{Context, SourceFile},
+    source::{
+        connections::Connections,
+        context::{Context, SourceFile},
+    },
     task::TransferCounters,
 };
 use bytes::{Buf, Bytes};
+use http_body_util::{BodyExt, Limited};
 use mooncake_proto::text::chain;
 use reqwest::Response;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
+
+/// Reads a small body, such as a page of a listing, within a size and time limit.
+pub(in crate::source) async fn read_all(
+    response: Response,
+    max_bytes: usize,
+    timeout: Duration,
+) -> Result<Bytes, String> {
+    let body = reqwest::Body::from(response).map_err(reqwest::Error::without_url);
+    match tokio::time::timeout(timeout, Limited::new(body, max_bytes).collect()).await {
+        Ok(Ok(body)) => Ok(body.to_bytes()),
+        Ok(Err(e)) => Err(chain(&*e)),
+        Err(_) => Err(format!("the response took longer than {timeout:?}")),
+    }
+}
 
 pub(super) struct Body {
     answer: Response,
@@ -28,6 +46,7 @@ pub(super) struct Body {
     meanwhile_bytes: u64,
     counters: Arc<TransferCounters>,
     download: Arc<Rate>,
+    connections: Arc<Connections>,
 }
 
 impl Body {
@@ -45,6 +64,7 @@ impl Body {
             meanwhile_bytes: 0,
             counters: context.counters.clone(),
             download: context.config.download.clone(),
+            connections: context.connections.clone(),
         }
     }
 
@@ -100,6 +120,7 @@ impl Body {
                 self.counters.add_fetched(len);
                 // It is here already; the next piece comes later for it.
                 self.download.wait(len).await;
+                self.connections.received(len);
                 self.rest = chunk;
                 return Ok(true);
             }

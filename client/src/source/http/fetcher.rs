@@ -1,18 +1,20 @@
 //! One request to a source, redirects included, and what its failure means.
 
 use super::{
-    head::retry_after,
+    head::{rate_limit_reset, retry_after},
     scope::{Resolver, Scope, ScopeRefused},
 };
 use crate::{
-    source::{AllowList, SourceConfig, context::SourceFile, limits, redact},
+    source::{
+        AllowList, SourceConfig, bucket::Stores, connections, context::SourceFile, hub, limits, redact,
+    },
     task::TaskFailure,
 };
 use mooncake_proto::text::chain;
 use parking_lot::Mutex;
 use reqwest::{
     Client, Response, StatusCode,
-    header::{ACCEPT_ENCODING, HeaderMap, HeaderValue, LOCATION},
+    header::{ACCEPT_ENCODING, AUTHORIZATION, HeaderMap, HeaderValue, LOCATION},
 };
 use std::{
     sync::Arc,
@@ -26,21 +28,33 @@ const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a request did not bring what it should.
 #[derive(Debug)]
-pub(super) enum Trouble {
+pub(in crate::source) enum Trouble {
     /// Trying again does not help.
     Final(TaskFailure),
     /// Trying again may help, after at least what the server asked for.
     Transient {
         why: String,
         retry_after: Option<Duration>,
+        /// The server asks for fewer requests.
+        throttled: bool,
     },
 }
 
 impl Trouble {
-    pub(super) fn transient(why: impl Into<String>) -> Self {
+    /// `None` unless a request that got this status is worth retrying.
+    pub(in crate::source) fn of_status(status: StatusCode, headers: &HeaderMap) -> Option<Self> {
+        matches!(status.as_u16(), 408 | 425 | 429 | 500 | 502..=504 | 506..=599).then(|| Self::Transient {
+            why: format!("it answered {status}"),
+            retry_after: retry_after(headers, SystemTime::now()).or_else(|| rate_limit_reset(headers)),
+            throttled: matches!(status.as_u16(), 429 | 503),
+        })
+    }
+
+    pub(in crate::source) fn transient(why: impl Into<String>) -> Self {
         Self::Transient {
             why: why.into(),
             retry_after: None,
+            throttled: false,
         }
     }
 }
@@ -52,17 +66,34 @@ impl From<TaskFailure> for Trouble {
 }
 
 /// The URL of one file, and where it last led.
-pub(super) struct Target {
+pub(in crate::source) struct Target {
     origin: Url,
+    hub: bool,
+    /// Sent only to the scheme, host and port of `origin`.
+    token: Option<HeaderValue>,
     /// Where the redirects ended, so that a signed URL is asked for once and not for every range. Dropped
     /// when it is refused (it expires). A leaf lock.
     resolved: Mutex<Option<Url>>,
 }
 
 impl Target {
+    pub(in crate::source) fn hub(origin: Url, token: Option<HeaderValue>) -> Self {
+        Self {
+            hub: true,
+            token,
+            ..Self::new(origin)
+        }
+    }
+
+    fn same_origin(&self, url: &Url) -> bool {
+        self.origin.origin() == url.origin()
+    }
+
     pub(super) fn new(origin: Url) -> Self {
         Self {
             origin,
+            hub: false,
+            token: None,
             resolved: Mutex::default(),
         }
     }
@@ -70,15 +101,16 @@ impl Target {
 
 /// Makes the requests of one acquisition.
 ///
-/// It sends no credentials at all: no `Authorization`, no cookies, no referrer, so that there are none that a
-/// redirect could carry to another origin; and a redirect to a URL that holds some is refused. Proxies (`HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY`, `NO_PROXY`)
+/// It sends no cookies and no referrer, and a hub's token only to the hub. A redirect to a URL that holds
+/// credentials is refused. Proxies (`HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY`, `NO_PROXY`)
 /// are honoured; where one is used it resolves names, and its own rules decide where they may lead.
 pub(in crate::source) struct Fetcher {
-    client: Client,
+    pub(in crate::source) client: Client,
+    pub(in crate::source) stores: Stores,
     resolver: Resolver,
     allow: AllowList,
     /// For the head of an answer.
-    head_timeout: Duration,
+    pub(in crate::source) head_timeout: Duration,
     retry_after_max: Duration,
     /// No request before then: a server asked for it. A leaf lock.
     not_before: Mutex<Instant>,
@@ -97,7 +129,7 @@ impl Fetcher {
                 .connect_timeout(config.connect_timeout)
                 .dns_resolver(Arc::new(resolver.clone()))
                 .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-                .pool_max_idle_per_host(limits::CONNECTIONS)
+                .pool_max_idle_per_host(connections::max())
         };
         // A node without CA certificates can still acquire over plain HTTP; whoever wants TLS of it is told that no
         // certificate is trusted.
@@ -113,12 +145,17 @@ impl Fetcher {
             })?;
         Ok(Self {
             client,
+            stores: Stores::default(),
             resolver,
             allow,
             head_timeout: config.connect_timeout + config.no_progress_timeout,
             retry_after_max: config.retry_after_max,
             not_before: Mutex::new(Instant::now()),
         })
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        *self.not_before.lock() > Instant::now()
     }
 
     /// Waits while a server has asked for a pause.
@@ -150,7 +187,7 @@ impl Fetcher {
     }
 
     /// GETs the file. Answers of status 200, 206, 412 and 416 come back; everything else is [`Trouble`].
-    pub(super) async fn get(
+    pub(in crate::source) async fn get(
         &self,
         file: &SourceFile,
         target: &Target,
@@ -183,10 +220,14 @@ impl Fetcher {
     ) -> Result<Response, Trouble> {
         let mut origin_scope = None;
         for _ in 0..=limits::MAX_REDIRECTS {
+            let mut headers = headers.clone();
+            if let Some(token) = target.token.as_ref().filter(|_| target.same_origin(&url)) {
+                headers.insert(AUTHORIZATION, token.clone());
+            }
             let request = self
                 .client
                 .get(url.clone())
-                .headers(headers.clone())
+                .headers(headers)
                 .header(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
             let answer = match tokio::time::timeout(self.head_timeout, request.send()).await {
                 Ok(Ok(answer)) => answer,
@@ -204,7 +245,7 @@ impl Fetcher {
                     if url != target.origin {
                         *target.resolved.lock() = Some(url.clone());
                     }
-                    return judge(file, answer);
+                    return judge(file, target, answer);
                 }
             };
             let next = location
@@ -216,7 +257,7 @@ impl Fetcher {
             next.set_fragment(None);
             tracing::debug!(file = %file.path, from = %redact(&url), to = %redact(&next), "redirected");
             // A URL with credentials is never on the list.
-            if !self.allow.allows_url(&next) {
+            if !(matches!(next.scheme(), "http" | "https") && self.allow.allows_url(&next)) {
                 if origin_scope.is_none() {
                     let host = target.origin.host_str().unwrap_or_default();
                     let port = target.origin.port_or_known_default().unwrap_or_default();
@@ -273,7 +314,7 @@ impl Fetcher {
 const REFUSALS: [&str; 3] = ["source_refused", "source_forbidden", "source_not_found"];
 
 /// The server does not speak HTTP as it should.
-pub(super) fn protocol(file: &SourceFile, what: impl std::fmt::Display) -> TaskFailure {
+pub(in crate::source) fn protocol(file: &SourceFile, what: impl std::fmt::Display) -> TaskFailure {
     let message = format!(
         "{} (the source of '{}') {what}: it cannot be read from this server or through this proxy",
         file.location, file.path
@@ -282,7 +323,7 @@ pub(super) fn protocol(file: &SourceFile, what: impl std::fmt::Display) -> TaskF
 }
 
 /// What a status means.
-fn judge(file: &SourceFile, answer: Response) -> Result<Response, Trouble> {
+fn judge(file: &SourceFile, target: &Target, answer: Response) -> Result<Response, Trouble> {
     let status = answer.status();
     let refused = |code: &str, advice: &str| {
         let message = format!(
@@ -291,6 +332,15 @@ fn judge(file: &SourceFile, answer: Response) -> Result<Response, Trouble> {
         );
         Err(Trouble::Final(TaskFailure::permanent(code, message)))
     };
+    if let Some(trouble) = Trouble::of_status(status, answer.headers()) {
+        return Err(trouble);
+    }
+    if target.hub
+        && target.same_origin(answer.url())
+        && let Some((code, advice)) = hub::explain(&answer, target.token.is_some())
+    {
+        return refused(code, advice);
+    }
     match status.as_u16() {
         200 | 206 | 412 | 416 => Ok(answer),
         401 | 403 => refused(
@@ -301,10 +351,6 @@ fn judge(file: &SourceFile, answer: Response) -> Result<Response, Trouble> {
             "source_not_found",
             "there is nothing at this URL; correct the download_url",
         ),
-        408 | 425 | 429 | 500 | 502..=504 | 506..=599 => Err(Trouble::Transient {
-            why: format!("it answered {status}"),
-            retry_after: retry_after(answer.headers(), SystemTime::now()),
-        }),
         _ if status.is_success() || status.is_redirection() || status == StatusCode::NOT_IMPLEMENTED => {
             Err(protocol(file, format!("answered {status} to a plain GET")).into())
         }
@@ -352,7 +398,6 @@ fn broken(file: &SourceFile, error: reqwest::Error) -> Trouble {
 mod tests {
     use super::*;
     use crate::source::Location;
-    use mooncake_proto::manifest::Checksum;
 
     /// The verdict of the resolver must come through all the layers of the HTTP client.
     #[tokio::test]
@@ -363,15 +408,7 @@ mod tests {
             listener.local_addr().unwrap().port()
         ))
         .unwrap();
-        let file = SourceFile {
-            path: "f".into(),
-            size_bytes: 1,
-            checksum: Checksum::Opaque(String::new()),
-            location: Location::Url(url.clone()),
-            blocks: 0..1,
-            carried_over: false,
-            writes: Default::default(),
-        };
+        let file = SourceFile::named("f", Location::Url(url.clone()));
         let fetcher = Fetcher::new(AllowList::default(), &SourceConfig::default()).unwrap();
         let public = Url::parse("https://1.1.1.1/x").unwrap();
         assert_eq!(

@@ -65,6 +65,23 @@ pub(super) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Durati
     }
 }
 
+/// Time until an exhausted quota resets, from `RateLimit: "name";r=0;t=SECONDS`.
+pub(super) fn rate_limit_reset(headers: &HeaderMap) -> Option<Duration> {
+    let values = headers
+        .get_all("ratelimit")
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    let resets = values.flat_map(|value| value.split(',')).filter_map(|quota| {
+        let parameter = |name: &str| {
+            quota
+                .split(';')
+                .find_map(|p| number(p.trim().strip_prefix(name)?))
+        };
+        parameter("t=").filter(|_| parameter("r=") == Some(0))
+    });
+    resets.max().map(Duration::from_secs)
+}
+
 /// Which version of the source an answer belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Version {

@@ -18,16 +18,17 @@ mod fetcher;
 mod head;
 mod retry;
 mod scope;
+mod web;
 
 use super::{
+    bucket::Object,
+    connections::{self, Slot},
     context::{Context, SourceFile, Writing},
     limits, provenance,
 };
 use crate::task::TaskFailure;
 use body::Body;
-pub(super) use fetcher::Fetcher;
-use fetcher::{Target, Trouble, protocol};
-use futures_util::future::try_join_all;
+use futures_util::{TryStreamExt, stream::FuturesUnordered};
 use head::{ContentRange, Version, content_length};
 use parking_lot::Mutex;
 use reqwest::{
@@ -37,16 +38,27 @@ use reqwest::{
 use retry::Retry;
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 use tokio::sync::watch;
-use url::Url;
+pub(super) use {
+    body::read_all,
+    fetcher::{Fetcher, Target, Trouble, protocol},
+    retry::retrying,
+    web::Web,
+};
 
 /// Most requests for one block, from a server that sends shorter ranges than requested.
 const MAX_REQUESTS_PER_BLOCK: usize = 1024;
+
+/// Where a file's ranges are requested.
+pub(super) enum Endpoint<'a> {
+    Web(&'a Target),
+    Object(&'a Object),
+}
 
 /// Fetches what is missing of one file.
 pub(super) async fn fetch(
     context: &Arc<Context>,
     file: &Arc<SourceFile>,
-    url: &Url,
+    endpoint: Endpoint<'_>,
 ) -> Result<(), TaskFailure> {
     if !context.needs_source(file) {
         return Ok(());
@@ -55,29 +67,31 @@ pub(super) async fn fetch(
         context,
         file,
         fetcher: context.fetcher()?,
-        target: Target::new(url.clone()),
+        endpoint,
         version: Mutex::default(),
         queue: Mutex::default(),
     };
-    if file.carried_over && !context.can_verify(file) {
+    if file.carried_over && context.needs_provenance(file) {
         transfer.revalidate().await?;
     }
     let mut queue = parts(context, file);
     let Some(first) = queue.pop_front() else {
         return Ok(());
     };
-    let helpers = queue.len().min(limits::CONNECTIONS_PER_FILE - 1);
+    let helpers = queue.len().min(connections::max() - 1);
     *transfer.queue.lock() = queue;
     let (known, ranges) = watch::channel(false);
     let lead = transfer.lead(first, known);
-    let help = try_join_all((0..helpers).map(|_| transfer.help(ranges.clone())));
-    tokio::try_join!(lead, help).map(drop)
+    let help: FuturesUnordered<_> = (0..helpers).map(|_| transfer.help(ranges.clone())).collect();
+    tokio::try_join!(lead, help.try_collect::<()>()).map(drop)
 }
 
 /// The runs of missing blocks, cut into requests.
 fn parts(context: &Context, file: &SourceFile) -> VecDeque<Range<u32>> {
-    let longest =
-        (context.config.part_bytes / u64::from(context.artifact.blocks().block_size())).max(1) as u32;
+    // Several parts per connection, so that all of them stay busy until the end.
+    let share = context.artifact.blocks().total_bytes() / (4 * connections::max() as u64);
+    let part_bytes = share.max(limits::MIN_PART_BYTES).min(context.config.part_bytes);
+    let longest = (part_bytes / u64::from(context.artifact.blocks().block_size())).max(1) as u32;
     let mut parts: VecDeque<Range<u32>> = VecDeque::new();
     for block in file.blocks.clone().filter(|&b| !context.artifact.has(b)) {
         match parts.back_mut() {
@@ -93,7 +107,7 @@ struct Transfer<'a> {
     context: &'a Arc<Context>,
     file: &'a Arc<SourceFile>,
     fetcher: &'a Fetcher,
-    target: Target,
+    endpoint: Endpoint<'a>,
     /// Version and strong validator of the first response. A leaf lock.
     version: Mutex<Option<(Version, Option<String>)>>,
     /// What nobody has begun yet. A leaf lock.
@@ -115,23 +129,62 @@ enum Opened {
     Refused(Option<Response>),
 }
 
-fn range_header(first: u64, last: u64) -> HeaderMap {
+pub(super) fn range_header(first: u64, last: u64) -> HeaderMap {
     let range = HeaderValue::from_str(&format!("bytes={first}-{last}")).expect("digits");
     HeaderMap::from_iter([(RANGE, range)])
 }
 
 impl Transfer<'_> {
+    /// Waits for a connection, without occupying one while the server has asked for a pause.
+    async fn slot(&self) -> Slot {
+        loop {
+            self.fetcher.turn().await;
+            let slot = self.context.connections.take().await;
+            if !self.fetcher.is_paused() {
+                return slot;
+            }
+        }
+    }
+
+    /// Requests a range, or the whole file.
+    async fn get(&self, range: Option<Range<u64>>) -> Result<Response, Trouble> {
+        let target = match self.endpoint {
+            Endpoint::Object(object) => return object.get(self.fetcher, self.file, range).await,
+            Endpoint::Web(target) => target,
+        };
+        let mut headers = HeaderMap::new();
+        if let Some(range) = range {
+            headers = range_header(range.start, range.end - 1);
+            if !self.context.can_verify(self.file) {
+                headers.extend(
+                    self.version
+                        .lock()
+                        .as_ref()
+                        .and_then(|(version, _)| version.condition()),
+                );
+            }
+        }
+        self.fetcher.get(self.file, target, &headers).await
+    }
+
+    async fn back_off(&self, retry: &mut Retry<'_>, trouble: Trouble) -> Result<(), TaskFailure> {
+        if let Trouble::Transient { throttled, .. } = trouble {
+            self.context.connections.failed(throttled);
+        }
+        retry.after(trouble, self.fetcher).await
+    }
+
     /// Discards the held blocks unless the source still has the version that they came from.
     async fn revalidate(&self) -> Result<(), TaskFailure> {
         let mut retry = Retry::new(self.file, &self.context.config);
         loop {
-            let permit = self.context.connections.take().await;
+            let permit = self.slot().await;
             let opened = self.open(0, 0, false).await;
             drop(permit);
             match opened {
                 Ok(Opened::Refused(Some(answer))) => return self.same_version(&answer).await,
                 Ok(_) => return Ok(()),
-                Err(trouble) => retry.after(trouble, self.fetcher).await?,
+                Err(trouble) => self.back_off(&mut retry, trouble).await?,
             }
         }
     }
@@ -184,7 +237,7 @@ impl Transfer<'_> {
             }
             match result {
                 Ok(ranged) => return Ok(ranged),
-                Err(trouble) => retry.after(trouble, self.fetcher).await?,
+                Err(trouble) => self.back_off(&mut retry, trouble).await?,
             }
         }
     }
@@ -197,8 +250,7 @@ impl Transfer<'_> {
         known: Option<&watch::Sender<bool>>,
     ) -> Result<Ranged, Trouble> {
         let (first, last) = self.bytes(*next..end);
-        self.fetcher.turn().await;
-        let _permit = self.context.connections.take().await;
+        let slot = self.slot().await;
         let honoured = known.is_none_or(|k| *k.borrow());
         let mut body = match self.open(first, last, honoured).await? {
             Opened::Range(body) => body,
@@ -207,23 +259,14 @@ impl Transfer<'_> {
         if let Some(known) = known {
             known.send_replace(true);
         }
-        self.read(&mut body, *next..end, next, false).await?;
+        self.read(&mut body, *next..end, next, false, &slot).await?;
         Ok(Ranged::Done)
     }
 
     /// Requests bytes `first..=last`. `honoured`: the server has served a range before, so a refusal is an error.
     async fn open(&self, first: u64, last: u64, honoured: bool) -> Result<Opened, Trouble> {
-        let mut headers = range_header(first, last);
         let range = format!("bytes={first}-{last}");
-        if !self.context.can_verify(self.file) {
-            headers.extend(
-                self.version
-                    .lock()
-                    .as_ref()
-                    .and_then(|(version, _)| version.condition()),
-            );
-        }
-        let answer = self.fetcher.get(self.file, &self.target, &headers).await?;
+        let answer = self.get(Some(first..last + 1)).await?;
         match answer.status() {
             StatusCode::PARTIAL_CONTENT => {}
             StatusCode::PRECONDITION_FAILED => {
@@ -306,7 +349,7 @@ impl Transfer<'_> {
         let mut furthest = self.held();
         loop {
             let (result, began) = match self.whole_answer(answer.take()).await {
-                Ok((mut body, _permit)) => (self.whole_body(&mut body).await, true),
+                Ok((mut body, slot)) => (self.whole_body(&mut body, &slot).await, true),
                 Err(trouble) => (Err(trouble), false),
             };
             if self.held() > furthest {
@@ -316,12 +359,10 @@ impl Transfer<'_> {
             } else if began {
                 in_vain += 1;
             }
-            let (why, retry_after) = match result {
-                Ok(()) => return Ok(()),
-                Err(Trouble::Final(failure)) => return Err(failure),
-                Err(Trouble::Transient { why, retry_after }) => (why, retry_after),
-            };
-            if in_vain >= limits::RESTARTS_WITHOUT_PROGRESS {
+            let Err(trouble) = result else { return Ok(()) };
+            if let Trouble::Transient { why, .. } = &trouble
+                && in_vain >= limits::RESTARTS_WITHOUT_PROGRESS
+            {
                 return Err(TaskFailure::permanent(
                     "source_interrupted",
                     format!(
@@ -332,25 +373,15 @@ impl Transfer<'_> {
                     ),
                 ));
             }
-            retry
-                .after(Trouble::Transient { why, retry_after }, self.fetcher)
-                .await?;
+            self.back_off(&mut retry, trouble).await?;
         }
     }
 
-    async fn whole_answer(
-        &self,
-        answer: Option<Response>,
-    ) -> Result<(Body, tokio::sync::OwnedSemaphorePermit), Trouble> {
-        self.fetcher.turn().await;
-        let permit = self.context.connections.take().await;
+    async fn whole_answer(&self, answer: Option<Response>) -> Result<(Body, Slot), Trouble> {
+        let permit = self.slot().await;
         let answer = match answer {
             Some(answer) => answer,
-            None => {
-                self.fetcher
-                    .get(self.file, &self.target, &HeaderMap::new())
-                    .await?
-            }
+            None => self.get(None).await?,
         };
         if answer.status() != StatusCode::OK {
             return Err(protocol(self.file, format!("answers a plain GET with {}", answer.status())).into());
@@ -369,7 +400,7 @@ impl Transfer<'_> {
         Ok((Body::new(answer, self.context), permit))
     }
 
-    async fn whole_body(&self, body: &mut Body) -> Result<(), Trouble> {
+    async fn whole_body(&self, body: &mut Body, slot: &Slot) -> Result<(), Trouble> {
         let held = |b: &u32| self.context.artifact.has(*b);
         let mut next = self.file.blocks.start;
         while let Some(missing) = (next..self.file.blocks.end).find(|b| !held(b)) {
@@ -383,7 +414,7 @@ impl Transfer<'_> {
                 .find(held)
                 .unwrap_or(self.file.blocks.end);
             let mut written = missing;
-            self.read(body, missing..end, &mut written, true).await?;
+            self.read(body, missing..end, &mut written, true, slot).await?;
             next = end;
         }
         Ok(())
@@ -398,12 +429,23 @@ impl Transfer<'_> {
         blocks: Range<u32>,
         next: &mut u32,
         whole: bool,
+        slot: &Slot,
     ) -> Result<(), Trouble> {
         let mut writing: Option<Writing> = None;
         let mut trouble = None;
         for block in blocks.clone() {
             let limit = self.context.config.no_progress_timeout;
-            let Ok(mut buffer) = self.context.buffers.take(limit).await else {
+            let buffer = match slot.buffer_permit() {
+                Some(permit) => {
+                    if let Some(earlier) = writing.take() {
+                        earlier.done().await?;
+                        *next = block;
+                    }
+                    Ok(self.context.buffers.dedicated(permit))
+                }
+                None => self.context.buffers.take(limit).await,
+            };
+            let Ok(mut buffer) = buffer else {
                 if let Some(earlier) = writing.take() {
                     earlier.done().await?;
                     *next = block;
@@ -485,6 +527,10 @@ impl Transfer<'_> {
         let validator = version.strong_validator();
         let pinned = self.version.lock().clone();
         let Some((first, first_validator)) = pinned else {
+            if !self.context.sealed {
+                self.file
+                    .check_listed_version(validator.as_deref().unwrap_or_default())?;
+            }
             // A validator is specific to one resource, and a redirect may lead to another next time.
             let scoped = validator
                 .as_ref()

@@ -2,7 +2,7 @@
 
 use super::{Fetcher, Trouble};
 use crate::{
-    source::{SourceConfig, context::SourceFile},
+    source::{SourceConfig, backend::Lister, context::SourceFile},
     task::TaskFailure,
 };
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
@@ -36,7 +36,7 @@ impl<'a> Retry<'a> {
     pub(super) async fn after(&mut self, trouble: Trouble, fetcher: &Fetcher) -> Result<(), TaskFailure> {
         match trouble {
             Trouble::Final(failure) => Err(failure),
-            Trouble::Transient { why, retry_after } => {
+            Trouble::Transient { why, retry_after, .. } => {
                 if let Some(pause) = retry_after {
                     fetcher.pause(self.file, pause)?;
                 }
@@ -60,6 +60,20 @@ impl<'a> Retry<'a> {
             );
             TaskFailure::retryable("source_unavailable", message)
         })
+    }
+}
+
+/// Makes one request of a listing, with retries.
+pub(in crate::source) async fn retrying<T, F: Future<Output = Result<T, Trouble>>>(
+    lister: &Lister<'_>,
+    request: impl Fn() -> F,
+) -> Result<T, TaskFailure> {
+    let mut retry = Retry::new(&lister.subject, &lister.config);
+    loop {
+        match request().await {
+            Ok(value) => return Ok(value),
+            Err(trouble) => retry.after(trouble, &lister.fetcher).await?,
+        }
     }
 }
 

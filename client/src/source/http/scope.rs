@@ -111,6 +111,10 @@ impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
         let narrowest = self.narrowest.lock().get(name.as_str()).copied();
         Box::pin(async move {
+            // Each look-up takes a blocking thread.
+            static LOOKUPS: tokio::sync::Semaphore =
+                tokio::sync::Semaphore::const_new(crate::source::limits::CONNECTIONS);
+            let _slot = LOOKUPS.acquire().await?;
             let found: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
             let allowed: Vec<SocketAddr> = match narrowest {
                 None => found,

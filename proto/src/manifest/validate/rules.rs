@@ -79,7 +79,7 @@ pub(super) fn check_source(text: &str) -> Result<(), (&'static str, String)> {
     if text.starts_with('/') {
         return Ok(());
     }
-    let forms = "use file:///absolute/path, /absolute/path, http:// or https://";
+    let forms = "use file:///absolute/path, /absolute/path, http(s)://, hf://, s3://, gs:// or az://";
     let url = url::Url::parse(text).map_err(|e| ("invalid_url", format!("not a URL ({e}): {forms}")))?;
     if !url.username().is_empty() || url.password().is_some() {
         return Err((
@@ -94,6 +94,15 @@ pub(super) fn check_source(text: &str) -> Result<(), (&'static str, String)> {
             "a file:// URL names no host: write file:///absolute/path".into(),
         )),
         "http" | "https" => Ok(()),
+        "hf" | "s3" | "gs" | "az" if url.query_pairs().any(|(name, _)| name != "versionId") => Err((
+            "invalid_url",
+            "the only supported parameter is versionId: set credentials on the nodes".into(),
+        )),
+        "hf" | "s3" | "gs" | "az" if url.has_host() && url.path().len() > 1 => Ok(()),
+        "hf" | "s3" | "gs" | "az" => Err((
+            "invalid_url",
+            "names no file: write hf://ORG/NAME@REVISION/PATH or SCHEME://BUCKET/KEY".into(),
+        )),
         other => Err((
             "unsupported_scheme",
             format!("'{}:' is not supported: {forms}", cut(other)),

@@ -1,0 +1,104 @@
+//! The interface that every kind of source implements.
+
+use super::{
+    AllowList, Location, SourceConfig,
+    bucket::Object,
+    context::{Context, SourceFile},
+    http::{Fetcher, Web},
+    hub::HubPath,
+    local::Local,
+};
+use crate::task::TaskFailure;
+use async_trait::async_trait;
+use mooncake_files::{Entry, Filter};
+use mooncake_proto::api::{ModelSpec, Warning};
+use std::sync::Arc;
+
+/// A file, or a tree of files, outside the cluster.
+#[async_trait]
+pub(super) trait Source: Send + Sync {
+    /// Lists the files that `filter` selects, with their versions.
+    async fn list(&self, lister: &Lister<'_>, filter: Filter) -> Result<Tree, SourceError>;
+
+    /// Downloads the missing blocks of `file`, which this source names.
+    async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError>;
+}
+
+/// Picks the implementation for a location. Does no I/O.
+pub(super) fn open(location: &Location) -> Result<Box<dyn Source>, SourceError> {
+    Ok(match location {
+        Location::Path(path) => Box::new(Local(path.clone())),
+        Location::Url(url) => match url.scheme() {
+            "http" | "https" => Box::new(Web(url.clone())),
+            "hf" => Box::new(HubPath::parse(url)?),
+            _ => Box::new(Object::parse(url)?),
+        },
+    })
+}
+
+/// What a listing works with.
+pub(super) struct Lister<'a> {
+    /// The source, for error messages.
+    pub(super) subject: SourceFile,
+    /// The parts of the name that the caller chose.
+    pub(super) given: &'a ModelSpec,
+    pub(super) allow: &'a AllowList,
+    pub(super) config: SourceConfig,
+    pub(super) fetcher: Fetcher,
+}
+
+/// The result of [`Source::list`].
+pub(super) struct Tree {
+    pub(super) provider: &'static str,
+    pub(super) model_id: String,
+    /// Default: derived from the entries.
+    pub(super) revision: Option<String>,
+    pub(super) entries: Vec<Entry>,
+    pub(super) warnings: Vec<Warning>,
+}
+
+/// Why a source could not be listed or read. No message contains credentials.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SourceError {
+    #[error("invalid source: {0}")]
+    Invalid(&'static str),
+    #[error(
+        "this node is not configured for {scheme}:// sources: {cause}. Check its {variables} environment variables"
+    )]
+    Config {
+        scheme: &'static str,
+        variables: &'static str,
+        cause: String,
+    },
+    #[error(
+        "the listing has more than {} pages. Name a smaller source",
+        super::limits::MAX_PAGES
+    )]
+    TooManyPages,
+    #[error(transparent)]
+    Files(#[from] mooncake_files::Error),
+    #[error(transparent)]
+    Transfer(#[from] TaskFailure),
+}
+
+impl From<SourceError> for TaskFailure {
+    fn from(error: SourceError) -> Self {
+        use mooncake_files::Error as Files;
+        use std::io::ErrorKind;
+        let message = error.to_string();
+        let code = match error {
+            SourceError::Transfer(failure) => return failure,
+            SourceError::Config { .. } => "source_config",
+            SourceError::Files(Files::NotAllowed(_)) => "source_not_allowed",
+            SourceError::Files(Files::Empty) => "source_not_found",
+            SourceError::Files(Files::Io { cause, .. }) => match cause.kind() {
+                ErrorKind::NotFound | ErrorKind::NotADirectory => "source_not_found",
+                ErrorKind::PermissionDenied => "source_forbidden",
+                ErrorKind::Other => "source_invalid",
+                _ => return Self::retryable("source_unavailable", message),
+            },
+            SourceError::Invalid(_) | SourceError::TooManyPages | SourceError::Files(_) => "source_invalid",
+        };
+        Self::permanent(code, message)
+    }
+}

@@ -1,0 +1,255 @@
+//! Adapts the number of concurrent requests of one download.
+//!
+//! Object stores cap each connection, so more connections help. On a saturated link they only delay each block,
+//! and with it the peers. So the limit is raised on trial, and kept only if throughput rises with it.
+
+use super::limits::{DEFAULT_MAX_CONNECTIONS, OWN_CONNECTIONS, SHARED_CONNECTIONS};
+use parking_lot::Mutex;
+use std::{
+    sync::{Arc, LazyLock, OnceLock},
+    time::{Duration, Instant},
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+
+const INITIAL: usize = OWN_CONNECTIONS + SHARED_CONNECTIONS;
+/// A throughput sample lasts until each connection could deliver [`SAMPLE_BYTES`], within these bounds.
+const SAMPLE_TIME: std::ops::Range<Duration> = Duration::from_millis(250)..Duration::from_secs(2);
+const SAMPLE_BYTES: u64 = 1 << 20;
+/// Most samples between two trials.
+const MAX_HOLD: u32 = 64;
+/// Throttled responses within this time count as one signal.
+const THROTTLE_INTERVAL: Duration = Duration::from_millis(500);
+
+static MAX: OnceLock<usize> = OnceLock::new();
+static SHARED: LazyLock<Arc<Semaphore>> =
+    LazyLock::new(|| Arc::new(Semaphore::new(max().min(INITIAL) - OWN_CONNECTIONS)));
+static EXTRA: LazyLock<Arc<Semaphore>> =
+    LazyLock::new(|| Arc::new(Semaphore::new(max().saturating_sub(INITIAL))));
+
+/// Sets the process's limit on concurrent source requests, 1 to 4096. Each further concurrent download may add one.
+/// Has no effect after the first call or the first download.
+pub fn set_max_connections(limit: usize) {
+    MAX.get_or_init(|| limit.clamp(1, 4096));
+}
+
+pub(super) fn max() -> usize {
+    *MAX.get_or_init(|| DEFAULT_MAX_CONNECTIONS)
+}
+
+/// Chooses the limit. Has no clock of its own.
+#[derive(Debug)]
+struct Controller {
+    limit: usize,
+    max: usize,
+    /// Start of the current sample.
+    since: Instant,
+    bytes: u64,
+    /// Whether the limit was reached during the sample. If not, the sample says nothing about it.
+    saturated: bool,
+    /// The limit and throughput before the current trial.
+    baseline: Option<(usize, f64)>,
+    /// Samples until the next trial, and that number after the next failed trial.
+    hold: u32,
+    next_hold: u32,
+    throttled_at: Option<Instant>,
+}
+
+impl Controller {
+    fn new(max: usize, now: Instant) -> Self {
+        Self {
+            limit: INITIAL.min(max),
+            max,
+            since: now,
+            bytes: 0,
+            saturated: false,
+            baseline: None,
+            hold: 0,
+            next_hold: 0,
+            throttled_at: None,
+        }
+    }
+
+    fn received(&mut self, bytes: u64, active: usize, now: Instant) {
+        self.bytes += bytes;
+        self.saturated |= active >= self.limit;
+        let elapsed = now - self.since;
+        let enough = self.bytes >= self.limit as u64 * SAMPLE_BYTES;
+        if elapsed
+            < if enough {
+                SAMPLE_TIME.start
+            } else {
+                SAMPLE_TIME.end
+            }
+        {
+            return;
+        }
+        if self.saturated || self.baseline.is_some() {
+            self.sampled(self.bytes as f64 / elapsed.as_secs_f64());
+        }
+        (self.since, self.bytes, self.saturated) = (now, 0, false);
+    }
+
+    fn sampled(&mut self, rate: f64) {
+        // 1 if throughput grew in proportion to the connections, 0 if it did not grow.
+        let scaling = |limit: usize, before: f64| (rate / before).log(self.limit as f64 / limit as f64);
+        let factor = match self.baseline.take() {
+            Some((limit, before)) if scaling(limit, before) < 0.3 => return self.retreat(limit),
+            Some((limit, before)) if scaling(limit, before) > 0.7 => 4,
+            None if self.hold > 0 => {
+                self.hold -= 1;
+                return;
+            }
+            _ => 2,
+        };
+        if self.saturated && self.limit < self.max {
+            self.baseline = Some((self.limit, rate));
+            self.limit = (self.limit * factor).min(self.max);
+        }
+    }
+
+    fn retreat(&mut self, limit: usize) {
+        (self.limit, self.baseline, self.hold) = (limit, None, self.next_hold);
+        self.next_hold = (self.next_hold * 4).clamp(2, MAX_HOLD);
+    }
+
+    fn reduce(&mut self, floor: usize, now: Instant) {
+        if self.limit > floor && self.throttled_at.is_none_or(|at| now - at >= THROTTLE_INTERVAL) {
+            self.retreat((self.limit / 2).max(floor));
+            (self.throttled_at, self.since, self.bytes) = (Some(now), now, 0);
+        }
+    }
+}
+
+/// The requests of one download.
+#[derive(Debug)]
+pub(super) struct Connections {
+    own: Arc<Semaphore>,
+    /// Admits waiters in order, so that files arrive front to back.
+    queue: tokio::sync::Mutex<()>,
+    /// A leaf lock.
+    controller: Mutex<Controller>,
+    /// Slots in use. Also signals a change of the limit.
+    active: watch::Sender<usize>,
+}
+
+impl Default for Connections {
+    fn default() -> Self {
+        Self {
+            own: Arc::new(Semaphore::new(OWN_CONNECTIONS)),
+            queue: tokio::sync::Mutex::default(),
+            controller: Mutex::new(Controller::new(max(), Instant::now())),
+            active: watch::Sender::new(0),
+        }
+    }
+}
+
+/// The right to have one request in progress.
+pub(super) struct Slot {
+    permit: Arc<OwnedSemaphorePermit>,
+    active: watch::Sender<usize>,
+}
+
+impl Slot {
+    /// Slots beyond the initial ones have one buffer each and take none from the shared pool, so that they cannot
+    /// starve other downloads. The buffer keeps this permit until it is written.
+    pub(super) fn buffer_permit(&self) -> Option<Arc<OwnedSemaphorePermit>> {
+        Arc::ptr_eq(self.permit.semaphore(), &EXTRA).then(|| self.permit.clone())
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.active.send_modify(|active| *active -= 1);
+    }
+}
+
+impl Connections {
+    pub(super) async fn take(&self) -> Slot {
+        let _first = self.queue.lock().await;
+        drop(
+            self.active
+                .subscribe()
+                .wait_for(|&active| active < self.limit())
+                .await,
+        );
+        let permit = tokio::select! {
+            biased;
+            own = self.own.clone().acquire_owned() => own,
+            shared = SHARED.clone().acquire_owned() => shared,
+            extra = EXTRA.clone().acquire_owned() => extra,
+        };
+        self.active.send_modify(|active| *active += 1);
+        Slot {
+            permit: Arc::new(permit.expect("never closed")),
+            active: self.active.clone(),
+        }
+    }
+
+    pub(super) fn limit(&self) -> usize {
+        self.controller.lock().limit
+    }
+
+    /// Counts payload bytes.
+    pub(super) fn received(&self, bytes: u64) {
+        let active = *self.active.borrow();
+        let mut controller = self.controller.lock();
+        let before = controller.limit;
+        controller.received(bytes, active, Instant::now());
+        let limit = controller.limit;
+        drop(controller);
+        if limit != before {
+            tracing::debug!(before, limit, "source connection limit changed");
+            self.active.send_modify(|_| ());
+        }
+    }
+
+    /// Halves the limit after a failed request: down to one if the source is throttling, else to the initial limit.
+    pub(super) fn failed(&self, throttled: bool) {
+        self.controller
+            .lock()
+            .reduce(if throttled { 1 } else { INITIAL }, Instant::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The limit at every 10 ms of virtual time, with 2 MiB/s per connection on a link that `useful` of them fill.
+    fn simulate(controller: &mut Controller, useful: usize, seconds: u32) -> Vec<usize> {
+        let start = controller.since;
+        let step = |tick| {
+            let bytes = controller.limit.min(useful) as u64 * (2 << 20) / 100;
+            controller.received(bytes, controller.limit, start + Duration::from_millis(10) * tick);
+            controller.limit
+        };
+        (1..=seconds * 100).map(step).collect()
+    }
+
+    #[test]
+    fn grows_to_the_maximum_while_connections_help() {
+        for max in [1, 20, 128] {
+            let limits = simulate(&mut Controller::new(max, Instant::now()), 1000, 20);
+            assert!(limits[200..].iter().all(|&limit| limit == max), "{max}");
+        }
+    }
+
+    #[test]
+    fn stays_low_on_a_saturated_link() {
+        let limits = simulate(&mut Controller::new(128, Instant::now()), 4, 300);
+        assert_eq!(limits.iter().max(), Some(&(2 * INITIAL)));
+        assert!(limits.iter().filter(|&&limit| limit > INITIAL).count() < limits.len() / 10);
+    }
+
+    #[test]
+    fn halves_once_per_burst_of_throttling_and_recovers() {
+        let mut controller = Controller::new(128, Instant::now());
+        simulate(&mut controller, 1000, 3);
+        for expected in [64, 32, 16, 8, 4, 2, 1, 1] {
+            let now = controller.since + THROTTLE_INTERVAL;
+            (0..10).for_each(|_| controller.reduce(1, now));
+            assert_eq!(controller.limit, expected);
+        }
+        assert_eq!(simulate(&mut controller, 1000, 60).last(), Some(&128));
+    }
+}

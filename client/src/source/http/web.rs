@@ -1,0 +1,86 @@
+//! A single file at an HTTP URL.
+
+use super::{
+    Endpoint, Target,
+    head::{ContentRange, Version, content_length},
+    protocol, range_header, retrying,
+};
+use crate::source::{
+    allow::decode,
+    backend::{Lister, Source, SourceError, Tree},
+    context::{Context, SourceFile},
+    listing,
+};
+use async_trait::async_trait;
+use mooncake_files::{Entry, Filter};
+use mooncake_proto::api::Warning;
+use reqwest::{StatusCode, header::CONTENT_TYPE};
+use std::sync::Arc;
+use url::Url;
+
+pub(in crate::source) struct Web(pub(in crate::source) Url);
+
+#[async_trait]
+impl Source for Web {
+    async fn list(&self, lister: &Lister<'_>, mut filter: Filter) -> Result<Tree, SourceError> {
+        let path = decode(self.0.path())?;
+        let name = path
+            .rsplit('/')
+            .next()
+            .filter(|name| !name.is_empty())
+            .ok_or(SourceError::Invalid(
+                "an HTTP directory cannot be listed. Name one file, or send a manifest",
+            ))?;
+        // Not HEAD: a signed URL is valid for one method only.
+        let (target, range) = (Target::new(self.0.clone()), range_header(0, 0));
+        let response = retrying(lister, || lister.fetcher.get(&lister.subject, &target, &range)).await?;
+        let headers = response.headers();
+        let size = match response.status() {
+            StatusCode::OK => content_length(headers),
+            _ => ContentRange::of(headers).and_then(|range| range.total),
+        };
+        let version = Version::of(headers).strong_validator();
+        filter.accept(name)?;
+        let entries = vec![Entry {
+            path: name.into(),
+            size_bytes: size.ok_or_else(|| protocol(&lister.subject, "does not report the file's size"))?,
+            checksum: version.as_deref().map(listing::pin),
+            url: self.0.to_string(),
+        }];
+        let mut warnings = listing::warnings(filter, &entries)?;
+        let mut warn = |code: &str, detail: &str| {
+            warnings.push(Warning {
+                code: code.into(),
+                pointer: None,
+                detail: detail.into(),
+            })
+        };
+        if version.is_none() {
+            warn(
+                "source_unversioned",
+                "the server sends no usable ETag or Last-Modified, so new content of the same size gets the same \
+                 default revision. Choose a new revision whenever the file changes",
+            );
+        }
+        if headers
+            .get(CONTENT_TYPE)
+            .is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"))
+        {
+            warn(
+                "source_is_html",
+                "the URL serves a web page. Check that it is the download link",
+            );
+        }
+        Ok(Tree {
+            provider: "http",
+            model_id: listing::stem(name),
+            revision: None,
+            entries,
+            warnings,
+        })
+    }
+
+    async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError> {
+        Ok(super::fetch(context, file, Endpoint::Web(&Target::new(self.0.clone()))).await?)
+    }
+}
