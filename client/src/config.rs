@@ -536,7 +536,7 @@ mod tests {
             "where it is there, it is used"
         );
         assert!(
-            read(&["--transport=tcp"])
+            read(&["--transport=TCP"])
                 .unwrap()
                 .check()
                 .unwrap()

@@ -179,7 +179,7 @@ pub struct ModelArgs {
     /// Model format [default: guessed from file extensions]
     #[arg(long, value_name = "FORMAT")]
     pub format: Option<String>,
-    /// Provider [default: the kind of source, e.g. local or hf]
+    /// Provider [default: the kind of source, e.g. local or huggingface]
     #[arg(long, value_name = "NAME")]
     pub provider: Option<String>,
     /// Have the seed download the files from this URL prefix instead of the local path

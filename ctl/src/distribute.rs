@@ -32,6 +32,12 @@ pub async fn run(api: &Api, args: &DistributeArgs, format: Format) -> Result<(),
 
 async fn from_source(api: &Api, args: &DistributeArgs, source: &str, format: Format) -> Result<(), Failure> {
     reject_local_options(args)?;
+    // In `hf download` this flag selects a revision. Here it would put that name on the content of `main`.
+    if source.starts_with("hf://") && !source.contains('@') && args.model.revision.is_some() {
+        return Err(Failure::usage(
+            "--revision only names the stored model. Choose what to download with hf://ORG/NAME@REVISION",
+        ));
+    }
     manifest::filter(&args.filter)?;
     let selector = targets::selector(args)?;
     if selector.is_none() && args.to.is_empty() {

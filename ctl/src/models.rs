@@ -76,7 +76,7 @@ async fn resolve(api: &Api, name: &ModelName) -> Result<ModelView, Failure> {
         let mut versions = list(api, Some(id)).await?.models;
         // Job output shows PROVIDER/ID, and a source is hf://ID.
         if versions.is_empty()
-            && let Some((provider, id)) = id.split_once("://").or(id.split_once('/'))
+            && let Some((provider, id)) = id.replace("hf://", "huggingface/").split_once('/')
         {
             versions = list(api, Some(id)).await?.models;
             versions.retain(|v| v.model_ref.provider == provider);

@@ -28,7 +28,7 @@ pub enum TransportChoice {
 #[command(next_help_heading = "RDMA")]
 pub struct RdmaArgs {
     /// Transport for blocks between nodes. If an RDMA device fails, transfers continue over TCP
-    #[arg(long, value_name = "TRANSPORT", default_value = "auto")]
+    #[arg(long, value_name = "TRANSPORT", default_value = "auto", ignore_case = true)]
     pub transport: TransportChoice,
 
     /// RDMA device to use, e.g. mlx5_0; repeatable [default: all]

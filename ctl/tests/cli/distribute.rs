@@ -278,6 +278,7 @@ async fn a_url_becomes_a_source_job() {
     for (options, says) in [
         ("", "no target nodes"),
         ("-l a=1,a=2", "two values"),
+        ("--all --revision v2", "NAME@REVISION"),
         ("-l a!=1", "operators"),
         ("--all --chunk-size 1M", "only to a local"),
     ] {

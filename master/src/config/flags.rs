@@ -107,7 +107,13 @@ pub(super) struct Flags {
     #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), action = ArgAction::Set, help_heading = "Nodes and jobs")]
     pub(super) require_checksums: bool,
     /// Hash algorithm for the blocks of new models
-    #[arg(long, value_enum, default_value = "blake3", help_heading = "Nodes and jobs")]
+    #[arg(
+        long,
+        value_enum,
+        default_value = "blake3",
+        ignore_case = true,
+        help_heading = "Nodes and jobs"
+    )]
     pub(super) digest_algorithm: DigestAlgorithm,
     /// How long finished jobs are kept
     #[arg(long, default_value = "7d", help_heading = "Nodes and jobs", value_name = "DURATION", value_parser = units::seconds)]
