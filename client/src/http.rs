@@ -327,13 +327,14 @@ impl Reader {
             return Ok(None);
         };
         // Opened through the artifact: the same in staging, in the final folder, and while it moves.
-        let (file, offset, len) = self.artifact.block_file(block)?;
+        let suspect = |_: &io::Error| self.artifact.suspect(block);
+        let (file, offset, len) = self.artifact.block_file(block).inspect_err(suspect)?;
         let (start, end) = (
             offset.max(self.range.start),
             (offset + u64::from(len)).min(self.range.end),
         );
         let mut bytes = vec![0; (end - start) as usize];
-        file.read_exact_at(&mut bytes, start)?;
+        file.read_exact_at(&mut bytes, start).inspect_err(suspect)?;
         Ok(Some(bytes.into()))
     }
 }

@@ -7,6 +7,7 @@ pub mod memory;
 pub mod metrics;
 pub mod node;
 pub mod rate;
+mod scrub;
 pub mod session;
 pub mod source;
 pub mod store;

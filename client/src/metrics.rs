@@ -98,6 +98,12 @@ pub fn render(sources: &Sources) -> Result<String, fmt::Error> {
         "Payload that arrived and was not taken: a second copy of a block, or an answer that came too late",
         moved.duplicate_bytes,
     );
+    let (reread_bytes, damaged_files) = sources.store.check_totals();
+    bytes(
+        "reread",
+        "Bytes of published models reread by checks and the scrub",
+        reread_bytes,
+    );
     let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let (stats, received) = (sources.swarm.stats(), sources.swarm.received());
     let sent = load(&stats.uploaded_bytes);
@@ -143,6 +149,14 @@ pub fn render(sources: &Sources) -> Result<String, fmt::Error> {
     }
     registry.register("tasks_running", "Tasks that have not ended", now);
 
+    let damaged = Counter::<u64>::default();
+    damaged.inc_by(damaged_files);
+    registry.register(
+        "damaged_files",
+        "Published files that were found damaged",
+        damaged,
+    );
+
     let artifacts = Family::<StateLabel, Gauge>::default();
     let mut verified = 0;
     let count = |state| artifacts.get_or_create(&StateLabel { state }).inc();
@@ -174,6 +188,11 @@ pub fn render(sources: &Sources) -> Result<String, fmt::Error> {
         verified,
     );
     for (name, help, value) in [
+        (
+            "store_used",
+            "Models, staging and quarantine, as counted for --max-store-size",
+            Ok(sources.store.used_bytes(None)),
+        ),
         (
             "disk_free",
             "Free on the filesystem of the models",

@@ -6,15 +6,17 @@ use crate::{
     http::{self, Http},
     memory, metrics,
     rate::Rate,
+    scrub::{self, Scrubber},
     session::{Facts, Session, SessionConfig, Status},
     source::{self, AcquireTask, AllowList, SourceConfig},
-    store::{Store, StoreConfig},
+    store::{SpacePolicy, Store, StoreConfig},
     swarm::{BadSource, BadSources, Swarm, SwarmConfig},
     task::TaskFailure,
     transport::{rdma::Fabric, told::Told},
 };
 use anyhow::Context;
 use mooncake_proto::{
+    api::{ListRequest, Listing},
     hello::{FEATURE_RDMA, HelloConfig},
     manifest::Seal,
     pb::session as pb,
@@ -47,8 +49,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// For the goodbye to the master, which takes a second at most, and the end of the session's thread.
 const SESSION_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The session's look at the holdings, the sample of free space, the look for expired staging, the last flush.
-const OWN_BLOCKING_CALLS: usize = 4;
+/// The session's look at the holdings, the sample of free space, the look for expired staging, the last flush, a
+/// probe of a source path.
+const OWN_BLOCKING_CALLS: usize = 5;
 
 /// A running node.
 pub struct Node {
@@ -81,6 +84,15 @@ impl Transfer for Mover {
             counters: job.live.counters.clone(),
         };
         Box::pin(source::acquire(task, self.source_config.clone(), cancel))
+    }
+
+    fn check_access(&self, source: String) -> Boxed<Result<(), TaskFailure>> {
+        Box::pin(source::access::check(source, self.allow.clone()))
+    }
+
+    fn list(&self, request: ListRequest) -> Boxed<Result<Listing, TaskFailure>> {
+        let (allow, config) = (self.allow.clone(), self.source_config.clone());
+        Box::pin(async move { source::list(request, &allow, &config).await })
     }
 
     fn fetch(&self, job: FetchJob, cancel: CancellationToken) -> Boxed<Result<(), TaskFailure>> {
@@ -117,6 +129,7 @@ pub fn blocking_calls(max_uploads: usize) -> usize {
         + source::BLOCKING_CALLS
         + executor::BLOCKING_CALLS
         + http::BLOCKING_CALLS
+        + scrub::BLOCKING_CALLS
         + OWN_BLOCKING_CALLS
 }
 
@@ -133,7 +146,11 @@ impl Node {
         let node_id = settings.node_id.map_or_else(|| advertise.clone(), |id| id.0);
 
         let root = settings.root.clone();
-        let store = tokio::task::spawn_blocking(move || Store::open(StoreConfig::new(root)))
+        let policy = SpacePolicy {
+            max_bytes: settings.max_store_size,
+            evict: settings.evict,
+        };
+        let store = tokio::task::spawn_blocking(move || Store::open_with(StoreConfig::new(root), policy))
             .await?
             .with_context(|| format!("cannot use --root {}", settings.root.display()))?;
         tracing::info!(
@@ -198,6 +215,8 @@ impl Node {
             data_address: advertise,
             labels: settings.labels.into_iter().collect(),
             max_transfers: settings.max_transfers.unwrap_or(0),
+            process_id: uuid::Uuid::new_v4().to_string(),
+            serves_requests: true,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             ..Default::default()
         };
@@ -242,6 +261,13 @@ impl Node {
             settings.staging_expire,
             session.status(),
         )));
+        let scrubber = Scrubber {
+            store: store.clone(),
+            bytes_per_second: settings.scrub_rate,
+            interval: settings.scrub_interval,
+            stop: stop.clone(),
+        };
+        tokio::spawn(scrubber.run());
         Ok(Self {
             node_id,
             data_address,
@@ -393,7 +419,7 @@ async fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
 async fn sample_space(store: Store, free_bytes: Arc<AtomicU64>) {
     loop {
         let disk = store.clone();
-        if let Ok(Ok(free)) = tokio::task::spawn_blocking(move || disk.free_bytes()).await {
+        if let Ok(Ok(free)) = tokio::task::spawn_blocking(move || disk.available_bytes()).await {
             free_bytes.store(free, Ordering::Relaxed);
         }
         tokio::time::sleep(SPACE_INTERVAL).await;

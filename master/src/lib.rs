@@ -6,6 +6,7 @@ pub mod config;
 pub mod consensus;
 pub mod context;
 pub mod http;
+mod lifecycle;
 pub mod metrics;
 pub mod offline;
 pub mod plan;

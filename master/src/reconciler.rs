@@ -20,7 +20,7 @@ use mooncake_proto::{
     api::NodeStatus,
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Command, Failure, Reply};
+use mooncake_state::{Command, Failure, Operation, Reply};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -51,6 +51,7 @@ pub(crate) async fn run(ctx: Arc<MasterContext>, cancel: CancellationToken) {
         let mut watch = ctx.consensus.leadership();
         tokio::select! {
             () = lead(&ctx) => {}
+            () = crate::lifecycle::run(&ctx) => {}
             _ = watch.wait_for(|l| !l.is_serving || l.term != term) => {}
             () = cancel.cancelled() => {}
         }
@@ -235,6 +236,11 @@ async fn propose_all(ctx: &MasterContext, commands: Vec<Command>) -> Outcome {
     all
 }
 
+/// Proposes one command. Returns whether it took effect.
+pub(crate) async fn propose(ctx: &MasterContext, command: Command) -> bool {
+    propose_chain(ctx, vec![command]).await.effective > 0
+}
+
 async fn propose_chain(ctx: &MasterContext, chain: Vec<Command>) -> Outcome {
     let mut outcome = Outcome {
         effective: 0,
@@ -305,7 +311,8 @@ const REPORT_TOO_LARGE: &str = "report_too_large";
 
 fn log_refusal(command: &Command, reply: &Reply) {
     match reply {
-        Reply::Stale { detail } => {
+        Reply::ModelNotFound => tracing::debug!(command = command.name(), "the model was deleted"),
+        Reply::Stale { detail } | Reply::ModelInUse { detail } => {
             tracing::debug!(command = command.name(), detail, "the state had moved on")
         }
         // The planner and the sessions only propose what the state allows.
@@ -362,6 +369,12 @@ fn log_applied(command: &Command) {
             tracing::warn!(model = %report.model, node = %report.node, code = failure.code, reason = failure.message,
                 retryable = failure.retryable, "task failed");
         }
+        Command::Lifecycle {
+            operation: Operation::ReportDamage { report, reason },
+            ..
+        } => {
+            tracing::warn!(model = %report.model, node = %report.node, reason, "a staged model is damaged");
+        }
         Command::ReportLost { report, .. } => {
             tracing::warn!(model = %report.model, node = %report.node, "a staged model is gone from its node");
         }
@@ -381,6 +394,10 @@ fn chains(commands: Vec<Command>) -> BTreeMap<String, Vec<Command>> {
             | Command::ReportStaged { report, .. }
             | Command::ReportFailed { report, .. }
             | Command::ReportHeld { report, .. }
+            | Command::Lifecycle {
+                operation: Operation::ReportDamage { report, .. },
+                ..
+            }
             | Command::ReportLost { report, .. } => format!("m {}", report.model),
             Command::RegisterNode { node, .. }
             | Command::SetNodeStatus { node, .. }

@@ -48,3 +48,7 @@ pub mod transport {
     /// One-sided reads of an RDMA device.
     pub const RDMA: &str = "rdma";
 }
+/// Most requests from the leader that a node handles concurrently.
+pub const MAX_NODE_REQUESTS: usize = 128;
+/// Failure code: a copy that was staged is damaged or absent.
+pub const COPY_LOST: &str = "copy_lost";

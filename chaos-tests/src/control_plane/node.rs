@@ -157,7 +157,7 @@ impl Node<'_> {
                         Down::Heartbeat(beat) => beats.lock().answered(beat.answers),
                         Down::Order(order) => self.obey(order, &mut task).await?,
                         Down::Redirect(_) | Down::Refused(_) => bail!("node {}: the master sent it away", self.id),
-                        Down::Welcome(_) | Down::BlobPart(_) => {}
+                        Down::Welcome(_) | Down::BlobPart(_) | Down::Request(_) | Down::Reclaimed(_) => {}
                     }
                 }
             }

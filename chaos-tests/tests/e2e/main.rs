@@ -5,6 +5,7 @@ mod failover;
 mod failures;
 mod http;
 mod idempotency;
+mod lifecycle;
 mod limits;
 mod operations;
 mod real_model;

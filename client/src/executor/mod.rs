@@ -12,7 +12,9 @@
 
 mod decide;
 mod order;
+mod reclaim;
 mod reports;
+mod requests;
 mod run;
 mod slot;
 #[cfg(test)]
@@ -21,6 +23,7 @@ mod transfer;
 
 pub use decide::{Action, Ask, Current, Head, Phase, Refusal, TaskKind, decide};
 pub use order::{AcquireOrder, Layout, Order, OrderError, ReplicateOrder, Secretive, What};
+pub(crate) use reports::wire_failure;
 pub use reports::{Cursor, Live, MAX_BAD_SOURCES, MAX_OUTCOMES, Moved, Outcome, Reports, Totals};
 pub use run::{MAX_BEGINS, MAX_PUBLISHES, MAX_REHASHES, publish_failure, store_failure};
 pub use transfer::{AcquireJob, Boxed, FetchJob, Transfer};
@@ -28,14 +31,22 @@ pub use transfer::{AcquireJob, Boxed, FetchJob, Transfer};
 use crate::store::Store;
 use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
-use run::{MAX_OBEYS, MAX_REMOVALS, Shared};
+use requests::MAX_CHECKS;
+use run::{MAX_LOCAL_COPIES, MAX_OBEYS, MAX_REMOVALS, Shared};
 use slot::{Inbox, Slot};
 use std::{collections::HashMap, sync::Arc};
 use tokio::sync::Semaphore;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Most blocking calls under way at once.
-pub const BLOCKING_CALLS: usize = MAX_BEGINS + MAX_REHASHES + MAX_PUBLISHES + MAX_OBEYS + MAX_REMOVALS;
+pub const BLOCKING_CALLS: usize = MAX_BEGINS
+    + MAX_REHASHES
+    + MAX_PUBLISHES
+    + MAX_OBEYS
+    + MAX_REMOVALS
+    + MAX_LOCAL_COPIES
+    + 3 * MAX_CHECKS
+    + 1;
 
 /// Artifacts whose last task is remembered. Idle ones beyond it are forgotten, oldest first, since each keeps
 /// a worker of some kilobytes; the store still knows their fences and holdings, the reports how they ended.
@@ -79,6 +90,12 @@ impl Executor {
             publishes: Semaphore::new(MAX_PUBLISHES),
             obeys: Semaphore::new(MAX_OBEYS),
             removals: Semaphore::new(MAX_REMOVALS),
+            local_copies: Semaphore::new(MAX_LOCAL_COPIES),
+            checks: Arc::new(Semaphore::new(MAX_CHECKS)),
+            rereads: Arc::new(Semaphore::new(MAX_CHECKS)),
+            deletions: Arc::new(Semaphore::new(MAX_CHECKS)),
+            check_progress: Default::default(),
+            reclaimer: Default::default(),
         };
         Self {
             shared: Arc::new(shared),
@@ -125,6 +142,10 @@ impl Executor {
         let model = order.model.clone();
         inbox.push(order);
         slots.by_model.insert(model, Handle { inbox, stop, touched });
+    }
+
+    pub(crate) fn reclaimer(&self) -> &reclaim::Reclaimer {
+        &self.shared.reclaimer
     }
 
     /// What tasks have to say.

@@ -149,7 +149,7 @@ impl Entry {
 /// Longest message of a failure, in bytes: a report must fit a frame with many others.
 const MAX_FAILURE_MESSAGE_BYTES: usize = 4096;
 
-fn wire_failure(failure: &TaskFailure) -> pb::Failure {
+pub(crate) fn wire_failure(failure: &TaskFailure) -> pb::Failure {
     let mut message = failure.message.clone();
     if message.len() > MAX_FAILURE_MESSAGE_BYTES {
         let end = (0..=MAX_FAILURE_MESSAGE_BYTES)

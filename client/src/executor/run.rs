@@ -10,6 +10,7 @@
 use super::{
     decide::TaskKind,
     order::{AcquireOrder, Layout, ReplicateOrder},
+    reclaim::Reclaimer,
     reports::{Live, Outcome, Reports},
     transfer::{AcquireJob, FetchJob, Transfer},
 };
@@ -22,7 +23,7 @@ use crate::{
 };
 use mooncake_proto::{
     ids::ModelRef,
-    manifest::{Checksum, Manifest, Seal, Sources},
+    manifest::{Manifest, Seal, Sources},
 };
 use std::{path::PathBuf, sync::Arc};
 use tokio::sync::{Semaphore, watch};
@@ -42,6 +43,10 @@ pub(super) const MAX_REMOVALS: usize = 2;
 /// Times that a whole copy which does not reproduce the seal is repaired before the attempt is given up: once
 /// is what a lying peer costs; a second time is bad luck, a third a fault.
 const MAX_REPAIRS: u32 = 3;
+/// Tasks that copy files from other local models concurrently.
+pub(super) const MAX_LOCAL_COPIES: usize = 8;
+/// Rounds of freeing space for one task: quarantine, pending deletions, the store's limit, the filesystem.
+const MAX_RECLAIMS: u32 = 4;
 
 /// What all tasks of a node share.
 pub struct Shared {
@@ -59,6 +64,13 @@ pub struct Shared {
     pub(super) publishes: Semaphore,
     pub(super) obeys: Semaphore,
     pub(super) removals: Semaphore,
+    pub(super) local_copies: Semaphore,
+    pub(super) checks: Arc<Semaphore>,
+    pub(super) rereads: Arc<Semaphore>,
+    pub(super) deletions: Arc<Semaphore>,
+    /// Signals each block that a requested check reads.
+    pub(super) check_progress: watch::Sender<()>,
+    pub(super) reclaimer: Reclaimer,
 }
 
 /// One task.
@@ -91,10 +103,14 @@ impl Work {
 impl Task {
     /// To the end: the seal and the final folder.
     pub(super) async fn run(mut self, work: Work) -> Result<(Seal, PathBuf), TaskFailure> {
-        match work {
+        let ending = match work {
             Work::Acquire(order) => self.acquire(order).await,
             Work::Replicate(order) => self.replicate(order).await,
+        };
+        if let Some(artifact) = self.live.artifact.get().filter(|a| a.damage().is_some()).cloned() {
+            blocking(move || artifact.abandon_repair()).await?;
         }
+        ending
     }
 
     async fn acquire(&mut self, order: AcquireOrder) -> Result<(Seal, PathBuf), TaskFailure> {
@@ -108,6 +124,16 @@ impl Task {
                 blocking(move || Sources::decode(&sources).map_err(|_| undecodable("source list"))).await??;
             drop(turn);
             let artifact = self.begin(order.layout, order.require_checksums).await?;
+            if artifact.have_count() < artifact.blocks().len()
+                && !decoded.0.is_empty()
+                && decoded.0.iter().all(String::is_empty)
+            {
+                let message = format!(
+                    "no node has an intact copy of {}, and its source is not recorded. Distribute it again",
+                    self.model
+                );
+                return Err(TaskFailure::permanent("source_invalid", message));
+            }
             let job = AcquireJob {
                 artifact: artifact.clone(),
                 sources: decoded,
@@ -186,37 +212,70 @@ impl Task {
     /// Creates or resumes the staging folder. How far it is shows from the first re-hashed block on.
     async fn begin(&self, layout: Layout, require_checksums: bool) -> Result<Arc<Artifact>, TaskFailure> {
         let turn = self.turn(&self.shared.begins).await?;
-        let (store, model, generation) = (self.shared.store.clone(), self.model.clone(), self.generation);
-        let artifact = blocking(move || {
+        let (model, generation) = (self.model.clone(), self.generation);
+        let new = blocking(move || {
             let manifest = Manifest::decode(&layout.manifest).map_err(|_| undecodable("manifest"))?;
-            let without = manifest.files.iter().find(|f| require_checksums && matches!(f.checksum, Checksum::Opaque(_)));
+            let without = manifest.files.iter().find(|f| require_checksums && !f.checksum.is_digest());
             if let Some(file) = without {
                 return Err(TaskFailure::permanent(
                     "checksum_required",
                     format!("'{}' of {model} has no SHA-256 checksum, and the masters run with --require-checksums", file.path),
                 ));
             }
-            let new = NewArtifact {
+            Ok(NewArtifact {
                 model,
                 generation,
                 manifest: Arc::new(manifest),
                 block_size: layout.block_size,
                 algorithm: layout.algorithm,
-            };
-            store.begin_unhashed(new).map_err(|e| store_failure(&e))
+            })
         })
         .await??;
         drop(turn);
+        let artifact = self.allocate(new).await?;
         let _ = self.live.artifact.set(artifact.clone());
         let workers = (0..MAX_REHASHES).map(|_| self.rehash(&artifact));
         // To the end of each, also if one fails: nothing of a task touches the artifact after it.
         let ended = futures_util::future::join_all(workers).await;
         ended.into_iter().collect::<Result<(), _>>()?;
+        let turn = self.turn(&self.shared.local_copies).await?;
+        let (store, target, cancel) = (self.shared.store.clone(), artifact.clone(), self.cancel.clone());
+        blocking(move || store.copy_known_files(&target, &|_| !cancel.is_cancelled())).await?;
+        drop(turn);
         artifact.check_open().map_err(|e| store_failure(&e))?;
         if self.cancel.is_cancelled() {
             return Err(TaskFailure::canceled());
         }
         Ok(artifact)
+    }
+
+    /// Takes the artifact's space, freeing some first if necessary.
+    async fn allocate(&self, new: NewArtifact) -> Result<Arc<Artifact>, TaskFailure> {
+        let (mut reclaiming, mut rounds) = (None, 0);
+        loop {
+            let turn = self.turn(&self.shared.begins).await?;
+            let (store, new) = (self.shared.store.clone(), new.clone());
+            let error = match blocking(move || store.begin_unhashed(new)).await? {
+                Ok(artifact) => return Ok(artifact),
+                Err(error) => error,
+            };
+            drop(turn);
+            let shortage = error.shortage_bytes().filter(|_| rounds < MAX_RECLAIMS);
+            let shortage = shortage.ok_or_else(|| store_failure(&error))?;
+            let step = async {
+                if reclaiming.is_none() {
+                    // Measure again afterwards: the task ahead of this one changes the free space.
+                    reclaiming = Some(self.shared.reclaimer.turn.lock().await);
+                    return Ok(());
+                }
+                rounds += 1;
+                self.shared.reclaim(shortage).await
+            };
+            self.cancel
+                .run_until_cancelled(step)
+                .await
+                .ok_or_else(TaskFailure::canceled)??;
+        }
     }
 
     /// Takes part in hashing what was recorded before a restart, step by step, in turn with other tasks.
@@ -280,7 +339,7 @@ pub(super) fn internal(what: &str) -> TaskFailure {
     )
 }
 
-fn undecodable(what: &str) -> TaskFailure {
+pub(super) fn undecodable(what: &str) -> TaskFailure {
     TaskFailure::permanent(
         "order_unreadable",
         format!(

@@ -3,7 +3,10 @@
 
 use super::reports::Live;
 use crate::{store::Artifact, task::TaskFailure, transport::PeerAddress};
-use mooncake_proto::manifest::{Seal, Sources};
+use mooncake_proto::{
+    api::{ListRequest, Listing},
+    manifest::{Seal, Sources},
+};
 use std::{future::Future, pin::Pin, sync::Arc};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -42,4 +45,21 @@ pub trait Transfer: Send + Sync + 'static {
     fn acquire(&self, job: AcquireJob, cancel: CancellationToken) -> Boxed<Result<Seal, TaskFailure>>;
     /// Every block held and, where the seal is known, the copy reproduces it.
     fn fetch(&self, job: FetchJob, cancel: CancellationToken) -> Boxed<Result<(), TaskFailure>>;
+    /// Succeeds if this node may read the source. By default it may read none.
+    fn check_access(&self, _source: String) -> Boxed<Result<(), TaskFailure>> {
+        no_sources()
+    }
+    /// Lists a source's files.
+    fn list(&self, _request: ListRequest) -> Boxed<Result<Listing, TaskFailure>> {
+        no_sources()
+    }
+}
+
+fn no_sources<T>() -> Boxed<Result<T, TaskFailure>> {
+    Box::pin(async {
+        Err(TaskFailure::permanent(
+            "source_not_allowed",
+            "this node lists no sources",
+        ))
+    })
 }

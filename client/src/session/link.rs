@@ -4,6 +4,7 @@ use super::{
     blobs::Blobs,
     dialer::Ended,
     pump::{Facts, pump},
+    requests::Requests,
 };
 use crate::{
     executor::{Executor, Order, OrderError},
@@ -192,7 +193,13 @@ pub(super) async fn run(
     fixed.round_trips.restart();
     let (free_bytes, round_trips) = (fixed.free_bytes.clone(), fixed.round_trips.clone());
     let _heart = AbortOnDrop(tokio::spawn(heart(beats, interval, free_bytes, round_trips)));
-    let mut pump = AbortOnDrop(fixed.main.spawn(pump(fixed.facts.clone(), data.clone())));
+    let (mut requests, responses) =
+        Requests::new(fixed.executor.clone(), fixed.main.clone(), welcome.serves_reclaim);
+    let mut pump = AbortOnDrop(
+        fixed
+            .main
+            .spawn(pump(fixed.facts.clone(), responses, data.clone())),
+    );
     let silence = (interval * SILENT_INTERVALS).max(LEAST_SILENCE);
     let mut deadline = Instant::now() + silence;
     loop {
@@ -232,6 +239,10 @@ pub(super) async fn run(
                 if let Err(e) = take_order(fixed, blobs, order) {
                     return confused(&e);
                 }
+            }
+            Some(MasterBody::Request(request)) => requests.accept(request),
+            Some(MasterBody::Reclaimed(response)) => {
+                fixed.executor.reclaimer().response.send_replace(response);
             }
             // The leader changed.
             Some(MasterBody::Redirect(r)) => return redirected(r),
@@ -395,7 +406,7 @@ impl Fixed {
             self.capacity_bytes.clone(),
         );
         let space = ask(&self.space_turn, FACTS_TIMEOUT, move || {
-            if let Ok(bytes) = store.free_bytes() {
+            if let Ok(bytes) = store.available_bytes() {
                 free.store(bytes, Ordering::Relaxed);
             }
             if let Ok(bytes) = store.capacity_bytes() {

@@ -16,6 +16,7 @@ pub mod dialer;
 mod link;
 mod meter;
 mod pump;
+mod requests;
 
 pub use blobs::MAX_BLOBS_BYTES;
 pub use meter::RoundTrips;

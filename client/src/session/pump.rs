@@ -4,11 +4,13 @@
 //! the store) never delays a heartbeat.
 
 use crate::{
-    executor::{Cursor, Reports},
+    executor::{Cursor, Reports, wire_failure},
     store::{ArtifactState, Holding, Store},
+    task::TaskFailure,
     transport::told::Told,
 };
 use mooncake_proto::{
+    COPY_LOST,
     ids::ModelRef,
     pb::session::{self as pb, node_frame::Body},
 };
@@ -34,8 +36,8 @@ pub struct Facts {
     pub transports: Told,
 }
 
-/// Sends until the session ends (`out` closes).
-pub async fn pump(facts: Facts, out: mpsc::Sender<pb::NodeFrame>) {
+/// Sends until the session ends (`out` closes). A frame from `responses` follows the inventory changes before it.
+pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::Sender<pb::NodeFrame>) {
     let mut holdings_changed = facts.store.changed();
     let mut reports_changed = facts.reports.changed();
     let mut said = BTreeMap::new();
@@ -44,6 +46,7 @@ pub async fn pump(facts: Facts, out: mpsc::Sender<pb::NodeFrame>) {
     let mut holdings_due = Some(Instant::now());
     let mut transports = facts.transports.clone();
     let mut told = None;
+    let mut response = None;
     loop {
         let now = transports.now();
         if told.as_ref() != Some(&now) {
@@ -59,7 +62,7 @@ pub async fn pump(facts: Facts, out: mpsc::Sender<pb::NodeFrame>) {
             holdings_due = None;
             holdings_changed.borrow_and_update();
             let store = facts.store.clone();
-            let Ok(now) = tokio::task::spawn_blocking(move || store.holdings()).await else {
+            let Ok(now) = tokio::task::spawn_blocking(move || inventory(&store)).await else {
                 return;
             };
             let changed = difference(&mut said, now);
@@ -69,7 +72,27 @@ pub async fn pump(facts: Facts, out: mpsc::Sender<pb::NodeFrame>) {
             complete = true;
         }
         reports_changed.borrow_and_update();
-        let (due, live) = facts.reports.due(&mut cursor);
+        let (mut due, live) = facts.reports.due(&mut cursor);
+        for report in due.iter_mut().filter(|r| r.outcome() == pb::TaskOutcome::Staged) {
+            let model = ModelRef::from(report.model.clone().unwrap_or_default());
+            let state = facts.store.find(&model).map(|artifact| artifact.state());
+            if matches!(state, Some(ArtifactState::Staged { .. })) {
+                // The leader updates its inventory from this report, so any later loss must count as a change.
+                said.entry(model)
+                    .or_insert_with(|| pb::Holding {
+                        model: report.model.clone(),
+                        ..Default::default()
+                    })
+                    .set_state(pb::HoldingState::Staged);
+            } else {
+                // Outcomes are repeated to each new leader, possibly long after the task.
+                report.set_outcome(pb::TaskOutcome::Failed);
+                report.failure = Some(wire_failure(&TaskFailure::retryable(
+                    COPY_LOST,
+                    "the copy was damaged or removed after it was staged",
+                )));
+            }
+        }
         for reports in batches(due, BATCH_BYTES) {
             let batch = pb::ReportBatch { reports };
             if out
@@ -81,6 +104,11 @@ pub async fn pump(facts: Facts, out: mpsc::Sender<pb::NodeFrame>) {
             {
                 return;
             }
+        }
+        if let Some(body) = response.take()
+            && out.send(pb::NodeFrame { body: Some(body) }).await.is_err()
+        {
+            return;
         }
         let tick = async {
             if live {
@@ -100,6 +128,12 @@ pub async fn pump(facts: Facts, out: mpsc::Sender<pb::NodeFrame>) {
             () = tick => {}
             () = collected => {}
             () = transports.changed() => {}
+            Some(body) = responses.recv() => {
+                response = Some(body);
+                if holdings_due.is_some() || holdings_changed.has_changed().unwrap_or(false) {
+                    holdings_due = Some(Instant::now());
+                }
+            }
             // Both senders live as long as `facts`.
             _ = reports_changed.changed() => {}
             _ = holdings_changed.changed(), if holdings_due.is_none() => {
@@ -140,11 +174,27 @@ async fn send_holdings(
     true
 }
 
+fn inventory(store: &Store) -> Vec<pb::Holding> {
+    let lines = store.holdings().into_iter().map(|holding| {
+        let artifact = store
+            .find(&holding.model)
+            .filter(|_| holding.state == ArtifactState::Partial);
+        let damage = artifact
+            .and_then(|artifact| artifact.damage())
+            .map(|(reason, id)| pb::Damage { reason, id });
+        pb::Holding {
+            damage,
+            ..wire_holding(holding)
+        }
+    });
+    lines.collect()
+}
+
 /// The lines that differ from what was said; `said` is brought up to date. Gone ones become `ABSENT`.
-fn difference(said: &mut BTreeMap<ModelRef, pb::Holding>, now: Vec<Holding>) -> Vec<pb::Holding> {
+fn difference(said: &mut BTreeMap<ModelRef, pb::Holding>, now: Vec<pb::Holding>) -> Vec<pb::Holding> {
     let now: BTreeMap<_, _> = now
         .into_iter()
-        .map(|h| (h.model.clone(), wire_holding(h)))
+        .map(|h| (ModelRef::from(h.model.clone().unwrap_or_default()), h))
         .collect();
     let gone = said
         .iter()
@@ -156,6 +206,7 @@ fn difference(said: &mut BTreeMap<ModelRef, pb::Holding>, now: Vec<Holding>) -> 
             seal: None,
             local_path: String::new(),
             rehashing: false,
+            damage: None,
             ..line.clone()
         });
     let mut out: Vec<_> = gone.collect();
@@ -189,6 +240,7 @@ pub fn wire_holding(h: Holding) -> pb::Holding {
         local_path,
         fence: Some(h.fence.into()),
         rehashing: h.rehashing,
+        damage: None,
     }
 }
 
@@ -220,8 +272,8 @@ mod tests {
     use crate::store::Fence;
     use mooncake_proto::digest::Digest;
 
-    fn holding(name: &str, blocks: u32) -> Holding {
-        Holding {
+    fn holding(name: &str, blocks: u32) -> pb::Holding {
+        wire_holding(Holding {
             model: ModelRef {
                 model_id: name.into(),
                 revision: "r".into(),
@@ -236,7 +288,7 @@ mod tests {
             seal: None,
             fence: Fence::default(),
             rehashing: false,
-        }
+        })
     }
 
     #[test]
@@ -268,9 +320,7 @@ mod tests {
 
     #[test]
     fn batches_keep_order_and_size() {
-        let items: Vec<_> = (0..1000)
-            .map(|n| wire_holding(holding(&"x".repeat(n % 200), 1)))
-            .collect();
+        let items: Vec<_> = (0..1000).map(|n| holding(&"x".repeat(n % 200), 1)).collect();
         let frames = batches(items.clone(), 4096);
         assert!(frames.len() > 10);
         for holdings in &frames {
@@ -281,10 +331,7 @@ mod tests {
             assert!(frame.encoded_len() <= 4096 + 8);
         }
         assert_eq!(frames.concat(), items);
-        assert_eq!(
-            batches(vec![wire_holding(holding(&"x".repeat(9000), 1))], 4096).len(),
-            1
-        );
+        assert_eq!(batches(vec![holding(&"x".repeat(9000), 1)], 4096).len(), 1);
         assert!(batches(Vec::<pb::Holding>::new(), 4096).is_empty());
     }
 }

@@ -31,6 +31,7 @@
 //!   [`limits::SOURCE_CALLS`]) leaves room for: the others are then refused, as retryable, and say so.
 //! - A minimal speed beyond [`SourceConfig::floor_bytes`] per connection.
 
+pub(crate) mod access;
 pub mod allow;
 mod backend;
 mod bucket;

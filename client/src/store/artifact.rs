@@ -1,28 +1,29 @@
 //! One model version on this node: its blocks, from the first written one to the published folder.
 
 use super::{
+    check::Stamp,
     error::{StoreError, WriteError},
     journal::{Journal, Recorded},
     plumbing::Plumbing,
-    tree,
-    types::{ArtifactState, ObjectRange},
+    repair::Damage,
+    types::ArtifactState,
 };
 use mooncake_proto::{
-    digest::{Algorithm, Digest, Hasher},
+    digest::{Algorithm, Digest},
     ids::ModelRef,
     manifest::{BlockMap, BlockRange, Manifest, Seal, root},
 };
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     fs::File,
-    io,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::SystemTime,
 };
 use tokio::sync::watch;
 
@@ -60,6 +61,8 @@ pub struct Artifact {
     /// Held while the root over all digests is computed, which takes a copy of the list (up to 32 MiB): many
     /// callers at once wait for one. Taken before `state`, after `journal`.
     sealing: Mutex<()>,
+    /// Read-locked by each running check.
+    pub(super) checking: RwLock<()>,
     /// With `state`: a writer or the rescan is done with a block, or the rescan with all.
     pub(crate) idle: Condvar,
     progress: watch::Sender<u64>,
@@ -83,13 +86,13 @@ pub(crate) struct State {
     have: Vec<u64>,
     /// One bit per block: of those held, which this node read from their source.
     own: Vec<u64>,
-    /// Parallel to the blocks; meaningless where `have` has no bit.
+    /// Parallel to the blocks; in staging, meaningless where `have` has no bit.
     pub(crate) digests: Vec<Digest>,
     added: Vec<u32>,
     have_count: u32,
     pub(crate) verified_bytes: u64,
     /// For each object how many of its blocks are missing.
-    missing: Vec<u32>,
+    pub(super) missing: Vec<u32>,
     objects_done: u64,
     /// Blocks being written or re-hashed: one at a time each.
     pub(crate) busy: HashSet<u32>,
@@ -110,6 +113,14 @@ pub(crate) struct State {
     pub(crate) unallocated_bytes: u64,
     /// Root over the own digests, once computed; gone when one is forgotten.
     seal: Option<Seal>,
+    /// One per file, once published.
+    pub(super) stamps: Vec<Stamp>,
+    /// Set while a published copy needs repair.
+    pub(super) damage: Option<Damage>,
+    /// Blocks that wait for a check.
+    pub(super) suspects: BTreeSet<u32>,
+    /// When this process last read every byte.
+    pub(super) reread_at: Option<SystemTime>,
 }
 
 impl State {
@@ -206,6 +217,10 @@ impl Artifact {
             prepared: false,
             unallocated_bytes: 0,
             seal: None,
+            stamps: Vec::new(),
+            damage: None,
+            suspects: BTreeSet::new(),
+            reread_at: None,
         };
         Self {
             id: plumbing.next_id(),
@@ -223,6 +238,7 @@ impl Artifact {
             journal: Mutex::new(journal),
             state: Mutex::new(state),
             sealing: Mutex::default(),
+            checking: RwLock::default(),
             idle: Condvar::new(),
             progress: watch::Sender::new(0),
             #[cfg(test)]
@@ -265,10 +281,11 @@ impl Artifact {
         &self.staging
     }
 
-    /// How far it is. A closed one is `Partial`: it holds nothing that counts.
+    /// How far it is. A closed one is `Partial`: it holds nothing that counts. So is a damaged one.
     pub fn state(&self) -> ArtifactState {
         let state = self.state.lock();
         match state.phase {
+            Phase::Staged if state.damage.is_some() => ArtifactState::Partial,
             Phase::Staged => ArtifactState::Staged {
                 local_path: self.final_path.clone(),
             },
@@ -417,6 +434,10 @@ impl Artifact {
         recorded: Recorded,
         bytes: &[u8],
     ) -> Result<(), WriteError> {
+        let damaged = self.state.lock().damage.is_some();
+        if damaged {
+            return self.patch(block, range, recorded.digest, bytes);
+        }
         let len = u64::from(range.len);
         if !self.plumbing.reserve(len) {
             return Err(WriteError::Closed {
@@ -504,6 +525,10 @@ impl Artifact {
                     given: digest,
                 });
             }
+            if state.damage.is_some() {
+                let why = "the copy was found damaged meanwhile".into();
+                return Err(WriteError::Closed { block, why });
+            }
             if state.busy.insert(block) {
                 return Ok(true);
             }
@@ -558,72 +583,6 @@ impl Artifact {
         let first = range.offset / chunk;
         let last = (range.offset + u64::from(range.len) - 1) / chunk;
         base + first as usize..base + last as usize + 1
-    }
-
-    /// The open data file `index`.
-    pub(crate) fn file(&self, index: usize) -> io::Result<Arc<File>> {
-        self.plumbing.files.get(self.id, index, || {
-            let write = matches!(self.state.lock().phase, Phase::Staging);
-            tree::open(&self.dir, &self.manifest.files[index].path, write)
-        })
-    }
-
-    /// Where the data folder is now.
-    pub(crate) fn folder(&self) -> PathBuf {
-        match self.state.lock().phase {
-            Phase::Staged => self.final_path.clone(),
-            _ => self.staging.join(DATA),
-        }
-    }
-
-    pub(crate) fn file_path(&self, index: usize) -> PathBuf {
-        self.folder().join(&self.manifest.files[index].path)
-    }
-
-    /// The bytes of a verified block, from staging or from the published folder.
-    pub fn read_block(&self, block: u32) -> io::Result<Vec<u8>> {
-        let (file, offset, len) = self.block_file(block)?;
-        let mut bytes = vec![0; len as usize];
-        file.read_exact_at(&mut bytes, offset)?;
-        Ok(bytes)
-    }
-
-    /// Adds a verified block's bytes to `hasher`, a piece at a time: no more of it than `scratch` is in memory.
-    pub fn hash_block(&self, block: u32, hasher: &mut Hasher, scratch: &mut [u8]) -> io::Result<()> {
-        let (file, mut offset, len) = self.block_file(block)?;
-        let end = offset + u64::from(len);
-        while offset < end {
-            let piece = scratch.len().min((end - offset) as usize);
-            file.read_exact_at(&mut scratch[..piece], offset)?;
-            hasher.update(&scratch[..piece]);
-            offset += piece as u64;
-        }
-        Ok(())
-    }
-
-    /// Where to read a verified block: the open file, offset and length. For `sendfile` and the like.
-    pub fn block_file(&self, block: u32) -> io::Result<(Arc<File>, u64, u32)> {
-        let range = self.blocks.locate(block).filter(|_| self.has(block));
-        let range = range.ok_or_else(|| {
-            io::Error::new(
-                io::ErrorKind::NotFound,
-                format!("block {block} of {} is not held here", self.model),
-            )
-        })?;
-        Ok((self.file(range.file)?, range.offset, range.len))
-    }
-
-    /// Where an object's bytes are; `None` if the manifest has no such object.
-    pub fn object(&self, id: &str) -> Option<ObjectRange> {
-        let (file, chunk) = self.manifest.find_object(id)?;
-        let range = self.manifest.files[file].chunk_range(chunk);
-        let held = self.state.lock().missing[self.first_object[file] + chunk as usize] == 0;
-        Some(ObjectRange {
-            file,
-            blocks: self.blocks.overlapping(file, range.clone()),
-            range,
-            held,
-        })
     }
 
     /// The root over the node's own digest list, once every block is verified.

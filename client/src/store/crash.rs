@@ -59,6 +59,27 @@ pub const BEGIN_FAILPOINTS: &[&str] = &[
     "begin::after_tree",
 ];
 
+/// The failpoints of a repair, in order.
+pub const REPAIR_FAILPOINTS: &[&str] = &[
+    "repair::after_allocate",
+    "repair::after_write",
+    "repair::after_copy",
+    "repair::before_sync",
+    "repair::before_rename",
+    "repair::after_rename",
+    "repair::before_record",
+    "repair::after_record",
+];
+
+/// The failpoints of [`Store::delete`](super::Store::delete), in order.
+pub const DELETE_FAILPOINTS: &[&str] = &[
+    "delete::before_rename",
+    "discard::after_rename",
+    "discard::after_sync",
+    "delete::before_record",
+    "delete::after_record",
+];
+
 /// Passes the failpoint `name`.
 #[inline]
 pub(crate) fn step(name: &'static str) {

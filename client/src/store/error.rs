@@ -54,7 +54,7 @@ pub enum StoreError {
         why: String,
     },
     /// Refused before anything was written.
-    #[error("{model} needs {needed_bytes} more bytes, but only {free_bytes} are free for it on the filesystem of {}: free space or remove staged models there", path.display())]
+    #[error("not enough space: {model} needs {needed_bytes} more bytes, but only {free_bytes} are free for it on the filesystem of {}: free space, delete models there, or enable --evict", path.display())]
     DiskFull {
         /// For which model.
         model: Box<ModelRef>,
@@ -64,6 +64,18 @@ pub enum StoreError {
         free_bytes: u64,
         /// The data folder.
         path: PathBuf,
+    },
+    /// The model does not fit within `--max-store-size`.
+    #[error(
+        "not enough space: {model} would exceed --max-store-size ({max_bytes} bytes) by {excess_bytes} bytes. Delete models, raise the limit, or enable --evict (which keeps models in use and last copies)"
+    )]
+    OverLimit {
+        /// For which model.
+        model: Box<ModelRef>,
+        /// The limit.
+        max_bytes: u64,
+        /// How much would have to be freed.
+        excess_bytes: u64,
     },
     /// A published copy could not be looked at, which says nothing about it: it is neither offered nor moved.
     #[error("cannot examine the published copy at {}: {source}; it is left as it is: check open file limits, permissions and the disk", path.display())]
@@ -119,10 +131,23 @@ impl StoreError {
             Self::Io { source, .. } => io_code(source),
             Self::Unexamined { .. } => "disk_error",
             Self::Damaged { .. } => "store_damaged",
-            Self::DiskFull { .. } => "disk_full",
+            Self::DiskFull { .. } | Self::OverLimit { .. } => "disk_full",
             Self::FinalFolderExists { .. } => "final_folder_exists",
             Self::Invalid { .. } => "invalid_artifact",
             Self::Closed { .. } => "staging_closed",
+        }
+    }
+
+    /// The bytes that would have to be freed, if that is the remedy.
+    pub(crate) fn shortage_bytes(&self) -> Option<u64> {
+        match self {
+            Self::DiskFull {
+                needed_bytes,
+                free_bytes,
+                ..
+            } => Some(needed_bytes.saturating_sub(*free_bytes).max(1)),
+            Self::OverLimit { excess_bytes, .. } => Some(*excess_bytes),
+            _ => (self.code() == "disk_full").then_some(1),
         }
     }
 

@@ -7,13 +7,13 @@
 //! <root>/.mooncake/fences                               highest fence obeyed per artifact
 //! <root>/.mooncake/staging/<key>/{record,journal,data/} work in progress
 //! <root>/.mooncake/staged/<key>                         per published model: manifest, seal, digest list
-//! <root>/.mooncake/quarantine/                          published folders that were found damaged
+//! <root>/.mooncake/quarantine/                          files that a repair replaced, unreadable records
 //! <root>/.mooncake/trash/                               being deleted
 //! ```
 //!
 //! # Guaranteed
 //! - A folder under a final name was complete, durable, and proven by a seal, before it got that name; a
-//!   crash at any instant leaves no final folder or a complete one; nothing is ever replaced by one of ours.
+//!   crash at any instant leaves no final folder or a complete one; only a repair replaces files in it.
 //! - A block counts as held only after its bytes matched their digest. What was held before a restart is
 //!   re-hashed before it is offered or published again.
 //! - A kill loses at most [`UNJOURNALED_LIMIT_BYTES`] of verified blocks, whatever the number of models.
@@ -27,11 +27,11 @@
 //! inside another (`FileCache`, to see in which way to open a file).
 //!
 //! # Not guaranteed
-//! - That a published folder stays as it is: whoever owns it can change it. At start, files whose size or
-//!   time changed are re-hashed and a damaged folder is moved to `quarantine`; silent rot is not looked for.
+//! - That a published folder stays as it is: whoever owns it can change it. [`Store::check`] finds that.
 //! - That a staging folder survives damage of its record: it is then fetched again.
 
 mod artifact;
+mod check;
 pub(crate) mod crash;
 pub(crate) mod durable;
 mod error;
@@ -43,24 +43,32 @@ mod journal;
 mod naming;
 mod plumbing;
 mod publish;
+mod read;
 mod records;
 mod recover;
+mod remove;
+mod repair;
 mod rescan;
+mod reuse;
 mod space;
 #[cfg(test)]
 mod tests;
 mod tree;
 mod types;
+mod usage;
 
 pub use artifact::Artifact;
+pub use check::{Depth, Pace};
 #[cfg(feature = "failpoints")]
 pub use crash::kill_at;
-pub use crash::{BEGIN_FAILPOINTS, FLUSH_FAILPOINTS, PUBLISH_FAILPOINTS};
+pub use crash::{
+    BEGIN_FAILPOINTS, DELETE_FAILPOINTS, FLUSH_FAILPOINTS, PUBLISH_FAILPOINTS, REPAIR_FAILPOINTS,
+};
 pub use error::{EpochError, FenceError, PublishError, StoreError, WriteError};
 pub use rescan::Rehash;
 pub use types::{
-    ArtifactState, FLUSH_INTERVAL, Fence, Holding, NewArtifact, ObjectRange, STAGING_MAX_AGE, StoreConfig,
-    UNJOURNALED_LIMIT_BYTES,
+    ArtifactState, FLUSH_INTERVAL, Fence, Holding, NewArtifact, ObjectRange, STAGING_MAX_AGE, SpacePolicy,
+    StoreConfig, UNJOURNALED_LIMIT_BYTES,
 };
 
 use artifact::{DATA, JOURNAL, Parts, Phase, RECORD};
@@ -102,6 +110,7 @@ pub struct Store {
 struct Inner {
     plumbing: Arc<Plumbing>,
     store_id: String,
+    policy: SpacePolicy,
     fences: Fences,
     /// What there is. Short sections, never across I/O.
     artifacts: Mutex<BTreeMap<ModelRef, Arc<Artifact>>>,
@@ -124,6 +133,11 @@ impl Store {
     /// Opens the store, alone, and recovers what the folder has: published models are checked by size and
     /// time and are there at once; staging is re-hashed in the background. Blocking.
     pub fn open(config: StoreConfig) -> Result<Store, StoreError> {
+        Self::open_with(config, SpacePolicy::default())
+    }
+
+    /// [`Store::open`] with a size limit or eviction.
+    pub fn open_with(config: StoreConfig, policy: SpacePolicy) -> Result<Store, StoreError> {
         let (plumbing, store_id) = recover::open_folder(config)?;
         let plumbing = Arc::new(plumbing);
         let fences = Fences::open(plumbing.own.join("fences")).map_err(StoreError::with_remedy)?;
@@ -151,6 +165,7 @@ impl Store {
             inner: Arc::new(Inner {
                 plumbing,
                 store_id,
+                policy,
                 fences,
                 artifacts: Mutex::new(artifacts),
                 folders: Mutex::new(()),
@@ -195,9 +210,14 @@ impl Store {
         self.inner.fences.obey(model, fence)
     }
 
+    /// Every artifact, including staging whose handle is closed.
+    pub(crate) fn artifacts(&self) -> Vec<Arc<Artifact>> {
+        self.inner.artifacts.lock().values().cloned().collect()
+    }
+
     /// Everything held here.
     pub fn holdings(&self) -> Vec<Holding> {
-        let artifacts: Vec<_> = self.inner.artifacts.lock().values().cloned().collect();
+        let artifacts = self.artifacts();
         artifacts
             .iter()
             .filter(|a| a.closed().is_none())
@@ -255,6 +275,7 @@ impl Store {
             model: Box::new(new.model.clone()),
             why,
         })?;
+        self.check(&new.model, Depth::Changed, &|_| true)?;
         let _folders = self.inner.folders.lock();
         self.begin_in_folders(&new)
     }
@@ -279,20 +300,17 @@ impl Store {
             let same = same_manifest
                 && artifact.blocks.block_size() == new.block_size
                 && artifact.algorithm == new.algorithm;
-            if matches!(artifact.state(), ArtifactState::Staged { .. }) {
-                match recover::looks_intact(&artifact) {
-                    Ok(()) if same_manifest => {
-                        self.renew(&artifact, new.generation)?;
-                        return Ok(artifact);
-                    }
-                    Ok(()) => {
-                        return Err(StoreError::FinalFolderExists {
-                            path: artifact.final_path.clone(),
-                        });
-                    }
-                    Err(recover::Fault::Wrong(why)) => self.lose(&artifact, &why)?,
-                    Err(recover::Fault::Unknown(e)) => return Err(e),
+            if artifact.is_published() {
+                if !same_manifest {
+                    return Err(StoreError::FinalFolderExists {
+                        path: artifact.final_path.clone(),
+                    });
                 }
+                self.renew(&artifact, new.generation)?;
+                if artifact.damage().is_some() {
+                    self.plan_repair(&artifact);
+                }
+                return Ok(artifact);
             } else if same && artifact.closed().is_none() {
                 self.check_final_path(&artifact)?;
                 self.renew(&artifact, new.generation)?;
@@ -415,6 +433,7 @@ impl Store {
         if artifact.state.lock().prepared {
             return Ok(());
         }
+        self.check_limit(artifact)?;
         let booked: u64 = {
             let artifacts = self.inner.artifacts.lock();
             artifacts
@@ -458,8 +477,7 @@ impl Store {
         }
         // The journal's lock keeps publish away from the records meanwhile.
         let _journal = artifact.journal.lock();
-        let is_staged = matches!(artifact.state(), ArtifactState::Staged { .. });
-        if is_staged {
+        if artifact.is_published() {
             let path = artifact.staged_record();
             if let Some((mut record, _)) = StagedRecord::read(&path)? {
                 record.generation = generation;
@@ -480,36 +498,22 @@ impl Store {
         Ok(())
     }
 
-    /// A published copy is damaged or gone: it is set aside and not held any more.
-    fn lose(&self, artifact: &Artifact, why: &str) -> Result<(), StoreError> {
-        recover::set_aside(
-            &self.inner.plumbing,
-            &artifact.staged_record(),
-            &artifact.final_path,
-            why,
-        )?;
+    /// Stops holding an artifact whose files are gone or about to go. The caller holds `folders`.
+    fn unlist(&self, artifact: &Artifact, why: &str) {
+        let journal = artifact.journal.lock();
         artifact.close_staged(why);
+        drop(journal);
+        artifact.abandon_repair();
         self.inner.artifacts.lock().remove(&artifact.model);
         self.inner.plumbing.bump();
-        Ok(())
     }
 
-    /// Looks whether a published copy is still there (existence, identity, sizes). One that is not is set
-    /// aside, so that it can be fetched again. `false`: nothing is held (any more).
+    /// Runs a [`Depth::Changed`] check. `false`: nothing is held, or the copy is damaged.
     pub fn recheck(&self, model: &ModelRef) -> Result<bool, StoreError> {
-        let _folders = self.inner.folders.lock();
-        let Some(artifact) = self.find(model) else {
-            return Ok(false);
-        };
-        if matches!(artifact.state(), ArtifactState::Staged { .. })
-            && let Err(fault) = recover::looks_intact(&artifact)
-        {
-            return match fault {
-                recover::Fault::Wrong(why) => self.lose(&artifact, &why).map(|()| false),
-                recover::Fault::Unknown(e) => Err(e),
-            };
-        }
-        Ok(true)
+        self.check(model, Depth::Changed, &|_| true)?;
+        Ok(self
+            .find(model)
+            .is_some_and(|artifact| artifact.damage().is_none()))
     }
 
     /// Removes what is in staging of a model. A published model, or none, is left as it is.
@@ -528,7 +532,7 @@ impl Store {
 
     /// Removes staging that nobody wants and that was not written for `max_age`. Gives what was removed.
     pub fn expire_staging(&self, max_age: Duration, wanted: impl Fn(&ModelRef) -> bool) -> Vec<ModelRef> {
-        let artifacts: Vec<_> = self.inner.artifacts.lock().values().cloned().collect();
+        let artifacts = self.artifacts();
         let mut removed = Vec::new();
         for artifact in artifacts {
             let staging = matches!(artifact.state.lock().phase, Phase::Staging | Phase::Closed(_));

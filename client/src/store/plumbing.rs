@@ -14,7 +14,7 @@ use std::{
     },
     time::{Duration, Instant},
 };
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// Most data files held open at once, over all artifacts: well under the usual limit of 1024 descriptors.
 const MAX_OPEN_FILES: usize = 256;
@@ -41,6 +41,12 @@ pub(crate) struct Plumbing {
     work: Condvar,
     pub(crate) changed: watch::Sender<u64>,
     next_id: AtomicU64,
+    /// Held while the parents of a final directory are created and filled, or removed because they are empty.
+    pub(super) parents: Mutex<()>,
+    /// Signals that a block waits for a check.
+    pub(super) suspected: Notify,
+    pub(super) reread_bytes: AtomicU64,
+    pub(super) damaged_files: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -64,6 +70,10 @@ impl Plumbing {
             work: Condvar::new(),
             changed: watch::Sender::new(0),
             next_id: AtomicU64::new(0),
+            parents: Mutex::default(),
+            suspected: Notify::new(),
+            reread_bytes: AtomicU64::new(0),
+            damaged_files: AtomicU64::new(0),
         }
     }
 

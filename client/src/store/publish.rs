@@ -9,6 +9,7 @@
 
 use super::{
     artifact::{Artifact, DATA, Phase},
+    check::Stamp,
     crash::{broken, step},
     durable::sync_dir,
     error::{PublishError, StoreError, io_error},
@@ -48,6 +49,9 @@ impl Artifact {
             });
         }
         if matches!(self.state.lock().phase, Phase::Staged) {
+            if self.damage().is_some() {
+                self.finish_repair()?;
+            }
             if self.staging.exists() {
                 self.sync_parents()?;
                 self.remove_rest();
@@ -71,7 +75,7 @@ impl Artifact {
             }
             .into());
         }
-        let files = match self.seal_files() {
+        let (files, stamps) = match self.seal_files() {
             Ok(files) => files,
             Err(e) => {
                 // A failed sync may have dropped dirty pages: only the journal is to be believed.
@@ -95,6 +99,7 @@ impl Artifact {
             .strip_prefix(root)
             .expect("the final folder is below the root");
         let parent = below.parent().expect("four components");
+        let parents = self.plumbing.parents.lock();
         tree::create_parents(root, parent).map_err(|(path, e)| io_error("create", path)(e))?;
 
         let data = self.staging.join(DATA);
@@ -107,6 +112,7 @@ impl Artifact {
             },
             _ => io_error("publish as", &self.final_path)(e),
         })?;
+        drop(parents);
         step("publish::after_rename");
 
         // It is there: from here on nothing takes it back. A sync that fails is reported, and a repeated
@@ -116,12 +122,14 @@ impl Artifact {
         {
             let mut state = self.state.lock();
             state.phase = Phase::Staged;
+            state.stamps = stamps;
             Self::shrink(&mut state);
         }
         self.plumbing.files.close(self.id); // they were opened for writing
         self.bump();
         self.plumbing.bump();
         synced?;
+        self.note_use();
         self.remove_rest();
         tracing::info!(model = %self.model, path = %self.final_path.display(), root = %seal.root, "model staged");
         Ok(self.final_path.clone())
@@ -153,7 +161,8 @@ impl Artifact {
     }
 
     /// Every file read-only and durable, then every folder.
-    fn seal_files(&self) -> Result<Vec<StagedFile>, StoreError> {
+    fn seal_files(&self) -> Result<(Vec<StagedFile>, Vec<Stamp>), StoreError> {
+        let mut stamps = Vec::with_capacity(self.manifest.files.len());
         let mut files = Vec::with_capacity(self.manifest.files.len());
         for (index, entry) in self.manifest.files.iter().enumerate() {
             let failed = |what| io_error(what, self.file_path(index));
@@ -179,6 +188,7 @@ impl Artifact {
                 file.sync_all().map_err(failed("sync"))?;
             }
             step("publish::after_sync_file");
+            stamps.push(Stamp::of(&file.metadata().map_err(failed("examine"))?));
             let sha256 = match &entry.checksum {
                 Checksum::Sha256(digest) => Some(*digest),
                 Checksum::Opaque(_) => None,
@@ -195,7 +205,7 @@ impl Artifact {
             || step("publish::after_sync_tree_dir"),
         )
         .map_err(|(what, path, e)| io_error(what, self.folder().join(path))(e))?;
-        Ok(files)
+        Ok((files, stamps))
     }
 }
 

@@ -3,27 +3,25 @@
 use super::{
     OWN, QUARANTINE, STAGED, STAGING, TRASH,
     artifact::{Artifact, DATA, JOURNAL, Parts, RECORD},
-    check_layout, create_dir,
+    check::{Depth, Stamp, UNKNOWN_MTIME},
+    check_layout,
+    crash::step,
+    create_dir,
     durable::{self, ANY_POINTS, Kind, sync_dir},
     error::{RESTORE_OR_EMPTY, StoreError, io_error},
     journal::{Binding, Journal},
     naming,
     plumbing::Plumbing,
-    publish::mtime_ns,
     records::{FolderIdentity, StagedRecord, StagingRecord},
-    tree,
     types::StoreConfig,
 };
-use mooncake_proto::{
-    ids::ModelRef,
-    manifest::{BlockMap, Manifest},
-};
+use mooncake_proto::ids::ModelRef;
 use rustix::fs::FlockOperation;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File, OpenOptions},
-    io::{self, Read, Write},
-    os::unix::fs::{FileExt, MetadataExt},
+    fs::{self, File},
+    io::{self, Read},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::Arc,
     time::{SystemTime, UNIX_EPOCH},
@@ -80,14 +78,22 @@ pub(crate) fn open_folder(mut config: StoreConfig) -> Result<(Plumbing, String),
 }
 
 fn lock(root: &Path, path: &Path) -> Result<File, StoreError> {
-    let open = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(path);
-    let mut file = open.map_err(io_error("open", path))?;
-    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
+    // Kept open read-only, so that the filesystem can be, or become, read-only.
+    if !path.exists() {
+        File::create(path).map_err(io_error("create", path))?;
+    }
+    let mut file = File::open(path).map_err(io_error("open", path))?;
+    let mut locked = rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive);
+    if locked == Err(rustix::io::Errno::BADF) {
+        // NFS grants an exclusive lock only to a writer.
+        file = File::options()
+            .read(true)
+            .write(true)
+            .open(path)
+            .map_err(io_error("open", path))?;
+        locked = rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive);
+    }
+    match locked {
         Ok(()) => {}
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let mut text = String::new();
@@ -103,13 +109,13 @@ fn lock(root: &Path, path: &Path) -> Result<File, StoreError> {
         }
         Err(e) => return Err(io_error("lock", path)(e.into())),
     }
-    file.set_len(0)
-        .and_then(|()| writeln!(file, "{}", std::process::id()))
-        .map_err(io_error("write", path))?;
+    if let Err(error) = fs::write(path, format!("{}\n", std::process::id())) {
+        tracing::warn!(root = %root.display(), %error, "the store is not writable: it can only serve the models it has");
+    }
     Ok(file)
 }
 
-fn list(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
+pub(super) fn list(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
     let entries =
         fs::read_dir(folder).and_then(|all| all.map(|e| Ok(e?.path())).collect::<io::Result<Vec<_>>>());
     let mut entries = entries.map_err(io_error("list", folder))?;
@@ -137,7 +143,7 @@ pub(crate) fn artifacts(plumbing: &Arc<Plumbing>) -> Result<BTreeMap<ModelRef, A
             Ok(None) => {}
             Err(error @ StoreError::Damaged { .. }) => {
                 tracing::error!(%error, "a published model's record is set aside; the model is not offered");
-                if let Err(error) = move_to_quarantine(plumbing, &path, None) {
+                if let Err(error) = move_to_quarantine(plumbing, &path) {
                     tracing::error!(%error, "it stays where it is");
                 }
             }
@@ -219,7 +225,7 @@ fn staging(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Artifact>, St
 
 /// The published model of a record; `None` where it is not (or not any more) published.
 pub(crate) fn staged(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Artifact>, StoreError> {
-    let Some((mut record, manifest)) = StagedRecord::read(path)? else {
+    let Some((record, manifest)) = StagedRecord::read(path)? else {
         return Ok(None);
     };
     let damaged = |why: String| StoreError::Damaged {
@@ -251,31 +257,6 @@ pub(crate) fn staged(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Art
     };
     let identity = FolderIdentity::of(&dir.metadata().map_err(unexamined(&final_path))?);
     let ours = identity == record.folder;
-    match check_files(&dir, &final_path, &manifest, &mut record, ours) {
-        Ok(false) => {}
-        Ok(true) => {
-            record.folder = identity;
-            record.write(path)?;
-        }
-        Err(Fault::Unknown(e)) => return Err(e),
-        Err(Fault::Wrong(why)) if ours => {
-            set_aside(plumbing, path, &final_path, &why)?;
-            return Ok(None);
-        }
-        Err(Fault::Wrong(why)) => {
-            tracing::error!(
-                model = %record.model, path = %final_path.display(), why,
-                "another folder is where the model was published, and it is not the model: it is left alone"
-            );
-            move_to_quarantine(plumbing, path, None)?;
-            return Ok(None);
-        }
-    }
-    // The rename may have been the last thing before a crash.
-    sync_dir(final_path.parent().expect("four components"))?;
-    if staging.exists() {
-        discard(plumbing, &staging)?;
-    }
     let parts = Parts {
         generation: record.generation,
         manifest_digest: manifest.digest(),
@@ -287,7 +268,34 @@ pub(crate) fn staged(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Art
         final_path,
         dir,
     };
-    Ok(Some(Artifact::staged(plumbing.clone(), parts, &record.digests)))
+    let artifact = Artifact::staged(plumbing.clone(), parts, &record.digests);
+    let stamps = record.files.iter().map(|file| Stamp::Recorded {
+        mtime_ns: if ours { file.mtime_ns } else { UNKNOWN_MTIME },
+    });
+    artifact.state.lock().stamps = stamps.collect();
+    let mut changed = !ours;
+    for index in 0..record.files.len() {
+        changed |= artifact.check_file(index, Depth::Changed, &|_| true)?;
+        if let Some((why, _)) = artifact.damage().filter(|_| !ours) {
+            tracing::error!(
+                model = %artifact.model, path = %artifact.final_path.display(), why,
+                "another folder is where the model was published, and it is not the model: it is left alone"
+            );
+            move_to_quarantine(plumbing, path)?;
+            return Ok(None);
+        }
+    }
+    if changed {
+        artifact.try_save_record();
+    }
+    // The rename may have been the last thing before a crash.
+    sync_dir(artifact.final_path.parent().expect("four components"))?;
+    if artifact.staging.exists()
+        && let Err(error) = discard(plumbing, &artifact.staging)
+    {
+        tracing::warn!(%error, "cannot remove leftover staging");
+    }
+    Ok(Some(artifact))
 }
 
 fn open_dir(path: &Path) -> io::Result<File> {
@@ -299,20 +307,28 @@ fn open_dir(path: &Path) -> io::Result<File> {
 /// What a look at a published copy found.
 #[derive(Debug)]
 pub(crate) enum Fault {
-    /// It is gone, or another: it is to be set aside.
+    /// It is gone, unreadable, or another.
     Wrong(String),
-    /// The look itself failed (no descriptors, no permission, no memory, the disk): nothing is known.
+    /// The look itself failed (no descriptors, no permission, no memory): nothing is known.
     Unknown(StoreError),
 }
 
 impl Fault {
     /// Only what the filesystem says about the path itself is held against the copy.
-    fn of(path: &Path, error: io::Error) -> Self {
+    pub(super) fn of(path: &Path, error: io::Error) -> Self {
         let gone = matches!(
             error.kind(),
-            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory | io::ErrorKind::UnexpectedEof
+            io::ErrorKind::NotFound
+                | io::ErrorKind::NotADirectory
+                | io::ErrorKind::IsADirectory
+                | io::ErrorKind::NotSeekable
+                | io::ErrorKind::UnexpectedEof
         );
-        if gone || is_elsewhere(&error) {
+        let corrupt = matches!(
+            error.raw_os_error(),
+            Some(libc::EIO | libc::EBADMSG | libc::EUCLEAN)
+        );
+        if gone || corrupt || is_elsewhere(&error) {
             Self::Wrong(format!("{}: {error}", path.display()))
         } else {
             Self::Unknown(unexamined(path)(error))
@@ -327,61 +343,13 @@ fn is_elsewhere(error: &io::Error) -> bool {
     errno.is_some_and(|e| matches!(e, Errno::LOOP | Errno::XDEV | Errno::NXIO))
 }
 
-fn unexamined(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
+pub(super) fn unexamined(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     let path = path.to_owned();
     move |source| StoreError::Unexamined { path, source }
 }
 
-/// Every file there, with its size; those that do not look as they did when published are re-hashed.
-/// Gives whether the record now differs from what was read.
-fn check_files(
-    dir: &File,
-    folder: &Path,
-    manifest: &Manifest,
-    record: &mut StagedRecord,
-    ours: bool,
-) -> Result<bool, Fault> {
-    let blocks = BlockMap::new(manifest, record.seal.block_size_bytes);
-    let mut changed = !ours;
-    for (index, entry) in manifest.files.iter().enumerate() {
-        let fault = |e| Fault::of(&folder.join(&entry.path), e);
-        let open = tree::open(dir, &entry.path, false).and_then(|f| Ok((f.metadata()?, f)));
-        let (meta, file) = open.map_err(fault)?;
-        check_size(&entry.path, entry.size_bytes, &meta)?;
-        let mtime_ns = mtime_ns(&meta);
-        if ours && mtime_ns == record.files[index].mtime_ns {
-            continue;
-        }
-        tracing::info!(model = %record.model, file = entry.path, "the file's time changed: it is re-hashed");
-        let mut bytes = Vec::new();
-        for block in blocks.of_file(index) {
-            let range = blocks.locate(block).expect("of this file");
-            bytes.resize(range.len as usize, 0);
-            file.read_exact_at(&mut bytes, range.offset).map_err(fault)?;
-            if record.seal.algorithm.digest(&bytes) != record.digests[block as usize] {
-                let why = format!(
-                    "{}: the bytes from {} on are not as published",
-                    entry.path, range.offset
-                );
-                return Err(Fault::Wrong(why));
-            }
-        }
-        record.files[index].mtime_ns = mtime_ns;
-        changed = true;
-    }
-    Ok(changed)
-}
-
-fn check_size(path: &str, size_bytes: u64, meta: &fs::Metadata) -> Result<(), Fault> {
-    if !meta.is_file() || meta.len() != size_bytes {
-        let why = format!("{path}: it is not a file of {size_bytes} bytes");
-        return Err(Fault::Wrong(why));
-    }
-    Ok(())
-}
-
-/// The quick look at a published copy while the process runs: our folder, every file with its size.
-pub(crate) fn looks_intact(artifact: &Artifact) -> Result<(), Fault> {
+/// Whether the published directory is still at its final path.
+pub(super) fn is_in_place(artifact: &Artifact) -> Result<(), Fault> {
     let at = |e| Fault::of(&artifact.final_path, e);
     let there = open_dir(&artifact.final_path)
         .and_then(|d| d.metadata())
@@ -391,76 +359,39 @@ pub(crate) fn looks_intact(artifact: &Artifact) -> Result<(), Fault> {
         let why = format!("{}: another folder was put there", artifact.final_path.display());
         return Err(Fault::Wrong(why));
     }
-    for entry in &artifact.manifest.files {
-        let meta = tree::open(&artifact.dir, &entry.path, false).and_then(|f| f.metadata());
-        let meta = meta.map_err(|e| Fault::of(&artifact.final_path.join(&entry.path), e))?;
-        check_size(&entry.path, entry.size_bytes, &meta)?;
-    }
     Ok(())
 }
 
-/// A published folder is damaged: it and its record move to quarantine, for people to look at. A folder
-/// that is not ours stays; then only the record moves.
-pub(crate) fn set_aside(
-    plumbing: &Plumbing,
-    record_path: &Path,
-    final_path: &Path,
-    why: &str,
-) -> Result<(), StoreError> {
-    let recorded = StagedRecord::read(record_path)
-        .ok()
-        .flatten()
-        .map(|(record, _)| record.folder);
-    let there = fs::symlink_metadata(final_path)
-        .ok()
-        .map(|meta| FolderIdentity::of(&meta));
-    let ours = there.filter(|&folder| Some(folder) == recorded);
-    let to = move_to_quarantine(plumbing, record_path, ours.map(|_| final_path))?;
-    tracing::error!(
-        path = %final_path.display(), why, moved_to = %to.display(),
-        "a published model is damaged: it was set aside and is not offered any more; delete it there when no longer needed"
-    );
-    Ok(())
-}
-
-fn move_to_quarantine(
-    plumbing: &Plumbing,
-    record: &Path,
-    folder: Option<&Path>,
-) -> Result<PathBuf, StoreError> {
+fn move_to_quarantine(plumbing: &Plumbing, record: &Path) -> Result<(), StoreError> {
     let to = plumbing.own.join(QUARANTINE).join(unique(record));
     create_dir(&to)?;
-    if let Some(folder) = folder {
-        fs::rename(folder, to.join(DATA)).map_err(io_error("move away", folder))?;
-        sync_dir(folder.parent().expect("four components"))?;
-    }
     match fs::rename(record, to.join(RECORD)) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(io_error("move away", record)(e)),
         _ => {}
     }
-    sync_dir(record.parent().expect("own files are in a folder"))?;
-    Ok(to)
+    sync_dir(record.parent().expect("own files are in a folder"))
 }
 
 /// Removes a folder of the store's own: out of the way in one step, then for good.
 pub(crate) fn discard(plumbing: &Plumbing, path: &Path) -> Result<(), StoreError> {
-    let to = plumbing.own.join(TRASH).join(unique(path));
+    discard_as(plumbing, path, path)
+}
+
+/// [`discard`], with the name in the trash taken from `name`.
+pub(super) fn discard_as(plumbing: &Plumbing, path: &Path, name: &Path) -> Result<(), StoreError> {
+    let to = plumbing.own.join(TRASH).join(unique(name));
     match fs::rename(path, &to) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         other => other.map_err(io_error("remove", path))?,
     }
+    step("discard::after_rename");
     sync_dir(path.parent().expect("own files are in a folder"))?;
+    step("discard::after_sync");
     remove(&to)
 }
 
 fn remove(path: &Path) -> Result<(), StoreError> {
-    let is_dir = fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
-    let removed = if is_dir {
-        fs::remove_dir_all(path)
-    } else {
-        fs::remove_file(path)
-    };
-    removed.map_err(io_error("remove", path))
+    super::remove::tree(path).map_err(io_error("remove", path))
 }
 
 fn unique(path: &Path) -> String {

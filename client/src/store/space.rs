@@ -1,6 +1,6 @@
 //! Space on the filesystem: asked for before anything is fetched.
 
-use super::{artifact::Artifact, tree};
+use super::{QUARANTINE, Store, StoreError, artifact::Artifact, recover, remove, tree};
 use std::{io, path::Path};
 
 /// For folders, inodes and the store's own files. A transfer that leaves less than this free would fail at
@@ -48,4 +48,79 @@ pub(crate) fn check(root: &Path, needed_bytes: u64, booked: u64) -> io::Result<R
     } else {
         Ok(())
     })
+}
+
+impl Store {
+    /// Free bytes on the filesystem, or within the store's limit if that is less.
+    pub fn available_bytes(&self) -> io::Result<u64> {
+        let within_limit = self
+            .inner
+            .policy
+            .max_bytes
+            .map(|max| max.saturating_sub(self.used_bytes(None)));
+        Ok(self.free_bytes()?.min(within_limit.unwrap_or(u64::MAX)))
+    }
+
+    pub(crate) fn evicts(&self) -> bool {
+        self.inner.policy.evict
+    }
+
+    /// The bytes that count towards the limit. Staging counts in full, because it is preallocated.
+    pub(crate) fn used_bytes(&self, except: Option<&Artifact>) -> u64 {
+        let models = self
+            .artifacts()
+            .into_iter()
+            .filter(|artifact| except.is_none_or(|other| other.id != artifact.id));
+        let quarantine = walkdir::WalkDir::new(self.inner.plumbing.own.join(QUARANTINE)).into_iter();
+        let files = quarantine
+            .filter_map(|entry| entry.ok()?.metadata().ok())
+            .filter(|meta| meta.is_file());
+        models
+            .map(|artifact| artifact.blocks.total_bytes())
+            .chain(files.map(|meta| meta.len()))
+            .sum()
+    }
+
+    pub(super) fn check_limit(&self, artifact: &Artifact) -> Result<(), StoreError> {
+        let Some(max_bytes) = self.inner.policy.max_bytes else {
+            return Ok(());
+        };
+        match (self.used_bytes(Some(artifact)) + artifact.blocks.total_bytes()).saturating_sub(max_bytes) {
+            0 => Ok(()),
+            excess_bytes => Err(StoreError::OverLimit {
+                model: Box::new(artifact.model.clone()),
+                max_bytes,
+                excess_bytes,
+            }),
+        }
+    }
+
+    /// Decides whether a repair has space for replacement files.
+    pub(super) fn plan_repair(&self, artifact: &Artifact) {
+        let fits = || {
+            self.available_bytes()
+                .is_ok_and(|free| free >= artifact.repair_bytes() + METADATA_BYTES)
+        };
+        if !fits() {
+            self.clear_quarantine();
+        }
+        artifact.set_repair_in_place(!fits());
+    }
+
+    /// Empties the quarantine. Returns whether anything was removed.
+    pub(crate) fn clear_quarantine(&self) -> bool {
+        let mut removed = false;
+        for path in recover::list(&self.inner.plumbing.own.join(QUARANTINE)).unwrap_or_default() {
+            match remove::tree(&path) {
+                Ok(()) => {
+                    tracing::info!(path = %path.display(), "removed quarantined files to free space");
+                    removed = true;
+                }
+                Err(error) => {
+                    tracing::warn!(path = %path.display(), %error, "cannot remove quarantined files")
+                }
+            }
+        }
+        removed
+    }
 }

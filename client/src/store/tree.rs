@@ -56,6 +56,21 @@ pub(crate) fn open(dir: &File, path: &str, write: bool) -> io::Result<File> {
     )?)
 }
 
+/// The metadata of whatever is at `path`, without opening it or following links.
+pub(super) fn metadata(dir: &File, path: &str) -> io::Result<std::fs::Metadata> {
+    open_below(dir, path, OFlags::PATH, Mode::empty())?.metadata()
+}
+
+/// Opens a subdirectory, durably creating it if it is missing.
+pub(super) fn open_or_create_dir(parent: &File, name: &str) -> io::Result<File> {
+    match rustix::fs::mkdirat(parent, name, DIR_MODE) {
+        Ok(()) => parent.sync_all()?,
+        Err(Errno::EXIST) => {}
+        Err(error) => return Err(error.into()),
+    }
+    Ok(open_below(parent, name, DIR_FLAGS, Mode::empty())?)
+}
+
 /// A publish that was cut short may have left files read-only in staging.
 fn open_for_writing(dir: &File, path: &str, flags: OFlags, mode: Mode) -> io::Result<File> {
     let open = || open_below(dir, path, flags | OFlags::RDWR, mode);
@@ -108,7 +123,7 @@ pub(crate) fn create(dir: &File, manifest: &Manifest) -> Result<u64, TreeError> 
     Ok(unallocated)
 }
 
-fn allocate(dir: &File, path: &str, size: u64) -> io::Result<u64> {
+pub(super) fn allocate(dir: &File, path: &str, size: u64) -> io::Result<u64> {
     let file = open_for_writing(dir, path, OFlags::CREATE, FILE_MODE)?;
     let meta = file.metadata()?;
     if meta.len() != size {

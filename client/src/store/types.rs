@@ -40,6 +40,15 @@ impl StoreConfig {
     }
 }
 
+/// How much space the store may take, and whether it frees some by itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SpacePolicy {
+    /// Limit on the bytes of published models, staging and quarantine together.
+    pub max_bytes: Option<u64>,
+    /// Offer unused models for eviction when space is short.
+    pub evict: bool,
+}
+
 /// Orders the attempts on one artifact: compared by recovery epoch, then attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fence {

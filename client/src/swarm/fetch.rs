@@ -485,6 +485,9 @@ impl Fetch {
                     }
                     Err(e @ (WriteError::DigestMismatch { .. } | WriteError::WrongLength { .. })) => {
                         self.chooser.failed(block);
+                        if let Some(session) = self.sessions.get(&peer) {
+                            session.link.report_bad_block(session.subscription, block);
+                        }
                         let reason = format!("sent bytes that are not what it had announced: {e}");
                         if !self.excuse(peer, &reason) && !self.fall_back(peer, &reason) {
                             self.blame(peer, reason);

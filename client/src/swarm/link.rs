@@ -279,6 +279,11 @@ impl Link {
         self.send(Body::Unsubscribe(pb::Unsubscribe { subscription }));
     }
 
+    /// Asks the peer to check its copy of a block that arrived corrupt.
+    pub(super) fn report_bad_block(&self, subscription: u32, block: u32) {
+        self.send(Body::BadBlock(pb::BadBlock { subscription, block }));
+    }
+
     /// Asks for a block of `len` bytes that was announced as `expected`; gives the request's id.
     pub(super) fn request(
         &self,

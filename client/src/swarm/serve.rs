@@ -347,6 +347,16 @@ impl Server {
                     }
                     None => peer.decline(fetch.request, pb::DeclineReason::NotHeld).await?,
                 },
+                Some(Body::BadBlock(bad)) => {
+                    let artifact = peer
+                        .subscriptions
+                        .lock()
+                        .get(&bad.subscription)
+                        .and_then(|s| s.artifact.clone());
+                    if let Some(artifact) = artifact {
+                        artifact.suspect(bad.block);
+                    }
+                }
                 Some(Body::Ping(ping)) => {
                     peer.send(Body::Pong(pb::Pong {
                         sequence: ping.sequence,
@@ -510,7 +520,12 @@ impl Server {
             server: self.clone(),
             _slot: slot,
         };
-        match sender.send_block(request, Box::new(upload), room).await? {
+        let sent = sender.send_block(request, Box::new(upload), room).await;
+        // `sendfile` reports disk and network errors alike.
+        if matches!(sent, Err(_) | Ok(Sent::Unreadable(_))) {
+            artifact.suspect(block);
+        }
+        match sent? {
             Sent::Done => {
                 promise.keep(self.now_ms());
                 self.stats.uploaded_bytes.fetch_add(len.into(), Ordering::Relaxed);

@@ -93,6 +93,7 @@ impl NodeSession for Service {
         let answer = self.answer.lock().unwrap().clone();
         let first = match answer {
             Answer::Welcome => MasterBody::Welcome(pb::Welcome {
+                serves_reclaim: false,
                 term: 1,
                 recovery_epoch: 0,
                 incarnation: 1,

@@ -7,6 +7,7 @@
 //! SIGKILL keeps the page cache and so says nothing about missing syncs; for those, module `power` shuts the
 //! filesystem down under the store (needs root).
 
+mod lifecycle;
 mod power;
 
 use mooncake_client::store::{
@@ -158,6 +159,8 @@ const ENV_KILL_AT: &str = "STORE_CRASH_KILL_AT";
 const ENV_POWER: &str = "STORE_CRASH_POWER";
 /// Rules to break, separated by commas.
 const ENV_BREAK: &str = "STORE_CRASH_BREAK";
+/// Set: the worker deletes the model instead of staging it.
+const ENV_DELETE: &str = "STORE_CRASH_DELETE";
 
 /// Not a test of its own: what the tests below start as a child process (they set the variables).
 #[test]
@@ -175,6 +178,9 @@ fn worker_process() {
     }
     let truth = truth();
     let store = open(Path::new(&root));
+    if std::env::var_os(ENV_DELETE).is_some() {
+        return store.delete(&model(), Default::default()).unwrap();
+    }
     let artifact = store.begin(new(&truth)).unwrap();
     say("begun");
     for block in (0..artifact.blocks().len())

@@ -15,19 +15,19 @@ pub(super) fn shut_down(mount: &Path) {
 }
 
 /// A disk and the folder that its image is in, dropped in this order.
-struct Bed {
-    disk: Disk,
+pub(super) struct Bed {
+    pub(super) disk: Disk,
     _dir: tempfile::TempDir,
 }
 
 impl Bed {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::create(dir.path(), "disk", IMAGE_BYTES).unwrap();
         Self { disk, _dir: dir }
     }
 
-    fn root(&self) -> PathBuf {
+    pub(super) fn root(&self) -> PathBuf {
         self.disk.path().join("store")
     }
 }

@@ -4,6 +4,11 @@
 //! nodes → the log. So a repeat of an accepted request is answered from the job, whatever has become of the cluster
 //! and of its settings since.
 
+mod difference;
+mod source;
+
+pub(super) use source::LIST_TIMEOUT;
+
 use super::{
     body::HeldBody,
     error::ApiError,
@@ -24,12 +29,14 @@ use mooncake_proto::{
     api::{CreateJobRequest, ProblemCode, Warning},
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
-    manifest::{Examined, Fault, Faults, ValidJob, ValidateOptions, block_size_for, examine},
+    manifest::{Examined, Fault, Faults, Manifest, ValidJob, ValidateOptions, block_size_for, examine},
     text::cut,
 };
 use mooncake_state::{
-    BlobRef, Command, CreateJob, PRIORITY_CLUSTER_VERSION, Reply, State as Replicated, blob_parts,
+    BlobRef, Command, CreateJob, JobOptions, Operation, PRIORITY_CLUSTER_VERSION, Reply, State as Replicated,
+    blob_parts,
 };
+use serde::de::{DeserializeOwned, IgnoredAny};
 use std::{fmt::Write, sync::Arc};
 use tokio::sync::Semaphore;
 
@@ -60,6 +67,8 @@ struct Parsed {
     sources: Blob,
     /// What this site's policy has against it (`--require-checksums`): it holds for new jobs.
     policy_faults: Faults,
+    /// Set if the cluster chose the seed.
+    spare_seeds: Vec<NodeId>,
 }
 
 struct Blob {
@@ -105,6 +114,9 @@ pub(super) async fn create(
     let options = ValidateOptions {
         require_checksums: ctx.options.require_checksums,
     };
+    if names_source(&body.bytes) {
+        return source::create(&ctx, read_json(&body.bytes)?, &generated_job_id, options).await;
+    }
     let parsed = parse_somewhere(body.bytes.clone(), options).await?;
     drop(body);
     let parsed = match parsed {
@@ -125,6 +137,33 @@ pub(super) async fn create(
     };
     let job = parsed.valid.job_id.clone().unwrap_or(generated_job_id);
     submit(&ctx, job, parsed).await
+}
+
+/// Whether the body has a `source` and no `manifest`. With a manifest, `source` remains an unknown field.
+fn names_source(bytes: &[u8]) -> bool {
+    #[derive(serde::Deserialize)]
+    struct Form {
+        source: Option<IgnoredAny>,
+        manifest: Option<IgnoredAny>,
+    }
+    bytes.len() <= source::MAX_REQUEST_BYTES
+        && serde_json::from_slice(bytes)
+            .is_ok_and(|form: Form| form.source.is_some() && form.manifest.is_none())
+}
+
+/// Reads a small body. Errors name the field.
+pub(super) fn read_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
+    let mut json = serde_json::Deserializer::from_slice(bytes);
+    let value = serde_path_to_error::deserialize(&mut json)
+        .map_err(|error| invalid_json(error.inner(), &error_pointer(error.path())))?;
+    json.end().map_err(|error| invalid_json(&error, ""))?;
+    Ok(value)
+}
+
+pub(super) fn job_id(given: Option<&str>, generated: &JobId) -> Result<JobId, ApiError> {
+    given
+        .map_or_else(|| Ok(generated.clone()), JobId::parse)
+        .map_err(|why| ApiError::invalid("/job_id", cut(&why)))
 }
 
 async fn parse_somewhere(
@@ -148,6 +187,14 @@ fn parsers(bytes: usize) -> &'static Semaphore {
 
 fn parse(bytes: &[u8], options: ValidateOptions) -> Result<Parsed, ParseError> {
     let (request, unknown) = parse_json(bytes).map_err(ParseError::Json)?;
+    validate(request, unknown, options)
+}
+
+fn validate(
+    request: CreateJobRequest,
+    warnings: Vec<Warning>,
+    options: ValidateOptions,
+) -> Result<Parsed, ParseError> {
     let seed = request.seed_node_id.clone();
     let targets = request.target_nodes.clone().unwrap_or_default();
     let Examined {
@@ -163,7 +210,7 @@ fn parse(bytes: &[u8], options: ValidateOptions) -> Result<Parsed, ParseError> {
             }));
         }
     };
-    valid.warnings.extend(unknown);
+    valid.warnings.extend(warnings);
     let request_digest = valid.request_digest();
     let manifest = Blob::new(valid.manifest.encode());
     let sources = Blob::new(valid.sources.encode());
@@ -175,6 +222,7 @@ fn parse(bytes: &[u8], options: ValidateOptions) -> Result<Parsed, ParseError> {
         manifest,
         sources,
         policy_faults,
+        spare_seeds: Vec::new(),
     })
 }
 
@@ -330,19 +378,29 @@ fn unknown_nodes(
     }
 }
 
+/// The response to a request whose job id is already known.
+pub(super) fn existing_job(
+    ctx: &MasterContext,
+    job: &JobId,
+    request_digest: Digest,
+) -> Option<Result<Response, ApiError>> {
+    let state = ctx.consensus.state();
+    let known = state.job(job).map(|j| j.request_digest);
+    Some(
+        match known.or_else(|| state.past_job(job).map(|p| p.request_digest))? {
+            digest if digest != request_digest => Err(conflict(job)),
+            _ if known.is_none() => Err(forgotten(job)),
+            _ => answer(ctx, job, false),
+        },
+    )
+}
+
 async fn submit(ctx: &MasterContext, job: JobId, parsed: Parsed) -> Result<Response, ApiError> {
+    if let Some(response) = existing_job(ctx, &job, parsed.request_digest) {
+        return response;
+    }
     {
         let state = ctx.consensus.state();
-        let known = state.job(&job).map(|j| j.request_digest);
-        match known.or_else(|| state.past_job(&job).map(|p| p.request_digest)) {
-            Some(digest) if digest != parsed.request_digest => return Err(conflict(&job)),
-            Some(_) if known.is_none() => return Err(forgotten(&job)),
-            Some(_) => {
-                drop(state);
-                return answer(ctx, &job, false);
-            }
-            None => {}
-        }
         let mut faults = parsed.policy_faults.clone();
         unknown_nodes(
             &state,
@@ -391,6 +449,19 @@ async fn submit(ctx: &MasterContext, job: JobId, parsed: Parsed) -> Result<Respo
             Reply::JobConflict => Err(conflict(&job)),
             Reply::JobForgotten => Err(forgotten(&job)),
             Reply::ArtifactConflict { detail } => {
+                let state = ctx.consensus.state();
+                let compare = move || {
+                    let known = state.manifest(&state.artifact(&parsed.valid.manifest.model)?.manifest)?;
+                    Some(difference::describe(
+                        &known,
+                        &Manifest::decode(&parsed.manifest.bytes).ok()?,
+                    ))
+                };
+                let detail = match at_most(&PARSE_LARGE, "manifest comparison", compare).await? {
+                    Some(files) => format!("{detail}. {files}"),
+                    None => detail,
+                };
+
                 Err(ApiError::new(ProblemCode::ArtifactConflict, detail).with_job(job.as_str()))
             }
             Reply::UnknownNodes(nodes) => {
@@ -415,11 +486,7 @@ async fn submit(ctx: &MasterContext, job: JobId, parsed: Parsed) -> Result<Respo
                 continue;
             }
             Reply::Overloaded { detail } => Err(ApiError::new(ProblemCode::Overloaded, detail)),
-            other => Err(ApiError::new(
-                ProblemCode::Internal,
-                format!("the state machine answered {other:?} to a create"),
-            )
-            .with_job(job.as_str())),
+            other => Err(ApiError::refused(other).with_job(job.as_str())),
         };
     }
 }
@@ -463,6 +530,18 @@ fn command(ctx: &MasterContext, job: &JobId, parsed: &Parsed, inline: Inline) ->
         warnings: valid.warnings.iter().cloned().chain(ignored).collect(),
         now_ms,
     });
+    if !parsed.spare_seeds.is_empty() && ctx.consensus.state().has_lifecycle() {
+        let options = JobOptions {
+            spare_seeds: parsed.spare_seeds.clone(),
+            ..JobOptions::default()
+        };
+        return Operation::CreateJob {
+            create,
+            priority,
+            options,
+        }
+        .at(now_ms);
+    }
     match priority {
         0 => Command::CreateJob(create),
         priority => Command::CreateJobWithPriority { create, priority },
@@ -518,7 +597,7 @@ async fn put_blobs(
     Ok(())
 }
 
-fn answer(ctx: &MasterContext, job: &JobId, created: bool) -> Result<Response, ApiError> {
+pub(super) fn answer(ctx: &MasterContext, job: &JobId, created: bool) -> Result<Response, ApiError> {
     let mut response = snapshot_of(ctx, job, true)?;
     if created {
         *response.status_mut() = StatusCode::CREATED;

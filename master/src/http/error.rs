@@ -9,7 +9,9 @@ use axum::{
 use mooncake_proto::{
     api::{PROBLEM_JSON, Problem, ProblemCode},
     manifest::{Fault, Faults},
+    text::cut,
 };
+use mooncake_state::Reply;
 
 /// What a caller is told to wait where waiting helps, in seconds: longer than any election.
 const RETRY_AFTER_S: &str = "1";
@@ -50,6 +52,54 @@ impl ApiError {
             many => format!("{} faults, listed in `errors`", many.len()),
         };
         Self::new(ProblemCode::InvalidRequest, detail).with_errors(errors)
+    }
+
+    /// One validation error.
+    pub fn invalid(pointer: &str, detail: impl Into<String>) -> Self {
+        let mut faults = Faults::default();
+        faults.push(pointer, "invalid", detail.into());
+        Self::faults(faults)
+    }
+
+    /// A command that the state machine refused.
+    pub fn refused(reply: Reply) -> Self {
+        use ProblemCode as Code;
+        let (code, detail) = match reply {
+            Reply::ModelNotFound => (
+                Code::ModelNotFound,
+                "the model or its copy was deleted or replaced".into(),
+            ),
+            Reply::ModelInUse { detail } => (Code::ModelInUse, detail),
+            Reply::NodeInUse { detail } => (Code::NodeInUse, detail),
+            Reply::Overloaded { detail } => (Code::Overloaded, detail),
+            Reply::NodeDraining(node) => (
+                Code::NodeDraining,
+                format!("node {node} is draining. Choose other targets, or undrain it"),
+            ),
+            Reply::UnknownNodes(nodes) => {
+                let names: Vec<_> = nodes.iter().map(|node| node.as_str()).collect();
+                (
+                    Code::NodeNotFound,
+                    format!(
+                        "not registered: {}. GET /api/v1/nodes lists the nodes",
+                        cut(&names.join(", "))
+                    ),
+                )
+            }
+            Reply::JobConflict | Reply::JobForgotten => (
+                Code::JobConflict,
+                "the job id is taken. Use another job_id".into(),
+            ),
+            Reply::Gated { required } => (
+                Code::UpgradeRequired,
+                format!("this needs cluster version {required}. Upgrade and start every master"),
+            ),
+            other => (
+                Code::Internal,
+                format!("unexpected reply from the state machine: {other:?}"),
+            ),
+        };
+        Self::new(code, detail)
     }
 
     pub fn with_errors(mut self, errors: Vec<Fault>) -> Self {

@@ -38,7 +38,7 @@ use hyper_util::{
 use mooncake_proto::{
     api::{HEADER_FORWARDED_BY, ProblemCode},
     ids::JobId,
-    manifest::MAX_BODY_BYTES,
+    manifest::{MAX_BODY_BYTES, MAX_TARGETS_BYTES},
     text::chain,
 };
 use std::{
@@ -81,6 +81,10 @@ pub(super) enum Kind {
     Cancel,
     /// Changes who the masters are, or who leads: a small body; repeating it changes nothing more.
     Membership,
+    /// Creates a job for a known model. Safe to send again, like [`Kind::Create`].
+    DerivedJob,
+    /// Deletes copies, or drains or removes a node.
+    Lifecycle,
     /// A read whose answer is too large to be held: it is passed on as it comes.
     Download,
 }
@@ -177,7 +181,8 @@ async fn dispatch(
     let prepared = prepare(ctx, kind, &parts, body).await?;
     parts.extensions.insert(prepared.clone());
     let params = Params::parse(parts.uri.query())?;
-    if !kind.is_read() {
+    // A DELETE has no body, so its options are parameters.
+    if !kind.is_read() && parts.method != axum::http::Method::DELETE {
         params.none()?;
     }
     let consistency = params.consistency()?;
@@ -243,7 +248,8 @@ async fn dispatch(
                 Err(why) => last = why.to_string(),
             },
             Decision::Forward(address) => {
-                let deadline = ANSWER_TIMEOUT + left.unwrap_or_default();
+                let listing = (kind == Kind::Create).then_some(super::create::LIST_TIMEOUT);
+                let deadline = ANSWER_TIMEOUT + left.or(listing).unwrap_or_default();
                 let began = Instant::now();
                 asked = true;
                 let sent = tokio::select! {
@@ -284,7 +290,8 @@ async fn dispatch(
                 return Err(ApiError::new(ProblemCode::NoLeader, detail));
             }
         }
-        if Instant::now() >= hold_until || sends >= MAX_SENDS {
+        // A deletion that may have committed is not sent again: it could hit content that was distributed since.
+        if Instant::now() >= hold_until || sends >= MAX_SENDS || (kind == Kind::Lifecycle && maybe_done) {
             return Err(given_up(kind, maybe_done, &last, &prepared, &parts).await);
         }
         let pause = PAUSE.min(hold_until.saturating_duration_since(Instant::now()));
@@ -322,6 +329,9 @@ async fn prepare(ctx: &MasterContext, kind: Kind, parts: &Parts, body: Body) -> 
     }
     let body = match kind {
         Kind::Create => ctx.bodies.read(&parts.headers, body, MAX_BODY_BYTES).await?,
+        Kind::DerivedJob | Kind::Lifecycle => {
+            ctx.bodies.read(&parts.headers, body, MAX_TARGETS_BYTES).await?
+        }
         Kind::Membership => {
             ctx.bodies
                 .read(&parts.headers, body, MAX_EMPTY_BODY_BYTES)
@@ -389,13 +399,13 @@ async fn given_up(kind: Kind, maybe_done: bool, last: &str, prepared: &Prepared,
             format!("{last}; nothing was done, repeat the request"),
         );
     }
-    if kind == Kind::Membership {
+    if matches!(kind, Kind::Membership | Kind::Lifecycle) {
         return ApiError::outcome_unknown_with(format!(
             "{last}; look at the cluster's status, or repeat the request: one that finds its wish fulfilled changes nothing"
         ));
     }
     let job = match kind {
-        Kind::Create => Some(
+        Kind::Create | Kind::DerivedJob => Some(
             super::create::peek_job_id(&prepared.body)
                 .await
                 .unwrap_or_else(|| prepared.generated_job_id.to_string()),

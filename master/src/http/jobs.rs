@@ -119,7 +119,7 @@ pub(super) fn snapshot_of(ctx: &MasterContext, id: &JobId, live: bool) -> Result
     })
 }
 
-fn not_found(id: &JobId) -> ApiError {
+pub(super) fn not_found(id: &JobId) -> ApiError {
     let detail = format!("there is no job '{id}'; GET /api/v1/model-distribution/jobs lists those there are");
     ApiError::new(ProblemCode::JobNotFound, detail).with_job(id.as_str())
 }

@@ -11,6 +11,7 @@ mod create;
 mod error;
 pub(crate) mod forward;
 mod jobs;
+mod lifecycle;
 mod listener;
 pub(crate) mod manifests;
 mod params;
@@ -28,7 +29,7 @@ use axum::{
     http::{HeaderName, HeaderValue, Method},
     middleware::{Next, from_fn_with_state},
     response::{IntoResponse, Response},
-    routing::{MethodRouter, get, post},
+    routing::{MethodRouter, delete, get, post},
 };
 use error::ApiError;
 use forward::{Kind, to_leader};
@@ -50,6 +51,7 @@ fn routes(ctx: &Arc<MasterContext>) -> Router<Arc<MasterContext>> {
     let jobs =
         led(ctx, Kind::Read, get(jobs::get_or_list)).merge(led(ctx, Kind::Create, post(create::create)));
     Router::new()
+        .route("/api/v1/model-distribution/jobs/", jobs.clone())
         .route("/api/v1/model-distribution/jobs", jobs)
         .route(
             "/api/v1/model-distribution/jobs/{job_id}",
@@ -62,6 +64,34 @@ fn routes(ctx: &Arc<MasterContext>) -> Router<Arc<MasterContext>> {
         .route("/api/v1/nodes", led(ctx, Kind::Read, get(read::nodes)))
         .route("/api/v1/nodes/{node_id}", led(ctx, Kind::Read, get(read::node)))
         .route("/api/v1/models", led(ctx, Kind::Read, get(read::models)))
+        .route(
+            "/api/v1/model-distribution/jobs/{job_id}/retry",
+            led(ctx, Kind::DerivedJob, post(lifecycle::retry)),
+        )
+        .route(
+            "/api/v1/models/verify",
+            led(ctx, Kind::DerivedJob, post(lifecycle::verify)),
+        )
+        .route(
+            "/api/v1/models/delete",
+            led(ctx, Kind::Lifecycle, post(lifecycle::delete)),
+        )
+        .route(
+            "/api/v1/models/deletions",
+            led(ctx, Kind::Read, get(lifecycle::deletions)),
+        )
+        .route(
+            "/api/v1/nodes/{node_id}/drain",
+            led(ctx, Kind::Lifecycle, post(lifecycle::drain)),
+        )
+        .route(
+            "/api/v1/nodes/{node_id}/undrain",
+            led(ctx, Kind::Lifecycle, post(lifecycle::undrain)),
+        )
+        .route(
+            "/api/v1/nodes/{node_id}",
+            led(ctx, Kind::Lifecycle, delete(lifecycle::remove_node)),
+        )
         .route("/api/v1/objects", led(ctx, Kind::Read, get(read::objects)))
         .route("/api/v1/cluster", get(read::cluster))
         .route(

@@ -175,6 +175,13 @@ impl Params {
             .is_ok_and(|wait| wait.is_some_and(|wait| !wait.is_zero()))
     }
 
+    /// A boolean parameter. Default: false.
+    pub fn flag(&self, name: &str) -> Result<bool, ApiError> {
+        let text = self.get(name).unwrap_or("false");
+        text.parse()
+            .map_err(|_| ApiError::parameter(format!("{name}: '{}' is neither true nor false", cut(text))))
+    }
+
     pub fn since(&self) -> Result<Option<u64>, ApiError> {
         self.number("since")
     }

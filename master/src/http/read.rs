@@ -179,16 +179,7 @@ pub(super) async fn cluster(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> 
     params.only(&["digest"])?;
     // They change nothing here, but a wrong one is still a mistake.
     params.consistency()?;
-    let with_digest = match params.get("digest") {
-        None | Some("false") => false,
-        Some("true") => true,
-        Some(other) => {
-            return Err(ApiError::parameter(format!(
-                "digest: '{}' is neither true nor false",
-                cut(other)
-            )));
-        }
-    };
+    let with_digest = params.flag("digest")?;
     let work = move || cluster_status(&ctx, with_digest);
     let status = at_most(&STATUSES, "cluster status", work).await?;
     Ok(json_at(status.applied_index, &status))

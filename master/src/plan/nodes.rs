@@ -9,7 +9,7 @@ use mooncake_proto::{
     api::{NodeStatus, PlacementState},
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Artifact, Command, Fence, Node, ReportId};
+use mooncake_state::{Artifact, Command, Node, Operation};
 
 impl<'a> Plan<'a> {
     /// The session of a node that runs as the incarnation which the state knows.
@@ -75,18 +75,18 @@ impl<'a> Plan<'a> {
     /// folder with the right root is one, whoever ordered it.
     pub(super) fn compare_holdings(&mut self) {
         for (id, session) in &self.observed.sessions {
-            let Some(node) = self
+            if self
                 .state
                 .node(id)
-                .filter(|n| n.incarnation == session.incarnation)
-            else {
+                .is_none_or(|n| n.incarnation != session.incarnation)
+            {
                 continue;
-            };
+            }
             for model in self.state.models_on(id) {
                 let Some(artifact) = self.state.artifact(model) else {
                     continue;
                 };
-                if let Some(command) = self.lost(id, node, session, model, artifact) {
+                if let Some(command) = self.lost(id, session, model, artifact) {
                     self.propose(command);
                 }
             }
@@ -102,9 +102,11 @@ impl<'a> Plan<'a> {
                     && held.state == HeldState::Staged
                     && !staged
                     && holds_sealed(artifact, held)
+                    && !self.state.is_deleting(model, id)
+                    && let Some(report) = self.state.report_id(model, id)
                 {
                     self.propose(Command::ReportHeld {
-                        report: report_id(id, node, model, artifact),
+                        report,
                         seal,
                         local_path: held.local_path.clone(),
                         now_ms: self.now_ms,
@@ -114,14 +116,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    fn lost(
-        &self,
-        id: &NodeId,
-        node: &Node,
-        session: &Session,
-        model: &ModelRef,
-        artifact: &Artifact,
-    ) -> Option<Command> {
+    fn lost(&self, id: &NodeId, session: &Session, model: &ModelRef, artifact: &Artifact) -> Option<Command> {
         let placement = artifact.placements.get(id)?;
         if placement.state != PlacementState::Staged && !placement.whole {
             return None;
@@ -145,20 +140,17 @@ impl<'a> Plan<'a> {
             // report that the model is staged.
             Some(held) => held.state == HeldState::Partial && held.from_inventory,
         };
-        gone.then(|| Command::ReportLost {
-            report: report_id(id, node, model, artifact),
-            now_ms: self.now_ms,
+        let damage = session.damaged.get(model);
+        if !gone && damage.is_none() {
+            return None;
+        }
+        let (report, now_ms) = (self.state.report_id(model, id)?, self.now_ms);
+        let reason = damage
+            .map_or("the copy is no longer on the disk", |damage| &damage.reason)
+            .to_owned();
+        Some(match self.state.has_lifecycle() {
+            true => Operation::ReportDamage { report, reason }.at(now_ms),
+            false => Command::ReportLost { report, now_ms },
         })
-    }
-}
-
-/// Fenced by the placement as it is now.
-fn report_id(id: &NodeId, node: &Node, model: &ModelRef, artifact: &Artifact) -> ReportId {
-    ReportId {
-        model: model.clone(),
-        generation: artifact.generation,
-        node: id.clone(),
-        incarnation: node.incarnation,
-        fence: artifact.placements.get(id).map_or(Fence::default(), |p| p.fence),
     }
 }

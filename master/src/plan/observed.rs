@@ -79,6 +79,19 @@ pub struct Session {
     /// How the last copy of each model version came, as far as it has: of those that the cluster knows. The same process of
     /// a node says it again in its next session; one that was restarted has forgotten it.
     pub carried: BTreeMap<ModelRef, Carried>,
+    /// Published copies that need repair.
+    pub damaged: BTreeMap<ModelRef, Damage>,
+    /// The node frees space when a task needs it, so its free bytes understate what fits.
+    pub reclaims_space: bool,
+}
+
+/// What a node found wrong with a published copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Damage {
+    /// Names the first damaged file.
+    pub reason: String,
+    /// Differs each time an intact copy becomes damaged.
+    pub id: u64,
 }
 
 /// How the bytes of one copy came from peers.
@@ -199,6 +212,8 @@ impl Observed {
             reported: BTreeSet::new(),
             sent: BTreeMap::new(),
             carried: BTreeMap::new(),
+            damaged: BTreeMap::new(),
+            reclaims_space: false,
         };
         self.lost.remove(&node);
         self.sessions.insert(node.clone(), session);
@@ -276,6 +291,7 @@ impl Session {
                 from_inventory: false,
             };
             self.holdings.insert(model.clone(), held);
+            self.damaged.remove(model);
             self.absent.remove(model);
             self.reported(model);
         }

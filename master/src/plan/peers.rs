@@ -104,14 +104,26 @@ impl<'a> Candidates<'a> {
                     .or_insert(Rank::Holder);
             }
         }
-        ranks.retain(|id, _| state.node(id).is_some_and(|n| n.status != NodeStatus::Down));
+        ranks.retain(|id, _| {
+            state.node(id).is_some_and(|n| n.status != NodeStatus::Down) && !state.is_deleting(model, id)
+        });
         let holders = ranks.values().filter(|r| **r == Rank::Holder).count();
         if holders == 1 && !ranks.values().any(|r| *r == Rank::Seed) {
             // All copies start from it, as from one that acquires: each block is to leave it once before it leaves twice.
             let only = ranks.values_mut().filter(|r| **r == Rank::Holder);
             only.for_each(|rank| *rank = Rank::Seed);
         }
-        let peer = |(id, rank)| Some(Peer::new(id, state.node(id)?, rank == Rank::Seed));
+        let peer = |(id, rank)| {
+            let mut peer = Peer::new(id, state.node(id)?, rank == Rank::Seed);
+            // A changed entry is dialed immediately. This lifts the penalty of a holder that sent a corrupt block and
+            // is now repairing its copy from the source.
+            let downloads_again = |p: &&Placement| p.kind == TaskKind::Acquire && p.fence.attempt > 1;
+            if let Some(placement) = artifact.placements.get(id).filter(downloads_again) {
+                peer.labels
+                    .insert("download".into(), placement.fence.attempt.to_string());
+            }
+            Some(peer)
+        };
         let peers: Vec<Peer> = ranks.into_iter().filter_map(peer).collect();
         let members = peers.iter().map(|peer| {
             // Who brought it in stays where it is in the graph when others have all of it too: those who copy from it go on to.

@@ -106,6 +106,7 @@ impl<'a> Plan<'a> {
         artifact.seal.is_some()
             && self.observed.sessions.iter().any(|(id, session)| {
                 self.ready(id).is_some()
+                    && !self.state.is_deleting(model, id)
                     && session
                         .holdings
                         .get(model)
@@ -138,6 +139,7 @@ impl<'a> Plan<'a> {
         let jobs = self.state.live_jobs_of(model);
         let candidates: Vec<_> = jobs
             .filter(|(_, job)| job.may_download() && self.ready(&job.seed).is_some())
+            .filter(|(_, job)| !self.state.is_deleting(model, &job.seed))
             .collect();
         let roomy = candidates.into_iter().filter(|(_, job)| {
             *self.downloads_on(&job.seed) < MAX_ACQUISITIONS && self.has_place_for_download(model, &job.seed)
@@ -200,10 +202,11 @@ impl<'a> Plan<'a> {
             }
         }
         wanted.retain(|id, _| {
-            let idle = artifact.placements.get(*id).is_none_or(|p| {
-                !matches!(p.state, PlacementState::Acquiring | PlacementState::Staged)
-                    && p.not_before_ms <= self.now_ms
-            });
+            let idle = !self.state.is_deleting(model, id)
+                && artifact.placements.get(*id).is_none_or(|p| {
+                    !matches!(p.state, PlacementState::Acquiring | PlacementState::Staged)
+                        && p.not_before_ms <= self.now_ms
+                });
             let Some((_, session)) = self.ready(id).filter(|_| idle && acquirer != Some(*id)) else {
                 return false;
             };
@@ -274,6 +277,13 @@ impl<'a> Plan<'a> {
             return None;
         }
         *given += reserve_bytes;
+        if session.reclaims_space
+            && reserve_bytes <= node.about.capacity_bytes
+            && free.is_some_and(|free| free < reserve_bytes)
+        {
+            // Only the node knows how much it can free. It refuses the task if that is too little.
+            return Some(0);
+        }
         if free.is_some_and(|free| free < reserve_bytes)
             && let Some(space) = session.space
             && space.measured_ms > node.free_at_ms

@@ -2,10 +2,10 @@
 //!
 //! Nothing here is worth saving. It belongs to one term: a new one begins with nothing and hears it all again.
 
-use super::{convert, meter::Meter};
+use super::{calls::Calls, convert, meter::Meter};
 use crate::{
     metrics::{self, Metrics},
-    plan::{Carried, HeldState, Observed, Order, PlanConfig, Reported, Space, StagedReport},
+    plan::{Carried, Damage, HeldState, Observed, Order, PlanConfig, Reported, Space, StagedReport},
 };
 use mooncake_proto::{
     api::NodeStatus,
@@ -18,6 +18,7 @@ use mooncake_state::{
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     num::NonZeroU32,
+    sync::Arc,
     time::{Duration, Instant},
 };
 use tokio::sync::mpsc;
@@ -52,12 +53,17 @@ pub(crate) struct Facts {
 struct Connected {
     /// Which session; later ones of the same node have higher numbers.
     number: u64,
-    store_id: String,
+    /// Distinguishes client processes, including those whose disks were cloned.
+    instance: String,
     orders: mpsc::Sender<Order>,
     /// Ends the session.
     cancel: CancellationToken,
     /// What it said of its transports since it registered.
     transports: Option<NodeTransports>,
+    /// Set once the node has been welcomed.
+    calls: Option<Arc<Calls>>,
+    /// Why it could not carry out a pending deletion.
+    deletion_errors: BTreeMap<ModelRef, String>,
     /// The stream ended: the session is only kept so that a short interruption is no event.
     lost: Option<Instant>,
 }
@@ -78,7 +84,7 @@ struct Task {
 pub(super) enum Claim {
     /// It is the only client under this id now.
     Granted { number: u64 },
-    /// Another live client has it, with another data folder.
+    /// Another live client has it.
     Taken,
     /// This master leads in another term, or not at all.
     NotLeader,
@@ -145,7 +151,7 @@ impl Facts {
         &mut self,
         term: u64,
         node: &NodeId,
-        store_id: &str,
+        instance: &str,
         orders: mpsc::Sender<Order>,
         cancel: CancellationToken,
     ) -> Claim {
@@ -153,7 +159,7 @@ impl Facts {
             return Claim::NotLeader;
         }
         if let Some(old) = self.connected.get(node) {
-            if old.lost.is_none() && old.store_id != store_id {
+            if old.lost.is_none() && old.instance != instance {
                 return Claim::Taken;
             }
             // The same client came back before the end of its old stream was noticed.
@@ -163,7 +169,9 @@ impl Facts {
         self.next_number += 1;
         let connected = Connected {
             number,
-            store_id: store_id.to_owned(),
+            instance: instance.to_owned(),
+            calls: None,
+            deletion_errors: BTreeMap::new(),
             orders,
             cancel,
             transports: None,
@@ -174,7 +182,7 @@ impl Facts {
     }
 
     /// Whether some live client has this node id.
-    pub(super) fn is_connected(&self, node: &NodeId) -> bool {
+    pub(crate) fn is_connected(&self, node: &NodeId) -> bool {
         self.connected.get(node).is_some_and(|c| c.lost.is_none())
     }
 
@@ -218,6 +226,55 @@ impl Facts {
         if let Some(session) = self.observed.sessions.get_mut(node) {
             session.max_transfers = most;
         }
+    }
+
+    pub(super) fn accept_calls(&mut self, node: &NodeId, number: u64, calls: Arc<Calls>) {
+        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
+            connected.calls = Some(calls);
+        }
+    }
+
+    pub(super) fn calls(&self, node: &NodeId) -> Option<Arc<Calls>> {
+        self.connected
+            .get(node)
+            .filter(|c| c.lost.is_none())?
+            .calls
+            .clone()
+    }
+
+    pub(crate) fn deletion_error(&self, model: &ModelRef, node: &NodeId) -> Option<&String> {
+        self.connected.get(node)?.deletion_errors.get(model)
+    }
+
+    pub(crate) fn set_deletion_error(&mut self, model: &ModelRef, node: &NodeId, error: Option<String>) {
+        let Some(connected) = self.connected.get_mut(node) else {
+            return;
+        };
+        let previous = connected.deletion_errors.remove(model);
+        if let Some(error) = error {
+            if previous.is_none() {
+                tracing::warn!(%node, %model, error, "a deletion failed and will be retried");
+            }
+            connected.deletion_errors.insert(model.clone(), error);
+        }
+    }
+
+    /// Whether the node's inventory has the model as staged.
+    pub(crate) fn lists_as_staged(&self, model: &ModelRef, node: &NodeId) -> bool {
+        let held = self
+            .observed
+            .sessions
+            .get(node)
+            .and_then(|s| s.holdings.get(model));
+        held.is_some_and(|held| held.state == HeldState::Staged)
+    }
+
+    /// Whether the node's inventory has a published copy of the model that needs repair.
+    pub(crate) fn lists_as_damaged(&self, model: &ModelRef, node: &NodeId) -> bool {
+        self.observed
+            .sessions
+            .get(node)
+            .is_some_and(|s| s.damaged.contains_key(model))
     }
 
     /// The stream ended.
@@ -339,7 +396,8 @@ impl Facts {
         let Some(session) = self.observed.sessions.get_mut(node) else {
             return Ok(());
         };
-        for holding in holdings {
+        for mut holding in holdings {
+            let damage = holding.damage.take();
             let (model, held) = convert::holding(holding).map_err(Violation)?;
             if let Some(held) = held.as_ref().filter(|h| h.state == HeldState::Partial)
                 && let Some(task) = self.tasks.get_mut(node).and_then(|tasks| tasks.get_mut(&model))
@@ -352,6 +410,16 @@ impl Facts {
                 };
                 session.moved(&model, task.fence, reported, now_ms);
             }
+            match damage.filter(|_| held.is_some()) {
+                Some(pb::Damage { reason, id }) => session.damaged.insert(
+                    model.clone(),
+                    Damage {
+                        reason: convert::bounded(reason),
+                        id,
+                    },
+                ),
+                None => session.damaged.remove(&model),
+            };
             session.hold(model, held);
         }
         if session.holdings.len() + session.absent.len() > MAX_HOLDINGS {

@@ -5,14 +5,18 @@
 //! Not guaranteed: that an order arrives. What was sent counts for one session only, and the planner sends again
 //! in the next.
 
+mod calls;
 mod convert;
 mod facts;
 mod meter;
+mod orders;
 mod stream;
 
+pub(crate) use calls::CallError;
 pub(crate) use facts::Facts;
 pub use stream::serve;
 
+use mooncake_proto::{ids::NodeId, pb::session::request};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// The sessions of this master.
@@ -30,6 +34,12 @@ impl Sessions {
 
     pub(crate) fn facts_mut(&self) -> RwLockWriteGuard<'_, Facts> {
         self.facts.write()
+    }
+
+    /// Sends a request to a node and waits until it responds or its session ends.
+    pub(crate) async fn call(&self, node: &NodeId, request: request::Body) -> calls::CallResult {
+        let calls = self.facts().calls(node).ok_or(CallError::Disconnected)?;
+        calls.call(request).await
     }
 
     /// Nodes connected now.

@@ -1,8 +1,10 @@
 //! One session, from its first frame to its last.
 
 use super::{
+    calls::Calls,
     convert,
     facts::{Claim, Violation},
+    orders::OrderSender,
 };
 use crate::{
     consensus::{Leadership, ProposeError},
@@ -16,14 +18,12 @@ use futures_util::{
 use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
     api::NodeStatus,
-    digest::Digest,
     hello::{HelloStream, PeerInfo, Purpose},
     ids::NodeId,
     pb::session::{self as pb, master_frame, node_frame, node_session_server as server},
 };
 use mooncake_state::{Command, Fence, NodeAbout, Reply};
 use std::{
-    collections::HashSet,
     io,
     num::NonZeroU32,
     pin::Pin,
@@ -35,7 +35,7 @@ use tokio::{
     time::MissedTickBehavior,
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::{Request, Response, Status, Streaming};
 
 /// Sessions at once: ten times the largest fleet this is designed for, since each costs three small tasks.
@@ -48,10 +48,6 @@ const FRAME_QUEUE: usize = 8;
 const ORDER_QUEUE: usize = 256;
 /// Heartbeats that wait for the network: one on its way, one due, and the answer to the node's.
 const HEARTBEAT_QUEUE: usize = 3;
-/// Bytes of a blob in one frame.
-const BLOB_PART_BYTES: usize = MAX_SESSION_FRAME_BYTES * 3 / 4;
-/// Blobs remembered as sent, per session; beyond it they are sent again, which is harmless.
-const MAX_SENT_BLOBS: usize = 4096;
 /// How often a session looks at its own silence.
 const SILENCE_CHECK: Duration = Duration::from_millis(250);
 /// A check that comes this late says that this process stood still, not the node.
@@ -118,6 +114,7 @@ impl server::NodeSession for Service {
             heartbeats,
             // A child: the end of one session does not end the others.
             cancel: self.cancel.child_token(),
+            reclaiming: None,
         };
         tokio::spawn(async move {
             opening.run().await;
@@ -143,6 +140,8 @@ struct Opening {
     frames: mpsc::Sender<Body>,
     heartbeats: mpsc::Sender<Body>,
     cancel: CancellationToken,
+    /// Serves the node's latest request for space.
+    reclaiming: Option<AbortOnDropHandle<()>>,
 }
 
 /// Why a client does not get a session.
@@ -188,6 +187,7 @@ impl Opening {
                     number,
                     incarnation,
                     leadership,
+                    calls: Arc::new(Calls::new(&self.frames, register.serves_requests)),
                 };
                 self.serve(session, order_queue).await;
             }
@@ -238,23 +238,27 @@ impl Opening {
             refused(
                 "node_id_taken",
                 format!(
-                    "another live client has the node id {node} (with another data folder): give each client its own --node-id, \
+                    "another live client has the node id {node} (with another data folder, or a clone of this one): give each client its own --node-id, \
                  or stop the other one"
                 ),
             )
         };
+        let instance = format!(
+            "{} {} {}",
+            register.store_id, register.data_address, register.process_id
+        );
         let number = loop {
-            // A former owner with another disk may only be late: it is waited for until it is suspected.
-            let late =
-                self.ctx.consensus.state().node(node).is_some_and(|known| {
-                    known.store_id != register.store_id && known.status == NodeStatus::Up
-                });
+            // A former owner with another disk or address may only be late: it is waited for until it is suspected.
+            let late = self.ctx.consensus.state().node(node).is_some_and(|known| {
+                (known.store_id != register.store_id || known.about.data_address != about.data_address)
+                    && known.status == NodeStatus::Up
+            });
             if !late {
                 let mut facts = self.ctx.sessions.facts_mut();
                 match facts.claim(
                     leadership.term,
                     node,
-                    &register.store_id,
+                    &instance,
                     orders.clone(),
                     self.cancel.clone(),
                 ) {
@@ -289,6 +293,9 @@ impl Opening {
             return Err(NoSession::Redirect);
         }
         facts.limit_transfers(node, NonZeroU32::new(register.max_transfers));
+        if let Some(session) = facts.observed.sessions.get_mut(node) {
+            session.reclaims_space = register.serves_requests;
+        }
         let heard = (Instant::now(), self.ctx.now_ms());
         let named = facts.holdings(node, number, register.holdings.clone(), false, heard);
         if let Err(Violation(why)) = named {
@@ -382,7 +389,9 @@ impl Opening {
             number,
             incarnation,
             leadership,
+            calls,
         } = &session;
+        let _closed = calls.closed.drop_guard_ref();
         tracing::info!(%node, incarnation, software = self.peer.software, "node connected");
         let guard = LostGuard {
             ctx: self.ctx.clone(),
@@ -394,6 +403,10 @@ impl Opening {
         if self.frames.send(Body::Welcome(welcome)).await.is_err() {
             return;
         }
+        self.ctx
+            .sessions
+            .facts_mut()
+            .accept_calls(node, *number, calls.clone());
         let beats = tokio::spawn(beat(self.heartbeats.clone(), self.ctx.options.heartbeat_interval));
         let sender = OrderSender {
             ctx: self.ctx.clone(),
@@ -428,6 +441,7 @@ impl Opening {
             incarnation,
             master_id: cluster.me.node_id.to_string(),
             heartbeat_interval_ms: self.ctx.options.heartbeat_interval.as_millis() as u32,
+            serves_reclaim: true,
             master_addresses: cluster.members.into_iter().map(|m| m.rpc_address).collect(),
         }
     }
@@ -477,7 +491,7 @@ impl Opening {
         }
     }
 
-    fn take(&self, session: &Session, frame: pb::NodeFrame) -> Result<Option<End>, Violation> {
+    fn take(&mut self, session: &Session, frame: pb::NodeFrame) -> Result<Option<End>, Violation> {
         let Session { node, number, .. } = session;
         let (ctx, number) = (&self.ctx, *number);
         match frame.body {
@@ -537,6 +551,14 @@ impl Opening {
                 ctx.wake.notify_one();
                 return Ok(Some(End::Closed(format!("it said goodbye: {}", goodbye.reason))));
             }
+            Some(node_frame::Body::Response(response)) => session.calls.receive(response),
+            Some(node_frame::Body::Reclaim(request)) => {
+                let (ctx, node, frames) = (ctx.clone(), node.clone(), self.frames.clone());
+                self.reclaiming = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+                    let response = crate::lifecycle::reclaim(&ctx, &node, request).await;
+                    let _ = frames.send(Body::Reclaimed(response)).await;
+                })));
+            }
             Some(node_frame::Body::Register(_)) => return Err(Violation("Register was sent twice".into())),
             // From a newer client: what is not known here is not needed here.
             None => {}
@@ -550,6 +572,7 @@ struct Session {
     number: u64,
     incarnation: u64,
     leadership: Leadership,
+    calls: Arc<Calls>,
 }
 
 enum End {
@@ -589,95 +612,6 @@ async fn beat(heartbeats: mpsc::Sender<Body>, interval: Duration) {
         });
         if let Err(mpsc::error::TrySendError::Closed(_)) = heartbeats.try_send(beat) {
             return;
-        }
-    }
-}
-
-/// Turns orders into frames, blobs first.
-struct OrderSender {
-    ctx: Arc<MasterContext>,
-    node: NodeId,
-    term: u64,
-    frames: mpsc::Sender<Body>,
-    cancel: CancellationToken,
-}
-
-impl OrderSender {
-    async fn run(self, mut orders: mpsc::Receiver<Order>) {
-        let mut sent = HashSet::new();
-        while let Some(order) = orders.recv().await {
-            for digest in order.blobs() {
-                if sent.contains(&digest) {
-                    continue;
-                }
-                if !self.blob(digest).await {
-                    // The order cannot be given: a new session begins with nothing sent.
-                    self.cancel.cancel();
-                    return;
-                }
-                if sent.len() >= MAX_SENT_BLOBS {
-                    sent.clear();
-                }
-                sent.insert(digest);
-            }
-            tracing::debug!(node = %self.node, model = %order.model, fence = ?order.fence, "sending an order");
-            self.ctx.metrics.orders.inc();
-            let frame = Body::Order(order.to_wire(self.term, self.ctx.options.require_checksums));
-            if self.frames.send(frame).await.is_err() {
-                return;
-            }
-        }
-    }
-
-    async fn blob(&self, digest: Digest) -> bool {
-        let Some(bytes) = self.ctx.consensus.state().blob(&digest).cloned() else {
-            tracing::warn!(node = %self.node, %digest, "a blob that an order names is gone");
-            return false;
-        };
-        for frame in blob_frames(digest, &bytes) {
-            if self.frames.send(frame).await.is_err() {
-                return false;
-            }
-        }
-        true
-    }
-}
-
-fn blob_frames(digest: Digest, bytes: &[u8]) -> impl Iterator<Item = Body> {
-    let count = bytes.len().div_ceil(BLOB_PART_BYTES).max(1) as u32;
-    (0..count).map(move |index| {
-        let start = index as usize * BLOB_PART_BYTES;
-        let data = bytes[start..bytes.len().min(start + BLOB_PART_BYTES)].to_vec();
-        let digest = digest.as_bytes().to_vec().into();
-        Body::BlobPart(pb::BlobPart {
-            digest,
-            index,
-            count,
-            data: data.into(),
-        })
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn blobs_are_cut_to_frames_and_come_together_again() {
-        for len in [0, 1, BLOB_PART_BYTES, BLOB_PART_BYTES + 1, 3 * BLOB_PART_BYTES] {
-            let blob: Vec<u8> = (0..len).map(|i| i as u8).collect();
-            let digest = Digest::sha256(&blob);
-            let mut whole = Vec::new();
-            let frames: Vec<_> = blob_frames(digest, &blob).collect();
-            for (i, frame) in frames.iter().enumerate() {
-                let Body::BlobPart(part) = frame else {
-                    panic!("{frame:?}")
-                };
-                assert_eq!((part.index as usize, part.count as usize), (i, frames.len()));
-                assert!(part.data.len() < MAX_SESSION_FRAME_BYTES - 1024);
-                whole.extend_from_slice(&part.data);
-            }
-            assert_eq!(Digest::sha256(&whole), digest, "{len}");
         }
     }
 }

@@ -6,6 +6,7 @@
 
 use crate::{
     bytes::Bytes,
+    lifecycle::{LIFECYCLE_CLUSTER_VERSION, Operation},
     types::{Failure, Fence, Limits, NodeAbout},
 };
 use mooncake_proto::{
@@ -156,6 +157,8 @@ pub enum Command {
         /// The higher, the sooner; see [`crate::Job::priority`].
         priority: i8,
     },
+    /// #19, since cluster version 3.
+    Lifecycle { operation: Operation, now_ms: u64 },
 }
 
 /// [`Command::CreateJob`].
@@ -243,7 +246,12 @@ impl Command {
     /// The job that it creates.
     pub fn created(&self) -> Option<&CreateJob> {
         match self {
-            Self::CreateJob(create) | Self::CreateJobWithPriority { create, .. } => Some(create),
+            Self::CreateJob(create)
+            | Self::CreateJobWithPriority { create, .. }
+            | Self::Lifecycle {
+                operation: Operation::CreateJob { create, .. },
+                ..
+            } => Some(create),
             _ => None,
         }
     }
@@ -285,6 +293,7 @@ impl Command {
             | Self::SetClusterVersion { .. }
             | Self::SetLimits { .. } => 1,
             Self::CreateJobWithPriority { .. } => PRIORITY_CLUSTER_VERSION,
+            Self::Lifecycle { .. } => LIFECYCLE_CLUSTER_VERSION,
         }
     }
 
@@ -308,6 +317,7 @@ impl Command {
             | Self::Prune { now_ms }
             | Self::RaiseRecoveryEpoch { now_ms, .. }
             | Self::SetClusterVersion { now_ms, .. }
+            | Self::Lifecycle { now_ms, .. }
             | Self::SetLimits { now_ms, .. } => *now_ms,
         }
     }
@@ -334,6 +344,7 @@ impl Command {
             Self::SetClusterVersion { .. } => "set_cluster_version",
             Self::SetLimits { .. } => "set_limits",
             Self::CreateJobWithPriority { .. } => "create_job_with_priority",
+            Self::Lifecycle { operation, .. } => operation.name(),
         }
     }
 }
@@ -430,6 +441,20 @@ pub enum Reply {
     Gated {
         /// The version it needs.
         required: u32,
+    },
+    /// The model, or the generation or copy that the command names, does not exist.
+    ModelNotFound,
+    /// The copies cannot be deleted now.
+    ModelInUse {
+        /// Cause and remedy.
+        detail: String,
+    },
+    /// The job targets this draining node.
+    NodeDraining(NodeId),
+    /// The node cannot be removed now.
+    NodeInUse {
+        /// Cause and remedy.
+        detail: String,
     },
 }
 

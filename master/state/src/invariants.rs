@@ -2,6 +2,7 @@
 //! state and [`check_command`] (or [`check_step`]) on a state and its successor.
 
 use crate::{
+    Operation,
     command::{Command, PRIORITY_CLUSTER_VERSION, Reply},
     state::{Index, State},
     types::{BlobContent, Job, TaskKind},
@@ -33,6 +34,7 @@ pub fn check(state: &State) -> Check {
     attempts_are_distinct(state)?;
     incarnations_match(state)?;
     priorities_can_be_kept(state)?;
+    deleted_copies_are_unplaced(state)?;
     blobs_are_right(state)
 }
 
@@ -176,7 +178,9 @@ pub fn staged_is_sealed(state: &State) -> Check {
         let sealed = state
             .artifact(&job.model)
             .is_some_and(|a| a.seal.is_some() && a.generation == job.generation);
-        ensure(!staged || sealed, || {
+        let deleted =
+            state.has_lifecycle() && !job.is_live() && job.generation <= state.data.floor_generation;
+        ensure(!staged || sealed || deleted, || {
             format!("job {id} has staged placements of an unsealed artifact")
         })?;
     }
@@ -279,6 +283,19 @@ pub fn priorities_can_be_kept(state: &State) -> Check {
     Ok(())
 }
 
+/// A copy that is about to be deleted is neither counted nor written.
+pub fn deleted_copies_are_unplaced(state: &State) -> Check {
+    for (node, model, _) in state.tombstones() {
+        let placed = state
+            .artifact(model)
+            .is_some_and(|a| a.placements.contains_key(node));
+        ensure(!placed && state.node(node).is_some(), || {
+            format!("{model} on {node}: the tombstone has a placement, or no node")
+        })?;
+    }
+    Ok(())
+}
+
 /// Nodes check what they are sent by its digest: a wrong blob would fail every job that uses it.
 pub fn blobs_are_right(state: &State) -> Check {
     for (digest, blob) in &state.data.blobs {
@@ -333,7 +350,13 @@ pub fn views_only_advance(before: &State, after: &State) -> Check {
             same && old.status <= new.status && old.version <= new.version,
             || format!("job {id}: {old:?} → {new:?}"),
         )?;
-        for (a, b) in old.views.iter().zip(&new.views) {
+        // The view of a seed that is not a target starts again when the seed is replaced.
+        let kept = if old.seed == new.seed {
+            old.views.len()
+        } else {
+            old.targets.len()
+        };
+        for (a, b) in old.views[..kept].iter().zip(&new.views) {
             let advances = if a.is_finished() {
                 a == b
             } else {
@@ -352,7 +375,8 @@ pub fn views_only_advance(before: &State, after: &State) -> Check {
 /// A second root for the same content is refused; sealed content is never replaced.
 pub fn seals_are_final(before: &State, after: &State) -> Check {
     for (model, old) in before.artifacts().filter(|(_, a)| a.seal.is_some()) {
-        let kept = after.artifact(model).is_some_and(|new| {
+        // `check_command` makes sure that only a deletion removes it.
+        let kept = after.artifact(model).map_or(after.has_lifecycle(), |new| {
             (new.seal, new.manifest, new.generation) == (old.seal, old.manifest, old.generation)
         });
         ensure(kept, || format!("the seal of {model} changed"))?;
@@ -396,6 +420,12 @@ pub fn live_jobs_stay(before: &State, after: &State) -> Check {
 pub fn check_command(before: &State, command: &Command, reply: &Reply, after: &State) -> Check {
     check_step(before, after)?;
     stale_reports_change_nothing(before, command, after)?;
+    for (model, _) in before.artifacts().filter(|(_, a)| a.seal.is_some()) {
+        let deleted = matches!(command, Command::Lifecycle { operation: Operation::DeleteModel { model: named, .. }, .. } if named == model);
+        ensure(deleted || after.artifact(model).is_some(), || {
+            format!("{} removed the sealed {model}", command.name())
+        })?;
+    }
     ensure(!reply.is_refusal() || before.digest() == after.digest(), || {
         format!("{} was refused ({reply:?}) but changed the state", command.name())
     })
@@ -408,7 +438,11 @@ pub fn stale_reports_change_nothing(before: &State, command: &Command, after: &S
     | Command::ReportStaged { report, .. }
     | Command::ReportFailed { report, .. }
     | Command::ReportHeld { report, .. }
-    | Command::ReportLost { report, .. }) = command
+    | Command::ReportLost { report, .. }
+    | Command::Lifecycle {
+        operation: Operation::ConfirmCopy { report, .. } | Operation::ReportDamage { report, .. },
+        ..
+    }) = command
     else {
         return Ok(());
     };

@@ -25,6 +25,7 @@ mod apply;
 mod bytes;
 mod command;
 pub mod invariants;
+mod lifecycle;
 pub mod rules;
 mod state;
 pub mod types;
@@ -32,7 +33,10 @@ pub mod views;
 
 pub use bytes::Bytes;
 pub use command::*;
-pub use state::{SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SUPPORTED_CLUSTER_VERSION, State};
+pub use lifecycle::{DeleteScope, Deletion, JobOptions, LIFECYCLE_CLUSTER_VERSION, Operation, Tombstone};
+pub use state::{
+    SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SNAPSHOT_VERSION_3, SUPPORTED_CLUSTER_VERSION, State,
+};
 pub use types::*;
 pub use views::{Live, LiveProgress, NodeTransports, Transfers};
 

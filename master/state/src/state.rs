@@ -3,6 +3,7 @@
 use crate::{
     PRIORITY_CLUSTER_VERSION,
     bytes::{Shared, map},
+    lifecycle::{LIFECYCLE_CLUSTER_VERSION, Lifecycle},
     types::*,
 };
 use imbl::{OrdMap, OrdSet};
@@ -20,8 +21,10 @@ use std::collections::BTreeMap;
 pub const SNAPSHOT_VERSION_1: u8 = 1;
 /// From then on: as version 1, and then the priorities that are not 0, by job. Frozen like it.
 pub const SNAPSHOT_VERSION_2: u8 = 2;
+/// From [`LIFECYCLE_CLUSTER_VERSION`] on: version 2 followed by the lifecycle tables. Frozen.
+pub const SNAPSHOT_VERSION_3: u8 = 3;
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = PRIORITY_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = LIFECYCLE_CLUSTER_VERSION;
 
 /// The replicated state. Its maps are persistent ones: cloning it takes the same short time however large it is, and what
 /// is changed while a clone lives is copied then, a few records at a time (of a model version all its placements). So neither
@@ -59,6 +62,9 @@ pub(crate) struct Data {
     pub(crate) jobs: OrdMap<JobId, Shared<Job>>,
     #[serde(with = "map")]
     pub(crate) past_jobs: OrdMap<JobId, PastJob>,
+    /// Encoded separately, from snapshot version 3 on.
+    #[serde(skip)]
+    pub(crate) lifecycle: Lifecycle,
 }
 
 /// Derived from [`Data`]; rebuilt when a snapshot is read, never encoded.
@@ -130,6 +136,9 @@ impl Index {
             }
             index.set_unwanted(model, None, artifact);
         }
+        for origin in data.lifecycle.origins.values() {
+            index.refer(origin.sources);
+        }
         for (id, past) in &data.past_jobs {
             index.past.insert((past.finished_ms, id.clone()));
         }
@@ -172,9 +181,7 @@ impl Index {
             return;
         }
         insert(&mut self.live_by_model, &job.model, id);
-        for node in job.nodes() {
-            insert(&mut self.live_by_node, node, id);
-        }
+        self.add_job_nodes(id, job);
         if let Some(at) = job.deadline_ms {
             self.deadlines.insert((at, id.clone()));
         }
@@ -184,14 +191,24 @@ impl Index {
     /// A job that was live has just become terminal.
     pub(crate) fn end_job(&mut self, id: &JobId, job: &Job) {
         remove(&mut self.live_by_model, &job.model, id);
-        for node in job.nodes() {
-            remove(&mut self.live_by_node, node, id);
-        }
+        self.remove_job_nodes(id, job);
         if let Some(at) = job.deadline_ms {
             self.deadlines.remove(&(at, id.clone()));
         }
         self.terminal
             .insert((job.finished_ms().expect("the job is terminal"), id.clone()));
+    }
+
+    pub(crate) fn add_job_nodes(&mut self, id: &JobId, job: &Job) {
+        for node in job.nodes() {
+            insert(&mut self.live_by_node, node, id);
+        }
+    }
+
+    pub(crate) fn remove_job_nodes(&mut self, id: &JobId, job: &Job) {
+        for node in job.nodes() {
+            remove(&mut self.live_by_node, node, id);
+        }
     }
 
     pub(crate) fn add_placement(&mut self, model: &ModelRef, node: &NodeId) {
@@ -249,6 +266,7 @@ impl State {
             artifacts: OrdMap::new(),
             jobs: OrdMap::new(),
             past_jobs: OrdMap::new(),
+            lifecycle: Lifecycle::default(),
         })
     }
 
@@ -274,7 +292,13 @@ impl State {
             .filter(|(_, job)| job.priority != 0)
             .map(|(id, job)| (id, job.priority))
             .collect();
-        codec::encode(SNAPSHOT_VERSION_2, &(&self.data, priorities))
+        match self.has_lifecycle() {
+            true => codec::encode(
+                SNAPSHOT_VERSION_3,
+                &(&self.data, priorities, &self.data.lifecycle),
+            ),
+            false => codec::encode(SNAPSHOT_VERSION_2, &(&self.data, priorities)),
+        }
     }
 
     /// Reads [`State::encode_snapshot`]'s bytes. The caller has checked their integrity (snapshot files carry a
@@ -283,7 +307,13 @@ impl State {
         if bytes.first() == Some(&SNAPSHOT_VERSION_1) {
             return Ok(Self::of(codec::decode(SNAPSHOT_VERSION_1, bytes)?));
         }
-        let (mut data, priorities): (Data, BTreeMap<JobId, i8>) = codec::decode(SNAPSHOT_VERSION_2, bytes)?;
+        let (mut data, priorities): (Data, BTreeMap<JobId, i8>) =
+            if bytes.first() == Some(&SNAPSHOT_VERSION_2) {
+                codec::decode(SNAPSHOT_VERSION_2, bytes)?
+            } else {
+                let (data, priorities, lifecycle) = codec::decode(SNAPSHOT_VERSION_3, bytes)?;
+                (Data { lifecycle, ..data }, priorities)
+            };
         for (id, priority) in priorities {
             let job = data.jobs.get_mut(&id);
             let job = job

@@ -107,6 +107,12 @@ impl State {
     /// A node takes a number of downloads at once, and of transfers if it says so, whatever becomes of their jobs.
     fn waits_for(&self, job: &Job, live: &dyn Live) -> Option<String> {
         let artifact = self.artifact(&job.model).filter(|_| job.is_live())?;
+        if let Some(node) = job.nodes().find(|node| self.is_deleting(&job.model, node)) {
+            return Some(format!("node {node} is deleting its previous copy"));
+        }
+        if let Some((node, _)) = self.pending_checks(job).find(|(_, is_target)| *is_target) {
+            return Some(format!("node {node} is checking its copy"));
+        }
         if artifact.acquiring.is_none() && !self.is_available(artifact) {
             let running = self.downloads_on(&job.seed);
             if running >= MAX_ACQUISITIONS {
@@ -180,7 +186,7 @@ impl State {
                 .transfers(self, id)
                 .map(|t| u32::try_from(t.most).unwrap_or(u32::MAX)),
             since: rfc3339(node.since_ms),
-            draining: false,
+            draining: self.is_draining(id),
         })
     }
 

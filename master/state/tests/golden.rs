@@ -14,6 +14,7 @@ use std::{collections::BTreeSet, fmt::Write as _, path::PathBuf};
 const SNAPSHOT: &str = "snapshot_v1.hex";
 /// From the cluster version on that has priorities.
 const SNAPSHOT_2: &str = "snapshot_v2.hex";
+const SNAPSHOT_3: &str = "snapshot_v3.hex";
 
 fn model() -> ModelRef {
     ModelRef {
@@ -78,6 +79,95 @@ fn create(manifest: BlobRef) -> Command {
 }
 
 fn commands() -> Vec<(&'static str, Command)> {
+    let operations = operations().map(|(name, operation)| (name, operation.at(1_800_000_000_003)));
+    job_commands().into_iter().chain(operations).collect()
+}
+
+fn operations() -> [(&'static str, Operation); 10] {
+    let delete = |scope| Operation::DeleteModel {
+        model: model(),
+        generation: 1,
+        scope,
+    };
+    let create = Box::new(
+        create(BlobRef::Stored(Digest::new([1; 32])))
+            .created()
+            .unwrap()
+            .clone(),
+    );
+    let options = JobOptions {
+        reread: true,
+        existing_copies: false,
+        generation: Some(2),
+        spare_seeds: vec![node()],
+    };
+    [
+        (
+            "19_create_job_with_options",
+            Operation::CreateJob {
+                create,
+                priority: -1,
+                options,
+            },
+        ),
+        (
+            "19_confirm_copy",
+            Operation::ConfirmCopy {
+                report: report(),
+                jobs: vec![job()],
+                checked: true,
+            },
+        ),
+        (
+            "19_report_damage",
+            Operation::ReportDamage {
+                report: report(),
+                reason: "rot".into(),
+            },
+        ),
+        (
+            "19_fail_placements",
+            Operation::FailPlacements {
+                node: node(),
+                jobs: vec![job()],
+                reason: "hung".into(),
+            },
+        ),
+        ("19_delete_model_all", delete(DeleteScope::All)),
+        ("19_delete_model_nodes", delete(DeleteScope::Nodes(vec![node()]))),
+        (
+            "19_delete_model_evict",
+            delete(DeleteScope::Evict {
+                node: node(),
+                keeper: NodeId("k:1".into()),
+            }),
+        ),
+        (
+            "19_confirm_deletion",
+            Operation::ConfirmDeletion {
+                node: node(),
+                model: model(),
+                attempt: 3,
+            },
+        ),
+        (
+            "19_set_draining",
+            Operation::SetDraining {
+                node: node(),
+                draining: true,
+            },
+        ),
+        (
+            "19_remove_node",
+            Operation::RemoveNode {
+                node: node(),
+                force: true,
+            },
+        ),
+    ]
+}
+
+fn job_commands() -> Vec<(&'static str, Command)> {
     let now_ms = 1_800_000_000_000;
     let about = NodeAbout {
         data_address: "127.0.0.1:50052".into(),
@@ -339,7 +429,7 @@ fn every_command_has_a_golden_file() {
     );
     let files = std::fs::read_dir(folder()).unwrap();
     let mut names: BTreeSet<_> = commands.iter().map(|(n, _)| format!("{n}.hex")).collect();
-    names.extend([SNAPSHOT, SNAPSHOT_2].map(str::to_owned));
+    names.extend([SNAPSHOT, SNAPSHOT_2, SNAPSHOT_3].map(str::to_owned));
     for file in files {
         let name = file.unwrap().file_name().into_string().unwrap();
         assert!(names.contains(&name), "{name} belongs to no command");
@@ -511,4 +601,60 @@ fn the_cluster_version_says_which_snapshot_is_written() {
     assert_eq!(read.job(&JobId("third".into())).unwrap().priority, -10);
     let error = State::decode_snapshot(&priority_of("none", 1)).unwrap_err();
     assert!(error.to_string().contains("job none"), "{error}");
+}
+
+#[test]
+fn snapshot_3_keeps_every_lifecycle_table() {
+    let mut state = state();
+    let now_ms = state.time_ms();
+    let (create, _) = state
+        .derive_job(
+            JobId("again".into()),
+            Digest::new([2; 32]),
+            &model(),
+            vec![node()],
+            now_ms,
+        )
+        .unwrap();
+    let options = JobOptions {
+        reread: true,
+        ..JobOptions::default()
+    };
+    let commands = [
+        Command::SetClusterVersion {
+            version: LIFECYCLE_CLUSTER_VERSION,
+            now_ms,
+        },
+        Command::CancelJob {
+            job: JobId("third".into()),
+            progress: Vec::new(),
+            now_ms,
+        },
+        Operation::DeleteModel {
+            model: model(),
+            generation: 1,
+            scope: DeleteScope::All,
+        }
+        .at(now_ms),
+        Operation::CreateJob {
+            create,
+            priority: 1,
+            options,
+        }
+        .at(now_ms),
+        Operation::SetDraining {
+            node: node(),
+            draining: true,
+        }
+        .at(now_ms),
+    ];
+    for (index, command) in (100..).zip(&commands) {
+        assert!(!state.apply(index, command).reply.is_refusal(), "{command:?}");
+    }
+    let read = check_snapshot(SNAPSHOT_3, &state);
+    assert!(
+        read.is_draining(&node())
+            && read.is_deleting(&model(), &node())
+            && read.rereads(&JobId("again".into()))
+    );
 }

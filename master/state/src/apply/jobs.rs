@@ -3,6 +3,7 @@
 use super::Apply;
 use super::blobs::Resolved;
 use crate::{
+    JobOptions,
     bytes::Shared,
     command::{CreateJob, Reply},
     rules::{self, JobFacts},
@@ -22,7 +23,7 @@ const MAX_LIVE_JOBS: usize = 10_000;
 const MAX_KEPT_BLOB_BYTES: u64 = 2 << 30;
 
 impl Apply<'_> {
-    pub(super) fn create_job(&mut self, create: &CreateJob, priority: i8) -> Reply {
+    pub(super) fn create_job(&mut self, create: &CreateJob, priority: i8, options: &JobOptions) -> Reply {
         if let Some(job) = self.state.job(&create.job) {
             return match job.request_digest == create.request_digest {
                 true => Reply::Job { created: false },
@@ -39,7 +40,10 @@ impl Apply<'_> {
             let detail = "the priority is out of range".into();
             return Reply::Invalid { detail };
         }
-        if let Err(reply) = self.check_create(create).and_then(|()| self.check_room()) {
+        let checked = self
+            .check_create(create)
+            .and_then(|()| self.check_options(create, options));
+        if let Err(reply) = checked.and_then(|()| self.check_room()) {
             return reply;
         }
         let blobs = match self.create_blobs(create) {
@@ -59,6 +63,16 @@ impl Apply<'_> {
         }
         self.refer(sources, &sources_bytes);
         self.insert_job(create, priority, &manifest, manifest_digest, sources);
+        if *options != JobOptions::default() {
+            self.state
+                .data
+                .lifecycle
+                .options
+                .insert(create.job.clone(), options.clone());
+        }
+        if self.state.has_lifecycle() && options.generation.is_none() {
+            self.note_source(&create.job);
+        }
         Reply::Job { created: true }
     }
 
@@ -140,7 +154,7 @@ impl Apply<'_> {
         let model = &create.model;
         if artifact.seal.is_some() {
             return Some(format!(
-                "{model} is sealed with other content (manifest {}); distribute other content under another revision",
+                "{model} is sealed with other content (manifest {}); use another revision, or delete the model first",
                 artifact.manifest
             ));
         }
@@ -172,6 +186,7 @@ impl Apply<'_> {
                 self.state.index.unwanted.remove(&(at, model.clone()));
             }
             self.release(&old.manifest);
+            self.set_origin(model, None);
         }
         self.refer(digest, bytes);
         let artifact = Artifact {
@@ -262,12 +277,9 @@ impl Apply<'_> {
             };
             let placement = placement.clone();
             match placement.state {
-                PlacementState::Staged => self.finish_view(id, node, PlacementState::Staged, |view| {
-                    view.attempt = placement.fence.attempt;
-                    view.staged_bytes = job.total_size_bytes;
-                    view.local_path = placement.local_path.clone();
-                    view.checksum_verified = placement.checksum_verified;
-                }),
+                // The node checks its copy first: see `Operation::ConfirmCopy`.
+                PlacementState::Staged if self.state.has_lifecycle() => {}
+                PlacementState::Staged => self.count_staged(id, node),
                 PlacementState::Acquiring => {
                     self.begin_view(id, node, placement.fence.attempt, placement.kind)
                 }
@@ -529,7 +541,7 @@ fn failed_placements(job: &Job) -> String {
 }
 
 impl View {
-    fn new(now: u64) -> Self {
+    pub(super) fn new(now: u64) -> Self {
         Self {
             state: PlacementState::Planned,
             attempt: 0,

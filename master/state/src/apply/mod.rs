@@ -2,11 +2,13 @@
 
 mod blobs;
 mod jobs;
+mod lifecycle;
 mod nodes;
 pub(crate) mod prune;
 mod tasks;
 
 use crate::{
+    JobOptions,
     command::{Applied, Command, Reply},
     state::State,
 };
@@ -96,8 +98,11 @@ impl Apply<'_> {
                 bytes,
                 now_ms: _,
             } => self.put_blob_part(digest, *index, *count, *total_bytes, bytes),
-            Command::CreateJob(create) => self.create_job(create, 0),
-            Command::CreateJobWithPriority { create, priority } => self.create_job(create, *priority),
+            Command::CreateJob(create) => self.create_job(create, 0, &JobOptions::default()),
+            Command::CreateJobWithPriority { create, priority } => {
+                self.create_job(create, *priority, &JobOptions::default())
+            }
+            Command::Lifecycle { operation, now_ms: _ } => self.operation(operation),
             Command::CancelJob {
                 job,
                 progress,

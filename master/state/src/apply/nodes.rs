@@ -49,6 +49,7 @@ impl Apply<'_> {
 
     /// The node came back with another disk: what the old one held or was doing is gone. Frozen views stay.
     fn forget_incarnation(&mut self, id: &NodeId) {
+        self.forget_tombstones(id);
         let models: Vec<ModelRef> = self.state.models_on(id).cloned().collect();
         let failure = Failure {
             code: "node_replaced".into(),
@@ -116,7 +117,8 @@ impl Apply<'_> {
     }
 
     /// What runs on the node has failed, and so has what was to run there.
-    fn node_went_down(&mut self, id: &NodeId, reason: &str) {
+    pub(super) fn node_went_down(&mut self, id: &NodeId, reason: &str) {
+        self.replace_seed(id);
         let message = format!("node {id} is down: {reason}");
         let failure = Failure {
             code: "node_down".into(),
@@ -157,7 +159,7 @@ impl Apply<'_> {
     }
 
     /// Holders may have come or gone with the node.
-    fn mark_models_on(&mut self, id: &NodeId) {
+    pub(super) fn mark_models_on(&mut self, id: &NodeId) {
         let models: Vec<ModelRef> = self.state.models_on(id).cloned().collect();
         let wanted: Vec<ModelRef> = self
             .state

@@ -21,6 +21,7 @@ fn is_forgotten(state: &State, id: &NodeId, node: &Node, now_ms: u64) -> bool {
     node.status == NodeStatus::Down
         && is_over(node.since_ms, state.limits().down_node_ttl_ms, now_ms)
         && !state.index.live_by_node.contains_key(id)
+        && !state.tombstones().any(|(node, ..)| node == id)
 }
 
 pub(crate) fn is_due(state: &State, now_ms: u64) -> bool {
@@ -63,6 +64,7 @@ impl Apply<'_> {
             state.index.terminal.remove_min();
             let job = state.data.jobs.remove(&id).expect("an indexed job exists");
             state.index.created.remove(&(job.created_ms(), id.clone()));
+            state.data.lifecycle.options.remove(&id);
             state.index.past.insert((at, id.clone()));
             state.data.past_jobs.insert(
                 id,
@@ -86,7 +88,7 @@ impl Apply<'_> {
             if !is_over(at, limits.unsealed_ttl_ms, now) {
                 break;
             }
-            self.state.index.unwanted.remove_min();
+
             self.forget_artifact(&model);
         }
 
@@ -103,20 +105,31 @@ impl Apply<'_> {
             .filter(|(id, node)| is_forgotten(state, id, node, now));
         let forgotten: Vec<NodeId> = forgotten.map(|(id, _)| id.clone()).collect();
         for id in forgotten {
-            let node = self.state.data.nodes.remove(&id).expect("just found");
-            let floor = &mut self.state.data.floor_incarnation;
-            *floor = (*floor).max(node.incarnation);
-            let models: Vec<ModelRef> = self.state.models_on(&id).cloned().collect();
-            for model in models {
-                self.artifact_mut(&model).placements.remove(&id);
-                self.state.index.remove_placement(&model, &id);
-            }
+            self.forget_node(&id);
         }
         Reply::Done
     }
 
-    /// An unsealed artifact that nobody wants. Its numbers live on in the floors, since nodes remember fences.
-    fn forget_artifact(&mut self, model: &ModelRef) {
+    pub(super) fn forget_node(&mut self, id: &NodeId) {
+        let node = self
+            .state
+            .data
+            .nodes
+            .remove(id)
+            .expect("the caller found the node");
+        let floor = &mut self.state.data.floor_incarnation;
+        *floor = (*floor).max(node.incarnation);
+        let models: Vec<ModelRef> = self.state.models_on(id).cloned().collect();
+        for model in models {
+            self.artifact_mut(&model).placements.remove(id);
+            self.state.index.remove_placement(&model, id);
+        }
+        self.state.data.lifecycle.draining.remove(id);
+        self.forget_tombstones(id);
+    }
+
+    /// An artifact that nobody wants. Its numbers live on in the floors, since nodes remember fences.
+    pub(super) fn forget_artifact(&mut self, model: &ModelRef) {
         let Some(artifact) = self.state.data.artifacts.remove(model) else {
             return;
         };
@@ -127,5 +140,9 @@ impl Apply<'_> {
             self.state.index.remove_placement(model, node);
         }
         self.release(&artifact.manifest);
+        self.set_origin(model, None);
+        if let Some(at) = artifact.unwanted_since_ms {
+            self.state.index.unwanted.remove(&(at, model.clone()));
+        }
     }
 }

@@ -23,7 +23,7 @@ impl Apply<'_> {
             .make_mut()
     }
 
-    fn placement_mut(&mut self, model: &ModelRef, node: &NodeId) -> &mut Placement {
+    pub(super) fn placement_mut(&mut self, model: &ModelRef, node: &NodeId) -> &mut Placement {
         self.artifact_mut(model)
             .placements
             .get_mut(node)
@@ -90,6 +90,9 @@ impl Apply<'_> {
         if self.state.is_available(artifact) {
             return stale("a live node holds the model: it is copied, not downloaded");
         }
+        if self.state.is_deleting(model, node) {
+            return stale("the node has to delete its old copy first");
+        }
         let sources = job.sources;
         self.artifact_mut(model).acquiring = Some(node.clone());
         self.start(
@@ -144,10 +147,11 @@ impl Apply<'_> {
             .placements
             .get(node)
             .is_none_or(|p| !matches!(p.state, PlacementState::Acquiring | PlacementState::Staged));
-        idle && self.state.live_jobs_of(model).any(|(_, job)| {
-            job.position(node)
-                .is_some_and(|at| job.is_requested(at) && !job.views[at].is_finished())
-        })
+        idle && !self.state.is_deleting(model, node)
+            && self.state.live_jobs_of(model).any(|(_, job)| {
+                job.position(node)
+                    .is_some_and(|at| job.is_requested(at) && !job.views[at].is_finished())
+            })
     }
 
     /// An attempt begins; without room on the node it ends at once.
@@ -204,7 +208,7 @@ impl Apply<'_> {
     }
 
     /// Checks what fences a report, the attempt included (no placement: the default fence).
-    fn check_report(&self, report: &ReportId) -> Result<(), Reply> {
+    pub(super) fn check_report(&self, report: &ReportId) -> Result<(), Reply> {
         let Some(artifact) = self.state.artifact(&report.model) else {
             return Err(stale("there is no such artifact"));
         };
@@ -270,7 +274,7 @@ impl Apply<'_> {
             self.end_attempt(model, node, &failure, 0);
             return Reply::Done;
         }
-        self.set_sources(model, node, None);
+        self.downloaded(model, node);
         let artifact = self.artifact_mut(model);
         artifact.seal = Some(*seal);
         artifact.acquiring = None;
@@ -324,7 +328,14 @@ impl Apply<'_> {
             return Reply::Done;
         }
         // A fact even if the attempt was given up meanwhile (canceled, node down): the fence is the last one.
-        self.staged(&report.model, &report.node, local_path, checksum_verified);
+        let by_attempt = state == PlacementState::Acquiring;
+        self.staged(
+            &report.model,
+            &report.node,
+            local_path,
+            checksum_verified,
+            by_attempt,
+        );
         Reply::Done
     }
 
@@ -361,12 +372,15 @@ impl Apply<'_> {
         {
             return Reply::Done;
         }
+        if self.state.is_deleting(model, node) {
+            return stale("the copy is being deleted");
+        }
         let placements = &mut self.artifact_mut(model).placements;
         placements
             .entry(node.clone())
             .or_insert_with(|| Placement::new(report.incarnation));
         self.state.index.add_placement(model, node);
-        self.staged(model, node, local_path, true);
+        self.staged(model, node, local_path, true, false);
         Reply::Done
     }
 
@@ -397,11 +411,25 @@ impl Apply<'_> {
         Reply::Done
     }
 
-    /// The final folder is there.
-    fn staged(&mut self, model: &ModelRef, node: &NodeId, local_path: &str, checksum_verified: bool) {
+    /// Ends the node's download, if it has one, and records where the sealed content came from.
+    fn downloaded(&mut self, model: &ModelRef, node: &NodeId) {
+        if let Some(sources) = self.placement_mut(model, node).sources {
+            self.set_origin(model, Some((sources, node)));
+        }
         self.set_sources(model, node, None);
+    }
+
+    /// The final folder is there. `by_attempt`: the running attempt reported it.
+    fn staged(
+        &mut self,
+        model: &ModelRef,
+        node: &NodeId,
+        local_path: &str,
+        checksum_verified: bool,
+        by_attempt: bool,
+    ) {
+        self.downloaded(model, node);
         let artifact = self.artifact_mut(model);
-        let total = artifact.total_size_bytes;
         if artifact.acquiring.as_ref() == Some(node) {
             artifact.acquiring = None;
         }
@@ -413,14 +441,15 @@ impl Apply<'_> {
         placement.local_path = Some(local_path.to_owned());
         placement.checksum_verified = checksum_verified;
         placement.last_error = None;
-        let attempt = placement.fence.attempt;
+        let authorised_ms = placement.authorised_ms;
         for id in self.live_jobs(model) {
-            self.finish_view(&id, node, PlacementState::Staged, |view| {
-                view.attempt = view.attempt.max(attempt);
-                view.staged_bytes = total;
-                view.local_path = Some(local_path.to_owned());
-                view.checksum_verified = checksum_verified;
-            });
+            // Any other report may describe a time before the job existed, so the job waits for a check.
+            let proven = by_attempt
+                && self.state.data.jobs[&id].created_ms() <= authorised_ms
+                && !self.state.rereads(&id);
+            if proven || !self.state.has_lifecycle() {
+                self.count_staged(&id, node);
+            }
         }
         self.mark(model);
     }

@@ -85,6 +85,13 @@ pub(crate) enum Op {
         m: usize,
         root: usize,
     },
+    /// An [`Operation`], chosen by `kind`.
+    Lifecycle {
+        kind: u8,
+        at: At,
+        job: usize,
+        nodes: u8,
+    },
     /// An earlier command comes again.
     Again {
         which: usize,
@@ -140,6 +147,7 @@ pub(crate) fn op() -> impl Strategy<Value = Op> {
         6 => (at(), prop::bool::weighted(0.7)).prop_map(|(at, retryable)| Op::Failed { at, retryable }),
         2 => (at(), mostly_zero_root()).prop_map(|(at, root)| Op::Held { at, root }),
         5 => at().prop_map(|at| Op::Lost { at }),
+        16 => (0u8..14, at(), 0..JOBS, 1u8..16).prop_map(|(kind, at, job, nodes)| Op::Lifecycle { kind, at, job, nodes }),
         2 => Just(Op::Tick),
         2 => Just(Op::Prune),
         1 => (0u64..4).prop_map(|epoch| Op::Epoch { epoch }),
@@ -188,6 +196,65 @@ fn part(which: usize, index: u32, wrong: bool, now_ms: u64) -> Command {
     }
 }
 
+fn operation(state: &State, kind: u8, at: &At, job: usize, nodes: u8, now_ms: u64) -> Option<Operation> {
+    let report = report(state, at);
+    let nodes: Vec<_> = bits(nodes).into_iter().map(node).collect();
+    let (model, node, flag) = (model(at.m), node(at.i), job.is_multiple_of(2));
+    let delete = |scope| Operation::DeleteModel {
+        model: model.clone(),
+        generation: report.generation,
+        scope,
+    };
+    Some(match kind {
+        0 => delete(DeleteScope::All),
+        1 => delete(DeleteScope::Nodes(nodes)),
+        2 => delete(DeleteScope::Evict {
+            node,
+            keeper: nodes[0].clone(),
+        }),
+        3 => Operation::ReportDamage {
+            report,
+            reason: "rot".into(),
+        },
+        4 => Operation::FailPlacements {
+            node,
+            jobs: vec![job_id(job)],
+            reason: "hung".into(),
+        },
+        5 => Operation::SetDraining {
+            node,
+            draining: job == 0,
+        },
+        6 => Operation::RemoveNode { node, force: flag },
+        7 | 8 => {
+            let (node, model, tombstone) = state.tombstones().next()?;
+            Operation::ConfirmDeletion {
+                node: node.clone(),
+                model: model.clone(),
+                attempt: tombstone.attempt,
+            }
+        }
+        9 | 10 => {
+            let (create, options) =
+                state.derive_job(job_id(job), Digest::sha256(b"derived"), &model, nodes, now_ms)?;
+            Operation::CreateJob {
+                create,
+                priority: 0,
+                options: JobOptions {
+                    reread: flag,
+                    spare_seeds: vec![node],
+                    ..options
+                },
+            }
+        }
+        _ => Operation::ConfirmCopy {
+            report,
+            jobs: (0..JOBS).map(job_id).collect(),
+            checked: flag,
+        },
+    })
+}
+
 pub(crate) fn resolve(op: &Op, state: &State, history: &[Command], now_ms: u64) -> Option<Command> {
     let incarnation = |i: usize| state.node(&node(i)).map_or(0, |n| n.incarnation);
     let next = |m: usize| {
@@ -196,6 +263,9 @@ pub(crate) fn resolve(op: &Op, state: &State, history: &[Command], now_ms: u64) 
             .map_or((1, 1), |a| (a.generation, a.attempts + 1))
     };
     Some(match op {
+        Op::Lifecycle { kind, at, job, nodes } => {
+            operation(state, *kind, at, *job, *nodes, now_ms)?.at(now_ms)
+        }
         Op::Register { i, store, stale } => Command::RegisterNode {
             node: node(*i),
             store_id: format!("store {store}"),

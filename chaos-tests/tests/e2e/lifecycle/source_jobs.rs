@@ -1,0 +1,98 @@
+//! Jobs that name a source: how the cluster chooses their targets and seed.
+
+use super::*;
+
+const JOBS: &str = "model-distribution/jobs";
+
+/// Only node 2 has the label `pool=a`, and only nodes 0 and 1 may read the source.
+async fn start() -> Result<Bed> {
+    let options = ClusterOptions {
+        master_args: strings(&["--node-grace-s", "3"]),
+        ..ClusterOptions::calm()
+    };
+    let mut bed = Bed::staged(options, &[0]).await?;
+    bed.stop_client(2).await?;
+    let args = bed.cluster.clients[2].args_mut();
+    while let Some(at) = args.iter().position(|arg| arg == "--allow-source") {
+        args.drain(at..at + 2);
+    }
+    args.extend(strings(&["--label", "pool=a"]));
+    bed.start_client(2).await?;
+    Ok(bed)
+}
+
+#[tokio::test]
+async fn targets_come_from_a_selector_or_a_count() -> Result<()> {
+    let mut bed = start().await?;
+    let source = bed.model.folder.clone();
+    let preview = bed
+        .post(
+            JOBS,
+            json!({"source": source, "count": 2, "exclude": ["*.bin"], "dry_run": true}),
+        )
+        .await?;
+    assert_eq!(
+        preview["files"],
+        json!({"config.json": 100, "sub/vocab.txt": 1000})
+    );
+    assert_eq!(preview["target_nodes"].as_array().map(Vec::len), Some(2));
+
+    let request = json!({"job_id": "pool", "source": source, "selector": {"pool": "a"}});
+    let job = bed.end_of(&request).await?;
+    assert_eq!(job["target_nodes"], json!([bed.cluster.nodes[2]]));
+    bed.assert_staged(&job, 2)?;
+    fs::write(source.join("added"), "later")?;
+    assert_eq!(bed.post(JOBS, request).await?["model_ref"], job["model_ref"]);
+
+    for (request, code) in [
+        (
+            json!({"job_id": "pool", "source": source, "count": 1}),
+            "job_conflict",
+        ),
+        (
+            json!({"source": source, "selector": {"pool": "b"}}),
+            "no_matching_nodes",
+        ),
+        (json!({"source": source, "count": 4}), "no_matching_nodes"),
+        (json!({"source": source}), "invalid_request"),
+        (json!({"source": source, "selektor": {}}), "invalid_json"),
+        (
+            json!({"source": bed.cluster.dir(), "count": 1}),
+            "source_unavailable",
+        ),
+    ] {
+        bed.assert_refused("POST", JOBS, request, code).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_chosen_seed_that_dies_is_replaced() -> Result<()> {
+    let mut bed = start().await?;
+    bed.source.reset_counts();
+    bed.source.hold_at(2 * MIB);
+    let source = format!("{}/weights.bin", bed.source.url);
+    let job = bed
+        .post(
+            JOBS,
+            json!({"job_id": "job", "source": source, "selector": {"pool": "a"}}),
+        )
+        .await?;
+    bed.wait_bytes("job", 2, 0).await?;
+    let seed = usize::from(job["seed_node_id"] == bed.cluster.nodes[1]);
+    bed.cluster.clients[seed].kill();
+    bed.source.release();
+
+    let job = bed.completed("job").await?;
+    assert!(
+        has_warning(&job, "seed_replaced") && job["seed_node_id"] == bed.cluster.nodes[1 - seed],
+        "{job:#}"
+    );
+    let staged = Path::new(
+        bed.cluster.placement(&job, 2)["local_path"]
+            .as_str()
+            .context("a path")?,
+    );
+    assert!(fs::read(staged.join("weights.bin"))? == fs::read(bed.model.folder.join("weights.bin"))?);
+    Ok(())
+}

@@ -1,0 +1,146 @@
+//! Handles the leader's requests: check a copy, delete one, list a source.
+
+use super::{
+    Executor, Order, What,
+    run::{blocking, undecodable},
+    store_failure,
+};
+use crate::{
+    store::{Depth, Fence, StoreError},
+    task::TaskFailure,
+};
+use mooncake_proto::{
+    COPY_LOST,
+    ids::ModelRef,
+    pb::session::{self as pb, request::Body},
+};
+use std::{sync::Arc, time::Duration};
+use tokio::sync::watch;
+
+/// Concurrent checks of each depth, and concurrent deletions. Each occupies a thread.
+pub(super) const MAX_CHECKS: usize = 4;
+/// A request fails if the disk makes no progress for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a deletion waits for the model's task to stop, and how often it looks.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const STOP_POLL: Duration = Duration::from_millis(10);
+
+impl Executor {
+    /// Returns the response's data. Dropping the future abandons the request.
+    pub(crate) async fn handle(&self, request: Option<Body>) -> Result<Vec<u8>, TaskFailure> {
+        let transfer = &self.shared.transfer;
+        match request {
+            Some(Body::Check(check)) => self.check(check).await?,
+            Some(Body::Purge(purge)) => self.purge(purge).await?,
+            Some(Body::Access(source)) => transfer.check_access(source).await?,
+            Some(Body::List(json)) => {
+                let request = serde_json::from_slice(&json).map_err(|_| undecodable("list request"))?;
+                return Ok(serde_json::to_vec(&transfer.list(request).await?).expect("plain data"));
+            }
+            Some(Body::Cancel(_)) | None => return Err(undecodable("request")),
+        }
+        Ok(Vec::new())
+    }
+
+    async fn check(&self, check: pb::Check) -> Result<(), TaskFailure> {
+        let (depth, slots) = match check.reread {
+            true => (Depth::Full, &self.shared.rereads),
+            false => (Depth::Changed, &self.shared.checks),
+        };
+        let shared = self.shared.clone();
+        let mut progress = shared.check_progress.subscribe();
+        let (caller, _waiting) = watch::channel(());
+        let work = async {
+            let slot = Arc::clone(slots).acquire_owned().await;
+            blocking(move || {
+                let _slot = slot;
+                let pace = |_| {
+                    shared.check_progress.send_replace(());
+                    !caller.is_closed()
+                };
+                let artifact = match shared
+                    .store
+                    .check(&check.model.unwrap_or_default().into(), depth, &pace)
+                {
+                    Err(StoreError::Closed { .. }) => None,
+                    other => other.map_err(|error| store_failure(&error))?,
+                };
+                let lost = |reason: &str| TaskFailure::retryable(COPY_LOST, reason);
+                let artifact = artifact.ok_or_else(|| lost("the copy is no longer on the disk"))?;
+                if let Some((reason, _)) = artifact.damage() {
+                    return Err(lost(&reason));
+                }
+                if artifact.seal_if_whole().map(Into::into) != check.seal {
+                    return Err(lost("the copy does not match the seal"));
+                }
+                if check.for_job {
+                    artifact.note_use();
+                }
+                Ok(())
+            })
+            .await?
+        };
+        let stalled = async {
+            while tokio::time::timeout(STALL_TIMEOUT, progress.changed())
+                .await
+                .is_ok()
+            {}
+        };
+        tokio::select! {
+            result = work => result,
+            () = stalled => Err(stall()),
+        }
+    }
+
+    async fn purge(&self, purge: pb::Purge) -> Result<(), TaskFailure> {
+        let model = ModelRef::from(purge.model.unwrap_or_default());
+        let fence = Fence::from(purge.fence.unwrap_or_default());
+        let what = What::Revoke("the model is being deleted".into());
+        self.submit(Order {
+            model: model.clone(),
+            generation: 0,
+            fence,
+            term: 0,
+            what,
+        });
+        // A task that is still running after this fails when the store closes its files.
+        let stopped = async {
+            while self.wants(&model) {
+                tokio::time::sleep(STOP_POLL).await;
+            }
+        };
+        let _ = tokio::time::timeout(STOP_TIMEOUT, stopped).await;
+        let store = self.shared.store.clone();
+        let work = async {
+            let slot = self.shared.deletions.clone().acquire_owned().await;
+            blocking(move || {
+                let _slot = slot;
+                let lock = store
+                    .find(&model)
+                    .filter(|_| purge.unless_in_use)
+                    .map(|artifact| artifact.lock_if_unused());
+                if let Some(None) = lock {
+                    tracing::info!(%model, "not evicting a model that is in use");
+                    return Ok(());
+                }
+                store
+                    .delete(&model, fence)
+                    .map_err(|error| TaskFailure::retryable("delete_failed", error.to_string()))?;
+                tracing::info!(%model, evicted = purge.unless_in_use, "model deleted");
+                Ok(())
+            })
+            .await?
+        };
+        tokio::time::timeout(STALL_TIMEOUT, work)
+            .await
+            .map_err(|_| stall())?
+    }
+}
+
+fn stall() -> TaskFailure {
+    let message = format!(
+        "no progress for {} s. Check for a hung disk or mount",
+        STALL_TIMEOUT.as_secs()
+    );
+    TaskFailure::retryable("disk_error", message)
+}

@@ -1,0 +1,105 @@
+//! Background checks of published models. They only find damage: the leader sees it in the inventory and starts the
+//! repair.
+
+use crate::store::{Artifact, Depth, Store};
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
+use tokio_util::sync::CancellationToken;
+
+/// One for each of the three loops.
+pub(crate) const BLOCKING_CALLS: usize = 3;
+/// How often file metadata and use are sampled, unless the scrub interval is shorter.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// Longest sleep of a rate-limited read between two looks at the shutdown signal.
+const SLEEP_STEP: Duration = Duration::from_millis(100);
+
+#[derive(Clone)]
+pub(crate) struct Scrubber {
+    pub(crate) store: Store,
+    /// 0 disables the periodic checks.
+    pub(crate) bytes_per_second: u64,
+    /// Time between two full reads of a model.
+    pub(crate) interval: Duration,
+    pub(crate) stop: CancellationToken,
+}
+
+impl Scrubber {
+    pub(crate) async fn run(self) {
+        let period = self.interval.clamp(SLEEP_STEP, SWEEP_INTERVAL);
+        let tick = || tokio::time::sleep(period);
+        let loops = futures_util::future::join3(
+            self.repeat(|| self.store.suspected(), Self::check_suspects),
+            self.repeat(tick, Self::sweep),
+            self.repeat(tick, Self::scrub),
+        );
+        self.stop.run_until_cancelled(loops).await;
+    }
+
+    async fn repeat<F: Future>(&self, wait: impl Fn() -> F, visit: fn(&Self, &Artifact)) {
+        loop {
+            wait().await;
+            let this = self.clone();
+            let pass = move || {
+                let artifacts = this.store.artifacts().into_iter();
+                artifacts
+                    .take_while(|_| !this.stop.is_cancelled())
+                    .for_each(|artifact| visit(&this, &artifact));
+            };
+            let _ = tokio::task::spawn_blocking(pass).await;
+        }
+    }
+
+    /// A job is waiting, and damage tends to cluster: one bad block triggers a full read at full speed.
+    fn check_suspects(&self, artifact: &Artifact) {
+        match artifact.check_suspects() {
+            Ok(true) => self.check(artifact, Depth::Full, u64::MAX),
+            Ok(false) => {}
+            Err(error) => tracing::warn!(model = %artifact.model(), %error, "cannot check a reported block"),
+        }
+    }
+
+    fn sweep(&self, artifact: &Artifact) {
+        if self.bytes_per_second > 0 {
+            self.check(artifact, Depth::Changed, self.bytes_per_second);
+        }
+        if self.store.evicts()
+            && artifact.is_published()
+            && !artifact.is_being_checked()
+            && artifact.lock_if_unused().is_none()
+        {
+            artifact.note_use();
+        }
+    }
+
+    fn scrub(&self, artifact: &Artifact) {
+        let is_recent = artifact
+            .last_reread()
+            .elapsed()
+            .is_ok_and(|age| age < self.interval);
+        if self.bytes_per_second > 0 && !is_recent {
+            self.check(artifact, Depth::Full, self.bytes_per_second);
+        }
+    }
+
+    fn check(&self, artifact: &Artifact, depth: Depth, bytes_per_second: u64) {
+        let last_read = Cell::new(Instant::now());
+        let pace = |bytes: u64| {
+            let due = last_read.get() + Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
+            while let Some(left) = due.checked_duration_since(Instant::now())
+                && !self.stop.is_cancelled()
+            {
+                std::thread::sleep(left.min(SLEEP_STEP));
+            }
+            last_read.set(Instant::now());
+            !self.stop.is_cancelled()
+        };
+        if let Err(error) = self.store.check(artifact.model(), depth, &pace)
+            && !self.stop.is_cancelled()
+            && artifact.closed().is_none()
+        {
+            tracing::warn!(model = %artifact.model(), %error, "cannot check a published model");
+        }
+    }
+}

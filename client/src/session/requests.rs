@@ -1,0 +1,103 @@
+//! Runs the leader's requests for the length of one session, and relays this node's requests for space.
+
+use crate::{executor::Executor, task::TaskFailure};
+use bytes::Bytes;
+use mooncake_proto::{
+    MAX_NODE_REQUESTS, MAX_SESSION_FRAME_BYTES,
+    pb::session::{self as pb, node_frame::Body},
+};
+use std::collections::HashMap;
+use tokio::{runtime::Handle, sync::mpsc};
+use tokio_util::task::AbortOnDropHandle;
+
+pub(super) struct Requests {
+    executor: Executor,
+    runtime: Handle,
+    /// Read by the pump, which sends inventory changes first.
+    out: mpsc::Sender<Body>,
+    running: HashMap<u64, AbortOnDropHandle<()>>,
+    _relay: AbortOnDropHandle<()>,
+}
+
+impl Requests {
+    pub(super) fn new(
+        executor: Executor,
+        runtime: Handle,
+        serves_reclaim: bool,
+    ) -> (Self, mpsc::Receiver<Body>) {
+        let (out, frames) = mpsc::channel(MAX_NODE_REQUESTS);
+        let _relay =
+            AbortOnDropHandle::new(runtime.spawn(relay(executor.clone(), out.clone(), serves_reclaim)));
+        (
+            Self {
+                executor,
+                runtime,
+                out,
+                running: HashMap::new(),
+                _relay,
+            },
+            frames,
+        )
+    }
+
+    pub(super) fn accept(&mut self, pb::Request { id, body }: pb::Request) {
+        self.running
+            .retain(|other, task| *other != id && !task.is_finished());
+        if matches!(body, Some(pb::request::Body::Cancel(_))) {
+            return;
+        }
+        if self.running.len() >= MAX_NODE_REQUESTS {
+            let busy = TaskFailure::retryable("overloaded", "too many requests are running. Try again later");
+            let _ = self.out.try_send(failed(id, &busy));
+            return;
+        }
+        let (executor, out) = (self.executor.clone(), self.out.clone());
+        let task = self.runtime.spawn(async move {
+            let mut rest = match executor.handle(body).await {
+                Ok(data) => Bytes::from(data),
+                Err(failure) => return drop(out.send(failed(id, &failure)).await),
+            };
+            loop {
+                let data = rest.split_to(rest.len().min(MAX_SESSION_FRAME_BYTES / 4));
+                let more = !rest.is_empty();
+                let response = pb::Response {
+                    id,
+                    failure: None,
+                    data,
+                    more,
+                };
+                if out.send(Body::Response(response)).await.is_err() || !more {
+                    return;
+                }
+            }
+        });
+        self.running.insert(id, AbortOnDropHandle::new(task));
+    }
+}
+
+fn failed(id: u64, failure: &TaskFailure) -> Body {
+    Body::Response(pb::Response {
+        id,
+        failure: Some(crate::executor::wire_failure(failure)),
+        ..Default::default()
+    })
+}
+
+async fn relay(executor: Executor, out: mpsc::Sender<Body>, serves_reclaim: bool) {
+    let reclaimer = executor.reclaimer();
+    let mut requests = reclaimer.request.subscribe();
+    requests.mark_changed();
+    while requests.changed().await.is_ok() {
+        let Some(request) = requests.borrow_and_update().clone() else {
+            continue;
+        };
+        if serves_reclaim {
+            let _ = out.send(Body::Reclaim(request)).await;
+        } else {
+            reclaimer.response.send_replace(pb::Reclaimed {
+                id: request.id,
+                staging: Vec::new(),
+            });
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Deletes models.
+//!
+//! The directory leaves its final path by one rename into the trash, which is emptied again at startup. A crash
+//! therefore leaves the whole directory or none. Only a directory that this store published is removed.
+
+use super::{
+    Fence, FenceError, QUARANTINE, STAGED, STAGING, Store, TRASH,
+    crash::step,
+    error::{StoreError, io_error},
+    naming,
+    records::{FolderIdentity, StagedRecord},
+    recover::{discard, discard_as, list},
+};
+use mooncake_proto::ids::ModelRef;
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    os::unix::fs::PermissionsExt,
+    path::Path,
+};
+
+impl Store {
+    /// Removes the model's published copy, staging and quarantined files, unless a later task has been accepted for
+    /// it. Needs no free space. Safe to retry. Blocking.
+    pub fn delete(&self, model: &ModelRef, fence: Fence) -> Result<(), FenceError> {
+        let _folders = self.inner.folders.lock();
+        let highest = self.inner.fences.of(model);
+        if fence < highest {
+            return Err(FenceError::Stale {
+                model: Box::new(model.clone()),
+                given: fence,
+                highest,
+            });
+        }
+        let artifact = self.inner.artifacts.lock().get(model).cloned();
+        if let Some(artifact) = artifact {
+            artifact.close("it was deleted");
+            self.unlist(&artifact, "it was deleted");
+        }
+        Ok(self.delete_files(model)?)
+    }
+
+    fn delete_files(&self, model: &ModelRef) -> Result<(), StoreError> {
+        let (plumbing, key) = (&self.inner.plumbing, naming::key(model));
+        let record = plumbing.own.join(STAGED).join(&key);
+        let folder = self.root().join(naming::final_path(model));
+        let published = StagedRecord::read(&record)?.map(|(record, _)| record.folder);
+        match fs::symlink_metadata(&folder) {
+            Ok(meta) if meta.is_dir() && published == Some(FolderIdentity::of(&meta)) => {
+                make_writable(&folder, &meta).map_err(io_error("remove", &folder))?;
+                step("delete::before_rename");
+                discard_as(plumbing, &folder, Path::new(&key))?;
+            }
+            Ok(_) => {
+                tracing::warn!(path = %folder.display(), "not deleting a path that this node did not publish")
+            }
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
+            Err(error) => return Err(io_error("examine", folder)(error)),
+        }
+        step("delete::before_record");
+        discard(plumbing, &record)?;
+        step("delete::after_record");
+        discard(plumbing, &plumbing.own.join(STAGING).join(&key))?;
+        for path in [
+            list(&plumbing.own.join(QUARANTINE))?,
+            list(&plumbing.own.join(TRASH))?,
+        ]
+        .concat()
+        {
+            if path
+                .file_name()
+                .is_some_and(|name| name.as_encoded_bytes().starts_with(key.as_bytes()))
+            {
+                tree(&path).map_err(io_error("remove", &path))?;
+            }
+        }
+        let _parents = plumbing.parents.lock();
+        let mut parents = folder
+            .ancestors()
+            .skip(1)
+            .take_while(|parent| *parent != self.root());
+        let _ = parents.try_for_each(fs::remove_dir);
+        Ok(())
+    }
+}
+
+/// Removes a file or directory tree, if it exists. Never follows a symbolic link, and fails at a mount point.
+pub(super) fn tree(path: &Path) -> io::Result<()> {
+    match fs::symlink_metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        Ok(meta) if meta.is_dir() => {}
+        _ => return fs::remove_file(path),
+    }
+    let mut dirs = vec![path.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        // Unlike a comparison of device numbers, this also detects a bind mount.
+        match fs::remove_dir(&dir) {
+            Ok(()) if dir == path => return Ok(()),
+            Ok(()) => continue,
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                return Err(io::Error::new(
+                    error.kind(),
+                    format!("{dir:?} is a mount point; unmount it"),
+                ));
+            }
+            Err(_) => make_writable(&dir, &fs::symlink_metadata(&dir)?)?,
+        }
+        for entry in fs::read_dir(&dir)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                dirs.push(entry.path());
+            }
+        }
+    }
+    fs::remove_dir_all(path)
+}
+
+fn make_writable(dir: &Path, meta: &fs::Metadata) -> io::Result<()> {
+    match meta.permissions().mode() {
+        mode if mode & 0o700 == 0o700 => Ok(()),
+        mode => fs::set_permissions(dir, fs::Permissions::from_mode(mode | 0o700)),
+    }
+}

@@ -1,0 +1,298 @@
+//! Creates a job from a source: a node lists it, and the listing becomes the manifest of an ordinary job.
+//!
+//! Nothing is stored or acknowledged until the listing is complete. If the node dies, another one is asked. If the
+//! leader dies, the request is forwarded or retried like any other.
+
+use super::{PARSE_LARGE, ParseError, existing_job, job_id, submit, validate};
+use crate::{
+    context::MasterContext,
+    http::{error::ApiError, json_at, work::at_most},
+    session::CallError,
+};
+use axum::response::Response;
+use futures_util::future::join_all;
+use mooncake_proto::{
+    api::{CreateJobRequest, JobPreview, ListRequest, Listing, ModelSpec, ProblemCode, SourceJobRequest},
+    digest::Digest,
+    ids::{JobId, ModelRef, NodeId},
+    manifest::{MAX_URL_BYTES, ValidateOptions},
+    pb::session::request::Body,
+    text::cut,
+};
+use mooncake_state::{Live, State};
+use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
+use tokio::{sync::Semaphore, time::timeout};
+
+/// Limit for finding a node and listing the source; below the read timeout of the shipped load balancers.
+pub(in crate::http) const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Largest source request.
+pub(super) const MAX_REQUEST_BYTES: usize = 512 << 10;
+/// Concurrent listings; each can be as large as a request body.
+static LISTINGS: Semaphore = Semaphore::const_new(8);
+/// Nodes with access that are kept for a job: its seed and the spares.
+const MAX_SEEDS: usize = 4;
+/// Nodes that are asked concurrently whether they have access, and how long each may take.
+const PROBE_BATCH: usize = 32;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause before nodes that are reconnecting to this leader are asked again.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) async fn create(
+    ctx: &MasterContext,
+    mut request: SourceJobRequest,
+    generated_id: &JobId,
+    options: ValidateOptions,
+) -> Result<Response, ApiError> {
+    let job = job_id(request.job_id.take().as_deref(), generated_id)?;
+    if request.source.trim().is_empty() || request.source.len() > MAX_URL_BYTES {
+        let detail = format!("give a source of at most {MAX_URL_BYTES} bytes, such as hf://org/name");
+        return Err(ApiError::invalid("/source", detail));
+    }
+    let request_digest = digest(&request);
+    if !request.dry_run
+        && let Some(response) = existing_job(ctx, &job, request_digest)
+    {
+        return response;
+    }
+    let matching = matching_nodes(&ctx.consensus.state(), &request)?;
+    let listed = timeout(LIST_TIMEOUT, async {
+        let permit = LISTINGS.acquire().await;
+        list(ctx, &request, &matching)
+            .await
+            .map(|listed| (listed, permit))
+    });
+    let ((listing, mut seeds), _permit) = listed.await.map_err(|_| {
+        unavailable(format!(
+            "no listing arrived within {} s. Check that the nodes can reach the source, or send a manifest",
+            LIST_TIMEOUT.as_secs()
+        ))
+    })??;
+    let seed = seeds.remove(0);
+    let Listing { manifest, warnings } = listing;
+    let name = ModelSpec {
+        model_id: manifest.model_id.clone(),
+        revision: manifest.revision.clone(),
+        format: manifest.format.clone(),
+        provider: manifest.provider.clone(),
+    };
+    let files = manifest.files.iter().flatten().filter(|_| request.dry_run);
+    let files = files
+        .filter_map(|file| file.path.clone().zip(file.size_bytes))
+        .collect();
+    let targets = targets(ctx, &request, &name, &seed)?;
+    let create = CreateJobRequest {
+        model: Some(name),
+        manifest: Some(manifest),
+        seed_node_id: Some(seed.0),
+        target_nodes: Some(targets.into_iter().map(|node| node.0).collect()),
+        policy: request.policy,
+        priority: request.priority,
+        ..CreateJobRequest::default()
+    };
+    let mut parsed = match at_most(&PARSE_LARGE, "listing validator", move || {
+        validate(create, warnings, options)
+    })
+    .await?
+    {
+        Ok(parsed) if parsed.policy_faults.is_empty() => parsed,
+        Ok(parsed) => return Err(ApiError::faults(parsed.policy_faults)),
+        Err(ParseError::Refused(refused)) => return Err(ApiError::faults(refused.faults)),
+        Err(ParseError::Json(error)) => return Err(error),
+    };
+    if request.dry_run {
+        let valid = parsed.valid;
+        let preview = JobPreview {
+            model_ref: valid.manifest.model,
+            seed_node_id: valid.seed,
+            target_nodes: valid.targets,
+            total_size_bytes: valid.manifest.total_size_bytes,
+            files,
+            warnings: valid.warnings,
+        };
+        return Ok(json_at(ctx.consensus.state().applied_index, &preview));
+    }
+    parsed.request_digest = request_digest;
+    parsed.spare_seeds = seeds;
+    submit(ctx, job, parsed).await
+}
+
+/// Identifies the request rather than its listing, so a retry finds its job even if the source has changed. Fields
+/// with default values are omitted, so adding a field keeps stored digests valid.
+fn digest(request: &SourceJobRequest) -> Digest {
+    let defaults = serde_json::json!(SourceJobRequest::default());
+    let mut fields = serde_json::json!(request);
+    fields
+        .as_object_mut()
+        .expect("a struct")
+        .retain(|name, value| defaults[name] != *value);
+    fields.sort_all_objects();
+    Digest::sha256(fields.to_string().as_bytes())
+}
+
+fn known_node(state: &State, pointer: &str, text: &str) -> Result<NodeId, ApiError> {
+    let node = NodeId::parse(text).ok().filter(|node| state.node(node).is_some());
+    node.ok_or_else(|| {
+        ApiError::invalid(
+            pointer,
+            format!(
+                "no node '{}' is registered. GET /api/v1/nodes lists them",
+                cut(text)
+            ),
+        )
+    })
+}
+
+/// The nodes that the request allows as targets.
+fn matching_nodes(state: &State, request: &SourceJobRequest) -> Result<Vec<NodeId>, ApiError> {
+    if request.target_nodes.is_some() == (request.selector.is_some() || request.count.is_some()) {
+        let detail =
+            "give either target_nodes, or selector and/or count (\"selector\": {} matches every node)";
+        return Err(ApiError::invalid("/target_nodes", detail));
+    }
+    if request.count == Some(0) {
+        return Err(ApiError::invalid("/count", "must be at least 1"));
+    }
+    if let Some(nodes) = &request.target_nodes {
+        let nodes = nodes.iter().enumerate();
+        return nodes
+            .map(|(at, node)| known_node(state, &format!("/target_nodes/{at}"), node))
+            .collect();
+    }
+    let selector = request.selector.clone().unwrap_or_default();
+    let matching = state.nodes().filter(|(id, node)| {
+        state.is_in_service(id)
+            && selector
+                .iter()
+                .all(|(key, value)| node.about.labels.get(key) == Some(value))
+    });
+    let matching: Vec<_> = matching.map(|(id, _)| id.clone()).collect();
+    let needed = request.count.unwrap_or(1) as usize;
+    if matching.len() < needed {
+        let detail = format!(
+            "{} nodes in service match the selector {}, but the job needs {needed}. Check the nodes' status and labels",
+            matching.len(),
+            cut(&format!("{selector:?}"))
+        );
+        return Err(ApiError::new(ProblemCode::NoMatchingNodes, detail));
+    }
+    Ok(matching)
+}
+
+/// For a count, prefers nodes that have the model, then the seed, then the most free space.
+fn targets(
+    ctx: &MasterContext,
+    request: &SourceJobRequest,
+    name: &ModelSpec,
+    seed: &NodeId,
+) -> Result<Vec<NodeId>, ApiError> {
+    let state = ctx.consensus.state();
+    let mut nodes = matching_nodes(&state, request)?;
+    if let Some(count) = request.count {
+        let [model_id, revision, format, provider] =
+            [&name.model_id, &name.revision, &name.format, &name.provider]
+                .map(|part| part.clone().unwrap_or_default());
+        let model = ModelRef {
+            model_id,
+            revision,
+            format,
+            provider,
+        };
+        let facts = ctx.sessions.facts();
+        nodes.sort_by_cached_key(|node| {
+            Reverse((
+                facts.is_connected(node),
+                state.is_staged(&model, node),
+                node == seed,
+                facts.free_bytes(node),
+            ))
+        });
+        nodes.truncate(count as usize);
+    }
+    Ok(nodes)
+}
+
+/// The listing, and the node that made it followed by the spare seeds.
+async fn list(
+    ctx: &MasterContext,
+    request: &SourceJobRequest,
+    targets: &[NodeId],
+) -> Result<(Listing, Vec<NodeId>), ApiError> {
+    let list = serde_json::json!(ListRequest {
+        source: request.source.clone(),
+        include: request.include.clone(),
+        exclude: request.exclude.clone(),
+        keep_metadata: request.keep_metadata,
+        model: request.model.clone(),
+    });
+    loop {
+        if !ctx.consensus.leadership().borrow().is_serving {
+            return Err(ApiError::not_leader());
+        }
+        let (seeds, mut errors) = seeds(ctx, request, targets).await?;
+        for (at, node) in seeds.iter().enumerate() {
+            match ctx.sessions.call(node, Body::List(list.to_string().into())).await {
+                Ok(json) => {
+                    let listing = at_most(&PARSE_LARGE, "listing parser", move || {
+                        serde_json::from_slice(&json)
+                    })
+                    .await?;
+                    let listing = listing
+                        .map_err(|_| unavailable(format!("node {node} sent an unreadable listing")))?;
+                    return Ok((listing, seeds[at..].to_vec()));
+                }
+                Err(error) => errors.push((node.clone(), error)),
+            }
+        }
+        // A disconnected node either reconnects or stops being a candidate.
+        if errors.iter().all(|(_, error)| *error != CallError::Disconnected) {
+            return Err(unavailable(match errors.pop() {
+                Some((node, error)) => format!("node {node}: {error}"),
+                None => "no node that could be the seed is in service".into(),
+            }));
+        }
+        tokio::time::sleep(RECONNECT_PAUSE).await;
+    }
+}
+
+/// Nodes that may read the source, idle targets first, and why the others that were asked may not.
+async fn seeds(
+    ctx: &MasterContext,
+    request: &SourceJobRequest,
+    targets: &[NodeId],
+) -> Result<(Vec<NodeId>, Vec<(NodeId, CallError)>), ApiError> {
+    let state = ctx.consensus.state();
+    let mut candidates: Vec<NodeId> = match &request.seed_node_id {
+        Some(seed) => vec![known_node(&state, "/seed_node_id", seed)?],
+        None => state.nodes().map(|(id, _)| id.clone()).collect(),
+    };
+    candidates.retain(|node| state.is_in_service(node));
+    let targets = BTreeSet::from_iter(targets);
+    candidates.sort_by_cached_key(|node| (!targets.contains(node), state.downloads_on(node)));
+    let (mut seeds, mut errors) = (Vec::new(), Vec::new());
+    for batch in candidates.chunks(PROBE_BATCH) {
+        let probe = |node| {
+            timeout(
+                PROBE_TIMEOUT,
+                ctx.sessions.call(node, Body::Access(request.source.clone())),
+            )
+        };
+        for (node, result) in batch.iter().zip(join_all(batch.iter().map(probe)).await) {
+            match result.unwrap_or(Err(CallError::Disconnected)) {
+                Ok(_) => seeds.push(node.clone()),
+                Err(error) => errors.push((node.clone(), error)),
+            }
+        }
+        if seeds.len() >= MAX_SEEDS {
+            break;
+        }
+    }
+    seeds.truncate(MAX_SEEDS);
+    Ok((seeds, errors))
+}
+
+fn unavailable(why: String) -> ApiError {
+    ApiError::new(
+        ProblemCode::SourceUnavailable,
+        format!("cannot list the source: {why}"),
+    )
+}

@@ -1,0 +1,417 @@
+//! Routes that verify and delete models, retry jobs, and drain and remove nodes.
+
+use super::{
+    body::check_content_type,
+    create::{answer, existing_job, job_id, read_json},
+    error::ApiError,
+    forward::Prepared,
+    jobs::{not_found, propose_error},
+    json_at,
+    params::{Params, Segment},
+};
+use crate::context::MasterContext;
+use axum::{
+    Extension,
+    extract::State,
+    http::{HeaderMap, Uri},
+    response::Response,
+};
+use mooncake_proto::{
+    api::{
+        DeleteModel, DeletionList, DrainStatus, JobStatus, ModelDeleted, NodeStatus, PendingDeletion,
+        ProblemCode, RetryJob, VerifyModel,
+    },
+    codec,
+    digest::Digest,
+    ids::{JobId, ModelRef, NodeId},
+    manifest::MAX_TARGETS,
+    text::cut,
+};
+use mooncake_state::{BlobRef, DeleteScope, JobOptions, Live, Operation, Reply, State as Replicated};
+use serde::de::DeserializeOwned;
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
+
+type Context = State<Arc<MasterContext>>;
+
+/// Nodes that a drain tries in turn for one model.
+const MAX_DRAIN_TARGETS: usize = 3;
+/// A drain tries each of them at most once per period, however often it is polled.
+const DRAIN_PERIOD_MS: u64 = 600_000;
+
+/// `POST /api/v1/models/verify`.
+pub(super) async fn verify(
+    State(ctx): Context,
+    headers: HeaderMap,
+    Extension(prepared): Extension<Prepared>,
+) -> Result<Response, ApiError> {
+    let VerifyModel {
+        model,
+        nodes,
+        job_id: id,
+    } = body(&headers, &prepared)?;
+    let id = job_id(id.as_deref(), &prepared.generated_job_id)?;
+    let mut nodes = BTreeSet::from_iter(nodes);
+    let digest = Digest::sha256(&codec::encode(1, &("verify", &model, &nodes)));
+    if let Some(response) = existing_job(&ctx, &id, digest) {
+        return response;
+    }
+    let state = ctx.consensus.state();
+    let artifact = state.artifact(&model).ok_or_else(|| model_not_found(&model))?;
+    let has_copy =
+        |node: &NodeId| state.is_staged(&model, node) || ctx.sessions.facts().lists_as_damaged(&model, node);
+    if let Some(node) = nodes.iter().find(|node| !has_copy(node)) {
+        let detail = format!(
+            "node {} has no copy of {model}. Distribute it there instead",
+            cut(node.as_str())
+        );
+        return Err(ApiError::new(ProblemCode::ModelNotFound, detail));
+    }
+    if nodes.is_empty() {
+        let is_live = |node: &NodeId| state.node(node).is_some_and(|n| n.status != NodeStatus::Down);
+        nodes.extend(
+            artifact
+                .placements
+                .keys()
+                .filter(|node| has_copy(node) && is_live(node))
+                .cloned(),
+        );
+    }
+    if nodes.is_empty() {
+        let detail = format!("no running node has a copy of {model}. Distribute it again");
+        return Err(ApiError::new(ProblemCode::NoMatchingNodes, detail));
+    }
+    check_count(nodes.len())?;
+    let derived = state.derive_job(
+        id.clone(),
+        digest,
+        &model,
+        nodes.into_iter().collect(),
+        ctx.now_ms(),
+    );
+    let (create, options) = derived.ok_or_else(|| model_not_found(&model))?;
+    let options = JobOptions {
+        reread: true,
+        existing_copies: true,
+        ..options
+    };
+    start_job(
+        &ctx,
+        &id,
+        Operation::CreateJob {
+            create,
+            priority: 0,
+            options,
+        },
+    )
+    .await
+}
+
+/// `POST /api/v1/model-distribution/jobs/{job_id}/retry`.
+pub(super) async fn retry(
+    State(ctx): Context,
+    Segment(old): Segment,
+    headers: HeaderMap,
+    Extension(prepared): Extension<Prepared>,
+) -> Result<Response, ApiError> {
+    let old = JobId::parse(&old).map_err(|why| ApiError::parameter(format!("job_id: {}", cut(&why))))?;
+    let request = match prepared.body.bytes.is_empty() {
+        true => RetryJob::default(),
+        false => body(&headers, &prepared)?,
+    };
+    let id = job_id(request.job_id.as_deref(), &prepared.generated_job_id)?;
+    let digest = Digest::sha256(&codec::encode(1, &("retry", &old)));
+    if let Some(response) = existing_job(&ctx, &id, digest) {
+        return response;
+    }
+    let state = ctx.consensus.state();
+    let job = state.job(&old).ok_or_else(|| not_found(&old))?;
+    let refuse = |why: &str| {
+        ApiError::new(
+            ProblemCode::NotRetryable,
+            format!("cannot retry job '{old}': {why}"),
+        )
+    };
+    if !matches!(job.status, JobStatus::Failed | JobStatus::Canceled) {
+        return Err(refuse("only failed and canceled jobs can be retried"));
+    }
+    let (mut create, derived) = state
+        .derive_job(id.clone(), digest, &job.model, job.targets.clone(), ctx.now_ms())
+        .filter(|(_, options)| options.generation == Some(job.generation))
+        .ok_or_else(|| refuse("its model was deleted, replaced or has expired. Create a new job"))?;
+    if state.blob(&job.sources).is_some() {
+        create.sources = BlobRef::Stored(job.sources);
+    }
+    create.seed = job.seed.clone();
+    create.max_attempts = job.max_attempts;
+    create.deadline_ms = job
+        .deadline_ms
+        .map(|at| create.now_ms + at.saturating_sub(job.created_ms()));
+    // Warnings about the request still apply; those about the earlier run do not.
+    create.warnings = job
+        .warnings
+        .iter()
+        .filter(|w| w.pointer.is_some())
+        .cloned()
+        .collect();
+    let options = JobOptions {
+        generation: derived.generation,
+        ..state.job_options(&old).cloned().unwrap_or_default()
+    };
+    start_job(
+        &ctx,
+        &id,
+        Operation::CreateJob {
+            create,
+            priority: job.priority,
+            options,
+        },
+    )
+    .await
+}
+
+/// `POST /api/v1/models/delete`.
+pub(super) async fn delete(
+    State(ctx): Context,
+    headers: HeaderMap,
+    Extension(prepared): Extension<Prepared>,
+) -> Result<Response, ApiError> {
+    let DeleteModel {
+        model,
+        all,
+        nodes,
+        generation,
+        dry_run,
+    } = body(&headers, &prepared)?;
+    check_count(nodes.len())?;
+    let scope = match (all, nodes.is_empty()) {
+        (true, true) => DeleteScope::All,
+        (false, false) => DeleteScope::Nodes(nodes),
+        _ => {
+            return Err(ApiError::invalid(
+                "/all",
+                "give either \"all\": true or a list of \"nodes\"",
+            ));
+        }
+    };
+    let state = ctx.consensus.state();
+    let artifact = state.artifact(&model).ok_or_else(|| model_not_found(&model))?;
+    let generation = generation.unwrap_or(artifact.generation);
+    let deletion = state
+        .plan_deletion(&model, generation, &scope)
+        .map_err(ApiError::refused)?;
+    if !dry_run {
+        commit(
+            &ctx,
+            Operation::DeleteModel {
+                model: model.clone(),
+                generation,
+                scope,
+            },
+        )
+        .await?;
+        tracing::info!(%model, nodes = deletion.nodes.len(), name_freed = deletion.frees_name, "model deleted");
+    }
+    let deleted = ModelDeleted {
+        model_ref: model,
+        generation,
+        total_size_bytes: artifact.total_size_bytes,
+        nodes: deletion.nodes,
+        name_freed: deletion.frees_name,
+        dry_run,
+    };
+    Ok(json_at(ctx.consensus.state().applied_index, &deleted))
+}
+
+/// `GET /api/v1/models/deletions`.
+pub(super) async fn deletions(State(ctx): Context, uri: Uri) -> Result<Response, ApiError> {
+    Params::parse(uri.query())?.only(&[])?;
+    let state = ctx.consensus.state();
+    let pending = state.tombstones().map(|(node, model, _)| PendingDeletion {
+        model_ref: model.clone(),
+        node_id: node.clone(),
+        node_status: state.node(node).map_or(NodeStatus::Down, |n| n.status),
+        last_error: ctx.sessions.facts().deletion_error(model, node).cloned(),
+    });
+    Ok(json_at(
+        state.applied_index,
+        &DeletionList {
+            deletions: pending.collect(),
+        },
+    ))
+}
+
+/// `POST /api/v1/nodes/{node_id}/drain`.
+pub(super) async fn drain(State(ctx): Context, Segment(node): Segment) -> Result<Response, ApiError> {
+    let node = node_id(&node)?;
+    if !ctx.consensus.state().is_draining(&node) {
+        commit(
+            &ctx,
+            Operation::SetDraining {
+                node: node.clone(),
+                draining: true,
+            },
+        )
+        .await?;
+        tracing::info!(%node, "draining the node");
+    }
+    let state = ctx.consensus.state();
+    for (id, operation) in evacuations(&ctx, &state, &node) {
+        start_job(&ctx, &id, operation).await?;
+    }
+    Ok(drain_status(&ctx, node))
+}
+
+/// Jobs that replicate a running node's only copies to the nodes with the most free space.
+fn evacuations(ctx: &MasterContext, state: &Replicated, node: &NodeId) -> Vec<(JobId, Operation)> {
+    if state.node(node).is_none_or(|n| n.status != NodeStatus::Up) {
+        return Vec::new();
+    }
+    let others = state.nodes().filter(|(id, _)| state.is_in_service(id));
+    let mut free: Vec<_> = others
+        .map(|(id, _)| (id, ctx.sessions.facts().free_bytes(id).unwrap_or(0)))
+        .collect();
+    let models = state
+        .only_copies(node)
+        .filter(|model| state.live_jobs_of(model).next().is_none());
+    let now_ms = ctx.now_ms();
+    let jobs = models.filter_map(|model| {
+        free.sort_by_key(|(_, bytes)| Reverse(*bytes));
+        free.iter_mut()
+            .take(MAX_DRAIN_TARGETS)
+            .find_map(|(target, free_bytes)| {
+                let copy = state.report_id(model, node)?;
+                let digest = Digest::sha256(&codec::encode(
+                    1,
+                    &("drain", copy, *target, now_ms / DRAIN_PERIOD_MS),
+                ));
+                let id = JobId(format!("drain-{:.16}", digest.to_string()));
+                if state.job(&id).is_some() || state.past_job(&id).is_some() {
+                    return None;
+                }
+                *free_bytes = free_bytes.saturating_sub(state.artifact(model)?.total_size_bytes);
+                let (mut create, options) =
+                    state.derive_job(id.clone(), digest, model, vec![target.clone()], now_ms)?;
+                create.seed = node.clone();
+                Some((
+                    id,
+                    Operation::CreateJob {
+                        create,
+                        priority: 0,
+                        options,
+                    },
+                ))
+            })
+    });
+    jobs.collect()
+}
+
+/// `POST /api/v1/nodes/{node_id}/undrain`.
+pub(super) async fn undrain(State(ctx): Context, Segment(node): Segment) -> Result<Response, ApiError> {
+    let node = node_id(&node)?;
+    commit(
+        &ctx,
+        Operation::SetDraining {
+            node: node.clone(),
+            draining: false,
+        },
+    )
+    .await?;
+    Ok(drain_status(&ctx, node))
+}
+
+/// `DELETE /api/v1/nodes/{node_id}`.
+pub(super) async fn remove_node(
+    State(ctx): Context,
+    Segment(node): Segment,
+    uri: Uri,
+) -> Result<Response, ApiError> {
+    let node = node_id(&node)?;
+    let params = Params::parse(uri.query())?;
+    params.only(&["force"])?;
+    commit(
+        &ctx,
+        Operation::RemoveNode {
+            node: node.clone(),
+            force: params.flag("force")?,
+        },
+    )
+    .await?;
+    tracing::info!(%node, "node removed");
+    Ok(drain_status(&ctx, node))
+}
+
+fn drain_status(ctx: &MasterContext, node: NodeId) -> Response {
+    let state = ctx.consensus.state();
+    let only_copies: Vec<_> = state.only_copies(&node).cloned().collect();
+    let jobs = only_copies
+        .iter()
+        .flat_map(|model| state.live_jobs_of(model))
+        .chain(state.live_jobs_on(&node));
+    let jobs: BTreeSet<_> = jobs.map(|(id, _)| id.clone()).collect();
+    let status = DrainStatus {
+        draining: state.is_draining(&node),
+        jobs: jobs.into_iter().collect(),
+        only_copies,
+        node_id: node,
+    };
+    json_at(state.applied_index, &status)
+}
+
+async fn start_job(ctx: &MasterContext, id: &JobId, operation: Operation) -> Result<Response, ApiError> {
+    let reply = commit(ctx, operation)
+        .await
+        .map_err(|error| error.with_job(id.as_str()))?;
+    let created = reply == Reply::Job { created: true };
+    if created {
+        tracing::info!(job = %id, "job created");
+        ctx.metrics.jobs_created.inc();
+    }
+    answer(ctx, id, created)
+}
+
+async fn commit(ctx: &MasterContext, operation: Operation) -> Result<Reply, ApiError> {
+    let command = operation.at(ctx.now_ms());
+    // An older master could not even decode the entry.
+    if !ctx.consensus.state().has_lifecycle() {
+        return Err(ApiError::refused(Reply::Gated {
+            required: command.required_version(),
+        }));
+    }
+    match ctx
+        .consensus
+        .propose(&command)
+        .await
+        .map_err(propose_error)?
+        .reply
+    {
+        reply if reply.is_refusal() => Err(ApiError::refused(reply)),
+        reply => Ok(reply),
+    }
+}
+
+fn body<T: DeserializeOwned>(headers: &HeaderMap, prepared: &Prepared) -> Result<T, ApiError> {
+    check_content_type(headers)?;
+    read_json(&prepared.body.bytes)
+}
+
+fn check_count(nodes: usize) -> Result<(), ApiError> {
+    match nodes > MAX_TARGETS {
+        true => Err(ApiError::invalid(
+            "/nodes",
+            format!("{nodes} nodes exceed the limit of {MAX_TARGETS}. Name fewer per request"),
+        )),
+        false => Ok(()),
+    }
+}
+
+fn node_id(text: &str) -> Result<NodeId, ApiError> {
+    NodeId::parse(text).map_err(|why| ApiError::parameter(format!("node_id: {}", cut(&why))))
+}
+
+fn model_not_found(model: &ModelRef) -> ApiError {
+    let detail = format!(
+        "there is no model {}. GET /api/v1/models lists the known ones",
+        cut(&model.to_string())
+    );
+    ApiError::new(ProblemCode::ModelNotFound, detail)
+}
