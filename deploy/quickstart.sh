@@ -5,12 +5,12 @@ set -euo pipefail
 
 usage() {
     cat <<'USAGE'
-Usage: deploy/quickstart.sh [options] [MODEL_DIR]
+Usage: deploy/quickstart.sh [options] [MODEL_DIR | hf://ORG/NAME[@REVISION]]
 
-Builds everything, starts three masters (HTTP 127.0.0.1:9003, :9013, :9023) and three clients (node ids
-127.0.0.1:25001, :25002, :25003), distributes MODEL_DIR to the clients with a live progress display,
-checks the staged folders, prints where they are and stops everything. Without MODEL_DIR it makes a
-sample model of 256 MiB.
+Builds the programs, starts three masters (HTTP 127.0.0.1:9003, :9013, :9023) and three clients (node ids
+127.0.0.1:25001, :25002, :25003), distributes the model to the clients with a live progress display,
+checks the staged folders, prints where they are and stops everything. Without a model it makes a
+sample model of 256 MiB. The clients may always read from Hugging Face (hf://).
 
 Options:
   --keep                 leave the cluster up until Ctrl-C or SIGTERM
@@ -22,7 +22,8 @@ Options:
 
 DIR/cluster.json names, for each process, its role, id, pid, addresses, data folder, and the exact
 arguments and environment with which it can be started again by hand. The processes get RUST_LOG,
-RUST_BACKTRACE, proxy and SSL_CERT_* variables from yours, nothing else. Processes that you started again by
+RUST_BACKTRACE, HF_ENDPOINT, HF_TOKEN_PATH, proxy and SSL_CERT_* variables from yours, nothing else. HF_TOKEN
+is passed in the private file DIR/hf-token, which is removed on exit. Processes that you started again by
 hand are stopped with the others.
 
 Running it again with the same DIR starts the same cluster: a model that is staged already is not copied again.
@@ -47,7 +48,7 @@ bad_usage() {
 }
 
 keep=0 demo=1 dir=./.mooncake offset=0 model=
-allow=()
+allow=(hf://)
 while [ $# -gt 0 ]; do
     case "$1" in
     --keep) keep=1 ;;
@@ -70,7 +71,7 @@ while [ $# -gt 0 ]; do
     -h | --help) usage; exit 0 ;;
     -*) bad_usage "unknown option $1" ;;
     *)
-        [ -z "$model" ] || bad_usage "one MODEL_DIR, not two"
+        [ -z "$model" ] || bad_usage "one model, not two"
         model=$1
         ;;
     esac
@@ -78,8 +79,8 @@ while [ $# -gt 0 ]; do
 done
 [[ "$offset" =~ ^[0-9]{1,5}$ ]] && offset=$((10#$offset)) && [ "$offset" -le 10000 ] || bad_usage "--port-offset takes 0 to 10000"
 dir=$(realpath -m -- "$dir")
-if [ -n "$model" ]; then
-    [ -d "$model" ] || bad_usage "MODEL_DIR '$model' is not a folder"
+if [[ -n $model && $model != hf://* ]]; then
+    [ -d "$model" ] || bad_usage "'$model' is neither a folder nor hf://ORG/NAME"
     model=$(realpath -- "$model")
     # The copies would become part of the model, and its files change while they are read.
     [[ "$dir/" != "${model%/}/"* ]] || bad_usage "the data folder $dir lies inside MODEL_DIR $model: give --dir a folder outside of it"
@@ -196,7 +197,7 @@ stop_all() {
 }
 # A cluster that was to run until a signal ends well with it.
 ended_by() { [ $serving = 1 ] && exit 0 || exit "$1"; }
-trap 'code=$?; stop_all; exit $code' EXIT
+trap 'code=$?; stop_all; rm -f "$dir/hf-token"; exit $code' EXIT
 trap 'ended_by 129' HUP
 trap 'ended_by 130' INT
 trap 'ended_by 143' TERM
@@ -206,16 +207,23 @@ trap 'ended_by 143' TERM
 # In the foreground: sudo may ask for a password.
 scripts/setup.sh 9>&-
 . scripts/env.sh
-echo "quickstart: building (the first time takes about 20 minutes, RocksDB most of it)"
-watched cargo build --quiet --workspace --bins || die "the build failed, see above"
+echo "quickstart: building (the first build takes several minutes)"
+watched cargo build --quiet --workspace --bin mooncake_master --bin mooncake_client --bin mooncakectl ||
+    die "the build failed, see above"
 bin=$CARGO_TARGET_DIR/debug
 [[ $bin = /* ]] || bin=$PWD/$bin
 
 # ---- masters and clients -------------------------------------------------------------------------------
 
+# A file keeps the token out of command lines and cluster.json.
+if [ -n "${HF_TOKEN:-}" ]; then
+    HF_TOKEN_PATH=$dir/hf-token
+    rm -f "$HF_TOKEN_PATH"
+    (umask 077 && printf %s "$HF_TOKEN" >"$HF_TOKEN_PATH")
+fi
 # What the processes may know of this environment, so that cluster.json can tell all of it.
 environment=()
-for name in RUST_LOG RUST_BACKTRACE {http,https,all,no}_proxy {HTTP,HTTPS,ALL,NO}_PROXY SSL_CERT_FILE SSL_CERT_DIR; do
+for name in RUST_LOG RUST_BACKTRACE HF_ENDPOINT HF_TOKEN_PATH {http,https,all,no}_proxy {HTTP,HTTPS,ALL,NO}_PROXY SSL_CERT_FILE SSL_CERT_DIR; do
     [ -z "${!name+set}" ] || environment+=("$name=${!name}")
 done
 
@@ -294,7 +302,8 @@ for i in 0 1 2; do
 done
 sample=$dir/sample-model
 allowed=()
-for prefix in ${allow[@]+"${allow[@]}"} "${model:-$sample}"; do
+[[ $model = hf://* ]] || allow+=("${model:-$sample}")
+for prefix in "${allow[@]}"; do
     allowed+=(--allow-source "$prefix")
 done
 masters=$(printf ',127.0.0.1:%s' "${rpc_ports[@]}")
@@ -356,10 +365,10 @@ echo "*.safetensors binary" >.gitattributes
 : >tokenizer/empty
 mv "$1.partial" "$1"'
 
-# The files only: a model has no empty folders.
+# The files only: a model has no empty folders, and mooncakectl skips metadata.
 compare='
 set -euo pipefail
-list() { (cd -- "$1" && find -L . -type f -print0 | LC_ALL=C sort -z); }
+list() { (cd -- "$1" && find -L . \( -name .git -o -path "*/.cache/huggingface" \) -prune -o -type f -print0 | LC_ALL=C sort -z); }
 diff --text <(list "$1" | tr "\0" "\n") <(list "$2" | tr "\0" "\n") >&2
 list "$1" | while IFS= read -r -d "" file; do cmp -- "$1/$file" "$2/$file" >&2; done'
 
@@ -382,6 +391,12 @@ if [ $demo = 1 ]; then
     paths=$(sed -n 's/.*"local_path": *"\(.*\)",\{0,1\}$/\1/p' "$data/job.json")
     [ "$(printf '%s\n' "$paths" | grep -c .)" = 3 ] || die "expected three staged folders, got: ${paths:-none}"
     while IFS= read -r path; do
+        if [[ $source_dir = hf://* ]]; then
+            # The seed has checked the hub's checksums; compare the other copies with this one.
+            echo "quickstart: $path holds $source_dir"
+            source_dir=$path
+            continue
+        fi
         watched bash -c "$compare" - "$source_dir" "$path" || die "$path differs from $source_dir"
         echo "quickstart: $path equals $source_dir"
     done <<<"$paths"

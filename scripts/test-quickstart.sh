@@ -7,7 +7,7 @@ cd "$repo"
 . scripts/env.sh
 quickstart=$repo/deploy/quickstart.sh
 if [ -z "${QUICKSTART_TEST_NAMESPACE:-}" ]; then
-    cargo build --quiet --workspace --bins
+    cargo build --quiet --workspace --bin mooncake_master --bin mooncake_client --bin mooncakectl
     # In a network of its own, in which no port is taken and none of the cluster's is one that the kernel gives to
     # whoever dials: on the machine's own loopback, a client that dials a master that is down can get its port.
     namespace=(unshare --net)
@@ -262,7 +262,7 @@ head -c 5000001 /dev/urandom >"$model/sub/folder/vocab.bin"
 echo '{}' >"$model/.config.json"
 : >"$model/empty"
 : >"$tmp/forever"
-unset RUST_LOG
+unset RUST_LOG HF_TOKEN HF_TOKEN_PATH
 offset=$(free_offset 6100)
 other=$(free_offset $((offset + 7)))
 
@@ -319,6 +319,8 @@ demonstration() {
         same_files "$model" "$path"
     done
     # Again, the model being there: no more space is taken; and Ctrl-C is the normal end.
+    mkdir "$model/.git"
+    echo skipped >"$model/.git/HEAD"
     before=$(disk_bytes "$offset")
     launch "$tmp/2.out" --keep --dir "$dir" --port-offset "$offset" "$model"
     until_says $pid "$tmp/2.out" "running until Ctrl-C"
@@ -327,6 +329,29 @@ demonstration() {
     kill -INT $pid
     expect_end $pid 0
     nothing_left
+}
+
+# Static files stand in for the hub.
+from_the_hub() {
+    local hub=$tmp/hub port=$((9003 + other)) commit api files server
+    commit=$(printf '%040d' 1)
+    api=$hub/api/models/org/name files=$hub/org/name/resolve/$commit
+    mkdir -p "$api/revision" "$api/tree" "$files"
+    head -c 100000 /dev/urandom >"$files/model.safetensors"
+    printf '{"sha": "%s"}' "$commit" >"$api/revision/main"
+    printf '[{"type": "file", "path": "model.safetensors", "size": 100000, "oid": "%s", "lfs": {"oid": "%s"}}]' \
+        "$commit" "$(sha256sum <"$files/model.safetensors" | cut -d' ' -f1)" >"$api/tree/$commit"
+    python3 -m http.server --bind 127.0.0.1 --directory "$hub" "$port" &
+    server=$!
+    poll "$UP_S" curl -sf --noproxy '*' -o /dev/null "http://127.0.0.1:$port/"
+    HF_ENDPOINT=http://127.0.0.1:$port HF_TOKEN=planted-token timeout "$UP_S" "$quickstart" --dir "$dir" \
+        --port-offset "$offset" hf://org/name >"$tmp/1.out" 2>&1
+    kill "$server"
+    [ "$(grep -c ' equals ' "$tmp/1.out")" = 2 ]
+    same_files "$files" "$(sed -n 's/^quickstart: \(\/.*\) holds .*/\1/p' "$tmp/1.out")"
+    says "$dir/cluster.json" HF_TOKEN_PATH
+    if grep -rl planted-token "$dir" "$tmp/1.out"; then return 1; fi
+    poll "$GONE_S" none_left || nothing_left
 }
 
 by_hand() {
@@ -386,6 +411,7 @@ killed() {
 check bad_usage bad_usage
 check interrupted_build interrupted_build
 check demonstration demonstration
+check from_the_hub from_the_hub
 check restarted_by_hand by_hand
 check killed killed
 
