@@ -263,6 +263,10 @@ pub(crate) fn job_details(job: &JobSnapshot, with_error: bool) -> String {
         text += &line("waits", what);
     }
     text += &warning_lines(&job.warnings);
+    let is_job_error = |error: &str| {
+        let cause = error.trim_start_matches("seed failed: ");
+        job.last_error.as_ref().is_some_and(|e| e.contains(cause))
+    };
     let mut first_with_error = BTreeMap::new();
     let mut t = table(&[
         "NODE", "STATE", "BYTES", "VERIFIED", "FAILURES", "BY", "PATH", "ERROR",
@@ -270,14 +274,7 @@ pub(crate) fn job_details(job: &JobSnapshot, with_error: bool) -> String {
     for placement in &job.placements {
         let error = match &placement.last_error {
             None => "-".into(),
-            Some(error)
-                if job
-                    .last_error
-                    .as_ref()
-                    .is_some_and(|e| e.contains(error) || error.contains(e)) =>
-            {
-                "see job error".into()
-            }
+            Some(error) if is_job_error(error) => "see job error".into(),
             Some(error) => match *first_with_error.entry(error).or_insert(&placement.node_id) {
                 first if *first == placement.node_id => error.clone(),
                 first => format!("same as {first}"),

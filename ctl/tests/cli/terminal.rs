@@ -75,6 +75,8 @@ async fn an_error_is_escaped_and_printed_once() {
         job.last_error = Some(format!("n1: {TEXT}"));
         job.placements[0].last_error = Some(TEXT.into());
         job.placements[0].local_path = Some("\x1b".into());
+        job.placements.push(job.placements[0].clone());
+        job.placements[1].last_error = Some(format!("seed failed: {TEXT}"));
         job.warnings[0].detail = "\x1b".into();
         ok(job)
     })
