@@ -193,6 +193,7 @@ impl Fabric {
             depth: offer.as_ref().map_or(0, |(o, _)| o.depth()),
             tries: offer.is_some(),
             trial: None,
+            ..Default::default()
         };
         writer.write(Kind::SetUp, 0, &said.encode_to_vec()).await?;
         let Some((offer, room)) = offer else {
@@ -316,6 +317,7 @@ impl Fabric {
             depth,
             tries: false,
             trial: answered.as_ref().ok().and_then(|(.., trial)| *trial),
+            ..Default::default()
         };
         writer.write(Kind::SetUp, 0, &said.encode_to_vec()).await?;
         let server = match answered {
@@ -380,6 +382,7 @@ impl Fabric {
             address: at.address,
             key: at.key,
             length: TRIAL_BYTES,
+            rail: 0,
         })
     }
 }
@@ -437,6 +440,7 @@ fn to_wire(e: &Endpoint) -> pb::RdmaEndpoint {
         lid: e.lid.into(),
         mtu: e.mtu.number(),
         reads: e.reads.into(),
+        ..Default::default()
     }
 }
 

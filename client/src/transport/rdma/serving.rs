@@ -213,6 +213,7 @@ impl Granting {
             address: at.address,
             key: told(at.key),
             length: len,
+            rail: 0,
         };
         self.writer
             .write(Kind::Granted, id, &grant.encode_to_vec())
