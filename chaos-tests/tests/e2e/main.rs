@@ -14,6 +14,7 @@ mod reuse;
 mod rfc_example;
 mod scale;
 mod secrets;
+mod sources;
 
 use std::time::Duration;
 

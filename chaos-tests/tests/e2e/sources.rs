@@ -1,0 +1,222 @@
+//! Jobs that name a source, and sources that change.
+
+mod hub;
+mod stores;
+
+use crate::{JOB, bed::Bed};
+use anyhow::{Context, Result, ensure};
+use mooncake_chaos::{Cluster, ClusterOptions, Model, source::Behaviour};
+use serde_json::{Value, json};
+use std::path::Path;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Part of every credential in these tests.
+const SECRET: &str = "planted7f3a9c";
+
+/// Three masters and three nodes that have these environment variables and none of the developer's credentials.
+async fn cluster(allow: &[&str], environment: &[(&str, &str)]) -> Result<Cluster> {
+    let allow_sources = allow.iter().map(|prefix| prefix.to_string()).collect();
+    let mut cluster = Cluster::start(ClusterOptions {
+        allow_sources,
+        ..ClusterOptions::calm()
+    })
+    .await?;
+    let inherited = std::env::vars().map(|(name, _)| name).filter(|name| {
+        ["AWS_", "AZURE_", "GOOGLE_", "SERVICE_ACCOUNT", "HF_TOKEN"]
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
+            && environment.iter().all(|(given, _)| given != name)
+    });
+    let mut wrapper: Vec<_> = inherited.map(|name| format!("--unset={name}")).collect();
+    wrapper.push(
+        mooncake_chaos::process::binary_path("mooncake_client")?
+            .display()
+            .to_string(),
+    );
+    for node in 0..3 {
+        let client = &mut cluster.clients[node];
+        client.set_program("env".into());
+        client.args_mut().splice(..0, wrapper.clone());
+        client.set_env(
+            "RUST_LOG",
+            "info,mooncake_client::source=trace,object_store=trace,reqwest=trace",
+        );
+        restart(&mut cluster, node, environment).await?;
+    }
+    Ok(cluster)
+}
+
+async fn restart(cluster: &mut Cluster, node: usize, environment: &[(&str, &str)]) -> Result<()> {
+    cluster.clients[node].terminate(JOB).await?;
+    cluster.wait_node_status(node, "down").await?;
+    for (name, value) in environment {
+        cluster.clients[node].set_env(name, *value);
+    }
+    cluster.clients[node].start()?;
+    cluster.wait_ready().await
+}
+
+/// Serves `router` on loopback until the handle is dropped. Returns its URL.
+async fn serve(router: axum::Router) -> Result<(String, AbortOnDropHandle<std::io::Result<()>>)> {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    let url = format!("http://{}", listener.local_addr()?);
+    Ok((
+        url,
+        AbortOnDropHandle::new(tokio::spawn(axum::serve(listener, router).into_future())),
+    ))
+}
+
+/// Runs `scripts/test-sources.sh` and returns the path that it prints.
+async fn install(args: &[&str]) -> Result<String> {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/test-sources.sh");
+    let output = tokio::process::Command::new(script).args(args).output().await?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(String::from_utf8(output.stdout)?.trim().into())
+}
+
+fn request(source: &str) -> Value {
+    json!({"source": source, "selector": {}})
+}
+
+/// Completes a job and compares all three copies with `expected`.
+async fn distribute(cluster: &mut Cluster, body: &Value, expected: &Path) -> Result<Value> {
+    let job = cluster.complete(body, JOB).await?;
+    for node in 0..3 {
+        let path = cluster.placement(&job, node)["local_path"]
+            .as_str()
+            .with_context(|| format!("{job:#}"))?;
+        Model::existing(expected, "expected").assert_equal(path)?;
+    }
+    assert!(!job.to_string().contains(SECRET));
+    Ok(job)
+}
+
+/// Node 0 cannot list `source`, and the response says `why`.
+async fn refused(cluster: &Cluster, source: &str, why: &str) -> Result<()> {
+    let mut body = request(source);
+    body["seed_node_id"] = json!(cluster.nodes[0]);
+    let url = format!("{}/api/v1/model-distribution/jobs", cluster.endpoints[0]);
+    let response = cluster.http.post(url).json(&body).send().await?;
+    let (status, text) = (response.status(), response.text().await?);
+    assert!(
+        !status.is_success() && text.contains(why) && !text.contains(SECRET),
+        "{source}: {status} {text}"
+    );
+    Ok(())
+}
+
+/// Searches every log, data directory and store, and a fresh backup.
+async fn assert_no_secret(mut cluster: Cluster) -> Result<()> {
+    let backup = cluster.dir().join("backup.mcb").display().to_string();
+    let (code, _, errors) = cluster
+        .ctl(&[0, 1, 2], &["cluster", "snapshot", "save", &backup])
+        .await?;
+    assert_eq!(code, 0, "{errors}");
+    cluster
+        .masters
+        .iter_mut()
+        .chain(&mut cluster.clients)
+        .for_each(|process| process.kill());
+    let found = std::process::Command::new("grep")
+        .args(["-rlF", SECRET])
+        .arg(cluster.dir())
+        .output()?;
+    assert_eq!(found.status.code(), Some(1), "{found:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_directory_a_file_and_a_url_need_no_manifest() -> Result<()> {
+    let mut bed = Bed::start(
+        "plain",
+        &[("a b#%.json", 53), ("empty", 0), ("sub/w.gguf", 3 << 20)],
+        None,
+    )
+    .await?;
+    let (folder, cluster) = (bed.model.folder.clone(), &mut bed.cluster);
+    let (source, sub) = (folder.display().to_string(), folder.join("sub"));
+    let first = distribute(cluster, &request(&source), &folder).await?;
+    distribute(cluster, &request(&format!("{source}/sub/w.gguf")), &sub).await?;
+    let url = format!("{}/sub/", bed.source.url.trim_end_matches('/'));
+    distribute(cluster, &request(&format!("{url}w.gguf")), &sub).await?;
+
+    let mut elsewhere = request(&format!("{source}/"));
+    elsewhere["seed_node_id"] = json!(cluster.nodes[2]);
+    assert_eq!(
+        distribute(cluster, &elsewhere, &folder).await?["model_ref"],
+        first["model_ref"]
+    );
+    std::fs::write(folder.join("a b#%.json"), [b'x'; 53])?;
+    assert_ne!(
+        distribute(cluster, &request(&source), &folder).await?["model_ref"],
+        first["model_ref"]
+    );
+
+    refused(cluster, &url, "cannot be listed").await?;
+    let outside = tempfile::tempdir()?;
+    refused(cluster, &outside.path().display().to_string(), "--allow-source").await?;
+    std::os::unix::fs::symlink(outside.path(), folder.join("link"))?;
+    refused(cluster, &source, "--allow-source").await
+}
+
+#[tokio::test]
+async fn checksum_spellings_are_verified_and_near_misses_refused() -> Result<()> {
+    let mut bed = Bed::start("spelling", &[("w.bin", 1000)], None).await?;
+    let mut body = bed.request("spelling", 0, &[0])?;
+    body["manifest"]["files"][0]["checksum"] = json!("a".repeat(63));
+    let (status, problem) = bed.cluster.post_job(&body).await?;
+    assert!(
+        status == 400 && problem.to_string().contains("invalid_checksum"),
+        "{status} {problem}"
+    );
+    body["manifest"]["files"][0]["checksum"] = json!(format!("SHA256 (w.bin) = {}", "a".repeat(64)));
+    let job = bed.end_of(&body).await?;
+    assert!(
+        job["status"] == "failed" && job.to_string().contains("expected sha256:"),
+        "{job:#}"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn every_node_stages_one_version_of_a_source_that_changed_half_way() -> Result<()> {
+    for case in ["seed-killed", "new-job", "new-seed"] {
+        let mut bed = Bed::start(case, &[("w.bin", 16 << 20)], None).await?;
+        let mut body = bed.request(case, 0, &[0, 1, 2])?;
+        body["manifest"]["files"][0]["checksum"] = Value::Null;
+        bed.source.hold_at(8 << 20);
+        bed.cluster.create(&body).await?;
+        for node in 0..3 {
+            bed.wait_journaled(node, 2 << 20).await?;
+        }
+        if case == "seed-killed" {
+            bed.cluster.clients[0].kill();
+        } else {
+            bed.cluster.cancel_at(0, case).await?;
+            body["job_id"] = json!("second");
+            body["seed_node_id"] = json!(bed.cluster.nodes[usize::from(case == "new-seed")]);
+        }
+        bed.wait_source_left().await?;
+        bed.source.behave(Behaviour::Changed);
+        bed.source.release();
+        let url = body["manifest"]["files"][0]["download_url"]
+            .as_str()
+            .context("download_url")?;
+        let expected = tempfile::tempdir()?;
+        std::fs::write(
+            expected.path().join("w.bin"),
+            bed.cluster.http.get(url).send().await?.bytes().await?,
+        )?;
+        if case == "seed-killed" {
+            bed.cluster.clients[0].start()?;
+        }
+        distribute(&mut bed.cluster, &body, expected.path())
+            .await
+            .context(case)?;
+    }
+    Ok(())
+}

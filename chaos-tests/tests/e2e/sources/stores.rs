@@ -1,0 +1,215 @@
+//! Object stores. Every endpoint and key is explicit, so that no credential lookup leaves loopback.
+
+use super::*;
+use crate::bed::{eventually, staged_bytes};
+use axum::{
+    Router,
+    extract::Request,
+    http::StatusCode,
+    response::{IntoResponse, Response},
+};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use mooncake_chaos::{
+    cluster::{http_client, loopback},
+    process::Process,
+};
+
+/// SeaweedFS. Anyone may upload; reading the bucket `private` takes a signature.
+struct Server {
+    url: String,
+    http: reqwest::Client,
+    process: Process,
+    _dir: tempfile::TempDir,
+}
+
+impl Server {
+    async fn start() -> Result<Self> {
+        let program = install(&["seaweedfs"]).await?;
+        let dir = tempfile::tempdir()?;
+        let identities = json!({"identities": [
+            {"name": "node", "credentials": [{"accessKey": "node", "secretKey": SECRET}], "actions": ["Read", "List"]},
+            {"name": "anonymous", "actions": ["Write", "Read:public", "List:public"]},
+        ]});
+        std::fs::write(dir.path().join("s3.json"), identities.to_string())?;
+        let fixed = "server -s3 -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -master.peers=none \
+            -s3.port.iceberg=0 -volume.max=32 -master.volumeSizeLimitMB=256 -volume.minFreeSpace=0 -dir=@ \
+            -s3.config=@/s3.json -s3.localSocket=@/s3.sock -filer.localSocket=@/filer.sock";
+        let mut args: Vec<_> = fixed
+            .split(' ')
+            .map(|arg| arg.replace('@', &dir.path().to_string_lossy()))
+            .collect();
+        let [_, _, filer, url] = ["master", "volume", "filer", "s3"].map(|service| {
+            let address = loopback();
+            args.push(address.replace("127.0.0.1:", &format!("-{service}.port=")));
+            args.push(loopback().replace("127.0.0.1:", &format!("-{service}.port.grpc=")));
+            format!("http://{address}")
+        });
+        let process = Process::new(dir.path(), "seaweedfs", program.into(), args);
+        let mut server = Self {
+            url,
+            http: http_client()?,
+            process,
+            _dir: dir,
+        };
+        server.process.start()?;
+        for bucket in ["private", "public"] {
+            eventually("SeaweedFS accepts uploads", async || {
+                ensure!(server.process.is_running(), "{}", server.process.log_tail());
+                if server
+                    .http
+                    .post(format!("{filer}/buckets/{bucket}/"))
+                    .send()
+                    .await
+                    .is_err()
+                {
+                    return Ok(None);
+                }
+                Ok(server.put(&format!("{bucket}/model-sibling"), vec![1]).await.ok())
+            })
+            .await
+            .with_context(|| server.process.log_tail())?;
+        }
+        Ok(server)
+    }
+
+    async fn put(&self, key: &str, data: Vec<u8>) -> Result<()> {
+        let mut url = reqwest::Url::parse(&self.url)?;
+        url.path_segments_mut()
+            .expect("an HTTP URL")
+            .extend(key.split('/'));
+        self.http.put(url).body(data).send().await?.error_for_status()?;
+        Ok(())
+    }
+
+    /// Uploads new random files and returns the local copy.
+    async fn upload(&self, prefix: &str, files: &[(&str, u64)]) -> Result<tempfile::TempDir> {
+        let dir = tempfile::tempdir()?;
+        let put = async |path: &str, size: u64| {
+            // An odd period, so that no two blocks are equal.
+            let mut data = rand::random::<[u8; 251]>().repeat(size.div_ceil(251) as usize);
+            data.truncate(size as usize);
+            let file = dir.path().join(path);
+            std::fs::create_dir_all(file.parent().context("a parent")?)?;
+            std::fs::write(file, &data)?;
+            self.put(&format!("{prefix}/{path}"), data).await
+        };
+        stream::iter(files)
+            .map(|&(path, size)| put(path, size))
+            .buffer_unordered(8)
+            .try_collect::<()>()
+            .await?;
+        Ok(dir)
+    }
+}
+
+#[tokio::test]
+async fn a_real_s3_server() -> Result<()> {
+    let server = Server::start().await?;
+    let google = json!({"gcs_base_url": server.url, "disable_oauth": true, "client_email": "", "private_key": SECRET, "private_key_id": ""}).to_string();
+    let environment = [
+        ("AWS_ENDPOINT_URL", server.url.as_str()),
+        ("AWS_ACCESS_KEY_ID", "node"),
+        ("AWS_SECRET_ACCESS_KEY", SECRET),
+        ("GOOGLE_SERVICE_ACCOUNT_KEY", &google),
+        ("GOOGLE_SKIP_SIGNATURE", "true"),
+    ];
+    let mut cluster = cluster(&["s3://private/", "gs://"], &environment).await?;
+
+    let names: Vec<_> = (0..1494).map(|n| format!("part/{}/{n}", n % 7)).collect();
+    // No backslash: SeaweedFS stores it as a slash.
+    let mut files = vec![
+        ("a b+c&d=e", 1),
+        ("100%25 #1?", 2),
+        ("模型/é.json", 3),
+        ("[x]{y}~'<", 4),
+        ("empty", 0),
+        ("w.bin", 5 << 20),
+    ];
+    let odd = server.upload("public/model", &files).await?;
+    distribute(&mut cluster, &request("gs://public/model/"), odd.path()).await?;
+    files.extend(names.iter().map(|name| (name.as_str(), 100)));
+    for marker in ["private/model/", "private/model/part/"] {
+        server.put(marker, Vec::new()).await?;
+    }
+    let expected = server.upload("private/model", &files).await?;
+    distribute(&mut cluster, &request("s3://private/model"), expected.path()).await?;
+    refused(&cluster, "s3://private/absent", "no file").await?;
+    refused(&cluster, "s3://public/model", "--allow-source").await?;
+
+    // An object is replaced in mid-download: that job fails, and the next stages the new content.
+    let (large, source) = ([("w.bin", 48 << 20)], "s3://private/large/w.bin");
+    server.upload("private/large", &large).await?;
+    cluster.clients[0].args_mut().push("--download-limit=2MiB".into());
+    restart(&mut cluster, 0, &[]).await?;
+    let seed = cluster.nodes[0].clone();
+    cluster
+        .create(&json!({"job_id": "replaced", "source": source, "selector": {}, "seed_node_id": seed}))
+        .await?;
+    cluster
+        .wait_job("replaced", JOB, |job| staged_bytes(job, &seed) > 0)
+        .await?;
+    cluster.clients[0].freeze()?;
+    let expected = server.upload("private/large", &large).await?;
+    cluster.clients[0].thaw()?;
+    let job = cluster.wait_ended("replaced", JOB).await?;
+    assert!(
+        job["status"] == "failed" && job.to_string().contains("changed after it was listed"),
+        "{job:#}"
+    );
+
+    cluster.clients[0].args_mut().pop();
+    restart(
+        &mut cluster,
+        0,
+        &[("AWS_SECRET_ACCESS_KEY", &format!("{SECRET}-wrong"))],
+    )
+    .await?;
+    refused(&cluster, source, "SignatureDoesNotMatch").await?;
+    distribute(&mut cluster, &request(source), expected.path()).await?;
+    assert_no_secret(cluster).await
+}
+
+/// An Azure container with one blob. Any other request is refused with an echo of its credentials.
+async fn azure(request: Request) -> Response {
+    const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
+    let signed = request.uri().query().is_some_and(|query| query.contains(SECRET));
+    match request.uri().path() {
+        "/models" if signed => format!(
+            "<EnumerationResults><Blobs><Blob><Name>m/w.bin</Name><Properties><Last-Modified>{DATE}</Last-Modified>\
+             <Etag>0x1</Etag><Content-Length>3</Content-Length><Content-Type>x/y</Content-Type></Properties></Blob>\
+             </Blobs><NextMarker/></EnumerationResults>"
+        ).into_response(),
+        "/models/m/w.bin" if signed => {
+            let headers = [("etag", "\"0x1\""), ("last-modified", DATE), ("content-range", "bytes 0-2/3")];
+            (StatusCode::PARTIAL_CONTENT, headers, "abc").into_response()
+        }
+        _ => (StatusCode::FORBIDDEN, format!("<Code>Denied</Code>{request:?}")).into_response(),
+    }
+}
+
+#[tokio::test]
+async fn a_mock_of_azure_and_errors_that_echo_credentials() -> Result<()> {
+    let (url, _server) = serve(Router::new().fallback(azure)).await?;
+    let environment = [
+        ("AZURE_STORAGE_ENDPOINT", url.as_str()),
+        ("AZURE_STORAGE_ACCOUNT_NAME", "test"),
+        ("AZURE_STORAGE_SAS_KEY", &format!("sig={SECRET}")),
+        ("AWS_ENDPOINT_URL", &url),
+        ("AWS_ACCESS_KEY_ID", SECRET),
+        ("AWS_SECRET_ACCESS_KEY", SECRET),
+        ("AWS_SESSION_TOKEN", SECRET),
+    ];
+    let mut cluster = cluster(&["az://", "s3://"], &environment).await?;
+    let expected = tempfile::tempdir()?;
+    std::fs::write(expected.path().join("w.bin"), "abc")?;
+    distribute(&mut cluster, &request("az://models/m"), expected.path()).await?;
+    refused(&cluster, "az://other/m", "(Denied)").await?;
+    refused(&cluster, "s3://other/m", "(Denied)").await?;
+    refused(
+        &cluster,
+        &format!("az://models/m?sig={SECRET}"),
+        "credentials on the node",
+    )
+    .await?;
+    assert_no_secret(cluster).await
+}

@@ -1,0 +1,41 @@
+#!/usr/bin/env bash
+# Installs what the source tests compare against, and prints its path.
+# Usage: scripts/test-sources.sh seaweedfs                   the S3 server (needs micromamba)
+#        scripts/test-sources.sh snapshot REPO [PATTERN...]  the result of huggingface_hub's snapshot_download
+set -euo pipefail
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/mooncake-distribution
+mkdir -p "$cache"
+exec 9>"$cache/test-sources.lock"
+flock 9
+
+case ${1:-} in
+seaweedfs)
+    if [ ! -x "$cache/seaweedfs/bin/weed" ]; then
+        command -v micromamba >/dev/null || {
+            echo "the S3 test installs SeaweedFS from conda-forge: install micromamba first" >&2
+            exit 1
+        }
+        rm -rf "$cache/seaweedfs"
+        micromamba create --quiet --yes --prefix "$cache/seaweedfs" --channel conda-forge seaweedfs=4.18 >&2
+    fi
+    echo "$cache/seaweedfs/bin/weed"
+    ;;
+snapshot)
+    venv=$cache/hub-client
+    if [ ! -f "$venv/.complete" ]; then
+        python3 -m venv --clear "$venv" >&2
+        "$venv/bin/pip" install --quiet --retries 10 huggingface_hub==2.8.0 >&2
+        touch "$venv/.complete"
+    fi
+    snapshot=$("$venv/bin/python" -c 'import sys, huggingface_hub as hub
+print(hub.snapshot_download(sys.argv[2], allow_patterns=sys.argv[3:] or None, cache_dir=sys.argv[1], token=False))' \
+        "$venv/models" "${@:2}")
+    # A snapshot consists of symbolic links; the tests compare regular files.
+    [ -d "$snapshot.files" ] || cp --recursive --dereference --link "$snapshot" "$snapshot.files"
+    echo "$snapshot.files"
+    ;;
+*)
+    echo "usage: $0 seaweedfs | snapshot REPO [PATTERN...]" >&2
+    exit 2
+    ;;
+esac
