@@ -24,7 +24,7 @@ use std::{
 ///
 /// The bound is S/B: the size by what one plain TCP stream brings on the same testbed. Exit code 0: all that is wanted
 /// of the rows measured holds (docs/performance.md lists it); 2: some of it does not, and is named; 1: it could not be
-/// measured. Needs root, Debian's iproute2 and nftables, and what the peers need: aria2, nginx-light and curl, socat.
+/// measured. Needs root, Debian's iproute2 and nftables, and what the peers need: aria2, nginx-light and curl, socat, rsync.
 /// Ctrl-C prints what was measured so far and removes all of it.
 #[derive(Parser)]
 #[command(version)]
@@ -35,13 +35,19 @@ struct Arguments {
     /// Rate of every link, both ways.
     #[arg(long, default_value = "200mbit", value_parser = parse_rate)]
     link: u64,
-    /// Of the file.
+    /// Total size of the model.
     #[arg(long, default_value = "512MiB", value_parser = parse_size)]
     size: u64,
+    /// Split the model into this many files of equal size.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    files: u64,
+    /// Cap each TCP flow between nodes. The bound stays that of the whole link.
+    #[arg(long, value_name = "RATE", value_parser = parse_rate, conflicts_with_all = ["slow", "seed_link"])]
+    flow_limit: Option<u64>,
     /// Chunk sizes of the manifest; a row for each.
     #[arg(long, value_delimiter = ',', default_values = ["4MiB", "256MiB"], value_parser = parse_size)]
     chunk: Vec<u64>,
-    /// Whom to measure beside; by default all, and none with --source-limit.
+    /// Whom to measure beside; default: aria2, nginx and socat; rsync with --files; none with --source-limit.
     #[arg(long, value_enum, value_delimiter = ',')]
     peers: Option<Vec<Beside>>,
     /// Of each; medians are compared.
@@ -50,6 +56,12 @@ struct Arguments {
     /// The source is on a host of its own, over HTTP, and gives no more than this in all.
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     source_limit: Option<u64>,
+    /// Apply --source-limit to each node separately.
+    #[arg(long, requires = "source_limit")]
+    per_node: bool,
+    /// Nodes that each download a part of the source. The bound stays that of one seed.
+    #[arg(long, default_value_t = 1)]
+    seeds: u32,
     /// So many followers have links of this rate.
     #[arg(long, value_name = "N:RATE", value_parser = parse_slow)]
     slow: Option<Slow>,
@@ -75,6 +87,7 @@ enum Beside {
     Aria2,
     Nginx,
     Socat,
+    Rsync,
     /// Nobody.
     None,
 }
@@ -107,6 +120,7 @@ impl Arguments {
                 peers
             }
             None if self.source_limit.is_some() => Vec::new(),
+            None if self.files > 1 => vec![Peer::Rsync],
             None => Peer::ALL.to_vec(),
         };
         let mut followers = self.followers.clone();
@@ -114,6 +128,10 @@ impl Arguments {
         followers.dedup();
         Setup {
             size_bytes: self.size,
+            files: self.files,
+            seeds: self.seeds,
+            source_per_node: self.per_node,
+            flow_bits_per_s: self.flow_limit,
             followers,
             chunks: self.chunk.clone(),
             link_bits_per_s: self.link,
@@ -134,6 +152,7 @@ impl Beside {
             Self::Aria2 => Some(Peer::Aria2),
             Self::Nginx => Some(Peer::Nginx),
             Self::Socat => Some(Peer::Socat),
+            Self::Rsync => Some(Peer::Rsync),
             Self::None => None,
         }
     }

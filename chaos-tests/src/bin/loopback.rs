@@ -15,8 +15,8 @@ use std::{path::PathBuf, process::ExitCode, sync::Arc};
 /// Moves a model from one node to another over unshaped links, in turn with a floor that only reads, digests, writes and
 /// syncs, and compares CPU seconds per GiB of the receivers and throughput.
 ///
-/// Exit code 0: the receiver takes at most 256 MiB and 1.5 times the CPU of the floor, and has at least 0.8 times its throughput;
-/// 2: one of them does not hold; 1: it could not be measured. Needs root, Debian's iproute2 and nftables, and below the
+/// Exit code 0: the receiver takes at most 256 MiB and 1.5 times the CPU of the floor, and has at least 0.8 times its throughput
+/// (with --memory: 1.15 and 0.85); 2: one of them does not hold; 1: it could not be measured. Needs root, Debian's iproute2 and nftables, and below the
 /// temporary folder (TMPDIR) five times the size. Measure on a machine that does nothing else.
 #[derive(Parser)]
 #[command(version)]

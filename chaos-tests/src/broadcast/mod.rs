@@ -44,7 +44,8 @@ const MOST_PLAIN_BYTES: u64 = 256 << 20;
 /// Whatever carries the file may take so many times what a star would need, and [`SPARE`]: it is given up then.
 const PATIENCE: u32 = 3;
 const SPARE: Duration = Duration::from_secs(120);
-const MODEL: &str = "model.bin";
+/// The first file of [`Setup::layout`].
+const MODEL: &str = "model-00000.bin";
 
 /// What one run of one subject brought.
 #[derive(Clone, Debug)]
@@ -105,10 +106,12 @@ impl Benchmark {
     /// memory.
     pub fn prepare(setup: Setup, folder: &Path, memory: bool) -> Result<Self> {
         setup.check()?;
-        let model = Model::create(folder, "broadcast", &[(MODEL, setup.size_bytes)])?;
+        let layout = setup.layout();
+        let files: Vec<_> = layout.iter().map(|(name, size)| (name.as_str(), *size)).collect();
+        let model = Model::create(folder, "broadcast", &files)?;
         let file = folder.join(MODEL);
         // Or it would be written to the disk while something is measured.
-        File::open(&file)?.sync_all()?;
+        rustix::fs::syncfs(File::open(&file)?)?;
         let torrent = match setup.peers.contains(&Peer::Aria2) {
             true => Some(Torrent::of(&file, MODEL)?),
             false => None,
@@ -148,6 +151,12 @@ impl Benchmark {
             bed.network.shape(&client_host(client), rate)?;
         }
         let bound = self.bound(&mut bed).await?;
+        if let Some(cap) = setup.flow_bits_per_s {
+            for client in 0..setup.clients(round.followers) {
+                bed.network
+                    .cap_flows(&client_host(client), setup.link_bits_per_s, cap)?;
+            }
+        }
         for &subject in &round.subjects {
             begins(subject);
             // What it would take from a seed that serves one after the other.
@@ -172,16 +181,25 @@ impl Benchmark {
     fn slowest_by(&self) -> u32 {
         let usual = self.setup.link_bits_per_s;
         let slow = self.setup.slow.map_or(usual, |slow| slow.link_bits_per_s);
-        usual.div_ceil(slow).max(1) as u32
+        usual.div_ceil(self.setup.flow_bits_per_s.unwrap_or(slow)).max(1) as u32
     }
 
     async fn bound(&self, bed: &mut Testbed) -> Result<Duration> {
         let size = self.setup.size_bytes;
         if let Some(limit) = self.setup.source_bits_per_s {
             let source = bed.serve(&self.folder).await?;
-            source.limit_rate(Some(limit / 8));
-            let url = format!("{}/{MODEL}", source.url);
-            return stream::download(bed, "c1", url, size).await;
+            let base = source.url.clone();
+            if self.setup.source_per_node {
+                bed.network
+                    .cap_destinations("src", self.setup.link_bits_per_s, limit)?;
+            } else {
+                source.limit_rate(Some(limit / 8));
+            }
+            let mut took = Duration::ZERO;
+            for (name, size) in self.setup.layout() {
+                took += stream::download(bed, "c1", format!("{base}/{name}"), size).await?;
+            }
+            return Ok(took);
         }
         // Neither is the seed, whose link may be another; the first follower always has the usual one.
         let plain = size.min(MOST_PLAIN_BYTES);
@@ -199,7 +217,9 @@ impl Benchmark {
         let before = bed.network.traffic()?;
         let peer = match subject {
             Subject::Mooncake => return mooncake::run(self, bed, round, None, bound).await,
-            Subject::Disturbed => return mooncake::run(self, bed, round, Some(bound / 2), bound).await,
+            Subject::Disturbed => {
+                return mooncake::run(self, bed, round, Some(bound / 2 / self.setup.seeds), bound).await;
+            }
             Subject::Peer(peer) => peer,
         };
         let file = self.folder.join(MODEL);
@@ -210,7 +230,7 @@ impl Benchmark {
         };
         let delivered = deliver(peer, bed, &delivery).await?;
         Ok(Carried {
-            at: (1..).zip(delivered).collect(),
+            at: (usize::from(peer != Peer::Rsync)..).zip(delivered).collect(),
             joined: None,
             traffic: since(&before, &bed.network.traffic()?),
             payload: None,
@@ -254,10 +274,15 @@ impl Benchmark {
 
     /// A copy that is not the source was not carried.
     async fn compare(&self, carried: &Carried) -> Result<()> {
-        let source = self.folder.join(MODEL);
         for (_, copy) in carried.at.values() {
-            let (source, copy) = (source.clone(), copy.clone());
-            tokio::task::spawn_blocking(move || same(&source, &copy)).await??;
+            let (source, copy, layout) = (self.folder.clone(), copy.clone(), self.setup.layout());
+            let compare = move || match copy.is_dir() {
+                true => layout
+                    .iter()
+                    .try_for_each(|(name, _)| same(&source.join(name), &copy.join(name))),
+                false => same(&source.join(MODEL), &copy),
+            };
+            tokio::task::spawn_blocking(compare).await??;
         }
         Ok(())
     }
@@ -270,6 +295,8 @@ impl Benchmark {
         for root in &cluster.roots {
             std::fs::remove_dir_all(root)?;
             std::fs::create_dir(root)?;
+            // The next subject must not pay for these deletions.
+            rustix::fs::syncfs(File::open(root)?)?;
         }
         Ok(())
     }

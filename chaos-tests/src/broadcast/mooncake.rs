@@ -1,6 +1,6 @@
 //! One distribution by Mooncake, watched by a caller who waits for each change.
 
-use super::{Benchmark, Carried, MODEL, Payload, Round, since};
+use super::{Benchmark, Carried, Payload, Round, since};
 use crate::testbed::Testbed;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
@@ -33,7 +33,10 @@ pub(super) async fn run(
     let prepared = benchmark.prepared.in_chunks_of(round.chunk_bytes)?;
     let nodes = bed.cluster.nodes.clone();
     let targets = &nodes[..=round.followers];
-    let body = prepared.request(JOB, &base, &nodes[0], targets)?;
+    let mut body = prepared.request(JOB, &base, &nodes[0], targets)?;
+    if setup.seeds > 1 {
+        body["seeds"] = setup.seeds.into();
+    }
     // The last with the usual link: a slow one would tell nothing.
     let victim = *setup.usual(round.followers).end();
     let disturbs = disturbed_after.is_some();
@@ -149,8 +152,7 @@ impl Watch {
                         "client {client} says staged and has not checked every byte"
                     );
                     let folder = placement["local_path"].as_str().context("staged nowhere")?;
-                    let file = PathBuf::from(folder).join(MODEL);
-                    self.at.entry(client).or_insert((now, file));
+                    self.at.entry(client).or_insert((now, folder.into()));
                 }
                 Some("failed") => bail!("client {client} failed: {}", placement["last_error"]),
                 _ => {}

@@ -23,10 +23,12 @@ pub enum Peer {
     Nginx,
     /// A chain of socat and tee: no checks and no recovery, so nothing that follows a chain can be quicker.
     Socat,
+    /// One rsync daemon; every node, the seed too, copies the directory and syncs it.
+    Rsync,
 }
 
 impl Peer {
-    /// All of them.
+    /// Those that carry a single file.
     pub const ALL: [Self; 3] = [Self::Aria2, Self::Nginx, Self::Socat];
 
     /// As the table says it.
@@ -35,6 +37,7 @@ impl Peer {
             Self::Aria2 => "aria2",
             Self::Nginx => "nginx+curl",
             Self::Socat => "socat chain",
+            Self::Rsync => "rsync+sync",
         }
     }
 
@@ -44,6 +47,7 @@ impl Peer {
             Self::Aria2 => &[("aria2c", "aria2")],
             Self::Nginx => &[("nginx", "nginx-light"), ("curl", "curl")],
             Self::Socat => &[("socat", "socat"), ("tee", "coreutils")],
+            Self::Rsync => &[("rsync", "rsync"), ("sync", "coreutils")],
         }
     }
 
@@ -53,6 +57,7 @@ impl Peer {
             Self::Aria2 => "aria2",
             Self::Nginx => "nginx",
             Self::Socat => "socat",
+            Self::Rsync => "rsync",
         }
     }
 }
@@ -116,8 +121,16 @@ pub struct Slow {
 /// What is asked for.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Of the model: one file.
+    /// Of the model.
     pub size_bytes: u64,
+    /// Files of equal size that the model consists of.
+    pub files: u64,
+    /// Nodes that each download a part of the source.
+    pub seeds: u32,
+    /// The source's limit applies to each node instead of to their sum.
+    pub source_per_node: bool,
+    /// Cap on each TCP flow between nodes.
+    pub flow_bits_per_s: Option<u64>,
     /// How many receivers there are beside the seed: one row each.
     pub followers: Vec<usize>,
     /// Sizes of the manifest's chunks: Mooncake has a row for each.
@@ -163,6 +176,27 @@ impl Setup {
         );
         ensure!(!self.followers.is_empty(), "--followers needs a number");
         ensure!(!self.chunks.is_empty(), "--chunk needs a size");
+        ensure!(
+            (1..=self.size_bytes).contains(&self.files),
+            "--files {}: give 1 to {}",
+            self.files,
+            self.size_bytes
+        );
+        ensure!(
+            self.files == 1 || self.peers.iter().all(|peer| *peer == Peer::Rsync),
+            "--files: only rsync carries several files. Use --peers rsync or --peers none"
+        );
+        ensure!(
+            self.seeds == 1 || self.source_per_node,
+            "--seeds needs --source-limit and --per-node"
+        );
+        ensure!(
+            self.followers
+                .iter()
+                .all(|followers| (1..=followers + 1).contains(&(self.seeds as usize))),
+            "--seeds {}: give 1 to the number of followers plus one",
+            self.seeds
+        );
         for &followers in &self.followers {
             ensure!(
                 (1..=MAX_FOLLOWERS).contains(&followers),
@@ -191,6 +225,14 @@ impl Setup {
             );
         }
         Ok(())
+    }
+
+    /// Names and sizes of the model's files.
+    pub fn layout(&self) -> Vec<(String, u64)> {
+        let size = |n| self.size_bytes / self.files + u64::from(n < self.size_bytes % self.files);
+        (0..self.files)
+            .map(|n| (format!("model-{n:05}.bin"), size(n)))
+            .collect()
     }
 
     /// The rounds in their order. Those of one run come together, so that a benchmark that is cut short has some of
@@ -242,7 +284,8 @@ impl Setup {
 
     /// Of the tmpfs of a round's testbed.
     pub fn memory_bytes(&self, followers: usize) -> u64 {
-        self.size_bytes * self.clients(followers) as u64 + MEMORY_SPARE_BYTES
+        // Each file can waste most of a page.
+        (self.size_bytes + self.files * 4096) * self.clients(followers) as u64 + MEMORY_SPARE_BYTES
     }
 
     /// Refuses folders in memory where there is not enough.
@@ -279,6 +322,10 @@ mod tests {
             seed_link_bits_per_s: None,
             slow: None,
             source_bits_per_s: None,
+            files: 1,
+            seeds: 1,
+            source_per_node: false,
+            flow_bits_per_s: None,
             kill: false,
             join: false,
             peers: vec![Peer::Aria2, Peer::Socat],
@@ -366,6 +413,9 @@ mod tests {
     fn what_cannot_be_measured_is_refused() {
         for broken in [
             Setup { runs: 0, ..setup() },
+            Setup { files: 0, ..setup() },
+            Setup { files: 2, ..setup() },
+            Setup { seeds: 2, ..setup() },
             Setup {
                 followers: vec![0],
                 ..setup()

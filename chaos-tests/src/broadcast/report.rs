@@ -21,6 +21,16 @@ const SEED_COPIES: f64 = 1.15;
 /// Copies into each follower.
 const RECEIVED_COPIES: f64 = 1.02;
 
+/// Median ratio of a model in several files.
+const RATIO_SHARDED: f64 = 1.07;
+/// Share of the link that is used although each flow is capped.
+const CAPPED_FLOW_SHARE: f64 = 0.85;
+/// Speedup per seed: 3.3 with four.
+const SEED_EFFICIENCY: f64 = 0.825;
+/// Below this file size the file system is the bottleneck, so the reference is rsync instead of the link.
+const SMALL_FILE_BYTES: u64 = 256 << 10;
+const TIMES_RSYNC: f64 = 2.0;
+
 /// Where it was measured.
 #[derive(Clone, Copy, Debug)]
 pub struct Machine {
@@ -92,13 +102,19 @@ impl Report {
         for row in rows.iter().filter(|row| !matches!(row.subject, Subject::Peer(_))) {
             self.check_alone(row, &mut broken);
             if row.subject == Subject::Mooncake {
-                check_flat(row, &rows, &mut broken);
+                if !self.has_small_files() {
+                    check_flat(row, &rows, &mut broken);
+                }
                 check_peers(row, &rows, &mut broken);
-            } else {
+            } else if self.setup.seeds == 1 {
                 check_disturbed(row, &rows, &mut broken);
             }
         }
         broken
+    }
+
+    fn has_small_files(&self) -> bool {
+        self.setup.files > 1 && self.setup.size_bytes / self.setup.files < SMALL_FILE_BYTES
     }
 
     fn check_alone(&self, row: &Row<'_>, broken: &mut Vec<String>) {
@@ -108,21 +124,30 @@ impl Report {
                 && value > limit
             {
                 broken.push(format!(
-                    "{}: {what}: {value:.3}, at most {limit} is wanted",
+                    "{}: {what}: {value:.3}, at most {limit:.3} is wanted",
                     row.name()
                 ));
             }
         };
         let (median, worst) = (row.median(Measured::ratio), row.worst(Measured::ratio));
-        if row.subject == Subject::Mooncake {
-            if setup.slow.is_some() {
+        if row.subject == Subject::Mooncake && !self.has_small_files() {
+            if setup.seeds > 1 {
+                check(
+                    "the median ratio",
+                    median,
+                    1.0 / (SEED_EFFICIENCY * f64::from(setup.seeds)),
+                );
+            } else if setup.flow_bits_per_s.is_some() {
+                check("the median ratio", median, 1.0 / CAPPED_FLOW_SHARE);
+            } else if setup.slow.is_some() {
                 check(
                     "the median ratio of those with the usual link",
                     median,
                     RATIO_BESIDE_SLOW,
                 );
             } else {
-                check("the median ratio", median, RATIO);
+                let limit = if setup.files > 1 { RATIO_SHARDED } else { RATIO };
+                check("the median ratio", median, limit);
                 if setup.source_bits_per_s.is_none() {
                     check("the worst ratio", worst, WORST_RATIO);
                 }
@@ -141,7 +166,7 @@ impl Report {
             let blocks = copies(|m| Some(m.payload?.received_bytes));
             check("the copies into a follower (blocks)", blocks, RECEIVED_COPIES);
         }
-        let link = copies(|m| Some(m.received_bytes));
+        let link = copies(|m| Some(m.received_bytes)).filter(|_| !self.has_small_files());
         check("the copies into a follower (link)", link, RECEIVED_COPIES);
         let elections: u64 = row.runs.iter().filter_map(|m| m.elections).sum();
         if elections > 0 {
@@ -257,6 +282,10 @@ impl Report {
             "kind": "run",
             "tool": "broadcast",
             "size_bytes": setup.size_bytes,
+            "files": setup.files,
+            "seeds": setup.seeds,
+            "source_per_node": setup.source_per_node,
+            "flow_bits_per_s": setup.flow_bits_per_s,
             "link_bits_per_s": setup.link_bits_per_s,
             "seed_link_bits_per_s": setup.seed_link_bits_per_s,
             "slow_followers": setup.slow.map(|slow| slow.followers),
@@ -358,13 +387,14 @@ fn check_flat(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
 /// The chain without checks is the floor and no rival; a star of one is a plain download without checks.
 fn check_peers(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
     for peer in rows.iter().filter(|peer| peer.followers == row.followers) {
-        let rival = match peer.subject {
-            Subject::Peer(Peer::Aria2) => true,
-            Subject::Peer(Peer::Nginx) => row.followers > 1,
-            _ => false,
+        let allowed = match peer.subject {
+            Subject::Peer(Peer::Aria2) => 1.0,
+            Subject::Peer(Peer::Nginx) if row.followers > 1 => 1.0,
+            Subject::Peer(Peer::Rsync) => TIMES_RSYNC,
+            _ => continue,
         };
-        if let (true, Some(theirs), Some(ours)) = (rival, peer.makespan(), row.makespan())
-            && ours >= theirs
+        if let (Some(theirs), Some(ours)) = (peer.makespan(), row.makespan())
+            && ours >= allowed * theirs
         {
             broken.push(format!(
                 "{}: takes {ours:.2} s, {} takes {theirs:.2} s",
@@ -407,6 +437,10 @@ mod tests {
             seed_link_bits_per_s: None,
             slow: None,
             source_bits_per_s: None,
+            files: 1,
+            seeds: 1,
+            source_per_node: false,
+            flow_bits_per_s: None,
             kill: false,
             join: false,
             peers: Peer::ALL.to_vec(),
@@ -463,6 +497,17 @@ mod tests {
     }
 
     #[test]
+    fn shards_flow_caps_and_seeds_have_their_own_limits() {
+        let limit_between = |setup: fn(&mut Setup), ratios: [f64; 2]| {
+            let failures = ratios.map(|r| broken(setup, &[measured(Subject::Mooncake, 4, r)]).len());
+            assert_eq!(failures, [0, 1], "{ratios:?}");
+        };
+        limit_between(|s| (s.files, s.size_bytes) = (128, 1 << 30), [1.06, 1.08]);
+        limit_between(|s| s.flow_bits_per_s = Some(1), [1.17, 1.18]);
+        limit_between(|s| s.seeds = 4, [0.30, 0.31]);
+    }
+
+    #[test]
     fn many_followers_are_compared_with_one() {
         let one = measured(Subject::Mooncake, 1, 1.00);
         assert!(broken(|_| {}, &[one.clone(), measured(Subject::Mooncake, 8, 1.05)]).is_empty());
@@ -483,6 +528,8 @@ mod tests {
         assert_eq!(with(Peer::Aria2, 8, 1.06), 0);
         assert_eq!(with(Peer::Nginx, 8, 1.04), 1);
         assert_eq!(with(Peer::Nginx, 1, 1.00), 0);
+        assert_eq!(with(Peer::Rsync, 8, 0.6), 0);
+        assert_eq!(with(Peer::Rsync, 8, 0.5), 1);
         assert_eq!(with(Peer::Socat, 8, 1.00), 0);
     }
 

@@ -73,13 +73,12 @@ pub(super) async fn transfer(bed: &Testbed, setup: &Setup, file: &Path) -> Resul
             piped: true,
         })
     };
+    setup.touch_memory(bed)?;
     let mut receiver = Tool::start(start(RECEIVER, "floor-receiver", order(true, &written))?)?;
     receiver.listens(PORT).await?;
     let mut sender = Tool::start(start(SEED, "floor-sender", order(false, file))?)?;
     let mut sample: Sample = said(&mut receiver).await?;
     sample.sender = Some(said(&mut sender).await?);
-    sender.finished().await?;
-    receiver.finished().await?;
     std::fs::remove_file(&written)?;
     Ok(sample)
 }
@@ -88,6 +87,7 @@ pub(super) async fn transfer(bed: &Testbed, setup: &Setup, file: &Path) -> Resul
 async fn said<T: DeserializeOwned>(end: &mut Tool) -> Result<T> {
     let mut said = String::new();
     end.stdout()?.read_to_string(&mut said).await?;
+    end.finished().await?;
     serde_json::from_str(&said).with_context(|| format!("{} said '{said}'", end.name()))
 }
 

@@ -23,7 +23,10 @@ pub use cpu::Cpu;
 pub use report::{Measured, Report, Side};
 
 use crate::{
-    broadcast::mooncake::{WAIT, Watch},
+    broadcast::{
+        mooncake::{WAIT, Watch},
+        stream::disk_rate_over,
+    },
     model::{Model, Prepared},
     process::peak_memory_bytes,
     testbed::{Testbed, TestbedOptions},
@@ -57,6 +60,17 @@ pub struct Setup {
     pub streams: usize,
     /// Whether nodes and floor write to memory.
     pub memory: bool,
+}
+
+impl Setup {
+    /// Writes and frees as many pages as the receiver will need. In a virtual machine the first use of a page faults in
+    /// the host, which would penalize whichever side does not inherit pages that another just freed.
+    fn touch_memory(&self, bed: &Testbed) -> Result<()> {
+        if self.memory {
+            disk_rate_over(&bed.cluster.roots[RECEIVER], self.size_bytes)?;
+        }
+        Ok(())
+    }
 }
 
 /// One transfer.
@@ -117,8 +131,8 @@ impl Loopback {
     /// one is first: who comes later finds other caches.
     pub async fn run(&self, turn: usize) -> Result<Measured> {
         let size = self.setup.size_bytes;
-        // One for each size of chunks, and the floor's.
-        let copies = self.setup.chunks.len() as u64 + 1;
+        // Seed and receiver share the tmpfs and each keep one copy per chunk size. The floor writes one more.
+        let copies = 2 * self.setup.chunks.len() as u64 + 1;
         let mut bed = Testbed::start(TestbedOptions {
             masters: 3,
             clients: 2,
@@ -168,6 +182,7 @@ impl Loopback {
         };
         let (first, body) = (request(&acquire, SEED)?, request(&receive, RECEIVER)?);
         bed.cluster.complete(&first, patience).await?;
+        self.setup.touch_memory(bed)?;
         let pid = |client: usize| bed.cluster.clients[client].pid().context("a node does not run");
         let (seed, receiver) = (pid(SEED)?, pid(RECEIVER)?);
         let (seed_before, before) = (Cpu::of(seed)?, Cpu::of(receiver)?);

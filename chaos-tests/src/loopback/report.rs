@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 const CPU: f64 = 1.5;
 /// Throughput of the product by that of the floor.
 const THROUGHPUT: f64 = 0.8;
-/// Resident memory of the product's receiver, whatever the sizes of model and chunks: four times its budget for blocks.
+/// Both limits with `--memory`.
+const IN_MEMORY: (f64, f64) = (1.15, 0.85);
+/// Resident memory of the product's receiver, whatever the sizes of model and chunks.
 const RSS_MIB: u64 = 256;
 const GIB: f64 = (1u64 << 30) as f64;
 
@@ -104,6 +106,14 @@ impl Report {
         Side::all(&self.setup, store)
     }
 
+    fn limits(&self) -> (f64, f64) {
+        if self.setup.memory {
+            IN_MEMORY
+        } else {
+            (CPU, THROUGHPUT)
+        }
+    }
+
     fn median(&self, side: Side, of: impl Fn(&Sample) -> f64) -> Option<f64> {
         let samples = self.measured.iter().filter_map(|m| m.get(&side));
         median_and_worst(samples.map(of)).map(|(median, _)| median)
@@ -122,6 +132,7 @@ impl Report {
 
     /// What is not as it must be.
     pub fn broken(&self) -> Vec<String> {
+        let (max_cpu, min_throughput) = self.limits();
         let mut broken = Vec::new();
         for side in self.products() {
             let Some((cpu, throughput)) = self.ratios(side, Side::Floor) else {
@@ -135,14 +146,14 @@ impl Report {
                     "{name}: the receiver had {rss_mib} MiB resident, at most {RSS_MIB} is wanted"
                 ));
             }
-            if cpu > CPU {
+            if cpu > max_cpu {
                 broken.push(format!(
-                    "{name}: the receiver's CPU is {cpu:.2} times the floor's, at most {CPU} is wanted"
+                    "{name}: the receiver's CPU is {cpu:.2} times the floor's, at most {max_cpu} is wanted"
                 ));
             }
-            if throughput < THROUGHPUT {
+            if throughput < min_throughput {
                 broken.push(format!(
-                    "{name}: the throughput is {throughput:.2} times the floor's, at least {THROUGHPUT} is wanted"
+                    "{name}: the throughput is {throughput:.2} times the floor's, at least {min_throughput} is wanted"
                 ));
             }
         }
@@ -192,12 +203,13 @@ impl Report {
             cells.extend(numbers.map(right));
             table.add_row(cells);
         }
+        let (max_cpu, min_throughput) = self.limits();
         let mut text = format!("{table}\n");
         for side in self.products() {
             if let Some((cpu, throughput)) = self.ratios(side, Side::Floor) {
                 text += &format!(
-                    "{} by the floor: CPU {cpu:.2} (at most {CPU} is wanted), throughput {throughput:.2} (at least \
-                     {THROUGHPUT})\n",
+                    "{} by the floor: CPU {cpu:.2} (at most {max_cpu} is wanted), throughput {throughput:.2} (at least \
+                     {min_throughput})\n",
                     side.name()
                 );
             }

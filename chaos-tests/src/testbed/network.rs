@@ -312,8 +312,7 @@ impl Network {
         for (namespace, device) in [(&host.namespace, "eth0"), (&self.bridge, name)] {
             match bits_per_second {
                 Some(rate) => {
-                    // 4 ms at the rate: a timer of 250 Hz must not lower it.
-                    let burst = (rate / 8 / 250).max(LEAST_BURST_BYTES);
+                    let burst = burst_bytes(rate);
                     namespace.tc(&[format!(
                         "qdisc replace dev {device} root tbf rate {rate}bit burst {burst} latency {QUEUE_MS}ms"
                     )])?;
@@ -324,6 +323,56 @@ impl Network {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Caps each flow that a host serves. Flows are told apart by eight bits of the destination port, so two
+    /// occasionally share one cap. Rates are in bits per second.
+    pub fn cap_flows(&self, name: &str, link: u64, cap: u64) -> Result<()> {
+        // Linux prefers even ephemeral ports.
+        self.cap_classes(
+            name,
+            link,
+            cap,
+            (0..256).map(|n| format!("dport {} 0x1fe", 2 * n)),
+        )
+    }
+
+    /// Caps what a host sends to each other host. Rates are in bits per second.
+    pub fn cap_destinations(&self, name: &str, link: u64, cap: u64) -> Result<()> {
+        self.cap_classes(
+            name,
+            link,
+            cap,
+            self.hosts().map(|host| format!("dst {}/32", host.address)),
+        )
+    }
+
+    fn cap_classes(
+        &self,
+        name: &str,
+        link: u64,
+        cap: u64,
+        matches: impl Iterator<Item = String>,
+    ) -> Result<()> {
+        let class = |parent: &str, id: u32, rate: u64, ceil: u64| {
+            let burst = burst_bytes(ceil);
+            format!(
+                "class add dev eth0 parent {parent} classid 1:{id:x} htb rate {rate}bit ceil {ceil}bit \
+                 burst {burst} cburst {burst} quantum 65536"
+            )
+        };
+        let mut commands = vec![
+            "qdisc replace dev eth0 root handle 1: htb".to_owned(),
+            class("1:", 1, link, link),
+        ];
+        for (id, matched) in (2..).zip(matches) {
+            commands.push(class("1:1", id, (link / 256).min(cap), cap));
+            commands.push(format!(
+                "filter add dev eth0 parent 1: protocol ip prio 1 u32 match ip {matched} flowid 1:{id:x}"
+            ));
+        }
+        self.host(name)?.namespace.tc(&commands)?;
         Ok(())
     }
 
@@ -393,6 +442,11 @@ impl Network {
         }
         Ok(())
     }
+}
+
+/// 4 ms at the rate: a timer of 250 Hz must not lower it.
+fn burst_bytes(bits_per_second: u64) -> u64 {
+    (bits_per_second / 8 / 250).max(LEAST_BURST_BYTES)
 }
 
 /// `400mbit`, `1gbit`, `800kbit`, `1000000` (bits) as bits per second, in `tc`'s units.

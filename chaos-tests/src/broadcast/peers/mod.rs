@@ -1,10 +1,11 @@
 //! What else could carry a file to many hosts, on the same hosts and links: when each follower has it.
 //!
 //! All start with the file on the seed. What must be there before (a server that listens, a chain that is connected) is
-//! there before the clock starts; what a follower starts itself counts. None of them syncs what it wrote.
+//! there before the clock starts; what a follower starts itself counts. Only rsync syncs what it wrote.
 
 mod aria2;
 mod nginx;
+mod rsync;
 mod socat;
 mod torrent;
 
@@ -41,6 +42,7 @@ pub async fn deliver(peer: Peer, bed: &mut Testbed, delivery: &Delivery<'_>) -> 
     match peer {
         Peer::Aria2 => aria2::deliver(bed, delivery).await,
         Peer::Nginx => nginx::deliver(bed, delivery).await,
+        Peer::Rsync => rsync::deliver(bed, delivery).await,
         Peer::Socat => socat::deliver(bed, delivery).await,
     }
     .with_context(|| format!("the peer {}", peer.name()))
