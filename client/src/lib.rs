@@ -1,5 +1,6 @@
 //! The node process of Mooncake distribution: sources, chunk store, swarm, transports, task executor.
 
+pub mod budget;
 pub mod config;
 pub mod executor;
 pub mod http;

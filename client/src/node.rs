@@ -1,6 +1,7 @@
 //! The wiring of one node: store, swarm, executor, session, HTTP; start and stop.
 
 use crate::{
+    budget::{self, MemoryBudget},
     config::Settings,
     executor::{self, AcquireJob, Boxed, Executor, FetchJob, Reports, Transfer},
     http::{self, Http},
@@ -121,6 +122,29 @@ fn swarm_config(max_uploads: usize) -> SwarmConfig {
     }
 }
 
+/// Sets the process's source limits. Returns the swarm's share in bytes.
+fn apply_budget(memory: MemoryBudget, wanted_connections: Option<usize>) -> usize {
+    let cores = budget::cores();
+    let source_connections = wanted_connections
+        .unwrap_or(source::limits::DEFAULT_MAX_CONNECTIONS)
+        .min(memory.source_connections(cores));
+    if let Some(wanted) = wanted_connections.filter(|&wanted| wanted > source_connections) {
+        tracing::warn!(
+            "--source-connections {wanted} does not fit the memory budget; using {source_connections}. Raise --memory-budget"
+        );
+    }
+    source::set_max_connections(source_connections);
+    let window_bytes = memory.window_bytes(cores);
+    tracing::info!(
+        bytes = memory.bytes(),
+        window_bytes,
+        source_connections,
+        cores,
+        "memory budget"
+    );
+    window_bytes as usize
+}
+
 /// Most blocking calls under way at once in a node that sends so many blocks at a time: as many threads the
 /// runtime needs for them, so that none of them starves another (a share that hangs must not stop what peers
 /// send). Each part bounds its own where they begin. Threads are made as they are needed, and idle ones end.
@@ -182,7 +206,9 @@ impl Node {
         let mut vital = JoinSet::new();
 
         let download = Arc::new(Rate::new(settings.download_limit));
+        let window_bytes = apply_budget(MemoryBudget::detect(), settings.source_connections);
         let swarm_config = SwarmConfig {
+            buffer_bytes: window_bytes,
             upload: settings.upload_limit,
             download: download.clone(),
             rack: settings.labels.get("rack").cloned(),

@@ -60,6 +60,28 @@ impl Bits {
         was
     }
 
+    /// Sets or clears bit `i`.
+    pub fn assign(&mut self, i: u32, value: bool) {
+        if value {
+            self.set(i);
+        } else {
+            self.clear(i);
+        }
+    }
+
+    /// The bits that are set, from `start` upwards and then from 0 up to `start`.
+    pub fn iter_from(&self, start: u32) -> impl Iterator<Item = u32> + '_ {
+        let (first, upper) = (start as usize / 64, u64::MAX << (start % 64));
+        let others = (first + 1..self.words.len())
+            .chain(0..first)
+            .map(|w| (w, u64::MAX));
+        let masks = [(first, upper)]
+            .into_iter()
+            .chain(others)
+            .chain([(first, !upper)]);
+        masks.flat_map(|(w, mask)| ones(self.words[w] & mask).map(move |b| w as u32 * 64 + b))
+    }
+
     /// The 64 bits that start at bit `64 * w`.
     pub fn word(&self, w: usize) -> u64 {
         self.words[w]
@@ -111,6 +133,8 @@ mod tests {
             }
             prop_assert_eq!(bits.iter().collect::<Vec<_>>(), set.iter().copied().collect::<Vec<_>>());
             prop_assert_eq!(bits.ones() as usize, set.len());
+            let rotated = set.range(len / 2..).chain(set.range(..len / 2));
+            prop_assert!(bits.iter_from(len / 2).eq(rotated.copied()));
             prop_assert!(!bits.get(len));
         }
     }

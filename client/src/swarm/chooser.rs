@@ -45,8 +45,10 @@ use small_map::SmallMap;
 use std::collections::{HashMap, VecDeque};
 pub use types::{Decline, Delivery, PeerTraits, Pick, Stall};
 
-/// Most bytes outstanding at one peer: 10 Gbit/s over 25 ms.
+/// Default for [`Chooser::with_window_bytes`]: 10 Gbit/s over 25 ms.
 pub const WINDOW_MAX_BYTES: u64 = 32 << 20;
+/// Most requests outstanding at one peer, however short the blocks.
+const WINDOW_MAX_REQUESTS: u64 = 512;
 /// How long a block that a peer declined as `sent elsewhere` is not asked of it again: it usually is
 /// announced by the other one much earlier.
 const DEFER_US: u64 = 300_000;
@@ -70,6 +72,8 @@ struct Asked {
 struct Peer {
     traits: PeerTraits,
     has: Bits,
+    /// One bit per word of `has`: whether it contains a wanted block. A choice visits only these words.
+    offers: Bits,
     asked: SmallMap<Asked>,
     deferred: HashMap<u32, u64>,
     busy_until_us: u64,
@@ -83,6 +87,12 @@ struct Peer {
 }
 
 impl Peer {
+    fn index(&mut self, wanted: &Bits, block: u32) {
+        let w = block as usize / 64;
+        self.offers
+            .assign(block / 64, self.has.word(w) & wanted.word(w) != 0);
+    }
+
     /// Whether it may be asked for one more. A peer of which nothing was verified yet gets one block to prove itself.
     fn room(&self, now_us: u64) -> bool {
         let window = if self.trusted { self.pace.window() } else { 1 };
@@ -120,6 +130,7 @@ impl Holders {
 pub struct Chooser {
     node: u64,
     block_size: u64,
+    window_bytes: u64,
     have: Bits,
     /// Delivered, being verified.
     verifying: Bits,
@@ -130,6 +141,9 @@ pub struct Chooser {
     peers: SmallMap<Peer>,
     /// By block; kept for what is not held only, for that is what is chosen from.
     holders: Vec<Holders>,
+    /// Blocks whose `holders` include a relay, and a relay in this rack: to rule out 64 blocks at a time.
+    relayed: Bits,
+    in_rack: Bits,
     /// At whom a block is outstanding (canceled requests do not count).
     asked: SmallMap<Vec<PeerIndex>>,
     /// Peers that are no seeds.
@@ -160,6 +174,7 @@ impl Chooser {
         Self {
             node,
             block_size: block_size.into(),
+            window_bytes: WINDOW_MAX_BYTES,
             have: Bits::new(blocks),
             verifying: Bits::new(blocks),
             verifying_of: SmallMap::new(),
@@ -167,6 +182,8 @@ impl Chooser {
             peers: SmallMap::new(),
             holders: vec![Holders::default(); blocks as usize],
             asked: SmallMap::new(),
+            relayed: Bits::new(blocks),
+            in_rack: Bits::new(blocks),
             receivers: 0,
             shares: Shares::new(node, blocks),
             fresh: Bits::new(blocks),
@@ -177,6 +194,18 @@ impl Chooser {
             starved_since_us: None,
             delivered_us: 0,
             duplicates: 0,
+        }
+    }
+
+    /// Limits the bytes outstanding at each peer that is added from now on.
+    pub fn with_window_bytes(self, window_bytes: u64) -> Self {
+        Self { window_bytes, ..self }
+    }
+
+    /// Keeps the peer's window large enough for this many parallel connections.
+    pub fn set_connections(&mut self, peer: PeerIndex, connections: usize) {
+        if let Some(p) = self.peers.get_mut(&peer) {
+            p.pace.connections = connections as u32;
         }
     }
 
@@ -216,6 +245,7 @@ impl Chooser {
         let fresh = Peer {
             traits,
             has: Bits::new(self.have.len()),
+            offers: Bits::new(self.have.words() as u32),
             asked: SmallMap::new(),
             deferred: HashMap::new(),
             busy_until_us: 0,
@@ -279,6 +309,7 @@ impl Chooser {
             return false;
         };
         let (news, traits, counts) = (p.has.set(block), p.traits, p.stalled_since_us.is_none());
+        p.index(&self.wanted, block);
         if news && counts {
             self.count_one(&traits, block, true);
         }
@@ -297,7 +328,9 @@ impl Chooser {
         let (traits, stalled) = (p.traits, p.stalled_since_us.is_some());
         let standing = p.asked.get_mut(&block).filter(|a| !a.canceled);
         let released = standing.map(|a| a.canceled = true).is_some();
-        if p.has.clear(block) && !stalled {
+        let had = p.has.clear(block);
+        p.index(&self.wanted, block);
+        if had && !stalled {
             self.count_one(&traits, block, false);
         }
         if released {
@@ -321,7 +354,7 @@ impl Chooser {
         self.verified(block, true);
         self.have.set(block);
         self.verifying.clear(block);
-        self.wanted.clear(block);
+        self.set_wanted(block, false);
     }
 
     /// A delivered block was not right or could not be kept.
@@ -348,9 +381,22 @@ impl Chooser {
         }
     }
 
+    fn set_wanted(&mut self, block: u32, wanted: bool) {
+        if self.wanted.get(block) != wanted {
+            self.wanted.assign(block, wanted);
+            self.peers.values_mut().for_each(|p| p.index(&self.wanted, block));
+        }
+    }
+
+    fn index_holders(&mut self, block: u32) {
+        let holders = self.holders[block as usize];
+        self.relayed.assign(block, holders.relays > 0);
+        self.in_rack.assign(block, holders.near > 0);
+    }
+
     fn want_if_idle(&mut self, block: u32) {
         if !self.have.get(block) && !self.verifying.get(block) && !self.asked.contains_key(&block) {
-            self.wanted.set(block);
+            self.set_wanted(block, true);
         }
     }
 
@@ -368,14 +414,14 @@ impl Chooser {
     fn count_one(&mut self, traits: &PeerTraits, block: u32, up: bool) {
         if !self.have.get(block) {
             self.holders[block as usize].count(traits, up);
+            self.index_holders(block);
         }
     }
 
     fn count(&mut self, peer: PeerIndex, up: bool) {
         let p = &self.peers[&peer];
-        for block in p.has.iter().filter(|b| !self.have.get(*b)) {
-            self.holders[block as usize].count(&p.traits, up);
-        }
+        let (has, traits) = (p.has.clone(), p.traits);
+        has.iter().for_each(|block| self.count_one(&traits, block, up));
     }
 
     /// Anew, after the block was held.
@@ -385,10 +431,11 @@ impl Chooser {
         live.filter(|p| p.has.get(block))
             .for_each(|p| holders.count(&p.traits, true));
         self.holders[block as usize] = holders;
+        self.index_holders(block);
     }
 
     fn window_max(&self) -> u32 {
-        ((WINDOW_MAX_BYTES / self.block_size) as u32).max(WINDOW_MIN)
+        (self.window_bytes / self.block_size).clamp(WINDOW_MIN.into(), WINDOW_MAX_REQUESTS) as u32
     }
 
     /// A block arrived from `peer`, in answer to a request.
@@ -414,7 +461,7 @@ impl Chooser {
             };
         }
         self.verifying.set(block);
-        self.wanted.clear(block);
+        self.set_wanted(block, false);
         if let Some(p) = self.peers.get_mut(&peer) {
             p.verifying += 1;
             self.verifying_of.insert(block, peer);

@@ -3,6 +3,8 @@
 //! them alone.
 
 mod contacts;
+mod lanes;
+mod tuner;
 
 use super::{
     BUDGET_UNIT_BYTES, Inner,
@@ -23,7 +25,7 @@ use mooncake_proto::{digest::Digest, manifest::Seal};
 use std::{
     collections::{BTreeMap, HashMap},
     io,
-    sync::Arc,
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 use tokio::{
@@ -64,8 +66,9 @@ pub(super) struct Session {
     pub(super) seed: bool,
     pub(super) link: Arc<Link>,
     pub(super) subscription: u32,
-    /// What was asked for: the request's id, and the digest that the peer had announced.
-    requests: HashMap<u32, (u64, Digest)>,
+    lanes: lanes::Lanes,
+    /// By block: the request's connection and id, and the digest that the peer had announced.
+    requests: HashMap<u32, (Weak<Link>, u64, Digest)>,
     /// The root over the peer's own list, once it is whole.
     pub(super) own_root: Option<Digest>,
 }
@@ -75,6 +78,10 @@ pub(super) enum Done {
     Dialled {
         address: PeerAddress,
         link: Result<Arc<Link>, ConnectError>,
+    },
+    Lane {
+        peer: PeerIndex,
+        link: Option<Arc<Link>>,
     },
     Written {
         peer: PeerIndex,
@@ -104,6 +111,7 @@ pub(super) struct Fetch {
     pub(super) sessions: BTreeMap<PeerIndex, Session>,
     listed: BTreeMap<String, Listed>,
     next_peer: PeerIndex,
+    tuner: tuner::Tuner,
     events: mpsc::Sender<Event>,
     /// Blocks that were taken before in this fetch, whatever became of them.
     taken: Bits,
@@ -132,11 +140,14 @@ impl Fetch {
         bad_sources: BadSources,
     ) -> Self {
         let blocks = artifact.blocks().len();
+        // Windows count requests, and each small file is a short block.
+        let mean_block_bytes = artifact.manifest().total_size_bytes / u64::from(blocks.max(1));
         let chooser = Chooser::new(
             hash_id(&swarm.hello.node_id),
             blocks,
-            artifact.blocks().block_size(),
-        );
+            mean_block_bytes.max(1) as u32,
+        )
+        .with_window_bytes(swarm.config.buffer_bytes as u64 / 2);
         Self {
             swarm,
             artifact,
@@ -147,6 +158,7 @@ impl Fetch {
             sessions: BTreeMap::new(),
             listed: BTreeMap::new(),
             next_peer: 0,
+            tuner: Default::default(),
             // Replaced in `run`, which keeps the other end.
             events: mpsc::channel(1).0,
             taken: Bits::new(blocks),
@@ -301,20 +313,26 @@ impl Fetch {
                 .expect("a block of the artifact")
                 .len;
             let mut paid = permit.take().expect("just acquired");
-            let needed = len.div_ceil(BUDGET_UNIT_BYTES).min(units);
+            // Buffers come in powers of two.
+            let needed = len.next_power_of_two().div_ceil(BUDGET_UNIT_BYTES).min(units);
             drop(paid.split((units - needed) as usize));
             let session = self
                 .sessions
                 .get_mut(&pick.peer)
                 .expect("the chooser knows the sessions' peers only");
             let wanted = (pick.block, &expected);
-            match session
-                .link
-                .request(session.subscription, wanted, len, pick.unless_sent, paid)
-            {
+            let (link, subscription) = session.route();
+            match link.request(subscription, wanted, len, pick.unless_sent, paid) {
                 Ok(request) => {
-                    session.requests.insert(pick.block, (request, expected));
+                    session
+                        .requests
+                        .insert(pick.block, (Arc::downgrade(&link), request, expected));
                     self.owed = self.owed.saturating_add(len.into());
+                }
+                Err(_) if !Arc::ptr_eq(&link, &session.link) => {
+                    let now_us = self.now_us();
+                    self.chooser
+                        .declined(pick.peer, pick.block, Decline::Canceled, now_us);
                 }
                 // The link's end is in the inbox already, or about to be.
                 Err(_) => self.leave(pick.peer, false),
@@ -422,7 +440,7 @@ impl Fetch {
         let Some(session) = self.sessions.get_mut(&peer) else {
             return false;
         };
-        let Some((_, promised)) = session.requests.remove(&block) else {
+        let Some((_, _, promised)) = session.requests.remove(&block) else {
             return false;
         };
         let now_us = self.now_us();
@@ -464,9 +482,10 @@ impl Fetch {
 
     fn cancel(&self, peer: PeerIndex, block: u32) {
         if let Some(session) = self.sessions.get(&peer)
-            && let Some((request, _)) = session.requests.get(&block)
+            && let Some((link, request, _)) = session.requests.get(&block)
+            && let Some(link) = link.upgrade()
         {
-            session.link.cancel(*request);
+            link.cancel(*request);
         }
     }
 
@@ -475,6 +494,7 @@ impl Fetch {
     fn done(&mut self, done: Done) -> Result<(), TaskFailure> {
         match done {
             Done::Dialled { address, link } => self.dialled(address, link),
+            Done::Lane { peer, link } => self.lane_dialled(peer, link),
             Done::Written { peer, block, result } => {
                 self.writing -= 1;
                 match result {
@@ -548,6 +568,7 @@ impl Fetch {
                 }
             }
         }
+        self.tune_lanes();
         self.dial_due();
     }
 

@@ -6,7 +6,7 @@
 
 mod links;
 
-pub(super) use links::Links;
+pub(super) use links::{Links, MAX_LANES};
 
 use super::{chooser::Decline, words::PeerIndex};
 use crate::{
@@ -101,6 +101,8 @@ struct State {
     due: HashMap<u64, (u32, Due)>,
     /// Set once, with the reason; nothing is sent or noted afterwards.
     dead: Option<String>,
+    /// Of a lane: the peer has found the artifact, so it accepts requests.
+    ready: bool,
 }
 
 /// Blocks' bytes that came from peers, by transport.
@@ -123,8 +125,17 @@ impl Received {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Role {
+    /// Shared by all fetches; carries announcements too.
+    Primary,
+    /// Belongs to one fetch, and reports only the outcome of block requests.
+    Lane,
+}
+
 #[derive(Debug)]
 struct Shared {
+    role: Role,
     node_id: String,
     transport: &'static str,
     received: Arc<Received>,
@@ -160,8 +171,14 @@ pub(super) struct Link {
 pub(super) struct Closed;
 
 impl Link {
-    fn start(connection: Connection, slot: OwnedSemaphorePermit, received: Arc<Received>) -> Arc<Self> {
+    fn start(
+        connection: Connection,
+        role: Role,
+        slot: OwnedSemaphorePermit,
+        received: Arc<Received>,
+    ) -> Arc<Self> {
         let shared = Arc::new(Shared {
+            role,
             node_id: connection.peer.node_id.clone(),
             transport: connection.transport,
             received,
@@ -204,6 +221,16 @@ impl Link {
 
     pub(super) fn alive(&self) -> bool {
         self.shared.state.lock().dead.is_none()
+    }
+
+    pub(super) fn is_ready_lane(&self) -> bool {
+        let state = self.shared.state.lock();
+        state.ready && state.dead.is_none()
+    }
+
+    /// Requests that have no response yet.
+    pub(super) fn outstanding(&self) -> usize {
+        self.shared.state.lock().due.len()
     }
 
     /// Whether there is a better link to the same peer by now, by RDMA: [`Links::get`] gives that one. This one works as before.
@@ -442,6 +469,10 @@ impl Shared {
                     status.state(),
                     pb::HoldingState::Partial | pb::HoldingState::Whole
                 );
+                if self.role == Role::Lane {
+                    self.state.lock().ready = known;
+                    return Ok(());
+                }
                 let own_root = Digest::try_from(status.own_root.as_ref()).ok();
                 (
                     events,
@@ -452,6 +483,7 @@ impl Shared {
                     },
                 )
             }
+            Some(Body::Have(_)) if self.role == Role::Lane => return Ok(()),
             Some(Body::Have(have)) => {
                 let Some((events, peer, blocks)) = self.subscriber(have.subscription) else {
                     return Ok(());
@@ -493,6 +525,11 @@ impl Shared {
                             pb::DeclineReason::Busy => Decline::Busy,
                             pb::DeclineReason::SentElsewhere => Decline::SentElsewhere,
                             pb::DeclineReason::Canceled => Decline::Canceled,
+                            // A lane can lag behind the announcements, so only the primary link retracts a block.
+                            _ if self.role == Role::Lane => {
+                                self.state.lock().dead = Some("the lane is out of date".into());
+                                Decline::Canceled
+                            }
                             pb::DeclineReason::NotHeld
                             | pb::DeclineReason::Unreadable
                             | pb::DeclineReason::Unspecified => Decline::NotHeld,
@@ -535,7 +572,7 @@ impl Shared {
     }
 
     async fn fail(&self, mut why: String) {
-        let (subscriptions, _due) = {
+        let (subscriptions, due) = {
             let mut state = self.state.lock();
             // Unless it was given one when it was abandoned.
             why = state.dead.get_or_insert(why).clone();
@@ -546,6 +583,15 @@ impl Shared {
         };
         if !subscriptions.is_empty() {
             tracing::debug!(node = %self.node_id, %why, "data connection closed");
+        }
+        if self.role == Role::Lane {
+            for (subscription, due) in due.into_values() {
+                if let (Some(s), Due::Block { block, .. }) = (subscriptions.get(&subscription), due) {
+                    let (peer, why) = (s.peer, Decline::Canceled);
+                    let _ = s.events.send(Event::Declined { peer, block, why }).await;
+                }
+            }
+            return;
         }
         for s in subscriptions.into_values() {
             let _ = s

@@ -51,6 +51,7 @@ use crate::{
     store::{Artifact, Store},
     task::{DRAIN_TIMEOUT, TaskFailure, TransferCounters},
     transport::{
+        FEATURE_BLOCKS_ONLY,
         buffer::{BufferPool, MIN_RECEIVED},
         rdma::{self, Fabric},
         tcp::{self, Tcp},
@@ -109,8 +110,7 @@ pub struct SwarmConfig {
 
 impl Default for SwarmConfig {
     fn default() -> Self {
-        let cores = std::thread::available_parallelism().map_or(2, |n| n.get());
-        let max_writers = (2 * cores).clamp(4, MAX_WRITERS);
+        let max_writers = (2 * crate::budget::cores()).clamp(4, MAX_WRITERS);
         Self {
             max_uploads: 16,
             buffer_bytes: 64 << 20,
@@ -178,16 +178,20 @@ impl Swarm {
         rdma: Option<Arc<Fabric>>,
     ) -> Self {
         let transport = Arc::new(Tcp::with_rdma(hello.clone(), rdma.clone()));
+        let lanes = Arc::new(transport.blocks_only());
         let buffers = Arc::new(BufferPool::new(config.max_received));
         // Two of the largest blocks must fit, or a fetch could not move at all.
         let least = 2 * *BLOCK_SIZE_RANGE.end() as usize;
         let budget = config.buffer_bytes.max(least) / BUDGET_UNIT_BYTES as usize;
         Self {
             inner: Arc::new(Inner {
-                links: Links::new(transport, rdma.clone(), buffers.clone()),
+                links: Links::new(transport, lanes, rdma.clone(), buffers.clone()),
                 server: Arc::new(Server::new(
                     store,
-                    hello.clone(),
+                    Arc::new(HelloConfig {
+                        features: hello.features | FEATURE_BLOCKS_ONLY,
+                        ..HelloConfig::clone(&hello)
+                    }),
                     buffers,
                     rdma,
                     config.upload_slots(),

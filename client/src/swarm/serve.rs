@@ -23,8 +23,8 @@ use crate::{
     rate::Rate,
     store::{Artifact, Store},
     transport::{
-        Connection, Frame, FrameReceiver, FrameSender, NoBlocks, RDMA, Room, Sent, buffer::BufferPool,
-        rdma::Fabric, tcp,
+        Connection, FEATURE_BLOCKS_ONLY, Frame, FrameReceiver, FrameSender, NoBlocks, RDMA, Room, Sent,
+        buffer::BufferPool, rdma::Fabric, tcp,
     },
 };
 use mooncake_proto::{
@@ -57,15 +57,14 @@ use waits::{Balance, room};
 
 /// Most data connections that are served: every node of the largest cluster dials at most one or two.
 const MAX_CONNECTIONS: usize = 2048;
-/// Most data connections of one node: one is what a node needs, a few more are there while it restarts.
-const MAX_CONNECTIONS_PER_NODE: usize = 8;
+/// Most data connections of one node: its lanes, its primary link, and a few more while it restarts.
+const MAX_CONNECTIONS_PER_NODE: usize = super::link::MAX_LANES + 8;
 /// Connections whose hello is not done: strangers that stay silent must not use up the process.
 const MAX_HANDSHAKES: usize = 256;
 /// Most subscriptions on one connection: each costs a task. 4,096 artifacts in flight at once between two
 /// nodes are far beyond what a node's session orders.
 const MAX_SUBSCRIPTIONS: usize = 4096;
-/// Most requests that wait on one connection; a puller's own budget (64 MiB) allows 256 of the smallest
-/// blocks and a few thousand tiny ones.
+/// Most requests that wait on one connection: the full windows of 16 transfers.
 const MAX_QUEUED_REQUESTS: usize = 8192;
 /// Control messages that wait on one connection before those who make them have to wait.
 const CONTROL_QUEUE: usize = 64;
@@ -125,6 +124,8 @@ struct Peer {
     node_id: String,
     /// Whether its blocks go by RDMA.
     by_rdma: bool,
+    /// See [`FEATURE_BLOCKS_ONLY`].
+    blocks_only: bool,
     control: mpsc::Sender<Bytes>,
     /// Short sections, never across an await.
     queue: Mutex<VecDeque<Queued>>,
@@ -287,6 +288,7 @@ impl Server {
             id: self.next_connection.fetch_add(1, Ordering::Relaxed),
             node_id: info.node_id,
             by_rdma: transport == RDMA,
+            blocks_only: info.features & FEATURE_BLOCKS_ONLY != 0,
             control,
             queue: Mutex::default(),
             pushed: Notify::new(),

@@ -16,6 +16,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::atomic::O
 use tokio::task::JoinHandle;
 
 mod bounds;
+mod lanes;
 mod lies;
 mod peers;
 mod rdma;

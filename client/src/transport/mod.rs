@@ -40,6 +40,10 @@ pub fn block_time(len: u32) -> Duration {
     NO_PROGRESS_TIMEOUT + Duration::from_secs_f64(f64::from(len) / LEAST_BYTES_PER_S as f64)
 }
 
+/// Handshake feature bit: the dialling node wants no `Have` messages on this connection, because it gets them on
+/// another. Older nodes ignore the bit and send them anyway.
+pub(crate) const FEATURE_BLOCKS_ONLY: u64 = 1 << 8;
+
 pub use mooncake_proto::transport::{RDMA, TCP};
 
 /// Where a peer is and what it is to us, as the master's order says.

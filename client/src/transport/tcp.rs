@@ -60,6 +60,19 @@ impl Tcp {
         }
     }
 
+    /// A dialler for connections without RDMA and without announcements.
+    pub(crate) fn blocks_only(&self) -> Self {
+        let hello = HelloConfig {
+            features: super::FEATURE_BLOCKS_ONLY,
+            ..HelloConfig::clone(&self.hello)
+        };
+        Self {
+            hello: Arc::new(hello),
+            lookups: self.lookups.clone(),
+            rdma: None,
+        }
+    }
+
     async fn stream(&self, address: &str) -> io::Result<TcpStream> {
         if let Ok(literal) = address.parse::<SocketAddr>() {
             return TcpStream::connect(literal).await;

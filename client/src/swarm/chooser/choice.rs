@@ -76,7 +76,7 @@ impl Chooser {
                 Some(list) => list.push(pick.peer),
                 None => drop(self.asked.insert(pick.block, vec![pick.peer])),
             }
-            self.wanted.clear(pick.block);
+            self.set_wanted(pick.block, false);
         }
         pick
     }
@@ -137,7 +137,7 @@ impl Chooser {
             let open = self
                 .peers
                 .iter()
-                .filter(|(_, p)| p.room(now_us) && p.has.ones() > 0 && is_open(p));
+                .filter(|(_, p)| p.offers.ones() > 0 && p.room(now_us) && is_open(p));
             let ranked = open.map(|(i, p)| (self.preference(*i, p, mode), *i));
             let next = ranked.filter(|r| tried.is_none_or(|t| *r > t)).min()?;
             if let Some(pick) = self.best_of(next.1, now_us, mode) {
@@ -207,33 +207,31 @@ impl Chooser {
             return None;
         }
         let words = self.wanted.words();
-        let start = (weight(self.node, self.choices as u32) % words as u64) as usize;
+        let start = (weight(self.node, self.choices as u32) % words as u64) as u32;
         let mut looked_at = 0;
         let mut best: Option<(Score, u32)> = None;
-        for i in 0..words {
-            let w = if start + i < words {
-                start + i
-            } else {
-                start + i - words
-            };
-            for bit in ones(self.wanted.word(w) & p.has.word(w)) {
+        for w in p.offers.iter_from(start).map(|w| w as usize) {
+            let mut candidates = self.wanted.word(w) & p.has.word(w);
+            let first_copies = !self.relayed.word(w);
+            if seed_helps && candidates & first_copies != 0 {
+                return None;
+            }
+            if mode != Mode::Starved {
+                if strict && p.traits.seed {
+                    candidates &= first_copies;
+                }
+                if spares_spine {
+                    candidates &= !self.in_rack.word(w) & (first_copies | self.imports.word(w));
+                }
+                if p.traits.seed {
+                    candidates &= !self.fresh.word(w) | self.shares.word(w);
+                }
+            }
+            for bit in ones(candidates) {
                 let block = w as u32 * 64 + bit;
                 let holders = self.holders[block as usize];
-                let first = holders.relays == 0;
-                if seed_helps && first {
-                    return None;
-                }
-                if mode != Mode::Starved {
-                    let elsewhere = strict && p.traits.seed && !first;
-                    let nearer = spares_spine && holders.near > 0;
-                    let not_my_import = spares_spine && !first && !self.imports.owns(block);
-                    let anothers = p.traits.seed && self.fresh.get(block) && !self.shares.owns(block);
-                    if elsewhere || nearer || not_my_import || anothers {
-                        continue;
-                    }
-                    if !p.deferred.is_empty() && p.deferred.get(&block).is_some_and(|until| *until > now_us) {
-                        continue;
-                    }
+                if mode != Mode::Starved && p.deferred.get(&block).is_some_and(|until| *until > now_us) {
+                    continue;
                 }
                 looked_at += 1;
                 let not_mine = p.traits.seed && !self.shares.owns(block);

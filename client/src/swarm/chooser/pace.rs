@@ -38,6 +38,8 @@ pub(super) struct Pace {
     block_size: f64,
     window: u32,
     window_max: u32,
+    /// Parallel connections to the peer; each needs [`WINDOW_MIN`] requests to stay busy.
+    pub(super) connections: u32,
     /// Bytes per microsecond.
     rate: f64,
     /// Shortest times from request to block, in this span and in the one before (see [`PROBE_US`]).
@@ -59,6 +61,7 @@ impl Pace {
             block_size: block_size as f64,
             window: WINDOW_START.min(window_max),
             window_max,
+            connections: 1,
             rate: 0.0,
             min_latency_us: [f64::INFINITY; 2],
             span_from_us: 0,
@@ -73,6 +76,8 @@ impl Pace {
     /// Most requests to have outstanding.
     pub(super) fn window(&self) -> u32 {
         self.window
+            .max(self.connections * WINDOW_MIN)
+            .min(self.window_max)
     }
 
     /// Bytes per microsecond, once enough came to say.

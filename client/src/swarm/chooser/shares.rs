@@ -21,7 +21,7 @@ pub(super) struct Shares {
     node: u64,
     blocks: u32,
     group_shift: u32,
-    /// By group; `None`: the receivers changed.
+    /// By block; `None`: the receivers changed.
     owned: Option<Bits>,
 }
 
@@ -51,13 +51,16 @@ impl Shares {
         }
         let mut rivals = among();
         let groups = (self.blocks >> self.group_shift) + 1;
-        let mut owned = Bits::new(groups);
+        let mut owned = Bits::new(self.blocks);
         if rivals.contains(&self.node) {
             rivals.retain(|r| *r != self.node);
             for group in 0..groups {
                 let mine = weight(self.node, group);
                 if rivals.iter().all(|r| weight(*r, group) <= mine) {
-                    owned.set(group);
+                    for block in group << self.group_shift..((group + 1) << self.group_shift).min(self.blocks)
+                    {
+                        owned.set(block);
+                    }
                 }
             }
         }
@@ -66,7 +69,11 @@ impl Shares {
 
     /// Whether the block is this node's, as far as is known.
     pub(super) fn owns(&self, block: u32) -> bool {
-        let group = block >> self.group_shift;
-        self.owned.as_ref().is_some_and(|owned| owned.get(group))
+        self.owned.as_ref().is_some_and(|owned| owned.get(block))
+    }
+
+    /// [`Shares::owns`] for the 64 blocks from `64 * w` on.
+    pub(super) fn word(&self, w: usize) -> u64 {
+        self.owned.as_ref().map_or(0, |owned| owned.word(w))
     }
 }

@@ -70,6 +70,10 @@ impl<V> SmallMap<V> {
         self.values.iter()
     }
 
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
+        self.values.iter_mut()
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = (&u32, &V)> {
         self.keys.iter().zip(&self.values)
     }

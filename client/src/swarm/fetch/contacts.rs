@@ -37,7 +37,7 @@ enum Contact {
 
 /// A peer on the list.
 pub(super) struct Listed {
-    address: PeerAddress,
+    pub(super) address: PeerAddress,
     contact: Contact,
     /// Dials in a row without success.
     pub(super) failures: u32,
@@ -209,6 +209,7 @@ impl Fetch {
             seed,
             link,
             subscription,
+            lanes: Default::default(),
             requests: HashMap::new(),
             own_root: None,
         };

@@ -1,6 +1,6 @@
 //! The open links of this node, one for each peer, and the search for better ones.
 
-use super::{Link, Received};
+use super::{Link, Received, Role};
 use crate::transport::{
     ConnectError, Connection, PeerAddress, TCP, Transport, buffer::BufferPool, rdma::Fabric,
 };
@@ -14,6 +14,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Most connections that this node dials, to all peers: one per peer of each fetch, shared by fetches.
 const MAX_LINKS: usize = 1024;
+/// Most lanes of this node: enough for two transfers from one peer each.
+pub(in crate::swarm) const MAX_LANES: usize = 28;
 /// How often it is looked whether this node can use RDMA again, and how long a peer is left alone that cannot be dialled a
 /// second time.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,6 +29,8 @@ type Slot = Arc<tokio::sync::Mutex<Weak<Link>>>;
 /// See the module.
 pub(in crate::swarm) struct Links {
     transport: Arc<dyn Transport>,
+    lane_transport: Arc<dyn Transport>,
+    lanes: Arc<Semaphore>,
     rdma: Option<Arc<Fabric>>,
     buffers: Arc<BufferPool>,
     /// By node id and address. The outer lock is held for the look-up only, a slot's lock across a dial, so
@@ -39,10 +43,13 @@ pub(in crate::swarm) struct Links {
 impl Links {
     pub(in crate::swarm) fn new(
         transport: Arc<dyn Transport>,
+        lane_transport: Arc<dyn Transport>,
         rdma: Option<Arc<Fabric>>,
         buffers: Arc<BufferPool>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            lane_transport,
+            lanes: Arc::new(Semaphore::new(MAX_LANES)),
             transport,
             rdma,
             buffers,
@@ -94,7 +101,7 @@ impl Links {
             dialled => dialled?,
         };
         let better_from = connection.better_from;
-        let link = Link::start(connection, permit, self.received.clone());
+        let link = Link::start(connection, Role::Primary, permit, self.received.clone());
         *open = Arc::downgrade(&link);
         if let (Some(from), Some(rdma)) = (better_from, &self.rdma) {
             let search = Search {
@@ -107,6 +114,14 @@ impl Links {
             tokio::spawn(search.run(from));
         }
         Ok(link)
+    }
+
+    /// Dials an additional TCP connection that only the caller uses.
+    pub(in crate::swarm) async fn lane(&self, peer: &PeerAddress) -> Result<Arc<Link>, ConnectError> {
+        let permit = self.lanes.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| ConnectError::TooMany { limit: MAX_LANES })?;
+        let connection = self.lane_transport.connect(peer, self.buffers.clone()).await?;
+        Ok(Link::start(connection, Role::Lane, permit, self.received.clone()))
     }
 
     fn permit(&self) -> Result<OwnedSemaphorePermit, ConnectError> {
@@ -165,7 +180,7 @@ impl Search {
             let Ok(permit) = self.links.permit() else { continue };
             match self.links.dial(&self.peer).await {
                 Ok(connection) if connection.transport != TCP => {
-                    return Link::start(connection, permit, self.links.received.clone());
+                    return Link::start(connection, Role::Primary, permit, self.links.received.clone());
                 }
                 Ok(connection) => from = connection.better_from.unwrap_or(from).max(from),
                 // Whoever uses the old link finds out by itself if the peer is gone.

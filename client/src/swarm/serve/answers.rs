@@ -116,7 +116,11 @@ impl Peer {
                 self.status(subscription, pb::HoldingState::Partial, None).await?;
                 state = Some(None);
             }
-            let fresh = artifact.added(told);
+            let fresh = if self.blocks_only {
+                Vec::new()
+            } else {
+                artifact.added(told)
+            };
             told += fresh.len();
             for part in fresh.chunks(DIGESTS_PER_FRAME as usize) {
                 let runs = runs(artifact, part);

@@ -307,7 +307,7 @@ async fn a_link_is_shared_for_as_long_as_no_better_one_can_be_had() {
         }
     });
     let transport: Arc<dyn Transport> = Arc::new(tcp::Tcp::with_rdma(ours, Some(fabric.clone())));
-    let links = link::Links::new(transport, Some(fabric), Arc::default());
+    let links = link::Links::new(transport.clone(), transport, Some(fabric), Arc::default());
     let link = links.get(&peer).await.unwrap();
     tokio::time::sleep(rdma::rests::FIRST + Duration::from_millis(200)).await;
     let again = links.get(&peer).await.unwrap();

@@ -131,9 +131,14 @@ proptest! {
                 };
                 if !c.have.get(b) {
                     prop_assert_eq!(c.holders[b as usize], counted);
+                    prop_assert_eq!((c.relayed.get(b), c.in_rack.get(b)), (counted.relays > 0, counted.near > 0));
                 }
                 let idle = !c.have.get(b) && !c.verifying.get(b) && !c.asked.contains_key(&b);
                 prop_assert_eq!(c.wanted.get(b), idle, "block {}", b);
+            }
+            for p in c.peers.values() {
+                let offered: BTreeSet<u32> = p.has.iter().filter(|b| c.wanted.get(*b)).map(|b| b / 64).collect();
+                prop_assert!(p.offers.iter().eq(offered));
             }
             prop_assert_eq!(c.receivers, peers.values().filter(|(t, _)| !t.seed).count());
         }

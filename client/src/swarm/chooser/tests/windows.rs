@@ -22,6 +22,19 @@ fn a_new_peer_gets_one_block_to_prove_itself() {
 }
 
 #[test]
+fn the_window_covers_every_connection_within_the_budget() {
+    for (budget_blocks, expected) in [(1000, 200), (10, 10)] {
+        let mut c = chooser(400).with_window_bytes(budget_blocks * u64::from(BS));
+        add(&mut c, 0, traits(0, false));
+        c.set_connections(0, 100);
+        for block in 0..400 {
+            c.announce(0, block, 0);
+        }
+        assert_eq!(drain(&mut c, 0).len(), expected);
+    }
+}
+
+#[test]
 fn the_window_follows_the_path() {
     let mut c = chooser(4000);
     add(&mut c, 0, traits(0, false));
