@@ -35,6 +35,8 @@ pub enum Record {
     Master(MasterSeen),
     /// A final folder as it was found on the disk.
     Folder(FolderSeen),
+    /// The copies of a job that has just ended.
+    Copies(CopiesSeen),
     /// A report that was sent again when its attempt was over.
     StaleReport(StaleReport),
     /// The machine did nothing for a while.
@@ -263,6 +265,60 @@ pub struct StaleReport {
     pub at_us: u64,
     /// Its attempt, which is over.
     pub attempt: u64,
+}
+
+/// Relative paths, each with its size and SHA-256.
+pub type Files = BTreeMap<String, (u64, String)>;
+
+/// The copies of a job that has just ended.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct CopiesSeen {
+    /// When they had been read.
+    pub at_us: u64,
+    /// Job id.
+    pub job: String,
+    /// What the job had to cope with.
+    pub after: Option<Disturbance>,
+    /// The versions of the source that the manifest allows.
+    pub versions: Vec<Files>,
+    /// The content of each staged placement by node, or why it could not be read.
+    pub found: BTreeMap<String, Result<Files, String>>,
+}
+
+/// What [`crate::workload::Churn`] does to a model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Disturbance {
+    /// A staged directory is removed.
+    FolderRemoved,
+    /// A staged file is removed.
+    FileRemoved,
+    /// A staged file is shortened.
+    FileTruncated,
+    /// One byte of a staged file is overwritten.
+    FileEdited,
+    /// One byte changes but the modification time does not. A verification follows.
+    SilentCorruption,
+    /// The source is replaced after a half-finished job was canceled.
+    SourceChangedBetweenJobs,
+    /// The source is replaced in mid-download.
+    SourceChangedDuringJob,
+    /// A delete and a create are sent concurrently.
+    DeleteRacingCreate,
+}
+
+impl Disturbance {
+    /// Every variant.
+    pub const ALL: [Self; 8] = [
+        Self::FolderRemoved,
+        Self::FileRemoved,
+        Self::FileTruncated,
+        Self::FileEdited,
+        Self::SilentCorruption,
+        Self::SourceChangedBetweenJobs,
+        Self::SourceChangedDuringJob,
+        Self::DeleteRacingCreate,
+    ];
 }
 
 impl JobSeen {

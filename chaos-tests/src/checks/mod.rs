@@ -16,6 +16,7 @@ pub mod leaders;
 pub mod linear;
 pub mod log;
 pub mod monotone;
+pub mod one_version;
 pub mod refused;
 pub mod replay;
 pub mod staged;
@@ -30,7 +31,7 @@ pub use downloads::Served;
 pub use leaders::Elected;
 pub use replay::{Asked, Replay};
 
-use crate::history::{Event, FolderSeen, MasterSeen, Op, Record, Standstill};
+use crate::history::{CopiesSeen, Event, FolderSeen, MasterSeen, Op, Record, Standstill};
 use anyhow::Result;
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 
@@ -119,6 +120,11 @@ pub const INVARIANTS: &[Invariant] = &[
         check: staged::check,
     },
     Invariant {
+        name: "one_version",
+        reason: "a newly completed placement equals one version of the source, whatever happened to earlier copies",
+        check: one_version::check,
+    },
+    Invariant {
         name: "completed",
         reason: "completed if and only if every requested placement is staged: it is the signal to go live",
         check: completed::check,
@@ -143,6 +149,8 @@ pub struct Evidence {
     pub standstills: Vec<Standstill>,
     /// What was found on disks.
     pub folders: Vec<FolderSeen>,
+    /// What jobs staged after a model was disturbed.
+    pub copies: Vec<CopiesSeen>,
     /// What masters logged of their elections.
     pub elected: Vec<Elected>,
     /// Reports that were sent although their attempts were over.
@@ -169,6 +177,7 @@ impl Evidence {
                 Record::Event(event) => evidence.events.push(event),
                 Record::Master(seen) => evidence.masters.push(seen),
                 Record::Folder(seen) => evidence.folders.push(seen),
+                Record::Copies(seen) => evidence.copies.push(seen),
                 Record::StaleReport(_) => evidence.stale_sent += 1,
                 Record::Standstill(still) => evidence.standstills.push(still),
             }

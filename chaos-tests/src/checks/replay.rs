@@ -6,7 +6,7 @@ use mooncake_proto::{
     api::{JobStatus, PlacementState},
     ids::{JobId, ModelRef, NodeId},
 };
-use mooncake_state::{Command, Reply, ReportId, State, TaskKind, invariants};
+use mooncake_state::{Command, Operation, Reply, ReportId, State, TaskKind, invariants};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Entries between two looks at all invariants of the state: each look is linear in it.
@@ -85,12 +85,14 @@ impl Replay {
                 replay.follow_downloads(&state, entry.index, &mut running);
             }
             replay.answer(&state, entry.index, asked);
-            if entry.index % INVARIANTS_EVERY == 0 {
-                replay.look_at(&checked, &state, entry.index);
+            // A deleted name may be sealed again, so no comparison may span both the deletion and that seal.
+            let deletes = entry.command.as_ref().and_then(deleted_by);
+            if entry.index % INVARIANTS_EVERY == 0 || deletes.is_some() {
+                replay.look_at(&checked, &state, entry.index, deletes);
                 checked = state.clone();
             }
         }
-        replay.look_at(&checked, &state, replay.last_index);
+        replay.look_at(&checked, &state, replay.last_index, None);
         replay.nothing_changed_unannounced(&state);
         replay.created.sort_by(|a, b| (b.0, &b.1).cmp(&(a.0, &a.1)));
         replay
@@ -182,7 +184,13 @@ impl Replay {
         }
     }
 
-    fn look_at(&mut self, before: &State, after: &State, index: u64) {
+    fn look_at(&mut self, before: &State, after: &State, index: u64, deleted: Option<&ModelRef>) {
+        for (model, artifact) in before.artifacts() {
+            if artifact.seal.is_some() && after.artifact(model).is_none() && deleted != Some(model) {
+                self.state_faults
+                    .push(format!("index {index}: {model} disappeared without a deletion"));
+            }
+        }
         let broken = invariants::check(after).and_then(|()| invariants::check_step(before, after));
         if let Err(what) = broken {
             self.state_faults.push(format!("index {index}: {what}"));
@@ -224,6 +232,16 @@ impl Replay {
     }
 }
 
+fn deleted_by(command: &Command) -> Option<&ModelRef> {
+    match command {
+        Command::Lifecycle {
+            operation: Operation::DeleteModel { model, .. },
+            ..
+        } => Some(model),
+        _ => None,
+    }
+}
+
 /// The report in a command, if it is one of a running attempt.
 fn report_of(command: &Command) -> Option<&ReportId> {
     match command {
@@ -231,7 +249,11 @@ fn report_of(command: &Command) -> Option<&ReportId> {
         | Command::ReportStaged { report, .. }
         | Command::ReportFailed { report, .. }
         | Command::ReportHeld { report, .. }
-        | Command::ReportLost { report, .. } => Some(report),
+        | Command::ReportLost { report, .. }
+        | Command::Lifecycle {
+            operation: Operation::ConfirmCopy { report, .. } | Operation::ReportDamage { report, .. },
+            ..
+        } => Some(report),
         _ => None,
     }
 }

@@ -3,7 +3,7 @@
 use super::RoundOptions;
 use crate::{
     checks::{Convergence, Evidence, Violation},
-    history::{Event, Kind, Op, Outcome, Phase},
+    history::{Disturbance, Event, Kind, Op, Outcome, Phase},
     report::percentile,
     workload::WRITER,
 };
@@ -42,6 +42,8 @@ pub struct RoundReport {
     pub duplicate_bytes: u64,
     /// Folders that were hashed when they turned `staged`.
     pub folders: u64,
+    /// Copies that were hashed after each kind of disturbance.
+    pub disturbances: BTreeMap<Disturbance, u64>,
     /// Elections that masters logged.
     pub elections: u64,
     /// Whether nodes were to be lost for good.
@@ -110,6 +112,10 @@ pub(super) fn summarise(
     };
     let lost = violations.iter().find(|v| v.invariant == "acknowledged");
     let replay = evidence.replay.as_ref();
+    let copies_after = |kind| {
+        let jobs = evidence.copies.iter().filter(|seen| seen.after == Some(kind));
+        (kind, jobs.map(|seen| seen.found.len() as u64).sum())
+    };
     RoundReport {
         seed: options.seed,
         short_grace: options.short_grace,
@@ -122,6 +128,7 @@ pub(super) fn summarise(
         longest_gap_ms: longest_gap_us(&evidence.ops) / 1000,
         duplicate_bytes,
         folders: evidence.folders.len() as u64,
+        disturbances: Disturbance::ALL.map(copies_after).into(),
         elections: evidence.elected.len() as u64,
         snapshots: options.snapshots.then(|| SnapshotReport {
             installed: evidence.installed,
@@ -211,7 +218,16 @@ impl Report {
                 not_tried.push(format!("no {name} met anything"));
             }
         }
+        for kind in Disturbance::ALL {
+            if self.copies_after(kind) == 0 {
+                not_tried.push(format!("no copy was staged after {kind:?}"));
+            }
+        }
         not_tried
+    }
+
+    fn copies_after(&self, kind: Disturbance) -> u64 {
+        self.sum(|r| r.disturbances.get(&kind).copied().unwrap_or(0))
     }
 
     fn sum(&self, of: impl Fn(&RoundReport) -> u64) -> u64 {
@@ -280,6 +296,13 @@ impl Report {
             ("bytes served again", self.sum(|r| r.duplicate_bytes).to_string()),
         ] {
             let _ = writeln!(out, "| {what} | {value} |");
+        }
+        for kind in Disturbance::ALL {
+            let _ = writeln!(
+                out,
+                "| copies hashed after {kind:?} | {} |",
+                self.copies_after(kind)
+            );
         }
         for what in self.not_tried() {
             let _ = writeln!(out, "\nNot tried: {what}.");
@@ -369,7 +392,7 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checks::testing::Run;
+    use crate::{checks::testing::Run, history::CopiesSeen};
     use std::{path::PathBuf, time::Duration};
 
     fn write(run: &mut Run, from_ms: u64, to_ms: u64) {
@@ -391,6 +414,15 @@ mod tests {
             concerns: vec![],
             detail: String::new(),
         });
+        run.evidence
+            .copies
+            .extend(Disturbance::ALL.map(|kind| CopiesSeen {
+                at_us: 0,
+                job: "churn".into(),
+                after: Some(kind),
+                versions: vec![],
+                found: [("n".into(), Ok(BTreeMap::new()))].into(),
+            }));
         run.evidence
     }
 
@@ -459,6 +491,17 @@ mod tests {
         assert!(report.markdown().contains("Not tried: no node was away"));
         report.rounds[0].nodes_down = 1;
         assert!(report.is_good());
+    }
+
+    #[test]
+    fn a_disturbance_that_no_job_recovered_from_was_not_tried() {
+        let mut evidence = evidence();
+        evidence.copies[0].found.clear();
+        let report = Report {
+            rounds: vec![summarise(&options(1, true, false), &evidence, vec![], 0)],
+            ..Report::default()
+        };
+        assert_eq!(report.not_tried(), ["no copy was staged after FolderRemoved"]);
     }
 
     #[test]

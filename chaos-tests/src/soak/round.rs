@@ -10,10 +10,11 @@ use crate::{
     history::{History, Phase},
     nemesis::{Injected, Nemesis},
     process::Process,
+    source::HttpSource,
     testbed::{BalancerKind, Testbed, TestbedOptions},
     workload::{
-        self, Auditor, Caller, Endpoint, Known, LAST_READER, Library, Observer, Scene, StandstillWatch,
-        Workload, WorkloadOptions,
+        self, Auditor, Caller, Churn, Endpoint, Known, LAST_READER, Library, Observer, Scene,
+        StandstillWatch, Workload, WorkloadOptions,
     },
 };
 use anyhow::{Context, Result, anyhow, ensure};
@@ -22,10 +23,11 @@ use serde_json::json;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
+use tokio::task::JoinSet;
 
 /// Models of one round: more than callers ask for, so that there is always one that nobody has.
 const MODELS: usize = 120;
@@ -106,6 +108,10 @@ pub async fn round(options: &RoundOptions) -> Result<RoundReport> {
         // A later flag overrides an earlier one.
         last.args_mut().extend(log::KEEP_LONGER.map(str::to_owned));
     }
+    let churn_sources = [
+        add_source(&mut bed, models.path()).await?,
+        add_source(&mut bed, models.path()).await?,
+    ];
     bed.cluster.start_all().await?;
     bed.start_balancer(BalancerKind::HaProxy).await?;
     let scene = scene(&bed, Arc::new(library))?;
@@ -118,10 +124,19 @@ pub async fn round(options: &RoundOptions) -> Result<RoundReport> {
         ..Default::default()
     };
     let workload = Workload::start(&scene, &workload_options, &history)?;
+    let mut churns = JoinSet::new();
+    for (source, checksums) in churn_sources.iter().cloned().zip([true, false]) {
+        let mut churn = Churn::new(&scene, history.clone(), source, models.path(), checksums, seed).await?;
+        churns.spawn(async move { churn.run().await });
+    }
     let mut convergence = Vec::new();
     let injected = faults(options, &mut bed, &history, &mut convergence).await;
+    let churn_failed = churns.try_join_next();
+    // A job that a worker is stuck on is reported by the convergence check.
+    churns.shutdown().await;
     let stopped = workload.stop().await;
     injected?;
+    churn_failed.transpose()?.transpose()?;
     let (known, auditor) = stopped?;
 
     (options.progress)(&format!(
@@ -144,6 +159,18 @@ pub async fn round(options: &RoundOptions) -> Result<RoundReport> {
         bed.finish();
     }
     Ok(report)
+}
+
+/// Starts another source that clients may read once they are started.
+async fn add_source(bed: &mut Testbed, folder: &Path) -> Result<Arc<HttpSource>> {
+    let host = bed.network.host_mut("src")?;
+    let (folder, address) = (folder.to_owned(), format!("{}:0", host.address));
+    let listen = async move { HttpSource::listen(&folder, &address).await };
+    let source = host.runtime()?.spawn(listen).await??;
+    for client in &mut bed.cluster.clients {
+        client.args_mut().push(format!("--allow-source={}", source.url));
+    }
+    Ok(Arc::new(source))
 }
 
 /// What a workload needs to know of a testbed.
@@ -308,6 +335,8 @@ async fn all_well(bed: &mut Testbed, observer: &Observer) -> Result<()> {
             job.map(|j| j["job_id"].to_string()).unwrap_or_default()
         );
     }
+    let pending = cluster.get("/api/v1/models/deletions").await?;
+    ensure!(pending["deletions"] == json!([]), "still pending: {pending}");
     let seen = observer.look(true).await;
     ensure!(
         seen.len() == cluster.endpoints.len(),

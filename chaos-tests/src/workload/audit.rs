@@ -61,22 +61,8 @@ impl Auditor {
         self.looks.lock().spawn(async move {
             let Ok(_turn) = turns.acquire().await else { return };
             let looked = tokio::task::spawn_blocking(move || {
-                let until = Instant::now() + UNREADABLE;
-                let fault = loop {
-                    let before = history.disk_trouble(&node);
-                    match fault(&library, Path::new(&path)) {
-                        Ok(fault) => break fault,
-                        Err(e) => {
-                            let now = history.disk_trouble(&node);
-                            // What is not there although its disk is, and was all the time, was not staged.
-                            let away = now.is_active() || now != before;
-                            if !away || Instant::now() >= until {
-                                break Some(format!("it cannot be read: {e:#}"));
-                            }
-                            std::thread::sleep(RETRY);
-                        }
-                    }
-                };
+                let fault = while_disk_is_away(&history, &node, || fault(&library, Path::new(&path)))
+                    .unwrap_or_else(|e| Some(format!("it cannot be read: {e:#}")));
                 history.record(Record::Folder(FolderSeen {
                     at_us: history.now_us(),
                     node,
@@ -97,6 +83,25 @@ impl Auditor {
             done?;
         }
         Ok(())
+    }
+}
+
+/// Calls `read`, and retries errors only while a fault has taken the node's disk away. Blocking.
+pub(super) fn while_disk_is_away<T>(
+    history: &History,
+    node: &str,
+    read: impl Fn() -> Result<T>,
+) -> Result<T> {
+    let until = Instant::now() + UNREADABLE;
+    loop {
+        let before = history.disk_trouble(node);
+        let result = read();
+        let now = history.disk_trouble(node);
+        let away = now.is_active() || now != before;
+        if result.is_ok() || !away || Instant::now() >= until {
+            return result;
+        }
+        std::thread::sleep(RETRY);
     }
 }
 

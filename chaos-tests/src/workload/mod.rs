@@ -4,12 +4,14 @@
 //! - [`Workload`] runs callers through the load balancer and directly at each master, a writer at a fixed pace
 //!   (its gaps are the time in which no write was possible), an observer of the masters, an auditor who hashes
 //!   every folder as soon as an answer calls it staged, and a node that reports what is over (`ghost`).
+//! - [`Churn`] damages, replaces and deletes a model of its own.
 //!
 //! Reproducible from the seed: what each caller would ask, of which models and nodes. Not reproducible: what it is
 //! answered, and so which of the jobs it comes back to.
 
 mod audit;
 mod caller;
+mod churn;
 mod ghost;
 mod library;
 mod observe;
@@ -18,6 +20,7 @@ mod standstill;
 
 pub use audit::Auditor;
 pub use caller::{Caller, Endpoint, writes};
+pub use churn::Churn;
 pub use ghost::{GHOST, GHOST_JOB};
 pub use library::{Library, Template};
 pub use observe::{Observer, probe};

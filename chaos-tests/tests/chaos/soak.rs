@@ -31,8 +31,9 @@ async fn a_short_soak_breaks_nothing() -> Result<()> {
         ensure!(false, "{}\nsee {}", violations.join("\n"), kept.display());
     }
     let faults: u64 = report.nemeses.values().map(|n| n.count).sum();
+    let disturbed: u64 = report.disturbances.values().sum();
     ensure!(
-        faults >= 3 && report.acknowledged_writes >= 50 && report.folders >= 10,
+        faults >= 3 && report.acknowledged_writes >= 50 && report.folders >= 10 && disturbed >= 3,
         "too little happened: {report:?}"
     );
     Ok(())

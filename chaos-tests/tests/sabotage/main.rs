@@ -4,6 +4,7 @@
 //! has; `test.sh` builds them for this program and without them afterwards. Each test runs the same script with the rule
 //! intact first: a checker that always complains proves nothing.
 
+mod check;
 mod fake_node;
 mod fence;
 mod log_sync;
@@ -25,6 +26,8 @@ use std::{sync::Arc, time::Duration};
 const LONG: Duration = Duration::from_secs(60);
 /// Which rules a master breaks (`mooncake_raft_store::sabotage`).
 const SWITCHES: &str = "MOONCAKE_SABOTAGE";
+/// The client's switches, of the `fail` crate.
+const FAILPOINTS: &str = "FAILPOINTS";
 
 /// A history with its caller.
 struct Bench {

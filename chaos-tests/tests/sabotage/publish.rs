@@ -1,15 +1,12 @@
 //! A client that publishes the final folder before it has checked what is in it.
 
-use crate::{Bench, LONG, names};
+use crate::{Bench, FAILPOINTS, LONG, names};
 use anyhow::{Result, ensure};
 use mooncake_chaos::{
     Cluster, ClusterOptions,
     workload::{Library, Planner, Step},
 };
 use std::time::Instant;
-
-/// The client's switches, of the `fail` crate.
-const FAILPOINTS: &str = "FAILPOINTS";
 
 /// A model goes to two nodes, the second of which obeys the switches.
 async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
