@@ -15,6 +15,7 @@ mod rfc_example;
 mod scale;
 mod secrets;
 mod sources;
+mod upgrade;
 
 use std::time::Duration;
 
