@@ -112,6 +112,7 @@ fn main() -> anyhow::Result<()> {
         memory_bytes: cli.rdma.memory_mib << 20,
         depth: cli.rdma.depth,
         spin: Duration::from_micros(cli.rdma.spin_us),
+        options: Default::default(),
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(async {

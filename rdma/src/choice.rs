@@ -82,11 +82,11 @@ pub struct Gid {
 const MAPPED: [u8; 12] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
 
 impl Gid {
-    fn is_link_local(&self) -> bool {
+    pub(crate) fn is_link_local(&self) -> bool {
         self.raw[0] == 0xfe && self.raw[1] & 0xc0 == 0x80
     }
 
-    fn is_ipv4(&self) -> bool {
+    pub(crate) fn is_ipv4(&self) -> bool {
         self.raw[..12] == MAPPED
     }
 

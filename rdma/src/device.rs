@@ -4,9 +4,13 @@ use crate::{
     choice::{Gid, GidKind, Layer, Mtu},
     host::{self, DeviceName, Host, List},
     memlock,
+    node::Options,
+    rail::link_mbps,
     sys::{self, DeviceAttr, IbvContext, IbvCq, IbvPd, LoadError, PortAttr, Verbs},
 };
+use parking_lot::Mutex;
 use std::{
+    collections::BTreeMap,
     ffi::{CStr, c_int},
     fmt, io,
     ptr::NonNull,
@@ -16,6 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Most GID table entries that are looked at: cards have 16 to 256, each look is a system call.
 const MAX_GIDS: u32 = 256;
+/// The bit of a partition key that marks full membership. Two limited members cannot communicate.
+const FULL_MEMBER: u16 = 0x8000;
 /// What the library calls InfiniBand's transport, RoCE's too.
 const TRANSPORT_INFINIBAND: c_int = 0;
 /// Port states and layers as the verbs number them.
@@ -108,6 +114,18 @@ pub struct Device {
     name: DeviceName,
     limits: Limits,
     gone: CancellationToken,
+    pub(crate) options: Options,
+    /// By port number, as of the last [`Device::port`].
+    links: Mutex<BTreeMap<u8, Link>>,
+}
+
+/// The link properties of a port.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Link {
+    pub(crate) mbps: u32,
+    pub(crate) grh_required: bool,
+    /// `None` if the port is not in the configured partition.
+    pub(crate) pkey_index: Option<u16>,
 }
 
 /// What a device bears.
@@ -142,7 +160,11 @@ impl fmt::Debug for Device {
 
 impl Device {
     /// Opens the device of this name.
-    pub(crate) fn open(host: &'static Host, name: &DeviceName) -> Result<Arc<Self>, DeviceError> {
+    pub(crate) fn open(
+        host: &'static Host,
+        name: &DeviceName,
+        options: Options,
+    ) -> Result<Arc<Self>, DeviceError> {
         let list = List::get(host)?;
         let failed = |what| {
             let source = io::Error::last_os_error();
@@ -208,8 +230,13 @@ impl Device {
                 ports: attr.phys_port_cnt,
             },
             gone: CancellationToken::new(),
+            options,
+            links: Mutex::default(),
         };
         std::mem::forget(context);
+        // SAFETY: the context is open.
+        let events = unsafe { device.context.as_ref() }.async_fd;
+        set_nonblocking(events).map_err(|e| device.call_failed("watching its events", e))?;
         Ok(Arc::new(device))
     }
 
@@ -288,6 +315,15 @@ impl Device {
             .filter_map(|index| self.gid(number, index, layer))
             .collect();
         let mtu = |number: c_int| u32::try_from(number).ok().and_then(Mtu::from_number);
+        let link = Link {
+            mbps: link_mbps(attr.active_width, attr.active_speed),
+            grh_required: attr.flags & sys::QPF_GRH_REQUIRED != 0,
+            pkey_index: match (layer, self.options.pkey) {
+                (Layer::Infiniband, Some(pkey)) => self.pkey_index(number, attr.pkey_tbl_len, pkey),
+                _ => Some(0),
+            },
+        };
+        self.links.lock().insert(number, link);
         Ok(Port {
             number,
             active: attr.state == PORT_ACTIVE,
@@ -303,6 +339,22 @@ impl Device {
             lid: attr.lid,
             gids,
         })
+    }
+
+    pub(crate) fn link(&self, port: u8) -> Link {
+        self.links.lock().get(&port).copied().unwrap_or_default()
+    }
+
+    /// Finds a partition in the port's table, preferring full membership. The index differs between hosts.
+    fn pkey_index(&self, port: u8, entries: u16, wanted: u16) -> Option<u16> {
+        let matches = (0..entries).filter_map(|index| {
+            let mut pkey = 0;
+            // SAFETY: the context is open and `pkey` outlives the call.
+            let rc = unsafe { (self.verbs.query_pkey)(self.context.as_ptr(), port, index.into(), &mut pkey) };
+            let pkey = u16::from_be(pkey);
+            (rc == 0 && pkey | FULL_MEMBER == wanted | FULL_MEMBER).then_some((pkey, index))
+        });
+        matches.max().map(|(_, index)| index)
     }
 
     fn gid(&self, port: u8, index: u32, layer: Layer) -> Option<Gid> {
@@ -394,6 +446,17 @@ fn state_name(state: c_int) -> &'static str {
         5 => "active, deferred",
         _ => "unknown",
     }
+}
+
+pub(crate) fn set_nonblocking(fd: c_int) -> io::Result<()> {
+    // SAFETY: only the descriptor's flags change.
+    unsafe {
+        let flags = libc::fcntl(fd, libc::F_GETFL);
+        if flags < 0 || libc::fcntl(fd, libc::F_SETFL, flags | libc::O_NONBLOCK) < 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
 }
 
 /// Calls that answer with an error number, or with -1 and `errno`.

@@ -19,7 +19,8 @@ use std::{
     time::Duration,
 };
 
-static HOST: Host = Host {
+static HOST: Host = UNLIMITED;
+pub(crate) const UNLIMITED: Host = Host {
     verbs: || Ok(&verbs::VERBS),
     present: || Ok(()),
     has_device: || true,
@@ -39,9 +40,45 @@ static DEVICES: Mutex<Vec<Arc<State>>> = Mutex::new(Vec::new());
 static NEXT_DEVICE: AtomicU64 = AtomicU64::new(1);
 static NEXT_BIRTH: AtomicU64 = AtomicU64::new(1);
 
+/// The hardware and cabling that a fake device imitates.
+#[derive(Clone, Debug, Default)]
+pub struct Card {
+    /// Makes it an InfiniBand card with this LID.
+    pub lid: Option<u16>,
+    /// It neither sends nor receives packets without a global route header.
+    pub grh_required: bool,
+    /// Reads succeed only between cards on the same network.
+    pub network: u32,
+    /// 100 Gbit/s instead of 400.
+    pub slow: bool,
+    /// The partition table.
+    pub pkeys: Vec<u16>,
+    /// Registration with relaxed ordering fails.
+    pub rejects_relaxed_ordering: bool,
+}
+
+/// What a fake device was asked to do.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    /// Memory registrations.
+    pub registrations: usize,
+    /// Those with relaxed ordering.
+    pub relaxed_registrations: usize,
+    /// Bytes read from peers.
+    pub bytes_read: u64,
+    /// Of the last queue pair.
+    pub service_level: u8,
+    /// Of the last queue pair.
+    pub pkey_index: u16,
+}
+
 #[derive(Default)]
 struct State {
     number: u64,
+    card: Mutex<Card>,
+    usage: Mutex<Usage>,
+    /// Pending asynchronous events.
+    events: Mutex<Vec<i32>>,
     /// An address for each port.
     ports: Vec<[u8; 16]>,
     /// 0 while it is not plugged in.
@@ -60,7 +97,7 @@ struct State {
 
 impl State {
     fn name(&self) -> String {
-        format!("fake{}", self.number)
+        format!("fake{:06}", self.number)
     }
 
     fn node(&self) -> String {
@@ -87,7 +124,16 @@ pub fn config(device: &str) -> Config {
         memory_bytes: 0,
         depth: 4,
         spin: Duration::ZERO,
+        options: Default::default(),
     }
+}
+
+/// Starts a node on `devices`, with [`config`] as changed by `change`.
+pub fn start(devices: &[FakeDevice], change: impl FnOnce(&mut Config)) -> Arc<Rdma> {
+    let mut config = config("");
+    config.devices = devices.iter().map(|d| d.0.name()).collect();
+    change(&mut config);
+    Rdma::start_on(&HOST, config).expect("a thread can be started")
 }
 
 /// A device with one port for each address that it was made with. It is gone when this is dropped.
@@ -111,9 +157,27 @@ impl FakeDevice {
         Self(state)
     }
 
+    /// One port that behaves like `card`.
+    pub fn with_card(card: Card) -> Self {
+        let device = Self::new();
+        *device.0.card.lock() = card;
+        device
+    }
+
+    /// What it was asked to do so far.
+    pub fn usage(&self) -> Usage {
+        *self.0.usage.lock()
+    }
+
+    /// Changes the card and queues an asynchronous event of this `ibv_event_type`.
+    pub fn raise(&self, event: i32, change: impl FnOnce(&mut Card)) {
+        change(&mut self.0.card.lock());
+        self.0.events.lock().push(event);
+    }
+
     /// A node that uses this device, with the least memory.
     pub fn start(&self) -> Arc<Rdma> {
-        Rdma::start_on(&HOST, config(&self.0.name())).expect("a thread can be started")
+        start(std::slice::from_ref(self), |_| {})
     }
 
     /// It is taken away, and what is open of it gives errors; or it comes back.

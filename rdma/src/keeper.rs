@@ -8,9 +8,12 @@
 
 use crate::{
     device::{Device, DeviceError, Port, is_cut_off},
+    events,
     host::{self, DeviceName, Host},
-    node::Rdma,
-    preflight::{self, Facts},
+    node::{OpenWay, Options, Rdma},
+    pool::MAX_SLAB_BYTES,
+    preflight::{self, Facts, Finding, Report},
+    rail::PortInfo,
     reader::Asking,
     server::Answering,
     slab::Slab,
@@ -138,14 +141,14 @@ struct Open {
     device: Result<Arc<Device>, DeviceError>,
     ports: Vec<Port>,
     looks: u32,
-    /// It answers nothing but errors.
+    /// It answers nothing but errors, or reported a fatal one.
     cut_off: bool,
 }
 
 impl Open {
-    fn new(host: &'static Host, name: &DeviceName) -> Self {
+    fn new(host: &'static Host, name: &DeviceName, options: Options) -> Self {
         let mut open = Self {
-            device: Device::open(host, name),
+            device: Device::open(host, name, options),
             ports: Vec::new(),
             looks: 0,
             cut_off: false,
@@ -161,15 +164,16 @@ impl Open {
 
     fn look(&mut self) {
         let Ok(device) = &self.device else { return };
+        let events = events::drain(device);
         let numbers = 1..=device.limits().ports;
         let states: Vec<_> = numbers.clone().map(|n| device.port_state(n)).collect();
-        self.cut_off = is_cut_off(&states);
+        self.cut_off |= events.fatal || is_cut_off(&states);
         // A port whose state cannot be asked for is none.
         let now = numbers
             .clone()
             .zip(states)
             .filter_map(|(n, s)| Some((n, s.ok()?)));
-        let all = self.looks.is_multiple_of(SCANS_PER_GID_LOOK);
+        let all = events.ports_changed || self.looks.is_multiple_of(SCANS_PER_GID_LOOK);
         self.looks += 1;
         if all || !now.eq(self.ports.iter().map(|p| (p.number, p.state))) {
             self.ports = numbers.filter_map(|n| device.port(n).ok()).collect();
@@ -220,16 +224,14 @@ impl Scanner {
             memlock: (self.host.memlock)(),
             had_device: self.had_device,
         };
-        let report = preflight::judge(&facts, config);
-        let ways = report
-            .ways
-            .iter()
-            .filter_map(|w| {
-                let (_, open) = self.open.iter().find(|(name, _)| name.name == w.device)?;
-                let device = open.device.as_ref().ok()?.clone();
-                Some((device, w.clone()))
-            })
-            .collect();
+        let mut report = preflight::judge(&facts, config);
+        let ways = self.open_ways(&mut report);
+        // The kernel charges a page against the limit once per registration.
+        let shared = facts
+            .memlock
+            .allows(self.open.len() * config.memory_bytes + MAX_SLAB_BYTES);
+        rdma.serving().set_shared(shared);
+        rdma.receiving().set_shared(shared);
         let text = report.to_string();
         if self.reported.as_ref() != Some(&text) {
             if self.reported.is_some() {
@@ -239,6 +241,44 @@ impl Scanner {
         }
         rdma.set_ways(ways, report);
         self.trim(rdma);
+    }
+
+    /// The report's ports with their devices. Ports outside the configured partition become findings instead.
+    fn open_ways(&self, report: &mut Report) -> Vec<OpenWay> {
+        let devices = self.open.values().filter_map(|open| open.device.as_ref().ok());
+        let ports = devices.flat_map(|device| (1..=device.limits().ports).map(move |port| (device, port)));
+        let mut ways = Vec::new();
+        for (position, (device, port)) in (0..).zip(ports) {
+            let name = &device.name().name;
+            let Some(at) = report
+                .ways
+                .iter()
+                .position(|w| w.device == *name && w.port == port)
+            else {
+                continue;
+            };
+            let link = device.link(port);
+            if let (None, Some(pkey)) = (link.pkey_index, device.options.pkey) {
+                report.ways.remove(at);
+                report.findings.push(Finding {
+                    what: "link",
+                    problem: format!("{name} port {port} is not in partition {pkey:#06x}"),
+                    remedy: "add it in the subnet manager, or change --rdma-pkey".into(),
+                    fatal: true,
+                });
+                continue;
+            }
+            ways.push(OpenWay {
+                device: device.clone(),
+                way: report.ways[at].clone(),
+                info: PortInfo {
+                    mbps: link.mbps,
+                    position,
+                    grh_required: link.grh_required,
+                },
+            });
+        }
+        ways
     }
 
     fn follow(&mut self, rdma: &Rdma, listed: &[DeviceName]) {
@@ -256,7 +296,8 @@ impl Scanner {
         });
         for name in listed.iter().filter(|n| wanted(n)) {
             if !self.open.contains_key(name) {
-                self.open.insert(name.clone(), Open::new(self.host, name));
+                self.open
+                    .insert(name.clone(), Open::new(self.host, name, rdma.config().options));
             }
         }
     }

@@ -79,6 +79,19 @@ impl<G: PartialEq, S> Ledger<G, S> {
             .idle
             .iter()
             .rposition(|i| i.group == *group && i.size == size)?;
+        self.lend_at(at, size)
+    }
+
+    /// Lends the most recently used idle piece of `size` bytes that `accept` takes, from any group.
+    pub(crate) fn lend_idle_if(&mut self, size: usize, mut accept: impl FnMut(&mut S) -> bool) -> Option<S> {
+        let at = self
+            .idle
+            .iter_mut()
+            .rposition(|i| i.size == size && accept(&mut i.piece))?;
+        self.lend_at(at, size)
+    }
+
+    fn lend_at(&mut self, at: usize, size: usize) -> Option<S> {
         let idle = self.idle.remove(at)?;
         self.idle_bytes -= size;
         self.lent_bytes += size;
@@ -105,6 +118,11 @@ impl<G: PartialEq, S> Ledger<G, S> {
     /// The idle pieces of a group, which is no more.
     pub fn forget(&mut self, group: &G) -> Vec<S> {
         self.take_idle(|idle| idle.group == *group)
+    }
+
+    /// Removes the idle pieces that `which` selects.
+    pub(crate) fn forget_if(&mut self, which: impl Fn(&S) -> bool) -> Vec<S> {
+        self.take_idle(|idle| which(&idle.piece))
     }
 
     /// All idle pieces.

@@ -20,6 +20,7 @@
 pub mod choice;
 pub mod connection;
 pub mod device;
+mod events;
 #[cfg(any(test, feature = "fake"))]
 pub mod fake;
 mod host;
@@ -30,6 +31,7 @@ pub mod node;
 pub mod pool;
 pub mod preflight;
 pub mod queue;
+pub mod rail;
 pub mod reader;
 pub mod server;
 pub mod slab;
@@ -39,7 +41,7 @@ mod tests;
 
 pub use choice::{Endpoint, Gid, GidKind, Mtu};
 pub use host::DeviceName;
-pub use node::{Config, Rdma, SetUpError};
+pub use node::{Config, Options, Pairing, Rdma, SetUpError};
 pub use pool::{Lease, Pool, Room};
 pub use reader::{Offer, Reader, ReaderError, Remote};
 pub use server::Server;

@@ -16,6 +16,14 @@ pub enum Memlock {
 }
 
 impl Memlock {
+    /// Whether `bytes` are within the limit.
+    pub fn allows(self, bytes: usize) -> bool {
+        match self {
+            Self::Unlimited => true,
+            Self::Bytes(limit) => limit >= bytes as u64,
+        }
+    }
+
     /// This process's.
     pub fn read() -> Self {
         let mut limit = libc::rlimit {

@@ -1,13 +1,14 @@
 //! A node's RDMA: its devices, its two pools, and the making of connections.
 
 use crate::{
-    choice::{Endpoint, Gid, Mtu, best_fit, best_ranked},
+    choice::{Endpoint, Gid, Mtu, best_ranked},
     device::{Device, DeviceError},
     host::{Host, KERNEL},
     keeper::{self, Graveyard},
     pool::Pool,
     preflight::{Report, UsableWay},
     queue::Way,
+    rail::{self, MAX_RAILS, PortInfo, RailEnd},
     reader::Offer,
     server::Server,
     slab::Purpose,
@@ -41,6 +42,19 @@ pub struct Config {
     pub depth: u32,
     /// How long to look for completions before sleeping until one comes.
     pub spin: Duration,
+    /// Settings for particular fabrics and hosts.
+    pub options: Options,
+}
+
+/// Settings whose defaults suit most fabrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Options {
+    /// Service level of outgoing packets, 0 to 15.
+    pub service_level: u8,
+    /// InfiniBand partition key; the membership bit is ignored. `None`: the first entry of each port's table.
+    pub pkey: Option<u16>,
+    /// Do not request PCIe relaxed ordering for registered memory.
+    pub strict_ordering: bool,
 }
 
 impl Config {
@@ -67,7 +81,25 @@ pub enum SetUpError {
     Device(#[from] DeviceError),
 }
 
-type OpenWay = (Arc<Device>, UsableWay);
+/// A usable port of an open device.
+#[derive(Clone, Debug)]
+pub(crate) struct OpenWay {
+    pub(crate) device: Arc<Device>,
+    pub(crate) way: UsableWay,
+    pub(crate) info: PortInfo,
+}
+
+/// A peer's port and the local port chosen for it.
+#[derive(Debug)]
+pub struct Pairing {
+    /// Index of the peer's offer.
+    pub offer: usize,
+    /// Speed of the slower port in Mbit/s; 0 if unknown.
+    pub mbps: u32,
+    peer: RailEnd,
+    local: OpenWay,
+    gid: Gid,
+}
 
 /// See the module.
 pub struct Rdma {
@@ -163,7 +195,7 @@ impl Rdma {
     fn ways(&self) -> Result<Vec<OpenWay>, SetUpError> {
         self.notice_hang();
         let ways = self.ways.lock();
-        let alive = ways.iter().filter(|(d, _)| !d.gone().is_cancelled());
+        let alive = ways.iter().filter(|w| !w.device.gone().is_cancelled());
         let ways: Vec<_> = alive.cloned().collect();
         match ways.is_empty() {
             true => Err(SetUpError::Nothing(self.report().to_string())),
@@ -174,36 +206,113 @@ impl Rdma {
     /// One end of a new connection, to be offered to a peer with which RDMA failed so often of late; the ports that it is
     /// likeliest to reach take turns. Blocks; must be called in a runtime.
     pub fn offer(&self, failures: u32) -> Result<Offer, SetUpError> {
+        self.offer_on(self.next_way(&self.ways()?, failures))
+    }
+
+    /// Like [`Rdma::offer`], followed by an offer on each other port with an equally good address; after a failure, on
+    /// every other port. Fails only if no port works.
+    pub fn offer_rails(&self, failures: u32) -> Result<Vec<Offer>, SetUpError> {
         let ways = self.ways()?;
-        let best = best_ranked(&ways, |(_, way)| way.gid, failures);
-        let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        let (device, way) = best[turn % best.len()];
+        let first = self.next_way(&ways, failures);
+        let others = ways
+            .iter()
+            .filter(|w| w.info.position != first.info.position)
+            .filter(|w| failures > 0 || w.way.gid.rank() == first.way.gid.rank());
+        let (mut offers, mut failure) = (Vec::new(), None);
+        for way in [first].into_iter().chain(others).take(MAX_RAILS) {
+            match self.offer_on(way) {
+                Ok(offer) => offers.push(offer),
+                Err(error) => failure = Some(error),
+            }
+        }
+        match failure {
+            Some(error) if offers.is_empty() => return Err(error),
+            Some(error) => tracing::warn!(%error, "cannot offer an RDMA port; using the others"),
+            None => {}
+        }
+        Ok(offers)
+    }
+
+    fn next_way<'a>(&self, ways: &'a [OpenWay], failures: u32) -> &'a OpenWay {
+        let best = best_ranked(ways, |w| w.way.gid, failures);
+        best[self.next.fetch_add(1, Ordering::Relaxed) % best.len()]
+    }
+
+    fn offer_on(&self, OpenWay { device, way, info }: &OpenWay) -> Result<Offer, SetUpError> {
         let limits = (self.config.depth, way.largest_message);
-        let graveyard = self.graveyard.clone();
         Ok(Offer::new(
             device,
             self.way(way, way.gid),
+            *info,
             limits,
             self.config.spin,
-            graveyard,
+            self.graveyard.clone(),
         )?)
     }
 
     /// The other end of what a peer offered, and what it must know. Blocks.
     pub fn answer(&self, offer: &Endpoint) -> Result<(Server, Endpoint), SetUpError> {
-        offer.check().map_err(SetUpError::Peer)?;
-        let ways = self.ways()?;
-        // Beginning where the last one did not, so that ports which fit equally well take turns.
-        let turn = self.next.fetch_add(1, Ordering::Relaxed) % ways.len();
-        let in_turn = ways[turn..].iter().chain(&ways[..turn]);
-        let best = best_fit(in_turn.map(|w| (w, &w.1.gids[..])), &offer.gid);
-        let ((device, way), gid) = best.ok_or(SetUpError::NoMatch(offer.gid))?;
-        Ok(Server::new(
-            device,
-            self.way(way, gid),
-            offer,
-            self.graveyard.clone(),
-        )?)
+        let pairings = self.pair(&[RailEnd {
+            endpoint: *offer,
+            port: PortInfo::default(),
+        }])?;
+        let (server, own) = self.answer_rail(&pairings[0])?;
+        Ok((server, own.endpoint))
+    }
+
+    /// Chooses a local port for as many of the offered ones as possible, at least one. Does not block.
+    pub fn pair(&self, offers: &[RailEnd]) -> Result<Vec<Pairing>, SetUpError> {
+        if !(1..=MAX_RAILS).contains(&offers.len()) {
+            return Err(SetUpError::Peer(format!(
+                "{} ports, expected 1 to {MAX_RAILS}",
+                offers.len()
+            )));
+        }
+        for offer in offers {
+            offer.endpoint.check().map_err(SetUpError::Peer)?;
+        }
+        let mut ways = self.ways()?;
+        if offers.len() == 1 {
+            // Random, because two nodes that both take turns could miss each other on every retry.
+            let start = crate::random_24_bits() as usize % ways.len();
+            ways.rotate_left(start);
+        }
+        let mut order: Vec<_> = (0..offers.len()).collect();
+        order.sort_by_key(|at| offers[*at].port.position);
+        let offered: Vec<_> = order
+            .iter()
+            .map(|at| (offers[*at].endpoint.gid, offers[*at].port))
+            .collect();
+        let local: Vec<_> = ways.iter().map(|w| (&w.way.gids[..], w.info)).collect();
+        let pairs = rail::pair(&offered, &local);
+        if pairs.is_empty() {
+            return Err(SetUpError::NoMatch(offers[0].endpoint.gid));
+        }
+        let pairings = pairs.into_iter().map(|(at, port, gid)| {
+            let (peer, local) = (offers[order[at]], ways[port].clone());
+            Pairing {
+                offer: order[at],
+                mbps: peer.port.mbps.min(local.info.mbps),
+                peer,
+                local,
+                gid,
+            }
+        });
+        Ok(pairings.collect())
+    }
+
+    /// Connects one rail, and returns the end to send to the peer. Blocks.
+    pub fn answer_rail(&self, pairing: &Pairing) -> Result<(Server, RailEnd), DeviceError> {
+        let OpenWay { device, way, info } = &pairing.local;
+        let way = self.way(way, pairing.gid);
+        let (server, endpoint) = Server::new(device, way, &pairing.peer, self.graveyard.clone())?;
+        Ok((
+            server,
+            RailEnd {
+                endpoint,
+                port: *info,
+            },
+        ))
     }
 
     fn way(&self, way: &UsableWay, gid: Gid) -> Way {
@@ -241,9 +350,9 @@ impl Rdma {
     }
 
     pub(crate) fn forget(&self, device: &Arc<Device>) {
-        self.ways.lock().retain(|(d, _)| !Arc::ptr_eq(d, device));
-        self.serving.forget(device);
-        self.receiving.forget(device);
+        self.ways.lock().retain(|w| !Arc::ptr_eq(&w.device, device));
+        self.serving.forget_stale();
+        self.receiving.forget_stale();
     }
 
     pub(crate) fn forget_idle(&self) {

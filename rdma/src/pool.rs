@@ -11,7 +11,16 @@ use crate::{
     slab::{Purpose, Slab},
 };
 use parking_lot::Mutex;
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    fs::File,
+    io,
+    os::unix::fs::FileExt,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The smallest slab, and the unit of the bound: the smallest block. Smaller files' blocks take one too.
@@ -44,6 +53,8 @@ pub struct Pool {
     units: Arc<Semaphore>,
     /// Short sections: no call into the kernel.
     ledger: Mutex<Ledger<Group, Slab>>,
+    /// Whether a slab may be registered with several devices.
+    shared: AtomicBool,
     graveyard: Graveyard,
 }
 
@@ -66,6 +77,7 @@ impl Pool {
             max_bytes,
             units: Arc::new(Semaphore::new(max_bytes / MIN_SLAB_BYTES)),
             ledger: Mutex::new(Ledger::new(max_bytes)),
+            shared: AtomicBool::new(false),
             graveyard,
         })
     }
@@ -103,8 +115,13 @@ impl Pool {
         }
     }
 
-    pub(crate) fn forget(&self, device: &Arc<Device>) {
-        let gone = self.ledger.lock().forget(&Group::of(device));
+    pub(crate) fn set_shared(&self, shared: bool) {
+        self.shared.store(shared, Ordering::Relaxed);
+    }
+
+    /// Frees the idle slabs of removed devices.
+    pub(crate) fn forget_stale(&self) {
+        let gone = self.ledger.lock().forget_if(Slab::is_stale);
         drop(gone);
     }
 
@@ -135,7 +152,11 @@ impl Room {
 
     /// An idle slab, if one fits: does not block.
     pub fn take_idle(self, device: &Arc<Device>) -> Result<Lease, Self> {
-        let found = self.pool.ledger.lock().lend_idle(&Group::of(device), self.size);
+        self.take_idle_if(|slab| slab.select(device))
+    }
+
+    fn take_idle_if(self, accept: impl FnMut(&mut Slab) -> bool) -> Result<Lease, Self> {
+        let found = self.pool.ledger.lock().lend_idle_if(self.size, accept);
         match found {
             Some(slab) => Ok(Lease {
                 slab: Some(slab),
@@ -148,6 +169,23 @@ impl Room {
 
     /// The slab. Blocks for as long as the kernel pins memory if no idle one fits.
     pub fn take(self, device: &Arc<Device>) -> Result<Lease, DeviceError> {
+        let shared = self.pool.shared.load(Ordering::Relaxed);
+        match self
+            .take_idle(device)
+            .or_else(|room| room.take_idle_if(|_| shared))
+        {
+            Ok(mut lease) => {
+                if !lease.select(device) {
+                    let purpose = lease.pool.purpose;
+                    lease.add_device(device, purpose)?;
+                }
+                Ok(lease)
+            }
+            Err(room) => room.allocate(device),
+        }
+    }
+
+    fn allocate(self, device: &Arc<Device>) -> Result<Lease, DeviceError> {
         let Lent { found, evicted } = self.pool.ledger.lock().lend(&Group::of(device), self.size);
         // First: together with the new one they would be beyond the bound.
         drop(evicted);
@@ -197,6 +235,41 @@ impl std::ops::DerefMut for Lease {
 }
 
 impl Lease {
+    /// Reads `len` bytes at `offset` of `file` into the slab, split over up to `threads` blocking tasks. If this is
+    /// cancelled or fails, the slab returns to the pool when the last task ends. `permits` are held until then too.
+    pub async fn fill(
+        self,
+        file: Arc<File>,
+        offset: u64,
+        len: usize,
+        threads: usize,
+        permits: impl Send + 'static,
+    ) -> io::Result<Self> {
+        assert!(len <= self.len(), "{len} bytes into a slab of {}", self.len());
+        let step = len.div_ceil(threads.max(1)).max(1).next_multiple_of(4096);
+        let (lease, permits) = (Arc::new(self), Arc::new(Mutex::new(permits)));
+        let mut tasks = Vec::new();
+        for start in (0..len).step_by(step) {
+            let (lease, file, permits) = (lease.clone(), file.clone(), permits.clone());
+            tasks.push(tokio::task::spawn_blocking(move || {
+                let _permits = permits;
+                // SAFETY: the ranges are disjoint and within the slab, which each task keeps mapped and nothing else
+                // can borrow until all of them have ended.
+                let part = unsafe {
+                    std::slice::from_raw_parts_mut(
+                        (lease.address() as *mut u8).add(start),
+                        step.min(len - start),
+                    )
+                };
+                file.read_exact_at(part, offset + start as u64)
+            }));
+        }
+        for task in tasks {
+            task.await??;
+        }
+        Ok(Arc::into_inner(lease).expect("all tasks have ended"))
+    }
+
     /// Never lends it again, and lets go of its memory never: something may still be under way in it.
     pub(crate) fn leak(mut self) {
         if let Some(slab) = self.slab.take() {
@@ -212,7 +285,7 @@ impl Drop for Lease {
         let (group, size) = (Group::of(slab.device()), slab.len());
         let mut ledger = self.pool.ledger.lock();
         // Asked within the lock: whoever takes a device away marks it first and clears the ledger then.
-        let keep = !slab.device().gone().is_cancelled();
+        let keep = !slab.is_stale();
         let surplus = ledger.give_back(group, size, slab, keep);
         drop(ledger);
         // Leases end in async tasks, and the driver of a device that is going may take long over a registration.

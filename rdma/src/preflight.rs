@@ -180,11 +180,8 @@ pub fn judge(facts: &Facts<'_>, config: &Config) -> Report {
             "`ibv_devices` lists what there is",
         );
     }
-    let needed = config.memory_bytes as u64 + MAX_SLAB_BYTES as u64;
-    let may_pin = match facts.memlock {
-        Memlock::Unlimited => true,
-        Memlock::Bytes(limit) => limit >= needed,
-    };
+    let needed = config.memory_bytes + MAX_SLAB_BYTES;
+    let may_pin = facts.memlock.allows(needed);
     if let Memlock::Bytes(limit) = facts.memlock
         && !may_pin
     {
@@ -326,6 +323,7 @@ mod tests {
             memory_bytes: 64 << 20,
             depth: 8,
             spin: Duration::ZERO,
+            options: Default::default(),
         }
     }
 

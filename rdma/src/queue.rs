@@ -1,9 +1,9 @@
 //! Completion queues and queue pairs.
 
 use crate::{
-    choice::{Endpoint, Gid, GidKind, Layer, Mtu},
+    choice::{Endpoint, Gid, Layer, Mtu},
     connection::Phase,
-    device::{Device, DeviceError, check, status_text},
+    device::{Device, DeviceError, check, set_nonblocking, status_text},
     slab::Slab,
     sys::{
         self, AhAttr, GlobalRoute, IbvCompChannel, IbvCq, IbvQp, QpAttr, QpCap, QpInitAttr, SendWr, Sge, Wc,
@@ -250,13 +250,8 @@ fn incomplete() -> io::Error {
 
 fn watched(fd: BorrowedFd<'_>) -> io::Result<AsyncFd<OwnedFd>> {
     let own = fd.try_clone_to_owned()?;
-    // SAFETY: the descriptor is open; only its flags change, which it shares with the one that it was cloned from.
-    unsafe {
-        let flags = libc::fcntl(own.as_raw_fd(), libc::F_GETFL);
-        if flags < 0 || libc::fcntl(own.as_raw_fd(), libc::F_SETFL, flags | libc::O_NONBLOCK) < 0 {
-            return Err(io::Error::last_os_error());
-        }
-    }
+    // The original descriptor shares the flag.
+    set_nonblocking(own.as_raw_fd())?;
     // SAFETY: the descriptor is owned by what is registered, and nothing closes or replaces it before.
     unsafe { AsyncFd::register_with_interest(own, Interest::READABLE | Interest::ERROR) }
         .map_err(io::Error::from)
@@ -283,6 +278,8 @@ pub struct QueuePair {
     phase: Phase,
     device: Arc<Device>,
     way: Way,
+    /// Whether the port at either end requires a global route header.
+    pub(crate) grh_required: bool,
 }
 
 // SAFETY: the library locks what its calls share; this value owns the pair.
@@ -321,6 +318,10 @@ impl QueuePair {
         queue: NonNull<IbvCq>,
         requests: u32,
     ) -> Result<Self, DeviceError> {
+        let link = device.link(way.port);
+        let pkey_index = link.pkey_index.ok_or_else(|| {
+            device.call_failed("looking up the partition key", io::ErrorKind::NotFound.into())
+        })?;
         let mut init = QpInitAttr {
             qp_context: null_mut(),
             send_cq: queue.as_ptr(),
@@ -345,9 +346,11 @@ impl QueuePair {
             phase: Phase::Reset,
             device: device.clone(),
             way,
+            grh_required: link.grh_required,
         };
         let mut attr = QpAttr {
             qp_state: sys::QPS_INIT,
+            pkey_index,
             port_num: way.port,
             // Peers may read, what they were given the key of; nobody may ever write.
             qp_access_flags: sys::ACCESS_REMOTE_READ as u32,
@@ -413,7 +416,12 @@ impl QueuePair {
             rq_psn: peer.first_packet,
             max_dest_rd_atomic: limits.reads_served,
             min_rnr_timer: MIN_RNR_TIMER,
-            ah_attr: address(&self.way, peer),
+            ah_attr: address(
+                &self.way,
+                peer,
+                self.grh_required,
+                self.device.options.service_level,
+            ),
             ..QpAttr::default()
         };
         let mask = sys::QP_STATE
@@ -536,27 +544,24 @@ impl Drop for QueuePair {
 }
 
 /// How packets get to the peer: by its LID within an InfiniBand subnet, by its GID otherwise.
-fn address(way: &Way, peer: &Endpoint) -> AhAttr {
+fn address(way: &Way, peer: &Endpoint, grh_required: bool, service_level: u8) -> AhAttr {
+    let infiniband = peer.gid.kind.layer() == Layer::Infiniband;
     let mut address = AhAttr {
         port_num: way.port,
+        sl: service_level,
+        dlid: if infiniband { peer.lid } else { 0 },
         ..AhAttr::default()
     };
-    match peer.gid.kind.layer() {
-        Layer::Infiniband => {
-            debug_assert_eq!(way.gid.kind, GidKind::Infiniband);
-            address.dlid = peer.lid;
-        }
-        Layer::Ethernet => {
-            address.is_global = 1;
-            address.grh = GlobalRoute {
-                dgid: sys::Gid { raw: peer.gid.raw },
-                flow_label: 0,
-                // The table's indices fit: ports have at most 256 entries, and those that are looked at are counted.
-                sgid_index: u8::try_from(way.gid.index).unwrap_or(u8::MAX),
-                hop_limit: HOP_LIMIT,
-                traffic_class: way.traffic_class,
-            };
-        }
+    if grh_required || !infiniband {
+        address.is_global = 1;
+        address.grh = GlobalRoute {
+            dgid: sys::Gid { raw: peer.gid.raw },
+            flow_label: 0,
+            // The table's indices fit: ports have at most 256 entries, and those that are looked at are counted.
+            sgid_index: u8::try_from(way.gid.index).unwrap_or(u8::MAX),
+            hop_limit: HOP_LIMIT,
+            traffic_class: way.traffic_class,
+        };
     }
     address
 }
@@ -564,6 +569,7 @@ fn address(way: &Way, peer: &Endpoint) -> AhAttr {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::choice::GidKind;
 
     fn endpoint(kind: GidKind) -> Endpoint {
         Endpoint {
@@ -593,9 +599,14 @@ mod tests {
             mtu: Mtu::from_number(5).unwrap(),
             traffic_class: 104,
         };
-        let ib = address(&way(GidKind::Infiniband), &endpoint(GidKind::Infiniband));
+        let ib = address(
+            &way(GidKind::Infiniband),
+            &endpoint(GidKind::Infiniband),
+            false,
+            0,
+        );
         assert_eq!((ib.is_global, ib.dlid, ib.port_num), (0, 77, 2));
-        let roce = address(&way(GidKind::RoceV2), &endpoint(GidKind::RoceV2));
+        let roce = address(&way(GidKind::RoceV2), &endpoint(GidKind::RoceV2), false, 0);
         assert_eq!((roce.is_global, roce.dlid, roce.port_num), (1, 0, 2));
         assert_eq!(roce.grh.dgid.raw, [7; 16], "the peer's address");
         assert_eq!(

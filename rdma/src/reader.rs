@@ -7,6 +7,7 @@ use crate::{
     keeper::{Graveyard, Remains},
     pool::{Lease, MAX_SLAB_BYTES},
     queue::{Completion, CompletionQueue, QueuePair, ReadError, Way},
+    rail::{PortInfo, RailEnd},
 };
 use std::{
     io,
@@ -120,6 +121,7 @@ pub struct Offer {
     /// Has the ends' care already: an offer that nobody takes goes to the graveyard, too.
     reader: Reader,
     way: Way,
+    port: PortInfo,
     first_packet: u32,
     depth: u32,
 }
@@ -129,6 +131,7 @@ impl Offer {
     pub(crate) fn new(
         device: &Arc<Device>,
         way: Way,
+        port: PortInfo,
         (depth, max_read): (u32, u32),
         spin: Duration,
         graveyard: Graveyard,
@@ -157,6 +160,7 @@ impl Offer {
                 graveyard,
             },
             way,
+            port,
             first_packet: crate::random_24_bits(),
             depth,
         })
@@ -167,6 +171,14 @@ impl Offer {
         self.reader.asking().pair.endpoint(self.first_packet)
     }
 
+    /// [`Offer::endpoint`] with the properties of its port.
+    pub fn rail_end(&self) -> RailEnd {
+        RailEnd {
+            endpoint: self.endpoint(),
+            port: self.port,
+        }
+    }
+
     /// Blocks that this end reads at once.
     pub fn depth(&self) -> u32 {
         self.depth
@@ -175,6 +187,13 @@ impl Offer {
     /// For messages.
     pub fn describe(&self) -> String {
         crate::describe(&self.reader.device, &self.way)
+    }
+
+    /// Like [`Offer::connect`], and honours the requirements of the peer's port.
+    pub fn connect_rail(mut self, peer: &RailEnd) -> Result<Reader, DeviceError> {
+        let asking = self.reader.asking.as_mut().expect("taken in drop only");
+        asking.pair.grh_required |= peer.port.grh_required;
+        self.connect(&peer.endpoint)
     }
 
     /// Connects to the peer that answered. Blocks.

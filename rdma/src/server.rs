@@ -7,6 +7,7 @@ use crate::{
     keeper::{Graveyard, Remains},
     pool::Lease,
     queue::{QueuePair, Way},
+    rail::RailEnd,
     reader::Remote,
 };
 use parking_lot::Mutex;
@@ -54,12 +55,13 @@ impl Server {
     pub(crate) fn new(
         device: &Arc<Device>,
         way: Way,
-        peer: &Endpoint,
+        peer: &RailEnd,
         graveyard: Graveyard,
     ) -> Result<(Self, Endpoint), DeviceError> {
         let mut pair = QueuePair::answering(device, way)?;
         let first_packet = crate::random_24_bits();
-        pair.connect(peer, first_packet, false)?;
+        pair.grh_required |= peer.port.grh_required;
+        pair.connect(&peer.endpoint, first_packet, false)?;
         let endpoint = pair.endpoint(first_packet);
         let server = Self {
             pair: Some(pair),

@@ -1,8 +1,8 @@
-//! Registered memory: pages of its own, one key, one purpose.
+//! Registered memory: pages of its own, one key per device, one purpose.
 
 use crate::{
     device::{Device, DeviceError},
-    sys::{ACCESS_LOCAL_WRITE, ACCESS_REMOTE_READ, IbvMr},
+    sys::{ACCESS_LOCAL_WRITE, ACCESS_RELAXED_ORDERING, ACCESS_REMOTE_READ, IbvMr},
 };
 use std::{fmt, io, ptr::NonNull, sync::Arc};
 
@@ -56,15 +56,21 @@ impl Drop for Pages {
     }
 }
 
+/// The registration of a slab with one device.
+struct Region {
+    handle: NonNull<IbvMr>,
+    lkey: u32,
+    rkey: u32,
+    device: Arc<Device>,
+}
+
 /// Registered pages. The registration ends before the pages go, and the device stays open until then. Nothing may be under
 /// way into or out of a slab when it is dropped: who posts a read into one gives it away until the read has ended.
 pub struct Slab {
-    region: NonNull<IbvMr>,
-    lkey: u32,
-    rkey: u32,
+    /// The first is that of the device in use.
+    regions: Vec<Region>,
     /// `None` only where the kernel would not let go of it.
     pages: Option<Pages>,
-    device: Arc<Device>,
 }
 
 // SAFETY: the pages belong to this value alone, and the library's calls may be made by any thread.
@@ -84,26 +90,67 @@ impl Slab {
     /// `len` bytes (a multiple of the page size), registered with `device`. Blocks while the kernel pins the pages.
     pub(crate) fn register(device: &Arc<Device>, len: usize, purpose: Purpose) -> Result<Self, DeviceError> {
         let pages = Pages::map(len).map_err(|e| device.call_failed("mapping memory", e))?;
+        let mut slab = Self {
+            regions: Vec::new(),
+            pages: Some(pages),
+        };
+        slab.add_device(device, purpose)?;
+        Ok(slab)
+    }
+
+    /// Registers the same pages with another device, and selects it. Blocks.
+    pub(crate) fn add_device(&mut self, device: &Arc<Device>, purpose: Purpose) -> Result<(), DeviceError> {
         let access = match purpose {
             Purpose::Serve => ACCESS_REMOTE_READ,
             Purpose::Receive => ACCESS_LOCAL_WRITE,
         };
+        let (domain, start, len) = (
+            device.domain.as_ptr(),
+            self.pages().start.as_ptr().cast(),
+            self.len(),
+        );
+        // Relaxed ordering is safe here: data is used only after its completion, never by polling memory.
+        let relaxed = device
+            .verbs
+            .reg_mr_iova2
+            .filter(|_| !device.options.strict_ordering);
+        let flags = (access | ACCESS_RELAXED_ORDERING) as u32;
         // SAFETY: the domain is open, and the pages stay mapped until the registration has ended (`drop`).
-        let region = unsafe {
-            (device.verbs.reg_mr)(device.domain.as_ptr(), pages.start.as_ptr().cast(), len, access)
+        let handle = unsafe {
+            relaxed
+                .and_then(|register| NonNull::new(register(domain, start, len, self.address(), flags)))
+                // A driver may reject the flag instead of ignoring it.
+                .or_else(|| NonNull::new((device.verbs.reg_mr)(domain, start, len, access)))
         };
-        let Some(region) = NonNull::new(region) else {
+        let Some(handle) = handle else {
             return Err(device.not_registered(len, io::Error::last_os_error()));
         };
         // SAFETY: the library made it.
-        let (lkey, rkey) = unsafe { (region.as_ref().lkey, region.as_ref().rkey) };
-        Ok(Self {
-            region,
-            lkey,
-            rkey,
-            pages: Some(pages),
-            device: device.clone(),
-        })
+        let (lkey, rkey) = unsafe { (handle.as_ref().lkey, handle.as_ref().rkey) };
+        self.regions.insert(
+            0,
+            Region {
+                handle,
+                lkey,
+                rkey,
+                device: device.clone(),
+            },
+        );
+        Ok(())
+    }
+
+    /// Switches to the keys of `device`; false if the slab is not registered with it.
+    pub(crate) fn select(&mut self, device: &Arc<Device>) -> bool {
+        let at = self.regions.iter().position(|r| Arc::ptr_eq(&r.device, device));
+        if let Some(at) = at {
+            self.regions.swap(0, at);
+        }
+        at.is_some()
+    }
+
+    /// Whether it keeps a removed device open.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.regions.iter().any(|r| r.device.gone().is_cancelled())
     }
 
     fn pages(&self) -> &Pages {
@@ -123,16 +170,16 @@ impl Slab {
 
     /// The key that a peer needs.
     pub fn remote_key(&self) -> u32 {
-        self.rkey
+        self.regions[0].rkey
     }
 
     pub(crate) fn local_key(&self) -> u32 {
-        self.lkey
+        self.regions[0].lkey
     }
 
-    /// The device that it is registered with.
+    /// The device that its keys are valid for.
     pub fn device(&self) -> &Arc<Device> {
-        &self.device
+        &self.regions[0].device
     }
 
     /// Its first `len` bytes.
@@ -156,12 +203,14 @@ impl Slab {
 
 impl Drop for Slab {
     fn drop(&mut self) {
-        // SAFETY: registered once, ended once.
-        let rc = unsafe { (self.device.verbs.dereg_mr)(self.region.as_ptr()) };
-        if let Err(error) = self.device.destroyed(rc) {
-            // The card may still reach the pages: losing them is better than giving them to somebody else.
-            tracing::warn!(device = %self.device.name().name, %error, "a registration did not end; keeping its memory");
-            std::mem::forget(self.pages.take());
+        for Region { handle, device, .. } in &self.regions {
+            // SAFETY: registered once, ended once.
+            let rc = unsafe { (device.verbs.dereg_mr)(handle.as_ptr()) };
+            if let Err(error) = device.destroyed(rc) {
+                // The card may still reach the pages: losing them is better than giving them to somebody else.
+                tracing::warn!(device = %device.name().name, %error, "a registration did not end; keeping its memory");
+                std::mem::forget(self.pages.take());
+            }
         }
     }
 }

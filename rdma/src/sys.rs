@@ -42,7 +42,7 @@ pub(crate) struct IbvContext {
     _device: *mut IbvDevice,
     pub(crate) ops: ContextOps,
     _cmd_fd: c_int,
-    _async_fd: c_int,
+    pub(crate) async_fd: c_int,
     pub(crate) num_comp_vectors: c_int,
 }
 
@@ -131,7 +131,7 @@ pub(crate) struct PortAttr {
     pub(crate) max_msg_sz: u32,
     _bad_pkey_cntr: u32,
     _qkey_viol_cntr: u32,
-    _pkey_tbl_len: u16,
+    pub(crate) pkey_tbl_len: u16,
     pub(crate) lid: u16,
     _sm_lid: u16,
     _lmc: u8,
@@ -139,11 +139,11 @@ pub(crate) struct PortAttr {
     _sm_sl: u8,
     _subnet_timeout: u8,
     _init_type_reply: u8,
-    _active_width: u8,
-    _active_speed: u8,
+    pub(crate) active_width: u8,
+    pub(crate) active_speed: u8,
     _phys_state: u8,
     pub(crate) link_layer: u8,
-    _flags: u8,
+    pub(crate) flags: u8,
     _port_cap_flags2: u16,
 }
 
@@ -295,11 +295,30 @@ pub(crate) struct Wc {
     _dlid_path_bits: u8,
 }
 
+/// `struct ibv_async_event`.
+#[repr(C)]
+#[derive(Default)]
+pub(crate) struct AsyncEvent {
+    _element: usize,
+    pub(crate) event_type: c_int,
+}
+
+type RegMrIova2 = unsafe extern "C" fn(*mut IbvPd, *mut c_void, size_t, u64, c_uint) -> *mut IbvMr;
+
+pub(crate) const EVENT_CQ_ERR: c_int = 0;
+pub(crate) const EVENT_QP_ACCESS_ERR: c_int = 3;
+pub(crate) const EVENT_DEVICE_FATAL: c_int = 8;
+pub(crate) const EVENT_PORT_ACTIVE: c_int = 9;
+pub(crate) const EVENT_SM_CHANGE: c_int = 13;
+pub(crate) const EVENT_CLIENT_REREGISTER: c_int = 17;
+pub(crate) const EVENT_GID_CHANGE: c_int = 18;
+pub(crate) const QPF_GRH_REQUIRED: u8 = 1;
 pub(crate) const WR_RDMA_READ: c_int = 4;
 pub(crate) const SEND_SIGNALED: c_uint = 2;
 pub(crate) const QPT_RC: c_int = 2;
 pub(crate) const ACCESS_LOCAL_WRITE: c_int = 1;
 pub(crate) const ACCESS_REMOTE_READ: c_int = 4;
+pub(crate) const ACCESS_RELAXED_ORDERING: c_int = 1 << 20;
 pub(crate) const QPS_INIT: c_int = 1;
 pub(crate) const QPS_RTR: c_int = 2;
 pub(crate) const QPS_RTS: c_int = 3;
@@ -347,6 +366,8 @@ macro_rules! verbs {
     ($($(#[$doc:meta])* $name:ident: fn($($arg:ty),*) $(-> $ret:ty)?;)*) => {
         /// The library's calls.
         pub(crate) struct Verbs {
+            /// Registration with optional access flags. Old libraries lack it.
+            pub(crate) reg_mr_iova2: Option<RegMrIova2>,
             $($(#[$doc])* pub(crate) $name: unsafe extern "C" fn($($arg),*) $(-> $ret)?,)*
         }
 
@@ -354,6 +375,10 @@ macro_rules! verbs {
             fn load() -> Result<Self, LoadError> {
                 let library = open_library()?;
                 Ok(Self {
+                    reg_mr_iova2: symbol(library, "ibv_reg_mr_iova2").ok().map(|found| {
+                        // SAFETY: as below.
+                        unsafe { transmute_copy::<NonNull<c_void>, RegMrIova2>(&found) }
+                    }),
                     $($name: {
                         let found = symbol(library, concat!("ibv_", stringify!($name)))?;
                         // SAFETY: a function pointer has the size of a pointer, and the symbol of this name and
@@ -376,6 +401,9 @@ verbs! {
     query_device: fn(*mut IbvContext, *mut DeviceAttr) -> c_int;
     query_port: fn(*mut IbvContext, u8, *mut PortAttr) -> c_int;
     query_gid: fn(*mut IbvContext, u8, c_int, *mut Gid) -> c_int;
+    query_pkey: fn(*mut IbvContext, u8, c_int, *mut u16) -> c_int;
+    get_async_event: fn(*mut IbvContext, *mut AsyncEvent) -> c_int;
+    ack_async_event: fn(*mut AsyncEvent);
     alloc_pd: fn(*mut IbvContext) -> *mut IbvPd;
     dealloc_pd: fn(*mut IbvPd) -> c_int;
     reg_mr: fn(*mut IbvPd, *mut c_void, size_t, c_int) -> *mut IbvMr;
@@ -419,6 +447,7 @@ fn open_library() -> Result<NonNull<c_void>, LoadError> {
 fn version_of(name: &str) -> &'static CStr {
     match name {
         "ibv_create_comp_channel" | "ibv_destroy_comp_channel" => c"IBVERBS_1.0",
+        "ibv_reg_mr_iova2" => c"IBVERBS_1.8",
         _ => c"IBVERBS_1.1",
     }
 }
@@ -476,6 +505,15 @@ mod tests {
         assert_eq!(offset_of!(PortAttr, max_msg_sz), 20);
         assert_eq!(offset_of!(PortAttr, lid), 34);
         assert_eq!(offset_of!(PortAttr, link_layer), 46);
+        assert_eq!(offset_of!(PortAttr, pkey_tbl_len), 32);
+        assert_eq!(offset_of!(PortAttr, active_width), 43);
+        assert_eq!(offset_of!(PortAttr, active_speed), 44);
+        assert_eq!(offset_of!(PortAttr, flags), 47);
+        assert_eq!(offset_of!(IbvContext, async_fd), 268);
+        assert_eq!(offset_of!(AhAttr, sl), 26);
+        assert_eq!(offset_of!(AhAttr, is_global), 29);
+        assert_eq!(offset_of!(AsyncEvent, event_type), 8);
+        assert_eq!(size_of::<AsyncEvent>(), 16);
         assert_eq!(size_of::<QpInitAttr>(), 64);
         assert_eq!(offset_of!(QpInitAttr, cap), 32);
         assert_eq!(offset_of!(QpInitAttr, qp_type), 52);

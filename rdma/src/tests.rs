@@ -14,6 +14,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+mod cards;
+
 const LEN: u32 = 300_000;
 const PATIENCE: Duration = Duration::from_secs(30);
 

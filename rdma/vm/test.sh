@@ -10,6 +10,7 @@
 #   RDMA_TEST_KERNELS    of --all: "stock 6.12"; see run.sh for what can stand there
 #   RDMA_TEST_BIN_DIR    test the programs that are in this folder, build none. Some tests of --all need a client there
 #                        with failpoints, called mooncake_client_failpoints; without it they count as ignored
+#   RDMA_TEST_OLD_CLIENT for the test old_client, which runs only by name: a client from before multi-rail support
 #   RDMA_SHORT_LIMIT_S   the short set fails if it takes longer: 180 with RDMA_VM_ACCEL=kvm. Under emulation, which is as
 #                        fast as what else the host does lets it be, that is only judged if this is set
 set -euo pipefail
@@ -17,10 +18,10 @@ here=$(cd "$(dirname "$0")" && pwd)
 cd "$here/../.."
 . scripts/env.sh
 
-SHORT=(job_over_rdma pool_bound device_removed_and_back no_device no_library memlock)
+SHORT=(job_over_rdma two_devices pool_bound device_removed_and_back no_device no_library memlock)
 # In machines of their own kind or by the host, so not by name.
 LONG=("${SHORT[@]}" job_over_tcp jobs_leave_nothing tcp_only_peer device_back_in_mid_transfer killed_peer frozen_peer
-    corrupt_bytes wrong_key thousand_connections two_devices)
+    corrupt_bytes wrong_key thousand_connections named_device)
 # With a client that is built to fail.
 FAILING=(client_meets_wrong_key client_meets_damage)
 # With the larger model. What a fault does is the same with the smaller one.
@@ -105,6 +106,7 @@ for program in mooncake_master mooncake_client mooncakectl rdma_probe; do
     # run.sh says what is missing.
     programs+=(--bin "$path=$program")
 done
+[ -z "${RDMA_TEST_OLD_CLIENT:-}" ] || programs+=(--bin "$RDMA_TEST_OLD_CLIENT=mooncake_client_old")
 [ -z "$failpoints" ] || programs+=(--bin "$failpoints=mooncake_client_failpoints")
 
 # machine KERNEL OPTION ...: sets $machine to the start of the command that runs another one in a virtual machine which

@@ -1,7 +1,7 @@
 //! How blocks go between nodes, and by which devices.
 
 use clap::ValueEnum;
-use mooncake_rdma::{Config, Mtu, connection::MAX_DEPTH, pool::MAX_SLAB_BYTES};
+use mooncake_rdma::{Config, Mtu, Options, connection::MAX_DEPTH, memlock::Memlock, pool::MAX_SLAB_BYTES};
 use std::time::Duration;
 
 /// Longest that a task may look for completions instead of sleeping: it holds a thread of the runtime.
@@ -47,8 +47,9 @@ pub struct RdmaArgs {
     #[arg(long, value_name = "BYTES", value_parser = mtu)]
     pub rdma_mtu: Option<u32>,
 
-    /// Maximum registered memory, split equally between send and receive buffers
-    #[arg(long, value_name = "SIZE", default_value = "128MiB", value_parser = memory)]
+    /// Maximum registered memory, split equally between send and receive buffers [default: 512MiB, or 128MiB if
+    /// locked memory is limited]
+    #[arg(long, value_name = "SIZE", default_value = default_memory(Memlock::read()), hide_default_value = true, value_parser = memory)]
     pub rdma_memory: usize,
 
     /// Maximum concurrent block reads per peer
@@ -62,6 +63,18 @@ pub struct RdmaArgs {
     /// Traffic class of RDMA packets: the DSCP value times four
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub rdma_traffic_class: u8,
+
+    /// Service level of RDMA packets, 0 to 15
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u8).range(..=15))]
+    pub rdma_service_level: u8,
+
+    /// InfiniBand partition key (not a table index), e.g. 0x8001 [default: each port's first partition]
+    #[arg(long, value_name = "KEY", value_parser = pkey)]
+    pub rdma_pkey: Option<u16>,
+
+    /// Do not request PCIe relaxed ordering for registered memory
+    #[arg(long)]
+    pub rdma_strict_ordering: bool,
 }
 
 impl RdmaArgs {
@@ -76,8 +89,32 @@ impl RdmaArgs {
             memory_bytes: self.rdma_memory,
             depth: self.rdma_depth,
             spin: Duration::from_micros(self.rdma_spin_us),
+            options: Options {
+                service_level: self.rdma_service_level,
+                pkey: self.rdma_pkey,
+                strict_ordering: self.rdma_strict_ordering,
+            },
         })
     }
+}
+
+/// One peer may use an eighth of the memory, so the default depth needs 512 MiB with the largest blocks. A finite limit may
+/// have been sized for 128 MiB, and exceeding it would turn RDMA off.
+fn default_memory(limit: Memlock) -> &'static str {
+    match limit {
+        Memlock::Unlimited => "512MiB",
+        Memlock::Bytes(_) => "128MiB",
+    }
+}
+
+fn pkey(text: &str) -> Result<u16, String> {
+    let key = match text.to_ascii_lowercase().strip_prefix("0x") {
+        Some(hex) => u16::from_str_radix(hex, 16),
+        None => text.parse(),
+    };
+    key.ok()
+        .filter(|key| key & 0x7fff != 0)
+        .ok_or_else(|| "expected a partition key from 0x0001 to 0xffff, other than 0x8000".to_owned())
 }
 
 fn mtu(text: &str) -> Result<u32, String> {
@@ -99,6 +136,49 @@ fn memory(text: &str) -> Result<usize, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(flags: &str) -> Result<Config, clap::Error> {
+        use clap::{Args, FromArgMatches};
+        let command = RdmaArgs::augment_args(clap::Command::new("test").no_binary_name(true));
+        let matches = command.try_get_matches_from(flags.split_whitespace())?;
+        Ok(RdmaArgs::from_arg_matches(&matches)?.config().unwrap())
+    }
+
+    #[test]
+    fn fabric_options_are_validated() {
+        assert_eq!(parse("").unwrap().options, Options::default());
+        let set = parse("--rdma-pkey 0x800A --rdma-service-level 15 --rdma-strict-ordering").unwrap();
+        assert_eq!(
+            set.options,
+            Options {
+                service_level: 15,
+                pkey: Some(0x800a),
+                strict_ordering: true
+            }
+        );
+        assert_eq!(pkey("32769"), Ok(0x8001));
+        for wrong in [
+            "pkey=0",
+            "pkey=0x8000",
+            "pkey=0x10000",
+            "pkey=ffff",
+            "service-level=16",
+        ] {
+            assert!(parse(&format!("--rdma-{wrong}")).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn default_memory_covers_the_default_depth() {
+        let bytes = |limit| memory(default_memory(limit)).unwrap();
+        let device = [mooncake_rdma::fake::FakeDevice::new()];
+        let node = mooncake_rdma::fake::start(&device, |c| c.memory_bytes = bytes(Memlock::Unlimited));
+        assert_eq!(
+            node.granted_bytes_per_peer(),
+            parse("").unwrap().depth as usize * MAX_SLAB_BYTES
+        );
+        assert_eq!(bytes(Memlock::Bytes(132 << 20)), 128 << 20);
+    }
 
     #[test]
     fn memory_has_units_and_bounds() {

@@ -4,7 +4,7 @@
 // library wants things destroyed, and nobody else has them.
 #![allow(unsafe_op_in_unsafe_fn, clippy::undocumented_unsafe_blocks)]
 
-use super::{DEVICES, State};
+use super::{Card, DEVICES, State};
 use crate::sys::{
     self, DeviceAttr, IbvCompChannel, IbvContext, IbvCq, IbvDevice, IbvMr, IbvPd, IbvQp, PortAttr, QpAttr,
     QpInitAttr, SendWr, Verbs, Wc,
@@ -26,8 +26,39 @@ const WC_REM_ACCESS_ERR: c_int = 10;
 const WC_RETRY_EXC_ERR: c_int = 12;
 
 static NEXT_NUMBER: AtomicUsize = AtomicUsize::new(1);
-/// What may be read, by key: start and length. Held while something is read, so that it stays.
-static REGIONS: Mutex<BTreeMap<u32, (u64, u64)>> = Mutex::new(BTreeMap::new());
+/// Registered memory by key. Held while something is read, so that it stays.
+static REGIONS: Mutex<BTreeMap<u32, Registered>> = Mutex::new(BTreeMap::new());
+/// Connected queue pairs by number.
+static ROUTES: Mutex<BTreeMap<u32, Route>> = Mutex::new(BTreeMap::new());
+
+struct Registered {
+    device: u64,
+    access: c_int,
+    range: std::ops::Range<u64>,
+}
+
+struct Route {
+    device: u64,
+    card: Card,
+    peer: u32,
+    address: sys::AhAttr,
+}
+
+impl Route {
+    fn reaches(&self, to: &Self) -> bool {
+        self.card.network == to.card.network
+            && self.address.dlid == to.card.lid.unwrap_or(0)
+            && (self.address.is_global == 1 || !to.card.grh_required)
+    }
+}
+
+/// The device at the other end of a queue pair, if packets get there and back.
+fn peer_device(pair: u32) -> Option<u64> {
+    let routes = ROUTES.lock();
+    let out = routes.get(&pair)?;
+    let back = routes.get(&out.peer)?;
+    (back.peer == pair && out.reaches(back) && back.reaches(out)).then_some(back.device)
+}
 
 // ---- the library's objects: what the caller knows of each comes first ---------------------------------------
 
@@ -139,6 +170,10 @@ pub(super) static VERBS: Verbs = Verbs {
     query_device,
     query_port,
     query_gid,
+    query_pkey,
+    get_async_event,
+    ack_async_event,
+    reg_mr_iova2: Some(reg_mr_iova2),
     alloc_pd,
     dealloc_pd,
     reg_mr,
@@ -187,6 +222,7 @@ unsafe extern "C" fn open_device(device: *mut IbvDevice) -> *mut IbvContext {
         return failed(libc::ENODEV);
     };
     let mut known: IbvContext = zeroed();
+    known.async_fd = libc::eventfd(0, libc::EFD_CLOEXEC);
     known.num_comp_vectors = 1;
     known.ops.poll_cq = Some(poll_cq);
     known.ops.req_notify_cq = Some(req_notify_cq);
@@ -198,6 +234,7 @@ unsafe extern "C" fn open_device(device: *mut IbvDevice) -> *mut IbvContext {
 
 unsafe extern "C" fn close_device(context: *mut IbvContext) -> c_int {
     let context = Box::from_raw(context.cast::<Context>());
+    libc::close(context.known.async_fd);
     context.state.objects.fetch_sub(1, SeqCst);
     0
 }
@@ -219,6 +256,13 @@ unsafe extern "C" fn query_port(context: *mut IbvContext, _port: u8, attr: *mut 
         (*attr).link_layer,
     ) = (4, 5, 5, 2);
     ((*attr).gid_tbl_len, (*attr).max_msg_sz) = (1, 1 << 30);
+    let card = state(context.cast()).card.lock();
+    if let Some(lid) = card.lid {
+        ((*attr).link_layer, (*attr).lid) = (1, lid);
+    }
+    (*attr).flags = card.grh_required.into();
+    (*attr).pkey_tbl_len = card.pkeys.len() as u16;
+    ((*attr).active_width, (*attr).active_speed) = (2, if card.slow { 32 } else { 128 });
     (*context.cast::<Context>()).answer()
 }
 
@@ -231,6 +275,35 @@ unsafe extern "C" fn query_gid(
     let context = context.cast::<Context>();
     (*gid).raw = state(context).ports[usize::from(port) - 1];
     (*context).answer()
+}
+
+unsafe extern "C" fn query_pkey(context: *mut IbvContext, _port: u8, index: c_int, pkey: *mut u16) -> c_int {
+    *pkey = state(context.cast()).card.lock().pkeys[index as usize].to_be();
+    0
+}
+
+unsafe extern "C" fn get_async_event(context: *mut IbvContext, event: *mut sys::AsyncEvent) -> c_int {
+    let Some(kind) = state(context.cast()).events.lock().pop() else {
+        return -1;
+    };
+    (*event).event_type = kind;
+    0
+}
+
+unsafe extern "C" fn ack_async_event(_event: *mut sys::AsyncEvent) {}
+
+unsafe extern "C" fn reg_mr_iova2(
+    domain: *mut IbvPd,
+    start: *mut c_void,
+    len: size_t,
+    iova: u64,
+    access: c_uint,
+) -> *mut IbvMr {
+    let state = state((*domain.cast::<Domain>()).context);
+    if iova != start as u64 || state.card.lock().rejects_relaxed_ordering {
+        return failed(libc::EINVAL);
+    }
+    reg_mr(domain, start, len, access as c_int)
 }
 
 unsafe extern "C" fn alloc_pd(context: *mut IbvContext) -> *mut IbvPd {
@@ -267,9 +340,17 @@ unsafe extern "C" fn reg_mr(
         return failed(errno);
     }
     let key = NEXT_NUMBER.fetch_add(1, SeqCst) as u32;
-    if access & sys::ACCESS_REMOTE_READ != 0 {
-        REGIONS.lock().insert(key, (start as u64, len as u64));
-    }
+    REGIONS.lock().insert(
+        key,
+        Registered {
+            device: state.number,
+            access,
+            range: start as u64..start as u64 + len as u64,
+        },
+    );
+    let mut usage = state.usage.lock();
+    usage.registrations += 1;
+    usage.relaxed_registrations += usize::from(access & sys::ACCESS_RELAXED_ORDERING != 0);
     let mut known: IbvMr = zeroed();
     (known.lkey, known.rkey) = (key, key);
     made(context, Region { known, context }).cast()
@@ -369,6 +450,23 @@ unsafe extern "C" fn modify_qp(pair: *mut IbvQp, attr: *mut QpAttr, _mask: c_int
     let pair = pair.cast::<Pair>();
     let answer = (*(*pair).known.context.cast::<Context>()).answer();
     if answer == 0 {
+        let state = state((*pair).known.context.cast());
+        if (*attr).qp_state == sys::QPS_INIT {
+            state.usage.lock().pkey_index = (*attr).pkey_index;
+        }
+        if (*attr).qp_state == sys::QPS_RTR {
+            let route = Route {
+                device: state.number,
+                card: state.card.lock().clone(),
+                peer: (*attr).dest_qp_num,
+                address: (*attr).ah_attr,
+            };
+            if route.card.grh_required && route.address.is_global == 0 {
+                return libc::EINVAL;
+            }
+            state.usage.lock().service_level = route.address.sl;
+            ROUTES.lock().insert((*pair).known.qp_num, route);
+        }
         (*pair).state.store((*attr).qp_state, SeqCst);
         if (*attr).qp_state == sys::QPS_ERR {
             flush(&*pair);
@@ -387,6 +485,7 @@ unsafe extern "C" fn destroy_qp(pair: *mut IbvQp) -> c_int {
     if state((*pair).context.cast()).keeps_pairs.load(SeqCst) {
         return libc::EBUSY;
     }
+    ROUTES.lock().remove(&(*pair).qp_num);
     destroyed((*pair).context.cast(), pair.cast::<Pair>())
 }
 
@@ -428,10 +527,18 @@ unsafe extern "C" fn post_send(pair: *mut IbvQp, request: *mut SendWr, _bad: *mu
     }
     let (into, len) = ((*request.sg_list).addr, u64::from((*request.sg_list).length));
     let regions = REGIONS.lock();
-    let is_allowed = regions.get(&request.rkey).is_some_and(|(start, whole)| {
-        request.remote_addr >= *start && request.remote_addr + len <= start + whole
-    });
-    let is_deaf = context.state.is_deaf.load(SeqCst);
+    let covers = |key, device, access, start| {
+        regions.get(&key).is_some_and(|r| {
+            Some(r.device) == device
+                && r.access & access != 0
+                && r.range.start <= start
+                && start + len <= r.range.end
+        })
+    };
+    let (own, peer) = (Some(context.state.number), peer_device(pair.known.qp_num));
+    let is_allowed = covers(request.rkey, peer, sys::ACCESS_REMOTE_READ, request.remote_addr)
+        && covers((*request.sg_list).lkey, own, sys::ACCESS_LOCAL_WRITE, into);
+    let is_deaf = context.state.is_deaf.load(SeqCst) || peer.is_none();
     if is_deaf || !is_allowed {
         pair.state.store(sys::QPS_ERR, SeqCst);
         let status = if is_deaf {
@@ -444,6 +551,7 @@ unsafe extern "C" fn post_send(pair: *mut IbvQp, request: *mut SendWr, _bad: *mu
     }
     std::ptr::copy(request.remote_addr as *const u8, into as *mut u8, len as usize);
     drop(regions);
+    context.state.usage.lock().bytes_read += len;
     *(into as *mut u8) ^= u8::from(context.state.damages.load(SeqCst));
     if request.send_flags & sys::SEND_SIGNALED != 0 {
         (*pair.queue).complete(request.wr_id, sys::WC_SUCCESS);

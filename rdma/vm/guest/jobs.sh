@@ -31,29 +31,67 @@ job_over_rdma() {
     came_by job '"rdma"'
 }
 
-# A node with two devices uses them in turn; one that is told which uses that one. Its completions are spun for.
-two_devices() {
-    local job
-    start_master
-    make_model small 8
+# Adds rxe1 on another subnet, with a smaller MTU, until the test ends.
+add_second_device() {
     ip link add second type dummy
     trap 'ip link delete second' EXIT
     ip address add 10.78.0.1/24 dev second
     ip link set second mtu 1500 up
     rdma link add rxe1 type rxe netdev second
     poll grep -q ACTIVE /sys/class/infiniband/rxe1/ports/1/state
+}
+
+packets() { cat "/sys/class/infiniband/$1/ports/1/hw_counters/sent_pkts"; }
+
+# One connection stripes its blocks over both devices.
+two_devices() {
+    local first second
+    start_master
+    make_model small 8
+    add_second_device
     start 1
     start 2
-    start 3 --rdma-device rxe1 --rdma-spin-us 50
-    for job in 2a 2b 3a; do
-        REVISION=r$number-$job post small "job$job" 1 1 "${job:0:1}"
-        completed "job$job" small
-        came_by "job$job" '"rdma"'
-    done
-    says 2 'fetching by RDMA.*rxe0 port 1.*MTU 4096'
-    says 2 'fetching by RDMA.*rxe1 port 1.*MTU 1024'
-    says 3 'fetching by RDMA.*rxe1 port 1'
+    first=$(packets rxe0)
+    post small job 1 1 2
+    completed job small
+    came_by job '"rdma"'
+    says 2 'fetching by RDMA.*rails=2.*rxe0 port 1.*MTU 4096.*rxe1 port 1.*MTU 1024'
+    first=$(($(packets rxe0) - first)) second=$(packets rxe1)
+    echo "measured: $first packets of up to 4 KiB on rxe0, $second of up to 1 KiB on rxe1"
+    at_least $((first * 4096)) $((4 * BLOCK)) "bytes on rxe0"
+    at_least $((second * 1024)) $((4 * BLOCK)) "bytes on rxe1"
     poll nodes_say 'RDMA works, but rxe1 port 1 uses an MTU of 1024.*jumbo frames'
+}
+
+# both_ways: nodes 1 and 2 each fetch a model from the other, on a single rail.
+both_ways() {
+    local seed
+    make_model small 8
+    for seed in 1 2; do
+        REVISION=r$number-$seed post small "job$seed" $seed 1 2
+        completed "job$seed" small
+        came_by "job$seed" '"rdma"'
+    done
+    says 1 'fetching by RDMA.*rails=1'
+    says 1 'serving by RDMA.*rails=1'
+}
+
+named_device() {
+    start_master
+    add_second_device
+    start 1
+    start 2 --rdma-device rxe1 --rdma-spin-us 50 --rdma-service-level 3 --rdma-strict-ordering
+    both_ways
+    says 1 'fetching by RDMA.*rxe1 port 1'
+}
+
+# Needs RDMA_TEST_OLD_CLIENT.
+old_client() {
+    start_master
+    add_second_device
+    start 1
+    program=mooncake_client_old start 2
+    both_ways
 }
 
 # Each takes its part from the others, not everything from the seed.

@@ -1,7 +1,7 @@
 //! The halves of a connection by which this node fetches.
 //!
-//! What the peer grants waits for memory, is read, and is given back at once; several blocks are under way at a time, in
-//! the order in which they were granted.
+//! What the peer grants waits for memory, is read, and is given back at once; several blocks are under way at a time, each
+//! on the rail that its grant names. Rails complete independently of each other.
 
 use super::{
     super::{
@@ -14,9 +14,9 @@ use super::{
     Fabric,
     frames::{Frames, Writer},
 };
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select_all};
 use mooncake_proto::pb::peer as pb;
-use mooncake_rdma::{Lease, Reader, Remote};
+use mooncake_rdma::{Lease, Reader, ReaderError, Remote};
 use prost::{Message, bytes::Bytes};
 use std::{
     collections::VecDeque,
@@ -69,6 +69,21 @@ struct Granted {
     id: u64,
     len: u32,
     at: Remote,
+    /// Index into [`Fetching::rails`].
+    rail: usize,
+}
+
+/// A rail that passed its trial read.
+pub(super) struct Rail {
+    /// As the peer's grants name it.
+    pub(super) number: u32,
+    pub(super) reader: Reader,
+}
+
+/// The next read to complete, and the index of its rail. Cancel safe.
+async fn next_read(rails: &mut [Rail]) -> (Result<Lease, ReaderError>, usize) {
+    let (read, rail, _) = select_all(rails.iter_mut().map(|rail| Box::pin(rail.reader.next()))).await;
+    (read, rail)
 }
 
 type Memory = io::Result<(Turn, Lease)>;
@@ -79,7 +94,7 @@ pub(super) struct Fetching {
     node_id: String,
     frames: Frames,
     writer: Arc<Writer>,
-    reader: Reader,
+    rails: Vec<Rail>,
     buffers: Arc<BufferPool>,
     /// Granted and not begun; the peer grants no more than the depth.
     granted: VecDeque<Granted>,
@@ -100,7 +115,7 @@ impl Fetching {
         fabric: Arc<Fabric>,
         node_id: String,
         (frames, writer): (Frames, Arc<Writer>),
-        (reader, depth): (Reader, u32),
+        (rails, depth): (Vec<Rail>, u32),
         buffers: Arc<BufferPool>,
     ) -> Self {
         Self {
@@ -108,7 +123,7 @@ impl Fetching {
             node_id,
             frames,
             writer,
-            reader,
+            rails,
             buffers,
             granted: VecDeque::new(),
             depth: depth as usize,
@@ -125,13 +140,13 @@ impl Fetching {
         let mut look = tokio::time::interval(LOOK_INTERVAL);
         loop {
             if self.memory.is_none()
-                && self.reader.has_room()
                 && let Some(next) = self.granted.front()
+                && self.rails[next.rail].reader.has_room()
             {
-                self.memory = Some(self.memory_for(next.len));
+                self.memory = Some(self.memory_for(*next));
             }
             let Self {
-                reader,
+                rails,
                 frames,
                 memory,
                 ..
@@ -139,9 +154,9 @@ impl Fetching {
             tokio::select! {
                 biased;
                 // Also while nothing is under way: it ends when the device is taken away.
-                read = reader.next() => {
+                (read, rail) = next_read(rails) => {
                     let slab = read.map_err(|e| self.broken(e.into()))?;
-                    return self.arrived(slab).await;
+                    return self.arrived(rail, slab).await;
                 }
                 got = async { memory.as_mut().expect("guarded").await }, if memory.is_some() => {
                     self.memory = None;
@@ -181,7 +196,10 @@ impl Fetching {
                 self.depth
             )));
         }
+        let rail = self.rails.iter().position(|rail| rail.number == grant.rail);
+        let rail = rail.ok_or_else(|| invalid(format!("granted a block on unknown rail {}", grant.rail)))?;
         self.granted.push_back(Granted {
+            rail,
             id,
             len: grant.length,
             at: Remote {
@@ -193,11 +211,11 @@ impl Fetching {
     }
 
     /// A turn and a slab. Until there is room the peer's grants wait, and with them the peer.
-    fn memory_for(&self, len: u32) -> BoxFuture<'static, Memory> {
+    fn memory_for(&self, Granted { len, rail, .. }: Granted) -> BoxFuture<'static, Memory> {
         let (buffers, fabric, device) = (
             self.buffers.clone(),
             self.fabric.clone(),
-            self.reader.device().clone(),
+            self.rails[rail].reader.device().clone(),
         );
         Box::pin(async move {
             let turn = buffers.turn().await;
@@ -216,16 +234,18 @@ impl Fetching {
 
     fn begin(&mut self, (turn, slab): (Turn, Lease)) -> io::Result<()> {
         let next = self.granted.pop_front().expect("memory is for the first one");
-        let begun = self.reader.begin(slab, next.len, next.at, block_time(next.len));
+        let begun = self.rails[next.rail]
+            .reader
+            .begin(slab, next.len, next.at, block_time(next.len));
         begun.map_err(|e| self.broken(e.into()))?;
         self.reading.push_back((next, turn, Instant::now()));
         Ok(())
     }
 
-    async fn arrived(&mut self, slab: Lease) -> io::Result<Frame> {
-        let (block, turn, _) = self
-            .reading
-            .pop_front()
+    async fn arrived(&mut self, rail: usize, slab: Lease) -> io::Result<Frame> {
+        let oldest = self.reading.iter().position(|(block, ..)| block.rail == rail);
+        let (block, turn, _) = oldest
+            .and_then(|at| self.reading.remove(at))
             .expect("one for each read that is under way");
         self.arrived = Instant::now();
         // Before anybody looks at the bytes: the peer waits for its memory.

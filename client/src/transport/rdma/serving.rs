@@ -6,21 +6,24 @@ use super::{
         BlockGate, BlockSource, Frame, FrameReceiver, FrameSender, NO_PROGRESS_TIMEOUT, Room, Sent,
         block_time, frame::Kind, tcp::stalled,
     },
-    Fabric,
+    Fabric, TRIAL_ID,
     frames::{Frames, Writer},
 };
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select_all};
 use mooncake_proto::pb::peer as pb;
 use mooncake_rdma::{
     Lease, Rdma, Room as SlabRoom, Server,
+    connection::NotGranted,
     pool::{MIN_SLAB_BYTES, slab_bytes},
 };
 use parking_lot::Mutex;
 use prost::{Message, bytes::Bytes};
 use std::{
     io,
-    os::unix::fs::FileExt,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
     time::{Duration, Instant},
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -30,6 +33,8 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a peer that has nothing granted waits while no memory is lent to anybody, before its blocks go over TCP: as long
 /// as whoever holds the memory has at least to read it ([`block_time`]).
 const MAX_DROUGHT: Duration = NO_PROGRESS_TIMEOUT;
+/// The least that is worth another thread when a slab is filled.
+const FILL_PART_BYTES: u32 = 512 << 10;
 
 /// What one peer may have granted at a time: so many blocks, and so many bytes.
 #[derive(Clone, Debug)]
@@ -78,13 +83,39 @@ struct Credit {
 pub struct GrantRoom {
     credit: Credit,
     slab: Lease,
+    rail: usize,
+}
+
+/// The serving end of one rail.
+pub(super) struct Rail {
+    pub(super) server: Server,
+    mbps: u32,
+    /// The peer's trial read failed.
+    failed: AtomicBool,
+}
+
+impl Rail {
+    pub(super) fn new(server: Server, mbps: u32) -> Self {
+        Self {
+            server,
+            mbps,
+            failed: AtomicBool::new(false),
+        }
+    }
+
+    /// Proportional to the time in which it would deliver one more block.
+    fn cost(&self) -> u64 {
+        ((self.server.granted() as u64 + 1) << 32) / u64::from(self.mbps.max(1))
+    }
 }
 
 /// What both halves share.
 pub(super) struct Serving {
     fabric: Arc<Fabric>,
     node_id: String,
-    server: Arc<Server>,
+    rails: Vec<Rail>,
+    /// Rotates among rails of equal cost.
+    turn: AtomicUsize,
     credits: Credits,
     since: Instant,
     /// How many slabs had been lent when it was looked last, and when that became so. Short sections.
@@ -94,11 +125,12 @@ pub(super) struct Serving {
 }
 
 impl Serving {
-    pub(super) fn new(fabric: Arc<Fabric>, node_id: String, server: Arc<Server>, credits: Credits) -> Self {
+    pub(super) fn new(fabric: Arc<Fabric>, node_id: String, rails: Vec<Rail>, credits: Credits) -> Self {
         Self {
             fabric,
             node_id,
-            server,
+            rails,
+            turn: AtomicUsize::new(0),
             credits,
             since: Instant::now(),
             lent: Mutex::new((0, tokio::time::Instant::now())),
@@ -113,6 +145,46 @@ impl Serving {
             writer,
         };
         (granting, Released { serving, frames })
+    }
+
+    fn servers(&self) -> impl Iterator<Item = &Server> {
+        self.rails.iter().map(|rail| &rail.server)
+    }
+
+    fn choose_rail(&self) -> io::Result<usize> {
+        let (turn, count) = (self.turn.fetch_add(1, Ordering::Relaxed), self.rails.len());
+        (0..count)
+            .map(|i| (turn + i) % count)
+            .filter(|at| !self.rails[*at].failed.load(Ordering::Relaxed))
+            .min_by_key(|at| self.rails[*at].cost())
+            .ok_or_else(|| invalid("reported every rail as failed".into()))
+    }
+
+    fn disable_rails(&self, set_up: Bytes) -> io::Result<()> {
+        let set_up =
+            pb::RdmaSetUp::decode(set_up).map_err(|e| invalid(format!("sent an invalid set-up: {e}")))?;
+        for number in set_up.failed_rails {
+            let rail = self
+                .rails
+                .get(number as usize)
+                .ok_or_else(|| invalid(format!("reported unknown rail {number} as failed")))?;
+            rail.failed.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Releases a grant. The trial is granted on every rail, a block on one.
+    fn done(&self, id: u64) -> io::Result<()> {
+        match self.servers().filter(|server| server.done(id).is_ok()).count() {
+            0 => Err(io::Error::new(io::ErrorKind::InvalidData, NotGranted(id))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until the device of any rail is removed, and returns its name.
+    async fn removed_device(&self) -> &str {
+        let (_, rail, _) = select_all(self.servers().map(|s| Box::pin(s.device().gone().cancelled()))).await;
+        &self.rails[rail].server.device().name().name
     }
 
     /// RDMA is what failed, at this end.
@@ -133,11 +205,12 @@ impl Serving {
         }
         let credit = self.credits.take(len).await;
         let room = self.place(len).await?;
+        let rail = self.choose_rail()?;
         // On its own: a driver may take longer than anybody waits here, and what it comes to must not be lost.
-        let slab = tokio::spawn(self.register(room))
+        let slab = tokio::spawn(self.register(room, rail))
             .await
             .map_err(io::Error::other)??;
-        Ok(GrantRoom { credit, slab })
+        Ok(GrantRoom { credit, slab, rail })
     }
 
     /// The pool is everybody's, and who waits is served in turn. So if none of it changes hands for long, it is lost, or held by
@@ -146,7 +219,7 @@ impl Serving {
         let pool = self.fabric.rdma.serving();
         let stuck = async {
             // While something is granted to it, the peer itself may be what is slow.
-            while self.server.granted() > 0 || self.last_lent().elapsed() < MAX_DROUGHT {
+            while self.servers().any(|s| s.granted() > 0) || self.last_lent().elapsed() < MAX_DROUGHT {
                 tokio::time::sleep(LOOK_INTERVAL).await;
             }
         };
@@ -173,8 +246,8 @@ impl Serving {
         lent.1
     }
 
-    async fn register(self: Arc<Self>, room: SlabRoom) -> io::Result<Lease> {
-        let taken = self.fabric.take(room, self.server.device()).await;
+    async fn register(self: Arc<Self>, room: SlabRoom, rail: usize) -> io::Result<Lease> {
+        let taken = self.fabric.take(room, self.rails[rail].server.device()).await;
         taken.map_err(|why| self.broken(&why))
     }
 }
@@ -185,58 +258,47 @@ pub(super) struct Granting {
     writer: Arc<Writer>,
 }
 
-enum Filled {
-    Slab(Lease, u32),
-    Unreadable(io::Error),
-    NoRoom,
-}
-
 impl Granting {
     async fn block(&mut self, id: u64, source: Box<dyn BlockSource>, room: Room) -> io::Result<Sent> {
-        let server = &self.serving.server;
-        let Some(GrantRoom { credit, slab }) = room.0 else {
+        let serving = &self.serving;
+        let Some(GrantRoom { credit, slab, rail }) = room.0 else {
             return Ok(Sent::NoRoom);
         };
-        if server.grants(id) {
+        if serving.servers().any(|server| server.grants(id)) {
             return Err(invalid(format!(
                 "asked again under {id}, which it was granted already"
             )));
         }
-        let filled = tokio::task::spawn_blocking(move || fill(slab, &*source));
-        let (slab, len) = match filled.await.map_err(io::Error::other)? {
-            Filled::Slab(slab, len) => (slab, len),
-            Filled::Unreadable(error) => return Ok(Sent::Unreadable(error)),
-            Filled::NoRoom => return Ok(Sent::NoRoom),
+        // The source holds the upload slot, which covers the fill too.
+        let (opened, source) = tokio::task::spawn_blocking(move || (source.open(), source)).await?;
+        let (file, offset, len) = match opened {
+            Ok((.., len)) if len as usize > slab.len() => return Ok(Sent::NoRoom),
+            Ok(opened) => opened,
+            Err(error) => return Ok(Sent::Unreadable(error)),
         };
-        let at = server.grant(id, slab, block_time(len), Box::new(credit));
+        let helpers: Vec<_> = (1..len / FILL_PART_BYTES)
+            .map_while(|_| serving.fabric.fill_threads.clone().try_acquire_owned().ok())
+            .collect();
+        let filled = slab.fill(file, offset, len as usize, 1 + helpers.len(), (helpers, source));
+        let mut slab = match filled.await {
+            Ok(slab) => slab,
+            Err(error) => return Ok(Sent::Unreadable(error)),
+        };
+        damage(slab.bytes_mut(len as usize));
+        let at = serving.rails[rail]
+            .server
+            .grant(id, slab, block_time(len), Box::new(credit));
         let grant = pb::RdmaGrant {
             address: at.address,
             key: told(at.key),
             length: len,
-            rail: 0,
+            rail: rail as u32,
         };
         self.writer
             .write(Kind::Granted, id, &grant.encode_to_vec())
             .await?;
         Ok(Sent::Done)
     }
-}
-
-/// From the page cache into a slab. Blocking; the upload slot is held until it is done.
-fn fill(mut slab: Lease, source: &dyn BlockSource) -> Filled {
-    let (file, offset, len) = match source.open() {
-        Ok(opened) => opened,
-        Err(e) => return Filled::Unreadable(e),
-    };
-    if len as usize > slab.len() {
-        return Filled::NoRoom;
-    }
-    let bytes = slab.bytes_mut(len as usize);
-    if let Err(e) = file.read_exact_at(bytes, offset) {
-        return Filled::Unreadable(e);
-    }
-    damage(bytes);
-    Filled::Slab(slab, len)
 }
 
 /// The key that the peer is told; another one where a test wants to see what comes of it.
@@ -283,7 +345,7 @@ pub(super) struct Released {
 impl Released {
     async fn frame(&mut self) -> io::Result<Frame> {
         self.frames.listen();
-        let server = &self.serving.server;
+        let serving = &self.serving;
         let mut look = tokio::time::interval(LOOK_INTERVAL);
         loop {
             tokio::select! {
@@ -292,19 +354,19 @@ impl Released {
                     let (header, body) = frame?;
                     match header.kind {
                         Kind::Control => return Ok(Frame::Control(body)),
-                        Kind::Done => server.done(header.id).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?,
+                        Kind::Done => serving.done(header.id)?,
+                        Kind::SetUp if serving.rails[0].server.grants(TRIAL_ID) => serving.disable_rails(body)?,
                         other => return Err(invalid(format!("sent a {other:?} frame to the end that serves"))),
                     }
                 }
-                () = server.device().gone().cancelled() => {
-                    let device = &server.device().name().name;
+                device = serving.removed_device() => {
                     return Err(self.serving.broken(&format!("{device} was taken away")));
                 }
                 _ = look.tick() => {
                     if self.frames.silent_for() >= NO_PROGRESS_TIMEOUT {
                         return Err(stalled());
                     }
-                    if server.deadline().is_some_and(|deadline| deadline <= Instant::now()) {
+                    if serving.servers().filter_map(Server::deadline).any(|deadline| deadline <= Instant::now()) {
                         return Err(self.serving.broken("the peer did not read what it was granted"));
                     }
                 }

@@ -1,6 +1,6 @@
 use super::{
     super::{
-        BlockGate, BlockSource, ConnectError, Frame, NoBlocks, PeerAddress, Room, Sent, TCP, Transport,
+        BlockGate, BlockSource, ConnectError, Frame, NoBlocks, PeerAddress, RDMA, Room, Sent, TCP, Transport,
         tcp::Tcp,
     },
     *,
@@ -11,6 +11,7 @@ use std::{fs::File, io::Write};
 use tokio::net::{TcpListener, TcpStream};
 
 mod devices;
+mod rails;
 
 fn hello(node: &str, features: u64) -> Arc<HelloConfig> {
     Arc::new(HelloConfig {
@@ -125,7 +126,7 @@ async fn stranger() -> (
 }
 
 fn offer() -> pb::RdmaEndpoint {
-    to_wire(&Endpoint {
+    let endpoint = Endpoint {
         queue_pair: 17,
         first_packet: 5,
         gid: Gid {
@@ -136,6 +137,14 @@ fn offer() -> pb::RdmaEndpoint {
         lid: 0,
         mtu: Mtu::from_bytes(1024).unwrap(),
         reads: 16,
+    };
+    to_wire(&RailEnd {
+        endpoint,
+        port: PortInfo {
+            mbps: 25_000,
+            position: 3,
+            grh_required: true,
+        },
     })
 }
 
@@ -195,7 +204,7 @@ fn endpoints_go_over_the_wire_and_nonsense_does_not_come_back() {
     assert!(set(&|e| e.lid = 1 << 16).is_err());
     assert!(set(&|e| e.mtu = 0).is_err());
     assert!(set(&|e| e.gid = vec![0; 16].into()).is_err(), "no address");
-    assert_eq!(set(&|e| e.reads = 1000).unwrap().reads, 255);
+    assert_eq!(set(&|e| e.reads = 1000).unwrap().endpoint.reads, 255);
     assert_eq!(shown("a\nb\u{7}c"), "a b c");
     assert_eq!(shown(&"x".repeat(1000)).len(), MAX_SHOWN_CHARS);
 }

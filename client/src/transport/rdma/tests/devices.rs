@@ -84,9 +84,16 @@ async fn whoever_does_not_try_is_given_nothing_to_read() {
     let nodes = Pair::new();
     let offer = nodes.dialling.1.rdma().offer(0).unwrap();
     for tries in [true, false] {
-        let endpoint = to_wire(&offer.endpoint());
-        let (server, _, trial) = nodes.accepting.1.answer("a:1", &endpoint, tries).await.unwrap();
-        assert_eq!((trial.is_some(), server.granted()), (tries, usize::from(tries)));
+        let offered = pb::RdmaSetUp {
+            endpoint: Some(to_wire(&offer.rail_end())),
+            tries,
+            ..Default::default()
+        };
+        let (rails, said) = nodes.accepting.1.answer("a:1", &offered).await;
+        assert_eq!(
+            (said.trial.is_some(), rails[0].server.granted()),
+            (tries, usize::from(tries))
+        );
     }
 }
 
@@ -193,13 +200,9 @@ async fn a_server_that_gives_nothing_to_try_is_used_untried() {
             .unwrap();
         let (read, write) = stream.into_split();
         let (mut frames, writer) = (Frames::new(read), Writer::new(write));
-        let offered = set_up(&mut frames).await.unwrap().endpoint.unwrap();
-        let (_server, own, _) = nodes.accepting.1.answer("a:1", &offered, false).await.unwrap();
-        let said = pb::RdmaSetUp {
-            endpoint: Some(to_wire(&own)),
-            depth: 4,
-            ..Default::default()
-        };
+        let mut offered = set_up(&mut frames).await.unwrap();
+        offered.tries = false;
+        let (_rails, said) = nodes.accepting.1.answer("a:1", &offered).await;
         writer.write(Kind::SetUp, 0, &said.encode_to_vec()).await.unwrap();
         frames.next().await.unwrap().0.kind
     };

@@ -1,0 +1,144 @@
+//! Connection set-up on the serving side: pair the offered ports with local ones and grant a trial read on each rail.
+
+use super::{
+    Fabric, Halves, TRIAL_BYTES, TRIAL_ID,
+    frames::{Frames, Writer},
+    from_wire, plain,
+    serving::{Credits, Rail, Serving},
+    set_up, shown, to_wire, trial_room, working,
+};
+use crate::transport::{Connection, RDMA, block_time, buffer::BufferPool, frame::Kind};
+use futures_util::future::join_all;
+use mooncake_proto::{hello::PeerInfo, pb::peer as pb};
+use mooncake_rdma::{Pairing, Room, SetUpError};
+use prost::Message;
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// A rail, its endpoint and its trial.
+type Answered = (Rail, pb::RdmaEndpoint, Option<pb::RdmaGrant>);
+
+enum Refusal {
+    /// Unrelated to the choice of ports.
+    Unavailable(String),
+    /// None of the offered ports could be connected.
+    Failed(String),
+}
+
+impl Fabric {
+    /// Goes on with a connection that a peer dialled, to serve it.
+    pub(in crate::transport) async fn accepted(
+        self: &Arc<Self>,
+        (read, write): Halves,
+        peer: PeerInfo,
+        buffers: Arc<BufferPool>,
+    ) -> io::Result<Connection> {
+        let (mut frames, writer) = (Frames::new(read), Writer::new(write));
+        let offered = set_up(&mut frames).await?;
+        if offered.endpoint.is_none() {
+            let why = format!("the peer says: {}", shown(&offered.why_not));
+            return Ok(plain(frames, writer, peer, buffers, Instant::now(), &why));
+        }
+        let (rails, said) = self.answer(&peer.node_id, &offered).await;
+        writer.write(Kind::SetUp, 0, &said.encode_to_vec()).await?;
+        if rails.is_empty() {
+            return Ok(plain(
+                frames,
+                writer,
+                peer,
+                buffers,
+                Instant::now(),
+                &said.why_not,
+            ));
+        }
+        let ways: Vec<_> = rails.iter().map(|rail| rail.server.describe()).collect();
+        tracing::info!(node = %peer.node_id, rails = rails.len(), by = %ways.join("; "), "serving by RDMA");
+        let credits = Credits::new(&self.rdma, said.depth);
+        let serving = Serving::new(self.clone(), peer.node_id.clone(), rails, credits);
+        let (sender, receiver) = serving.halves(frames, Arc::new(writer));
+        Ok(Connection {
+            transport: RDMA,
+            better_from: None,
+            sender: Box::new(sender),
+            receiver: Box::new(receiver),
+            peer,
+        })
+    }
+
+    /// The rails for an offer and the response to it, which gives the reason if there are none.
+    pub(super) async fn answer(&self, node_id: &str, offered: &pb::RdmaSetUp) -> (Vec<Rail>, pb::RdmaSetUp) {
+        let mut said = pb::RdmaSetUp {
+            depth: offered.depth.min(self.rdma.config().depth).max(1),
+            ..Default::default()
+        };
+        let mut rails = Vec::new();
+        match self.answer_rails(node_id, offered).await {
+            Ok(answered) => {
+                for (rail, endpoint, trial) in answered {
+                    if rails.is_empty() {
+                        (said.endpoint, said.trial) = (Some(endpoint), trial);
+                    } else {
+                        said.more_endpoints.push(endpoint);
+                        said.more_trials.extend(trial);
+                    }
+                    rails.push(rail);
+                }
+            }
+            Err(Refusal::Unavailable(why)) => said.why_not = shown(&why),
+            Err(Refusal::Failed(why)) => {
+                self.failed(node_id, &why, Duration::ZERO, false);
+                (said.why_not, said.pairing_failed) = (shown(&why), true);
+            }
+        }
+        (rails, said)
+    }
+
+    async fn answer_rails(&self, node_id: &str, offered: &pb::RdmaSetUp) -> Result<Vec<Answered>, Refusal> {
+        if let Some((_, why)) = self.own_rests.lock().resting(node_id, Instant::now()) {
+            return Err(Refusal::Unavailable(format!("it failed before: {why}")));
+        }
+        let ends: Result<Vec<_>, _> = offered
+            .endpoint
+            .iter()
+            .chain(&offered.more_endpoints)
+            .map(from_wire)
+            .collect();
+        let ends = ends.map_err(|why| Refusal::Unavailable(format!("the offer has {why}")))?;
+        let pairings = self.rdma.pair(&ends).map_err(|error| match error {
+            SetUpError::Nothing(_) => Refusal::Unavailable(error.to_string()),
+            _ => Refusal::Failed(error.to_string()),
+        })?;
+        let rooms = join_all(pairings.iter().map(|_| trial_room(self.rdma.serving()))).await;
+        let rooms = working(node_id, rooms).map_err(Refusal::Unavailable)?;
+        let rails = pairings
+            .into_iter()
+            .zip(rooms)
+            .map(|(pairing, room)| self.answer_rail(pairing, offered.tries.then_some(room)));
+        working(node_id, join_all(rails).await).map_err(Refusal::Failed)
+    }
+
+    async fn answer_rail(&self, pairing: Pairing, trial_room: Option<Room>) -> Result<Answered, String> {
+        let (rdma, offer, mbps) = (self.rdma.clone(), pairing.offer as u32, pairing.mbps);
+        let answered = self.blocking(move || rdma.answer_rail(&pairing)).await;
+        let (server, own) = answered.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
+        let mut trial = None;
+        if let Some(room) = trial_room {
+            let slab = self.take(room, server.device()).await?;
+            let at = server.grant(TRIAL_ID, slab, block_time(TRIAL_BYTES), Box::new(()));
+            trial = Some(pb::RdmaGrant {
+                address: at.address,
+                key: at.key,
+                length: TRIAL_BYTES,
+                ..Default::default()
+            });
+        }
+        let endpoint = pb::RdmaEndpoint {
+            offer,
+            ..to_wire(&own)
+        };
+        Ok((Rail::new(server, mbps), endpoint, trial))
+    }
+}

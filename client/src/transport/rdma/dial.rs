@@ -1,0 +1,221 @@
+//! Connection set-up on the fetching side: offer ports, connect the rails that the peer chose, and test each with a read.
+
+use super::{
+    Fabric, Halves, TRIAL_ID,
+    fetching::{Asking, Fetching, Rail},
+    frames::{Frames, Writer},
+    from_wire, plain, rests, set_up, shown, to_wire, trial_room, working,
+};
+use crate::transport::{Connection, RDMA, buffer::BufferPool, frame::Kind};
+use futures_util::future::join_all;
+use mooncake_proto::{hello::PeerInfo, pb::peer as pb};
+use mooncake_rdma::{Offer, Reader, Remote, Room, SetUpError};
+use prost::Message;
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use tokio_util::sync::CancellationToken;
+
+/// Longest wait for a trial read: cards give up after about four seconds.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(8);
+/// Longest wait for it once another rail works. Allows for one retransmission.
+const TRIAL_GRACE: Duration = Duration::from_secs(1);
+
+/// An offered port, and memory for its trial read.
+type Offered = (Offer, Room);
+
+impl Fabric {
+    /// Goes on with a connection that this node dialled, to fetch by it.
+    pub(in crate::transport) async fn dialled(
+        self: &Arc<Self>,
+        (read, write): Halves,
+        peer: PeerInfo,
+        buffers: Arc<BufferPool>,
+    ) -> io::Result<Connection> {
+        let (mut frames, writer) = (Frames::new(read), Writer::new(write));
+        let node_id = &peer.node_id.clone();
+        let (offers, said) = match self.offer(node_id).await {
+            Ok(offered) => offered,
+            Err((until, why)) => {
+                let said = pb::RdmaSetUp {
+                    why_not: shown(&why),
+                    ..Default::default()
+                };
+                writer.write(Kind::SetUp, 0, &said.encode_to_vec()).await?;
+                return Ok(plain(frames, writer, peer, buffers, until, &why));
+            }
+        };
+        writer.write(Kind::SetUp, 0, &said.encode_to_vec()).await?;
+        // Whatever comes between: the next connection is to be a plain one.
+        let answer = set_up(&mut frames).await.inspect_err(|error| {
+            self.failed(node_id, &error.to_string(), Duration::ZERO, true);
+        })?;
+        if answer.endpoint.is_none() {
+            let why = format!("the peer says: {}", shown(&answer.why_not));
+            if answer.pairing_failed {
+                self.pairing_failed(node_id);
+            }
+            // Not a failure; but neither is it to be asked again and again.
+            let until = self
+                .rests
+                .lock()
+                .failed(node_id, &why, Duration::ZERO, Instant::now());
+            return Ok(plain(frames, writer, peer, buffers, until, &why));
+        }
+        let tried = self.connect_rails(offers, &answer).await;
+        let failed_rails: Vec<_> = (0..)
+            .zip(&tried)
+            .filter_map(|(n, rail)| rail.is_err().then_some(n))
+            .collect();
+        let rails = working(node_id, tried).map_err(|why| {
+            // The other end believes in it: this connection cannot become a plain one any more.
+            self.pairing_failed(node_id);
+            self.failed(node_id, &why, Duration::ZERO, true);
+            io::Error::other(format!("cannot set up RDMA: {why}"))
+        })?;
+        if !failed_rails.is_empty() {
+            let said = pb::RdmaSetUp {
+                failed_rails,
+                ..Default::default()
+            };
+            writer.write(Kind::SetUp, 0, &said.encode_to_vec()).await?;
+        }
+        if answer.trial.is_some() {
+            writer.write(Kind::Done, TRIAL_ID, &[]).await?;
+        }
+        let (rails, ways): (Vec<_>, Vec<_>) = rails.into_iter().unzip();
+        tracing::info!(node = %node_id, rails = rails.len(), by = %ways.join("; "), "fetching by RDMA");
+        let writer = Arc::new(writer);
+        Ok(Connection {
+            transport: RDMA,
+            better_from: None,
+            sender: Box::new(Asking::new(writer.clone())),
+            receiver: Box::new(Fetching::new(
+                self.clone(),
+                node_id.clone(),
+                (frames, writer),
+                (rails, said.depth),
+                buffers,
+            )),
+            peer,
+        })
+    }
+
+    fn pairing_failed(&self, node_id: &str) {
+        self.failed_pairings
+            .lock()
+            .failed(node_id, "", Duration::ZERO, Instant::now());
+    }
+
+    /// The ports to offer and the message that offers them; or until when there are none, and why.
+    async fn offer(&self, node_id: &str) -> Result<(Vec<Offered>, pb::RdmaSetUp), (Instant, String)> {
+        let now = Instant::now();
+        let failures = {
+            let rests = self.rests.lock();
+            if let Some((until, why)) = rests.resting(node_id, now) {
+                return Err((until, format!("it failed before: {why}")));
+            }
+            rests.failures(node_id, now)
+        };
+        let soon = |why| (now + rests::FIRST, why);
+        let failed = |why: String| (self.failed(node_id, &why, Duration::ZERO, true), why);
+        // Before a turn in the kernel is waited for: a driver that hangs keeps them all.
+        self.rdma.check().map_err(|e| soon(e.to_string()))?;
+        // Pairing guesses the cabling, and guesses the same each time. If it was wrong, every second attempt offers a single
+        // port without its speed, which the peer pairs at random.
+        let wrong = self.failed_pairings.lock().failures(node_id, now);
+        let explore = wrong % 2 == 1;
+        let rdma = self.rdma.clone();
+        let offers = self.blocking(move || match explore {
+            true => rdma.offer(wrong / 2).map(|offer| vec![offer]),
+            false => rdma.offer_rails(failures),
+        });
+        let offers = match offers.await.map_err(|e| failed(e.to_string()))? {
+            Ok(offers) => offers,
+            // Others have nothing to do with it, and it may be over soon.
+            Err(error @ SetUpError::Nothing(_)) => return Err(soon(error.to_string())),
+            Err(error) => return Err(failed(error.to_string())),
+        };
+        let rooms = join_all(offers.iter().map(|_| trial_room(self.rdma.receiving()))).await;
+        let rooms = working(node_id, rooms).map_err(soon)?;
+        let offers: Vec<_> = offers.into_iter().zip(rooms).collect();
+        let mut endpoints: Vec<_> = offers
+            .iter()
+            .map(|(offer, _)| to_wire(&offer.rail_end()))
+            .collect();
+        if explore {
+            endpoints[0].mbps = 0;
+        }
+        let said = pb::RdmaSetUp {
+            endpoint: Some(endpoints.remove(0)),
+            more_endpoints: endpoints,
+            depth: offers.iter().map(|(offer, _)| offer.depth()).min().unwrap_or(1),
+            tries: true,
+            ..Default::default()
+        };
+        Ok((offers, said))
+    }
+
+    /// Connects and tests the peer's rails concurrently. Returns each with its description, in the peer's order.
+    async fn connect_rails(
+        &self,
+        offers: Vec<Offered>,
+        answer: &pb::RdmaSetUp,
+    ) -> Vec<Result<(Rail, String), String>> {
+        let mut offers: Vec<_> = offers.into_iter().map(Some).collect();
+        let mut trials = answer.trial.iter().chain(&answer.more_trials);
+        let one_works = &CancellationToken::new();
+        let mut rails = Vec::new();
+        for (number, end) in (0..).zip(answer.endpoint.iter().chain(&answer.more_endpoints)) {
+            let offered = offers.get_mut(end.offer as usize).and_then(Option::take);
+            let trial = trials.next();
+            rails.push(async move {
+                let (offer, room) = offered.ok_or_else(|| {
+                    format!("the peer chose offer {}, which is unknown or taken", end.offer)
+                })?;
+                let end = from_wire(end).map_err(|why| format!("the peer offers {why}"))?;
+                let way = offer.describe();
+                let connected = self.blocking(move || offer.connect_rail(&end)).await;
+                let mut reader = connected.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
+                // An earlier version offers no trial.
+                if let Some(trial) = trial {
+                    let tried = self.try_out(&mut reader, room, trial, one_works).await;
+                    tried.map_err(|why| format!("a read to try it out, by {way}: {why}"))?;
+                }
+                one_works.cancel();
+                Ok((Rail { number, reader }, way))
+            });
+        }
+        drop(offers);
+        join_all(rails).await
+    }
+
+    async fn try_out(
+        &self,
+        reader: &mut Reader,
+        room: Room,
+        trial: &pb::RdmaGrant,
+        one_works: &CancellationToken,
+    ) -> Result<(), String> {
+        let slab = self.take(room, reader.device()).await?;
+        let from = Remote {
+            address: trial.address,
+            key: trial.key,
+        };
+        let begun = reader.begin(slab, trial.length, from, TRIAL_TIMEOUT);
+        begun.map_err(|e| e.to_string())?;
+        let late = async {
+            one_works.cancelled().await;
+            tokio::time::sleep(TRIAL_GRACE).await;
+        };
+        tokio::select! {
+            biased;
+            read = reader.next() => read.map(drop).map_err(|error| format!(
+                "{error}; does a firewall stop RoCE (UDP port 4791), or a switch frames as large as the interfaces' MTU?"
+            )),
+            () = late => Err("no response; check this port's network, or exclude it with --rdma-device".into()),
+        }
+    }
+}

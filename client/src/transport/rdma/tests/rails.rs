@@ -1,0 +1,177 @@
+//! Connections between nodes with several cards.
+
+use super::*;
+use mooncake_rdma::fake::{self, Card, FakeDevice};
+
+const LEN: u32 = 1 << 20;
+
+struct Host {
+    devices: Vec<FakeDevice>,
+    fabric: Arc<Fabric>,
+}
+
+impl Host {
+    fn new(cards: impl IntoIterator<Item = Card>) -> Self {
+        let devices: Vec<_> = cards.into_iter().map(FakeDevice::with_card).collect();
+        let rdma = fake::start(&devices, |c| (c.depth, c.memory_bytes) = (16, 128 << 20));
+        Self {
+            devices,
+            fabric: Fabric::new(rdma),
+        }
+    }
+
+    /// An InfiniBand card on each of these networks, which are not connected to each other.
+    fn on(networks: &[u32]) -> Self {
+        Self::new(networks.iter().map(|&network| Card {
+            lid: Some(1),
+            network,
+            ..Card::default()
+        }))
+    }
+
+    /// The fetching and the serving end. Skips the back-off after earlier failures.
+    async fn dial(&self, server: &Self) -> Option<(Connection, Connection)> {
+        *self.fabric.rests.lock() = Rests::default();
+        let (dialled, accepted) = connect(Some(self.fabric.clone()), Some(server.fabric.clone())).await;
+        let (mut dialled, mut accepted) = (dialled.ok()?, accepted.unwrap());
+        assert_eq!(dialled.transport, RDMA);
+        dialled.sender.send_control(Bytes::new()).await.unwrap();
+        accepted.receiver.receive(&NoBlocks).await.unwrap();
+        Some((dialled, accepted))
+    }
+
+    /// Fetches `count` blocks that are all granted first. Returns how many each card has read.
+    async fn fetch(&self, server: &Self, count: u8) -> Option<Vec<u64>> {
+        let (mut fetches, mut serves) = self.dial(server).await?;
+        grant(&mut serves, count).await;
+        for _ in 0..count {
+            receive(&mut fetches).await;
+        }
+        Some(
+            self.devices
+                .iter()
+                .map(|d| d.usage().bytes_read / u64::from(LEN))
+                .collect(),
+        )
+    }
+}
+
+struct AnyBlock;
+
+impl BlockGate for AnyBlock {
+    fn due(&self, _id: u64) -> Option<u32> {
+        Some(LEN)
+    }
+}
+
+async fn grant(serves: &mut Connection, count: u8) {
+    for id in 1..=count {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(&vec![id; LEN as usize]).unwrap();
+        let room = serves.sender.room(LEN).await.unwrap();
+        let block = Box::new(Part(Arc::new(file), LEN));
+        assert!(matches!(
+            serves.sender.send_block(id.into(), block, room).await,
+            Ok(Sent::Done)
+        ));
+    }
+}
+
+async fn receive(fetches: &mut Connection) -> u64 {
+    let Frame::Block { id, bytes } = fetches.receiver.receive(&AnyBlock).await.unwrap() else {
+        panic!("expected a block")
+    };
+    assert!(*bytes == vec![id as u8; LEN as usize], "block {id}");
+    id
+}
+
+#[tokio::test]
+async fn blocks_are_striped_over_up_to_sixteen_rails() {
+    let networks: Vec<_> = (0..17).collect();
+    let read = Host::on(&networks).fetch(&Host::on(&networks), 16).await.unwrap();
+    assert_eq!(read.split_at(16), (&[1; 16][..], &[0][..]));
+}
+
+#[tokio::test]
+async fn rails_are_paired_and_loaded_by_speed() {
+    let host = |slow: [bool; 2]| {
+        Host::new(slow.map(|slow| Card {
+            slow,
+            ..Card::default()
+        }))
+    };
+    assert_eq!(
+        host([true, false]).fetch(&host([false, true]), 15).await.unwrap(),
+        [3, 12]
+    );
+}
+
+#[tokio::test]
+async fn rails_that_fail_during_set_up_are_left_out() {
+    let (a, b) = (Host::on(&[0, 1, 2, 3]), Host::on(&[9, 1, 2, 3]));
+    b.devices[1].refuse_memory(libc::EINVAL);
+    a.devices[3].swallow_reads(true);
+    assert_eq!(a.fetch(&b, 4).await.unwrap(), [0, 0, 4, 0]);
+    assert_eq!(a.fabric.fallbacks() + b.fabric.fallbacks(), 0);
+}
+
+#[tokio::test]
+async fn a_stuck_rail_does_not_delay_others_and_its_removal_costs_one_connection() {
+    let (a, b) = (Host::on(&[0, 1]), Host::on(&[0, 1]));
+    let (mut fetches, mut serves) = a.dial(&b).await.unwrap();
+    a.devices[0].swallow_reads(true);
+    grant(&mut serves, 4).await;
+    assert_eq!([receive(&mut fetches).await, receive(&mut fetches).await], [2, 4]);
+    a.devices[0].plug(false);
+    let error = fetches.receiver.receive(&AnyBlock).await.unwrap_err();
+    assert!(error.to_string().contains("taken away"), "{error}");
+    drop((fetches, serves));
+    assert_eq!(a.fetch(&b, 4).await.unwrap(), [0, 6]);
+}
+
+#[tokio::test]
+async fn retries_find_a_rail_when_cables_are_crossed() {
+    let (a, b) = (Host::on(&[0, 1]), Host::on(&[1, 0]));
+    assert!(a.fetch(&b, 1).await.is_none());
+    for _ in 0..100 {
+        if a.fetch(&b, 1).await.is_some() {
+            return;
+        }
+    }
+    panic!("no rail was found");
+}
+
+#[tokio::test]
+async fn either_end_can_require_a_global_route_header() {
+    for required in [[true, true], [true, false], [false, true]] {
+        let [a, b] = required.map(|grh_required| {
+            Host::new([Card {
+                lid: Some(7),
+                grh_required,
+                ..Card::default()
+            }])
+        });
+        assert_eq!(a.fetch(&b, 1).await, Some(vec![1]), "{required:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_peer_without_rails_gets_one_and_too_many_are_refused() {
+    let host = Host::new([Card::default(), Card::default()]);
+    let old = pb::RdmaEndpoint {
+        mbps: 0,
+        position: 0,
+        grh_required: false,
+        ..offer()
+    };
+    let mut offered = pb::RdmaSetUp {
+        endpoint: Some(old),
+        tries: true,
+        ..Default::default()
+    };
+    let (rails, said) = host.fabric.answer("a:1", &offered).await;
+    assert!(rails.len() == 1 && said.trial.is_some() && said.more_endpoints.is_empty());
+    offered.more_endpoints = vec![offer(); 16];
+    let (rails, said) = host.fabric.answer("a:1", &offered).await;
+    assert!(rails.is_empty() && said.why_not.contains("17 ports"), "{said:?}");
+}
