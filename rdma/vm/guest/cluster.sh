@@ -180,6 +180,13 @@ make_model() {
     mv "$work/$1.json.partial" "$work/$1.json"
 }
 
+# make_unshared_model NAME MIB: the same without checksums, so that a node transfers every revision instead of copying the
+# files of an earlier one.
+make_unshared_model() {
+    make_model "$@"
+    sed -i 's/"sha256:[0-9a-f]*"/"dummy"/' "$work/$1.json"
+}
+
 # model_bytes NAME: of all its files.
 model_bytes() { stat -c %s "$work/$1"/* | awk '{sum += $1} END {printf "%.0f\n", sum}'; }
 

@@ -63,7 +63,7 @@ device_removed_and_back() {
 
     # Jobs go on meanwhile.
     restore_device
-    make_model small 8
+    make_unshared_model small 8
     before=$(received 2 rdma)
     local until=$((SECONDS + RETURN_S)) try=0
     until moving 2 rdma $((before + 1)); do

@@ -47,7 +47,7 @@ packets() { cat "/sys/class/infiniband/$1/ports/1/hw_counters/sent_pkts"; }
 two_devices() {
     local first second
     start_master
-    make_model small 8
+    make_unshared_model small 8
     add_second_device
     start 1
     start 2
@@ -66,7 +66,7 @@ two_devices() {
 # both_ways: nodes 1 and 2 each fetch a model from the other, on a single rail.
 both_ways() {
     local seed
-    make_model small 8
+    make_unshared_model small 8
     for seed in 1 2; do
         REVISION=r$number-$seed post small "job$seed" $seed 1 2
         completed "job$seed" small
@@ -116,7 +116,7 @@ jobs_leave_nothing() {
     local jobs=36 blocks=4 i kind now kinds=(ctx pd cq qp) made
     declare -A before
     start_master
-    make_model least 1
+    make_unshared_model least 1
     start 1
     start 2
     one_job() {
@@ -162,7 +162,7 @@ pool_bound() {
         [ "$now" -le "$most" ] || most=$now
     }
     start_master
-    make_model tiny $part
+    make_unshared_model tiny $part
     # The limit is there for the transfers to last.
     start 1 --rdma-memory 16MiB --upload-limit 8MiB
     for n in "${followers[@]}"; do start "$n" --rdma-memory 16MiB; done
