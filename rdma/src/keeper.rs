@@ -36,6 +36,8 @@ pub(crate) const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
 const SCANS_PER_GID_LOOK: u32 = 10;
 /// Looks without anything lent after which idle registered memory is given back.
 const SCANS_UNTIL_TRIM: u32 = 60;
+/// Device names to remember before those of removed devices are dropped.
+const MAX_SEEN_DEVICES: usize = 1024;
 
 /// What is used no more: an end of a connection, or memory of a device that is gone.
 pub(crate) enum Remains {
@@ -133,6 +135,8 @@ pub(crate) struct Scanner {
     /// Whether this process ever saw a device.
     had_device: bool,
     open: BTreeMap<DeviceName, Open>,
+    /// Port counts by device name. Removed devices stay, so that the other ports keep their positions.
+    seen: BTreeMap<String, u8>,
     quiet: (u64, u32),
     reported: Option<String>,
 }
@@ -187,6 +191,7 @@ impl Scanner {
             host,
             had_device: false,
             open: BTreeMap::new(),
+            seen: BTreeMap::new(),
             quiet: (0, 0),
             reported: None,
         }
@@ -200,6 +205,15 @@ impl Scanner {
         let listed = host::list(self.host);
         if let Ok(listed) = &listed {
             self.follow(rdma, listed);
+        }
+        if self.seen.len() > MAX_SEEN_DEVICES {
+            self.seen.clear();
+        }
+        for (name, open) in &self.open {
+            let ports = self.seen.entry(name.name.clone()).or_insert(1);
+            if let Ok(device) = &open.device {
+                *ports = device.limits().ports;
+            }
         }
         self.had_device |= !self.open.is_empty() || (listed.is_err() && (self.host.has_device)());
         let config = rdma.config();
@@ -248,7 +262,7 @@ impl Scanner {
         let devices = self.open.values().filter_map(|open| open.device.as_ref().ok());
         let ports = devices.flat_map(|device| (1..=device.limits().ports).map(move |port| (device, port)));
         let mut ways = Vec::new();
-        for (position, (device, port)) in (0..).zip(ports) {
+        for (device, port) in ports {
             let name = &device.name().name;
             let Some(at) = report
                 .ways
@@ -268,6 +282,8 @@ impl Scanner {
                 });
                 continue;
             }
+            let earlier = self.seen.iter().take_while(|(other, _)| *other < name);
+            let position = earlier.map(|(_, ports)| u32::from(*ports)).sum::<u32>() + u32::from(port - 1);
             ways.push(OpenWay {
                 device: device.clone(),
                 way: report.ways[at].clone(),

@@ -11,7 +11,7 @@ pub const MAX_RAILS: usize = 16;
 pub struct PortInfo {
     /// Link speed in Mbit/s; 0 if unknown.
     pub mbps: u32,
-    /// Index among the node's ports, by device name and port number. Inactive ports count, so it is stable.
+    /// Index among the node's ports, by device name and port number. Inactive and removed ports count, so it is stable.
     pub position: u32,
     /// InfiniBand packets need a global route header, as on SR-IOV virtual functions that share a LID.
     pub grh_required: bool,
@@ -71,7 +71,6 @@ fn shared_network(ours: &Gid, theirs: &Gid, exact: bool) -> Option<u32> {
 /// Pairs offered ports with local ones, one to one: by network, then speed, then position, then order in `local`.
 /// Returns the offer's index, the local index and the local GID of each pair, best first.
 pub(crate) fn pair(offered: &[(Gid, PortInfo)], local: &[(&[Gid], PortInfo)]) -> Vec<(usize, usize, Gid)> {
-    // A lone port's position is always 0, and would send all such peers to the same card.
     let single = offered.len() == 1;
     let mut candidates = Vec::new();
     for (offer, (their_gid, theirs)) in offered.iter().enumerate() {
@@ -81,7 +80,8 @@ pub(crate) fn pair(offered: &[(Gid, PortInfo)], local: &[(&[Gid], PortInfo)]) ->
                     continue;
                 };
                 let speed = (ours.mbps.min(theirs.mbps), ours.mbps == theirs.mbps);
-                let aligned = !single && ours.position == theirs.position;
+                // A lone port without a speed is from an older peer, or from one that wants a different pairing.
+                let aligned = (!single || theirs.mbps != 0) && ours.position == theirs.position;
                 candidates.push((Reverse((network, speed, aligned)), (offer, port, *gid)));
             }
         }
