@@ -66,7 +66,9 @@ get() { timeout 20 /bin/bash "$here/get.sh" "$@" 2>/dev/null; }
 # One for all tests of a machine.
 start_master() {
     [ ! -e "$work/master.log" ] || return 0
-    mooncake_master --node-id 1 --data-dir "$work/master" --rpc-address "$HOST:50051" --http-address "$HOST:9003" \
+    # On a busy host, tests keep nodes frozen for longer than the default grace period.
+    mooncake_master --node-grace-s "$WAIT_S" \
+        --node-id 1 --data-dir "$work/master" --rpc-address "$HOST:50051" --http-address "$HOST:9003" \
         --initial-cluster "1=$HOST:50051/$HOST:9003" --bootstrap "${secret[@]}" >"$work/master.log" 2>&1 &
     echo $! >"$work/master.pid"
     # Not /readyz: a master that is alone hears of no quorum while nobody writes.
