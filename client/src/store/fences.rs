@@ -131,7 +131,11 @@ impl Fences {
                 return Err(FenceError::Stale {
                     model: Box::new(model.clone()),
                     given: fence,
-                    highest: known.highest,
+                    // The caller takes this as the model's floor, so another model's attempt must not count.
+                    highest: known.of(model).unwrap_or_default().max(Fence {
+                        recovery_epoch: known.highest.recovery_epoch,
+                        attempt: 0,
+                    }),
                 });
             }
             match known.of(model) {
