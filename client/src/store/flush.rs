@@ -130,21 +130,14 @@ impl Artifact {
             .iter()
             .map(|&b| self.blocks.locate(b).expect("it was written").file)
             .collect();
-        for index in files {
-            step("flush::before_sync_data");
-            if broken("flush::skip_sync") {
-                continue;
-            }
-            if broken("flush::fail_sync") {
-                return Err(io_error("sync", self.file_path(index))(
-                    io::Error::from_raw_os_error(5),
-                ));
-            }
-            self.file(index)
-                .and_then(|f| f.sync_data())
-                .map_err(|e| io_error("sync", self.file_path(index))(e))?;
-            step("flush::after_sync_data");
+        step("flush::before_sync_data");
+        if broken("flush::fail_sync") {
+            return Err(io_error("sync", self.folder())(io::Error::from_raw_os_error(5)));
         }
+        if !broken("flush::skip_sync") {
+            self.sync_files(&Vec::from_iter(files), File::sync_data)?;
+        }
+        step("flush::after_sync_data");
         Ok(())
     }
 

@@ -51,6 +51,7 @@ mod repair;
 mod rescan;
 mod reuse;
 mod space;
+mod sync;
 #[cfg(test)]
 mod tests;
 mod tree;

@@ -233,6 +233,15 @@ impl FileCache {
         Ok(file)
     }
 
+    /// The file, if it is open.
+    pub(super) fn peek(&self, owner: u64, index: usize) -> Option<Arc<File>> {
+        self.open
+            .lock()
+            .files
+            .get(&(owner, index))
+            .map(|(file, _)| file.clone())
+    }
+
     /// Closes an artifact's files (those in use elsewhere close with their last user).
     pub(crate) fn close(&self, owner: u64) {
         self.open.lock().files.retain(|(o, _), _| *o != owner);

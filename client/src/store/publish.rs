@@ -16,7 +16,7 @@ use super::{
     records::{FolderIdentity, StagedFile, StagedRecord},
     tree,
 };
-use mooncake_proto::manifest::{Checksum, Seal};
+use mooncake_proto::manifest::Seal;
 use rustix::fs::{Mode, RenameFlags};
 use std::{
     fs, io,
@@ -183,21 +183,18 @@ impl Artifact {
             let mode = Mode::from_raw_mode(meta.permissions().mode() & 0o444);
             step("publish::before_chmod_file");
             rustix::fs::fchmod(&file, mode).map_err(|e| failed("make read-only")(e.into()))?;
-            step("publish::before_sync_file");
-            if !broken("publish::skip_sync") {
-                file.sync_all().map_err(failed("sync"))?;
-            }
-            step("publish::after_sync_file");
             stamps.push(Stamp::of(&file.metadata().map_err(failed("examine"))?));
-            let sha256 = match &entry.checksum {
-                Checksum::Sha256(digest) => Some(*digest),
-                Checksum::Opaque(_) => None,
-            };
+            let sha256 = entry.checksum.sha256();
             files.push(StagedFile {
                 mtime_ns: mtime_ns(&meta),
                 sha256,
             });
         }
+        step("publish::before_sync_file");
+        if !broken("publish::skip_sync") {
+            self.sync_files(&Vec::from_iter(0..files.len()), fs::File::sync_all)?;
+        }
+        step("publish::after_sync_file");
         tree::sync_folders(
             &self.dir,
             &self.manifest,

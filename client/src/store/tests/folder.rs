@@ -175,12 +175,8 @@ fn staged_copies_are_looked_at_when_the_store_opens() {
         }
         harm(&path);
         let store = open(dir.path());
-        assert_eq!(store.find(&usual().model).is_some(), stays, "{what}");
-        assert_eq!(path.exists(), stays, "{what}");
-        let aside: Vec<_> = fs::read_dir(dir.path().join(".mooncake/quarantine"))
-            .unwrap()
-            .collect();
-        assert_eq!(aside.len(), usize::from(!stays && what != "all gone"), "{what}");
+        assert_eq!(store.recheck(&usual().model).unwrap(), stays, "{what}");
+        assert_eq!(path.exists(), what != "all gone", "{what}");
         let artifact = store.begin(new(&usual())).unwrap();
         assert_eq!(
             matches!(artifact.state(), ArtifactState::Staged { .. }),

@@ -1,0 +1,74 @@
+//! Makes many files durable in about the time of one sync.
+
+use super::{
+    artifact::Artifact,
+    error::{StoreError, io_error},
+};
+use std::{fs::File, io, sync::LazyLock, thread};
+
+/// Concurrent syncs. The filesystem merges them into few journal commits and cache flushes.
+const SYNC_THREADS: usize = 32;
+/// Above this many files, one `syncfs` is cheaper, even though it also waits for other programs' writes.
+const SYNCFS_FILES: usize = 256;
+
+/// `syncfs` reports write-back errors since Linux 5.8.
+static SYNCFS_REPORTS_ERRORS: LazyLock<bool> = LazyLock::new(|| {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    release
+        .split('.')
+        .map_while(|part| part.parse::<u32>().ok())
+        .ge([5, 8])
+});
+
+impl Artifact {
+    /// Has the effect of calling `sync` on each of these files.
+    pub(super) fn sync_files(
+        &self,
+        files: &[usize],
+        sync: fn(&File) -> io::Result<()>,
+    ) -> Result<(), StoreError> {
+        if files.len() > SYNCFS_FILES && self.can_syncfs() {
+            return rustix::fs::syncfs(&self.dir)
+                .map_err(|error| io_error("sync", self.folder())(error.into()));
+        }
+        let sync_all = |files: &[usize]| {
+            files.iter().try_for_each(|&index| {
+                // The descriptor that wrote the data is the surest to see a write-back error.
+                let open =
+                    || super::tree::open(&self.dir, &self.manifest.files[index].path, false).map(Into::into);
+                let file = self.plumbing.files.peek(self.id, index).map_or_else(open, Ok);
+                file.and_then(|file| sync(&file))
+                    .map_err(|error| io_error("sync", self.file_path(index))(error))
+            })
+        };
+        let mut shares = files.chunks(files.len().div_ceil(SYNC_THREADS).max(1));
+        let own = shares.next().unwrap_or_default();
+        thread::scope(|scope| {
+            let spawn = |share| {
+                (
+                    share,
+                    thread::Builder::new().spawn_scoped(scope, move || sync_all(share)),
+                )
+            };
+            let threads: Vec<_> = shares.map(spawn).collect();
+            sync_all(own)?;
+            threads.into_iter().try_for_each(|(share, thread)| match thread {
+                Ok(thread) => thread
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+                Err(_) => sync_all(share),
+            })
+        })
+    }
+
+    /// On FUSE and network filesystems, `syncfs` may return before the data is durable.
+    fn can_syncfs(&self) -> bool {
+        let local = [
+            libc::EXT4_SUPER_MAGIC,
+            libc::XFS_SUPER_MAGIC,
+            libc::BTRFS_SUPER_MAGIC,
+            libc::TMPFS_MAGIC,
+        ];
+        *SYNCFS_REPORTS_ERRORS && rustix::fs::fstatfs(&self.dir).is_ok_and(|fs| local.contains(&fs.f_type))
+    }
+}
