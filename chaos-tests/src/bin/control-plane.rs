@@ -43,6 +43,9 @@ struct Arguments {
     /// How long each node works at its part of the job.
     #[arg(long, default_value = "20s", value_parser = parse_duration)]
     task: Duration,
+    /// Finally stage this many models on every node, and measure the idle leader again.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    models: u16,
     /// Only one half of it.
     #[arg(long)]
     only: Option<Half>,
@@ -76,6 +79,7 @@ fn measure(arguments: &Arguments) -> Result<bool> {
         chunks: arguments.chunks.into(),
         idle: arguments.idle,
         task: arguments.task,
+        models: arguments.models.into(),
     };
     let report = Arc::new(Mutex::new(Report::new(plan, fleet_plan)));
     let json = arguments.json;

@@ -48,6 +48,8 @@ pub struct Plan {
     pub idle: Duration,
     /// How long the quickest node works at its task.
     pub task: Duration,
+    /// Models that every node holds in the last phase; 1 skips that phase.
+    pub models: usize,
 }
 
 /// What came of it.
@@ -61,6 +63,8 @@ pub struct Measured {
     pub job: Option<Phase>,
     /// While nothing was asked for afterwards, with the model on every node.
     pub idle_after: Option<Phase>,
+    /// Idle, with [`Plan::models`] models on every node.
+    pub idle_stocked: Option<Phase>,
     /// Entries of the log during the job.
     pub entries: u64,
     /// Peak resident memory of the leader, of all that.
@@ -220,7 +224,7 @@ async fn phases(
     progress("one job with all nodes");
     let entries = applied(cluster, leader).await?;
     let look = Look::now(pid, counts)?;
-    let (status, answer) = cluster.post_job(&job(work, &ids)).await?;
+    let (status, answer) = cluster.post_job(&job("fleet", work, &ids)).await?;
     ensure!(status == 201, "the job was answered with {status}: {answer}");
     let ended = cluster.wait_ended("fleet", PATIENCE).await?;
     ensure!(
@@ -241,6 +245,17 @@ async fn phases(
     progress("nothing is asked for of nodes that hold the model");
     let idle = rest().await?;
     measured(&|m| m.idle_after = Some(idle.clone()));
+
+    for model in 1..plan.models {
+        progress(&format!("staging model {model}"));
+        cluster
+            .complete(&self::job(&format!("stock-{model}"), work, &ids), PATIENCE)
+            .await?;
+    }
+    if plan.models > 1 {
+        let idle = rest().await?;
+        measured(&|m| m.idle_stocked = Some(idle.clone()));
+    }
     Ok(())
 }
 
@@ -251,7 +266,7 @@ async fn applied(cluster: &mut Cluster, leader: usize) -> Result<u64> {
 }
 
 /// One file, which no node ever reads: its digests are made up.
-fn job(work: Work, targets: &[String]) -> Value {
+fn job(name: &str, work: Work, targets: &[String]) -> Value {
     let file = json!({
         "path": "model.safetensors",
         "size_bytes": work.bytes,
@@ -263,13 +278,13 @@ fn job(work: Work, targets: &[String]) -> Value {
             "object_prefix": "fleet/r1/0",
         },
     });
-    let names = json!({"model_id": "fleet", "revision": "r1", "format": "bin", "provider": "test"});
+    let names = json!({"model_id": name, "revision": "r1", "format": "bin", "provider": "test"});
     let mut manifest = names.clone();
     manifest["total_size_bytes"] = json!(work.bytes);
     manifest["file_manifest_version"] = json!("v1");
     manifest["files"] = json!([file]);
     json!({
-        "job_id": "fleet",
+        "job_id": name,
         "model": names,
         "manifest": manifest,
         "seed_node_id": targets[0],

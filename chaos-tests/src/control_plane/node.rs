@@ -148,6 +148,8 @@ impl Node<'_> {
                     };
                     if ended {
                         task = None;
+                        // Only the first job is measured; later ones just stock the node.
+                        self.work.takes = Duration::from_nanos(1);
                     }
                 }
                 frame = self.session.next() => {
@@ -213,9 +215,6 @@ impl Node<'_> {
             (false, ..) => TaskOutcome::Running,
         };
         task.acquired |= outcome == TaskOutcome::Acquired;
-        if outcome == TaskOutcome::Staged {
-            self.holds(task, pb::HoldingState::Staged).await?;
-        }
         let share = |of: u64| (of as f64 * done.min(1.0)) as u64;
         let report = pb::TaskReport {
             model: task.order.model.clone(),
@@ -236,6 +235,9 @@ impl Node<'_> {
         };
         let reports = vec![report];
         self.send(Up::Reports(pb::ReportBatch { reports })).await?;
+        if outcome == TaskOutcome::Staged {
+            self.holds(task, pb::HoldingState::Staged).await?;
+        }
         Ok(outcome == TaskOutcome::Staged)
     }
 

@@ -9,6 +9,9 @@ use serde_json::{Value, json};
 use std::{fmt::Write as _, time::Instant};
 
 const IDLE_CORES: f64 = 0.2;
+/// Limits for an idle leader whose nodes hold many models: CPU relative to one model, and heartbeat p99.
+const STOCKED_RATIO: f64 = 1.3;
+const STOCKED_P99_MS: f64 = 50.0;
 const ENTRIES_PER_TARGET: f64 = 20.0;
 /// `tool` of the lines that are not about rates, which say how it was asked too.
 const PRODUCT: &str = "mooncake";
@@ -58,6 +61,12 @@ impl Report {
             let (before, after) = fleet.terms;
             let idle = fleet.idle.iter().chain(&fleet.idle_after);
             let idle_cores = idle.map(|idle| idle.leader_cores).fold(0.0, f64::max);
+            if let Some((one, all)) = fleet.idle_after.as_ref().zip(fleet.idle_stocked.as_ref()) {
+                let (ratio, p99_ms) = (all.leader_cores / one.leader_cores, all.heartbeat_ms[1]);
+                if ratio > STOCKED_RATIO || p99_ms > STOCKED_P99_MS {
+                    broken.push(format!("with all models: {ratio:.2} times the idle CPU (limit {STOCKED_RATIO}), heartbeat p99 {p99_ms:.0} ms (limit {STOCKED_P99_MS})"));
+                }
+            }
             if let Some(why) = &fleet.ended {
                 broken.push(format!("a node's session ended before its time: {why}"));
             }
@@ -141,6 +150,7 @@ impl Report {
                 ("idle", &fleet.idle),
                 ("job", &fleet.job),
                 ("idle after it", &fleet.idle_after),
+                ("idle with all models", &fleet.idle_stocked),
             ] {
                 let Some(phase) = phase else { continue };
                 let [p50, p99, max] = phase.heartbeat_ms;
@@ -217,6 +227,8 @@ impl Report {
                 "idle": fleet.idle.as_ref().map(phase),
                 "job": fleet.job.as_ref().map(phase),
                 "idle_after": fleet.idle_after.as_ref().map(phase),
+                "models": self.fleet_plan.models,
+                "idle_stocked": fleet.idle_stocked.as_ref().map(phase),
                 "log_entries": fleet.entries,
                 "leader_peak_bytes": fleet.leader_peak_bytes,
                 "terms": [fleet.terms.0, fleet.terms.1],
@@ -254,6 +266,7 @@ mod tests {
             chunks: 4,
             idle: Duration::from_secs(1),
             task: Duration::from_secs(1),
+            models: 1,
         };
         Report::new(plan, fleet_plan)
     }

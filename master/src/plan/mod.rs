@@ -16,6 +16,7 @@ mod peers;
 mod places;
 mod standstill;
 mod tasks;
+mod unsettled;
 
 pub use observed::{
     Carried, Damage, Held, HeldState, Observed, PlanConfig, Sent, Session, Space, StagedReport,
@@ -33,12 +34,15 @@ use std::collections::BTreeMap;
 pub struct Planner {
     /// Of the artifacts that are being copied.
     graphs: BTreeMap<ModelRef, peers::Graph>,
+    unsettled: unsettled::Unsettled,
 }
 
 impl Planner {
     /// What is to be done at `now_ms`.
     pub fn plan(&mut self, state: &State, observed: &Observed, now_ms: u64) -> Vec<Intent> {
+        self.unsettled.update(state, observed);
         let mut plan = Plan {
+            unsettled: &self.unsettled,
             state,
             observed,
             now_ms,
@@ -63,6 +67,7 @@ impl Planner {
 struct Plan<'a> {
     state: &'a State,
     observed: &'a Observed,
+    unsettled: &'a unsettled::Unsettled,
     now_ms: u64,
     intents: Vec<Intent>,
     /// Downloads per node, with those that this plan proposes, as far as somebody asked.

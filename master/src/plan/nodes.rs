@@ -74,7 +74,8 @@ impl<'a> Plan<'a> {
     /// What a node says of itself wins over what was recorded: a copy that is gone is no copy, and a published
     /// folder with the right root is one, whoever ordered it.
     pub(super) fn compare_holdings(&mut self) {
-        for (id, session) in &self.observed.sessions {
+        for (id, models) in self.unsettled.iter() {
+            let session = &self.observed.sessions[id];
             if self
                 .state
                 .node(id)
@@ -82,7 +83,7 @@ impl<'a> Plan<'a> {
             {
                 continue;
             }
-            for model in self.state.models_on(id) {
+            for model in models {
                 let Some(artifact) = self.state.artifact(model) else {
                     continue;
                 };
@@ -90,7 +91,10 @@ impl<'a> Plan<'a> {
                     self.propose(command);
                 }
             }
-            for (model, held) in &session.holdings {
+            for (model, held) in models
+                .iter()
+                .filter_map(|model| session.holdings.get_key_value(model))
+            {
                 let Some(artifact) = self.state.artifact(model) else {
                     continue;
                 };

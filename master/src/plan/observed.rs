@@ -17,6 +17,7 @@ use mooncake_state::{Fence, TaskKind};
 use std::{
     collections::{BTreeMap, BTreeSet},
     num::NonZeroU32,
+    sync::atomic::{AtomicU64, Ordering},
 };
 
 /// See the module.
@@ -83,6 +84,8 @@ pub struct Session {
     pub damaged: BTreeMap<ModelRef, Damage>,
     /// The node frees space when a task needs it, so its free bytes understate what fits.
     pub reclaims_space: bool,
+    /// Changes whenever a method updates `holdings` or `sent`. Unique across sessions, and never 0.
+    pub revision: u64,
 }
 
 /// What a node found wrong with a published copy.
@@ -214,6 +217,7 @@ impl Observed {
             carried: BTreeMap::new(),
             damaged: BTreeMap::new(),
             reclaims_space: false,
+            revision: next_revision(),
         };
         self.lost.remove(&node);
         self.sessions.insert(node.clone(), session);
@@ -250,9 +254,15 @@ impl Observed {
     }
 }
 
+fn next_revision() -> u64 {
+    static LAST: AtomicU64 = AtomicU64::new(1);
+    LAST.fetch_add(1, Ordering::Relaxed)
+}
+
 impl Session {
     /// The node named what it holds of `model`; `None`: nothing any more.
     pub fn hold(&mut self, model: ModelRef, held: Option<Held>) {
+        self.revision = next_revision();
         match held {
             Some(mut held) => {
                 let late = !self.inventory_complete && self.reported.contains(&model);
@@ -275,6 +285,7 @@ impl Session {
     /// A task reported its end. Call it before the report is proposed, so that what is held is never behind what
     /// is committed.
     pub fn task_ended(&mut self, model: &ModelRef, fence: Fence, staged: Option<StagedReport>) {
+        self.revision = next_revision();
         if let Some(sent) = self.sent_mut(model, fence) {
             sent.running = None;
         }
@@ -306,6 +317,7 @@ impl Session {
 
     /// The download holds every byte: see [`Session::task_ended`] for when to call it.
     pub fn acquired(&mut self, model: &ModelRef, seal: Seal) {
+        self.revision = next_revision();
         self.absent.remove(model);
         self.reported(model);
         if let Some(held) = self.holdings.get_mut(model) {
@@ -353,6 +365,7 @@ impl Session {
             }
         };
         self.sent.insert(order.model.clone(), begun);
+        self.revision = next_revision();
     }
 
     fn sent_mut(&mut self, model: &ModelRef, fence: Fence) -> Option<&mut Sent> {

@@ -117,7 +117,8 @@ impl Plan<'_> {
         if limit_ms == 0 {
             return;
         }
-        for (id, session) in &self.observed.sessions {
+        for (id, _) in self.unsettled.iter() {
+            let session = &self.observed.sessions[id];
             if self.ready(id).is_none() {
                 continue;
             }

@@ -342,8 +342,8 @@ impl<'a> Plan<'a> {
     /// Artifacts that live jobs want, and those that a seed is still publishing.
     fn running_models(&self) -> BTreeSet<&'a ModelRef> {
         let mut models: BTreeSet<_> = self.state.wanted_models().collect();
-        for id in self.observed.sessions.keys() {
-            models.extend(self.state.models_on(id).filter(|m| {
+        for (id, unsettled) in self.unsettled.iter() {
+            models.extend(unsettled.iter().filter(|m| {
                 let placement = self.state.artifact(m).and_then(|a| a.placements.get(id));
                 placement.is_some_and(|p| p.state == PlacementState::Acquiring)
             }));
@@ -415,8 +415,8 @@ impl<'a> Plan<'a> {
 
     /// Tasks that the state does not know as running are revoked; staging that nobody has wanted for long goes.
     pub(super) fn stop_unwanted(&mut self) {
-        for (id, session) in &self.observed.sessions {
-            let models: BTreeSet<&ModelRef> = session.sent.keys().chain(session.holdings.keys()).collect();
+        for (id, models) in self.unsettled.iter() {
+            let session = &self.observed.sessions[id];
             for model in models {
                 if let Some((fence, body)) = self.stop(id, session, model) {
                     let generation = match (session.holdings.get(model), self.state.artifact(model)) {

@@ -1,0 +1,85 @@
+//! Tracks the placements that the planner has to look at, so that its cost does not grow with nodes times models.
+//!
+//! A placement is settled when the state and the node's inventory agree that it is staged, or that it does not exist.
+//! That can change only with the artifact or the node's session, so only those are examined again.
+
+use super::observed::{HeldState, Observed, Session};
+use mooncake_proto::{
+    api::PlacementState,
+    ids::{ModelRef, NodeId},
+};
+use mooncake_state::{Artifact, State};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug, Default)]
+pub(super) struct Unsettled {
+    /// The state at the last update. While this copy lives, an artifact that changes gets a new address.
+    state: State,
+    /// Per connected node: the session revision that was examined, and the unsettled models.
+    nodes: BTreeMap<NodeId, (u64, BTreeSet<ModelRef>)>,
+}
+
+impl Unsettled {
+    pub(super) fn update(&mut self, state: &State, observed: &Observed) {
+        let previous = std::mem::replace(&mut self.state, state.clone());
+        let address = |state: &State, model| state.artifact(model).map(std::ptr::from_ref);
+        let models = state
+            .artifacts()
+            .chain(previous.artifacts())
+            .map(|(model, _)| model);
+        let changed: BTreeSet<_> = models
+            .filter(|model| address(state, model) != address(&previous, model))
+            .collect();
+        if !self.nodes.keys().eq(observed.sessions.keys()) {
+            let mut known = std::mem::take(&mut self.nodes);
+            self.nodes = observed
+                .sessions
+                .keys()
+                .map(|id| (id.clone(), known.remove(id).unwrap_or_default()))
+                .collect();
+        }
+        for ((id, session), (revision, models)) in observed.sessions.iter().zip(self.nodes.values_mut()) {
+            let is_unsettled = |model: &&ModelRef| !is_settled(state.artifact(model), id, session, model);
+            if *revision == session.revision {
+                models.retain(|model| !changed.contains(model));
+                models.extend(changed.iter().copied().filter(is_unsettled).cloned());
+            } else {
+                *revision = session.revision;
+                let not_held = state
+                    .models_on(id)
+                    .chain(session.sent.keys())
+                    .filter(|model| !session.holdings.contains_key(model));
+                *models = session
+                    .holdings
+                    .keys()
+                    .chain(not_held)
+                    .filter(is_unsettled)
+                    .cloned()
+                    .collect();
+            }
+        }
+    }
+
+    /// The connected nodes that have unsettled models.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&NodeId, &BTreeSet<ModelRef>)> {
+        self.nodes
+            .iter()
+            .map(|(id, (_, models))| (id, models))
+            .filter(|(_, models)| !models.is_empty())
+    }
+}
+
+fn is_settled(artifact: Option<&Artifact>, id: &NodeId, session: &Session, model: &ModelRef) -> bool {
+    match (
+        artifact.and_then(|a| a.placements.get(id)),
+        session.holdings.get(model),
+    ) {
+        (Some(placement), Some(held)) => {
+            (placement.state, placement.incarnation) == (PlacementState::Staged, session.incarnation)
+                && held.state == HeldState::Staged
+                && artifact.is_some_and(|a| a.generation == held.generation)
+        }
+        (None, None) => session.sent.get(model).is_none_or(|sent| sent.running.is_none()),
+        _ => false,
+    }
+}
