@@ -75,16 +75,39 @@ struct Mover {
     source_config: SourceConfig,
 }
 
-impl Transfer for Mover {
-    fn acquire(&self, job: AcquireJob, cancel: CancellationToken) -> Boxed<Result<Seal, TaskFailure>> {
-        let task = AcquireTask {
+impl Mover {
+    fn task(&self, job: AcquireJob) -> AcquireTask {
+        AcquireTask {
             artifact: job.artifact,
             sources: job.sources,
             allow: self.allow.clone(),
             expected_seal: job.expected_seal,
             counters: job.live.counters.clone(),
-        };
-        Box::pin(source::acquire(task, self.source_config.clone(), cancel))
+        }
+    }
+}
+
+impl Transfer for Mover {
+    fn acquire(&self, job: AcquireJob, cancel: CancellationToken) -> Boxed<Result<Seal, TaskFailure>> {
+        Box::pin(source::acquire(
+            self.task(job),
+            self.source_config.clone(),
+            cancel,
+        ))
+    }
+
+    fn download_blocks(
+        &self,
+        job: AcquireJob,
+        blocks: std::ops::Range<u32>,
+        cancel: CancellationToken,
+    ) -> Boxed<Result<(), TaskFailure>> {
+        Box::pin(source::share::download(
+            self.task(job),
+            blocks,
+            self.source_config.clone(),
+            cancel,
+        ))
     }
 
     fn check_access(&self, source: String) -> Boxed<Result<(), TaskFailure>> {

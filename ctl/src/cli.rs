@@ -250,6 +250,9 @@ pub struct DistributeArgs {
     /// Maximum attempts per node, 1 to 10 [default: 3]
     #[arg(long, value_name = "N")]
     pub max_attempts: Option<u32>,
+    /// Nodes that each download a share of the source, for sources that limit each node's rate [default: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
+    pub seeds: Option<u32>,
     /// Job priority, -10 to 10. When transfers are queued, higher values start first [default: 0]
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub priority: Option<i64>,

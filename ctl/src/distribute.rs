@@ -57,6 +57,7 @@ async fn from_source(api: &Api, args: &DistributeArgs, source: &str, format: For
             .then(|| args.to.iter().map(NodeId::to_string).collect()),
         selector,
         count: args.count,
+        seeds: args.seeds,
         policy: policy(args, None),
         priority: args.priority,
         dry_run: args.dry_run,
@@ -102,7 +103,15 @@ async fn from_path(api: &Api, args: &DistributeArgs, format: Format) -> Result<(
         output::print(format, &preview(request)?, output::preview);
         return Ok(());
     }
-    let response = api.post(&JOBS, Some(&request)).await;
+    let response = api
+        .post(
+            &JOBS,
+            Some(&WithSeeds {
+                request,
+                seeds: args.seeds,
+            }),
+        )
+        .await;
     watch::created(api, &id, response, args.watch, format).await
 }
 
@@ -170,6 +179,14 @@ async fn existing_with_metadata(
         .iter()
         .any(|v| v.manifest_digest == digest)
         .then_some(spec))
+}
+
+#[derive(serde::Serialize)]
+struct WithSeeds {
+    #[serde(flatten)]
+    request: CreateJobRequest,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seeds: Option<u32>,
 }
 
 /// Validates locally: a master would ignore `dry_run` in a request with a manifest and create the job.

@@ -9,9 +9,9 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
+use mooncake_program::process::Signals;
 use mooncake_proto::hello::{Secret, check_listen};
 use mooncake_raft_store::OpenError;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::config::{Config, Listen, MemberAddress};
 use crate::consensus::{BootstrapError, Consensus, Handle, Options, StartError, TransferError};
@@ -66,7 +66,7 @@ pub async fn run(config: Config) -> Result<(), RunError> {
         // Signals are looked at first: one during a long recovery must not wait for its end.
         biased;
         name = signals.next() => {
-            tracing::info!(signal = name, "stopped before the start was complete");
+            tracing::info!(signal = %name, "stopped before the start was complete");
             Ok(())
         }
         started = start(config) => started?.run_until_stopped(signals).await,
@@ -158,7 +158,7 @@ impl Running {
             reason = self.serving.failed() => return Err(RunError::Failed(reason)),
             error = self.consensus.bootstrap_failed() => return Err(RunError::Bootstrap(error)),
         };
-        tracing::info!(signal = name, "stopping; a second signal stops at once");
+        tracing::info!(signal = %name, "stopping; a second signal stops at once");
         let stop = self.stop(&handle);
         tokio::select! {
             stopped = stop => stopped,
@@ -289,25 +289,4 @@ fn listen(
         .set_nonblocking(true)
         .map_err(|error| format!("the {what} port: {error}"))?;
     Ok((listener, bound))
-}
-
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl Signals {
-    fn new() -> io::Result<Self> {
-        Ok(Self {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-        })
-    }
-
-    async fn next(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
-        }
-    }
 }

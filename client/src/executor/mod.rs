@@ -16,6 +16,7 @@ mod reclaim;
 mod reports;
 mod requests;
 mod run;
+mod share;
 mod slot;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ pub use order::{AcquireOrder, Layout, Order, OrderError, ReplicateOrder, Secreti
 pub(crate) use reports::wire_failure;
 pub use reports::{Cursor, Live, MAX_BAD_SOURCES, MAX_OUTCOMES, Moved, Outcome, Reports, Totals};
 pub use run::{MAX_BEGINS, MAX_PUBLISHES, MAX_REHASHES, publish_failure, store_failure};
+pub(crate) use share::Share;
 pub use transfer::{AcquireJob, Boxed, FetchJob, Transfer};
 
 use crate::store::Store;
@@ -108,6 +110,10 @@ impl Executor {
 
     /// Takes an order. Never blocks on a disk or on a task.
     pub fn submit(&self, order: Order) {
+        self.submit_with_share(order, None);
+    }
+
+    pub(crate) fn submit_with_share(&self, order: Order, share: Option<Share>) {
         if self.stop.is_cancelled() {
             return;
         }
@@ -116,7 +122,7 @@ impl Executor {
         let touched = slots.orders;
         if let Some(handle) = slots.by_model.get_mut(&order.model) {
             handle.touched = touched;
-            handle.inbox.push(order);
+            handle.inbox.push(order, share);
             return;
         }
         if slots.by_model.len() >= MAX_SLOTS {
@@ -140,7 +146,7 @@ impl Executor {
         );
         self.tasks.spawn_on(slot.work(), &self.runtime);
         let model = order.model.clone();
-        inbox.push(order);
+        inbox.push(order, share);
         slots.by_model.insert(model, Handle { inbox, stop, touched });
     }
 

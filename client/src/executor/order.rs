@@ -247,6 +247,7 @@ mod tests {
             root: Algorithm::Blake3.digest(b""),
         };
         let wire = |body| pb::Order {
+            share: None,
             model: Some(model().into()),
             generation: 7,
             fence: Some(pb::Fence {

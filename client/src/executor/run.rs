@@ -12,6 +12,7 @@ use super::{
     order::{AcquireOrder, Layout, ReplicateOrder},
     reclaim::Reclaimer,
     reports::{Live, Outcome, Reports},
+    share::Share,
     transfer::{AcquireJob, FetchJob, Transfer},
 };
 use crate::{
@@ -83,6 +84,7 @@ pub(super) struct Task {
     pub(super) peers: watch::Receiver<Vec<PeerAddress>>,
     pub(super) seal: watch::Receiver<Option<Seal>>,
     pub(super) cancel: CancellationToken,
+    pub(super) share: Option<Share>,
 }
 
 /// The order's payload.
@@ -134,6 +136,9 @@ impl Task {
                 );
                 return Err(TaskFailure::permanent("source_invalid", message));
             }
+            if let Some(share) = self.share.take() {
+                self.collect_shares(&artifact, share).await;
+            }
             let job = AcquireJob {
                 artifact: artifact.clone(),
                 sources: decoded,
@@ -182,7 +187,10 @@ impl Task {
                     seal: self.seal.clone(),
                     live: self.live.clone(),
                 };
-                self.shared.transfer.fetch(job, self.cancel.clone()).await?;
+                match self.share.take() {
+                    Some(share) => self.fetch_with_share(&artifact, share, job).await?,
+                    None => self.shared.transfer.fetch(job, self.cancel.clone()).await?,
+                }
             }
             let committed = self.committed_seal().await?;
             match self.publish(artifact.clone(), committed).await? {

@@ -5,6 +5,7 @@ use super::{
     order::{Order, What, enqueue},
     reports::Outcome,
     run::{Shared, Task, Work, blocking, internal},
+    share::Share,
 };
 use crate::{
     store::{Fence, FenceError},
@@ -24,6 +25,8 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug, Default)]
 struct Waiting {
     orders: VecDeque<Order>,
+    /// For the task with this fence.
+    share: Option<(Fence, Share)>,
     /// The worker has no task and handles no order: the slot can be dropped.
     idle: bool,
 }
@@ -37,7 +40,10 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    pub(super) fn push(&self, order: Order) {
+    pub(super) fn push(&self, order: Order, share: Option<Share>) {
+        if let Some(share) = share {
+            self.waiting.lock().share = Some((order.fence, share));
+        }
         let late = enqueue(&mut self.waiting.lock().orders, order);
         match late {
             Some(order) => log_stale(&order),
@@ -278,7 +284,9 @@ impl Slot {
         };
         let (peers, seal) = (watch::Sender::new(peers), watch::Sender::new(seal));
         let cancel = self.stop.child_token();
+        let share = self.inbox.waiting.lock().share.take_if(|(of, _)| *of == fence);
         let task = Task {
+            share: share.map(|(_, share)| share),
             shared: self.shared.clone(),
             model: self.model.clone(),
             generation,

@@ -7,7 +7,7 @@ use mooncake_proto::{
     api::{ListRequest, Listing},
     manifest::{Seal, Sources},
 };
-use std::{future::Future, pin::Pin, sync::Arc};
+use std::{future::Future, ops::Range, pin::Pin, sync::Arc};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -45,6 +45,15 @@ pub trait Transfer: Send + Sync + 'static {
     fn acquire(&self, job: AcquireJob, cancel: CancellationToken) -> Boxed<Result<Seal, TaskFailure>>;
     /// Every block held and, where the seal is known, the copy reproduces it.
     fn fetch(&self, job: FetchJob, cancel: CancellationToken) -> Boxed<Result<(), TaskFailure>>;
+    /// Reads these blocks from the source, as one of several seeds.
+    fn download_blocks(
+        &self,
+        _job: AcquireJob,
+        _blocks: Range<u32>,
+        _cancel: CancellationToken,
+    ) -> Boxed<Result<(), TaskFailure>> {
+        no_sources()
+    }
     /// Succeeds if this node may read the source. By default it may read none.
     fn check_access(&self, _source: String) -> Boxed<Result<(), TaskFailure>> {
         no_sources()
@@ -59,7 +68,7 @@ fn no_sources<T>() -> Boxed<Result<T, TaskFailure>> {
     Box::pin(async {
         Err(TaskFailure::permanent(
             "source_not_allowed",
-            "this node lists no sources",
+            "this node reads no sources",
         ))
     })
 }

@@ -7,7 +7,7 @@ use super::{
     requests::Requests,
 };
 use crate::{
-    executor::{Executor, Order, OrderError},
+    executor::{Executor, Order, OrderError, Share},
     store::EpochError,
 };
 use futures_util::Stream;
@@ -267,7 +267,7 @@ pub(super) async fn run(
 }
 
 /// `Err`: the session must start anew, so that the master sends everything again.
-fn take_order(fixed: &Fixed, blobs: &mut Blobs, order: pb::Order) -> Result<(), String> {
+fn take_order(fixed: &Fixed, blobs: &mut Blobs, mut order: pb::Order) -> Result<(), String> {
     let model = order.model.clone().map(mooncake_proto::ids::ModelRef::from);
     match &order.body {
         Some(pb::order::Body::Acquire(a)) => {
@@ -277,9 +277,13 @@ fn take_order(fixed: &Fixed, blobs: &mut Blobs, order: pb::Order) -> Result<(), 
         Some(pb::order::Body::Replicate(r)) => blobs.touch(&r.manifest_digest),
         _ => {}
     }
+    let share = order.share.take().and_then(|share| {
+        let sources = blobs.get(&share.sources_digest)?;
+        Share::new(share, sources)
+    });
     match Order::from_wire(order, |digest| blobs.get(digest)) {
         Ok(order) => {
-            fixed.executor.submit(order);
+            fixed.executor.submit_with_share(order, share);
             Ok(())
         }
         Err(e @ OrderError::MissingBlob) => {

@@ -136,6 +136,8 @@ pub(super) struct Context {
     pub(super) connections: Arc<Connections>,
     /// Whether the result will be compared with an existing seal.
     pub(super) sealed: bool,
+    /// Set if only these blocks are to be read: see [`super::share`].
+    pub(super) share: Option<Range<u32>>,
     /// As last saved. A leaf lock.
     pub(super) provenance: Mutex<Records>,
     /// Held while the records are saved.
@@ -166,6 +168,7 @@ impl Context {
             buffers,
             connections: Arc::default(),
             sealed: false,
+            share: None,
             provenance: Mutex::default(),
             provenance_writer: Mutex::default(),
             validator_changes: Mutex::default(),
@@ -185,9 +188,14 @@ impl Context {
         !self.can_verify(file) && !file.is_pinned_object()
     }
 
+    /// Whether the block still has to be read.
+    pub(super) fn wants(&self, block: u32) -> bool {
+        self.share.as_ref().is_none_or(|share| share.contains(&block)) && !self.artifact.has(block)
+    }
+
     /// Whether blocks are missing, or only the source can confirm that the held ones are current.
     pub(super) fn needs_source(&self, file: &SourceFile) -> bool {
-        self.needs_provenance(file) || file.blocks.clone().any(|b| !self.artifact.has(b))
+        self.needs_provenance(file) || file.blocks.clone().any(|b| self.wants(b))
     }
 
     pub(super) fn fetcher(&self) -> Result<&Fetcher, TaskFailure> {

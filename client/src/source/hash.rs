@@ -33,7 +33,8 @@ pub(super) async fn check(
 ) -> Result<(), TaskFailure> {
     // A repair checks every block against its sealed digest.
     let repair = context.artifact.sealed_digest(file.blocks.start).is_some();
-    let Some((mut hasher, prefix, expected)) = declared(file).filter(|_| !repair) else {
+    let Some((mut hasher, prefix, expected)) = declared(file).filter(|_| !repair && context.share.is_none())
+    else {
         return Ok(());
     };
     let mut progress = context.artifact.progress();

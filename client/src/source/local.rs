@@ -237,7 +237,7 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
     }
     let validator = format!("{} {modified} {:?}", version.inode, version.changed);
     provenance::bind(context, file, Some(validator)).await?;
-    let mut missing = file.blocks.clone().filter(|&b| !context.artifact.has(b));
+    let mut missing = file.blocks.clone().filter(|&b| context.wants(b));
     let source = Arc::new(source);
     let mut copies = FuturesUnordered::new();
     loop {

@@ -44,6 +44,7 @@ pub mod limits;
 mod listing;
 mod local;
 mod provenance;
+pub(crate) mod share;
 #[cfg(test)]
 mod tests;
 
@@ -219,6 +220,7 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
             writes: TaskTracker::new(),
         });
     }
+    files.retain(|file| context.share.is_none() || file.checksum.is_digest());
     provenance::load(context).await?;
     let mut unusable = Vec::new();
     for file in &files {
@@ -300,6 +302,7 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
     let result = tokio::try_join!(fetch, hash::check(context, file, &fetched)).map(drop);
     if let Err(failure) = &result
         && CONDEMNS_FILE.contains(&failure.code.as_str())
+        && context.share.is_none()
     {
         // At the latest the end of the acquisition forgets them: this task may be stopped while it waits.
         context.condemn(&file.blocks);

@@ -54,6 +54,8 @@ const INLINE_BLOB_BYTES: usize = 64 << 10;
 const PARTS_AT_ONCE: usize = 4;
 /// Unknown members named in warnings; the rest is counted.
 const MAX_UNKNOWN_MEMBERS: usize = 20;
+/// Most nodes that download one model together.
+const MAX_SEEDS: u32 = 16;
 
 static PARSE_LARGE: Semaphore = Semaphore::const_new(1);
 static PARSE_SMALL: Semaphore = Semaphore::const_new(PARSE_AT_ONCE);
@@ -67,8 +69,9 @@ struct Parsed {
     sources: Blob,
     /// What this site's policy has against it (`--require-checksums`): it holds for new jobs.
     policy_faults: Faults,
-    /// Set if the cluster chose the seed.
-    spare_seeds: Vec<NodeId>,
+    options: JobOptions,
+    /// Every file declares a digest.
+    has_digests: bool,
 }
 
 struct Blob {
@@ -186,8 +189,74 @@ fn parsers(bytes: usize) -> &'static Semaphore {
 }
 
 fn parse(bytes: &[u8], options: ValidateOptions) -> Result<Parsed, ParseError> {
-    let (request, unknown) = parse_json(bytes).map_err(ParseError::Json)?;
-    validate(request, unknown, options)
+    #[derive(Default, serde::Deserialize)]
+    struct Extras {
+        seeds: Option<u32>,
+        dry_run: Option<bool>,
+    }
+    let (request, mut unknown) = parse_json(bytes).map_err(ParseError::Json)?;
+    // Read separately: a new field in `CreateJobRequest` would break the programs that construct one.
+    let Extras { seeds, dry_run } = match unknown.is_empty() {
+        true => Extras::default(),
+        false => read_json(bytes).map_err(ParseError::Json)?,
+    };
+    unknown.retain(|warning| warning.pointer.as_deref() != Some("/seeds"));
+    if dry_run == Some(true) {
+        let detail = "only requests with a source support a dry run. For a manifest, use mooncakectl distribute --dry-run";
+        return Err(ParseError::Json(ApiError::invalid("/dry_run", detail)));
+    }
+    let extra = extra_seeds(seeds).map_err(ParseError::Json)?;
+    let mut parsed = validate(request, unknown, options)?;
+    if extra > 0 {
+        parsed.request_digest = Digest::sha256(format!("{} {extra}", parsed.request_digest).as_bytes());
+        let others = parsed
+            .valid
+            .targets
+            .iter()
+            .filter(|node| **node != parsed.valid.seed);
+        parsed.set_seeds(others.take(extra as usize).cloned().collect(), extra);
+    }
+    Ok(parsed)
+}
+
+fn extra_seeds(seeds: Option<u32>) -> Result<u32, ApiError> {
+    match seeds.unwrap_or(1) {
+        seeds @ 1..=MAX_SEEDS => Ok(seeds - 1),
+        seeds => Err(ApiError::invalid(
+            "/seeds",
+            format!("{seeds} is not between 1 and {MAX_SEEDS}"),
+        )),
+    }
+}
+
+impl Parsed {
+    fn set_seeds(&mut self, spare_seeds: Vec<NodeId>, extra_seeds: u32) {
+        let usable = spare_seeds
+            .iter()
+            .filter(|node| self.valid.targets.contains(node))
+            .count();
+        let mut warn = |detail| {
+            self.valid.warnings.push(Warning {
+                code: "fewer_seeds".into(),
+                pointer: Some("/seeds".into()),
+                detail,
+            })
+        };
+        if usable < extra_seeds as usize {
+            warn(format!(
+                "only {} nodes can be seeds: extra seeds must be targets with access to the source",
+                usable + 1
+            ));
+        }
+        if extra_seeds > 0 && !self.has_digests {
+            warn("one seed downloads the files that have no checksum".into());
+        }
+        self.options = JobOptions {
+            spare_seeds,
+            extra_seeds,
+            ..JobOptions::default()
+        };
+    }
 }
 
 fn validate(
@@ -214,6 +283,11 @@ fn validate(
     let request_digest = valid.request_digest();
     let manifest = Blob::new(valid.manifest.encode());
     let sources = Blob::new(valid.sources.encode());
+    let has_digests = valid
+        .manifest
+        .files
+        .iter()
+        .all(|file| file.size_bytes == 0 || file.checksum.is_digest());
     valid.manifest.files = Vec::new();
     valid.sources.0 = Vec::new();
     Ok(Parsed {
@@ -222,7 +296,8 @@ fn validate(
         manifest,
         sources,
         policy_faults,
-        spare_seeds: Vec::new(),
+        options: JobOptions::default(),
+        has_digests,
     })
 }
 
@@ -401,6 +476,11 @@ async fn submit(ctx: &MasterContext, job: JobId, parsed: Parsed) -> Result<Respo
     }
     {
         let state = ctx.consensus.state();
+        if parsed.options.extra_seeds > 0 && !state.has_lifecycle() {
+            return Err(ApiError::refused(Reply::Gated {
+                required: mooncake_state::LIFECYCLE_CLUSTER_VERSION,
+            }));
+        }
         let mut faults = parsed.policy_faults.clone();
         unknown_nodes(
             &state,
@@ -530,11 +610,8 @@ fn command(ctx: &MasterContext, job: &JobId, parsed: &Parsed, inline: Inline) ->
         warnings: valid.warnings.iter().cloned().chain(ignored).collect(),
         now_ms,
     });
-    if !parsed.spare_seeds.is_empty() && ctx.consensus.state().has_lifecycle() {
-        let options = JobOptions {
-            spare_seeds: parsed.spare_seeds.clone(),
-            ..JobOptions::default()
-        };
+    if parsed.options != JobOptions::default() && ctx.consensus.state().has_lifecycle() {
+        let options = parsed.options.clone();
         return Operation::CreateJob {
             create,
             priority,

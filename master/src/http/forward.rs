@@ -399,7 +399,12 @@ async fn given_up(kind: Kind, maybe_done: bool, last: &str, prepared: &Prepared,
             format!("{last}; nothing was done, repeat the request"),
         );
     }
-    if matches!(kind, Kind::Membership | Kind::Lifecycle) {
+    if kind == Kind::Lifecycle {
+        return ApiError::outcome_unknown_with(format!(
+            "{last}. Check the model or node, then retry; send `generation` when retrying a deletion"
+        ));
+    }
+    if kind == Kind::Membership {
         return ApiError::outcome_unknown_with(format!(
             "{last}; look at the cluster's status, or repeat the request: one that finds its wish fulfilled changes nothing"
         ));

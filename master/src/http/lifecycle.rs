@@ -138,9 +138,10 @@ pub(super) async fn retry(
         .derive_job(id.clone(), digest, &job.model, job.targets.clone(), ctx.now_ms())
         .filter(|(_, options)| options.generation == Some(job.generation))
         .ok_or_else(|| refuse("its model was deleted, replaced or has expired. Create a new job"))?;
-    if state.blob(&job.sources).is_some() {
-        create.sources = BlobRef::Stored(job.sources);
+    if state.blob(&job.sources).is_none() {
+        return Err(refuse("its source URLs are no longer stored. Create a new job"));
     }
+    create.sources = BlobRef::Stored(job.sources);
     create.seed = job.seed.clone();
     create.max_attempts = job.max_attempts;
     create.deadline_ms = job
@@ -150,7 +151,7 @@ pub(super) async fn retry(
     create.warnings = job
         .warnings
         .iter()
-        .filter(|w| w.pointer.is_some())
+        .filter(|w| !w.code.starts_with("copy_") && w.code != "seed_replaced")
         .cloned()
         .collect();
     let options = JobOptions {
@@ -199,6 +200,17 @@ pub(super) async fn delete(
     let deletion = state
         .plan_deletion(&model, generation, &scope)
         .map_err(ApiError::refused)?;
+    let has_nothing = |node: &&NodeId| {
+        !artifact.placements.contains_key(node)
+            && !state.is_deleting(&model, node)
+            && ctx.sessions.facts().staged_path(&model, node).is_none()
+    };
+    let with_copy = deletion
+        .nodes
+        .iter()
+        .filter(|node| !has_nothing(node))
+        .cloned()
+        .collect();
     if !dry_run {
         commit(
             &ctx,
@@ -215,7 +227,7 @@ pub(super) async fn delete(
         model_ref: model,
         generation,
         total_size_bytes: artifact.total_size_bytes,
-        nodes: deletion.nodes,
+        nodes: with_copy,
         name_freed: deletion.frees_name,
         dry_run,
     };

@@ -150,18 +150,8 @@ impl Params {
         let Some(text) = self.get("wait") else {
             return Ok(None);
         };
-        let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-        let (number, unit) = text.split_at(digits);
-        let unit_ms = match unit {
-            "" | "s" => 1000,
-            "ms" => 1,
-            "m" => 60_000,
-            _ => 0,
-        };
-        match number.parse::<u64>() {
-            Ok(n) if unit_ms > 0 => Ok(Some(
-                Duration::from_millis(n.saturating_mul(unit_ms)).min(MAX_WAIT),
-            )),
+        match mooncake_program::units::duration(text) {
+            Ok(wait) => Ok(Some(wait.min(MAX_WAIT))),
             _ => Err(ApiError::parameter(format!(
                 "wait: '{}' is not a duration such as 20s, 1500ms or 20",
                 cut(text)
@@ -297,6 +287,8 @@ mod tests {
             ("1500ms", 1500),
             ("1m", 60_000),
             ("0", 0),
+            ("1.5s", 1500),
+            ("1h", 60_000),
             ("99999999999999", 60_000),
         ] {
             assert_eq!(
@@ -305,7 +297,7 @@ mod tests {
                 "{text}"
             );
         }
-        for text in ["", "s", "-1", "1h", "1.5s", "20 s"] {
+        for text in ["", "s", "-1", "soon"] {
             assert!(
                 params(&format!("wait={text}")).wait().is_err(),
                 "{text:?} must be refused"

@@ -16,7 +16,7 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
     pb::session::{self as pb, request::Body},
 };
-use mooncake_state::{JobOptions, Operation, State, Tombstone};
+use mooncake_state::{Command, JobOptions, Operation, State, Tombstone};
 use std::{collections::BTreeMap, time::Duration};
 use tokio_util::sync::CancellationToken;
 
@@ -166,6 +166,15 @@ async fn perform(
     let operation = match task {
         Task::Check { jobs, reread } => {
             let report = state.report_id(model, node)?;
+            let path = ctx.sessions.facts().staged_path(model, node);
+            if path.is_some() && path != state.artifact(model)?.placements.get(node)?.local_path {
+                // The store has moved. The planner records the copy again, with its new path.
+                let lost = Command::ReportLost {
+                    report,
+                    now_ms: ctx.now_ms(),
+                };
+                return crate::reconciler::propose(ctx, lost).await.then_some(());
+            }
             let check = pb::Check {
                 reread,
                 for_job: !reread,
@@ -178,7 +187,7 @@ async fn perform(
                     checked: true,
                 },
                 Err(CallError::Unsupported) if !reread => {
-                    ctx.sessions.facts().lists_as_staged(model, node).then_some(())?;
+                    path?;
                     Operation::ConfirmCopy {
                         report,
                         jobs,

@@ -170,6 +170,7 @@ impl Order {
             fence: Some(self.fence.into()),
             term,
             body: Some(body),
+            share: None,
         }
     }
 }

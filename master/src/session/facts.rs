@@ -259,14 +259,18 @@ impl Facts {
         }
     }
 
-    /// Whether the node's inventory has the model as staged.
-    pub(crate) fn lists_as_staged(&self, model: &ModelRef, node: &NodeId) -> bool {
+    /// The model's directory, if the node's inventory has it as staged.
+    pub(crate) fn staged_path(&self, model: &ModelRef, node: &NodeId) -> Option<String> {
         let held = self
             .observed
             .sessions
             .get(node)
             .and_then(|s| s.holdings.get(model));
-        held.is_some_and(|held| held.state == HeldState::Staged)
+        Some(
+            held.filter(|held| held.state == HeldState::Staged)?
+                .local_path
+                .clone(),
+        )
     }
 
     /// Whether the node's inventory has a published copy of the model that needs repair.

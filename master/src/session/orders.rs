@@ -1,6 +1,9 @@
 //! Sends task assignments to a node, each preceded by the blobs it names.
 
-use crate::{context::MasterContext, plan::Order};
+use crate::{
+    context::MasterContext,
+    plan::{Order, OrderBody, Peer},
+};
 use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
     digest::Digest,
@@ -29,7 +32,8 @@ impl OrderSender {
     pub(super) async fn run(self, mut orders: mpsc::Receiver<Order>) {
         let mut sent = HashSet::new();
         while let Some(order) = orders.recv().await {
-            for digest in order.blobs() {
+            let (sources, share) = self.share(&order).unzip();
+            for digest in order.blobs().into_iter().chain(sources) {
                 if sent.contains(&digest) {
                     continue;
                 }
@@ -45,11 +49,43 @@ impl OrderSender {
             }
             tracing::debug!(node = %self.node, model = %order.model, fence = ?order.fence, "sending an order");
             self.ctx.metrics.orders.inc();
-            let frame = Body::Order(order.to_wire(self.term, self.ctx.options.require_checksums));
+            let frame = Body::Order(pb::Order {
+                share,
+                ..order.to_wire(self.term, self.ctx.options.require_checksums)
+            });
             if self.frames.send(frame).await.is_err() {
                 return;
             }
         }
+    }
+
+    /// The source list and the node's share of it, if the order starts a task on one of several seeds.
+    fn share(&self, order: &Order) -> Option<(Digest, pb::Share)> {
+        if !matches!(order.body, OrderBody::Acquire(_) | OrderBody::Replicate { .. }) {
+            return None;
+        }
+        let state = self.ctx.consensus.state();
+        let artifact = state.artifact(&order.model)?;
+        let main = artifact.acquiring.as_ref()?;
+        let download = artifact.placements.get(main)?;
+        let (id, sources) = download.job.as_ref().zip(download.sources)?;
+        let (job, options) = state.job(id).zip(state.job_options(id))?;
+        let extra = options
+            .spare_seeds
+            .iter()
+            .filter(|node| *node != main && job.is_target(node));
+        let seeds: Vec<_> = [main]
+            .into_iter()
+            .chain(extra.take(options.extra_seeds as usize))
+            .collect();
+        let peer = |id: &&NodeId| Some(pb::Peer::from(&Peer::new(id, state.node(id)?, false)));
+        let share = pb::Share {
+            index: seeds.iter().position(|seed| **seed == self.node)? as u32,
+            count: seeds.len() as u32,
+            sources_digest: sources.as_bytes().to_vec().into(),
+            peers: seeds.iter().filter_map(peer).collect(),
+        };
+        (seeds.len() > 1).then_some((sources, share))
     }
 
     async fn blob(&self, digest: Digest) -> bool {

@@ -87,6 +87,8 @@ pub struct JobOptions {
     pub generation: Option<u64>,
     /// Nodes that take over, in this order, if the seed goes down.
     pub spare_seeds: Vec<NodeId>,
+    /// This many of the spare seeds that are targets download a share of the source each.
+    pub extra_seeds: u32,
 }
 
 /// A deletion that its node has not confirmed. Until it does, no task for the model starts there.

@@ -100,6 +100,7 @@ fn operations() -> [(&'static str, Operation); 10] {
         existing_copies: false,
         generation: Some(2),
         spare_seeds: vec![node()],
+        extra_seeds: 1,
     };
     [
         (

@@ -23,6 +23,8 @@ pub struct SourceJobRequest {
     pub model: ModelSpec,
     /// Default: a node with access to the source, replaced if it goes down.
     pub seed_node_id: Option<String>,
+    /// Nodes that each download a share of the source, 1 to 16. Default: 1.
+    pub seeds: Option<u32>,
     /// Explicit targets. Cannot be combined with `selector` or `count`.
     pub target_nodes: Option<Vec<String>>,
     /// Targets the nodes in service that have all of these labels; `{}` matches every node.

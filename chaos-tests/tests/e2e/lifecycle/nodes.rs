@@ -123,3 +123,20 @@ async fn a_read_only_store_serves_and_explains_what_it_cannot_do() -> Result<()>
     assert!(job["last_error"].to_string().contains("Read-only"), "{job:#}");
     bed.assert_served_once()
 }
+
+#[tokio::test]
+async fn a_job_reports_the_new_path_of_a_store_that_moved() -> Result<()> {
+    let mut bed = Bed::staged(ClusterOptions::calm(), &[0]).await?;
+    bed.stop_client(0).await?;
+    let moved = bed.cluster.dir().join("moved");
+    fs::rename(&bed.cluster.roots[0], &moved)?;
+    let mut args = bed.cluster.clients[0]
+        .args_mut()
+        .iter_mut()
+        .skip_while(|arg| *arg != "--root");
+    *args.nth(1).context("--root")? = moved.display().to_string();
+    bed.start_client(0).await?;
+    let job = bed.distribute("second", &[0]).await?;
+    bed.assert_staged(&job, 0)?;
+    bed.assert_served_once()
+}

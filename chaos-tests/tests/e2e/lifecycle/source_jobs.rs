@@ -69,8 +69,7 @@ async fn targets_come_from_a_selector_or_a_count() -> Result<()> {
 #[tokio::test]
 async fn a_chosen_seed_that_dies_is_replaced() -> Result<()> {
     let mut bed = start().await?;
-    bed.source.reset_counts();
-    bed.source.hold_at(2 * MIB);
+    bed.source.hold_at(bed.source.bytes_served() + 2 * MIB);
     let source = format!("{}/weights.bin", bed.source.url);
     let job = bed
         .post(
@@ -94,5 +93,32 @@ async fn a_chosen_seed_that_dies_is_replaced() -> Result<()> {
             .context("a path")?,
     );
     assert!(fs::read(staged.join("weights.bin"))? == fs::read(bed.model.folder.join("weights.bin"))?);
+    Ok(())
+}
+
+#[tokio::test]
+async fn several_seeds_share_the_download_and_survive_the_death_of_one() -> Result<()> {
+    let mut bed = start().await?;
+    for (job, victim) in [("extra-seed-dies", 1), ("main-seed-dies", 0)] {
+        // Other content each time, so that nothing is copied locally.
+        flip(&bed.model.folder.join("weights.bin"), victim as u64)?;
+        bed.model.id = job.into();
+        let mut request = bed.request(job, 0, &[0, 1, 2])?;
+        request["seeds"] = json!(2);
+        bed.source.hold_at(0);
+        bed.cluster.clients[0].freeze()?;
+        bed.cluster.create(&request).await?;
+        eventually("the extra seed reads the source", async || {
+            Ok((bed.source.waiting() > 0).then_some(()))
+        })
+        .await?;
+        bed.cluster.clients[0].thaw()?;
+        bed.cluster.clients[victim].kill();
+        bed.source.release();
+        let status = bed.cluster.wait_ended(job, crate::JOB).await?;
+        bed.assert_staged(&status, 1 - victim)?;
+        bed.assert_staged(&status, 2)?;
+        bed.start_client(victim).await?;
+    }
     Ok(())
 }

@@ -93,7 +93,7 @@ fn parts(context: &Context, file: &SourceFile) -> VecDeque<Range<u32>> {
     let part_bytes = share.max(limits::MIN_PART_BYTES).min(context.config.part_bytes);
     let longest = (part_bytes / u64::from(context.artifact.blocks().block_size())).max(1) as u32;
     let mut parts: VecDeque<Range<u32>> = VecDeque::new();
-    for block in file.blocks.clone().filter(|&b| !context.artifact.has(b)) {
+    for block in file.blocks.clone().filter(|&b| context.wants(b)) {
         match parts.back_mut() {
             Some(part) if part.end == block && part.end - part.start < longest => part.end += 1,
             _ => parts.push_back(block..block + 1),

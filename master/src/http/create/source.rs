@@ -30,7 +30,7 @@ pub(super) const MAX_REQUEST_BYTES: usize = 512 << 10;
 /// Concurrent listings; each can be as large as a request body.
 static LISTINGS: Semaphore = Semaphore::const_new(8);
 /// Nodes with access that are kept for a job: its seed and the spares.
-const MAX_SEEDS: usize = 4;
+const MIN_SEEDS: usize = 4;
 /// Nodes that are asked concurrently whether they have access, and how long each may take.
 const PROBE_BATCH: usize = 32;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,13 +48,14 @@ pub(super) async fn create(
         let detail = format!("give a source of at most {MAX_URL_BYTES} bytes, such as hf://org/name");
         return Err(ApiError::invalid("/source", detail));
     }
+    let extra_seeds = super::extra_seeds(request.seeds)?;
     let request_digest = digest(&request);
     if !request.dry_run
         && let Some(response) = existing_job(ctx, &job, request_digest)
     {
         return response;
     }
-    let matching = matching_nodes(&ctx.consensus.state(), &request)?;
+    let matching = matching_nodes(ctx, &ctx.consensus.state(), &request)?;
     let listed = timeout(LIST_TIMEOUT, async {
         let permit = LISTINGS.acquire().await;
         list(ctx, &request, &matching)
@@ -99,6 +100,7 @@ pub(super) async fn create(
         Err(ParseError::Refused(refused)) => return Err(ApiError::faults(refused.faults)),
         Err(ParseError::Json(error)) => return Err(error),
     };
+    parsed.set_seeds(seeds, extra_seeds);
     if request.dry_run {
         let valid = parsed.valid;
         let preview = JobPreview {
@@ -112,7 +114,7 @@ pub(super) async fn create(
         return Ok(json_at(ctx.consensus.state().applied_index, &preview));
     }
     parsed.request_digest = request_digest;
-    parsed.spare_seeds = seeds;
+
     submit(ctx, job, parsed).await
 }
 
@@ -129,6 +131,11 @@ fn digest(request: &SourceJobRequest) -> Digest {
     Digest::sha256(fields.to_string().as_bytes())
 }
 
+/// In service, or about to be: a node that has just reconnected can still be recorded as suspected.
+fn is_usable(ctx: &MasterContext, state: &State, node: &NodeId) -> bool {
+    state.is_in_service(node) || (!state.is_draining(node) && ctx.sessions.facts().is_connected(node))
+}
+
 fn known_node(state: &State, pointer: &str, text: &str) -> Result<NodeId, ApiError> {
     let node = NodeId::parse(text).ok().filter(|node| state.node(node).is_some());
     node.ok_or_else(|| {
@@ -143,7 +150,11 @@ fn known_node(state: &State, pointer: &str, text: &str) -> Result<NodeId, ApiErr
 }
 
 /// The nodes that the request allows as targets.
-fn matching_nodes(state: &State, request: &SourceJobRequest) -> Result<Vec<NodeId>, ApiError> {
+fn matching_nodes(
+    ctx: &MasterContext,
+    state: &State,
+    request: &SourceJobRequest,
+) -> Result<Vec<NodeId>, ApiError> {
     if request.target_nodes.is_some() == (request.selector.is_some() || request.count.is_some()) {
         let detail =
             "give either target_nodes, or selector and/or count (\"selector\": {} matches every node)";
@@ -160,7 +171,7 @@ fn matching_nodes(state: &State, request: &SourceJobRequest) -> Result<Vec<NodeI
     }
     let selector = request.selector.clone().unwrap_or_default();
     let matching = state.nodes().filter(|(id, node)| {
-        state.is_in_service(id)
+        is_usable(ctx, state, id)
             && selector
                 .iter()
                 .all(|(key, value)| node.about.labels.get(key) == Some(value))
@@ -186,7 +197,7 @@ fn targets(
     seed: &NodeId,
 ) -> Result<Vec<NodeId>, ApiError> {
     let state = ctx.consensus.state();
-    let mut nodes = matching_nodes(&state, request)?;
+    let mut nodes = matching_nodes(ctx, &state, request)?;
     if let Some(count) = request.count {
         let [model_id, revision, format, provider] =
             [&name.model_id, &name.revision, &name.format, &name.provider]
@@ -229,7 +240,16 @@ async fn list(
             return Err(ApiError::not_leader());
         }
         let (seeds, mut errors) = seeds(ctx, request, targets).await?;
-        for (at, node) in seeds.iter().enumerate() {
+        let may_list = |node: &NodeId| {
+            request
+                .seed_node_id
+                .as_deref()
+                .is_none_or(|named| NodeId::parse(named).as_ref() == Ok(node))
+        };
+        // The error of a node that has access matters more than those of the nodes that have none.
+        let has_access = seeds.iter().any(may_list);
+        errors.retain(|(node, _)| !has_access && may_list(node));
+        for (at, node) in seeds.iter().enumerate().filter(|(_, node)| may_list(node)) {
             match ctx.sessions.call(node, Body::List(list.to_string().into())).await {
                 Ok(json) => {
                     let listing = at_most(&PARSE_LARGE, "listing parser", move || {
@@ -261,13 +281,29 @@ async fn seeds(
     targets: &[NodeId],
 ) -> Result<(Vec<NodeId>, Vec<(NodeId, CallError)>), ApiError> {
     let state = ctx.consensus.state();
-    let mut candidates: Vec<NodeId> = match &request.seed_node_id {
-        Some(seed) => vec![known_node(&state, "/seed_node_id", seed)?],
-        None => state.nodes().map(|(id, _)| id.clone()).collect(),
+    let named = request
+        .seed_node_id
+        .as_ref()
+        .map(|seed| known_node(&state, "/seed_node_id", seed))
+        .transpose()?;
+    let asked = request.seeds.unwrap_or(1) as usize;
+    let wanted = if named.is_some() {
+        asked
+    } else {
+        asked.max(MIN_SEEDS)
     };
-    candidates.retain(|node| state.is_in_service(node));
+    let is_named = |node: &NodeId| named.as_ref() == Some(node);
+    let nodes = state
+        .nodes()
+        .map(|(id, _)| id)
+        .filter(|node| is_usable(ctx, &state, node));
+    let mut candidates: Vec<_> = nodes
+        .filter(|node| wanted > 1 || is_named(node))
+        .cloned()
+        .collect();
     let targets = BTreeSet::from_iter(targets);
-    candidates.sort_by_cached_key(|node| (!targets.contains(node), state.downloads_on(node)));
+    candidates
+        .sort_by_cached_key(|node| (!is_named(node), !targets.contains(node), state.downloads_on(node)));
     let (mut seeds, mut errors) = (Vec::new(), Vec::new());
     for batch in candidates.chunks(PROBE_BATCH) {
         let probe = |node| {
@@ -282,11 +318,11 @@ async fn seeds(
                 Err(error) => errors.push((node.clone(), error)),
             }
         }
-        if seeds.len() >= MAX_SEEDS {
+        if seeds.len() >= wanted {
             break;
         }
     }
-    seeds.truncate(MAX_SEEDS);
+    seeds.truncate(wanted);
     Ok((seeds, errors))
 }
 

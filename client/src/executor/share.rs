@@ -1,0 +1,118 @@
+//! Downloading with several seeds: each reads a share of the source and gets the rest from peers.
+//!
+//! This is only an accelerator. Whatever an extra seed fails to deliver, the main seed downloads itself.
+
+use super::{
+    AcquireJob, FetchJob,
+    run::{Task, blocking, undecodable},
+};
+use crate::{store::Artifact, task::TaskFailure, transport::PeerAddress};
+use bytes::Bytes;
+use mooncake_proto::{manifest::Sources, pb::session as pb};
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+/// The main seed stops waiting for the others when no block arrives for this long.
+const STALL: Duration = Duration::from_secs(2);
+
+/// This node's part in the download.
+#[derive(Debug)]
+pub(crate) struct Share {
+    assignment: pb::Share,
+    sources: super::Secretive,
+}
+
+impl Share {
+    pub(crate) fn new(assignment: pb::Share, sources: Bytes) -> Option<Self> {
+        (assignment.index < assignment.count).then_some(Self {
+            assignment,
+            sources: super::Secretive(sources),
+        })
+    }
+}
+
+impl Task {
+    /// An extra seed: downloads its share while `fetch` replicates.
+    pub(super) async fn fetch_with_share(
+        &self,
+        artifact: &Arc<Artifact>,
+        share: Share,
+        fetch: FetchJob,
+    ) -> Result<(), TaskFailure> {
+        let stop = self.cancel.child_token();
+        let fetch = async {
+            let _stop = stop.drop_guard_ref();
+            self.shared.transfer.fetch(fetch, self.cancel.clone()).await
+        };
+        tokio::join!(fetch, self.download_share(artifact, &share, &stop)).0
+    }
+
+    /// The main seed: downloads its share and collects the others', waiting at most as long again as its own took.
+    pub(super) async fn collect_shares(&self, artifact: &Arc<Artifact>, share: Share) {
+        let stop = self.cancel.child_token();
+        let (_peers, peers) = watch::channel(
+            share
+                .assignment
+                .peers
+                .iter()
+                .cloned()
+                .map(PeerAddress::from)
+                .collect(),
+        );
+        let fetch = FetchJob {
+            artifact: artifact.clone(),
+            peers,
+            seal: self.seal.clone(),
+            live: self.live.clone(),
+        };
+        let download = async {
+            let (_stop, began) = (stop.drop_guard_ref(), Instant::now());
+            self.download_share(artifact, &share, &stop).await;
+            let files = artifact.manifest().files.iter().enumerate();
+            let shared: Vec<_> = files
+                .filter(|(_, file)| file.checksum.is_digest())
+                .map(|(index, _)| artifact.blocks().of_file(index))
+                .collect();
+            let mut progress = artifact.progress();
+            let arrival = async {
+                for block in shared.into_iter().flatten() {
+                    while !artifact.has(block) {
+                        timeout(STALL, progress.changed()).await.ok()?.ok()?;
+                    }
+                }
+                Some(())
+            };
+            stop.run_until_cancelled(timeout(began.elapsed() + STALL, arrival))
+                .await;
+        };
+        let _ = tokio::join!(self.shared.transfer.fetch(fetch, stop.clone()), download);
+    }
+
+    async fn download_share(&self, artifact: &Arc<Artifact>, share: &Share, stop: &CancellationToken) {
+        let pb::Share { index, count, .. } = share.assignment;
+        let boundary =
+            |index: u32| (u64::from(artifact.blocks().len()) * u64::from(index) / u64::from(count)) as u32;
+        let encoded = share.sources.0.clone();
+        let download = async {
+            let sources =
+                blocking(move || Sources::decode(&encoded).map_err(|_| undecodable("source list"))).await??;
+            let job = AcquireJob {
+                artifact: artifact.clone(),
+                sources,
+                expected_seal: None,
+                live: self.live.clone(),
+            };
+            self.shared
+                .transfer
+                .download_blocks(job, boundary(index)..boundary(index + 1), stop.clone())
+                .await
+        };
+        if let Err(error) = download.await {
+            tracing::warn!(model = %self.model, %error, "cannot download this node's share; the main seed takes it over");
+        }
+    }
+}

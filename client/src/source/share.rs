@@ -1,0 +1,27 @@
+//! Downloads one seed's share of a model that several seeds download together.
+//!
+//! Only files with a declared digest are shared. The job's main seed verifies that digest over the blocks from all
+//! seeds, so seeds that read different versions of the source cannot produce a mixture.
+
+use super::{AcquireTask, SourceConfig, context::Context, finish, run};
+use crate::task::TaskFailure;
+use std::{ops::Range, sync::Arc};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+/// Reads the missing `blocks`, without verifying file digests or sealing.
+pub(crate) async fn download(
+    task: AcquireTask,
+    blocks: Range<u32>,
+    config: SourceConfig,
+    cancel: CancellationToken,
+) -> Result<(), TaskFailure> {
+    let mut context = Context::new(task.artifact, task.allow, task.counters, config);
+    context.share = Some(blocks);
+    let (context, mut files) = (Arc::new(context), JoinSet::new());
+    let result = cancel
+        .run_until_cancelled(run(&context, &task.sources, &mut files))
+        .await;
+    finish(&context, &mut files).await?;
+    result.transpose().map(drop)
+}
