@@ -73,13 +73,18 @@ pub(super) async fn transfer(bed: &Testbed, setup: &Setup, file: &Path) -> Resul
             piped: true,
         })
     };
+    // The product's seed sends from its store, and the cost of `sendfile` depends on the file system.
+    let stored = bed.cluster.roots[SEED].join("floor.bin");
+    std::fs::copy(file, &stored)?;
+    File::open(&stored)?.sync_all()?;
     setup.touch_memory(bed)?;
     let mut receiver = Tool::start(start(RECEIVER, "floor-receiver", order(true, &written))?)?;
     receiver.listens(PORT).await?;
-    let mut sender = Tool::start(start(SEED, "floor-sender", order(false, file))?)?;
+    let mut sender = Tool::start(start(SEED, "floor-sender", order(false, &stored))?)?;
     let mut sample: Sample = said(&mut receiver).await?;
     sample.sender = Some(said(&mut sender).await?);
     std::fs::remove_file(&written)?;
+    std::fs::remove_file(&stored)?;
     Ok(sample)
 }
 

@@ -131,8 +131,8 @@ impl Loopback {
     /// one is first: who comes later finds other caches.
     pub async fn run(&self, turn: usize) -> Result<Measured> {
         let size = self.setup.size_bytes;
-        // Seed and receiver share the tmpfs and each keep one copy per chunk size. The floor writes one more.
-        let copies = 2 * self.setup.chunks.len() as u64 + 1;
+        // Seed and receiver share the tmpfs and each keep one copy per chunk size, and one for the floor.
+        let copies = 2 * (self.setup.chunks.len() as u64 + 1);
         let mut bed = Testbed::start(TestbedOptions {
             masters: 3,
             clients: 2,
