@@ -17,6 +17,7 @@ use rustix::{io::Errno, net::SendFlags};
 use std::{
     io,
     net::{SocketAddr, ToSocketAddrs},
+    os::fd::AsRawFd,
     sync::Arc,
     time::Duration,
 };
@@ -32,6 +33,9 @@ use tokio::{
 
 /// Longest wait for a TCP connection inside a cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Bytes of a block that are queued before its reader wakes.
+const WAKE_BYTES: usize = 256 << 10;
 
 /// Names looked up at once: each takes a thread, for as long as a name server may hang.
 pub const MAX_LOOKUPS: usize = 8;
@@ -427,7 +431,7 @@ impl TcpReceiver {
                 // Not for ever, byte by byte: others wait for the buffer.
                 timeout(
                     most,
-                    read_exactly(&mut self.half, buffer.own(), header.len as usize),
+                    read_block(&mut self.half, buffer.own(), header.len as usize),
                 )
                 .await
                 .unwrap_or_else(|_| Err(too_slow("sent", header.len, most)))?;
@@ -448,6 +452,45 @@ impl FrameReceiver for TcpReceiver {
     fn receive<'a>(&'a mut self, gate: &'a dyn BlockGate) -> BoxFuture<'a, io::Result<Frame>> {
         Box::pin(self.frame(gate))
     }
+}
+
+/// Like [`read_exactly`], but wakes once per [`WAKE_BYTES`] instead of once per segment.
+async fn read_block(half: &mut OwnedReadHalf, into: &mut Vec<u8>, len: usize) -> io::Result<()> {
+    let mut watermark = 1;
+    while into.len() < len {
+        let rest = len - into.len();
+        match half.try_read_buf(&mut (&mut *into).limit(rest)) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(_) => {}
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
+                if watermark != rest.min(WAKE_BYTES) {
+                    watermark = rest.min(WAKE_BYTES);
+                    set_low_watermark(half.as_ref(), watermark);
+                }
+                progress(half.readable()).await?;
+            }
+            Err(e) => return Err(e),
+        }
+    }
+    if watermark != 1 {
+        set_low_watermark(half.as_ref(), 1);
+    }
+    Ok(())
+}
+
+/// Linux signals readiness again if `bytes` are already queued. A system without the option just wakes more often.
+fn set_low_watermark(socket: &TcpStream, bytes: usize) {
+    let (value, size) = (bytes as libc::c_int, size_of::<libc::c_int>() as libc::socklen_t);
+    // SAFETY: the descriptor is open, and the kernel only reads `size` bytes of `value`.
+    unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_RCVLOWAT,
+            (&raw const value).cast(),
+            size,
+        )
+    };
 }
 
 /// Fills `into`, which is empty, with exactly `len` bytes, without writing zeros there first.

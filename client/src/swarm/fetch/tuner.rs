@@ -64,7 +64,11 @@ impl Tuner {
         let enough = u64::from(blocks) >= SAMPLE_BLOCKS * self.connections() as u64;
         if elapsed_us >= if enough { SAMPLE_US } else { MAX_SAMPLE_US } {
             self.start = None;
-            self.extra = self.decide(f64::from(blocks) / elapsed_us as f64, seen) - 1;
+            let next = self.decide(f64::from(blocks) / elapsed_us as f64, seen);
+            if next != self.connections() {
+                tracing::debug!(blocks, elapsed_us, next, "connections per peer changed");
+            }
+            self.extra = next - 1;
         }
     }
 
