@@ -5,7 +5,7 @@ mod rdma;
 pub use mooncake_program::logging::LogFormat;
 pub use rdma::{RdmaArgs, TransportChoice};
 
-use crate::{rate::Limit, source::AllowList};
+use crate::{budget::MemoryBudget, rate::Limit, source::AllowList};
 use clap::{
     ArgAction, Parser,
     builder::{BoolishValueParser, RangedU64ValueParser},
@@ -126,6 +126,11 @@ pub struct Args {
     #[arg(long, value_name = "N", value_parser = RangedU64ValueParser::<usize>::new().range(1..=1024))]
     pub source_connections: Option<usize>,
 
+    /// Memory ceiling that sizes transfer buffers, windows and source connections; at least 128MiB. Excludes
+    /// --rdma-memory [default: a quarter of the RAM or cgroup limit, at most 4GiB]
+    #[arg(long, value_name = "SIZE")]
+    pub memory_budget: Option<MemoryBudget>,
+
     /// Maximum total size of staged, partial and quarantined models, e.g. 2TB [default: unlimited]
     #[arg(long, value_name = "SIZE", value_parser = units::positive_size)]
     pub max_store_size: Option<u64>,
@@ -243,6 +248,8 @@ pub struct Settings {
     pub scrub_rate: u64,
     /// How often the scrub rereads each staged model.
     pub scrub_interval: Duration,
+    /// Sizes buffers, windows and source connections.
+    pub memory_budget: MemoryBudget,
     /// Upper bound on concurrent source connections; `None` means 128.
     pub source_connections: Option<usize>,
 }
@@ -335,6 +342,7 @@ impl Args {
             evict: self.evict,
             scrub_rate: self.scrub_rate,
             scrub_interval: self.scrub_interval,
+            memory_budget: self.memory_budget.unwrap_or_else(MemoryBudget::detect),
             source_connections: self.source_connections,
         })
     }

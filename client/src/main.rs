@@ -91,14 +91,17 @@ fn tell(error: &anyhow::Error) {
 }
 
 /// glibc keeps an arena per thread and, once it has freed a large buffer, takes further ones from them too: what
-/// few long-lived records lie between then keeps many megabytes. One arena, so that whoever needs memory finds the
-/// holes that others left (each thread's own cache serves most calls, and blocks are not allocated at all: see
-/// `mooncake_client::memory`), and large buffers always on their own.
+/// few long-lived records lie between then keeps many megabytes. One arena per four cores limits both that and lock
+/// contention (each thread's cache serves most calls, and `mooncake_client::memory` reuses blocks). Large buffers
+/// always get their own mapping.
 fn tune_malloc() {
     #[cfg(target_env = "gnu")]
     // SAFETY: mallopt only sets parameters of the allocator; it is called before any other thread exists.
     unsafe {
-        libc::mallopt(libc::M_ARENA_MAX, 1);
+        libc::mallopt(
+            libc::M_ARENA_MAX,
+            (mooncake_client::budget::cores() / 4).clamp(1, 16) as i32,
+        );
         libc::mallopt(libc::M_MMAP_THRESHOLD, 32 << 10);
     }
 }

@@ -17,9 +17,6 @@ use std::{
 
 /// The smallest piece: a block of the smallest size. Smaller files' blocks take one too.
 const SMALL_BYTES: usize = *BLOCK_SIZE_RANGE.start() as usize;
-/// Most bytes of idle larger pieces while others of them are in use: what the swarm has under way at most, so that
-/// a transfer of blocks of one size never gives back what it is about to take again.
-const MAX_IDLE_BYTES: usize = 64 << 20;
 /// Most bytes of idle larger pieces while none of them is in use: two of the largest, enough for a transfer that
 /// moves one block at a time.
 const MAX_RESTING_BYTES: usize = 2 * *BLOCK_SIZE_RANGE.end() as usize;
@@ -56,7 +53,10 @@ impl Idle {
             return self.small.pop();
         }
         self.large_in_use += 1;
-        let found = self.large.iter().rposition(|b| b.capacity() >= len)?;
+        let found = self
+            .large
+            .iter()
+            .rposition(|b| b.capacity() == len.next_power_of_two())?;
         let piece = self.large.remove(found).expect("just found");
         self.large_bytes -= piece.capacity();
         Some(piece)
@@ -74,10 +74,19 @@ impl Idle {
         self.large_in_use -= 1;
         self.large_bytes += bytes.capacity();
         self.large.push_back(bytes);
-        let most = match self.large_in_use {
-            0 => MAX_RESTING_BYTES,
-            _ => MAX_IDLE_BYTES,
-        };
+        match self.large_in_use {
+            0 => self.shrink_to(MAX_RESTING_BYTES),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Evicts idle pieces of other sizes before `bytes` are allocated, so that the pool never holds more than its
+    /// users did at their peak.
+    fn make_room(&mut self, bytes: usize) -> Vec<Vec<u8>> {
+        self.shrink_to(self.large_bytes.saturating_sub(bytes))
+    }
+
+    fn shrink_to(&mut self, most: usize) -> Vec<Vec<u8>> {
         let mut surplus = Vec::new();
         while self.large_bytes > most
             && let Some(piece) = self.large.pop_front()
@@ -117,7 +126,12 @@ impl Block {
         let small = len <= SMALL_BYTES;
         let found = IDLE.lock().pop(len);
         // Powers of two: the last block of a file and the others can use each other's.
-        let bytes = found.unwrap_or_else(|| Vec::with_capacity(len.next_power_of_two().max(SMALL_BYTES)));
+        let bytes = found.unwrap_or_else(|| {
+            let capacity = len.next_power_of_two().max(SMALL_BYTES);
+            let evicted = IDLE.lock().make_room(capacity);
+            drop(evicted);
+            Vec::with_capacity(capacity)
+        });
         Self { bytes, small }
     }
 }
@@ -171,10 +185,10 @@ mod tests {
     fn large_pieces_are_kept_while_some_are_in_use_and_few_afterwards() {
         let largest = *BLOCK_SIZE_RANGE.end() as usize;
         let mut idle = Idle::new();
-        let (in_use, most) = (24, MAX_IDLE_BYTES / largest);
+        let in_use = 24;
         assert!((0..in_use).all(|_| idle.pop(largest).is_none()));
         let freed: usize = (1..in_use).map(|_| idle.push(piece(largest), false).len()).sum();
-        assert_eq!((idle.large.len(), freed), (most, in_use - 1 - most));
+        assert_eq!((idle.large.len(), freed), (in_use - 1, 0));
         assert_eq!(
             idle.pop(largest - 1).unwrap().capacity(),
             largest,
@@ -196,15 +210,15 @@ mod tests {
     fn pieces_that_are_in_use_displace_those_of_an_earlier_size() {
         let (small, large) = (1 << 20, 4 << 20);
         let mut idle = Idle::new();
-        let in_use = 2 * MAX_IDLE_BYTES / small;
+        let in_use = 16;
         assert!((0..in_use).all(|_| idle.pop(small).is_none()));
         (1..in_use).for_each(|_| drop(idle.push(piece(small), false)));
-        assert_eq!(idle.large_bytes, MAX_IDLE_BYTES);
         assert!(idle.pop(large).is_none(), "none is large enough");
-        assert_eq!(
-            idle.push(piece(large), false).len(),
-            4,
-            "as many bytes of the old ones"
+        assert_eq!(idle.make_room(large).len(), 4, "as many bytes of the old ones");
+        assert!(idle.push(piece(large), false).is_empty());
+        assert!(
+            idle.pop(large / 2).is_none(),
+            "it would hold twice what it is charged"
         );
         assert_eq!(idle.pop(large).map(|p| p.capacity()), Some(large));
     }

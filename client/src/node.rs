@@ -54,6 +54,9 @@ const SESSION_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// probe of a source path.
 const OWN_BLOCKING_CALLS: usize = 5;
 
+/// Caps what a crash loses and what one sync has to write, however large the memory budget.
+const MAX_UNJOURNALED_BYTES: u64 = 512 << 20;
+
 /// A running node.
 pub struct Node {
     node_id: String,
@@ -157,6 +160,7 @@ fn apply_budget(memory: MemoryBudget, wanted_connections: Option<usize>) -> usiz
         );
     }
     source::set_max_connections(source_connections);
+    source::limits::set_scale(memory.source_scale(cores));
     let window_bytes = memory.window_bytes(cores);
     tracing::info!(
         bytes = memory.bytes(),
@@ -173,7 +177,7 @@ fn apply_budget(memory: MemoryBudget, wanted_connections: Option<usize>) -> usiz
 /// send). Each part bounds its own where they begin. Threads are made as they are needed, and idle ones end.
 pub fn blocking_calls(max_uploads: usize) -> usize {
     swarm_config(max_uploads).blocking_calls()
-        + source::BLOCKING_CALLS
+        + source::BLOCKING_CALLS * budget::MAX_SOURCE_SCALE
         + executor::BLOCKING_CALLS
         + http::BLOCKING_CALLS
         + scrub::BLOCKING_CALLS
@@ -192,12 +196,16 @@ impl Node {
             .map_or_else(|| data_address.to_string(), |a| a.0);
         let node_id = settings.node_id.map_or_else(|| advertise.clone(), |id| id.0);
 
-        let root = settings.root.clone();
+        let window_bytes = apply_budget(settings.memory_budget, settings.source_connections);
+        let mut config = StoreConfig::new(settings.root.clone());
+        config.unjournaled_limit_bytes = (window_bytes as u64)
+            .max(config.unjournaled_limit_bytes)
+            .min(MAX_UNJOURNALED_BYTES);
         let policy = SpacePolicy {
             max_bytes: settings.max_store_size,
             evict: settings.evict,
         };
-        let store = tokio::task::spawn_blocking(move || Store::open_with(StoreConfig::new(root), policy))
+        let store = tokio::task::spawn_blocking(move || Store::open_with(config, policy))
             .await?
             .with_context(|| format!("cannot use --root {}", settings.root.display()))?;
         tracing::info!(
@@ -229,7 +237,6 @@ impl Node {
         let mut vital = JoinSet::new();
 
         let download = Arc::new(Rate::new(settings.download_limit));
-        let window_bytes = apply_budget(MemoryBudget::detect(), settings.source_connections);
         let swarm_config = SwarmConfig {
             buffer_bytes: window_bytes,
             upload: settings.upload_limit,

@@ -7,6 +7,7 @@ mod http;
 mod idempotency;
 mod lifecycle;
 mod limits;
+mod memory;
 mod operations;
 mod real_model;
 mod resume;

@@ -8,7 +8,7 @@ use std::{
     path::PathBuf,
     pin::pin,
     sync::{
-        Arc, LazyLock, Weak,
+        Arc, LazyLock, OnceLock, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -133,6 +133,25 @@ pub(super) static DISK_TURNS: Semaphore = Semaphore::const_new(DISK_STEPS);
 pub(super) static WRITE_TURNS: Semaphore = Semaphore::const_new(WRITES);
 static HASHER_PERMITS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(HASHERS)));
 
+static SCALE: OnceLock<usize> = OnceLock::new();
+
+/// Multiplies the limits on buffers, local reads, writes and hashing, whose constants suit four cores. Only the first
+/// call has an effect.
+pub(crate) fn set_scale(scale: usize) {
+    if SCALE.set(scale).is_ok() {
+        for (semaphore, base) in [
+            (&*BUFFERS.permits, MAX_BUFFERS),
+            (&*LOCAL_BUFFERS.permits, MAX_LOCAL_BUFFERS),
+            (&*CALLS.permits, SOURCE_CALLS),
+            (&DISK_TURNS, DISK_STEPS),
+            (&WRITE_TURNS, WRITES),
+            (&**HASHER_PERMITS, HASHERS),
+        ] {
+            semaphore.add_permits(base * (scale - 1));
+        }
+    }
+}
+
 async fn permit(semaphore: &Arc<Semaphore>, n: u32) -> OwnedSemaphorePermit {
     semaphore
         .clone()
@@ -218,9 +237,10 @@ impl Share {
         if let Some(share) = shares.get(artifact.staging_folder()).and_then(Weak::upgrade) {
             return share;
         }
+        let scale = SCALE.get().copied().unwrap_or(1);
         let share = Arc::new(Self {
-            calls: Bound::new(SOURCE_CALLS_PER_TASK),
-            buffers: Bound::new(MAX_LOCAL_BUFFERS_PER_TASK),
+            calls: Bound::new(SOURCE_CALLS_PER_TASK * scale),
+            buffers: Bound::new(MAX_LOCAL_BUFFERS_PER_TASK * scale),
         });
         shares.insert(artifact.staging_folder().to_owned(), Arc::downgrade(&share));
         share
