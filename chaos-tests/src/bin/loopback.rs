@@ -17,7 +17,7 @@ use std::{path::PathBuf, process::ExitCode, sync::Arc};
 ///
 /// Exit code 0: the receiver takes at most 256 MiB and 1.5 times the CPU of the floor, and has at least 0.8 times its throughput
 /// (with --memory: 1.15 and 0.85); 2: one of them does not hold; 1: it could not be measured. Needs root, Debian's iproute2 and nftables, and below the
-/// temporary folder (TMPDIR) seven times the size. Measure on a machine that does nothing else.
+/// temporary folder (TMPDIR) eight times the size. Measure on a machine that does nothing else.
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {

@@ -34,7 +34,7 @@ use crate::{
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::File,
     path::{Path, PathBuf},
     time::{Duration, Instant},
@@ -108,7 +108,8 @@ impl Sender {
 /// The model, made once.
 pub struct Loopback {
     setup: Setup,
-    prepared: Prepared,
+    /// By chunk size. Their contents differ, or the receiver would reuse its own copy instead of fetching.
+    prepared: BTreeMap<u64, Prepared>,
     folder: PathBuf,
     /// A Python that has Mooncake Store.
     store: Option<PathBuf>,
@@ -117,11 +118,16 @@ pub struct Loopback {
 impl Loopback {
     /// Makes the model below `folder`. `store`: a Python that has Mooncake Store, which is then measured beside.
     pub fn prepare(setup: Setup, folder: &Path, store: Option<PathBuf>) -> Result<Self> {
-        let model = Model::create(folder, "loopback", &[(MODEL, setup.size_bytes)])?;
-        File::open(folder.join(MODEL))?.sync_all()?;
+        let mut prepared = BTreeMap::new();
+        for &chunk_bytes in &setup.chunks {
+            let folder = folder.join(chunk_bytes.to_string());
+            let model = Model::create(&folder, "loopback", &[(MODEL, setup.size_bytes)])?;
+            File::open(folder.join(MODEL))?.sync_all()?;
+            prepared.insert(chunk_bytes, Prepared::of(model)?);
+        }
         Ok(Self {
             setup,
-            prepared: Prepared::of(model)?,
+            prepared,
             folder: folder.to_owned(),
             store,
         })
@@ -145,7 +151,8 @@ impl Loopback {
         let gib = size.div_ceil(1 << 30) as u32;
         let patience = PATIENCE_PER_GIB * gib + SPARE;
         let mut measured = Measured::new();
-        let file = self.folder.join(MODEL);
+        let any = self.prepared.values().next().context("--chunk needs a size")?;
+        let file = any.model.folder.join(MODEL);
         let mut sides = Side::all(&self.setup, self.store.is_some());
         let first = turn % sides.len();
         sides.rotate_left(first);
@@ -171,9 +178,8 @@ impl Loopback {
     /// The seed acquires the model first, which does not count.
     async fn product(&self, bed: &mut Testbed, chunk_bytes: u64, patience: Duration) -> Result<Sample> {
         let (acquire, receive) = (format!("acquire-{chunk_bytes}"), format!("receive-{chunk_bytes}"));
-        let base = format!("file://{}", self.folder.display());
-        let prepared = self
-            .prepared
+        let base = format!("file://{}/{chunk_bytes}", self.folder.display());
+        let prepared = self.prepared[&chunk_bytes]
             .in_chunks_of(chunk_bytes)?
             .revised(&chunk_bytes.to_string());
         let nodes = &bed.cluster.nodes;
