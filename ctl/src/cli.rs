@@ -89,9 +89,17 @@ pub enum Command {
     #[command(subcommand)]
     Jobs(JobsCommand),
     /// List, drain and remove nodes
-    Nodes(Group<NodesCommand>),
+    #[command(name = "nodes")]
+    NodesGroup(Group<NodesCommand>),
+    /// `nodes list`, for programs that construct a command.
+    #[command(skip)]
+    Nodes(OutputArgs),
     /// List, verify and delete models
-    Models(Group<ModelsCommand>),
+    #[command(name = "models")]
+    ModelsGroup(Group<ModelsCommand>),
+    /// `models list`, for programs that construct a command.
+    #[command(skip)]
+    Models(OutputArgs),
     /// Manage the masters: status, membership and backups
     #[command(subcommand)]
     Cluster(ClusterCommand),

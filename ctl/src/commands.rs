@@ -80,8 +80,14 @@ pub async fn run(cli: Cli) -> Result<(), Failure> {
             let response = api.post(&path, Some(&request)).await;
             watch::created(&api, &id, response, job.watch, format(output)).await
         }
-        Command::Nodes(group) => nodes::run(&api()?, group.command.as_ref(), format(&group.output)).await,
-        Command::Models(group) => models::run(&api()?, group.command.as_ref(), format(&group.output)).await,
+        Command::Nodes(output) => nodes::run(&api()?, None, format(output)).await,
+        Command::NodesGroup(group) => {
+            nodes::run(&api()?, group.command.as_ref(), format(&group.output)).await
+        }
+        Command::Models(output) => models::run(&api()?, None, format(output)).await,
+        Command::ModelsGroup(group) => {
+            models::run(&api()?, group.command.as_ref(), format(&group.output)).await
+        }
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut Cli::command(), "mooncakectl", &mut script);
