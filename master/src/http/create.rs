@@ -5,8 +5,10 @@
 //! and of its settings since.
 
 mod difference;
+mod json;
 mod source;
 
+pub(super) use json::read_json;
 pub(super) use source::LIST_TIMEOUT;
 
 use super::{
@@ -25,19 +27,20 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use json::parse_json;
 use mooncake_proto::{
     api::{CreateJobRequest, ProblemCode, Warning},
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
-    manifest::{Examined, Fault, Faults, Manifest, ValidJob, ValidateOptions, block_size_for, examine},
+    manifest::{Examined, Faults, Manifest, ValidJob, ValidateOptions, block_size_for, examine},
     text::cut,
 };
 use mooncake_state::{
     BlobRef, Command, CreateJob, JobOptions, Operation, PRIORITY_CLUSTER_VERSION, Reply, State as Replicated,
     blob_parts,
 };
-use serde::de::{DeserializeOwned, IgnoredAny};
-use std::{fmt::Write, sync::Arc};
+use serde::de::IgnoredAny;
+use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// Bodies up to this size are parsed where they are: a hop to another thread costs more than they do. The size of the
@@ -52,8 +55,6 @@ const PARSE_AT_ONCE: usize = 4;
 const INLINE_BLOB_BYTES: usize = 64 << 10;
 /// Parts of a blob proposed at once: keeps the log's pipeline busy without filling it.
 const PARTS_AT_ONCE: usize = 4;
-/// Unknown members named in warnings; the rest is counted.
-const MAX_UNKNOWN_MEMBERS: usize = 20;
 /// Most nodes that download one model together.
 const MAX_SEEDS: u32 = 16;
 
@@ -152,15 +153,6 @@ fn names_source(bytes: &[u8]) -> bool {
     bytes.len() <= source::MAX_REQUEST_BYTES
         && serde_json::from_slice(bytes)
             .is_ok_and(|form: Form| form.source.is_some() && form.manifest.is_none())
-}
-
-/// Reads a small body. Errors name the field.
-pub(super) fn read_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
-    let mut json = serde_json::Deserializer::from_slice(bytes);
-    let value = serde_path_to_error::deserialize(&mut json)
-        .map_err(|error| invalid_json(error.inner(), &error_pointer(error.path())))?;
-    json.end().map_err(|error| invalid_json(&error, ""))?;
-    Ok(value)
 }
 
 pub(super) fn job_id(given: Option<&str>, generated: &JobId) -> Result<JobId, ApiError> {
@@ -299,113 +291,6 @@ fn validate(
         options: JobOptions::default(),
         has_digests,
     })
-}
-
-/// Reads JSON; members that nobody knows become warnings.
-fn parse_json(bytes: &[u8]) -> Result<(CreateJobRequest, Vec<Warning>), ApiError> {
-    let mut json = serde_json::Deserializer::from_slice(bytes);
-    let mut track = serde_path_to_error::Track::new();
-    let mut unknown = Vec::new();
-    let mut more = 0u64;
-    let parsed = serde_ignored::deserialize(
-        serde_path_to_error::Deserializer::new(&mut json, &mut track),
-        |path| {
-            if unknown.len() < MAX_UNKNOWN_MEMBERS {
-                let mut pointer = String::new();
-                ignored_pointer(&path, &mut pointer);
-                unknown.push(Warning {
-                    code: "unknown_member".into(),
-                    pointer: Some(cut(&pointer).into_owned()),
-                    detail: "this member is not known and was ignored".into(),
-                });
-            } else {
-                more += 1;
-            }
-        },
-    );
-    let parsed = parsed.and_then(|request: CreateJobRequest| json.end().map(|()| request));
-    let request = parsed.map_err(|error| invalid_json(&error, &error_pointer(&track.path())))?;
-    if more > 0 {
-        let detail = format!("{more} more members are not known and were ignored");
-        unknown.push(Warning {
-            code: "unknown_member".into(),
-            pointer: None,
-            detail,
-        });
-    }
-    Ok((request, unknown))
-}
-
-fn invalid_json(error: &serde_json::Error, pointer: &str) -> ApiError {
-    let pointer = cut(pointer);
-    let place = if pointer.is_empty() {
-        String::new()
-    } else {
-        format!(" at {pointer}")
-    };
-    // serde_json's words may repeat the caller's, and end with the line and the column.
-    let text = error.to_string();
-    let position = format!(" at line {} column {}", error.line(), error.column());
-    let words = cut(text.strip_suffix(&position).unwrap_or(&text));
-    let problem = ApiError::new(
-        ProblemCode::InvalidJson,
-        format!("the body cannot be read{place}: {words}{position}"),
-    );
-    if error.classify() != serde_json::error::Category::Data {
-        return problem;
-    }
-    let mut pointer = pointer.into_owned();
-    // Which member it is stands in the words only; the place is that of the object which has it twice.
-    let twice = words
-        .strip_prefix("duplicate field `")
-        .and_then(|rest| rest.strip_suffix('`'));
-    let code = match twice {
-        Some(member) => {
-            push_token(&mut pointer, member);
-            "duplicate_member"
-        }
-        None => "wrong_type",
-    };
-    problem.with_errors(vec![Fault {
-        pointer,
-        code: code.into(),
-        detail: format!("{words}{position}"),
-    }])
-}
-
-fn push_token(pointer: &mut String, token: &str) {
-    let _ = write!(pointer, "/{}", token.replace('~', "~0").replace('/', "~1"));
-}
-
-fn ignored_pointer(path: &serde_ignored::Path<'_>, out: &mut String) {
-    use serde_ignored::Path as P;
-    match path {
-        P::Root => {}
-        P::Seq { parent, index } => {
-            ignored_pointer(parent, out);
-            push_token(out, &index.to_string());
-        }
-        P::Map { parent, key } => {
-            ignored_pointer(parent, out);
-            push_token(out, key);
-        }
-        P::Some { parent } | P::NewtypeStruct { parent } | P::NewtypeVariant { parent } => {
-            ignored_pointer(parent, out)
-        }
-    }
-}
-
-fn error_pointer(path: &serde_path_to_error::Path) -> String {
-    use serde_path_to_error::Segment;
-    let mut out = String::new();
-    for segment in path {
-        match segment {
-            Segment::Seq { index } => push_token(&mut out, &index.to_string()),
-            Segment::Map { key } => push_token(&mut out, key),
-            Segment::Enum { .. } | Segment::Unknown => {}
-        }
-    }
-    out
 }
 
 /// The body's own job id. To find it, all of the body is read over, which takes time for a large one.

@@ -1,6 +1,6 @@
 //! Bodies of requests: what is refused, and how it is said.
 
-use super::*;
+use super::{json::MAX_UNKNOWN_MEMBERS, *};
 
 fn json_error(body: &[u8]) -> String {
     let error = parse_json(body).unwrap_err();
