@@ -3,16 +3,16 @@
 # tests with real processes. Installs what it needs. Ends with one summary; exits 0 only if all of it passed.
 #
 # Usage: ./test.sh            everything
-#        ./test.sh NAME ...   only the named steps (fmt, clippy, crash, sabotage, tests, quickstart, rdma)
+#        ./test.sh NAME ...   only the named steps (fmt, clippy, shellcheck, crash, sabotage, tests, quickstart, rdma)
 set -euo pipefail
 cd "$(dirname "$0")"
 
 only=("$@")
 for name in "$@"; do
     case "$name" in
-    fmt | clippy | crash | sabotage | tests | quickstart | rdma) ;;
+    fmt | clippy | shellcheck | crash | sabotage | tests | quickstart | rdma) ;;
     *)
-        echo "test.sh: there is no step '$name'; the steps are fmt, clippy, crash, sabotage, tests, quickstart, rdma" >&2
+        echo "test.sh: there is no step '$name'; the steps are fmt, clippy, shellcheck, crash, sabotage, tests, quickstart, rdma" >&2
         exit 2
         ;;
     esac
@@ -20,7 +20,7 @@ done
 
 # python3-venv: the real model is loaded with the safetensors package; e2fsprogs, mount: disks that fail; iproute2,
 # nftables: hosts and what happens between them; haproxy, nginx-light: deploy/; libfaketime: wall clocks that jump.
-scripts/setup.sh python3-venv e2fsprogs mount iproute2 nftables haproxy nginx-light libfaketime
+scripts/setup.sh python3-venv e2fsprogs mount iproute2 nftables haproxy nginx-light libfaketime shellcheck
 . scripts/env.sh
 logs=$CARGO_TARGET_DIR/test-logs
 mkdir -p "$logs"
@@ -49,6 +49,7 @@ step() {
 
 step fmt cargo fmt --check
 step clippy cargo clippy --quiet --workspace --all-targets -- -D warnings
+step shellcheck shellcheck -x scripts/test-sources.sh scripts/test-upgrade.sh
 # First, because they build the product with failpoints and with switches that break it on purpose, which the binaries
 # under test must not have.
 broken=mooncake-client/failpoints,mooncake-master/sabotage,mooncake-chaos/sabotage
