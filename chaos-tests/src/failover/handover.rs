@@ -129,8 +129,10 @@ pub async fn hand_over(
     let stop = CancellationToken::new();
     // Also where something fails below.
     let _stopped = stop.clone().drop_guard();
+    let sending = Arc::new(tokio::sync::Notify::new());
     let load = tokio::spawn({
         let (moving, stop) = (Arc::clone(&moving), stop.clone());
+        let sending = Arc::clone(&sending);
         async move {
             let mut ticks = tokio::time::interval(Duration::from_secs(1) / per_second);
             ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Burst);
@@ -148,6 +150,9 @@ pub async fn hand_over(
                 let moving = Arc::clone(&moving);
                 let (sent, clock) = (SystemTime::now(), Instant::now());
                 let before = moving.get();
+                if before.is_some() {
+                    sending.notify_waiters();
+                }
                 writes.spawn(async move {
                     let answer = match tokio::time::timeout(WRITE_TIMEOUT, acknowledged(write)).await {
                         Ok(answer) => answer.map_err(|error| format!("{error:#}")),
@@ -175,7 +180,10 @@ pub async fn hand_over(
             HandOver::Rolling => number % subject.masters(),
         };
         tokio::time::sleep(Duration::from_secs(1)).await;
+        // Start together with a write: a transfer can be shorter than the gap between two.
+        let write_sent = sending.notified();
         moving.set(Some(number));
+        write_sent.await;
         let (began, clock) = (SystemTime::now(), Instant::now());
         match how {
             HandOver::Transfer => subject.transfer(member).await?,

@@ -8,7 +8,10 @@ use super::*;
 
 /// Opens the folder's database without this crate, to damage it.
 fn raw(path: &Path) -> DB {
-    DB::open_cf(&Options::default(), path.join("db"), ["default", "log", "meta"]).unwrap()
+    let mut options = Options::default();
+    options.set_compression_type(rocksdb::DBCompressionType::None);
+    let families = ["default", "log", "meta"].map(|name| (name, options.clone()));
+    DB::open_cf_with_opts(&options, path.join("db"), families).unwrap()
 }
 
 fn records(db: &DB, family: &str) -> Vec<(Vec<u8>, Vec<u8>)> {

@@ -174,6 +174,12 @@ fn staged_copies_are_looked_at_when_the_store_opens() {
             fs::set_permissions(path.join(file), PermissionsExt::from_mode(0o644)).unwrap();
         }
         harm(&path);
+        // A repair leaves intact files alone, including their mode.
+        for file in ["a.bin", "sub/dir/b.bin"].map(|file| path.join(file)) {
+            if file.exists() {
+                fs::set_permissions(file, PermissionsExt::from_mode(0o444)).unwrap();
+            }
+        }
         let store = open(dir.path());
         assert_eq!(store.recheck(&usual().model).unwrap(), stays, "{what}");
         assert_eq!(path.exists(), what != "all gone", "{what}");
