@@ -64,12 +64,8 @@ impl Scrubber {
         if self.bytes_per_second > 0 {
             self.check(artifact, Depth::Changed, self.bytes_per_second);
         }
-        if self.store.evicts()
-            && artifact.is_published()
-            && !artifact.is_being_checked()
-            && artifact.lock_if_unused().is_none()
-        {
-            artifact.note_use();
+        if self.store.evicts() && artifact.is_published() {
+            artifact.sample_use();
         }
     }
 
@@ -85,19 +81,19 @@ impl Scrubber {
 
     fn check(&self, artifact: &Artifact, depth: Depth, bytes_per_second: u64) {
         let last_read = Cell::new(Instant::now());
+        let is_wanted = || !self.stop.is_cancelled() && artifact.closed().is_none();
         let pace = |bytes: u64| {
             let due = last_read.get() + Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
             while let Some(left) = due.checked_duration_since(Instant::now())
-                && !self.stop.is_cancelled()
+                && is_wanted()
             {
                 std::thread::sleep(left.min(SLEEP_STEP));
             }
             last_read.set(Instant::now());
-            !self.stop.is_cancelled()
+            is_wanted()
         };
         if let Err(error) = self.store.check(artifact.model(), depth, &pace)
-            && !self.stop.is_cancelled()
-            && artifact.closed().is_none()
+            && is_wanted()
         {
             tracing::warn!(model = %artifact.model(), %error, "cannot check a published model");
         }

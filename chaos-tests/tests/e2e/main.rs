@@ -20,6 +20,7 @@ mod rfc_example;
 mod scale;
 mod secrets;
 mod sources;
+mod store;
 mod tls;
 mod tokens;
 mod upgrade;

@@ -7,6 +7,7 @@ use super::{
     plumbing::Plumbing,
     repair::Damage,
     types::ArtifactState,
+    usage::Probe,
 };
 use mooncake_proto::{
     digest::{Algorithm, Digest},
@@ -61,8 +62,9 @@ pub struct Artifact {
     /// Held while the root over all digests is computed, which takes a copy of the list (up to 32 MiB): many
     /// callers at once wait for one. Taken before `state`, after `journal`.
     sealing: Mutex<()>,
-    /// Read-locked by each running check.
-    pub(super) checking: RwLock<()>,
+    /// Read-locked while the node has a published file open for its own purposes, one block at a time. Write-locked
+    /// while it probes whether the model is in use. Taken after `journal`, before `FileCache` and `state`.
+    pub(super) probe: RwLock<Probe>,
     /// With `state`: a writer or the rescan is done with a block, or the rescan with all.
     pub(crate) idle: Condvar,
     progress: watch::Sender<u64>,
@@ -242,7 +244,7 @@ impl Artifact {
             journal: Mutex::new(journal),
             state: Mutex::new(state),
             sealing: Mutex::default(),
-            checking: RwLock::default(),
+            probe: RwLock::default(),
             idle: Condvar::new(),
             progress: watch::Sender::new(0),
             #[cfg(test)]

@@ -15,7 +15,7 @@ use super::{
     tree,
 };
 use mooncake_proto::ids::ModelRef;
-use rustix::fs::{Advice, OFlags};
+use rustix::fs::Advice;
 use std::{
     fs::{File, Metadata},
     num::NonZeroU64,
@@ -96,7 +96,6 @@ impl Store {
             return Ok(Some(artifact));
         }
         if recover::is_in_place(&artifact).is_ok() {
-            let _checking = artifact.checking.read();
             artifact.check_files(depth, pace)?;
         }
         // Also after the files, since reading them can take hours.
@@ -140,11 +139,6 @@ impl Artifact {
         self.state.lock().stamps.get(index) == Some(&Stamp::of(meta))
     }
 
-    /// A check keeps files open, which must not be mistaken for a use of the model.
-    pub(crate) fn is_being_checked(&self) -> bool {
-        self.checking.is_locked()
-    }
-
     /// Queues a check of a block that could not be read, or that a peer received corrupt.
     pub(crate) fn suspect(&self, block: u32) {
         let mut state = self.state.lock();
@@ -163,9 +157,11 @@ impl Artifact {
             let Some((range, digest)) = self.blocks.locate(block).zip(self.digest(block)) else {
                 continue;
             };
-            let intact = match self.read_block(block) {
-                Ok(bytes) => self.algorithm.digest(&bytes) == digest,
-                Err(error) => self.tolerate_damage::<()>(range.file, Err(error))?.is_some(),
+            let intact = if self.is_published() && !self.state.lock().is_patched(block) {
+                self.read_published(block, &mut Vec::new())?
+            } else {
+                self.tolerate_damage(range.file, self.read_block(block))?
+                    .is_some_and(|bytes| self.algorithm.digest(&bytes) == digest)
             };
             if !intact && self.is_published() {
                 self.mark_damaged(
@@ -280,36 +276,55 @@ impl Artifact {
     }
 
     fn bad_blocks(&self, index: usize, pace: Pace<'_>) -> Result<Vec<u32>, StoreError> {
-        let opened = tree::open(&self.dir, &self.manifest.files[index].path, false);
-        let Some(file) = self.tolerate_damage(index, opened)? else {
+        // A hint: a check should read the disk rather than the page cache.
+        let drop_cache = |file: &File| rustix::fs::fadvise(file, 0, None, Advice::DontNeed);
+        if self.with_own_file(index, drop_cache)?.is_none() {
             return Ok(self.blocks.of_file(index).collect());
-        };
-        // Hints: a check is not a use of the model, and should read the disk rather than the page cache.
-        let _ = rustix::fs::fcntl_setfl(&file, OFlags::NOATIME);
-        let _ = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
+        }
         let (mut bad, mut bytes) = (Vec::new(), Vec::new());
         for block in self.blocks.of_file(index) {
             let range = self.blocks.locate(block).expect("a block of this file");
+            let proceed = pace(range.len.into());
             self.check_open()?;
-            if !pace(range.len.into()) {
+            if !proceed {
                 return Err(recover::unexamined(&self.final_path)(
                     std::io::ErrorKind::Interrupted.into(),
                 ));
             }
-            if !self.read_sealed(&file, block, &mut bytes)? {
+            let intact = self.with_own_file(index, |file| {
+                let intact = self.read_ahead_sealed(file, block, &mut bytes);
+                let _ = rustix::fs::fadvise(
+                    file,
+                    range.offset,
+                    NonZeroU64::new(range.len.into()),
+                    Advice::DontNeed,
+                );
+                intact
+            })?;
+            if intact.transpose()? != Some(true) {
                 bad.push(block);
             }
-            let _ = rustix::fs::fadvise(
-                &file,
-                range.offset,
-                NonZeroU64::new(range.len.into()),
-                Advice::DontNeed,
-            );
             self.plumbing
                 .reread_bytes
                 .fetch_add(range.len.into(), Ordering::Relaxed);
         }
         Ok(bad)
+    }
+
+    /// Reads a block of a published file into `bytes`, and returns whether it is intact. Not a use of the model.
+    pub(super) fn read_published(&self, block: u32, bytes: &mut Vec<u8>) -> Result<bool, StoreError> {
+        let range = self.blocks.locate(block).expect("a block of this model");
+        self.with_own_file(range.file, |file| self.read_ahead_sealed(file, block, bytes))?
+            .unwrap_or(Ok(false))
+    }
+
+    /// [`Self::read_sealed`] that also prefetches the next block: a file that is reopened for each block gets no
+    /// read-ahead from the kernel.
+    fn read_ahead_sealed(&self, file: &File, block: u32, bytes: &mut Vec<u8>) -> Result<bool, StoreError> {
+        let range = self.blocks.locate(block).expect("a block of this model");
+        let two_blocks = NonZeroU64::new(2 * u64::from(range.len));
+        let _ = rustix::fs::fadvise(file, range.offset, two_blocks, Advice::WillNeed);
+        self.read_sealed(file, block, bytes)
     }
 
     /// Reads a block from `file` into `bytes`, and returns whether it matches its sealed digest.

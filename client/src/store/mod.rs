@@ -22,8 +22,8 @@
 //! - One process per folder; an order older than one that was obeyed is refused, across restarts too.
 //!
 //! # Locks
-//! In this order, each explained at its field: `Inner::folders`, `Artifact::journal`, then one of
-//! `FileCache`, `Inner::artifacts`, `Artifact::state`, `Plumbing::budget`, of which only `state` is taken
+//! In this order, each explained at its field: `Inner::folders`, `Artifact::journal`, `Artifact::probe`, then one
+//! of `FileCache`, `Inner::artifacts`, `Artifact::state`, `Plumbing::budget`, of which only `state` is taken
 //! inside another (`FileCache`, to see in which way to open a file).
 //!
 //! # Not guaranteed

@@ -55,7 +55,6 @@ fn copy_file(
     to: usize,
     pace: Pace<'_>,
 ) -> Option<()> {
-    let file = donor.file(from).ok()?;
     let mut donor_blocks = donor.blocks.of_file(from);
     let (mut read, mut buffered) = (Vec::new(), Vec::new());
     for block in artifact.blocks.of_file(to) {
@@ -63,7 +62,7 @@ fn copy_file(
         pace(len as u64).then_some(())?;
         while buffered.len() < len {
             let donor_block = donor_blocks.next()?;
-            if !donor.read_sealed(&file, donor_block, &mut read).ok()? {
+            if !donor.read_published(donor_block, &mut read).ok()? {
                 donor.suspect(donor_block);
                 return None;
             }

@@ -1,17 +1,47 @@
 //! Whether a published model is in use, and when it last was. Eviction depends on both.
+//!
+//! The node's own reads (checks, local copies, probes) are not a use: they leave access times alone, and never have a
+//! file open while a probe runs.
 
-use super::{Artifact, tree};
+use super::{Artifact, StoreError, tree};
+use mooncake_proto::manifest::ManifestFile;
+use rustix::fs::OFlags;
 use std::{
     fs::{self, File, FileTimes},
     io,
     os::fd::AsRawFd,
-    time::SystemTime,
+    time::{Duration, Instant, SystemTime},
 };
 
+/// How long a probe waits for the lock that the previous one handed out, and how often it retries.
+const OWN_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const OWN_LOCK_POLL: Duration = Duration::from_millis(5);
 /// Linux's `fcntl` command that chooses the signal for a broken lease. The libc crate lacks it for glibc.
 const F_SETSIG: libc::c_int = 10;
 
+#[derive(Debug, Default)]
+pub(super) struct Probe {
+    /// The last probe returned the directory lock, and its caller may still hold it.
+    lock_handed_out: bool,
+}
+
 impl Artifact {
+    /// Runs `read` on a published file without it counting as a use. `None`: the file is missing or unreadable.
+    /// `read` delays probes and keeps a deleted file's space allocated, so it must not sleep.
+    pub(super) fn with_own_file<T>(
+        &self,
+        index: usize,
+        read: impl FnOnce(&File) -> T,
+    ) -> Result<Option<T>, StoreError> {
+        let _no_probe = self.probe.read();
+        let opened = tree::open(&self.dir, &self.manifest.files[index].path, false);
+        Ok(self.tolerate_damage(index, opened)?.map(|file| {
+            // Fails only on another user's file, which cannot be leased either and so always counts as in use.
+            let _ = rustix::fs::fcntl_setfl(&file, OFlags::NOATIME);
+            read(&file)
+        }))
+    }
+
     /// Records a use as the directory's access time. Best effort.
     pub(crate) fn note_use(&self) {
         let _ = self
@@ -35,12 +65,31 @@ impl Artifact {
     /// Locks the directory if no process has a lock on it (a lease) or has one of the model's files open or mapped.
     /// If the filesystem cannot tell, the model counts as in use.
     pub(crate) fn lock_if_unused(&self) -> Option<File> {
+        let mut probe = self.probe.write();
+        let lock = self.run_probe(&mut probe, &self.manifest.files);
+        probe.lock_handed_out = lock.is_some();
+        lock
+    }
+
+    /// Records a use if the directory is leased or a file is open.
+    pub(crate) fn sample_use(&self) {
+        let mut probe = self.probe.write();
+        if self.run_probe(&mut probe, &self.manifest.files).is_none() {
+            self.note_use();
+        }
+    }
+
+    fn run_probe(&self, probe: &mut Probe, files: &[ManifestFile]) -> Option<File> {
         let dir = tree::open(&self.dir, ".", false).ok()?;
-        dir.try_lock().ok()?;
+        let (maybe_ours, start) = (std::mem::take(&mut probe.lock_handed_out), Instant::now());
+        while dir.try_lock().is_err() {
+            if !maybe_ours || start.elapsed() > OWN_LOCK_TIMEOUT {
+                return None;
+            }
+            std::thread::sleep(OWN_LOCK_POLL);
+        }
         self.plumbing.files.close(self.id);
-        let in_use = self
-            .manifest
-            .files
+        let in_use = files
             .iter()
             .any(|file| match tree::open(&self.dir, &file.path, false) {
                 Ok(file) => is_open_elsewhere(&file),

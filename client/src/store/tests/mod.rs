@@ -2,6 +2,7 @@
 
 mod folder;
 mod history;
+mod usage;
 
 use super::*;
 use mooncake_proto::{
@@ -106,6 +107,24 @@ fn fill(artifact: &Arc<Artifact>) -> Seal {
 
 fn open(root: &Path) -> Store {
     Store::open(StoreConfig::new(root)).unwrap()
+}
+
+fn publish(store: &Store, manifest: &Arc<Manifest>) -> Arc<Artifact> {
+    let artifact = store.begin(new(manifest)).unwrap();
+    artifact.publish(&fill(&artifact)).unwrap();
+    artifact
+}
+
+/// [`usual`] under another name, with the checksums of the content that [`fill`] gave to `filled`.
+fn with_checksums(id: &str, filled: &Artifact) -> Arc<Manifest> {
+    let mut manifest = Manifest::clone(&usual());
+    manifest.model = model(id);
+    for (index, file) in manifest.files.iter_mut().enumerate() {
+        let blocks = filled.blocks().of_file(index);
+        let content: Vec<_> = blocks.flat_map(|block| bytes(filled, block, 0)).collect();
+        file.checksum = Checksum::Sha256(Digest::sha256(&content));
+    }
+    Arc::new(manifest)
 }
 
 fn check_folder(folder: &Path, artifact: &Artifact) {

@@ -1,0 +1,93 @@
+//! A node's store over time: background checks, free space, and what other programs do to its directory.
+
+use crate::{
+    JOB,
+    bed::{Bed, eventually},
+};
+use anyhow::{Result, ensure};
+use mooncake_chaos::{ClusterOptions, Model};
+use serde_json::Value;
+use std::{fs, path::PathBuf};
+
+const MIB: u64 = 1 << 20;
+/// The node under test. Node 0 is the seed, and keeps another copy of every model.
+const NODE: usize = 1;
+
+struct Nodes(Bed);
+
+impl Nodes {
+    async fn start(files: &[(&str, u64)], root: Option<PathBuf>, args: &[&str]) -> Result<Self> {
+        let options = ClusterOptions {
+            clients: 2,
+            client_roots: vec![None, root],
+            ..ClusterOptions::calm()
+        };
+        let mut nodes = Self(Bed::start_with("m", files, None, options).await?);
+        eventually("the cluster supports pins", async || {
+            let version = nodes.0.cluster.get("/api/v1/cluster").await?["cluster_version"].as_u64();
+            Ok(version.filter(|&version| version >= mooncake_state::POLICY_CLUSTER_VERSION.into()))
+        })
+        .await?;
+        let client = &mut nodes.0.cluster.clients[NODE];
+        client.args_mut().extend(args.iter().map(|&arg| arg.into()));
+        client.terminate(JOB).await?;
+        nodes.start_client().await?;
+        Ok(nodes)
+    }
+
+    async fn start_client(&mut self) -> Result<()> {
+        self.0.cluster.wait_node_status(NODE, "down").await?;
+        self.0.cluster.clients[NODE].start()?;
+        self.0.cluster.wait_node_status(NODE, "up").await
+    }
+
+    /// Sends the model's files to both nodes under this name, and returns the job's final status.
+    async fn distribute(&mut self, model: &str) -> Result<Value> {
+        self.0.model = Model::existing(&self.0.model.folder, model);
+        self.0.end_of(&self.0.request(model, 0, &[0, NODE])?).await
+    }
+
+    async fn stage(&mut self, model: &str) -> Result<()> {
+        let job = self.distribute(model).await?;
+        ensure!(job["status"] == "completed", "{job:#}");
+        Ok(())
+    }
+
+    fn path(&self, path: &str) -> PathBuf {
+        self.0.cluster.roots[NODE].join(path)
+    }
+
+    async fn metric(&self, name: &str) -> Result<u64> {
+        let name = format!("mooncake_client_{name}");
+        self.0.cluster.client_metric(NODE, &name).await
+    }
+}
+
+#[tokio::test]
+async fn a_model_is_evicted_during_its_scrub() -> Result<()> {
+    // The scrub takes about two minutes.
+    let args = [
+        "--evict",
+        "--max-store-size=12MiB",
+        "--scrub-interval=1s",
+        "--scrub-rate=64KiB",
+    ];
+    let mut nodes = Nodes::start(&[("weights.bin", 8 * MIB)], None, &args).await?;
+    nodes.stage("old").await?;
+    eventually("the scrub is under way", async || {
+        Ok((nodes.metric("reread_bytes_total").await? > 0).then_some(()))
+    })
+    .await?;
+    nodes.stage("new").await?;
+    assert!(!nodes.path("test/old").exists());
+
+    let pid = nodes.0.cluster.clients[NODE].pid().expect("it is running");
+    for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
+        let target = fs::read_link(entry?.path()).unwrap_or_default();
+        assert!(
+            !target.ends_with("weights.bin (deleted)"),
+            "{target:?} still takes space"
+        );
+    }
+    Ok(())
+}
