@@ -154,6 +154,13 @@ pub(crate) fn render_with(sources: &Sources, gauges: &[(&str, &str, u64)]) -> Re
     }
     registry.register("tasks_running", "Tasks that have not ended", now);
 
+    let checked = Counter::<u64>::default();
+    checked.inc_by(sources.store.checked_files());
+    registry.register(
+        "checked_files",
+        "Published files whose metadata or content was checked",
+        checked,
+    );
     let damaged = Counter::<u64>::default();
     damaged.inc_by(damaged_files);
     registry.register(

@@ -360,6 +360,7 @@ impl Node {
             store: store.clone(),
             bytes_per_second: settings.scrub_rate,
             interval: settings.scrub_interval,
+            sampler: Arc::default(),
             stop: stop.clone(),
         };
         tokio::spawn(scrubber.run());

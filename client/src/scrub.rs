@@ -1,9 +1,11 @@
 //! Background checks of published models. They only find damage: the leader sees it in the inventory and starts the
 //! repair.
 
-use crate::store::{Artifact, Depth, Store};
+use crate::store::{Artifact, Depth, Sampler, Store};
 use std::{
     cell::Cell,
+    ops::Range,
+    sync::Arc,
     time::{Duration, Instant},
 };
 use tokio_util::sync::CancellationToken;
@@ -12,6 +14,8 @@ use tokio_util::sync::CancellationToken;
 pub(crate) const BLOCKING_CALLS: usize = 3;
 /// How often file metadata and use are sampled, unless the scrub interval is shorter.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// Files per sweep, over all models.
+const SWEEP_FILES: usize = 4096;
 /// Longest sleep of a rate-limited read between two looks at the shutdown signal.
 const SLEEP_STEP: Duration = Duration::from_millis(100);
 
@@ -22,6 +26,7 @@ pub(crate) struct Scrubber {
     pub(crate) bytes_per_second: u64,
     /// Time between two full reads of a model.
     pub(crate) interval: Duration,
+    pub(crate) sampler: Arc<Sampler>,
     pub(crate) stop: CancellationToken,
 }
 
@@ -37,49 +42,61 @@ impl Scrubber {
         self.stop.run_until_cancelled(loops).await;
     }
 
-    async fn repeat<F: Future>(&self, wait: impl Fn() -> F, visit: fn(&Self, &Artifact)) {
+    async fn repeat<F: Future>(&self, wait: impl Fn() -> F, pass: fn(&Self)) {
         loop {
             wait().await;
             let this = self.clone();
-            let pass = move || {
-                let artifacts = this.store.artifacts().into_iter();
-                artifacts
-                    .take_while(|_| !this.stop.is_cancelled())
-                    .for_each(|artifact| visit(&this, &artifact));
-            };
-            let _ = tokio::task::spawn_blocking(pass).await;
+            let _ = tokio::task::spawn_blocking(move || pass(&this)).await;
         }
+    }
+
+    fn until_stopped<T>(&self, items: Vec<T>) -> impl Iterator<Item = T> {
+        items.into_iter().take_while(|_| !self.stop.is_cancelled())
     }
 
     /// A job is waiting, and damage tends to cluster: one bad block triggers a full read at full speed.
-    fn check_suspects(&self, artifact: &Artifact) {
-        match artifact.check_suspects() {
-            Ok(true) => self.check(artifact, Depth::Full, u64::MAX),
-            Ok(false) => {}
-            Err(error) => tracing::warn!(model = %artifact.model(), %error, "cannot check a reported block"),
+    fn check_suspects(&self) {
+        for artifact in self.until_stopped(self.store.artifacts()) {
+            match artifact.check_suspects() {
+                Ok(true) => self.reread(&artifact, u64::MAX),
+                Ok(false) => {}
+                Err(error) => {
+                    tracing::warn!(model = %artifact.model(), %error, "cannot check a reported block")
+                }
+            }
         }
     }
 
-    fn sweep(&self, artifact: &Artifact) {
-        if self.bytes_per_second > 0 {
-            self.check(artifact, Depth::Changed, self.bytes_per_second);
-        }
-        if self.store.evicts() && artifact.is_published() {
-            artifact.sample_use();
-        }
-    }
-
-    fn scrub(&self, artifact: &Artifact) {
-        let is_recent = artifact
-            .last_reread()
-            .elapsed()
-            .is_ok_and(|age| age < self.interval);
-        if self.bytes_per_second > 0 && !is_recent {
-            self.check(artifact, Depth::Full, self.bytes_per_second);
+    fn sweep(&self) {
+        let samples = self.sampler.next(self.store.artifacts(), SWEEP_FILES);
+        for (artifact, files) in self.until_stopped(samples) {
+            if self.bytes_per_second > 0 {
+                self.check(&artifact, files.clone(), Depth::Changed, self.bytes_per_second);
+            }
+            if self.store.evicts() && artifact.is_published() {
+                artifact.sample_use(files);
+            }
         }
     }
 
-    fn check(&self, artifact: &Artifact, depth: Depth, bytes_per_second: u64) {
+    fn scrub(&self) {
+        for artifact in self.until_stopped(self.store.artifacts()) {
+            let is_recent = artifact
+                .last_reread()
+                .elapsed()
+                .is_ok_and(|age| age < self.interval);
+            if self.bytes_per_second > 0 && !is_recent {
+                self.reread(&artifact, self.bytes_per_second);
+            }
+        }
+    }
+
+    fn reread(&self, artifact: &Arc<Artifact>, bytes_per_second: u64) {
+        let files = 0..artifact.manifest().files.len();
+        self.check(artifact, files, Depth::Full, bytes_per_second);
+    }
+
+    fn check(&self, artifact: &Arc<Artifact>, files: Range<usize>, depth: Depth, bytes_per_second: u64) {
         let last_read = Cell::new(Instant::now());
         let is_wanted = || !self.stop.is_cancelled() && artifact.closed().is_none();
         let pace = |bytes: u64| {
@@ -92,7 +109,7 @@ impl Scrubber {
             last_read.set(Instant::now());
             is_wanted()
         };
-        if let Err(error) = self.store.check(artifact.model(), depth, &pace)
+        if let Err(error) = self.store.check_range(artifact.clone(), files, depth, &pace)
             && is_wanted()
         {
             tracing::warn!(model = %artifact.model(), %error, "cannot check a published model");

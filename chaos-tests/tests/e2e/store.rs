@@ -3,11 +3,12 @@
 use crate::{
     JOB,
     bed::{Bed, eventually},
+    lifecycle::flip,
 };
 use anyhow::{Result, ensure};
 use mooncake_chaos::{ClusterOptions, Model};
 use serde_json::Value;
-use std::{fs, path::PathBuf};
+use std::{fs, path::PathBuf, time::Instant};
 
 const MIB: u64 = 1 << 20;
 /// The node under test. Node 0 is the seed, and keeps another copy of every model.
@@ -53,6 +54,25 @@ impl Nodes {
         Ok(())
     }
 
+    /// Pins the model as `p` on both nodes, and returns its directory on the node under test.
+    async fn pin(&self) -> Result<PathBuf> {
+        let source = self.0.model.folder.display().to_string();
+        let args = ["pin", "create", "p", &source, "--all", "--watch"];
+        let (code, out, err) = self.0.cluster.ctl(&[0, 1, 2], &args).await?;
+        ensure!(code == 0, "{out}{err}");
+        self.wait_pinned().await?;
+        Ok(self.path("pins/p/current").canonicalize()?)
+    }
+
+    /// Waits until the link leads to all of the model's files.
+    async fn wait_pinned(&self) -> Result<()> {
+        let link = self.path("pins/p/current").display().to_string();
+        eventually("the pinned model is intact", async || {
+            Ok(self.0.model.assert_equal(&link).ok())
+        })
+        .await
+    }
+
     fn path(&self, path: &str) -> PathBuf {
         self.0.cluster.roots[NODE].join(path)
     }
@@ -90,4 +110,32 @@ async fn a_model_is_evicted_during_its_scrub() -> Result<()> {
         );
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn an_idle_node_checks_a_bounded_number_of_pinned_files_and_still_finds_damage() -> Result<()> {
+    let names: Vec<_> = (0..1024).map(|n| format!("d{}/f{n}.bin", n / 256)).collect();
+    let files: Vec<_> = names.iter().map(|name| (name.as_str(), 16)).collect();
+    let nodes = Nodes::start(&files, None, &["--scrub-rate=0"]).await?;
+    let folder = nodes.pin().await?;
+
+    let start = Instant::now();
+    let before = nodes.metric("checked_files_total").await?;
+    let checked = eventually("two checks have run", async || {
+        let checked = nodes.metric("checked_files_total").await? - before;
+        Ok((checked >= 512).then_some(checked))
+    })
+    .await?;
+    // A slow machine only makes the checks rarer.
+    let most_checks = start.elapsed().as_secs() / 2 + 2;
+    assert!(
+        checked <= most_checks * 256,
+        "{checked} files in {:?}",
+        start.elapsed()
+    );
+
+    flip(&folder.join(&names[700]), 0)?;
+    nodes.wait_pinned().await?;
+    fs::rename(&folder, nodes.path("moved"))?;
+    nodes.wait_pinned().await
 }

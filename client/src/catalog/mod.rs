@@ -12,7 +12,7 @@ pub(crate) use pins::is_reserved;
 use crate::{
     policy::Policy,
     store::{
-        Artifact, Store,
+        Artifact, Depth, Sampler, Store,
         durable::{self, ANY_POINTS, Kind},
     },
 };
@@ -33,6 +33,8 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// Retries failed updates and restores links that someone removed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const PIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Files per check, over all pinned copies. Every copy's directory is checked each time.
+const PIN_CHECK_FILES: usize = 256;
 const PULLS_FILE: &str = ".mooncake/pulls";
 const PULLS: Kind = Kind {
     magic: b"MCPULLED",
@@ -47,6 +49,7 @@ pub(crate) struct Publisher {
     policy: Policy,
     hub_cache: bool,
     catalog: watch::Sender<Arc<Catalog>>,
+    sampler: Sampler,
     /// Held for the whole of an update.
     state: Mutex<State>,
 }
@@ -78,6 +81,7 @@ impl Publisher {
             policy,
             hub_cache,
             catalog: watch::Sender::default(),
+            sampler: Sampler::default(),
             state: Mutex::new(State {
                 pulled,
                 ..State::default()
@@ -118,9 +122,14 @@ impl Publisher {
     /// Finds lost and edited copies sooner than the scrub does. The inventory then tells the leader.
     fn check_pinned(&self) {
         let catalog = self.catalog.borrow().clone();
-        for version in catalog.versions.iter().filter(|v| !v.pins.is_empty()) {
-            if let Err(error) = self.store.recheck(&version.model) {
-                tracing::debug!(model = %version.model, %error, "cannot check a pinned copy");
+        let pinned = catalog.versions.iter().filter(|v| !v.pins.is_empty());
+        let artifacts = pinned.filter_map(|v| self.store.find(&v.model)).collect();
+        for (artifact, files) in self.sampler.next(artifacts, PIN_CHECK_FILES) {
+            if let Err(error) = self
+                .store
+                .check_range(artifact.clone(), files, Depth::Changed, &|_| true)
+            {
+                tracing::debug!(model = %artifact.model(), %error, "cannot check a pinned copy");
             }
         }
     }

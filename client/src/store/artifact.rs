@@ -44,6 +44,8 @@ pub struct Artifact {
     pub(crate) manifest: Arc<Manifest>,
     pub(crate) manifest_digest: Digest,
     pub(crate) blocks: BlockMap,
+    /// [`BlockMap::total_bytes`], computed once because it visits every file.
+    pub(super) size_bytes: u64,
     pub(crate) algorithm: Algorithm,
     /// `<root>/.mooncake/staging/<key>`.
     pub(crate) staging: PathBuf,
@@ -235,6 +237,7 @@ impl Artifact {
             generation: AtomicU64::new(parts.generation),
             manifest: parts.manifest,
             manifest_digest: parts.manifest_digest,
+            size_bytes: blocks.total_bytes(),
             blocks,
             algorithm: parts.algorithm,
             staging: parts.staging,

@@ -19,6 +19,7 @@ use rustix::fs::Advice;
 use std::{
     fs::{File, Metadata},
     num::NonZeroU64,
+    ops::Range,
     os::unix::fs::{FileExt, MetadataExt},
     sync::{Arc, atomic::Ordering},
     time::SystemTime,
@@ -89,14 +90,30 @@ impl Store {
         depth: Depth,
         pace: Pace<'_>,
     ) -> Result<Option<Arc<Artifact>>, StoreError> {
-        let Some(artifact) = self.find(model).filter(|a| a.is_published()) else {
+        let Some(artifact) = self.find(model) else {
             return Ok(None);
         };
+        let files = 0..artifact.manifest.files.len();
+        self.check_range(artifact, files, depth, pace)
+    }
+
+    /// [`Store::check`] of the directory and only these files. [`Depth::Full`] needs all of them.
+    pub(crate) fn check_range(
+        &self,
+        artifact: Arc<Artifact>,
+        files: Range<usize>,
+        depth: Depth,
+        pace: Pace<'_>,
+    ) -> Result<Option<Arc<Artifact>>, StoreError> {
+        if !artifact.is_published() {
+            return Ok(None);
+        }
+        let model = artifact.model();
         if broken("check::skip") {
             return Ok(Some(artifact));
         }
         if recover::is_in_place(&artifact).is_ok() {
-            artifact.check_files(depth, pace)?;
+            artifact.check_files(files, depth, pace)?;
         }
         // Also after the files, since reading them can take hours.
         match recover::is_in_place(&artifact) {
@@ -116,6 +133,11 @@ impl Store {
     /// Waits until [`Artifact::suspect`] has been called.
     pub(crate) async fn suspected(&self) {
         self.inner.plumbing.suspected.notified().await;
+    }
+
+    /// Published files that checks looked at since the store was opened.
+    pub(crate) fn checked_files(&self) -> u64 {
+        self.inner.plumbing.checked_files.load(Ordering::Relaxed)
     }
 
     /// Bytes of published copies that were reread, and damaged files found, since the store was opened.
@@ -192,9 +214,10 @@ impl Artifact {
         in_memory.or_else(recorded).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
-    fn check_files(&self, depth: Depth, pace: Pace<'_>) -> Result<(), StoreError> {
+    fn check_files(&self, mut files: Range<usize>, depth: Depth, pace: Pace<'_>) -> Result<(), StoreError> {
         let (mut changed, mut saved) = (false, false);
-        let result = (0..self.manifest.files.len()).try_for_each(|index| {
+        let result = files.try_for_each(|index| {
+            self.plumbing.checked_files.fetch_add(1, Ordering::Relaxed);
             changed |= self.check_file(index, depth, pace)?;
             if changed && !saved && self.damage().is_some() {
                 let _journal = self.journal.lock();

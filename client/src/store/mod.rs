@@ -50,6 +50,7 @@ mod remove;
 mod repair;
 mod rescan;
 mod reuse;
+mod sample;
 mod space;
 mod sync;
 #[cfg(test)]
@@ -67,6 +68,7 @@ pub use crash::{
 };
 pub use error::{EpochError, FenceError, PublishError, StoreError, WriteError};
 pub use rescan::Rehash;
+pub(crate) use sample::Sampler;
 pub use types::{
     ArtifactState, FLUSH_INTERVAL, Fence, Holding, NewArtifact, ObjectRange, STAGING_MAX_AGE, SpacePolicy,
     StoreConfig, UNJOURNALED_LIMIT_BYTES,

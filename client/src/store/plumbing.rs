@@ -46,6 +46,7 @@ pub(crate) struct Plumbing {
     /// Signals that a block waits for a check.
     pub(super) suspected: Notify,
     pub(super) reread_bytes: AtomicU64,
+    pub(super) checked_files: AtomicU64,
     pub(super) damaged_files: AtomicU64,
 }
 
@@ -73,6 +74,7 @@ impl Plumbing {
             parents: Mutex::default(),
             suspected: Notify::new(),
             reread_bytes: AtomicU64::new(0),
+            checked_files: AtomicU64::new(0),
             damaged_files: AtomicU64::new(0),
         }
     }

@@ -30,7 +30,7 @@ pub(crate) fn capacity_bytes(root: &Path) -> io::Result<u64> {
 
 /// What is still to be allocated for an artifact.
 pub(crate) fn needed_bytes(artifact: &Artifact) -> u64 {
-    let total = artifact.blocks.total_bytes();
+    let total = artifact.size_bytes;
     let data = total.saturating_sub(tree::allocated_bytes(&artifact.dir, &artifact.manifest));
     let overhead = u64::from(artifact.blocks.len()) * BYTES_PER_BLOCK
         + artifact.manifest.files.len() as u64 * BYTES_PER_FILE;
@@ -86,7 +86,7 @@ impl Store {
             .filter_map(|entry| entry.ok()?.metadata().ok())
             .filter(|meta| meta.is_file());
         models
-            .map(|artifact| artifact.blocks.total_bytes())
+            .map(|artifact| artifact.size_bytes)
             .chain(files.map(|meta| meta.len()))
             .sum()
     }
@@ -95,7 +95,7 @@ impl Store {
         let Some(max_bytes) = self.inner.policy.max_bytes else {
             return Ok(());
         };
-        match (self.used_bytes(Some(artifact)) + artifact.blocks.total_bytes()).saturating_sub(max_bytes) {
+        match (self.used_bytes(Some(artifact)) + artifact.size_bytes).saturating_sub(max_bytes) {
             0 => Ok(()),
             excess_bytes => Err(StoreError::OverLimit {
                 model: Box::new(artifact.model.clone()),

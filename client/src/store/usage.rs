@@ -9,6 +9,7 @@ use rustix::fs::OFlags;
 use std::{
     fs::{self, File, FileTimes},
     io,
+    ops::Range,
     os::fd::AsRawFd,
     time::{Duration, Instant, SystemTime},
 };
@@ -71,10 +72,10 @@ impl Artifact {
         lock
     }
 
-    /// Records a use if the directory is leased or a file is open.
-    pub(crate) fn sample_use(&self) {
+    /// Records a use if the directory is leased or one of these files is open.
+    pub(crate) fn sample_use(&self, files: Range<usize>) {
         let mut probe = self.probe.write();
-        if self.run_probe(&mut probe, &self.manifest.files).is_none() {
+        if self.run_probe(&mut probe, &self.manifest.files[files]).is_none() {
             self.note_use();
         }
     }

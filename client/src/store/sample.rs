@@ -1,0 +1,77 @@
+//! Chooses the files that a periodic check looks at, so that its cost does not depend on how many there are.
+
+use super::Artifact;
+use parking_lot::Mutex;
+use std::{collections::HashMap, ops::Range, sync::Arc};
+
+#[derive(Debug, Default)]
+pub(crate) struct Sampler {
+    /// By artifact id, where its last range ended.
+    cursors: Mutex<HashMap<u64, usize>>,
+}
+
+impl Sampler {
+    /// Gives each published artifact a range of its files, `budget` files in all. Small models are covered on every
+    /// call. Large ones share the rest of the budget, and continue where their last range ended.
+    pub(crate) fn next(
+        &self,
+        mut artifacts: Vec<Arc<Artifact>>,
+        budget: usize,
+    ) -> Vec<(Arc<Artifact>, Range<usize>)> {
+        artifacts.retain(|artifact| artifact.is_published());
+        let counts = artifacts.iter().map(|a| a.manifest.files.len()).collect();
+        let limit = limit_per_model(counts, budget);
+        let mut cursors = self.cursors.lock();
+        let previous = std::mem::take(&mut *cursors);
+        let sample = |artifact: Arc<Artifact>| {
+            let cursor = previous.get(&artifact.id).copied().unwrap_or(0);
+            let files = window(cursor, limit, artifact.manifest.files.len());
+            cursors.insert(artifact.id, files.end);
+            (artifact, files)
+        };
+        artifacts.into_iter().map(sample).collect()
+    }
+}
+
+/// The largest limit that keeps the total within `budget`, but at least 1.
+fn limit_per_model(mut file_counts: Vec<usize>, mut budget: usize) -> usize {
+    file_counts.sort_unstable();
+    for (index, &count) in file_counts.iter().enumerate() {
+        let share = budget / (file_counts.len() - index);
+        if count > share {
+            return share.max(1);
+        }
+        budget -= count;
+    }
+    usize::MAX
+}
+
+fn window(cursor: usize, limit: usize, count: usize) -> Range<usize> {
+    let start = if limit >= count || cursor >= count {
+        0
+    } else {
+        cursor
+    };
+    start..count.min(start + limit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_models_share_what_small_ones_leave() {
+        assert_eq!(limit_per_model(vec![262_144], 256), 256);
+        assert_eq!(limit_per_model(vec![9000, 6, 50, 262_144], 256), 100);
+        assert_eq!(limit_per_model(vec![262_144; 100], 256), 2);
+        assert_eq!(limit_per_model(vec![10; 512], 256), 1);
+        assert_eq!(limit_per_model(vec![0, 56, 200], 256), usize::MAX);
+    }
+
+    #[test]
+    fn windows_reach_every_file() {
+        let windows = std::iter::successors(Some(window(0, 4, 10)), |last| Some(window(last.end, 4, 10)));
+        assert_eq!(Vec::from_iter(windows.take(4)), [0..4, 4..8, 8..10, 0..4]);
+        assert_eq!(window(7, usize::MAX, 10), 0..10);
+    }
+}
