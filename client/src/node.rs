@@ -40,8 +40,8 @@ use tokio_util::sync::CancellationToken;
 
 /// What this program calls itself in hellos and registrations.
 pub const SOFTWARE: &str = concat!("mooncake_client ", env!("CARGO_PKG_VERSION"));
-/// How often free space is sampled for heartbeats.
-const SPACE_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the store's identity is checked and its free space is sampled.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// How often expired staging is looked for, at most.
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(600);
 /// How long a master must have had this node before staging expires: it needs time to send its orders, and
@@ -346,10 +346,10 @@ impl Node {
             Ok(())
         });
 
-        tokio::spawn(
-            stop.clone()
-                .run_until_cancelled_owned(sample_space(store.clone(), free_bytes)),
-        );
+        let watch = stop
+            .clone()
+            .run_until_cancelled_owned(watch_store(store.clone(), free_bytes));
+        vital.spawn(async move { watch.await.unwrap_or(Ok(())) });
         tokio::spawn(stop.clone().run_until_cancelled_owned(expire(
             store.clone(),
             executor.clone(),
@@ -541,13 +541,15 @@ async fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
     })
 }
 
-async fn sample_space(store: Store, free_bytes: Arc<AtomicU64>) {
+/// Samples the free space for heartbeats. Fails when the store is removed or replaced.
+async fn watch_store(store: Store, free_bytes: Arc<AtomicU64>) -> anyhow::Result<()> {
     loop {
         let disk = store.clone();
-        if let Ok(Ok(free)) = tokio::task::spawn_blocking(move || disk.available_bytes()).await {
+        let sample = move || disk.check_identity().map(|()| disk.available_bytes());
+        if let Ok(free) = tokio::task::spawn_blocking(sample).await?? {
             free_bytes.store(free, Ordering::Relaxed);
         }
-        tokio::time::sleep(SPACE_INTERVAL).await;
+        tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }
 

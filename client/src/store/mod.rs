@@ -39,6 +39,7 @@ mod fences;
 mod flush;
 #[cfg(test)]
 pub(crate) mod held;
+mod identity;
 mod journal;
 mod naming;
 mod plumbing;

@@ -31,7 +31,7 @@ pub(crate) struct Plumbing {
     /// `<root>/.mooncake`.
     pub(crate) own: PathBuf,
     /// Holds the `flock`; released when the last artifact and the store are gone.
-    pub(crate) _lock: File,
+    pub(super) lock: File,
     pub(crate) files: FileCache,
     /// Short sections, never across I/O; nothing else is taken while it is held.
     budget: Mutex<Budget>,
@@ -64,7 +64,7 @@ impl Plumbing {
         Self {
             config,
             own,
-            _lock: lock,
+            lock,
             files: FileCache::default(),
             budget: Mutex::default(),
             freed: Condvar::new(),

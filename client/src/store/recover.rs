@@ -27,6 +27,10 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
+/// File names in the store's own folder.
+pub(super) const LOCK: &str = "lock";
+pub(super) const ID: &str = "store";
+
 const IDENTITY: Kind = Kind {
     magic: b"MCSTOREI",
     version: 1,
@@ -40,22 +44,19 @@ pub(crate) fn open_folder(mut config: StoreConfig) -> Result<(Plumbing, String),
     config.root = root.clone();
     let own = root.join(OWN);
     create_dir(&own)?;
-    let lock = lock(&root, &own.join("lock"))?;
+    let lock = lock(&root, &own.join(LOCK))?;
 
-    let path = own.join("store");
+    let path = own.join(ID);
     let store_id = match durable::read(&path, IDENTITY).map_err(StoreError::with_remedy)? {
         Some(bytes) => String::from_utf8(bytes).map_err(|_| StoreError::Damaged {
             path: path.clone(),
             why: format!("its id is not text; {RESTORE_OR_EMPTY}"),
         })?,
-        // The id is written before these folders are made: without it they are not from a first start.
-        None if own.join(STAGED).exists() => {
-            return Err(StoreError::Damaged {
-                path,
-                why: format!("it is missing, though the folder holds models; {RESTORE_OR_EMPTY}"),
-            });
-        }
         None => {
+            // The id is written before this folder is made.
+            if own.join(STAGED).exists() {
+                tracing::warn!(path = %path.display(), "the store's id was removed; registering as a new disk");
+            }
             let id = uuid::Uuid::new_v4().to_string();
             durable::write(&path, IDENTITY, id.as_bytes())?;
             id

@@ -33,18 +33,23 @@ impl Store {
             });
         }
         let artifact = self.inner.artifacts.lock().get(model).cloned();
+        let published = artifact.as_ref().filter(|artifact| artifact.is_published());
+        let held = published.and_then(|artifact| Some(FolderIdentity::of(&artifact.dir.metadata().ok()?)));
         if let Some(artifact) = artifact {
             artifact.close("it was deleted");
             self.unlist(&artifact, "it was deleted");
         }
-        Ok(self.delete_files(model)?)
+        Ok(self.delete_files(model, held)?)
     }
 
-    fn delete_files(&self, model: &ModelRef) -> Result<(), StoreError> {
+    /// `held` identifies the directory if someone removed its record.
+    fn delete_files(&self, model: &ModelRef, held: Option<FolderIdentity>) -> Result<(), StoreError> {
         let (plumbing, key) = (&self.inner.plumbing, naming::key(model));
         let record = plumbing.own.join(STAGED).join(&key);
         let folder = self.root().join(naming::final_path(model));
-        let published = StagedRecord::read(&record)?.map(|(record, _)| record.folder);
+        let published = StagedRecord::read(&record)?
+            .map(|(record, _)| record.folder)
+            .or(held);
         match fs::symlink_metadata(&folder) {
             Ok(meta) if meta.is_dir() && published == Some(FolderIdentity::of(&meta)) => {
                 make_writable(&folder, &meta).map_err(io_error("remove", &folder))?;

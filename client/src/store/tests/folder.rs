@@ -30,10 +30,31 @@ fn one_process_per_folder() {
     assert_eq!(store.store_id(), id);
     drop(store);
     fs::remove_file(dir.path().join(".mooncake/store")).unwrap();
-    assert_eq!(
-        Store::open(StoreConfig::new(dir.path())).unwrap_err().code(),
-        "store_damaged"
-    );
+    assert_ne!(open(dir.path()).store_id(), id);
+}
+
+#[test]
+fn a_store_notices_that_its_own_files_are_gone() {
+    for name in ["", "lock", "store", "staged", "staging", "quarantine", "trash"] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path());
+        store.check_identity().unwrap();
+        remove::tree(&dir.path().join(".mooncake").join(name)).unwrap();
+        let error = store.check_identity().unwrap_err().to_string();
+        assert!(error.contains(&format!("{name} is gone")), "{error}");
+        drop(store);
+        open(dir.path()).check_identity().unwrap();
+    }
+}
+
+#[test]
+fn a_copy_whose_record_was_removed_can_be_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let artifact = publish(&store, &usual());
+    fs::remove_file(artifact.staged_record()).unwrap();
+    store.delete(artifact.model(), Fence::default()).unwrap();
+    assert!(!artifact.final_path.exists());
 }
 
 #[test]

@@ -1,0 +1,37 @@
+//! Notices that the store's directory is no longer the one that was opened.
+
+use super::{
+    QUARANTINE, STAGED, STAGING, Store, TRASH,
+    recover::{ID, LOCK},
+};
+use std::{io::ErrorKind, os::unix::fs::MetadataExt};
+
+impl Store {
+    /// Fails if the store's own files were removed or replaced. What is in memory then no longer describes the disk,
+    /// and only opening the store again helps. Other I/O errors prove nothing, and pass. Blocking.
+    pub(crate) fn check_identity(&self) -> anyhow::Result<()> {
+        let plumbing = &self.inner.plumbing;
+        for name in [LOCK, ID, STAGED, STAGING, QUARANTINE, TRASH] {
+            let path = plumbing.own.join(name);
+            let problem = match (path.metadata(), plumbing.lock.metadata()) {
+                (Err(error), _) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+                    "is gone"
+                }
+                (Ok(found), Ok(held))
+                    if name == LOCK && (found.dev(), found.ino()) != (held.dev(), held.ino()) =>
+                {
+                    "is another file now"
+                }
+                _ => continue,
+            };
+            anyhow::bail!(
+                "the store in {} was removed or replaced while the client was running: {} {problem}. Start the client \
+                 again to use what is there now. If this was not intended, check for clean-up scripts, and mount the \
+                 disk before the client starts",
+                self.root().display(),
+                path.display()
+            );
+        }
+        Ok(())
+    }
+}
