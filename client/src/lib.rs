@@ -2,6 +2,7 @@
 
 pub mod budget;
 mod catalog;
+mod checksum;
 pub mod config;
 pub mod executor;
 pub mod http;

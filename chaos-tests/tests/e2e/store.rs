@@ -6,7 +6,7 @@ use crate::{
     lifecycle::flip,
 };
 use anyhow::{Result, ensure};
-use mooncake_chaos::{ClusterOptions, Model};
+use mooncake_chaos::{ClusterOptions, Model, disk::Disk};
 use serde_json::Value;
 use std::{fs, path::PathBuf, time::Instant};
 
@@ -71,6 +71,23 @@ impl Nodes {
             Ok(self.0.model.assert_equal(&link).ok())
         })
         .await
+    }
+
+    /// Waits until the client exits because of its store, and starts it again as a supervisor would.
+    async fn supervise(&mut self) -> Result<()> {
+        let client = &mut self.0.cluster.clients[NODE];
+        assert_eq!(client.wait_exit(JOB).await?.code(), Some(1));
+        assert!(client.log_tail().contains("was removed or replaced"));
+        self.start_client().await
+    }
+
+    /// Waits until the node has registered the pinned model and linked it.
+    async fn wait_restored(&self) -> Result<()> {
+        eventually("the model is staged", async || {
+            Ok((self.metric("artifacts{state=\"staged\"}").await? == 1).then_some(()))
+        })
+        .await?;
+        self.wait_pinned().await
     }
 
     fn path(&self, path: &str) -> PathBuf {
@@ -138,4 +155,35 @@ async fn an_idle_node_checks_a_bounded_number_of_pinned_files_and_still_finds_da
     nodes.wait_pinned().await?;
     fs::rename(&folder, nodes.path("moved"))?;
     nodes.wait_pinned().await
+}
+
+#[tokio::test]
+async fn a_client_exits_when_its_store_is_replaced_and_the_pinned_model_comes_back() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let root = dir.path().join("store");
+    let files = [("weights.bin", 2 * MIB), ("sub/config.json", 100)];
+    let mut nodes = Nodes::start(&files, Some(root.clone()), &[]).await?;
+    let folder = nodes.pin().await?;
+
+    // The directory is adopted: only the file that it lacks is fetched.
+    fs::rename(root.join(".mooncake"), dir.path().join("records"))?;
+    fs::remove_dir_all(folder.join("sub"))?;
+    nodes.supervise().await?;
+    nodes.wait_restored().await?;
+    assert_eq!(nodes.metric("fetched_bytes_total").await?, 100);
+
+    fs::rename(&root, dir.path().join("old"))?;
+    nodes.supervise().await?;
+    nodes.wait_restored().await?;
+
+    let disk = Disk::create(dir.path(), "store", 32 * MIB)?;
+    nodes.supervise().await?;
+    nodes.wait_restored().await?;
+
+    // A disk that fails is still the same store.
+    disk.lose_power()?;
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    assert!(nodes.0.cluster.clients[NODE].is_running());
+    nodes.0.cluster.clients[NODE].kill();
+    Ok(())
 }

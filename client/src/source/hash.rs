@@ -4,24 +4,12 @@ use super::{
     context::{Context, SourceFile},
     limits,
 };
-use crate::task::TaskFailure;
-use mooncake_proto::manifest::Checksum;
-use sha2::digest::DynDigest;
+use crate::{
+    checksum::{Hasher, declared, hex},
+    task::TaskFailure,
+};
 use std::{ops::Range, sync::Arc};
 use tokio_util::sync::CancellationToken;
-
-type Hasher = Box<dyn DynDigest + Send>;
-
-/// The hasher for a file's declared digest, the digest's prefix, and its hex digits.
-fn declared(file: &SourceFile) -> Option<(Hasher, &'static str, String)> {
-    if let Some(digest) = file.checksum.sha256() {
-        return Some((Box::new(sha2::Sha256::default()), "sha256:", digest.to_string()));
-    }
-    let id = file.checksum.git_blob_id()?;
-    let mut hasher = Box::new(sha1::Sha1::default());
-    hasher.update(format!("blob {}\0", file.size_bytes).as_bytes());
-    Some((hasher, Checksum::GIT_BLOB_PREFIX, id.to_ascii_lowercase()))
-}
 
 /// Returns once the whole file is held and its checksum, if one was declared, is right. Reads back what was
 /// written (mostly from the page cache): what is checked is what peers and users get.
@@ -33,7 +21,8 @@ pub(super) async fn check(
 ) -> Result<(), TaskFailure> {
     // A repair checks every block against its sealed digest.
     let repair = context.artifact.sealed_digest(file.blocks.start).is_some();
-    let Some((mut hasher, prefix, expected)) = declared(file).filter(|_| !repair && context.share.is_none())
+    let Some((mut hasher, prefix, expected)) =
+        declared(&file.checksum, file.size_bytes).filter(|_| !repair && context.share.is_none())
     else {
         return Ok(());
     };
@@ -76,7 +65,7 @@ pub(super) async fn check(
 
 /// Checks the declared digest, if there is one, of a file that is in memory.
 pub(super) fn check_bytes(file: &SourceFile, bytes: &[u8]) -> Result<(), TaskFailure> {
-    let Some((mut hasher, prefix, expected)) = declared(file) else {
+    let Some((mut hasher, prefix, expected)) = declared(&file.checksum, file.size_bytes) else {
         return Ok(());
     };
     hasher.update(bytes);
@@ -84,14 +73,6 @@ pub(super) fn check_bytes(file: &SourceFile, bytes: &[u8]) -> Result<(), TaskFai
         actual if actual == expected => Ok(()),
         actual => Err(mismatch(file, prefix, &expected, &actual)),
     }
-}
-
-fn hex(hasher: Hasher) -> String {
-    hasher
-        .finalize()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
 }
 
 /// Hashes the run of held blocks at `next`, at most [`limits::HASH_STEP_BYTES`].

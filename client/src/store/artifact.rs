@@ -1,6 +1,7 @@
 //! One model version on this node: its blocks, from the first written one to the published folder.
 
 use super::{
+    adopt::Adoption,
     check::Stamp,
     error::{StoreError, WriteError},
     journal::{Journal, Recorded},
@@ -53,6 +54,8 @@ pub struct Artifact {
     pub(crate) final_path: PathBuf,
     /// The data folder, under whichever name.
     pub(crate) dir: File,
+    /// Set if `dir` was found at the final path, without a record.
+    pub(super) adoption: Option<Adoption>,
     /// First object of each file in `State::missing`.
     pub(crate) first_object: Vec<usize>,
     /// Held across the I/O of a flush, a forget, a rescan's end and a publish, which so exclude each other:
@@ -243,6 +246,7 @@ impl Artifact {
             staging: parts.staging,
             final_path: parts.final_path,
             dir: parts.dir,
+            adoption: None,
             first_object,
             journal: Mutex::new(journal),
             state: Mutex::new(state),
@@ -470,7 +474,11 @@ impl Artifact {
                 return Err(e);
             }
         }
+        let adopted = self.is_adopted(range.file);
         let written = self.file(range.file).and_then(|file| {
+            if adopted {
+                return self.compare_adopted(&file, range, bytes);
+            }
             file.write_all_at(bytes, range.offset)?;
             self.write_back_tail(&file, range);
             Ok(())
@@ -498,7 +506,9 @@ impl Artifact {
         self.mark(&mut state, block, recorded);
         state.pending.push(block);
         state.pending_bytes += len;
-        state.unallocated_bytes = state.unallocated_bytes.saturating_sub(len);
+        if !adopted {
+            state.unallocated_bytes = state.unallocated_bytes.saturating_sub(len);
+        }
         let whole = self.is_whole(&state);
         drop(state);
         self.plumbing.dirty(self);

@@ -5,8 +5,19 @@ use super::types::Fence;
 use mooncake_proto::{digest::Digest, ids::ModelRef};
 use std::{io, path::PathBuf};
 
+/// Lets a [`WriteError::Io`] carry the code and message of a [`StoreError`].
+pub(super) fn wrap(error: StoreError) -> io::Error {
+    io::Error::other(error)
+}
+
 /// The stable code of an I/O error.
 pub(crate) fn io_code(error: &io::Error) -> &'static str {
+    if let Some(wrapped) = error
+        .get_ref()
+        .and_then(|inner| inner.downcast_ref::<StoreError>())
+    {
+        return wrapped.code();
+    }
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
             "disk_full"
@@ -20,6 +31,7 @@ fn io_advice(error: &io::Error) -> &'static str {
     match io_code(error) {
         "disk_full" => "; free space on this filesystem, what was verified so far is kept",
         "disk_not_writable" => "; check owner, mode and mount options of the data folder",
+        "final_folder_exists" => "",
         _ => "; check the disk and the kernel log",
     }
 }

@@ -14,6 +14,7 @@
 //! # Guaranteed
 //! - A folder under a final name was complete, durable, and proven by a seal, before it got that name; a
 //!   crash at any instant leaves no final folder or a complete one; only a repair replaces files in it.
+//!   A folder without a record is adopted if its files match, and is otherwise left alone.
 //! - A block counts as held only after its bytes matched their digest. What was held before a restart is
 //!   re-hashed before it is offered or published again.
 //! - A kill loses at most [`UNJOURNALED_LIMIT_BYTES`] of verified blocks, whatever the number of models.
@@ -30,6 +31,7 @@
 //! - That a published folder stays as it is: whoever owns it can change it. [`Store::check`] finds that.
 //! - That a staging folder survives damage of its record: it is then fetched again.
 
+mod adopt;
 mod artifact;
 mod check;
 pub(crate) mod crash;
@@ -75,6 +77,7 @@ pub use types::{
     StoreConfig, UNJOURNALED_LIMIT_BYTES,
 };
 
+use adopt::Adoption;
 use artifact::{DATA, JOURNAL, Parts, Phase, RECORD};
 use error::io_error;
 use fences::Fences;
@@ -315,8 +318,7 @@ impl Store {
                     self.plan_repair(&artifact);
                 }
                 return Ok(artifact);
-            } else if same && artifact.closed().is_none() {
-                self.check_final_path(&artifact)?;
+            } else if same && artifact.closed().is_none() && artifact.can_resume()? {
                 self.renew(&artifact, new.generation)?;
                 self.prepare(&artifact)?;
                 return Ok(artifact);
@@ -372,26 +374,11 @@ impl Store {
         Ok(Some(artifact))
     }
 
-    /// Nothing of somebody else's may have come where staging would be published.
-    fn check_final_path(&self, artifact: &Artifact) -> Result<(), StoreError> {
-        // The journal's lock keeps publish away: what is there now and is not staged is not ours.
-        let _journal = artifact.journal.lock();
-        let staged = matches!(artifact.state(), ArtifactState::Staged { .. });
-        if !staged && fs::symlink_metadata(&artifact.final_path).is_ok() {
-            return Err(StoreError::FinalFolderExists {
-                path: artifact.final_path.clone(),
-            });
-        }
-        Ok(())
-    }
-
     /// The staging folder with record and journal, new or as found.
     fn open_staging(&self, new: &NewArtifact) -> Result<Artifact, StoreError> {
         let plumbing = &self.inner.plumbing;
         let final_path = self.root().join(naming::final_path(&new.model));
-        if fs::symlink_metadata(&final_path).is_ok() {
-            return Err(StoreError::FinalFolderExists { path: final_path });
-        }
+        let found = adopt::survey(&final_path, &new.manifest)?;
         let stagings = plumbing.own.join(STAGING);
         let staging = stagings.join(naming::key(&new.model));
         crash::step("begin::before_create_folder");
@@ -408,7 +395,11 @@ impl Store {
         record.write(&staging.join(RECORD))?;
         let data = staging.join(DATA);
         create_dir(&data)?;
-        let dir = File::open(&data).map_err(io_error("open", &data))?;
+        let data = File::open(&data).map_err(io_error("open", &data))?;
+        let (dir, adoption) = match found {
+            Some((dir, survey)) => (dir, Some(Adoption::new(survey, &new.manifest, data))),
+            None => (data, None),
+        };
         let parts = Parts {
             model: new.model.clone(),
             generation: new.generation,
@@ -429,7 +420,9 @@ impl Store {
         durable::sync_dir(&staging)?;
         durable::sync_dir(&stagings)?;
         crash::step("begin::after_journal");
-        Ok(Artifact::staging(plumbing.clone(), parts, journal, recorded))
+        let mut artifact = Artifact::staging(plumbing.clone(), parts, journal, recorded);
+        artifact.adoption = adoption;
+        Ok(artifact)
     }
 
     /// The space is checked and taken, the tree is there. Once per life of an artifact.
@@ -450,7 +443,8 @@ impl Store {
             .map_err(io_error("examine", self.root()))?
             .map_err(full)?;
         crash::step("begin::before_tree");
-        let unallocated = tree::create(&artifact.dir, &artifact.manifest).map_err(|(what, path, e)| {
+        let (data, files) = artifact.staging_tree();
+        let unallocated = tree::create(data, files).map_err(|(what, path, e)| {
             if error::io_code(&e) == "disk_full" {
                 let free_bytes = self.free_bytes().unwrap_or(0);
                 return full(space::NoSpace {
@@ -560,6 +554,17 @@ impl Store {
 }
 
 impl Artifact {
+    /// Whether the final path is still as this handle found it. Fails if something else is in the way there.
+    fn can_resume(&self) -> Result<bool, StoreError> {
+        // The journal's lock keeps publish away: what is there now and is not published is not ours.
+        let _journal = self.journal.lock();
+        if self.is_published() {
+            return Ok(true);
+        }
+        let now = adopt::survey(&self.final_path, &self.manifest)?;
+        Ok(now.as_ref().map(|(_, survey)| survey) == self.adoption.as_ref().map(|adoption| &adoption.survey))
+    }
+
     fn unallocated_bytes(&self) -> u64 {
         let state = self.state.lock();
         if matches!(state.phase, Phase::Staging) {

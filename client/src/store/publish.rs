@@ -69,12 +69,7 @@ impl Artifact {
             .into());
         }
         step("publish::begin");
-        if fs::symlink_metadata(&self.final_path).is_ok() {
-            return Err(StoreError::FinalFolderExists {
-                path: self.final_path.clone(),
-            }
-            .into());
-        }
+        self.check_final_path()?;
         let (files, stamps) = match self.seal_files() {
             Ok(files) => files,
             Err(e) => {
@@ -93,26 +88,9 @@ impl Artifact {
             folder: FolderIdentity::of(&self.dir.metadata().map_err(io_error("examine", self.folder()))?),
         };
         record.write(&self.staged_record())?;
-        let root = &self.plumbing.config.root;
-        let below = self
-            .final_path
-            .strip_prefix(root)
-            .expect("the final folder is below the root");
-        let parent = below.parent().expect("four components");
-        let parents = self.plumbing.parents.lock();
-        tree::create_parents(root, parent).map_err(|(path, e)| io_error("create", path)(e))?;
-
-        let data = self.staging.join(DATA);
-        step("publish::before_rename");
-        rename_new(&data, &self.final_path).map_err(|e| match e.kind() {
-            io::ErrorKind::AlreadyExists
-            | io::ErrorKind::DirectoryNotEmpty
-            | io::ErrorKind::NotADirectory => StoreError::FinalFolderExists {
-                path: self.final_path.clone(),
-            },
-            _ => io_error("publish as", &self.final_path)(e),
-        })?;
-        drop(parents);
+        if self.adoption.is_none() {
+            self.rename_into_place()?;
+        }
         step("publish::after_rename");
 
         // It is there: from here on nothing takes it back. A sync that fails is reported, and a repeated
@@ -133,6 +111,28 @@ impl Artifact {
         self.remove_rest();
         tracing::info!(model = %self.model, path = %self.final_path.display(), root = %seal.root, "model staged");
         Ok(self.final_path.clone())
+    }
+
+    fn rename_into_place(&self) -> Result<(), StoreError> {
+        let root = &self.plumbing.config.root;
+        let below = self
+            .final_path
+            .strip_prefix(root)
+            .expect("the final folder is below the root");
+        let parent = below.parent().expect("four components");
+        let _parents = self.plumbing.parents.lock();
+        tree::create_parents(root, parent).map_err(|(path, e)| io_error("create", path)(e))?;
+
+        let data = self.staging.join(DATA);
+        step("publish::before_rename");
+        rename_new(&data, &self.final_path).map_err(|e| match e.kind() {
+            io::ErrorKind::AlreadyExists
+            | io::ErrorKind::DirectoryNotEmpty
+            | io::ErrorKind::NotADirectory => StoreError::FinalFolderExists {
+                path: self.final_path.clone(),
+            },
+            _ => io_error("publish as", &self.final_path)(e),
+        })
     }
 
     /// Makes the rename durable on both sides.
@@ -166,7 +166,7 @@ impl Artifact {
         let mut files = Vec::with_capacity(self.manifest.files.len());
         for (index, entry) in self.manifest.files.iter().enumerate() {
             let failed = |what| io_error(what, self.file_path(index));
-            let file = tree::open(&self.dir, &entry.path, false).map_err(failed("open"))?;
+            let file = self.open_file(index, false).map_err(failed("open"))?;
             let meta = file.metadata().map_err(failed("examine"))?;
             if meta.len() != entry.size_bytes {
                 let why = format!(
@@ -195,6 +195,9 @@ impl Artifact {
             self.sync_files(&Vec::from_iter(0..files.len()), fs::File::sync_all)?;
         }
         step("publish::after_sync_file");
+        if self.adoption.is_some() {
+            self.complete_adopted(&mut stamps)?;
+        }
         tree::sync_folders(
             &self.dir,
             &self.manifest,

@@ -2,7 +2,6 @@
 
 use super::{
     artifact::{Artifact, DATA, Phase},
-    tree,
     types::ObjectRange,
 };
 use mooncake_proto::digest::Hasher;
@@ -13,7 +12,7 @@ impl Artifact {
     pub(crate) fn file(&self, index: usize) -> io::Result<Arc<File>> {
         self.plumbing.files.get(self.id, index, || {
             let write = matches!(self.state.lock().phase, Phase::Staging);
-            tree::open(&self.dir, &self.manifest.files[index].path, write)
+            self.open_file(index, write)
         })
     }
 
@@ -26,7 +25,11 @@ impl Artifact {
     }
 
     pub(crate) fn file_path(&self, index: usize) -> PathBuf {
-        self.folder().join(&self.manifest.files[index].path)
+        let folder = match self.is_adopted(index) {
+            true => self.final_path.clone(),
+            false => self.folder(),
+        };
+        folder.join(&self.manifest.files[index].path)
     }
 
     /// The bytes of a verified block, from staging or from the published folder.

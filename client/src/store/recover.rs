@@ -299,7 +299,7 @@ pub(crate) fn staged(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Art
     Ok(Some(artifact))
 }
 
-fn open_dir(path: &Path) -> io::Result<File> {
+pub(super) fn open_dir(path: &Path) -> io::Result<File> {
     use rustix::fs::{Mode, OFlags};
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(rustix::fs::open(path, flags, Mode::empty())?.into())

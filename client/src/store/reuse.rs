@@ -13,7 +13,8 @@ fn content_key(file: &ManifestFile) -> Option<Vec<u8>> {
 }
 
 impl Store {
-    /// Fills missing blocks from published models. Best effort: the rest is transferred as usual. Blocking.
+    /// Fills missing blocks from an adopted directory and from published models. Best effort: the rest is transferred
+    /// as usual. Blocking.
     pub(crate) fn copy_known_files(&self, artifact: &Arc<Artifact>, pace: Pace<'_>) {
         let mut wanted: HashMap<_, Vec<usize>> = HashMap::new();
         let resumed = artifact.resumed_blocks();
@@ -22,7 +23,11 @@ impl Store {
             if let Some(key) = content_key(file)
                 && !artifact.blocks.of_file(index).all(on_disk)
             {
-                wanted.entry(key).or_default().push(index);
+                if artifact.is_adopted(index) {
+                    artifact.take_adopted_file(index, pace);
+                } else {
+                    wanted.entry(key).or_default().push(index);
+                }
             }
         }
         if wanted.is_empty() {

@@ -30,8 +30,9 @@ pub(crate) fn capacity_bytes(root: &Path) -> io::Result<u64> {
 
 /// What is still to be allocated for an artifact.
 pub(crate) fn needed_bytes(artifact: &Artifact) -> u64 {
-    let total = artifact.size_bytes;
-    let data = total.saturating_sub(tree::allocated_bytes(&artifact.dir, &artifact.manifest));
+    let (dir, manifest) = artifact.staging_tree();
+    let total: u64 = manifest.files.iter().map(|file| file.size_bytes).sum();
+    let data = total.saturating_sub(tree::allocated_bytes(dir, manifest));
     let overhead = u64::from(artifact.blocks.len()) * BYTES_PER_BLOCK
         + artifact.manifest.files.len() as u64 * BYTES_PER_FILE;
     data + METADATA_BYTES + overhead

@@ -34,8 +34,7 @@ impl Artifact {
         let sync_all = |files: &[usize]| {
             files.iter().try_for_each(|&index| {
                 // The descriptor that wrote the data is the surest to see a write-back error.
-                let open =
-                    || super::tree::open(&self.dir, &self.manifest.files[index].path, false).map(Into::into);
+                let open = || self.open_file(index, false).map(Into::into);
                 let file = self.plumbing.files.peek(self.id, index).map_or_else(open, Ok);
                 file.and_then(|file| sync(&file))
                     .map_err(|error| io_error("sync", self.file_path(index))(error))

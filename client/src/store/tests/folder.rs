@@ -258,10 +258,9 @@ fn a_staged_copy_that_goes_while_we_run_is_fetched_again() {
     let store = open(dir.path());
     assert_eq!(store.holdings(), []);
     assert!(path.join("a.bin").exists(), "not ours to move");
-    assert_eq!(
-        store.begin(new(&usual())).unwrap_err().code(),
-        "final_folder_exists"
-    );
+    let artifact = store.begin(new(&usual())).unwrap();
+    let error = artifact.write_own_block(0, &bytes(&artifact, 0, 0)).unwrap_err();
+    assert_eq!(error.code(), "final_folder_exists");
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -305,9 +304,9 @@ fn damaged_records_hide_nothing_else() {
         .map(|h| h.model.model_id.clone())
         .collect();
     assert_eq!(held, ["b", "d"]);
-    assert_eq!(
-        store.begin(new(&models[0])).unwrap_err().code(),
-        "final_folder_exists"
+    check_folder(
+        &publish(&store, &models[0]).final_path,
+        &store.find(&models[0].model).unwrap(),
     );
     assert_eq!(store.begin(new(&models[2])).unwrap().have_count(), 0);
     assert_eq!(store.begin(new(&models[3])).unwrap().have_count(), 2);
@@ -475,9 +474,10 @@ fn resuming_looks_at_the_final_name_too() {
     store.begin(new(&usual())).unwrap();
     let foreign = dir.path().join("local/org--m/r1/safetensors");
     fs::create_dir_all(&foreign).unwrap();
+    fs::write(foreign.join("notes.txt"), "mine").unwrap();
     let error = store.begin(new(&usual())).unwrap_err();
     assert_eq!(error.code(), "final_folder_exists");
-    fs::remove_dir(&foreign).unwrap();
+    fs::remove_dir_all(&foreign).unwrap();
     store.begin(new(&usual())).unwrap();
 }
 

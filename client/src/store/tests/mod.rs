@@ -1,5 +1,6 @@
 //! What the store promises, seen from outside, in one process. Crashes are in `tests/store_crash.rs`.
 
+mod adopt;
 mod folder;
 mod history;
 mod usage;
@@ -491,6 +492,7 @@ fn what_is_under_the_final_name_is_never_replaced() {
     // And before it begins.
     let foreign = dir.path().join("local/x/r1/safetensors");
     fs::create_dir_all(&foreign).unwrap();
+    fs::write(foreign.join("notes.txt"), "mine").unwrap();
     let error = store.begin(new(&manifest("x", &[("f", 1)]))).unwrap_err();
     assert_eq!(error.code(), "final_folder_exists");
 }

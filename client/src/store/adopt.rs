@@ -1,0 +1,197 @@
+//! Adopts a model directory that has no record, for example because `.mooncake` was removed.
+//!
+//! The transfer runs as usual, except that files which the directory already has are compared instead of written. They
+//! are never changed and take no new space. Missing files are staged, and moved in when the model is published. A file
+//! that differs fails the transfer, and the directory stays as it was.
+
+use super::{
+    Artifact, Pace, StoreError,
+    check::Stamp,
+    error::{io_error, wrap},
+    records::FolderIdentity,
+    recover::{self, Fault},
+    tree,
+};
+use crate::checksum;
+use mooncake_proto::manifest::{BlockRange, Manifest};
+use rustix::fs::RenameFlags;
+use std::{
+    fs::File,
+    io::{self, ErrorKind},
+    os::unix::fs::FileExt,
+    path::Path,
+    sync::Arc,
+};
+
+/// What a directory at a model's final path holds.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Survey {
+    folder: FolderIdentity,
+    /// One for each of the manifest's files.
+    stamps: Vec<Stamp>,
+}
+
+/// Part of an artifact whose `dir` is the adopted directory.
+#[derive(Debug)]
+pub(crate) struct Adoption {
+    pub(super) survey: Survey,
+    /// The files that the directory lacks.
+    missing: Manifest,
+    /// The data folder in staging, which holds those files.
+    data: File,
+}
+
+impl Adoption {
+    pub(super) fn new(survey: Survey, manifest: &Manifest, data: File) -> Self {
+        let mut missing = manifest.clone();
+        let mut stamps = survey.stamps.iter();
+        missing.files.retain(|_| stamps.next() == Some(&Stamp::Missing));
+        Self {
+            survey,
+            missing,
+            data,
+        }
+    }
+}
+
+/// Opens the directory at `path`, if there is one. Fails if what is there cannot be this model: it is not a directory,
+/// a file has another size or type, or it holds only other files.
+pub(super) fn survey(path: &Path, manifest: &Manifest) -> Result<Option<(File, Survey)>, StoreError> {
+    let in_the_way = |path: &Path| StoreError::FinalFolderExists {
+        path: path.to_owned(),
+    };
+    let fault = |error| match Fault::of(path, error) {
+        Fault::Wrong(_) => in_the_way(path),
+        Fault::Unknown(error) => error,
+    };
+    if path.symlink_metadata().is_err() {
+        return Ok(None);
+    }
+    let dir = recover::open_dir(path).map_err(fault)?;
+    let mut stamps = Vec::with_capacity(manifest.files.len());
+    for file in &manifest.files {
+        stamps.push(match tree::metadata(&dir, &file.path) {
+            Ok(meta) if meta.is_file() && meta.len() == file.size_bytes => Stamp::of(&meta),
+            Ok(_) => return Err(in_the_way(&path.join(&file.path))),
+            Err(error) if error.kind() == ErrorKind::NotFound => Stamp::Missing,
+            Err(error) => return Err(fault(error)),
+        });
+    }
+    let mut entries = walkdir::WalkDir::new(path).into_iter();
+    if stamps.iter().all(|stamp| *stamp == Stamp::Missing)
+        && !entries.all(|entry| entry.is_ok_and(|entry| entry.file_type().is_dir()))
+    {
+        return Err(in_the_way(path));
+    }
+    let folder = FolderIdentity::of(&dir.metadata().map_err(fault)?);
+    Ok(Some((dir, Survey { folder, stamps })))
+}
+
+impl Artifact {
+    /// Whether the adopted directory already had this file.
+    pub(super) fn is_adopted(&self, index: usize) -> bool {
+        self.adoption
+            .as_ref()
+            .is_some_and(|adoption| adoption.survey.stamps[index] != Stamp::Missing)
+    }
+
+    /// The data folder in staging and the files that belong there.
+    pub(super) fn staging_tree(&self) -> (&File, &Manifest) {
+        match &self.adoption {
+            Some(adoption) => (&adoption.data, &adoption.missing),
+            None => (&self.dir, &self.manifest),
+        }
+    }
+
+    /// Opens a file wherever it is now. Only a file in staging is opened for writing.
+    pub(super) fn open_file(&self, index: usize, write: bool) -> io::Result<File> {
+        let path = &self.manifest.files[index].path;
+        if self.is_adopted(index) || self.is_published() {
+            tree::open(&self.dir, path, false)
+        } else {
+            tree::open(self.staging_tree().0, path, write)
+        }
+    }
+
+    /// Takes the place of a write to an adopted file.
+    pub(super) fn compare_adopted(&self, file: &File, range: BlockRange, bytes: &[u8]) -> io::Result<()> {
+        let mut found = vec![0; bytes.len()];
+        file.read_exact_at(&mut found, range.offset)?;
+        if found == bytes {
+            return Ok(());
+        }
+        let path = self.file_path(range.file);
+        Err(wrap(StoreError::FinalFolderExists { path }))
+    }
+
+    /// Takes the blocks of an adopted file that matches its declared checksum, so that they need no transfer.
+    pub(super) fn take_adopted_file(self: &Arc<Self>, index: usize, pace: Pace<'_>) -> Option<()> {
+        let entry = &self.manifest.files[index];
+        let (mut hasher, _, expected) = checksum::declared(&entry.checksum, entry.size_bytes)?;
+        let (file, mut bytes) = (self.file(index).ok()?, Vec::new());
+        let read = |block, bytes: &mut Vec<u8>| {
+            let range = self.blocks.locate(block)?;
+            pace(range.len.into()).then_some(())?;
+            bytes.resize(range.len as usize, 0);
+            file.read_exact_at(bytes, range.offset).ok()
+        };
+        for block in self.blocks.of_file(index) {
+            read(block, &mut bytes)?;
+            hasher.update(&bytes);
+        }
+        (checksum::hex(hasher) == expected).then_some(())?;
+        for block in self.blocks.of_file(index) {
+            read(block, &mut bytes)?;
+            self.write_block(block, &self.algorithm.digest(&bytes), &bytes)
+                .ok()?;
+        }
+        Some(())
+    }
+
+    /// Fails unless the final path is as it was when the transfer began: free, or the unchanged adopted directory.
+    pub(super) fn check_final_path(&self) -> Result<(), StoreError> {
+        let path = self.final_path.clone();
+        let Some(adoption) = &self.adoption else {
+            return match path.symlink_metadata() {
+                Ok(_) => Err(StoreError::FinalFolderExists { path }),
+                Err(_) => Ok(()),
+            };
+        };
+        match survey(&path, &self.manifest)? {
+            Some((_, now)) if now == adoption.survey => Ok(()),
+            // Retryable: the next attempt starts from what is there then.
+            _ => Err(StoreError::Closed {
+                model: Box::new(self.model.clone()),
+                why: format!("{} changed during the transfer", path.display()),
+            }),
+        }
+    }
+
+    /// Moves the files that the adopted directory lacks into it, and updates their stamps.
+    pub(super) fn complete_adopted(&self, stamps: &mut [Stamp]) -> Result<(), StoreError> {
+        let (data, missing) = self.staging_tree();
+        for index in (0..stamps.len()).filter(|&index| !self.is_adopted(index)) {
+            let path = self.manifest.files[index].path.as_str();
+            let move_in = || {
+                let mut components = path.split('/');
+                let name = components.next_back().expect("a path is not empty");
+                let parent = components.try_fold(self.dir.try_clone()?, |dir, name| {
+                    tree::open_or_create_dir(&dir, name)
+                })?;
+                match rustix::fs::renameat_with(data, path, &parent, name, RenameFlags::NOREPLACE) {
+                    // The filesystem lacks the flag. The name was free a moment ago.
+                    Err(rustix::io::Errno::INVAL) => rustix::fs::renameat(data, path, &parent, name)?,
+                    other => other?,
+                }
+                tree::metadata(&parent, name)
+            };
+            stamps[index] =
+                Stamp::of(&move_in().map_err(io_error("publish as", self.final_path.join(path)))?);
+        }
+        tracing::info!(
+            model = %self.model, path = %self.final_path.display(), added_files = missing.files.len(),
+            "adopting a directory that had no record"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,82 @@
+//! Model directories that have no record.
+
+use super::*;
+
+/// A new store in which only the directory of the returned model is left.
+fn without_records(root: &Path) -> (Store, Arc<Manifest>, PathBuf) {
+    let store = open(root);
+    let manifest = with_checksums("m", &store.begin(new(&usual())).unwrap());
+    let path = publish(&store, &manifest).final_path.clone();
+    drop(store);
+    fs::remove_dir_all(root.join(".mooncake")).unwrap();
+    (open(root), manifest, path)
+}
+
+#[test]
+fn matching_files_are_kept_and_missing_ones_are_added() {
+    let cases: [(&[&str], u32); 3] = [
+        (&[], 5),
+        (&["sub", ".dot"], 3),
+        (&["a.bin", "sub/dir/b.bin", ".dot", "sub/c"], 0),
+    ];
+    for (removed, blocks_kept) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, manifest, path) = without_records(dir.path());
+        for name in removed {
+            remove::tree(&path.join(name)).unwrap();
+        }
+        let inode = path.metadata().unwrap().ino();
+        let artifact = store.begin(new(&manifest)).unwrap();
+        store.copy_known_files(&artifact, &|_| true);
+        assert_eq!(artifact.have_count(), blocks_kept, "{removed:?}");
+        let seal = fill(&artifact);
+        assert!(removed.iter().all(|name| !path.join(name).exists()));
+        check_folder(&artifact.publish(&seal).unwrap(), &artifact);
+        assert_eq!(path.metadata().unwrap().ino(), inode);
+        assert!(store.recheck(&manifest.model).unwrap());
+        assert_eq!(store.check_totals(), (0, 0), "nothing looks changed");
+
+        drop((store, artifact));
+        let store = open(dir.path());
+        assert!(store.recheck(&manifest.model).unwrap());
+        store.delete(&manifest.model, Fence::default()).unwrap();
+        assert!(!path.exists());
+    }
+}
+
+#[test]
+fn a_file_that_differs_is_named_and_left_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, manifest, path) = without_records(dir.path());
+    let file = path.join("a.bin");
+    fs::set_permissions(&file, PermissionsExt::from_mode(0o644)).unwrap();
+    flip(&file, 9);
+    let edited = fs::read(&file).unwrap();
+    let artifact = store.begin(new(&manifest)).unwrap();
+    store.copy_known_files(&artifact, &|_| true);
+    let error = artifact.write_own_block(0, &bytes(&artifact, 0, 0)).unwrap_err();
+    assert_eq!(error.code(), "final_folder_exists");
+    assert!(error.to_string().contains("a.bin exists already"), "{error}");
+    store.delete(&manifest.model, Fence::default()).unwrap();
+    assert!(fs::read(&file).unwrap() == edited);
+
+    fs::write(&file, "shorter").unwrap();
+    let error = store.begin(new(&manifest)).unwrap_err();
+    assert!(error.to_string().contains("a.bin exists already"), "{error}");
+    fs::remove_file(&file).unwrap();
+    let artifact = publish(&store, &manifest);
+    check_folder(&path, &artifact);
+}
+
+#[test]
+fn a_directory_that_is_moved_away_during_the_transfer_is_not_published() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, manifest, path) = without_records(dir.path());
+    let artifact = store.begin(new(&manifest)).unwrap();
+    let seal = fill(&artifact);
+    fs::rename(&path, dir.path().join("moved")).unwrap();
+    assert_eq!(artifact.publish(&seal).unwrap_err().code(), "staging_closed");
+    let artifact = publish(&store, &manifest);
+    check_folder(&path, &artifact);
+    check_folder(&dir.path().join("moved"), &artifact);
+}
