@@ -7,7 +7,7 @@ pub use mooncake_program::logging::LogFormat;
 pub use rdma::{RdmaArgs, TransportChoice};
 pub use serving::ServingArgs;
 
-use crate::{budget::MemoryBudget, rate::Limit, source::AllowList};
+use crate::{budget::MemoryBudget, rate::Limit, source::AllowList, store::MinFree};
 use clap::{
     ArgAction, Parser,
     builder::{BoolishValueParser, RangedU64ValueParser},
@@ -27,6 +27,7 @@ use std::{
     time::Duration,
 };
 
+const ENV_PREFIX: &str = "MOONCAKE_CLIENT_";
 const EXAMPLES: &str = "\
 Examples:
   A node on the same machine as three masters, reading models from a directory:
@@ -186,6 +187,30 @@ pub struct Args {
     pub warnings: Vec<String>,
 }
 
+// `Args` and `Settings` can be written as literals by other crates, so new flags go here.
+#[allow(missing_docs)]
+#[derive(Clone, Debug, Parser)]
+#[command(name = "mooncake_client")]
+#[non_exhaustive]
+pub struct Flags {
+    /// Space to keep free on the store's filesystem, e.g. 15% or 200GB. A new model that would take it frees space
+    /// first, or fails
+    #[arg(long, value_name = "SIZE|PERCENT", default_value = "0", display_order = 19)]
+    pub min_free: MinFree,
+
+    #[command(flatten)]
+    pub args: Args,
+}
+
+impl Flags {
+    /// [`Args::read`] with all of the program's flags.
+    pub fn read(command_line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Self, clap::Error> {
+        let mut loaded = config::load::<Self>(command_line.into_iter().map(Into::into), ENV_PREFIX)?;
+        loaded.flags.args.warnings = loaded.empty_keys;
+        Ok(loaded.flags)
+    }
+}
+
 /// `key=value`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Label(pub String, pub String);
@@ -273,7 +298,7 @@ impl Args {
     /// Reads the command line (with the program's name first) and the file it names. An error prints itself
     /// with `exit`, as `clap` does it.
     pub fn read(command_line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Self, clap::Error> {
-        let loaded = config::load::<Self>(command_line.into_iter().map(Into::into), "MOONCAKE_CLIENT_")?;
+        let loaded = config::load::<Self>(command_line.into_iter().map(Into::into), ENV_PREFIX)?;
         Ok(Self {
             warnings: loaded.empty_keys,
             ..loaded.flags
@@ -423,7 +448,19 @@ mod tests {
 
     #[test]
     fn the_command_is_well_formed() {
-        Args::command().debug_assert();
+        Flags::command().debug_assert();
+    }
+
+    #[test]
+    fn min_free_by_flag_and_file() {
+        let file = file(".yaml", "min_free: 15 %\nroot:\n");
+        let config = format!("--config={}", file.path().display());
+        let read = |args: &[&str]| Flags::read(["mooncake_client"].iter().chain(args)).unwrap();
+        assert_eq!(read(&[]).min_free, MinFree::default());
+        assert_eq!(read(&[&config]).min_free, MinFree::Percent(15.0));
+        assert_eq!(read(&[&config]).args.warnings.len(), 1);
+        let flags = read(&[&config, "--min-free=1%", "--min_free", "2GB"]);
+        assert_eq!(flags.min_free, MinFree::Bytes(2_000_000_000));
     }
 
     #[test]

@@ -207,7 +207,7 @@ pub(crate) fn render_with(sources: &Sources, gauges: &[(&str, &str, u64)]) -> Re
         ),
         (
             "store_available",
-            "Space for new models, within --max-store-size",
+            "Space for new models, within --max-store-size and --min-free",
             sources.store.available_bytes(),
         ),
         (

@@ -13,7 +13,7 @@ use crate::{
     scrub::{self, Scrubber},
     session::{Facts, Leader, Session, SessionConfig, Status},
     source::{self, AcquireTask, AllowList, SourceConfig},
-    store::{SpacePolicy, Store, StoreConfig},
+    store::{MinFree, SpacePolicy, Store, StoreConfig},
     swarm::{BadSource, BadSources, Swarm, SwarmConfig},
     task::TaskFailure,
     transport::{rdma::Fabric, told::Told},
@@ -193,6 +193,11 @@ pub fn blocking_calls(max_uploads: usize) -> usize {
 impl Node {
     /// Starts everything. An error says which flag or folder is at fault.
     pub async fn start(settings: Settings) -> anyhow::Result<Self> {
+        Self::start_with_min_free(settings, MinFree::default()).await
+    }
+
+    /// [`Node::start`] with `--min-free`.
+    pub async fn start_with_min_free(settings: Settings, min_free: MinFree) -> anyhow::Result<Self> {
         // Ports first: a second client on the same ports must not touch the folder.
         let data = bind("--data-address", settings.data_listen).await?;
         let http_listener = bind("--http-address", settings.http_listen).await?;
@@ -220,7 +225,7 @@ impl Node {
             max_bytes: settings.max_store_size,
             evict: settings.evict,
         };
-        let store = tokio::task::spawn_blocking(move || Store::open_with(config, policy))
+        let store = tokio::task::spawn_blocking(move || Store::open_with_min_free(config, policy, min_free))
             .await?
             .with_context(|| format!("cannot use --root {}", settings.root.display()))?;
         tracing::info!(
@@ -543,12 +548,24 @@ async fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
 
 /// Samples the free space for heartbeats. Fails when the store is removed or replaced.
 async fn watch_store(store: Store, free_bytes: Arc<AtomicU64>) -> anyhow::Result<()> {
+    let mut was_short = false;
     loop {
         let disk = store.clone();
-        let sample = move || disk.check_identity().map(|()| disk.available_bytes());
-        if let Ok(free) = tokio::task::spawn_blocking(sample).await?? {
-            free_bytes.store(free, Ordering::Relaxed);
+        let sample = move || {
+            disk.check_identity()
+                .map(|()| (disk.available_bytes(), disk.deficit_bytes()))
+        };
+        let (available, deficit_bytes) = tokio::task::spawn_blocking(sample).await??;
+        if let Ok(available) = available {
+            free_bytes.store(available, Ordering::Relaxed);
         }
+        if deficit_bytes > 0 && !was_short {
+            tracing::warn!(
+                deficit_bytes,
+                "the store is below --min-free or above --max-store-size; new models need space to be freed first"
+            );
+        }
+        was_short = deficit_bytes > 0;
         tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }

@@ -55,6 +55,18 @@ def test_bad_values(setting: str, message: str) -> None:
     assert message in run("helm", "template", CHART, "--set", setting, fails=True)
 
 
+@pytest.mark.parametrize(
+    ("setting", "line"),
+    [
+        ("client.config.evict=true", "min_free: 15%"),
+        ("client.config.min_free=200GB", "min_free: 200GB"),
+        ("client.config.min_free=0", "min_free: 0"),
+    ],
+)
+def test_min_free(setting: str, line: str) -> None:
+    assert line in run("helm", "template", CHART, "--set", setting)
+
+
 class Installation:
     def __init__(self, sandbox: Sandbox, release: Path) -> None:
         self.dir, self.release = sandbox.dir, release

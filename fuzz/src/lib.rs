@@ -122,7 +122,7 @@ fn config(data: &[u8]) {
             "--config".into(),
             file.path().as_os_str().to_owned(),
         ];
-        let _ = mooncake_client::config::Args::read(line.clone());
+        let _ = mooncake_client::config::Flags::read(line.clone());
         let _ = mooncake_master::config::Config::load(line);
     }
 }

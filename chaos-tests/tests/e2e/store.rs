@@ -187,3 +187,43 @@ async fn a_client_exits_when_its_store_is_replaced_and_the_pinned_model_comes_ba
     nodes.0.cluster.clients[NODE].kill();
     Ok(())
 }
+
+#[tokio::test]
+async fn min_free_is_kept_by_refusing_or_evicting() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let disk = Disk::create(dir.path(), "disk", 64 * MIB)?;
+    let root = Some(disk.path().join("store"));
+    let mut nodes = Nodes::start(&[("weights.bin", 8 * MIB)], root, &["--min-free=50 %"]).await?;
+    let min_free = nodes.metric("disk_capacity_bytes").await? / 2;
+    nodes.stage("a").await?;
+    nodes.stage("b").await?;
+    let free = nodes.metric("disk_free_bytes").await?;
+    assert!(
+        nodes
+            .metric("store_available_bytes")
+            .await?
+            .abs_diff(free - min_free)
+            < MIB
+    );
+
+    // Another program takes the disk below the minimum, so that one eviction is not enough.
+    disk.fill(min_free - 2 * MIB)?;
+    nodes.0.cluster.clients[NODE]
+        .wait_log("below --min-free", JOB)
+        .await?;
+    assert_eq!(nodes.metric("store_available_bytes").await?, 0);
+    let error = nodes.distribute("refused").await?["last_error"].to_string();
+    assert!(
+        error.contains("not enough space") && error.contains("--min-free"),
+        "{error}"
+    );
+
+    let client = &mut nodes.0.cluster.clients[NODE];
+    client.args_mut().push("--evict".into());
+    client.terminate(JOB).await?;
+    nodes.start_client().await?;
+    nodes.stage("c").await?;
+    assert!(!nodes.path("test/a").exists() && !nodes.path("test/b").exists());
+    assert!(nodes.metric("disk_free_bytes").await? >= min_free);
+    Ok(())
+}

@@ -7,7 +7,7 @@
 use super::{
     Artifact, Pace, StoreError,
     check::Stamp,
-    error::{io_error, wrap},
+    error::io_error,
     records::FolderIdentity,
     recover::{self, Fault},
     tree,
@@ -121,7 +121,7 @@ impl Artifact {
             return Ok(());
         }
         let path = self.file_path(range.file);
-        Err(wrap(StoreError::FinalFolderExists { path }))
+        Err(io::Error::other(StoreError::FinalFolderExists { path }))
     }
 
     /// Takes the blocks of an adopted file that matches its declared checksum, so that they need no transfer.

@@ -5,18 +5,29 @@ use super::types::Fence;
 use mooncake_proto::{digest::Digest, ids::ModelRef};
 use std::{io, path::PathBuf};
 
-/// Lets a [`WriteError::Io`] carry the code and message of a [`StoreError`].
-pub(super) fn wrap(error: StoreError) -> io::Error {
-    io::Error::other(error)
+/// A new model would violate `--min-free`. The source of a [`StoreError::Io`].
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "not enough space: {model} needs {needed_bytes} more bytes, but only {free_bytes} are free and --min-free keeps {min_free_bytes}. Free {shortage_bytes} bytes, delete models or lower --min-free"
+)]
+pub(super) struct BelowMinFree {
+    pub(super) model: ModelRef,
+    pub(super) needed_bytes: u64,
+    pub(super) free_bytes: u64,
+    pub(super) min_free_bytes: u64,
+    pub(super) shortage_bytes: u64,
+}
+
+/// The store's own error inside an I/O error, which then takes its code and advice. The public enums cannot gain
+/// variants.
+fn wrapped<E: std::error::Error + 'static>(error: &io::Error) -> Option<&E> {
+    error.get_ref()?.downcast_ref()
 }
 
 /// The stable code of an I/O error.
 pub(crate) fn io_code(error: &io::Error) -> &'static str {
-    if let Some(wrapped) = error
-        .get_ref()
-        .and_then(|inner| inner.downcast_ref::<StoreError>())
-    {
-        return wrapped.code();
+    if let Some(inner) = wrapped::<StoreError>(error) {
+        return inner.code();
     }
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
@@ -28,10 +39,12 @@ pub(crate) fn io_code(error: &io::Error) -> &'static str {
 }
 
 fn io_advice(error: &io::Error) -> &'static str {
+    if wrapped::<StoreError>(error).is_some() || wrapped::<BelowMinFree>(error).is_some() {
+        return "";
+    }
     match io_code(error) {
         "disk_full" => "; free space on this filesystem, what was verified so far is kept",
         "disk_not_writable" => "; check owner, mode and mount options of the data folder",
-        "final_folder_exists" => "",
         _ => "; check the disk and the kernel log",
     }
 }
@@ -159,7 +172,10 @@ impl StoreError {
                 ..
             } => Some(needed_bytes.saturating_sub(*free_bytes).max(1)),
             Self::OverLimit { excess_bytes, .. } => Some(*excess_bytes),
-            _ => (self.code() == "disk_full").then_some(1),
+            Self::Io { source, .. } if self.code() == "disk_full" => {
+                Some(wrapped::<BelowMinFree>(source).map_or(1, |error| error.shortage_bytes))
+            }
+            _ => None,
         }
     }
 

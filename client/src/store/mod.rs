@@ -43,6 +43,7 @@ mod flush;
 pub(crate) mod held;
 mod identity;
 mod journal;
+mod min_free;
 mod naming;
 mod plumbing;
 mod publish;
@@ -70,6 +71,7 @@ pub use crash::{
     BEGIN_FAILPOINTS, DELETE_FAILPOINTS, FLUSH_FAILPOINTS, PUBLISH_FAILPOINTS, REPAIR_FAILPOINTS,
 };
 pub use error::{EpochError, FenceError, PublishError, StoreError, WriteError};
+pub use min_free::MinFree;
 pub use rescan::Rehash;
 pub(crate) use sample::Sampler;
 pub use types::{
@@ -118,6 +120,7 @@ struct Inner {
     plumbing: Arc<Plumbing>,
     store_id: String,
     policy: SpacePolicy,
+    min_free: MinFree,
     fences: Fences,
     /// What there is. Short sections, never across I/O.
     artifacts: Mutex<BTreeMap<ModelRef, Arc<Artifact>>>,
@@ -145,6 +148,14 @@ impl Store {
 
     /// [`Store::open`] with a size limit or eviction.
     pub fn open_with(config: StoreConfig, policy: SpacePolicy) -> Result<Store, StoreError> {
+        Self::open_with_min_free(config, policy, MinFree::default())
+    }
+
+    pub(crate) fn open_with_min_free(
+        config: StoreConfig,
+        policy: SpacePolicy,
+        min_free: MinFree,
+    ) -> Result<Store, StoreError> {
         let (plumbing, store_id) = recover::open_folder(config)?;
         let plumbing = Arc::new(plumbing);
         let fences = Fences::open(plumbing.own.join("fences")).map_err(StoreError::with_remedy)?;
@@ -173,6 +184,7 @@ impl Store {
                 plumbing,
                 store_id,
                 policy,
+                min_free,
                 fences,
                 artifacts: Mutex::new(artifacts),
                 folders: Mutex::new(()),
@@ -431,26 +443,12 @@ impl Store {
             return Ok(());
         }
         self.check_limit(artifact)?;
-        let booked = self.reserved_bytes();
-        let full = |e: space::NoSpace| StoreError::DiskFull {
-            model: Box::new(artifact.model.clone()),
-            needed_bytes: e.needed_bytes,
-            free_bytes: e.free_bytes,
-            path: self.root().to_owned(),
-        };
-        let needed_bytes = space::needed_bytes(artifact);
-        space::check(self.root(), needed_bytes, booked)
-            .map_err(io_error("examine", self.root()))?
-            .map_err(full)?;
+        let needed_bytes = self.check_space(artifact)?;
         crash::step("begin::before_tree");
         let (data, files) = artifact.staging_tree();
         let unallocated = tree::create(data, files).map_err(|(what, path, e)| {
             if error::io_code(&e) == "disk_full" {
-                let free_bytes = self.free_bytes().unwrap_or(0);
-                return full(space::NoSpace {
-                    needed_bytes,
-                    free_bytes,
-                });
+                return self.disk_full(artifact, needed_bytes, self.free_bytes().unwrap_or(0));
             }
             io_error(what, artifact.folder().join(path))(e)
         })?;

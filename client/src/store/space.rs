@@ -1,6 +1,11 @@
 //! Space on the filesystem: asked for before anything is fetched.
 
-use super::{QUARANTINE, Store, StoreError, artifact::Artifact, recover, remove, tree};
+use super::{
+    QUARANTINE, Store, StoreError,
+    artifact::Artifact,
+    error::{BelowMinFree, io_error},
+    recover, remove, tree,
+};
 use std::{io, path::Path};
 
 /// For folders, inodes and the store's own files. A transfer that leaves less than this free would fail at
@@ -11,11 +16,35 @@ const BYTES_PER_BLOCK: u64 = 128;
 /// Of an inode and a directory entry, per file.
 const BYTES_PER_FILE: u64 = 512;
 
-/// It does not fit.
+/// The filesystem's space at one moment, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct NoSpace {
-    pub(crate) needed_bytes: u64,
-    pub(crate) free_bytes: u64,
+struct Space {
+    /// As the filesystem reports it.
+    free: u64,
+    /// Promised to transfers, but not yet allocated.
+    booked: u64,
+    /// `--min-free`.
+    min_free: u64,
+}
+
+impl Space {
+    fn unbooked(self) -> u64 {
+        self.free.saturating_sub(self.booked)
+    }
+
+    fn available(self) -> u64 {
+        self.unbooked().saturating_sub(self.min_free)
+    }
+
+    /// How much must be freed so that `--min-free` still holds after `needed` more bytes are taken.
+    fn shortage(self, needed: u64) -> u64 {
+        match self.min_free {
+            0 => 0,
+            min_free => min_free
+                .saturating_add(self.booked + needed)
+                .saturating_sub(self.free),
+        }
+    }
 }
 
 pub(crate) fn free_bytes(root: &Path) -> io::Result<u64> {
@@ -28,48 +57,93 @@ pub(crate) fn capacity_bytes(root: &Path) -> io::Result<u64> {
     Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
 }
 
-/// What is still to be allocated for an artifact.
-pub(crate) fn needed_bytes(artifact: &Artifact) -> u64 {
+/// The bytes of an artifact's files that are still to be allocated.
+fn data_bytes(artifact: &Artifact) -> u64 {
     let (dir, manifest) = artifact.staging_tree();
     let total: u64 = manifest.files.iter().map(|file| file.size_bytes).sum();
-    let data = total.saturating_sub(tree::allocated_bytes(dir, manifest));
-    let overhead = u64::from(artifact.blocks.len()) * BYTES_PER_BLOCK
-        + artifact.manifest.files.len() as u64 * BYTES_PER_FILE;
-    data + METADATA_BYTES + overhead
+    total.saturating_sub(tree::allocated_bytes(dir, manifest))
 }
 
-/// `booked`: promised to others, not yet allocated.
-pub(crate) fn check(root: &Path, needed_bytes: u64, booked: u64) -> io::Result<Result<(), NoSpace>> {
-    let free_bytes = free_bytes(root)?.saturating_sub(booked);
-    Ok(if needed_bytes > free_bytes {
-        Err(NoSpace {
-            needed_bytes,
-            free_bytes,
-        })
-    } else {
-        Ok(())
-    })
+fn overhead_bytes(artifact: &Artifact) -> u64 {
+    METADATA_BYTES
+        + u64::from(artifact.blocks.len()) * BYTES_PER_BLOCK
+        + artifact.manifest.files.len() as u64 * BYTES_PER_FILE
 }
 
 impl Store {
     /// Space that sparse staging files will still take. The filesystem reports it as free.
-    pub(super) fn reserved_bytes(&self) -> u64 {
+    fn reserved_bytes(&self) -> u64 {
         self.artifacts()
             .iter()
             .map(|artifact| artifact.unallocated_bytes())
             .sum()
     }
 
-    /// Free and unreserved bytes on the filesystem, or within the store's limit if that is less.
+    fn space(&self) -> io::Result<Space> {
+        // Before the free space, so that a block which is written meanwhile is counted twice rather than not at all.
+        let booked = self.reserved_bytes();
+        Ok(Space {
+            booked,
+            free: self.free_bytes()?,
+            min_free: self.inner.min_free.bytes(self.capacity_bytes()?),
+        })
+    }
+
+    /// Fails unless the rest of the artifact fits on the filesystem. Returns the bytes that it needs.
+    pub(super) fn check_space(&self, artifact: &Artifact) -> Result<u64, StoreError> {
+        let data_bytes = data_bytes(artifact);
+        let needed_bytes = data_bytes + overhead_bytes(artifact);
+        let space = self.space().map_err(io_error("examine", self.root()))?;
+        let shortage_bytes = space.shortage(needed_bytes);
+        // A transfer that already has its space may finish.
+        if shortage_bytes > 0 && data_bytes > 0 {
+            let error = BelowMinFree {
+                model: artifact.model.clone(),
+                needed_bytes,
+                free_bytes: space.unbooked(),
+                min_free_bytes: space.min_free,
+                shortage_bytes,
+            };
+            return Err(io_error("stage in", self.root())(io::Error::new(
+                io::ErrorKind::StorageFull,
+                error,
+            )));
+        }
+        if needed_bytes > space.unbooked() {
+            return Err(self.disk_full(artifact, needed_bytes, space.unbooked()));
+        }
+        Ok(needed_bytes)
+    }
+
+    pub(super) fn disk_full(&self, artifact: &Artifact, needed_bytes: u64, free_bytes: u64) -> StoreError {
+        StoreError::DiskFull {
+            model: Box::new(artifact.model.clone()),
+            needed_bytes,
+            free_bytes,
+            path: self.root().to_owned(),
+        }
+    }
+
+    /// How many bytes must be freed to get back within `--min-free` and `--max-store-size`, for example after other
+    /// programs filled the disk. A filesystem that cannot be examined counts as within `--min-free`. Blocking.
+    pub(crate) fn deficit_bytes(&self) -> u64 {
+        let over_limit = self
+            .inner
+            .policy
+            .max_bytes
+            .map_or(0, |max| self.used_bytes(None).saturating_sub(max));
+        over_limit.max(self.space().map_or(0, |space| space.shortage(0)))
+    }
+
+    /// Space for new models: the free and unreserved bytes above `--min-free`, or within the store's limit if that is
+    /// less.
     pub fn available_bytes(&self) -> io::Result<u64> {
         let within_limit = self
             .inner
             .policy
             .max_bytes
             .map(|max| max.saturating_sub(self.used_bytes(None)));
-        let reserved = self.reserved_bytes();
-        let free = self.free_bytes()?.saturating_sub(reserved);
-        Ok(free.min(within_limit.unwrap_or(u64::MAX)))
+        Ok(self.space()?.available().min(within_limit.unwrap_or(u64::MAX)))
     }
 
     pub(crate) fn evicts(&self) -> bool {
@@ -133,5 +207,35 @@ impl Store {
             }
         }
         removed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bookings_and_the_minimum_are_not_available() {
+        // Free, booked and --min-free; then available, the deficit, and the shortage for 30 more bytes.
+        for (free, booked, min_free, expected) in [
+            (100, 20, 0, (80, 0, 0)),
+            (10, 20, 0, (0, 0, 0)),
+            (100, 20, 50, (30, 0, 0)),
+            (100, 21, 50, (29, 0, 1)),
+            (40, 0, 50, (0, 10, 40)),
+            (10, 20, 50, (0, 60, 90)),
+            (0, 1, u64::MAX, (0, u64::MAX, u64::MAX)),
+        ] {
+            let space = Space {
+                free,
+                booked,
+                min_free,
+            };
+            assert_eq!(
+                (space.available(), space.shortage(0), space.shortage(30)),
+                expected,
+                "{space:?}"
+            );
+        }
     }
 }

@@ -46,7 +46,9 @@ client:
   hostNetwork: false
   allowSource: ["hf://"]
   # More keys for the configuration file, e.g. {max_store_size: 2TB, evict: true, label: {pool: a}}.
-  config: {}
+  config:
+    # Disk space that models leave free: a percentage, a size or 0. Keep it at or above the kubelet's eviction thresholds.
+    min_free: 15%
   # Source credentials, e.g. envFrom: [{secretRef: {name: hf-token}}].
   env: []
   envFrom: []

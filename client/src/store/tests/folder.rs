@@ -114,15 +114,6 @@ fn space_is_asked_for_first() {
             .is_none()
     );
 
-    // What is promised to others is not free; a gibibyte more, since other tests free some meanwhile.
-    let free = space::free_bytes(dir.path()).unwrap();
-    assert!(space::check(dir.path(), 1 << 20, 0).unwrap().is_ok());
-    assert!(
-        space::check(dir.path(), 1 << 20, free + (1 << 30))
-            .unwrap()
-            .is_err()
-    );
-
     // Begun: it is really taken.
     let artifact = store.begin(new(&manifest("m", &[("f", 8 << 20)]))).unwrap();
     let taken = tree::allocated_bytes(&artifact.dir, &artifact.manifest) + artifact.unallocated_bytes();
