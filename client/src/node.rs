@@ -361,6 +361,10 @@ impl Node {
             settings.staging_expire,
             session.status(),
         )));
+        tokio::spawn(
+            stop.clone()
+                .run_until_cancelled_owned(executor.clone().keep_within_limits()),
+        );
         let scrubber = Scrubber {
             store: store.clone(),
             bytes_per_second: settings.scrub_rate,

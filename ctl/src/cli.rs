@@ -6,7 +6,7 @@ mod cluster;
 mod lifecycle;
 
 pub use cluster::*;
-pub use lifecycle::{DeleteArgs, Group, ModelName, ModelsCommand, NewJobArgs, NodesCommand};
+pub use lifecycle::{DeleteArgs, Group, ModelName, ModelsCommand, NewJobArgs, NodesCommand, RemoveArgs};
 
 use crate::{api::Api, credentials::CredentialFlags, error::Failure};
 use clap::{Args, Parser, Subcommand, ValueEnum};

@@ -11,7 +11,7 @@ use crate::{
 };
 use mooncake_files::{METADATA_SKIPPED, Tree};
 use mooncake_proto::{
-    api::{CreateJobRequest, JobPolicy, JobPreview, ManifestSpec, SourceJobRequest},
+    api::{ChosenBy, CreateJobRequest, JobPolicy, JobPreview, ManifestSpec, SourceJobRequest, Warning},
     ids::{JobId, NodeId},
     manifest::{ValidateOptions, validate},
 };
@@ -49,13 +49,14 @@ impl Input<'_> {
         Ok(Some(source))
     }
 
-    /// The manifest of a local path, or the one in a JSON document.
-    pub async fn manifest(&self, api: &Api) -> Result<Option<ManifestSpec>, Failure> {
+    /// The manifest of a local path and the warnings about its files, or the manifest in a JSON document.
+    pub async fn manifest(&self, api: &Api) -> Result<(Option<ManifestSpec>, Vec<Warning>), Failure> {
         if !document::is_document(self.what)? {
-            return hash_local(api, self).await.map(Some);
+            let (manifest, warnings) = hash_local(api, self).await?;
+            return Ok((Some(manifest), warnings));
         }
         reject_local_options(self)?;
-        Ok(document::read(self)?.manifest)
+        Ok((document::read(self)?.manifest, Vec::new()))
     }
 }
 
@@ -129,12 +130,16 @@ async fn from_path(
         targets::check_named(api, args, &request).await?;
     }
     if !is_document {
-        request.manifest = Some(hash_local(api, input).await?);
+        request.manifest = Some(hash_local(api, input).await?.0);
     }
     // If a request's own `model` differs from its manifest, the master reports it.
     if request.model.is_none() {
         request.model = request.manifest.as_ref().map(manifest::model_of);
     }
+    let mut chosen_by = ChosenBy::default();
+    chosen_by.selector = targets::selector(args)?;
+    chosen_by.count = args.count;
+    chosen_by.any_seed = args.seed.is_none() && request.seed_node_id.is_none();
     targets.apply(api, args, &mut request).await?;
     let id = id.unwrap_or_else(JobId::generate);
     request.job_id = Some(id.to_string());
@@ -147,8 +152,9 @@ async fn from_path(
     let response = api
         .post(
             &JOBS,
-            Some(&WithSeeds {
+            Some(&ManifestRequest {
                 request,
+                chosen_by: Some(chosen_by).filter(|chosen_by| *chosen_by != ChosenBy::default()),
                 seeds: args.seeds,
             }),
         )
@@ -178,7 +184,7 @@ pub(crate) fn policy(
     base
 }
 
-async fn hash_local(api: &Api, args: &Input<'_>) -> Result<ManifestSpec, Failure> {
+async fn hash_local(api: &Api, args: &Input<'_>) -> Result<(ManifestSpec, Vec<Warning>), Failure> {
     let mut tree = manifest::list(args.what, args.filter, args.model)?;
     let mut existing = None;
     if let Some(at) = tree.warnings.iter().position(|w| w.code == METADATA_SKIPPED) {
@@ -191,7 +197,8 @@ async fn hash_local(api: &Api, args: &Input<'_>) -> Result<ManifestSpec, Failure
         }
     }
     output::warn(&tree.warnings);
-    existing.map_or_else(|| manifest::hash_tree(&tree, args.model), Ok)
+    let manifest = existing.map_or_else(|| manifest::hash_tree(&tree, args.model), Ok)?;
+    Ok((manifest, tree.warnings))
 }
 
 /// Earlier releases always included metadata. The same command must still name the version that it created then.
@@ -227,11 +234,13 @@ async fn existing_with_metadata(
 }
 
 #[derive(serde::Serialize)]
-struct WithSeeds {
+struct ManifestRequest {
     #[serde(flatten)]
     request: CreateJobRequest,
     #[serde(skip_serializing_if = "Option::is_none")]
     seeds: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    chosen_by: Option<ChosenBy>,
 }
 
 /// Validates locally: a master would ignore `dry_run` in a request with a manifest and create the job.

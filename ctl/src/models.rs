@@ -9,7 +9,8 @@ use crate::{
 };
 use mooncake_proto::{
     api::{
-        DeleteModel, DeletionList, ModelDeleted, ModelList, ModelView, NodeStatus, ProblemCode, VerifyModel,
+        DeleteModel, DeletionList, ModelDeleted, ModelDetails, ModelList, ModelView, NodeStatus, ProblemCode,
+        VerifyModel,
     },
     ids::{JobId, ModelRef, NodeId},
 };
@@ -28,7 +29,19 @@ pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> 
         None | Some(ModelsCommand::List) => {
             output::print(format, &list(api, None).await?, output::model_list)
         }
-        Some(ModelsCommand::Get(name)) => output::print(format, &resolve(api, name).await?, output::model),
+        Some(ModelsCommand::Get(name)) => {
+            let view = resolve(api, name).await?;
+            let query = view
+                .model_ref
+                .components()
+                .map(|(name, value)| (name, value.to_owned()));
+            let details = match api.get(&["api", "v1", "models", "copies"], &query).await {
+                // Older masters do not explain copies.
+                Err(error) if error.is(ProblemCode::NotFound) => ModelDetails::new(view, Vec::new()),
+                other => other?,
+            };
+            output::print(format, &details, output::model_details)
+        }
         Some(ModelsCommand::Verify { name, on, job }) => {
             let id = job.job_id.clone().unwrap_or_else(JobId::generate);
             let request = VerifyModel {

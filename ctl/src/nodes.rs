@@ -6,14 +6,18 @@ use crate::{
     error::Failure,
     output::{self, names, note},
 };
+use jiff::Timestamp;
 use mooncake_proto::{
-    api::{DrainStatus, JobStatus, NodeList, ProblemCode},
+    api::{
+        DrainProgress, DrainStatus, JobStatus, NodeList, NodeStatus, NodeView, ProblemCode, STILL_CHECKING,
+    },
     ids::NodeId,
+    text::escape,
 };
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Each drain request replaces the replication jobs that failed, so waiting must stop at some point.
+/// Failed jobs are replaced, so waiting must stop at some point.
 const MAX_FAILED_ROUNDS: u32 = 3;
 
 pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> Result<(), Failure> {
@@ -24,31 +28,42 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
             wait,
             wait_timeout,
         }) => {
-            let mut status = post(api, node, "drain").await?;
+            let mut progress = post(api, node, "drain").await?;
             if *wait {
-                status = wait_for_jobs(api, status, *wait_timeout).await?;
+                progress = wait_for_drain(api, progress, *wait_timeout).await?;
             }
-            output::print(format, &status, output::drain);
-            if status.jobs.is_empty() && !status.only_copies.is_empty() {
+            output::print(format, &progress, |progress| output::drain(&progress.status));
+            if !is_working(&progress) && !progress.status.only_copies.is_empty() {
+                let first = progress.blocked.iter().flatten().next();
+                let why = first
+                    .map(|b| format!(" ({}: {})", b.model_ref, b.reason))
+                    .unwrap_or_default();
                 return Err(Failure::Job(format!(
-                    "cannot replicate the only copies on {node}. Check that it is up and that another node in \
-                     service has space, or delete those models"
+                    "cannot replicate the only copies on {node}{}. Check that it is up and that another node in \
+                     service has space, or delete those models",
+                    escape(&why)
                 )));
             }
         }
         Some(NodesCommand::Undrain { node }) => {
-            output::print(format, &post(api, node, "undrain").await?, output::drain)
+            output::print(format, &post(api, node, "undrain").await?.status, output::drain)
         }
         Some(NodesCommand::Remove { node, force }) => {
-            output::print(
-                format,
-                &remove(api, node, *force).await?,
-                |status| match &*status.only_copies {
-                    [] => format!("removed {node}"),
-                    lost => format!("removed {node}, which had the only copy of {}", names(lost)),
-                },
-            );
+            remove_one(api, node, *force, Duration::ZERO, format).await?
         }
+        Some(NodesCommand::RemoveNodes(args)) => match &args.node {
+            Some(node) => remove_one(api, node, args.force, args.wait_timeout, format).await?,
+            None => {
+                remove_down(
+                    api,
+                    args.down_for.unwrap_or_default(),
+                    args.force,
+                    args.wait_timeout,
+                    format,
+                )
+                .await?
+            }
+        },
     }
     Ok(())
 }
@@ -57,21 +72,30 @@ pub async fn list(api: &Api) -> Result<NodeList, Failure> {
     api.get(&["api", "v1", "nodes"], &[]).await
 }
 
-async fn post(api: &Api, node: &NodeId, action: &str) -> Result<DrainStatus, Failure> {
+async fn post(api: &Api, node: &NodeId, action: &str) -> Result<DrainProgress, Failure> {
     api.post(&["api", "v1", "nodes", node.as_str(), action], None::<&()>)
         .await
 }
 
-async fn wait_for_jobs(
+/// Whether a job runs, or the leader is checking a copy. Older masters check none.
+fn is_working(DrainProgress { status, blocked, .. }: &DrainProgress) -> bool {
+    !status.jobs.is_empty()
+        || blocked
+            .as_ref()
+            .is_some_and(|blocked| blocked.len() < status.only_copies.len())
+}
+
+async fn wait_for_drain(
     api: &Api,
-    mut status: DrainStatus,
+    mut progress: DrainProgress,
     timeout: Duration,
-) -> Result<DrainStatus, Failure> {
+) -> Result<DrainProgress, Failure> {
     let start = Instant::now();
     let mut shown = Vec::new();
     let mut failed_rounds = 0;
-    while !status.jobs.is_empty() {
-        if status.jobs != shown {
+    while is_working(&progress) {
+        let status = &progress.status;
+        if status.jobs != shown && !status.jobs.is_empty() {
             note(format!("waiting for jobs {}", names(&status.jobs)));
             shown.clone_from(&status.jobs);
         }
@@ -81,9 +105,14 @@ async fn wait_for_jobs(
             )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        status = post(api, &status.node_id, "drain").await?;
-        let has_new_job = status.jobs.iter().any(|id| !shown.contains(id));
-        if has_new_job && let Some(ended) = shown.iter().find(|id| !status.jobs.contains(id)) {
+        progress = post(api, &status.node_id, "drain").await?;
+        let jobs = &progress.status.jobs;
+        let has_new_job = jobs.iter().any(|id| !shown.contains(id));
+        // Newer masters report a drain that is blocked.
+        if progress.blocked.is_none()
+            && has_new_job
+            && let Some(ended) = shown.iter().find(|id| !jobs.contains(id))
+        {
             let job = crate::watch::get(api, ended).await?;
             failed_rounds += u32::from(job.status == JobStatus::Failed);
             if failed_rounds == MAX_FAILED_ROUNDS {
@@ -91,23 +120,106 @@ async fn wait_for_jobs(
             }
         }
     }
-    Ok(status)
+    Ok(progress)
 }
 
-async fn remove(api: &Api, node: &NodeId, force: bool) -> Result<DrainStatus, Failure> {
+async fn remove_one(
+    api: &Api,
+    node: &NodeId,
+    force: bool,
+    timeout: Duration,
+    format: Format,
+) -> Result<(), Failure> {
     let existed = list(api).await?.nodes.iter().any(|n| n.node_id == *node);
-    let query = force.then(|| ("force", "true".to_owned()));
-    match api
-        .delete(&["api", "v1", "nodes", node.as_str()], query.as_slice())
-        .await
+    let status = remove(api, node, force, existed, Instant::now() + timeout).await?;
+    output::print(format, &status, removed);
+    Ok(())
+}
+
+/// A node that cannot be removed does not hold up the others.
+async fn remove_down(
+    api: &Api,
+    down_for: Duration,
+    force: bool,
+    timeout: Duration,
+    format: Format,
+) -> Result<(), Failure> {
+    let (now, deadline) = (Timestamp::now(), Instant::now() + timeout);
+    let (mut done, mut refused) = (Vec::new(), Vec::new());
+    for node in list(api)
+        .await?
+        .nodes
+        .iter()
+        .filter(|node| is_down_for(node, down_for, now))
     {
-        // An attempt whose response was lost has removed it.
-        Err(e) if existed && e.is(ProblemCode::NodeNotFound) => Ok(DrainStatus {
-            node_id: node.clone(),
-            draining: false,
-            jobs: Vec::new(),
-            only_copies: Vec::new(),
-        }),
-        other => other,
+        match remove(api, &node.node_id, force, true, deadline).await {
+            Ok(status) => done.push(status),
+            Err(error) if error.is(ProblemCode::NodeInUse) => {
+                error.print();
+                refused.push(node.node_id.clone());
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    output::print(format, &done, |done| match done.is_empty() {
+        true => "no node was removed".into(),
+        false => Vec::from_iter(done.iter().map(removed)).join("\n"),
+    });
+    match refused.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::Usage(format!("not removed: {}", names(refused)))),
+    }
+}
+
+fn is_down_for(node: &NodeView, time: Duration, now: Timestamp) -> bool {
+    let since = node.since.parse::<Timestamp>();
+    let elapsed = since.map(|since| Duration::try_from(now.duration_since(since)).unwrap_or_default());
+    node.status == NodeStatus::Down && elapsed.is_ok_and(|elapsed| elapsed >= time)
+}
+
+async fn remove(
+    api: &Api,
+    node: &NodeId,
+    force: bool,
+    existed: bool,
+    deadline: Instant,
+) -> Result<DrainStatus, Failure> {
+    let query = force.then(|| ("force", "true".to_owned()));
+    let mut noted = false;
+    loop {
+        match api
+            .delete(&["api", "v1", "nodes", node.as_str()], query.as_slice())
+            .await
+        {
+            // An attempt whose response was lost has removed it.
+            Err(e) if existed && e.is(ProblemCode::NodeNotFound) => {
+                return Ok(DrainStatus {
+                    node_id: node.clone(),
+                    draining: false,
+                    jobs: Vec::new(),
+                    only_copies: Vec::new(),
+                });
+            }
+            Err(Failure::Refused(problem))
+                if problem.errors.iter().any(|error| error.code == STILL_CHECKING)
+                    && Instant::now() < deadline =>
+            {
+                if !std::mem::replace(&mut noted, true) {
+                    note(format!(
+                        "waiting for other nodes to check the models that {node} had"
+                    ));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            other => return other,
+        }
+    }
+}
+
+fn removed(status: &DrainStatus) -> String {
+    let node = names([&status.node_id]);
+    match &*status.only_copies {
+        [] => format!("removed {node}"),
+        lost => format!("removed {node}, which had the only copy of {}", names(lost)),
     }
 }

@@ -4,6 +4,7 @@
 mod lifecycle;
 pub(crate) mod table;
 
+pub(crate) use lifecycle::model_details;
 pub use lifecycle::{deleted, deletions, drain, model, preview};
 
 use crate::{cli::Format, error::Failure};

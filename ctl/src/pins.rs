@@ -14,8 +14,9 @@ use crate::{
     output::{names, note, print, warn},
 };
 use args::{ChangeArgs, PinArgs, PinCommand};
+use mooncake_files::is_incomplete;
 use mooncake_proto::{
-    api::{ApplyPin, PinApplied, PinSpec, PinStatus, PinView, ProblemCode, RollbackPin},
+    api::{ApplyPin, PinApplied, PinDetails, PinSpec, PinStatus, PinView, ProblemCode, RollbackPin, Warning},
     ids::ModelRef,
     text::escape,
 };
@@ -38,7 +39,7 @@ pub async fn run(cli: &Cli, command: &Command) -> Result<(), Failure> {
 async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Failure> {
     match command {
         PinCommand::List => print(format, &api.get(&PINS, &[]).await?, output::list),
-        PinCommand::Get { name } => print(format, &get(api, name).await?, output::details),
+        PinCommand::Get { name } => print(format, &get(api, name).await?, output::get),
         PinCommand::Create {
             name,
             source,
@@ -46,18 +47,9 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             change,
         } => {
             let settings = args.settings(PinSpec::default())?;
-            let request = request(api, name, Some(source), args).await?;
-            submit(
-                api,
-                ApplyPin {
-                    settings,
-                    if_generation: Some(0),
-                    ..request
-                },
-                *change,
-                format,
-            )
-            .await?;
+            let (mut request, _) = request(api, name, Some(source), args).await?;
+            (request.pin.settings, request.pin.if_generation) = (settings, Some(0));
+            submit(api, request, *change, format).await?;
         }
         PinCommand::Update {
             name,
@@ -66,14 +58,12 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             change,
         } => {
             // Hashing can take hours: check the name first, and read the settings again afterwards.
-            args.settings(get(api, name).await?.settings)?;
-            let request = request(api, name, source.as_deref(), args).await?;
-            let pin = get(api, name).await?;
-            let request = ApplyPin {
-                settings: args.settings(pin.settings)?,
-                if_generation: Some(pin.generation),
-                ..request
-            };
+            let earlier = get(api, name).await?.pin;
+            args.settings(earlier.settings.clone())?;
+            let (mut request, pin) = request(api, name, source.as_deref(), args).await?;
+            let pin = pin.unwrap_or(earlier);
+            request.pin.settings = args.settings(pin.settings)?;
+            request.pin.if_generation = Some(pin.generation);
             submit(api, request, *change, format).await?;
         }
         PinCommand::Rollback {
@@ -81,7 +71,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             to_revision,
             watch,
         } => {
-            let pin = get(api, name).await?;
+            let pin = get(api, name).await?.pin;
             let request = RollbackPin {
                 to: rollback_target(&pin, to_revision.as_deref())?,
                 if_generation: Some(pin.generation),
@@ -95,7 +85,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             print(format, &pin, output::details);
         }
         PinCommand::Delete { name } => {
-            let before = get(api, name).await?;
+            let before = get(api, name).await?.pin;
             let pin = match api.delete(&["api", "v1", "pins", name], &[]).await {
                 // A try whose response was lost has deleted it.
                 Err(e) if e.is(ProblemCode::PinNotFound) => before,
@@ -109,12 +99,73 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
     Ok(())
 }
 
-async fn get(api: &Api, name: &str) -> Result<PinView, Failure> {
+async fn get(api: &Api, name: &str) -> Result<PinDetails, Failure> {
     api.get(&["api", "v1", "pins", name], &[]).await
 }
 
-/// The request without its settings. A local path is hashed here.
-async fn request(api: &Api, name: &str, source: Option<&Path>, args: &PinArgs) -> Result<ApplyPin, Failure> {
+/// Older masters refuse the added fields, so they are sent only if they matter.
+#[derive(serde::Serialize)]
+struct Request {
+    #[serde(flatten)]
+    pin: ApplyPin,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    allow_incomplete: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keep_last_copy: Option<bool>,
+}
+
+/// The request without its settings, and the pin as it is now.
+async fn request(
+    api: &Api,
+    name: &str,
+    source: Option<&Path>,
+    args: &PinArgs,
+) -> Result<(Request, Option<PinView>), Failure> {
+    let (pin, warnings) = content(api, name, source, args).await?;
+    let existing = match get(api, name).await {
+        Err(error) if error.is(ProblemCode::PinNotFound) => None,
+        other => Some(other?),
+    };
+    let keeps_last_copy = existing.as_ref().is_some_and(|pin| pin.keep_last_copy);
+    let existing = existing.map(|details| details.pin);
+    // The master sees only names and sizes, whereas these warnings come from the files' content.
+    if let Some((warning, manifest)) = warnings
+        .iter()
+        .find(|w| is_incomplete(w))
+        .zip(pin.manifest.as_ref())
+    {
+        let wanted = [
+            &manifest.model_id,
+            &manifest.revision,
+            &manifest.format,
+            &manifest.provider,
+        ]
+        .map(Option::as_deref);
+        let mut versions = existing.iter().flat_map(output::versions);
+        let is_known =
+            versions.any(|(_, version)| version.model_ref.components().map(|(_, part)| Some(part)) == wanted);
+        if !args.allow_incomplete && !is_known {
+            return Err(Failure::usage(format!(
+                "the model is incomplete: {}. To pin it anyway, set allow_incomplete (--allow-incomplete)",
+                warning.detail
+            )));
+        }
+    }
+    let request = Request {
+        pin,
+        allow_incomplete: args.allow_incomplete,
+        keep_last_copy: args.keep_last_copy.filter(|keep| *keep != keeps_last_copy),
+    };
+    Ok((request, existing))
+}
+
+/// The part of a request that describes the version. A local path is hashed here, which may give warnings.
+async fn content(
+    api: &Api,
+    name: &str,
+    source: Option<&Path>,
+    args: &PinArgs,
+) -> Result<(ApplyPin, Vec<Warning>), Failure> {
     let PinArgs { model, filter, .. } = args;
     let bare = ApplyPin {
         name: name.to_owned(),
@@ -133,32 +184,27 @@ async fn request(api: &Api, name: &str, source: Option<&Path>, args: &PinArgs) -
                 "options that select files or name the model apply to a SOURCE. Pass the source again",
             ));
         }
-        return Ok(bare);
+        return Ok((bare, Vec::new()));
     };
     let input = Input { what, model, filter };
-    Ok(match input.url()? {
-        Some(url) => ApplyPin {
-            source: Some(url.to_owned()),
-            ..listed
-        },
-        None => ApplyPin {
-            manifest: input.manifest(api).await?,
-            ..bare
-        },
-    })
+    if let Some(url) = input.url()? {
+        let source = Some(url.to_owned());
+        return Ok((ApplyPin { source, ..listed }, Vec::new()));
+    }
+    let (manifest, warnings) = input.manifest(api).await?;
+    Ok((ApplyPin { manifest, ..bare }, warnings))
 }
 
-async fn send(api: &Api, request: ApplyPin, change: ChangeArgs) -> Result<PinApplied, Failure> {
-    let request = ApplyPin {
-        dry_run: change.dry_run,
-        ..request
-    };
+async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<PinApplied, Failure> {
+    request.pin.dry_run = change.dry_run;
     let applied: PinApplied = api.post_slow(&PINS, &request, LISTING_TIME).await?;
-    warn(&applied.warnings);
+    // Those about a manifest's files were shown when it was made.
+    let is_new = |warning: &&Warning| request.pin.manifest.is_none() || !is_incomplete(warning);
+    warn(&Vec::from_iter(applied.warnings.iter().filter(is_new).cloned()));
     Ok(applied)
 }
 
-async fn submit(api: &Api, request: ApplyPin, change: ChangeArgs, format: Format) -> Result<(), Failure> {
+async fn submit(api: &Api, request: Request, change: ChangeArgs, format: Format) -> Result<(), Failure> {
     let mut applied = send(api, request, change).await?;
     if change.watch {
         applied.pin = wait(api, applied.pin).await?;
@@ -175,8 +221,9 @@ async fn apply(api: &Api, path: &Path, change: ChangeArgs, format: Format) -> Re
     for entry in file::read(path)? {
         let sent = async {
             let settings = entry.args.settings(PinSpec::default())?;
-            let request = request(api, &entry.name, Some(&entry.source), &entry.args).await?;
-            send(api, ApplyPin { settings, ..request }, change).await
+            let (mut request, _) = request(api, &entry.name, Some(&entry.source), &entry.args).await?;
+            request.pin.settings = settings;
+            send(api, request, change).await
         };
         match sent.await {
             Ok(applied) => results.push(applied),
@@ -229,13 +276,14 @@ fn rollback_target(pin: &PinView, revision: Option<&str>) -> Result<ModelRef, Fa
     }
 }
 
-/// Waits until the pin is ready with the version that it wants now.
+/// Waits until the pin is ready with the version that it wants now. An update is done once it is current, because
+/// nodes that keep joining would otherwise never let it end.
 async fn wait(api: &Api, pin: PinView) -> Result<PinView, Failure> {
     let (name, model) = (&pin.name, &output::wanted(&pin).model_ref);
     let failed = |why: String| Err(Failure::Job(escape(&format!("pin {name} {why}")).into()));
-    let mut shown = String::new();
+    let (mut shown, is_update) = (String::new(), pin.pending.is_some());
     loop {
-        let pin = get(api, name).await?;
+        let pin = get(api, name).await?.pin;
         let wanted = output::wanted(&pin);
         if wanted.model_ref != *model {
             return failed(format!("was changed to {} in the meantime", wanted.model_ref));
@@ -246,7 +294,9 @@ async fn wait(api: &Api, pin: PinView) -> Result<PinView, Failure> {
                 wanted.failed_nodes, pin.nodes, failure.node_id, failure.error
             ));
         }
-        if pin.status == PinStatus::Ready {
+        if pin.status == PinStatus::Ready
+            || (is_update && pin.pending.is_none() && pin.current.staged_nodes > 0)
+        {
             return Ok(pin);
         }
         let progress = output::progress(&pin);

@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const MAX_INDEX_BYTES: u64 = 16 << 20;
 const LFS_POINTER_BYTES: std::ops::Range<u64> = 120..1024;
+/// The sizes of plain pointers to files of 1 kB to 10 TB.
+const LIKELY_POINTER_BYTES: std::ops::RangeInclusive<u64> = 129..=138;
 const LFS_POINTER_START: &[u8] = b"version https://git-lfs.github.com/spec/";
 const PARTIAL_SUFFIXES: [&str; 6] = [
     ".incomplete",
@@ -22,9 +24,15 @@ pub fn is_shard_index(path: &str, size_bytes: u64) -> bool {
     path.contains(".index.") && path.ends_with(".json") && size_bytes <= MAX_INDEX_BYTES
 }
 
+/// Whether this warning of [`check_model`] means that an engine cannot load the model.
+pub fn is_incomplete(warning: &Warning) -> bool {
+    matches!(&*warning.code, "missing_shard" | "lfs_pointer")
+}
+
 /// Warns of missing shards, Git LFS pointers and partial downloads among `files` (path and size).
 ///
-/// `read` is asked for the content of shard indexes and of files under 1 KiB. `None` skips that file's check.
+/// `read` is asked for the content of shard indexes and of files under 1 KiB. For `None`, the file is judged by
+/// its name and size.
 pub fn check_model<'a>(
     files: impl IntoIterator<Item = (&'a str, u64)>,
     mut read: impl FnMut(&str) -> Option<Vec<u8>>,
@@ -43,7 +51,13 @@ pub fn check_model<'a>(
         if let Some((of, number)) = Series::parse(path) {
             series.entry(of).or_default().insert(number);
         }
-        if LFS_POINTER_BYTES.contains(&size) && read(path).is_some_and(|c| c.starts_with(LFS_POINTER_START)) {
+        let looks_like_pointer =
+            LIKELY_POINTER_BYTES.contains(&size) && crate::spec::format_of(path).is_some();
+        if LFS_POINTER_BYTES.contains(&size)
+            && read(path).map_or(looks_like_pointer, |content| {
+                content.starts_with(LFS_POINTER_START)
+            })
+        {
             pointers.add(path);
         }
     }
@@ -52,6 +66,27 @@ pub fn check_model<'a>(
     }
     for (path, _) in files.iter().filter(|(path, size)| is_shard_index(path, **size)) {
         let directory = &path[..path.rfind('/').map_or(0, |slash| slash + 1)];
+        // The index of `model.safetensors` is `model.safetensors.index.json`.
+        let weights = path.split(".index.").next().unwrap_or_default();
+        let siblings = || {
+            let below = files
+                .range(directory..)
+                .map_while(|(path, _)| path.strip_prefix(directory));
+            below.filter(|name| !name.contains('/'))
+        };
+        let format = crate::spec::format_of(weights);
+        let has_weights = |of: &dyn Fn(Option<&str>) -> bool| {
+            siblings().any(|name| of(crate::spec::format_of(name)) && !is_trainer_state(name))
+        };
+        if format.is_some() && !has_weights(&|other| other == format) {
+            // A filter that keeps one format and every JSON file leaves the other format's index behind.
+            if has_weights(&|other| other.is_some()) {
+                continue;
+            }
+            if read(path).is_none() {
+                missing.add(&format!("the shards of {path}"));
+            }
+        }
         for shard in read(path).map(|index| shards_in(&index)).unwrap_or_default() {
             let shard = format!("{directory}{}", shard.trim_start_matches("./"));
             let counted = Series::parse(&shard).is_some_and(|(of, _)| series.contains_key(&of));
@@ -78,6 +113,12 @@ pub fn check_model<'a>(
         ),
     ];
     warnings.into_iter().flatten().collect()
+}
+
+/// Files that a trainer saves beside the weights, with the same extensions.
+fn is_trainer_state(name: &str) -> bool {
+    let prefixes = ["training_args", "optimizer", "scheduler", "rng_state", "scaler"];
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
 
 fn shards_in(index: &[u8]) -> BTreeSet<String> {

@@ -1,17 +1,24 @@
 //! The master: Raft, HTTP API, node sessions, reconciler.
 
+mod audit_log;
 pub(crate) mod backup;
 pub(crate) mod clock;
 pub mod config;
 pub mod consensus;
 pub mod context;
 pub mod http;
-mod lifecycle;
+mod intake;
+mod manifests;
 pub mod metrics;
 pub mod offline;
+mod placement;
 pub mod plan;
+mod problem;
 pub mod program;
 pub(crate) mod reconciler;
 pub mod server;
+mod serving;
 pub mod session;
 mod threads;
+mod waiters;
+mod work;

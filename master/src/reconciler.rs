@@ -20,7 +20,7 @@ use mooncake_proto::{
     api::NodeStatus,
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Command, Failure, Operation, Reply};
+use mooncake_state::{Command, DeleteScope, Failure, Operation, PlacementChange, PolicyChange, Reply};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -51,8 +51,7 @@ pub(crate) async fn run(ctx: Arc<MasterContext>, cancel: CancellationToken) {
         let mut watch = ctx.consensus.leadership();
         tokio::select! {
             () = lead(&ctx) => {}
-            () = crate::lifecycle::run(&ctx) => {}
-            () = crate::lifecycle::pins::run(&ctx) => {}
+            () = crate::placement::driver::run(&ctx) => {}
             () = crate::session::announce_policy(&ctx) => {}
             _ = watch.wait_for(|l| !l.is_serving || l.term != term) => {}
             () = cancel.cancelled() => {}
@@ -172,11 +171,17 @@ async fn cycle(ctx: &MasterContext, planner: &mut Planner, accounted: &mut Durat
     }
     let now_ms = ctx.now_ms();
     let commands = computed(accounted, || {
-        let intents = {
+        let (intents, unrecorded) = {
             let facts = ctx.sessions.facts();
-            planner.plan(&ctx.consensus.state(), &facts.observed, now_ms)
+            let intents = planner.plan(&ctx.consensus.state(), &facts.observed, now_ms);
+            (intents, planner.unrecorded(&facts.observed))
         };
-        hand_out(&mut ctx.sessions.facts_mut(), intents, now_ms)
+        let mut facts = ctx.sessions.facts_mut();
+        if facts.unrecorded != unrecorded {
+            facts.unrecorded = unrecorded;
+            ctx.sessions.replan.notify_one();
+        }
+        hand_out(&mut facts, intents, now_ms)
     });
     if commands.is_empty() {
         return Worked::Well;
@@ -318,6 +323,7 @@ fn log_refusal(command: &Command, reply: &Reply) {
         Reply::Stale { detail } | Reply::ModelInUse { detail } => {
             tracing::debug!(command = command.name(), detail, "the state had moved on")
         }
+        Reply::UnknownNodes(_) => tracing::debug!(command = command.name(), "a node was removed"),
         // The planner and the sessions only propose what the state allows.
         other => {
             tracing::error!(command = command.name(), reply = ?other, "the state machine refused a command")
@@ -326,6 +332,9 @@ fn log_refusal(command: &Command, reply: &Reply) {
 }
 
 fn log_applied(command: &Command) {
+    if let Some(create) = command.created() {
+        tracing::info!(job = %create.job, model = %create.model, seed = %create.seed, targets = create.targets.len(), "job created");
+    }
     match command {
         Command::SetNodeStatus {
             node,
@@ -378,6 +387,32 @@ fn log_applied(command: &Command) {
         } => {
             tracing::warn!(model = %report.model, node = %report.node, reason, "a staged model is damaged");
         }
+        Command::Lifecycle {
+            operation:
+                Operation::DeleteModel {
+                    model,
+                    scope: DeleteScope::Evict { node, keeper },
+                    ..
+                },
+            ..
+        } => tracing::info!(%model, %node, %keeper, "evicting the least recently used model"),
+        Command::Policy { change, .. } => {
+            if let PolicyChange::SwitchPin { name, model, .. } = &**change {
+                tracing::info!(pin = name, %model, "switched a pin to its update");
+            }
+        }
+        Command::Placement { change, .. } => match &**change {
+            PlacementChange::EvictExpendable { model, node, .. } => {
+                tracing::info!(%model, %node, "evicting an old version of a pin")
+            }
+            PlacementChange::AdoptModel { model, node, .. } => {
+                tracing::info!(%model, %node, "recorded a model that the masters did not know")
+            }
+            PlacementChange::ForgetModel { model, .. } => {
+                tracing::info!(%model, "forgot a model that no node has")
+            }
+            _ => {}
+        },
         Command::ReportLost { report, .. } => {
             tracing::warn!(model = %report.model, node = %report.node, "a staged model is gone from its node");
         }

@@ -17,7 +17,7 @@ use mooncake_tls::Identity;
 use crate::config::{Config, Listen, MemberAddress};
 use crate::consensus::{BootstrapError, Consensus, Handle, Options, StartError, TransferError};
 use crate::context::{self, MasterContext, Serving};
-use crate::http::{admin_file::AdminFile, audit::AuditLog};
+use crate::{audit_log::AuditLog, http::admin_file::AdminFile};
 
 /// Attempts to hand leadership over at a stop; after that the others elect by themselves.
 const TRANSFER_ATTEMPTS: u32 = 3;

@@ -20,7 +20,6 @@ use anyhow::Context;
 use mooncake_proto::{
     catalog::{self, Catalog, MAIN, Version, is_commit},
     ids::ModelRef,
-    manifest,
 };
 use parking_lot::Mutex;
 use std::{cmp::Reverse, sync::Arc, time::Duration};
@@ -263,23 +262,9 @@ fn prefer_whole_commits(versions: &mut [Version]) {
 }
 
 fn commit(artifact: &Artifact) -> Option<String> {
-    let (model, blocks) = (artifact.model(), artifact.blocks());
-    if is_commit(&model.revision) {
-        return Some(model.revision.clone());
+    let revision = &artifact.model().revision;
+    match is_commit(revision) {
+        true => Some(revision.clone()),
+        false => Some(artifact.published_seal()?.root.to_string()[..40].to_owned()),
     }
-    let root = match artifact.seal_if_whole() {
-        Some(seal) => seal.root,
-        None => {
-            let digests: Option<Vec<_>> = (0..blocks.len())
-                .map(|block| artifact.sealed_digest(block))
-                .collect();
-            manifest::root(
-                artifact.algorithm(),
-                blocks.block_size(),
-                &artifact.manifest_digest(),
-                &digests?,
-            )
-        }
-    };
-    Some(root.to_string()[..40].to_owned())
 }

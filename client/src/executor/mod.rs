@@ -47,7 +47,7 @@ pub const BLOCKING_CALLS: usize = MAX_BEGINS
     + MAX_OBEYS
     + MAX_REMOVALS
     + MAX_LOCAL_COPIES
-    + 3 * MAX_CHECKS
+    + 4 * MAX_CHECKS
     + 1;
 
 /// Artifacts whose last task is remembered. Idle ones beyond it are forgotten, oldest first, since each keeps
@@ -77,7 +77,6 @@ pub struct Executor {
     tasks: TaskTracker,
     /// Where tasks run; orders come from another runtime.
     runtime: tokio::runtime::Handle,
-    publisher: Option<Arc<Publisher>>,
 }
 
 impl Executor {
@@ -97,8 +96,10 @@ impl Executor {
             checks: Arc::new(Semaphore::new(MAX_CHECKS)),
             rereads: Arc::new(Semaphore::new(MAX_CHECKS)),
             deletions: Arc::new(Semaphore::new(MAX_CHECKS)),
+            inspections: Arc::new(Semaphore::new(MAX_CHECKS)),
             check_progress: Default::default(),
             reclaimer: Default::default(),
+            publisher: Default::default(),
         };
         Self {
             shared: Arc::new(shared),
@@ -106,13 +107,12 @@ impl Executor {
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
             runtime: tokio::runtime::Handle::current(),
-            publisher: None,
         }
     }
 
-    /// Makes deletions remove a model's links first.
-    pub(crate) fn with_publisher(mut self, publisher: Arc<Publisher>) -> Self {
-        self.publisher = Some(publisher);
+    /// Makes deletions remove a model's links first, and eviction leave linked models alone.
+    pub(crate) fn with_publisher(self, publisher: Arc<Publisher>) -> Self {
+        self.shared.publisher.get_or_init(|| publisher);
         self
     }
 

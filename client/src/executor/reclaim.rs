@@ -1,19 +1,21 @@
 //! Frees space for a task: first quarantine, then staging that no job needs, then (with `--evict`) unused models.
 
 use super::{
-    Outcome,
+    Executor, Outcome,
     run::{Shared, blocking},
     store_failure,
 };
-use crate::task::TaskFailure;
-use mooncake_proto::{ids::ModelRef, pb::session as pb};
+use crate::{store::Artifact, task::TaskFailure};
+use mooncake_proto::{MAX_SESSION_FRAME_BYTES, ids::ModelRef, pb::session as pb};
+use prost::Message;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{Mutex, watch};
 
-/// Time for the leader to decide and evict, including a failover.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Candidates per request, which must fit into one frame.
-const MAX_CANDIDATES: usize = 512;
+/// The candidates of one request must fit into a frame.
+const MAX_CANDIDATES_BYTES: usize = MAX_SESSION_FRAME_BYTES * 3 / 4;
+/// How often the store is compared with its limits, and the pause after nothing could be freed.
+const LIMIT_INTERVAL: Duration = Duration::from_secs(2);
+const LIMIT_RETRY: Duration = Duration::from_secs(30);
 
 /// The exchange with the leader. The session sends `request`, again after each reconnect, and sets `response`.
 #[derive(Default)]
@@ -33,13 +35,43 @@ impl Drop for Withdraw<'_> {
     }
 }
 
+impl Executor {
+    /// With `--evict`, frees space whenever the store is beyond its limits, for example because other programs filled
+    /// the disk. Never returns.
+    pub(crate) async fn keep_within_limits(self) {
+        let shared = &self.shared;
+        let step = async || {
+            let _turn = shared.reclaimer.turn.lock().await;
+            let store = shared.store.clone();
+            match blocking(move || store.deficit_bytes()).await? {
+                0 => Ok(true),
+                deficit_bytes => shared.reclaim(deficit_bytes, true).await,
+            }
+        };
+        while shared.store.evicts() {
+            tokio::time::sleep(LIMIT_INTERVAL).await;
+            if !step().await.unwrap_or(false) {
+                tokio::time::sleep(LIMIT_RETRY).await;
+            }
+        }
+        std::future::pending().await
+    }
+}
+
 impl Shared {
-    /// Takes one step towards `needed_bytes` more free space. The caller holds [`Reclaimer::turn`].
-    pub(super) async fn reclaim(self: &Arc<Self>, needed_bytes: u64) -> Result<(), TaskFailure> {
+    /// Takes one step towards `needed_bytes` more free space, and returns whether another may help. Waits for as long
+    /// as the leader takes, which can include rereading a copy on another node. The caller holds [`Reclaimer::turn`].
+    pub(super) async fn reclaim(
+        self: &Arc<Self>,
+        needed_bytes: u64,
+        best_effort: bool,
+    ) -> Result<bool, TaskFailure> {
         let this = self.clone();
         let survey = move || (!this.store.clear_quarantine()).then(|| this.candidates());
-        let Some(candidates) = blocking(survey).await?.flatten() else {
-            return Ok(());
+        let candidates = match blocking(survey).await? {
+            None => return Ok(true),
+            Some(None) => return Ok(false),
+            Some(Some(candidates)) => candidates,
         };
         let id = rand::random();
         let mut responses = self.reclaimer.response.subscribe();
@@ -48,22 +80,11 @@ impl Shared {
             id,
             needed_bytes,
             candidates,
+            best_effort,
         }));
-        let response = async {
-            Some(
-                responses
-                    .wait_for(|response| response.id == id)
-                    .await
-                    .ok()?
-                    .clone(),
-            )
-        };
-        let Ok(Some(response)) = tokio::time::timeout(LEADER_TIMEOUT, response).await else {
-            let message = format!(
-                "not enough space: {needed_bytes} more bytes are needed, and the leader did not free them in time. Check the masters"
-            );
-            return Err(TaskFailure::retryable("disk_full", message));
-        };
+        let response = responses.wait_for(|response| response.id == id).await;
+        let response = response.expect("the sender is in `self`").clone();
+        let progress = response.progress;
         let this = self.clone();
         let remove = move || {
             let mut models = response.staging.into_iter().map(ModelRef::from);
@@ -72,25 +93,54 @@ impl Shared {
                 this.store.remove_staging(&model)
             })
         };
-        blocking(remove).await?.map_err(|error| store_failure(&error))
+        blocking(remove).await?.map_err(|error| store_failure(&error))?;
+        Ok(progress)
+    }
+
+    /// What keeps a published copy from eviction, as far as this node knows. Blocking.
+    pub(super) fn holds(&self, artifact: &Artifact) -> impl Iterator<Item = pb::LocalHold> {
+        use pb::LocalHold::{EvictionDisabled, InUse, Linked};
+        [EvictionDisabled, Linked, InUse]
+            .into_iter()
+            .filter(move |hold| match hold {
+                EvictionDisabled => !self.store.evicts(),
+                Linked => self.is_linked(artifact.model()),
+                _ => artifact.lock_if_unused().is_none(),
+            })
+    }
+
+    /// A link stays on an old version until the node has the pin's current one.
+    pub(super) fn is_linked(&self, model: &ModelRef) -> bool {
+        self.publisher.get().is_some_and(|publisher| {
+            let catalog = publisher.catalog().borrow().clone();
+            catalog
+                .versions
+                .iter()
+                .any(|version| version.model == *model && !version.pins.is_empty())
+        })
     }
 
     /// Staging first, then models by last use. `None` if the store is empty.
     fn candidates(&self) -> Option<Vec<pb::Reclaimable>> {
+        if let Some(publisher) = self.publisher.get() {
+            publisher.catch_up();
+        }
         let mut artifacts = Some(self.store.artifacts()).filter(|all| !all.is_empty())?;
         artifacts.retain(|artifact| {
             let busy = self.reports.outcome(artifact.model()) == Some(Outcome::Running);
-            !artifact.is_published() || (self.store.evicts() && !busy && artifact.lock_if_unused().is_some())
+            !artifact.is_published() || (!busy && self.holds(artifact).next().is_none())
         });
         artifacts.sort_by_cached_key(|artifact| (artifact.is_published(), artifact.last_use()));
-        let candidates = artifacts
-            .iter()
-            .take(MAX_CANDIDATES)
-            .map(|artifact| pb::Reclaimable {
-                model: Some(artifact.model().clone().into()),
-                size_bytes: artifact.blocks().total_bytes(),
-                published: artifact.is_published(),
-            });
-        Some(candidates.collect())
+        let candidates = artifacts.iter().map(|artifact| pb::Reclaimable {
+            model: Some(artifact.model().clone().into()),
+            size_bytes: artifact.blocks().total_bytes(),
+            published: artifact.is_published(),
+        });
+        let mut bytes = 0;
+        let fits = |candidate: &pb::Reclaimable| {
+            bytes += candidate.encoded_len() + 8;
+            bytes <= MAX_CANDIDATES_BYTES
+        };
+        Some(candidates.take_while(fits).collect())
     }
 }

@@ -1,4 +1,4 @@
-//! Handles the leader's requests: check a copy, delete one, list a source.
+//! Handles the leader's requests: check, describe or delete a copy, list a source.
 
 use super::{
     Executor, Order, What,
@@ -14,10 +14,11 @@ use mooncake_proto::{
     ids::ModelRef,
     pb::session::{self as pb, request::Body},
 };
+use prost::Message;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// Concurrent checks of each depth, and concurrent deletions. Each occupies a thread.
+/// Concurrent checks of each depth, concurrent inspections and concurrent deletions. Each occupies a thread.
 pub(super) const MAX_CHECKS: usize = 4;
 /// A request fails if the disk makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -32,6 +33,7 @@ impl Executor {
         match request {
             Some(Body::Check(check)) => self.check(check).await?,
             Some(Body::Purge(purge)) => self.purge(purge).await?,
+            Some(Body::Inspect(inspect)) => return Ok(self.inspect(inspect).await?.encode_to_vec()),
             Some(Body::Access(source)) => transfer.check_access(source).await?,
             Some(Body::List(json)) => {
                 let request = serde_json::from_slice(&json).map_err(|_| undecodable("list request"))?;
@@ -92,6 +94,25 @@ impl Executor {
         }
     }
 
+    async fn inspect(&self, inspect: pb::Inspect) -> Result<pb::CopyInfo, TaskFailure> {
+        let shared = self.shared.clone();
+        let slot = shared.inspections.clone().acquire_owned().await;
+        blocking(move || {
+            let _slot = slot;
+            let artifact = shared.store.find(&inspect.model.unwrap_or_default().into());
+            let artifact = artifact.filter(|artifact| artifact.is_published());
+            let artifact = artifact
+                .ok_or_else(|| TaskFailure::retryable(COPY_LOST, "the copy is no longer on the disk"))?;
+            let manifest = inspect.with_manifest.then(|| artifact.manifest().encode());
+            Ok(pb::CopyInfo {
+                manifest: manifest.unwrap_or_default().into(),
+                seal: artifact.published_seal().map(Into::into),
+                holds: shared.holds(&artifact).map(Into::into).collect(),
+            })
+        })
+        .await?
+    }
+
     async fn purge(&self, purge: pb::Purge) -> Result<(), TaskFailure> {
         let model = ModelRef::from(purge.model.unwrap_or_default());
         let fence = Fence::from(purge.fence.unwrap_or_default());
@@ -110,15 +131,16 @@ impl Executor {
             }
         };
         let _ = tokio::time::timeout(STOP_TIMEOUT, stopped).await;
-        let (store, publisher) = (self.shared.store.clone(), self.publisher.clone());
+        let shared = self.shared.clone();
         let work = async {
             let slot = self.shared.deletions.clone().acquire_owned().await;
             blocking(move || {
                 let _slot = slot;
+                let (store, publisher) = (&shared.store, shared.publisher.get());
                 let lock = store
                     .find(&model)
                     .filter(|_| purge.unless_in_use)
-                    .map(|artifact| artifact.lock_if_unused());
+                    .map(|artifact| artifact.lock_if_unused().filter(|_| !shared.is_linked(&model)));
                 if let Some(None) = lock {
                     tracing::info!(%model, "not evicting a model that is in use");
                     return Ok(());

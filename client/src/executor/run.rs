@@ -16,6 +16,7 @@ use super::{
     transfer::{AcquireJob, FetchJob, Transfer},
 };
 use crate::{
+    catalog::Publisher,
     store::{
         Artifact, ArtifactState, Fence, NewArtifact, PublishError, Rehash, Store, StoreError, crash::broken,
     },
@@ -26,7 +27,10 @@ use mooncake_proto::{
     ids::ModelRef,
     manifest::{Manifest, Seal, Sources},
 };
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -46,8 +50,10 @@ pub(super) const MAX_REMOVALS: usize = 2;
 const MAX_REPAIRS: u32 = 3;
 /// Tasks that copy files from other local models concurrently.
 pub(super) const MAX_LOCAL_COPIES: usize = 8;
-/// Rounds of freeing space for one task: quarantine, pending deletions, the store's limit, the filesystem.
-const MAX_RECLAIMS: u32 = 4;
+/// Rounds of freeing space for one task, and those among them that report no progress. An older leader never reports
+/// any, and needs a round each for pending deletions, the store's limit and the filesystem.
+const MAX_RECLAIMS: u32 = 64;
+const MAX_IDLE_RECLAIMS: u32 = 3;
 
 /// What all tasks of a node share.
 pub struct Shared {
@@ -69,9 +75,11 @@ pub struct Shared {
     pub(super) checks: Arc<Semaphore>,
     pub(super) rereads: Arc<Semaphore>,
     pub(super) deletions: Arc<Semaphore>,
+    pub(super) inspections: Arc<Semaphore>,
     /// Signals each block that a requested check reads.
     pub(super) check_progress: watch::Sender<()>,
     pub(super) reclaimer: Reclaimer,
+    pub(super) publisher: OnceLock<Arc<Publisher>>,
 }
 
 /// One task.
@@ -270,7 +278,7 @@ impl Task {
             );
             return Err(TaskFailure::permanent("reserved_name", message));
         }
-        let (mut reclaiming, mut rounds) = (None, 0);
+        let (mut reclaiming, mut rounds, mut idle_rounds) = (None, 0, 0);
         loop {
             let turn = self.turn(&self.shared.begins).await?;
             let (store, new) = (self.shared.store.clone(), new.clone());
@@ -280,11 +288,11 @@ impl Task {
             };
             drop(turn);
             let shortage = error.shortage_bytes().ok_or_else(|| store_failure(&error))?;
-            if rounds == MAX_RECLAIMS {
+            if rounds == MAX_RECLAIMS || idle_rounds == MAX_IDLE_RECLAIMS {
                 let mut failure = store_failure(&error);
                 failure.message += match self.shared.store.evicts() {
                     true => {
-                        ". Eviction cannot free enough: it keeps last copies and models that are pinned or in use"
+                        ". Eviction cannot free enough: it keeps last copies and models that are pinned or in use. See `mooncakectl models get`"
                     }
                     false => ". To delete unused models automatically, enable --evict",
                 };
@@ -297,7 +305,8 @@ impl Task {
                     return Ok(());
                 }
                 rounds += 1;
-                self.shared.reclaim(shortage).await
+                idle_rounds += u32::from(!self.shared.reclaim(shortage, false).await?);
+                Ok::<_, TaskFailure>(())
             };
             self.cancel
                 .run_until_cancelled(step)

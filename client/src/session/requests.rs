@@ -87,8 +87,12 @@ async fn relay(executor: Executor, out: mpsc::Sender<Body>, serves_reclaim: bool
     let reclaimer = executor.reclaimer();
     let mut requests = reclaimer.request.subscribe();
     requests.mark_changed();
+    let mut is_open = false;
     while requests.changed().await.is_ok() {
-        let Some(request) = requests.borrow_and_update().clone() else {
+        // An empty request withdraws the last one.
+        let request = requests.borrow_and_update().clone();
+        let was_open = std::mem::replace(&mut is_open, request.is_some());
+        let Some(request) = request.or(was_open.then(pb::Reclaim::default)) else {
             continue;
         };
         if serves_reclaim {
@@ -96,7 +100,7 @@ async fn relay(executor: Executor, out: mpsc::Sender<Body>, serves_reclaim: bool
         } else {
             reclaimer.response.send_replace(pb::Reclaimed {
                 id: request.id,
-                staging: Vec::new(),
+                ..Default::default()
             });
         }
     }

@@ -14,7 +14,10 @@ use super::{
     repair::Damage,
     tree,
 };
-use mooncake_proto::ids::ModelRef;
+use mooncake_proto::{
+    ids::ModelRef,
+    manifest::{self, Seal},
+};
 use rustix::fs::Advice;
 use std::{
     fs::{File, Metadata},
@@ -154,6 +157,20 @@ impl Artifact {
     /// Whether the copy is in its final directory, intact or not.
     pub fn is_published(&self) -> bool {
         matches!(self.state.lock().phase, Phase::Staged)
+    }
+
+    /// The seal that the copy was published under, also if it is damaged.
+    pub(crate) fn published_seal(&self) -> Option<Seal> {
+        self.seal_if_whole().or_else(|| {
+            let digests = (0..self.blocks.len()).map(|block| self.sealed_digest(block));
+            let (algorithm, block_size_bytes) = (self.algorithm, self.blocks.block_size());
+            let digests = digests.collect::<Option<Vec<_>>>()?;
+            Some(Seal {
+                block_size_bytes,
+                algorithm,
+                root: manifest::root(algorithm, block_size_bytes, &self.manifest_digest, &digests),
+            })
+        })
     }
 
     /// Whether published file `index` still has the metadata that it had when it was last verified.

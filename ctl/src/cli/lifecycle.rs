@@ -19,7 +19,7 @@ pub struct Group<C: Subcommand> {
 pub enum ModelsCommand {
     /// List model versions and the nodes that have them (the default)
     List,
-    /// Show a model version and the state of each copy
+    /// Show why each copy of a model version exists and what keeps it from eviction
     Get(ModelName),
     /// Reread every byte of a model's copies and repair any damage
     Verify {
@@ -86,7 +86,7 @@ pub struct DeleteArgs {
 pub enum NodesCommand {
     /// List the nodes (the default)
     List,
-    /// Keep new jobs off a node, and replicate the models that only it has
+    /// Keep new jobs off a node, and make sure that its models have intact copies elsewhere
     Drain {
         /// Node id, as HOST:PORT
         #[arg(value_parser = super::parse_node)]
@@ -104,13 +104,27 @@ pub enum NodesCommand {
         #[arg(value_parser = super::parse_node)]
         node: NodeId,
     },
-    /// Remove a stopped node from the cluster
-    Remove {
-        /// Node id, as HOST:PORT
-        #[arg(value_parser = super::parse_node)]
-        node: NodeId,
-        /// Remove it even if it has the only copy of a model
-        #[arg(long)]
-        force: bool,
-    },
+    /// Removes one node. The command line is parsed into [`Self::RemoveNodes`]
+    #[command(skip)]
+    Remove { node: NodeId, force: bool },
+    /// Remove a stopped node from the cluster, or all nodes that have been down for some time
+    #[command(name = "remove")]
+    RemoveNodes(RemoveArgs),
+}
+
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("nodes").required(true))]
+pub struct RemoveArgs {
+    /// Node id, as HOST:PORT
+    #[arg(group = "nodes", value_parser = super::parse_node)]
+    pub(crate) node: Option<NodeId>,
+    /// Remove every node that has been down for at least this long, e.g. 1h
+    #[arg(long, group = "nodes", value_name = "DURATION", value_parser = duration)]
+    pub(crate) down_for: Option<Duration>,
+    /// Remove a node even if it has the only intact copy of a model
+    #[arg(long)]
+    pub(crate) force: bool,
+    /// How long to wait for other nodes to check their copies
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration)]
+    pub(crate) wait_timeout: Duration,
 }

@@ -47,6 +47,13 @@ pub(super) fn status(survey: &Survey, check: &mut Check) {
     } in nodes
     {
         if view.status == NodeStatus::Up {
+            if view.draining {
+                check.warn(
+                    "node_draining",
+                    format!("{} is draining, so it gets no new models", host.name),
+                    "Stop it once `mooncakectl nodes drain NODE --wait` succeeds, or run `mooncakectl nodes undrain NODE`",
+                );
+            }
             for problem in &view.transport_problems {
                 check.warn(
                     "transport_degraded",
@@ -67,7 +74,7 @@ pub(super) fn status(survey: &Survey, check: &mut Check) {
                     name(view.status),
                     view.since
                 ),
-                "Start its mooncake_client. If it is gone for good, run `mooncakectl nodes remove NODE`",
+                "Start its mooncake_client. If it is gone for good, run `mooncakectl nodes remove NODE` or `mooncakectl nodes remove --down-for 1h`",
             );
         }
     }

@@ -1,7 +1,7 @@
 //! Output of dry runs, deletions, drains and single models.
 
 use super::{bytes, cell, line, name, names, placement_cell, render, shown, table, warning_lines};
-use mooncake_proto::api::{DeletionList, DrainStatus, JobPreview, ModelDeleted, ModelView};
+use mooncake_proto::api::{DeletionList, DrainStatus, JobPreview, ModelDeleted, ModelDetails, ModelView};
 
 /// `distribute --dry-run`.
 pub fn preview(preview: &JobPreview) -> String {
@@ -25,6 +25,20 @@ pub fn preview(preview: &JobPreview) -> String {
 }
 
 /// `models get`.
+pub(crate) fn model_details(details: &ModelDetails) -> String {
+    if details.copies.is_empty() {
+        return model(&details.model);
+    }
+    let mut copies = table(&["NODE", "WHY", "KEPT FROM EVICTION BY"]);
+    for copy in &details.copies {
+        let holds = Vec::from_iter(copy.kept_by.iter().map(|hold| hold.detail.as_str())).join(", ");
+        let holds = if holds.is_empty() { "nothing" } else { &holds };
+        copies.add_row(vec![cell(&copy.node_id), cell(&copy.reason), cell(holds)]);
+    }
+    format!("{}\n\n{}", model(&details.model), render(copies))
+}
+
+/// A model version and the state of each copy.
 pub fn model(model: &ModelView) -> String {
     let mut copies = table(&["NODE", "STATE", "PATH", "ERROR"]);
     for p in &model.placements {

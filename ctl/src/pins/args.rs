@@ -114,7 +114,7 @@ pub struct ChangeArgs {
     /// Show the outcome without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Wait until the pin is ready; exits with code 1 if it fails on a node
+    /// Wait until the pin is ready, or its update is current; exits with code 1 if it fails on a node
     #[arg(long, short, conflicts_with = "dry_run")]
     pub watch: bool,
 }
@@ -136,7 +136,14 @@ pub struct PinArgs {
     /// Versions to keep staged for rollback, including the current one, 1 to 10 [default: 2]
     #[arg(long, value_name = "N")]
     pub keep: Option<u32>,
-    /// Node that downloads from the source [default: any node with access]
+    /// Never evict the last copy of a version that fell out of --keep [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_parser = clap::builder::BoolishValueParser::new())]
+    pub keep_last_copy: Option<bool>,
+    /// Accept a SOURCE with missing shards or Git LFS pointers
+    #[arg(long)]
+    pub allow_incomplete: bool,
+    /// Node that downloads from the source, while it is in service [default: any node with access]
     #[arg(long, value_name = "NODE", value_parser = parse_node)]
     pub seed: Option<NodeId>,
     /// Nodes that each download a share of the source, 1 to 16 [default: 1]

@@ -4,7 +4,7 @@ use crate::output::{
     bytes, line, name, names,
     table::{cell, render, table},
 };
-use mooncake_proto::api::{PinApplied, PinList, PinSpec, PinVersionView, PinView};
+use mooncake_proto::api::{PinApplied, PinDetails, PinList, PinSpec, PinVersionView, PinView};
 
 /// The version that the pin has or is moving to.
 pub fn wanted(pin: &PinView) -> &PinVersionView {
@@ -57,6 +57,13 @@ pub fn list(list: &PinList) -> String {
     render(rows)
 }
 
+pub fn get(pin: &PinDetails) -> String {
+    match pin.keep_last_copy {
+        true => details(&pin.pin) + "The last copies of old versions are never evicted (--keep-last-copy).\n",
+        false => details(&pin.pin),
+    }
+}
+
 pub fn details(pin: &PinView) -> String {
     let mut rows = table(&["VERSION", "MODEL", "SIZE", "STAGED", "JOBS"]);
     let mut errors = String::new();
@@ -89,7 +96,7 @@ pub fn details(pin: &PinView) -> String {
     .concat()
 }
 
-fn versions(pin: &PinView) -> impl Iterator<Item = (&'static str, &PinVersionView)> {
+pub fn versions(pin: &PinView) -> impl Iterator<Item = (&'static str, &PinVersionView)> {
     let pending = pin.pending.iter().map(|version| ("pending", version));
     pending
         .chain([("current", &pin.current)])

@@ -105,6 +105,9 @@ pub(super) struct Flags {
     /// Grace period before a disconnected node is marked down
     #[arg(long, default_value = "30s", help_heading = "Nodes and jobs", value_name = "DURATION", value_parser = units::seconds)]
     pub(super) node_grace_s: u64,
+    /// Forget a node that has been down this long, with its copies and pending deletions
+    #[arg(long, default_value = "30d", help_heading = "Nodes and jobs", value_name = "DURATION", value_parser = units::positive_duration)]
+    pub(super) forget_nodes_after: std::time::Duration,
     /// Fail a transfer attempt that stalls this long on a connected node; 0 disables the timeout
     #[arg(long, default_value = "10m", help_heading = "Nodes and jobs", value_name = "DURATION", value_parser = units::seconds)]
     pub(super) no_progress_s: u64,

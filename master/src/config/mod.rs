@@ -169,6 +169,7 @@ impl Config {
                 id_ttl_ms: seconds(flags.id_retention_s),
                 max_ids: flags.id_retention_count,
                 unsealed_ttl_ms: seconds(flags.staging_retention_s),
+                down_node_ttl_ms: u64::try_from(flags.forget_nodes_after.as_millis()).unwrap_or(u64::MAX),
                 ..Limits::default()
             },
             timers: Timers {

@@ -4,14 +4,11 @@
 //! gets no response. No request header can suppress it. Only the fields in [`TARGET_FIELDS`] are copied from a
 //! body, and error details are omitted, because both can contain signed URLs.
 
-mod log;
-
-pub(crate) use log::AuditLog;
-
 use super::{
     auth::{Caller, identify},
     forward::forwarded_for,
 };
+use crate::audit_log::AuditLog;
 use crate::context::MasterContext;
 use axum::{
     http::{header, request::Parts},

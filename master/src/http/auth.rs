@@ -6,7 +6,13 @@
 //! - A master catches up with the leader before it rejects an unknown token, which may have just been created.
 //! - Only hashes are compared, so the time a comparison takes does not help to guess a token.
 
-use super::{audit::Entry, body, error::ApiError, forward::catch_up, ui::is_member_origin};
+use super::{
+    audit::Entry,
+    body,
+    error::ApiError,
+    forward::{Forwarding, catch_up},
+    ui::is_member_origin,
+};
 use crate::context::MasterContext;
 use axum::{
     extract::{Request, State},
@@ -39,13 +45,13 @@ pub(super) struct Caller {
 
 /// The middleware of every route that requires a role.
 pub(super) async fn guard(
-    State((ctx, required)): State<(Arc<MasterContext>, Role)>,
+    State((forwarding, required)): State<(Arc<Forwarding>, Role)>,
     request: Request,
     next: Next,
 ) -> Response {
     let (mut parts, body) = request.into_parts();
-    let admitted = admit(&ctx, required, &mut parts).await;
-    let entry = Entry::begin(&ctx, required, &mut parts);
+    let admitted = admit(&forwarding, required, &mut parts).await;
+    let entry = Entry::begin(&forwarding.ctx, required, &mut parts);
     let (mut response, unread) = match admitted {
         Ok(()) => (next.run(Request::from_parts(parts, body)).await, None),
         Err(error) => (error.into_response(), Some((parts.headers, body))),
@@ -63,7 +69,8 @@ pub(super) async fn guard(
     response
 }
 
-async fn admit(ctx: &Arc<MasterContext>, required: Role, parts: &mut Parts) -> Result<(), ApiError> {
+async fn admit(forwarding: &Arc<Forwarding>, required: Role, parts: &mut Parts) -> Result<(), ApiError> {
+    let ctx = &forwarding.ctx;
     // Forwarding replaces `Host`, so only this master can judge the origin.
     let origin = parts.headers.remove(header::ORIGIN);
     if ctx.sessions.admin_tokens().is_empty() {
@@ -72,7 +79,7 @@ async fn admit(ctx: &Arc<MasterContext>, required: Role, parts: &mut Parts) -> R
             _ => Ok(()),
         };
     }
-    let caller = authenticate(ctx, &parts.headers).await?;
+    let caller = authenticate(forwarding, &parts.headers).await?;
     parts.extensions.insert(caller.clone());
     if caller.role < required {
         let Caller { name, role, .. } = caller;
@@ -82,7 +89,8 @@ async fn admit(ctx: &Arc<MasterContext>, required: Role, parts: &mut Parts) -> R
     Ok(())
 }
 
-async fn authenticate(ctx: &Arc<MasterContext>, headers: &HeaderMap) -> Result<Caller, ApiError> {
+async fn authenticate(forwarding: &Arc<Forwarding>, headers: &HeaderMap) -> Result<Caller, ApiError> {
+    let ctx = &forwarding.ctx;
     let sha256 = headers
         .get(header::AUTHORIZATION)
         .and_then(|value| bearer_hash(value.to_str().ok()?))
@@ -97,7 +105,7 @@ async fn authenticate(ctx: &Arc<MasterContext>, headers: &HeaderMap) -> Result<C
         let detail = "too many requests have unknown tokens. Check the token, then retry";
         ApiError::new(ProblemCode::Overloaded, detail)
     })?;
-    if !catch_up(ctx).await {
+    if !catch_up(forwarding).await {
         let detail = "this master does not know the token and cannot check it with a leader. Check the token, \
                       then retry";
         return Err(ApiError::new(ProblemCode::NotCaughtUp, detail));

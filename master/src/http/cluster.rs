@@ -8,13 +8,13 @@ use super::{
     json_at,
     params::Params,
     routes::Routes,
-    work::at_most,
 };
 use crate::{
     backup,
     config::MemberAddress,
     consensus::{ChangeError, Changed, TransferError},
     context::MasterContext,
+    work::at_most,
 };
 use axum::{
     Extension,

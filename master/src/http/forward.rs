@@ -17,7 +17,7 @@ mod connector;
 
 use super::{
     audit, auth,
-    body::{self, HeldBody},
+    body::{self, BodyBudget, HeldBody},
     error::{ApiError, Elsewhere},
     params::{self, Consistency, Params},
 };
@@ -115,13 +115,30 @@ pub(super) struct Prepared {
     pub generated_job_id: JobId,
 }
 
+/// What the routes that need the leader share.
+pub(super) struct Forwarding {
+    pub ctx: Arc<MasterContext>,
+    bodies: BodyBudget,
+    forwarder: Forwarder,
+}
+
+impl Forwarding {
+    pub(super) fn new(ctx: Arc<MasterContext>) -> Self {
+        Self {
+            bodies: BodyBudget::default(),
+            forwarder: Forwarder::new(ctx.tls.clone()),
+            ctx,
+        }
+    }
+}
+
 /// The pooled client.
-pub(crate) struct Forwarder {
+struct Forwarder {
     client: Client<MasterConnector, Full<Bytes>>,
 }
 
 impl Forwarder {
-    pub(crate) fn new(tls: Option<mooncake_tls::Tls>) -> Self {
+    fn new(tls: Option<mooncake_tls::Tls>) -> Self {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
@@ -169,24 +186,28 @@ enum Sent {
 
 /// The middleware of every route that needs the leader.
 pub(super) async fn to_leader(
-    State((ctx, kind)): State<(Arc<MasterContext>, Kind)>,
+    State((forwarding, kind)): State<(Arc<Forwarding>, Kind)>,
     request: Request,
     next: Next,
 ) -> Response {
-    match dispatch(&ctx, kind, request, next).await {
+    match dispatch(&forwarding, kind, request, next).await {
         Ok(response) => response,
         Err(error) => error.into_response(),
     }
 }
 
 async fn dispatch(
-    ctx: &MasterContext,
+    Forwarding {
+        ctx,
+        bodies,
+        forwarder,
+    }: &Forwarding,
     kind: Kind,
     request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
     let (mut parts, body) = request.into_parts();
-    let prepared = prepare(ctx, kind, &parts, body).await?;
+    let prepared = prepare(bodies, kind, &parts, body).await?;
     audit::attach_body(&parts, &prepared.body.bytes);
     parts.extensions.insert(prepared.clone());
     let params = Params::parse(parts.uri.query())?;
@@ -261,12 +282,12 @@ async fn dispatch(
                 Err(why) => last = why.to_string(),
             },
             Decision::Forward(address) => {
-                let listing = (kind == Kind::Create).then_some(super::create::LIST_TIMEOUT);
+                let listing = (kind == Kind::Create).then_some(crate::intake::LIST_TIMEOUT);
                 let deadline = ANSWER_TIMEOUT + left.or(listing).unwrap_or_default();
                 let began = Instant::now();
                 asked = true;
                 let sent = tokio::select! {
-                    sent = ctx.forwarder.send(ctx, kind, &address, &parts, uri, &prepared, deadline) => sent,
+                    sent = forwarder.send(ctx, kind, &address, &parts, uri, &prepared, deadline) => sent,
                     // It died or was cut off: do not wait for it.
                     () = leader_changed(&mut watch, &view) => Sent::Lost(format!("the leader changed while {address} served it")),
                     () = ctx.stopping.cancelled(), if wait.is_some() => {
@@ -336,7 +357,7 @@ async fn version_now(ctx: &MasterContext, parts: &mut Parts, params: &Params) ->
 }
 
 /// Reads the body and does the checks that need no leader.
-async fn prepare(ctx: &MasterContext, kind: Kind, parts: &Parts, body: Body) -> Result<Prepared, ApiError> {
+async fn prepare(bodies: &BodyBudget, kind: Kind, parts: &Parts, body: Body) -> Result<Prepared, ApiError> {
     if kind == Kind::Create
         && let Err(error) = body::check_content_type(&parts.headers)
     {
@@ -344,19 +365,11 @@ async fn prepare(ctx: &MasterContext, kind: Kind, parts: &Parts, body: Body) -> 
         return Err(error);
     }
     let body = match kind {
-        Kind::Create => ctx.bodies.read(&parts.headers, body, MAX_BODY_BYTES).await?,
-        Kind::DerivedJob | Kind::Lifecycle => {
-            ctx.bodies.read(&parts.headers, body, MAX_TARGETS_BYTES).await?
-        }
-        Kind::Membership | Kind::Token => {
-            ctx.bodies
-                .read(&parts.headers, body, MAX_EMPTY_BODY_BYTES)
-                .await?
-        }
+        Kind::Create => bodies.read(&parts.headers, body, MAX_BODY_BYTES).await?,
+        Kind::DerivedJob | Kind::Lifecycle => bodies.read(&parts.headers, body, MAX_TARGETS_BYTES).await?,
+        Kind::Membership | Kind::Token => bodies.read(&parts.headers, body, MAX_EMPTY_BODY_BYTES).await?,
         Kind::Read | Kind::Cancel | Kind::Download => {
-            ctx.bodies
-                .skip(&parts.headers, body, MAX_EMPTY_BODY_BYTES)
-                .await?;
+            bodies.skip(&parts.headers, body, MAX_EMPTY_BODY_BYTES).await?;
             HeldBody::default()
         }
     };
@@ -374,10 +387,10 @@ async fn prepare(ctx: &MasterContext, kind: Kind, parts: &Parts, body: Body) -> 
 }
 
 /// Waits until this master has applied every write acknowledged so far. Returns false if it cannot.
-pub(super) async fn catch_up(ctx: &Arc<MasterContext>) -> bool {
+pub(super) async fn catch_up(forwarding: &Arc<Forwarding>) -> bool {
     // The probe needs no token, and its response has the leader's applied index. On the leader itself,
     // `to_leader` has waited already and there is no such header.
-    let probe = get(()).route_layer(from_fn_with_state((ctx.clone(), Kind::Read), to_leader));
+    let probe = get(()).route_layer(from_fn_with_state((forwarding.clone(), Kind::Read), to_leader));
     let mut request = Request::new(Body::empty());
     *request.uri_mut() = Uri::from_static("/leaderz");
     let Ok(response) = probe.with_state::<()>(()).oneshot(request).await;
@@ -385,7 +398,7 @@ pub(super) async fn catch_up(ctx: &Arc<MasterContext>) -> bool {
         .headers()
         .get(HEADER_APPLIED_INDEX)
         .and_then(|index| index.to_str().ok()?.parse().ok());
-    response.status().is_success() && wait_applied(ctx, index.unwrap_or(0)).await.is_ok()
+    response.status().is_success() && wait_applied(&forwarding.ctx, index.unwrap_or(0)).await.is_ok()
 }
 
 /// The last addresses in `X-Forwarded-For`, ending with the one that the nearest proxy added.

@@ -9,7 +9,7 @@ use super::{
     read::with_live,
     routes::Routes,
 };
-use crate::{consensus::ProposeError, context::MasterContext};
+use crate::context::MasterContext;
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{JobList, JobSnapshot, JobStatus, ProblemCode, Role},
@@ -228,7 +228,7 @@ async fn cancel(State(ctx): State<Arc<MasterContext>>, Segment(id): Segment) -> 
         .consensus
         .propose(&command)
         .await
-        .map_err(|e| propose_error(e).with_job(id.as_str()))?;
+        .map_err(|e| ApiError::from(e).with_job(id.as_str()))?;
     match committed.reply {
         Reply::JobNotFound => Err(not_found(&id)),
         Reply::JobTerminal { status } => Err(terminal(&id, status)),
@@ -249,17 +249,4 @@ fn terminal(id: &JobId, status: JobStatus) -> ApiError {
     let status = format!("{status:?}").to_lowercase();
     let detail = format!("job '{id}' is {status}: only a job that has not ended can be canceled");
     ApiError::new(ProblemCode::JobTerminal, detail).with_job(id.as_str())
-}
-
-/// A proposal without an answer.
-pub(super) fn propose_error(error: ProposeError) -> ApiError {
-    match error {
-        ProposeError::NotLeader { .. } | ProposeError::Stopped => ApiError::not_leader(),
-        ProposeError::OutcomeUnknown { reason } => ApiError::outcome_unknown(&reason),
-        ProposeError::Overloaded => ApiError::new(
-            ProblemCode::Overloaded,
-            "too many writes wait for the log; repeat the request later",
-        ),
-        error @ ProposeError::TooLarge { .. } => ApiError::new(ProblemCode::Internal, error.to_string()),
-    }
 }

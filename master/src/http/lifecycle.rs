@@ -1,16 +1,16 @@
-//! Routes that verify and delete models, retry jobs, and drain and remove nodes.
+//! Routes that verify and delete models, and retry jobs.
 
 use super::{
     body::check_content_type,
     create::{answer, existing_job, job_id, read_json},
     error::ApiError,
     forward::{Kind, Prepared},
-    jobs::{not_found, propose_error},
+    jobs::not_found,
     json_at,
     params::{Params, Segment},
     routes::Routes,
 };
-use crate::context::MasterContext;
+use crate::{context::MasterContext, intake};
 use axum::{
     Extension,
     extract::State,
@@ -19,8 +19,8 @@ use axum::{
 };
 use mooncake_proto::{
     api::{
-        DeleteModel, DeletionList, DrainStatus, JobSnapshot, JobStatus, ModelDeleted, NodeStatus,
-        PendingDeletion, ProblemCode, RetryJob, Role, VerifyModel,
+        DeleteModel, DeletionList, JobSnapshot, JobStatus, ModelDeleted, NodeStatus, PendingDeletion,
+        ProblemCode, RetryJob, Role, VerifyModel,
     },
     codec,
     digest::Digest,
@@ -28,28 +28,18 @@ use mooncake_proto::{
     manifest::MAX_TARGETS,
     text::cut,
 };
-use mooncake_state::{
-    BlobRef, Command, DeleteScope, JobOptions, Live, Operation, Reply, State as Replicated,
-};
+use mooncake_state::{BlobRef, Command, CreateJob, DeleteScope, JobIntent, JobOptions, Operation, Reply};
 use serde::de::DeserializeOwned;
-use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 use utoipa_axum::routes;
 
 type Context = State<Arc<MasterContext>>;
-
-/// Nodes that a drain tries in turn for one model.
-const MAX_DRAIN_TARGETS: usize = 3;
-/// A drain tries each of them at most once per period, however often it is polled.
-const DRAIN_PERIOD_MS: u64 = 600_000;
 
 pub(super) fn register(api: &mut Routes) {
     api.leader(Role::Operate, Kind::DerivedJob, routes!(verify));
     api.leader(Role::Operate, Kind::DerivedJob, routes!(retry));
     api.leader(Role::Operate, Kind::Lifecycle, routes!(delete));
     api.leader(Role::Read, Kind::Read, routes!(deletions));
-    api.leader(Role::Operate, Kind::Lifecycle, routes!(drain));
-    api.leader(Role::Operate, Kind::Lifecycle, routes!(undrain));
-    api.leader(Role::Operate, Kind::Lifecycle, routes!(remove_node));
 }
 
 /// Reread and repair the copies of a model.
@@ -114,16 +104,14 @@ async fn verify(
     let options = JobOptions {
         reread: true,
         existing_copies: true,
+        // If every copy turns out to be damaged, the source is read again.
+        spare_seeds: seeds(&ctx, &create, Some(&create.seed)).await,
         ..options
     };
     start_job(
         &ctx,
         &id,
-        Operation::CreateJob {
-            create,
-            priority: 0,
-            options,
-        },
+        state.create_command(create, 0, options, JobIntent::default()),
     )
     .await
 }
@@ -165,8 +153,16 @@ async fn retry(
     if !matches!(job.status, JobStatus::Failed | JobStatus::Canceled) {
         return Err(refuse("only failed and canceled jobs can be retried"));
     }
+    let mut intent = state.job_intent(&old).cloned().unwrap_or_default();
+    intent.purpose = Default::default();
+    let mut targets = job.targets.clone();
+    if intent.selector.is_some() {
+        targets = intake::matching_nodes(&ctx, &intent)?;
+        intake::choose_targets(&ctx, &job.model, &mut targets, intent.count);
+        check_count(targets.len())?;
+    }
     let (mut create, derived) = state
-        .derive_job(id.clone(), digest, &job.model, job.targets.clone(), ctx.now_ms())
+        .derive_job(id.clone(), digest, &job.model, targets, ctx.now_ms())
         .filter(|(_, options)| options.generation == Some(job.generation))
         .ok_or_else(|| refuse("its model was deleted, replaced or has expired. Create a new job"))?;
     if state.blob(&job.sources).is_none() {
@@ -185,20 +181,38 @@ async fn retry(
         .filter(|w| !w.code.starts_with("copy_") && w.code != "seed_replaced")
         .cloned()
         .collect();
-    let options = JobOptions {
+    let mut options = JobOptions {
         generation: derived.generation,
         ..state.job_options(&old).cloned().unwrap_or_default()
     };
+    if intent.any_seed {
+        let mut seeds = seeds(&ctx, &create, None).await.into_iter();
+        // Peers supply a model that the cluster has, and then the seed must not be a node that has left.
+        create.seed = seeds.next().unwrap_or_else(|| create.targets[0].clone());
+        options.spare_seeds = seeds.collect();
+    }
     start_job(
         &ctx,
         &id,
-        Operation::CreateJob {
-            create,
-            priority: job.priority,
-            options,
-        },
+        state.create_command(create, job.priority, options, intent),
     )
     .await
+}
+
+/// Nodes that may read the job's source, best first.
+async fn seeds(ctx: &MasterContext, create: &CreateJob, preferred: Option<&NodeId>) -> Vec<NodeId> {
+    let state = ctx.consensus.state();
+    let size_bytes = state
+        .artifact(&create.model)
+        .map_or(0, |artifact| artifact.total_size_bytes);
+    let source = match &create.sources {
+        BlobRef::Stored(sources) => state.first_source(sources),
+        BlobRef::Inline(_) => None,
+    };
+    match source {
+        Some(source) => intake::find_seeds(ctx, &source, size_bytes, &create.targets, preferred).await,
+        None => Vec::new(),
+    }
 }
 
 /// Delete copies of a model.
@@ -254,7 +268,8 @@ async fn delete(
                 model: model.clone(),
                 generation,
                 scope,
-            },
+            }
+            .at(ctx.now_ms()),
         )
         .await?;
         tracing::info!(%model, nodes = deletion.nodes.len(), name_freed = deletion.frees_name, "model deleted");
@@ -292,139 +307,8 @@ async fn deletions(State(ctx): Context, uri: Uri) -> Result<Response, ApiError> 
     ))
 }
 
-/// Take a node out of service and replicate its only copies.
-#[utoipa::path(
-    post, path = "/api/v1/nodes/{node_id}/drain", operation_id = "drain_node",
-    params(("node_id" = String, Path)),
-    responses((status = 200, description = "What still depends on the node", body = DrainStatus))
-)]
-async fn drain(State(ctx): Context, Segment(node): Segment) -> Result<Response, ApiError> {
-    let node = node_id(&node)?;
-    if !ctx.consensus.state().is_draining(&node) {
-        commit(
-            &ctx,
-            Operation::SetDraining {
-                node: node.clone(),
-                draining: true,
-            },
-        )
-        .await?;
-        tracing::info!(%node, "draining the node");
-    }
-    let state = ctx.consensus.state();
-    for (id, operation) in evacuations(&ctx, &state, &node) {
-        start_job(&ctx, &id, operation).await?;
-    }
-    Ok(drain_status(&ctx, node))
-}
-
-/// Jobs that replicate a running node's only copies to the nodes with the most free space.
-fn evacuations(ctx: &MasterContext, state: &Replicated, node: &NodeId) -> Vec<(JobId, Operation)> {
-    if state.node(node).is_none_or(|n| n.status != NodeStatus::Up) {
-        return Vec::new();
-    }
-    let others = state.nodes().filter(|(id, _)| state.is_in_service(id));
-    let mut free: Vec<_> = others
-        .map(|(id, _)| (id, ctx.sessions.facts().free_bytes(id).unwrap_or(0)))
-        .collect();
-    let models = state
-        .only_copies(node)
-        .filter(|model| state.live_jobs_of(model).next().is_none());
-    let now_ms = ctx.now_ms();
-    let jobs = models.filter_map(|model| {
-        free.sort_by_key(|(_, bytes)| Reverse(*bytes));
-        free.iter_mut()
-            .take(MAX_DRAIN_TARGETS)
-            .find_map(|(target, free_bytes)| {
-                let copy = state.report_id(model, node)?;
-                let digest = Digest::sha256(&codec::encode(
-                    1,
-                    &("drain", copy, *target, now_ms / DRAIN_PERIOD_MS),
-                ));
-                let id = JobId(format!("drain-{:.16}", digest.to_string()));
-                if state.job(&id).is_some() || state.past_job(&id).is_some() {
-                    return None;
-                }
-                *free_bytes = free_bytes.saturating_sub(state.artifact(model)?.total_size_bytes);
-                let (mut create, options) =
-                    state.derive_job(id.clone(), digest, model, vec![target.clone()], now_ms)?;
-                create.seed = node.clone();
-                Some((
-                    id,
-                    Operation::CreateJob {
-                        create,
-                        priority: 0,
-                        options,
-                    },
-                ))
-            })
-    });
-    jobs.collect()
-}
-
-/// Return a node to service.
-#[utoipa::path(
-    post, path = "/api/v1/nodes/{node_id}/undrain", operation_id = "undrain_node",
-    params(("node_id" = String, Path)),
-    responses((status = 200, description = "What still depends on the node", body = DrainStatus))
-)]
-async fn undrain(State(ctx): Context, Segment(node): Segment) -> Result<Response, ApiError> {
-    let node = node_id(&node)?;
-    commit(
-        &ctx,
-        Operation::SetDraining {
-            node: node.clone(),
-            draining: false,
-        },
-    )
-    .await?;
-    Ok(drain_status(&ctx, node))
-}
-
-/// Remove a stopped node.
-#[utoipa::path(
-    delete, path = "/api/v1/nodes/{node_id}", operation_id = "remove_node",
-    params(
-        ("node_id" = String, Path),
-        ("force" = Option<bool>, Query, description = "Even if it has the only copy of a model"),
-    ),
-    responses((status = 200, description = "What still depends on the node", body = DrainStatus))
-)]
-async fn remove_node(State(ctx): Context, Segment(node): Segment, uri: Uri) -> Result<Response, ApiError> {
-    let node = node_id(&node)?;
-    let params = Params::parse(uri.query())?;
-    params.only(&["force"])?;
-    commit(
-        &ctx,
-        Operation::RemoveNode {
-            node: node.clone(),
-            force: params.flag("force")?,
-        },
-    )
-    .await?;
-    tracing::info!(%node, "node removed");
-    Ok(drain_status(&ctx, node))
-}
-
-fn drain_status(ctx: &MasterContext, node: NodeId) -> Response {
-    let state = ctx.consensus.state();
-    let only_copies: Vec<_> = state.only_copies(&node).cloned().collect();
-    let jobs = only_copies
-        .iter()
-        .flat_map(|model| state.live_jobs_of(model))
-        .chain(state.live_jobs_on(&node));
-    let jobs: BTreeSet<_> = jobs.map(|(id, _)| id.clone()).collect();
-    let status = DrainStatus {
-        draining: state.is_draining(&node),
-        jobs: jobs.into_iter().collect(),
-        only_copies,
-        node_id: node,
-    };
-    json_at(state.applied_index, &status)
-}
-
-async fn start_job(ctx: &MasterContext, id: &JobId, operation: Operation) -> Result<Response, ApiError> {
-    let reply = commit(ctx, operation)
+async fn start_job(ctx: &MasterContext, id: &JobId, command: Command) -> Result<Response, ApiError> {
+    let reply = commit(ctx, command)
         .await
         .map_err(|error| error.with_job(id.as_str()))?;
     let created = reply == Reply::Job { created: true };
@@ -435,8 +319,9 @@ async fn start_job(ctx: &MasterContext, id: &JobId, operation: Operation) -> Res
     answer(ctx, id, created)
 }
 
-async fn commit(ctx: &MasterContext, operation: Operation) -> Result<Reply, ApiError> {
-    match propose(ctx, operation.at(ctx.now_ms())).await? {
+/// Like [`propose`], but a refusal is an error.
+pub(super) async fn commit(ctx: &MasterContext, command: Command) -> Result<Reply, ApiError> {
+    match propose(ctx, command).await? {
         reply if reply.is_refusal() => Err(ApiError::refused(reply)),
         reply => Ok(reply),
     }
@@ -449,12 +334,7 @@ pub(super) async fn propose(ctx: &MasterContext, command: Command) -> Result<Rep
     if ctx.consensus.state().cluster_version() < required {
         return Err(ApiError::refused(Reply::Gated { required }));
     }
-    Ok(ctx
-        .consensus
-        .propose(&command)
-        .await
-        .map_err(propose_error)?
-        .reply)
+    Ok(ctx.consensus.propose(&command).await?.reply)
 }
 
 pub(super) fn body<T: DeserializeOwned>(headers: &HeaderMap, prepared: &Prepared) -> Result<T, ApiError> {
@@ -472,11 +352,7 @@ fn check_count(nodes: usize) -> Result<(), ApiError> {
     }
 }
 
-fn node_id(text: &str) -> Result<NodeId, ApiError> {
-    NodeId::parse(text).map_err(|why| ApiError::parameter(format!("node_id: {}", cut(&why))))
-}
-
-fn model_not_found(model: &ModelRef) -> ApiError {
+pub(super) fn model_not_found(model: &ModelRef) -> ApiError {
     let detail = format!(
         "there is no model {}. GET /api/v1/models lists the known ones",
         cut(&model.to_string())

@@ -6,17 +6,18 @@
 //! Not guaranteed: that a live byte count never goes back.
 
 pub(crate) mod admin_file;
-pub(crate) mod audit;
+mod audit;
 mod auth;
-pub(crate) mod body;
+mod body;
 mod cluster;
-pub(crate) mod create;
+mod copies;
+mod create;
 mod error;
-pub(crate) mod forward;
+mod forward;
 mod jobs;
 mod lifecycle;
 mod listener;
-pub(crate) mod manifests;
+mod nodes;
 mod openapi;
 mod overview;
 mod params;
@@ -26,8 +27,6 @@ mod read;
 mod routes;
 mod tokens;
 mod ui;
-pub(crate) mod waiters;
-mod work;
 
 pub use listener::serve;
 
@@ -59,7 +58,9 @@ fn routes(ctx: &Arc<MasterContext>) -> Router<Arc<MasterContext>> {
     cluster::register(&mut api);
     jobs::register(&mut api);
     create::register(&mut api);
+    copies::register(&mut api);
     lifecycle::register(&mut api);
+    nodes::register(&mut api);
     overview::register(&mut api);
     pins::register(&mut api);
     probes::register(&mut api);

@@ -8,7 +8,8 @@ use axum::{
 };
 use bytes::Bytes;
 use mooncake_proto::api::{
-    CreateJobRequest, JobList, JobPreview, JobSnapshot, PROBLEM_JSON, Problem, Role, SourceJobRequest,
+    ChosenBy, CreateJobRequest, JobList, JobPreview, JobSnapshot, PROBLEM_JSON, Problem, Role,
+    SourceJobRequest,
 };
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -115,4 +116,5 @@ pub(super) struct ManifestJobRequest {
     /// Nodes that each download a share of the source. Default: 1.
     #[schema(minimum = 1, maximum = 16)]
     seeds: Option<u32>,
+    chosen_by: Option<ChosenBy>,
 }

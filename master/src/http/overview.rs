@@ -7,9 +7,8 @@ use super::{
     params::{Consistency, Params},
     read::with_live,
     routes::Routes,
-    work::at_most,
 };
-use crate::context::MasterContext;
+use crate::{context::MasterContext, work::at_most};
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{JobSummary, NodeStatus, NodeView, PlacementState, Role},

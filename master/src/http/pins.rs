@@ -1,16 +1,15 @@
 //! Routes for pins.
 
 use super::{
-    create::ResolvedPin,
+    create::{PinRequest, ResolvedPin},
     error::ApiError,
     forward::{Kind, Prepared},
     json_at,
     lifecycle::{body, propose},
     params::{Params, Segment},
     routes::Routes,
-    work::at_most,
 };
-use crate::{context::MasterContext, lifecycle::pins::view};
+use crate::{context::MasterContext, placement::pin_view as view, work::at_most};
 use axum::{
     Extension,
     extract::State,
@@ -18,10 +17,13 @@ use axum::{
     response::Response,
 };
 use mooncake_proto::{
-    api::{ApplyPin, PinApplied, PinList, PinOutcome, PinView, ProblemCode, Role, RollbackPin},
+    api::{PinApplied, PinDetails, PinList, PinOutcome, PinView, ProblemCode, Role, RollbackPin},
     text::cut,
 };
-use mooncake_state::{POLICY_CLUSTER_VERSION, Pin, PolicyChange, Reply, State as Replicated};
+use mooncake_state::{
+    Command, PLACEMENT_CLUSTER_VERSION, POLICY_CLUSTER_VERSION, Pin, PlacementChange, PolicyChange, Reply,
+    State as Replicated,
+};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use utoipa_axum::routes;
@@ -59,7 +61,7 @@ async fn list(State(ctx): Context, uri: Uri) -> Result<Response, ApiError> {
 /// Show a pin.
 #[utoipa::path(
     get, path = "/api/v1/pins/{name}", operation_id = "get_pin", params(("name" = String, Path)),
-    responses((status = 200, description = "The pin", body = PinView))
+    responses((status = 200, description = "The pin", body = PinDetails))
 )]
 async fn get(State(ctx): Context, Segment(name): Segment, uri: Uri) -> Result<Response, ApiError> {
     Params::parse(uri.query())?.only(&[])?;
@@ -68,7 +70,7 @@ async fn get(State(ctx): Context, Segment(name): Segment, uri: Uri) -> Result<Re
 
 /// Create or update a pin.
 #[utoipa::path(
-    post, path = "/api/v1/pins", operation_id = "apply_pin", request_body = ApplyPin,
+    post, path = "/api/v1/pins", operation_id = "apply_pin", request_body = PinRequest,
     responses(
         (status = 201, description = "The pin was created", body = PinApplied),
         (status = 200, description = "The pin was updated or unchanged, or this was a dry run", body = PinApplied),
@@ -106,8 +108,15 @@ async fn put(ctx: &MasterContext, request: &ResolvedPin) -> Result<(PinOutcome, 
     } = request;
     for _ in 0..MAX_TRIES {
         let state = ctx.consensus.state();
+        let keep_last_copy = request
+            .keep_last_copy
+            .filter(|keep| *keep != state.keeps_last_copy(name));
+        if keep_last_copy.is_some() && !state.has_placement() {
+            let required = PLACEMENT_CLUSTER_VERSION;
+            return Err(ApiError::refused(Reply::Gated { required }));
+        }
         let (outcome, generation) = match state.pin(name) {
-            Some(pin) if pin.is_unchanged_by(settings, content.as_ref()) => {
+            Some(pin) if pin.is_unchanged_by(settings, content.as_ref()) && keep_last_copy.is_none() => {
                 return Ok((PinOutcome::Unchanged, pin.clone()));
             }
             Some(pin) => (PinOutcome::Updated, pin.generation),
@@ -121,13 +130,27 @@ async fn put(ctx: &MasterContext, request: &ResolvedPin) -> Result<(PinOutcome, 
             return Ok((outcome, preview));
         }
         request.store_blobs(ctx).await?;
-        let change = PolicyChange::PutPin {
-            name: name.clone(),
-            generation,
-            settings: settings.clone(),
-            content: content.clone(),
+        let command = {
+            let (name, settings, content) = (name.clone(), settings.clone(), content.clone());
+            match keep_last_copy {
+                Some(keep_last_copy) => PlacementChange::PutPin {
+                    name,
+                    generation,
+                    settings,
+                    content,
+                    keep_last_copy,
+                }
+                .at(ctx.now_ms()),
+                None => PolicyChange::PutPin {
+                    name,
+                    generation,
+                    settings,
+                    content,
+                }
+                .at(ctx.now_ms()),
+            }
         };
-        if commit(ctx, name, change).await? {
+        if commit(ctx, name, command).await? {
             return Ok((
                 outcome,
                 ctx.consensus.state().pin(name).cloned().unwrap_or(preview),
@@ -141,7 +164,7 @@ async fn put(ctx: &MasterContext, request: &ResolvedPin) -> Result<(PinOutcome, 
 #[utoipa::path(
     post, path = "/api/v1/pins/{name}/rollback", operation_id = "rollback_pin", params(("name" = String, Path)),
     request_body = RollbackPin,
-    responses((status = 200, description = "The pin afterwards", body = PinView))
+    responses((status = 200, description = "The pin afterwards", body = PinDetails))
 )]
 async fn rollback(
     State(ctx): Context,
@@ -170,7 +193,7 @@ async fn rollback(
             generation: pin.generation,
             model: to.clone(),
         };
-        if commit(&ctx, &name, change).await? {
+        if commit(&ctx, &name, change.at(ctx.now_ms())).await? {
             return show(&ctx, &name);
         }
     }
@@ -186,14 +209,20 @@ async fn delete(State(ctx): Context, Segment(name): Segment, uri: Uri) -> Result
     Params::parse(uri.query())?.none()?;
     let state = ctx.consensus.state();
     let deleted = view(&state, &name, find(&state, &name)?);
-    commit(&ctx, &name, PolicyChange::DeletePin { name: name.clone() }).await?;
+    commit(
+        &ctx,
+        &name,
+        PolicyChange::DeletePin { name: name.clone() }.at(ctx.now_ms()),
+    )
+    .await?;
     Ok(json_at(ctx.consensus.state().applied_index, &deleted))
 }
 
 fn show(ctx: &MasterContext, name: &str) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     let pin = find(&state, name).map_err(|error| error.at(state.applied_index))?;
-    Ok(json_at(state.applied_index, &view(&state, name, pin)))
+    let details = PinDetails::new(view(&state, name, pin), state.keeps_last_copy(name));
+    Ok(json_at(state.applied_index, &details))
 }
 
 fn find<'a>(state: &'a Replicated, name: &str) -> Result<&'a Pin, ApiError> {
@@ -212,8 +241,7 @@ fn check_generation(name: &str, expected: Option<u64>, actual: u64) -> Result<()
 }
 
 /// Returns false if the state moved on after the change was prepared.
-async fn commit(ctx: &MasterContext, name: &str, change: PolicyChange) -> Result<bool, ApiError> {
-    let command = change.at(ctx.now_ms());
+async fn commit(ctx: &MasterContext, name: &str, command: Command) -> Result<bool, ApiError> {
     let change = command.name();
     match propose(ctx, command).await? {
         Reply::Done => {

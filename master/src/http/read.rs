@@ -6,9 +6,8 @@ use super::{
     json_at,
     params::{Consistency, Params, Segment, model_token},
     routes::Routes,
-    work::at_most,
 };
-use crate::{consensus::StateAt, context::MasterContext};
+use crate::{consensus::StateAt, context::MasterContext, work::at_most};
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{ModelList, NodeList, NodeView, ObjectLookup, ObjectView, ProblemCode, Role},

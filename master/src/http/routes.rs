@@ -2,7 +2,7 @@
 
 use super::{
     auth::guard,
-    forward::{Kind, to_leader},
+    forward::{Forwarding, Kind, to_leader},
     openapi::Document,
 };
 use crate::context::MasterContext;
@@ -18,7 +18,7 @@ type Route = UtoipaMethodRouter<Arc<MasterContext>>;
 const JOBS: &str = "/api/v1/model-distribution/jobs";
 
 pub(super) struct Routes {
-    ctx: Arc<MasterContext>,
+    forwarding: Arc<Forwarding>,
     router: Router<Arc<MasterContext>>,
     document: Document,
 }
@@ -26,7 +26,7 @@ pub(super) struct Routes {
 impl Routes {
     pub fn new(ctx: Arc<MasterContext>) -> Self {
         Self {
-            ctx,
+            forwarding: Arc::new(Forwarding::new(ctx)),
             router: Router::new(),
             document: Document::new(),
         }
@@ -34,13 +34,13 @@ impl Routes {
 
     /// Adds a route that requires `role` and is forwarded to the leader.
     pub fn leader(&mut self, role: Role, kind: Kind, route: Route) {
-        let forward = from_fn_with_state((self.ctx.clone(), kind), to_leader);
+        let forward = from_fn_with_state((self.forwarding.clone(), kind), to_leader);
         self.local(role, route.map(|handler| handler.route_layer(forward)));
     }
 
     /// Adds a route that requires `role` and is served by the master that receives it.
     pub fn local(&mut self, role: Role, route: Route) {
-        let guard = from_fn_with_state((self.ctx.clone(), role), guard);
+        let guard = from_fn_with_state((self.forwarding.clone(), role), guard);
         self.add(Some(role), route.map(|handler| handler.route_layer(guard)));
     }
 

@@ -23,11 +23,12 @@ pub use observed::{
 };
 pub use order::{Intent, Order, OrderBody, Peer};
 pub use peers::MAX_PEERS;
+pub(crate) use peers::{holds_other_content, holds_sealed};
 pub use standstill::{Reported, Standstill};
 
 use mooncake_proto::ids::{ModelRef, NodeId};
 use mooncake_state::{Command, State};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// See the module. What it keeps from one plan to the next saves work and changes no intent.
 #[derive(Debug, Default)]
@@ -60,6 +61,23 @@ impl Planner {
         plan.order(&mut self.graphs);
         plan.stop_unwanted();
         plan.intents
+    }
+
+    /// The published copies that were not recorded as staged in the last plan.
+    pub(crate) fn unrecorded(&self, observed: &Observed) -> BTreeMap<NodeId, BTreeSet<ModelRef>> {
+        let nodes = self.unsettled.iter().filter_map(|(id, models)| {
+            let holdings = &observed.sessions.get(id)?.holdings;
+            let is_published = |model: &&ModelRef| {
+                holdings
+                    .get(*model)
+                    .is_some_and(|held| held.state == HeldState::Staged)
+            };
+            Some((
+                id.clone(),
+                BTreeSet::from_iter(models.iter().filter(is_published).cloned()),
+            ))
+        });
+        nodes.filter(|(_, models)| !models.is_empty()).collect()
     }
 }
 

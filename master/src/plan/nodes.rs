@@ -3,7 +3,7 @@
 use super::{
     Plan,
     observed::{HeldState, Session},
-    peers::holds_sealed,
+    peers::{holds_other_content, holds_sealed},
 };
 use mooncake_proto::{
     api::{NodeStatus, PlacementState},
@@ -136,7 +136,12 @@ impl<'a> Plan<'a> {
                 session.absent.contains(model)
             }
             None => session.inventory_complete,
-            Some(held) if held.generation != artifact.generation => session.inventory_complete,
+            Some(held) if held.state == HeldState::Staged => {
+                session.inventory_complete && holds_other_content(artifact, held)
+            }
+            Some(held) if held.generation != artifact.generation => {
+                session.inventory_complete && !holds_sealed(artifact, held)
+            }
             // A seed that restarted before it published: what it had is probably still there. Its order comes again,
             // and if something is gone after all, that brings it.
             Some(held) if held.rehashing && placement.state == PlacementState::Acquiring => false,

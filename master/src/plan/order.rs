@@ -136,7 +136,8 @@ impl Order {
                 block_size_bytes: p.block_size_bytes,
                 algorithm: algorithm(p.algorithm),
                 expected_seal: p.expected_seal.map(Into::into),
-                require_checksums,
+                // The seal proves a repair, also of a model that was accepted without checksums.
+                require_checksums: require_checksums && p.expected_seal.is_none(),
             }),
             OrderBody::Replicate {
                 manifest,

@@ -63,12 +63,17 @@ pub(super) struct Candidates<'a> {
 }
 
 /// Whether the node says that it holds every byte of what is sealed.
-pub(super) fn holds_sealed(artifact: &Artifact, held: &Held) -> bool {
+pub(crate) fn holds_sealed(artifact: &Artifact, held: &Held) -> bool {
     held.state >= HeldState::Whole
-        && held.generation == artifact.generation
         && held.manifest == artifact.manifest
         && artifact.seal.is_some()
         && held.seal == artifact.seal
+}
+
+/// Whether the node's copy is of other content that had the same name, before a deletion or a restore.
+pub(crate) fn holds_other_content(artifact: &Artifact, held: &Held) -> bool {
+    let other_seal = held.seal.zip(artifact.seal).is_some_and(|(a, b)| a != b);
+    held.manifest != artifact.manifest || (held.state == HeldState::Staged && other_seal)
 }
 
 impl<'a> Candidates<'a> {

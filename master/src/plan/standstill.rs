@@ -9,6 +9,7 @@
 //! | more bytes were checked against declared checksums than before: what is held may take hours of that, and no byte more is verified meanwhile | always |
 //! | fewer bytes are verified: some proved wrong and are read again, from there on | [`MAX_FALLS`] times |
 //! | it was told of a peer that it did not have | [`MAX_FRESH_PEERS`] times |
+//! | it has no bytes yet, and its node waits for the leader to free space | always: the leader responds |
 //! | it was told the seal | always: there is one |
 //!
 //! The bounds are there so that an attempt which loses and regains the same bytes, or gets new peers and nothing of
@@ -93,6 +94,13 @@ impl Standstill {
     /// The node was told the seal.
     pub(super) fn sealed(&mut self, now_ms: u64) {
         self.since_ms = now_ms;
+    }
+
+    /// The node has asked for space, which any of its attempts that has not begun may be waiting for.
+    pub(crate) fn waits_for_space(&mut self, now_ms: u64) {
+        if self.verified_bytes == 0 {
+            self.since_ms = now_ms;
+        }
     }
 
     /// As last reported, or the mark that it fell from too often.

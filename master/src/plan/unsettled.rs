@@ -3,7 +3,10 @@
 //! A placement is settled when the state and the node's inventory agree that it is staged, or that it does not exist.
 //! That can change only with the artifact or the node's session, so only those are examined again.
 
-use super::observed::{HeldState, Observed, Session};
+use super::{
+    observed::{HeldState, Observed, Session},
+    peers::holds_sealed,
+};
 use mooncake_proto::{
     api::PlacementState,
     ids::{ModelRef, NodeId},
@@ -77,7 +80,7 @@ fn is_settled(artifact: Option<&Artifact>, id: &NodeId, session: &Session, model
         (Some(placement), Some(held)) => {
             (placement.state, placement.incarnation) == (PlacementState::Staged, session.incarnation)
                 && held.state == HeldState::Staged
-                && artifact.is_some_and(|a| a.generation == held.generation)
+                && artifact.is_some_and(|a| holds_sealed(a, held))
         }
         (None, None) => session.sent.get(model).is_none_or(|sent| sent.running.is_none()),
         _ => false,

@@ -86,6 +86,13 @@ impl Calls {
         result.flatten().unwrap_or(Err(CallError::Disconnected))
     }
 
+    /// Sends a frame that has no response, unless the session has ended.
+    pub(super) async fn send(&self, body: Body) {
+        if let Some(frames) = self.frames.upgrade() {
+            self.closed.run_until_cancelled(frames.send(body)).await;
+        }
+    }
+
     pub(super) fn receive(&self, response: pb::Response) {
         let calls = &mut self.pending.lock().calls;
         let Some((mut data, caller)) = calls.remove(&response.id) else {

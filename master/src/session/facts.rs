@@ -2,9 +2,12 @@
 //!
 //! Nothing here is worth saving. It belongs to one term: a new one begins with nothing and hears it all again.
 
+mod planning;
+
 use super::{calls::Calls, convert, meter::Meter};
 use crate::{
     metrics::{self, Metrics},
+    placement::{Fallbacks, SpaceRequest},
     plan::{Carried, Damage, HeldState, Observed, Order, PlanConfig, Reported, Space, StagedReport},
 };
 use mooncake_proto::{
@@ -47,6 +50,12 @@ pub(crate) struct Facts {
     /// Nodes that said goodbye. Bounded by those that were connected in this term.
     left: BTreeSet<NodeId>,
     next_number: u64,
+    began_ms: u64,
+    /// Published copies that the state does not record as staged.
+    pub(crate) unrecorded: BTreeMap<NodeId, BTreeSet<ModelRef>>,
+    /// When a caller last asked whether each node can leave.
+    pub(super) departures: BTreeMap<NodeId, u64>,
+    pub(super) fallbacks: Fallbacks,
 }
 
 /// A client under a node id: from its claim on, even if its registration is not committed yet.
@@ -64,6 +73,8 @@ struct Connected {
     calls: Option<Arc<Calls>>,
     /// Why it could not carry out a pending deletion.
     deletion_errors: BTreeMap<ModelRef, String>,
+    /// Its open request for space.
+    space: Option<Arc<SpaceRequest>>,
     /// The stream ended: the session is only kept so that a short interruption is no event.
     lost: Option<Instant>,
 }
@@ -105,6 +116,10 @@ impl Default for Facts {
             pending: VecDeque::new(),
             left: BTreeSet::new(),
             next_number: 1,
+            began_ms: 0,
+            unrecorded: BTreeMap::new(),
+            departures: BTreeMap::new(),
+            fallbacks: Fallbacks::new(),
         }
     }
 }
@@ -120,6 +135,7 @@ impl Facts {
         if self.is_new(term) {
             self.clear();
             self.term = term;
+            self.began_ms = now_ms;
             self.observed = Observed::new(now_ms, config);
         }
     }
@@ -172,6 +188,7 @@ impl Facts {
             instance: instance.to_owned(),
             calls: None,
             deletion_errors: BTreeMap::new(),
+            space: None,
             orders,
             cancel,
             transports: None,
@@ -357,17 +374,19 @@ impl Facts {
     }
 
     pub(super) fn heartbeat(&mut self, node: &NodeId, number: u64, free_bytes: u64, now_ms: u64) {
-        if !self.is_current(node, number) {
+        let connected = self.connected.get(node).filter(|c| c.number == number);
+        let Some((connected, session)) = connected.zip(self.observed.sessions.get_mut(node)) else {
             return;
-        }
-        if let Some(space) = self
-            .observed
-            .sessions
-            .get_mut(node)
-            .and_then(|s| s.space.as_mut())
-        {
+        };
+        if let Some(space) = &mut session.space {
             space.free_bytes = free_bytes;
             space.measured_ms = now_ms;
+        }
+        if connected.space.is_some() {
+            session
+                .sent
+                .values_mut()
+                .for_each(|sent| sent.standstill.waits_for_space(now_ms));
         }
     }
 

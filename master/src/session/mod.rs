@@ -18,16 +18,27 @@ pub(crate) use facts::Facts;
 pub(crate) use policy::announce_policy;
 pub use stream::serve;
 
-use crate::http::create::pull::Listings;
+use crate::{
+    intake::pull::Listings,
+    placement::{Departure, Fallbacks, MAX_SEED_CANDIDATES},
+};
 use futures_util::future::join_all;
-use mooncake_proto::{digest::Digest, ids::NodeId, pb::session::request};
+use mooncake_proto::{
+    digest::Digest,
+    ids::{ModelRef, NodeId},
+    pb::session::{self as pb, master_frame, request},
+};
+use mooncake_state::State;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::time::Duration;
-use tokio::{sync::watch, time::timeout};
+use prost::Message;
+use std::{collections::BTreeMap, time::Duration};
+use tokio::{
+    sync::{Notify, watch},
+    time::timeout,
+};
 
-/// Nodes with source access that are found for a download: the seed and its spares.
-pub(crate) const MIN_SEEDS: usize = 4;
-
+/// How long the planner keeps checking for a node whose removal was requested.
+const REMOVAL_INTENT_MS: u64 = 600_000;
 /// Nodes that are asked concurrently whether they have access, and how long each may take.
 const PROBE_BATCH: usize = 32;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,6 +52,10 @@ pub struct Sessions {
     /// Holds the hashes of the admin tokens, and is notified of every change of the nodes' policy.
     policy: watch::Sender<Vec<Digest>>,
     pub(crate) listings: Listings,
+    /// Wakes the placement planner.
+    pub(crate) replan: Notify,
+    /// The planner's latest results for departing nodes.
+    departures: watch::Sender<BTreeMap<NodeId, Departure>>,
 }
 
 impl Sessions {
@@ -58,12 +73,11 @@ impl Sessions {
         calls.call(request).await
     }
 
-    /// The first `wanted` candidates that may read the source, and why the others that were asked may not.
+    /// The first candidates that may read the source, and why the others that were asked may not.
     pub(crate) async fn with_access(
         &self,
         candidates: &[NodeId],
         source: &str,
-        wanted: usize,
     ) -> (Vec<NodeId>, Vec<(NodeId, CallError)>) {
         let (mut seeds, mut errors) = (Vec::new(), Vec::new());
         for batch in candidates.chunks(PROBE_BATCH) {
@@ -79,12 +93,86 @@ impl Sessions {
                     Err(error) => errors.push((node.clone(), error)),
                 }
             }
-            if seeds.len() >= wanted {
+            if seeds.len() >= MAX_SEED_CANDIDATES {
                 break;
             }
         }
-        seeds.truncate(wanted);
+        seeds.truncate(MAX_SEED_CANDIDATES);
         (seeds, errors)
+    }
+
+    /// Asks a node about its published copy.
+    pub(crate) async fn inspect(
+        &self,
+        node: &NodeId,
+        model: &ModelRef,
+        with_manifest: bool,
+    ) -> Result<pb::CopyInfo, CallError> {
+        let model = Some(model.clone().into());
+        let data = self
+            .call(node, request::Body::Inspect(pb::Inspect { model, with_manifest }))
+            .await?;
+        pb::CopyInfo::decode(&*data).map_err(|_| CallError::Unsupported)
+    }
+
+    /// Responds to the node's request for space.
+    pub(crate) async fn respond(&self, node: &NodeId, response: pb::Reclaimed) {
+        self.facts_mut().close_space_request(node, response.id);
+        let calls = self.facts().calls(node);
+        if let Some(calls) = calls {
+            calls.send(master_frame::Body::Reclaimed(response)).await;
+        }
+    }
+
+    /// Has the planner check again whether the node can leave, and waits until it has, but no longer than `patience`.
+    /// `None` if it has not even begun.
+    pub(crate) async fn check_departure(
+        &self,
+        node: &NodeId,
+        now_ms: u64,
+        patience: Duration,
+    ) -> Option<Departure> {
+        self.facts_mut().departures.insert(node.clone(), now_ms);
+        self.replan.notify_one();
+        let mut results = self.departures.subscribe();
+        let is_current = |departure: &Departure| departure.since_ms >= now_ms;
+        let checked = results.wait_for(|all| {
+            all.get(node)
+                .is_some_and(|d| is_current(d) && d.checking.is_empty())
+        });
+        let _ = timeout(patience, checked).await;
+        self.departure(node).filter(is_current)
+    }
+
+    /// The node is back in service, or gone.
+    pub(crate) fn forget_departure(&self, node: &NodeId) {
+        self.facts_mut().departures.remove(node);
+    }
+
+    /// The planner's latest result for the node.
+    pub(crate) fn departure(&self, node: &NodeId) -> Option<Departure> {
+        self.departures.borrow().get(node).cloned()
+    }
+
+    /// Takes the results of a plan.
+    pub(crate) fn publish(
+        &self,
+        state: &State,
+        departures: BTreeMap<NodeId, Departure>,
+        fallbacks: Fallbacks,
+        now_ms: u64,
+    ) {
+        let mut facts = self.facts_mut();
+        facts
+            .departures
+            .retain(|node, asked_ms| state.is_draining(node) || *asked_ms + REMOVAL_INTENT_MS > now_ms);
+        let links_changed = facts.fallbacks != fallbacks;
+        facts.fallbacks = fallbacks;
+        drop(facts);
+        if links_changed {
+            self.policy.send_modify(|_| {});
+        }
+        self.departures.send_replace(departures);
     }
 
     /// Hashes of the tokens in `--admin-token-file`. Empty if tokens are disabled.

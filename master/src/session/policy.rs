@@ -6,8 +6,8 @@ use mooncake_proto::{
     ids::NodeId,
     pb::session::{self as pb, master_frame::Body},
 };
-use mooncake_state::{Role, State};
-use std::sync::Arc;
+use mooncake_state::{PinContent, Role, State};
+use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::mpsc;
 
 /// Wakes the sessions when the replicated policy changes, so that they need not watch every log entry. Runs for one
@@ -32,7 +32,14 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
     let mut sent = None;
     loop {
         let admin_tokens = changes.borrow_and_update().clone();
-        let policy = policy(&ctx.consensus.state(), &node, &admin_tokens);
+        let fallbacks = ctx
+            .sessions
+            .facts()
+            .fallbacks
+            .get(&node)
+            .cloned()
+            .unwrap_or_default();
+        let policy = policy(&ctx.consensus.state(), &node, &admin_tokens, &fallbacks);
         if sent.as_ref() != Some(&policy) && frames.send(Body::Policy(policy.clone())).await.is_err() {
             return;
         }
@@ -43,18 +50,29 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
     }
 }
 
-fn policy(state: &State, node: &NodeId, admin_tokens: &[Digest]) -> pb::Policy {
+fn policy(
+    state: &State,
+    node: &NodeId,
+    admin_tokens: &[Digest],
+    fallbacks: &BTreeMap<String, PinContent>,
+) -> pb::Policy {
     let stored = state.tokens().map(|(_, token)| (token.sha256, token.role));
     let tokens = stored.chain(admin_tokens.iter().map(|&sha256| (sha256, Role::Admin)));
-    let pins = state.pins().filter(|(_, pin)| state.is_selected(pin, node));
+    let labels = state.node(node).map(|node| &node.about.labels);
+    let pins = state
+        .pins()
+        .filter(|(_, pin)| labels.is_some_and(|labels| pin.selects(node, labels)));
     pb::Policy {
         tokens_required: !admin_tokens.is_empty(),
         tokens: tokens.map(|(sha256, role)| grant(sha256, role)).collect(),
         pins: pins
-            .map(|(name, pin)| pb::PinLink {
-                name: name.clone(),
-                model: Some(pin.current.content.model.clone().into()),
-                manifest_digest: pin.current.content.manifest.as_bytes().to_vec().into(),
+            .map(|(name, pin)| {
+                let content = fallbacks.get(name).unwrap_or(&pin.current.content);
+                pb::PinLink {
+                    name: name.clone(),
+                    model: Some(content.model.clone().into()),
+                    manifest_digest: content.manifest.as_bytes().to_vec().into(),
+                }
             })
             .collect(),
     }

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     consensus::{Leadership, ProposeError},
     context::MasterContext,
-    http::create::pull,
+    intake::pull,
     plan::{Order, Space},
 };
 use futures_util::{
@@ -38,7 +38,7 @@ use tokio::{
     time::MissedTickBehavior,
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Sessions at once: ten times the largest fleet this is designed for, since each costs three small tasks.
@@ -117,7 +117,6 @@ impl server::NodeSession for Service {
             heartbeats,
             // A child: the end of one session does not end the others.
             cancel: self.cancel.child_token(),
-            reclaiming: None,
             pulls: JoinSet::new(),
         };
         tokio::spawn(async move {
@@ -144,8 +143,6 @@ struct Opening {
     frames: mpsc::Sender<Body>,
     heartbeats: mpsc::Sender<Body>,
     cancel: CancellationToken,
-    /// Serves the node's latest request for space.
-    reclaiming: Option<AbortOnDropHandle<()>>,
     pulls: JoinSet<()>,
 }
 
@@ -545,6 +542,7 @@ impl Opening {
                     (Instant::now(), ctx.now_ms()),
                 )?;
                 ctx.wake.notify_one();
+                ctx.sessions.replan.notify_one();
             }
             Some(node_frame::Body::Reports(batch)) => {
                 let mut facts = ctx.sessions.facts_mut();
@@ -580,11 +578,10 @@ impl Opening {
             }
             Some(node_frame::Body::Response(response)) => session.calls.receive(response),
             Some(node_frame::Body::Reclaim(request)) => {
-                let (ctx, node, frames) = (ctx.clone(), node.clone(), self.frames.clone());
-                self.reclaiming = Some(AbortOnDropHandle::new(tokio::spawn(async move {
-                    let response = crate::lifecycle::reclaim(&ctx, &node, request).await;
-                    let _ = frames.send(Body::Reclaimed(response)).await;
-                })));
+                ctx.sessions
+                    .facts_mut()
+                    .request_space(node, number, request, ctx.now_ms())?;
+                ctx.sessions.replan.notify_one();
             }
             Some(node_frame::Body::Pull(request)) => self.pull(node, request),
             Some(node_frame::Body::Register(_)) => return Err(Violation("Register was sent twice".into())),

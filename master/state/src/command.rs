@@ -7,6 +7,7 @@
 use crate::{
     bytes::Bytes,
     lifecycle::{LIFECYCLE_CLUSTER_VERSION, Operation},
+    placement::{PLACEMENT_CLUSTER_VERSION, PlacementChange},
     policy::{POLICY_CLUSTER_VERSION, PolicyChange},
     types::{Failure, Fence, Limits, NodeAbout},
 };
@@ -162,6 +163,11 @@ pub enum Command {
     Lifecycle { operation: Operation, now_ms: u64 },
     /// #20, since cluster version 4.
     Policy { change: Box<PolicyChange>, now_ms: u64 },
+    /// #21, since cluster version 5.
+    Placement {
+        change: Box<PlacementChange>,
+        now_ms: u64,
+    },
 }
 
 /// [`Command::CreateJob`].
@@ -259,6 +265,10 @@ impl Command {
                 PolicyChange::StartPinJob { create, .. } => Some(create),
                 _ => None,
             },
+            Self::Placement { change, .. } => match &**change {
+                PlacementChange::CreateJob { create, .. } => Some(create),
+                _ => None,
+            },
             _ => None,
         }
     }
@@ -302,6 +312,7 @@ impl Command {
             Self::CreateJobWithPriority { .. } => PRIORITY_CLUSTER_VERSION,
             Self::Lifecycle { .. } => LIFECYCLE_CLUSTER_VERSION,
             Self::Policy { .. } => POLICY_CLUSTER_VERSION,
+            Self::Placement { .. } => PLACEMENT_CLUSTER_VERSION,
         }
     }
 
@@ -327,6 +338,7 @@ impl Command {
             | Self::SetClusterVersion { now_ms, .. }
             | Self::Lifecycle { now_ms, .. }
             | Self::Policy { now_ms, .. }
+            | Self::Placement { now_ms, .. }
             | Self::SetLimits { now_ms, .. } => *now_ms,
         }
     }
@@ -355,6 +367,7 @@ impl Command {
             Self::CreateJobWithPriority { .. } => "create_job_with_priority",
             Self::Lifecycle { operation, .. } => operation.name(),
             Self::Policy { change, .. } => change.name(),
+            Self::Placement { change, .. } => change.name(),
         }
     }
 }

@@ -2,7 +2,7 @@
 //! state and [`check_command`] (or [`check_step`]) on a state and its successor.
 
 use crate::{
-    Operation,
+    Operation, PlacementChange,
     command::{Command, PRIORITY_CLUSTER_VERSION, Reply},
     state::{Index, State},
     types::{BlobContent, Job, TaskKind},
@@ -35,6 +35,7 @@ pub fn check(state: &State) -> Check {
     incarnations_match(state)?;
     priorities_can_be_kept(state)?;
     deleted_copies_are_unplaced(state)?;
+    planner_tables_have_subjects(state)?;
     blobs_are_right(state)
 }
 
@@ -296,6 +297,22 @@ pub fn deleted_copies_are_unplaced(state: &State) -> Check {
     Ok(())
 }
 
+/// An entry that outlived its job, model, pin or node would grow the state, and apply to the next one of that name.
+fn planner_tables_have_subjects(state: &State) -> Check {
+    let planning = &state.data.planning;
+    let holds = planning.intents.keys().all(|id| state.job(id).is_some())
+        && planning
+            .provenance
+            .keys()
+            .all(|model| state.artifact(model).is_some())
+        && planning
+            .keep_last_copy
+            .keys()
+            .all(|name| state.pin(name).is_some())
+        && planning.joined.keys().all(|node| state.node(node).is_some());
+    ensure(holds, || format!("an entry has no subject: {planning:?}"))
+}
+
 /// Nodes check what they are sent by its digest: a wrong blob would fail every job that uses it.
 pub fn blobs_are_right(state: &State) -> Check {
     for (digest, blob) in &state.data.blobs {
@@ -422,7 +439,8 @@ pub fn check_command(before: &State, command: &Command, reply: &Reply, after: &S
     stale_reports_change_nothing(before, command, after)?;
     for (model, _) in before.artifacts().filter(|(_, a)| a.seal.is_some()) {
         let deleted = matches!(command, Command::Lifecycle { operation: Operation::DeleteModel { model: named, .. }, .. } if named == model);
-        ensure(deleted || after.artifact(model).is_some(), || {
+        let forgotten = matches!(command, Command::Placement { change, .. } if matches!(&**change, PlacementChange::ForgetModel { model: named, .. } if named == model));
+        ensure(deleted || forgotten || after.artifact(model).is_some(), || {
             format!("{} removed the sealed {model}", command.name())
         })?;
     }

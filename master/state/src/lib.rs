@@ -26,6 +26,7 @@ mod bytes;
 mod command;
 pub mod invariants;
 mod lifecycle;
+mod placement;
 mod policy;
 pub mod rules;
 mod state;
@@ -35,12 +36,13 @@ pub mod views;
 pub use bytes::Bytes;
 pub use command::*;
 pub use lifecycle::{DeleteScope, Deletion, JobOptions, LIFECYCLE_CLUSTER_VERSION, Operation, Tombstone};
+pub use placement::{JobIntent, PLACEMENT_CLUSTER_VERSION, PlacementChange, Provenance, Purpose};
 pub use policy::{
     MAX_PINS, MAX_TOKENS, POLICY_CLUSTER_VERSION, Pin, PinContent, PinJob, PinSettings, PinVersion,
     PolicyChange, Role, Token,
 };
 pub use state::{
-    SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SNAPSHOT_VERSION_3, SNAPSHOT_VERSION_4,
+    SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SNAPSHOT_VERSION_3, SNAPSHOT_VERSION_4, SNAPSHOT_VERSION_5,
     SUPPORTED_CLUSTER_VERSION, State,
 };
 pub use types::*;

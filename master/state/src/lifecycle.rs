@@ -2,7 +2,7 @@
 //!
 //! The order of fields and variants is frozen: these types are in the Raft log and in snapshots.
 
-use crate::{BlobRef, Command, CreateJob, Job, Reply, ReportId, State, bytes::map};
+use crate::{Artifact, BlobRef, Command, CreateJob, Job, Reply, ReportId, State, bytes::map};
 use imbl::OrdMap;
 use mooncake_proto::{
     api::{NodeStatus, PlacementState},
@@ -206,10 +206,11 @@ impl State {
         nodes.filter(move |other| *other != node && self.is_staged(model, other) && self.is_in_service(other))
     }
 
-    /// Models that are staged on the node and on no other node in service.
+    /// Models that are staged on the node and on no other node in service, apart from expendable ones.
     pub fn only_copies<'a>(&'a self, node: &'a NodeId) -> impl Iterator<Item = &'a ModelRef> {
         self.models_on(node)
             .filter(|model| self.is_staged(model, node) && self.other_copies(model, node).next().is_none())
+            .filter(|model| !self.is_expendable(model))
     }
 
     /// The nodes that have yet to check an existing copy for a live job, each with whether it is a target.
@@ -250,7 +251,7 @@ impl State {
     ) -> Result<Deletion, Reply> {
         let artifact = self.artifact(model).filter(|a| a.generation == generation);
         let artifact = artifact.ok_or(Reply::ModelNotFound)?;
-        let mut nodes = match scope {
+        let mut nodes: Vec<_> = match scope {
             DeleteScope::All => artifact.placements.keys().cloned().collect(),
             DeleteScope::Nodes(nodes) => nodes.clone(),
             DeleteScope::Evict { node, keeper } => {
@@ -263,6 +264,37 @@ impl State {
         };
         nodes.sort();
         nodes.dedup();
+        self.check_deletion(model, artifact, nodes, *scope == DeleteScope::All)
+    }
+
+    /// What [`crate::PlacementChange::EvictExpendable`] would do, or why it would be refused.
+    pub fn plan_expendable_eviction(
+        &self,
+        model: &ModelRef,
+        generation: u64,
+        node: &NodeId,
+    ) -> Result<Deletion, Reply> {
+        let artifact = self.artifact(model).filter(|a| a.generation == generation);
+        let artifact = artifact.ok_or(Reply::ModelNotFound)?;
+        if !self.is_expendable(model) {
+            let detail = format!("{node} may have the last copy of {model}");
+            return Err(Reply::ModelInUse { detail });
+        }
+        // The name stays until the node confirms, because it keeps a copy that is in use.
+        Ok(Deletion {
+            frees_name: false,
+            ..self.check_deletion(model, artifact, vec![node.clone()], false)?
+        })
+    }
+
+    /// `nodes` is sorted.
+    fn check_deletion(
+        &self,
+        model: &ModelRef,
+        artifact: &Artifact,
+        nodes: Vec<NodeId>,
+        all: bool,
+    ) -> Result<Deletion, Reply> {
         let unknown: Vec<_> = nodes
             .iter()
             .filter(|node| self.node(node).is_none())
@@ -276,10 +308,18 @@ impl State {
             Some(seed) => !deleted(seed),
             None => !self.holders(artifact).all(deleted),
         };
-        let frees_name = artifact.placements.keys().all(deleted);
-        let pin = self.pins().find(|(_, pin)| {
-            pin.version(model).is_some()
-                && (frees_name || nodes.iter().any(|node| self.is_selected(pin, node)))
+        let mut frees_name = artifact.placements.keys().all(deleted);
+        // A failed copy is of no use to a pin, and may be what keeps the right one off the node.
+        let failed = |node| {
+            artifact
+                .placements
+                .get(node)
+                .is_some_and(|p| p.state == PlacementState::Failed && !p.whole)
+        };
+        let only_failed = self.has_placement() && !all && nodes.iter().all(failed);
+        frees_name &= !only_failed || self.pins_of(model).next().is_none();
+        let pin = self.pins_of(model).find(|(_, pin)| {
+            !only_failed && (frees_name || nodes.iter().any(|node| self.is_selected(pin, node)))
         });
         if let Some((name, _)) = pin {
             let detail = format!("pin {name} keeps {model}. Update or delete the pin first");

@@ -4,6 +4,7 @@ use crate::{
     PRIORITY_CLUSTER_VERSION,
     bytes::{Shared, map},
     lifecycle::{LIFECYCLE_CLUSTER_VERSION, Lifecycle},
+    placement::{PLACEMENT_CLUSTER_VERSION, Planning},
     policy::{POLICY_CLUSTER_VERSION, Policy},
     types::*,
 };
@@ -26,8 +27,10 @@ pub const SNAPSHOT_VERSION_2: u8 = 2;
 pub const SNAPSHOT_VERSION_3: u8 = 3;
 /// From [`POLICY_CLUSTER_VERSION`] on: version 3 followed by the tokens and pins. Frozen.
 pub const SNAPSHOT_VERSION_4: u8 = 4;
+/// From [`PLACEMENT_CLUSTER_VERSION`] on: version 4 followed by the placement planner's tables. Frozen.
+pub const SNAPSHOT_VERSION_5: u8 = 5;
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = POLICY_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = PLACEMENT_CLUSTER_VERSION;
 
 /// The replicated state. Its maps are persistent ones: cloning it takes the same short time however large it is, and what
 /// is changed while a clone lives is copied then, a few records at a time (of a model version all its placements). So neither
@@ -71,6 +74,9 @@ pub(crate) struct Data {
     /// Encoded separately, from snapshot version 4 on.
     #[serde(skip)]
     pub(crate) policy: Policy,
+    /// Encoded separately, from snapshot version 5 on.
+    #[serde(skip)]
+    pub(crate) planning: Planning,
 }
 
 /// Derived from [`Data`]; rebuilt when a snapshot is read, never encoded.
@@ -277,6 +283,7 @@ impl State {
             past_jobs: OrdMap::new(),
             lifecycle: Lifecycle::default(),
             policy: Policy::default(),
+            planning: Planning::default(),
         })
     }
 
@@ -304,7 +311,11 @@ impl State {
             .collect();
         let data = &self.data;
         match data.cluster_version {
-            POLICY_CLUSTER_VERSION.. => codec::encode(
+            PLACEMENT_CLUSTER_VERSION.. => codec::encode(
+                SNAPSHOT_VERSION_5,
+                &(data, priorities, &data.lifecycle, &data.policy, &data.planning),
+            ),
+            POLICY_CLUSTER_VERSION => codec::encode(
                 SNAPSHOT_VERSION_4,
                 &(data, priorities, &data.lifecycle, &data.policy),
             ),
@@ -327,12 +338,25 @@ impl State {
                 let (data, priorities, lifecycle) = codec::decode(SNAPSHOT_VERSION_3, bytes)?;
                 (Data { lifecycle, ..data }, priorities)
             }
-            _ => {
+            Some(&SNAPSHOT_VERSION_4) => {
                 let (data, priorities, lifecycle, policy) = codec::decode(SNAPSHOT_VERSION_4, bytes)?;
                 (
                     Data {
                         lifecycle,
                         policy,
+                        ..data
+                    },
+                    priorities,
+                )
+            }
+            _ => {
+                let (data, priorities, lifecycle, policy, planning) =
+                    codec::decode(SNAPSHOT_VERSION_5, bytes)?;
+                (
+                    Data {
+                        lifecycle,
+                        policy,
+                        planning,
                         ..data
                     },
                     priorities,

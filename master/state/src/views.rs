@@ -219,14 +219,28 @@ impl State {
             placements: artifact
                 .placements
                 .iter()
-                .map(|(node, p)| ModelPlacementView {
-                    node_id: node.clone(),
-                    state: p.state,
-                    local_path: p.local_path.clone(),
-                    last_error: p.last_error.clone(),
-                })
+                .map(|(node, p)| self.copy_view(node, p))
                 .collect(),
         })
+    }
+
+    /// A copy on a node that is down is shown as failed, as it is in a job.
+    fn copy_view(&self, id: &NodeId, placement: &Placement) -> ModelPlacementView {
+        let mut view = ModelPlacementView {
+            node_id: id.clone(),
+            state: placement.state,
+            local_path: placement.local_path.clone(),
+            last_error: placement.last_error.clone(),
+        };
+        let down = self.node(id).filter(|node| node.status == NodeStatus::Down);
+        if let Some(node) = down.filter(|_| placement.state == PlacementState::Staged) {
+            (view.state, view.local_path) = (PlacementState::Failed, None);
+            view.last_error = Some(format!(
+                "the node has been down since {}. Its copy counts again if it returns",
+                rfc3339(node.since_ms)
+            ));
+        }
+        view
     }
 
     /// Model versions by name, after `after` (none: from the first).

@@ -95,6 +95,6 @@ pub struct DrainStatus {
     pub draining: bool,
     /// Unfinished jobs that involve the node, including those that replicate its `only_copies`.
     pub jobs: Vec<JobId>,
-    /// Models that are staged here and on no other node in service.
+    /// Models that are staged here and not yet known to be intact on another node in service.
     pub only_copies: Vec<ModelRef>,
 }

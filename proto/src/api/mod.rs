@@ -3,6 +3,7 @@
 mod cluster;
 mod lifecycle;
 mod pins;
+mod placement;
 mod problem;
 mod request;
 mod source;
@@ -12,6 +13,7 @@ mod views;
 pub use cluster::*;
 pub use lifecycle::*;
 pub use pins::*;
+pub use placement::*;
 pub use problem::{Problem, ProblemCode};
 pub use request::{
     ArtifactSpec, ChunkLayout, CreateJobRequest, FileSpec, JobPolicy, ManifestSpec, ModelSpec, ReplicaPolicy,

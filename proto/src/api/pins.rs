@@ -143,7 +143,7 @@ pub struct PinView {
     pub unavailable_nodes: u64,
     /// The version that nodes link to.
     pub current: PinVersionView,
-    /// An update that becomes current once all `nodes` have staged it.
+    /// An update that becomes current once the `nodes` that had the pin before it have staged it.
     pub pending: Option<PinVersionView>,
     /// Versions kept for rollback, most recently current first.
     pub previous: Vec<PinVersionView>,

@@ -1,18 +1,23 @@
 //! Validates a pin request, and resolves its source or manifest in the same way as a job's.
 
-use super::{Inline, MAX_SEEDS, Parsed, parsers, put_blobs, read_json, source};
+use super::{MAX_SEEDS, parsers, read_json, source};
 use crate::{
     context::MasterContext,
-    http::{error::ApiError, work::at_most},
+    http::error::ApiError,
+    intake::{self, Inline, Parsed, Seeding, put_blobs},
+    work::at_most,
 };
 use bytes::Bytes;
 use mooncake_proto::{
-    api::{ApplyPin, CreateJobRequest, Listing, PinSpec, SourceJobRequest, Warning, parse_pin_name},
+    api::{
+        CreateJobRequest, ListRequest, Listing, ManifestSpec, ModelSpec, PinSpec, Warning, parse_pin_name,
+    },
     ids::NodeId,
     manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, PRIORITY_RANGE},
     text::cut,
 };
 use mooncake_state::{PinContent, PinSettings};
+use std::collections::BTreeMap;
 
 const DEFAULT_KEEP: u32 = 2;
 const MAX_KEEP: u32 = 10;
@@ -22,12 +27,52 @@ const MAX_SELECTOR_BYTES: usize = 4096;
 /// Job validation requires a seed and a target, but a pin's nodes are chosen later.
 const PLACEHOLDER_NODE: &str = "pin:1";
 
+/// Creates or updates a pin. With neither `source` nor `manifest`, only the settings of an existing pin change.
+// The released `ApplyPin` cannot gain fields, and flattening it would lose the position of errors.
+#[derive(serde::Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = ApplyPin)]
+pub(in crate::http) struct PinRequest {
+    /// 1 to 63 of `a-z 0-9 . _ -`, starting with a letter or digit.
+    #[schema(pattern = "^[a-z0-9][a-z0-9._-]{0,62}$")]
+    name: String,
+    /// Replaces all of the pin's settings.
+    settings: PinSpec,
+    /// A source as in a job. It is listed once, during this request.
+    source: Option<String>,
+    /// Glob patterns of the source's files to pin. Default: all files.
+    #[serde(default)]
+    include: Vec<String>,
+    /// Glob patterns of the source's files to skip.
+    #[serde(default)]
+    exclude: Vec<String>,
+    /// Keep the source's `.git` and `.cache/huggingface`.
+    #[serde(default)]
+    keep_metadata: bool,
+    /// Overrides parts of the name that is derived from the source.
+    #[serde(default)]
+    model: ModelSpec,
+    /// The files, instead of a source.
+    manifest: Option<ManifestSpec>,
+    /// Refuse a change unless the pin has this generation. 0 means that it must not exist.
+    if_generation: Option<u64>,
+    /// Report the outcome, and change nothing.
+    #[serde(default)]
+    dry_run: bool,
+    /// Accept a version with missing shards or Git LFS pointers.
+    #[serde(default)]
+    allow_incomplete: bool,
+    /// Never evict the last copy of a version that fell out of `keep`. Default: unchanged, or false for a new pin.
+    keep_last_copy: Option<bool>,
+}
+
 /// A valid request.
 pub(in crate::http) struct ResolvedPin {
     pub name: String,
     pub if_generation: Option<u64>,
     pub dry_run: bool,
     pub settings: PinSettings,
+    pub keep_last_copy: Option<bool>,
     pub content: Option<PinContent>,
     pub warnings: Vec<Warning>,
     parsed: Option<Parsed>,
@@ -36,19 +81,20 @@ pub(in crate::http) struct ResolvedPin {
 impl ResolvedPin {
     pub async fn new(ctx: &MasterContext, body: Bytes) -> Result<Self, ApiError> {
         let body_bytes = body.len();
-        let request: ApplyPin =
+        let request: PinRequest =
             at_most(parsers(body_bytes), "pin parser", move || read_json(&body)).await??;
         let mut pin = Self {
             name: parse_pin_name(&request.name).map_err(|why| ApiError::invalid("/name", why))?,
             if_generation: request.if_generation,
             dry_run: request.dry_run,
             settings: settings(request.settings)?,
+            keep_last_copy: request.keep_last_copy,
             content: None,
             warnings: Vec::new(),
             parsed: None,
         };
         let matching = pin.check_nodes(ctx)?;
-        let options = SourceJobRequest {
+        let options = ListRequest {
             include: request.include,
             exclude: request.exclude,
             keep_metadata: request.keep_metadata,
@@ -58,7 +104,7 @@ impl ResolvedPin {
         let invalid = |detail: &str| Err(ApiError::invalid("/source", detail));
         match (request.source, request.manifest) {
             (Some(_), Some(_)) => return invalid("give either a source or a manifest"),
-            (None, _) if options != SourceJobRequest::default() => {
+            (None, _) if options != ListRequest::default() => {
                 return invalid("include, exclude, keep_metadata and model require a source");
             }
             (Some(_), None) if body_bytes > source::MAX_REQUEST_BYTES => {
@@ -69,29 +115,58 @@ impl ResolvedPin {
             }
             (Some(source), None) => {
                 source::check_source(&source)?;
-                let seed_node_id = pin.settings.seed.as_ref().map(NodeId::to_string);
-                let request = SourceJobRequest {
-                    source,
-                    seed_node_id,
-                    ..options
+                let state = ctx.consensus.state();
+                let versions = state.pin(&pin.name).into_iter().flat_map(|pin| pin.versions());
+                let seeding = Seeding {
+                    named: pin.settings.seed.clone().filter(|seed| state.is_in_service(seed)),
+                    preferred: versions
+                        .filter_map(|version| version.content.listed_by.clone())
+                        .next(),
+                    targets: &matching,
                 };
-                let ((listing, seeds), _permit) = source::list_in_time(ctx, &request, &matching).await?;
+                let (listing, seeds, _permit) =
+                    intake::list(ctx, &ListRequest { source, ..options }, &seeding).await?;
                 pin.set_content(ctx, listing, seeds.into_iter().next()).await?;
             }
             (None, Some(manifest)) => {
-                pin.set_content(
-                    ctx,
-                    Listing {
-                        manifest,
-                        warnings: Vec::new(),
-                    },
-                    None,
-                )
-                .await?
+                let check = move || {
+                    let files = manifest.files.iter().flatten();
+                    let files = files.filter_map(|file| file.path.as_deref().zip(file.size_bytes));
+                    let mut warnings = mooncake_files::check_model(files, |_| None);
+                    warnings.retain(mooncake_files::is_incomplete);
+                    Listing { manifest, warnings }
+                };
+                let listing = at_most(parsers(body_bytes), "pin parser", check).await?;
+                pin.set_content(ctx, listing, None).await?
             }
             (None, None) => {}
         }
+        if !request.allow_incomplete {
+            pin.check_complete(ctx)?;
+        }
         Ok(pin)
+    }
+
+    /// Refuses a version that no engine could load, unless the pin already has it.
+    fn check_complete(&self, ctx: &MasterContext) -> Result<(), ApiError> {
+        let (state, Some(content)) = (ctx.consensus.state(), &self.content) else {
+            return Ok(());
+        };
+        let known = state.pin(&self.name).and_then(|pin| pin.version(&content.model));
+        match self
+            .warnings
+            .iter()
+            .find(|warning| mooncake_files::is_incomplete(warning))
+        {
+            Some(warning) if known.is_none_or(|known| known.content.manifest != content.manifest) => {
+                let detail = format!(
+                    "{} is incomplete: {}. To pin it anyway, set allow_incomplete (--allow-incomplete)",
+                    content.model, warning.detail
+                );
+                Err(ApiError::invalid("/source", detail))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Commits the manifest and source list that `content` refers to.
@@ -105,7 +180,9 @@ impl ResolvedPin {
     /// Returns the matching nodes in service. Missing targets are only a warning, because they may join later.
     fn check_nodes(&mut self, ctx: &MasterContext) -> Result<Vec<NodeId>, ApiError> {
         let (state, settings) = (ctx.consensus.state(), &self.settings);
-        if let Some(seed) = &settings.seed {
+        // The seed of an existing pin may have left since.
+        let earlier = state.pin(&self.name).and_then(|pin| pin.settings.seed.as_ref());
+        if let Some(seed) = settings.seed.as_ref().filter(|seed| Some(*seed) != earlier) {
             source::known_node(&state, "/settings/seed_node_id", seed.as_str())?;
         }
         let matching = state
@@ -139,7 +216,7 @@ impl ResolvedPin {
             target_nodes: Some(vec![PLACEHOLDER_NODE.into()]),
             ..Default::default()
         };
-        let mut parsed = source::parse_listing(ctx, listing, request).await?;
+        let mut parsed = intake::parse_listing(ctx, listing, request).await?;
         self.warnings.append(&mut parsed.valid.warnings);
         self.content = Some(PinContent {
             model: parsed.valid.manifest.model.clone(),
@@ -150,6 +227,14 @@ impl ResolvedPin {
         });
         self.parsed = Some(parsed);
         Ok(())
+    }
+}
+
+pub(super) fn check_selector(selector: &BTreeMap<String, String>) -> Result<(), String> {
+    let bytes: usize = selector.iter().map(|(key, value)| key.len() + value.len()).sum();
+    match bytes > MAX_SELECTOR_BYTES {
+        true => Err(format!("the labels exceed {MAX_SELECTOR_BYTES} bytes")),
+        false => Ok(()),
     }
 }
 
@@ -195,16 +280,8 @@ fn settings(spec: PinSpec) -> Result<PinSettings, ApiError> {
         );
     }
     let selector = spec.selector.unwrap_or_default();
-    if selector
-        .iter()
-        .map(|(key, value)| key.len() + value.len())
-        .sum::<usize>()
-        > MAX_SELECTOR_BYTES
-    {
-        reject(
-            "selector",
-            format!("the labels exceed {MAX_SELECTOR_BYTES} bytes"),
-        );
+    if let Err(why) = check_selector(&selector) {
+        reject("selector", why);
     }
     let mut node = |field: &str, text: &str| {
         NodeId::parse(text)

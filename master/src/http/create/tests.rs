@@ -1,6 +1,8 @@
 //! Bodies of requests: what is refused, and how it is said.
 
 use super::{json::MAX_UNKNOWN_MEMBERS, *};
+use crate::intake::kept_priority;
+use mooncake_proto::api::ProblemCode;
 
 fn json_error(body: &[u8]) -> String {
     let error = parse_json(body).unwrap_err();

@@ -3,7 +3,7 @@
 use super::Apply;
 use super::blobs::Resolved;
 use crate::{
-    JobOptions, State,
+    JobOptions, Purpose, State,
     bytes::Shared,
     command::{CreateJob, Reply},
     rules::{self, JobFacts},
@@ -24,6 +24,16 @@ const MAX_KEPT_BLOB_BYTES: u64 = 2 << 30;
 
 impl Apply<'_> {
     pub(super) fn create_job(&mut self, create: &CreateJob, priority: i8, options: &JobOptions) -> Reply {
+        self.create_job_for(Purpose::Requested, create, priority, options)
+    }
+
+    pub(super) fn create_job_for(
+        &mut self,
+        purpose: Purpose,
+        create: &CreateJob,
+        priority: i8,
+        options: &JobOptions,
+    ) -> Reply {
         if let Some(job) = self.state.job(&create.job) {
             return match job.request_digest == create.request_digest {
                 true => Reply::Job { created: false },
@@ -43,7 +53,12 @@ impl Apply<'_> {
         let checked = self
             .check_create(create)
             .and_then(|()| self.check_options(create, options));
-        if let Err(reply) = checked.and_then(|()| self.check_room()) {
+        let room = match purpose {
+            Purpose::Requested => self.check_room(),
+            // The planner bounds these, and they add no manifest.
+            Purpose::Repair | Purpose::Drain => Ok(()),
+        };
+        if let Err(reply) = checked.and(room) {
             return reply;
         }
         let blobs = match self.create_blobs(create) {
@@ -60,9 +75,19 @@ impl Apply<'_> {
                 if let Some(detail) = self.state.content_conflict(&create.model, artifact) {
                     return Reply::ArtifactConflict { detail };
                 }
-                self.put_artifact(create, &manifest, &manifest_bytes, manifest_digest);
+                self.put_artifact(
+                    &manifest,
+                    (manifest_digest, manifest_bytes),
+                    create.block_size_bytes,
+                    create.algorithm,
+                );
             }
-            None => self.put_artifact(create, &manifest, &manifest_bytes, manifest_digest),
+            None => self.put_artifact(
+                &manifest,
+                (manifest_digest, manifest_bytes),
+                create.block_size_bytes,
+                create.algorithm,
+            ),
         }
         self.refer(sources, &sources_bytes);
         self.insert_job(create, priority, &manifest, manifest_digest, sources);
@@ -75,6 +100,7 @@ impl Apply<'_> {
         }
         if self.state.has_lifecycle() && options.generation.is_none() {
             self.note_source(&create.job);
+            self.set_provenance(&create.model, None);
         }
         Reply::Job { created: true }
     }
@@ -120,10 +146,14 @@ impl Apply<'_> {
                 format!("{live} jobs are not finished yet, which is the limit; wait for some to end");
             return Err(Reply::Overloaded { detail });
         }
+        self.check_blob_room()
+    }
+
+    pub(super) fn check_blob_room(&self) -> Result<(), Reply> {
         let blob_bytes = self.state.index.blob_bytes;
         if blob_bytes > MAX_KEPT_BLOB_BYTES {
             let detail = format!(
-                "the manifests of {} model versions take {blob_bytes} bytes, above the limit of {MAX_KEPT_BLOB_BYTES}; larger                  chunks, or object ids that are derived from the prefix, make smaller manifests",
+                "the manifests of {} model versions take {blob_bytes} bytes, above the limit of {MAX_KEPT_BLOB_BYTES}; larger chunks, or object ids that are derived from the prefix, make smaller manifests",
                 self.state.data.artifacts.len()
             );
             return Err(Reply::Overloaded { detail });
@@ -153,14 +183,14 @@ impl Apply<'_> {
     }
 
     /// A new artifact, or a new generation of one that was never sealed and that nobody wants.
-    fn put_artifact(
+    pub(super) fn put_artifact(
         &mut self,
-        create: &CreateJob,
         manifest: &Manifest,
-        bytes: &crate::Bytes,
-        digest: mooncake_proto::digest::Digest,
+        (digest, bytes): Resolved,
+        block_size_bytes: u32,
+        algorithm: mooncake_proto::digest::Algorithm,
     ) {
-        let model = &create.model;
+        let model = &manifest.model;
         let (mut generation, mut attempts) =
             (self.state.data.floor_generation, self.state.data.floor_attempt);
         if let Some(old) = self.state.data.artifacts.remove(model) {
@@ -175,15 +205,15 @@ impl Apply<'_> {
             self.release(&old.manifest);
             self.set_origin(model, None);
         }
-        self.refer(digest, bytes);
+        self.refer(digest, &bytes);
         let artifact = Artifact {
             generation: generation + 1,
             manifest: digest,
             total_size_bytes: manifest.total_size_bytes,
             files: manifest.files.len() as u64,
             objects: manifest.object_count(),
-            block_size_bytes: create.block_size_bytes,
-            algorithm: create.algorithm,
+            block_size_bytes,
+            algorithm,
             attempts,
             seal: None,
             acquiring: None,
@@ -506,7 +536,7 @@ impl Apply<'_> {
 
 impl State {
     /// Why other content under this key is refused; `None`: the old content is replaced.
-    pub(super) fn content_conflict(&self, model: &ModelRef, artifact: &Artifact) -> Option<String> {
+    pub(crate) fn content_conflict(&self, model: &ModelRef, artifact: &Artifact) -> Option<String> {
         if artifact.seal.is_some() {
             return Some(format!(
                 "{model} is sealed with other content (manifest {}); use another revision, or delete the model first",

@@ -2,7 +2,7 @@
 
 use super::{Apply, stale};
 use crate::{
-    CreateJob, DeleteScope, JobOptions, Operation, Reply, ReportId, Tombstone, View, lifecycle::Origin,
+    CreateJob, DeleteScope, Deletion, JobOptions, Operation, Reply, ReportId, Tombstone, lifecycle::Origin,
 };
 use mooncake_proto::{
     api::{NodeStatus, PlacementState, Warning},
@@ -32,7 +32,13 @@ impl Apply<'_> {
                 model,
                 generation,
                 scope,
-            } => self.delete_model(model, *generation, scope),
+            } => match self.state.plan_deletion(model, *generation, scope) {
+                Ok(deletion) => {
+                    self.delete_copies(model, deletion, matches!(scope, DeleteScope::Evict { .. }));
+                    Reply::Done
+                }
+                Err(refusal) => refusal,
+            },
             Operation::ConfirmDeletion { node, model, attempt } => {
                 let tombstones = &mut self.state.data.lifecycle.tombstones;
                 let key = (node.clone(), model.clone());
@@ -52,10 +58,11 @@ impl Apply<'_> {
             }
             Operation::SetDraining { node, draining } => {
                 let nodes = &mut self.state.data.lifecycle.draining;
-                match draining {
-                    true => nodes.insert(node.clone(), ()),
-                    false => nodes.remove(node),
-                };
+                if *draining {
+                    nodes.insert(node.clone(), ());
+                } else if nodes.remove(node).is_some() {
+                    self.note_join(node);
+                }
                 Reply::Done
             }
             Operation::RemoveNode { node, force } => self.remove_node(node, *force),
@@ -132,7 +139,7 @@ impl Apply<'_> {
         }
     }
 
-    fn warn(&mut self, id: &JobId, code: &str, detail: String) {
+    pub(super) fn warn(&mut self, id: &JobId, code: &str, detail: String) {
         let warnings = &mut self.job_mut(id).warnings;
         if warnings.iter().filter(|w| w.code == code).count() < MAX_WARNINGS_PER_CODE {
             warnings.push(Warning {
@@ -227,12 +234,7 @@ impl Apply<'_> {
         Reply::Done
     }
 
-    fn delete_model(&mut self, model: &ModelRef, generation: u64, scope: &DeleteScope) -> Reply {
-        let mut deletion = match self.state.plan_deletion(model, generation, scope) {
-            Ok(deletion) => deletion,
-            Err(reply) => return reply,
-        };
-        let eviction = matches!(scope, DeleteScope::Evict { .. });
+    pub(super) fn delete_copies(&mut self, model: &ModelRef, mut deletion: Deletion, eviction: bool) {
         if deletion.frees_name {
             // A pending eviction could otherwise leave a copy behind.
             let pending = self.state.tombstones().filter(|(_, other, _)| *other == model);
@@ -257,7 +259,6 @@ impl Apply<'_> {
         if deletion.frees_name {
             self.forget_artifact(model);
         }
-        Reply::Done
     }
 
     fn remove_node(&mut self, id: &NodeId, force: bool) -> Reply {
@@ -282,42 +283,6 @@ impl Apply<'_> {
         let keys: Vec<_> = tombstones.keys().filter(|key| key.0 == *node).cloned().collect();
         for key in keys {
             tombstones.remove(&key);
-        }
-    }
-
-    /// Moves the jobs that `down` seeds to their first usable spare seed.
-    pub(super) fn replace_seed(&mut self, down: &NodeId) {
-        let state = &*self.state;
-        let replacements: Vec<(JobId, NodeId)> = state
-            .live_jobs_on(down)
-            .filter(|(_, job)| job.seed == *down)
-            .filter_map(|(id, job)| {
-                let usable =
-                    |node: &&NodeId| state.is_in_service(node) && (job.is_open(node) || !job.is_target(node));
-                Some((
-                    id.clone(),
-                    state.job_options(id)?.spare_seeds.iter().find(usable)?.clone(),
-                ))
-            })
-            .collect();
-        for (id, seed) in replacements {
-            let now = self.now;
-            self.warn(
-                &id,
-                "seed_replaced",
-                format!("seed {down} went down and was replaced by {seed}"),
-            );
-            self.state.index.remove_job_nodes(&id, &self.state.data.jobs[&id]);
-            let job = self.job_mut(&id);
-            job.views.truncate(job.targets.len());
-            if !job.targets.contains(&seed) {
-                job.views.push(View::new(now));
-            }
-            job.seed = seed;
-            let model = job.model.clone();
-            self.state.index.add_job_nodes(&id, &self.state.data.jobs[&id]);
-            self.touch(&id);
-            self.mark(&model);
         }
     }
 }

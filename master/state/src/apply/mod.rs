@@ -4,8 +4,10 @@ mod blobs;
 mod jobs;
 mod lifecycle;
 mod nodes;
+mod placement;
 mod policy;
 pub(crate) mod prune;
+mod seeds;
 mod tasks;
 
 use crate::{
@@ -105,6 +107,9 @@ impl Apply<'_> {
             }
             Command::Lifecycle { operation, now_ms: _ } => self.operation(operation),
             Command::Policy { change, now_ms: _ } => self.policy_change(change).err().unwrap_or(Reply::Done),
+            Command::Placement { change, now_ms: _ } => {
+                self.placement_change(change).unwrap_or_else(|refusal| refusal)
+            }
             Command::CancelJob {
                 job,
                 progress,

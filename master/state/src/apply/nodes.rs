@@ -33,6 +33,14 @@ impl Apply<'_> {
         if self.state.node(id).is_some_and(|n| n.incarnation != incarnation) {
             self.forget_incarnation(id);
         }
+        let stayed = self.state.node(id).is_some_and(|node| {
+            node.incarnation == incarnation
+                && node.status != NodeStatus::Down
+                && node.about.labels == about.labels
+        });
+        if !stayed {
+            self.note_join(id);
+        }
         let node = Node {
             store_id: store.to_owned(),
             incarnation,
@@ -50,6 +58,7 @@ impl Apply<'_> {
     /// The node came back with another disk: what the old one held or was doing is gone. Frozen views stay.
     fn forget_incarnation(&mut self, id: &NodeId) {
         self.forget_tombstones(id);
+        self.forget_roles(id);
         let models: Vec<ModelRef> = self.state.models_on(id).cloned().collect();
         let failure = Failure {
             code: "node_replaced".into(),

@@ -2,8 +2,8 @@
 
 use super::{Apply, stale};
 use crate::{
-    CreateJob, MAX_PINS, MAX_TOKENS, Pin, PinContent, PinJob, PinSettings, PinVersion, PolicyChange, Reply,
-    State, Token, bytes::Shared,
+    CreateJob, MAX_PINS, MAX_TOKENS, Pin, PinContent, PinJob, PinSettings, PinVersion, PolicyChange,
+    Provenance, Reply, State, Token, bytes::Shared,
 };
 use imbl::OrdMap;
 use mooncake_proto::{api::PlacementState, ids::ModelRef};
@@ -35,19 +35,8 @@ impl Apply<'_> {
                 settings,
                 content,
             } => {
-                if !self
-                    .state
-                    .pin(name)
-                    .is_some_and(|pin| pin.is_unchanged_by(settings, content.as_ref()))
-                {
-                    let pin = self
-                        .state
-                        .changed_pin(name, *generation, settings, content.as_ref())?;
-                    if let Some(digest) = pin.blobs().find(|digest| self.state.blob(digest).is_none()) {
-                        return Err(Reply::BlobMissing { digest });
-                    }
-                    self.replace_pin(name, Some(pin));
-                }
+                let keep_last_copy = self.state.keeps_last_copy(name);
+                self.put_pin(name, *generation, settings, content.as_ref(), keep_last_copy)?;
             }
             PolicyChange::SwitchPin {
                 name,
@@ -61,6 +50,7 @@ impl Apply<'_> {
             PolicyChange::DeletePin { name } => {
                 self.state.pin(name).ok_or(Reply::NotFound)?;
                 self.replace_pin(name, None);
+                self.set_keep_last_copy(name, false);
             }
             PolicyChange::ChoosePinNodes {
                 name,
@@ -81,13 +71,47 @@ impl Apply<'_> {
             } => {
                 let pin = self.state.pin_at(name, *generation)?;
                 let version = pin.version(&create.model).ok_or(Reply::ModelNotFound)?.clone();
+                // Unlike a caller's job, this one does not protect the model's last copy for good.
+                let provenance = match self.state.artifact(&create.model) {
+                    Some(known) if known.manifest == version.content.manifest => {
+                        self.state.provenance(&create.model).cloned()
+                    }
+                    _ => Some(Provenance::Pinned),
+                };
                 match self.create_job(create, *priority, options) {
-                    Reply::Job { created: true } => self.record_pin_job(name, *generation, version, create),
+                    Reply::Job { created: true } => {
+                        self.set_provenance(&create.model, provenance);
+                        self.record_pin_job(name, *generation, version, create);
+                    }
                     Reply::Job { created: false } => {}
                     refusal => return Err(refusal),
                 }
             }
         }
+        Ok(())
+    }
+
+    pub(super) fn put_pin(
+        &mut self,
+        name: &str,
+        generation: u64,
+        settings: &PinSettings,
+        content: Option<&PinContent>,
+        keep_last_copy: bool,
+    ) -> Result<(), Reply> {
+        let unchanged = self
+            .state
+            .pin(name)
+            .is_some_and(|pin| pin.is_unchanged_by(settings, content));
+        if unchanged && self.state.keeps_last_copy(name) == keep_last_copy {
+            return Ok(());
+        }
+        let pin = self.state.changed_pin(name, generation, settings, content)?;
+        if let Some(digest) = pin.blobs().find(|digest| self.state.blob(digest).is_none()) {
+            return Err(Reply::BlobMissing { digest });
+        }
+        self.set_keep_last_copy(name, keep_last_copy);
+        self.replace_pin(name, Some(pin));
         Ok(())
     }
 
@@ -113,7 +137,7 @@ impl Apply<'_> {
         Err(Reply::Conflict { detail })
     }
 
-    fn pin_mut(&mut self, name: &str) -> &mut Pin {
+    pub(super) fn pin_mut(&mut self, name: &str) -> &mut Pin {
         self.state
             .data
             .policy
@@ -142,14 +166,20 @@ impl Apply<'_> {
         let Some(old) = old else { return };
         old.blobs().for_each(|digest| self.release(&digest));
         for version in old.versions() {
-            if self
-                .state
-                .pin(name)
-                .is_none_or(|pin| pin.version(&version.content.model).is_none())
-            {
+            let (state, model) = (&*self.state, &version.content.model);
+            let pin = state.pin(name);
+            let dropped = pin.is_none_or(|pin| pin.version(model).is_none());
+            let is_previous = pin.is_some_and(|pin| pin.previous.iter().any(|v| v.content.model == *model));
+            let downloading = state
+                .artifact(model)
+                .is_none_or(|artifact| artifact.seal.is_none());
+            if dropped || (state.has_placement() && is_previous && downloading) {
                 for job in version.jobs.values() {
                     self.cancel_job(&job.id, &[]);
                 }
+            }
+            if dropped {
+                self.version_dropped(name, model);
             }
         }
     }
@@ -229,9 +259,18 @@ impl State {
             let current = &pin.current.content.model;
             // A version that was never downloaded is not worth keeping.
             if version.content.model == *current || self.artifact(current).is_none_or(|a| a.seal.is_none()) {
-                (pin.current, pin.pending) = (version, None);
+                let replaced = std::mem::replace(&mut pin.current, version);
+                pin.pending = None;
+                // But it serves as a fallback, if that displaces no other version.
+                if self.has_placement() && pin.previous.len() + 1 < settings.keep as usize {
+                    pin.previous.insert(0, replaced);
+                }
             } else {
+                let model = version.content.model.clone();
                 pin.pending = Some(version);
+                if self.has_placement() && self.is_scaled_to_zero(settings) {
+                    pin.switch(&model)?;
+                }
             }
         }
         pin.trim();
@@ -254,12 +293,16 @@ impl State {
 }
 
 impl Pin {
-    fn version_mut(&mut self, model: &ModelRef) -> Option<&mut PinVersion> {
-        let mut versions = [&mut self.current]
+    pub(super) fn versions_mut(&mut self) -> impl Iterator<Item = &mut PinVersion> {
+        [&mut self.current]
             .into_iter()
             .chain(&mut self.pending)
-            .chain(&mut self.previous);
-        versions.find(|version| version.content.model == *model)
+            .chain(&mut self.previous)
+    }
+
+    fn version_mut(&mut self, model: &ModelRef) -> Option<&mut PinVersion> {
+        self.versions_mut()
+            .find(|version| version.content.model == *model)
     }
 
     fn switch(&mut self, model: &ModelRef) -> Result<(), Reply> {

@@ -21,7 +21,7 @@ fn is_forgotten(state: &State, id: &NodeId, node: &Node, now_ms: u64) -> bool {
     node.status == NodeStatus::Down
         && is_over(node.since_ms, state.limits().down_node_ttl_ms, now_ms)
         && !state.index.live_by_node.contains_key(id)
-        && !state.tombstones().any(|(node, ..)| node == id)
+        && (state.has_placement() || !state.tombstones().any(|(node, ..)| node == id))
 }
 
 pub(crate) fn is_due(state: &State, now_ms: u64) -> bool {
@@ -65,6 +65,7 @@ impl Apply<'_> {
             let job = state.data.jobs.remove(&id).expect("an indexed job exists");
             state.index.created.remove(&(job.created_ms(), id.clone()));
             state.data.lifecycle.options.remove(&id);
+            state.data.planning.intents.remove(&id);
             state.index.past.insert((at, id.clone()));
             state.data.past_jobs.insert(
                 id,
@@ -126,6 +127,7 @@ impl Apply<'_> {
         }
         self.state.data.lifecycle.draining.remove(id);
         self.forget_tombstones(id);
+        self.forget_roles(id);
     }
 
     /// An artifact that nobody wants. Its numbers live on in the floors, since nodes remember fences.
@@ -141,6 +143,7 @@ impl Apply<'_> {
         }
         self.release(&artifact.manifest);
         self.set_origin(model, None);
+        self.set_provenance(model, None);
         if let Some(at) = artifact.unwanted_since_ms {
             self.state.index.unwanted.remove(&(at, model.clone()));
         }

@@ -517,6 +517,10 @@ impl Apply<'_> {
             let failed = counts
                 && rules::placement_state(before, kind, is_seed || whole, outcome, failures, max_attempts)
                     == Some(PlacementState::Failed);
+            if failed && downloading && self.replace_failed_seed(&id, failure) {
+                again |= self.state.data.jobs[&id].is_open(node);
+                continue;
+            }
             if open {
                 let view = &mut self.job_mut(&id).views[at];
                 view.failures += u32::from(counts);
@@ -671,7 +675,7 @@ fn refuse_seal(artifact: &Artifact, seal: &Seal, node: &NodeId) -> Option<Failur
 }
 
 impl Placement {
-    fn new(incarnation: u64) -> Self {
+    pub(super) fn new(incarnation: u64) -> Self {
         Self {
             incarnation,
             state: PlacementState::Planned,

@@ -1,5 +1,6 @@
 //! Derives the progress of a pin from the replicated state, so every master reports the same.
 
+use super::backoff_ms;
 use mooncake_proto::{
     api::{JobPolicy, PinFailure, PinSpec, PinStatus, PinVersionView, PinView, PlacementState},
     ids::{JobId, NodeId},
@@ -61,7 +62,7 @@ pub(super) fn progress<'a>(
     if last.generation != pin.generation || state.node(node).is_some_and(|node| node.since_ms > failed_ms) {
         return Progress::Missing;
     }
-    let delay_ms = FIRST_RETRY_MS.saturating_mul(2u64.saturating_pow(last.failures));
+    let failures = last.failures.saturating_add(1);
     Progress::Failed {
         job: &last.id,
         error: view
@@ -69,8 +70,8 @@ pub(super) fn progress<'a>(
             .as_deref()
             .or(job.last_error.as_deref())
             .unwrap_or_default(),
-        failures: last.failures.saturating_add(1),
-        retry_ms: failed_ms.saturating_add(delay_ms.min(MAX_RETRY_MS)),
+        failures,
+        retry_ms: failed_ms.saturating_add(backoff_ms(failures, FIRST_RETRY_MS, MAX_RETRY_MS)),
     }
 }
 

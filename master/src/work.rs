@@ -1,13 +1,13 @@
 //! Work that takes long enough to need a thread of its own, and memory enough to be bounded.
 
-use super::error::ApiError;
+use crate::problem::ApiError;
 use mooncake_proto::api::ProblemCode;
 use tokio::sync::Semaphore;
 
 /// Runs `work` on a thread for blocking work, with a permit of `room` that is held until the work has ended, also
 /// where the caller goes away before: what runs at once stays bounded. Who waits for a permit is bounded by the
 /// admission of requests.
-pub(super) async fn at_most<T: Send + 'static>(
+pub(crate) async fn at_most<T: Send + 'static>(
     room: &'static Semaphore,
     what: &str,
     work: impl FnOnce() -> T + Send + 'static,

@@ -64,7 +64,7 @@ impl AuditLog {
     }
 
     /// Queues an entry. The returned channel closes when the entry has been handled.
-    pub(super) fn append(&self, mut entry: Value, is_anonymous: bool) -> oneshot::Receiver<()> {
+    pub(crate) fn append(&self, mut entry: Value, is_anonymous: bool) -> oneshot::Receiver<()> {
         let (done, handled) = oneshot::channel();
         match self.throttle.lock().admit(is_anonymous) {
             None => return handled,

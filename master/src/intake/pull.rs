@@ -3,10 +3,13 @@
 //! Concurrent requests for one source share a listing, so they agree on the commit. Each node gets its own job, and
 //! jobs for one model share one download.
 
-use super::{source, submit};
-use crate::{context::MasterContext, http::error::ApiError, session::CallError};
+use super::{
+    listing::{self, ListError, Seeding},
+    submit,
+};
+use crate::{context::MasterContext, problem::ApiError, session::CallError};
 use mooncake_proto::{
-    api::{CreateJobRequest, Listing, PlacementState, ProblemCode, SourceJobRequest},
+    api::{CreateJobRequest, ListRequest, Listing, PlacementState, ProblemCode},
     ids::{JobId, MAX_MODEL_COMPONENT_BYTES, NodeId},
     pb::session::{self as pb, master_frame, request},
 };
@@ -88,14 +91,19 @@ async fn list(
     node: &NodeId,
     source: String,
 ) -> Result<(Listing, Vec<NodeId>), pb::Failure> {
-    let request = SourceJobRequest {
+    let request = ListRequest {
         source,
         ..Default::default()
     };
-    match source::list_in_time(ctx, &request, std::slice::from_ref(node)).await {
-        Ok((listed, _permit)) => Ok(listed),
-        Err(source::ListError::Node(_, error)) => Err(error.into()),
-        Err(source::ListError::Other(error)) => Err(error.into()),
+    let seeding = Seeding {
+        named: None,
+        preferred: None,
+        targets: std::slice::from_ref(node),
+    };
+    match listing::list(ctx, &request, &seeding).await {
+        Ok((listing, seeds, _permit)) => Ok((listing, seeds)),
+        Err(ListError::Node(_, error)) => Err(error.into()),
+        Err(ListError::Other(error)) => Err(error.into()),
     }
 }
 
@@ -113,7 +121,7 @@ async fn start(
         target_nodes: Some(vec![node.to_string()]),
         ..Default::default()
     };
-    let mut parsed = source::parse_listing(ctx, listing, request).await?;
+    let mut parsed = listing::parse_listing(ctx, listing, request).await?;
     parsed.set_seeds(seeds.collect(), 0);
     let state = ctx.consensus.state();
     let running = state
@@ -129,7 +137,7 @@ async fn start(
         ..Default::default()
     };
     if running.is_none() {
-        submit(ctx, job, parsed).await?;
+        submit(ctx, &job, parsed).await?;
     }
     Ok(response)
 }

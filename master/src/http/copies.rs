@@ -1,0 +1,73 @@
+//! The route that explains a model's copies.
+
+use super::{
+    error::ApiError, forward::Kind, json_at, lifecycle::model_not_found, params::Params, routes::Routes,
+};
+use crate::{context::MasterContext, placement::explain};
+use axum::{extract::State, http::Uri, response::Response};
+use futures_util::future::join_all;
+use mooncake_proto::{
+    api::{ModelDetails, Role},
+    ids::{ModelRef, NodeId},
+};
+use std::{sync::Arc, time::Duration};
+use tokio::{sync::Semaphore, time::timeout};
+use utoipa_axum::routes;
+
+/// How long the nodes have to say what holds their copies.
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Concurrent requests. Each calls every node that has the model, and a node serves a limited number of calls.
+static REQUESTS: Semaphore = Semaphore::const_new(2);
+
+pub(super) fn register(api: &mut Routes) {
+    api.leader(Role::Read, Kind::Read, routes!(copies));
+}
+
+/// Get a model version, why each copy exists, and what keeps it from eviction.
+#[utoipa::path(
+    get, path = "/api/v1/models/copies", operation_id = "get_model_copies",
+    params(
+        ("model_id" = String, Query),
+        ("revision" = String, Query),
+        ("format" = String, Query),
+        ("provider" = String, Query),
+    ),
+    responses((status = 200, description = "The model version and its copies", body = ModelDetails))
+)]
+async fn copies(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
+    let params = Params::parse(uri.query())?;
+    params.only(&["model_id", "revision", "format", "provider"])?;
+    let part = |name| {
+        let missing = || {
+            ApiError::parameter(format!(
+                "{name} is missing. GET /api/v1/models lists the full names"
+            ))
+        };
+        params.get(name).map(str::to_owned).ok_or_else(missing)
+    };
+    let model = ModelRef {
+        model_id: part("model_id")?,
+        revision: part("revision")?,
+        format: part("format")?,
+        provider: part("provider")?,
+    };
+    let _permit = REQUESTS.acquire().await;
+    let state = ctx.consensus.state();
+    let view = state.model_view(&model).ok_or_else(|| model_not_found(&model))?;
+    let (sessions, model) = (&ctx.sessions, &model);
+    let ask = |node: NodeId| async move {
+        let info = timeout(NODE_TIMEOUT, sessions.inspect(&node, model, false))
+            .await
+            .ok()?
+            .ok()?;
+        Some((node, info.holds().collect()))
+    };
+    let local = join_all(
+        view.placements
+            .iter()
+            .map(|placement| ask(placement.node_id.clone())),
+    )
+    .await;
+    let copies = explain::copies(&state, model, &local.into_iter().flatten().collect());
+    Ok(json_at(state.applied_index, &ModelDetails::new(view, copies)))
+}

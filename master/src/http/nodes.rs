@@ -1,0 +1,188 @@
+//! Routes that drain and remove nodes. They record the intent; the placement planner does the work.
+
+use super::{
+    error::ApiError,
+    forward::Kind,
+    json_at,
+    lifecycle::commit,
+    params::{Params, Segment},
+    routes::Routes,
+};
+use crate::{context::MasterContext, placement::Departure};
+use axum::{extract::State, http::Uri, response::Response};
+use mooncake_proto::{
+    api::{BlockedModel, DrainProgress, DrainStatus, NodeStatus, ProblemCode, Role, STILL_CHECKING},
+    ids::NodeId,
+    manifest::Faults,
+    text::cut,
+};
+use mooncake_state::Operation;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use utoipa_axum::routes;
+
+type Context = State<Arc<MasterContext>>;
+
+/// How long a request waits for the checks of other copies. Below the timeout of `mooncakectl`.
+const CHECK_PATIENCE: Duration = Duration::from_secs(4);
+
+pub(super) fn register(api: &mut Routes) {
+    api.leader(Role::Operate, Kind::Lifecycle, routes!(drain));
+    api.leader(Role::Operate, Kind::Lifecycle, routes!(undrain));
+    api.leader(Role::Operate, Kind::Lifecycle, routes!(remove_node));
+}
+
+/// Take a node out of service, and make sure that its models have intact copies elsewhere.
+#[utoipa::path(
+    post, path = "/api/v1/nodes/{node_id}/drain", operation_id = "drain_node",
+    params(("node_id" = String, Path)),
+    responses((status = 200, description = "What still depends on the node", body = DrainProgress))
+)]
+async fn drain(State(ctx): Context, Segment(node): Segment) -> Result<Response, ApiError> {
+    let node = node_id(&node)?;
+    let mut known = ctx.sessions.departure(&node);
+    if !ctx.consensus.state().is_draining(&node) {
+        set_draining(&ctx, &node, true).await?;
+        tracing::info!(%node, "draining the node");
+        known = None;
+    }
+    // While jobs run, a poll repeats no checks. Any other answer rests on checks made after this request.
+    let is_moving = |departure: &Departure| {
+        let state = ctx.consensus.state();
+        departure
+            .moving
+            .iter()
+            .any(|model| state.live_jobs_of(model).next().is_some())
+    };
+    let departure = match known.filter(is_moving) {
+        Some(departure) => departure,
+        None => check(&ctx, &node).await,
+    };
+    Ok(progress(&ctx, node, departure))
+}
+
+/// Return a node to service.
+#[utoipa::path(
+    post, path = "/api/v1/nodes/{node_id}/undrain", operation_id = "undrain_node",
+    params(("node_id" = String, Path)),
+    responses((status = 200, description = "What still depends on the node", body = DrainProgress))
+)]
+async fn undrain(State(ctx): Context, Segment(node): Segment) -> Result<Response, ApiError> {
+    let node = node_id(&node)?;
+    set_draining(&ctx, &node, false).await?;
+    ctx.sessions.forget_departure(&node);
+    Ok(progress(&ctx, node, Departure::default()))
+}
+
+/// Remove a stopped node.
+///
+/// Is refused with `still_checking` in `errors` while other nodes are still checking the copies that replace this node's.
+#[utoipa::path(
+    delete, path = "/api/v1/nodes/{node_id}", operation_id = "remove_node",
+    params(
+        ("node_id" = String, Path),
+        ("force" = Option<bool>, Query, description = "Even if it has the only intact copy of a model"),
+    ),
+    responses((status = 200, description = "The models that lost their only copy", body = DrainProgress))
+)]
+async fn remove_node(State(ctx): Context, Segment(node): Segment, uri: Uri) -> Result<Response, ApiError> {
+    let node = node_id(&node)?;
+    let params = Params::parse(uri.query())?;
+    params.only(&["force"])?;
+    let force = params.flag("force")?;
+    let state = ctx.consensus.state();
+    let lost: Vec<_> = state.only_copies(&node).cloned().collect();
+    // The state machine refuses the other cases.
+    if !force
+        && lost.is_empty()
+        && state
+            .node(&node)
+            .is_some_and(|node| node.status != NodeStatus::Up)
+    {
+        let departure = check(&ctx, &node).await;
+        if let Some((model, why)) = departure.blocked.first_key_value() {
+            let detail = format!(
+                "node {node} has the only copy of {model} that is known to be intact: {why}. Start and drain the node, or force the removal"
+            );
+            return Err(ApiError::new(ProblemCode::NodeInUse, detail));
+        }
+        if let Some(model) = departure.checking.iter().chain(&departure.moving).next() {
+            let detail =
+                format!("another node is still checking its copy of {model}. Repeat the request later");
+            let mut faults = Faults::default();
+            faults.push(
+                "",
+                STILL_CHECKING,
+                format!("{} models are being checked", departure.checking.len()),
+            );
+            return Err(ApiError::new(ProblemCode::NodeInUse, detail).with_errors(faults.into_vec()));
+        }
+    }
+    let operation = Operation::RemoveNode {
+        node: node.clone(),
+        force,
+    };
+    commit(&ctx, operation.at(ctx.now_ms())).await?;
+    ctx.sessions.forget_departure(&node);
+    tracing::info!(%node, "node removed");
+    let status = DrainStatus {
+        node_id: node,
+        draining: false,
+        jobs: Vec::new(),
+        only_copies: lost,
+    };
+    Ok(json_at(
+        ctx.consensus.state().applied_index,
+        &DrainProgress::from(status),
+    ))
+}
+
+async fn set_draining(ctx: &MasterContext, node: &NodeId, draining: bool) -> Result<(), ApiError> {
+    let node = node.clone();
+    commit(ctx, Operation::SetDraining { node, draining }.at(ctx.now_ms()))
+        .await
+        .map(drop)
+}
+
+/// If the planner is too busy to look in time, every model counts as unchecked.
+async fn check(ctx: &MasterContext, node: &NodeId) -> Departure {
+    let checked = ctx
+        .sessions
+        .check_departure(node, ctx.now_ms(), CHECK_PATIENCE)
+        .await;
+    checked.unwrap_or_else(|| Departure {
+        checking: ctx.consensus.state().models_on(node).cloned().collect(),
+        ..Departure::default()
+    })
+}
+
+fn progress(ctx: &MasterContext, node: NodeId, departure: Departure) -> Response {
+    let state = ctx.consensus.state();
+    // A copy may have been staged, or a job may have ended, since the planner looked.
+    let mut pending: BTreeSet<_> = state.only_copies(&node).cloned().collect();
+    pending.extend(
+        departure
+            .checking
+            .into_iter()
+            .chain(departure.moving)
+            .chain(departure.blocked.keys().cloned()),
+    );
+    let jobs = pending.iter().flat_map(|model| state.live_jobs_of(model));
+    let jobs = BTreeSet::from_iter(jobs.chain(state.live_jobs_on(&node)).map(|(id, _)| id.clone()));
+    let mut progress = DrainProgress::from(DrainStatus {
+        draining: state.is_draining(&node),
+        jobs: jobs.into_iter().collect(),
+        only_copies: pending.into_iter().collect(),
+        node_id: node,
+    });
+    let blocked = departure.blocked.into_iter();
+    progress.blocked = Some(
+        blocked
+            .map(|(model, reason)| BlockedModel::new(model, reason))
+            .collect(),
+    );
+    json_at(state.applied_index, &progress)
+}
+
+fn node_id(text: &str) -> Result<NodeId, ApiError> {
+    NodeId::parse(text).map_err(|why| ApiError::parameter(format!("node_id: {}", cut(&why))))
+}

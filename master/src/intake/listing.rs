@@ -1,0 +1,189 @@
+//! Has a node list a source.
+//!
+//! Being allowed to read a source does not mean that a node has the credentials or the route. So nodes are tried
+//! until one succeeds, and that one becomes the seed.
+
+use super::{PARSE_LARGE, Parsed, nodes::ranked, validate};
+use crate::{context::MasterContext, problem::ApiError, session::CallError, work::at_most};
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use mooncake_proto::{
+    api::{CreateJobRequest, ListRequest, Listing, ModelSpec, ProblemCode},
+    ids::NodeId,
+    manifest::ValidateOptions,
+    pb::session::request::Body,
+};
+use std::time::Duration;
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::{sleep, timeout},
+};
+
+/// Limit for finding a node and listing the source; below the read timeout of the shipped load balancers.
+pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Concurrent listings; each can be as large as a request body.
+static LISTINGS: Semaphore = Semaphore::const_new(8);
+/// Pause before nodes that are reconnecting to this leader are asked again.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
+/// While no node responds, the number of nodes that are asked doubles at this interval, up to the limit.
+const HEDGE_INTERVAL: Duration = Duration::from_secs(3);
+const MAX_HEDGES: usize = 8;
+
+/// Which nodes should list.
+pub(crate) struct Seeding<'a> {
+    /// The only node that may.
+    pub named: Option<NodeId>,
+    /// A node that is known to have read this source, or a related one.
+    pub preferred: Option<NodeId>,
+    pub targets: &'a [NodeId],
+}
+
+/// Why there is no listing.
+pub(crate) enum ListError {
+    Node(NodeId, CallError),
+    Other(ApiError),
+}
+
+impl From<ApiError> for ListError {
+    fn from(error: ApiError) -> Self {
+        Self::Other(error)
+    }
+}
+
+impl From<ListError> for ApiError {
+    fn from(error: ListError) -> Self {
+        match error {
+            ListError::Node(node, error) => unavailable(format!("node {node}: {error}")),
+            ListError::Other(error) => error,
+        }
+    }
+}
+
+/// The listing; the node that made it, followed by spare seeds; and a permit that accounts for the listing's memory.
+pub(crate) async fn list(
+    ctx: &MasterContext,
+    request: &ListRequest,
+    seeding: &Seeding<'_>,
+) -> Result<(Listing, Vec<NodeId>, SemaphorePermit<'static>), ListError> {
+    let listed = timeout(LIST_TIMEOUT, async {
+        let permit = LISTINGS.acquire().await.expect("never closed");
+        let (json, seeds) = ask_until_settled(ctx, request, seeding).await?;
+        let listing = at_most(&PARSE_LARGE, "listing parser", move || {
+            serde_json::from_slice(&json)
+        })
+        .await?;
+        let listing =
+            listing.map_err(|_| unavailable(format!("node {} sent an unreadable listing", seeds[0])))?;
+        Ok((listing, seeds, permit))
+    });
+    listed.await.map_err(|_| {
+        unavailable(format!(
+            "no listing arrived within {} s. Check that the nodes can reach the source, or send a manifest",
+            LIST_TIMEOUT.as_secs()
+        ))
+    })?
+}
+
+async fn ask_until_settled(
+    ctx: &MasterContext,
+    request: &ListRequest,
+    seeding: &Seeding<'_>,
+) -> Result<(Vec<u8>, Vec<NodeId>), ListError> {
+    let may_list = |node: &NodeId| seeding.named.as_ref().is_none_or(|named| named == node);
+    loop {
+        if !ctx.consensus.leadership().borrow().is_serving {
+            return Err(ApiError::not_leader().into());
+        }
+        let first = seeding.named.as_ref().or(seeding.preferred.as_ref());
+        let candidates = ranked(ctx, |ranking| ranking.seeds(0, seeding.targets, first));
+        let (mut seeds, mut errors) = ctx.sessions.with_access(&candidates, &request.source).await;
+        let listers: Vec<_> = seeds.iter().filter(|node| may_list(node)).cloned().collect();
+        // The error of a node that has access matters more than those of the nodes that have none.
+        errors.retain(|(node, _)| listers.is_empty() && may_list(node));
+        if let Some((lister, json)) = ask(ctx, request, &listers, &mut errors).await {
+            seeds.retain(|node| *node != lister && errors.iter().all(|(failed, _)| failed != node));
+            seeds.insert(0, lister);
+            return Ok((json, seeds));
+        }
+        // A disconnected node either reconnects or stops being a candidate.
+        if errors.iter().all(|(_, error)| *error != CallError::Disconnected) {
+            return Err(match errors.pop() {
+                Some((node, error)) => ListError::Node(node, error),
+                None => unavailable("no node that could be the seed is in service".into()).into(),
+            });
+        }
+        sleep(RECONNECT_PAUSE).await;
+    }
+}
+
+/// The first listing that one of the nodes delivers.
+async fn ask(
+    ctx: &MasterContext,
+    request: &ListRequest,
+    nodes: &[NodeId],
+    errors: &mut Vec<(NodeId, CallError)>,
+) -> Option<(NodeId, Vec<u8>)> {
+    let body = Body::List(serde_json::json!(request).to_string().into());
+    let call = |node: NodeId| {
+        let body = body.clone();
+        async move { (ctx.sessions.call(&node, body).await, node) }
+    };
+    let (mut waiting, mut calls, mut width) = (nodes.iter(), FuturesUnordered::new(), 1);
+    loop {
+        while calls.len() < width
+            && let Some(node) = waiting.next()
+        {
+            calls.push(call(node.clone()));
+        }
+        if let Ok(response) = timeout(HEDGE_INTERVAL, calls.next()).await {
+            match response? {
+                (Ok(json), node) => return Some((node, json)),
+                (Err(error), node) => {
+                    let is_final = matches!(&error, CallError::Failed { code, .. } if code == "source_invalid" || code == "limit_exceeded");
+                    errors.push((node, error));
+                    if is_final {
+                        return None;
+                    }
+                }
+            }
+            // One node that fails is an exception. If several do, most of the others will too.
+            if errors.len() == 1 {
+                continue;
+            }
+        }
+        width = MAX_HEDGES.min(width * 2);
+    }
+}
+
+/// Validates `request` with the listing as its model and manifest.
+pub(crate) async fn parse_listing(
+    ctx: &MasterContext,
+    Listing { manifest, warnings }: Listing,
+    request: CreateJobRequest,
+) -> Result<Parsed, ApiError> {
+    let options = ValidateOptions {
+        require_checksums: ctx.options.require_checksums,
+    };
+    let request = CreateJobRequest {
+        model: Some(ModelSpec {
+            model_id: manifest.model_id.clone(),
+            revision: manifest.revision.clone(),
+            format: manifest.format.clone(),
+            provider: manifest.provider.clone(),
+        }),
+        manifest: Some(manifest),
+        ..request
+    };
+    let check = move || validate(request, warnings, options);
+    match at_most(&PARSE_LARGE, "listing validator", check).await? {
+        Ok(parsed) if parsed.policy_faults.is_empty() => Ok(parsed),
+        Ok(parsed) => Err(ApiError::faults(parsed.policy_faults)),
+        Err(refused) => Err(ApiError::faults(refused.faults)),
+    }
+}
+
+fn unavailable(why: String) -> ApiError {
+    ApiError::new(
+        ProblemCode::SourceUnavailable,
+        format!("cannot list the source: {why}"),
+    )
+}

@@ -1,0 +1,423 @@
+//! Turns a request into a committed job, for the HTTP API and for nodes that pull a model.
+
+mod difference;
+mod listing;
+mod nodes;
+pub(crate) mod pull;
+
+pub(crate) use listing::{LIST_TIMEOUT, Seeding, list, parse_listing};
+pub(crate) use nodes::{choose_targets, find_seeds, matching_nodes};
+
+use crate::{consensus::ProposeError, context::MasterContext, problem::ApiError, work::at_most};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use mooncake_proto::{
+    api::{CreateJobRequest, ProblemCode, Warning},
+    digest::Digest,
+    ids::{JobId, ModelRef, NodeId},
+    manifest::{Examined, Faults, Manifest, ValidJob, ValidateOptions, block_size_for, examine},
+};
+use mooncake_state::{
+    BlobRef, Command, CreateJob, JobIntent, JobOptions, PRIORITY_CLUSTER_VERSION, Reply, State as Replicated,
+    blob_parts,
+};
+use tokio::sync::Semaphore;
+
+/// Blobs up to this size travel inside the create command; with both of them and every target there is room.
+const INLINE_BLOB_BYTES: usize = 64 << 10;
+/// Parts of a blob proposed at once: keeps the log's pipeline busy without filling it.
+const PARTS_AT_ONCE: usize = 4;
+
+/// Large bodies and listings are parsed one at a time.
+pub(crate) static PARSE_LARGE: Semaphore = Semaphore::const_new(1);
+
+/// A body that was parsed and validated, ready for the log.
+pub(crate) struct Parsed {
+    /// Its file and source lists are empty: they are in the blobs, and a million object ids are not kept twice.
+    pub valid: ValidJob,
+    pub request_digest: Digest,
+    pub manifest: Blob,
+    pub sources: Blob,
+    /// What this site's policy has against it (`--require-checksums`): it holds for new jobs.
+    policy_faults: Faults,
+    options: JobOptions,
+    pub intent: JobIntent,
+    /// The source of one file, to ask nodes whether they may read it.
+    first_source: Option<String>,
+    /// Every file declares a digest.
+    has_digests: bool,
+}
+
+pub(crate) struct Blob {
+    pub digest: Digest,
+    bytes: Vec<u8>,
+}
+
+impl Blob {
+    fn new(bytes: Vec<u8>) -> Self {
+        Self {
+            digest: Digest::sha256(&bytes),
+            bytes,
+        }
+    }
+
+    fn is_inline(&self) -> bool {
+        self.bytes.len() <= INLINE_BLOB_BYTES
+    }
+}
+
+/// What is wrong with the request itself, and the nodes it names, so that the answer can name those that are
+/// not known too.
+pub(crate) struct Refused {
+    pub faults: Faults,
+    pub seed: Option<String>,
+    pub targets: Vec<String>,
+}
+
+impl Parsed {
+    /// Replaces the request's seed if it may not read the source, and adds spare seeds.
+    pub async fn choose_seed(&mut self, ctx: &MasterContext) {
+        let state = ctx.consensus.state();
+        let (valid, model) = (&self.valid, &self.valid.manifest.model);
+        let needs_seed = state.has_lifecycle()
+            && state.node(&valid.seed).is_some()
+            && !state
+                .artifact(model)
+                .is_some_and(|artifact| state.is_available(artifact));
+        let Some(source) = self.first_source.as_ref().filter(|_| needs_seed) else {
+            return;
+        };
+        let mut seeds = find_seeds(ctx, source, valid.manifest.total_size_bytes, &valid.targets, None).await;
+        if !seeds.is_empty() {
+            self.valid.seed = seeds.remove(0);
+            self.set_seeds(seeds, self.options.extra_seeds);
+        }
+    }
+
+    pub fn set_seeds(&mut self, spare_seeds: Vec<NodeId>, extra_seeds: u32) {
+        self.valid
+            .warnings
+            .retain(|warning| warning.code != "fewer_seeds");
+        let usable = spare_seeds
+            .iter()
+            .filter(|node| self.valid.targets.contains(node))
+            .count();
+        let mut warn = |detail| {
+            self.valid.warnings.push(Warning {
+                code: "fewer_seeds".into(),
+                pointer: Some("/seeds".into()),
+                detail,
+            })
+        };
+        if usable < extra_seeds as usize {
+            warn(format!(
+                "only {} nodes can be seeds: extra seeds must be targets with access to the source",
+                usable + 1
+            ));
+        }
+        if extra_seeds > 0 && !self.has_digests {
+            warn("one seed downloads the files that have no checksum".into());
+        }
+        self.options = JobOptions {
+            spare_seeds,
+            extra_seeds,
+            ..JobOptions::default()
+        };
+    }
+}
+
+pub(crate) fn validate(
+    request: CreateJobRequest,
+    warnings: Vec<Warning>,
+    options: ValidateOptions,
+) -> Result<Parsed, Refused> {
+    let seed = request.seed_node_id.clone();
+    let targets = request.target_nodes.clone().unwrap_or_default();
+    let Examined {
+        job: mut valid,
+        policy: policy_faults,
+    } = match examine(request, options) {
+        Ok(examined) => examined,
+        Err(faults) => {
+            return Err(Refused {
+                faults,
+                seed,
+                targets,
+            });
+        }
+    };
+    valid.warnings.extend(warnings);
+    let request_digest = valid.request_digest();
+    let manifest = Blob::new(valid.manifest.encode());
+    let sources = Blob::new(valid.sources.encode());
+    let has_digests = valid
+        .manifest
+        .files
+        .iter()
+        .all(|file| file.size_bytes == 0 || file.checksum.is_digest());
+    valid.manifest.files = Vec::new();
+    let first_source = std::mem::take(&mut valid.sources.0)
+        .into_iter()
+        .find(|url| !url.is_empty());
+    Ok(Parsed {
+        valid,
+        request_digest,
+        manifest,
+        sources,
+        policy_faults,
+        options: JobOptions::default(),
+        intent: JobIntent::default(),
+        first_source,
+        has_digests,
+    })
+}
+
+/// Adds a fault for each node that is not registered.
+pub(crate) fn unknown_nodes(
+    state: &Replicated,
+    seed: Option<&NodeId>,
+    targets: impl Iterator<Item = Option<NodeId>>,
+    faults: &mut Faults,
+) {
+    let mut check = |pointer: String, node: &NodeId| {
+        if state.node(node).is_none() {
+            let detail =
+                format!("no node '{node}' has ever registered; GET /api/v1/nodes lists those that have");
+            faults.push(pointer, "unknown_node", detail);
+        }
+    };
+    if let Some(seed) = seed {
+        check("/seed_node_id".into(), seed);
+    }
+    for (i, node) in targets.enumerate() {
+        if let Some(node) = node {
+            check(format!("/target_nodes/{i}"), &node);
+        }
+    }
+}
+
+/// Whether this request has already created the job. An error if the id is taken by another request, or has expired.
+pub(crate) fn exists(state: &Replicated, job: &JobId, request_digest: Digest) -> Result<bool, ApiError> {
+    let known = state.job(job).map(|j| j.request_digest);
+    match known.or_else(|| state.past_job(job).map(|p| p.request_digest)) {
+        None => Ok(false),
+        Some(digest) if digest != request_digest => Err(conflict(job)),
+        Some(_) if known.is_none() => Err(forgotten(job)),
+        Some(_) => Ok(true),
+    }
+}
+
+/// Commits the job. Returns false if it already existed.
+pub(crate) async fn submit(ctx: &MasterContext, job: &JobId, parsed: Parsed) -> Result<bool, ApiError> {
+    if exists(&ctx.consensus.state(), job, parsed.request_digest)? {
+        return Ok(false);
+    }
+    {
+        let state = ctx.consensus.state();
+        if parsed.options.extra_seeds > 0 && !state.has_lifecycle() {
+            return Err(ApiError::refused(Reply::Gated {
+                required: mooncake_state::LIFECYCLE_CLUSTER_VERSION,
+            }));
+        }
+        let mut faults = parsed.policy_faults.clone();
+        unknown_nodes(
+            &state,
+            Some(&parsed.valid.seed),
+            parsed.valid.targets.iter().cloned().map(Some),
+            &mut faults,
+        );
+        if !faults.is_empty() {
+            return Err(ApiError::faults(faults));
+        }
+    }
+    let mut inline = Inline::Small;
+    put_blobs(ctx, &parsed, inline, false)
+        .await
+        .map_err(|e| e.with_job(job.as_str()))?;
+    let mut put_again = false;
+    loop {
+        let reply = match ctx.consensus.propose(&command(ctx, job, &parsed, inline)).await {
+            Ok(committed) => committed.reply,
+            // Two blobs that are small each, and many targets: without the blobs it fits.
+            Err(ProposeError::TooLarge { .. }) if inline == Inline::Small => {
+                inline = Inline::Nothing;
+                put_blobs(ctx, &parsed, inline, false)
+                    .await
+                    .map_err(|e| e.with_job(job.as_str()))?;
+                continue;
+            }
+            // A valid job fits then: its targets' names and warnings are bounded.
+            Err(error @ ProposeError::TooLarge { .. }) => {
+                let detail = format!("{error}: name fewer targets, or shorter names");
+                let mut faults = Faults::default();
+                faults.push("/target_nodes", "limit_exceeded", detail);
+                return Err(ApiError::faults(faults));
+            }
+            Err(error) => return Err(ApiError::from(error).with_job(job.as_str())),
+        };
+        return match reply {
+            Reply::Job { created } => {
+                if created {
+                    tracing::info!(job = %job, model = %parsed.valid.manifest.model, seed = %parsed.valid.seed,
+                        targets = parsed.valid.targets.len(), "job created");
+                    ctx.metrics.jobs_created.inc();
+                }
+                Ok(created)
+            }
+            Reply::JobConflict => Err(conflict(job)),
+            Reply::JobForgotten => Err(forgotten(job)),
+            Reply::ArtifactConflict { detail } => {
+                let state = ctx.consensus.state();
+                let compare = move || {
+                    let known = state.manifest(&state.artifact(&parsed.valid.manifest.model)?.manifest)?;
+                    Some(difference::describe(
+                        &known,
+                        &Manifest::decode(&parsed.manifest.bytes).ok()?,
+                    ))
+                };
+                let detail = match at_most(&PARSE_LARGE, "manifest comparison", compare).await? {
+                    Some(files) => format!("{detail}. {files}"),
+                    None => detail,
+                };
+
+                Err(ApiError::new(ProblemCode::ArtifactConflict, detail).with_job(job.as_str()))
+            }
+            Reply::UnknownNodes(nodes) => {
+                let state = Replicated::new();
+                let named = |node: &NodeId| nodes.contains(node).then(|| node.clone());
+                let seed = named(&parsed.valid.seed);
+                let mut faults = Faults::default();
+                unknown_nodes(
+                    &state,
+                    seed.as_ref(),
+                    parsed.valid.targets.iter().map(named),
+                    &mut faults,
+                );
+                Err(ApiError::faults(faults))
+            }
+            // Put long ago, and pruned between the look and the command.
+            Reply::BlobMissing { .. } if !put_again => {
+                put_again = true;
+                put_blobs(ctx, &parsed, inline, true)
+                    .await
+                    .map_err(|e| e.with_job(job.as_str()))?;
+                continue;
+            }
+            Reply::Overloaded { detail } => Err(ApiError::new(ProblemCode::Overloaded, detail)),
+            other => Err(ApiError::refused(other).with_job(job.as_str())),
+        };
+    }
+}
+
+/// Which blobs go into the command itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Inline {
+    Small,
+    Nothing,
+}
+
+impl Inline {
+    fn takes(self, blob: &Blob) -> bool {
+        self == Self::Small && blob.is_inline()
+    }
+}
+
+fn command(ctx: &MasterContext, job: &JobId, parsed: &Parsed, inline: Inline) -> Command {
+    let valid = &parsed.valid;
+    let (priority, ignored) = kept_priority(ctx.consensus.state().cluster_version(), valid.priority);
+    let blob = |blob: &Blob| match inline.takes(blob) {
+        true => BlobRef::Inline(blob.bytes.clone().into()),
+        false => BlobRef::Stored(blob.digest),
+    };
+    let now_ms = ctx.now_ms();
+    let create = Box::new(CreateJob {
+        job: job.clone(),
+        request_digest: parsed.request_digest,
+        model: ModelRef::clone(&valid.manifest.model),
+        manifest: blob(&parsed.manifest),
+        sources: blob(&parsed.sources),
+        block_size_bytes: block_size_for(valid.manifest.total_size_bytes),
+        algorithm: ctx.options.algorithm,
+        seed: valid.seed.clone(),
+        targets: valid.targets.clone(),
+        target_replica_count: valid.target_replica_count,
+        max_attempts: valid.max_attempts,
+        deadline_ms: valid
+            .deadline_s
+            .map(|s| now_ms.saturating_add(s.saturating_mul(1000))),
+        warnings: valid.warnings.iter().cloned().chain(ignored).collect(),
+        now_ms,
+    });
+    let state = ctx.consensus.state();
+    let options = state.has_lifecycle().then(|| parsed.options.clone());
+    state.create_command(
+        create,
+        priority,
+        options.unwrap_or_default(),
+        parsed.intent.clone(),
+    )
+}
+
+/// What the cluster can keep of a priority, and what the caller is told if that is not all. As long as a master runs a
+/// version that knows no priorities, none of them may be given a job that has one; a master of that version would say that
+/// it ignores the member.
+pub(crate) fn kept_priority(cluster_version: u32, priority: i8) -> (i8, Option<Warning>) {
+    if priority == 0 || cluster_version >= PRIORITY_CLUSTER_VERSION {
+        return (priority, None);
+    }
+    let warning = Warning {
+        code: "priority_ignored".into(),
+        pointer: Some("/priority".into()),
+        detail: format!(
+            "the cluster is at version {cluster_version}: jobs have priorities from version {PRIORITY_CLUSTER_VERSION} on, \
+             which it reaches by itself when every master runs a program that supports it"
+        ),
+    };
+    (0, Some(warning))
+}
+
+/// Puts what does not fit into the command; what the state has already is put only if `again`.
+pub(crate) async fn put_blobs(
+    ctx: &MasterContext,
+    parsed: &Parsed,
+    inline: Inline,
+    again: bool,
+) -> Result<(), ApiError> {
+    for blob in [&parsed.manifest, &parsed.sources] {
+        if inline.takes(blob) || (!again && ctx.consensus.state().blob(&blob.digest).is_some()) {
+            continue;
+        }
+        put_blob(ctx, &blob.bytes).await?;
+    }
+    Ok(())
+}
+
+/// Stores a manifest or source list, in as many log entries as it takes.
+pub(crate) async fn put_blob(ctx: &MasterContext, bytes: &[u8]) -> Result<(), ApiError> {
+    stream::iter(blob_parts(bytes, ctx.now_ms()))
+        .map(|part| async move {
+            match ctx.consensus.propose(&part).await?.reply {
+                Reply::Done => Ok(()),
+                Reply::Overloaded { detail } => Err(ApiError::new(ProblemCode::Overloaded, detail)),
+                other => {
+                    let detail = format!("the state machine answered {other:?} to a part of the manifest");
+                    Err(ApiError::new(ProblemCode::Internal, detail))
+                }
+            }
+        })
+        .buffer_unordered(PARTS_AT_ONCE)
+        .try_collect()
+        .await
+}
+
+fn conflict(job: &JobId) -> ApiError {
+    let detail =
+        format!("job '{job}' exists with another body; use another job_id, or send the first body again");
+    ApiError::new(ProblemCode::JobConflict, detail).with_job(job.as_str())
+}
+
+fn forgotten(job: &JobId) -> ApiError {
+    let detail = format!(
+        "job '{job}' had this body, ended, and is past its retention; use another job_id to run it again"
+    );
+    ApiError::new(ProblemCode::JobConflict, detail).with_job(job.as_str())
+}

@@ -1,0 +1,64 @@
+//! Chooses a new job's targets and seeds, by the planner's ranking.
+
+use crate::{context::MasterContext, placement::Ranking, problem::ApiError};
+use mooncake_proto::{
+    api::ProblemCode,
+    ids::{ModelRef, NodeId},
+    text::cut,
+};
+use mooncake_state::JobIntent;
+
+pub(super) fn ranked<T>(ctx: &MasterContext, rank: impl FnOnce(&Ranking<'_>) -> T) -> T {
+    let state = ctx.consensus.state();
+    let reports = ctx.sessions.facts().reports();
+    rank(&Ranking::new(&state, &reports))
+}
+
+/// The nodes in service that match the intent's selector. An error if they are too few.
+pub(crate) fn matching_nodes(ctx: &MasterContext, intent: &JobIntent) -> Result<Vec<NodeId>, ApiError> {
+    let selector = intent.selector.clone().unwrap_or_default();
+    let matching = ranked(ctx, |ranking| {
+        let nodes = ranking.usable().filter(|(_, node)| {
+            let labels = &node.about.labels;
+            selector.iter().all(|(key, value)| labels.get(key) == Some(value))
+        });
+        Vec::from_iter(nodes.map(|(id, _)| id.clone()))
+    });
+    let needed = intent.count.unwrap_or(1) as usize;
+    if matching.len() < needed {
+        let detail = format!(
+            "{} nodes in service match the selector {}, but the job needs {needed}. Check the nodes' status and labels",
+            matching.len(),
+            cut(&format!("{selector:?}"))
+        );
+        return Err(ApiError::new(ProblemCode::NoMatchingNodes, detail));
+    }
+    Ok(matching)
+}
+
+/// Keeps the best `count` of `nodes`.
+pub(crate) fn choose_targets(
+    ctx: &MasterContext,
+    model: &ModelRef,
+    nodes: &mut Vec<NodeId>,
+    count: Option<u32>,
+) {
+    if let Some(count) = count {
+        ranked(ctx, |ranking| {
+            nodes.sort_by_cached_key(|node| ranking.as_receiver(model, node))
+        });
+        nodes.truncate(count as usize);
+    }
+}
+
+/// Nodes that may read the source, best first.
+pub(crate) async fn find_seeds(
+    ctx: &MasterContext,
+    source: &str,
+    size_bytes: u64,
+    targets: &[NodeId],
+    preferred: Option<&NodeId>,
+) -> Vec<NodeId> {
+    let candidates = ranked(ctx, |ranking| ranking.seeds(size_bytes, targets, preferred));
+    ctx.sessions.with_access(&candidates, source).await.0
+}

@@ -1,0 +1,208 @@
+//! What the planner asks of the driver, and the commands that follow from each result.
+
+use crate::session::CallError;
+use mooncake_proto::{
+    COPY_LOST,
+    ids::{JobId, ModelRef, NodeId},
+};
+use mooncake_state::{
+    BlobRef, Command, CreateJob, JobOptions, Operation, PolicyChange, Purpose, ReportId, State, Tombstone,
+};
+
+/// Jobs that one log entry confirms or fails.
+pub(super) const MAX_JOBS_PER_CHECK: usize = 1024;
+
+/// Each lane runs one action at a time.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Lane {
+    Call(NodeId, Call, ModelRef),
+    /// Changes to the set of a model's copies.
+    Model(ModelRef),
+    Repair(NodeId, ModelRef),
+    Pin(String),
+    Space(NodeId),
+}
+
+/// A kind of request to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Call {
+    Check,
+    Reread,
+    Purge,
+    Inspect,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Action {
+    Check(Check),
+    Purge(Purge),
+    /// Fetches the manifest of a model that only the node knows, and records the model.
+    Adopt {
+        node: NodeId,
+        model: ModelRef,
+    },
+    /// Proposes the commands in order.
+    Commit(Vec<Command>),
+    Start(Vec<NewJob>),
+    /// Responds to a request for space.
+    Respond {
+        node: NodeId,
+        id: u64,
+        /// Unwanted partial transfers, which the node removes.
+        staging: Vec<ModelRef>,
+        progress: bool,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Done,
+    /// The node disconnected, or the state had moved on.
+    Interrupted,
+    Failed(String),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Check {
+    pub copy: ReportId,
+    pub reread: bool,
+    /// The jobs that wait for it. Empty if the planner itself relies on the copy.
+    pub jobs: Vec<JobId>,
+}
+
+impl Check {
+    /// What the node's response means. The outcome holds if the operation, if any, takes effect.
+    pub fn conclude(self, result: Result<(), CallError>) -> (Option<Operation>, Outcome) {
+        let Self { copy, reread, jobs } = self;
+        let confirm = |report, jobs: Vec<JobId>, checked| {
+            (!jobs.is_empty()).then_some(Operation::ConfirmCopy {
+                report,
+                jobs,
+                checked,
+            })
+        };
+        match result {
+            Ok(()) => (confirm(copy, jobs, true), Outcome::Done),
+            Err(CallError::Disconnected) => (None, Outcome::Interrupted),
+            Err(CallError::Failed { code, message }) if code == COPY_LOST => {
+                let operation = Operation::ReportDamage {
+                    report: copy,
+                    reason: message,
+                };
+                (Some(operation), Outcome::Interrupted)
+            }
+            Err(error) => {
+                let node = copy.node.clone();
+                let reason = format!("node {node} cannot check its copy: {error}");
+                let operation = match error {
+                    // A job trusts the inventory of a client that is too old to check, and warns.
+                    CallError::Unsupported if !reread => confirm(copy, jobs, false),
+                    _ => fail_placements(node, jobs, &reason),
+                };
+                (operation, Outcome::Failed(reason))
+            }
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Purge {
+    pub node: NodeId,
+    pub model: ModelRef,
+    pub tombstone: Tombstone,
+}
+
+impl Purge {
+    /// Like [`Check::conclude`]. A deletion that fails also fails the jobs that wait for it.
+    pub fn conclude(self, state: &State, result: Result<(), CallError>) -> (Option<Operation>, Outcome) {
+        let Self {
+            node,
+            model,
+            tombstone,
+        } = self;
+        let reason = match result {
+            Ok(()) => {
+                let attempt = tombstone.attempt;
+                return (
+                    Some(Operation::ConfirmDeletion { node, model, attempt }),
+                    Outcome::Done,
+                );
+            }
+            Err(CallError::Disconnected) => return (None, Outcome::Interrupted),
+            Err(error) => format!("node {node} cannot delete its copy of {model}: {error}"),
+        };
+        let has_supply = state
+            .artifact(&model)
+            .is_some_and(|a| a.acquiring.is_some() || state.is_available(a));
+        let blocked = state
+            .live_jobs_of(&model)
+            .filter(|(_, job)| job.is_open(&node) || (job.seed == node && !has_supply));
+        let jobs = blocked
+            .map(|(id, _)| id.clone())
+            .take(MAX_JOBS_PER_CHECK)
+            .collect();
+        (fail_placements(node, jobs, &reason), Outcome::Failed(reason))
+    }
+}
+
+fn fail_placements(node: NodeId, jobs: Vec<JobId>, reason: &str) -> Option<Operation> {
+    let reason = reason.to_owned();
+    (!jobs.is_empty()).then_some(Operation::FailPlacements { node, jobs, reason })
+}
+
+/// A job whose seeds are not confirmed yet.
+#[derive(Clone, Debug)]
+pub(super) struct NewJob {
+    pub owner: Owner,
+    pub create: Box<CreateJob>,
+    pub priority: i8,
+    pub options: JobOptions,
+    /// The nodes to ask whether they may read the source, best first.
+    pub candidates: Vec<NodeId>,
+    /// The seed in `create` stays, and the candidates only become its spares.
+    pub keep_seed: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Owner {
+    /// A pin's name and generation.
+    Pin(String, u64),
+    Planner(Purpose),
+}
+
+impl NewJob {
+    /// The source to ask the candidates about.
+    pub fn source(&self, state: &State) -> Option<String> {
+        match &self.create.sources {
+            BlobRef::Stored(digest) if !self.candidates.is_empty() => state.first_source(digest),
+            _ => None,
+        }
+    }
+
+    /// `seeds` are the candidates that have access. With none, a download fails and records the reason.
+    pub fn command(mut self, state: &State, mut seeds: Vec<NodeId>) -> Command {
+        if !self.keep_seed && !seeds.is_empty() {
+            self.create.seed = seeds.remove(0);
+        }
+        seeds.retain(|node| *node != self.create.seed);
+        if self.keep_seed && self.options.extra_seeds > 0 {
+            seeds.retain(|node| self.create.targets.contains(node));
+            seeds.truncate(self.options.extra_seeds as usize);
+        }
+        self.options.spare_seeds = seeds;
+        let now_ms = self.create.now_ms;
+        match self.owner {
+            Owner::Planner(purpose) => {
+                state.create_command(self.create, self.priority, self.options, purpose.into())
+            }
+            Owner::Pin(name, generation) => PolicyChange::StartPinJob {
+                name,
+                generation,
+                create: self.create,
+                priority: self.priority,
+                options: self.options,
+            }
+            .at(now_ms),
+        }
+    }
+}

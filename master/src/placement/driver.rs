@@ -1,0 +1,275 @@
+//! Carries out the planner's actions. It makes no decisions of its own.
+
+use super::{
+    Config, Planner,
+    action::{Action, Check, NewJob, Outcome, Purge},
+};
+use crate::{context::MasterContext, intake::put_blob, reconciler::propose, session::CallError};
+use mooncake_proto::{
+    digest::Digest,
+    ids::{ModelRef, NodeId},
+    pb::session::{self as pb, request::Body},
+};
+use mooncake_state::{Command, Operation, PlacementChange, State};
+use std::{
+    collections::BTreeMap,
+    panic::resume_unwind,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use tokio::{
+    sync::Semaphore,
+    task::{JoinError, JoinSet, spawn_blocking},
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+/// The pause after a plan is this multiple of its duration, within these bounds. It limits the planner's share of a
+/// core on a large fleet, and lets concurrent jobs share a check and nodes that join together share a job.
+const PAUSE_FACTOR: u32 = 9;
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// Concurrent proposals: far below what consensus takes, which leaves the rest to callers.
+const MAX_PROPOSALS: usize = 64;
+/// Concurrent searches for a seed. A node serves a limited number of requests.
+const MAX_SEARCHES: usize = 4;
+/// A keeper that takes longer than this to check its metadata is passed over.
+const KEEPER_TIMEOUT: Duration = Duration::from_secs(30);
+
+struct Driver {
+    ctx: Arc<MasterContext>,
+    proposals: Semaphore,
+    searches: Semaphore,
+}
+
+/// Runs for one term of leadership.
+pub(crate) async fn run(ctx: &Arc<MasterContext>) {
+    let driver = Arc::new(Driver {
+        ctx: ctx.clone(),
+        proposals: Semaphore::new(MAX_PROPOSALS),
+        searches: Semaphore::new(MAX_SEARCHES),
+    });
+    let mut planner = Planner {
+        config: Config {
+            grace_ms: ctx.options.node_grace.as_millis() as u64,
+            algorithm: ctx.options.algorithm,
+        },
+        ..Planner::default()
+    };
+    let (mut tasks, mut cancels) = (JoinSet::new(), BTreeMap::<_, CancellationToken>::new());
+    let (mut applied, mut previous) = (ctx.consensus.applied(), ctx.consensus.state().state);
+    let mut finished = None;
+    loop {
+        while let Some(result) = finished.take().or_else(|| tasks.try_join_next()) {
+            let Some((lane, outcome)) = joined(result) else {
+                return;
+            };
+            cancels.remove(&lane);
+            planner.finish(lane, outcome, ctx.now_ms());
+        }
+        // In this order: the reports are at least as new as the state, and the time as every request in them.
+        let (started, state) = (Instant::now(), ctx.consensus.state().state);
+        let reports = ctx.sessions.facts().reports();
+        let now_ms = ctx.now_ms();
+        for (id, job) in state.jobs_ended_since(&previous) {
+            tracing::info!(job = %id, model = %job.model, status = ?job.status, error = job.last_error, "job ended");
+        }
+        previous = state.clone();
+        let planned = spawn_blocking(move || (planner.plan(&state, &reports, now_ms), planner));
+        let Some((plan, returned)) = joined(planned.await) else {
+            return;
+        };
+        planner = returned;
+
+        ctx.sessions
+            .publish(&previous, plan.departures, plan.fallbacks, now_ms);
+        for cancel in plan.cancel.iter().filter_map(|lane| cancels.get(lane)) {
+            cancel.cancel();
+        }
+        for (lane, action) in plan.actions {
+            let (driver, state, cancel) = (driver.clone(), previous.clone(), CancellationToken::new());
+            cancels.insert(lane.clone(), cancel.clone());
+            tasks.spawn(async move {
+                let outcome = cancel.run_until_cancelled(driver.perform(state, action)).await;
+                (lane, outcome.unwrap_or(Outcome::Interrupted))
+            });
+        }
+
+        sleep((started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+        let expiry = Duration::from_millis(plan.valid_until_ms.saturating_sub(ctx.now_ms()));
+        tokio::select! {
+            Some(result) = tasks.join_next() => finished = Some(result),
+            true = applied.changed() => {}
+            () = ctx.sessions.replan.notified() => {}
+            () = sleep(expiry.min(Duration::from_secs(60))) => {}
+        }
+    }
+}
+
+/// Passes a panic on, which stops the master. `None` if the runtime is shutting down.
+fn joined<T>(result: Result<T, JoinError>) -> Option<T> {
+    result
+        .map_err(|error| error.try_into_panic().map(resume_unwind))
+        .ok()
+}
+
+impl Driver {
+    /// `state` is the one that the action was planned from.
+    async fn perform(&self, state: State, action: Action) -> Outcome {
+        let mut done = true;
+        match action {
+            Action::Check(check) => return self.check(state, check).await,
+            Action::Purge(purge) => return self.purge(state.recovery_epoch(), purge).await,
+            Action::Adopt { node, model } => {
+                return self.adopt(&node, &model).await.unwrap_or_else(|error| {
+                    tracing::warn!(%node, %model, error, "cannot record a copy that the masters do not know");
+                    Outcome::Failed(error)
+                });
+            }
+            Action::Commit(commands) => {
+                for command in commands {
+                    done &= self.commit(command).await;
+                }
+            }
+            Action::Start(jobs) => {
+                for job in jobs {
+                    done &= self.start(&state, job).await;
+                }
+            }
+            Action::Respond {
+                node,
+                id,
+                staging,
+                progress,
+            } => {
+                let staging = staging.into_iter().map(Into::into).collect();
+                self.ctx
+                    .sessions
+                    .respond(
+                        &node,
+                        pb::Reclaimed {
+                            id,
+                            staging,
+                            progress,
+                        },
+                    )
+                    .await;
+            }
+        }
+        if done { Outcome::Done } else { Outcome::Interrupted }
+    }
+
+    async fn check(&self, state: State, check: Check) -> Outcome {
+        let (ctx, node, model) = (&self.ctx, &check.copy.node, &check.copy.model);
+        let Some(artifact) = state.artifact(model) else {
+            return Outcome::Interrupted;
+        };
+        let path = ctx.sessions.facts().staged_path(model, node);
+        if path.is_some()
+            && path.as_ref() != artifact.placements.get(node).and_then(|p| p.local_path.as_ref())
+        {
+            // The store has moved. The copy is recorded again, with its new path.
+            let (report, now_ms) = (check.copy, ctx.now_ms());
+            self.commit(Command::ReportLost { report, now_ms }).await;
+            return Outcome::Interrupted;
+        }
+        let request = Body::Check(pb::Check {
+            model: Some(model.clone().into()),
+            seal: artifact.seal.map(Into::into),
+            reread: check.reread,
+            for_job: !check.reread && !check.jobs.is_empty(),
+        });
+        // A reread can take hours, during which an old state would keep its memory.
+        drop(state);
+        let call = ctx.sessions.call(node, request);
+        let result = if check.reread || !check.jobs.is_empty() {
+            call.await
+        } else {
+            timeout(KEEPER_TIMEOUT, call).await.unwrap_or_else(|_| {
+                Err(CallError::Failed {
+                    code: "timeout".into(),
+                    message: format!(
+                        "no response within {} s. Check its disk",
+                        KEEPER_TIMEOUT.as_secs()
+                    ),
+                })
+            })
+        };
+        if result == Err(CallError::Unsupported) && path.is_none() {
+            return Outcome::Interrupted;
+        }
+        self.conclude(check.conclude(result.map(drop))).await
+    }
+
+    async fn purge(&self, recovery_epoch: u64, purge: Purge) -> Outcome {
+        let (node, model) = (purge.node.clone(), purge.model.clone());
+        let request = Body::Purge(pb::Purge {
+            model: Some(model.clone().into()),
+            fence: Some(pb::Fence {
+                recovery_epoch,
+                attempt: purge.tombstone.attempt,
+            }),
+            unless_in_use: purge.tombstone.eviction,
+        });
+        let result = self.ctx.sessions.call(&node, request).await;
+        let (operation, outcome) = purge.conclude(&self.ctx.consensus.state(), result.map(drop));
+        let error = match &outcome {
+            Outcome::Failed(error) => Some(error.clone()),
+            Outcome::Done | Outcome::Interrupted => None,
+        };
+        self.ctx
+            .sessions
+            .facts_mut()
+            .set_deletion_error(&model, &node, error);
+        self.conclude((operation, outcome)).await
+    }
+
+    async fn adopt(&self, node: &NodeId, model: &ModelRef) -> Result<Outcome, String> {
+        let info = match self.ctx.sessions.inspect(node, model, true).await {
+            Err(CallError::Disconnected) => return Ok(Outcome::Interrupted),
+            other => other.map_err(|error| error.to_string())?,
+        };
+        let change = PlacementChange::AdoptModel {
+            model: model.clone(),
+            node: node.clone(),
+            manifest: Digest::sha256(&info.manifest),
+            seal: info.seal.unwrap_or_default().try_into()?,
+        };
+        put_blob(&self.ctx, &info.manifest)
+            .await
+            .map_err(|error| error.problem.detail)?;
+        match self.commit(change.at(self.ctx.now_ms())).await {
+            true => Ok(Outcome::Done),
+            false => Err("the cluster did not accept it".into()),
+        }
+    }
+
+    async fn start(&self, state: &State, job: NewJob) -> bool {
+        let mut seeds = Vec::new();
+        if !job.candidates.is_empty() {
+            let _permit = self.searches.acquire().await;
+            if let Some(source) = job.source(state) {
+                seeds = self.ctx.sessions.with_access(&job.candidates, &source).await.0;
+            }
+        }
+        self.commit(job.command(state, seeds)).await
+    }
+
+    async fn conclude(&self, (operation, outcome): (Option<Operation>, Outcome)) -> Outcome {
+        let committed = match operation {
+            Some(operation) => self.commit(operation.at(self.ctx.now_ms())).await,
+            None => true,
+        };
+        if committed || outcome != Outcome::Done {
+            outcome
+        } else {
+            Outcome::Interrupted
+        }
+    }
+
+    /// Returns whether the command took effect.
+    async fn commit(&self, command: Command) -> bool {
+        let _permit = self.proposals.acquire().await;
+        propose(&self.ctx, command).await
+    }
+}

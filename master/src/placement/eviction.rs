@@ -1,0 +1,221 @@
+//! Requests for space: decides what a node may remove, and responds once it is gone or nothing can go.
+
+use super::{
+    Round, SpaceRequest,
+    action::{Action, Call, Lane},
+    keepers::Cover,
+};
+use mooncake_proto::ids::{ModelRef, NodeId};
+use mooncake_state::{Command, DeleteScope, Operation, PlacementChange};
+use std::collections::BTreeMap;
+
+/// A keeper is checked again if the eviction had to wait longer than this for something else.
+const CHECK_VALID_MS: u64 = 30_000;
+
+/// A request whose evictions have been decided.
+pub(super) struct Evicting {
+    id: u64,
+    models: Vec<ModelRef>,
+    staging: Vec<ModelRef>,
+}
+
+/// How one candidate can go.
+enum Removal<'a> {
+    Staging,
+    Expendable(u64),
+    /// With its generation and cover.
+    Covered(u64, Cover<'a>),
+    /// It may become removable without anyone's intervention.
+    Later,
+}
+
+impl<'a> Round<'a> {
+    pub(super) fn evict(&mut self) {
+        let (state, reports) = (self.state, self.reports);
+        let request_of = |node: &NodeId| reports.ready(node).and_then(|report| report.space.as_deref());
+        let is_current =
+            |node: &NodeId, evicting: &mut Evicting| request_of(node).is_some_and(|r| r.id == evicting.id);
+        self.memory.evicting.retain(is_current);
+        let requests: Vec<_> = reports
+            .nodes
+            .keys()
+            .filter_map(|node| Some((node, request_of(node)?)))
+            .collect();
+        if requests.is_empty() {
+            return;
+        }
+        let mut deleting: Vec<_> = state
+            .tombstones()
+            .filter(|(node, model, _)| {
+                reports
+                    .ready(node)
+                    .is_some_and(|r| !r.failed_deletions.contains(*model))
+            })
+            .map(|(node, ..)| node)
+            .collect();
+        deleting.dedup();
+        let mut commands = BTreeMap::new();
+        for (node, request) in requests {
+            if deleting.binary_search(&node).is_ok() {
+                // They may free enough. If they do not, the node asks again.
+                self.memory.evicting.entry(node.clone()).or_insert(Evicting {
+                    id: request.id,
+                    models: Vec::new(),
+                    staging: Vec::new(),
+                });
+            } else if let Some(evicting) = self.memory.evicting.get(node) {
+                let is_committing =
+                    |model: &ModelRef| self.memory.running.contains_key(&Lane::Model(model.clone()));
+                if !evicting.models.iter().any(is_committing) {
+                    self.respond(node, request, evicting.staging.clone(), true);
+                }
+            } else if !self.is_busy(&Lane::Space(node.clone())) {
+                self.free_space(node, request, &mut commands);
+            }
+        }
+        for (model, commands) in commands {
+            self.start(Lane::Model(model.clone()), Action::Commit(commands));
+        }
+    }
+
+    /// Takes candidates in the node's order until they cover its need. Takes none if all of them would not.
+    fn free_space(
+        &mut self,
+        node: &'a NodeId,
+        request: &'a SpaceRequest,
+        commands: &mut BTreeMap<&'a ModelRef, Vec<Command>>,
+    ) {
+        let (mut removals, mut missing_bytes, mut uncertain_bytes) = (Vec::new(), request.needed_bytes, 0u64);
+        for (model, size_bytes, published) in &request.candidates {
+            match self.removal(node, request, model, *published) {
+                None => {}
+                Some(Removal::Later) => uncertain_bytes = uncertain_bytes.saturating_add(*size_bytes),
+                Some(removal) => {
+                    removals.push((model, removal));
+                    missing_bytes = missing_bytes.saturating_sub(*size_bytes);
+                }
+            }
+            if missing_bytes <= uncertain_bytes {
+                break;
+            }
+        }
+        if missing_bytes > 0 && missing_bytes <= uncertain_bytes {
+            return;
+        }
+        if removals.is_empty() || (missing_bytes > 0 && !request.best_effort) {
+            return self.respond(node, request, Vec::new(), false);
+        }
+        let mut verified = true;
+        for (model, removal) in &removals {
+            let Removal::Covered(_, cover) = removal else {
+                continue;
+            };
+            self.give_up(model, node);
+            if let Cover::Verified(keeper) | Cover::Unverified { keeper, .. } = cover {
+                self.rely_on(model, keeper);
+            }
+            if let Cover::Unverified { keeper, reread } = cover {
+                self.verify(model, keeper, *reread);
+                verified = false;
+            }
+        }
+        if !verified {
+            return;
+        }
+        let (mut models, mut staging) = (Vec::new(), Vec::new());
+        for (name, removal) in removals {
+            let (model, node) = (name.clone(), node.clone());
+            let command = match removal {
+                Removal::Expendable(generation) => PlacementChange::EvictExpendable {
+                    model,
+                    generation,
+                    node,
+                }
+                .at(self.now_ms),
+                Removal::Covered(generation, Cover::Verified(keeper)) => {
+                    let keeper = keeper.clone();
+                    let scope = DeleteScope::Evict { node, keeper };
+                    Operation::DeleteModel {
+                        model,
+                        generation,
+                        scope,
+                    }
+                    .at(self.now_ms)
+                }
+                _ => {
+                    staging.push(model);
+                    continue;
+                }
+            };
+            commands.entry(name).or_default().push(command);
+            models.push(name.clone());
+        }
+        if models.is_empty() {
+            return self.respond(node, request, staging, true);
+        }
+        let id = request.id;
+        self.memory
+            .evicting
+            .insert(node.clone(), Evicting { id, models, staging });
+    }
+
+    /// `None` if the candidate must stay.
+    fn removal(
+        &mut self,
+        node: &NodeId,
+        request: &SpaceRequest,
+        model: &'a ModelRef,
+        published: bool,
+    ) -> Option<Removal<'a>> {
+        let state = self.state;
+        if state
+            .live_jobs_of(model)
+            .any(|(_, job)| job.position(node).is_some())
+        {
+            return None;
+        }
+        if !published {
+            return Some(Removal::Staging);
+        }
+        let Some(artifact) = state.artifact(model).filter(|artifact| artifact.seal.is_some()) else {
+            let held = self.reports.nodes.get(node)?.unsettled.get(model);
+            let inspect = Lane::Call(node.clone(), Call::Inspect, model.clone());
+            let adoptable = held.is_some_and(|held| state.can_adopt(model, held.manifest));
+            return (adoptable && !self.memory.paused.contains_key(&inspect)).then_some(Removal::Later);
+        };
+        let generation = artifact.generation;
+        if state.is_expendable(model) {
+            state.plan_expendable_eviction(model, generation, node).ok()?;
+            return Some(match self.is_busy(&Lane::Model(model.clone())) {
+                true => Removal::Later,
+                false => Removal::Expendable(generation),
+            });
+        }
+        let scope = DeleteScope::Nodes(vec![node.clone()]);
+        if self.is_relied_on(model, node) || state.plan_deletion(model, generation, &scope).is_err() {
+            return None;
+        }
+        match self.cover(
+            model,
+            node,
+            request.received_ms,
+            self.now_ms.saturating_sub(CHECK_VALID_MS),
+        ) {
+            // An intact copy that is not recorded yet is about to be, and may be on several nodes.
+            Cover::Missing(_) if self.awaits_record(model) => Some(Removal::Later),
+            Cover::Missing(_) => None,
+            Cover::Unknown => Some(Removal::Later),
+            cover => Some(Removal::Covered(generation, cover)),
+        }
+    }
+
+    fn respond(&mut self, node: &NodeId, request: &SpaceRequest, staging: Vec<ModelRef>, progress: bool) {
+        let action = Action::Respond {
+            node: node.clone(),
+            id: request.id,
+            staging,
+            progress,
+        };
+        self.start(Lane::Space(node.clone()), action);
+    }
+}

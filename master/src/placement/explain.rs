@@ -1,0 +1,116 @@
+//! Says why each copy of a model exists, and what keeps it from eviction.
+
+use mooncake_proto::{
+    api::{CopyDetails, Hold, HoldKind, NodeStatus, PIN_JOB_PREFIX},
+    ids::{ModelRef, NodeId},
+    pb::session::LocalHold,
+};
+use mooncake_state::{Pin, Provenance, Purpose, State};
+use std::collections::BTreeMap;
+
+/// One entry per placement. `local` has what the nodes said about their own copies.
+pub(crate) fn copies(
+    state: &State,
+    model: &ModelRef,
+    local: &BTreeMap<NodeId, Vec<LocalHold>>,
+) -> Vec<CopyDetails> {
+    let nodes = state
+        .artifact(model)
+        .into_iter()
+        .flat_map(|a| a.placements.keys());
+    let (pins, causes) = (Vec::from_iter(state.pins_of(model)), causes(state, model));
+    let copy = |node: &NodeId| {
+        let (mut reasons, mut holds) = (Vec::new(), Vec::new());
+        for (name, pin) in pins.iter().filter(|(_, pin)| state.is_selected(pin, node)) {
+            reasons.push(format!("{} version of pin {name}", role(pin, model)));
+            holds.push(Hold::new(HoldKind::Pin, format!("pin {name}")));
+        }
+        if reasons.is_empty() {
+            reasons.push(
+                causes
+                    .get(node)
+                    .cloned()
+                    .unwrap_or_else(|| origin(state, model, &pins)),
+            );
+        }
+        let mut jobs = state
+            .live_jobs_of(model)
+            .filter(|(_, job)| job.position(node).is_some());
+        holds.extend(
+            jobs.next()
+                .map(|(id, _)| Hold::new(HoldKind::Job, format!("job {id}"))),
+        );
+        let is_last = state.is_staged(model, node) && state.other_copies(model, node).next().is_none();
+        let status = state.node(node).map_or(NodeStatus::Down, |node| node.status);
+        if status == NodeStatus::Down {
+            holds.push(Hold::new(HoldKind::NodeDown, "the node is down"));
+        } else if is_last && !state.is_expendable(model) {
+            holds.push(Hold::new(HoldKind::LastCopy, "last copy"));
+        }
+        holds.extend(
+            local
+                .get(node)
+                .into_iter()
+                .flatten()
+                .filter_map(|hold| match hold {
+                    LocalHold::InUse => Some(Hold::new(HoldKind::InUse, "in use")),
+                    LocalHold::Linked if !reasons[0].starts_with("current") => {
+                        Some(Hold::new(HoldKind::Link, "a pin's link"))
+                    }
+                    LocalHold::EvictionDisabled => {
+                        Some(Hold::new(HoldKind::EvictionDisabled, "the node has no --evict"))
+                    }
+                    LocalHold::Linked | LocalHold::Unspecified => None,
+                }),
+        );
+        CopyDetails::new(node.clone(), status, reasons.join(", "), holds)
+    };
+    nodes.map(copy).collect()
+}
+
+fn role(pin: &Pin, model: &ModelRef) -> &'static str {
+    match &pin.pending {
+        _ if pin.current.content.model == *model => "current",
+        Some(pending) if pending.content.model == *model => "pending",
+        _ => "previous",
+    }
+}
+
+/// For each node, the latest retained job that brought the model there for a caller or a drain.
+fn causes<'a>(state: &'a State, model: &ModelRef) -> BTreeMap<&'a NodeId, String> {
+    let mut causes = BTreeMap::new();
+    for (id, job) in state
+        .jobs_newest_first(None)
+        .filter(|(_, job)| job.model == *model)
+    {
+        let purpose = state.job_intent(id).map(|intent| intent.purpose);
+        let only_checks = state
+            .job_options(id)
+            .is_some_and(|options| options.existing_copies);
+        if only_checks || id.as_str().starts_with(PIN_JOB_PREFIX) {
+            continue;
+        }
+        for (at, node) in job.nodes().enumerate() {
+            let cause = match (purpose == Some(Purpose::Drain), job.is_requested(at)) {
+                (true, true) if job.seed != *node => format!("moved from a draining node by job {id}"),
+                (true, _) => continue,
+                (false, true) => format!("requested by job {id}"),
+                (false, false) => format!("downloaded as the seed of job {id}"),
+            };
+            causes.entry(node).or_insert(cause);
+        }
+    }
+    causes
+}
+
+fn origin(state: &State, model: &ModelRef, pins: &[(&String, &Pin)]) -> String {
+    match (pins.first(), state.provenance(model)) {
+        (Some((name, _)), _) => format!("pin {name} has this version, but does not select the node"),
+        (_, Some(Provenance::Superseded(pin))) => format!("old version of pin {pin}, beyond --keep"),
+        (_, Some(Provenance::Adopted(node))) => {
+            format!("found on node {node}, unknown to the masters until then")
+        }
+        (_, Some(_)) => "left by a deleted pin".into(),
+        (_, None) => "left by an earlier job or pin".into(),
+    }
+}

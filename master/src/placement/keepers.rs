@@ -1,0 +1,241 @@
+//! The one rule for giving up a copy: another copy, its keeper, must be known to be good.
+//!
+//! A keeper is staged on a node in service, is not leaving, and was checked after the request. That check reads only
+//! file metadata, which does not show rot. So when few other copies remain, the keeper is also reread in full, unless
+//! that was done recently and its node has not reconnected since.
+
+use super::{
+    Round, Started,
+    action::{Action, Call, Check, Lane, Outcome},
+};
+use mooncake_proto::{
+    api::NodeStatus,
+    ids::{ModelRef, NodeId},
+    mesh::hash_id,
+};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+/// With at most this many other copies, the keeper is reread.
+pub(super) const FEW_COPIES: usize = 2;
+/// How long before a request a reread still counts.
+pub(super) const REREAD_VALID_MS: u64 = 3_600_000;
+/// How long a copy that could not be checked is passed over.
+const FAILED_CHECK_MS: u64 = 60_000;
+
+/// The latest checks, by model and node.
+#[derive(Default)]
+pub(super) struct Checks(BTreeMap<ModelRef, BTreeMap<NodeId, Checked>>);
+
+#[derive(Clone, Default)]
+struct Checked {
+    session: u64,
+    started_ms: u64,
+    finished_ms: u64,
+    /// When the last reread finished.
+    reread_ms: Option<u64>,
+    /// Why the node could not check.
+    error: Option<String>,
+}
+
+impl Checks {
+    pub fn record(
+        &mut self,
+        model: &ModelRef,
+        node: &NodeId,
+        started: &Started,
+        reread: bool,
+        outcome: &Outcome,
+        now_ms: u64,
+    ) {
+        let nodes = self.0.entry(model.clone()).or_default();
+        let earlier = nodes
+            .remove(node)
+            .filter(|checked| Some(checked.session) == started.session);
+        let earlier = earlier.unwrap_or_default();
+        let mut checked = Checked {
+            session: started.session.unwrap_or_default(),
+            started_ms: started.at_ms,
+            finished_ms: now_ms,
+            ..Checked::default()
+        };
+        match outcome {
+            Outcome::Done => checked.reread_ms = reread.then_some(now_ms).or(earlier.reread_ms),
+            Outcome::Failed(error) => checked.error = Some(error.clone()),
+            Outcome::Interrupted => return,
+        }
+        nodes.insert(node.clone(), checked);
+    }
+
+    pub fn retain(&mut self, keep: impl Fn(&ModelRef, &NodeId, u64) -> bool) {
+        self.0.retain(|model, nodes| {
+            nodes.retain(|node, checked| keep(model, node, checked.finished_ms));
+            !nodes.is_empty()
+        });
+    }
+}
+
+/// The copies of one model that a round can rely on.
+pub(super) struct Keepers<'a> {
+    /// Best first. Copies that this round evicts are removed.
+    staying: Vec<&'a NodeId>,
+    /// Those that this round relies on, which therefore cannot be evicted.
+    relied_on: BTreeSet<&'a NodeId>,
+    /// A suspected node has a copy, and is either back or down within the grace period.
+    may_return: bool,
+    /// Why a copy that exists cannot be relied on.
+    error: Option<String>,
+}
+
+/// Whether a model would survive the loss of one copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Cover<'a> {
+    Verified(&'a NodeId),
+    Unverified {
+        keeper: &'a NodeId,
+        reread: bool,
+    },
+    /// The answer depends on a node that is reconnecting, or on evictions that are being committed.
+    Unknown,
+    /// There is no other copy, or this is why it cannot be used.
+    Missing(Option<String>),
+}
+
+impl<'a> Round<'a> {
+    /// The cover for the copy on `node`, for a request made at `since_ms`. A check counts if it started after that and
+    /// finished after `fresh_ms`.
+    pub(super) fn cover(
+        &mut self,
+        model: &'a ModelRef,
+        node: &NodeId,
+        since_ms: u64,
+        fresh_ms: u64,
+    ) -> Cover<'a> {
+        if self.is_busy(&Lane::Model(model.clone())) {
+            return Cover::Unknown;
+        }
+        let keepers = self.keepers(model);
+        let mut others = keepers.staying.iter().copied().filter(|other| *other != node);
+        let Some(keeper) = others.next() else {
+            return match keepers.may_return {
+                true => Cover::Unknown,
+                false => Cover::Missing(keepers.error.clone()),
+            };
+        };
+        let few = others.nth(FEW_COPIES - 1).is_none();
+        if self.reports.ready(keeper).is_none() {
+            return Cover::Unknown;
+        }
+        let checked = self
+            .checked(model, keeper)
+            .filter(|checked| checked.error.is_none());
+        let reread_ms = checked.and_then(|checked| checked.reread_ms);
+        let reread = few && reread_ms.is_none_or(|ms| ms + REREAD_VALID_MS < since_ms);
+        match checked {
+            Some(checked) if !reread && checked.started_ms >= since_ms && checked.finished_ms >= fresh_ms => {
+                Cover::Verified(keeper)
+            }
+            _ => Cover::Unverified { keeper, reread },
+        }
+    }
+
+    /// Keeps the copy from being evicted in this round.
+    pub(super) fn rely_on(&mut self, model: &'a ModelRef, keeper: &'a NodeId) {
+        self.keepers(model).relied_on.insert(keeper);
+    }
+
+    pub(super) fn is_relied_on(&self, model: &ModelRef, node: &NodeId) -> bool {
+        self.keepers
+            .get(model)
+            .is_some_and(|keepers| keepers.relied_on.contains(node))
+    }
+
+    /// Keeps this round from relying on the copy.
+    pub(super) fn give_up(&mut self, model: &'a ModelRef, node: &NodeId) {
+        self.keepers(model).staying.retain(|other| *other != node);
+    }
+
+    pub(super) fn verify(&mut self, model: &ModelRef, keeper: &NodeId, reread: bool) {
+        let call = if reread { Call::Reread } else { Call::Check };
+        let lane = Lane::Call(keeper.clone(), call, model.clone());
+        if let Some(started) = self.memory.running.get_mut(&lane) {
+            started.for_jobs = false;
+        } else if let Some(copy) = self.state.report_id(model, keeper) {
+            let jobs = Vec::new();
+            self.start(lane, Action::Check(Check { copy, reread, jobs }));
+        }
+    }
+
+    /// The copy's latest check in its node's current session.
+    fn checked(&self, model: &ModelRef, node: &NodeId) -> Option<&Checked> {
+        let checked = self.memory.checks.0.get(model)?.get(node)?;
+        (self.reports.ready(node)?.session == checked.session).then_some(checked)
+    }
+
+    fn keepers(&mut self, model: &'a ModelRef) -> &mut Keepers<'a> {
+        if !self.keepers.contains_key(model) {
+            let keepers = self.find_keepers(model);
+            self.keepers.insert(model, keepers);
+        }
+        self.keepers.get_mut(model).expect("just inserted")
+    }
+
+    fn find_keepers(&mut self, model: &'a ModelRef) -> Keepers<'a> {
+        let (state, reports) = (self.state, self.reports);
+        let mut keepers = Keepers {
+            staying: Vec::new(),
+            relied_on: BTreeSet::new(),
+            may_return: false,
+            error: None,
+        };
+        for node in state
+            .artifact(model)
+            .into_iter()
+            .flat_map(|a| a.placements.keys())
+        {
+            let is_damaged = reports
+                .nodes
+                .get(node)
+                .is_some_and(|report| report.damaged.contains_key(model));
+            if !state.is_staged(model, node) || state.is_draining(node) || is_damaged {
+                continue;
+            }
+            let failed = self
+                .checked(model, node)
+                .filter(|checked| checked.error.is_some())
+                .cloned();
+            match (state.node(node).map(|node| node.status), failed) {
+                (_, Some(failed)) if !self.has_passed(failed.finished_ms + FAILED_CHECK_MS) => {
+                    keepers.error = failed.error
+                }
+                (Some(NodeStatus::Up), _) => keepers.staying.push(node),
+                (status, _) => keepers.may_return |= status == Some(NodeStatus::Suspected),
+            }
+        }
+        // The same keeper serves every request for as long as possible. The hash spreads models over nodes.
+        keepers.staying.sort_by_cached_key(|&node| {
+            let report = reports.ready(node);
+            let request = report.and_then(|report| report.space.as_ref());
+            let offers_it =
+                request.is_some_and(|request| request.candidates.iter().any(|(other, ..)| other == model));
+            let runs = |call| {
+                self.memory
+                    .running
+                    .contains_key(&Lane::Call(node.clone(), call, model.clone()))
+            };
+            let checked = self.checked(model, node);
+            Reverse((
+                report.is_some(),
+                checked.is_none_or(|checked| checked.error.is_none()),
+                !offers_it,
+                checked.and_then(|checked| checked.reread_ms),
+                (runs(Call::Reread), runs(Call::Check)),
+                checked.map(|checked| checked.started_ms),
+                hash_id(&format!("{model} {node}")),
+            ))
+        });
+        keepers
+    }
+}

@@ -1,0 +1,217 @@
+//! The placement planner: decides which copies must exist, which may go, and which nodes seed and receive them.
+//!
+//! [`Planner::plan`] is pure. It reads the replicated state, the nodes' [`Reports`] and the time, and returns
+//! [`Action`]s. The [`driver`] carries them out and reports each [`Outcome`]. Handlers and sessions only record
+//! intent. The jobs that result are scheduled by [`crate::plan`].
+//!
+//! Guaranteed:
+//! - A copy is evicted, or its node reported as drained or removable, only if the model is expendable or another copy
+//!   that is not leaving was checked after the request ([`keepers`]).
+//! - What the planner remembers saves work or delays a retry. A new leader starts without it and checks again.
+
+mod action;
+mod departures;
+pub(crate) mod driver;
+mod eviction;
+pub(crate) mod explain;
+mod keepers;
+mod pin_status;
+mod pins;
+mod rank;
+mod reports;
+#[cfg(test)]
+mod tests;
+mod upkeep;
+
+pub(crate) use departures::Departure;
+pub(crate) use pin_status::view as pin_view;
+pub(crate) use pins::Fallbacks;
+pub(crate) use rank::{MAX_SEED_CANDIDATES, Ranking};
+pub(crate) use reports::{NodeReport, Reports, SpaceRequest};
+
+use action::{Action, Call, Lane, Outcome};
+use mooncake_proto::{
+    MAX_NODE_REQUESTS,
+    digest::Algorithm,
+    ids::{ModelRef, NodeId},
+};
+use mooncake_state::State;
+use std::collections::BTreeMap;
+
+/// Concurrent calls of one kind per node. Long rereads therefore never delay the checks that new jobs wait for.
+const MAX_CALLS_PER_KIND: usize = MAX_NODE_REQUESTS / 8;
+/// How often models without copies, and the planner's own records, are looked through.
+const SWEEP_INTERVAL_MS: u64 = 10_000;
+
+/// The master's settings that affect placement.
+#[derive(Clone, Copy, Debug, Default)]
+struct Config {
+    /// A pin's chosen node is replaced after being down this long, so that a restart moves no model.
+    grace_ms: u64,
+    /// For new models.
+    algorithm: Algorithm,
+}
+
+/// See the module. One planner lives for one term of leadership.
+#[derive(Default)]
+struct Planner {
+    config: Config,
+    running: BTreeMap<Lane, Started>,
+    /// Lanes whose last action failed, and when they resume.
+    paused: BTreeMap<Lane, u64>,
+    checks: keepers::Checks,
+    retries: upkeep::Retries,
+    evicting: BTreeMap<NodeId, eviction::Evicting>,
+    settled_pins: pins::Settled,
+    next_sweep_ms: u64,
+}
+
+/// An action that has no outcome yet.
+struct Started {
+    at_ms: u64,
+    /// The session of the node that is called.
+    session: Option<u64>,
+    /// It checks a copy for jobs, and is pointless once they have ended.
+    for_jobs: bool,
+}
+
+/// What to do now.
+#[derive(Default)]
+struct Plan {
+    actions: Vec<(Lane, Action)>,
+    /// Running actions that nothing needs any more.
+    cancel: Vec<Lane>,
+    departures: BTreeMap<NodeId, Departure>,
+    fallbacks: Fallbacks,
+    /// Until then, the same inputs need no further actions.
+    valid_until_ms: u64,
+}
+
+/// One call of [`Planner::plan`].
+struct Round<'a> {
+    state: &'a State,
+    reports: &'a Reports,
+    now_ms: u64,
+    memory: &'a mut Planner,
+    ranking: Ranking<'a>,
+    /// Running calls by node and kind.
+    calls: BTreeMap<(NodeId, Call), usize>,
+    /// For each model that something wants to leave: the copies that it can rely on.
+    keepers: BTreeMap<&'a ModelRef, keepers::Keepers<'a>>,
+    plan: Plan,
+}
+
+impl Planner {
+    /// Every action must be followed by [`Planner::finish`], and `state` must include what finished actions committed.
+    fn plan(&mut self, state: &State, reports: &Reports, now_ms: u64) -> Plan {
+        if !state.has_lifecycle() {
+            return Plan {
+                valid_until_ms: u64::MAX,
+                ..Plan::default()
+            };
+        }
+        self.paused.retain(|_, until_ms| *until_ms > now_ms);
+        let mut calls = BTreeMap::new();
+        for lane in self.running.keys() {
+            if let Lane::Call(node, call, _) = lane {
+                *calls.entry((node.clone(), *call)).or_default() += 1;
+            }
+        }
+        let mut round = Round {
+            plan: Plan {
+                valid_until_ms: self.paused.values().copied().min().unwrap_or(u64::MAX),
+                ..Plan::default()
+            },
+            state,
+            reports,
+            now_ms,
+            memory: self,
+            ranking: Ranking::new(state, reports),
+            calls,
+            keepers: BTreeMap::new(),
+        };
+        round.check_for_jobs();
+        round.delete();
+        round.record_unknown_copies();
+        round.repair();
+        // Before evictions, which must leave the copies that departures rely on.
+        round.depart();
+        round.evict();
+        round.pins();
+        if round.has_passed(round.memory.next_sweep_ms) {
+            round.memory.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
+            round.has_passed(now_ms + SWEEP_INTERVAL_MS);
+            round.sweep();
+        }
+        round.plan
+    }
+
+    fn finish(&mut self, lane: Lane, outcome: Outcome, now_ms: u64) {
+        let Some(started) = self.running.remove(&lane) else {
+            return;
+        };
+        if let Lane::Call(node, call @ (Call::Check | Call::Reread), model) = &lane {
+            let reread = *call == Call::Reread;
+            self.checks
+                .record(model, node, &started, reread, &outcome, now_ms);
+        }
+        let pause_ms = match (&outcome, &lane) {
+            (Outcome::Done, _) => return,
+            (Outcome::Failed(_), Lane::Call(_, Call::Purge, _)) => 5_000,
+            (Outcome::Failed(_), Lane::Call(_, Call::Inspect, _)) => 60_000,
+            (_, Lane::Pin(_)) => 1_000,
+            _ => 250,
+        };
+        self.paused.insert(lane, now_ms + pause_ms);
+    }
+}
+
+impl Round<'_> {
+    fn is_busy(&self, lane: &Lane) -> bool {
+        self.memory.running.contains_key(lane) || self.memory.paused.contains_key(lane)
+    }
+
+    /// Adds the action to the plan, unless its lane is busy or its node has enough calls of that kind.
+    fn start(&mut self, lane: Lane, action: Action) {
+        if self.is_busy(&lane) {
+            return;
+        }
+        let mut session = None;
+        if let Lane::Call(node, call, _) = &lane {
+            let calls = self.calls.entry((node.clone(), *call)).or_default();
+            session = self.reports.ready(node).map(|report| report.session);
+            if session.is_none() || *calls >= MAX_CALLS_PER_KIND {
+                return;
+            }
+            *calls += 1;
+        }
+        let started = Started {
+            at_ms: self.now_ms,
+            session,
+            for_jobs: matches!(&action, Action::Check(check) if !check.jobs.is_empty()),
+        };
+        self.memory.running.insert(lane.clone(), started);
+        self.plan.actions.push((lane, action));
+    }
+
+    /// If the time is still ahead, the plan expires then.
+    fn has_passed(&mut self, time_ms: u64) -> bool {
+        if time_ms > self.now_ms {
+            self.plan.valid_until_ms = self.plan.valid_until_ms.min(time_ms);
+        }
+        time_ms <= self.now_ms
+    }
+}
+
+/// Whether peers can supply the model.
+fn is_available(state: &State, model: &ModelRef) -> bool {
+    state
+        .artifact(model)
+        .is_some_and(|artifact| state.is_available(artifact))
+}
+
+/// The delay after `failures` consecutive failures, doubling from `first_ms` up to `max_ms`.
+fn backoff_ms(failures: u32, first_ms: u64, max_ms: u64) -> u64 {
+    let factor = 2u64.saturating_pow(failures.saturating_sub(1));
+    first_ms.saturating_mul(factor).min(max_ms)
+}

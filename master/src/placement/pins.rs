@@ -1,0 +1,321 @@
+//! Pins: which nodes they choose, which version each node fetches next, and when an update becomes current.
+
+use super::{
+    MAX_SEED_CANDIDATES, Round,
+    action::{Action, Lane, NewJob, Owner},
+    is_available,
+    pin_status::{Progress, progress, selected},
+};
+use mooncake_proto::{
+    api::{NodeStatus, PIN_JOB_PREFIX},
+    ids::{MAX_NODE_ID_BYTES, NodeId},
+    manifest::{MAX_TARGETS_BYTES, PRIORITY_RANGE, block_size_for},
+};
+use mooncake_state::{BlobRef, CreateJob, JobOptions, Pin, PinContent, PinVersion, PolicyChange, State};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ptr,
+};
+
+/// Pins wait while this many jobs are unfinished, which leaves half of the cluster's capacity to other callers.
+const MAX_LIVE_JOBS: usize = 5_000;
+/// Targets that always fit into one log entry, with the spare seeds. Any others get the next job.
+const MAX_JOB_TARGETS: usize = MAX_TARGETS_BYTES / MAX_NODE_ID_BYTES;
+/// A node falls back to an earlier version once this many consecutive jobs for the current one have failed on it.
+const FALLBACK_AFTER_FAILURES: u32 = 2;
+
+/// By node and pin name: the earlier version to link, on a node that cannot get the current one.
+pub(crate) type Fallbacks = BTreeMap<NodeId, BTreeMap<String, PinContent>>;
+
+/// The pins that had every version on every node in the last round, so that an idle pin costs no look at its nodes.
+#[derive(Default)]
+pub(super) struct Settled {
+    /// While this copy lives, a pin or artifact that changes gets a new address.
+    state: State,
+    names: BTreeSet<String>,
+}
+
+impl Settled {
+    fn still_holds(&self, state: &State, name: &str, pin: &Pin) -> bool {
+        let is_same = |version: &PinVersion| {
+            let address = |state: &State| state.artifact(&version.content.model).map(ptr::from_ref);
+            address(state) == address(&self.state)
+        };
+        self.names.contains(name)
+            && state.has_same_nodes(&self.state)
+            && self.state.pin(name).is_some_and(|earlier| ptr::eq(earlier, pin))
+            && pin.versions().all(is_same)
+    }
+}
+
+impl<'a> Round<'a> {
+    pub(super) fn pins(&mut self) {
+        let (state, earlier) = (self.state, std::mem::take(&mut self.memory.settled_pins));
+        let mut names = BTreeSet::new();
+        for (name, pin) in state.pins() {
+            if earlier.still_holds(state, name, pin) || self.pin(name, pin) {
+                names.insert(name.clone());
+            }
+        }
+        let state = if names.is_empty() {
+            State::new()
+        } else {
+            state.clone()
+        };
+        self.memory.settled_pins = Settled { state, names };
+    }
+
+    /// Returns whether the pin is settled.
+    fn pin(&mut self, name: &str, pin: &'a Pin) -> bool {
+        let (state, lane, generation) = (self.state, Lane::Pin(name.to_owned()), pin.generation);
+        let (targets, unavailable) = selected(state, pin);
+        let change = match (self.choose(pin), &pin.pending) {
+            (Some(nodes), _) => Some(PolicyChange::ChoosePinNodes {
+                name: name.to_owned(),
+                generation,
+                nodes,
+            }),
+            (None, Some(pending)) if should_switch(state, pin, pending, &targets) => {
+                Some(PolicyChange::SwitchPin {
+                    name: name.to_owned(),
+                    generation,
+                    model: pending.content.model.clone(),
+                })
+            }
+            _ => None,
+        };
+        if let Some(change) = change {
+            self.start(lane, Action::Commit(vec![change.at(self.now_ms)]));
+            return false;
+        }
+
+        // The nodes that need a job for each version, and its priority.
+        let mut due = BTreeMap::<_, Vec<NodeId>>::new();
+        let versions: Vec<_> = pin
+            .versions()
+            .map(|v| (v, is_available(state, &v.content.model)))
+            .collect();
+        // A count pin's node that is down is replaced when its grace period ends.
+        let mut settled = pin.pending.is_none() && (pin.settings.count.is_none() || unavailable.is_empty());
+        for node in targets {
+            let standing = versions.iter().map(|&(version, available)| Standing {
+                progress: progress(state, pin, version, node),
+                failed_jobs: version
+                    .job_on(node)
+                    .filter(|job| job.generation == generation)
+                    .map_or(0, |job| job.failures),
+                on_disk: state.is_staged(&version.content.model, node),
+                available,
+            });
+            let standing: Vec<_> = standing.collect();
+            let wants = wants(&standing, pin.pending.is_some());
+            if let Some(at) = wants.link {
+                let links = self.plan.fallbacks.entry(node.clone()).or_default();
+                links.insert(name.to_owned(), versions[at].0.content.clone());
+            }
+            for (at, urgent) in wants.versions {
+                let is_due = match standing[at].progress {
+                    Progress::Staged => continue,
+                    Progress::Running(_) => false,
+                    Progress::Missing => true,
+                    Progress::Failed { retry_ms, .. } => self.has_passed(retry_ms),
+                };
+                settled = false;
+                if is_due {
+                    due.entry((!urgent, at)).or_default().push(node.clone());
+                }
+            }
+        }
+        if !due.is_empty() && !self.is_busy(&lane) && state.live_job_count() < MAX_LIVE_JOBS {
+            let jobs = due.into_iter().map(|((background, at), targets)| {
+                let priority = if background {
+                    *PRIORITY_RANGE.start()
+                } else {
+                    pin.settings.priority
+                };
+                self.pin_job(name, pin, versions[at].0, targets, priority)
+            });
+            let jobs = jobs.collect();
+            self.start(lane, Action::Start(jobs));
+        }
+        settled
+    }
+
+    fn pin_job(
+        &mut self,
+        name: &str,
+        pin: &Pin,
+        version: &PinVersion,
+        mut targets: Vec<NodeId>,
+        priority: i8,
+    ) -> NewJob {
+        let (state, settings, content) = (self.state, &pin.settings, &version.content);
+        targets.truncate(MAX_JOB_TARGETS);
+        // A named seed that has left does not stop the pin.
+        let named = settings.seed.as_ref().filter(|seed| state.is_in_service(seed));
+        let (mut options, mut candidates) = (JobOptions::default(), Vec::new());
+        if is_available(state, &content.model) {
+            options.generation = state.artifact(&content.model).map(|artifact| artifact.generation);
+        } else if named.is_none() || settings.extra_seeds > 0 {
+            options.extra_seeds = settings.extra_seeds;
+            candidates = self
+                .ranking
+                .seeds(content.total_size_bytes, &targets, content.listed_by.as_ref());
+            // A job tries only so many seeds. Each one that fails leaves the next ones to its successor.
+            let jobs = targets.iter().filter_map(|node| version.job_on(node));
+            let failed = jobs
+                .filter(|job| job.generation == pin.generation)
+                .map(|job| job.failures + 1);
+            let tried = failed.max().unwrap_or(0) as usize * (MAX_SEED_CANDIDATES + 1);
+            let shift = tried % candidates.len().max(1);
+            candidates.rotate_left(shift);
+            if let Some(seed) = named.or(candidates.first()) {
+                self.ranking.assign(seed, 0, 1);
+            }
+        }
+        let (job, request_digest) = self.job_id(
+            &format!("{PIN_JOB_PREFIX}{name}"),
+            12,
+            &content.model,
+            &targets[0],
+        );
+        let create = CreateJob {
+            job,
+            request_digest,
+            model: content.model.clone(),
+            manifest: BlobRef::Stored(content.manifest),
+            sources: BlobRef::Stored(content.sources),
+            block_size_bytes: block_size_for(content.total_size_bytes),
+            algorithm: self.memory.config.algorithm,
+            seed: named.unwrap_or(&targets[0]).clone(),
+            target_replica_count: targets.len() as u64,
+            targets,
+            max_attempts: settings.max_attempts,
+            deadline_ms: settings
+                .deadline_s
+                .map(|s| self.now_ms.saturating_add(s.saturating_mul(1000))),
+            warnings: Vec::new(),
+            now_ms: self.now_ms,
+        };
+        NewJob {
+            owner: Owner::Pin(name.to_owned(), pin.generation),
+            create: Box::new(create),
+            priority,
+            options,
+            candidates,
+            keep_seed: named.is_some(),
+        }
+    }
+
+    /// The nodes for a pin with a count, if they change. A lost node stays chosen until there is a replacement.
+    fn choose(&mut self, pin: &Pin) -> Option<BTreeSet<NodeId>> {
+        let (state, count, content) = (self.state, pin.settings.count? as usize, &pin.current.content);
+        let mut candidates = Vec::new();
+        for (id, node) in state
+            .nodes()
+            .filter(|(id, node)| pin.settings.matches(id, &node.about.labels))
+        {
+            let chosen = pin.chosen.contains(id);
+            if chosen || (state.is_in_service(id) && self.reports.nodes.contains_key(id)) {
+                let grace_end_ms = node.since_ms.saturating_add(self.memory.config.grace_ms);
+                let lost = state.is_draining(id)
+                    || (node.status == NodeStatus::Down && self.has_passed(grace_end_ms));
+                candidates.push((lost, !chosen, id));
+            }
+        }
+        let stay = candidates.iter().filter(|(lost, new, _)| !lost && !new).count();
+        if stay == count && pin.chosen.len() == count {
+            return None;
+        }
+        candidates
+            .sort_by_cached_key(|&(lost, new, id)| (lost, new, self.ranking.as_receiver(&content.model, id)));
+        let nodes: BTreeSet<_> = candidates
+            .into_iter()
+            .take(count)
+            .map(|(.., id)| id.clone())
+            .collect();
+        for node in nodes.difference(&pin.chosen) {
+            self.ranking.assign(node, content.total_size_bytes, 0);
+        }
+        (nodes != pin.chosen).then_some(nodes)
+    }
+}
+
+/// An update waits only for the nodes that had the pin before it. If none of them is left, any one node proves it.
+fn should_switch(state: &State, pin: &Pin, pending: &PinVersion, targets: &[&NodeId]) -> bool {
+    let has_it = |node: &&NodeId| matches!(progress(state, pin, pending, node), Progress::Staged);
+    let mut earlier = targets
+        .iter()
+        .filter(|node| state.predates_change(pin, node))
+        .peekable();
+    match earlier.peek() {
+        Some(_) => earlier.all(has_it),
+        None => targets.iter().any(has_it) || state.is_scaled_to_zero(&pin.settings),
+    }
+}
+
+/// One version on one node.
+struct Standing<'a> {
+    progress: Progress<'a>,
+    /// Consecutive jobs that failed before the latest one.
+    failed_jobs: u32,
+    on_disk: bool,
+    /// Peers can supply it.
+    available: bool,
+}
+
+impl Standing<'_> {
+    fn failures(&self) -> u32 {
+        match self.progress {
+            Progress::Staged => 0,
+            Progress::Failed { failures, .. } => failures,
+            Progress::Running(_) | Progress::Missing => self.failed_jobs,
+        }
+    }
+}
+
+/// What a node should have now. Versions are indexes into [`Pin::versions`].
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Wants {
+    /// Each with whether it gets the pin's priority rather than the lowest.
+    versions: Vec<(usize, bool)>,
+    /// The version to link instead of the current one.
+    link: Option<usize>,
+}
+
+fn wants(standing: &[Standing<'_>], has_pending: bool) -> Wants {
+    let (current, pending) = (&standing[0], has_pending.then(|| &standing[1]));
+    let mut previous = standing.iter().enumerate().skip(1 + usize::from(has_pending));
+    let mut wants = Wants::default();
+    wants.versions.extend(pending.map(|_| (1, true)));
+    // The update comes first, unless it fails or is still downloading while peers have the current version.
+    let waits = pending.is_some_and(|pending| {
+        !pending.on_disk && pending.failures() == 0 && (pending.available || !current.available)
+    });
+    if !waits || current.on_disk {
+        wants.versions.push((0, true));
+    }
+    if current.on_disk {
+        // Rollback versions must not delay the others, and are not worth a download from the source.
+        let is_wanted =
+            |version: &Standing<'_>| version.available && pending.is_none_or(|pending| pending.on_disk);
+        wants.versions.extend(
+            previous
+                .filter(|(_, version)| is_wanted(version))
+                .map(|(at, _)| (at, false)),
+        );
+    } else if current.failures() >= FALLBACK_AFTER_FAILURES {
+        wants.link = previous
+            .clone()
+            .find(|(_, version)| version.on_disk)
+            .map(|(at, _)| at);
+        if wants.link.is_none() {
+            let best = previous
+                .clone()
+                .find(|(_, version)| version.available)
+                .or(previous.next());
+            wants.versions.extend(best.map(|(at, _)| (at, true)));
+        }
+    }
+    wants
+}

@@ -1,0 +1,122 @@
+//! The order in which nodes are chosen to receive a model or to download it.
+
+use super::Reports;
+use mooncake_proto::{
+    api::PlacementState,
+    ids::{ModelRef, NodeId},
+};
+use mooncake_state::{Node, State};
+use std::{
+    cell::OnceCell,
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+/// Nodes with access that are found for one download: the seed and its spares.
+pub(crate) const MAX_SEED_CANDIDATES: usize = 32;
+/// Targets beyond these rank behind other nodes as seeds, so that a large pool cannot crowd out a gateway.
+const MAX_TARGET_SEEDS: usize = 24;
+/// A node's reported free space may not include a transfer that began within this time.
+const REPORT_LAG_MS: u64 = 4_000;
+
+pub(crate) struct Ranking<'a> {
+    state: &'a State,
+    reports: &'a Reports,
+    load: OnceCell<BTreeMap<&'a NodeId, Load>>,
+}
+
+/// What unfinished jobs will still ask of a node.
+#[derive(Clone, Copy, Default)]
+struct Load {
+    bytes: u64,
+    downloads: usize,
+}
+
+impl<'a> Ranking<'a> {
+    pub fn new(state: &'a State, reports: &'a Reports) -> Self {
+        Self {
+            state,
+            reports,
+            load: OnceCell::new(),
+        }
+    }
+
+    /// Nodes that are in service, or about to be: one that has just reconnected can still be recorded as suspected.
+    pub fn usable(&self) -> impl Iterator<Item = (&'a NodeId, &'a Node)> + use<'a> {
+        let (state, reports) = (self.state, self.reports);
+        state.nodes().filter(move |(id, _)| {
+            state.is_in_service(id) || (!state.is_draining(id) && reports.nodes.contains_key(*id))
+        })
+    }
+
+    /// Sorts connected nodes first, then those that have the model, then those with the most free space.
+    pub fn as_receiver(&self, model: &ModelRef, node: &NodeId) -> impl Ord + use<> {
+        let connected = self.reports.nodes.contains_key(node);
+        Reverse((
+            connected,
+            self.state.is_staged(model, node),
+            self.free_bytes(node),
+        ))
+    }
+
+    /// Every usable node: `preferred`, then targets, and among equals those with space and few downloads.
+    pub fn seeds(&self, size_bytes: u64, targets: &[NodeId], preferred: Option<&NodeId>) -> Vec<NodeId> {
+        let targets = BTreeSet::from_iter(targets);
+        let mut nodes: Vec<_> = self.usable().map(|(id, _)| id).collect();
+        nodes.sort_by_cached_key(|&node| {
+            let (fits, downloads) = (self.free_bytes(node) >= size_bytes, self.load(node).downloads);
+            (Some(node) != preferred, !targets.contains(node), !fits, downloads)
+        });
+        if let Some(rest) = nodes.get_mut(MAX_TARGET_SEEDS..) {
+            rest.sort_by_key(|node| targets.contains(node));
+        }
+        nodes.into_iter().cloned().collect()
+    }
+
+    /// Accounts for a job that is planned but not committed.
+    pub(super) fn assign(&mut self, node: &NodeId, bytes: u64, downloads: usize) {
+        self.load(node);
+        if let Some(load) = self.load.get_mut().and_then(|all| all.get_mut(node)) {
+            load.bytes = load.bytes.saturating_add(bytes);
+            load.downloads += downloads;
+        }
+    }
+
+    /// As last reported, less what queued transfers will take.
+    fn free_bytes(&self, node: &NodeId) -> u64 {
+        let reported = self.reports.nodes.get(node).map_or(0, |report| report.free_bytes);
+        reported.saturating_sub(self.load(node).bytes)
+    }
+
+    fn load(&self, node: &NodeId) -> Load {
+        let all = self.load.get_or_init(|| loads(self.state));
+        all.get(node).copied().unwrap_or_default()
+    }
+}
+
+fn loads(state: &State) -> BTreeMap<&NodeId, Load> {
+    let mut all: BTreeMap<_, _> = state.nodes().map(|(id, _)| (id, Load::default())).collect();
+    for model in state.wanted_models() {
+        let Some(artifact) = state.artifact(model) else {
+            continue;
+        };
+        let mut receivers = BTreeSet::new();
+        for (_, job) in state.live_jobs_of(model) {
+            let is_recent = |ms: u64| ms + REPORT_LAG_MS > state.time_ms();
+            let views = job.targets.iter().zip(&job.views);
+            let unreported = views.filter(|(_, view)| {
+                view.state != PlacementState::Failed && view.acquiring_ms.is_none_or(is_recent)
+            });
+            receivers.extend(unreported.map(|(node, _)| node));
+            if let Some(load) = all.get_mut(&job.seed).filter(|_| !job.seeded) {
+                load.downloads += 1;
+            }
+        }
+        for node in receivers {
+            if let Some(load) = all.get_mut(node) {
+                load.bytes = load.bytes.saturating_add(artifact.total_size_bytes);
+            }
+        }
+    }
+    all
+}

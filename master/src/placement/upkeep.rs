@@ -1,0 +1,351 @@
+//! Work on existing copies: checks for jobs, deletions, repairs, and keeping the state in step with the disks.
+
+use super::{
+    Round,
+    action::{Action, Call, Check, Lane, MAX_JOBS_PER_CHECK, NewJob, Owner, Purge},
+    backoff_ms,
+    departures::MAX_PLANNER_JOBS,
+    is_available,
+    keepers::REREAD_VALID_MS,
+};
+use crate::plan::{holds_other_content, holds_sealed};
+use mooncake_proto::{
+    api::{JobStatus, PlacementState},
+    codec,
+    digest::Digest,
+    ids::{JobId, ModelRef, NodeId},
+    manifest::PRIORITY_RANGE,
+};
+use mooncake_state::{PlacementChange, Purpose, State};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The delay after a failed repair doubles from the first value up to the second, which also follows a cancellation.
+const FIRST_REPAIR_RETRY_MS: u64 = 10_000;
+const MAX_REPAIR_RETRY_MS: u64 = 3_600_000;
+/// Manifests that are fetched from nodes concurrently. Each can be as large as a request body.
+const MAX_ADOPTIONS: usize = 4;
+/// Failed targets that a drain remembers per model.
+const MAX_TRIED: usize = 64;
+
+/// What one of the planner's own jobs is for.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    Repair(ModelRef, NodeId),
+    Drain(ModelRef),
+}
+
+/// The planner's latest job for each subject.
+#[derive(Default)]
+pub(super) struct Retries(BTreeMap<Subject, Attempt>);
+
+struct Attempt {
+    job: JobId,
+    /// Consecutive jobs that failed before this one.
+    failures: u32,
+    /// The targets of those jobs and of this one, oldest first.
+    tried: Vec<NodeId>,
+}
+
+pub(super) struct Failure {
+    /// Consecutive failed jobs.
+    pub count: u32,
+    pub tried: Vec<NodeId>,
+    pub at_ms: u64,
+    pub canceled: bool,
+    pub error: String,
+}
+
+impl Retries {
+    pub fn last_failure(&self, state: &State, subject: &Subject) -> Option<Failure> {
+        let attempt = self.0.get(subject)?;
+        let job = state.job(&attempt.job)?;
+        Some(Failure {
+            error: format!("job {}: {}", attempt.job, job.last_error.as_ref()?),
+            count: attempt.failures.saturating_add(1),
+            tried: attempt.tried.clone(),
+            at_ms: job.finished_ms()?,
+            canceled: job.status == JobStatus::Canceled,
+        })
+    }
+}
+
+impl Round<'_> {
+    /// One check serves all jobs that wait for a copy.
+    pub(super) fn check_for_jobs(&mut self) {
+        let state = self.state;
+        let mut due = BTreeMap::<_, Vec<JobId>>::new();
+        for (id, job) in state.wanted_models().flat_map(|model| state.live_jobs_of(model)) {
+            for (node, is_target) in state.pending_checks(job) {
+                let jobs = due
+                    .entry((node, is_target && state.rereads(id), &job.model))
+                    .or_default();
+                if jobs.len() < MAX_JOBS_PER_CHECK {
+                    jobs.push(id.clone());
+                }
+            }
+        }
+        for (lane, started) in &self.memory.running {
+            if let Lane::Call(node, Call::Reread, model) = lane
+                && started.for_jobs
+                && !due.contains_key(&(node, true, model))
+            {
+                self.plan.cancel.push(lane.clone());
+            }
+        }
+        for ((node, reread, model), jobs) in due {
+            let call = if reread { Call::Reread } else { Call::Check };
+            if let Some(copy) = state.report_id(model, node) {
+                let lane = Lane::Call(node.clone(), call, model.clone());
+                self.start(lane, Action::Check(Check { copy, reread, jobs }));
+            }
+        }
+    }
+
+    pub(super) fn delete(&mut self) {
+        let reports = self.reports;
+        for (node, model, tombstone) in self
+            .state
+            .tombstones()
+            .filter(|(node, ..)| reports.ready(node).is_some())
+        {
+            let purge = Purge {
+                node: node.clone(),
+                model: model.clone(),
+                tombstone: *tombstone,
+            };
+            self.start(
+                Lane::Call(node.clone(), Call::Purge, model.clone()),
+                Action::Purge(purge),
+            );
+        }
+    }
+
+    /// Gives every published copy a placement. Intact copies of known models get theirs from [`crate::plan`].
+    pub(super) fn record_unknown_copies(&mut self) {
+        let (state, reports) = (self.state, self.reports);
+        if !state.has_placement() {
+            return;
+        }
+        let inspected = self.memory.running.keys().filter_map(|lane| match lane {
+            Lane::Call(_, Call::Inspect, model) => Some(model.clone()),
+            _ => None,
+        });
+        let mut adopting: BTreeSet<_> = inspected.collect();
+        let mut unusable = BTreeMap::<_, Vec<_>>::new();
+        for (node, report) in reports
+            .nodes
+            .iter()
+            .filter(|(_, report)| report.inventory_complete)
+        {
+            for (model, held) in report
+                .unsettled
+                .iter()
+                .filter(|(model, _)| !state.is_deleting(model, node))
+            {
+                if state.can_adopt(model, held.manifest) {
+                    let lane = Lane::Call(node.clone(), Call::Inspect, model.clone());
+                    if adopting.len() < MAX_ADOPTIONS
+                        && !self.is_busy(&lane)
+                        && adopting.insert(model.clone())
+                    {
+                        let (node, model) = (node.clone(), model.clone());
+                        self.start(lane, Action::Adopt { node, model });
+                    }
+                    continue;
+                }
+                let Some(artifact) = state.artifact(model).filter(|a| !a.placements.contains_key(node))
+                else {
+                    continue;
+                };
+                let reason = match report.damaged.get(model) {
+                    _ if holds_other_content(artifact, held) => {
+                        "the node has other content under this name. Delete it with `models delete --from`"
+                    }
+                    Some(damage) => &damage.reason,
+                    None => continue,
+                };
+                if let Some(report) = state.report_id(model, node) {
+                    let reason = reason.to_owned();
+                    let change = PlacementChange::RecordUnusableCopy { report, reason };
+                    unusable.entry(model).or_default().push(change.at(self.now_ms));
+                }
+            }
+        }
+        for (model, commands) in unusable {
+            self.start(Lane::Model(model.clone()), Action::Commit(commands));
+        }
+    }
+
+    /// Whether a node in service has an intact copy that the state does not record yet.
+    pub(super) fn awaits_record(&self, model: &ModelRef) -> bool {
+        let state = self.state;
+        self.reports.nodes.iter().any(|(node, report)| {
+            let held = report.unsettled.get(model).zip(state.artifact(model));
+            held.is_some_and(|(held, artifact)| holds_sealed(artifact, held))
+                && state.is_in_service(node)
+                && !state.is_staged(model, node)
+                && !state.is_deleting(model, node)
+        })
+    }
+
+    pub(super) fn repair(&mut self) {
+        let (state, reports) = (self.state, self.reports);
+        for (node, report) in &reports.nodes {
+            for (model, held) in report
+                .unsettled
+                .iter()
+                .filter(|(model, _)| report.damaged.contains_key(*model))
+            {
+                let artifact = state
+                    .artifact(model)
+                    .filter(|a| a.seal.is_some() && !holds_other_content(a, held));
+                let placement = artifact.and_then(|artifact| artifact.placements.get(node));
+                let available = is_available(state, model);
+                let lane = Lane::Repair(node.clone(), model.clone());
+                if !placement
+                    .is_some_and(|p| matches!(p.state, PlacementState::Planned | PlacementState::Failed))
+                    || state
+                        .live_jobs_of(model)
+                        .any(|(_, job)| job.position(node).is_some())
+                    || (!available && state.is_expendable(model))
+                    || self.is_busy(&lane)
+                {
+                    continue;
+                }
+                let subject = Subject::Repair(model.clone(), node.clone());
+                if let Some(failure) = self.memory.retries.last_failure(state, &subject) {
+                    let count = if failure.canceled { u32::MAX } else { failure.count };
+                    if !self.has_passed(
+                        failure.at_ms + backoff_ms(count, FIRST_REPAIR_RETRY_MS, MAX_REPAIR_RETRY_MS),
+                    ) {
+                        continue;
+                    }
+                }
+                if let Some(mut job) = self.derive_job(subject, Purpose::Repair, model, node) {
+                    let size_bytes = artifact.map_or(0, |artifact| artifact.total_size_bytes);
+                    job.candidates =
+                        self.ranking
+                            .seeds(size_bytes, &job.create.targets, Some(&job.create.seed));
+                    job.keep_seed = available;
+                    job.options.existing_copies = true;
+                    self.start(lane, Action::Start(vec![job]));
+                }
+            }
+        }
+    }
+
+    /// One of the planner's own jobs, which go ahead of all others. `None` while there are too many.
+    pub(super) fn derive_job(
+        &mut self,
+        subject: Subject,
+        purpose: Purpose,
+        model: &ModelRef,
+        target: &NodeId,
+    ) -> Option<NewJob> {
+        let state = self.state;
+        let attempts = self.memory.retries.0.values();
+        let unfinished = attempts.filter(|attempt| state.job(&attempt.job).is_none_or(|job| job.is_live()));
+        if unfinished.count() >= MAX_PLANNER_JOBS {
+            return None;
+        }
+        let prefix = if purpose == Purpose::Drain {
+            "drain"
+        } else {
+            "repair"
+        };
+        let (id, digest) = self.job_id(prefix, 16, model, target);
+        let (create, options) =
+            state.derive_job(id.clone(), digest, model, vec![target.clone()], self.now_ms)?;
+        let failure = self.memory.retries.last_failure(state, &subject);
+        let (failures, mut tried) = failure.map_or((0, Vec::new()), |failure| (failure.count, failure.tried));
+        tried.push(target.clone());
+        tried.drain(..tried.len().saturating_sub(MAX_TRIED));
+        let job = id;
+        self.memory
+            .retries
+            .0
+            .insert(subject, Attempt { job, failures, tried });
+        self.ranking
+            .assign(target, state.artifact(model)?.total_size_bytes, 0);
+        Some(NewJob {
+            owner: Owner::Planner(purpose),
+            create,
+            priority: *PRIORITY_RANGE.end(),
+            options,
+            candidates: Vec::new(),
+            keep_seed: true,
+        })
+    }
+
+    /// An unused job id, and a request digest for it.
+    pub(super) fn job_id(
+        &self,
+        prefix: &str,
+        digits: usize,
+        model: &ModelRef,
+        target: &NodeId,
+    ) -> (JobId, Digest) {
+        let mut digest = Digest::sha256(&codec::encode(1, &(prefix, model, target, self.now_ms)));
+        loop {
+            let id = JobId(format!("{prefix}-{:.digits$}", digest.to_string()));
+            if self.state.job(&id).is_none() && self.state.past_job(&id).is_none() {
+                return (id, digest);
+            }
+            digest = Digest::sha256(digest.as_bytes());
+        }
+    }
+
+    /// Forgets models that no node has, and the planner's records that no longer matter.
+    pub(super) fn sweep(&mut self) {
+        let (state, reports, now_ms) = (self.state, self.reports, self.now_ms);
+        // A drain relies on its checks for as long as the node stays.
+        let departing = self.plan.departures.values().map(|departure| departure.since_ms);
+        let oldest_ms = departing.fold(now_ms, u64::min).saturating_sub(REREAD_VALID_MS);
+        let checks = &mut self.memory.checks;
+        checks.retain(|model, node, finished_ms| finished_ms >= oldest_ms && state.is_staged(model, node));
+        let is_starting = self
+            .memory
+            .running
+            .keys()
+            .any(|lane| matches!(lane, Lane::Model(_) | Lane::Repair(..)));
+        self.memory
+            .retries
+            .0
+            .retain(|_, attempt| match state.job(&attempt.job) {
+                Some(job) => job
+                    .finished_ms()
+                    .is_none_or(|ms| job.last_error.is_some() && ms + 2 * MAX_REPAIR_RETRY_MS > now_ms),
+                None => is_starting,
+            });
+        if !state.has_placement() {
+            return;
+        }
+        for (model, artifact) in state.artifacts().filter(|(_, artifact)| artifact.seal.is_some()) {
+            // A damaged copy is recorded like an empty placement. Only its node can tell them apart.
+            let is_empty = |node| {
+                reports
+                    .ready(node)
+                    .is_some_and(|report| !report.unsettled.contains_key(model))
+            };
+            // Until its last job expires, that job can be retried.
+            let expired = |since_ms: u64| since_ms.saturating_add(state.limits().job_ttl_ms) <= now_ms;
+            if state.can_forget(model)
+                && artifact.placements.keys().all(is_empty)
+                && !reports
+                    .nodes
+                    .values()
+                    .any(|report| report.unsettled.contains_key(model))
+                && (state.is_expendable(model) || artifact.unwanted_since_ms.is_some_and(expired))
+            {
+                let change = PlacementChange::ForgetModel {
+                    model: model.clone(),
+                    generation: artifact.generation,
+                };
+                self.start(
+                    Lane::Model(model.clone()),
+                    Action::Commit(vec![change.at(now_ms)]),
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The part of the leader's facts that the placement planner reads and writes.
+
+use super::{Facts, Violation, convert};
+use crate::placement::{NodeReport, Reports, SpaceRequest};
+use mooncake_proto::{
+    ids::{ModelRef, NodeId},
+    pb::session as pb,
+};
+use std::{collections::BTreeSet, sync::Arc};
+
+impl Facts {
+    /// Takes time in proportion to the nodes, not to their copies.
+    pub(crate) fn reports(&self) -> Reports {
+        let nodes = self.observed.sessions.iter().filter_map(|(id, session)| {
+            let connected = self
+                .connected
+                .get(id)
+                .filter(|connected| connected.lost.is_none())?;
+            let unsettled = self
+                .unrecorded
+                .get(id)
+                .into_iter()
+                .flatten()
+                .chain(session.damaged.keys());
+            let unsettled = unsettled.filter_map(|model| session.holdings.get_key_value(model));
+            let report = NodeReport {
+                session: connected.number,
+                inventory_complete: session.inventory_complete,
+                free_bytes: session.space.map_or(0, |space| space.free_bytes),
+                damaged: session.damaged.clone(),
+                unsettled: unsettled
+                    .map(|(model, held)| (model.clone(), held.clone()))
+                    .collect(),
+                failed_deletions: connected.deletion_errors.keys().cloned().collect(),
+                space: connected.space.clone(),
+            };
+            Some((id.clone(), report))
+        });
+        Reports {
+            nodes: nodes.collect(),
+            leader_since_ms: self.began_ms,
+            departures: self.departures.clone(),
+        }
+    }
+
+    /// Records a request for space, or its withdrawal.
+    pub(in crate::session) fn request_space(
+        &mut self,
+        node: &NodeId,
+        number: u64,
+        request: pb::Reclaim,
+        now_ms: u64,
+    ) -> Result<(), Violation> {
+        let (mut seen, mut candidates) = (BTreeSet::<ModelRef>::new(), Vec::new());
+        for candidate in request.candidates {
+            let model = convert::model(candidate.model.unwrap_or_default()).map_err(Violation)?;
+            if seen.insert(model.clone()) {
+                candidates.push((model, candidate.size_bytes, candidate.published));
+            }
+        }
+        let request = SpaceRequest {
+            id: request.id,
+            received_ms: now_ms,
+            needed_bytes: request.needed_bytes,
+            best_effort: request.best_effort,
+            candidates,
+        };
+        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
+            connected.space = (request.needed_bytes > 0).then(|| Arc::new(request));
+        }
+        Ok(())
+    }
+
+    pub(in crate::session) fn close_space_request(&mut self, node: &NodeId, id: u64) {
+        if let Some(connected) = self.connected.get_mut(node) {
+            connected.space.take_if(|request| request.id == id);
+        }
+    }
+}

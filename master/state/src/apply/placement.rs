@@ -1,0 +1,173 @@
+//! Applies [`PlacementChange`]s, and keeps the planner's tables up to date.
+
+use super::{Apply, stale};
+use crate::{JobIntent, Pin, Placement, PlacementChange, Provenance, Reply, ReportId};
+use mooncake_proto::{
+    api::PlacementState,
+    digest::Digest,
+    ids::{ModelRef, NodeId},
+    manifest::{BLOCK_SIZE_RANGE, Manifest, Seal},
+};
+
+impl Apply<'_> {
+    pub(super) fn placement_change(&mut self, change: &PlacementChange) -> Result<Reply, Reply> {
+        match change {
+            PlacementChange::CreateJob {
+                create,
+                priority,
+                options,
+                intent,
+            } => {
+                let reply = self.create_job_for(intent.purpose, create, *priority, options);
+                if reply == (Reply::Job { created: true }) && *intent != JobIntent::default() {
+                    let intents = &mut self.state.data.planning.intents;
+                    intents.insert(create.job.clone(), intent.clone());
+                }
+                return Ok(reply);
+            }
+            PlacementChange::PutPin {
+                name,
+                generation,
+                settings,
+                content,
+                keep_last_copy,
+            } => self.put_pin(name, *generation, settings, content.as_ref(), *keep_last_copy)?,
+            PlacementChange::EvictExpendable {
+                model,
+                generation,
+                node,
+            } => {
+                let deletion = self.state.plan_expendable_eviction(model, *generation, node)?;
+                self.delete_copies(model, deletion, true);
+            }
+            PlacementChange::ForgetModel { model, generation } => {
+                let artifact = self.state.artifact(model).filter(|a| a.generation == *generation);
+                artifact.ok_or(Reply::ModelNotFound)?;
+                if !self.state.can_forget(model) {
+                    return Err(stale("something refers to the model"));
+                }
+                self.forget_artifact(model);
+            }
+            PlacementChange::AdoptModel {
+                model,
+                node,
+                manifest,
+                seal,
+            } => self.adopt_model(model, node, *manifest, seal)?,
+            PlacementChange::RecordUnusableCopy { report, reason } => {
+                self.record_unusable_copy(report, reason)?
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    fn adopt_model(
+        &mut self,
+        model: &ModelRef,
+        node: &NodeId,
+        digest: Digest,
+        seal: &Seal,
+    ) -> Result<(), Reply> {
+        if !self.state.can_adopt(model, digest) || self.state.is_deleting(model, node) {
+            return Err(stale("the name is taken, or the copy is being deleted"));
+        }
+        self.check_blob_room()?;
+        let bytes = self.state.blob(&digest).cloned();
+        let bytes = bytes.ok_or(Reply::BlobMissing { digest })?;
+        let block_size = seal.block_size_bytes;
+        let manifest = Manifest::decode(&bytes)
+            .ok()
+            .filter(|manifest| manifest.model == *model)
+            .filter(|_| block_size.is_power_of_two() && BLOCK_SIZE_RANGE.contains(&block_size))
+            .ok_or_else(|| Reply::Invalid {
+                detail: format!("node {node} has an unreadable manifest or block size for {model}"),
+            })?;
+        self.put_artifact(&manifest, (digest, bytes), block_size, seal.algorithm);
+        let now = self.now;
+        let artifact = self.artifact_mut(model);
+        (artifact.seal, artifact.unwanted_since_ms) = (Some(*seal), Some(now));
+        self.set_provenance(model, Some(Provenance::Adopted(node.clone())));
+        Ok(())
+    }
+
+    fn record_unusable_copy(&mut self, report: &ReportId, reason: &str) -> Result<(), Reply> {
+        self.check_report(report)?;
+        let (model, node) = (&report.model, &report.node);
+        if self.state.is_deleting(model, node)
+            || self.state.data.artifacts[model].placements.contains_key(node)
+        {
+            return Err(stale("the copy is already recorded, or is being deleted"));
+        }
+        let placement = Placement {
+            state: PlacementState::Failed,
+            last_error: Some(reason.to_owned()),
+            ..Placement::new(report.incarnation)
+        };
+        self.artifact_mut(model)
+            .placements
+            .insert(node.clone(), placement);
+        self.state.index.add_placement(model, node);
+        Ok(())
+    }
+
+    pub(super) fn set_provenance(&mut self, model: &ModelRef, provenance: Option<Provenance>) {
+        if !self.state.has_placement() {
+            return;
+        }
+        let table = &mut self.state.data.planning.provenance;
+        match provenance {
+            Some(provenance) => table.insert(model.clone(), provenance),
+            None => table.remove(model),
+        };
+    }
+
+    pub(super) fn set_keep_last_copy(&mut self, name: &str, keep: bool) {
+        let planning = &mut self.state.data.planning;
+        if !keep {
+            planning.keep_last_copy.remove(name);
+        } else if planning.keep_last_copy.insert(name.to_owned(), ()).is_none() {
+            let superseded = Provenance::Superseded(name.to_owned());
+            let others = planning.provenance.clone().into_iter();
+            planning.provenance = others.filter(|(_, why)| *why != superseded).collect();
+        }
+    }
+
+    /// The pin no longer lists `model`. Only an update makes a version expendable; deleting the pin does not.
+    pub(super) fn version_dropped(&mut self, name: &str, model: &ModelRef) {
+        if let Some(Provenance::Pinned | Provenance::Superseded(_)) = self.state.provenance(model) {
+            let provenance = match self.state.pin(name) {
+                _ if self.state.keeps_last_copy(name) => None,
+                Some(_) => Some(Provenance::Superseded(name.to_owned())),
+                None => Some(Provenance::Pinned),
+            };
+            self.set_provenance(model, provenance);
+        }
+    }
+
+    /// The node enters service. Updates that are already pending do not wait for it.
+    pub(super) fn note_join(&mut self, node: &NodeId) {
+        if self.state.has_placement() {
+            let data = &mut self.state.data;
+            data.planning.joined.insert(node.clone(), data.policy.revision);
+        }
+    }
+
+    /// Removes what the next disk under this node id must not inherit.
+    pub(super) fn forget_roles(&mut self, node: &NodeId) {
+        if !self.state.has_placement() {
+            return;
+        }
+        self.state.data.lifecycle.draining.remove(node);
+        self.state.data.planning.joined.remove(node);
+        let mentions =
+            |pin: &Pin| pin.chosen.contains(node) || pin.versions().any(|v| v.job_on(node).is_some());
+        let pins = self.state.pins().filter(|(_, pin)| mentions(pin));
+        for name in Vec::from_iter(pins.map(|(name, _)| name.clone())) {
+            let pin = self.pin_mut(&name);
+            pin.chosen.remove(node);
+            for version in pin.versions_mut() {
+                version.jobs.remove(node);
+            }
+        }
+    }
+}

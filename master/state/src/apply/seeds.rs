@@ -1,0 +1,89 @@
+//! Moves a job to a spare seed when its seed goes down or cannot download.
+
+use super::Apply;
+use crate::{Failure, View};
+use mooncake_proto::ids::{JobId, NodeId};
+
+const SEED_REPLACED: &str = "seed_replaced";
+/// Seeds that a job replaces because of failures that may be an outage of the source. Each uses all its attempts.
+const MAX_SLOW_REPLACEMENTS: usize = 3;
+
+/// Whether another node might succeed where a seed failed like this, after `replaced` earlier seeds.
+fn is_worth_another_seed(code: &str, replaced: usize) -> bool {
+    match code {
+        "source_not_allowed"
+        | "source_forbidden"
+        | "source_not_found"
+        | "source_config"
+        | "source_untrusted"
+        | "redirect_refused"
+        | "http_setup"
+        | "disk_full"
+        | "not_enough_space"
+        | "disk_not_writable"
+        | "final_folder_exists" => true,
+        "source_unavailable" | "no_progress" | "disk_error" => replaced < MAX_SLOW_REPLACEMENTS,
+        _ => false,
+    }
+}
+
+impl Apply<'_> {
+    /// Moves the jobs that `down` seeds to their first usable spare seed.
+    pub(super) fn replace_seed(&mut self, down: &NodeId) {
+        let jobs = self.state.live_jobs_on(down).filter(|(_, job)| job.seed == *down);
+        for id in Vec::from_iter(jobs.map(|(id, _)| id.clone())) {
+            if let Some(seed) = self.spare_seed(&id) {
+                let detail = format!("seed {down} went down and was replaced by {seed}");
+                self.set_seed(&id, seed, detail);
+            }
+        }
+    }
+
+    /// The job's seed has used its last attempt. Returns whether a spare seed takes over.
+    pub(super) fn replace_failed_seed(&mut self, id: &JobId, failure: &Failure) -> bool {
+        let job = &self.state.data.jobs[id];
+        let replaced = job.warnings.iter().filter(|w| w.code == SEED_REPLACED).count();
+        let worthwhile = self.state.has_placement() && is_worth_another_seed(&failure.code, replaced);
+        let Some(seed) = self.spare_seed(id).filter(|_| worthwhile) else {
+            return false;
+        };
+        let failed = job.seed.clone();
+        // As a target it now replicates, with all its attempts.
+        if let Some(at) = job.position(&failed).filter(|at| !job.views[*at].is_finished()) {
+            self.job_mut(id).views[at].failures = 0;
+        }
+        if let Some(options) = self.state.data.lifecycle.options.get_mut(id) {
+            options.spare_seeds.retain(|spare| *spare != failed);
+        }
+        let detail = format!(
+            "seed {failed} failed and was replaced by {seed}: {}",
+            failure.message
+        );
+        self.set_seed(id, seed, detail);
+        true
+    }
+
+    fn spare_seed(&self, id: &JobId) -> Option<NodeId> {
+        let (state, job) = (&*self.state, &self.state.data.jobs[id]);
+        let usable = |node: &&NodeId| {
+            **node != job.seed && state.is_in_service(node) && (job.is_open(node) || !job.is_target(node))
+        };
+        state.job_options(id)?.spare_seeds.iter().find(usable).cloned()
+    }
+
+    fn set_seed(&mut self, id: &JobId, seed: NodeId, why: String) {
+        let now = self.now;
+        self.warn(id, SEED_REPLACED, why);
+        self.state.index.remove_job_nodes(id, &self.state.data.jobs[id]);
+        let job = self.job_mut(id);
+        job.views.truncate(job.targets.len());
+        if !job.targets.contains(&seed) {
+            job.views.push(View::new(now));
+        }
+        job.seed = seed;
+        let model = job.model.clone();
+        self.state.index.add_job_nodes(id, &self.state.data.jobs[id]);
+        self.touch(id);
+        self.mark(&model);
+    }
+}

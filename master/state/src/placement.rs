@@ -1,0 +1,260 @@
+//! What the placement planner needs beyond jobs and pins: why each model and job exists, and when nodes joined.
+//!
+//! The order of fields and variants is frozen: these types are in the Raft log and in snapshots.
+
+use crate::{Command, CreateJob, JobOptions, Pin, PinContent, PinSettings, ReportId, State, bytes::map};
+use imbl::OrdMap;
+use mooncake_proto::{
+    api::NodeStatus,
+    digest::Digest,
+    ids::{JobId, ModelRef, NodeId},
+    manifest::Seal,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The cluster version that introduces [`PlacementChange`].
+pub const PLACEMENT_CLUSTER_VERSION: u32 = 5;
+
+/// The payload of [`Command::Placement`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+#[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
+#[non_exhaustive]
+pub enum PlacementChange {
+    /// Creates a job and records its intent.
+    CreateJob {
+        create: Box<CreateJob>,
+        priority: i8,
+        options: JobOptions,
+        intent: JobIntent,
+    },
+    /// [`crate::PolicyChange::PutPin`], and whether the last copies of the pin's old versions stay protected.
+    PutPin {
+        name: String,
+        generation: u64,
+        settings: PinSettings,
+        content: Option<PinContent>,
+        keep_last_copy: bool,
+    },
+    /// Evicts a copy of an [expendable](State::is_expendable) model, even the last one.
+    EvictExpendable {
+        model: ModelRef,
+        generation: u64,
+        node: NodeId,
+    },
+    /// Forgets a model that has no copy and that nothing refers to.
+    ForgetModel { model: ModelRef, generation: u64 },
+    /// Records a model that `node` has and the cluster does not know. `manifest` is a stored blob.
+    AdoptModel {
+        model: ModelRef,
+        node: NodeId,
+        manifest: Digest,
+        seal: Seal,
+    },
+    /// Records a damaged or conflicting copy that has no placement, so that it can be listed and removed.
+    RecordUnusableCopy { report: ReportId, reason: String },
+}
+
+/// Why a job exists and how its nodes were chosen. Kept until the job is pruned.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct JobIntent {
+    /// Who wants it.
+    pub purpose: Purpose,
+    /// The labels that its targets were selected by. `None`: they were named.
+    pub selector: Option<BTreeMap<String, String>>,
+    /// The number of matching nodes to select. `None`: all of them.
+    pub count: Option<u32>,
+    /// The caller did not name the seed.
+    pub any_seed: bool,
+}
+
+impl From<Purpose> for JobIntent {
+    fn from(purpose: Purpose) -> Self {
+        Self {
+            purpose,
+            ..Self::default()
+        }
+    }
+}
+
+/// Who wants a job. Limits on new jobs apply only to [`Purpose::Requested`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Purpose {
+    /// A caller or a pin.
+    #[default]
+    Requested,
+    /// The planner, to repair a damaged copy.
+    Repair,
+    /// The planner, to preserve a model that a draining node has.
+    Drain,
+}
+
+/// How a model came into the cluster, unless a caller's job asked for it or an earlier release stored it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Provenance {
+    /// Only pins have asked for it.
+    Pinned,
+    /// Only pins have asked for it, and this one has moved on to other versions.
+    Superseded(String),
+    /// It was found on this node.
+    Adopted(NodeId),
+}
+
+/// The part of the state that snapshot version 5 adds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Planning {
+    #[serde(with = "map")]
+    pub(crate) intents: OrdMap<JobId, JobIntent>,
+    #[serde(with = "map")]
+    pub(crate) provenance: OrdMap<ModelRef, Provenance>,
+    /// Pins whose old versions never become expendable.
+    #[serde(with = "map")]
+    pub(crate) keep_last_copy: OrdMap<String, ()>,
+    /// The policy revision at which each node last entered service.
+    #[serde(with = "map")]
+    pub(crate) joined: OrdMap<NodeId, u64>,
+}
+
+impl PlacementChange {
+    /// The command, with the proposer's clock.
+    pub fn at(self, now_ms: u64) -> Command {
+        Command::Placement {
+            change: Box::new(self),
+            now_ms,
+        }
+    }
+
+    pub(crate) const fn name(&self) -> &'static str {
+        match self {
+            Self::CreateJob { .. } => "create_job_with_intent",
+            Self::PutPin { .. } => "put_pin_with_retention",
+            Self::EvictExpendable { .. } => "evict_expendable",
+            Self::ForgetModel { .. } => "forget_model",
+            Self::AdoptModel { .. } => "adopt_model",
+            Self::RecordUnusableCopy { .. } => "record_unusable_copy",
+        }
+    }
+}
+
+impl State {
+    /// Whether the cluster version allows [`PlacementChange`]s.
+    pub fn has_placement(&self) -> bool {
+        self.cluster_version() >= PLACEMENT_CLUSTER_VERSION
+    }
+
+    /// The command that creates the job and keeps as much about it as the cluster version allows.
+    pub fn create_command(
+        &self,
+        create: Box<CreateJob>,
+        priority: i8,
+        options: JobOptions,
+        intent: JobIntent,
+    ) -> Command {
+        let now_ms = create.now_ms;
+        if self.has_placement() && intent != JobIntent::default() {
+            let change = PlacementChange::CreateJob {
+                create,
+                priority,
+                options,
+                intent,
+            };
+            change.at(now_ms)
+        } else if options != JobOptions::default() {
+            let operation = crate::Operation::CreateJob {
+                create,
+                priority,
+                options,
+            };
+            operation.at(now_ms)
+        } else if priority != 0 {
+            Command::CreateJobWithPriority { create, priority }
+        } else {
+            Command::CreateJob(create)
+        }
+    }
+
+    /// The job's intent, if it was created with one.
+    pub fn job_intent(&self, id: &JobId) -> Option<&JobIntent> {
+        self.data.planning.intents.get(id)
+    }
+
+    /// The source of one file in a stored source list, to ask nodes whether they may read it.
+    pub fn first_source(&self, sources: &Digest) -> Option<String> {
+        self.sources(sources)?.0.into_iter().find(|url| !url.is_empty())
+    }
+
+    /// See [`Provenance`].
+    pub fn provenance(&self, model: &ModelRef) -> Option<&Provenance> {
+        self.data.planning.provenance.get(model)
+    }
+
+    /// Whether even the last copy may go: only pins asked for the model, and all of them have moved on.
+    pub fn is_expendable(&self, model: &ModelRef) -> bool {
+        matches!(self.provenance(model), Some(Provenance::Superseded(_)))
+            && self.pins_of(model).next().is_none()
+    }
+
+    /// The pins that have the model as their current, pending or a previous version.
+    pub fn pins_of<'a>(&'a self, model: &'a ModelRef) -> impl Iterator<Item = (&'a String, &'a Pin)> {
+        self.pins().filter(|(_, pin)| pin.version(model).is_some())
+    }
+
+    /// Whether the last copies of the pin's old versions stay protected.
+    pub fn keeps_last_copy(&self, pin: &str) -> bool {
+        self.data.planning.keep_last_copy.contains_key(pin)
+    }
+
+    /// Whether the node had the pin before its last change, and has not been down, drained or replaced since.
+    pub fn predates_change(&self, pin: &Pin, node: &NodeId) -> bool {
+        let joined = self.data.planning.joined.get(node);
+        joined.is_none_or(|revision| *revision < pin.generation)
+            && pin
+                .current
+                .job_on(node)
+                .is_some_and(|job| job.generation < pin.generation)
+    }
+
+    /// Whether every node that these settings match is down or draining.
+    pub fn is_scaled_to_zero(&self, settings: &PinSettings) -> bool {
+        !self.nodes().any(|(id, node)| {
+            node.status != NodeStatus::Down
+                && settings.matches(id, &node.about.labels)
+                && !self.is_draining(id)
+        })
+    }
+
+    /// Whether `other` shares this state's node tables. Takes constant time; equal tables may compare as different.
+    pub fn has_same_nodes(&self, other: &Self) -> bool {
+        self.data.nodes.ptr_eq(&other.data.nodes)
+            && self
+                .data
+                .lifecycle
+                .draining
+                .ptr_eq(&other.data.lifecycle.draining)
+    }
+
+    /// Whether [`PlacementChange::AdoptModel`] may record this manifest under the name.
+    pub fn can_adopt(&self, model: &ModelRef, manifest: Digest) -> bool {
+        self.has_placement()
+            && self.pin_conflict(model, manifest, None).is_none()
+            && self
+                .artifact(model)
+                .is_none_or(|artifact| self.content_conflict(model, artifact).is_none())
+    }
+
+    /// Whether no job, pin, copy or pending deletion refers to the model.
+    pub fn can_forget(&self, model: &ModelRef) -> bool {
+        let mut placements = self
+            .artifact(model)
+            .into_iter()
+            .flat_map(|a| a.placements.values());
+        !placements.any(|placement| placement.whole)
+            && self.live_jobs_of(model).next().is_none()
+            && self.pins_of(model).next().is_none()
+            && !self.tombstones().any(|(_, other, _)| other == model)
+    }
+}

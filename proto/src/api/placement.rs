@@ -1,0 +1,168 @@
+//! Why copies exist, what a drain still needs, and how a job's nodes were chosen.
+
+use super::{DrainStatus, ModelView, NodeStatus, PinView};
+use crate::ids::{ModelRef, NodeId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// The code in a problem's `errors` when a node can be removed as soon as other nodes have checked their copies.
+pub const STILL_CHECKING: &str = "still_checking";
+
+/// How the caller chose the nodes of a job with a manifest. Sent as the request's `chosen_by` field.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ChosenBy {
+    /// The labels that the targets were selected by. A retry selects again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub selector: Option<BTreeMap<String, String>>,
+    /// The number of matching nodes that were selected. Default: all of them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub count: Option<u32>,
+    /// The cluster may replace `seed_node_id` with any node that can read the source.
+    pub any_seed: bool,
+}
+
+/// What still depends on a node. It can be stopped once `jobs` and `only_copies` are empty.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct DrainProgress {
+    /// The node and its unfinished work.
+    #[serde(flatten)]
+    pub status: DrainStatus,
+    /// Those of `only_copies` that cannot be replicated for now. The leader keeps trying. Older masters omit this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocked: Option<Vec<BlockedModel>>,
+}
+
+impl From<DrainStatus> for DrainProgress {
+    fn from(status: DrainStatus) -> Self {
+        Self {
+            status,
+            blocked: None,
+        }
+    }
+}
+
+/// A model that keeps a node from leaving.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BlockedModel {
+    /// The model version.
+    pub model_ref: ModelRef,
+    /// Why it has no other copy.
+    pub reason: String,
+}
+
+impl BlockedModel {
+    /// From its fields.
+    pub fn new(model_ref: ModelRef, reason: String) -> Self {
+        Self { model_ref, reason }
+    }
+}
+
+/// `GET /api/v1/pins/{name}`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PinDetails {
+    /// The pin and its progress.
+    #[serde(flatten)]
+    pub pin: PinView,
+    /// The last copy of a version that fell out of `keep` is never evicted.
+    #[serde(default)]
+    pub keep_last_copy: bool,
+}
+
+impl PinDetails {
+    /// From its fields.
+    pub fn new(pin: PinView, keep_last_copy: bool) -> Self {
+        Self { pin, keep_last_copy }
+    }
+}
+
+/// `GET /api/v1/models/copies`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ModelDetails {
+    /// The model version.
+    #[serde(flatten)]
+    pub model: ModelView,
+    /// One entry for each of `placements`, in the same order.
+    pub copies: Vec<CopyDetails>,
+}
+
+impl ModelDetails {
+    /// From its fields.
+    pub fn new(model: ModelView, copies: Vec<CopyDetails>) -> Self {
+        Self { model, copies }
+    }
+}
+
+/// Why one copy exists, and what keeps it from eviction.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct CopyDetails {
+    /// The node.
+    pub node_id: NodeId,
+    /// Only copies on nodes that are not down count.
+    pub node_status: NodeStatus,
+    /// Why the copy is there.
+    pub reason: String,
+    /// Empty if the copy can be evicted.
+    pub kept_by: Vec<Hold>,
+}
+
+impl CopyDetails {
+    /// From its fields.
+    pub fn new(node_id: NodeId, node_status: NodeStatus, reason: String, kept_by: Vec<Hold>) -> Self {
+        Self {
+            node_id,
+            node_status,
+            reason,
+            kept_by,
+        }
+    }
+}
+
+/// Something that keeps a copy from eviction.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Hold {
+    /// For programs.
+    pub kind: HoldKind,
+    /// For people.
+    pub detail: String,
+}
+
+impl Hold {
+    /// From its fields.
+    pub fn new(kind: HoldKind, detail: impl Into<String>) -> Self {
+        let detail = detail.into();
+        Self { kind, detail }
+    }
+}
+
+/// The kind of a [`Hold`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum HoldKind {
+    /// A pin that selects the node keeps this version.
+    Pin,
+    /// An unfinished job involves the node.
+    Job,
+    /// No other node in service has the model.
+    LastCopy,
+    /// A process has a file open or mapped, or a lock on the directory.
+    InUse,
+    /// A pin's link still points to it.
+    Link,
+    /// The node runs without `--evict`.
+    EvictionDisabled,
+    /// The node is down.
+    NodeDown,
+    /// A kind that a later release added.
+    #[serde(other)]
+    Other,
+}
