@@ -6,7 +6,7 @@ use mooncake_proto::{
     api::{JobStatus, PlacementState},
     ids::{JobId, ModelRef, NodeId},
 };
-use mooncake_state::{Command, Operation, Reply, ReportId, State, TaskKind, invariants};
+use mooncake_state::{Command, Operation, PlacementChange, ReportId, State, TaskKind, invariants};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Entries between two looks at all invariants of the state: each look is linear in it.
@@ -159,6 +159,10 @@ impl Replay {
         *self.commands.entry(command.name()).or_default() += 1;
         let report = report_of(command);
         let before = report.is_some().then(|| state.clone());
+        // A pin's job is created without `Reply::Job`.
+        let new_job = command
+            .created()
+            .filter(|create| state.job(&create.job).is_none());
         let applied = state.apply(index, command);
         if let (Some(report), Some(before)) = (report, before)
             && is_stale(report, &before)
@@ -170,11 +174,10 @@ impl Replay {
         if let Command::AuthoriseAcquire { model, .. } = command {
             self.overlapping_downloads.extend(overlap(index, model, state));
         }
-        if let Some(create) = command.created()
-            && applied.reply == (Reply::Job { created: true })
+        if let Some(create) = new_job
+            && let Some(job) = state.job(&create.job)
         {
-            let made = state.job(&create.job).map_or(0, |j| j.created_ms());
-            self.created.push((made, create.job.0.clone(), index));
+            self.created.push((job.created_ms(), create.job.0.clone(), index));
         }
         for id in &applied.jobs {
             if let Some(snapshot) = state.job_snapshot(id, &()) {
@@ -238,6 +241,10 @@ fn deleted_by(command: &Command) -> Option<&ModelRef> {
             operation: Operation::DeleteModel { model, .. },
             ..
         } => Some(model),
+        Command::Placement { change, .. } => match &**change {
+            PlacementChange::ForgetModel { model, .. } => Some(model),
+            _ => None,
+        },
         _ => None,
     }
 }
@@ -254,6 +261,10 @@ fn report_of(command: &Command) -> Option<&ReportId> {
             operation: Operation::ConfirmCopy { report, .. } | Operation::ReportDamage { report, .. },
             ..
         } => Some(report),
+        Command::Placement { change, .. } => match &**change {
+            PlacementChange::RecordUnusableCopy { report, .. } => Some(report),
+            _ => None,
+        },
         _ => None,
     }
 }
