@@ -19,7 +19,7 @@ use crate::error::Fatal;
 use crate::records;
 use crate::tail::{Tail, Window, entry_bytes};
 use crate::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
-use crate::writer::Op;
+use crate::writer::{Op, WriterThread};
 
 /// One read for replication gives at most about this much (but at least one entry), so that an append request
 /// stays far below the transport's message limit: an entry is at most a little over half a mebibyte.
@@ -41,6 +41,8 @@ pub(crate) struct Log {
     /// The way to the writer. The lock makes "change the tail, then queue" one step, so that the queue has the
     /// order of the calls; it is held across the wait for truncation and purge, which nothing may overtake.
     pub(crate) queue: Mutex<mpsc::Sender<Op>>,
+    /// Must be declared after `queue`: fields drop in order, and the thread runs until the sender is gone.
+    pub(crate) writer: WriterThread,
 }
 
 impl Log {
@@ -49,6 +51,7 @@ impl Log {
         tail: Arc<Tail>,
         fatal: Fatal,
         queue: mpsc::Sender<Op>,
+        writer: WriterThread,
     ) -> Self {
         let room = Arc::new(Semaphore::new(MAX_UNFLUSHED_BYTES));
         Self {
@@ -58,6 +61,7 @@ impl Log {
             vote_sync: VoteSync::default(),
             room,
             queue: Mutex::new(queue),
+            writer,
         }
     }
 

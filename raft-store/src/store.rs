@@ -3,7 +3,6 @@
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -21,7 +20,7 @@ use crate::snapshot_file::SnapshotReceiver;
 use crate::state_machine::StateMachineStore;
 use crate::tail::Tail;
 use crate::types::{LogId, NodeId};
-use crate::writer::Writer;
+use crate::writer::{Writer, WriterThread};
 
 pub(crate) const SNAPSHOT_FOLDER: &str = "snapshots";
 
@@ -36,7 +35,8 @@ pub struct OpenOptions {
 
 /// A master's data folder, open and checked.
 ///
-/// Keep it as long as openraft uses what came from it; [`close`](Self::close) it after `Raft::shutdown`.
+/// Keep it as long as openraft uses what came from it; [`close`](Self::close) it after `Raft::shutdown`. Without
+/// that, dropping the last of the store, its log store and its readers blocks until the database is closed.
 pub struct Store {
     identity: Identity,
     pristine: bool,
@@ -46,7 +46,6 @@ pub struct Store {
     snapshots: Arc<Snapshots>,
     /// Taken by the first caller: two log stores would break the order of writes.
     log_store: Mutex<Option<LogStore>>,
-    writer: Mutex<Option<JoinHandle<()>>>,
 }
 
 /// Counters since the store was opened.
@@ -118,7 +117,8 @@ impl Store {
                 what: "starting the writer thread",
                 error,
             })?;
-        let log = Arc::new(Log::new(database, tail, fatal.clone(), queue));
+        let writer = WriterThread::new(writer);
+        let log = Arc::new(Log::new(database, tail, fatal.clone(), queue, writer));
         Ok(Self {
             identity,
             pristine,
@@ -127,7 +127,6 @@ impl Store {
             log_store: Mutex::new(Some(LogStore::new(Arc::clone(&log)))),
             log,
             snapshots: Arc::new(snapshots),
-            writer: Mutex::new(Some(writer)),
         })
     }
 
@@ -193,8 +192,9 @@ impl Store {
     /// Waits until all that was queued is durable, ends the writer and closes the database. The log store and its
     /// readers must be gone (that is, after `Raft::shutdown`), otherwise the last of them closes it.
     pub async fn close(self) -> std::io::Result<()> {
+        // Taken before the first await, so that a caller that gives up on a hung disk does not block in `drop`.
+        let writer = self.log.writer.take();
         let flushed = self.log.barrier().await;
-        let writer = self.writer.lock().take();
         drop(self);
         // Ends when the last sender is gone, which openraft's tasks may still hold for a moment.
         if let Some(writer) = writer {

@@ -108,6 +108,35 @@ impl Drop for PanicGuard<'_> {
     }
 }
 
+/// Joins the writer thread on drop, so every sender must be dropped first.
+///
+/// The thread keeps the database open. If the process exits while it closes RocksDB, RocksDB's static destructors have
+/// already run and it aborts.
+pub(crate) struct WriterThread(parking_lot::Mutex<Option<JoinHandle<()>>>);
+
+impl WriterThread {
+    pub(crate) fn new(thread: JoinHandle<()>) -> Self {
+        Self(Some(thread).into())
+    }
+
+    /// Makes the caller responsible for joining.
+    pub(crate) fn take(&self) -> Option<JoinHandle<()>> {
+        self.0.lock().take()
+    }
+}
+
+impl Drop for WriterThread {
+    fn drop(&mut self) {
+        // An acknowledgement runs a waker, which could drop the last handle on the writer thread itself.
+        if let Some(thread) = self.take()
+            && thread.thread().id() != std::thread::current().id()
+        {
+            // `PanicGuard` has reported a panic.
+            let _ = thread.join();
+        }
+    }
+}
+
 pub(crate) struct Writer {
     database: Arc<Database>,
     tail: Arc<Tail>,

@@ -253,3 +253,21 @@ async fn readers_beside_a_writer_that_cuts_see_no_mixture() {
         reader.await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn dropping_the_last_handle_closes_the_database() {
+    let folder = tempfile::tempdir().unwrap();
+    for index in 0..20 {
+        // Fails on RocksDB's lock if the previous round is still closing.
+        let store = open(folder.path());
+        let mut log = store.take_log_store().unwrap();
+        assert_eq!(store.log_end().last().map_or(0, |id| id.index() + 1), index);
+        let reader = log.get_log_reader().await;
+        log.append([entry(1, index)], IOFlushed::noop()).await.unwrap();
+        match index % 3 {
+            0 => drop((log, reader, store)),
+            1 => drop((reader, store, log)),
+            _ => drop((store, log, reader)),
+        }
+    }
+}
