@@ -61,6 +61,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'master_clock_offset_seconds{job="m",instance="a"}', values: 30x5 -31x25 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeClockSkew"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeClockSkew",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m",instance="a"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
       - { series: 'master_forward_failures_total{job="m",instance="a"}', values: 0 9x4 9+9x25 }
     promql_expr_test:
       - { expr: 'ALERTS{alertname="MooncakeForwardingFails"}', eval_time: 5m, exp_samples: [] }

@@ -51,6 +51,14 @@ groups:
           summary: Master {{ $labels.instance }} keeps pausing for over a second
           description: Check memory pressure, CPU limits and its disk.
 
+      - alert: MooncakeClockSkew
+        expr: abs(master_clock_offset_seconds) > 30
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The clock of master {{ $labels.instance }} differs from cluster time by over 30 s
+          description: Enable NTP there. If every master reports this, run `mooncakectl doctor`.
+
       - alert: MooncakeForwardingFails
         expr: rate(master_forward_failures_total[2m]) > 0
         for: 5m

@@ -3,7 +3,7 @@
 pub use crate::serving::Serving;
 
 use crate::{
-    audit_log::AuditLog, clock::Clock, consensus::Handle, manifests::ManifestCache, metrics::Metrics,
+    audit_log::AuditLog, clock::wall_ms, consensus::Handle, manifests::ManifestCache, metrics::Metrics,
     plan::PlanConfig, session::Sessions, waiters::JobWaiters,
 };
 use mooncake_proto::digest::Algorithm;
@@ -94,7 +94,6 @@ pub struct MasterContext {
     pub(crate) manifests: ManifestCache,
     pub(crate) requests: Arc<Semaphore>,
     pub(crate) long_polls: Arc<Semaphore>,
-    clock: Clock,
     draining: AtomicBool,
     /// Long polls end now, with what there is.
     pub(crate) stopping: CancellationToken,
@@ -117,7 +116,6 @@ impl MasterContext {
             tls,
             requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
             long_polls: Arc::new(Semaphore::new(MAX_LONG_POLLS)),
-            clock: Clock::default(),
             stopping: CancellationToken::new(),
             draining: AtomicBool::new(false),
             consensus,
@@ -127,20 +125,35 @@ impl MasterContext {
 
     /// This moment, for commands: see [`crate::clock`].
     pub fn now_ms(&self) -> u64 {
-        self.clock.now_ms()
+        self.consensus.clock().now_ms().unwrap_or_else(wall_ms)
     }
 
-    /// This master leads in `term`: what it observed in another one is forgotten, and its clock is set.
+    /// Confirms a leader's provisional cluster time as soon as a majority agrees. Never returns.
+    pub(crate) async fn confirm_clock(&self) {
+        const POLL: Duration = Duration::from_millis(20);
+        while self.consensus.clock().is_provisional() && self.consensus.leadership().borrow().is_serving {
+            {
+                // Locked across the step, so that no plan counts it against a node's grace period.
+                let mut facts = self.sessions.facts_mut();
+                if self.consensus.confirm_clock() {
+                    facts.observed.begin_again(self.now_ms());
+                }
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        std::future::pending().await
+    }
+
+    /// This master leads in `term`: what it observed in another one is forgotten.
     pub(crate) fn begin(&self, term: u64) {
         let mut facts = self.sessions.facts_mut();
         if facts.is_new(term) {
-            self.clock.set_anew(self.consensus.state().time_ms());
             let config = PlanConfig {
                 reconnect_window_ms: self.options.reconnect_window.as_millis() as u64,
                 grace_ms: self.options.node_grace.as_millis() as u64,
                 no_progress_ms: self.options.no_progress.as_millis() as u64,
             };
-            facts.begin(term, self.clock.now_ms(), config);
+            facts.begin(term, self.now_ms(), config);
         }
     }
 

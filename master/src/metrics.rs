@@ -298,6 +298,13 @@ impl Metrics {
                 ConstGauge::new(tls.expiry()),
             );
         }
+        if let Some(cluster_ms) = ctx.consensus.clock().now_ms() {
+            optional.register(
+                "master_clock_offset_seconds",
+                "How far this master's wall clock is ahead of cluster time",
+                ConstGauge::new((crate::clock::wall_ms() as i64).saturating_sub(cluster_ms as i64) / 1000),
+            );
+        }
         let _ = text::encode(&mut text, &optional);
         text
     }

@@ -42,6 +42,7 @@ impl MasterContext {
             }
             tokio::select! {
                 changed = watch.changed() => if changed.is_err() { return },
+                () = self.confirm_clock() => {}
                 () = cancel.cancelled() => return,
             }
         }

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::output::names;
 use jiff::Timestamp;
-use mooncake_proto::api::NodeStatus;
+use mooncake_proto::api::{MAX_CLOCK_SKEW, NodeStatus};
 use rustls::CertificateError::{
     self, Expired, ExpiredContext, NotValidForName, NotValidForNameContext, NotValidYet, NotValidYetContext,
 };
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 /// The `MooncakeCertificateExpiring` alert has the same threshold.
 const RENEW_DAYS: i64 = 14;
 /// Well above the error of the measurement, which is one second plus the probe's timeout.
-const MAX_SKEW_S: i64 = 30;
+const MAX_SKEW_S: i64 = MAX_CLOCK_SKEW.as_secs() as i64;
 const RENEW: &str = "Renew it with `mooncakectl certs issue` and replace the files; no restart is needed";
 
 fn scrape<'a>(check: &mut Check, host: &'a Host) -> Option<&'a Scrape> {
@@ -117,6 +117,36 @@ pub(super) fn clocks(survey: &Survey, check: &mut Check) {
                 "Enable NTP there (`timedatectl set-ntp true`). Certificates and signed source requests depend on the time");
         }
     }
+    let Some(skew) = cluster_time_offset_s(survey).map(|offset| offset - median) else {
+        return;
+    };
+    let (direction, remedy) = match skew {
+        _ if skew > MAX_SKEW_S => (
+            "ahead of",
+            "A majority of the masters had a clock that was ahead. Correct it and run `mooncakectl cluster transfer`. \
+             Cluster time never goes back behind a committed write, so dates may stay ahead",
+        ),
+        _ if skew < -MAX_SKEW_S => (
+            "behind",
+            "Cluster time catches up when a majority of the masters report the same time. Start or upgrade the other \
+             masters and correct their clocks; if it stays behind, run `mooncakectl cluster transfer`",
+        ),
+        _ => return,
+    };
+    let cause = format!("cluster time is {} s {direction} the hosts' clocks", skew.abs());
+    check.warn("cluster_time_skew", cause, remedy);
+}
+
+/// How far the leader's cluster time is ahead of this machine's clock. Older masters do not report it.
+fn cluster_time_offset_s(survey: &Survey) -> Option<i64> {
+    let leader_id = survey.confirmed.as_ref().ok()?.served_by;
+    let leader = survey.masters.iter().find(|master| master.view.id == leader_id)?;
+    let scrape = leader.host.scrape.as_ref().ok()?;
+    Some(
+        scrape
+            .clock_offset_s?
+            .saturating_sub(scrape.gauge("master_clock_offset_seconds")?),
+    )
 }
 
 pub(super) fn versions(survey: &Survey, check: &mut Check) {

@@ -19,6 +19,7 @@ use super::peers::Peers;
 use super::read_index::Reads;
 use super::service::Shared;
 use super::{Identity, Leadership, Master, MasterRaft, StateReader};
+use crate::clock::Clock;
 
 /// Proposals under way at once. At a few milliseconds each this is far more than the log takes; more are a sign
 /// that it stands still, and the caller shall hear that.
@@ -346,6 +347,17 @@ impl Handle {
     /// This master.
     pub fn identity(&self) -> &Identity {
         &self.inner.shared.identity
+    }
+
+    /// Cluster time.
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.inner.shared.clock
+    }
+
+    /// [`Clock::confirm`] with the current voters.
+    pub(crate) fn confirm_clock(&self) -> bool {
+        let membership = Arc::clone(&self.inner.raft.metrics().borrow_watched().membership_config);
+        self.clock().confirm(membership.membership().get_joint_config())
     }
 
     /// Whether the state is at least what it was before this process was started (stale reads before that

@@ -8,7 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::sync::watch;
 
-use super::{Master, MasterRaft, service::Shared};
+use super::{Master, MasterRaft, StateReader, service::Shared};
 
 /// Who leads, from where this master stands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,18 +57,20 @@ pub(crate) struct Watches {
 }
 
 /// Follows openraft's metrics until Raft is gone.
-pub(crate) fn spawn(raft: &MasterRaft, shared: Arc<Shared>) -> Watches {
+pub(crate) fn spawn(raft: &MasterRaft, reader: StateReader, shared: Arc<Shared>) -> Watches {
     let mut metrics = raft.metrics();
     let mut addresses = shared.addresses.subscribe();
     let (leadership_tx, leadership) = watch::channel(Leadership::default());
     let (stopped_tx, stopped) = watch::channel(None);
     tokio::spawn(async move {
         let mut elected: Option<(u64, Instant)> = None;
+        let mut served_term = None;
         loop {
-            let (mut now, running, acked) = {
+            let (mut now, running, acked, membership) = {
                 let metrics = metrics.borrow_watched();
                 let acked = metrics.last_quorum_acked.map(|at| at.elapsed());
-                (of(&metrics), metrics.running_state.clone(), acked)
+                let membership = Arc::clone(&metrics.membership_config);
+                (of(&metrics), metrics.running_state.clone(), acked, membership)
             };
             if let Some(leader) = &mut now.leader
                 && let Some(node) = addresses.borrow().get(&leader.id)
@@ -85,6 +87,14 @@ pub(crate) fn spawn(raft: &MasterRaft, shared: Arc<Shared>) -> Watches {
                 let text: Arc<str> = fatal.to_string().into();
                 stopped_tx.send_replace(Some(text));
                 return;
+            }
+            // Before `is_serving` is published, so that even the first command of the term gets this time.
+            if now.is_serving && served_term != Some(now.term) {
+                served_term = Some(now.term);
+                let log_ms = reader.read().machine.state().time_ms();
+                shared
+                    .clock
+                    .lead(now.term, membership.membership().get_joint_config(), log_ms);
             }
             leadership_tx.send_if_modified(|last| {
                 if *last == now {

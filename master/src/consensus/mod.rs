@@ -67,7 +67,7 @@ pub(crate) use version::{
     check as check_version, set_supported as set_supported_version, supported as supported_version,
 };
 
-use crate::{config::MemberAddress, threads::Threads};
+use crate::{clock::Clock, config::MemberAddress, threads::Threads};
 use peers::Peers;
 
 /// openraft with our types.
@@ -399,6 +399,7 @@ async fn start_on_runtime(
         quorum_seen: Mutex::default(),
         addresses: watch::Sender::default(),
         log_end: store.log_end(),
+        clock: Clock::new(identity.node_id),
     });
     let network = network::Network {
         peers: Arc::clone(&peers),
@@ -436,7 +437,7 @@ async fn start_on_runtime(
     })?;
 
     early_election::spawn(watchman, Arc::clone(&peers));
-    let watches = leadership::spawn(&raft, Arc::clone(&shared));
+    let watches = leadership::spawn(&raft, reader.clone(), Arc::clone(&shared));
     let handle = Handle {
         inner: Arc::new(handle::Inner {
             raft: raft.clone(),

@@ -140,6 +140,10 @@ impl Peer {
                 send(client, message)
             })
             .await?;
+        let term = request.vote.leader_id.term;
+        self.shared
+            .clock
+            .record(self.target, term, response.wall_clock_ms);
         wire::vote_response_from_pb(&response).map_err(malformed)
     }
 
@@ -236,7 +240,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let is_cut = cut(&mut request);
         let last = request.entries.last().map(|entry| entry.log_id());
         let timeout = append_timeout(request.entries.iter().map(wire::entry_size_bytes).sum());
+        let term = request.vote.leader_id.term;
         let mut message = wire::append_to_pb(self.route(), request);
+        message.cluster_time_ms = self.shared.clock.now_ms();
         message.quorum_silence_ms = self.shared.since_quorum().unwrap_or_default().as_millis() as u64;
         let response = match self.append_lane {
             Lane::Control => self.beat(message).await?,
@@ -247,6 +253,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 .await?
             }
         };
+        self.shared
+            .clock
+            .record(self.target, term, response.wall_clock_ms);
         match wire::append_response_from_pb(&response).map_err(malformed)? {
             AppendEntriesResponse::Success if is_cut => Ok(AppendEntriesResponse::PartialSuccess(last)),
             response => Ok(response),

@@ -22,6 +22,7 @@ use super::bootstrap::knows_a_cluster;
 use super::early_election::Watchman;
 use super::peers::Peers;
 use super::{Identity, MasterRaft, StateReader, backoff, wire};
+use crate::clock::{Clock, wall_ms};
 use crate::config::{MAX_MEMBERS, MemberAddress};
 
 /// Snapshots received at once: one from the leader, one that a deposed leader has not given up yet.
@@ -50,6 +51,8 @@ pub(crate) struct Shared {
     pub(crate) addresses: watch::Sender<BTreeMap<NodeId, Node>>,
     /// The end of this master's log.
     pub(crate) log_end: LogEnd,
+    /// Cluster time.
+    pub(crate) clock: Clock,
 }
 
 /// A leader's word that its cluster knows this master's id with a disk that is not the one here.
@@ -356,20 +359,31 @@ impl raft_server::Raft for Service {
     ) -> Result<Response<pb::AppendResponse>, Status> {
         self.check(&request, request.get_ref().route.as_ref(), Caller::Leader)?;
         let quorum_silence = Duration::from_millis(request.get_ref().quorum_silence_ms);
+        let (received, cluster_time_ms) = (Instant::now(), request.get_ref().cluster_time_ms);
         let append = wire::append_from_pb(request.into_inner()).map_err(malformed)?;
+        let term = append.vote.leader_id.term;
         let response = self.raft.append_entries(append).await.map_err(raft_stopped)?;
         if !matches!(response, openraft::raft::AppendEntriesResponse::HigherVote(_)) {
             self.shared.saw_quorum(quorum_silence);
             self.heard_leader();
+            if let Some(ms) = cluster_time_ms {
+                self.shared.clock.follow(term, ms, received);
+            }
         }
-        Ok(Response::new(wire::append_response_to_pb(&response)))
+        Ok(Response::new(pb::AppendResponse {
+            wall_clock_ms: Some(wall_ms()),
+            ..wire::append_response_to_pb(&response)
+        }))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
         self.check(&request, request.get_ref().route.as_ref(), Caller::Any)?;
         let vote = wire::vote_request_from_pb(request.get_ref()).map_err(malformed)?;
         let response = self.raft.vote(vote).await.map_err(raft_stopped)?;
-        Ok(Response::new(wire::vote_response_to_pb(&response)))
+        Ok(Response::new(pb::VoteResponse {
+            wall_clock_ms: Some(wall_ms()),
+            ..wire::vote_response_to_pb(&response)
+        }))
     }
 
     async fn pre_vote(

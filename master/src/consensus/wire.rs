@@ -180,6 +180,7 @@ pub fn append_to_pb(route: pb::Route, request: AppendEntriesRequest<TypeConfig>)
         entries: request.entries.into_iter().map(entry_to_pb).collect(),
         leader_commit: request.leader_commit.as_ref().map(log_id_to_pb),
         quorum_silence_ms: 0,
+        cluster_time_ms: None,
     }
 }
 
@@ -206,7 +207,10 @@ pub fn append_response_to_pb(response: &AppendEntriesResponse<TypeConfig>) -> pb
         AppendEntriesResponse::Conflict => R::Conflict(pb::Blank {}),
         AppendEntriesResponse::HigherVote(vote) => R::HigherVote(vote_to_pb(vote)),
     };
-    pb::AppendResponse { result: Some(result) }
+    pb::AppendResponse {
+        result: Some(result),
+        wall_clock_ms: None,
+    }
 }
 
 pub fn append_response_from_pb(response: &pb::AppendResponse) -> Result<AppendEntriesResponse<TypeConfig>> {
@@ -248,6 +252,7 @@ pub fn vote_response_to_pb(response: &VoteResponse<TypeConfig>) -> pb::VoteRespo
     pb::VoteResponse {
         vote: Some(vote_to_pb(&response.vote)),
         granted: response.vote_granted,
+        wall_clock_ms: None,
         last_log_id: response.last_log_id.as_ref().map(log_id_to_pb),
     }
 }

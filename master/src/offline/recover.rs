@@ -14,7 +14,7 @@ use openraft::EntryPayload;
 use openraft::vote::RaftLeaderId as _;
 
 use super::cli::RecoverFlags;
-use super::{contents, next_epoch, now_ms, now_s, raise_epoch};
+use super::{contents, next_epoch, now_s, raise_epoch};
 use crate::consensus::{check_removal_note, check_version};
 
 /// Why a log cannot be read to its end.
@@ -89,8 +89,9 @@ pub(super) fn run(flags: &RecoverFlags) -> Result<String, String> {
     let voted = folder.vote().map_or(0, |vote| vote.leader_id.term());
     let term = voted.max(last.committed_leader_id().term) + 1;
     let index = last.index() + 1;
+    // Not this machine's clock, which no other master has checked.
     let time_ms = state.time_ms();
-    raise_epoch(&mut state, index, epoch, now_ms().max(time_ms))?;
+    raise_epoch(&mut state, index, epoch, time_ms)?;
     let held = contents(&state);
 
     let new = folder

@@ -6,6 +6,8 @@ use utoipa::ToSchema;
 
 /// A master that has not answered its leader for this long is not counted among the living.
 pub const ALIVE_WITHIN: Duration = Duration::from_secs(3);
+/// Two wall clocks agree if they differ by at most this much.
+pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
 /// `GET /api/v1/cluster` (what the master asked knows), `GET /api/v1/cluster/members` (what the leader knows).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]

@@ -1,6 +1,7 @@
 //! Each nemesis bites: its effect is seen, and after healing the cluster is whole.
 
 mod clients;
+mod clocks;
 mod disks;
 mod masters;
 mod network;
