@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -19,7 +19,7 @@ use crate::snapshot::Snapshots;
 use crate::snapshot_file::SnapshotReceiver;
 use crate::state_machine::StateMachineStore;
 use crate::tail::Tail;
-use crate::types::{LogId, NodeId};
+use crate::types::{LogId, NodeId, Vote};
 use crate::writer::{Writer, WriterThread};
 
 pub(crate) const SNAPSHOT_FOLDER: &str = "snapshots";
@@ -218,6 +218,19 @@ impl LogEnd {
     /// When the latest write of a vote started and became durable. `None` before the first one.
     pub fn last_vote_sync(&self) -> Option<Range<Instant>> {
         self.vote_sync.lock().clone()
+    }
+
+    /// Whether `leader` is the vote on this disk, and its log up to `upto` is known to be on this disk too. If so, no
+    /// vote or entry of a later term was acknowledged before this call.
+    pub fn is_durable(&self, leader: &Vote, upto: Option<LogId>) -> bool {
+        self.tail.is_durable(leader, upto)
+    }
+
+    /// How long the write that is in progress has taken so far; zero if there is none.
+    pub fn current_write_time(&self) -> Duration {
+        self.tail
+            .writing_since()
+            .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// The last entry, whether a snapshot has taken its place or not. Of two disks of one cluster, the one whose last

@@ -4,6 +4,7 @@
 //! entry again soon, to replicate and to apply it. Both are served from here, without the disk.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use openraft::EntryPayload;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -48,6 +49,8 @@ struct State {
     cached_bytes: usize,
     /// All entries below this index are durable.
     durable_end: u64,
+    /// When the write that is in progress started.
+    writing_since: Option<Instant>,
 }
 
 /// What a read needs to know: what is in memory, and what has to come from the disk.
@@ -78,6 +81,7 @@ impl Tail {
                 entries: VecDeque::new(),
                 cached_bytes: 0,
                 durable_end: next,
+                writing_since: None,
             }),
         }
     }
@@ -104,6 +108,24 @@ impl Tail {
 
     pub(crate) fn set_vote(&self, vote: Vote) {
         self.state.write().vote = Some(vote);
+    }
+
+    /// See [`LogEnd::is_durable`](crate::LogEnd::is_durable).
+    pub(crate) fn is_durable(&self, leader: &Vote, upto: Option<LogId>) -> bool {
+        let state = self.state.read();
+        // A log that ends in the leader's term is a prefix of the leader's log, so comparing indexes is enough.
+        let is_prefix = state
+            .last
+            .is_some_and(|last| last.committed_leader_id().term == leader.leader_id.term);
+        state.vote == Some(*leader) && is_prefix && next_index(upto.as_ref()) <= state.durable_end
+    }
+
+    pub(crate) fn writing_since(&self) -> Option<Instant> {
+        self.state.read().writing_since
+    }
+
+    pub(crate) fn set_writing_since(&self, since: Option<Instant>) {
+        self.state.write().writing_since = since;
     }
 
     pub(crate) fn committed(&self) -> Option<LogId> {
@@ -234,5 +256,39 @@ impl State {
             self.cached_bytes -= entry_bytes(&entry);
             self.first_cached += 1;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::log_id;
+
+    #[test]
+    fn only_synced_entries_of_the_accepted_leader_are_durable() {
+        let tail = Tail::new(&Meta::default(), None);
+        let append = |term, index| {
+            let entry = Entry {
+                log_id: log_id(term, index),
+                payload: EntryPayload::Blank,
+            };
+            tail.append(vec![entry]).unwrap();
+        };
+        let leader = Vote::new_committed(2, 1);
+        append(1, 0);
+        tail.flushed(0);
+        tail.set_vote(leader);
+        assert!(!tail.is_durable(&leader, Some(log_id(2, 0))), "the logs conflict");
+
+        append(2, 1);
+        assert!(tail.is_durable(&leader, None));
+        assert!(tail.is_durable(&leader, Some(log_id(1, 0))));
+        assert!(!tail.is_durable(&leader, Some(log_id(2, 1))), "not synced yet");
+        tail.flushed(1);
+        assert!(tail.is_durable(&leader, Some(log_id(2, 1))));
+        assert!(!tail.is_durable(&leader, Some(log_id(2, 2))), "not received");
+
+        tail.set_vote(Vote::new(3, 2));
+        assert!(!tail.is_durable(&leader, None), "it voted for a successor");
     }
 }

@@ -10,6 +10,7 @@
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use openraft::storage::IOFlushed;
 use rocksdb::WriteBatch;
@@ -180,7 +181,9 @@ impl Writer {
                 }
                 group.push(op);
             }
+            self.tail.set_writing_since(Some(Instant::now()));
             self.commit(group);
+            self.tail.set_writing_since(None);
         }
     }
 

@@ -25,7 +25,7 @@ impl Testbed {
     }
 
     /// Delays a master's syncs until it exits or the returned file is removed.
-    pub(crate) fn delay_syncs(&self, master: usize, ms: u64) -> Result<PathBuf> {
+    pub fn delay_syncs(&self, master: usize, ms: u64) -> Result<PathBuf> {
         ensure!(self.dir().join(LIBRARY).exists(), "call allow_slow_disks first");
         let pid = self.cluster.masters[master]
             .pid()

@@ -63,7 +63,7 @@ pub(super) fn quorum(survey: &Survey, check: &mut Check) {
 }
 
 const DISCONNECTED: &str = "Check the network between the masters' RPC ports, and their logs for a rejected \
-                            secret, certificate or cluster id";
+                            secret, certificate or cluster id. A master whose disk hangs also stops responding";
 
 pub(super) fn members(survey: &Survey, check: &mut Check) {
     check.summary = format!("{} running and caught up", survey.masters.len());

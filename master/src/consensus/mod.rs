@@ -405,6 +405,7 @@ async fn start_on_runtime(
         peers: Arc::clone(&peers),
         shared: Arc::clone(&shared),
         heartbeat: Duration::from_millis(options.timers.heartbeat_ms),
+        election_min: Duration::from_millis(options.timers.election_min_ms),
     };
     let raft = MasterRaft::new(identity.node_id, config, network, log_store, state_machine)
         .await

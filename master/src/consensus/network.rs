@@ -7,7 +7,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, FuturesUnordered};
@@ -27,7 +27,7 @@ use tonic::{Code, Response, Status};
 
 use super::peers::{Lane, Peers, describe};
 use super::service::Shared;
-use super::{backoff, wire};
+use super::{PROPOSE_DEADLINE, backoff, wire};
 
 /// Most bytes of entries in one append: large enough that a round trip does not matter beside it, small enough that
 /// a follower's fsync of it fits well into an append's time-out. Above the largest command (512 KiB).
@@ -41,6 +41,9 @@ const CONTROL_TIMEOUT: Duration = Duration::from_millis(CALL_TIMEOUT.as_millis()
 /// interval): a fsync on a busy disk takes longer, and sending the same entries again would only make it worse.
 /// Liveness does not wait for it, since heartbeats have a connection and a worker of their own.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// How much longer an append may take if the peer responds to every heartbeat meanwhile, which means that it waits for
+/// its disk. A retry would carry newer entries and wait for a further sync, so under load none would ever succeed.
+const SLOW_DISK_EXTENSION: Duration = PROPOSE_DEADLINE.saturating_mul(2);
 /// The slowest link, in bytes per second, on which an append of any size arrives in its time: half a megabit.
 const SLOWEST_LINK: u64 = 64 << 10;
 /// How long a snapshot may make no progress at all before it is given up.
@@ -54,6 +57,8 @@ pub(crate) struct Network {
     pub(crate) shared: Arc<Shared>,
     /// Between heartbeats.
     pub(crate) heartbeat: Duration,
+    /// The shortest random election delay.
+    pub(crate) election_min: Duration,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -78,6 +83,7 @@ impl Network {
             peers: Arc::clone(&self.peers),
             shared: Arc::clone(&self.shared),
             heartbeat: self.heartbeat,
+            election_min: self.election_min,
             target,
             node: node.clone(),
             append_lane,
@@ -90,6 +96,7 @@ pub(crate) struct Peer {
     peers: Arc<Peers>,
     shared: Arc<Shared>,
     heartbeat: Duration,
+    election_min: Duration,
     target: NodeId,
     node: Node,
     append_lane: Lane,
@@ -115,13 +122,23 @@ impl Peer {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let client = self.peers.client(self.target, &self.address(), lane);
-        match tokio::time::timeout(timeout, send(client)).await {
+        let started = Instant::now();
+        let mut call = std::pin::pin!(send(client));
+        let mut outcome = tokio::time::timeout(timeout, &mut call).await;
+        while outcome.is_err()
+            && lane == Lane::Append
+            && started.elapsed() < timeout + SLOW_DISK_EXTENSION
+            && !self.peers.failed_after(self.target, started)
+        {
+            outcome = tokio::time::timeout(self.heartbeat, &mut call).await;
+        }
+        match outcome {
             Ok(Ok(response)) => {
                 self.peers.succeeded(self.target, lane);
                 Ok(response.into_inner())
             }
             Ok(Err(status)) => Err(self.failed(lane, &status)),
-            Err(_) => Err(self.timed_out(lane, action, timeout)),
+            Err(_) => Err(self.timed_out(lane, action, started.elapsed())),
         }
     }
 
@@ -276,7 +293,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        if backoff::is_active(&self.shared.log_end) {
+        // openraft blocks while it syncs a purge of the log, and may then see its timer before the queued heartbeats.
+        let heard = *self.shared.leader_heard.lock();
+        let has_leader = heard.is_some_and(|at| at.elapsed() < self.election_min);
+        if has_leader || backoff::is_active(&self.shared.log_end) {
             // A rejection from term 0 changes nothing, whereas openraft would log an error.
             return Ok(VoteResponse::new(Vote::new(0, self.target), None, false));
         }

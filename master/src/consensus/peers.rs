@@ -55,6 +55,8 @@ struct Connection {
 struct Health {
     /// Since when no lane had a success.
     failing_since: Option<Instant>,
+    /// When a call on any lane last failed.
+    last_failure: Option<Instant>,
     /// What was logged last, and when; `None` while all is well.
     logged: Option<(String, Instant)>,
 }
@@ -159,6 +161,15 @@ impl Peers {
         }
     }
 
+    /// Whether a call to `target` has failed after `since`.
+    pub(crate) fn failed_after(&self, target: NodeId, since: Instant) -> bool {
+        self.health
+            .lock()
+            .get(&target)
+            .and_then(|health| health.last_failure)
+            > Some(since)
+    }
+
     /// Notes that an answer is late: if none comes, the lane is in trouble from here on.
     pub(crate) fn late(&self, target: NodeId, lane: Lane) {
         if let Some(connection) = self.connections.lock().get_mut(&(target, lane)) {
@@ -175,6 +186,7 @@ impl Peers {
         self.late(target, lane);
         let mut health = self.health.lock();
         let health = health.entry(target).or_default();
+        health.last_failure = Some(Instant::now());
         let quiet = health.failing_since.get_or_insert_with(Instant::now).elapsed() < QUIET;
         let say = match &health.logged {
             None => refused || !quiet,

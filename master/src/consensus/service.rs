@@ -11,9 +11,12 @@ use std::time::{Duration, Instant};
 use mooncake_proto::hello::{PeerInfo, Purpose};
 use mooncake_proto::pb::raft as pb;
 use mooncake_proto::pb::raft::raft_server;
-use mooncake_raft_store::{LogEnd, Membership, Node, NodeId, Snapshot, SnapshotInbox, SnapshotReceiver};
+use mooncake_raft_store::{
+    LogEnd, Membership, Node, NodeId, Snapshot, SnapshotInbox, SnapshotReceiver, TypeConfig,
+};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{Fatal, RaftError};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status, Streaming};
@@ -21,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::bootstrap::knows_a_cluster;
 use super::early_election::Watchman;
 use super::peers::Peers;
-use super::{Identity, MasterRaft, StateReader, backoff, wire};
+use super::{Identity, MasterRaft, PROPOSE_DEADLINE, StateReader, backoff, wire};
 use crate::clock::{Clock, wall_ms};
 use crate::config::{MAX_MEMBERS, MemberAddress};
 
@@ -195,6 +198,28 @@ impl Service {
         self.shared.heard_leader(Instant::now());
     }
 
+    /// Passes an append to openraft, but responds to a heartbeat without waiting for the disk.
+    ///
+    /// openraft delays every response until all earlier entries are synced, so a slow disk looks like a lost follower:
+    /// the leader turns not ready and refuses reads and writes. A heartbeat's response only claims that this master has
+    /// acknowledged no later term and stores the log up to `prev_log_id`, and the store can tell both. That is also all
+    /// that a linearizable read relies on.
+    async fn append_entries(
+        &self,
+        append: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, Status> {
+        let log = &self.shared.log_end;
+        // A disk that is too slow for any write to succeed must not count towards the quorum.
+        let is_working = log.current_write_time() < PROPOSE_DEADLINE;
+        if append.entries.is_empty() && is_working && log.is_durable(&append.vote, append.prev_log_id) {
+            // openraft still needs it, for the election timer and the commit index.
+            let raft = self.raft.clone();
+            tokio::spawn(async move { raft.append_entries(append).await });
+            return Ok(AppendEntriesResponse::Success);
+        }
+        self.raft.append_entries(append).await.map_err(raft_stopped)
+    }
+
     async fn receive(
         &self,
         mut frames: Streaming<pb::SnapshotFrame>,
@@ -362,10 +387,10 @@ impl raft_server::Raft for Service {
         let (received, cluster_time_ms) = (Instant::now(), request.get_ref().cluster_time_ms);
         let append = wire::append_from_pb(request.into_inner()).map_err(malformed)?;
         let term = append.vote.leader_id.term;
-        let response = self.raft.append_entries(append).await.map_err(raft_stopped)?;
-        if !matches!(response, openraft::raft::AppendEntriesResponse::HigherVote(_)) {
-            self.shared.saw_quorum(quorum_silence);
-            self.heard_leader();
+        let response = self.append_entries(append).await?;
+        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            self.shared.saw_quorum(quorum_silence + received.elapsed());
+            self.shared.heard_leader(received);
             if let Some(ms) = cluster_time_ms {
                 self.shared.clock.follow(term, ms, received);
             }
