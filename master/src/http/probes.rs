@@ -14,7 +14,7 @@ use axum::{
 };
 use mooncake_proto::api::ProblemCode;
 use serde::Serialize;
-use std::sync::Arc;
+use std::{sync::Arc, time::SystemTime};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
@@ -206,7 +206,9 @@ async fn leader(State(ctx): State<Arc<MasterContext>>) -> Response {
 async fn metrics(State(ctx): State<Arc<MasterContext>>) -> Response {
     let text = ctx.metrics.encode(&ctx);
     let kind = HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
-    ([(header::CONTENT_TYPE, kind)], text).into_response()
+    // `doctor` reads the clock from this header. hyper's cached one stays in the future after a clock is set back.
+    let date = [(header::DATE, httpdate::fmt_http_date(SystemTime::now()))];
+    ([(header::CONTENT_TYPE, kind)], date, text).into_response()
 }
 
 #[cfg(test)]
