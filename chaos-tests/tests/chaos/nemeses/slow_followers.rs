@@ -88,9 +88,9 @@ async fn masters_stay_ready_while_overlapping_writes_succeed() -> Result<()> {
     })
     .await?;
     // A write can wait for two syncs, which is close to its deadline on a busy machine.
-    let late = statuses.iter().filter(|status| **status == 504).count();
+    let late = statuses.iter().filter(|status| **status != 201).count();
     assert!(
-        late <= 2 && statuses.iter().all(|s| matches!(s, 201 | 504)),
+        late <= 2 && statuses.iter().all(|s| matches!(s, 200 | 201 | 504)),
         "{statuses:?}"
     );
     assert_eq!(bed.cluster.term().await?, term);
@@ -111,9 +111,9 @@ async fn purging_the_log_on_slow_disks_starts_no_election() -> Result<()> {
     let mut n = 0;
     let writes = until("both followers purge new entries", async || {
         n += 1;
-        // A write that queues behind a purge can miss its deadline.
+        // A write that queues behind a purge can miss its deadline, and is then retried (200) or times out.
         let status = write(&bed, leader, &format!("purge-{n}")).await?;
-        ensure!(matches!(status, 201 | 504), "status {status}");
+        ensure!(matches!(status, 200 | 201 | 504), "status {status}");
         let [first, second] = followers(leader);
         Ok(purged(first).await?.min(purged(second).await?) > applied)
     });
