@@ -195,7 +195,7 @@ pub struct Args {
 pub struct Flags {
     /// Space to keep free on the store's filesystem, e.g. 15% or 200GB. A new model that would take it frees space
     /// first, or fails
-    #[arg(long, value_name = "SIZE|PERCENT", default_value = "0", display_order = 19)]
+    #[arg(long, value_name = "SIZE|PERCENT", default_value = "0", display_order = 22)]
     pub min_free: MinFree,
 
     #[command(flatten)]
