@@ -2,13 +2,17 @@
 
 mod bed;
 mod doctor;
+mod drains;
+mod eviction;
 mod failover;
 mod failures;
+mod fleet;
 mod http;
 mod hub;
 mod idempotency;
 mod lifecycle;
 mod limits;
+mod membership;
 mod memory;
 mod operations;
 mod pins;
@@ -17,12 +21,15 @@ mod real_model;
 mod resume;
 mod reuse;
 mod rfc_example;
+mod rollouts;
 mod scale;
 mod secrets;
+mod seeds;
 mod sources;
 mod store;
 mod tls;
 mod tokens;
+mod unknown_copies;
 mod upgrade;
 
 use std::time::Duration;

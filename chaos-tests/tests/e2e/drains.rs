@@ -1,0 +1,88 @@
+//! Drains and node removal never lose the last intact copy.
+
+use crate::fleet::{FITS_ONE, Fleet};
+use anyhow::Result;
+use std::fs;
+
+#[tokio::test]
+async fn a_model_that_arrives_during_a_drain_is_replicated_without_polling() -> Result<()> {
+    let fleet = Fleet::start(&["", ""]).await?;
+    let model = fleet.version("m@r1")?;
+    fleet.source.hold_at(0);
+    fleet
+        .ok(&format!("distribute {} --to=n0:1", fleet.over_http(&model)))
+        .await?;
+    let status = fleet.ok("nodes drain n0:1").await?;
+    assert!(status.contains("is draining"), "{status}");
+    fleet.source.release();
+    fleet.wait_copy(1, &model).await
+}
+
+#[tokio::test]
+async fn a_new_leader_finishes_a_drain_without_polling() -> Result<()> {
+    let mut fleet = Fleet::start_with(3, &[""]).await?;
+    let model = fleet.stage("m@r1", &[0]).await?;
+    model.remove_source()?;
+    fleet
+        .fails("nodes drain n0:1", 1, "no other node is in service")
+        .await?;
+    let leader = fleet.cluster.leader().await?;
+    fleet.cluster.masters[leader].kill();
+    fleet.join(1, "").await?;
+    fleet.wait_copy(1, &model).await
+}
+
+#[tokio::test]
+async fn a_drain_repairs_the_lost_and_rotten_copies_that_it_relies_on() -> Result<()> {
+    let mut fleet = Fleet::start(&["", ""]).await?;
+    let lost = fleet.stage("lost@r1", &[0, 1]).await?;
+    let rotten = fleet.stage("rotten@r1", &[0, 1]).await?;
+    fs::remove_dir_all(&fleet.sources)?;
+    fleet.rot(1, &rotten).await?;
+    fs::remove_dir_all(fleet.copy(1, &lost))?;
+
+    fleet.ok("nodes drain n0:1 --wait").await?;
+    assert!(fleet.has(1, &lost) && fleet.has(1, &rotten));
+    fleet.destroy(0).await?;
+    fleet.ok("nodes remove n0:1").await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn draining_nodes_do_not_rely_on_each_other() -> Result<()> {
+    let fleet = Fleet::start(&["", "", ""]).await?;
+    let model = fleet.stage("m@r1", &[0, 1]).await?;
+    model.remove_source()?;
+    tokio::try_join!(
+        fleet.ok("nodes drain n0:1 --wait"),
+        fleet.ok("nodes drain n1:1 --wait")
+    )?;
+    fleet.wait_copy(2, &model).await
+}
+
+#[tokio::test]
+async fn a_drain_waits_for_a_node_with_space() -> Result<()> {
+    let mut fleet = Fleet::start(&["", FITS_ONE]).await?;
+    let model = fleet.stage("m@r1", &[0]).await?;
+    fleet.stage("other@r1", &[1]).await?;
+    fleet
+        .fails("nodes drain n0:1 --wait", 1, "not enough space")
+        .await?;
+    fleet.join(2, "").await?;
+    fleet.wait_copy(2, &model).await
+}
+
+#[tokio::test]
+async fn removal_is_refused_if_the_other_copy_has_rotted() -> Result<()> {
+    let mut fleet = Fleet::start(&["", ""]).await?;
+    let model = fleet.stage("m@r1", &[0, 1]).await?;
+    model.remove_source()?;
+    fleet.stop(0).await?;
+    fleet.rot(1, &model).await?;
+    fleet.fails("nodes remove n0:1", 2, "only copy").await?;
+
+    fleet.join(0, "").await?;
+    fleet.ok("nodes drain n0:1 --wait").await?;
+    assert!(fleet.has(1, &model));
+    Ok(())
+}

@@ -1,0 +1,146 @@
+//! Which copies eviction may take, and how `models get` explains it.
+
+use crate::fleet::{EVICTS, Fleet};
+use anyhow::Result;
+use std::fs::File;
+
+/// Space for three versions.
+const EVICTS_FOURTH: &str = "--max-store-size=1792KiB --evict";
+
+#[tokio::test]
+async fn the_last_intact_copy_is_not_evicted() -> Result<()> {
+    let mut fleet = Fleet::start(&["", EVICTS]).await?;
+    let model = fleet.stage("m@r1", &[0, 1]).await?;
+    model.remove_source()?;
+    fleet.rot(0, &model).await?;
+    // Whether this fits depends on how soon the rotten copy is repaired.
+    let new = fleet.version("new@r1")?;
+    fleet.ctl(&format!("distribute {new} --to=n1:1 --watch")).await?;
+    assert!(fleet.has(0, &model) || fleet.has(1, &model));
+
+    fleet.wait_copy(0, &model).await?;
+    fleet.ok("models verify m@r1 --watch").await?;
+    fleet.ok(&format!("distribute {new} --to=n1:1 --watch")).await?;
+    assert!(fleet.has(0, &model) && !fleet.has(1, &model));
+    Ok(())
+}
+
+#[tokio::test]
+async fn copies_on_draining_and_dead_nodes_permit_no_eviction() -> Result<()> {
+    let mut fleet = Fleet::start(&[EVICTS, "", ""]).await?;
+    let model = fleet.stage("m@r1", &[0, 1, 2]).await?;
+    fleet.stop(1).await?;
+    fleet.ok("nodes drain n2:1 --wait").await?;
+    fleet.assert_full(0).await?;
+    assert!(fleet.has(0, &model));
+    assert_eq!(fleet.explain("m@r1", 0).await?.1, ["last_copy"]);
+    assert_eq!(fleet.explain("m@r1", 1).await?.1, ["node_down"]);
+    let view = fleet.json("models get m@r1").await?;
+    assert_ne!(view["placements"][1]["state"], "staged", "{view:#}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_whole_fleet_evicts_concurrently() -> Result<()> {
+    let mut nodes = [EVICTS; 13];
+    nodes[0] = "";
+    let fleet = Fleet::start(&nodes).await?;
+    for rollout in 0..6 {
+        let model = fleet.version(&format!("m@r{rollout}"))?;
+        let command = format!("distribute {model} --all --seed=n0:1 --max-attempts=1 --watch");
+        fleet.ok(&command).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn concurrent_evictions_leave_exactly_one_copy() -> Result<()> {
+    let fleet = Fleet::start(&[EVICTS, EVICTS, EVICTS, ""]).await?;
+    let (old, new) = (fleet.stage("m@r1", &[0, 1, 2]).await?, fleet.version("m@r2")?);
+    let command = format!("distribute {new} --all --seed=n3:1 --watch");
+    fleet.fails(&command, 1, "not enough space").await?;
+    let copies = |version| (0..3).filter(|&node| fleet.has(node, version)).count();
+    assert_eq!((copies(&old), copies(&new)), (1, 2));
+    Ok(())
+}
+
+#[tokio::test]
+async fn old_versions_of_a_pin_make_space_for_its_updates() -> Result<()> {
+    let fleet = Fleet::start(&[EVICTS_FOURTH; 3]).await?;
+    let mut previous = fleet.pin("create --all", "m@v0", &[0, 1, 2]).await?;
+    for update in 1..8 {
+        let current = fleet.pin("update", &format!("m@v{update}"), &[0, 1, 2]).await?;
+        assert!((0..3).all(|node| fleet.has(node, &previous)), "update {update}");
+        previous = current;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn keep_last_copy_protects_the_old_versions_of_a_pin() -> Result<()> {
+    let fleet = Fleet::start(&[EVICTS_FOURTH]).await?;
+    let v1 = fleet
+        .pin("create --all --keep-last-copy --keep=1", "m@v1", &[0])
+        .await?;
+    // An update without the flag leaves it set.
+    let v2 = fleet.pin("update", "m@v2", &[0]).await?;
+    fleet.pin("update", "m@v3", &[0]).await?;
+    assert_eq!(fleet.json("pin get chat").await?["keep_last_copy"], true);
+    fleet.assert_full(0).await?;
+    assert!(fleet.has(0, &v1) && fleet.has(0, &v2));
+    assert_eq!(fleet.explain("m@v1", 0).await?.1, ["last_copy"]);
+
+    fleet.ok("pin update chat --keep-last-copy=false").await?;
+    assert_eq!(fleet.json("pin get chat").await?["keep_last_copy"], false);
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_old_version_stays_protected_if_a_job_asked_for_it() -> Result<()> {
+    let fleet = Fleet::start(&[EVICTS_FOURTH]).await?;
+    let before = fleet.stage("m@v1", &[0]).await?;
+    fleet
+        .ok(&format!("pin create chat {before} --all --keep=1 --watch"))
+        .await?;
+    let after = fleet.pin("update", "m@v2", &[0]).await?;
+    fleet.ok(&format!("distribute {after} --all --watch")).await?;
+    fleet.pin("update", "m@v3", &[0]).await?;
+    fleet.assert_full(0).await?;
+    assert!(fleet.has(0, &before) && fleet.has(0, &after));
+    Ok(())
+}
+
+#[tokio::test]
+async fn models_get_explains_each_copy() -> Result<()> {
+    let fleet = Fleet::start(&["--evict", "", "--evict"]).await?;
+    fleet.pin("create --to=n0:1", "m@v1", &[0]).await?;
+    fleet.pin("update", "m@v2", &[0]).await?;
+    fleet.pin("update", "m@v3", &[0]).await?;
+    fleet.stage("alone@r1", &[0]).await?;
+    let shared = fleet.version("shared@r1")?;
+    let command = format!("distribute {shared} --seed=n0:1 --to=n1:1,n2:1 --job-id=j --watch");
+    fleet.ok(&command).await?;
+    let _open = File::open(fleet.copy(2, &shared).join("weights.bin"))?;
+
+    for (name, node, reason, holds) in [
+        ("m@v3", 0, "current version of pin chat", "pin last_copy"),
+        ("m@v2", 0, "previous version of pin chat", "pin last_copy"),
+        ("m@v1", 0, "old version of pin chat", ""),
+        ("alone@r1", 0, "requested by job", "last_copy"),
+        ("shared@r1", 0, "seed of job j", ""),
+        ("shared@r1", 1, "requested by job j", "eviction_disabled"),
+        ("shared@r1", 2, "requested by job j", "in_use"),
+    ] {
+        let found = fleet.explain(name, node).await?;
+        assert!(
+            found.0.contains(reason) && found.1.join(" ") == holds,
+            "{name} on node {node}: {found:?}"
+        );
+    }
+    let table = fleet.ok("models get alone@r1").await?;
+    assert!(
+        table.contains("requested by job") && table.contains("last copy"),
+        "{table}"
+    );
+    Ok(())
+}

@@ -1,0 +1,53 @@
+//! Any node that can read the source serves as the seed.
+
+use crate::fleet::{Fleet, NO_ACCESS};
+use anyhow::Result;
+use std::fs;
+
+#[tokio::test]
+async fn a_node_outside_the_pool_seeds_when_no_target_has_access() -> Result<()> {
+    let fleet = Fleet::start(&[&format!("{NO_ACCESS} --label=pool=b"), NO_ACCESS, ""]).await?;
+    for (revision, command) in [
+        "distribute ",
+        "distribute file://",
+        "pin create a ",
+        "pin create b file://",
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let model = fleet.version(&format!("m@r{revision}"))?;
+        fleet
+            .ok(&format!("{command}{model} --selector=pool=b --watch"))
+            .await?;
+        assert!(fleet.has(0, &model), "{command}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_pin_outlives_its_named_seed() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    let v1 = fleet.pin("create --all --seed=n0:1", "m@v1", &[0]).await?;
+    fleet.destroy(0).await?;
+    fleet.join(1, "").await?;
+    fleet.join(2, NO_ACCESS).await?;
+    fleet.wait_links(&[1, 2], &v1).await?;
+
+    fleet.ok("nodes remove n0:1").await?;
+    let v2 = fleet.version("m@v2")?;
+    fleet.ok(&format!("pin update chat file://{v2} --watch")).await?;
+    fleet.wait_links(&[1, 2], &v2).await
+}
+
+#[tokio::test]
+async fn the_only_copy_is_repaired_through_the_only_node_with_access() -> Result<()> {
+    let mut fleet = Fleet::start(&["", NO_ACCESS, NO_ACCESS]).await?;
+    let model = fleet.stage("m@r1", &[0, 1]).await?;
+    fleet.destroy(0).await?;
+    fleet.join(3, "").await?;
+    fleet.stop(1).await?;
+    fs::remove_file(fleet.copy(1, &model).join("weights.bin"))?;
+    fleet.join(1, NO_ACCESS).await?;
+    fleet.wait_copy(1, &model).await
+}

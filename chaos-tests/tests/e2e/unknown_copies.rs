@@ -1,0 +1,77 @@
+//! Copies that the masters do not know are listed, deletable and evictable, and never silently deleted.
+
+use crate::{
+    bed::eventually,
+    fleet::{EVICTS, Fleet, Version},
+};
+use anyhow::Result;
+
+/// Stages `later@r1` on the nodes, then restores the master from a backup that predates it.
+async fn forget_by_restore(fleet: &mut Fleet, nodes: &[usize]) -> Result<Version> {
+    let backup = fleet.cluster.dir().join("backup.mcb");
+    fleet
+        .ok(&format!("cluster snapshot save {}", backup.display()))
+        .await?;
+    let later = fleet.stage("later@r1", nodes).await?;
+    later.remove_source()?;
+    fleet.cluster.masters[0].kill();
+    fleet.restore(&backup).await?;
+    fleet.start_masters().await?;
+    for at in 0..nodes.len() {
+        fleet
+            .until("models", &format!("/models/0/placements/{at}/state"), "staged")
+            .await?;
+    }
+    Ok(later)
+}
+
+async fn delete(fleet: &Fleet, name: &str, node: usize, version: &Version) -> Result<()> {
+    fleet.ok(&format!("models delete {name} --all --yes")).await?;
+    eventually("the copy is gone", async || {
+        Ok((!fleet.copy(node, version).exists()).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn copies_made_after_a_backup_are_evicted_down_to_the_last_one() -> Result<()> {
+    let mut fleet = Fleet::start(&[EVICTS, EVICTS]).await?;
+    let later = forget_by_restore(&mut fleet, &[0, 1]).await?;
+    assert!(fleet.ok("models list").await?.contains("later"));
+    let (reason, holds) = fleet.explain("later@r1", 0).await?;
+    assert!(
+        reason.contains("unknown to the masters") && holds.is_empty(),
+        "{reason}: {holds:?}"
+    );
+
+    fleet.stage("new@r1", &[0]).await?;
+    fleet.assert_full(1).await?;
+    assert!(!fleet.has(0, &later) && fleet.has(1, &later));
+    delete(&fleet, "later@r1", 1, &later).await
+}
+
+#[tokio::test]
+async fn a_drain_preserves_a_copy_made_after_a_backup() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    let later = forget_by_restore(&mut fleet, &[0]).await?;
+    fleet.join(1, "").await?;
+    fleet.ok("nodes drain n0:1 --wait").await?;
+    assert!(fleet.has(1, &later));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_removed_node_returns_with_a_model_that_was_deleted_meanwhile() -> Result<()> {
+    let mut fleet = Fleet::start(&["", ""]).await?;
+    let model = fleet.stage("m@r1", &[0, 1]).await?;
+    fleet.stop(1).await?;
+    fleet.ok("nodes remove n1:1").await?;
+    delete(&fleet, "m@r1", 0, &model).await?;
+
+    fleet.join(1, "").await?;
+    fleet
+        .until("models", "/models/0/placements/0/node_id", "n1:1")
+        .await?;
+    assert!(fleet.has(1, &model));
+    delete(&fleet, "m@r1", 1, &model).await
+}
