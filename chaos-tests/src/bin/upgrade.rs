@@ -4,12 +4,12 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use mooncake_chaos::{
     Cluster, ClusterOptions, HttpSource, Model, Process,
-    cluster::{MASTER, READY_DEADLINE as DEADLINE},
+    cluster::{MASTER, READY_DEADLINE as DEADLINE, Security},
     model::journaled_blocks,
     process::{binary_path, build_product},
     testbed::command,
 };
-use mooncake_state::SUPPORTED_CLUSTER_VERSION;
+use mooncake_state::{POLICY_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION};
 use serde_json::Value;
 use std::{
     fs,
@@ -20,8 +20,12 @@ use std::{
 const CLIENT: &str = "mooncake_client";
 const BLOCK_BYTES: u64 = 256 << 10;
 const WEIGHTS: &str = "weights.bin";
+/// The pin, and the id of its model.
+const PIN: &str = "chat";
 
 /// Upgrades a cluster one process at a time while a job is running: once masters first, once clients first.
+///
+/// If the old release has pins and tokens, the cluster uses TLS and tokens, and a pin is updated after every step.
 #[derive(Parser)]
 struct Args {
     /// Directory with the old mooncake_master, mooncake_client and mooncakectl
@@ -69,6 +73,9 @@ impl Bed {
             client
                 .args_mut()
                 .extend(allowed.map(|prefix| format!("--allow-source={prefix}")));
+        }
+        if has_policy(old) {
+            cluster.secure()?;
         }
         cluster.start_all().await?;
         Ok(Self {
@@ -132,9 +139,93 @@ impl Bed {
     }
 
     fn ctl(&self, binaries: &Path, args: &[&str]) -> Result<String> {
-        let args = [&["--endpoint", &self.cluster.endpoints[0]], args].concat();
+        let admin = self.cluster.security().map(Security::token_file);
+        self.ctl_as(binaries, admin.as_deref(), args)
+    }
+
+    fn ctl_as(&self, binaries: &Path, token_file: Option<&Path>, args: &[&str]) -> Result<String> {
+        let mut flags = vec![format!("--endpoint={}", self.cluster.endpoints[0])];
+        let ca_file = self.cluster.security().map(Security::ca_file);
+        flags.extend(ca_file.map(|file| format!("--ca-file={}", file.display())));
+        flags.extend(token_file.map(|file| format!("--token-file={}", file.display())));
+        let args = Vec::from_iter(flags.iter().map(String::as_str).chain(args.iter().copied()));
         command(&binaries.join("mooncakectl").to_string_lossy(), &args, "")
     }
+
+    /// Creates or updates the pin with the revision `v{number}`, and waits until the first `nodes` nodes link to it.
+    async fn pin(&self, binaries: &Path, number: u8, nodes: usize) -> Result<()> {
+        let folder = self.folder.join(format!("{PIN}-v{number}"));
+        fs::create_dir(&folder)?;
+        fs::write(folder.join(WEIGHTS), vec![100 + number; 2 * BLOCK_BYTES as usize])?;
+        let args = [
+            "pin",
+            if number == 1 { "create" } else { "update" },
+            PIN,
+            &format!("file://{}", folder.display()),
+            &format!("--model-id={PIN}"),
+            &format!("--revision=v{number}"),
+            &format!("--to={}", self.cluster.nodes[..nodes].join(",")),
+            "--format=bin",
+            "--provider=test",
+            "--watch",
+        ];
+        self.ctl(binaries, &args)?;
+        self.wait_links(number, nodes).await
+    }
+
+    async fn wait_links(&self, number: u8, nodes: usize) -> Result<()> {
+        let model = Model::existing(&self.folder.join(format!("{PIN}-v{number}")), PIN);
+        let is_linked = |root: &PathBuf| {
+            let link = format!("{}/pins/{PIN}/current", root.display());
+            model.assert_equal(&link).is_ok()
+        };
+        wait_for(&format!("links to v{number}"), async || {
+            Ok(self.cluster.roots[..nodes].iter().all(is_linked))
+        })
+        .await
+    }
+
+    fn token_file(&self, name: &str) -> PathBuf {
+        self.cluster.dir().join(format!("{name}.token"))
+    }
+
+    /// Creates the read tokens `reader` and `revoked`.
+    async fn create_tokens(&mut self, binaries: &Path) -> Result<()> {
+        wait_for("support for tokens", async || {
+            Ok(self.cluster_version().await? >= Some(POLICY_CLUSTER_VERSION.into()))
+        })
+        .await?;
+        for name in ["reader", "revoked"] {
+            let token = self.ctl(binaries, &["token", "create", name, "--role=read"])?;
+            fs::write(self.token_file(name), token)?;
+        }
+        Ok(())
+    }
+
+    fn check_tokens(&self, binaries: &Path) -> Result<()> {
+        let run = |name, args: &[&str]| self.ctl_as(binaries, Some(&self.token_file(name)), args);
+        run("reader", &["pin", "get", PIN])?;
+        for (name, verb, status) in [("reader", "delete", "403"), ("revoked", "get", "401")] {
+            let result = run(name, &["pin", verb, PIN]);
+            ensure!(
+                result
+                    .as_ref()
+                    .is_err_and(|error| error.to_string().contains(&format!("({status}):"))),
+                "`pin {verb}` with the token {name}: {result:?}"
+            );
+        }
+        Ok(())
+    }
+
+    async fn cluster_version(&mut self) -> Result<Option<u64>> {
+        Ok(self.cluster.get("/api/v1/cluster").await?["cluster_version"].as_u64())
+    }
+}
+
+/// Whether the release has pins, tokens and TLS.
+fn has_policy(binaries: &Path) -> bool {
+    let ctl = binaries.join("mooncakectl");
+    command(&ctl.to_string_lossy(), &["pin", "--help"], "").is_ok()
 }
 
 async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
@@ -151,7 +242,13 @@ async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> Result<bool>) 
 async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
     let new = binary_path("")?;
     bed.distribute("staged", "staged", 0).await?;
-    let (mut blocks, mut new_masters) = (1, 0);
+    let policy = has_policy(old);
+    let (mut blocks, mut new_masters, mut pinned) = (1, 0, 1);
+    if policy {
+        bed.create_tokens(old).await?;
+        bed.ctl(old, &["token", "revoke", "revoked"])?;
+        bed.pin(old, pinned, 3).await?;
+    }
     let partial = bed.start_partial(blocks).await?;
 
     for (program, index) in order
@@ -174,7 +271,7 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
             bed.ctl(&new, &["cluster", "transfer", leader])?;
         }
         wait_for("the cluster version of the oldest master", async || {
-            let version = bed.cluster.get("/api/v1/cluster").await?["cluster_version"].as_u64();
+            let version = bed.cluster_version().await?;
             Ok((version >= Some(SUPPORTED_CLUSTER_VERSION.into())) == (new_masters == 3))
         })
         .await?;
@@ -190,9 +287,27 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         for binaries in [old, &new] {
             bed.ctl(binaries, &["jobs", "get", &format!("reuse-{name}")])?;
             bed.ctl(binaries, &["cluster", "status"])?;
+            if policy {
+                pinned += 1;
+                bed.pin(binaries, pinned, 3).await?;
+                bed.check_tokens(binaries)?;
+            }
         }
         println!("upgraded {name}");
     }
+
+    if policy {
+        let first = bed.ctl(&new, &["models", "get", &format!("{PIN}@v1")])?;
+        ensure!(
+            first.contains("left by an earlier job or pin"),
+            "a version of the old release lost its protection:\n{first}"
+        );
+    } else {
+        bed.pin(&new, pinned, 3).await?;
+    }
+    bed.pin(&new, pinned + 1, 3).await?;
+    bed.ctl(&new, &["pin", "rollback", PIN])?;
+    bed.wait_links(pinned, 3).await?;
 
     bed.source.release();
     bed.cluster.complete(&partial, DEADLINE).await?;
@@ -214,12 +329,17 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
 }
 
 async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
+    let policy = has_policy(old);
+    // The snapshot covers the first job and any tokens and pin. The job `partial` exists only in the log.
+    let snapshot_every = if policy { 24 } else { 11 };
     let options = ClusterOptions {
         masters: 1,
         clients: 2,
         node_ids: vec!["localhost:25001".into(), "localhost:25002".into()],
-        // The snapshot covers the first job, and the second exists only in the log.
-        master_args: vec!["--snapshot-every=11".into(), "--snapshot-keep=1".into()],
+        master_args: vec![
+            format!("--snapshot-every={snapshot_every}"),
+            "--snapshot-keep=1".into(),
+        ],
         ..ClusterOptions::default()
     };
     let mut bed = Bed::start(old, options).await?;
@@ -232,6 +352,14 @@ async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
         fs::write(bed.folder.join(id).join(WEIGHTS), content)?;
     }
     bed.distribute("staged", "staged", 0).await?;
+    let mut content = vec!["source", "backup.mcb", "master-1", "client-0", "client-1"];
+    if policy {
+        bed.create_tokens(old).await?;
+        bed.pin(old, 1, 1).await?;
+        bed.pin(old, 2, 1).await?;
+        bed.ctl(old, &["token", "revoke", "revoked"])?;
+        content.extend(["reader.token", "revoked.token"]);
+    }
     bed.start_partial(2).await?;
     let dir = bed.cluster.dir().display().to_string();
     bed.ctl(
@@ -254,7 +382,6 @@ async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
         );
     }
     let options = ["-czf", archive, "-C", &dir, "--format=posix", "--exclude=LOG*"];
-    let content = ["source", "backup.mcb", "master-1", "client-0", "client-1"];
     command("tar", &[&options[..], &content].concat(), "")?;
     Ok(())
 }

@@ -1,18 +1,19 @@
-//! Data directories and a backup written by release 228eae4 (`scripts/test-upgrade.sh --write-fixture`).
+//! Data directories, node stores and backups of earlier releases (`scripts/test-upgrade.sh --write-fixture`).
 //!
 //! One master with a snapshot and later log entries; two nodes, each with the model `staged` and half of `partial`.
+//! Release 493085f adds two tokens, one of them revoked, and the pin `chat` with two versions on the first node.
 
 use crate::{
     JOB,
     bed::{BLOCK_BYTES, eventually},
+    fleet::Fleet,
     lifecycle::{fetched_bytes, flip},
 };
 use anyhow::{Result, ensure};
-use mooncake_chaos::{Cluster, ClusterOptions, HttpSource, Model, cluster::run_to_end, testbed::command};
-use mooncake_state::LIFECYCLE_CLUSTER_VERSION;
+use mooncake_chaos::{Cluster, ClusterOptions, HttpSource, Model, testbed::command};
 use std::{fs, path::Path};
 
-const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/228eae4.tar.gz");
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
 const NODES: [&str; 2] = ["localhost:25001", "localhost:25002"];
 
 /// Runs a `mooncakectl` command that must succeed.
@@ -22,33 +23,36 @@ pub(crate) async fn ctl(cluster: &Cluster, args: &[&str]) -> Result<()> {
     Ok(())
 }
 
-fn unpack() -> Result<Cluster> {
-    let cluster = Cluster::prepare(&ClusterOptions {
+async fn unpack(release: &str) -> Result<Fleet> {
+    let fleet = Fleet::prepare(ClusterOptions {
         masters: 1,
         clients: 2,
         node_ids: NODES.map(str::to_owned).into(),
         ..ClusterOptions::default()
-    })?;
+    })
+    .await?;
+    let archive = format!("{FIXTURES}/{release}.tar.gz");
     command(
         "tar",
-        &["-xzf", FIXTURE, "-C", &cluster.dir().to_string_lossy()],
+        &["-xzf", &archive, "-C", &fleet.cluster.dir().to_string_lossy()],
         "",
     )?;
-    Ok(cluster)
+    Ok(fleet)
 }
 
-async fn resume_verify_and_delete(mut cluster: Cluster) -> Result<()> {
-    cluster.masters[0].start()?;
-    cluster.wait_masters_ready().await?;
+async fn restore(release: &str) -> Result<Fleet> {
+    let fleet = unpack(release).await?;
+    fleet.restore(&fleet.cluster.dir().join("backup.mcb")).await?;
+    Ok(fleet)
+}
+
+async fn resume_verify_and_delete(fleet: &mut Fleet) -> Result<()> {
+    fleet.start_masters().await?;
+    let cluster = &mut fleet.cluster;
     assert_eq!(cluster.job("staged").await?["status"], "completed");
     assert_eq!(cluster.job("partial").await?["status"], "seeding");
     // The unfinished job's source no longer exists.
-    ctl(&cluster, &["jobs", "cancel", "partial"]).await?;
-    eventually("the cluster version is raised", async || {
-        let version = cluster.get("/api/v1/cluster").await?["cluster_version"].as_u64();
-        Ok(version.filter(|&version| version >= LIFECYCLE_CLUSTER_VERSION.into()))
-    })
-    .await?;
+    ctl(cluster, &["jobs", "cancel", "partial"]).await?;
 
     let sources = cluster.dir().join("source");
     let original = |id: &str| Model::existing(&sources.join(id), id);
@@ -72,21 +76,21 @@ async fn resume_verify_and_delete(mut cluster: Cluster) -> Result<()> {
     assert_intact("partial")?;
     let half = model.total_bytes()? / 2;
     assert_eq!(
-        (source.bytes_served(), fetched_bytes(&cluster, 1).await?),
+        (source.bytes_served(), fetched_bytes(cluster, 1).await?),
         (half, half)
     );
 
     assert_intact("staged")?;
     flip(&Path::new(&copies("staged")[1]).join("weights.bin"), half)?;
     ctl(
-        &cluster,
+        cluster,
         &["models", "verify", "staged@r1", "--watch", "--job-id=verify"],
     )
     .await?;
     assert_intact("staged")?;
-    assert_eq!(fetched_bytes(&cluster, 1).await?, half + BLOCK_BYTES);
+    assert_eq!(fetched_bytes(cluster, 1).await?, half + BLOCK_BYTES);
 
-    ctl(&cluster, &["models", "delete", "staged@r1", "--all", "--yes"]).await?;
+    ctl(cluster, &["models", "delete", "staged@r1", "--all", "--yes"]).await?;
     eventually("the copies are gone", async || {
         Ok(copies("staged")
             .iter()
@@ -97,25 +101,68 @@ async fn resume_verify_and_delete(mut cluster: Cluster) -> Result<()> {
     assert_intact("partial")
 }
 
-#[tokio::test]
-async fn data_directories_of_the_last_release_open() -> Result<()> {
-    let _turn = Cluster::turn().await?;
-    resume_verify_and_delete(unpack()?).await
+async fn check_pins_and_tokens(mut fleet: Fleet) -> Result<()> {
+    fleet.cluster.secure()?;
+    resume_verify_and_delete(&mut fleet).await?;
+    for (name, status) in [("reader", 200), ("revoked", 401)] {
+        let cluster = &fleet.cluster;
+        let token = fs::read_to_string(cluster.dir().join(format!("{name}.token")))?;
+        let request = cluster
+            .http
+            .get(format!("{}/api/v1/pins/chat", cluster.endpoints[0]));
+        assert_eq!(
+            request.bearer_auth(token.trim()).send().await?.status(),
+            status,
+            "{name}"
+        );
+    }
+
+    let original = |revision| Model::existing(&fleet.sources.join(format!("chat-{revision}")), "chat");
+    let stored = ["v1", "v2"].map(|revision| (revision, original(revision)));
+    let link = fleet.link(0).display().to_string();
+    stored[1].1.assert_equal(&link)?;
+    fleet.ok("pin rollback chat --watch").await?;
+    eventually("the link leads to v1", async || {
+        Ok(stored[0].1.assert_equal(&link).ok())
+    })
+    .await?;
+
+    // The pin moves on, with space for four versions. Only the old version that this release stored may be evicted.
+    fleet.ok("models delete partial@r1 --all --yes").await?;
+    fleet.stop(0).await?;
+    fleet.join(0, "--max-store-size=2304KiB --evict").await?;
+    let v3 = fleet.pin("update --keep=1", "chat@v3", &[0]).await?;
+    fleet.pin("update", "chat@v4", &[0]).await?;
+    fleet.stage("new@r1", &[0]).await?;
+    assert!(!fleet.has(0, &v3));
+    fleet.assert_full(0).await?;
+    for (revision, model) in stored {
+        let root = fleet.cluster.roots[0].display();
+        model.assert_equal(&format!("{root}/test/chat/{revision}/bin"))?;
+        assert_eq!(
+            fleet.explain(&format!("chat@{revision}"), 0).await?.1,
+            ["last_copy"]
+        );
+    }
+    Ok(())
 }
 
 #[tokio::test]
-async fn a_backup_of_the_last_release_restores() -> Result<()> {
-    let _turn = Cluster::turn().await?;
-    let cluster = unpack()?;
-    fs::remove_dir_all(&cluster.data_dirs[0])?;
-    let restore = [
-        "restore".into(),
-        "--node-id=1".into(),
-        format!("--snapshot={}/backup.mcb", cluster.dir().display()),
-        format!("--data-dir={}", cluster.data_dirs[0].display()),
-        format!("--initial-cluster={}", cluster.member(0)),
-    ];
-    let (code, _, err) = run_to_end("mooncake_master", &restore).await?;
-    ensure!(code == 0, "{err}");
-    resume_verify_and_delete(cluster).await
+async fn data_directories_of_228eae4_open() -> Result<()> {
+    resume_verify_and_delete(&mut unpack("228eae4").await?).await
+}
+
+#[tokio::test]
+async fn a_backup_of_228eae4_restores() -> Result<()> {
+    resume_verify_and_delete(&mut restore("228eae4").await?).await
+}
+
+#[tokio::test]
+async fn data_directories_of_493085f_open_with_pins_and_tokens() -> Result<()> {
+    check_pins_and_tokens(unpack("493085f").await?).await
+}
+
+#[tokio::test]
+async fn a_backup_of_493085f_restores_with_pins_and_tokens() -> Result<()> {
+    check_pins_and_tokens(restore("493085f").await?).await
 }
