@@ -32,17 +32,12 @@ impl NodeSession {
 
     /// The same in a cluster that has a secret.
     pub async fn join_with(master: &str, id: &str, secret: Option<Secret>) -> Result<Self> {
-        let hello = HelloConfig {
-            cluster_id: DEFAULT_CLUSTER_ID.into(),
-            secret,
-            node_id: id.into(),
-            instance_id: "store".into(),
-            software: "session without a node".into(),
-            features: 0,
-        };
-        let mut client = NodeSessionClient::new(channel(master, Arc::new(hello), Purpose::Session));
-        let (frames, queue) = mpsc::channel(QUEUE);
-        let register = pb::Register {
+        Self::join_as(master, Self::registration(id), secret).await
+    }
+
+    /// The default registration: an empty 1 TiB store, and no support for requests.
+    pub(crate) fn registration(id: &str) -> pb::Register {
+        pb::Register {
             node_id: id.into(),
             store_id: "store".into(),
             data_address: id.into(),
@@ -51,7 +46,26 @@ impl NodeSession {
             capacity_bytes: 1 << 40,
             free_bytes: 1 << 40,
             ..Default::default()
+        }
+    }
+
+    /// Like [`NodeSession::join_with`], with another registration.
+    pub(crate) async fn join_as(
+        master: &str,
+        register: pb::Register,
+        secret: Option<Secret>,
+    ) -> Result<Self> {
+        let id = register.node_id.clone();
+        let hello = HelloConfig {
+            cluster_id: DEFAULT_CLUSTER_ID.into(),
+            secret,
+            node_id: id.clone(),
+            instance_id: "store".into(),
+            software: "session without a node".into(),
+            features: 0,
         };
+        let mut client = NodeSessionClient::new(channel(master, Arc::new(hello), Purpose::Session));
+        let (frames, queue) = mpsc::channel(QUEUE);
         frames.send(frame(Up::Register(register))).await?;
         let mut inbound = client.open(ReceiverStream::new(queue)).await?.into_inner();
         let welcome = loop {
@@ -80,13 +94,17 @@ impl NodeSession {
         frame.body.context("a frame without a body")
     }
 
-    /// Reports that the attempt of this order to download failed, for now.
+    /// Reports that the attempt of this order failed, for now.
     pub async fn fail(&self, order: &pb::Order) -> Result<()> {
+        let kind = match order.body {
+            Some(pb::order::Body::Replicate(_)) => pb::TaskKind::Replicate,
+            _ => pb::TaskKind::Acquire,
+        };
         let report = pb::TaskReport {
             model: order.model.clone(),
             generation: order.generation,
             fence: order.fence,
-            kind: pb::TaskKind::Acquire as i32,
+            kind: kind as i32,
             outcome: pb::TaskOutcome::Failed as i32,
             failure: Some(pb::Failure {
                 code: "source_unreachable".into(),

@@ -17,7 +17,8 @@ use std::{process::ExitCode, sync::Arc, time::Duration};
 /// machine; then simulates nodes over real sessions, idle and with one job for all of them.
 ///
 /// Exit code 0: nothing failed, no node's session ended before its time, the idle leader takes at most 0.2 of a core, the
-/// job at most 20 log entries per target, and there was no election; 2: one of these does not hold; 1: it could not be measured. Needs root and Debian's
+/// job at most 20 log entries per target, heartbeat p99 is at most 50 ms while pins are updated, and there was no
+/// election; 2: one of these does not hold; 1: it could not be measured. Needs root and Debian's
 /// iproute2, nftables, haproxy and etcd-server. Measure on a machine that does nothing else.
 #[derive(Parser)]
 #[command(version)]
@@ -43,9 +44,12 @@ struct Arguments {
     /// How long each node works at its part of the job.
     #[arg(long, default_value = "20s", value_parser = parse_duration)]
     task: Duration,
-    /// Finally stage this many models on every node, and measure the idle leader again.
+    /// After the job, stage this many models on every node, and measure the idle leader again.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
     models: u16,
+    /// Then create this many pins for all nodes and update all of them, with an idle phase after each step.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u16).range(0..=1000))]
+    pins: u16,
     /// Only one half of it.
     #[arg(long)]
     only: Option<Half>,
@@ -80,6 +84,7 @@ fn measure(arguments: &Arguments) -> Result<bool> {
         idle: arguments.idle,
         task: arguments.task,
         models: arguments.models.into(),
+        pins: arguments.pins.into(),
     };
     let report = Arc::new(Mutex::new(Report::new(plan, fleet_plan)));
     let json = arguments.json;

@@ -25,14 +25,9 @@ pub async fn run(leader: &str, nodes: u64, model_bytes: u64) -> Result<()> {
         };
         running.spawn(async move {
             let counts = &Counts::default();
-            Node {
-                id,
-                session,
-                work,
-                counts,
-            }
-            .run(CancellationToken::new())
-            .await
+            Node::new(id, session, work, counts)
+                .run(CancellationToken::new())
+                .await
         });
     }
     running.join_all().await.into_iter().collect()

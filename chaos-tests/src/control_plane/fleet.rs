@@ -1,9 +1,10 @@
 //! Many nodes, simulated by this process over real sessions: what the leader spends on them while they do nothing, and
-//! what one job costs that all of them take part in.
+//! what one job for all of them, or an update of all pins, costs.
 
 use super::{
     Report,
-    node::{Counts, Node, Work},
+    node::{Counts, FREE_BYTES, Node, Work},
+    pins,
 };
 use crate::{
     cluster::{Cluster, ClusterOptions},
@@ -13,7 +14,7 @@ use crate::{
 };
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::{StreamExt, stream};
-use mooncake_proto::manifest::block_size_for;
+use mooncake_proto::{manifest::block_size_for, pb::session::Register};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::{
@@ -50,8 +51,10 @@ pub struct Plan {
     pub idle: Duration,
     /// How long the quickest node works at its task.
     pub task: Duration,
-    /// Models that every node holds in the last phase; 1 skips that phase.
+    /// Models that every node holds after the job; 1 skips that phase.
     pub models: usize,
+    /// Pins that select every node; 0 skips their phases.
+    pub pins: usize,
 }
 
 /// What came of it.
@@ -67,6 +70,14 @@ pub struct Measured {
     pub idle_after: Option<Phase>,
     /// Idle, with [`Plan::models`] models on every node.
     pub idle_stocked: Option<Phase>,
+    /// From the first pin's creation until every node has all [`Plan::pins`].
+    pub pins_created: Option<Phase>,
+    /// Idle, with every pin on every node.
+    pub idle_pinned: Option<Phase>,
+    /// From the first pin's update until every node has been told to link all new versions.
+    pub pins_updated: Option<Phase>,
+    /// Idle, with two versions of every pin on every node.
+    pub idle_updated: Option<Phase>,
     /// Entries of the log during the job.
     pub entries: u64,
     /// Peak resident memory of the leader, of all that.
@@ -184,7 +195,13 @@ async fn phases(
         .map(|id| {
             let rpc = rpc.clone();
             async move {
-                let session = NodeSession::join(&rpc, &id).await;
+                let register = Register {
+                    capacity_bytes: FREE_BYTES,
+                    free_bytes: FREE_BYTES,
+                    serves_requests: true,
+                    ..NodeSession::registration(&id)
+                };
+                let session = NodeSession::join_as(&rpc, register, None).await;
                 session.with_context(|| format!("node {id}")).map(|s| (id, s))
             }
         })
@@ -198,12 +215,7 @@ async fn phases(
         };
         let (counts, stop, failed) = (Arc::clone(counts), fleet.stop.clone(), failed.clone());
         fleet.nodes.spawn(async move {
-            let node = Node {
-                id,
-                session,
-                work,
-                counts: &counts,
-            };
+            let node = Node::new(id, session, work, &counts);
             if let Err(error) = node.run(stop).await {
                 let _ = failed.send(format!("{error:#}"));
             }
@@ -267,6 +279,24 @@ async fn phases(
         let idle = rest().await?;
         measured(&|m| m.idle_stocked = Some(idle.clone()));
     }
+
+    if plan.pins > 0 {
+        let roll_out = async |revision| {
+            let look = Look::now(pid, counts)?;
+            pins::roll_out(cluster, leader, plan, work, counts, revision).await?;
+            look.since(pid, counts)
+        };
+        progress("creating pins");
+        let created = roll_out("r1").await?;
+        measured(&|m| m.pins_created = Some(created.clone()));
+        let idle = rest().await?;
+        measured(&|m| m.idle_pinned = Some(idle.clone()));
+        progress("updating all pins");
+        let updated = roll_out("r2").await?;
+        measured(&|m| m.pins_updated = Some(updated.clone()));
+        let idle = rest().await?;
+        measured(&|m| m.idle_updated = Some(idle.clone()));
+    }
     Ok(())
 }
 
@@ -277,7 +307,7 @@ async fn applied(cluster: &mut Cluster, leader: usize) -> Result<u64> {
 }
 
 /// One file, which no node ever reads: its digests are made up.
-fn job(name: &str, work: Work, targets: &[String]) -> Value {
+pub(super) fn manifest(name: &str, revision: &str, work: Work) -> Value {
     let file = json!({
         "path": "model.safetensors",
         "size_bytes": work.bytes,
@@ -289,15 +319,22 @@ fn job(name: &str, work: Work, targets: &[String]) -> Value {
             "object_prefix": "fleet/r1/0",
         },
     });
-    let names = json!({"model_id": name, "revision": "r1", "format": "bin", "provider": "test"});
-    let mut manifest = names.clone();
+    let mut manifest = model(name, revision);
     manifest["total_size_bytes"] = json!(work.bytes);
     manifest["file_manifest_version"] = json!("v1");
     manifest["files"] = json!([file]);
+    manifest
+}
+
+fn model(name: &str, revision: &str) -> Value {
+    json!({"model_id": name, "revision": revision, "format": "bin", "provider": "test"})
+}
+
+fn job(name: &str, work: Work, targets: &[String]) -> Value {
     json!({
         "job_id": name,
-        "model": names,
-        "manifest": manifest,
+        "model": model(name, "r1"),
+        "manifest": manifest(name, "r1", work),
         "seed_node_id": targets[0],
         "target_nodes": targets,
     })

@@ -1,14 +1,19 @@
 //! One simulated node: a real session, heartbeats by the clock, and tasks that are finished by time instead of work.
 //! It says what a client says, as often: holdings as a task begins and ends, progress every [`PROGRESS`], the outcome.
+//! It responds to the leader's requests immediately.
 
 use crate::session::NodeSession;
 use anyhow::{Context, Result, bail};
-use mooncake_proto::pb::session::{
-    self as pb, TaskKind, TaskOutcome, master_frame::Body as Down, node_frame::Body as Up, order::Body,
+use mooncake_proto::{
+    COPY_LOST,
+    pb::session::{
+        self as pb, TaskKind, TaskOutcome, master_frame::Body as Down, node_frame::Body as Up, order::Body,
+        request,
+    },
 };
 use parking_lot::Mutex;
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -25,6 +30,9 @@ const OVERDUE: Duration = Duration::from_secs(1);
 /// Heartbeats whose answers are waited for; one more, and the first of them counts as it is.
 const MAX_UNANSWERED: usize = 64;
 
+/// The free space that a node always reports: enough for two versions of 1,000 models.
+pub(super) const FREE_BYTES: u64 = 1 << 46;
+
 /// What all nodes of a fleet count together.
 #[derive(Default)]
 pub(super) struct Counts {
@@ -32,6 +40,8 @@ pub(super) struct Counts {
     pub(super) up: AtomicU64,
     /// Frames received.
     pub(super) down: AtomicU64,
+    /// Pin links by revision, summed over each node's latest policy.
+    pub(super) links: Mutex<BTreeMap<String, usize>>,
     /// Heartbeats of all nodes.
     pub(super) heartbeats: Mutex<Vec<Arc<Mutex<Heartbeats>>>>,
 }
@@ -107,10 +117,13 @@ struct Task {
 }
 
 pub(super) struct Node<'a> {
-    pub(super) id: String,
-    pub(super) session: NodeSession,
-    pub(super) work: Work,
-    pub(super) counts: &'a Counts,
+    id: String,
+    session: NodeSession,
+    work: Work,
+    counts: &'a Counts,
+    staged: Vec<pb::ModelRef>,
+    /// This node's share of [`Counts::links`].
+    links: BTreeMap<String, usize>,
 }
 
 /// What the digests of this model would give: any 32 bytes will do.
@@ -122,7 +135,18 @@ fn seal(work: Work) -> pb::Seal {
     }
 }
 
-impl Node<'_> {
+impl<'a> Node<'a> {
+    pub(super) fn new(id: String, session: NodeSession, work: Work, counts: &'a Counts) -> Self {
+        Self {
+            id,
+            session,
+            work,
+            counts,
+            staged: Vec::new(),
+            links: BTreeMap::new(),
+        }
+    }
+
     /// Until it is told to stop; an error if the master ends the session before.
     pub(super) async fn run(mut self, stop: CancellationToken) -> Result<()> {
         let every = Duration::from_millis(u64::from(self.session.welcome.heartbeat_interval_ms));
@@ -139,13 +163,14 @@ impl Node<'_> {
                 _ = heartbeats.tick() => {
                     sequence += 1;
                     beats.lock().sent(sequence);
-                    self.send(Up::Heartbeat(pb::Heartbeat { sequence, free_bytes: 1 << 40, answers: 0 })).await?;
+                    self.send(Up::Heartbeat(pb::Heartbeat { sequence, free_bytes: FREE_BYTES, answers: 0 })).await?;
                 }
                 _ = progress.tick(), if !tasks.is_empty() => {
                     for mut task in std::mem::take(&mut tasks) {
                         if self.go_on(&mut task).await? {
                             // Only the first job is measured; later ones just stock the node.
                             self.work.takes = Duration::from_nanos(1);
+                            self.staged.extend(task.order.model);
                         } else {
                             tasks.push(task);
                         }
@@ -158,8 +183,9 @@ impl Node<'_> {
                         Down::Heartbeat(beat) => beats.lock().answered(beat.answers),
                         Down::Order(order) => self.obey(order, &mut tasks).await?,
                         Down::Redirect(_) | Down::Refused(_) => bail!("node {}: the master sent it away", self.id),
-                        Down::Welcome(_) | Down::BlobPart(_) | Down::Request(_) | Down::Reclaimed(_) => {}
-                        Down::Policy(_) | Down::Pulled(_) => {}
+                        Down::Request(request) => self.respond(request).await?,
+                        Down::Policy(policy) => self.link(policy.pins),
+                        Down::Welcome(_) | Down::BlobPart(_) | Down::Reclaimed(_) | Down::Pulled(_) => {}
                     }
                 }
             }
@@ -169,6 +195,54 @@ impl Node<'_> {
     async fn send(&self, body: Up) -> Result<()> {
         self.counts.up.fetch_add(1, Ordering::Relaxed);
         self.session.send(body).await
+    }
+
+    async fn respond(&mut self, request: pb::Request) -> Result<()> {
+        let code = match request.body {
+            Some(request::Body::Cancel(_)) => return Ok(()),
+            Some(request::Body::Access(_)) => None,
+            Some(request::Body::Check(check)) => {
+                let is_staged = check.model.is_some_and(|model| self.staged.contains(&model));
+                (!is_staged).then_some(COPY_LOST)
+            }
+            Some(request::Body::Purge(purge)) => {
+                self.staged.retain(|model| Some(model) != purge.model.as_ref());
+                self.report(pb::Holding {
+                    model: purge.model,
+                    state: pb::HoldingState::Absent as i32,
+                    fence: purge.fence,
+                    ..Default::default()
+                })
+                .await?;
+                None
+            }
+            Some(request::Body::List(_) | request::Body::Inspect(_)) | None => Some("unsupported"),
+        };
+        let failure = code.map(|code| pb::Failure {
+            code: code.into(),
+            message: "a simulated node has no such files".into(),
+            retryable: false,
+        });
+        self.send(Up::Response(pb::Response {
+            id: request.id,
+            failure,
+            ..Default::default()
+        }))
+        .await
+    }
+
+    fn link(&mut self, pins: Vec<pb::PinLink>) {
+        let earlier = std::mem::take(&mut self.links);
+        for model in pins.into_iter().filter_map(|pin| pin.model) {
+            *self.links.entry(model.revision).or_default() += 1;
+        }
+        let mut all = self.counts.links.lock();
+        for (revision, count) in earlier {
+            *all.entry(revision).or_default() -= count;
+        }
+        for (revision, count) in &self.links {
+            *all.entry(revision.clone()).or_default() += count;
+        }
     }
 
     async fn obey(&self, order: pb::Order, tasks: &mut Vec<Task>) -> Result<()> {
@@ -255,6 +329,10 @@ impl Node<'_> {
             fence: task.order.fence,
             ..Default::default()
         };
+        self.report(holding).await
+    }
+
+    async fn report(&self, holding: pb::Holding) -> Result<()> {
         let holdings = pb::Holdings {
             holdings: vec![holding],
             inventory_complete: true,

@@ -12,6 +12,8 @@ const IDLE_CORES: f64 = 0.2;
 /// Limits for an idle leader whose nodes hold many models: CPU relative to one model, and heartbeat p99.
 const STOCKED_RATIO: f64 = 1.3;
 const STOCKED_P99_MS: f64 = 50.0;
+/// Limit for the heartbeat p99 while all pins are updated.
+const UPDATE_P99_MS: f64 = 50.0;
 const ENTRIES_PER_TARGET: f64 = 20.0;
 /// `tool` of the lines that are not about rates, which say how it was asked too.
 const PRODUCT: &str = "mooncake";
@@ -59,7 +61,18 @@ impl Report {
         if let Some(fleet) = &self.fleet {
             let per_target = fleet.entries as f64 / self.fleet_plan.nodes as f64;
             let (before, after) = fleet.terms;
-            let idle = fleet.idle.iter().chain(&fleet.idle_after);
+            let idle = [
+                &fleet.idle,
+                &fleet.idle_after,
+                &fleet.idle_pinned,
+                &fleet.idle_updated,
+            ]
+            .into_iter()
+            .flatten();
+            let update_p99_ms = fleet
+                .pins_updated
+                .as_ref()
+                .map_or(0.0, |phase| phase.heartbeat_ms[1]);
             let idle_cores = idle.map(|idle| idle.leader_cores).fold(0.0, f64::max);
             if let Some((one, all)) = fleet.idle_after.as_ref().zip(fleet.idle_stocked.as_ref()) {
                 let (ratio, p99_ms) = (all.leader_cores / one.leader_cores, all.heartbeat_ms[1]);
@@ -78,6 +91,12 @@ impl Report {
                 (
                     per_target <= ENTRIES_PER_TARGET,
                     format!("{per_target:.1} log entries per target, not at most {ENTRIES_PER_TARGET}"),
+                ),
+                (
+                    update_p99_ms <= UPDATE_P99_MS,
+                    format!(
+                        "heartbeat p99 is {update_p99_ms:.0} ms during the update of all pins (limit {UPDATE_P99_MS})"
+                    ),
                 ),
                 (
                     before == after,
@@ -151,6 +170,10 @@ impl Report {
                 ("job", &fleet.job),
                 ("idle after it", &fleet.idle_after),
                 ("idle with all models", &fleet.idle_stocked),
+                ("creating pins", &fleet.pins_created),
+                ("idle with all pins", &fleet.idle_pinned),
+                ("updating all pins", &fleet.pins_updated),
+                ("idle after the update", &fleet.idle_updated),
             ] {
                 let Some(phase) = phase else { continue };
                 let [p50, p99, max] = phase.heartbeat_ms;
@@ -229,6 +252,11 @@ impl Report {
                 "idle_after": fleet.idle_after.as_ref().map(phase),
                 "models": self.fleet_plan.models,
                 "idle_stocked": fleet.idle_stocked.as_ref().map(phase),
+                "pins": self.fleet_plan.pins,
+                "pins_created": fleet.pins_created.as_ref().map(phase),
+                "idle_pinned": fleet.idle_pinned.as_ref().map(phase),
+                "pins_updated": fleet.pins_updated.as_ref().map(phase),
+                "idle_updated": fleet.idle_updated.as_ref().map(phase),
                 "log_entries": fleet.entries,
                 "leader_peak_bytes": fleet.leader_peak_bytes,
                 "terms": [fleet.terms.0, fleet.terms.1],
@@ -267,6 +295,7 @@ mod tests {
             idle: Duration::from_secs(1),
             task: Duration::from_secs(1),
             models: 1,
+            pins: 0,
         };
         Report::new(plan, fleet_plan)
     }
@@ -298,6 +327,28 @@ mod tests {
         report.add_rate(Kind::Read, MOONCAKE, failed);
         assert_eq!(report.broken().len(), 5, "{:?}", report.broken());
         assert!(report.text().contains("does not hold"));
+    }
+
+    #[test]
+    fn the_pin_phases_have_limits() {
+        let broken = |leader_cores, p99_ms| {
+            let phase = Some(fleet::Phase {
+                leader_cores,
+                heartbeat_ms: [1.0, p99_ms, 500.0],
+                ..Default::default()
+            });
+            let mut report = report();
+            report.fleet = Some(fleet::Measured {
+                pins_updated: phase.clone(),
+                idle_updated: phase,
+                ..Default::default()
+            });
+            report.broken().len()
+        };
+        assert_eq!(
+            [broken(0.2, 50.0), broken(0.21, 50.0), broken(0.2, 51.0)],
+            [0, 1, 1]
+        );
     }
 
     #[test]
