@@ -1,5 +1,6 @@
 //! A cluster of real processes: on loopback, or wherever a [`Layout`] seats them (the testbed does).
 
+mod clients;
 mod members;
 mod observe;
 mod security;

@@ -5,6 +5,10 @@
 //! by line, in a JSONL file that [`History::load`] reads again.
 //! Not guaranteed: the order of records. Sort by the times where order matters.
 
+mod pool;
+
+pub use pool::{PoolEvent, PoolOperation, ProtectedSeen};
+
 use anyhow::{Context, Result};
 use mooncake_proto::{
     api::{JobList, JobSnapshot, JobStatus, PlacementState, ProblemCode, TaskState},
@@ -41,6 +45,10 @@ pub enum Record {
     StaleReport(StaleReport),
     /// The machine did nothing for a while.
     Standstill(Standstill),
+    /// An operation on the pool.
+    Pool(PoolEvent),
+    /// The copies of a protected model.
+    Protected(ProtectedSeen),
 }
 
 /// A time in which a thread of this program that was due did not run.

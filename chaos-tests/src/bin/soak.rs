@@ -40,7 +40,7 @@ struct Args {
     /// Number of masters
     #[arg(long, default_value_t = 3)]
     masters: usize,
-    /// Number of clients
+    /// Number of clients for jobs; three more hold the pins
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(2..=32))]
     clients: u64,
     /// All must be well so many seconds after everything is healed

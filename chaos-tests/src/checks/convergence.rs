@@ -1,4 +1,5 @@
-//! After everything is healed, all is well within a bounded time: masters ready and equal, nodes up, jobs ended.
+//! After everything is healed, all is well within a bounded time: masters ready and equal, nodes up, jobs ended,
+//! drains finished, and every pin linked to its current version.
 
 use super::{Evidence, Findings};
 use serde::{Deserialize, Serialize};

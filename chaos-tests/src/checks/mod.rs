@@ -12,6 +12,7 @@ pub mod digests;
 pub mod downloads;
 pub mod elections;
 pub mod idempotency;
+pub mod last_copy;
 pub mod leaders;
 pub mod linear;
 pub mod log;
@@ -31,7 +32,9 @@ pub use downloads::Served;
 pub use leaders::Elected;
 pub use replay::{Asked, Replay};
 
-use crate::history::{CopiesSeen, Event, FolderSeen, MasterSeen, Op, Record, Standstill};
+use crate::history::{
+    CopiesSeen, Event, FolderSeen, MasterSeen, Op, PoolEvent, ProtectedSeen, Record, Standstill,
+};
 use anyhow::Result;
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 
@@ -130,6 +133,16 @@ pub const INVARIANTS: &[Invariant] = &[
         check: completed::check,
     },
     Invariant {
+        name: "last_copy",
+        reason: "the product never removes the last intact copy of a protected model: its source may be gone",
+        check: last_copy::check,
+    },
+    Invariant {
+        name: "drained",
+        reason: "a drained node has no last intact copy of a protected model: its disk is discarded next",
+        check: last_copy::check_drained,
+    },
+    Invariant {
         name: "convergence",
         reason: "soon after everything is healed, everything is well again without anybody's help",
         check: convergence::check,
@@ -151,6 +164,10 @@ pub struct Evidence {
     pub folders: Vec<FolderSeen>,
     /// What jobs staged after a model was disturbed.
     pub copies: Vec<CopiesSeen>,
+    /// Operations on the pool.
+    pub pool: Vec<PoolEvent>,
+    /// The copies of protected models.
+    pub protected: Vec<ProtectedSeen>,
     /// What masters logged of their elections.
     pub elected: Vec<Elected>,
     /// Reports that were sent although their attempts were over.
@@ -180,6 +197,8 @@ impl Evidence {
                 Record::Copies(seen) => evidence.copies.push(seen),
                 Record::StaleReport(_) => evidence.stale_sent += 1,
                 Record::Standstill(still) => evidence.standstills.push(still),
+                Record::Pool(event) => evidence.pool.push(event),
+                Record::Protected(seen) => evidence.protected.push(seen),
             }
         }
         evidence

@@ -6,7 +6,9 @@ use mooncake_proto::{
     api::{JobStatus, PlacementState},
     ids::{JobId, ModelRef, NodeId},
 };
-use mooncake_state::{Command, Operation, PlacementChange, ReportId, State, TaskKind, invariants};
+use mooncake_state::{
+    Command, DeleteScope, Operation, PlacementChange, Reply, ReportId, State, TaskKind, invariants,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Entries between two looks at all invariants of the state: each look is linear in it.
@@ -39,6 +41,10 @@ pub struct Replay {
     pub state_faults: Vec<String>,
     /// Places where two masters' logs differ; filled by who read them.
     pub log_conflicts: Vec<String>,
+    /// Evictions that relied on another copy.
+    pub evictions: u64,
+    /// Evictions of versions that had fallen out of a pin.
+    pub expendable_evictions: u64,
     /// Commands applied, by name.
     pub commands: BTreeMap<&'static str, u64>,
 }
@@ -171,6 +177,9 @@ impl Replay {
             self.stale_changes
                 .extend(judge_report(index, report, &before, state));
         }
+        if applied.reply == Reply::Done {
+            self.count_eviction(command);
+        }
         if let Command::AuthoriseAcquire { model, .. } = command {
             self.overlapping_downloads.extend(overlap(index, model, state));
         }
@@ -184,6 +193,21 @@ impl Replay {
                 let timeline = self.jobs.entry(id.0.clone()).or_default();
                 timeline.push((index, JobSeen::of(&snapshot)));
             }
+        }
+    }
+
+    fn count_eviction(&mut self, command: &Command) {
+        match command {
+            Command::Lifecycle {
+                operation: Operation::DeleteModel { scope, .. },
+                ..
+            } if matches!(scope, DeleteScope::Evict { .. }) => self.evictions += 1,
+            Command::Placement { change, .. }
+                if matches!(**change, PlacementChange::EvictExpendable { .. }) =>
+            {
+                self.expendable_evictions += 1
+            }
+            _ => {}
         }
     }
 

@@ -86,24 +86,30 @@ impl Cluster {
                 format!("Bearer {token}").parse()?,
             )]))
             .build()?;
-        for (i, client) in self.clients.iter_mut().enumerate() {
-            let identity = Identity::Node(self.nodes[i].clone());
-            client
-                .args_mut()
-                .extend(security.enroll(&identity, &mut self.client_endpoints[i], "")?);
-        }
         for master in &mut self.masters {
             master
                 .args_mut()
                 .push(format!("--admin-token-file={}", security.token_file().display()));
         }
         self.security = Some(security);
+        (0..self.clients.len()).try_for_each(|client| self.enroll_client(client))?;
         (0..self.masters.len()).try_for_each(|master| self.enroll_master(master))
     }
 
     /// Set by [`Cluster::secure`].
     pub fn security(&self) -> Option<&Security> {
         self.security.as_ref()
+    }
+
+    /// Gives a client its own certificate, if the cluster is secured.
+    pub(super) fn enroll_client(&mut self, client: usize) -> Result<()> {
+        if let Some(security) = &self.security {
+            let identity = Identity::Node(self.nodes[client].clone());
+            let args = self.clients[client].args_mut();
+            args.retain(|arg| !arg.starts_with("--tls-"));
+            args.extend(security.enroll(&identity, &mut self.client_endpoints[client], "")?);
+        }
+        Ok(())
     }
 
     /// Gives a master its own certificate, if the cluster is secured.

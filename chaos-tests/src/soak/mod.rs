@@ -4,10 +4,12 @@
 //! Reproducible from a seed: the schedule of faults and what callers ask. Not reproducible: what real processes do in
 //! between; so the whole history, the schedule and all logs of a failing round are kept.
 
+mod pool_report;
 mod report;
 mod round;
 mod schedule;
 
+pub use pool_report::PoolReport;
 pub use report::{NemesisReport, Report, RoundReport, SnapshotReport};
 pub use round::{RoundOptions, round, round_with};
 pub use schedule::{Means, Step, steps};

@@ -1,6 +1,6 @@
 //! What a soak says of itself, for programs and for people.
 
-use super::RoundOptions;
+use super::{PoolReport, RoundOptions};
 use crate::{
     checks::{Convergence, Evidence, Violation},
     history::{Disturbance, Event, Kind, Op, Outcome, Phase},
@@ -44,6 +44,8 @@ pub struct RoundReport {
     pub folders: u64,
     /// Copies that were hashed after each kind of disturbance.
     pub disturbances: BTreeMap<Disturbance, u64>,
+    /// Pins, evictions, drains and replaced nodes.
+    pub pool: PoolReport,
     /// Elections that masters logged.
     pub elections: u64,
     /// Whether nodes were to be lost for good.
@@ -129,6 +131,7 @@ pub(super) fn summarise(
         duplicate_bytes,
         folders: evidence.folders.len() as u64,
         disturbances: Disturbance::ALL.map(copies_after).into(),
+        pool: PoolReport::of(evidence),
         elections: evidence.elected.len() as u64,
         snapshots: options.snapshots.then(|| SnapshotReport {
             installed: evidence.installed,
@@ -223,7 +226,16 @@ impl Report {
                 not_tried.push(format!("no copy was staged after {kind:?}"));
             }
         }
+        for (what, count, from_log) in self.pool_counts() {
+            if count == 0 && (whole || !from_log) {
+                not_tried.push(format!("no {what}"));
+            }
+        }
         not_tried
+    }
+
+    fn pool_counts(&self) -> Vec<(&'static str, u64, bool)> {
+        PoolReport::totals(&Vec::from_iter(self.rounds.iter().map(|r| &r.pool)))
     }
 
     fn copies_after(&self, kind: Disturbance) -> u64 {
@@ -303,6 +315,9 @@ impl Report {
                 "| copies hashed after {kind:?} | {} |",
                 self.copies_after(kind)
             );
+        }
+        for (what, count, _) in self.pool_counts() {
+            let _ = writeln!(out, "| {what} | {count} |");
         }
         for what in self.not_tried() {
             let _ = writeln!(out, "\nNot tried: {what}.");
@@ -392,8 +407,45 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{checks::testing::Run, history::CopiesSeen};
+    use crate::{
+        checks::testing::Run,
+        history::{CopiesSeen, PoolOperation},
+    };
     use std::{path::PathBuf, time::Duration};
+
+    /// Adds every kind of operation on the pool.
+    fn summarise(
+        options: &RoundOptions,
+        evidence: &Evidence,
+        violations: Vec<Violation>,
+        bytes: u64,
+    ) -> RoundReport {
+        RoundReport {
+            pool: PoolReport {
+                operations: PoolOperation::ALL.map(|(operation, _)| (operation, 1)).into(),
+                audits: 1,
+                evictions: 1,
+                expendable_evictions: 1,
+            },
+            ..super::summarise(options, evidence, violations, bytes)
+        }
+    }
+
+    #[test]
+    fn a_soak_without_drains_or_evictions_has_not_tried_them() {
+        let mut round = summarise(&options(1, false, false), &evidence(), vec![], 0);
+        round.stale_reports = 1;
+        round.pool.operations.remove(&PoolOperation::Drain);
+        round.pool.expendable_evictions = 0;
+        let report = Report {
+            rounds: vec![round],
+            ..Report::default()
+        };
+        assert_eq!(
+            report.not_tried(),
+            ["no finished drains", "no evictions of expendable versions"]
+        );
+    }
 
     fn write(run: &mut Run, from_ms: u64, to_ms: u64) {
         run.caller = WRITER;

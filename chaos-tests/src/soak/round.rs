@@ -13,7 +13,7 @@ use crate::{
     source::HttpSource,
     testbed::{BalancerKind, Testbed, TestbedOptions},
     workload::{
-        self, Auditor, Caller, Churn, Endpoint, Known, LAST_READER, Library, Observer, Scene,
+        self, Auditor, Caller, Churn, Endpoint, Known, LAST_READER, Library, Observer, Pool, Scene,
         StandstillWatch, Workload, WorkloadOptions,
     },
 };
@@ -55,7 +55,7 @@ pub struct RoundOptions {
     pub length: Duration,
     /// Masters.
     pub masters: usize,
-    /// Clients, at least two.
+    /// Clients that callers use, at least two. The [`Pool`] has its own.
     pub clients: usize,
     /// Wall clocks jump too.
     pub clocks: bool,
@@ -82,7 +82,7 @@ pub async fn round_with(options: &RoundOptions, secure: bool) -> Result<RoundRep
     let history = Arc::new(History::new(Some(&options.out.join("history.jsonl")))?);
     let mut bed = Testbed::prepare(TestbedOptions {
         masters: options.masters,
-        clients: options.clients,
+        clients: options.clients + Pool::NODES,
         master_disk_bytes: Some(MASTER_DISK_BYTES),
         client_disk_bytes: Some(CLIENT_DISK_BYTES),
         clocks: options.clocks,
@@ -102,6 +102,7 @@ pub async fn round_with(options: &RoundOptions, secure: bool) -> Result<RoundRep
     })
     .await?;
     bed.allow_slow_disks()?;
+    Pool::prepare(&mut bed.cluster);
     if secure {
         bed.cluster.secure()?;
     }
@@ -123,7 +124,15 @@ pub async fn round_with(options: &RoundOptions, secure: bool) -> Result<RoundRep
     ];
     bed.cluster.start_all().await?;
     bed.start_balancer(BalancerKind::HaProxy).await?;
-    let scene = scene(&bed, Arc::new(library))?;
+    let mut scene = scene(&bed, Arc::new(library))?;
+    scene.nodes.truncate(options.clients);
+    let pool = Arc::new(Pool::new(
+        &bed.cluster,
+        &scene,
+        history.clone(),
+        models.path(),
+        &bed.source()?.url,
+    ));
     let observer = Observer::with_security(&scene, history.clone(), bed.cluster.security())?;
     let standstills = StandstillWatch::start(&history, &options.out)?;
 
@@ -133,26 +142,27 @@ pub async fn round_with(options: &RoundOptions, secure: bool) -> Result<RoundRep
         ..Default::default()
     };
     let workload = Workload::start_with(&scene, &workload_options, &history, bed.cluster.security())?;
-    let mut churns = JoinSet::new();
+    let mut workers = JoinSet::new();
     for (source, checksums) in churn_sources.iter().cloned().zip([true, false]) {
         let mut churn = Churn::new(&scene, history.clone(), source, models.path(), checksums, seed).await?;
-        churns.spawn(async move { churn.run().await });
+        workers.spawn(async move { churn.run().await });
     }
+    pool.spawn(&mut workers, seed);
     let mut convergence = Vec::new();
-    let injected = faults(options, &mut bed, &history, &mut convergence).await;
-    let churn_failed = churns.try_join_next();
-    // A job that a worker is stuck on is reported by the convergence check.
-    churns.shutdown().await;
+    let injected = faults(options, &mut bed, &history, &pool, &mut convergence).await;
+    let worker_failed = workers.try_join_next();
+    // A job, pin or drain that a worker is stuck on is reported by the convergence check.
+    workers.shutdown().await;
     let stopped = workload.stop().await;
     injected?;
-    churn_failed.transpose()?.transpose()?;
+    worker_failed.transpose()?.transpose()?;
     let (known, auditor) = stopped?;
 
     (options.progress)(&format!(
         "seed {}: healed, waiting until all is well",
         options.seed
     ));
-    convergence.push(converge(options, &mut bed, &observer).await);
+    convergence.push(converge(options, &mut bed, &observer, &pool).await);
     read_all(&scene, &history, &known, &auditor).await?;
     observer.look(true).await;
     drop(standstills);
@@ -210,11 +220,12 @@ async fn faults(
     options: &RoundOptions,
     bed: &mut Testbed,
     history: &Arc<History>,
+    pool: &Pool,
     convergence: &mut Vec<Convergence>,
 ) -> Result<()> {
     let until = Instant::now() + options.length;
     let means = Means {
-        clients: options.clients,
+        clients: bed.cluster.clients.len(),
         clocks: options.clocks,
         snapshots: options.snapshots,
     };
@@ -237,6 +248,8 @@ async fn faults(
         if Instant::now() + hold > until {
             break;
         }
+        // Just before a fault, so that the fault meets the new node's first transfers.
+        pool.replace_node(&mut bed.cluster).await?;
         let names: Vec<_> = nemeses.iter().map(Nemesis::name).collect();
         let mut active: Vec<Injected> = Vec::new();
         let mut befallen = BTreeSet::new();
@@ -285,11 +298,16 @@ async fn faults(
 }
 
 /// Waits until all is well, for longer than allowed, so that "late" and "never" can be told apart.
-async fn converge(options: &RoundOptions, bed: &mut Testbed, observer: &Observer) -> Convergence {
+async fn converge(
+    options: &RoundOptions,
+    bed: &mut Testbed,
+    observer: &Observer,
+    pool: &Pool,
+) -> Convergence {
     let began = Instant::now();
     let mut waited_for = String::new();
     let took_ms = loop {
-        match all_well(bed, observer).await {
+        match all_well(bed, observer, pool).await {
             Ok(()) => break Some(began.elapsed().as_millis() as u64),
             Err(why) => waited_for = format!("{why:#}"),
         }
@@ -306,7 +324,7 @@ async fn converge(options: &RoundOptions, bed: &mut Testbed, observer: &Observer
     }
 }
 
-async fn all_well(bed: &mut Testbed, observer: &Observer) -> Result<()> {
+async fn all_well(bed: &mut Testbed, observer: &Observer, pool: &Pool) -> Result<()> {
     let cluster = &mut bed.cluster;
     for (i, url) in cluster.endpoints.iter().enumerate() {
         let answer = cluster
@@ -318,6 +336,8 @@ async fn all_well(bed: &mut Testbed, observer: &Observer) -> Result<()> {
         let status = answer.with_context(|| format!("master {}", i + 1))?.status();
         ensure!(status.is_success(), "master {} is not ready: {status}", i + 1);
     }
+    let settled = tokio::time::timeout(workload::ANSWER_TIMEOUT, pool.settle()).await;
+    settled.context("the pool's requests get no response")??;
     let nodes = cluster.get("/api/v1/nodes").await?;
     let real = |node: &&serde_json::Value| node["node_id"] != workload::GHOST;
     for node in nodes["nodes"].as_array().into_iter().flatten().filter(real) {

@@ -3,19 +3,18 @@
 //! A worker has its own model and source and takes one step at a time, so nothing else changes a copy between the end
 //! of a job and its inspection. Requests and waits continue through faults; the caller bounds them by dropping the future.
 
-use super::{ANSWER_TIMEOUT, Scene, Template, audit::while_disk_is_away};
+use super::{Scene, Template, audit::while_disk_is_away};
 use crate::{
     Behaviour, HttpSource, Model,
     history::{CopiesSeen, Disturbance, Files, History, Record},
     model::tree,
 };
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use mooncake_proto::{
-    api::{JobSnapshot, JobStatus, ModelList, ModelView, PlacementState},
+    api::{JobStatus, PlacementState},
     digest::Digest,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
-use reqwest::StatusCode;
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
@@ -162,7 +161,8 @@ impl Churn {
         };
         let started = wait_until(|| self.source.bytes_served() >= served + PARTIAL_BYTES).await;
         sleep(SPREAD).await;
-        self.call(&format!("{JOBS}/{job}/cancel"), Some(&Value::Null))
+        self.scene
+            .call(&format!("{JOBS}/{job}/cancel"), Some(&Value::Null))
             .await?;
         if !started || !wait_until(|| self.source.bodies() == 0).await {
             return Ok(None);
@@ -188,7 +188,7 @@ impl Churn {
 
     async fn race(&mut self) -> Result<Option<String>> {
         self.ensure_staged().await?;
-        let Some(model) = self.listed().await? else {
+        let Some(model) = self.scene.listed(&self.model.id).await? else {
             return Ok(None);
         };
         let request = self.next_request();
@@ -196,7 +196,7 @@ impl Churn {
         let delays = [(); 2].map(|()| self.rng.random_range(Duration::ZERO..RACE_JITTER));
         let delete = async {
             sleep(delays[0]).await;
-            self.delete(&model, node).await
+            self.scene.delete(&model, node).await
         };
         let create = async {
             sleep(delays[1]).await;
@@ -223,8 +223,8 @@ impl Churn {
 
     /// Deletes the model everywhere and restores the source's first version.
     async fn reset(&mut self) -> Result<()> {
-        while let Some(model) = self.listed().await? {
-            if !self.delete(&model, None).await? {
+        while let Some(model) = self.scene.listed(&self.model.id).await? {
+            if !self.scene.delete(&model, None).await? {
                 sleep(POLL).await;
             }
         }
@@ -234,19 +234,7 @@ impl Churn {
 
     /// Waits for the job to end, and records what its staged placements contain.
     async fn inspect(&mut self, job: &str, after: Option<Disturbance>) -> Result<()> {
-        let mut since = 0;
-        let ended = loop {
-            let path = format!("{JOBS}/{job}?wait=1s&since={since}");
-            let status = self
-                .call(&path, None)
-                .await?
-                .with_context(|| format!("job {job} is lost"))?;
-            let status: JobSnapshot = serde_json::from_value(status)?;
-            if status.status.is_terminal() {
-                break status;
-            }
-            since = status.version;
-        };
+        let ended = self.scene.ended(job).await?;
         self.copies.clear();
         let mut found = BTreeMap::new();
         for placement in ended
@@ -263,7 +251,8 @@ impl Churn {
         }
         // A racing or delayed delete may commit after the job. Only that removes a placement from the list.
         let remaining = self
-            .listed()
+            .scene
+            .listed(&self.model.id)
             .await?
             .map(|model| model.placements)
             .unwrap_or_default();
@@ -304,53 +293,8 @@ impl Churn {
 
     /// Returns the id of the new job, unless it was refused.
     async fn start(&self, path: &str, request: &Value) -> Result<Option<String>> {
-        let job = self.call(path, Some(request)).await?;
+        let job = self.scene.call(path, Some(request)).await?;
         Ok(job.and_then(|job| job["job_id"].as_str().map(str::to_owned)))
-    }
-
-    /// Deletes one copy, or all. Returns whether the request was accepted.
-    async fn delete(&self, model: &ModelView, node: Option<String>) -> Result<bool> {
-        let request = json!({
-            "model": model.model_ref,
-            "generation": model.generation,
-            "all": node.is_none(),
-            "nodes": node.as_slice(),
-        });
-        Ok(self.call("models/delete", Some(&request)).await?.is_some())
-    }
-
-    async fn listed(&self) -> Result<Option<ModelView>> {
-        let list = self
-            .call(&format!("models?model_id={}", self.model.id), None)
-            .await?;
-        let mut list: ModelList = serde_json::from_value(list.context("cannot list models")?)?;
-        Ok(list.models.pop())
-    }
-
-    /// POSTs `body`, or GETs, until a master decides. Returns `None` if the request was refused.
-    async fn call(&self, path: &str, body: Option<&Value>) -> Result<Option<Value>> {
-        let url = format!("{}/api/v1/{path}", self.scene.endpoints[0].url);
-        loop {
-            let request = match body {
-                Some(body) => self.scene.http.post(&url).json(body),
-                None => self.scene.http.get(&url),
-            };
-            if let Ok(response) = request.timeout(ANSWER_TIMEOUT).send().await
-                && let status = response.status()
-                && !matches!(status.as_u16(), 429 | 502..=504)
-                && let Ok(body) = response.json::<Value>().await
-            {
-                ensure!(
-                    !matches!(
-                        status,
-                        StatusCode::BAD_REQUEST | StatusCode::INTERNAL_SERVER_ERROR
-                    ),
-                    "{url}: {body}"
-                );
-                return Ok(status.is_success().then_some(body));
-            }
-            sleep(POLL).await;
-        }
     }
 }
 
@@ -372,7 +316,7 @@ async fn wait_until(condition: impl Fn() -> bool) -> bool {
     timeout(DOWNLOAD_TIMEOUT, wait).await.is_ok()
 }
 
-fn damage(disturbance: Disturbance, folder: &Path, name: &str, offset: u64) -> io::Result<()> {
+pub(super) fn damage(disturbance: Disturbance, folder: &Path, name: &str, offset: u64) -> io::Result<()> {
     let path = folder.join(name);
     match disturbance {
         Disturbance::FolderRemoved => return fs::remove_dir_all(folder),

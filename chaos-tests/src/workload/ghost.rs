@@ -34,6 +34,9 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// After the end of the workload, for its last job to end.
 const LAST_JOB: Duration = Duration::from_secs(20);
 
+/// Less than any real node has, so that it is the last choice for a drain.
+const FREE_BYTES: u64 = 256 << 20;
+
 /// See the module docs.
 pub(super) struct Ghost {
     scene: Scene,
@@ -76,7 +79,11 @@ impl Ghost {
     async fn session(&mut self, stop: &watch::Receiver<bool>) -> Result<()> {
         let master = self.leader().await?;
         let rpc = &self.scene.rpc_addresses[master];
-        let join = NodeSession::join_with(rpc, GHOST, self.secret.clone());
+        let register = pb::Register {
+            free_bytes: FREE_BYTES,
+            ..NodeSession::registration(GHOST)
+        };
+        let join = NodeSession::join_as(rpc, register, self.secret.clone());
         let mut session = tokio::time::timeout(SILENCE, join).await??;
         let every = Duration::from_millis(session.welcome.heartbeat_interval_ms.max(1).into());
         let mut beats = tokio::time::interval(every);
@@ -91,7 +98,7 @@ impl Ghost {
             tokio::select! {
                 _ = beats.tick() => {
                     sequence += 1;
-                    let beat = pb::Heartbeat { sequence, free_bytes: 1 << 40, answers: 0 };
+                    let beat = pb::Heartbeat { sequence, free_bytes: FREE_BYTES, answers: 0 };
                     session.send(Up::Heartbeat(beat)).await?;
                     self.look(master).await?;
                 }
@@ -106,6 +113,10 @@ impl Ghost {
                         }
                         session.fail(&order).await?;
                         last = Some(order);
+                    }
+                    // A drain tries it once the real nodes have failed.
+                    Down::Order(order) if matches!(order.body, Some(pb::order::Body::Replicate(_))) => {
+                        session.fail(&order).await?;
                     }
                     Down::Redirect(_) | Down::Refused(_) => bail!("sent away"),
                     _ => {}

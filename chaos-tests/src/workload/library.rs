@@ -69,6 +69,11 @@ impl Template {
         })
     }
 
+    /// The manifest of its requests.
+    pub fn manifest(&self) -> &Value {
+        &self.request["manifest"]
+    }
+
     /// The request for one job.
     pub fn request(&self, job: &str, seed: &str, targets: &[String], max_attempts: u32) -> Value {
         let mut request = self.request.clone();

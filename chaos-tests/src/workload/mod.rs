@@ -5,10 +5,12 @@
 //!   (its gaps are the time in which no write was possible), an observer of the masters, an auditor who hashes
 //!   every folder as soon as an answer calls it staged, and a node that reports what is over (`ghost`).
 //! - [`Churn`] damages, replaces and deletes a model of its own.
+//! - [`Pool`] updates pins on nodes with small stores, and drains and replaces those nodes.
 //!
 //! Reproducible from the seed: what each caller would ask, of which models and nodes. Not reproducible: what it is
 //! answered, and so which of the jobs it comes back to.
 
+mod api;
 mod audit;
 mod caller;
 mod churn;
@@ -16,6 +18,7 @@ mod ghost;
 mod library;
 mod observe;
 mod planner;
+mod pool;
 mod standstill;
 
 pub use audit::Auditor;
@@ -25,6 +28,7 @@ pub use ghost::{GHOST, GHOST_JOB};
 pub use library::{Library, Template};
 pub use observe::{Observer, probe};
 pub use planner::{Known, Planner, Sent, Step};
+pub use pool::Pool;
 pub use standstill::StandstillWatch;
 
 use crate::{cluster::Security, history::History};

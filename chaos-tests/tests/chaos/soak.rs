@@ -1,7 +1,10 @@
 //! A short soak: one round of what `soak` does for hours, with TLS and tokens.
 
 use anyhow::{Result, ensure};
-use mooncake_chaos::soak::{RoundOptions, round_with};
+use mooncake_chaos::{
+    history::PoolOperation,
+    soak::{RoundOptions, round_with},
+};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -35,6 +38,17 @@ async fn a_short_soak_breaks_nothing() -> Result<()> {
     ensure!(
         faults >= 3 && report.acknowledged_writes >= 50 && report.folders >= 10 && disturbed >= 3,
         "too little happened: {report:?}"
+    );
+    let count = |operation| report.pool.operations.get(&operation).copied().unwrap_or(0);
+    let departures = [
+        PoolOperation::Drain,
+        PoolOperation::ReplaceDisk,
+        PoolOperation::ReplaceNode,
+    ];
+    ensure!(
+        count(PoolOperation::Converge) >= 3 && report.pool.audits > 0 && departures.map(count) != [0; 3],
+        "too little happened in the pool: {:?}",
+        report.pool
     );
     Ok(())
 }

@@ -1,0 +1,224 @@
+//! The operator: stages models whose last copy must stay, and drains and replaces nodes, one step at a time.
+
+use super::{FILE, POLL, Pool};
+use crate::{
+    Cluster,
+    history::{Disturbance, PoolOperation},
+    workload::churn::damage,
+};
+use anyhow::{Context, Result, ensure};
+use mooncake_proto::api::{DrainStatus, JobStatus};
+use rand::{RngExt, rngs::StdRng, seq::SliceRandom};
+use reqwest::Method;
+use serde_json::{Value, json};
+use std::time::Duration;
+use tokio::{sync::oneshot, time::sleep};
+
+/// Models that jobs keep at a time.
+const REQUESTED: usize = 3;
+const ATTEMPTS: u32 = 5;
+/// Between two departures, for the pins to fill the stores.
+const PAUSE: Duration = Duration::from_secs(3);
+/// Whether the node is drained first, and what happens to it then.
+const DEPARTURES: [(bool, Option<PoolOperation>); 6] = [
+    (true, None),
+    (true, None),
+    (true, Some(PoolOperation::ReplaceDisk)),
+    (true, Some(PoolOperation::ReplaceNode)),
+    (false, Some(PoolOperation::ReplaceDisk)),
+    (false, Some(PoolOperation::ReplaceNode)),
+];
+
+/// Waits for [`Pool::replace_node`].
+pub(super) struct Replacement {
+    client: usize,
+    new_id: bool,
+    done: oneshot::Sender<()>,
+}
+
+impl Pool {
+    pub(super) async fn operate(&self, mut rng: StdRng) -> Result<()> {
+        let mut models = Vec::new();
+        loop {
+            let mut departures = DEPARTURES;
+            departures.shuffle(&mut rng);
+            for (drain, replacement) in departures {
+                let mut clients = Vec::from_iter(self.members.clone());
+                clients.shuffle(&mut rng);
+                // The node that leaves has the only intact copy of a new model, with or without a corrupt twin.
+                let copies = rng.random_range(1..=2);
+                if models.len() == REQUESTED {
+                    self.delete(models.remove(0)).await?;
+                }
+                models.push(self.stage(&clients[..copies]).await?);
+                sleep(PAUSE).await;
+                // Without a drain, another node leaves, so that the new model stays protected.
+                let client = if drain { clients[0] } else { clients[2] };
+                if drain {
+                    let node = self.node(client);
+                    self.state.lock().draining = Some(node.clone());
+                    while self.drain(&node).await?.is_some() {
+                        sleep(POLL).await;
+                    }
+                }
+                let Some(replacement) = replacement else {
+                    self.undrain().await?;
+                    continue;
+                };
+                let (done, replaced) = oneshot::channel();
+                let new_id = replacement == PoolOperation::ReplaceNode;
+                self.state.lock().replacement = Some(Replacement { client, new_id, done });
+                replaced.await?;
+            }
+        }
+    }
+
+    /// Runs a job for a new model, and corrupts its copy on the second client, if there is one.
+    async fn stage(&self, clients: &[usize]) -> Result<String> {
+        let model = self.new_model("protected")?;
+        let nodes: Vec<_> = clients.iter().map(|&client| self.node(client)).collect();
+        let request = model.request(&model.id, &nodes[0], &nodes, ATTEMPTS);
+        if self
+            .scene
+            .call("model-distribution/jobs", Some(&request))
+            .await?
+            .is_none()
+            || self.scene.ended(&model.id).await?.status != JobStatus::Completed
+        {
+            return Ok(model.id);
+        }
+        self.state.lock().requested.insert(model.id.clone());
+        self.record(PoolOperation::Protect, &model.id);
+        // The leader relies on a recent reread, so only a copy that it has had no reason to reread is corrupted.
+        if let [_, twin] = *clients
+            && damage(
+                Disturbance::SilentCorruption,
+                &self.copy(twin, &model.id),
+                FILE,
+                0,
+            )
+            .is_ok()
+        {
+            self.record(PoolOperation::Corrupt, &model.id);
+        }
+        Ok(model.id)
+    }
+
+    async fn delete(&self, model: String) -> Result<()> {
+        self.state.lock().requested.remove(&model);
+        while let Some(listed) = self.scene.listed(&model).await? {
+            if !self.scene.delete(&listed, None).await? {
+                sleep(POLL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts or polls a drain, and returns it while it is unfinished. A finished one is audited.
+    async fn drain(&self, node: &str) -> Result<Option<DrainStatus>> {
+        let status = self
+            .scene
+            .call(&format!("nodes/{node}/drain"), Some(&Value::Null))
+            .await?;
+        let status: DrainStatus =
+            serde_json::from_value(status.with_context(|| format!("cannot drain {node}"))?)?;
+        if !status.draining || !status.jobs.is_empty() || !status.only_copies.is_empty() {
+            return Ok(Some(status));
+        }
+        self.audit(Some(node)).await?;
+        self.record(PoolOperation::Drain, node);
+        Ok(None)
+    }
+
+    async fn undrain(&self) -> Result<()> {
+        let node = self.state.lock().draining.clone();
+        if let Some(node) = node {
+            let status = self
+                .scene
+                .call(&format!("nodes/{node}/undrain"), Some(&Value::Null))
+                .await?;
+            status.with_context(|| format!("cannot undrain {node}"))?;
+            self.state.lock().draining = None;
+        }
+        Ok(())
+    }
+
+    /// Replaces the node that the operator wants replaced, if any. Call it while no fault is active.
+    pub async fn replace_node(&self, cluster: &mut Cluster) -> Result<()> {
+        let Some(Replacement { client, new_id, done }) = self.state.lock().replacement.take() else {
+            return Ok(());
+        };
+        let old = self.node(client);
+        if new_id {
+            // An id that never returns would otherwise hold its jobs for the whole grace period.
+            cluster.clients[client]
+                .terminate(crate::cluster::READY_DEADLINE)
+                .await?;
+        }
+        cluster.clients[client].kill();
+        {
+            let state = &mut *self.state.lock();
+            if state.draining.take().is_none() {
+                let lost = state
+                    .models
+                    .keys()
+                    .filter(|model| self.copy(client, model).exists());
+                state.excused.extend(lost.cloned());
+            }
+        }
+        cluster.renew_client(client, new_id)?;
+        if new_id {
+            let mut state = self.state.lock();
+            state.nodes.clone_from(&cluster.nodes);
+            state.retired.insert(old.clone());
+        }
+        cluster.clients[client].start()?;
+        // A node that still looks up may be the old one.
+        cluster.wait_client_ready(client).await?;
+        let operation = match new_id {
+            true => PoolOperation::ReplaceNode,
+            false => PoolOperation::ReplaceDisk,
+        };
+        self.record(operation, &old);
+        let _ = done.send(());
+        Ok(())
+    }
+
+    /// Tries to remove the ids of replaced nodes. Their disks are gone, so removal is forced.
+    pub(super) async fn remove_retired(&self) -> Result<()> {
+        let retired = self.state.lock().retired.clone();
+        for node in retired {
+            self.scene
+                .send(Method::DELETE, &format!("nodes/{node}?force=true"), None)
+                .await?;
+            let nodes = self
+                .scene
+                .call("nodes", None)
+                .await?
+                .context("cannot list nodes")?;
+            if !nodes["nodes"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .any(|other| other["node_id"] == json!(node))
+            {
+                self.state.lock().retired.remove(&node);
+                self.record(PoolOperation::Remove, &node);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn settle_nodes(&self) -> Result<()> {
+        let draining = self.state.lock().draining.clone();
+        if let Some(node) = draining {
+            let unfinished = self.drain(&node).await?;
+            ensure!(unfinished.is_none(), "a drain is unfinished: {unfinished:?}");
+            self.undrain().await?;
+        }
+        self.remove_retired().await?;
+        let retired = &self.state.lock().retired;
+        ensure!(retired.is_empty(), "cannot remove the replaced nodes {retired:?}");
+        Ok(())
+    }
+}
