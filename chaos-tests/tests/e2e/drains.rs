@@ -86,3 +86,28 @@ async fn removal_is_refused_if_the_other_copy_has_rotted() -> Result<()> {
     assert!(fleet.has(1, &model));
     Ok(())
 }
+
+#[tokio::test]
+async fn a_drain_replaces_its_own_rotten_copy_from_the_source() -> Result<()> {
+    let mut fleet = Fleet::start(&["", ""]).await?;
+    let model = fleet.stage("m@r1", &[0]).await?;
+    fleet.rot(0, &model).await?;
+    fleet.ok("nodes drain n0:1 --wait").await?;
+    assert!(fleet.has(1, &model));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_drain_moves_only_the_versions_that_a_pin_keeps() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    let v1 = fleet.pin("create --count=1", "m@v1", &[0]).await?;
+    let v2 = fleet.pin("update", "m@v2", &[0]).await?;
+    let v3 = fleet.pin("update", "m@v3", &[0]).await?;
+    fs::remove_dir_all(&fleet.sources)?;
+    fleet.join(1, "").await?;
+    fleet.ok("nodes drain n0:1 --wait").await?;
+    assert_eq!([&v1, &v2, &v3].map(|v| fleet.has(1, v)), [false, true, true]);
+    fleet.destroy(0).await?;
+    fleet.ok("nodes remove n0:1").await?;
+    fleet.wait_links(&[1], &v3).await
+}

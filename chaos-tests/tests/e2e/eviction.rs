@@ -1,6 +1,9 @@
 //! Which copies eviction may take, and how `models get` explains it.
 
-use crate::fleet::{EVICTS, Fleet};
+use crate::{
+    bed::eventually,
+    fleet::{EVICTS, Fleet},
+};
 use anyhow::Result;
 use std::fs::File;
 
@@ -142,5 +145,19 @@ async fn models_get_explains_each_copy() -> Result<()> {
         table.contains("requested by job") && table.contains("last copy"),
         "{table}"
     );
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_versions_of_a_deleted_pin_stay_protected() -> Result<()> {
+    let fleet = Fleet::start(&[EVICTS]).await?;
+    let model = fleet.pin("create --all", "m@v1", &[0]).await?;
+    fleet.ok("pin delete chat").await?;
+    eventually("the link is gone", async || {
+        Ok((!fleet.link(0).exists()).then_some(()))
+    })
+    .await?;
+    fleet.assert_full(0).await?;
+    assert!(fleet.has(0, &model));
     Ok(())
 }

@@ -130,3 +130,17 @@ async fn a_node_links_the_previous_version_while_the_current_one_is_unavailable(
     fs::rename(&hidden, &v2.folder)?;
     fleet.wait_links(&[1], &v2).await
 }
+
+#[tokio::test]
+async fn a_rollback_without_nodes_is_served_to_the_next_node() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    let v1 = fleet.pin("create --all", "m@v1", &[0]).await?;
+    fleet.pin("update", "m@v2", &[0]).await?;
+    fleet.destroy(0).await?;
+    fleet.ok("pin rollback chat").await?;
+    fleet
+        .until("pins/chat", "/current/model_ref/revision", "v1")
+        .await?;
+    fleet.join(1, "").await?;
+    fleet.wait_links(&[1], &v1).await
+}

@@ -2,7 +2,14 @@
 
 use crate::fleet::{Fleet, NO_ACCESS};
 use anyhow::Result;
-use std::fs;
+use axum::{Router, http::StatusCode};
+use std::{
+    fs,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 #[tokio::test]
 async fn a_node_outside_the_pool_seeds_when_no_target_has_access() -> Result<()> {
@@ -50,4 +57,45 @@ async fn the_only_copy_is_repaired_through_the_only_node_with_access() -> Result
     fs::remove_file(fleet.copy(1, &model).join("weights.bin"))?;
     fleet.join(1, NO_ACCESS).await?;
     fleet.wait_copy(1, &model).await
+}
+
+#[tokio::test]
+async fn nodes_that_the_source_rejects_give_way_to_one_that_it_accepts() -> Result<()> {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    let proxy = format!("http://{}", listener.local_addr()?);
+    let rejected = Arc::new(AtomicBool::new(false));
+    let reject = {
+        let rejected = rejected.clone();
+        async move || {
+            rejected.store(true, Ordering::Relaxed);
+            StatusCode::FORBIDDEN
+        }
+    };
+    tokio::spawn(axum::serve(listener, Router::new().fallback(reject)).into_future());
+    // The targets allow the source, but their proxy refuses every request.
+    let mut fleet = Fleet::start(&[""]).await?;
+    for node in [1, 2] {
+        fleet.cluster.clients[node].set_env("HTTP_PROXY", &proxy);
+        fleet.join(node, "--label=pool=b").await?;
+    }
+    // A local path is hashed by `mooncakectl`, whereas a node lists a URL.
+    for (revision, command, listed) in [
+        ("r1", "distribute", false),
+        ("r2", "distribute", true),
+        ("r3", "pin create a", false),
+        ("r4", "pin create b", true),
+    ] {
+        let model = fleet.version(&format!("m@{revision}"))?;
+        let url = format!("{}/m-{revision}/weights.bin", fleet.source.url);
+        let source = match listed {
+            true => model.to_string().replace(&*model.folder.to_string_lossy(), &url),
+            false => fleet.over_http(&model),
+        };
+        fleet
+            .ok(&format!("{command} {source} --selector=pool=b --watch"))
+            .await?;
+        assert!(fleet.has(1, &model) && fleet.has(2, &model), "{revision}");
+    }
+    assert!(rejected.load(Ordering::Relaxed));
+    Ok(())
 }

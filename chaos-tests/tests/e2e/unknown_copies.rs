@@ -75,3 +75,47 @@ async fn a_removed_node_returns_with_a_model_that_was_deleted_meanwhile() -> Res
     assert!(fleet.has(1, &model));
     delete(&fleet, "m@r1", 1, &model).await
 }
+
+#[tokio::test]
+async fn a_restored_pin_can_be_updated_to_the_version_that_its_nodes_have() -> Result<()> {
+    let mut fleet = Fleet::start(&["", ""]).await?;
+    let v1 = fleet.pin("create --all", "m@v1", &[0, 1]).await?;
+    let backup = fleet.cluster.dir().join("backup.mcb");
+    fleet
+        .ok(&format!("cluster snapshot save {}", backup.display()))
+        .await?;
+    let v2 = fleet.version("m@v2")?;
+    let update = format!("pin update chat {} --watch", fleet.over_http(&v2));
+    fleet.ok(&update).await?;
+    fleet.wait_links(&[0, 1], &v2).await?;
+    fleet.cluster.masters[0].kill();
+    fleet.restore(&backup).await?;
+    fleet.start_masters().await?;
+    fleet.wait_links(&[0, 1], &v1).await?;
+
+    fleet.ok(&update).await?;
+    fleet.wait_links(&[0, 1], &v2).await?;
+    assert_eq!(fleet.source.bytes_served_again(), 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_returning_copy_with_other_content_is_listed_and_kept_until_deleted() -> Result<()> {
+    let mut fleet = Fleet::start(&["", ""]).await?;
+    let old = fleet.stage("m@r1", &[1]).await?;
+    fleet.stop(1).await?;
+    fleet.ok("nodes remove n1:1 --force").await?;
+    fleet.ok("models delete m@r1 --all --yes").await?;
+    let new = fleet.stage("m@r1", &[0]).await?;
+
+    fleet.join(1, "").await?;
+    fleet
+        .until("models", "/models/0/placements/1/state", "failed")
+        .await?;
+    assert!(fleet.ok("models get m@r1").await?.contains("other content"));
+    assert!(fleet.has(1, &old));
+    fleet.ok("models delete m@r1 --from=n1:1 --yes").await?;
+    fleet.ok(&format!("distribute {new} --all --watch")).await?;
+    assert!(fleet.has(0, &new) && fleet.has(1, &new));
+    Ok(())
+}
