@@ -28,6 +28,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    time::Duration,
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -36,6 +37,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 pub(super) const DIGESTS_PER_FRAME: u32 = 4096;
 /// Most queued requests that share one write.
 const MESSAGES_PER_WRITE: usize = 256;
+/// How long a connection stays open for the peer to read a report of a corrupt block.
+const REPORT_LINGER: Duration = Duration::from_secs(1);
 
 /// What a fetch hears of its peers.
 #[derive(Debug)]
@@ -311,8 +314,14 @@ impl Link {
     }
 
     /// Asks the peer to check its copy of a block that arrived corrupt.
-    pub(super) fn report_bad_block(&self, subscription: u32, block: u32) {
+    pub(super) fn report_bad_block(self: &Arc<Self>, subscription: u32, block: u32) {
         self.send(Body::BadBlock(pb::BadBlock { subscription, block }));
+        // The fetch leaves this peer next. Closing the connection now would discard the report.
+        let link = self.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(REPORT_LINGER).await;
+            drop(link);
+        });
     }
 
     /// Asks for a block of `len` bytes that was announced as `expected`; gives the request's id.
