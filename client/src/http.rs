@@ -231,6 +231,11 @@ async fn show_metrics(State(http): State<Http>) -> Response {
                 header::CONTENT_TYPE,
                 "application/openmetrics-text; version=1.0.0; charset=utf-8",
             )],
+            // `doctor` reads the clock from this header. hyper's cached one stays in the future after a clock is set back.
+            [(
+                header::DATE,
+                httpdate::fmt_http_date(std::time::SystemTime::now()),
+            )],
             text,
         )
             .into_response(),
