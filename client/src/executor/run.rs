@@ -24,6 +24,7 @@ use crate::{
     transport::PeerAddress,
 };
 use mooncake_proto::{
+    api::ListRequest,
     ids::ModelRef,
     manifest::{Manifest, Seal, Sources},
 };
@@ -133,7 +134,8 @@ impl Task {
             let decoded =
                 blocking(move || Sources::decode(&sources).map_err(|_| undecodable("source list"))).await??;
             drop(turn);
-            let artifact = self.begin(order.layout, order.require_checksums).await?;
+            let source = decoded.0.iter().find(|url| !url.is_empty());
+            let artifact = self.begin(order.layout, order.require_checksums, source).await?;
             self.finish_rehash(&artifact).await?;
             if artifact.have_count() < artifact.blocks().len()
                 && !decoded.0.is_empty()
@@ -185,7 +187,7 @@ impl Task {
     }
 
     async fn replicate(&mut self, order: ReplicateOrder) -> Result<(Seal, PathBuf), TaskFailure> {
-        let artifact = self.begin(order.layout, false).await?;
+        let artifact = self.begin(order.layout, false, None).await?;
         let mut last = None;
         for _ in 0..=MAX_REPAIRS {
             let staged = matches!(artifact.state(), ArtifactState::Staged { .. });
@@ -234,7 +236,12 @@ impl Task {
     }
 
     /// Creates or resumes the staging folder. How far it is shows from the first re-hashed block on.
-    async fn begin(&self, layout: Layout, require_checksums: bool) -> Result<Arc<Artifact>, TaskFailure> {
+    async fn begin(
+        &self,
+        layout: Layout,
+        require_checksums: bool,
+        source: Option<&String>,
+    ) -> Result<Arc<Artifact>, TaskFailure> {
         let turn = self.turn(&self.shared.begins).await?;
         let (model, generation) = (self.model.clone(), self.generation);
         let new = blocking(move || {
@@ -256,7 +263,7 @@ impl Task {
         })
         .await??;
         drop(turn);
-        let artifact = self.allocate(new).await?;
+        let artifact = self.allocate(new, source).await?;
         let _ = self.live.artifact.set(artifact.clone());
         let turn = self.turn(&self.shared.local_copies).await?;
         let (store, target, cancel) = (self.shared.store.clone(), artifact.clone(), self.cancel.clone());
@@ -269,8 +276,34 @@ impl Task {
         Ok(artifact)
     }
 
-    /// Takes the artifact's space, freeing some first if necessary.
-    async fn allocate(&self, new: NewArtifact) -> Result<Arc<Artifact>, TaskFailure> {
+    /// Fails if the source certainly refuses this node or lacks the file. Other problems are left to the download.
+    async fn probe(&self, source: &str) -> Result<(), TaskFailure> {
+        let request = ListRequest {
+            source: source.to_owned(),
+            keep_metadata: true,
+            ..ListRequest::default()
+        };
+        let unreadable = [
+            "source_not_found",
+            "source_forbidden",
+            "source_refused",
+            "source_untrusted",
+            "source_config",
+            "source_unavailable",
+        ];
+        match self.shared.transfer.list(request).await {
+            Err(failure) if unreadable.contains(&&*failure.code) => Err(failure),
+            _ => Ok(()),
+        }
+    }
+
+    /// Takes the artifact's space, freeing some first if necessary. A download frees none for a `source` that it
+    /// cannot read.
+    async fn allocate(
+        &self,
+        new: NewArtifact,
+        source: Option<&String>,
+    ) -> Result<Arc<Artifact>, TaskFailure> {
         if crate::catalog::is_reserved(&new.model) && self.shared.store.find(&new.model).is_none() {
             let message = format!(
                 "the directory of {} is reserved for a pin's link. Choose another provider or revision",
@@ -300,6 +333,9 @@ impl Task {
             }
             let step = async {
                 if reclaiming.is_none() {
+                    if let Some(source) = source {
+                        self.probe(source).await?;
+                    }
                     // Measure again afterwards: the task ahead of this one changes the free space.
                     reclaiming = Some(self.shared.reclaimer.turn.lock().await);
                     return Ok(());
