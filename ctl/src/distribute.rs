@@ -11,7 +11,10 @@ use crate::{
 };
 use mooncake_files::{METADATA_SKIPPED, Tree};
 use mooncake_proto::{
-    api::{ChosenBy, CreateJobRequest, JobPolicy, JobPreview, ManifestSpec, SourceJobRequest, Warning},
+    api::{
+        ChosenBy, CreateJobRequest, JobPolicy, JobPreview, ManifestSpec, ProblemCode, SourceJobRequest,
+        Warning,
+    },
     ids::{JobId, NodeId},
     manifest::{ValidateOptions, validate},
 };
@@ -149,16 +152,23 @@ async fn from_path(
         output::print(format, &preview(request)?, output::preview);
         return Ok(());
     }
-    let response = api
-        .post(
-            &JOBS,
-            Some(&ManifestRequest {
-                request,
-                chosen_by: Some(chosen_by).filter(|chosen_by| *chosen_by != ChosenBy::default()),
-                seeds: args.seeds,
-            }),
-        )
-        .await;
+    let first_target = request.target_nodes.iter().flatten().next().cloned();
+    let may_be_replaced = chosen_by.any_seed && request.seed_node_id != first_target;
+    let mut body = ManifestRequest {
+        request,
+        chosen_by: Some(chosen_by).filter(|chosen_by| *chosen_by != ChosenBy::default()),
+        seeds: args.seeds,
+    };
+    let mut response = api.post(&JOBS, Some(&body)).await;
+    // A rerun names the existing job's seed. If the cluster chose that one, the original request named the first target.
+    if may_be_replaced
+        && response
+            .as_ref()
+            .is_err_and(|error| error.is(ProblemCode::JobConflict))
+    {
+        body.request.seed_node_id = first_target;
+        response = api.post(&JOBS, Some(&body)).await;
+    }
     watch::created(api, &id, response, args.watch, format).await
 }
 

@@ -16,7 +16,10 @@ use crate::{
 use args::{ChangeArgs, PinArgs, PinCommand};
 use mooncake_files::is_incomplete;
 use mooncake_proto::{
-    api::{ApplyPin, PinApplied, PinDetails, PinSpec, PinStatus, PinView, ProblemCode, RollbackPin, Warning},
+    api::{
+        ApplyPin, PinApplied, PinDetails, PinOutcome, PinSpec, PinStatus, PinView, ProblemCode, RollbackPin,
+        Warning,
+    },
     ids::ModelRef,
     text::escape,
 };
@@ -80,7 +83,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
                 .post(&["api", "v1", "pins", name, "rollback"], Some(&request))
                 .await?;
             if *watch {
-                pin = wait(api, pin).await?;
+                pin = wait(api, pin, true).await?;
             }
             print(format, &pin, output::details);
         }
@@ -207,7 +210,7 @@ async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<Pin
 async fn submit(api: &Api, request: Request, change: ChangeArgs, format: Format) -> Result<(), Failure> {
     let mut applied = send(api, request, change).await?;
     if change.watch {
-        applied.pin = wait(api, applied.pin).await?;
+        applied.pin = wait(api, applied.pin, applied.outcome == PinOutcome::Updated).await?;
     }
     print(format, &applied, |applied| {
         output::outcome(applied) + "\n" + &output::details(&applied.pin)
@@ -241,7 +244,7 @@ async fn apply(api: &Api, path: &Path, change: ChangeArgs, format: Format) -> Re
         return Err(Failure::Usage(format!("not applied: {}", names(refused))));
     }
     for applied in results.into_iter().filter(|_| change.watch) {
-        wait(api, applied.pin).await?;
+        wait(api, applied.pin, applied.outcome == PinOutcome::Updated).await?;
     }
     Ok(())
 }
@@ -276,12 +279,17 @@ fn rollback_target(pin: &PinView, revision: Option<&str>) -> Result<ModelRef, Fa
     }
 }
 
-/// Waits until the pin is ready with the version that it wants now. An update is done once it is current, because
-/// nodes that keep joining would otherwise never let it end.
-async fn wait(api: &Api, pin: PinView) -> Result<PinView, Failure> {
+/// Waits until the pin is ready with the version that it wants now. A change waits only for as many nodes as
+/// the pin had then, because nodes that keep joining would otherwise never let it end.
+async fn wait(api: &Api, pin: PinView, is_change: bool) -> Result<PinView, Failure> {
     let (name, model) = (&pin.name, &output::wanted(&pin).model_ref);
     let failed = |why: String| Err(Failure::Job(escape(&format!("pin {name} {why}")).into()));
-    let (mut shown, is_update) = (String::new(), pin.pending.is_some());
+    let enough_nodes = match pin.pending {
+        // The switch itself waits for the nodes that matter.
+        Some(_) => Some(1),
+        None => (is_change && pin.settings.count.is_none()).then_some(pin.nodes),
+    };
+    let mut shown = String::new();
     loop {
         let pin = get(api, name).await?.pin;
         let wanted = output::wanted(&pin);
@@ -294,9 +302,8 @@ async fn wait(api: &Api, pin: PinView) -> Result<PinView, Failure> {
                 wanted.failed_nodes, pin.nodes, failure.node_id, failure.error
             ));
         }
-        if pin.status == PinStatus::Ready
-            || (is_update && pin.pending.is_none() && pin.current.staged_nodes > 0)
-        {
+        let has_enough = enough_nodes.is_some_and(|nodes| pin.current.staged_nodes >= nodes.min(pin.nodes));
+        if pin.status == PinStatus::Ready || (pin.pending.is_none() && has_enough) {
             return Ok(pin);
         }
         let progress = output::progress(&pin);

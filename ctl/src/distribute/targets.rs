@@ -69,7 +69,10 @@ pub async fn check_named(
 pub enum Targets {
     /// Those in the request file.
     Unchanged,
-    Fixed(Vec<NodeId>),
+    Fixed {
+        nodes: Vec<NodeId>,
+        seed: Option<NodeId>,
+    },
     /// `--count` chooses among them once the model's name is known.
     Candidates(Vec<NodeView>),
 }
@@ -83,7 +86,10 @@ impl Targets {
     ) -> Result<Self, Failure> {
         let Some(labels) = selector(args)? else {
             return match request.target_nodes.as_deref() {
-                _ if !args.to.is_empty() => Ok(Self::Fixed(args.to.clone())),
+                _ if !args.to.is_empty() => Ok(Self::Fixed {
+                    nodes: args.to.clone(),
+                    seed: None,
+                }),
                 Some([_, ..]) => Ok(Self::Unchanged),
                 _ => Err(missing()),
             };
@@ -96,7 +102,10 @@ impl Targets {
                         "job {id} exists; using its {} nodes",
                         job.target_nodes.len()
                     ));
-                    return Ok(Self::Fixed(job.target_nodes));
+                    return Ok(Self::Fixed {
+                        nodes: job.target_nodes,
+                        seed: Some(job.seed_node_id),
+                    });
                 }
                 Err(e) if e.is(ProblemCode::JobNotFound) => {}
                 Err(e) => return Err(e),
@@ -112,9 +121,9 @@ impl Targets {
         args: &DistributeArgs,
         request: &mut CreateJobRequest,
     ) -> Result<(), Failure> {
-        let nodes = match self {
-            Self::Unchanged => None,
-            Self::Fixed(nodes) => Some(nodes),
+        let (nodes, seed) = match self {
+            Self::Unchanged => (None, None),
+            Self::Fixed { nodes, seed } => (Some(nodes), seed),
             Self::Candidates(mut nodes) => {
                 if let (Some(count), Some(model)) = (args.count, &request.model) {
                     let holders = holders(api, model).await?;
@@ -127,7 +136,7 @@ impl Targets {
                     });
                     nodes.truncate(count as usize);
                 }
-                Some(nodes.into_iter().map(|n| n.node_id).collect())
+                (Some(nodes.into_iter().map(|n| n.node_id).collect()), None)
             }
         };
         if let Some(nodes) = nodes {
@@ -136,7 +145,7 @@ impl Targets {
             request.replica_policy = None;
         }
         let first = request.target_nodes.iter().flatten().next().cloned();
-        let seed = args.seed.clone().map(|seed| seed.0);
+        let seed = args.seed.clone().or(seed).map(|seed| seed.0);
         request.seed_node_id = seed.or(request.seed_node_id.take()).or(first);
         Ok(())
     }

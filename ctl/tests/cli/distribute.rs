@@ -172,6 +172,26 @@ async fn a_whole_request_is_sent_as_it_is() {
     );
 }
 
+#[tokio::test]
+async fn a_rerun_finds_a_job_whose_seed_the_cluster_replaced() {
+    let fake = Fake::start(|r| match r.line().as_str() {
+        "GET /api/v1/model-distribution/jobs/j-1" => {
+            let mut job = snapshot("j-1", JobStatus::Planned, 0, 1);
+            (job.target_nodes, job.seed_node_id) = (vec![node("n1:25001")], node("n9:25001"));
+            ok(job)
+        }
+        _ if r.body["seed_node_id"] == "n9:25001" => problem(ProblemCode::JobConflict, "another request"),
+        _ => friendly(r),
+    })
+    .await;
+    let dir = folder();
+    let args = ["distribute", &at(&dir, "m"), "--all", "--job-id", "j-1"];
+    exits(&ctl(&[&fake.url], &args).await, 0, &["j-1 exists"]);
+    let last = fake.posted("/jobs").pop().unwrap();
+    assert_eq!(last["seed_node_id"], "n1:25001");
+    assert_eq!(last["chosen_by"], json!({"selector": {}, "any_seed": true}));
+}
+
 /// Who repeats a command with `--all` under the job's id repeats the same request, whatever nodes are up now.
 #[tokio::test]
 async fn all_nodes_of_a_job_that_exists_are_its_own() {

@@ -142,3 +142,55 @@ async fn remove_tells_a_lost_response_from_an_unknown_node() {
     prints(&run(&fake, "nodes remove n3:25001 --force").await, "removed");
     exits(&run(&fake, "nodes remove typo:1 --force").await, 2, &["unknown"]);
 }
+
+#[tokio::test]
+async fn drain_waits_for_checks_and_reports_what_blocks_it() {
+    let fake = Fake::start(|r| {
+        let blocked = (r.number > 0).then(|| json!({"model_ref": model(), "reason": "no space on n:2"}));
+        let blocked = Vec::from_iter(blocked);
+        ok(json!({"node_id": "n:1", "draining": true, "jobs": [], "only_copies": [model()], "blocked": blocked}))
+    })
+    .await;
+    exits(
+        &run(&fake, "nodes drain n:1 --wait").await,
+        1,
+        &["no space on n:2"],
+    );
+    assert_eq!(fake.lines().len(), 2);
+}
+
+#[tokio::test]
+async fn remove_down_for_waits_for_checks_and_skips_nodes_that_are_refused() {
+    let fake = Fake::start(|r| match r.line().as_str() {
+        "GET /api/v1/nodes" => {
+            let mut nodes = ["kept:1", "old:1", "recent:1", "up:1"].map(|id| node_view(id, NodeStatus::Down));
+            nodes
+                .iter_mut()
+                .for_each(|node| node.since = "2020-01-01T00:00:00Z".into());
+            (nodes[2].since, nodes[3].status) = (jiff::Timestamp::now().to_string(), NodeStatus::Up);
+            ok(NodeList { nodes: nodes.into() })
+        }
+        "DELETE /api/v1/nodes/kept:1" => problem(ProblemCode::NodeInUse, "only copy"),
+        _ if r.number == 2 => {
+            let mut faults = mooncake_proto::manifest::Faults::default();
+            faults.push("", mooncake_proto::api::STILL_CHECKING, "1 model");
+            let mut problem = mooncake_proto::api::Problem::new(ProblemCode::NodeInUse, "wait");
+            problem.errors = faults.into_vec();
+            crate::fake::refuse(&problem)
+        }
+        _ => draining(&[], &[]),
+    })
+    .await;
+    let done = run(&fake, "nodes remove --down-for 1h").await;
+    exits(
+        &done,
+        2,
+        &["only copy", "waiting for other nodes", "not removed: kept:1"],
+    );
+    assert_eq!(fake.lines()[2..], ["DELETE /api/v1/nodes/old:1"; 2]);
+    exits(
+        &run(&fake, "nodes remove old:1 --down-for 1h").await,
+        2,
+        &["cannot be used with"],
+    );
+}
