@@ -1,6 +1,6 @@
 //! Selection and warnings on real directories.
 
-use mooncake_files::{Entry, Error, Filter, Tree, manifest, walk};
+use mooncake_files::{Entry, Error, Filter, Tree, check_model, is_incomplete, manifest, walk};
 use mooncake_proto::api::ModelSpec;
 use std::{
     fs,
@@ -115,6 +115,26 @@ fn an_incomplete_model_is_reported() {
     assert_warns(&tree, "partial_download", r#""x.gguf.part""#);
     let huge = list(folder(&["m-001-of-4000000006.gguf"]), "", "").unwrap();
     assert!(huge.warnings[0].detail.contains("and 4000000000 more"));
+}
+
+#[test]
+fn a_remote_listing_is_judged_by_names_and_sizes() {
+    let index = ("model.safetensors.index.json", 900);
+    for (files, expected) in [
+        (&[("config.json", 134), ("model.safetensors", 9000)][..], None),
+        (&[("model.safetensors", 134)], Some("lfs_pointer")),
+        (&[index], Some("missing_shard")),
+        (&[index, ("training_args.bin", 9000)], Some("missing_shard")),
+        (&[index, ("pytorch_model.bin", 9000)], None),
+        (
+            &[index, ("model-00001-of-00002.safetensors", 9000)],
+            Some("missing_shard"),
+        ),
+    ] {
+        let warnings = check_model(files.iter().copied(), |_| None);
+        let found = warnings.iter().find(|warning| is_incomplete(warning));
+        assert_eq!(found.map(|warning| &*warning.code), expected, "{files:?}");
+    }
 }
 
 #[test]

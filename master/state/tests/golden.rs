@@ -2,6 +2,7 @@
 //! is a broken upgrade, not a file to regenerate; new commands get new files:
 //! `MOONCAKE_WRITE_GOLDEN=1 cargo test -p mooncake-state --test golden` writes those that are missing.
 
+mod placement;
 mod policy;
 
 use mooncake_proto::{
@@ -18,6 +19,7 @@ const SNAPSHOT: &str = "snapshot_v1.hex";
 const SNAPSHOT_2: &str = "snapshot_v2.hex";
 const SNAPSHOT_3: &str = "snapshot_v3.hex";
 const SNAPSHOT_4: &str = "snapshot_v4.hex";
+const SNAPSHOT_5: &str = "snapshot_v5.hex";
 
 fn model() -> ModelRef {
     ModelRef {
@@ -87,6 +89,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         .into_iter()
         .chain(operations)
         .chain(policy::commands())
+        .chain(placement::commands())
         .collect()
 }
 
@@ -437,7 +440,7 @@ fn every_command_has_a_golden_file() {
     );
     let files = std::fs::read_dir(folder()).unwrap();
     let mut names: BTreeSet<_> = commands.iter().map(|(n, _)| format!("{n}.hex")).collect();
-    names.extend([SNAPSHOT, SNAPSHOT_2, SNAPSHOT_3, SNAPSHOT_4].map(str::to_owned));
+    names.extend([SNAPSHOT, SNAPSHOT_2, SNAPSHOT_3, SNAPSHOT_4, SNAPSHOT_5].map(str::to_owned));
     for file in files {
         let name = file.unwrap().file_name().into_string().unwrap();
         assert!(names.contains(&name), "{name} belongs to no command");

@@ -13,6 +13,7 @@ fn is_worth_another_seed(code: &str, replaced: usize) -> bool {
     match code {
         "source_not_allowed"
         | "source_forbidden"
+        | "source_refused"
         | "source_not_found"
         | "source_config"
         | "source_untrusted"

@@ -610,6 +610,10 @@ impl Apply<'_> {
             ));
         }
         self.state.data.recovery_epoch = epoch;
+        if self.state.has_placement() {
+            // The node may have been given the model again since. A copy that is still there gets recorded.
+            self.state.data.lifecycle.tombstones.clear();
+        }
         let models: Vec<ModelRef> = self.state.data.artifacts.keys().cloned().collect();
         for model in models {
             let artifact = self.artifact_mut(&model);

@@ -3,6 +3,7 @@
 //! gives the same digest.
 
 use super::*;
+use crate::{PinContent, PinSettings, PlacementChange, PolicyChange, Purpose};
 use proptest::prelude::*;
 
 /// Small numbers that [`resolve`] turns into a command that mostly makes sense in the present state.
@@ -92,6 +93,12 @@ pub(crate) enum Op {
         job: usize,
         nodes: u8,
     },
+    /// A change to the one pin, or a [`PlacementChange`], chosen by `kind`.
+    Placement {
+        kind: u8,
+        at: At,
+        job: usize,
+    },
     /// An earlier command comes again.
     Again {
         which: usize,
@@ -148,6 +155,8 @@ pub(crate) fn op() -> impl Strategy<Value = Op> {
         2 => (at(), mostly_zero_root()).prop_map(|(at, root)| Op::Held { at, root }),
         5 => at().prop_map(|at| Op::Lost { at }),
         16 => (0u8..14, at(), 0..JOBS, 1u8..16).prop_map(|(kind, at, job, nodes)| Op::Lifecycle { kind, at, job, nodes }),
+        1 => Just(Op::Version { version: SUPPORTED_CLUSTER_VERSION }),
+        16 => (0u8..14, at(), 0..JOBS).prop_map(|(kind, at, job)| Op::Placement { kind, at, job }),
         2 => Just(Op::Tick),
         2 => Just(Op::Prune),
         1 => (0u64..4).prop_map(|epoch| Op::Epoch { epoch }),
@@ -255,6 +264,99 @@ fn operation(state: &State, kind: u8, at: &At, job: usize, nodes: u8, now_ms: u6
     })
 }
 
+fn placement(state: &State, kind: u8, at: &At, job: usize, now_ms: u64) -> Option<Command> {
+    let (report, name) = (report(state, at), "pin".to_owned());
+    let (model, node, flag) = (model(at.m), node(at.i), job.is_multiple_of(2));
+    let generation = state.pin(&name).map_or(0, |pin| pin.generation);
+    let blobs = [manifest(at.m, 0).encode(), sources(0).encode()];
+    let [manifest, sources] = blobs.each_ref().map(|bytes| Digest::sha256(bytes));
+    if let Some(missing) = blobs
+        .iter()
+        .find(|bytes| state.blob(&Digest::sha256(bytes)).is_none())
+    {
+        return crate::blob_parts(missing, now_ms).pop();
+    }
+    let change = match kind {
+        0..=2 => PlacementChange::PutPin {
+            name,
+            generation,
+            settings: PinSettings {
+                keep: 1 + u32::from(flag),
+                max_attempts: 2,
+                ..PinSettings::default()
+            },
+            content: Some(PinContent {
+                model,
+                manifest,
+                sources,
+                total_size_bytes: MIB,
+                listed_by: None,
+            }),
+            keep_last_copy: job == 1,
+        },
+        3..=5 => {
+            let mut create = Box::new(create_command(job, at.m, 0, at.i, &[at.i]));
+            (create.sources, create.now_ms) = (BlobRef::Stored(sources), now_ms);
+            let (priority, options) = (0, JobOptions::default());
+            return Some(
+                PolicyChange::StartPinJob {
+                    name,
+                    generation,
+                    create,
+                    priority,
+                    options,
+                }
+                .at(now_ms),
+            );
+        }
+        6 | 7 => {
+            return Some(
+                PolicyChange::SwitchPin {
+                    name,
+                    generation,
+                    model,
+                }
+                .at(now_ms),
+            );
+        }
+        8 => return Some(PolicyChange::DeletePin { name }.at(now_ms)),
+        9 => PlacementChange::EvictExpendable {
+            model,
+            generation: report.generation,
+            node,
+        },
+        10 => PlacementChange::ForgetModel {
+            model,
+            generation: report.generation,
+        },
+        11 => PlacementChange::AdoptModel {
+            model,
+            node,
+            manifest,
+            seal: seal(0),
+        },
+        12 => PlacementChange::RecordUnusableCopy {
+            report,
+            reason: "rot".into(),
+        },
+        _ => {
+            let mut create = Box::new(create_command(job, at.m, 0, at.i, &[0, 1]));
+            create.now_ms = now_ms;
+            let options = JobOptions {
+                spare_seeds: vec![super::node(1), super::node(2)],
+                ..JobOptions::default()
+            };
+            PlacementChange::CreateJob {
+                create,
+                priority: 0,
+                options,
+                intent: Purpose::Repair.into(),
+            }
+        }
+    };
+    Some(change.at(now_ms))
+}
+
 pub(crate) fn resolve(op: &Op, state: &State, history: &[Command], now_ms: u64) -> Option<Command> {
     let incarnation = |i: usize| state.node(&node(i)).map_or(0, |n| n.incarnation);
     let next = |m: usize| {
@@ -266,6 +368,7 @@ pub(crate) fn resolve(op: &Op, state: &State, history: &[Command], now_ms: u64) 
         Op::Lifecycle { kind, at, job, nodes } => {
             operation(state, *kind, at, *job, *nodes, now_ms)?.at(now_ms)
         }
+        Op::Placement { kind, at, job } => placement(state, *kind, at, *job, now_ms)?,
         Op::Register { i, store, stale } => Command::RegisterNode {
             node: node(*i),
             store_id: format!("store {store}"),
@@ -374,7 +477,7 @@ pub(crate) fn resolve(op: &Op, state: &State, history: &[Command], now_ms: u64) 
         Op::Failed { at, retryable } => Command::ReportFailed {
             report: report(state, at),
             failure: Failure {
-                code: "x".into(),
+                code: if at.i == 0 { "x" } else { "source_forbidden" }.into(),
                 message: "it failed".into(),
                 retryable: *retryable,
             },

@@ -10,7 +10,7 @@ fn token(name: &str, secret: usize) -> PolicyChange {
     }
 }
 
-fn put(name: &str, generation: u64, content: PinContent) -> PolicyChange {
+pub fn put(name: &str, generation: u64, content: PinContent) -> PolicyChange {
     let settings = PinSettings {
         nodes: [node()].into(),
         selector: [("pool".into(), "a".into())].into(),
@@ -30,7 +30,7 @@ fn put(name: &str, generation: u64, content: PinContent) -> PolicyChange {
     }
 }
 
-fn content(revision: &str, manifest: Digest, sources: Digest) -> PinContent {
+pub fn content(revision: &str, manifest: Digest, sources: Digest) -> PinContent {
     PinContent {
         model: ModelRef {
             revision: revision.into(),
@@ -98,13 +98,13 @@ fn apply(state: &mut State, change: PolicyChange) -> Reply {
     reply
 }
 
-fn stored(state: &State, revision: &str) -> PinContent {
+pub fn stored(state: &State, revision: &str) -> PinContent {
     let job = state.job(&JobId("third".into())).unwrap();
     content(revision, job.manifest, job.sources)
 }
 
 /// A state where pin `p`, at generation 1, has the running job `pinned`.
-fn pinned() -> State {
+pub fn pinned() -> State {
     let mut state = state();
     let (version, now_ms) = (POLICY_CLUSTER_VERSION, state.time_ms());
     let first = put("p", 0, stored(&state, "r1"));

@@ -1,0 +1,213 @@
+//! The placement planner's commands: their encodings, and the rules that a replay of the log depends on.
+
+use super::{
+    policy::{content, pinned, put, stored},
+    *,
+};
+
+fn put_keeping_last_copy(generation: u64, content: PinContent) -> PlacementChange {
+    let PolicyChange::PutPin {
+        name,
+        settings,
+        content,
+        ..
+    } = put("p", generation, content)
+    else {
+        unreachable!()
+    };
+    PlacementChange::PutPin {
+        name,
+        generation,
+        settings,
+        content,
+        keep_last_copy: true,
+    }
+}
+
+fn create_job(create: Box<CreateJob>, options: JobOptions, purpose: Purpose) -> PlacementChange {
+    let mut intent = JobIntent::from(purpose);
+    (intent.selector, intent.count) = (Some([("pool".into(), "a".into())].into()), Some(2));
+    intent.any_seed = true;
+    PlacementChange::CreateJob {
+        create,
+        priority: 3,
+        options,
+        intent,
+    }
+}
+
+pub fn commands() -> [(&'static str, Command); 8] {
+    let (digest, generation) = (Digest::new([1; 32]), 7);
+    let job = |purpose| {
+        let create = create(BlobRef::Stored(digest)).created().unwrap().clone();
+        create_job(Box::new(create), JobOptions::default(), purpose)
+    };
+    [
+        ("21_create_job_with_intent_requested", job(Purpose::Requested)),
+        ("21_create_job_with_intent_repair", job(Purpose::Repair)),
+        ("21_create_job_with_intent_drain", job(Purpose::Drain)),
+        (
+            "21_put_pin_with_retention",
+            put_keeping_last_copy(generation, content("r1", digest, Digest::new([2; 32]))),
+        ),
+        (
+            "21_evict_expendable",
+            PlacementChange::EvictExpendable {
+                model: model(),
+                generation,
+                node: node(),
+            },
+        ),
+        (
+            "21_forget_model",
+            PlacementChange::ForgetModel {
+                model: model(),
+                generation,
+            },
+        ),
+        (
+            "21_adopt_model",
+            PlacementChange::AdoptModel {
+                model: model(),
+                node: node(),
+                manifest: digest,
+                seal: seal(Algorithm::Blake3),
+            },
+        ),
+        (
+            "21_record_unusable_copy",
+            PlacementChange::RecordUnusableCopy {
+                report: report(),
+                reason: "rot".into(),
+            },
+        ),
+    ]
+    .map(|(name, change)| (name, change.at(1_800_000_000_005)))
+}
+
+fn apply(state: &mut State, command: Command) -> Reply {
+    let reply = state.apply(400, &command).reply;
+    invariants::check(state).unwrap();
+    reply
+}
+
+/// Pin `p` has `r1`, which was stored under cluster version 4.
+fn upgraded() -> State {
+    let mut state = pinned();
+    let (version, now_ms) = (PLACEMENT_CLUSTER_VERSION, state.time_ms());
+    for (name, command) in commands() {
+        let reply = state.clone().apply(400, &command).reply;
+        assert_eq!(reply, Reply::Gated { required: version }, "{name}");
+    }
+    assert_eq!(
+        apply(&mut state, Command::SetClusterVersion { version, now_ms }),
+        Reply::Done
+    );
+    state
+}
+
+fn derived(state: &State, id: &str, purpose: Purpose) -> Command {
+    let job = state.derive_job(
+        JobId(id.into()),
+        Digest::new([3; 32]),
+        &model(),
+        vec![node()],
+        state.time_ms(),
+    );
+    let (create, options) = job.unwrap();
+    create_job(create, options, purpose).at(state.time_ms())
+}
+
+#[test]
+fn snapshot_5_keeps_the_planners_tables() {
+    let mut state = upgraded();
+    let mut manifest = Manifest::decode(state.blob(&stored(&state, "r1").manifest).unwrap()).unwrap();
+    manifest.model.revision = "found".into();
+    let adopt = PlacementChange::AdoptModel {
+        model: manifest.model.clone(),
+        node: node(),
+        manifest: Digest::sha256(&manifest.encode()),
+        seal: seal(Algorithm::Blake3),
+    };
+    let draining = |draining| {
+        Operation::SetDraining {
+            node: node(),
+            draining,
+        }
+        .at(0)
+    };
+    for command in [
+        derived(&state, "drain", Purpose::Drain),
+        put_keeping_last_copy(1, stored(&state, "r1")).at(0),
+        blob_parts(&manifest.encode(), 0).remove(0),
+        adopt.at(0),
+        draining(true),
+        draining(false),
+    ] {
+        assert!(!apply(&mut state, command.clone()).is_refusal(), "{command:?}");
+    }
+    let read = check_snapshot(SNAPSHOT_5, &state);
+    assert_eq!(
+        read.job_intent(&JobId("drain".into())).unwrap().purpose,
+        Purpose::Drain
+    );
+    assert_eq!(
+        read.provenance(&manifest.model),
+        Some(&Provenance::Adopted(node()))
+    );
+    assert!(read.keeps_last_copy("p"));
+}
+
+#[test]
+fn a_version_from_an_earlier_release_never_becomes_expendable() {
+    let mut state = upgraded();
+    for revision in ["r2", "r3", "r4"] {
+        let PolicyChange::PutPin {
+            name,
+            mut settings,
+            content,
+            ..
+        } = put("p", 0, stored(&state, revision))
+        else {
+            unreachable!()
+        };
+        (settings.keep, settings.nodes) = (1, [NodeId("absent:1".into())].into());
+        let generation = state.pin("p").unwrap().generation;
+        let change = PolicyChange::PutPin {
+            name,
+            generation,
+            settings,
+            content,
+        };
+        assert_eq!(apply(&mut state, change.at(0)), Reply::Done);
+    }
+    assert_eq!(state.pins_of(&model()).count(), 0);
+    let evict = PlacementChange::EvictExpendable {
+        model: model(),
+        generation: 1,
+        node: node(),
+    };
+    assert!(matches!(apply(&mut state, evict.at(0)), Reply::ModelInUse { .. }));
+}
+
+#[test]
+fn the_limit_on_unfinished_jobs_refuses_no_repair_or_drain() {
+    let mut state = upgraded();
+    let mut manifest = Manifest::decode(state.blob(&stored(&state, "r1").manifest).unwrap()).unwrap();
+    let template = derived(&state, "template", Purpose::Requested);
+    let is_full = (0..20_000).any(|i| {
+        manifest.model.revision = i.to_string();
+        let mut create = Box::new(template.created().unwrap().clone());
+        (create.job, create.model) = (JobId(format!("job-{i}")), manifest.model.clone());
+        create.manifest = BlobRef::Inline(manifest.encode().into());
+        matches!(
+            state.apply(500 + i, &Command::CreateJob(create)).reply,
+            Reply::Overloaded { .. }
+        )
+    });
+    assert!(is_full);
+    for (id, purpose) in [("repair", Purpose::Repair), ("drain", Purpose::Drain)] {
+        let command = derived(&state, id, purpose);
+        assert_eq!(apply(&mut state, command), Reply::Job { created: true });
+    }
+}
