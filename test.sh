@@ -9,7 +9,7 @@ set -euo pipefail
 cd "$(dirname "$0")"
 
 default=(fmt clippy shellcheck lint crash sabotage tests quickstart readme rdma)
-long=(ui monitoring openapi deploy upgrade fuzz)
+long=(year ui monitoring openapi deploy upgrade fuzz)
 case "$*" in
 "") only=("${default[@]}") ;;
 long) only=("${long[@]}") ;;
@@ -73,6 +73,7 @@ step quickstart built scripts/test-quickstart.sh
 step readme built scripts/test-readme.sh "$bin"
 # In virtual machines; where this host cannot run any it says so, loudly.
 step rdma rdma/vm/test.sh
+step year env MOONCAKE_YEAR=full cargo test --quiet --workspace --lib a_fleet_runs_for_a_year -- --nocapture
 step ui built scripts/test-ui.sh
 step monitoring built scripts/test-monitoring.sh
 step openapi built scripts/test-openapi.sh "$bin"

@@ -11,7 +11,7 @@ use super::{
 use crate::{context::MasterContext, placement::Departure};
 use axum::{extract::State, http::Uri, response::Response};
 use mooncake_proto::{
-    api::{BlockedModel, DrainProgress, DrainStatus, NodeStatus, ProblemCode, Role, STILL_CHECKING},
+    api::{BlockedModel, DrainProgress, DrainStatus, ProblemCode, Role, STILL_CHECKING},
     ids::NodeId,
     manifest::Faults,
     text::cut,
@@ -39,24 +39,12 @@ pub(super) fn register(api: &mut Routes) {
 )]
 async fn drain(State(ctx): Context, Segment(node): Segment) -> Result<Response, ApiError> {
     let node = node_id(&node)?;
-    let mut known = ctx.sessions.departure(&node);
     if !ctx.consensus.state().is_draining(&node) {
+        ctx.sessions.forget_departure(&node);
         set_draining(&ctx, &node, true).await?;
         tracing::info!(%node, "draining the node");
-        known = None;
     }
-    // While jobs run, a poll repeats no checks. Any other answer rests on checks made after this request.
-    let is_moving = |departure: &Departure| {
-        let state = ctx.consensus.state();
-        departure
-            .moving
-            .iter()
-            .any(|model| state.live_jobs_of(model).next().is_some())
-    };
-    let departure = match known.filter(is_moving) {
-        Some(departure) => departure,
-        None => check(&ctx, &node).await,
-    };
+    let departure = check(&ctx, &node).await?;
     Ok(progress(&ctx, node, departure))
 }
 
@@ -91,14 +79,19 @@ async fn remove_node(State(ctx): Context, Segment(node): Segment, uri: Uri) -> R
     let force = params.flag("force")?;
     let state = ctx.consensus.state();
     let lost: Vec<_> = state.only_copies(&node).cloned().collect();
-    // The state machine refuses the other cases.
-    if !force
-        && lost.is_empty()
-        && state
-            .node(&node)
-            .is_some_and(|node| node.status != NodeStatus::Up)
-    {
-        let departure = check(&ctx, &node).await;
+    let removal = Operation::RemoveNode {
+        node: node.clone(),
+        force,
+    };
+    if !force {
+        // Never proposed unchecked, because the node may be down by the time that the command is applied.
+        let reply = mooncake_state::State::clone(&state)
+            .apply(state.applied_index + 1, &removal.clone().at(ctx.now_ms()))
+            .reply;
+        if reply.is_refusal() {
+            return Err(ApiError::refused(reply));
+        }
+        let departure = check(&ctx, &node).await?;
         if let Some((model, why)) = departure.blocked.first_key_value() {
             let detail = format!(
                 "node {node} has the only copy of {model} that is known to be intact: {why}. Start and drain the node, or force the removal"
@@ -117,11 +110,7 @@ async fn remove_node(State(ctx): Context, Segment(node): Segment, uri: Uri) -> R
             return Err(ApiError::new(ProblemCode::NodeInUse, detail).with_errors(faults.into_vec()));
         }
     }
-    let operation = Operation::RemoveNode {
-        node: node.clone(),
-        force,
-    };
-    commit(&ctx, operation.at(ctx.now_ms())).await?;
+    commit(&ctx, removal.at(ctx.now_ms())).await?;
     ctx.sessions.forget_departure(&node);
     tracing::info!(%node, "node removed");
     let status = DrainStatus {
@@ -143,15 +132,12 @@ async fn set_draining(ctx: &MasterContext, node: &NodeId, draining: bool) -> Res
         .map(drop)
 }
 
-/// If the planner is too busy to look in time, every model counts as unchecked.
-async fn check(ctx: &MasterContext, node: &NodeId) -> Departure {
-    let checked = ctx
-        .sessions
-        .check_departure(node, ctx.now_ms(), CHECK_PATIENCE)
-        .await;
-    checked.unwrap_or_else(|| Departure {
-        checking: ctx.consensus.state().models_on(node).cloned().collect(),
-        ..Departure::default()
+async fn check(ctx: &MasterContext, node: &NodeId) -> Result<Departure, ApiError> {
+    let checked = ctx.sessions.check_departure(node, ctx.now_ms(), CHECK_PATIENCE);
+    checked.await.ok_or_else(|| {
+        let detail =
+            format!("node {node} has not reported its models to this leader yet. Repeat the request");
+        ApiError::new(ProblemCode::NotCaughtUp, detail)
     })
 }
 

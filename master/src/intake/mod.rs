@@ -38,7 +38,7 @@ pub(crate) struct Parsed {
     pub manifest: Blob,
     pub sources: Blob,
     /// What this site's policy has against it (`--require-checksums`): it holds for new jobs.
-    policy_faults: Faults,
+    pub(crate) policy_faults: Faults,
     options: JobOptions,
     pub intent: JobIntent,
     /// The source of one file, to ask nodes whether they may read it.

@@ -4,9 +4,10 @@ use super::{
     Round,
     action::{Action, Lane},
     backoff_ms,
-    keepers::Cover,
+    keepers::{Cover, Recency},
     upkeep::Subject,
 };
+use crate::plan::holds_sealed;
 use mooncake_proto::{
     api::NodeStatus,
     ids::{ModelRef, NodeId},
@@ -21,6 +22,67 @@ pub(super) const MAX_PLANNER_JOBS: usize = 1_000;
 const IMMEDIATE_TRIES: u32 = 3;
 const FIRST_RETRY_MS: u64 = 2_000;
 const MAX_RETRY_MS: u64 = 60_000;
+/// Polls that are further apart than this start over.
+const MAX_POLL_GAP_MS: u64 = 600_000;
+/// Checks that began longer ago than this are repeated once before a caller is told the result.
+const FRESH_MS: u64 = 60_000;
+/// How long polling can extend the life of a reread.
+const MAX_INQUIRY_MS: u64 = 86_400_000;
+
+/// A series of polls on whether a node can leave. A poll never discards the checks that an earlier one is waiting for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Inquiry {
+    pub first_ms: u64,
+    /// Checks count if they started after this time.
+    pub since_ms: u64,
+    polled_ms: u64,
+    pass: Pass,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pass {
+    First,
+    Repeated,
+    Answered,
+}
+
+impl Inquiry {
+    pub fn poll(earlier: Option<Self>, now_ms: u64) -> Self {
+        let earlier = earlier.filter(|earlier| !earlier.has_ended(now_ms));
+        let open = earlier.filter(|earlier| {
+            earlier.pass == Pass::First
+                || earlier.pass == Pass::Repeated && now_ms < earlier.polled_ms + FRESH_MS
+        });
+        Self {
+            first_ms: earlier.map_or(now_ms, |earlier| {
+                earlier.first_ms.max(now_ms.saturating_sub(MAX_INQUIRY_MS))
+            }),
+            since_ms: open.map_or(now_ms, |open| open.since_ms),
+            polled_ms: now_ms,
+            pass: open.map_or(Pass::First, |open| open.pass),
+        }
+    }
+
+    pub fn has_ended(&self, now_ms: u64) -> bool {
+        self.polled_ms + MAX_POLL_GAP_MS <= now_ms
+    }
+
+    /// Returns whether the latest poll can have this result. If not, the checks are repeated.
+    pub fn accept(&mut self, departure: &Departure) -> bool {
+        if departure.since_ms != self.since_ms
+            || !departure.checking.is_empty()
+            || !departure.moving.is_empty()
+        {
+            return true;
+        }
+        let is_stale = self.pass == Pass::First && self.since_ms + FRESH_MS < self.polled_ms;
+        match is_stale {
+            true => (self.pass, self.since_ms) = (Pass::Repeated, self.polled_ms),
+            false => self.pass = Pass::Answered,
+        }
+        !is_stale
+    }
+}
 
 /// The models that still depend on a departing node. With none, it can leave.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,9 +109,17 @@ impl<'a> Round<'a> {
         let (state, reports) = (self.state, self.reports);
         for (node, record) in state.nodes() {
             let evacuates = record.status == NodeStatus::Up && state.is_draining(node);
-            let asked_ms = reports.departures.get(node).copied();
-            let Some(since_ms) = asked_ms.or(evacuates.then_some(reports.leader_since_ms)) else {
-                continue;
+            let (first_asked_ms, since_ms) = match reports.departures.get(node) {
+                // It may have more than the state knows.
+                _ if record.status == NodeStatus::Up && reports.ready(node).is_none() => continue,
+                Some(inquiry) => (inquiry.first_ms, inquiry.since_ms),
+                None if evacuates => (reports.leader_since_ms, reports.leader_since_ms),
+                None => continue,
+            };
+            let recency = Recency {
+                first_asked_ms,
+                started_ms: since_ms,
+                finished_ms: 0,
             };
             let mut departure = Departure {
                 since_ms,
@@ -60,7 +130,7 @@ impl<'a> Round<'a> {
                 if !state.is_staged(model, node) || state.is_expendable(model) {
                     continue;
                 }
-                let progress = match self.cover(model, node, since_ms, 0) {
+                let progress = match self.cover(model, node, recency) {
                     Cover::Verified(keeper) => {
                         self.rely_on(model, keeper);
                         Progress::Safe
@@ -91,7 +161,31 @@ impl<'a> Round<'a> {
                     Progress::Blocked(why) => drop(departure.blocked.insert(model.clone(), why)),
                 }
             }
+            self.await_records(node, &mut departure);
             self.plan.departures.insert(node.clone(), departure);
+        }
+    }
+
+    /// Adds the node's intact copies that the state does not record yet.
+    fn await_records(&self, node: &NodeId, departure: &mut Departure) {
+        let (state, Some(report)) = (self.state, self.reports.ready(node)) else {
+            return;
+        };
+        for (model, held) in &report.unsettled {
+            let is_recordable = state.can_adopt(model, held.manifest)
+                || state
+                    .artifact(model)
+                    .is_some_and(|artifact| holds_sealed(artifact, held));
+            if !is_recordable || report.damaged.contains_key(model) || state.is_deleting(model, node) {
+                continue;
+            }
+            if self.failed_to_adopt(node, model) {
+                let why =
+                    "the masters do not know this model, and the node cannot describe it. Upgrade its client";
+                departure.blocked.insert(model.clone(), why.into());
+            } else {
+                departure.checking.insert(model.clone());
+            }
         }
     }
 
@@ -147,5 +241,44 @@ impl<'a> Round<'a> {
             self.start(Lane::Model(model.clone()), Action::Start(vec![job]));
         }
         Progress::Checking
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn done(since_ms: u64) -> Departure {
+        Departure {
+            since_ms,
+            ..Departure::default()
+        }
+    }
+
+    #[test]
+    fn a_poll_keeps_the_checks_until_their_result_was_delivered() {
+        let mut second = Inquiry::poll(Some(Inquiry::poll(None, 1_000)), 6_000);
+        assert_eq!(second.since_ms, 1_000);
+        assert!(second.accept(&done(1_000)));
+        let third = Inquiry::poll(Some(second), 7_000);
+        assert_eq!((third.first_ms, third.since_ms), (1_000, 7_000));
+        let later_ms = 7_000 + MAX_POLL_GAP_MS;
+        assert_eq!(
+            Inquiry::poll(Some(third), later_ms),
+            Inquiry::poll(None, later_ms)
+        );
+    }
+
+    #[test]
+    fn a_long_wait_ends_with_one_more_round_of_checks() {
+        let polls = |from: Inquiry| {
+            (1..=500).fold(from, |last, _| Inquiry::poll(Some(last), last.polled_ms + 30_000))
+        };
+        let mut inquiry = polls(Inquiry::poll(None, 0));
+        assert!(!inquiry.accept(&done(0)));
+        let since_ms = inquiry.polled_ms;
+        inquiry = polls(inquiry);
+        assert_eq!((inquiry.first_ms, inquiry.since_ms), (0, since_ms));
+        assert!(inquiry.accept(&done(since_ms)));
     }
 }

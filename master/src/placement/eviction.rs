@@ -2,9 +2,10 @@
 
 use super::{
     Round, SpaceRequest,
-    action::{Action, Call, Lane},
-    keepers::Cover,
+    action::{Action, Lane},
+    keepers::{Cover, Recency},
 };
+use crate::plan::holds_other_content;
 use mooncake_proto::ids::{ModelRef, NodeId};
 use mooncake_state::{Command, DeleteScope, Operation, PlacementChange};
 use std::collections::BTreeMap;
@@ -177,12 +178,15 @@ impl<'a> Round<'a> {
         if !published {
             return Some(Removal::Staging);
         }
+        let held = self.reports.nodes.get(node)?.unsettled.get(model);
         let Some(artifact) = state.artifact(model).filter(|artifact| artifact.seal.is_some()) else {
-            let held = self.reports.nodes.get(node)?.unsettled.get(model);
-            let inspect = Lane::Call(node.clone(), Call::Inspect, model.clone());
             let adoptable = held.is_some_and(|held| state.can_adopt(model, held.manifest));
-            return (adoptable && !self.memory.paused.contains_key(&inspect)).then_some(Removal::Later);
+            return (adoptable && !self.failed_to_adopt(node, model)).then_some(Removal::Later);
         };
+        // No keeper has the same bytes as a copy with other content.
+        if !state.has_lifecycle() || held.is_some_and(|held| holds_other_content(artifact, held)) {
+            return None;
+        }
         let generation = artifact.generation;
         if state.is_expendable(model) {
             state.plan_expendable_eviction(model, generation, node).ok()?;
@@ -195,12 +199,12 @@ impl<'a> Round<'a> {
         if self.is_relied_on(model, node) || state.plan_deletion(model, generation, &scope).is_err() {
             return None;
         }
-        match self.cover(
-            model,
-            node,
-            request.received_ms,
-            self.now_ms.saturating_sub(CHECK_VALID_MS),
-        ) {
+        let recency = Recency {
+            first_asked_ms: request.received_ms,
+            started_ms: request.received_ms,
+            finished_ms: self.now_ms.saturating_sub(CHECK_VALID_MS),
+        };
+        match self.cover(model, node, recency) {
             // An intact copy that is not recorded yet is about to be, and may be on several nodes.
             Cover::Missing(_) if self.awaits_record(model) => Some(Removal::Later),
             Cover::Missing(_) => None,

@@ -89,6 +89,17 @@ pub(super) struct Keepers<'a> {
     error: Option<String>,
 }
 
+/// Which checks count for a request.
+#[derive(Clone, Copy)]
+pub(super) struct Recency {
+    /// A reread counts from [`REREAD_VALID_MS`] before this time.
+    pub first_asked_ms: u64,
+    /// The latest check must not have started earlier.
+    pub started_ms: u64,
+    /// Nor have finished earlier.
+    pub finished_ms: u64,
+}
+
 /// Whether a model would survive the loss of one copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Cover<'a> {
@@ -104,15 +115,8 @@ pub(super) enum Cover<'a> {
 }
 
 impl<'a> Round<'a> {
-    /// The cover for the copy on `node`, for a request made at `since_ms`. A check counts if it started after that and
-    /// finished after `fresh_ms`.
-    pub(super) fn cover(
-        &mut self,
-        model: &'a ModelRef,
-        node: &NodeId,
-        since_ms: u64,
-        fresh_ms: u64,
-    ) -> Cover<'a> {
+    /// The cover for the copy on `node`.
+    pub(super) fn cover(&mut self, model: &'a ModelRef, node: &NodeId, recency: Recency) -> Cover<'a> {
         if self.is_busy(&Lane::Model(model.clone())) {
             return Cover::Unknown;
         }
@@ -132,9 +136,13 @@ impl<'a> Round<'a> {
             .checked(model, keeper)
             .filter(|checked| checked.error.is_none());
         let reread_ms = checked.and_then(|checked| checked.reread_ms);
-        let reread = few && reread_ms.is_none_or(|ms| ms + REREAD_VALID_MS < since_ms);
+        let reread = few && reread_ms.is_none_or(|ms| ms + REREAD_VALID_MS < recency.first_asked_ms);
         match checked {
-            Some(checked) if !reread && checked.started_ms >= since_ms && checked.finished_ms >= fresh_ms => {
+            Some(checked)
+                if !reread
+                    && checked.started_ms >= recency.started_ms
+                    && checked.finished_ms >= recency.finished_ms =>
+            {
                 Cover::Verified(keeper)
             }
             _ => Cover::Unverified { keeper, reread },

@@ -23,7 +23,7 @@ mod reports;
 mod tests;
 mod upkeep;
 
-pub(crate) use departures::Departure;
+pub(crate) use departures::{Departure, Inquiry};
 pub(crate) use pin_status::view as pin_view;
 pub(crate) use pins::Fallbacks;
 pub(crate) use rank::{MAX_SEED_CANDIDATES, Ranking};
@@ -104,12 +104,6 @@ struct Round<'a> {
 impl Planner {
     /// Every action must be followed by [`Planner::finish`], and `state` must include what finished actions committed.
     fn plan(&mut self, state: &State, reports: &Reports, now_ms: u64) -> Plan {
-        if !state.has_lifecycle() {
-            return Plan {
-                valid_until_ms: u64::MAX,
-                ..Plan::default()
-            };
-        }
         self.paused.retain(|_, until_ms| *until_ms > now_ms);
         let mut calls = BTreeMap::new();
         for lane in self.running.keys() {
@@ -130,6 +124,11 @@ impl Planner {
             calls,
             keepers: BTreeMap::new(),
         };
+        if !state.has_lifecycle() {
+            // Only partial transfers can go.
+            round.evict();
+            return round.plan;
+        }
         round.check_for_jobs();
         round.delete();
         round.record_unknown_copies();

@@ -1,10 +1,11 @@
 //! Pins: which nodes they choose, which version each node fetches next, and when an update becomes current.
 
 use super::{
-    MAX_SEED_CANDIDATES, Round,
+    Round,
     action::{Action, Lane, NewJob, Owner},
     is_available,
     pin_status::{Progress, progress, selected},
+    rank::rotate,
 };
 use mooncake_proto::{
     api::{NodeStatus, PIN_JOB_PREFIX},
@@ -95,8 +96,9 @@ impl<'a> Round<'a> {
             .versions()
             .map(|v| (v, is_available(state, &v.content.model)))
             .collect();
-        // A count pin's node that is down is replaced when its grace period ends.
-        let mut settled = pin.pending.is_none() && (pin.settings.count.is_none() || unavailable.is_empty());
+        // Whether a pin with a count gets another node depends on sessions and on the time, not only on the state.
+        let is_met = |count| unavailable.is_empty() && targets.len() == count as usize;
+        let mut settled = pin.pending.is_none() && pin.settings.count.is_none_or(is_met);
         for node in targets {
             let standing = versions.iter().map(|&(version, available)| Standing {
                 progress: progress(state, pin, version, node),
@@ -161,14 +163,11 @@ impl<'a> Round<'a> {
             candidates = self
                 .ranking
                 .seeds(content.total_size_bytes, &targets, content.listed_by.as_ref());
-            // A job tries only so many seeds. Each one that fails leaves the next ones to its successor.
             let jobs = targets.iter().filter_map(|node| version.job_on(node));
             let failed = jobs
                 .filter(|job| job.generation == pin.generation)
                 .map(|job| job.failures + 1);
-            let tried = failed.max().unwrap_or(0) as usize * (MAX_SEED_CANDIDATES + 1);
-            let shift = tried % candidates.len().max(1);
-            candidates.rotate_left(shift);
+            rotate(&mut candidates, failed.max().unwrap_or(0));
             if let Some(seed) = named.or(candidates.first()) {
                 self.ranking.assign(seed, 0, 1);
             }
@@ -285,7 +284,7 @@ struct Wants {
 
 fn wants(standing: &[Standing<'_>], has_pending: bool) -> Wants {
     let (current, pending) = (&standing[0], has_pending.then(|| &standing[1]));
-    let mut previous = standing.iter().enumerate().skip(1 + usize::from(has_pending));
+    let previous = standing.iter().enumerate().skip(1 + usize::from(has_pending));
     let mut wants = Wants::default();
     wants.versions.extend(pending.map(|_| (1, true)));
     // The update comes first, unless it fails or is still downloading while peers have the current version.
@@ -310,11 +309,23 @@ fn wants(standing: &[Standing<'_>], has_pending: bool) -> Wants {
             .find(|(_, version)| version.on_disk)
             .map(|(at, _)| at);
         if wants.link.is_none() {
-            let best = previous
+            // Peers are the surest supply. Without them, each version whose download keeps failing adds the next.
+            let is_promising =
+                |(_, version): &(usize, &Standing<'_>)| version.failures() < FALLBACK_AFTER_FAILURES;
+            let on_peers = previous
                 .clone()
-                .find(|(_, version)| version.available)
-                .or(previous.next());
-            wants.versions.extend(best.map(|(at, _)| (at, true)));
+                .filter(is_promising)
+                .find(|(_, version)| version.available);
+            let failing = previous
+                .clone()
+                .take_while(|version| !is_promising(version))
+                .count();
+            match on_peers {
+                Some((at, _)) => wants.versions.push((at, true)),
+                None => wants
+                    .versions
+                    .extend(previous.take(failing + 1).map(|(at, _)| (at, true))),
+            }
         }
     }
     wants

@@ -94,6 +94,12 @@ impl<'a> Ranking<'a> {
     }
 }
 
+/// A job gives up after some seeds, so each retry starts elsewhere: at 1/2 of the list, then 1/4, 3/4, 1/8 and so on.
+pub(super) fn rotate(candidates: &mut [NodeId], failed_jobs: u32) {
+    let shift = (u64::from(failed_jobs.reverse_bits()) * candidates.len() as u64) >> u32::BITS;
+    candidates.rotate_left(shift as usize);
+}
+
 fn loads(state: &State) -> BTreeMap<&NodeId, Load> {
     let mut all: BTreeMap<_, _> = state.nodes().map(|(id, _)| (id, Load::default())).collect();
     for model in state.wanted_models() {

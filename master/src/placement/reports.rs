@@ -1,6 +1,7 @@
 //! What the planner knows beyond the replicated state.
 
-use crate::plan::{Damage, Held};
+use super::Inquiry;
+use crate::plan::{Damage, Held, Session};
 use mooncake_proto::ids::{ModelRef, NodeId};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,8 +15,8 @@ pub(crate) struct Reports {
     pub nodes: BTreeMap<NodeId, NodeReport>,
     /// When this master became leader.
     pub leader_since_ms: u64,
-    /// When a caller last asked whether each node can leave.
-    pub departures: BTreeMap<NodeId, u64>,
+    /// The nodes for which callers have asked whether they can leave.
+    pub departures: BTreeMap<NodeId, Inquiry>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -43,6 +44,21 @@ pub(crate) struct SpaceRequest {
     pub best_effort: bool,
     /// What the node would give up, in its order of preference: the model, its size, and whether it is published.
     pub candidates: Vec<(ModelRef, u64, bool)>,
+}
+
+impl NodeReport {
+    /// The part that follows from the inventory. `unrecorded` are its published copies that are not recorded as staged.
+    pub fn of(session: &Session, unrecorded: Option<&BTreeSet<ModelRef>>) -> Self {
+        let unsettled = unrecorded.into_iter().flatten().chain(session.damaged.keys());
+        let held = |model: &ModelRef| Some((model.clone(), session.holdings.get(model)?.clone()));
+        Self {
+            inventory_complete: session.inventory_complete,
+            free_bytes: session.space.map_or(0, |space| space.free_bytes),
+            damaged: session.damaged.clone(),
+            unsettled: unsettled.filter_map(held).collect(),
+            ..Self::default()
+        }
+    }
 }
 
 impl Reports {

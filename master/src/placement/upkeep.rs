@@ -7,8 +7,9 @@ use super::{
     departures::MAX_PLANNER_JOBS,
     is_available,
     keepers::REREAD_VALID_MS,
+    rank::rotate,
 };
-use crate::plan::{holds_other_content, holds_sealed};
+use crate::plan::{OTHER_CONTENT, holds_other_content, holds_sealed};
 use mooncake_proto::{
     api::{JobStatus, PlacementState},
     codec,
@@ -158,9 +159,7 @@ impl Round<'_> {
                     continue;
                 };
                 let reason = match report.damaged.get(model) {
-                    _ if holds_other_content(artifact, held) => {
-                        "the node has other content under this name. Delete it with `models delete --from`"
-                    }
+                    _ if holds_other_content(artifact, held) => OTHER_CONTENT,
                     Some(damage) => &damage.reason,
                     None => continue,
                 };
@@ -174,6 +173,11 @@ impl Round<'_> {
         for (model, commands) in unusable {
             self.start(Lane::Model(model.clone()), Action::Commit(commands));
         }
+    }
+
+    pub(super) fn failed_to_adopt(&self, node: &NodeId, model: &ModelRef) -> bool {
+        let inspect = Lane::Call(node.clone(), Call::Inspect, model.clone());
+        self.memory.paused.contains_key(&inspect)
     }
 
     /// Whether a node in service has an intact copy that the state does not record yet.
@@ -213,7 +217,8 @@ impl Round<'_> {
                     continue;
                 }
                 let subject = Subject::Repair(model.clone(), node.clone());
-                if let Some(failure) = self.memory.retries.last_failure(state, &subject) {
+                let failure = self.memory.retries.last_failure(state, &subject);
+                if let Some(failure) = &failure {
                     let count = if failure.canceled { u32::MAX } else { failure.count };
                     if !self.has_passed(
                         failure.at_ms + backoff_ms(count, FIRST_REPAIR_RETRY_MS, MAX_REPAIR_RETRY_MS),
@@ -226,6 +231,7 @@ impl Round<'_> {
                     job.candidates =
                         self.ranking
                             .seeds(size_bytes, &job.create.targets, Some(&job.create.seed));
+                    rotate(&mut job.candidates, failure.map_or(0, |failure| failure.count));
                     job.keep_seed = available;
                     job.options.existing_copies = true;
                     self.start(lane, Action::Start(vec![job]));
@@ -300,6 +306,7 @@ impl Round<'_> {
         let (state, reports, now_ms) = (self.state, self.reports, self.now_ms);
         // A drain relies on its checks for as long as the node stays.
         let departing = self.plan.departures.values().map(|departure| departure.since_ms);
+        let departing = departing.chain(reports.departures.values().map(|inquiry| inquiry.first_ms));
         let oldest_ms = departing.fold(now_ms, u64::min).saturating_sub(REREAD_VALID_MS);
         let checks = &mut self.memory.checks;
         checks.retain(|model, node, finished_ms| finished_ms >= oldest_ms && state.is_staged(model, node));

@@ -18,6 +18,7 @@ mod standstill;
 mod tasks;
 mod unsettled;
 
+pub(crate) use nodes::OTHER_CONTENT;
 pub use observed::{
     Carried, Damage, Held, HeldState, Observed, PlanConfig, Sent, Session, Space, StagedReport,
 };

@@ -11,6 +11,9 @@ use mooncake_proto::{
 };
 use mooncake_state::{Artifact, Command, Node, Operation};
 
+pub(crate) const OTHER_CONTENT: &str =
+    "the node has other content under this name. Delete it with `models delete --from`";
+
 impl<'a> Plan<'a> {
     /// The session of a node that runs as the incarnation which the state knows.
     pub(super) fn session(&self, id: &NodeId, node: &Node) -> Option<&'a Session> {
@@ -154,9 +157,12 @@ impl<'a> Plan<'a> {
             return None;
         }
         let (report, now_ms) = (self.state.report_id(model, id)?, self.now_ms);
-        let reason = damage
-            .map_or("the copy is no longer on the disk", |damage| &damage.reason)
-            .to_owned();
+        let reason = match (damage, session.holdings.get(model)) {
+            (Some(damage), _) => &damage.reason,
+            (_, Some(held)) if held.state == HeldState::Staged => OTHER_CONTENT,
+            _ => "the copy is no longer on the disk",
+        };
+        let reason = reason.to_owned();
         Some(match self.state.has_lifecycle() {
             true => Operation::ReportDamage { report, reason }.at(now_ms),
             false => Command::ReportLost { report, now_ms },

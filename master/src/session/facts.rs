@@ -7,7 +7,7 @@ mod planning;
 use super::{calls::Calls, convert, meter::Meter};
 use crate::{
     metrics::{self, Metrics},
-    placement::{Fallbacks, SpaceRequest},
+    placement::{Fallbacks, Inquiry, SpaceRequest},
     plan::{Carried, Damage, HeldState, Observed, Order, PlanConfig, Reported, Space, StagedReport},
 };
 use mooncake_proto::{
@@ -53,8 +53,8 @@ pub(crate) struct Facts {
     began_ms: u64,
     /// Published copies that the state does not record as staged.
     pub(crate) unrecorded: BTreeMap<NodeId, BTreeSet<ModelRef>>,
-    /// When a caller last asked whether each node can leave.
-    pub(super) departures: BTreeMap<NodeId, u64>,
+    /// The nodes for which callers have asked whether they can leave.
+    pub(super) departures: BTreeMap<NodeId, Inquiry>,
     pub(super) fallbacks: Fallbacks,
 }
 

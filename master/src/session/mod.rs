@@ -20,7 +20,7 @@ pub use stream::serve;
 
 use crate::{
     intake::pull::Listings,
-    placement::{Departure, Fallbacks, MAX_SEED_CANDIDATES},
+    placement::{Departure, Fallbacks, Inquiry, MAX_SEED_CANDIDATES},
 };
 use futures_util::future::join_all;
 use mooncake_proto::{
@@ -37,8 +37,6 @@ use tokio::{
     time::timeout,
 };
 
-/// How long the planner keeps checking for a node whose removal was requested.
-const REMOVAL_INTENT_MS: u64 = 600_000;
 /// Nodes that are asked concurrently whether they have access, and how long each may take.
 const PROBE_BATCH: usize = 32;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -132,26 +130,36 @@ impl Sessions {
         now_ms: u64,
         patience: Duration,
     ) -> Option<Departure> {
-        self.facts_mut().departures.insert(node.clone(), now_ms);
-        self.replan.notify_one();
-        let mut results = self.departures.subscribe();
-        let is_current = |departure: &Departure| departure.since_ms >= now_ms;
-        let checked = results.wait_for(|all| {
-            all.get(node)
-                .is_some_and(|d| is_current(d) && d.checking.is_empty())
-        });
-        let _ = timeout(patience, checked).await;
-        self.departure(node).filter(is_current)
+        let deadline = tokio::time::Instant::now() + patience;
+        {
+            let inquiries = &mut self.facts_mut().departures;
+            inquiries.insert(node.clone(), Inquiry::poll(inquiries.get(node).copied(), now_ms));
+        }
+        loop {
+            let since_ms = self.facts().departures.get(node)?.since_ms;
+            let mut results = self.departures.subscribe();
+            self.replan.notify_one();
+            let current =
+                |all: &BTreeMap<NodeId, Departure>| all.get(node).filter(|d| d.since_ms >= since_ms).cloned();
+            // A result that predates this poll may miss a copy that was staged or lost since.
+            let checked = async {
+                results.changed().await?;
+                results
+                    .wait_for(|all| current(all).is_some_and(|d| d.checking.is_empty()))
+                    .await
+                    .map(drop)
+            };
+            let _ = tokio::time::timeout_at(deadline, checked).await;
+            let departure = current(&self.departures.borrow())?;
+            if self.facts_mut().departures.get_mut(node)?.accept(&departure) {
+                return Some(departure);
+            }
+        }
     }
 
     /// The node is back in service, or gone.
     pub(crate) fn forget_departure(&self, node: &NodeId) {
         self.facts_mut().departures.remove(node);
-    }
-
-    /// The planner's latest result for the node.
-    pub(crate) fn departure(&self, node: &NodeId) -> Option<Departure> {
-        self.departures.borrow().get(node).cloned()
     }
 
     /// Takes the results of a plan.
@@ -165,7 +173,7 @@ impl Sessions {
         let mut facts = self.facts_mut();
         facts
             .departures
-            .retain(|node, asked_ms| state.is_draining(node) || *asked_ms + REMOVAL_INTENT_MS > now_ms);
+            .retain(|node, inquiry| state.is_draining(node) || !inquiry.has_ended(now_ms));
         let links_changed = facts.fallbacks != fallbacks;
         facts.fallbacks = fallbacks;
         drop(facts);

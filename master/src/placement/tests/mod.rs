@@ -1,1 +1,6 @@
+//! The planner against simulated nodes, in virtual time.
 
+mod cluster;
+mod node;
+mod scenarios;
+mod year;

@@ -16,23 +16,11 @@ impl Facts {
                 .connected
                 .get(id)
                 .filter(|connected| connected.lost.is_none())?;
-            let unsettled = self
-                .unrecorded
-                .get(id)
-                .into_iter()
-                .flatten()
-                .chain(session.damaged.keys());
-            let unsettled = unsettled.filter_map(|model| session.holdings.get_key_value(model));
             let report = NodeReport {
                 session: connected.number,
-                inventory_complete: session.inventory_complete,
-                free_bytes: session.space.map_or(0, |space| space.free_bytes),
-                damaged: session.damaged.clone(),
-                unsettled: unsettled
-                    .map(|(model, held)| (model.clone(), held.clone()))
-                    .collect(),
                 failed_deletions: connected.deletion_errors.keys().cloned().collect(),
                 space: connected.space.clone(),
+                ..NodeReport::of(session, self.unrecorded.get(id))
             };
             Some((id.clone(), report))
         });

@@ -1,0 +1,534 @@
+//! A simulated cluster in virtual time: the real state machine and both planners, with a driver that delays and
+//! reorders actions at random.
+
+use super::node::{Access, Node};
+use crate::{
+    placement::{
+        Config, Departure, Fallbacks, Inquiry, MAX_SEED_CANDIDATES, NodeReport, Planner, Reports,
+        action::{Action, Lane, NewJob, Outcome, Owner},
+    },
+    plan::{self, Intent, Observed, PlanConfig},
+};
+use mooncake_proto::{
+    digest::{Algorithm, Digest},
+    ids::{JobId, ModelRef, NodeId},
+    manifest::{Checksum, Manifest, ManifestFile, ObjectIds, Seal, Sources, block_size_for},
+};
+use mooncake_state::{
+    BlobRef, Command, CreateJob, NodeAbout, Operation, PLACEMENT_CLUSTER_VERSION, PinContent, PinSettings,
+    PlacementChange, PolicyChange, Purpose, Reply, State, blob_parts,
+};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub const MODEL_BYTES: u64 = 1 << 20;
+pub const MINUTE_MS: u64 = 60_000;
+pub const HOUR_MS: u64 = 60 * MINUTE_MS;
+/// The time that one step takes while anything is happening.
+const STEP_MS: u64 = 500;
+
+/// A way to break the cluster on purpose, which the simulation must notice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    KeepersAreNotReread,
+    OldVersionsStayProtected,
+    DrainsStartNoJobs,
+    DeadNodesNeverExpire,
+    UnknownCopiesAreIgnored,
+    FirstTargetSeeds,
+    UpdatesWaitForJoiners,
+    UpdatesWaitAtZero,
+}
+
+pub struct Sim {
+    pub rng: StdRng,
+    pub fault: Option<Fault>,
+    pub now_ms: u64,
+    pub state: State,
+    pub observed: Observed,
+    /// The nodes whose disks exist.
+    pub nodes: BTreeMap<NodeId, Node>,
+    pub fallbacks: Fallbacks,
+    /// Models that are protected even though no pin lists them.
+    pub protected: BTreeSet<ModelRef>,
+    /// Models that their source no longer has.
+    pub missing: BTreeSet<ModelRef>,
+    /// When each model last lost a copy together with its node.
+    accidents: BTreeMap<ModelRef, u64>,
+    /// The first broken invariant.
+    pub violation: Option<String>,
+    pub downloads: usize,
+    pub evictions: usize,
+    pub rereads: usize,
+    leader: Leader,
+    /// The source of log indexes, sessions and ids.
+    counter: u64,
+}
+
+/// What is lost in a failover.
+#[derive(Default)]
+struct Leader {
+    jobs: plan::Planner,
+    placement: Planner,
+    /// With the session of the node that is called.
+    queue: Vec<(Lane, Action, Option<u64>)>,
+    asked: BTreeMap<NodeId, Inquiry>,
+    departures: BTreeMap<NodeId, Departure>,
+}
+
+pub fn model(name: &str, revision: usize) -> ModelRef {
+    ModelRef {
+        model_id: name.into(),
+        revision: format!("r{revision}"),
+        format: "bin".into(),
+        provider: "local".into(),
+    }
+}
+
+pub fn seal() -> Seal {
+    Seal {
+        block_size_bytes: block_size_for(MODEL_BYTES),
+        algorithm: Algorithm::default(),
+        root: Digest::sha256(b"root"),
+    }
+}
+
+fn manifest(model: &ModelRef) -> Vec<u8> {
+    let file = ManifestFile {
+        path: "model.bin".into(),
+        size_bytes: MODEL_BYTES,
+        checksum: Checksum::Opaque("dummy".into()),
+        artifact_key: "key".into(),
+        chunk_size_bytes: MODEL_BYTES,
+        chunk_count: 1,
+        object_prefix: "p".into(),
+        objects: ObjectIds::derived("p", 1),
+    };
+    let manifest = Manifest {
+        model: model.clone(),
+        file_manifest_version: "v1".into(),
+        total_size_bytes: MODEL_BYTES,
+        files: vec![file],
+    };
+    manifest.encode()
+}
+
+/// A pin on every node of the pool that keeps one earlier version.
+pub fn on_pool(pool: &str) -> PinSettings {
+    PinSettings {
+        selector: [("pool".into(), pool.into())].into(),
+        keep: 2,
+        max_attempts: 2,
+        ..PinSettings::default()
+    }
+}
+
+impl Sim {
+    pub fn new(seed: u64, fault: Option<Fault>) -> Self {
+        let now_ms = 1_800_000_000_000;
+        let mut sim = Self {
+            rng: StdRng::seed_from_u64(seed),
+            fault,
+            now_ms,
+            state: State::new(),
+            observed: Observed::new(now_ms, PlanConfig::default()),
+            nodes: BTreeMap::new(),
+            fallbacks: Fallbacks::new(),
+            protected: BTreeSet::new(),
+            missing: BTreeSet::new(),
+            accidents: BTreeMap::new(),
+            violation: None,
+            downloads: 0,
+            evictions: 0,
+            rereads: 0,
+            leader: Leader::default(),
+            counter: 0,
+        };
+        let version = PLACEMENT_CLUSTER_VERSION;
+        assert!(sim.commit(Command::SetClusterVersion { version, now_ms }));
+        if fault == Some(Fault::DeadNodesNeverExpire) {
+            let mut limits = *sim.state.limits();
+            limits.down_node_ttl_ms = u64::MAX;
+            assert!(sim.commit(Command::SetLimits { limits, now_ms }));
+        }
+        sim.fail_over();
+        sim
+    }
+
+    pub fn next_number(&mut self) -> u64 {
+        self.counter += 1;
+        self.counter
+    }
+
+    /// Returns whether the command took effect.
+    pub fn commit(&mut self, command: Command) -> bool {
+        let index = self.next_number();
+        let reply = self.state.apply(index, &command).reply;
+        matches!(reply, Reply::Done | Reply::Registered { .. } | Reply::Job { .. })
+    }
+
+    pub fn require(&mut self, holds: bool, what: impl FnOnce() -> String) {
+        if !holds {
+            self.violation.get_or_insert_with(what);
+        }
+    }
+
+    /// Starts a node with an empty disk.
+    pub fn join(&mut self, id: &NodeId, pool: &str, capacity: usize, access: Access) {
+        let store_id = format!("disk-{}", self.next_number());
+        let node = Node {
+            store_id,
+            pool: pool.into(),
+            capacity,
+            access,
+            ..Node::default()
+        };
+        self.nodes.insert(id.clone(), node);
+        self.connect(id);
+    }
+
+    pub fn connect(&mut self, id: &NodeId) {
+        self.node(id).session = self.next_number();
+        let node = &self.nodes[id];
+        let about = NodeAbout {
+            data_address: id.0.clone(),
+            capacity_bytes: node.capacity as u64 * MODEL_BYTES,
+            free_bytes: (node.capacity - node.disk.len()) as u64 * MODEL_BYTES,
+            labels: [("pool".into(), node.pool.clone())].into(),
+            ..NodeAbout::default()
+        };
+        let mut models = Vec::from_iter(node.disk.keys().cloned());
+        assert!(self.commit(Command::RegisterNode {
+            node: id.clone(),
+            store_id: node.store_id.clone(),
+            expected_incarnation: self.state.node(id).map_or(0, |node| node.incarnation),
+            about,
+            now_ms: self.now_ms,
+        }));
+        let incarnation = self.state.node(id).unwrap().incarnation;
+        self.observed
+            .open(id.clone(), incarnation, self.now_ms)
+            .reclaims_space = true;
+        // An empty disk still reports its space.
+        models.push(model("absent", 0));
+        models.iter().for_each(|model| self.announce(id, model));
+        self.observed.sessions.get_mut(id).unwrap().inventory_complete = true;
+    }
+
+    /// Stops the node's process. Its disk stays.
+    pub fn disconnect(&mut self, id: &NodeId) {
+        self.observed.close(id);
+        let node = self.node(id);
+        node.tasks.clear();
+        node.space = None;
+    }
+
+    /// Loses the node and its disk without warning.
+    pub fn destroy(&mut self, id: &NodeId) {
+        self.disconnect(id);
+        let now_ms = self.now_ms;
+        self.accidents.retain(|_, at_ms| *at_ms + MINUTE_MS > now_ms);
+        let lost = self.nodes.remove(id).unwrap().disk.into_keys();
+        self.accidents.extend(lost.map(|model| (model, now_ms)));
+    }
+
+    /// Elects a leader that knows only the replicated state. The connected nodes find it at once.
+    pub fn fail_over(&mut self) {
+        let config = self.observed.config;
+        let earlier = std::mem::replace(&mut self.observed, Observed::new(self.now_ms, config));
+        self.leader = Leader::default();
+        self.leader.placement.config = Config {
+            grace_ms: config.grace_ms,
+            ..Config::default()
+        };
+        for id in earlier.sessions.keys() {
+            self.disconnect(id);
+            self.connect(id);
+        }
+    }
+
+    pub fn restore(&mut self, backup: &[u8]) {
+        let (epoch, now_ms) = (self.state.recovery_epoch() + 1, self.now_ms);
+        self.state = State::decode_snapshot(backup).unwrap();
+        assert!(self.commit(Command::RaiseRecoveryEpoch { epoch, now_ms }));
+        self.fail_over();
+    }
+
+    /// Creates or updates a pin.
+    pub fn pin(&mut self, name: &str, model: &ModelRef, settings: PinSettings, keep_last_copy: bool) {
+        let content = PinContent {
+            model: model.clone(),
+            manifest: self.put_blob(&manifest(model)),
+            sources: self.put_blob(&Sources(vec![format!("/source/{model}")]).encode()),
+            total_size_bytes: MODEL_BYTES,
+            listed_by: None,
+        };
+        let change = PlacementChange::PutPin {
+            name: name.into(),
+            generation: self.state.pin(name).map_or(0, |pin| pin.generation),
+            settings,
+            content: Some(content),
+            keep_last_copy: keep_last_copy || self.fault == Some(Fault::OldVersionsStayProtected),
+        };
+        assert!(self.commit(change.at(self.now_ms)), "pin {name} to {model}");
+    }
+
+    /// Creates a caller's job, which protects the model.
+    pub fn distribute(&mut self, model: &ModelRef, seed: &NodeId, targets: &[NodeId]) -> JobId {
+        let job = JobId(format!("job-{}", self.next_number()));
+        assert!(self.commit(Command::CreateJob(Box::new(CreateJob {
+            job: job.clone(),
+            request_digest: Digest::sha256(job.0.as_bytes()),
+            model: model.clone(),
+            manifest: BlobRef::Inline(manifest(model).into()),
+            sources: BlobRef::Inline(Sources(vec![format!("/source/{model}")]).encode().into()),
+            block_size_bytes: seal().block_size_bytes,
+            algorithm: seal().algorithm,
+            seed: seed.clone(),
+            targets: targets.to_vec(),
+            target_replica_count: targets.len() as u64,
+            max_attempts: 2,
+            deadline_ms: None,
+            warnings: Vec::new(),
+            now_ms: self.now_ms,
+        }))));
+        self.protected.insert(model.clone());
+        job
+    }
+
+    pub fn set_draining(&mut self, node: &NodeId, draining: bool) {
+        let node = node.clone();
+        assert!(self.commit(Operation::SetDraining { node, draining }.at(self.now_ms)));
+    }
+
+    /// Asks, as a caller does, which of the nodes can leave.
+    pub fn can_leave(&mut self, nodes: &[NodeId]) -> Vec<NodeId> {
+        self.leader.asked = nodes
+            .iter()
+            .map(|id| (id.clone(), Inquiry::poll(None, self.now_ms)))
+            .collect();
+        self.run(MINUTE_MS);
+        self.leader.asked.clear();
+        let is_done = |id: &&NodeId| {
+            let departure = &self.leader.departures[*id];
+            departure.checking.is_empty() && departure.moving.is_empty() && departure.blocked.is_empty()
+        };
+        nodes.iter().filter(is_done).cloned().collect()
+    }
+
+    /// Terminates a node that the planner said can leave.
+    pub fn retire(&mut self, id: &NodeId) {
+        for model in Vec::from_iter(self.nodes[id].disk.keys().cloned()) {
+            self.expect_survivor(id, &model, "a drain");
+        }
+        self.disconnect(id);
+        self.nodes.remove(id);
+    }
+
+    /// The nodes whose disks have the right bytes.
+    pub fn intact_copies(&self, model: &ModelRef) -> Vec<NodeId> {
+        let has_it = |node: &Node| node.disk.get(model).is_some_and(|copy| copy.is_intact());
+        self.nodes
+            .iter()
+            .filter(|(_, node)| has_it(node))
+            .map(|(id, _)| id.clone())
+            .collect()
+    }
+
+    /// The main invariant. It looks at the disks, not at what the planner believes. No planner can foresee that a
+    /// node dies between the check of its copy and the removal of another.
+    pub fn expect_survivor(&mut self, id: &NodeId, model: &ModelRef, cause: &str) {
+        let is_protected = self.protected.contains(model) || self.state.pins_of(model).next().is_some();
+        let just_lost_one = self
+            .accidents
+            .get(model)
+            .is_some_and(|ms| ms + MINUTE_MS > self.now_ms);
+        if is_protected && !just_lost_one {
+            let is_last = self.intact_copies(model) == [id.clone()];
+            self.require(!is_last, || {
+                format!("{cause} on {id} removed the last intact copy of {model}")
+            });
+        }
+    }
+
+    /// Lets time pass, in ever longer steps while nothing happens.
+    pub fn run(&mut self, duration_ms: u64) {
+        let (end_ms, mut step_ms) = (self.now_ms + duration_ms, STEP_MS);
+        while self.now_ms < end_ms && self.violation.is_none() {
+            step_ms = if self.step() { STEP_MS } else { step_ms * 4 };
+            self.now_ms = end_ms.min(self.now_ms + step_ms);
+        }
+    }
+
+    /// Returns whether anything happened.
+    fn step(&mut self) -> bool {
+        let now_ms = self.now_ms;
+        let intents = self.leader.jobs.plan(&self.state, &self.observed, now_ms);
+        let reports = self.reports();
+        let mut is_busy = false;
+        for intent in intents {
+            is_busy |= !matches!(intent, Intent::Propose(Command::Prune { .. }));
+            match intent {
+                Intent::Propose(command) => drop(self.commit(command)),
+                Intent::Send { node, order } => {
+                    self.obey(&node, &order);
+                    self.observed.sent(&node, &order, now_ms);
+                }
+            }
+        }
+
+        let plan = self.leader.placement.plan(&self.state, &reports, now_ms);
+        (self.leader.departures, self.fallbacks) = (plan.departures, plan.fallbacks);
+        for (lane, action) in plan.actions {
+            let session = self.session_of(&lane);
+            self.leader.queue.push((lane, action, session));
+        }
+        for (lane, action, session) in std::mem::take(&mut self.leader.queue) {
+            let outcome = if plan.cancel.contains(&lane) || session != self.session_of(&lane) {
+                Outcome::Interrupted
+            } else if self.rng.random_bool(0.3) {
+                self.leader.queue.push((lane, action, session));
+                continue;
+            } else {
+                self.perform(action)
+            };
+            is_busy |= outcome == Outcome::Done;
+            self.leader.placement.finish(lane, outcome, now_ms);
+        }
+
+        for id in reports.nodes.keys() {
+            is_busy |= self.work(id);
+        }
+        is_busy || !self.leader.queue.is_empty()
+    }
+
+    fn session_of(&self, lane: &Lane) -> Option<u64> {
+        match lane {
+            Lane::Call(id, ..) | Lane::Space(id) if self.observed.sessions.contains_key(id) => {
+                Some(self.nodes[id].session)
+            }
+            _ => None,
+        }
+    }
+
+    fn reports(&self) -> Reports {
+        let unrecorded = self.leader.jobs.unrecorded(&self.observed);
+        let nodes = self.observed.sessions.iter().map(|(id, session)| {
+            let report = NodeReport {
+                session: self.nodes[id].session,
+                space: self.nodes[id].space.as_ref().map(|(request, _)| request.clone()),
+                ..NodeReport::of(session, unrecorded.get(id))
+            };
+            (id.clone(), report)
+        });
+        Reports {
+            nodes: nodes.collect(),
+            leader_since_ms: self.observed.leader_since_ms,
+            departures: self.leader.asked.clone(),
+        }
+    }
+
+    fn perform(&mut self, action: Action) -> Outcome {
+        let (mut outcome, now_ms) = (Outcome::Done, self.now_ms);
+        let mut conclude = |(operation, concluded): (Option<Operation>, Outcome)| {
+            outcome = concluded;
+            Vec::from_iter(operation.map(|operation| operation.at(now_ms)))
+        };
+        let commands = match action {
+            Action::Check(mut check) => {
+                check.reread &= self.fault != Some(Fault::KeepersAreNotReread);
+                let result = self.check(&check);
+                conclude(check.conclude(result))
+            }
+            Action::Purge(purge) => {
+                self.purge(&purge.node, &purge.model, purge.tombstone.eviction);
+                conclude(purge.conclude(&self.state, Ok(())))
+            }
+            Action::Adopt { .. } if self.fault == Some(Fault::UnknownCopiesAreIgnored) => {
+                return Outcome::Failed("ignored".into());
+            }
+            Action::Adopt { node, model } => {
+                let (manifest, seal) = (self.put_blob(&manifest(&model)), seal());
+                vec![
+                    PlacementChange::AdoptModel {
+                        model,
+                        node,
+                        manifest,
+                        seal,
+                    }
+                    .at(now_ms),
+                ]
+            }
+            Action::Commit(commands) if commands.iter().any(|command| self.withholds(command)) => {
+                return Outcome::Interrupted;
+            }
+            Action::Commit(commands) => commands,
+            Action::Start(jobs) => match jobs.into_iter().map(|job| self.command(job)).collect() {
+                Some(commands) => commands,
+                None => return Outcome::Interrupted,
+            },
+            Action::Respond {
+                node,
+                id,
+                staging,
+                progress,
+            } => {
+                self.on_space(&node, id, &staging, progress);
+                Vec::new()
+            }
+        };
+        for command in commands {
+            if !self.commit(command) && outcome == Outcome::Done {
+                outcome = Outcome::Interrupted;
+            }
+        }
+        outcome
+    }
+
+    fn command(&self, job: NewJob) -> Option<Command> {
+        if self.fault == Some(Fault::DrainsStartNoJobs) && matches!(job.owner, Owner::Planner(Purpose::Drain))
+        {
+            return None;
+        }
+        let claims_access = |id: &&NodeId| {
+            self.fault != Some(Fault::FirstTargetSeeds)
+                && self.observed.sessions.contains_key(*id)
+                && self.nodes[*id].access != Access::None
+        };
+        let seeds = job
+            .candidates
+            .iter()
+            .filter(claims_access)
+            .take(MAX_SEED_CANDIDATES)
+            .cloned()
+            .collect();
+        Some(job.command(&self.state, seeds))
+    }
+
+    /// Whether the fault keeps this switch of a pin from happening.
+    fn withholds(&self, command: &Command) -> bool {
+        let Command::Policy { change, .. } = command else {
+            return false;
+        };
+        let PolicyChange::SwitchPin { name, model, .. } = &**change else {
+            return false;
+        };
+        let (state, pin) = (&self.state, self.state.pin(name).unwrap());
+        let mut targets = self
+            .nodes
+            .keys()
+            .filter(|id| state.is_selected(pin, id) && state.is_in_service(id));
+        match self.fault {
+            Some(Fault::UpdatesWaitForJoiners) => targets.any(|id| !state.is_staged(model, id)),
+            Some(Fault::UpdatesWaitAtZero) => targets.next().is_none(),
+            _ => false,
+        }
+    }
+
+    fn put_blob(&mut self, bytes: &[u8]) -> Digest {
+        for part in blob_parts(bytes, self.now_ms) {
+            self.commit(part);
+        }
+        Digest::sha256(bytes)
+    }
+}

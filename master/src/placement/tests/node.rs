@@ -1,0 +1,377 @@
+//! A simulated node: a disk that holds a fixed number of models, and the client's part of each exchange.
+
+use super::cluster::{MODEL_BYTES, Sim, seal};
+use crate::{
+    placement::{SpaceRequest, action::Check},
+    plan::{Damage, Held, HeldState, Order, OrderBody, Space, StagedReport},
+    session::CallError,
+};
+use mooncake_proto::{
+    COPY_LOST,
+    digest::Digest,
+    ids::{ModelRef, NodeId},
+};
+use mooncake_state::{Command, Failure, Fence, ReportId};
+use std::{collections::BTreeMap, sync::Arc};
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Access {
+    #[default]
+    Real,
+    /// Its configuration allows the source, but the source refuses it.
+    Claimed,
+    None,
+}
+
+#[derive(Default)]
+pub struct Node {
+    pub store_id: String,
+    pub pool: String,
+    pub capacity: usize,
+    pub access: Access,
+    /// Its transfers make no progress.
+    pub is_stuck: bool,
+    pub session: u64,
+    pub disk: BTreeMap<ModelRef, Copy>,
+    pub tasks: BTreeMap<ModelRef, Task>,
+    /// By pin name.
+    pub links: BTreeMap<String, ModelRef>,
+    /// The open request for space, and the model that needs it.
+    pub space: Option<(Arc<SpaceRequest>, ModelRef)>,
+}
+
+pub struct Copy {
+    pub held: Held,
+    pub published: bool,
+    /// A byte is wrong. Only a full read shows it.
+    pub rotten: bool,
+    pub damage: Option<Damage>,
+    pub used_ms: u64,
+    pub reread_ms: u64,
+}
+
+#[derive(Clone)]
+pub struct Task {
+    fence: Fence,
+    generation: u64,
+    manifest: Digest,
+    /// `None` for a download.
+    peers: Option<Vec<NodeId>>,
+    is_sealed: bool,
+}
+
+impl Copy {
+    pub fn is_intact(&self) -> bool {
+        self.published && !self.rotten
+    }
+}
+
+impl Sim {
+    pub fn node(&mut self, id: &NodeId) -> &mut Node {
+        self.nodes.get_mut(id).expect("a node that exists")
+    }
+
+    /// Tells the leader what the node has of the model.
+    pub fn announce(&mut self, id: &NodeId, model: &ModelRef) {
+        let (node, Some(session)) = (&self.nodes[id], self.observed.sessions.get_mut(id)) else {
+            return;
+        };
+        let copy = node.disk.get(model);
+        match copy.and_then(|copy| copy.damage.clone()) {
+            Some(damage) => session.damaged.insert(model.clone(), damage),
+            None => session.damaged.remove(model),
+        };
+        session.hold(model.clone(), copy.map(|copy| copy.held.clone()));
+        session.space = Some(Space {
+            capacity_bytes: node.capacity as u64 * MODEL_BYTES,
+            free_bytes: (node.capacity - node.disk.len()) as u64 * MODEL_BYTES,
+            measured_ms: self.now_ms,
+        });
+    }
+
+    pub fn obey(&mut self, id: &NodeId, order: &Order) {
+        let (node, model) = (self.node(id), &order.model);
+        let ids = |peers: &[crate::plan::Peer]| Some(peers.iter().map(|peer| peer.node.clone()).collect());
+        let task = |manifest, peers, is_sealed| Task {
+            fence: order.fence,
+            generation: order.generation,
+            manifest,
+            peers,
+            is_sealed,
+        };
+        match (&order.body, node.tasks.get_mut(model)) {
+            (OrderBody::Acquire(payload), _) => {
+                node.tasks
+                    .insert(model.clone(), task(payload.manifest, None, false));
+            }
+            (
+                OrderBody::Replicate {
+                    manifest,
+                    peers,
+                    seal,
+                    ..
+                },
+                _,
+            ) => {
+                node.tasks
+                    .insert(model.clone(), task(*manifest, ids(peers), seal.is_some()));
+            }
+            (OrderBody::PeersChanged { peers }, Some(task)) if task.peers.is_some() => {
+                task.peers = ids(peers)
+            }
+            (OrderBody::Sealed { .. }, Some(task)) => task.is_sealed = true,
+            (OrderBody::Revoke { .. }, _) => self.stop(id, model),
+            (OrderBody::Delete { .. }, _) => self.remove_staging(id, model),
+            _ => {}
+        }
+    }
+
+    /// Advances each of the node's tasks by one stage. Returns whether any moved.
+    pub fn work(&mut self, id: &NodeId) -> bool {
+        let node = &self.nodes[id];
+        if node.is_stuck || node.tasks.is_empty() {
+            return false;
+        }
+        let tasks = node.tasks.clone();
+        tasks
+            .iter()
+            .filter(|(model, task)| self.advance(id, model, task))
+            .count()
+            > 0
+    }
+
+    fn advance(&mut self, id: &NodeId, model: &ModelRef, task: &Task) -> bool {
+        let (node, now_ms) = (&self.nodes[id], self.now_ms);
+        let Some(copy) = node.disk.get(model) else {
+            return self.allocate(id, model, task);
+        };
+        if copy.held.state == HeldState::Partial {
+            match &task.peers {
+                None if node.access != Access::Real || self.missing.contains(model) => {
+                    self.fail(id, model, "source_forbidden");
+                    return true;
+                }
+                None => self.downloads += 1,
+                Some(peers) if peers.iter().any(|peer| self.serve(peer, model)) => {}
+                Some(_) => return false,
+            }
+            let copy = self.node(id).disk.get_mut(model).unwrap();
+            (copy.rotten, copy.damage) = (false, None);
+            (copy.held.state, copy.held.seal) = (HeldState::Whole, Some(seal()));
+            (copy.held.generation, copy.held.fence) = (task.generation, task.fence);
+            self.announce(id, model);
+            return true;
+        }
+        let (report, seal) = (self.report(id, model, task), seal());
+        if !task.is_sealed {
+            let is_download = task.peers.is_none();
+            return is_download && self.commit(Command::Seal { report, seal, now_ms });
+        }
+        let node = self.node(id);
+        node.tasks.remove(model);
+        let copy = node.disk.get_mut(model).unwrap();
+        (copy.published, copy.held.state, copy.used_ms) = (true, HeldState::Staged, now_ms);
+        let local_path = copy.held.local_path.clone();
+        let staged = StagedReport {
+            generation: task.generation,
+            manifest: task.manifest,
+            total_size_bytes: MODEL_BYTES,
+            seal,
+            local_path: local_path.clone(),
+        };
+        let session = self.observed.sessions.get_mut(id).unwrap();
+        session.task_ended(model, task.fence, Some(staged));
+        self.commit(Command::ReportStaged {
+            report,
+            seal,
+            local_path,
+            checksum_verified: true,
+            now_ms,
+        });
+        true
+    }
+
+    /// Takes space for the model, or asks the leader for it.
+    fn allocate(&mut self, id: &NodeId, model: &ModelRef, task: &Task) -> bool {
+        let now_ms = self.now_ms;
+        if self.nodes[id].space.is_some() {
+            return false;
+        }
+        self.update_links(id);
+        let node = self.node(id);
+        if node.disk.len() < node.capacity {
+            let held = Held {
+                generation: task.generation,
+                manifest: task.manifest,
+                state: HeldState::Partial,
+                verified_bytes: 0,
+                seal: None,
+                local_path: "/models/m".into(),
+                fence: task.fence,
+                rehashing: false,
+                from_inventory: false,
+            };
+            let copy = Copy {
+                held,
+                published: false,
+                rotten: false,
+                damage: None,
+                used_ms: now_ms,
+                reread_ms: 0,
+            };
+            node.disk.insert(model.clone(), copy);
+            self.announce(id, model);
+            return true;
+        }
+        if task.peers.is_none() && node.access != Access::Real {
+            self.fail(id, model, "source_forbidden");
+            return true;
+        }
+        let is_free = |model: &ModelRef| !node.tasks.contains_key(model) && !node.is_linked(model);
+        let mut candidates: Vec<_> = node.disk.iter().filter(|(model, _)| is_free(model)).collect();
+        candidates.sort_by_key(|(_, copy)| (copy.published, copy.used_ms));
+        let candidates = candidates.into_iter();
+        let request = SpaceRequest {
+            id: now_ms,
+            received_ms: now_ms,
+            needed_bytes: MODEL_BYTES,
+            best_effort: false,
+            candidates: candidates
+                .map(|(model, copy)| (model.clone(), MODEL_BYTES, copy.published))
+                .collect(),
+        };
+        node.space = Some((Arc::new(request), model.clone()));
+        true
+    }
+
+    pub fn on_space(&mut self, id: &NodeId, request: u64, staging: &[ModelRef], progress: bool) {
+        let Some((_, model)) = self.node(id).space.take_if(|(open, _)| open.id == request) else {
+            return;
+        };
+        staging.iter().for_each(|model| self.remove_staging(id, model));
+        if !progress {
+            self.fail(id, &model, "not_enough_space");
+        }
+    }
+
+    /// Whether the peer supplies the model. Serving a rotten copy reveals the damage.
+    fn serve(&mut self, peer: &NodeId, model: &ModelRef) -> bool {
+        let copy = self.nodes.get(peer).and_then(|node| node.disk.get(model));
+        let is_whole = copy.is_some_and(|copy| copy.held.state > HeldState::Partial);
+        is_whole && self.observed.sessions.contains_key(peer) && self.reread(peer, model)
+    }
+
+    /// Returns whether the copy is intact.
+    pub fn reread(&mut self, id: &NodeId, model: &ModelRef) -> bool {
+        let now_ms = self.now_ms;
+        let copy = self.node(id).disk.get_mut(model).unwrap();
+        copy.reread_ms = now_ms;
+        if !copy.rotten {
+            return true;
+        }
+        let reason = "model.bin has a wrong digest".into();
+        copy.damage.get_or_insert(Damage { reason, id: now_ms });
+        (copy.held.state, copy.held.seal) = (HeldState::Partial, None);
+        self.announce(id, model);
+        false
+    }
+
+    pub fn check(&mut self, check: &Check) -> Result<(), CallError> {
+        let (id, model) = (&check.copy.node, &check.copy.model);
+        let copy = self.nodes[id].disk.get(model);
+        let looks_intact = copy.is_some_and(|copy| copy.published && copy.damage.is_none());
+        self.rereads += usize::from(check.reread);
+        if looks_intact && (!check.reread || self.reread(id, model)) {
+            return Ok(());
+        }
+        self.announce(id, model);
+        Err(CallError::Failed {
+            code: COPY_LOST.into(),
+            message: "the copy is gone or damaged".into(),
+        })
+    }
+
+    pub fn purge(&mut self, id: &NodeId, model: &ModelRef, is_eviction: bool) {
+        self.update_links(id);
+        if is_eviction && self.nodes[id].is_linked(model) {
+            return;
+        }
+        if is_eviction {
+            self.evictions += 1;
+            self.expect_survivor(id, model, "an eviction");
+        }
+        self.stop(id, model);
+        self.node(id).disk.remove(model);
+        self.announce(id, model);
+    }
+
+    /// A link moves once the node has the version that the leader names.
+    pub fn update_links(&mut self, id: &NodeId) {
+        let node = self.nodes.get_mut(id).unwrap();
+        let mut earlier = std::mem::take(&mut node.links);
+        for (name, pin) in self
+            .state
+            .pins()
+            .filter(|(_, pin)| self.state.is_selected(pin, id))
+        {
+            let fallback = self.fallbacks.get(id).and_then(|links| links.get(name));
+            let wanted = &fallback.unwrap_or(&pin.current.content).model;
+            let has_it = node
+                .disk
+                .get(wanted)
+                .is_some_and(|copy| copy.held.state == HeldState::Staged);
+            let target = has_it.then(|| wanted.clone()).or(earlier.remove(name));
+            node.links.extend(target.map(|model| (name.clone(), model)));
+        }
+    }
+
+    fn stop(&mut self, id: &NodeId, model: &ModelRef) {
+        let node = self.node(id);
+        node.tasks.remove(model);
+        node.space.take_if(|(_, waiting)| waiting == model);
+    }
+
+    fn remove_staging(&mut self, id: &NodeId, model: &ModelRef) {
+        if self.nodes[id].disk.get(model).is_some_and(|copy| !copy.published) {
+            self.node(id).disk.remove(model);
+            self.announce(id, model);
+        }
+    }
+
+    fn fail(&mut self, id: &NodeId, model: &ModelRef, code: &str) {
+        let Some(task) = self.node(id).tasks.remove(model) else {
+            return;
+        };
+        self.observed
+            .sessions
+            .get_mut(id)
+            .unwrap()
+            .task_ended(model, task.fence, None);
+        self.commit(Command::ReportFailed {
+            report: self.report(id, model, &task),
+            failure: Failure {
+                code: code.into(),
+                message: code.into(),
+                retryable: false,
+            },
+            verified_bytes: 0,
+            now_ms: self.now_ms,
+        });
+    }
+
+    fn report(&self, id: &NodeId, model: &ModelRef, task: &Task) -> ReportId {
+        ReportId {
+            model: model.clone(),
+            generation: task.generation,
+            node: id.clone(),
+            incarnation: self.observed.sessions[id].incarnation,
+            fence: task.fence,
+        }
+    }
+}
+
+impl Node {
+    fn is_linked(&self, model: &ModelRef) -> bool {
+        self.links.values().any(|linked| linked == model)
+    }
+}

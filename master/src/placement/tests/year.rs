@@ -1,0 +1,374 @@
+//! A year in the life of a fleet. `MOONCAKE_YEAR=full` selects the full size, and `MOONCAKE_SEED` the seed.
+
+use super::{
+    cluster::{Fault, HOUR_MS, MINUTE_MS, Sim, model, on_pool},
+    node::Access,
+};
+use crate::plan::HeldState;
+use mooncake_proto::ids::{ModelRef, NodeId};
+use mooncake_state::{DeleteScope, Operation, PinSettings, Provenance, invariants};
+use rand::{RngExt, seq::IndexedRandom};
+
+/// The last pool scales to zero every week.
+const POOLS: [&str; 3] = ["chat", "embed", "batch"];
+/// Nodes that can read the source. They are the first ones.
+const GATEWAYS: usize = 2;
+const DAILY_CHURN: f64 = 0.05;
+const BACKUP_DAY: usize = 65;
+const RESTORE_DAY: usize = 68;
+/// How long a caller keeps a model that it distributed with a job.
+const ARCHIVE_DAYS: usize = 6;
+const MAX_GROWTH: f64 = 1.2;
+
+#[derive(Clone, Copy, Debug)]
+struct Size {
+    nodes: usize,
+    pins: usize,
+}
+
+const SHORT: Size = Size { nodes: 18, pins: 6 };
+const FULL: Size = Size { nodes: 200, pins: 20 };
+
+struct Year {
+    sim: Sim,
+    size: Size,
+    day: usize,
+    /// The autoscaler's slots. A slot decides its node's pool and access.
+    slots: Vec<Option<NodeId>>,
+    drains: usize,
+}
+
+impl Year {
+    fn live(size: Size, seed: u64, fault: Option<Fault>) -> Result<String, String> {
+        let mut year = Self {
+            sim: Sim::new(seed, fault),
+            size,
+            day: 0,
+            slots: vec![None; size.nodes],
+            drains: 0,
+        };
+        let (mut backup, mut monthly_bytes) = (Vec::new(), [0; 13]);
+        for day in 0..365 {
+            year.day = day;
+            match day {
+                BACKUP_DAY => backup = year.sim.state.encode_snapshot(),
+                RESTORE_DAY => year.restore(&backup),
+                _ => {}
+            }
+            year.live_day();
+            let (sim, month) = (&mut year.sim, day * 12 / 365 + 1);
+            // The same weekday, since the fleet's size follows the week.
+            if day % 7 == 3 {
+                invariants::check(&sim.state).unwrap();
+                monthly_bytes[month] = monthly_bytes[month].max(sim.state.encode_snapshot().len());
+                let is_bounded =
+                    month <= 2 || monthly_bytes[month] as f64 <= MAX_GROWTH * monthly_bytes[2] as f64;
+                sim.require(is_bounded, || {
+                    format!("the state grows: {:?}", &monthly_bytes[1..=month])
+                });
+            }
+            if let Some(violation) = &sim.violation {
+                return Err(format!("{size:?}, seed {seed}, day {day}: {violation}"));
+            }
+        }
+        let Sim {
+            downloads,
+            evictions,
+            rereads,
+            ..
+        } = year.sim;
+        assert!(evictions > downloads && rereads > 100 && year.drains > 100);
+        Ok(format!(
+            "{size:?}, seed {seed}: {downloads} downloads, {evictions} evictions, {rereads} rereads, {} drains; state in month 2: {} bytes, in month 12: {} bytes",
+            year.drains, monthly_bytes[2], monthly_bytes[12]
+        ))
+    }
+
+    fn live_day(&mut self) {
+        let end_ms = self.sim.now_ms + 24 * HOUR_MS;
+        let weekend = self.day % 7 >= 5;
+        let is_open = |slot: &usize| !weekend || slot % POOLS.len() != POOLS.len() - 1;
+        let (open, closed): (Vec<_>, Vec<_>) = (0..self.size.nodes).partition(is_open);
+        match self.day % 14 < 7 {
+            true => self.drain(&closed),
+            false => closed.iter().for_each(|slot| self.destroy(*slot)),
+        }
+        open.iter().for_each(|slot| self.fill(*slot));
+        self.sim.run(HOUR_MS);
+
+        self.archive();
+        self.roll_out(&open);
+        let leaving = self.churned(&open);
+        self.drain(&leaving);
+        leaving.iter().for_each(|slot| self.fill(*slot));
+        self.sim.run(3 * HOUR_MS);
+        self.check_convergence();
+
+        self.rot();
+        self.sim.run(end_ms - self.sim.now_ms);
+    }
+
+    /// Updates every pin, while nodes die, restart and join, and the leader may change.
+    fn roll_out(&mut self, open: &[usize]) {
+        for pin in 0..self.size.pins {
+            let settings = PinSettings {
+                count: (pin % 5 == 4).then_some(2),
+                ..on_pool(POOLS[pin % POOLS.len()])
+            };
+            self.sim
+                .pin(&pin_name(pin), &model(&pin_name(pin), self.day), settings, false);
+        }
+        for slot in self.churned(open) {
+            self.pause();
+            let id = self.slots[slot].clone().unwrap();
+            self.destroy(slot);
+            match self.sim.rng.random_bool(0.3) {
+                true => self.start(slot, id),
+                false => self.fill(slot),
+            }
+        }
+        let restarted = self.any_node();
+        self.sim.disconnect(&restarted);
+        self.pause();
+        if self.sim.rng.random_bool(0.2) {
+            self.sim.fail_over();
+        }
+        self.sim.connect(&restarted);
+
+        // A node that joins and gets nowhere must not hold up its pool.
+        let joiner = self.new_id();
+        self.sim.join(&joiner, POOLS[0], self.capacity(), Access::None);
+        self.sim.node(&joiner).is_stuck = true;
+        self.sim.run(8 * MINUTE_MS);
+        for name in (0..self.size.pins).map(pin_name) {
+            let (current, wanted) = (
+                &self.sim.state.pin(&name).unwrap().current.content.model,
+                model(&name, self.day),
+            );
+            self.sim.require(*current == wanted, || {
+                format!("pin {name} did not switch to {wanted}")
+            });
+        }
+        self.sim.destroy(&joiner);
+        self.sim.run(MINUTE_MS);
+        let remove = Operation::RemoveNode {
+            node: joiner,
+            force: false,
+        };
+        self.sim.commit(remove.at(self.sim.now_ms));
+    }
+
+    /// Drains the slots' nodes together. Nobody polls until the work should be over.
+    fn drain(&mut self, slots: &[usize]) {
+        let nodes: Vec<_> = slots.iter().filter_map(|slot| self.slots[*slot].take()).collect();
+        if nodes.is_empty() {
+            return;
+        }
+        nodes.iter().for_each(|id| self.sim.set_draining(id, true));
+        self.pause();
+        if self.sim.rng.random_bool(0.2) {
+            self.sim.fail_over();
+        }
+        self.sim.run(HOUR_MS);
+        let done = self.sim.can_leave(&nodes);
+        self.sim.require(done == nodes, || {
+            format!("of {nodes:?}, only {done:?} finished draining")
+        });
+        done.iter().for_each(|id| self.sim.retire(id));
+        self.drains += done.len();
+    }
+
+    /// A caller puts a model on two nodes, and deletes an older one together with any that were found on nodes.
+    fn archive(&mut self) {
+        let mut targets = vec![self.any_node(), self.any_node()];
+        targets.dedup();
+        let (seed, sim) = (self.slots[0].clone().unwrap(), &mut self.sim);
+        sim.distribute(&model("archive", self.day), &seed, &targets);
+        let is_old = |model: &ModelRef| {
+            let is_adopted = matches!(sim.state.provenance(model), Some(Provenance::Adopted(_)));
+            let day: usize = model.revision[1..].parse().unwrap();
+            (is_adopted || model.model_id == "archive") && day + ARCHIVE_DAYS <= self.day
+        };
+        let old = sim.state.artifacts().filter(|(model, _)| is_old(model));
+        for (model, generation) in Vec::from_iter(old.map(|(model, a)| (model.clone(), a.generation))) {
+            sim.protected.remove(&model);
+            let scope = DeleteScope::All;
+            sim.commit(
+                Operation::DeleteModel {
+                    model,
+                    generation,
+                    scope,
+                }
+                .at(sim.now_ms),
+            );
+        }
+    }
+
+    /// Scrubs find old rot once a week. New rot prefers models with few copies, where it matters.
+    fn rot(&mut self) {
+        let sim = &mut self.sim;
+        let copies = sim
+            .nodes
+            .iter()
+            .flat_map(|(id, node)| node.disk.iter().map(move |(model, copy)| (id, model, copy)));
+        let (mut rotten, mut all, mut rare) = (Vec::new(), Vec::new(), Vec::new());
+        // The planner trusts a reread for an hour.
+        for (id, model, copy) in
+            copies.filter(|(.., copy)| copy.published && copy.reread_ms + 2 * HOUR_MS < sim.now_ms)
+        {
+            let list = match (copy.rotten, sim.protected.contains(model)) {
+                (true, _) => &mut rotten,
+                (_, true) => &mut rare,
+                _ => &mut all,
+            };
+            list.push((id.clone(), model.clone()));
+        }
+        for (id, model) in [rare.choose(&mut sim.rng), all.choose(&mut sim.rng)]
+            .into_iter()
+            .flatten()
+        {
+            // The planner does not expect three copies of one model to rot unnoticed.
+            if rotten.iter().filter(|(_, other)| other == model).count() < 2 {
+                sim.node(id).disk.get_mut(model).unwrap().rotten = true;
+            }
+        }
+        for (id, model) in rotten.iter().filter(|_| self.day % 7 == 2) {
+            sim.reread(id, model);
+        }
+    }
+
+    /// Models that the backup does not know must survive until an operator deletes them.
+    fn restore(&mut self, backup: &[u8]) {
+        let sim = &mut self.sim;
+        sim.restore(backup);
+        let on_disks = sim.nodes.values().flat_map(|node| node.disk.keys());
+        sim.protected.extend(
+            on_disks
+                .filter(|model| sim.state.artifact(model).is_none())
+                .cloned(),
+        );
+    }
+
+    /// Every selected node links the current version, and the masters list every copy.
+    fn check_convergence(&mut self) {
+        let (state, sim) = (self.sim.state.clone(), &mut self.sim);
+        for id in self.slots.iter().flatten() {
+            sim.update_links(id);
+            let node = &sim.nodes[id];
+            let is_listed = |model: &ModelRef| {
+                state
+                    .artifact(model)
+                    .is_some_and(|a| a.placements.contains_key(id))
+            };
+            let unlisted = node
+                .disk
+                .iter()
+                .find(|(model, copy)| copy.published && !is_listed(model));
+            let mut problem = unlisted.map(|(model, _)| format!("{model} on {id} is not listed"));
+            for (name, pin) in state.pins().filter(|(_, pin)| state.is_selected(pin, id)) {
+                let current = &pin.current.content.model;
+                let is_usable = node
+                    .disk
+                    .get(current)
+                    .is_some_and(|copy| copy.held.state == HeldState::Staged);
+                if !is_usable || node.links.get(name) != Some(current) {
+                    problem = Some(format!("pin {name} did not converge on {id}"));
+                }
+            }
+            sim.require(problem.is_none(), || problem.unwrap_or_default());
+        }
+        for (name, pin) in state
+            .pins()
+            .filter(|(_, pin)| !state.is_scaled_to_zero(&pin.settings))
+        {
+            let chosen = pin.chosen.iter().filter(|id| state.is_in_service(id)).count() as u32;
+            let is_met = pin.settings.count.is_none_or(|count| count == chosen);
+            sim.require(is_met, || format!("pin {name} has {chosen} nodes"));
+        }
+    }
+
+    /// Half of the day's churn is sudden, and half is drained.
+    fn churned(&mut self, slots: &[usize]) -> Vec<usize> {
+        slots
+            .iter()
+            .copied()
+            .filter(|_| self.sim.rng.random_bool(DAILY_CHURN / 2.0))
+            .collect()
+    }
+
+    /// Room for three versions of each of the pool's pins, and a few other models.
+    fn capacity(&self) -> usize {
+        3 * self.size.pins.div_ceil(POOLS.len()) + 4
+    }
+
+    fn fill(&mut self, slot: usize) {
+        if self.slots[slot].is_none() {
+            let id = self.new_id();
+            self.start(slot, id);
+        }
+    }
+
+    fn start(&mut self, slot: usize, id: NodeId) {
+        let access = match slot {
+            ..GATEWAYS => Access::Real,
+            _ if slot % 4 == 0 => Access::Claimed,
+            _ => Access::None,
+        };
+        self.sim
+            .join(&id, POOLS[slot % POOLS.len()], self.capacity(), access);
+        self.slots[slot] = Some(id);
+    }
+
+    fn destroy(&mut self, slot: usize) {
+        if let Some(id) = self.slots[slot].take() {
+            self.sim.destroy(&id);
+        }
+    }
+
+    fn new_id(&mut self) -> NodeId {
+        NodeId(format!("node-{:08x}", self.sim.rng.random::<u32>()))
+    }
+
+    fn any_node(&mut self) -> NodeId {
+        let nodes: Vec<_> = self.slots.iter().flatten().collect();
+        (*nodes.choose(&mut self.sim.rng).unwrap()).clone()
+    }
+
+    fn pause(&mut self) {
+        let duration_ms = self.sim.rng.random_range(0..5_000);
+        self.sim.run(duration_ms);
+    }
+}
+
+fn pin_name(pin: usize) -> String {
+    format!("pin{pin}")
+}
+
+#[test]
+fn a_fleet_runs_for_a_year() {
+    let size = match std::env::var("MOONCAKE_YEAR").as_deref() {
+        Ok("full") => FULL,
+        _ => SHORT,
+    };
+    let seed =
+        std::env::var("MOONCAKE_SEED").map_or(1, |seed| seed.parse().expect("MOONCAKE_SEED is a number"));
+    println!("{}", Year::live(size, seed, None).unwrap());
+}
+
+#[test]
+fn the_year_catches_faults() {
+    for (fault, expected) in [
+        (Fault::KeepersAreNotReread, "removed the last intact copy"),
+        (Fault::OldVersionsStayProtected, "did not"),
+        (Fault::DrainsStartNoJobs, "finished draining"),
+        (Fault::DeadNodesNeverExpire, "the state grows"),
+        (Fault::UnknownCopiesAreIgnored, "day 68"),
+        (Fault::FirstTargetSeeds, "did not"),
+        (Fault::UpdatesWaitForJoiners, "did not switch"),
+        (Fault::UpdatesWaitAtZero, "did not switch"),
+    ] {
+        let result = Year::live(SHORT, 1, Some(fault));
+        println!("{fault:?}: {result:?}");
+        assert!(result.is_err_and(|error| error.contains(expected)), "{fault:?}");
+    }
+}
