@@ -28,6 +28,8 @@ pub enum PoolOperation {
     Protect,
     /// One of two copies of such a model was silently corrupted.
     Corrupt,
+    /// A model that needs most of a store was staged.
+    Fill,
     /// A node was reported as drained.
     Drain,
     /// A node got an empty disk and kept its id.
@@ -40,12 +42,13 @@ pub enum PoolOperation {
 
 impl PoolOperation {
     /// Every variant, with its name in reports.
-    pub const ALL: [(Self, &str); 9] = [
+    pub const ALL: [(Self, &str); 10] = [
         (Self::Update, "pin updates"),
         (Self::Rollback, "pin rollbacks"),
         (Self::Converge, "pin rollouts with verified links"),
         (Self::Protect, "protected models staged"),
         (Self::Corrupt, "protected copies silently corrupted"),
+        (Self::Fill, "stores filled by one large model"),
         (Self::Drain, "finished drains"),
         (Self::ReplaceDisk, "new disks under an old id"),
         (Self::ReplaceNode, "new disks under a new id"),

@@ -366,7 +366,13 @@ async fn all_well(bed: &mut Testbed, observer: &Observer, pool: &Pool) -> Result
         );
     }
     let pending = cluster.get("/api/v1/models/deletions").await?;
-    ensure!(pending["deletions"] == json!([]), "still pending: {pending}");
+    // A drain may have tried the ghost, which confirms no deletion.
+    let deletion = pending["deletions"]
+        .as_array()
+        .context("no deletions field")?
+        .iter()
+        .find(real);
+    ensure!(deletion.is_none(), "still pending: {pending}");
     let seen = observer.look(true).await;
     ensure!(
         seen.len() == cluster.endpoints.len(),
@@ -430,10 +436,14 @@ fn served(bed: &Testbed) -> Result<Vec<Served>> {
     let whole: BTreeMap<String, Vec<(u64, u64)>> = bed.source()?.whole_requests();
     Ok(whole
         .into_iter()
-        .map(|(path, ranges)| Served {
-            model: path.split('/').next().unwrap_or_default().to_owned(),
-            times: most_covered(&ranges),
-            path,
+        .map(|(path, mut ranges)| {
+            // Before it evicts anything for a download, a node reads one byte to check its access to the source.
+            ranges.retain(|range| *range != (0, 1));
+            Served {
+                model: path.split('/').next().unwrap_or_default().to_owned(),
+                times: most_covered(&ranges),
+                path,
+            }
         })
         .collect())
 }

@@ -61,6 +61,8 @@ struct State {
     excused: BTreeSet<String>,
     /// By pin: the last acknowledged version, then any that is still being requested.
     wanted: BTreeMap<&'static str, Vec<String>>,
+    /// The large model that is filling a store. Pins cannot converge until it is deleted.
+    filler: Option<String>,
     draining: Option<String>,
     replacement: Option<Replacement>,
     /// Ids of replaced nodes that the cluster still knows.
@@ -120,10 +122,10 @@ impl Pool {
     }
 
     /// Writes a new model to the source. Each has its own `model_id`, by which downloads are counted.
-    fn new_model(&self, prefix: &str) -> Result<Template> {
+    fn new_model(&self, prefix: &str, bytes: u64) -> Result<Template> {
         let ((folder, url), models) = (&self.source, &mut self.state.lock().models);
         let id = format!("{prefix}-{}", models.len());
-        let model = Model::create(&folder.join(&id), &id, &[(FILE, MODEL_BYTES)])?;
+        let model = Model::create(&folder.join(&id), &id, &[(FILE, bytes)])?;
         let template = Template::of(&model, &format!("{url}/{id}"))?;
         models.insert(id, template.clone());
         Ok(template)

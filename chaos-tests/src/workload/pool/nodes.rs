@@ -1,10 +1,10 @@
 //! The operator: stages models whose last copy must stay, and drains and replaces nodes, one step at a time.
 
-use super::{FILE, POLL, Pool};
+use super::{FILE, MODEL_BYTES, POLL, Pool};
 use crate::{
     Cluster,
     history::{Disturbance, PoolOperation},
-    workload::churn::damage,
+    workload::{Template, churn::damage},
 };
 use anyhow::{Context, Result, ensure};
 use mooncake_proto::api::{DrainStatus, JobStatus};
@@ -19,6 +19,8 @@ const REQUESTED: usize = 3;
 const ATTEMPTS: u32 = 5;
 /// Between two departures, for the pins to fill the stores.
 const PAUSE: Duration = Duration::from_secs(3);
+/// Sizes of a model that fills a store, in ordinary models. The first fits only beside two pinned versions.
+const FILLERS: [u64; 3] = [6, 5, 4];
 /// Whether the node is drained first, and what happens to it then.
 const DEPARTURES: [(bool, Option<PoolOperation>); 6] = [
     (true, None),
@@ -51,7 +53,10 @@ impl Pool {
                     self.delete(models.remove(0)).await?;
                 }
                 models.push(self.stage(&clients[..copies]).await?);
-                sleep(PAUSE).await;
+                match rng.random_bool(0.5) {
+                    true => self.fill(clients[0]).await?,
+                    false => sleep(PAUSE).await,
+                }
                 // Without a drain, another node leaves, so that the new model stays protected.
                 let client = if drain { clients[0] } else { clients[2] };
                 if drain {
@@ -75,16 +80,8 @@ impl Pool {
 
     /// Runs a job for a new model, and corrupts its copy on the second client, if there is one.
     async fn stage(&self, clients: &[usize]) -> Result<String> {
-        let model = self.new_model("protected")?;
-        let nodes: Vec<_> = clients.iter().map(|&client| self.node(client)).collect();
-        let request = model.request(&model.id, &nodes[0], &nodes, ATTEMPTS);
-        if self
-            .scene
-            .call("model-distribution/jobs", Some(&request))
-            .await?
-            .is_none()
-            || self.scene.ended(&model.id).await?.status != JobStatus::Completed
-        {
+        let model = self.new_model("protected", MODEL_BYTES)?;
+        if !self.distribute(&model, clients).await? {
             return Ok(model.id);
         }
         self.state.lock().requested.insert(model.id.clone());
@@ -102,6 +99,38 @@ impl Pool {
             self.record(PoolOperation::Corrupt, &model.id);
         }
         Ok(model.id)
+    }
+
+    /// Stages and deletes the largest model that fits, so that the node offers even its newest copies for eviction.
+    async fn fill(&self, client: usize) -> Result<()> {
+        for size in FILLERS {
+            let model = self.new_model("filler", size * MODEL_BYTES)?;
+            self.state.lock().filler = Some(model.id.clone());
+            let completed = self.distribute(&model, &[client]).await?;
+            self.delete_filler().await?;
+            if completed {
+                self.record(PoolOperation::Fill, &model.id);
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_filler(&self) -> Result<()> {
+        let filler = self.state.lock().filler.clone();
+        if let Some(model) = filler {
+            self.delete(model).await?;
+            self.state.lock().filler = None;
+        }
+        Ok(())
+    }
+
+    /// Runs a job, and returns whether it completed.
+    async fn distribute(&self, model: &Template, clients: &[usize]) -> Result<bool> {
+        let nodes: Vec<_> = clients.iter().map(|&client| self.node(client)).collect();
+        let request = model.request(&model.id, &nodes[0], &nodes, ATTEMPTS);
+        let job = self.scene.call("model-distribution/jobs", Some(&request)).await?;
+        Ok(job.is_some() && self.scene.ended(&model.id).await?.status == JobStatus::Completed)
     }
 
     async fn delete(&self, model: String) -> Result<()> {
@@ -210,6 +239,7 @@ impl Pool {
     }
 
     pub(super) async fn settle_nodes(&self) -> Result<()> {
+        self.delete_filler().await?;
         let draining = self.state.lock().draining.clone();
         if let Some(node) = draining {
             let unfinished = self.drain(&node).await?;

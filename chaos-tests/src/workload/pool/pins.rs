@@ -1,6 +1,6 @@
 //! Updates pins, rolls them back, and hashes what their links lead to.
 
-use super::{LABEL, POLL, Pool};
+use super::{LABEL, MODEL_BYTES, POLL, Pool};
 use crate::{history::PoolOperation, model::tree};
 use anyhow::{Context, Result, ensure};
 use mooncake_proto::api::{PinStatus, PinVersionView, PinView};
@@ -61,7 +61,7 @@ impl Pool {
                 json!({"to": kept.model_ref}),
             ),
             None => {
-                let model = self.new_model(&format!("pin-{}", pin.name))?;
+                let model = self.new_model(&format!("pin-{}", pin.name), MODEL_BYTES)?;
                 let settings = json!({"selector": {LABEL.0: LABEL.1}, "count": pin.count, "keep": pin.keep});
                 let request = json!({"name": pin.name, "settings": settings, "manifest": model.manifest()});
                 (PoolOperation::Update, model.id, "pins".into(), request)
