@@ -13,7 +13,6 @@ use crate::{
     consensus::ProposeError,
     context::MasterContext,
     plan::{Intent, Planner},
-    session::Facts,
 };
 use futures_util::{StreamExt, stream};
 use mooncake_proto::{
@@ -32,6 +31,12 @@ use tokio_util::sync::CancellationToken;
 const CHAINS_AT_ONCE: usize = 64;
 /// Least time between two cycles: news that come together are looked at together.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
+/// After a long plan the pause is this multiple of its duration, up to the maximum, which leaves the sessions their turn.
+const PAUSE_FACTOR: u32 = 2;
+const MAX_PAUSE: Duration = Duration::from_millis(250);
+/// Orders are sent in batches with a pause in between, so that heartbeats do not queue behind a whole fleet's.
+const ORDERS_PER_BATCH: usize = 32;
+const BATCH_PAUSE: Duration = Duration::from_millis(2);
 /// A tick that comes this late says that this process stood still.
 const OWN_STALL: Duration = Duration::from_secs(1);
 
@@ -68,7 +73,8 @@ async fn lead(ctx: &MasterContext) {
     let mut planner = Planner::default();
     loop {
         let (began, mut accounted) = (Instant::now(), Duration::ZERO);
-        let worked = cycle(ctx, &mut planner, &mut accounted).await;
+        let mut planned_in = Duration::ZERO;
+        let worked = cycle(ctx, &mut planner, &mut accounted, &mut planned_in).await;
         if worked == Worked::InVain {
             // The log refused everything: the state will not be asked the same again at once.
             tokio::time::sleep(tick).await;
@@ -78,7 +84,7 @@ async fn lead(ctx: &MasterContext) {
                 moved = applied.changed() => if !moved { return std::future::pending().await },
                 () = tokio::time::sleep(tick) => {}
             }
-            tokio::time::sleep(MIN_PAUSE).await;
+            tokio::time::sleep((planned_in * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
         }
         if let Some(stood) = stood(began.elapsed(), accounted, tick) {
             tracing::warn!(
@@ -153,7 +159,12 @@ enum Worked {
     InVain,
 }
 
-async fn cycle(ctx: &MasterContext, planner: &mut Planner, accounted: &mut Duration) -> Worked {
+async fn cycle(
+    ctx: &MasterContext,
+    planner: &mut Planner,
+    accounted: &mut Duration,
+    planned_in: &mut Duration,
+) -> Worked {
     awaited(accounted, set_limits(ctx)).await;
     let reports = {
         let mut facts = ctx.sessions.facts_mut();
@@ -169,8 +180,9 @@ async fn cycle(ctx: &MasterContext, planner: &mut Planner, accounted: &mut Durat
             return Worked::InVain;
         }
     }
-    let now_ms = ctx.now_ms();
-    let commands = computed(accounted, || {
+    let turn = awaited(accounted, ctx.sessions.planning.write()).await;
+    let (now_ms, before) = (ctx.now_ms(), *accounted);
+    let intents = computed(accounted, || {
         let (intents, unrecorded) = {
             let facts = ctx.sessions.facts();
             let intents = planner.plan(&ctx.consensus.state(), &facts.observed, now_ms);
@@ -181,8 +193,11 @@ async fn cycle(ctx: &MasterContext, planner: &mut Planner, accounted: &mut Durat
             facts.unrecorded = unrecorded;
             ctx.sessions.replan.notify_one();
         }
-        hand_out(&mut facts, intents, now_ms)
+        intents
     });
+    drop(turn);
+    *planned_in = *accounted - before;
+    let commands = awaited(accounted, hand_out(ctx, intents, now_ms)).await;
     if commands.is_empty() {
         return Worked::Well;
     }
@@ -196,8 +211,8 @@ async fn cycle(ctx: &MasterContext, planner: &mut Planner, accounted: &mut Durat
 
 /// Hands the orders to their sessions; the commands are left. Where an order found no room, those behind it for the
 /// same artifact and node are kept back too: they are about what it would have begun.
-fn hand_out(facts: &mut Facts, intents: Vec<Intent>, now_ms: u64) -> Vec<Command> {
-    let mut commands = Vec::new();
+async fn hand_out(ctx: &MasterContext, intents: Vec<Intent>, now_ms: u64) -> Vec<Command> {
+    let (mut commands, mut orders) = (Vec::new(), 0);
     let mut kept_back: BTreeSet<(NodeId, ModelRef)> = BTreeSet::new();
     for intent in intents {
         match intent {
@@ -207,7 +222,11 @@ fn hand_out(facts: &mut Facts, intents: Vec<Intent>, now_ms: u64) -> Vec<Command
                 if kept_back.contains(&about) {
                     continue;
                 }
-                if !facts.send(&about.0, &order, now_ms) {
+                orders += 1;
+                if orders % ORDERS_PER_BATCH == 0 {
+                    tokio::time::sleep(BATCH_PAUSE).await;
+                }
+                if !ctx.sessions.facts_mut().send(&about.0, &order, now_ms) {
                     tracing::debug!(node = %about.0, model = %order.model, "an order found no room; it is planned again");
                     kept_back.insert(about);
                 }
@@ -428,8 +447,9 @@ fn chains(commands: Vec<Command>) -> BTreeMap<String, Vec<Command>> {
             Command::AuthoriseAcquire { model, .. } | Command::AuthoriseReplicate { model, .. } => {
                 format!("m {model}")
             }
+            // It follows a committed seal, and nothing else depends on its place in the log.
+            Command::ReportStaged { report, .. } => format!("s {} {}", report.model, report.node),
             Command::Seal { report, .. }
-            | Command::ReportStaged { report, .. }
             | Command::ReportFailed { report, .. }
             | Command::ReportHeld { report, .. }
             | Command::Lifecycle {

@@ -207,6 +207,9 @@ impl<'a> Round<'a> {
             *jobs += 1;
             return Progress::Moving;
         }
+        if self.awaits_reconnects() {
+            return Progress::Checking;
+        }
         let subject = Subject::Drain(model.clone());
         let mut tried = &[][..];
         let failure = self.memory.retries.last_failure(state, &subject);

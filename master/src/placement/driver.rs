@@ -52,6 +52,7 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
     let mut planner = Planner {
         config: Config {
             grace_ms: ctx.options.node_grace.as_millis() as u64,
+            reconnect_window_ms: ctx.options.reconnect_window.as_millis() as u64,
             algorithm: ctx.options.algorithm,
         },
         ..Planner::default()

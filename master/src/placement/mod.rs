@@ -48,6 +48,8 @@ const SWEEP_INTERVAL_MS: u64 = 10_000;
 struct Config {
     /// A pin's chosen node is replaced after being down this long, so that a restart moves no model.
     grace_ms: u64,
+    /// How long a new leader waits for nodes to reconnect.
+    reconnect_window_ms: u64,
     /// For new models.
     algorithm: Algorithm,
 }
@@ -73,6 +75,8 @@ struct Started {
     session: Option<u64>,
     /// It checks a copy for jobs, and is pointless once they have ended.
     for_jobs: bool,
+    /// The targets of the jobs that it creates.
+    targets: usize,
 }
 
 /// What to do now.
@@ -188,9 +192,22 @@ impl Round<'_> {
             at_ms: self.now_ms,
             session,
             for_jobs: matches!(&action, Action::Check(check) if !check.jobs.is_empty()),
+            targets: match &action {
+                Action::Start(jobs) => jobs.iter().map(|job| job.create.targets.len()).sum(),
+                _ => 0,
+            },
         };
         self.memory.running.insert(lane.clone(), started);
         self.plan.actions.push((lane, action));
+    }
+
+    /// Whether a new leader has yet to hear from some nodes. The first ones back would otherwise get every model.
+    fn awaits_reconnects(&mut self) -> bool {
+        let (state, reports) = (self.state, self.reports);
+        !self.has_passed(reports.leader_since_ms + self.memory.config.reconnect_window_ms)
+            && state
+                .nodes()
+                .any(|(id, _)| state.is_in_service(id) && reports.ready(id).is_none())
     }
 
     /// If the time is still ahead, the plan expires then.

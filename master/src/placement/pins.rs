@@ -14,12 +14,17 @@ use mooncake_proto::{
 };
 use mooncake_state::{BlobRef, CreateJob, JobOptions, Pin, PinContent, PinVersion, PolicyChange, State};
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     ptr,
 };
 
 /// Pins wait while this many jobs are unfinished, which leaves half of the cluster's capacity to other callers.
 const MAX_LIVE_JOBS: usize = 5_000;
+/// Pins also wait while this many targets of recent jobs are unfinished, so that a large update reaches the leader in
+/// portions. Older jobs do not count, so a slow download delays other pins by at most the window.
+const MAX_RECENT_TARGETS: usize = 2_000;
+const RECENT_MS: u64 = 30_000;
 /// Targets that always fit into one log entry, with the spare seeds. Any others get the next job.
 const MAX_JOB_TARGETS: usize = MAX_TARGETS_BYTES / MAX_NODE_ID_BYTES;
 /// A node falls back to an earlier version once this many consecutive jobs for the current one have failed on it.
@@ -53,8 +58,11 @@ impl<'a> Round<'a> {
     pub(super) fn pins(&mut self) {
         let (state, earlier) = (self.state, std::mem::take(&mut self.memory.settled_pins));
         let mut names = BTreeSet::new();
-        for (name, pin) in state.pins() {
-            if earlier.still_holds(state, name, pin) || self.pin(name, pin) {
+        let mut pins = Vec::from_iter(state.pins());
+        pins.sort_by_key(|(_, pin)| (Reverse(pin.settings.priority), pin.generation));
+        let mut recent_targets = self.recent_targets();
+        for (name, pin) in pins {
+            if earlier.still_holds(state, name, pin) || self.pin(name, pin, &mut recent_targets) {
                 names.insert(name.clone());
             }
         }
@@ -66,8 +74,21 @@ impl<'a> Round<'a> {
         self.memory.settled_pins = Settled { state, names };
     }
 
+    /// Includes the jobs that are about to be created.
+    fn recent_targets(&mut self) -> usize {
+        let state = self.state;
+        let mut targets = self.memory.running.values().map(|started| started.targets).sum();
+        let jobs = state.wanted_models().flat_map(|model| state.live_jobs_of(model));
+        for (_, job) in jobs.filter(|(id, _)| id.as_str().starts_with(PIN_JOB_PREFIX)) {
+            if !self.has_passed(job.created_ms() + RECENT_MS) {
+                targets += job.views.iter().filter(|view| !view.is_finished()).count();
+            }
+        }
+        targets
+    }
+
     /// Returns whether the pin is settled.
-    fn pin(&mut self, name: &str, pin: &'a Pin) -> bool {
+    fn pin(&mut self, name: &str, pin: &'a Pin, recent_targets: &mut usize) -> bool {
         let (state, lane, generation) = (self.state, Lane::Pin(name.to_owned()), pin.generation);
         let (targets, unavailable) = selected(state, pin);
         let change = match (self.choose(pin), &pin.pending) {
@@ -128,7 +149,9 @@ impl<'a> Round<'a> {
                 }
             }
         }
-        if !due.is_empty() && !self.is_busy(&lane) && state.live_job_count() < MAX_LIVE_JOBS {
+        let has_capacity = *recent_targets < MAX_RECENT_TARGETS && state.live_job_count() < MAX_LIVE_JOBS;
+        if !due.is_empty() && !self.is_busy(&lane) && has_capacity {
+            *recent_targets += due.values().map(Vec::len).sum::<usize>();
             let jobs = due.into_iter().map(|((background, at), targets)| {
                 let priority = if background {
                     *PRIORITY_RANGE.start()
@@ -223,7 +246,7 @@ impl<'a> Round<'a> {
             }
         }
         let stay = candidates.iter().filter(|(lost, new, _)| !lost && !new).count();
-        if stay == count && pin.chosen.len() == count {
+        if (stay == count && pin.chosen.len() == count) || self.awaits_reconnects() {
             return None;
         }
         candidates

@@ -14,7 +14,6 @@ mod policy;
 mod stream;
 
 pub(crate) use calls::CallError;
-pub(crate) use facts::Facts;
 pub(crate) use policy::announce_policy;
 pub use stream::serve;
 
@@ -22,6 +21,7 @@ use crate::{
     intake::pull::Listings,
     placement::{Departure, Fallbacks, Inquiry, MAX_SEED_CANDIDATES},
 };
+use facts::Facts;
 use futures_util::future::join_all;
 use mooncake_proto::{
     digest::Digest,
@@ -47,6 +47,9 @@ pub struct Sessions {
     /// Written by every session for each frame and by the reconciler, read by requests and the planner; each time
     /// for a moment, never across an await.
     facts: RwLock<Facts>,
+    /// The reconciler holds this exclusively while it plans from `facts`, which can take long. Sessions wait here instead
+    /// of on that lock, so that their threads stay free for heartbeats.
+    pub(crate) planning: tokio::sync::RwLock<()>,
     /// Holds the hashes of the admin tokens, and is notified of every change of the nodes' policy.
     policy: watch::Sender<Vec<Digest>>,
     pub(crate) listings: Listings,

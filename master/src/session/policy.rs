@@ -4,11 +4,16 @@ use crate::context::MasterContext;
 use mooncake_proto::{
     digest::Digest,
     ids::NodeId,
+    mesh::hash_id,
     pb::session::{self as pb, master_frame::Body},
 };
 use mooncake_state::{PinContent, Role, State};
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
+
+/// A change reaches the nodes within this time for each pin and node, up to the maximum.
+const SPREAD_US_PER_PIN: usize = 20;
+const MAX_SPREAD_US: usize = 2_000_000;
 
 /// Wakes the sessions when the replicated policy changes, so that they need not watch every log entry. Runs for one
 /// term of leadership.
@@ -32,6 +37,7 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
     let mut sent = None;
     loop {
         let admin_tokens = changes.borrow_and_update().clone();
+        let turn = ctx.sessions.planning.read().await;
         let fallbacks = ctx
             .sessions
             .facts()
@@ -39,6 +45,7 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
             .get(&node)
             .cloned()
             .unwrap_or_default();
+        drop(turn);
         let policy = policy(&ctx.consensus.state(), &node, &admin_tokens, &fallbacks);
         if sent.as_ref() != Some(&policy) && frames.send(Body::Policy(policy.clone())).await.is_err() {
             return;
@@ -47,6 +54,12 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
         if changes.changed().await.is_err() {
             return;
         }
+        // Spreads a large fleet's work over time, and lets changes that follow each other share it.
+        let state = ctx.consensus.state();
+        let window_us = state.node_count() * (state.pins().count() + 1) * SPREAD_US_PER_PIN;
+        drop(state);
+        let delay_us = hash_id(node.as_str()) % (window_us.min(MAX_SPREAD_US) as u64 + 1);
+        tokio::time::sleep(Duration::from_micros(delay_us)).await;
     }
 }
 

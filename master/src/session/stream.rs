@@ -26,6 +26,7 @@ use mooncake_proto::{
 };
 use mooncake_state::{Command, Fence, NodeAbout, Reply};
 use std::{
+    collections::VecDeque,
     io,
     num::NonZeroU32,
     pin::Pin,
@@ -51,6 +52,8 @@ const FRAME_QUEUE: usize = 8;
 const ORDER_QUEUE: usize = 256;
 /// Heartbeats that wait for the network: one on its way, one due, and the answer to the node's.
 const HEARTBEAT_QUEUE: usize = 3;
+/// Frames from a node that wait for the reconciler to finish a plan.
+const MAX_BACKLOG: usize = 16;
 /// How often a session looks at its own silence.
 const SILENCE_CHECK: Duration = Duration::from_millis(250);
 /// A check that comes this late says that this process stood still, not the node.
@@ -450,8 +453,11 @@ impl Opening {
         }
     }
 
-    /// Takes frames in until the session ends. Nothing here waits for anything but the node.
+    /// Takes frames in until the session ends. Heartbeats get their response even while the frames before them wait.
     async fn listen(&mut self, session: &Session) -> End {
+        let (ctx, mut backlog) = (self.ctx.clone(), VecDeque::new());
+        // Set when the stream has ended. The frames before the end still count.
+        let mut closed = None;
         let mut leadership = self.ctx.consensus.leadership();
         let mut checks = tokio::time::interval(SILENCE_CHECK);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -470,20 +476,36 @@ impl Opening {
                     return if leads { End::Closed(why.into()) } else { End::NotLeader };
                 }
                 _ = leadership.wait_for(|l| !l.is_serving || l.term != term) => return End::NotLeader,
-                frame = self.inbound.message() => match frame {
-                    Ok(Some(frame)) => {
-                        heard = Instant::now();
+                _turn = ctx.sessions.planning.read(), if !backlog.is_empty() || closed.is_some() => {
+                    heard = Instant::now();
+                    for frame in backlog.drain(..) {
                         match self.take(session, frame) {
                             Ok(None) => {}
                             Ok(Some(end)) => return end,
                             Err(Violation(why)) => return End::Violation(why),
                         }
                     }
-                    Ok(None) => return End::Closed("the node closed the stream".into()),
-                    Err(status) => return End::Closed(format!("the stream broke: {}", status.message())),
+                    if let Some(why) = closed {
+                        return End::Closed(why);
+                    }
+                }
+                frame = self.inbound.message(), if backlog.len() < MAX_BACKLOG && closed.is_none() => match frame {
+                    Ok(Some(frame)) => {
+                        heard = Instant::now();
+                        if let Some(node_frame::Body::Heartbeat(beat)) = &frame.body {
+                            // The node measures the round trip. Where the queue is full it hears from us anyway.
+                            let _ = self.heartbeats.try_send(Body::Heartbeat(pb::Heartbeat {
+                                answers: beat.sequence,
+                                ..Default::default()
+                            }));
+                        }
+                        backlog.push_back(frame);
+                    }
+                    Ok(None) => closed = Some("the node closed the stream".to_owned()),
+                    Err(status) => closed = Some(format!("the stream broke: {}", status.message())),
                 },
                 _ = checks.tick() => {
-                    if checked.elapsed() > SILENCE_CHECK + OWN_STALL {
+                    if checked.elapsed() > SILENCE_CHECK + OWN_STALL || !backlog.is_empty() {
                         heard = Instant::now();
                     }
                     checked = Instant::now();
@@ -523,11 +545,6 @@ impl Opening {
                 ctx.sessions
                     .facts_mut()
                     .heartbeat(node, number, beat.free_bytes, ctx.now_ms());
-                // The node measures the round trip. Where the queue is full it hears from us anyway.
-                let _ = self.heartbeats.try_send(Body::Heartbeat(pb::Heartbeat {
-                    answers: beat.sequence,
-                    ..Default::default()
-                }));
             }
             Some(node_frame::Body::Transports(told)) => {
                 ctx.sessions.facts_mut().transports_changed(node, number, told)?

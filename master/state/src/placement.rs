@@ -227,6 +227,11 @@ impl State {
         })
     }
 
+    /// The number of registered nodes, in constant time.
+    pub fn node_count(&self) -> usize {
+        self.data.nodes.len()
+    }
+
     /// Whether `other` shares this state's node tables. Takes constant time; equal tables may compare as different.
     pub fn has_same_nodes(&self, other: &Self) -> bool {
         self.data.nodes.ptr_eq(&other.data.nodes)

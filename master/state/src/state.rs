@@ -88,6 +88,8 @@ pub(crate) struct Index {
     pub(crate) live_by_node: OrdMap<NodeId, OrdSet<JobId>>,
     /// Artifacts with a placement on the node.
     pub(crate) models_by_node: OrdMap<NodeId, OrdSet<ModelRef>>,
+    /// The placements that have reserved space: when they were authorised, and the bytes.
+    pub(crate) reservations: OrdMap<NodeId, OrdMap<ModelRef, (u64, u64)>>,
     /// Deadlines of live jobs.
     pub(crate) deadlines: OrdSet<(u64, JobId)>,
     /// Terminal jobs by when they ended.
@@ -142,6 +144,7 @@ impl Index {
             index.refer(artifact.manifest);
             for (node, placement) in &artifact.placements {
                 insert(&mut index.models_by_node, node, model);
+                index.set_reservation(model, node, placement.authorised_ms, placement.reserved_bytes);
                 if let Some(sources) = placement.sources {
                     index.refer(sources);
                 }
@@ -232,6 +235,25 @@ impl Index {
 
     pub(crate) fn remove_placement(&mut self, model: &ModelRef, node: &NodeId) {
         remove(&mut self.models_by_node, node, model);
+        self.set_reservation(model, node, 0, 0);
+    }
+
+    pub(crate) fn set_reservation(
+        &mut self,
+        model: &ModelRef,
+        node: &NodeId,
+        authorised_ms: u64,
+        bytes: u64,
+    ) {
+        if bytes > 0 {
+            let models = self.reservations.entry(node.clone()).or_default();
+            models.insert(model.clone(), (authorised_ms, bytes));
+        } else if let Some(models) = self.reservations.get_mut(node) {
+            models.remove(model);
+            if models.is_empty() {
+                self.reservations.remove(node);
+            }
+        }
     }
 
     /// Keeps `unwanted` in step: `before` is the artifact's old `unwanted_since_ms`.
@@ -615,15 +637,17 @@ impl State {
         if record.about.capacity_bytes == 0 {
             return None;
         }
-        let taken: u64 = self
-            .models_on(node)
-            .filter_map(|m| self.data.artifacts.get(m)?.placements.get(node))
-            .filter(|p| p.incarnation == record.incarnation)
-            .filter(|p| matches!(p.state, PlacementState::Acquiring | PlacementState::Staged))
+        let reservations = self
+            .index
+            .reservations
+            .get(node)
+            .into_iter()
+            .flat_map(OrdMap::values);
+        let taken: u64 = reservations
             // An attempt takes its space when its node begins with it, a moment after it was authorised: one that
             // was authorised well before the measurement is in the measured value.
-            .filter(|p| p.authorised_ms.saturating_add(RESERVATION_LAG_MS) > record.free_at_ms)
-            .map(|p| p.reserved_bytes)
+            .filter(|(authorised_ms, _)| authorised_ms.saturating_add(RESERVATION_LAG_MS) > record.free_at_ms)
+            .map(|(_, bytes)| bytes)
             .sum();
         Some(record.about.free_bytes.saturating_sub(taken))
     }

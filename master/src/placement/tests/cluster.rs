@@ -239,6 +239,7 @@ impl Sim {
         self.leader = Leader::default();
         self.leader.placement.config = Config {
             grace_ms: config.grace_ms,
+            reconnect_window_ms: config.reconnect_window_ms,
             ..Config::default()
         };
         for id in earlier.sessions.keys() {

@@ -422,3 +422,37 @@ fn a_node_falls_back_past_versions_whose_source_is_gone() {
         assert_eq!(link(sim, &nodes[0]).as_deref(), Some("r1"));
     });
 }
+
+#[test]
+fn a_large_update_starts_in_portions_and_a_stalled_portion_blocks_nothing() {
+    let mut sim = Sim::new(0, None);
+    for id in (0..100).map(|i| NodeId(format!("n{i}"))) {
+        sim.join(&id, "gpu", 30, Access::Real);
+        sim.node(&id).is_stuck = true;
+    }
+    for name in (0..25).map(|i| format!("pin{i}")) {
+        sim.pin(&name, &model(&name, 1), on_pool("gpu"), false);
+    }
+    for jobs in [20, 25] {
+        sim.run(20_000);
+        assert_eq!(sim.state.live_job_count(), jobs);
+    }
+}
+
+#[test]
+fn a_new_leader_drains_to_the_emptiest_node_even_if_another_reconnects_first() {
+    on_fleet::<3>(3, |sim, nodes| {
+        put(sim, &model("m", 1), &nodes[..1]);
+        put(sim, &model("m", 2), &nodes[1..2]);
+        sim.set_draining(&nodes[0], true);
+        sim.disconnect(&nodes[2]);
+        sim.fail_over();
+        sim.run(2_000);
+        sim.connect(&nodes[2]);
+        sim.run(MINUTE_MS);
+        assert_eq!(
+            sim.intact_copies(&model("m", 1)),
+            [nodes[0].clone(), nodes[2].clone()]
+        );
+    });
+}

@@ -184,8 +184,8 @@ impl Apply<'_> {
         placement.job = job;
         placement.whole &= kind == TaskKind::Replicate;
         placement.authorised_ms = now;
-        placement.reserved_bytes = 0;
         placement.last_error = None;
+        self.reserve(model, node, 0);
         self.set_sources(model, node, sources);
         self.state.index.add_placement(model, node);
         for id in self.live_jobs(model) {
@@ -203,8 +203,17 @@ impl Apply<'_> {
                 };
                 self.end_attempt(model, node, &failure, 0);
             }
-            _ => self.placement_mut(model, node).reserved_bytes = reserve_bytes,
+            _ => self.reserve(model, node, reserve_bytes),
         }
+    }
+
+    fn reserve(&mut self, model: &ModelRef, node: &NodeId, bytes: u64) {
+        let placement = self.placement_mut(model, node);
+        placement.reserved_bytes = bytes;
+        let authorised_ms = placement.authorised_ms;
+        self.state
+            .index
+            .set_reservation(model, node, authorised_ms, bytes);
     }
 
     /// Checks what fences a report, the attempt included (no placement: the default fence).
@@ -406,7 +415,7 @@ impl Apply<'_> {
         }
         placement.local_path = None;
         placement.checksum_verified = false;
-        placement.reserved_bytes = 0;
+        self.reserve(model, node, 0);
         self.mark(model);
         Reply::Done
     }
@@ -549,8 +558,8 @@ impl Apply<'_> {
             placement.failures = 0;
             placement.not_before_ms = 0;
         }
-        placement.reserved_bytes = 0;
         placement.last_error = Some(failure.message.clone());
+        self.reserve(model, node, 0);
         self.mark(model);
     }
 
@@ -584,9 +593,8 @@ impl Apply<'_> {
             artifact.acquiring = None;
         }
         self.set_sources(model, node, None);
-        let placement = self.placement_mut(model, node);
-        placement.state = PlacementState::Planned;
-        placement.reserved_bytes = 0;
+        self.placement_mut(model, node).state = PlacementState::Planned;
+        self.reserve(model, node, 0);
     }
 
     /// What the placement's download reads from now on: kept until it reads no more.
