@@ -214,6 +214,7 @@ async fn show_metrics(State(http): State<Http>) -> Response {
         "Number of --allow-source prefixes",
         http.allowed_sources as u64,
     )];
+    gauges.push(("store_evicts", "1 with --evict", http.store.evicts().into()));
     gauges.extend(http.tls.as_ref().map(|tls| {
         (
             "tls_certificate_expiry_timestamp_seconds",

@@ -112,11 +112,19 @@ pub(super) fn addresses(survey: &Survey, check: &mut Check) {
 pub(super) fn storage(survey: &Survey, check: &mut Check) {
     const FREE_SPACE: &str = "Run `mooncakectl models delete`, start the node with --evict, or enlarge its disk or \
                               --max-store-size";
-    check.summary = format!("every store is writable and at least {MIN_FREE_PERCENT}% free");
+    check.summary = format!("every store is writable, and evicts or is at least {MIN_FREE_PERCENT}% free");
     for Node { view, host, .. } in running(survey, check) {
         if gauge(check, host, "store_writable") == Some(0) {
             check.fail("store_read_only", format!("{} cannot write to its --root", host.name),
                 "Check the directory's owner and mode, and the kernel log for disk errors. Remount it read-write");
+        }
+        // Such a store is meant to be full. The checks of jobs and pins report if it cannot make room.
+        if host
+            .scrape
+            .as_ref()
+            .is_ok_and(|scrape| scrape.gauge("store_evicts") == Some(1))
+        {
+            continue;
         }
         // Not relative to the filesystem, which may be much larger than --max-store-size.
         let size = |name| u64::try_from(host.scrape.as_ref().ok()?.gauge(name)?).ok();
