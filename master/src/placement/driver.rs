@@ -75,6 +75,16 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
         for (id, job) in state.jobs_ended_since(&previous) {
             tracing::info!(job = %id, model = %job.model, status = ?job.status, error = job.last_error, "job ended");
         }
+        if !state.has_same_nodes(&previous) {
+            for (node, _) in previous.nodes().filter(|(id, _)| state.node(id).is_none()) {
+                match previous.only_copies(node).count() {
+                    0 => tracing::info!(%node, "node forgotten"),
+                    models => {
+                        tracing::warn!(%node, models, "forgot a node with models that no node in service has")
+                    }
+                }
+            }
+        }
         previous = state.clone();
         let planned = spawn_blocking(move || (planner.plan(&state, &reports, now_ms), planner));
         let Some((plan, returned)) = joined(planned.await) else {
@@ -82,8 +92,10 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
         };
         planner = returned;
 
+        let turn = ctx.sessions.planning.read().await;
         ctx.sessions
             .publish(&previous, plan.departures, plan.fallbacks, now_ms);
+        drop(turn);
         for cancel in plan.cancel.iter().filter_map(|lane| cancels.get(lane)) {
             cancel.cancel();
         }

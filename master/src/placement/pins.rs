@@ -33,12 +33,21 @@ const FALLBACK_AFTER_FAILURES: u32 = 2;
 /// By node and pin name: the earlier version to link, on a node that cannot get the current one.
 pub(crate) type Fallbacks = BTreeMap<NodeId, BTreeMap<String, PinContent>>;
 
-/// The pins that had every version on every node in the last round, so that an idle pin costs no look at its nodes.
+/// The pins that needed nothing in the last round, so that an idle or queued pin costs no look at its nodes.
 #[derive(Default)]
 pub(super) struct Settled {
     /// While this copy lives, a pin or artifact that changes gets a new address.
     state: State,
-    names: BTreeSet<String>,
+    names: BTreeMap<String, Rest>,
+}
+
+/// Why a pin needs nothing until it, one of its models or a node changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rest {
+    /// Every node has every version.
+    Complete,
+    /// It only waits until pins may start jobs again.
+    Queued,
 }
 
 impl Settled {
@@ -47,8 +56,7 @@ impl Settled {
             let address = |state: &State| state.artifact(&version.content.model).map(ptr::from_ref);
             address(state) == address(&self.state)
         };
-        self.names.contains(name)
-            && state.has_same_nodes(&self.state)
+        state.has_same_nodes(&self.state)
             && self.state.pin(name).is_some_and(|earlier| ptr::eq(earlier, pin))
             && pin.versions().all(is_same)
     }
@@ -57,14 +65,17 @@ impl Settled {
 impl<'a> Round<'a> {
     pub(super) fn pins(&mut self) {
         let (state, earlier) = (self.state, std::mem::take(&mut self.memory.settled_pins));
-        let mut names = BTreeSet::new();
+        let mut names = BTreeMap::new();
         let mut pins = Vec::from_iter(state.pins());
         pins.sort_by_key(|(_, pin)| (Reverse(pin.settings.priority), pin.generation));
         let mut recent_targets = self.recent_targets();
         for (name, pin) in pins {
-            if earlier.still_holds(state, name, pin) || self.pin(name, pin, &mut recent_targets) {
-                names.insert(name.clone());
-            }
+            let rest = earlier.names.get(name).copied().filter(|rest| {
+                (*rest == Rest::Complete || !has_capacity(state, recent_targets))
+                    && earlier.still_holds(state, name, pin)
+            });
+            let rest = rest.or_else(|| self.pin(name, pin, &mut recent_targets));
+            names.extend(rest.map(|rest| (name.clone(), rest)));
         }
         let state = if names.is_empty() {
             State::new()
@@ -87,8 +98,7 @@ impl<'a> Round<'a> {
         targets
     }
 
-    /// Returns whether the pin is settled.
-    fn pin(&mut self, name: &str, pin: &'a Pin, recent_targets: &mut usize) -> bool {
+    fn pin(&mut self, name: &str, pin: &'a Pin, recent_targets: &mut usize) -> Option<Rest> {
         let (state, lane, generation) = (self.state, Lane::Pin(name.to_owned()), pin.generation);
         let (targets, unavailable) = selected(state, pin);
         let change = match (self.choose(pin), &pin.pending) {
@@ -108,7 +118,7 @@ impl<'a> Round<'a> {
         };
         if let Some(change) = change {
             self.start(lane, Action::Commit(vec![change.at(self.now_ms)]));
-            return false;
+            return None;
         }
 
         // The nodes that need a job for each version, and its priority.
@@ -119,7 +129,7 @@ impl<'a> Round<'a> {
             .collect();
         // Whether a pin with a count gets another node depends on sessions and on the time, not only on the state.
         let is_met = |count| unavailable.is_empty() && targets.len() == count as usize;
-        let mut settled = pin.pending.is_none() && pin.settings.count.is_none_or(is_met);
+        let mut is_quiet = pin.settings.count.is_none_or(is_met);
         for node in targets {
             let standing = versions.iter().map(|&(version, available)| Standing {
                 progress: progress(state, pin, version, node),
@@ -132,6 +142,11 @@ impl<'a> Round<'a> {
             });
             let standing: Vec<_> = standing.collect();
             let wants = wants(&standing, pin.pending.is_some());
+            // Jobs and retry delays end without any change that `Settled` would notice.
+            is_quiet &= wants.link.is_none()
+                && !standing
+                    .iter()
+                    .any(|version| matches!(version.progress, Progress::Running(_)));
             if let Some(at) = wants.link {
                 let links = self.plan.fallbacks.entry(node.clone()).or_default();
                 links.insert(name.to_owned(), versions[at].0.content.clone());
@@ -143,14 +158,19 @@ impl<'a> Round<'a> {
                     Progress::Missing => true,
                     Progress::Failed { retry_ms, .. } => self.has_passed(retry_ms),
                 };
-                settled = false;
+                is_quiet &= is_due;
                 if is_due {
                     due.entry((!urgent, at)).or_default().push(node.clone());
                 }
             }
         }
-        let has_capacity = *recent_targets < MAX_RECENT_TARGETS && state.live_job_count() < MAX_LIVE_JOBS;
-        if !due.is_empty() && !self.is_busy(&lane) && has_capacity {
+        if due.is_empty() {
+            return (is_quiet && pin.pending.is_none()).then_some(Rest::Complete);
+        }
+        if !has_capacity(state, *recent_targets) {
+            return is_quiet.then_some(Rest::Queued);
+        }
+        if !self.is_busy(&lane) {
             *recent_targets += due.values().map(Vec::len).sum::<usize>();
             let jobs = due.into_iter().map(|((background, at), targets)| {
                 let priority = if background {
@@ -163,7 +183,7 @@ impl<'a> Round<'a> {
             let jobs = jobs.collect();
             self.start(lane, Action::Start(jobs));
         }
-        settled
+        None
     }
 
     fn pin_job(
@@ -261,6 +281,10 @@ impl<'a> Round<'a> {
         }
         (nodes != pin.chosen).then_some(nodes)
     }
+}
+
+fn has_capacity(state: &State, recent_targets: usize) -> bool {
+    recent_targets < MAX_RECENT_TARGETS && state.live_job_count() < MAX_LIVE_JOBS
 }
 
 /// An update waits only for the nodes that had the pin before it. If none of them is left, any one node proves it.

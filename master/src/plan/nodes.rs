@@ -101,10 +101,11 @@ impl<'a> Plan<'a> {
                 let Some(artifact) = self.state.artifact(model) else {
                     continue;
                 };
-                let staged = artifact
-                    .placements
-                    .get(id)
-                    .is_some_and(|p| p.state == PlacementState::Staged);
+                // A task that was assigned in this session sends its own report.
+                let staged = artifact.placements.get(id).is_some_and(|p| {
+                    let reports = || session.sent.get(model).is_some_and(|sent| sent.fence == p.fence);
+                    p.state == PlacementState::Staged || (p.state == PlacementState::Acquiring && reports())
+                });
                 if let Some(seal) = held.seal
                     && held.state == HeldState::Staged
                     && !staged

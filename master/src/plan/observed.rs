@@ -15,7 +15,7 @@ use mooncake_proto::{
 };
 use mooncake_state::{Fence, TaskKind};
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     num::NonZeroU32,
     sync::atomic::{AtomicU64, Ordering},
 };
@@ -86,7 +86,13 @@ pub struct Session {
     pub reclaims_space: bool,
     /// Changes whenever a method updates `holdings` or `sent`. Unique across sessions, and never 0.
     pub revision: u64,
+    /// The models of the latest revisions, oldest first. It is complete from `recent_since` on.
+    recent: VecDeque<(u64, ModelRef)>,
+    recent_since: u64,
 }
+
+/// Changes that a session remembers, so that the scheduler need not look at its whole inventory again.
+const MAX_RECENT: usize = 32;
 
 /// What a node found wrong with a published copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -204,6 +210,7 @@ impl Observed {
 
     /// A node registered (the command is committed): its session begins. An older one of the same node is replaced.
     pub fn open(&mut self, node: NodeId, incarnation: u64, now_ms: u64) -> &mut Session {
+        let revision = next_revision();
         let session = Session {
             incarnation,
             opened_ms: now_ms,
@@ -217,7 +224,9 @@ impl Observed {
             carried: BTreeMap::new(),
             damaged: BTreeMap::new(),
             reclaims_space: false,
-            revision: next_revision(),
+            revision,
+            recent: VecDeque::new(),
+            recent_since: revision,
         };
         self.lost.remove(&node);
         self.sessions.insert(node.clone(), session);
@@ -260,9 +269,26 @@ fn next_revision() -> u64 {
 }
 
 impl Session {
+    fn note_change(&mut self, model: &ModelRef) {
+        self.revision = next_revision();
+        self.recent.retain(|(_, other)| other != model);
+        if self.recent.len() == MAX_RECENT
+            && let Some((revision, _)) = self.recent.pop_front()
+        {
+            self.recent_since = revision;
+        }
+        self.recent.push_back((self.revision, model.clone()));
+    }
+
+    /// `None` if the revision is too old, or from another session.
+    pub(super) fn changes_since(&self, revision: u64) -> Option<impl Iterator<Item = &ModelRef> + Clone> {
+        let changes = self.recent.iter().rev().take_while(move |(at, _)| *at > revision);
+        (revision >= self.recent_since).then(|| changes.map(|(_, model)| model))
+    }
+
     /// The node named what it holds of `model`; `None`: nothing any more.
     pub fn hold(&mut self, model: ModelRef, held: Option<Held>) {
-        self.revision = next_revision();
+        self.note_change(&model);
         match held {
             Some(mut held) => {
                 let late = !self.inventory_complete && self.reported.contains(&model);
@@ -285,9 +311,9 @@ impl Session {
     /// A task reported its end. Call it before the report is proposed, so that what is held is never behind what
     /// is committed.
     pub fn task_ended(&mut self, model: &ModelRef, fence: Fence, staged: Option<StagedReport>) {
-        self.revision = next_revision();
+        self.note_change(model);
         if let Some(sent) = self.sent_mut(model, fence) {
-            sent.running = None;
+            (sent.running, sent.peers) = (None, Vec::new());
         }
         if let Some(report) = staged {
             let held = Held {
@@ -317,7 +343,7 @@ impl Session {
 
     /// The download holds every byte: see [`Session::task_ended`] for when to call it.
     pub fn acquired(&mut self, model: &ModelRef, seal: Seal) {
-        self.revision = next_revision();
+        self.note_change(model);
         self.absent.remove(model);
         self.reported(model);
         if let Some(held) = self.holdings.get_mut(model) {
@@ -365,7 +391,7 @@ impl Session {
             }
         };
         self.sent.insert(order.model.clone(), begun);
-        self.revision = next_revision();
+        self.note_change(&order.model);
     }
 
     fn sent_mut(&mut self, model: &ModelRef, fence: Fence) -> Option<&mut Sent> {

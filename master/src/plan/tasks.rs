@@ -381,14 +381,14 @@ impl<'a> Plan<'a> {
                 }
             }
             (TaskKind::Replicate, None) => bodies.push(self.copy_order(artifact, id, candidates)),
-            (TaskKind::Replicate, Some(sent)) => {
+            (TaskKind::Replicate, Some(sent)) if sent.running.is_some() => {
                 bodies.extend(
                     candidates
                         .list(id, Some(&sent.peers))
                         .map(|peers| OrderBody::PeersChanged { peers }),
                 );
             }
-            (TaskKind::Acquire, Some(_)) => {}
+            (_, Some(_)) => {}
         }
         // A copy may be published once there is a seal; a download once its own seal is committed.
         let told = match bodies.first() {

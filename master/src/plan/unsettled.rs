@@ -43,11 +43,15 @@ impl Unsettled {
         }
         for ((id, session), (revision, models)) in observed.sessions.iter().zip(self.nodes.values_mut()) {
             let is_unsettled = |model: &&ModelRef| !is_settled(state.artifact(model), id, session, model);
-            if *revision == session.revision {
-                models.retain(|model| !changed.contains(model));
-                models.extend(changed.iter().copied().filter(is_unsettled).cloned());
+            if let Some(reported) = session.changes_since(std::mem::replace(revision, session.revision)) {
+                for model in reported.chain(changed.iter().copied()) {
+                    match is_unsettled(&model) {
+                        true if !models.contains(model) => drop(models.insert(model.clone())),
+                        true => {}
+                        false => drop(models.remove(model)),
+                    }
+                }
             } else {
-                *revision = session.revision;
                 let not_held = state
                     .models_on(id)
                     .chain(session.sent.keys())
