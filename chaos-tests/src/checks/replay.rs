@@ -199,9 +199,13 @@ impl Replay {
     fn count_eviction(&mut self, command: &Command) {
         match command {
             Command::Lifecycle {
-                operation: Operation::DeleteModel { scope, .. },
+                operation:
+                    Operation::DeleteModel {
+                        scope: DeleteScope::Evict { .. },
+                        ..
+                    },
                 ..
-            } if matches!(scope, DeleteScope::Evict { .. }) => self.evictions += 1,
+            } => self.evictions += 1,
             Command::Placement { change, .. }
                 if matches!(**change, PlacementChange::EvictExpendable { .. }) =>
             {

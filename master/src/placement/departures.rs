@@ -162,6 +162,7 @@ impl<'a> Round<'a> {
                 }
             }
             self.await_records(node, &mut departure);
+            self.await_repairs(node, &mut departure);
             self.plan.departures.insert(node.clone(), departure);
         }
     }
@@ -185,6 +186,37 @@ impl<'a> Round<'a> {
                 departure.blocked.insert(model.clone(), why.into());
             } else {
                 departure.checking.insert(model.clone());
+            }
+        }
+    }
+
+    /// Adds the protected models of which the node has the only copy, a damaged one. Most of its files are still good.
+    fn await_repairs(&self, node: &NodeId, departure: &mut Departure) {
+        let state = self.state;
+        for (model, damage) in self
+            .reports
+            .ready(node)
+            .into_iter()
+            .flat_map(|report| &report.damaged)
+        {
+            let is_protected = state.artifact(model).is_some()
+                && !state.is_expendable(model)
+                && !state.is_deleting(model, node);
+            if !is_protected
+                || state.is_staged(model, node)
+                || state.other_copies(model, node).next().is_some()
+            {
+                continue;
+            }
+            let subject = Subject::Repair(model.clone(), node.clone());
+            if self.memory.retries.last_failure(state, &subject).is_none() {
+                departure.moving.insert(model.clone());
+            } else {
+                let why = format!(
+                    "its only copy is damaged ({}). Restore its source, or delete the model",
+                    damage.reason
+                );
+                departure.blocked.insert(model.clone(), why);
             }
         }
     }

@@ -25,7 +25,12 @@ pub(crate) fn copies(
             reasons.push(format!("{} version of pin {name}", role(pin, model)));
             holds.push(Hold::new(HoldKind::Pin, format!("pin {name}")));
         }
-        if reasons.is_empty() {
+        let has_job = state
+            .live_jobs_of(model)
+            .any(|(_, job)| job.position(node).is_some());
+        if reasons.is_empty() && !has_job && !state.is_staged(model, node) {
+            reasons.push("not staged: the copy is damaged or gone, or its transfer failed".into());
+        } else if reasons.is_empty() {
             reasons.push(
                 causes
                     .get(node)
@@ -106,6 +111,9 @@ fn causes<'a>(state: &'a State, model: &ModelRef) -> BTreeMap<&'a NodeId, String
 fn origin(state: &State, model: &ModelRef, pins: &[(&String, &Pin)]) -> String {
     match (pins.first(), state.provenance(model)) {
         (Some((name, _)), _) => format!("pin {name} has this version, but does not select the node"),
+        (_, Some(Provenance::Superseded(pin))) if state.keeps_last_copy(pin) => {
+            format!("old version of pin {pin}, which has --keep-last-copy")
+        }
         (_, Some(Provenance::Superseded(pin))) => format!("old version of pin {pin}, beyond --keep"),
         (_, Some(Provenance::Adopted(node))) => {
             format!("found on node {node}, unknown to the masters until then")

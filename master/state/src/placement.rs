@@ -192,9 +192,10 @@ impl State {
         self.data.planning.provenance.get(model)
     }
 
-    /// Whether even the last copy may go: only pins asked for the model, and all of them have moved on.
+    /// Whether even the last copy may go: only pins asked for the model, all of them have moved on, and none
+    /// has opted out.
     pub fn is_expendable(&self, model: &ModelRef) -> bool {
-        matches!(self.provenance(model), Some(Provenance::Superseded(_)))
+        matches!(self.provenance(model), Some(Provenance::Superseded(pin)) if !self.keeps_last_copy(pin))
             && self.pins_of(model).next().is_none()
     }
 

@@ -311,8 +311,8 @@ impl Sim {
         self.run(MINUTE_MS);
         self.leader.asked.clear();
         let is_done = |id: &&NodeId| {
-            let departure = &self.leader.departures[*id];
-            departure.checking.is_empty() && departure.moving.is_empty() && departure.blocked.is_empty()
+            let departure = self.leader.departures.get(*id);
+            departure.is_some_and(|d| d.checking.is_empty() && d.moving.is_empty() && d.blocked.is_empty())
         };
         nodes.iter().filter(is_done).cloned().collect()
     }

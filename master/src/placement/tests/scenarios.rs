@@ -456,3 +456,41 @@ fn a_new_leader_drains_to_the_emptiest_node_even_if_another_reconnects_first() {
         );
     });
 }
+
+#[test]
+fn a_drain_waits_for_the_repair_of_an_only_copy() {
+    on_fleet::<2>(1, |sim, nodes| {
+        let only = model("m", 1);
+        put(sim, &only, &nodes[..1]);
+        sim.missing.insert(only.clone());
+        rot(sim, &nodes[0], &only);
+        sim.set_draining(&nodes[0], true);
+        sim.run(20 * MINUTE_MS);
+        assert_eq!(sim.can_leave(&nodes[..1]), []);
+        sim.missing.clear();
+        sim.run(2 * HOUR_MS);
+        assert_eq!(sim.can_leave(&nodes[..1]), nodes[..1]);
+        assert_eq!(sim.intact_copies(&only), nodes);
+    });
+}
+
+#[test]
+fn old_versions_are_released_by_opting_in_again_but_not_by_deleting_the_pin() {
+    on_fleet::<1>(3, |sim, _| {
+        for revision in 1..=3 {
+            sim.pin("chat", &model("chat", revision), on_pool("gpu"), true);
+            sim.run(MINUTE_MS);
+        }
+        let mut deleted = sim.state.clone();
+        deleted.apply(
+            sim.next_number(),
+            &PolicyChange::DeletePin { name: "chat".into() }.at(sim.now_ms),
+        );
+        assert!(!(1..=3).any(|revision| deleted.is_expendable(&model("chat", revision))));
+        update(sim, 4);
+        assert_eq!(
+            sim.state.pin("chat").unwrap().current.content.model,
+            model("chat", 4)
+        );
+    });
+}

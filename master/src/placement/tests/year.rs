@@ -4,7 +4,7 @@ use super::{
     cluster::{Fault, HOUR_MS, MINUTE_MS, Sim, model, on_pool},
     node::Access,
 };
-use crate::plan::HeldState;
+use crate::{placement::pin_view, plan::HeldState};
 use mooncake_proto::ids::{ModelRef, NodeId};
 use mooncake_state::{DeleteScope, Operation, PinSettings, Provenance, invariants};
 use rand::{RngExt, seq::IndexedRandom};
@@ -95,6 +95,7 @@ impl Year {
         }
         open.iter().for_each(|slot| self.fill(*slot));
         self.sim.run(HOUR_MS);
+        self.check_listing();
 
         self.archive();
         self.roll_out(&open);
@@ -140,14 +141,15 @@ impl Year {
         self.sim.join(&joiner, POOLS[0], self.capacity(), Access::None);
         self.sim.node(&joiner).is_stuck = true;
         self.sim.run(8 * MINUTE_MS);
-        for name in (0..self.size.pins).map(pin_name) {
-            let (current, wanted) = (
-                &self.sim.state.pin(&name).unwrap().current.content.model,
-                model(&name, self.day),
-            );
-            self.sim.require(*current == wanted, || {
-                format!("pin {name} did not switch to {wanted}")
-            });
+        let state = self.sim.state.clone();
+        for (name, pin) in state.pins() {
+            self.sim
+                .require(pin.current.content.model == model(name, self.day), || {
+                    let failures = pin_view(&state, name, pin)
+                        .pending
+                        .map(|pending| pending.failures);
+                    format!("pin {name} did not switch: {failures:?}")
+                });
         }
         self.sim.destroy(&joiner);
         self.sim.run(MINUTE_MS);
@@ -187,7 +189,10 @@ impl Year {
         let is_old = |model: &ModelRef| {
             let is_adopted = matches!(sim.state.provenance(model), Some(Provenance::Adopted(_)));
             let day: usize = model.revision[1..].parse().unwrap();
-            (is_adopted || model.model_id == "archive") && day + ARCHIVE_DAYS <= self.day
+            let is_expired = day + ARCHIVE_DAYS <= self.day;
+            // These are protected, and the disks have no room for all of them beside the pins.
+            let is_stale_find = is_adopted && (is_expired || day + 1 < RESTORE_DAY);
+            is_stale_find || (model.model_id == "archive" && is_expired)
         };
         let old = sim.state.artifacts().filter(|(model, _)| is_old(model));
         for (model, generation) in Vec::from_iter(old.map(|(model, a)| (model.clone(), a.generation))) {
@@ -249,22 +254,30 @@ impl Year {
         );
     }
 
-    /// Every selected node links the current version, and the masters list every copy.
+    fn check_listing(&mut self) {
+        let sim = &mut self.sim;
+        let unlisted = sim.nodes.iter().find_map(|(id, node)| {
+            let is_listed = |model| {
+                sim.state
+                    .artifact(model)
+                    .is_some_and(|a| a.placements.contains_key(id))
+            };
+            let (model, _) = node
+                .disk
+                .iter()
+                .find(|(model, copy)| copy.published && !is_listed(model))?;
+            Some(format!("{model} on {id} is not listed"))
+        });
+        sim.require(unlisted.is_none(), || unlisted.unwrap_or_default());
+    }
+
+    /// Every selected node links the current version.
     fn check_convergence(&mut self) {
         let (state, sim) = (self.sim.state.clone(), &mut self.sim);
         for id in self.slots.iter().flatten() {
             sim.update_links(id);
             let node = &sim.nodes[id];
-            let is_listed = |model: &ModelRef| {
-                state
-                    .artifact(model)
-                    .is_some_and(|a| a.placements.contains_key(id))
-            };
-            let unlisted = node
-                .disk
-                .iter()
-                .find(|(model, copy)| copy.published && !is_listed(model));
-            let mut problem = unlisted.map(|(model, _)| format!("{model} on {id} is not listed"));
+            let mut problem = None;
             for (name, pin) in state.pins().filter(|(_, pin)| state.is_selected(pin, id)) {
                 let current = &pin.current.content.model;
                 let is_usable = node
@@ -311,7 +324,7 @@ impl Year {
     fn start(&mut self, slot: usize, id: NodeId) {
         let access = match slot {
             ..GATEWAYS => Access::Real,
-            _ if slot % 4 == 0 => Access::Claimed,
+            _ if slot.is_multiple_of(4) => Access::Claimed,
             _ => Access::None,
         };
         self.sim
@@ -362,7 +375,7 @@ fn the_year_catches_faults() {
         (Fault::OldVersionsStayProtected, "did not"),
         (Fault::DrainsStartNoJobs, "finished draining"),
         (Fault::DeadNodesNeverExpire, "the state grows"),
-        (Fault::UnknownCopiesAreIgnored, "day 68"),
+        (Fault::UnknownCopiesAreIgnored, "is not listed"),
         (Fault::FirstTargetSeeds, "did not"),
         (Fault::UpdatesWaitForJoiners, "did not switch"),
         (Fault::UpdatesWaitAtZero, "did not switch"),

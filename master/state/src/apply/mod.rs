@@ -7,6 +7,7 @@ mod nodes;
 mod placement;
 mod policy;
 pub(crate) mod prune;
+mod recovery;
 mod seeds;
 mod tasks;
 

@@ -122,10 +122,17 @@ impl Apply<'_> {
     }
 
     pub(super) fn set_keep_last_copy(&mut self, name: &str, keep: bool) {
+        let pins = &mut self.state.data.planning.keep_last_copy;
+        match keep {
+            true => pins.insert(name.to_owned(), ()),
+            false => pins.remove(name),
+        };
+    }
+
+    /// The pin was deleted. The old versions that it protected stay protected.
+    pub(super) fn forget_retention(&mut self, name: &str) {
         let planning = &mut self.state.data.planning;
-        if !keep {
-            planning.keep_last_copy.remove(name);
-        } else if planning.keep_last_copy.insert(name.to_owned(), ()).is_none() {
+        if planning.keep_last_copy.remove(name).is_some() {
             let superseded = Provenance::Superseded(name.to_owned());
             let others = planning.provenance.clone().into_iter();
             planning.provenance = others.filter(|(_, why)| *why != superseded).collect();
@@ -134,14 +141,15 @@ impl Apply<'_> {
 
     /// The pin no longer lists `model`. Only an update makes a version expendable; deleting the pin does not.
     pub(super) fn version_dropped(&mut self, name: &str, model: &ModelRef) {
-        if let Some(Provenance::Pinned | Provenance::Superseded(_)) = self.state.provenance(model) {
-            let provenance = match self.state.pin(name) {
-                _ if self.state.keeps_last_copy(name) => None,
-                Some(_) => Some(Provenance::Superseded(name.to_owned())),
-                None => Some(Provenance::Pinned),
-            };
-            self.set_provenance(model, provenance);
-        }
+        let provenance = match self.state.provenance(model) {
+            None | Some(Provenance::Adopted(_)) => return,
+            Some(Provenance::Superseded(other)) if self.state.keeps_last_copy(other) => return,
+            _ if self.state.pin(name).is_some() || self.state.keeps_last_copy(name) => {
+                Provenance::Superseded(name.to_owned())
+            }
+            _ => Provenance::Pinned,
+        };
+        self.set_provenance(model, Some(provenance));
     }
 
     /// The node enters service. Updates that are already pending do not wait for it.

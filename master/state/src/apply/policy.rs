@@ -50,7 +50,7 @@ impl Apply<'_> {
             PolicyChange::DeletePin { name } => {
                 self.state.pin(name).ok_or(Reply::NotFound)?;
                 self.replace_pin(name, None);
-                self.set_keep_last_copy(name, false);
+                self.forget_retention(name);
             }
             PolicyChange::ChoosePinNodes {
                 name,
