@@ -188,9 +188,7 @@ async fn cycle(
             let intents = planner.plan(&ctx.consensus.state(), &facts.observed, now_ms);
             (intents, planner.unrecorded(&facts.observed))
         };
-        let mut facts = ctx.sessions.facts_mut();
-        if facts.unrecorded != unrecorded {
-            facts.unrecorded = unrecorded;
+        if ctx.sessions.facts_mut().set_unrecorded(unrecorded) {
             ctx.sessions.replan.notify_one();
         }
         intents

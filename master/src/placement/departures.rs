@@ -7,7 +7,7 @@ use super::{
     keepers::{Cover, Recency},
     upkeep::Subject,
 };
-use crate::plan::holds_sealed;
+use crate::plan::{holds_other_content, holds_sealed};
 use mooncake_proto::{
     api::NodeStatus,
     ids::{ModelRef, NodeId},
@@ -49,10 +49,7 @@ enum Pass {
 impl Inquiry {
     pub fn poll(earlier: Option<Self>, now_ms: u64) -> Self {
         let earlier = earlier.filter(|earlier| !earlier.has_ended(now_ms));
-        let open = earlier.filter(|earlier| {
-            earlier.pass == Pass::First
-                || earlier.pass == Pass::Repeated && now_ms < earlier.polled_ms + FRESH_MS
-        });
+        let open = earlier.filter(|earlier| earlier.pass != Pass::Answered);
         Self {
             first_ms: earlier.map_or(now_ms, |earlier| {
                 earlier.first_ms.max(now_ms.saturating_sub(MAX_INQUIRY_MS))
@@ -69,11 +66,12 @@ impl Inquiry {
 
     /// Returns whether the latest poll can have this result. If not, the checks are repeated.
     pub fn accept(&mut self, departure: &Departure) -> bool {
-        if departure.since_ms != self.since_ms
-            || !departure.checking.is_empty()
-            || !departure.moving.is_empty()
-        {
+        if !departure.checking.is_empty() || !departure.moving.is_empty() {
             return true;
+        }
+        if departure.since_ms != self.since_ms {
+            // Another poll has started new checks.
+            return departure.since_ms > self.since_ms;
         }
         let is_stale = self.pass == Pass::First && self.since_ms + FRESH_MS < self.polled_ms;
         match is_stale {
@@ -209,7 +207,12 @@ impl<'a> Round<'a> {
                 continue;
             }
             let subject = Subject::Repair(model.clone(), node.clone());
-            if self.memory.retries.last_failure(state, &subject).is_none() {
+            let artifact = state.artifact(model).filter(|artifact| artifact.seal.is_some());
+            let held = self.reports.nodes[node].unsettled.get(model);
+            let is_repairable = artifact
+                .zip(held)
+                .is_some_and(|(artifact, held)| !holds_other_content(artifact, held));
+            if is_repairable && self.memory.retries.last_failure(state, &subject).is_none() {
                 departure.moving.insert(model.clone());
             } else {
                 let why = format!(
@@ -307,10 +310,13 @@ mod tests {
     #[test]
     fn a_long_wait_ends_with_one_more_round_of_checks() {
         let polls = |from: Inquiry| {
-            (1..=500).fold(from, |last, _| Inquiry::poll(Some(last), last.polled_ms + 30_000))
+            (1..=500).fold(from, |last, _| {
+                Inquiry::poll(Some(last), last.polled_ms + 120_000)
+            })
         };
         let mut inquiry = polls(Inquiry::poll(None, 0));
         assert!(!inquiry.accept(&done(0)));
+        assert!(!inquiry.accept(&done(0)), "nor for a concurrent poll");
         let since_ms = inquiry.polled_ms;
         inquiry = polls(inquiry);
         assert_eq!((inquiry.first_ms, inquiry.since_ms), (0, since_ms));

@@ -52,7 +52,7 @@ pub(crate) struct Facts {
     next_number: u64,
     began_ms: u64,
     /// Published copies that the state does not record as staged.
-    pub(crate) unrecorded: BTreeMap<NodeId, BTreeSet<ModelRef>>,
+    unrecorded: BTreeMap<NodeId, BTreeSet<ModelRef>>,
     /// The nodes for which callers have asked whether they can leave.
     pub(super) departures: BTreeMap<NodeId, Inquiry>,
     pub(super) fallbacks: Fallbacks,
@@ -73,6 +73,8 @@ struct Connected {
     calls: Option<Arc<Calls>>,
     /// Why it could not carry out a pending deletion.
     deletion_errors: BTreeMap<ModelRef, String>,
+    /// The reconciler has compared its whole inventory with the state.
+    is_examined: bool,
     /// Its open request for space.
     space: Option<Arc<SpaceRequest>>,
     /// The stream ended: the session is only kept so that a short interruption is no event.
@@ -188,6 +190,7 @@ impl Facts {
             instance: instance.to_owned(),
             calls: None,
             deletion_errors: BTreeMap::new(),
+            is_examined: false,
             space: None,
             orders,
             cancel,
@@ -231,6 +234,9 @@ impl Facts {
     ) -> bool {
         if !self.is_current(node, number) {
             return false;
+        }
+        if let Some(connected) = self.connected.get_mut(node) {
+            connected.is_examined = false;
         }
         self.tasks.remove(node);
         self.left.remove(node);

@@ -6,7 +6,10 @@ use mooncake_proto::{
     ids::{ModelRef, NodeId},
     pb::session as pb,
 };
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 impl Facts {
     /// Takes time in proportion to the nodes, not to their copies.
@@ -18,6 +21,7 @@ impl Facts {
                 .filter(|connected| connected.lost.is_none())?;
             let report = NodeReport {
                 session: connected.number,
+                inventory_complete: session.inventory_complete && connected.is_examined,
                 failed_deletions: connected.deletion_errors.keys().cloned().collect(),
                 space: connected.space.clone(),
                 ..NodeReport::of(session, self.unrecorded.get(id))
@@ -29,6 +33,21 @@ impl Facts {
             leader_since_ms: self.began_ms,
             departures: self.departures.clone(),
         }
+    }
+
+    /// Takes the result of comparing the inventories, as they are now, with the state. Returns whether it is news.
+    pub(crate) fn set_unrecorded(&mut self, unrecorded: BTreeMap<NodeId, BTreeSet<ModelRef>>) -> bool {
+        let mut changed = self.unrecorded != unrecorded;
+        self.unrecorded = unrecorded;
+        for (id, connected) in self.connected.iter_mut().filter(|(_, c)| !c.is_examined) {
+            connected.is_examined = self
+                .observed
+                .sessions
+                .get(id)
+                .is_some_and(|s| s.inventory_complete);
+            changed |= connected.is_examined;
+        }
+        changed
     }
 
     /// Records a request for space, or its withdrawal.
