@@ -19,7 +19,11 @@ async fn a_name_resolves_to_exactly_one_version() {
                 ..model()
             })
         });
-        model_page(r, views.into())
+        match r.path.as_str() {
+            "/api/v1/models" => model_page(r, views.into()),
+            // An older master, which does not explain copies.
+            _ => friendly(r),
+        }
     })
     .await;
     for (name, found) in [

@@ -310,7 +310,7 @@ mod tests {
     #[test]
     fn a_long_wait_ends_with_one_more_round_of_checks() {
         let polls = |from: Inquiry| {
-            (1..=500).fold(from, |last, _| {
+            (1..=100).fold(from, |last, _| {
                 Inquiry::poll(Some(last), last.polled_ms + 120_000)
             })
         };

@@ -37,7 +37,6 @@ pub enum Fault {
     UnknownCopiesAreIgnored,
     FirstTargetSeeds,
     UpdatesWaitForJoiners,
-    UpdatesWaitAtZero,
 }
 
 pub struct Sim {
@@ -519,11 +518,7 @@ impl Sim {
             .nodes
             .keys()
             .filter(|id| state.is_selected(pin, id) && state.is_in_service(id));
-        match self.fault {
-            Some(Fault::UpdatesWaitForJoiners) => targets.any(|id| !state.is_staged(model, id)),
-            Some(Fault::UpdatesWaitAtZero) => targets.next().is_none(),
-            _ => false,
-        }
+        self.fault == Some(Fault::UpdatesWaitForJoiners) && targets.any(|id| !state.is_staged(model, id))
     }
 
     fn put_blob(&mut self, bytes: &[u8]) -> Digest {

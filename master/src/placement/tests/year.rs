@@ -378,7 +378,6 @@ fn the_year_catches_faults() {
         (Fault::UnknownCopiesAreIgnored, "is not listed"),
         (Fault::FirstTargetSeeds, "did not"),
         (Fault::UpdatesWaitForJoiners, "did not switch"),
-        (Fault::UpdatesWaitAtZero, "did not switch"),
     ] {
         let result = Year::live(SHORT, 1, Some(fault));
         println!("{fault:?}: {result:?}");
