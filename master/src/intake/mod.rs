@@ -8,7 +8,10 @@ pub(crate) mod pull;
 pub(crate) use listing::{LIST_TIMEOUT, Seeding, list, parse_listing};
 pub(crate) use nodes::{choose_targets, find_seeds, matching_nodes};
 
-use crate::{consensus::ProposeError, context::MasterContext, problem::ApiError, work::at_most};
+use crate::{
+    consensus::ProposeError, context::MasterContext, placement::is_available, problem::ApiError,
+    work::at_most,
+};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_proto::{
     api::{CreateJobRequest, ProblemCode, Warning},
@@ -78,11 +81,8 @@ impl Parsed {
     pub async fn choose_seed(&mut self, ctx: &MasterContext) {
         let state = ctx.consensus.state();
         let (valid, model) = (&self.valid, &self.valid.manifest.model);
-        let needs_seed = state.has_lifecycle()
-            && state.node(&valid.seed).is_some()
-            && !state
-                .artifact(model)
-                .is_some_and(|artifact| state.is_available(artifact));
+        let needs_seed =
+            state.has_lifecycle() && state.node(&valid.seed).is_some() && !is_available(&state, model);
         let Some(source) = self.first_source.as_ref().filter(|_| needs_seed) else {
             return;
         };

@@ -174,8 +174,8 @@ impl NewJob {
     /// The source to ask the candidates about.
     pub fn source(&self, state: &State) -> Option<String> {
         match &self.create.sources {
-            BlobRef::Stored(digest) if !self.candidates.is_empty() => state.first_source(digest),
-            _ => None,
+            BlobRef::Stored(digest) => state.first_source(digest),
+            BlobRef::Inline(_) => None,
         }
     }
 

@@ -5,14 +5,13 @@ use super::{
     action::{Action, Lane},
     backoff_ms,
     keepers::{Cover, Recency},
-    upkeep::Subject,
+    upkeep::{Subject, repairable},
 };
-use crate::plan::{holds_other_content, holds_sealed};
+use crate::plan::holds_sealed;
 use mooncake_proto::{
     api::NodeStatus,
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::Purpose;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Unfinished jobs per draining node, and in the whole cluster. Limits on callers' jobs do not apply to them.
@@ -207,11 +206,8 @@ impl<'a> Round<'a> {
                 continue;
             }
             let subject = Subject::Repair(model.clone(), node.clone());
-            let artifact = state.artifact(model).filter(|artifact| artifact.seal.is_some());
             let held = self.reports.nodes[node].unsettled.get(model);
-            let is_repairable = artifact
-                .zip(held)
-                .is_some_and(|(artifact, held)| !holds_other_content(artifact, held));
+            let is_repairable = held.is_some_and(|held| repairable(state, model, held).is_some());
             if is_repairable && self.memory.retries.last_failure(state, &subject).is_none() {
                 departure.moving.insert(model.clone());
             } else {
@@ -246,12 +242,9 @@ impl<'a> Round<'a> {
             return Progress::Checking;
         }
         let subject = Subject::Drain(model.clone());
-        let mut tried = &[][..];
         let failure = self.memory.retries.last_failure(state, &subject);
-        if let Some(failure) = &failure {
-            tried = &failure.tried;
-        }
-        let receivers = self.ranking.usable().map(|(id, _)| id);
+        let tried = failure.as_ref().map_or(&[][..], |failure| &failure.tried);
+        let receivers = state.nodes().map(|(id, _)| id);
         let receivers = receivers.filter(|id| state.is_in_service(id) && !state.is_staged(model, id));
         // Each failure moves a node to the back.
         let rank = |id: &&NodeId| {
@@ -273,7 +266,7 @@ impl<'a> Round<'a> {
             return Progress::Moving;
         }
         *jobs += 1;
-        if let Some(mut job) = self.derive_job(subject, Purpose::Drain, model, target) {
+        if let Some(mut job) = self.derive_job(subject, target) {
             job.create.seed = keeper.unwrap_or(node).clone();
             job.options.reread = true;
             self.start(Lane::Model(model.clone()), Action::Start(vec![job]));

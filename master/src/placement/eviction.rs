@@ -3,6 +3,7 @@
 use super::{
     Round, SpaceRequest,
     action::{Action, Lane},
+    job_on,
     keepers::{Cover, Recency},
 };
 use crate::plan::holds_other_content;
@@ -169,10 +170,7 @@ impl<'a> Round<'a> {
         published: bool,
     ) -> Option<Removal<'a>> {
         let state = self.state;
-        if state
-            .live_jobs_of(model)
-            .any(|(_, job)| job.position(node).is_some())
-        {
+        if job_on(state, model, node).is_some() {
             return None;
         }
         if !published {

@@ -1,5 +1,6 @@
 //! Says why each copy of a model exists, and what keeps it from eviction.
 
+use super::job_on;
 use mooncake_proto::{
     api::{CopyDetails, Hold, HoldKind, NodeStatus, PIN_JOB_PREFIX},
     ids::{ModelRef, NodeId},
@@ -25,10 +26,8 @@ pub(crate) fn copies(
             reasons.push(format!("{} version of pin {name}", role(pin, model)));
             holds.push(Hold::new(HoldKind::Pin, format!("pin {name}")));
         }
-        let has_job = state
-            .live_jobs_of(model)
-            .any(|(_, job)| job.position(node).is_some());
-        if reasons.is_empty() && !has_job && !state.is_staged(model, node) {
+        let job = job_on(state, model, node);
+        if reasons.is_empty() && job.is_none() && !state.is_staged(model, node) {
             reasons.push("not staged: the copy is damaged or gone, or its transfer failed".into());
         } else if reasons.is_empty() {
             reasons.push(
@@ -38,13 +37,7 @@ pub(crate) fn copies(
                     .unwrap_or_else(|| origin(state, model, &pins)),
             );
         }
-        let mut jobs = state
-            .live_jobs_of(model)
-            .filter(|(_, job)| job.position(node).is_some());
-        holds.extend(
-            jobs.next()
-                .map(|(id, _)| Hold::new(HoldKind::Job, format!("job {id}"))),
-        );
+        holds.extend(job.map(|id| Hold::new(HoldKind::Job, format!("job {id}"))));
         let is_last = state.is_staged(model, node) && state.other_copies(model, node).next().is_none();
         let status = state.node(node).map_or(NodeStatus::Down, |node| node.status);
         if status == NodeStatus::Down {

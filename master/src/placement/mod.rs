@@ -33,7 +33,7 @@ use action::{Action, Call, Lane, Outcome};
 use mooncake_proto::{
     MAX_NODE_REQUESTS,
     digest::Algorithm,
-    ids::{ModelRef, NodeId},
+    ids::{JobId, ModelRef, NodeId},
 };
 use mooncake_state::State;
 use std::collections::BTreeMap;
@@ -220,10 +220,16 @@ impl Round<'_> {
 }
 
 /// Whether peers can supply the model.
-fn is_available(state: &State, model: &ModelRef) -> bool {
+pub(crate) fn is_available(state: &State, model: &ModelRef) -> bool {
     state
         .artifact(model)
         .is_some_and(|artifact| state.is_available(artifact))
+}
+
+/// An unfinished job for the model that has the node as its seed or a target.
+fn job_on<'a>(state: &'a State, model: &'a ModelRef, node: &NodeId) -> Option<&'a JobId> {
+    let mut jobs = state.live_jobs_of(model);
+    jobs.find_map(|(id, job)| job.position(node).map(|_| id))
 }
 
 /// The delay after `failures` consecutive failures, doubling from `first_ms` up to `max_ms`.

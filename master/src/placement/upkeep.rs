@@ -5,11 +5,11 @@ use super::{
     action::{Action, Call, Check, Lane, MAX_JOBS_PER_CHECK, NewJob, Owner, Purge},
     backoff_ms,
     departures::MAX_PLANNER_JOBS,
-    is_available,
+    is_available, job_on,
     keepers::REREAD_VALID_MS,
     rank::rotate,
 };
-use crate::plan::{OTHER_CONTENT, holds_other_content, holds_sealed};
+use crate::plan::{Held, OTHER_CONTENT, holds_other_content, holds_sealed};
 use mooncake_proto::{
     api::{JobStatus, PlacementState},
     codec,
@@ -17,7 +17,7 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
     manifest::PRIORITY_RANGE,
 };
-use mooncake_state::{PlacementChange, Purpose, State};
+use mooncake_state::{Artifact, PlacementChange, Purpose, State};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The delay after a failed repair doubles from the first value up to the second, which also follows a cancellation.
@@ -68,6 +68,12 @@ impl Retries {
             canceled: job.status == JobStatus::Canceled,
         })
     }
+}
+
+/// The artifact that a damaged copy can be restored to: one that is sealed, and has the copy's content.
+pub(super) fn repairable<'a>(state: &'a State, model: &ModelRef, held: &Held) -> Option<&'a Artifact> {
+    let artifact = state.artifact(model);
+    artifact.filter(|artifact| artifact.seal.is_some() && !holds_other_content(artifact, held))
 }
 
 impl Round<'_> {
@@ -200,17 +206,13 @@ impl Round<'_> {
                 .iter()
                 .filter(|(model, _)| report.damaged.contains_key(*model))
             {
-                let artifact = state
-                    .artifact(model)
-                    .filter(|a| a.seal.is_some() && !holds_other_content(a, held));
+                let artifact = repairable(state, model, held);
                 let placement = artifact.and_then(|artifact| artifact.placements.get(node));
                 let available = is_available(state, model);
                 let lane = Lane::Repair(node.clone(), model.clone());
                 if !placement
                     .is_some_and(|p| matches!(p.state, PlacementState::Planned | PlacementState::Failed))
-                    || state
-                        .live_jobs_of(model)
-                        .any(|(_, job)| job.position(node).is_some())
+                    || job_on(state, model, node).is_some()
                     || (!available && state.is_expendable(model))
                     || self.is_busy(&lane)
                 {
@@ -226,7 +228,7 @@ impl Round<'_> {
                         continue;
                     }
                 }
-                if let Some(mut job) = self.derive_job(subject, Purpose::Repair, model, node) {
+                if let Some(mut job) = self.derive_job(subject, node) {
                     let size_bytes = artifact.map_or(0, |artifact| artifact.total_size_bytes);
                     job.candidates =
                         self.ranking
@@ -241,23 +243,16 @@ impl Round<'_> {
     }
 
     /// One of the planner's own jobs, which go ahead of all others. `None` while there are too many.
-    pub(super) fn derive_job(
-        &mut self,
-        subject: Subject,
-        purpose: Purpose,
-        model: &ModelRef,
-        target: &NodeId,
-    ) -> Option<NewJob> {
+    pub(super) fn derive_job(&mut self, subject: Subject, target: &NodeId) -> Option<NewJob> {
         let state = self.state;
         let attempts = self.memory.retries.0.values();
         let unfinished = attempts.filter(|attempt| state.job(&attempt.job).is_none_or(|job| job.is_live()));
         if unfinished.count() >= MAX_PLANNER_JOBS {
             return None;
         }
-        let prefix = if purpose == Purpose::Drain {
-            "drain"
-        } else {
-            "repair"
+        let (purpose, prefix, model) = match &subject {
+            Subject::Repair(model, _) => (Purpose::Repair, "repair", model),
+            Subject::Drain(model) => (Purpose::Drain, "drain", model),
         };
         let (id, digest) = self.job_id(prefix, 16, model, target);
         let (create, options) =
@@ -266,13 +261,13 @@ impl Round<'_> {
         let (failures, mut tried) = failure.map_or((0, Vec::new()), |failure| (failure.count, failure.tried));
         tried.push(target.clone());
         tried.drain(..tried.len().saturating_sub(MAX_TRIED));
+        self.ranking
+            .assign(target, state.artifact(model)?.total_size_bytes, 0);
         let job = id;
         self.memory
             .retries
             .0
             .insert(subject, Attempt { job, failures, tried });
-        self.ranking
-            .assign(target, state.artifact(model)?.total_size_bytes, 0);
         Some(NewJob {
             owner: Owner::Planner(purpose),
             create,

@@ -281,7 +281,7 @@ impl Session {
     }
 
     /// `None` if the revision is too old, or from another session.
-    pub(super) fn changes_since(&self, revision: u64) -> Option<impl Iterator<Item = &ModelRef> + Clone> {
+    pub(super) fn changes_since(&self, revision: u64) -> Option<impl Iterator<Item = &ModelRef>> {
         let changes = self.recent.iter().rev().take_while(move |(at, _)| *at > revision);
         (revision >= self.recent_since).then(|| changes.map(|(_, model)| model))
     }
