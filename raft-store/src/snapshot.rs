@@ -13,7 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::OpenError;
 use crate::snapshot_file::{self, SnapshotData, SnapshotFileError, SnapshotReceiver};
@@ -41,14 +41,19 @@ pub(crate) enum Step {
 #[cfg(test)]
 pub(crate) type StepHook = Box<dyn Fn(Step) + Send + Sync>;
 
+/// A snapshot was finished after its store had closed.
+#[derive(Debug, thiserror::Error)]
+#[error("the Raft store is closed")]
+pub(crate) struct Closed;
+
 /// The snapshots' folder of one store.
 pub(crate) struct Snapshots {
     folder: PathBuf,
     /// The newest snapshot. Held for a copy or a swap only, so it may be taken on an async thread.
     current: Mutex<Option<Snapshot>>,
     /// Held over a whole replacement, on a blocking thread, so that a snapshot that was built and one that was
-    /// received meanwhile cannot interleave their steps. Taken before `current`.
-    replacing: Mutex<()>,
+    /// received meanwhile cannot interleave their steps. Taken before `current`. `false` once the store is closed.
+    replacing: Mutex<bool>,
     /// What a crash left behind, to be removed once the store is known to be whole.
     leftovers: Mutex<Vec<PathBuf>>,
     next_partial: AtomicU64,
@@ -105,7 +110,7 @@ impl Snapshots {
         Ok(Self {
             folder: folder.to_owned(),
             current: Mutex::new(current),
-            replacing: Mutex::new(()),
+            replacing: Mutex::new(true),
             leftovers: Mutex::new(leftovers),
             next_partial: AtomicU64::new(0),
             #[cfg(test)]
@@ -169,7 +174,7 @@ impl Snapshots {
     /// Writes a new snapshot and makes it the current one. Blocking. If a newer one came in between (a built one can
     /// be overtaken by a received one), that one stays and is returned.
     pub(crate) fn store(&self, meta: &SnapshotMeta, state: &[u8]) -> io::Result<Snapshot> {
-        let _replacing = self.replacing.lock();
+        let _replacing = self.begin_replacement()?;
         if let Some(newer) = self.newer(meta) {
             return Ok(newer);
         }
@@ -202,13 +207,24 @@ impl Snapshots {
                 self.store(meta, state).map(drop)
             };
         }
-        let _replacing = self.replacing.lock();
+        let _replacing = self.begin_replacement()?;
         if self.newer(meta).is_some() {
             return Ok(());
         }
         self.step(Step::SyncFile);
         File::open(data.path())?.sync_all()?;
         self.publish(data.path(), meta).map(drop)
+    }
+
+    /// Waits for a running replacement and refuses later ones, because another store may open the folder next. Blocking.
+    pub(crate) fn close(&self) {
+        *self.replacing.lock() = false;
+    }
+
+    fn begin_replacement(&self) -> io::Result<MutexGuard<'_, bool>> {
+        Some(self.replacing.lock())
+            .filter(|is_open| **is_open)
+            .ok_or_else(|| io::Error::other(Closed))
     }
 
     fn newer(&self, meta: &SnapshotMeta) -> Option<Snapshot> {

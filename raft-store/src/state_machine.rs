@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use crate::error::{Fatal, OpenError};
 use crate::machine::StateMachine;
-use crate::snapshot::Snapshots;
+use crate::snapshot::{Closed, Snapshots};
 use crate::snapshot_file::SnapshotData;
 use crate::types::{LogId, Reply, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
@@ -265,8 +265,7 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder<M> {
         let snapshots = Arc::clone(&self.snapshots);
         let built = tokio::task::spawn_blocking(move || {
             let began = Instant::now();
-            let state = M::encode(&copy);
-            drop(copy);
+            let state = in_background(move || M::encode(&copy))?;
             let encoded = began.elapsed();
             let stored = snapshots.store(&meta, &state)?;
             tracing::info!(
@@ -279,8 +278,28 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder<M> {
             Ok(stored)
         });
         built.await.map_err(io::Error::other).flatten().map_err(|error| {
+            if error.get_ref().is_some_and(|cause| cause.is::<Closed>()) {
+                return error;
+            }
             self.fatal
                 .set(format!("encoding and writing a snapshot: {error}"))
         })
     }
+}
+
+/// Runs `work` on a thread of low priority. Every master encodes its snapshot at the same log index, and heartbeats must
+/// not wait for a core meanwhile.
+fn in_background<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    const NICE: i32 = 10;
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("raft-snapshot".into());
+        let thread = thread.spawn_scoped(scope, || {
+            // On Linux this affects only the calling thread. It is refused if the priority is already lower.
+            let _ = rustix::process::setpriority_process(None, NICE);
+            work()
+        })?;
+        Ok(thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
 }

@@ -190,11 +190,17 @@ impl Store {
     }
 
     /// Waits until all that was queued is durable, ends the writer and closes the database. The log store and its
-    /// readers must be gone (that is, after `Raft::shutdown`), otherwise the last of them closes it.
+    /// readers must be gone (that is, after `Raft::shutdown`), otherwise the last of them closes it. A snapshot that
+    /// is still being encoded is discarded.
     pub async fn close(self) -> std::io::Result<()> {
         // Taken before the first await, so that a caller that gives up on a hung disk does not block in `drop`.
         let writer = self.log.writer.take();
         let flushed = self.log.barrier().await;
+        // Before the database, whose lock keeps other stores out of the folder.
+        let snapshots = Arc::clone(&self.snapshots);
+        tokio::task::spawn_blocking(move || snapshots.close())
+            .await
+            .map_err(std::io::Error::other)?;
         drop(self);
         // Ends when the last sender is gone, which openraft's tasks may still hold for a moment.
         if let Some(writer) = writer {

@@ -320,6 +320,23 @@ async fn entries_are_applied_while_a_snapshot_is_encoded() {
     assert_eq!(reader.read().chain.count, 2);
 }
 
+/// `Raft::shutdown` does not wait for a snapshot that is being built, and the next store may already own the folder.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_builder_that_outlives_its_store_writes_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = open(folder.path());
+    let mut machine = store.state_machine(Chain::default()).unwrap();
+    apply(&mut machine, vec![entry(1, 0)]).await;
+    let mut builder = machine.try_create_snapshot_builder(true).await.unwrap();
+    let fatal = store.fatal();
+    drop(machine);
+    store.close().await.unwrap();
+    let error = builder.build_snapshot().await.unwrap_err();
+    assert!(error.to_string().contains("closed"), "{error}");
+    assert_eq!(names(&folder.path().join("snapshots")), [""; 0]);
+    assert_eq!(fatal.get(), None, "closing is no failure");
+}
+
 /// A follower that gets a snapshot still answers.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_old_state_is_read_while_a_snapshot_is_decoded() {
