@@ -10,7 +10,7 @@ use super::{
     params::{Params, Segment},
     routes::Routes,
 };
-use crate::{context::MasterContext, intake};
+use crate::{context::MasterContext, intake, placement::Download};
 use axum::{
     Extension,
     extract::State,
@@ -209,8 +209,15 @@ async fn seeds(ctx: &MasterContext, create: &CreateJob, preferred: Option<&NodeI
         BlobRef::Stored(sources) => state.first_source(sources),
         BlobRef::Inline(_) => None,
     };
+    let download = Download {
+        model: Some(&create.model),
+        size_bytes,
+        targets: &create.targets,
+        preferred,
+        failed_jobs: 0,
+    };
     match source {
-        Some(source) => intake::find_seeds(ctx, &source, size_bytes, &create.targets, preferred).await,
+        Some(source) => intake::find_seeds(ctx, &source, &download).await,
         None => Vec::new(),
     }
 }

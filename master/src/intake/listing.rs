@@ -4,7 +4,13 @@
 //! until one succeeds, and that one becomes the seed.
 
 use super::{PARSE_LARGE, Parsed, nodes::ranked, validate};
-use crate::{context::MasterContext, problem::ApiError, session::CallError, work::at_most};
+use crate::{
+    context::MasterContext,
+    placement::{Download, MAX_SEED_CANDIDATES},
+    problem::ApiError,
+    session::CallError,
+    work::at_most,
+};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_proto::{
     api::{CreateJobRequest, ListRequest, Listing, ModelSpec, ProblemCode},
@@ -27,6 +33,8 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// While no node responds, the number of nodes that are asked doubles at this interval, up to the limit.
 const HEDGE_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_HEDGES: usize = 8;
+/// Nodes that try to list one source. A mistyped name fails on each of them, and hubs limit their callers' requests.
+const MAX_LISTERS: usize = 256;
 
 /// Which nodes should list.
 pub(crate) struct Seeding<'a> {
@@ -93,16 +101,30 @@ async fn ask_until_settled(
         if !ctx.consensus.leadership().borrow().is_serving {
             return Err(ApiError::not_leader().into());
         }
-        let first = seeding.named.as_ref().or(seeding.preferred.as_ref());
-        let candidates = ranked(ctx, |ranking| ranking.seeds(0, seeding.targets, first));
-        let (mut seeds, mut errors) = ctx.sessions.with_access(&candidates, &request.source).await;
-        let listers: Vec<_> = seeds.iter().filter(|node| may_list(node)).cloned().collect();
+        let download = Download {
+            targets: seeding.targets,
+            preferred: seeding.named.as_ref().or(seeding.preferred.as_ref()),
+            ..Download::default()
+        };
+        let candidates = ranked(ctx, |ranking| ranking.seeds(&download));
         // The error of a node that has access matters more than those of the nodes that have none.
-        errors.retain(|(node, _)| listers.is_empty() && may_list(node));
-        if let Some((lister, json)) = ask(ctx, request, &listers, &mut errors).await {
-            seeds.retain(|node| *node != lister && errors.iter().all(|(failed, _)| failed != node));
-            seeds.insert(0, lister);
-            return Ok((json, seeds));
+        let (mut errors, mut without_access) = (Vec::new(), Vec::new());
+        let mut rest = &candidates[..];
+        while !rest.is_empty() && errors.len() < MAX_LISTERS && !errors.iter().any(is_final) {
+            let (mut seeds, denied) = ctx.sessions.with_access(rest, &request.source).await;
+            let listers: Vec<_> = seeds.iter().filter(|node| may_list(node)).cloned().collect();
+            without_access.extend(denied.into_iter().filter(|(node, _)| may_list(node)));
+            if let Some((lister, json)) = ask(ctx, request, &listers, &mut errors).await {
+                seeds.retain(|node| *node != lister && errors.iter().all(|(failed, _)| failed != node));
+                seeds.insert(0, lister);
+                return Ok((json, seeds));
+            }
+            let last = rest.iter().position(|node| Some(node) == listers.last());
+            let may_be_more = listers.len() == MAX_SEED_CANDIDATES;
+            rest = last.filter(|_| may_be_more).map_or(&[], |at| &rest[at + 1..]);
+        }
+        if errors.is_empty() {
+            errors = without_access;
         }
         // A disconnected node either reconnects or stops being a candidate.
         if errors.iter().all(|(_, error)| *error != CallError::Disconnected) {
@@ -113,6 +135,11 @@ async fn ask_until_settled(
         }
         sleep(RECONNECT_PAUSE).await;
     }
+}
+
+/// Whether every other node would fail in the same way.
+fn is_final((_, error): &(NodeId, CallError)) -> bool {
+    matches!(error, CallError::Failed { code, .. } if code == "source_invalid" || code == "limit_exceeded")
 }
 
 /// The first listing that one of the nodes delivers.
@@ -138,9 +165,8 @@ async fn ask(
             match response? {
                 (Ok(json), node) => return Some((node, json)),
                 (Err(error), node) => {
-                    let is_final = matches!(&error, CallError::Failed { code, .. } if code == "source_invalid" || code == "limit_exceeded");
                     errors.push((node, error));
-                    if is_final {
+                    if errors.last().is_some_and(is_final) {
                         return None;
                     }
                 }

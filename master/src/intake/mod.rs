@@ -9,7 +9,10 @@ pub(crate) use listing::{LIST_TIMEOUT, Seeding, list, parse_listing};
 pub(crate) use nodes::{choose_targets, find_seeds, matching_nodes};
 
 use crate::{
-    consensus::ProposeError, context::MasterContext, placement::is_available, problem::ApiError,
+    consensus::ProposeError,
+    context::MasterContext,
+    placement::{Download, is_available},
+    problem::ApiError,
     work::at_most,
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -86,7 +89,13 @@ impl Parsed {
         let Some(source) = self.first_source.as_ref().filter(|_| needs_seed) else {
             return;
         };
-        let mut seeds = find_seeds(ctx, source, valid.manifest.total_size_bytes, &valid.targets, None).await;
+        let download = Download {
+            model: Some(model),
+            size_bytes: valid.manifest.total_size_bytes,
+            targets: &valid.targets,
+            ..Download::default()
+        };
+        let mut seeds = find_seeds(ctx, source, &download).await;
         if !seeds.is_empty() {
             self.valid.seed = seeds.remove(0);
             self.set_seeds(seeds, self.options.extra_seeds);

@@ -1,6 +1,10 @@
 //! Chooses a new job's targets and seeds, by the planner's ranking.
 
-use crate::{context::MasterContext, placement::Ranking, problem::ApiError};
+use crate::{
+    context::MasterContext,
+    placement::{Download, Ranking},
+    problem::ApiError,
+};
 use mooncake_proto::{
     api::ProblemCode,
     ids::{ModelRef, NodeId},
@@ -52,13 +56,7 @@ pub(crate) fn choose_targets(
 }
 
 /// Nodes that may read the source, best first.
-pub(crate) async fn find_seeds(
-    ctx: &MasterContext,
-    source: &str,
-    size_bytes: u64,
-    targets: &[NodeId],
-    preferred: Option<&NodeId>,
-) -> Vec<NodeId> {
-    let candidates = ranked(ctx, |ranking| ranking.seeds(size_bytes, targets, preferred));
+pub(crate) async fn find_seeds(ctx: &MasterContext, source: &str, download: &Download<'_>) -> Vec<NodeId> {
+    let candidates = ranked(ctx, |ranking| ranking.seeds(download));
     ctx.sessions.with_access(&candidates, source).await.0
 }

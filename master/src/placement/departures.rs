@@ -147,9 +147,11 @@ impl<'a> Round<'a> {
                         Progress::Blocked(why) => Progress::Blocked(error.unwrap_or(why)),
                         progress => progress,
                     },
-                    Cover::Missing(error) => Progress::Blocked(
-                        error.unwrap_or_else(|| "the node is not up, and no other has a copy".into()),
-                    ),
+                    Cover::Missing(error) => {
+                        Progress::Blocked(error.unwrap_or_else(|| {
+                            "the node is not up, and no node in service has a copy".into()
+                        }))
+                    }
                 };
                 match progress {
                     Progress::Safe => {}

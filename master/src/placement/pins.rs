@@ -5,7 +5,7 @@ use super::{
     action::{Action, Lane, NewJob, Owner},
     is_available,
     pin_status::{Progress, progress, selected},
-    rank::rotate,
+    rank::Download,
 };
 use mooncake_proto::{
     api::{NodeStatus, PIN_JOB_PREFIX},
@@ -203,14 +203,17 @@ impl<'a> Round<'a> {
             options.generation = state.artifact(&content.model).map(|artifact| artifact.generation);
         } else if named.is_none() || settings.extra_seeds > 0 {
             options.extra_seeds = settings.extra_seeds;
-            candidates = self
-                .ranking
-                .seeds(content.total_size_bytes, &targets, content.listed_by.as_ref());
             let jobs = targets.iter().filter_map(|node| version.job_on(node));
             let failed = jobs
                 .filter(|job| job.generation == pin.generation)
                 .map(|job| job.failures + 1);
-            rotate(&mut candidates, failed.max().unwrap_or(0));
+            candidates = self.ranking.seeds(&Download {
+                model: Some(&content.model),
+                size_bytes: content.total_size_bytes,
+                targets: &targets,
+                preferred: content.listed_by.as_ref(),
+                failed_jobs: failed.max().unwrap_or(0),
+            });
             if let Some(seed) = named.or(candidates.first()) {
                 self.ranking.assign(seed, 0, 1);
             }

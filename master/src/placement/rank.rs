@@ -5,7 +5,7 @@ use mooncake_proto::{
     api::PlacementState,
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Node, State};
+use mooncake_state::{Job, Node, State};
 use std::{
     cell::OnceCell,
     cmp::Reverse,
@@ -16,6 +16,10 @@ use std::{
 pub(crate) const MAX_SEED_CANDIDATES: usize = 32;
 /// Targets beyond these rank behind other nodes as seeds, so that a large pool cannot crowd out a gateway.
 const MAX_TARGET_SEEDS: usize = 24;
+/// Fewer than the seeds that a job tries when each fails slowly, so that a retry also reaches a new node.
+const MAX_PROVEN_SEEDS: usize = 3;
+/// The newest jobs that are searched for them.
+const MAX_REMEMBERED_JOBS: usize = 1_000;
 /// A node's reported free space may not include a transfer that began within this time.
 const REPORT_LAG_MS: u64 = 4_000;
 
@@ -23,6 +27,21 @@ pub(crate) struct Ranking<'a> {
     state: &'a State,
     reports: &'a Reports,
     load: OnceCell<BTreeMap<&'a NodeId, Load>>,
+    /// Recent jobs whose seed completed its download and is still in service, newest first.
+    downloads: OnceCell<Vec<&'a Job>>,
+}
+
+/// What a seed is needed for.
+#[derive(Default)]
+pub(crate) struct Download<'a> {
+    /// `None` until the source is listed.
+    pub model: Option<&'a ModelRef>,
+    pub size_bytes: u64,
+    pub targets: &'a [NodeId],
+    /// A node that is known to have read this source, or a related one.
+    pub preferred: Option<&'a NodeId>,
+    /// Consecutive jobs that have failed at it.
+    pub failed_jobs: u32,
 }
 
 /// What unfinished jobs will still ask of a node.
@@ -38,6 +57,7 @@ impl<'a> Ranking<'a> {
             state,
             reports,
             load: OnceCell::new(),
+            downloads: OnceCell::new(),
         }
     }
 
@@ -60,17 +80,51 @@ impl<'a> Ranking<'a> {
     }
 
     /// Every usable node: `preferred`, then targets, and among equals those with space and few downloads.
-    pub fn seeds(&self, size_bytes: u64, targets: &[NodeId], preferred: Option<&NodeId>) -> Vec<NodeId> {
-        let targets = BTreeSet::from_iter(targets);
+    ///
+    /// A job tries only the first few, and a node's configuration does not tell whether it has credentials or a route.
+    /// So nodes that recently downloaded a model are always among them, and come first in a retry.
+    pub fn seeds(&self, download: &Download<'_>) -> Vec<NodeId> {
+        let targets = BTreeSet::from_iter(download.targets);
         let mut nodes: Vec<_> = self.usable().map(|(id, _)| id).collect();
         nodes.sort_by_cached_key(|&node| {
-            let (fits, downloads) = (self.free_bytes(node) >= size_bytes, self.load(node).downloads);
-            (Some(node) != preferred, !targets.contains(node), !fits, downloads)
+            let fits = self.free_bytes(node) >= download.size_bytes;
+            let is_preferred = Some(node) == download.preferred;
+            (
+                !is_preferred,
+                !targets.contains(node),
+                !fits,
+                self.load(node).downloads,
+            )
         });
-        if let Some(rest) = nodes.get_mut(MAX_TARGET_SEEDS..) {
-            rest.sort_by_key(|node| targets.contains(node));
+        let ranked = nodes.len().min(MAX_TARGET_SEEDS);
+        nodes[ranked..].sort_by_key(|node| targets.contains(node));
+        rotate(&mut nodes, download.failed_jobs);
+        let rest = &mut nodes[if download.failed_jobs == 0 { ranked } else { 0 }..];
+        if !rest.is_empty() {
+            let proven = self.proven_seeds(download.model);
+            rest.sort_by_key(|node| !proven.contains(node));
         }
         nodes.into_iter().cloned().collect()
+    }
+
+    /// The latest nodes to complete a download, preferably of another version of the model.
+    fn proven_seeds(&self, model: Option<&ModelRef>) -> BTreeSet<&'a NodeId> {
+        let state = self.state;
+        let downloads = self.downloads.get_or_init(|| {
+            let jobs = state.jobs_newest_first(None).take(MAX_REMEMBERED_JOBS);
+            let has_downloaded =
+                |job: &&Job| job.position(&job.seed).is_some_and(|at| job.views[at].acquired);
+            let jobs = jobs.map(|(_, job)| job).filter(has_downloaded);
+            jobs.filter(|job| state.is_in_service(&job.seed)).collect()
+        });
+        let is_related = |job: &&&Job| model.is_some_and(|model| model.model_id == job.model.model_id);
+        let mut seeds = BTreeSet::new();
+        for job in downloads.iter().filter(is_related).chain(downloads) {
+            if seeds.len() < MAX_PROVEN_SEEDS {
+                seeds.insert(&job.seed);
+            }
+        }
+        seeds
     }
 
     /// Accounts for a job that is planned but not committed.
@@ -95,7 +149,7 @@ impl<'a> Ranking<'a> {
 }
 
 /// A job gives up after some seeds, so each retry starts elsewhere: at 1/2 of the list, then 1/4, 3/4, 1/8 and so on.
-pub(super) fn rotate(candidates: &mut [NodeId], failed_jobs: u32) {
+fn rotate(candidates: &mut [&NodeId], failed_jobs: u32) {
     let shift = (u64::from(failed_jobs.reverse_bits()) * candidates.len() as u64) >> u32::BITS;
     candidates.rotate_left(shift as usize);
 }

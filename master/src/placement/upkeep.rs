@@ -7,7 +7,7 @@ use super::{
     departures::MAX_PLANNER_JOBS,
     is_available, job_on,
     keepers::REREAD_VALID_MS,
-    rank::rotate,
+    rank::Download,
 };
 use crate::plan::{Held, OTHER_CONTENT, holds_other_content, holds_sealed};
 use mooncake_proto::{
@@ -229,11 +229,13 @@ impl Round<'_> {
                     }
                 }
                 if let Some(mut job) = self.derive_job(subject, node) {
-                    let size_bytes = artifact.map_or(0, |artifact| artifact.total_size_bytes);
-                    job.candidates =
-                        self.ranking
-                            .seeds(size_bytes, &job.create.targets, Some(&job.create.seed));
-                    rotate(&mut job.candidates, failure.map_or(0, |failure| failure.count));
+                    job.candidates = self.ranking.seeds(&Download {
+                        model: Some(model),
+                        size_bytes: artifact.map_or(0, |artifact| artifact.total_size_bytes),
+                        targets: &job.create.targets,
+                        preferred: Some(&job.create.seed),
+                        failed_jobs: failure.map_or(0, |failure| failure.count),
+                    });
                     job.keep_seed = available;
                     job.options.existing_copies = true;
                     self.start(lane, Action::Start(vec![job]));

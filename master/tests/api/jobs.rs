@@ -421,3 +421,28 @@ async fn a_job_says_that_it_waits_for_a_place_on_a_node() -> Result<()> {
     assert_eq!(begun.body["waiting_for"], Value::Null, "{}", begun.text);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listing_finds_the_one_node_with_credentials_in_a_large_fleet() -> Result<()> {
+    let cluster = TestCluster::start(1).await?;
+    cluster.leader().await?;
+    let start = async |id: &str, manner| {
+        let register = pb::Register {
+            serves_requests: true,
+            ..register(id, id)
+        };
+        FakeNode::start_as(&cluster.masters[0].rpc, register, manner).await
+    };
+    let mut nodes = Vec::new();
+    for number in 0..70 {
+        nodes.push(start(&format!("node-{number:02}:1"), Manner::Fails).await?);
+    }
+    let request = json!({"job_id": "j", "source": "s3://models/m/", "target_nodes": ["node-00:1"]});
+    let refusal = cluster.post(0, JOBS, &request).await?.body.to_string();
+    assert!(refusal.contains("no credentials"), "{refusal}");
+
+    nodes.push(start("the-gateway:1", Manner::Works).await?);
+    let answer = cluster.post(0, JOBS, &request).await?;
+    assert_eq!(answer.body["seed_node_id"], "the-gateway:1", "{}", answer.body);
+    Ok(())
+}

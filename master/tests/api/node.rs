@@ -12,7 +12,7 @@ use std::{collections::HashMap, sync::Arc};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::cluster::PATIENCE;
+use super::cluster::{PATIENCE, rfc_example};
 
 /// What the node does with its orders.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub enum Manner {
     Works,
     /// Downloads report half of the bytes and go no further until told to finish.
     Dawdles,
-    /// Downloads fail for good.
+    /// Downloads and listings fail for good.
     Fails,
 }
 
@@ -192,6 +192,7 @@ impl Actor {
                     self.note(format!("blob {}/{}", part.index + 1, part.count));
                 }
                 Some(Down::Order(order)) => self.obey(order).await?,
+                Some(Down::Request(request)) => self.respond(request).await?,
                 Some(Down::Heartbeat(beat)) if beat.answers != 0 => {
                     self.note(format!("heartbeat {} answered", beat.answers));
                 }
@@ -212,6 +213,30 @@ impl Actor {
 
     fn note(&self, what: String) {
         self.log.send_modify(|log| log.push(what));
+    }
+
+    /// Only for a node that registered with `serves_requests`. Every source is the RFC's example.
+    async fn respond(&mut self, request: pb::Request) -> Result<()> {
+        let mut response = pb::Response {
+            id: request.id,
+            ..Default::default()
+        };
+        match (request.body, self.manner) {
+            (Some(pb::request::Body::List(_)), Manner::Fails) => {
+                response.failure = Some(pb::Failure {
+                    code: "source_forbidden".into(),
+                    message: "no credentials".into(),
+                    retryable: false,
+                })
+            }
+            (Some(pb::request::Body::List(_)), _) => {
+                let listing = serde_json::json!({"manifest": rfc_example()["manifest"], "warnings": []});
+                response.data = listing.to_string().into();
+            }
+            _ => {}
+        }
+        let body = Some(Up::Response(response));
+        Ok(self.stream.frames.send(pb::NodeFrame { body }).await?)
     }
 
     async fn obey(&mut self, order: pb::Order) -> Result<()> {

@@ -276,6 +276,24 @@ fn the_one_node_with_real_access_seeds_even_outside_a_large_pool() {
 }
 
 #[test]
+fn a_node_that_downloaded_once_is_among_the_seeds_of_the_next_version() {
+    on_fleet::<80>(3, |sim, nodes| {
+        nodes.iter().for_each(|id| sim.node(id).access = Access::Claimed);
+        sim.join(&NodeId("z-gateway".into()), "cpu", 3, Access::Real);
+        let failed_jobs = |sim: &Sim| {
+            let jobs = sim.state.jobs();
+            jobs.filter(|(_, job)| job.status == JobStatus::Failed).count()
+        };
+        update(sim, 1);
+        let searches = failed_jobs(sim);
+        sim.fail_over();
+        update(sim, 2);
+        assert_eq!(link(sim, &nodes[79]).as_deref(), Some("r2"));
+        assert!(searches > 0 && failed_jobs(sim) == searches);
+    });
+}
+
+#[test]
 fn a_damaged_last_copy_is_repaired_through_another_node() {
     on_fleet::<2>(1, |sim, nodes| {
         let only = model("m", 1);
