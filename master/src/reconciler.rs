@@ -34,9 +34,10 @@ const MIN_PAUSE: Duration = Duration::from_millis(5);
 /// After a long plan the pause is this multiple of its duration, up to the maximum, which leaves the sessions their turn.
 const PAUSE_FACTOR: u32 = 2;
 const MAX_PAUSE: Duration = Duration::from_millis(250);
-/// Orders are sent in batches with a pause in between, so that heartbeats do not queue behind a whole fleet's.
+/// Orders go out at about 2,500 a second, which the sessions absorb together with the reports that follow. Heartbeats
+/// would otherwise queue behind a whole fleet's.
 const ORDERS_PER_BATCH: usize = 32;
-const BATCH_PAUSE: Duration = Duration::from_millis(2);
+const BATCH_PAUSE: Duration = Duration::from_millis(12);
 /// A tick that comes this late says that this process stood still.
 const OWN_STALL: Duration = Duration::from_secs(1);
 
@@ -281,7 +282,7 @@ async fn propose_chain(ctx: &MasterContext, chain: Vec<Command>) -> Outcome {
             Ok(_) => {
                 ctx.metrics.proposal(name, "applied");
                 outcome.effective += 1;
-                log_applied(&command);
+                log_applied(ctx, &command);
             }
             Err(error @ ProposeError::TooLarge { .. }) => {
                 ctx.metrics.proposal(name, "too_large");
@@ -348,26 +349,18 @@ fn log_refusal(command: &Command, reply: &Reply) {
     }
 }
 
-fn log_applied(command: &Command) {
+fn log_applied(ctx: &MasterContext, command: &Command) {
     if let Some(create) = command.created() {
         tracing::info!(job = %create.job, model = %create.model, seed = %create.seed, targets = create.targets.len(), "job created");
     }
     match command {
-        Command::SetNodeStatus {
-            node,
-            status: NodeStatus::Suspected,
-            reason,
-            ..
-        } => {
-            tracing::info!(%node, reason, "node suspected");
-        }
-        Command::SetNodeStatus {
-            node,
-            status: NodeStatus::Down,
-            reason,
-            ..
-        } => {
-            tracing::warn!(%node, reason, "node down");
+        // A node that says goodbye is only suspected if a job has come to need it meanwhile.
+        Command::SetNodeStatus { node, reason, .. } => {
+            match ctx.consensus.state().node(node).map(|n| n.status) {
+                Some(NodeStatus::Suspected) => tracing::info!(%node, reason, "node suspected"),
+                Some(NodeStatus::Down) => tracing::warn!(%node, reason, "node down"),
+                Some(NodeStatus::Up) | None => {}
+            }
         }
         Command::AuthoriseAcquire {
             model,

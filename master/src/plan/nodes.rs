@@ -36,6 +36,9 @@ impl<'a> Plan<'a> {
         let grace_ms = self.observed.config.grace_ms;
         for (id, node) in self.state.nodes() {
             let connected = self.session(id, node).is_some();
+            if !connected && node.status == NodeStatus::Up && self.observed.registering.contains(id) {
+                continue;
+            }
             let counts_from_ms = self.observed.silence_counts_from_ms(id);
             let (status, reason) = match node.status {
                 NodeStatus::Up if !connected && now_ms >= counts_from_ms => {

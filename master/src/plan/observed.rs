@@ -33,6 +33,8 @@ pub struct Observed {
     /// The nodes whose session ended since [`Observed::leader_since_ms`]: they had found this leader, so that their
     /// silence counts at once.
     lost: BTreeSet<NodeId>,
+    /// The nodes that are connected, and whose registration may be committed before their session opens.
+    pub(crate) registering: BTreeSet<NodeId>,
 }
 
 /// Time-outs.
@@ -199,6 +201,7 @@ impl Observed {
             config,
             sessions: BTreeMap::new(),
             lost: BTreeSet::new(),
+            registering: BTreeSet::new(),
         }
     }
 
@@ -235,6 +238,7 @@ impl Observed {
 
     /// The session ended.
     pub fn close(&mut self, node: &NodeId) {
+        self.registering.remove(node);
         if self.sessions.remove(node).is_some() {
             self.lost.insert(node.clone());
         }

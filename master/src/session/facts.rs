@@ -198,6 +198,7 @@ impl Facts {
             lost: None,
         };
         self.connected.insert(node.clone(), connected);
+        self.observed.registering.insert(node.clone());
         Claim::Granted { number }
     }
 
@@ -240,6 +241,7 @@ impl Facts {
         }
         self.tasks.remove(node);
         self.left.remove(node);
+        self.observed.registering.remove(node);
         self.observed.open(node.clone(), incarnation, now_ms).space = Some(space);
         true
     }

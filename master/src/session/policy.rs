@@ -8,12 +8,13 @@ use mooncake_proto::{
     pb::session::{self as pb, master_frame::Body},
 };
 use mooncake_state::{PinContent, Role, State};
+use prost::Message;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
 /// A change reaches the nodes within this time for each pin and node, up to the maximum.
-const SPREAD_US_PER_PIN: usize = 20;
-const MAX_SPREAD_US: usize = 2_000_000;
+const SPREAD_US_PER_PIN: usize = 50;
+const MAX_SPREAD_US: usize = 5_000_000;
 
 /// Wakes the sessions when the replicated policy changes, so that they need not watch every log entry. Runs for one
 /// term of leadership.
@@ -47,10 +48,10 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
             .unwrap_or_default();
         drop(turn);
         let policy = policy(&ctx.consensus.state(), &node, &admin_tokens, &fallbacks);
-        if sent.as_ref() != Some(&policy) && frames.send(Body::Policy(policy.clone())).await.is_err() {
+        let digest = Digest::sha256(&policy.encode_to_vec());
+        if sent.replace(digest) != Some(digest) && frames.send(Body::Policy(policy)).await.is_err() {
             return;
         }
-        sent = Some(policy);
         if changes.changed().await.is_err() {
             return;
         }

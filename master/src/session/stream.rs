@@ -14,7 +14,7 @@ use crate::{
     plan::{Order, Space},
 };
 use futures_util::{
-    Stream, StreamExt,
+    FutureExt, Stream, StreamExt,
     stream::{self, PollNext},
 };
 use mooncake_proto::{
@@ -29,7 +29,7 @@ use std::{
     collections::VecDeque,
     io,
     num::NonZeroU32,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -54,8 +54,8 @@ const ORDER_QUEUE: usize = 256;
 const HEARTBEAT_QUEUE: usize = 3;
 /// Frames from a node that wait for the reconciler to finish a plan.
 const MAX_BACKLOG: usize = 16;
-/// How often a session looks at its own silence.
-const SILENCE_CHECK: Duration = Duration::from_millis(250);
+/// How often a session looks at its own silence within one session timeout, besides when that timeout is due.
+const SILENCE_CHECKS: u32 = 4;
 /// A check that comes this late says that this process stood still, not the node.
 const OWN_STALL: Duration = Duration::from_secs(1);
 /// How long a client may wait for a node id whose former owner may still come back.
@@ -459,14 +459,17 @@ impl Opening {
         // Set when the stream has ended. The frames before the end still count.
         let mut closed = None;
         let mut leadership = self.ctx.consensus.leadership();
-        let mut checks = tokio::time::interval(SILENCE_CHECK);
-        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut heard, mut checked) = (Instant::now(), Instant::now());
-        let term = session.leadership.term;
+        let (timeout, term) = (ctx.options.session_timeout, session.leadership.term);
+        let mut heard = Instant::now();
+        // Outside the loop, so that a frame does not register them with their wakers again.
+        let cancel = self.cancel.clone();
+        let mut cancelled = pin!(cancel.cancelled());
+        let mut deposed = pin!(leadership.wait_for(|l| !l.is_serving || l.term != term).map(drop));
+        let mut check = pin!(tokio::time::sleep(timeout / SILENCE_CHECKS));
         loop {
             tokio::select! {
                 biased;
-                () = self.cancel.cancelled() => {
+                () = &mut cancelled => {
                     let leads = {
                         let now = self.ctx.consensus.leadership();
                         let now = now.borrow();
@@ -475,7 +478,7 @@ impl Opening {
                     let why = "replaced by a newer session, or this master stops";
                     return if leads { End::Closed(why.into()) } else { End::NotLeader };
                 }
-                _ = leadership.wait_for(|l| !l.is_serving || l.term != term) => return End::NotLeader,
+                () = &mut deposed => return End::NotLeader,
                 _turn = ctx.sessions.planning.read(), if !backlog.is_empty() || closed.is_some() => {
                     heard = Instant::now();
                     for frame in backlog.drain(..) {
@@ -504,14 +507,14 @@ impl Opening {
                     Ok(None) => closed = Some("the node closed the stream".to_owned()),
                     Err(status) => closed = Some(format!("the stream broke: {}", status.message())),
                 },
-                _ = checks.tick() => {
-                    if checked.elapsed() > SILENCE_CHECK + OWN_STALL || !backlog.is_empty() {
+                () = &mut check => {
+                    if check.deadline().elapsed() > OWN_STALL || !backlog.is_empty() {
                         heard = Instant::now();
                     }
-                    checked = Instant::now();
-                    if heard.elapsed() > self.ctx.options.session_timeout {
+                    let Some(left) = timeout.checked_sub(heard.elapsed()) else {
                         return End::Closed(format!("nothing was heard for {} ms", heard.elapsed().as_millis()));
-                    }
+                    };
+                    check.as_mut().reset((Instant::now() + left.min(timeout / SILENCE_CHECKS)).into());
                 }
             }
         }

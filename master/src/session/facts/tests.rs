@@ -56,6 +56,26 @@ fn one_client_per_node_id_and_the_same_client_replaces_itself() {
 }
 
 #[test]
+fn a_node_is_not_suspected_between_its_registration_and_its_session() {
+    let (mut facts, mut state) = (led(), State::new());
+    let (Claim::Granted { number }, ..) = claim(&mut facts, "a") else {
+        panic!("the id is free")
+    };
+    let register = Command::RegisterNode {
+        node: node(),
+        store_id: "a".into(),
+        expected_incarnation: 0,
+        about: Default::default(),
+        now_ms: 1_000_000,
+    };
+    state.apply(1, &register);
+    let plan = |facts: &Facts| crate::plan::Planner::default().plan(&state, &facts.observed, 1_000_000);
+    assert_eq!(plan(&facts), []);
+    facts.release(&node(), number);
+    assert_eq!(plan(&facts).len(), 1, "it is suspected once it gives up");
+}
+
+#[test]
 fn a_claim_belongs_to_a_term_and_the_end_of_it_ends_sessions() {
     let mut facts = led();
     let (_, cancel, _rx) = claim(&mut facts, "a");
