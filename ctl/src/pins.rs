@@ -79,9 +79,18 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
                 to: rollback_target(&pin, to_revision.as_deref())?,
                 if_generation: Some(pin.generation),
             };
-            let mut pin = api
+            let mut pin: PinView = api
                 .post(&["api", "v1", "pins", name, "rollback"], Some(&request))
                 .await?;
+            let PinView { current, nodes, .. } = &pin;
+            if current.staged_nodes < *nodes {
+                note(format!(
+                    "warning: {} is staged on {} of {nodes} nodes. The others keep their version until they have \
+                     fetched it from a peer or the source",
+                    escape(&current.model_ref.to_string()),
+                    current.staged_nodes
+                ));
+            }
             if *watch {
                 pin = wait(api, pin, true).await?;
             }

@@ -111,3 +111,14 @@ async fn a_drain_moves_only_the_versions_that_a_pin_keeps() -> Result<()> {
     fleet.ok("nodes remove n0:1").await?;
     fleet.wait_links(&[1], &v3).await
 }
+
+#[tokio::test]
+async fn a_refused_removal_names_the_other_stopped_holder() -> Result<()> {
+    let mut fleet = Fleet::start(&["", ""]).await?;
+    fleet.stage("m@r1", &[0, 1]).await?;
+    fleet.stop(0).await?;
+    fleet.stop(1).await?;
+    fleet
+        .fails("nodes remove n0:1", 2, "Return n1:1 to service")
+        .await
+}

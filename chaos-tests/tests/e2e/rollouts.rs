@@ -144,3 +144,16 @@ async fn a_rollback_without_nodes_is_served_to_the_next_node() -> Result<()> {
     fleet.join(1, "").await?;
     fleet.wait_links(&[1], &v1).await
 }
+
+#[tokio::test]
+async fn a_rollback_to_a_version_that_nodes_lack_warns() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    let v1 = fleet.pin("create --all", "m@v1", &[0]).await?;
+    let v2 = fleet.pin("update", "m@v2", &[0]).await?;
+    fleet.destroy(0).await?;
+    fleet.join(1, "").await?;
+    fleet.wait_links(&[1], &v2).await?;
+    let (code, _, err) = fleet.ctl("pin rollback chat").await?;
+    assert!(code == 0 && err.contains("is staged on 0 of 1 nodes"), "{err}");
+    fleet.wait_links(&[1], &v1).await
+}

@@ -268,7 +268,15 @@ impl Apply<'_> {
         } else if let Some((job, _)) = self.state.live_jobs_on(id).next() {
             format!("job {job} involves node {id}. Wait for the job to end, or cancel it")
         } else if let Some(model) = self.state.only_copies(id).next().filter(|_| !force) {
-            format!("node {id} has the only copy of {model}. Start and drain the node, or force the removal")
+            let has_it = |other: &&NodeId| *other != id && self.state.is_staged(model, other);
+            match self.state.data.artifacts[model].placements.keys().find(has_it) {
+                Some(other) => format!(
+                    "node {id} has a copy of {model}, and no node in service has one. Return {other} to service, or force the removal"
+                ),
+                None => format!(
+                    "node {id} has the only copy of {model}. Start and drain the node, or force the removal"
+                ),
+            }
         } else {
             self.node_went_down(id, "it was removed");
             self.mark_models_on(id);
