@@ -105,7 +105,7 @@ async fn verify(
         reread: true,
         existing_copies: true,
         // If every copy turns out to be damaged, the source is read again.
-        spare_seeds: seeds(&ctx, &create, Some(&create.seed)).await,
+        spare_seeds: seeds(&ctx, &create, std::slice::from_ref(&create.seed)).await,
         ..options
     };
     start_job(
@@ -186,7 +186,18 @@ async fn retry(
         ..state.job_options(&old).cloned().unwrap_or_default()
     };
     if intent.any_seed {
-        let mut seeds = seeds(&ctx, &create, None).await.into_iter();
+        // If seeds failed, continue with the spares that the job did not reach.
+        let mut preferred = Vec::from_iter(intent.listed_by.clone());
+        if job.warnings.iter().any(|w| w.code == "seed_replaced") {
+            preferred.extend(
+                options
+                    .spare_seeds
+                    .iter()
+                    .filter(|node| **node != job.seed)
+                    .cloned(),
+            );
+        }
+        let mut seeds = seeds(&ctx, &create, &preferred).await.into_iter();
         // Peers supply a model that the cluster has, and then the seed must not be a node that has left.
         create.seed = seeds.next().unwrap_or_else(|| create.targets[0].clone());
         options.spare_seeds = seeds.collect();
@@ -200,7 +211,7 @@ async fn retry(
 }
 
 /// Nodes that may read the job's source, best first.
-async fn seeds(ctx: &MasterContext, create: &CreateJob, preferred: Option<&NodeId>) -> Vec<NodeId> {
+async fn seeds(ctx: &MasterContext, create: &CreateJob, preferred: &[NodeId]) -> Vec<NodeId> {
     let state = ctx.consensus.state();
     let size_bytes = state
         .artifact(&create.model)

@@ -180,7 +180,7 @@ async fn rollback(
         if is_current && pin.pending.is_none() {
             return show(&ctx, &name);
         }
-        if !is_current && pin.previous.iter().all(|version| version.content.model != to) {
+        if !is_current && pin.rollback_versions().all(|version| version.content.model != to) {
             let detail = format!(
                 "{} is not a previous version of pin {name}. Update the pin instead",
                 cut(&to.to_string())

@@ -101,15 +101,16 @@ async fn ask_until_settled(
         if !ctx.consensus.leadership().borrow().is_serving {
             return Err(ApiError::not_leader().into());
         }
+        let first = seeding.named.clone().or(seeding.preferred.clone());
         let download = Download {
             targets: seeding.targets,
-            preferred: seeding.named.as_ref().or(seeding.preferred.as_ref()),
+            preferred: first.as_slice(),
             ..Download::default()
         };
         let candidates = ranked(ctx, |ranking| ranking.seeds(&download));
         // The error of a node that has access matters more than those of the nodes that have none.
         let (mut errors, mut without_access) = (Vec::new(), Vec::new());
-        let mut rest = &candidates[..];
+        let mut rest = &candidates.nodes[..];
         while !rest.is_empty() && errors.len() < MAX_LISTERS && !errors.iter().any(is_final) {
             let (mut seeds, denied) = ctx.sessions.with_access(rest, &request.source).await;
             let listers: Vec<_> = seeds.iter().filter(|node| may_list(node)).cloned().collect();
@@ -117,7 +118,7 @@ async fn ask_until_settled(
             if let Some((lister, json)) = ask(ctx, request, &listers, &mut errors).await {
                 seeds.retain(|node| *node != lister && errors.iter().all(|(failed, _)| failed != node));
                 seeds.insert(0, lister);
-                return Ok((json, seeds));
+                return Ok((json, candidates.arrange(seeds)));
             }
             let last = rest.iter().position(|node| Some(node) == listers.last());
             let may_be_more = listers.len() == MAX_SEED_CANDIDATES;

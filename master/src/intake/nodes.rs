@@ -58,5 +58,5 @@ pub(crate) fn choose_targets(
 /// Nodes that may read the source, best first.
 pub(crate) async fn find_seeds(ctx: &MasterContext, source: &str, download: &Download<'_>) -> Vec<NodeId> {
     let candidates = ranked(ctx, |ranking| ranking.seeds(download));
-    ctx.sessions.with_access(&candidates, source).await.0
+    candidates.arrange(ctx.sessions.with_access(&candidates.nodes, source).await.0)
 }

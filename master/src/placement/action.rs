@@ -1,5 +1,6 @@
 //! What the planner asks of the driver, and the commands that follow from each result.
 
+use super::rank::Candidates;
 use crate::session::CallError;
 use mooncake_proto::{
     COPY_LOST,
@@ -113,21 +114,20 @@ pub(super) struct Purge {
 }
 
 impl Purge {
+    /// Removes the tombstone.
+    pub fn confirmation(self) -> Operation {
+        Operation::ConfirmDeletion {
+            node: self.node,
+            model: self.model,
+            attempt: self.tombstone.attempt,
+        }
+    }
+
     /// Like [`Check::conclude`]. A deletion that fails also fails the jobs that wait for it.
     pub fn conclude(self, state: &State, result: Result<(), CallError>) -> (Option<Operation>, Outcome) {
-        let Self {
-            node,
-            model,
-            tombstone,
-        } = self;
+        let (node, model) = (self.node.clone(), self.model.clone());
         let reason = match result {
-            Ok(()) => {
-                let attempt = tombstone.attempt;
-                return (
-                    Some(Operation::ConfirmDeletion { node, model, attempt }),
-                    Outcome::Done,
-                );
-            }
+            Ok(()) => return (Some(self.confirmation()), Outcome::Done),
             Err(CallError::Disconnected) => return (None, Outcome::Interrupted),
             Err(error) => format!("node {node} cannot delete its copy of {model}: {error}"),
         };
@@ -157,8 +157,7 @@ pub(super) struct NewJob {
     pub create: Box<CreateJob>,
     pub priority: i8,
     pub options: JobOptions,
-    /// The nodes to ask whether they may read the source, best first.
-    pub candidates: Vec<NodeId>,
+    pub candidates: Candidates,
     /// The seed in `create` stays, and the candidates only become its spares.
     pub keep_seed: bool,
 }
@@ -180,7 +179,8 @@ impl NewJob {
     }
 
     /// `seeds` are the candidates that have access. With none, a download fails and records the reason.
-    pub fn command(mut self, state: &State, mut seeds: Vec<NodeId>) -> Command {
+    pub fn command(mut self, state: &State, seeds: Vec<NodeId>) -> Command {
+        let mut seeds = self.candidates.arrange(seeds);
         if !self.keep_seed && !seeds.is_empty() {
             self.create.seed = seeds.remove(0);
         }

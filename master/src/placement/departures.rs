@@ -245,21 +245,26 @@ impl<'a> Round<'a> {
         }
         let subject = Subject::Drain(model.clone());
         let failure = self.memory.retries.last_failure(state, &subject);
-        let tried = failure.as_ref().map_or(&[][..], |failure| &failure.tried);
+        let last_tried = |id: &NodeId| failure.as_ref().and_then(|failure| failure.tried.get(id));
         let receivers = state.nodes().map(|(id, _)| id);
         let receivers = receivers.filter(|id| state.is_in_service(id) && !state.is_staged(model, id));
-        // Each failure moves a node to the back.
-        let rank = |id: &&NodeId| {
-            (
-                tried.iter().rposition(|other| other == *id),
-                self.ranking.as_receiver(model, id),
-            )
+        let is_too_old = |id: &&NodeId| {
+            self.reports
+                .nodes
+                .get(*id)
+                .is_some_and(|report| !report.can_check)
         };
-        let Some(target) = keeper.or_else(|| receivers.min_by_key(rank)) else {
-            return Progress::Blocked("no other node is in service".into());
+        let (too_old, receivers): (Vec<_>, Vec<_>) = receivers.partition(is_too_old);
+        // Each failure moves a node to the back.
+        let rank = |id: &&NodeId| (last_tried(id), self.ranking.as_receiver(model, id));
+        let Some(target) = keeper.or_else(|| receivers.into_iter().min_by_key(rank)) else {
+            return Progress::Blocked(match too_old.first() {
+                Some(other) => format!("no other node can check a copy. Upgrade the client on {other}"),
+                None => "no other node is in service".into(),
+            });
         };
         if let Some(failure) = &failure
-            && (failure.count >= IMMEDIATE_TRIES || tried.contains(target))
+            && (failure.count >= IMMEDIATE_TRIES || last_tried(target).is_some())
             && !self.has_passed(failure.at_ms + backoff_ms(failure.count, FIRST_RETRY_MS, MAX_RETRY_MS))
         {
             return Progress::Blocked(failure.error.clone());

@@ -259,10 +259,15 @@ impl Driver {
 
     async fn start(&self, state: &State, job: NewJob) -> bool {
         let mut seeds = Vec::new();
-        if !job.candidates.is_empty() {
+        if !job.candidates.nodes.is_empty() {
             let _permit = self.searches.acquire().await;
             if let Some(source) = job.source(state) {
-                seeds = self.ctx.sessions.with_access(&job.candidates, &source).await.0;
+                seeds = self
+                    .ctx
+                    .sessions
+                    .with_access(&job.candidates.nodes, &source)
+                    .await
+                    .0;
             }
         }
         self.commit(job.command(state, seeds)).await

@@ -4,15 +4,12 @@ use super::{
     Round, SpaceRequest,
     action::{Action, Lane},
     job_on,
-    keepers::{Cover, Recency},
+    keepers::{CHECK_VALID_MS, Cover, Recency},
 };
 use crate::plan::holds_other_content;
 use mooncake_proto::ids::{ModelRef, NodeId};
 use mooncake_state::{Command, DeleteScope, Operation, PlacementChange};
 use std::collections::BTreeMap;
-
-/// A keeper is checked again if the eviction had to wait longer than this for something else.
-const CHECK_VALID_MS: u64 = 30_000;
 
 /// A request whose evictions have been decided.
 pub(super) struct Evicting {

@@ -22,6 +22,8 @@ use std::{
 pub(super) const FEW_COPIES: usize = 2;
 /// How long before a request a reread still counts.
 pub(super) const REREAD_VALID_MS: u64 = 3_600_000;
+/// A keeper is checked again if an eviction had to wait longer than this for something else.
+pub(super) const CHECK_VALID_MS: u64 = 30_000;
 /// How long a copy that could not be checked is passed over.
 const FAILED_CHECK_MS: u64 = 60_000;
 

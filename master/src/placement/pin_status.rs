@@ -100,7 +100,7 @@ pub(crate) fn view(state: &State, name: &str, pin: &Pin) -> PinView {
         unavailable_nodes: unavailable.len() as u64,
         current,
         pending,
-        previous: pin.previous.iter().map(describe).collect(),
+        previous: pin.rollback_versions().map(describe).collect(),
     }
 }
 

@@ -5,7 +5,7 @@ use super::{
     action::{Action, Lane, NewJob, Owner},
     is_available,
     pin_status::{Progress, progress, selected},
-    rank::Download,
+    rank::{Candidates, Download},
 };
 use mooncake_proto::{
     api::{NodeStatus, PIN_JOB_PREFIX},
@@ -198,23 +198,25 @@ impl<'a> Round<'a> {
         targets.truncate(MAX_JOB_TARGETS);
         // A named seed that has left does not stop the pin.
         let named = settings.seed.as_ref().filter(|seed| state.is_in_service(seed));
-        let (mut options, mut candidates) = (JobOptions::default(), Vec::new());
+        let (mut options, mut candidates) = (JobOptions::default(), Candidates::default());
         if is_available(state, &content.model) {
             options.generation = state.artifact(&content.model).map(|artifact| artifact.generation);
         } else if named.is_none() || settings.extra_seeds > 0 {
             options.extra_seeds = settings.extra_seeds;
-            let jobs = targets.iter().filter_map(|node| version.job_on(node));
-            let failed = jobs
-                .filter(|job| job.generation == pin.generation)
-                .map(|job| job.failures + 1);
+            let failed = targets
+                .iter()
+                .map(|node| match progress(state, pin, version, node) {
+                    Progress::Failed { failures, .. } => failures,
+                    _ => 0,
+                });
             candidates = self.ranking.seeds(&Download {
                 model: Some(&content.model),
                 size_bytes: content.total_size_bytes,
                 targets: &targets,
-                preferred: content.listed_by.as_ref(),
+                preferred: content.listed_by.as_slice(),
                 failed_jobs: failed.max().unwrap_or(0),
             });
-            if let Some(seed) = named.or(candidates.first()) {
+            if let Some(seed) = named.or(candidates.nodes.first()) {
                 self.ranking.assign(seed, 0, 1);
             }
         }

@@ -27,7 +27,7 @@ pub(crate) struct Ranking<'a> {
     state: &'a State,
     reports: &'a Reports,
     load: OnceCell<BTreeMap<&'a NodeId, Load>>,
-    /// Recent jobs whose seed completed its download and is still in service, newest first.
+    /// Recent jobs whose seed completed its download, newest first.
     downloads: OnceCell<Vec<&'a Job>>,
 }
 
@@ -38,10 +38,28 @@ pub(crate) struct Download<'a> {
     pub model: Option<&'a ModelRef>,
     pub size_bytes: u64,
     pub targets: &'a [NodeId],
-    /// A node that is known to have read this source, or a related one.
-    pub preferred: Option<&'a NodeId>,
+    /// Nodes to try first, such as one that has listed the source.
+    pub preferred: &'a [NodeId],
     /// Consecutive jobs that have failed at it.
     pub failed_jobs: u32,
+}
+
+/// The nodes to ask whether they may read a source.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Candidates {
+    /// Best first.
+    pub nodes: Vec<NodeId>,
+    proven: BTreeSet<NodeId>,
+}
+
+impl Candidates {
+    /// Orders those that may. If the best one fails, the proven ones are next.
+    pub fn arrange(&self, mut allowed: Vec<NodeId>) -> Vec<NodeId> {
+        if let Some((_, spares)) = allowed.split_first_mut() {
+            spares.sort_by_key(|node| !self.proven.contains(node));
+        }
+        allowed
+    }
 }
 
 /// What unfinished jobs will still ask of a node.
@@ -79,52 +97,61 @@ impl<'a> Ranking<'a> {
         ))
     }
 
-    /// Every usable node: `preferred`, then targets, and among equals those with space and few downloads.
+    /// Every usable node: the preferred ones, then targets, and among equals those with space and few downloads.
     ///
     /// A job tries only the first few, and a node's configuration does not tell whether it has credentials or a route.
-    /// So nodes that recently downloaded a model are always among them, and come first in a retry.
-    pub fn seeds(&self, download: &Download<'_>) -> Vec<NodeId> {
+    /// So proven nodes are always among them.
+    pub fn seeds(&self, download: &Download<'_>) -> Candidates {
         let targets = BTreeSet::from_iter(download.targets);
         let mut nodes: Vec<_> = self.usable().map(|(id, _)| id).collect();
         nodes.sort_by_cached_key(|&node| {
+            let preference = download.preferred.iter().position(|other| other == node);
             let fits = self.free_bytes(node) >= download.size_bytes;
-            let is_preferred = Some(node) == download.preferred;
+            let downloads = self.load(node).downloads;
             (
-                !is_preferred,
+                preference.unwrap_or(usize::MAX),
                 !targets.contains(node),
                 !fits,
-                self.load(node).downloads,
+                downloads,
             )
         });
         let ranked = nodes.len().min(MAX_TARGET_SEEDS);
         nodes[ranked..].sort_by_key(|node| targets.contains(node));
         rotate(&mut nodes, download.failed_jobs);
-        let rest = &mut nodes[if download.failed_jobs == 0 { ranked } else { 0 }..];
-        if !rest.is_empty() {
-            let proven = self.proven_seeds(download.model);
-            rest.sort_by_key(|node| !proven.contains(node));
-        }
-        nodes.into_iter().cloned().collect()
+        let proven = self.proven_seeds(download);
+        nodes[if download.failed_jobs == 0 { ranked } else { 0 }..]
+            .sort_by_key(|node| !proven.contains(*node));
+        let nodes = nodes.into_iter().cloned().collect();
+        Candidates { nodes, proven }
     }
 
-    /// The latest nodes to complete a download, preferably of another version of the model.
-    fn proven_seeds(&self, model: Option<&ModelRef>) -> BTreeSet<&'a NodeId> {
+    /// The most preferred node, and the latest to complete a download, ideally of another version of the model.
+    fn proven_seeds(&self, download: &Download<'_>) -> BTreeSet<NodeId> {
         let state = self.state;
         let downloads = self.downloads.get_or_init(|| {
             let jobs = state.jobs_newest_first(None).take(MAX_REMEMBERED_JOBS);
             let has_downloaded =
                 |job: &&Job| job.position(&job.seed).is_some_and(|at| job.views[at].acquired);
-            let jobs = jobs.map(|(_, job)| job).filter(has_downloaded);
-            jobs.filter(|job| state.is_in_service(&job.seed)).collect()
+            jobs.map(|(_, job)| job).filter(has_downloaded).collect()
         });
-        let is_related = |job: &&&Job| model.is_some_and(|model| model.model_id == job.model.model_id);
-        let mut seeds = BTreeSet::new();
-        for job in downloads.iter().filter(is_related).chain(downloads) {
-            if seeds.len() < MAX_PROVEN_SEEDS {
-                seeds.insert(&job.seed);
+        let is_related = |job: &&&Job| {
+            download
+                .model
+                .is_some_and(|model| model.model_id == job.model.model_id)
+        };
+        let jobs = downloads.iter().filter(is_related).chain(downloads);
+        let mut proven = BTreeSet::new();
+        for node in download
+            .preferred
+            .first()
+            .into_iter()
+            .chain(jobs.map(|job| &job.seed))
+        {
+            if proven.len() < MAX_PROVEN_SEEDS && state.is_in_service(node) {
+                proven.insert(node.clone());
             }
         }
-        seeds
+        proven
     }
 
     /// Accounts for a job that is planned but not committed.

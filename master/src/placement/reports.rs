@@ -24,6 +24,8 @@ pub(crate) struct NodeReport {
     /// Changes when the node reconnects.
     pub session: u64,
     pub inventory_complete: bool,
+    /// Its client is new enough to check copies.
+    pub can_check: bool,
     pub free_bytes: u64,
     /// Published copies that need repair.
     pub damaged: BTreeMap<ModelRef, Damage>,
@@ -53,6 +55,7 @@ impl NodeReport {
         let held = |model: &ModelRef| Some((model.clone(), session.holdings.get(model)?.clone()));
         Self {
             inventory_complete: session.inventory_complete,
+            can_check: session.reclaims_space,
             free_bytes: session.space.map_or(0, |space| space.free_bytes),
             damaged: session.damaged.clone(),
             unsettled: unsettled.filter_map(held).collect(),

@@ -6,7 +6,7 @@ use super::{
     backoff_ms,
     departures::MAX_PLANNER_JOBS,
     is_available, job_on,
-    keepers::REREAD_VALID_MS,
+    keepers::{CHECK_VALID_MS, Cover, REREAD_VALID_MS, Recency},
     rank::Download,
 };
 use crate::plan::{Held, OTHER_CONTENT, holds_other_content, holds_sealed};
@@ -25,8 +25,6 @@ const FIRST_REPAIR_RETRY_MS: u64 = 10_000;
 const MAX_REPAIR_RETRY_MS: u64 = 3_600_000;
 /// Manifests that are fetched from nodes concurrently. Each can be as large as a request body.
 const MAX_ADOPTIONS: usize = 4;
-/// Failed targets that a drain remembers per model.
-const MAX_TRIED: usize = 64;
 
 /// What one of the planner's own jobs is for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,14 +41,14 @@ struct Attempt {
     job: JobId,
     /// Consecutive jobs that failed before this one.
     failures: u32,
-    /// The targets of those jobs and of this one, oldest first.
-    tried: Vec<NodeId>,
+    /// The registered targets of those jobs and of this one, with the number of failures before each one's latest job.
+    tried: BTreeMap<NodeId, u32>,
 }
 
 pub(super) struct Failure {
     /// Consecutive failed jobs.
     pub count: u32,
-    pub tried: Vec<NodeId>,
+    pub tried: BTreeMap<NodeId, u32>,
     pub at_ms: u64,
     pub canceled: bool,
     pub error: String,
@@ -108,22 +106,35 @@ impl Round<'_> {
         }
     }
 
+    /// An eviction can wait for its node for days, so its keeper is checked again. Without one it is withdrawn, and the
+    /// copy is recorded again from the node's inventory.
     pub(super) fn delete(&mut self) {
-        let reports = self.reports;
-        for (node, model, tombstone) in self
-            .state
-            .tombstones()
-            .filter(|(node, ..)| reports.ready(node).is_some())
-        {
+        let (state, reports, now_ms) = (self.state, self.reports, self.now_ms);
+        for (node, model, tombstone) in state.tombstones() {
+            let lane = Lane::Call(node.clone(), Call::Purge, model.clone());
+            if reports.ready(node).is_none() || self.is_busy(&lane) {
+                continue;
+            }
+            let needs_keeper =
+                tombstone.eviction && state.artifact(model).is_some() && !state.is_expendable(model);
+            let recency = Recency {
+                first_asked_ms: now_ms,
+                started_ms: 0,
+                finished_ms: now_ms.saturating_sub(CHECK_VALID_MS),
+            };
             let purge = Purge {
                 node: node.clone(),
                 model: model.clone(),
                 tombstone: *tombstone,
             };
-            self.start(
-                Lane::Call(node.clone(), Call::Purge, model.clone()),
-                Action::Purge(purge),
-            );
+            match needs_keeper.then(|| self.cover(model, node, recency)) {
+                None | Some(Cover::Verified(_)) => self.start(lane, Action::Purge(purge)),
+                Some(Cover::Unverified { keeper, reread }) => self.verify(model, keeper, reread),
+                Some(Cover::Unknown) => {}
+                Some(Cover::Missing(_)) => {
+                    self.start(lane, Action::Commit(vec![purge.confirmation().at(now_ms)]))
+                }
+            }
         }
     }
 
@@ -233,7 +244,7 @@ impl Round<'_> {
                         model: Some(model),
                         size_bytes: artifact.map_or(0, |artifact| artifact.total_size_bytes),
                         targets: &job.create.targets,
-                        preferred: Some(&job.create.seed),
+                        preferred: std::slice::from_ref(&job.create.seed),
                         failed_jobs: failure.map_or(0, |failure| failure.count),
                     });
                     job.keep_seed = available;
@@ -260,9 +271,10 @@ impl Round<'_> {
         let (create, options) =
             state.derive_job(id.clone(), digest, model, vec![target.clone()], self.now_ms)?;
         let failure = self.memory.retries.last_failure(state, &subject);
-        let (failures, mut tried) = failure.map_or((0, Vec::new()), |failure| (failure.count, failure.tried));
-        tried.push(target.clone());
-        tried.drain(..tried.len().saturating_sub(MAX_TRIED));
+        let (failures, mut tried) =
+            failure.map_or((0, BTreeMap::new()), |failure| (failure.count, failure.tried));
+        tried.retain(|node, _| state.node(node).is_some());
+        tried.insert(target.clone(), failures);
         self.ranking
             .assign(target, state.artifact(model)?.total_size_bytes, 0);
         let job = id;
@@ -275,7 +287,7 @@ impl Round<'_> {
             create,
             priority: *PRIORITY_RANGE.end(),
             options,
-            candidates: Vec::new(),
+            candidates: Default::default(),
             keep_seed: true,
         })
     }

@@ -93,7 +93,7 @@ pub struct Pin {
     pub current: PinVersion,
     /// An update that is being staged.
     pub pending: Option<PinVersion>,
-    /// Versions kept for rollback, most recently current first.
+    /// Versions kept for rollback, most recently current first. See [`Pin::rollback_versions`].
     pub previous: Vec<PinVersion>,
 }
 
@@ -219,7 +219,15 @@ impl Pin {
         [&self.current]
             .into_iter()
             .chain(&self.pending)
-            .chain(&self.previous)
+            .chain(self.rollback_versions())
+    }
+
+    /// The previous versions, except one that is pending again. That one keeps its place in case the update is abandoned.
+    pub fn rollback_versions(&self) -> impl Iterator<Item = &PinVersion> {
+        let pending = self.pending.as_ref().map(|pending| &pending.content.model);
+        self.previous
+            .iter()
+            .filter(move |old| Some(&old.content.model) != pending)
     }
 
     /// The version with this name.

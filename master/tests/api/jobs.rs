@@ -423,7 +423,7 @@ async fn a_job_says_that_it_waits_for_a_place_on_a_node() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listing_finds_the_one_node_with_credentials_in_a_large_fleet() -> Result<()> {
+async fn a_listing_and_a_retry_find_the_one_node_with_credentials_in_a_large_fleet() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     cluster.leader().await?;
     let start = async |id: &str, manner| {
@@ -441,8 +441,13 @@ async fn a_listing_finds_the_one_node_with_credentials_in_a_large_fleet() -> Res
     let refusal = cluster.post(0, JOBS, &request).await?.body.to_string();
     assert!(refusal.contains("no credentials"), "{refusal}");
 
-    nodes.push(start("the-gateway:1", Manner::Works).await?);
+    nodes.push(start("the-gateway:1", Manner::Dawdles).await?);
     let answer = cluster.post(0, JOBS, &request).await?;
+    assert_eq!(answer.body["seed_node_id"], "the-gateway:1", "{}", answer.body);
+
+    cluster.post(0, &format!("{JOBS}/j/cancel"), &json!({})).await?;
+    let retry = json!({"job_id": "again"});
+    let answer = cluster.post(0, &format!("{JOBS}/j/retry"), &retry).await?;
     assert_eq!(answer.body["seed_node_id"], "the-gateway:1", "{}", answer.body);
     Ok(())
 }

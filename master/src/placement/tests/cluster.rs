@@ -52,6 +52,8 @@ pub struct Sim {
     pub protected: BTreeSet<ModelRef>,
     /// Models that their source no longer has.
     pub missing: BTreeSet<ModelRef>,
+    /// The node that lists the sources of pins. Without one, pins have manifests.
+    pub lister: Option<NodeId>,
     /// When each model last lost a copy together with its node.
     accidents: BTreeMap<ModelRef, u64>,
     /// The first broken invariant.
@@ -135,6 +137,7 @@ impl Sim {
             fallbacks: Fallbacks::new(),
             protected: BTreeSet::new(),
             missing: BTreeSet::new(),
+            lister: None,
             accidents: BTreeMap::new(),
             violation: None,
             downloads: 0,
@@ -261,7 +264,7 @@ impl Sim {
             manifest: self.put_blob(&manifest(model)),
             sources: self.put_blob(&Sources(vec![format!("/source/{model}")]).encode()),
             total_size_bytes: MODEL_BYTES,
-            listed_by: None,
+            listed_by: self.lister.clone(),
         };
         let change = PlacementChange::PutPin {
             name: name.into(),
@@ -497,6 +500,7 @@ impl Sim {
         };
         let seeds = job
             .candidates
+            .nodes
             .iter()
             .filter(claims_access)
             .take(MAX_SEED_CANDIDATES)

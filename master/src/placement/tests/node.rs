@@ -20,6 +20,8 @@ pub enum Access {
     Real,
     /// Its configuration allows the source, but the source refuses it.
     Claimed,
+    /// Its configuration allows the source, but it has no route.
+    Unreachable,
     None,
 }
 
@@ -147,6 +149,10 @@ impl Sim {
         };
         if copy.held.state == HeldState::Partial {
             match &task.peers {
+                None if node.access == Access::Unreachable => {
+                    self.fail(id, model, "source_unavailable");
+                    return true;
+                }
                 None if node.access != Access::Real || self.missing.contains(model) => {
                     self.fail(id, model, "source_forbidden");
                     return true;

@@ -294,6 +294,101 @@ fn a_node_that_downloaded_once_is_among_the_seeds_of_the_next_version() {
 }
 
 #[test]
+fn the_node_that_listed_the_source_is_tried_again_after_an_outage() {
+    on_fleet::<40>(3, |sim, nodes| {
+        nodes
+            .iter()
+            .for_each(|id| sim.node(id).access = Access::Unreachable);
+        sim.lister = Some(nodes[39].clone());
+        update(sim, 1);
+        sim.node(&nodes[39]).access = Access::Real;
+        sim.run(6 * MINUTE_MS);
+        assert_eq!(link(sim, &nodes[0]).as_deref(), Some("r1"));
+    });
+}
+
+#[test]
+fn a_delayed_eviction_is_withdrawn_if_the_keeper_is_gone_or_rotten() {
+    for is_gone in [true, false] {
+        on_fleet::<2>(1, |sim, [evicting, keeper]| {
+            let old = model("m", 1);
+            put(sim, &old, &[evicting.clone(), keeper.clone()]);
+            sim.disconnect(evicting);
+            let eviction = Operation::DeleteModel {
+                model: old.clone(),
+                generation: sim.state.artifact(&old).unwrap().generation,
+                scope: DeleteScope::Evict {
+                    node: evicting.clone(),
+                    keeper: keeper.clone(),
+                },
+            };
+            assert!(sim.commit(eviction.at(sim.now_ms)));
+            sim.missing.insert(old.clone());
+            match is_gone {
+                true => sim.destroy(keeper),
+                false => rot(sim, keeper, &old),
+            }
+            sim.run(2 * HOUR_MS);
+            sim.connect(evicting);
+            sim.run(5 * MINUTE_MS);
+            assert!(sim.state.is_staged(&old, evicting) && sim.evictions == 0);
+        });
+    }
+}
+
+#[test]
+fn an_abandoned_update_to_a_kept_version_leaves_it_kept() {
+    on_fleet::<2>(3, |sim, nodes| {
+        (1..=2).for_each(|revision| update(sim, revision));
+        let revisions = |sim: &Sim| {
+            let versions = sim.state.pin("chat").unwrap().versions();
+            Vec::from_iter(versions.map(|version| version.content.model.revision.clone()))
+        };
+        for (next, expected) in [(2, ["r2", "r1"].as_slice()), (3, &["r2", "r3", "r1"])] {
+            sim.pin("chat", &model("chat", 1), on_pool("gpu"), false);
+            assert_eq!(revisions(sim), ["r2", "r1"]);
+            sim.pin("chat", &model("chat", next), on_pool("gpu"), false);
+            assert_eq!(revisions(sim), expected);
+            assert!(!sim.state.is_expendable(&model("chat", 1)));
+        }
+        update(sim, 1);
+        assert_eq!(revisions(sim), ["r1", "r2"]);
+        assert_eq!(link(sim, &nodes[0]).as_deref(), Some("r1"));
+    });
+}
+
+#[test]
+fn a_drain_reaches_the_only_node_that_can_make_room() {
+    on_fleet::<70>(1, |sim, nodes| {
+        for (i, id) in nodes.iter().enumerate() {
+            sim.distribute(&model("own", i), id, std::slice::from_ref(id));
+        }
+        // The last in the ranking, and its copy is not the only one.
+        let (leaving, last) = (&nodes[0], NodeId("z".into()));
+        sim.join(&last, "gpu", 1, Access::Real);
+        put(sim, &model("own", 1), std::slice::from_ref(&last));
+        // Keeps the other holder from making room instead.
+        sim.observed.sessions.get_mut(&nodes[1]).unwrap().reclaims_space = false;
+        sim.set_draining(leaving, true);
+        sim.run(3 * HOUR_MS);
+        assert!(sim.state.is_staged(&model("own", 0), &last));
+    });
+}
+
+#[test]
+fn a_drain_sends_no_copies_to_clients_that_cannot_check_them() {
+    on_fleet::<3>(2, |sim, nodes| {
+        put(sim, &model("m", 1), &nodes[..1]);
+        for id in &nodes[1..] {
+            sim.observed.sessions.get_mut(id).unwrap().reclaims_space = false;
+        }
+        sim.set_draining(&nodes[0], true);
+        assert_eq!(sim.can_leave(&nodes[..1]), []);
+        assert_eq!(sim.intact_copies(&model("m", 1)), nodes[..1]);
+    });
+}
+
+#[test]
 fn a_damaged_last_copy_is_repaired_through_another_node() {
     on_fleet::<2>(1, |sim, nodes| {
         let only = model("m", 1);

@@ -169,7 +169,8 @@ impl Apply<'_> {
             let (state, model) = (&*self.state, &version.content.model);
             let pin = state.pin(name);
             let dropped = pin.is_none_or(|pin| pin.version(model).is_none());
-            let is_previous = pin.is_some_and(|pin| pin.previous.iter().any(|v| v.content.model == *model));
+            let is_previous =
+                pin.is_some_and(|pin| pin.rollback_versions().any(|v| v.content.model == *model));
             let downloading = state
                 .artifact(model)
                 .is_none_or(|artifact| artifact.seal.is_none());
@@ -260,14 +261,17 @@ impl State {
             // A version that was never downloaded is not worth keeping.
             if version.content.model == *current || self.artifact(current).is_none_or(|a| a.seal.is_none()) {
                 let replaced = std::mem::replace(&mut pin.current, version);
-                pin.pending = None;
+                pin.set_pending(None);
                 // But it serves as a fallback, if that displaces no other version.
                 if self.has_placement() && pin.previous.len() + 1 < settings.keep as usize {
                     pin.previous.insert(0, replaced);
                 }
             } else {
                 let model = version.content.model.clone();
-                pin.pending = Some(version);
+                pin.set_pending(Some(version));
+                if !self.has_placement() {
+                    pin.previous.retain(|old| old.content.model != model);
+                }
                 if self.has_placement() && self.is_scaled_to_zero(settings) {
                     pin.switch(&model)?;
                 }
@@ -309,17 +313,25 @@ impl Pin {
         let version = self.version(model).ok_or(Reply::ModelNotFound)?.clone();
         self.previous
             .insert(0, std::mem::replace(&mut self.current, version));
-        self.pending = None;
+        self.set_pending(None);
         self.trim();
         Ok(())
     }
 
-    /// Lists each version once, and keeps no more than the settings allow.
-    fn trim(&mut self) {
-        for active in [&self.current].into_iter().chain(&self.pending) {
-            self.previous
-                .retain(|old| old.content.model != active.content.model);
+    /// If the outgoing update was to a previous version, that version takes over its sources and jobs.
+    fn set_pending(&mut self, version: Option<PinVersion>) {
+        if let Some(outgoing) = std::mem::replace(&mut self.pending, version) {
+            let mut previous = self.previous.iter_mut();
+            if let Some(old) = previous.find(|old| old.content.model == outgoing.content.model) {
+                *old = outgoing;
+            }
         }
+    }
+
+    /// Keeps no more previous versions than the settings allow, and not the current one among them.
+    fn trim(&mut self) {
+        self.previous
+            .retain(|old| old.content.model != self.current.content.model);
         self.previous
             .truncate(self.settings.keep.saturating_sub(1) as usize);
     }
