@@ -92,7 +92,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
                 ));
             }
             if *watch {
-                pin = wait(api, pin, true).await?;
+                pin = wait(api, pin, Change::Version).await?;
             }
             print(format, &pin, output::details);
         }
@@ -124,6 +124,16 @@ struct Request {
     allow_incomplete: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     keep_last_copy: Option<bool>,
+    #[serde(skip)]
+    earlier: Option<PinSpec>,
+}
+
+/// What a command did to a pin, which decides what `--watch` waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    None,
+    Version,
+    Targets,
 }
 
 /// The request without its settings, and the pin as it is now.
@@ -167,6 +177,7 @@ async fn request(
         pin,
         allow_incomplete: args.allow_incomplete,
         keep_last_copy: args.keep_last_copy.filter(|keep| *keep != keeps_last_copy),
+        earlier: existing.as_ref().map(|pin| pin.settings.clone()),
     };
     Ok((request, existing))
 }
@@ -207,19 +218,25 @@ async fn content(
     Ok((ApplyPin { manifest, ..bare }, warnings))
 }
 
-async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<PinApplied, Failure> {
+async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<(PinApplied, Change), Failure> {
     request.pin.dry_run = change.dry_run;
     let applied: PinApplied = api.post_slow(&PINS, &request, LISTING_TIME).await?;
     // Those about a manifest's files were shown when it was made.
     let is_new = |warning: &&Warning| request.pin.manifest.is_none() || !is_incomplete(warning);
     warn(&Vec::from_iter(applied.warnings.iter().filter(is_new).cloned()));
-    Ok(applied)
+    let targets = |spec: &PinSpec| (spec.target_nodes.clone(), spec.selector.clone(), spec.count);
+    let did = match applied.outcome {
+        PinOutcome::Created | PinOutcome::Unchanged => Change::None,
+        _ if request.earlier.as_ref().map(targets) == Some(targets(&applied.pin.settings)) => Change::Version,
+        _ => Change::Targets,
+    };
+    Ok((applied, did))
 }
 
 async fn submit(api: &Api, request: Request, change: ChangeArgs, format: Format) -> Result<(), Failure> {
-    let mut applied = send(api, request, change).await?;
+    let (mut applied, did) = send(api, request, change).await?;
     if change.watch {
-        applied.pin = wait(api, applied.pin, applied.outcome == PinOutcome::Updated).await?;
+        applied.pin = wait(api, applied.pin, did).await?;
     }
     print(format, &applied, |applied| {
         output::outcome(applied) + "\n" + &output::details(&applied.pin)
@@ -246,14 +263,15 @@ async fn apply(api: &Api, path: &Path, change: ChangeArgs, format: Format) -> Re
             }
         }
     }
+    let (results, changes): (Vec<_>, Vec<_>) = results.into_iter().unzip();
     print(format, &results, |results| {
         results.iter().map(output::outcome).collect()
     });
     if !refused.is_empty() {
         return Err(Failure::Usage(format!("not applied: {}", names(refused))));
     }
-    for applied in results.into_iter().filter(|_| change.watch) {
-        wait(api, applied.pin, applied.outcome == PinOutcome::Updated).await?;
+    for (applied, did) in results.into_iter().zip(changes).filter(|_| change.watch) {
+        wait(api, applied.pin, did).await?;
     }
     Ok(())
 }
@@ -290,13 +308,13 @@ fn rollback_target(pin: &PinView, revision: Option<&str>) -> Result<ModelRef, Fa
 
 /// Waits until the pin is ready with the version that it wants now. A change waits only for as many nodes as
 /// the pin had then, because nodes that keep joining would otherwise never let it end.
-async fn wait(api: &Api, pin: PinView, is_change: bool) -> Result<PinView, Failure> {
+async fn wait(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failure> {
     let (name, model) = (&pin.name, &output::wanted(&pin).model_ref);
     let failed = |why: String| Err(Failure::Job(escape(&format!("pin {name} {why}")).into()));
     let enough_nodes = match pin.pending {
-        // The switch itself waits for the nodes that matter.
-        Some(_) => Some(1),
-        None => (is_change && pin.settings.count.is_none()).then_some(pin.nodes),
+        // The switch itself waits for the nodes that had the pin, but not for newly selected ones.
+        Some(_) if change != Change::Targets => Some(1),
+        _ => (change != Change::None && pin.settings.count.is_none()).then_some(pin.nodes),
     };
     let mut shown = String::new();
     loop {

@@ -128,6 +128,9 @@ tests:
     input_series:
       - { series: 'mooncake_client_store_available_bytes{job="n",instance="a"}', values: 6x5 4x25 }
       - { series: 'mooncake_client_store_used_bytes{job="n",instance="a"}', values: 95x30 }
+      - { series: 'mooncake_client_store_available_bytes{job="n",instance="evicts"}', values: 4x30 }
+      - { series: 'mooncake_client_store_used_bytes{job="n",instance="evicts"}', values: 95x30 }
+      - { series: 'mooncake_client_store_evicts{job="n",instance="evicts"}', values: 1x30 }
     promql_expr_test:
       - { expr: 'ALERTS{alertname="MooncakeStoreAlmostFull"}', eval_time: 5m, exp_samples: [] }
       - expr: sum by (job, instance) (ALERTS{alertname="MooncakeStoreAlmostFull",alertstate="firing"})

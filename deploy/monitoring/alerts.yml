@@ -113,6 +113,7 @@ groups:
         expr: >-
           mooncake_client_store_available_bytes
           <= 0.05 * (mooncake_client_store_available_bytes + mooncake_client_store_used_bytes)
+          unless mooncake_client_store_evicts == 1
         for: 15m
         labels: { severity: warning }
         annotations:

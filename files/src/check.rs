@@ -39,7 +39,7 @@ pub fn check_model<'a>(
 ) -> Vec<Warning> {
     let files: BTreeMap<&str, u64> = files.into_iter().collect();
     let [mut missing, mut pointers, mut partial] = <[Sample; 3]>::default();
-    let mut series = BTreeMap::<Series, BTreeSet<usize>>::new();
+    let mut series = BTreeMap::<Series, (usize, BTreeSet<usize>)>::new();
     for (path, &size) in &files {
         if PARTIAL_SUFFIXES.iter().any(|suffix| path.ends_with(suffix)) {
             partial.add(path);
@@ -48,8 +48,10 @@ pub fn check_model<'a>(
         if size == 0 && crate::spec::format_of(path).is_some() {
             partial.add(path);
         }
-        if let Some((of, number)) = Series::parse(path) {
-            series.entry(of).or_default().insert(number);
+        if let Some((of, number, digits)) = Series::parse(path) {
+            let (width, present) = series.entry(of).or_insert((digits, BTreeSet::new()));
+            *width = digits.min(*width);
+            present.insert(number);
         }
         let looks_like_pointer =
             LIKELY_POINTER_BYTES.contains(&size) && crate::spec::format_of(path).is_some();
@@ -61,8 +63,8 @@ pub fn check_model<'a>(
             pointers.add(path);
         }
     }
-    for (of, present) in &series {
-        of.add_gaps(present, &mut missing);
+    for (of, (width, present)) in &series {
+        of.add_gaps(*width, present, &mut missing);
     }
     for (path, _) in files.iter().filter(|(path, size)| is_shard_index(path, **size)) {
         let directory = &path[..path.rfind('/').map_or(0, |slash| slash + 1)];
@@ -75,12 +77,11 @@ pub fn check_model<'a>(
             below.filter(|name| !name.contains('/'))
         };
         let format = crate::spec::format_of(weights);
-        let has_weights = |of: &dyn Fn(Option<&str>) -> bool| {
-            siblings().any(|name| of(crate::spec::format_of(name)) && !is_trainer_state(name))
-        };
-        if format.is_some() && !has_weights(&|other| other == format) {
+        let has_own =
+            siblings().any(|name| crate::spec::format_of(name) == format && !is_trainer_state(name));
+        if format.is_some() && !has_own {
             // A filter that keeps one format and every JSON file leaves the other format's index behind.
-            if has_weights(&|other| other.is_some()) {
+            if siblings().any(is_whole_model) {
                 continue;
             }
             if read(path).is_none() {
@@ -89,7 +90,7 @@ pub fn check_model<'a>(
         }
         for shard in read(path).map(|index| shards_in(&index)).unwrap_or_default() {
             let shard = format!("{directory}{}", shard.trim_start_matches("./"));
-            let counted = Series::parse(&shard).is_some_and(|(of, _)| series.contains_key(&of));
+            let counted = Series::parse(&shard).is_some_and(|(of, ..)| series.contains_key(&of));
             if !counted && !files.contains_key(shard.as_str()) {
                 missing.add(&shard);
             }
@@ -115,6 +116,27 @@ pub fn check_model<'a>(
     warnings.into_iter().flatten().collect()
 }
 
+/// Whether the file holds weights, judged by its name.
+pub fn is_weights(path: &str) -> bool {
+    let name = path.rsplit('/').next().unwrap_or(path);
+    crate::spec::format_of(name).is_some() && !is_trainer_state(name)
+}
+
+/// Whether the file is a model's main weights or one of their shards, rather than an extra such as a projector.
+fn is_whole_model(name: &str) -> bool {
+    let stems = [
+        "model",
+        "pytorch_model",
+        "consolidated",
+        "diffusion_pytorch_model",
+        "decoder_model",
+    ];
+    is_weights(name)
+        && (stems.iter().any(|stem| name.starts_with(stem))
+            || crate::spec::format_of(name) == Some("gguf")
+            || Series::parse(name).is_some())
+}
+
 /// Files that a trainer saves beside the weights, with the same extensions.
 fn is_trainer_state(name: &str) -> bool {
     let prefixes = ["training_args", "optimizer", "scheduler", "rng_state", "scaler"];
@@ -137,38 +159,26 @@ fn shards_in(index: &[u8]) -> BTreeSet<String> {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Series<'a> {
     prefix: &'a str,
-    width: usize,
     total: usize,
     /// Everything after `-of-`.
     rest: &'a str,
 }
 
 impl<'a> Series<'a> {
-    /// The series that `path` belongs to, and its number in it.
-    fn parse(path: &'a str) -> Option<(Self, usize)> {
+    /// The series that `path` belongs to, its number in it, and how many digits that has.
+    fn parse(path: &'a str) -> Option<(Self, usize, usize)> {
         let (head, rest) = path.rsplit_once("-of-")?;
         let prefix = head.trim_end_matches(|c: char| c.is_ascii_digit());
         let width = head.len() - prefix.len();
         let number = head[prefix.len()..].parse().ok()?;
         let total = rest.split('.').next()?.parse::<u32>().ok()? as usize;
-        ((3..10).contains(&width) && number <= total).then_some((
-            Self {
-                prefix,
-                width,
-                total,
-                rest,
-            },
-            number,
-        ))
+        let least_width = if is_weights(path) { 1 } else { 3 };
+        let is_shard = (least_width..10).contains(&width) && number <= total;
+        is_shard.then_some((Self { prefix, total, rest }, number, width))
     }
 
-    fn add_gaps(&self, present: &BTreeSet<usize>, missing: &mut Sample) {
-        let Self {
-            prefix,
-            width,
-            total,
-            rest,
-        } = *self;
+    fn add_gaps(&self, width: usize, present: &BTreeSet<usize>, missing: &mut Sample) {
+        let Self { prefix, total, rest } = *self;
         // TensorFlow counts from 0.
         let first = usize::from(!present.contains(&0));
         let expected = first..first + total;

@@ -8,7 +8,7 @@ mod filter;
 mod local;
 mod spec;
 
-pub use check::{check_model, is_incomplete, is_shard_index};
+pub use check::{check_model, is_incomplete, is_shard_index, is_weights};
 pub use filter::{Filter, METADATA_SKIPPED};
 pub use local::{LocalFile, Tree, walk};
 pub use spec::{Entry, derive_revision, guess_format, manifest};

@@ -161,3 +161,28 @@ async fn the_versions_of_a_deleted_pin_stay_protected() -> Result<()> {
     assert!(fleet.has(0, &model));
     Ok(())
 }
+
+#[tokio::test]
+async fn a_seed_evicts_nothing_for_a_source_that_it_cannot_read() -> Result<()> {
+    let fleet = Fleet::start(&[EVICTS, ""]).await?;
+    let old = fleet.stage("m@r1", &[0, 1]).await?;
+    let new = fleet.version("m@r2")?;
+    let elsewhere = format!("--url-prefix={}/absent", fleet.source.url);
+    let command = format!("distribute {new} {elsewhere} --seed=n0:1 --to=n0:1 --max-attempts=1 --watch");
+    fleet.fails(&command, 1, "absent").await?;
+    assert!(fleet.has(0, &old));
+    Ok(())
+}
+
+#[tokio::test]
+async fn doctor_does_not_report_a_full_store_that_evicts() -> Result<()> {
+    let mut fleet = Fleet::start(&["--max-store-size=520KiB"]).await?;
+    fleet.stage("m@r1", &[0]).await?;
+    let is_reported =
+        async |fleet: &Fleet| anyhow::Ok(fleet.ctl("doctor --json").await?.1.contains("store_full"));
+    assert!(is_reported(&fleet).await?);
+    fleet.stop(0).await?;
+    fleet.join(0, "--max-store-size=520KiB --evict").await?;
+    assert!(!is_reported(&fleet).await?);
+    Ok(())
+}

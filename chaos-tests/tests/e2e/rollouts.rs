@@ -17,6 +17,10 @@ const SHARDS: [(&str, u64); 2] = [
 async fn a_half_uploaded_checkpoint_becomes_current_only_when_complete() -> Result<()> {
     let fleet = Fleet::start(&["", ""]).await?;
     let v1 = fleet.pin("create --all", "m@v1", &[0, 1]).await?;
+    let early = Version::create(&fleet.sources, "m@v0", &[("config.json", 100)])?;
+    fleet
+        .fails(&format!("pin update chat {early}"), 2, "no weight file")
+        .await?;
     let half = Version::create(&fleet.sources, "m@v2", &SHARDS[..1])?;
     let file = fleet.cluster.dir().join("pins.json");
     let pin = json!({"name": "chat", "source": format!("file://{}", half.folder.display()), "all": true});
@@ -156,4 +160,14 @@ async fn a_rollback_to_a_version_that_nodes_lack_warns() -> Result<()> {
     let (code, _, err) = fleet.ctl("pin rollback chat").await?;
     assert!(code == 0 && err.contains("is staged on 0 of 1 nodes"), "{err}");
     fleet.wait_links(&[1], &v1).await
+}
+
+#[tokio::test]
+async fn a_watched_update_waits_for_the_nodes_that_it_selects() -> Result<()> {
+    let fleet = Fleet::start(&["", "--download-limit=256KiB"]).await?;
+    fleet.pin("create --to=n0:1", "m@v1", &[0]).await?;
+    let v2 = fleet.version("m@v2")?;
+    fleet.ok(&format!("pin update chat {v2} --all --watch")).await?;
+    assert!(fleet.has(1, &v2));
+    Ok(())
 }

@@ -99,3 +99,12 @@ async fn nodes_that_the_source_rejects_give_way_to_one_that_it_accepts() -> Resu
     assert!(rejected.load(Ordering::Relaxed));
     Ok(())
 }
+
+#[tokio::test]
+async fn the_first_named_target_seeds_a_local_model() -> Result<()> {
+    let fleet = Fleet::start(&["", ""]).await?;
+    let model = fleet.version("m@r1")?;
+    let job = fleet.json(&format!("distribute {model} --to=n1:1,n0:1")).await?;
+    assert_eq!(job["seed_node_id"], "n1:1");
+    Ok(())
+}

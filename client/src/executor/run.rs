@@ -134,8 +134,9 @@ impl Task {
             let decoded =
                 blocking(move || Sources::decode(&sources).map_err(|_| undecodable("source list"))).await??;
             drop(turn);
-            let source = decoded.0.iter().find(|url| !url.is_empty());
-            let artifact = self.begin(order.layout, order.require_checksums, source).await?;
+            let artifact = self
+                .begin(order.layout, order.require_checksums, &decoded.0)
+                .await?;
             self.finish_rehash(&artifact).await?;
             if artifact.have_count() < artifact.blocks().len()
                 && !decoded.0.is_empty()
@@ -187,7 +188,7 @@ impl Task {
     }
 
     async fn replicate(&mut self, order: ReplicateOrder) -> Result<(Seal, PathBuf), TaskFailure> {
-        let artifact = self.begin(order.layout, false, None).await?;
+        let artifact = self.begin(order.layout, false, &[]).await?;
         let mut last = None;
         for _ in 0..=MAX_REPAIRS {
             let staged = matches!(artifact.state(), ArtifactState::Staged { .. });
@@ -240,7 +241,7 @@ impl Task {
         &self,
         layout: Layout,
         require_checksums: bool,
-        source: Option<&String>,
+        sources: &[String],
     ) -> Result<Arc<Artifact>, TaskFailure> {
         let turn = self.turn(&self.shared.begins).await?;
         let (model, generation) = (self.model.clone(), self.generation);
@@ -263,6 +264,9 @@ impl Task {
         })
         .await??;
         drop(turn);
+        // A download never reads an empty file, and a bucket lists an empty object as a directory.
+        let mut files = new.manifest.files.iter().zip(sources);
+        let source = files.find_map(|(file, url)| (file.size_bytes > 0 && !url.is_empty()).then_some(url));
         let artifact = self.allocate(new, source).await?;
         let _ = self.live.artifact.set(artifact.clone());
         let turn = self.turn(&self.shared.local_copies).await?;

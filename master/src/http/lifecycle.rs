@@ -187,7 +187,7 @@ async fn retry(
     };
     if intent.any_seed {
         // If seeds failed, continue with the spares that the job did not reach.
-        let mut preferred = Vec::from_iter(intent.listed_by.clone());
+        let mut preferred = Vec::from_iter(intent.preferred_seed.clone());
         if job.warnings.iter().any(|w| w.code == "seed_replaced") {
             preferred.extend(
                 options

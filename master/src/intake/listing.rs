@@ -111,7 +111,7 @@ async fn ask_until_settled(
         // The error of a node that has access matters more than those of the nodes that have none.
         let (mut errors, mut without_access) = (Vec::new(), Vec::new());
         let mut rest = &candidates.nodes[..];
-        while !rest.is_empty() && errors.len() < MAX_LISTERS && !errors.iter().any(is_final) {
+        while !rest.is_empty() && is_worth_more_nodes(&errors) {
             let (mut seeds, denied) = ctx.sessions.with_access(rest, &request.source).await;
             let listers: Vec<_> = seeds.iter().filter(|node| may_list(node)).cloned().collect();
             without_access.extend(denied.into_iter().filter(|(node, _)| may_list(node)));
@@ -136,6 +136,14 @@ async fn ask_until_settled(
         }
         sleep(RECONNECT_PAUSE).await;
     }
+}
+
+/// If many nodes cannot reach the source, it is probably down, and each takes seconds to find that out.
+fn is_worth_more_nodes(errors: &[(NodeId, CallError)]) -> bool {
+    let is_unreachable = |(_, error): &&(NodeId, CallError)| matches!(error, CallError::Failed { code, .. } if code == "source_unavailable");
+    errors.len() < MAX_LISTERS
+        && errors.iter().filter(is_unreachable).count() < MAX_SEED_CANDIDATES / 2
+        && !errors.iter().any(is_final)
 }
 
 /// Whether every other node would fail in the same way.

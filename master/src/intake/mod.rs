@@ -83,6 +83,7 @@ impl Parsed {
     /// Replaces the request's seed if it may not read the source, and adds spare seeds.
     pub async fn choose_seed(&mut self, ctx: &MasterContext) {
         let state = ctx.consensus.state();
+        self.intent.preferred_seed = self.intent.selector.is_none().then(|| self.valid.seed.clone());
         let (valid, model) = (&self.valid, &self.valid.manifest.model);
         let needs_seed =
             state.has_lifecycle() && state.node(&valid.seed).is_some() && !is_available(&state, model);
@@ -93,7 +94,8 @@ impl Parsed {
             model: Some(model),
             size_bytes: valid.manifest.total_size_bytes,
             targets: &valid.targets,
-            ..Download::default()
+            preferred: self.intent.preferred_seed.as_slice(),
+            failed_jobs: 0,
         };
         let mut seeds = find_seeds(ctx, source, &download).await;
         if !seeds.is_empty() {

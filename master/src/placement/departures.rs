@@ -5,7 +5,7 @@ use super::{
     action::{Action, Lane},
     backoff_ms,
     keepers::{Cover, Recency},
-    upkeep::{Subject, repairable},
+    upkeep::{Subject, needs_keeper, repairable},
 };
 use crate::plan::holds_sealed;
 use mooncake_proto::{
@@ -123,18 +123,25 @@ impl<'a> Round<'a> {
                 ..Departure::default()
             };
             let mut jobs = 0;
-            for model in state.models_on(node) {
-                if !state.is_staged(model, node) || state.is_expendable(model) {
+            let staged = state.models_on(node).filter(|model| state.is_staged(model, node));
+            // An eviction is withdrawn if its keeper is lost, so that copy may still be the last one.
+            let evicted = state
+                .tombstones()
+                .filter(|(other, model, tombstone)| *other == node && needs_keeper(state, model, tombstone));
+            for model in staged.chain(evicted.map(|(_, model, _)| model)) {
+                if state.is_expendable(model) {
                     continue;
                 }
+                let is_evicted = state.is_deleting(model, node);
                 let progress = match self.cover(model, node, recency) {
                     Cover::Verified(keeper) => {
                         self.rely_on(model, keeper);
                         Progress::Safe
                     }
                     Cover::Unknown => Progress::Checking,
+                    Cover::Missing(_) if is_evicted && record.status == NodeStatus::Up => Progress::Checking,
                     // A job shows the reread to the operator, and repairs the keeper from this node if necessary.
-                    Cover::Unverified { keeper, reread: true } if evacuates => {
+                    Cover::Unverified { keeper, reread: true } if evacuates && !is_evicted => {
                         self.rely_on(model, keeper);
                         self.evacuate(model, node, Some(keeper), &mut jobs)
                     }

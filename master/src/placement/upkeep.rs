@@ -17,7 +17,7 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
     manifest::PRIORITY_RANGE,
 };
-use mooncake_state::{Artifact, PlacementChange, Purpose, State};
+use mooncake_state::{Artifact, PlacementChange, Purpose, State, Tombstone};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The delay after a failed repair doubles from the first value up to the second, which also follows a cancellation.
@@ -74,6 +74,11 @@ pub(super) fn repairable<'a>(state: &'a State, model: &ModelRef, held: &Held) ->
     artifact.filter(|artifact| artifact.seal.is_some() && !holds_other_content(artifact, held))
 }
 
+/// Whether the deletion is an eviction that must not take the model's last copy.
+pub(super) fn needs_keeper(state: &State, model: &ModelRef, tombstone: &Tombstone) -> bool {
+    tombstone.eviction && state.artifact(model).is_some() && !state.is_expendable(model)
+}
+
 impl Round<'_> {
     /// One check serves all jobs that wait for a copy.
     pub(super) fn check_for_jobs(&mut self) {
@@ -115,8 +120,6 @@ impl Round<'_> {
             if reports.ready(node).is_none() || self.is_busy(&lane) {
                 continue;
             }
-            let needs_keeper =
-                tombstone.eviction && state.artifact(model).is_some() && !state.is_expendable(model);
             let recency = Recency {
                 first_asked_ms: now_ms,
                 started_ms: 0,
@@ -127,7 +130,7 @@ impl Round<'_> {
                 model: model.clone(),
                 tombstone: *tombstone,
             };
-            match needs_keeper.then(|| self.cover(model, node, recency)) {
+            match needs_keeper(state, model, tombstone).then(|| self.cover(model, node, recency)) {
                 None | Some(Cover::Verified(_)) => self.start(lane, Action::Purge(purge)),
                 Some(Cover::Unverified { keeper, reread }) => self.verify(model, keeper, reread),
                 Some(Cover::Unknown) => {}

@@ -68,8 +68,8 @@ pub struct JobIntent {
     pub count: Option<u32>,
     /// The caller did not name the seed.
     pub any_seed: bool,
-    /// The node that listed its source.
-    pub listed_by: Option<NodeId>,
+    /// The node that listed its source, or else the first target that the caller named.
+    pub preferred_seed: Option<NodeId>,
 }
 
 impl From<Purpose> for JobIntent {

@@ -13,7 +13,7 @@ use mooncake_proto::{
         CreateJobRequest, ListRequest, Listing, ManifestSpec, ModelSpec, PinSpec, Warning, parse_pin_name,
     },
     ids::NodeId,
-    manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, PRIORITY_RANGE},
+    manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
     text::cut,
 };
 use mooncake_state::{PinContent, PinSettings};
@@ -205,6 +205,31 @@ impl ResolvedPin {
         Ok(matching)
     }
 
+    /// An upload that has not reached its first shard has no gap to show. Only the pin's current version tells.
+    async fn lost_weights(&self, ctx: &MasterContext, new: &Manifest) -> Result<Option<Warning>, ApiError> {
+        let has_weights = |manifest: &Manifest| {
+            manifest
+                .files
+                .iter()
+                .any(|file| mooncake_files::is_weights(&file.path))
+        };
+        let state = ctx.consensus.state();
+        // Weights in a format that is not recognized would be of a similar size.
+        let current = state.pin(&self.name).map(|pin| &pin.current.content);
+        let current = current.filter(|current| new.total_size_bytes < current.total_size_bytes / 4);
+        let current = current.and_then(|current| state.blob(&current.manifest));
+        let Some(current) = current.filter(|_| !has_weights(new)).cloned() else {
+            return Ok(None);
+        };
+        let parsers = parsers(current.len());
+        let check = move || Manifest::decode(&current).is_ok_and(|current| has_weights(&current));
+        Ok(at_most(parsers, "pin parser", check).await?.then(|| Warning {
+            code: "missing_shard".into(),
+            pointer: None,
+            detail: "it has no weight file, unlike the pin's current version".into(),
+        }))
+    }
+
     async fn set_content(
         &mut self,
         ctx: &MasterContext,
@@ -217,6 +242,8 @@ impl ResolvedPin {
             ..Default::default()
         };
         let mut parsed = intake::parse_listing(ctx, listing, request).await?;
+        self.warnings
+            .extend(self.lost_weights(ctx, &parsed.valid.manifest).await?);
         self.warnings.append(&mut parsed.valid.warnings);
         self.content = Some(PinContent {
             model: parsed.valid.manifest.model.clone(),

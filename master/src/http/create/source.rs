@@ -62,7 +62,7 @@ pub(super) async fn create(
     };
     let (listing, mut seeds, _permit) = intake::list(ctx, &list, &seeding).await?;
     let seed = seeds.remove(0);
-    intent.listed_by = intent.any_seed.then(|| seed.clone());
+    intent.preferred_seed = intent.any_seed.then(|| seed.clone());
     let files = listing
         .manifest
         .files

@@ -307,33 +307,48 @@ fn the_node_that_listed_the_source_is_tried_again_after_an_outage() {
     });
 }
 
+/// Both nodes get the model, and the first crashes before it hears of its eviction. The source is gone.
+fn delay_eviction(sim: &mut Sim, nodes: &[NodeId; 2]) -> ModelRef {
+    let (old, [node, keeper]) = (model("m", 1), nodes.clone());
+    put(sim, &old, nodes);
+    sim.missing.insert(old.clone());
+    sim.disconnect(&node);
+    let eviction = Operation::DeleteModel {
+        model: old.clone(),
+        generation: sim.state.artifact(&old).unwrap().generation,
+        scope: DeleteScope::Evict { node, keeper },
+    };
+    assert!(sim.commit(eviction.at(sim.now_ms)));
+    sim.run(2 * HOUR_MS);
+    old
+}
+
 #[test]
 fn a_delayed_eviction_is_withdrawn_if_the_keeper_is_gone_or_rotten() {
     for is_gone in [true, false] {
-        on_fleet::<2>(1, |sim, [evicting, keeper]| {
-            let old = model("m", 1);
-            put(sim, &old, &[evicting.clone(), keeper.clone()]);
-            sim.disconnect(evicting);
-            let eviction = Operation::DeleteModel {
-                model: old.clone(),
-                generation: sim.state.artifact(&old).unwrap().generation,
-                scope: DeleteScope::Evict {
-                    node: evicting.clone(),
-                    keeper: keeper.clone(),
-                },
-            };
-            assert!(sim.commit(eviction.at(sim.now_ms)));
-            sim.missing.insert(old.clone());
+        on_fleet::<2>(1, |sim, nodes| {
+            let old = delay_eviction(sim, nodes);
             match is_gone {
-                true => sim.destroy(keeper),
-                false => rot(sim, keeper, &old),
+                true => sim.destroy(&nodes[1]),
+                false => rot(sim, &nodes[1], &old),
             }
-            sim.run(2 * HOUR_MS);
-            sim.connect(evicting);
             sim.run(5 * MINUTE_MS);
-            assert!(sim.state.is_staged(&old, evicting) && sim.evictions == 0);
+            sim.connect(&nodes[0]);
+            sim.run(5 * MINUTE_MS);
+            assert!(sim.state.is_staged(&old, &nodes[0]) && sim.evictions == 0);
         });
     }
+}
+
+#[test]
+fn a_node_cannot_leave_with_an_evicted_copy_that_became_the_last() {
+    on_fleet::<2>(1, |sim, nodes| {
+        let old = delay_eviction(sim, nodes);
+        assert_eq!(sim.can_leave(&nodes[..1]), nodes[..1]);
+        sim.run(2 * HOUR_MS);
+        rot(sim, &nodes[1], &old);
+        assert_eq!(sim.can_leave(&nodes[..1]), []);
+    });
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn put_keeping_last_copy(generation: u64, content: PinContent) -> PlacementChang
 fn create_job(create: Box<CreateJob>, options: JobOptions, purpose: Purpose) -> PlacementChange {
     let mut intent = JobIntent::from(purpose);
     (intent.selector, intent.count) = (Some([("pool".into(), "a".into())].into()), Some(2));
-    (intent.any_seed, intent.listed_by) = (true, Some(node()));
+    (intent.any_seed, intent.preferred_seed) = (true, Some(node()));
     PlacementChange::CreateJob {
         create,
         priority: 3,
