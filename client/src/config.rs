@@ -143,7 +143,7 @@ pub struct Args {
     pub max_store_size: Option<u64>,
 
     /// When space is short, delete the least recently used models. Never deletes a model that is in use, is needed
-    /// by a job, or is the last copy
+    /// by a job or pin, or is the last copy, unless that is an old version of a pin
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = ArgAction::Set)]
     #[arg(default_value_t = false, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub evict: bool,

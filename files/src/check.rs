@@ -47,6 +47,11 @@ pub fn check_model<'a>(
         }
         if size == 0 && crate::spec::format_of(path).is_some() {
             partial.add(path);
+            if Series::parse(path).is_some()
+                || matches!(crate::spec::format_of(path), Some("safetensors" | "gguf"))
+            {
+                missing.add(&format!("{path} (empty)"));
+            }
         }
         if let Some((of, number, digits)) = Series::parse(path) {
             let (width, present) = series.entry(of).or_insert((digits, BTreeSet::new()));

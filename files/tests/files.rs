@@ -129,6 +129,7 @@ fn a_remote_listing_is_judged_by_names_and_sizes() {
         (&[index, ("mm_projector.bin", 9000)], Some("missing_shard")),
         (&[("model-1-of-61.safetensors", 9000)], Some("missing_shard")),
         (&[("model-1-of-2.gguf", 9000), ("model-2-of-2.gguf", 9000)], None),
+        (&[("model-00001-of-00001.safetensors", 0)], Some("missing_shard")),
         (&[("notes-1-of-2.txt", 9000)], None),
         (
             &[index, ("model-00001-of-00002.safetensors", 9000)],

@@ -171,3 +171,14 @@ async fn a_watched_update_waits_for_the_nodes_that_it_selects() -> Result<()> {
     assert!(fleet.has(1, &v2));
     Ok(())
 }
+
+#[tokio::test]
+async fn a_rollback_restores_a_directory_that_was_removed() -> Result<()> {
+    // Without the periodic check, only the pin can reveal the loss.
+    let fleet = Fleet::start(&["", "--scrub-rate=0"]).await?;
+    let v1 = fleet.pin("create --all", "m@v1", &[0, 1]).await?;
+    fleet.pin("update", "m@v2", &[0, 1]).await?;
+    fs::remove_dir_all(fleet.copy(1, &v1))?;
+    fleet.ok("pin rollback chat").await?;
+    fleet.wait_links(&[0, 1], &v1).await
+}

@@ -22,7 +22,7 @@ use mooncake_proto::{
     ids::ModelRef,
 };
 use parking_lot::Mutex;
-use std::{cmp::Reverse, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 
 /// One update and one check of the pinned copies.
@@ -122,7 +122,12 @@ impl Publisher {
     fn check_pinned(&self) {
         let catalog = self.catalog.borrow().clone();
         let pinned = catalog.versions.iter().filter(|v| !v.pins.is_empty());
-        let artifacts = pinned.filter_map(|v| self.store.find(&v.model)).collect();
+        let mut models = BTreeSet::<ModelRef>::from_iter(pinned.map(|v| v.model.clone()));
+        // A link does not move to a directory that is gone, so the versions that the pins name are checked too.
+        let policy = self.policy.current();
+        let pins = policy.iter().flat_map(|policy| &policy.pins);
+        models.extend(pins.filter_map(|pin| pin.model.clone().map(ModelRef::from)));
+        let artifacts = models.iter().filter_map(|model| self.store.find(model)).collect();
         for (artifact, files) in self.sampler.next(artifacts, PIN_CHECK_FILES) {
             if let Err(error) = self
                 .store

@@ -158,7 +158,12 @@ async fn retry(
     let mut targets = job.targets.clone();
     if intent.selector.is_some() {
         targets = intake::matching_nodes(&ctx, &intent)?;
-        intake::choose_targets(&ctx, &job.model, &mut targets, intent.count);
+        intake::choose_targets(
+            &ctx,
+            (&job.model, job.total_size_bytes),
+            &mut targets,
+            intent.count,
+        );
         check_count(targets.len())?;
     }
     let (mut create, derived) = state

@@ -43,13 +43,13 @@ pub(crate) fn matching_nodes(ctx: &MasterContext, intent: &JobIntent) -> Result<
 /// Keeps the best `count` of `nodes`.
 pub(crate) fn choose_targets(
     ctx: &MasterContext,
-    model: &ModelRef,
+    (model, size_bytes): (&ModelRef, u64),
     nodes: &mut Vec<NodeId>,
     count: Option<u32>,
 ) {
     if let Some(count) = count {
         ranked(ctx, |ranking| {
-            nodes.sort_by_cached_key(|node| ranking.as_receiver(model, node))
+            nodes.sort_by_cached_key(|node| ranking.as_receiver(model, size_bytes, node))
         });
         nodes.truncate(count as usize);
     }

@@ -263,8 +263,20 @@ impl<'a> Round<'a> {
         };
         let (too_old, receivers): (Vec<_>, Vec<_>) = receivers.partition(is_too_old);
         // Each failure moves a node to the back.
-        let rank = |id: &&NodeId| (last_tried(id), self.ranking.as_receiver(model, id));
+        let size_bytes = state
+            .artifact(model)
+            .map_or(0, |artifact| artifact.total_size_bytes);
+        let rank = |id: &&NodeId| (last_tried(id), self.ranking.as_receiver(model, size_bytes, id));
         let Some(target) = keeper.or_else(|| receivers.into_iter().min_by_key(rank)) else {
+            // Such a node is a receiver as soon as its damage is committed.
+            let is_damaged = |id| {
+                self.reports
+                    .ready(id)
+                    .is_some_and(|report| report.damaged.contains_key(model))
+            };
+            if state.other_copies(model, node).any(is_damaged) {
+                return Progress::Checking;
+            }
             return Progress::Blocked(match too_old.first() {
                 Some(other) => format!("no other node can check a copy. Upgrade the client on {other}"),
                 None => "no other node is in service".into(),

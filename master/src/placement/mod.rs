@@ -102,6 +102,7 @@ struct Round<'a> {
     calls: BTreeMap<(NodeId, Call), usize>,
     /// For each model that something wants to leave: the copies that it can rely on.
     keepers: BTreeMap<&'a ModelRef, keepers::Keepers<'a>>,
+    updates: Option<pins::Updates<'a>>,
     plan: Plan,
 }
 
@@ -127,6 +128,7 @@ impl Planner {
             ranking: Ranking::new(state, reports),
             calls,
             keepers: BTreeMap::new(),
+            updates: None,
         };
         if !state.has_lifecycle() {
             // Only partial transfers can go.

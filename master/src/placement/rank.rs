@@ -27,6 +27,7 @@ pub(crate) struct Ranking<'a> {
     state: &'a State,
     reports: &'a Reports,
     load: OnceCell<BTreeMap<&'a NodeId, Load>>,
+    evictable: OnceCell<BTreeMap<&'a NodeId, u64>>,
     /// Recent jobs whose seed completed its download, newest first.
     downloads: OnceCell<Vec<&'a Job>>,
 }
@@ -75,6 +76,7 @@ impl<'a> Ranking<'a> {
             state,
             reports,
             load: OnceCell::new(),
+            evictable: OnceCell::new(),
             downloads: OnceCell::new(),
         }
     }
@@ -87,14 +89,22 @@ impl<'a> Ranking<'a> {
         })
     }
 
-    /// Sorts connected nodes first, then those that have the model, then those with the most free space.
-    pub fn as_receiver(&self, model: &ModelRef, node: &NodeId) -> impl Ord + use<> {
+    /// Sorts connected nodes first, then those that have the model, those that can make space, and those with the most.
+    pub fn as_receiver(&self, model: &ModelRef, size_bytes: u64, node: &NodeId) -> impl Ord + use<> {
         let connected = self.reports.nodes.contains_key(node);
-        Reverse((
-            connected,
-            self.state.is_staged(model, node),
-            self.free_bytes(node),
-        ))
+        let free_bytes = self.free_bytes(node);
+        let fits = self.can_free(node, free_bytes, size_bytes);
+        Reverse((connected, self.state.is_staged(model, node), fits, free_bytes))
+    }
+
+    /// Whether the node could have `needed_bytes` free. The leader knows neither whether it evicts nor what is in use.
+    pub(super) fn can_free(&self, node: &NodeId, free_bytes: u64, needed_bytes: u64) -> bool {
+        free_bytes >= needed_bytes || {
+            let evictable = self.evictable.get_or_init(|| evictable_bytes(self.state));
+            evictable
+                .get(node)
+                .is_some_and(|bytes| *bytes >= needed_bytes - free_bytes)
+        }
     }
 
     /// Every usable node: the preferred ones, then targets, and among equals those with space and few downloads.
@@ -165,8 +175,12 @@ impl<'a> Ranking<'a> {
 
     /// As last reported, less what queued transfers will take.
     fn free_bytes(&self, node: &NodeId) -> u64 {
-        let reported = self.reports.nodes.get(node).map_or(0, |report| report.free_bytes);
-        reported.saturating_sub(self.load(node).bytes)
+        self.reported_free_bytes(node)
+            .saturating_sub(self.load(node).bytes)
+    }
+
+    pub(super) fn reported_free_bytes(&self, node: &NodeId) -> u64 {
+        self.reports.nodes.get(node).map_or(0, |report| report.free_bytes)
     }
 
     fn load(&self, node: &NodeId) -> Load {
@@ -179,6 +193,26 @@ impl<'a> Ranking<'a> {
 fn rotate(candidates: &mut [&NodeId], failed_jobs: u32) {
     let shift = (u64::from(failed_jobs.reverse_bits()) * candidates.len() as u64) >> u32::BITS;
     candidates.rotate_left(shift as usize);
+}
+
+/// The size of the copies on each node that no pin keeps there, and that are not protected last copies.
+fn evictable_bytes(state: &State) -> BTreeMap<&NodeId, u64> {
+    let mut all = BTreeMap::<_, u64>::new();
+    for (model, artifact) in state.artifacts() {
+        if artifact.placements.len() < 2 && !state.is_expendable(model) {
+            continue;
+        }
+        let pins = Vec::from_iter(state.pins_of(model));
+        for (node, placement) in &artifact.placements {
+            if placement.state == PlacementState::Staged
+                && !pins.iter().any(|(_, pin)| state.is_selected(pin, node))
+            {
+                let bytes = all.entry(node).or_default();
+                *bytes = bytes.saturating_add(artifact.total_size_bytes);
+            }
+        }
+    }
+    all
 }
 
 fn loads(state: &State) -> BTreeMap<&NodeId, Load> {

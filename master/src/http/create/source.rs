@@ -84,7 +84,8 @@ pub(super) async fn create(
     };
     // Nodes may have come or gone during the listing.
     let mut targets = matching_nodes(ctx, &request, &intent)?;
-    intake::choose_targets(ctx, &model, &mut targets, intent.count);
+    let size_bytes = spec.total_size_bytes.unwrap_or(0);
+    intake::choose_targets(ctx, (&model, size_bytes), &mut targets, intent.count);
     if !intent.any_seed {
         seeds.retain(|node| targets.contains(node));
         seeds.truncate(extra_seeds as usize);

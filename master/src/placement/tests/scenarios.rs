@@ -277,8 +277,11 @@ fn the_one_node_with_real_access_seeds_even_outside_a_large_pool() {
 
 #[test]
 fn a_node_that_downloaded_once_is_among_the_seeds_of_the_next_version() {
-    on_fleet::<80>(3, |sim, nodes| {
+    on_fleet::<2>(3, |sim, nodes| {
         nodes.iter().for_each(|id| sim.node(id).access = Access::Claimed);
+        for i in 0..50 {
+            sim.join(&NodeId(format!("other-{i}")), "cpu", 3, Access::Claimed);
+        }
         sim.join(&NodeId("z-gateway".into()), "cpu", 3, Access::Real);
         let failed_jobs = |sim: &Sim| {
             let jobs = sim.state.jobs();
@@ -288,7 +291,7 @@ fn a_node_that_downloaded_once_is_among_the_seeds_of_the_next_version() {
         let searches = failed_jobs(sim);
         sim.fail_over();
         update(sim, 2);
-        assert_eq!(link(sim, &nodes[79]).as_deref(), Some("r2"));
+        assert_eq!(link(sim, &nodes[1]).as_deref(), Some("r2"));
         assert!(searches > 0 && failed_jobs(sim) == searches);
     });
 }
@@ -400,6 +403,89 @@ fn a_drain_sends_no_copies_to_clients_that_cannot_check_them() {
         sim.set_draining(&nodes[0], true);
         assert_eq!(sim.can_leave(&nodes[..1]), []);
         assert_eq!(sim.intact_copies(&model("m", 1)), nodes[..1]);
+    });
+}
+
+#[test]
+fn updates_of_several_pins_share_space_for_one_more_version() {
+    for keep in [1, 2] {
+        on_fleet::<3>(3 * keep + 1, |sim, _| {
+            let settings = PinSettings {
+                keep: keep as u32,
+                ..on_pool("gpu")
+            };
+            for night in 0..5 {
+                for name in ["x", "y", "z"] {
+                    sim.pin(name, &model(name, night), settings.clone(), false);
+                }
+                sim.run(5 * MINUTE_MS);
+                assert!(
+                    sim.state.pins().all(|(_, pin)| pin.pending.is_none()),
+                    "night {night}"
+                );
+            }
+            assert!(
+                sim.state
+                    .jobs()
+                    .all(|(_, job)| job.status == JobStatus::Completed)
+            );
+        });
+    }
+}
+
+#[test]
+fn a_failing_update_does_not_keep_the_space_from_later_ones() {
+    on_fleet::<2>(3, |sim, nodes| {
+        sim.pin("broken", &model("broken", 0), on_pool("gpu"), false);
+        update(sim, 0);
+        sim.missing.insert(model("broken", 1));
+        sim.pin("broken", &model("broken", 1), on_pool("gpu"), false);
+        update(sim, 1);
+        assert_eq!(link(sim, &nodes[0]).as_deref(), Some("r1"));
+    });
+}
+
+#[test]
+fn keep_one_retains_its_version_until_an_update_without_nodes_has_arrived() {
+    on_fleet::<1>(3, |sim, [holder]| {
+        let settings = PinSettings {
+            keep: 1,
+            ..on_pool("gpu")
+        };
+        sim.pin("chat", &model("chat", 0), settings.clone(), false);
+        sim.run(MINUTE_MS);
+        sim.disconnect(holder);
+        sim.run(5 * MINUTE_MS);
+        for revision in 1..=2 {
+            sim.missing.insert(model("chat", revision));
+            sim.pin("chat", &model("chat", revision), settings.clone(), false);
+        }
+        let joiner = NodeId("joiner".into());
+        sim.connect(holder);
+        sim.join(&joiner, "gpu", 3, Access::Real);
+        sim.run(5 * MINUTE_MS);
+        assert_eq!(link(sim, &joiner).as_deref(), Some("r0"));
+
+        for revision in 3..=4 {
+            sim.pin("chat", &model("chat", revision), settings.clone(), false);
+            sim.run(5 * MINUTE_MS);
+        }
+        assert!(sim.state.is_expendable(&model("chat", 0)));
+    });
+}
+
+#[test]
+fn a_count_prefers_a_node_that_can_evict_to_one_that_is_too_small() {
+    on_fleet::<2>(1, |sim, nodes| {
+        put(sim, &model("m", 1), nodes);
+        sim.join(&NodeId("a-tiny".into()), "gpu", 0, Access::Real);
+        let settings = PinSettings {
+            count: Some(1),
+            ..on_pool("gpu")
+        };
+        sim.pin("chat", &model("chat", 1), settings, false);
+        sim.run(5 * MINUTE_MS);
+        assert_eq!(link(sim, &nodes[0]).as_deref(), Some("r1"));
     });
 }
 

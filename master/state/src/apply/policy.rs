@@ -45,6 +45,7 @@ impl Apply<'_> {
             } => {
                 let mut pin = self.state.pin_at(name, *generation)?.clone();
                 pin.switch(model)?;
+                self.state.trim(&mut pin);
                 self.replace_pin(name, Some(pin));
             }
             PolicyChange::DeletePin { name } => {
@@ -277,8 +278,18 @@ impl State {
                 }
             }
         }
-        pin.trim();
+        self.trim(&mut pin);
         Ok(pin)
+    }
+
+    /// Keeps no more previous versions than the settings allow, and not the current one among them.
+    fn trim(&self, pin: &mut Pin) {
+        let current = &pin.current.content.model;
+        pin.previous.retain(|old| old.content.model != *current);
+        // A version that became current without a download may never arrive, so nodes need one to fall back to.
+        let is_unproven = self.has_placement() && self.artifact(current).is_none_or(|a| a.seal.is_none());
+        let kept = pin.settings.keep.saturating_sub(1).max(is_unproven.into());
+        pin.previous.truncate(kept as usize);
     }
 
     fn pin_version(&self, name: &str, content: &PinContent) -> Result<PinVersion, Reply> {
@@ -314,7 +325,6 @@ impl Pin {
         self.previous
             .insert(0, std::mem::replace(&mut self.current, version));
         self.set_pending(None);
-        self.trim();
         Ok(())
     }
 
@@ -326,13 +336,5 @@ impl Pin {
                 *old = outgoing;
             }
         }
-    }
-
-    /// Keeps no more previous versions than the settings allow, and not the current one among them.
-    fn trim(&mut self) {
-        self.previous
-            .retain(|old| old.content.model != self.current.content.model);
-        self.previous
-            .truncate(self.settings.keep.saturating_sub(1) as usize);
     }
 }
