@@ -118,10 +118,9 @@ fn derived(state: &State, id: &str, purpose: Purpose) -> Command {
     create_job(create, options, purpose).at(state.time_ms())
 }
 
-#[test]
-fn snapshot_5_keeps_the_planners_tables() {
-    let mut state = upgraded();
-    let mut manifest = Manifest::decode(state.blob(&stored(&state, "r1").manifest).unwrap()).unwrap();
+/// The manifest of a model that the state does not know, and the change that records it.
+fn adoption(state: &State) -> (Manifest, PlacementChange) {
+    let mut manifest = Manifest::decode(state.blob(&stored(state, "r1").manifest).unwrap()).unwrap();
     manifest.model.revision = "found".into();
     let adopt = PlacementChange::AdoptModel {
         model: manifest.model.clone(),
@@ -129,6 +128,13 @@ fn snapshot_5_keeps_the_planners_tables() {
         manifest: Digest::sha256(&manifest.encode()),
         seal: seal(Algorithm::Blake3),
     };
+    (manifest, adopt)
+}
+
+#[test]
+fn snapshot_5_keeps_the_planners_tables() {
+    let mut state = upgraded();
+    let (manifest, adopt) = adoption(&state);
     let draining = |draining| {
         Operation::SetDraining {
             node: node(),
@@ -161,13 +167,20 @@ fn snapshot_5_keeps_the_planners_tables() {
 #[test]
 fn a_version_from_an_earlier_release_never_becomes_expendable() {
     let mut state = upgraded();
-    for revision in ["r2", "r3", "r4"] {
+    let (manifest, adopt) = adoption(&state);
+    apply(&mut state, blob_parts(&manifest.encode(), 0).remove(0));
+    assert_eq!(apply(&mut state, adopt.at(0)), Reply::Done);
+    let sealed = PinContent {
+        manifest: Digest::sha256(&manifest.encode()),
+        ..stored(&state, "found")
+    };
+    for content in [stored(&state, "r2"), stored(&state, "r3"), sealed] {
         let PolicyChange::PutPin {
             name,
             mut settings,
             content,
             ..
-        } = put("p", 0, stored(&state, revision))
+        } = put("p", 0, content)
         else {
             unreachable!()
         };
