@@ -127,19 +127,10 @@ pub fn is_weights(path: &str) -> bool {
     crate::spec::format_of(name).is_some() && !is_trainer_state(name)
 }
 
-/// Whether the file is a model's main weights or one of their shards, rather than an extra such as a projector.
+/// Whether the file is a model's main weights or one of their shards, rather than an addition to them.
 fn is_whole_model(name: &str) -> bool {
-    let stems = [
-        "model",
-        "pytorch_model",
-        "consolidated",
-        "diffusion_pytorch_model",
-        "decoder_model",
-    ];
-    is_weights(name)
-        && (stems.iter().any(|stem| name.starts_with(stem))
-            || crate::spec::format_of(name) == Some("gguf")
-            || Series::parse(name).is_some())
+    let additions = ["projector", "mmproj", "adapter", "lora"];
+    is_weights(name) && !additions.iter().any(|word| name.contains(word))
 }
 
 /// Files that a trainer saves beside the weights, with the same extensions.

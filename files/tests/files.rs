@@ -130,6 +130,7 @@ fn a_remote_listing_is_judged_by_names_and_sizes() {
         (&[("model-1-of-61.safetensors", 9000)], Some("missing_shard")),
         (&[("model-1-of-2.gguf", 9000), ("model-2-of-2.gguf", 9000)], None),
         (&[("model-00001-of-00001.safetensors", 0)], Some("missing_shard")),
+        (&[index, ("rank0.engine", 9000)], None),
         (&[("notes-1-of-2.txt", 9000)], None),
         (
             &[index, ("model-00001-of-00002.safetensors", 9000)],

@@ -21,6 +21,7 @@ mod rank;
 mod reports;
 #[cfg(test)]
 mod tests;
+mod updates;
 mod upkeep;
 
 pub(crate) use departures::{Departure, Inquiry};
@@ -102,7 +103,7 @@ struct Round<'a> {
     calls: BTreeMap<(NodeId, Call), usize>,
     /// For each model that something wants to leave: the copies that it can rely on.
     keepers: BTreeMap<&'a ModelRef, keepers::Keepers<'a>>,
-    updates: Option<pins::Updates<'a>>,
+    updates: Option<updates::Updates<'a>>,
     plan: Plan,
 }
 

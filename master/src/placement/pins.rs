@@ -14,7 +14,6 @@ use mooncake_proto::{
 };
 use mooncake_state::{BlobRef, CreateJob, JobOptions, Pin, PinContent, PinVersion, PolicyChange, State};
 use std::{
-    cell::OnceCell,
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     ptr,
@@ -30,8 +29,6 @@ const RECENT_MS: u64 = 30_000;
 const MAX_JOB_TARGETS: usize = MAX_TARGETS_BYTES / MAX_NODE_ID_BYTES;
 /// A node falls back to an earlier version once this many consecutive jobs for the current one have failed on it.
 const FALLBACK_AFTER_FAILURES: u32 = 2;
-/// An update stops going ahead of later ones once this many consecutive jobs have failed on one of its nodes.
-const YIELD_AFTER_FAILURES: u32 = 3;
 
 /// By node and pin name: the earlier version to link, on a node that cannot get the current one.
 pub(crate) type Fallbacks = BTreeMap<NodeId, BTreeMap<String, PinContent>>;
@@ -62,50 +59,6 @@ impl Settled {
         state.has_same_nodes(&self.state)
             && self.state.pin(name).is_some_and(|earlier| ptr::eq(earlier, pin))
             && pin.versions().all(is_same)
-    }
-}
-
-/// The pins that have a pending version.
-pub(super) struct Updates<'a> {
-    oldest_first: Vec<Update<'a>>,
-    total_bytes: u64,
-}
-
-struct Update<'a> {
-    pin: &'a Pin,
-    version: &'a PinVersion,
-    is_failing: OnceCell<bool>,
-}
-
-impl<'a> Updates<'a> {
-    fn of(state: &'a State) -> Self {
-        let updates = state.pins().filter_map(|(_, pin)| {
-            Some(Update {
-                pin,
-                version: pin.pending.as_ref()?,
-                is_failing: OnceCell::new(),
-            })
-        });
-        let mut oldest_first = Vec::from_iter(updates);
-        oldest_first.sort_by_key(|update| update.pin.generation);
-        let sizes = oldest_first
-            .iter()
-            .map(|update| update.version.content.total_size_bytes);
-        Self {
-            total_bytes: sizes.fold(0, u64::saturating_add),
-            oldest_first,
-        }
-    }
-}
-
-impl Update<'_> {
-    fn is_failing(&self, state: &State) -> bool {
-        *self.is_failing.get_or_init(|| {
-            let mut nodes = selected(state, self.pin).0.into_iter();
-            nodes.any(|node| {
-                Standing::of(state, self.pin, self.version, node, false).failures() >= YIELD_AFTER_FAILURES
-            })
-        })
     }
 }
 
@@ -161,6 +114,17 @@ impl<'a> Round<'a> {
                     model: pending.content.model.clone(),
                 })
             }
+            // The version that was kept beyond `keep` as a fallback is no longer needed. A switch drops it.
+            (None, None)
+                if pin.previous.len() >= pin.settings.keep.max(1) as usize
+                    && is_available(state, &pin.current.content.model) =>
+            {
+                Some(PolicyChange::SwitchPin {
+                    name: name.to_owned(),
+                    generation,
+                    model: pin.current.content.model.clone(),
+                })
+            }
             _ => None,
         };
         if let Some(change) = change {
@@ -182,13 +146,14 @@ impl<'a> Round<'a> {
                 .iter()
                 .map(|&(version, available)| Standing::of(state, pin, version, node, available));
             let standing: Vec<_> = standing.collect();
-            let mut wants = wants(&standing, pin.pending.is_some(), pin.settings.keep);
+            let mut wants = wants(&standing, pin.pending.is_some());
             if pin.pending.is_some()
                 && !standing[1].on_disk
                 && !matches!(standing[1].progress, Progress::Running(_))
                 && self.awaits_earlier_update(pin, node)
             {
-                wants.versions.retain(|(at, _)| *at != 1);
+                wants.versions.retain(|(at, _)| *at > 1);
+                wants.versions.push((0, true));
                 is_quiet = false;
             }
             // Jobs and retry delays end without any change that `Settled` would notice.
@@ -233,38 +198,6 @@ impl<'a> Round<'a> {
             self.start(lane, Action::Start(jobs));
         }
         None
-    }
-
-    /// Whether the node has no space for this pin's update beside older ones, which then go first. Updates that took
-    /// the last space on different nodes would wait for each other forever. One that keeps failing delays no other.
-    fn awaits_earlier_update(&mut self, pin: &Pin, node: &NodeId) -> bool {
-        let state = self.state;
-        let updates = self.updates.get_or_insert_with(|| Updates::of(state));
-        let Some((own, record)) = pin.pending.as_ref().zip(state.node(node)) else {
-            return false;
-        };
-        if self.ranking.reported_free_bytes(node) >= updates.total_bytes {
-            return false;
-        }
-        let mut needed_bytes = own.content.total_size_bytes;
-        let earlier = updates
-            .oldest_first
-            .iter()
-            .take_while(|update| update.pin.generation < pin.generation);
-        earlier
-            .filter(|update| update.pin.selects(node, &record.about.labels))
-            .any(|update| {
-                let content = &update.version.content;
-                if content.model == own.content.model || update.is_failing(state) {
-                    return false;
-                }
-                if !state.is_staged(&content.model, node) {
-                    needed_bytes = needed_bytes.saturating_add(content.total_size_bytes);
-                }
-                !self
-                    .ranking
-                    .can_free(node, self.ranking.reported_free_bytes(node), needed_bytes)
-            })
     }
 
     fn pin_job(
@@ -393,7 +326,7 @@ fn should_switch(state: &State, pin: &Pin, pending: &PinVersion, targets: &[&Nod
 }
 
 /// One version on one node.
-struct Standing<'a> {
+pub(super) struct Standing<'a> {
     progress: Progress<'a>,
     /// Consecutive jobs that failed before the latest one.
     failed_jobs: u32,
@@ -403,7 +336,7 @@ struct Standing<'a> {
 }
 
 impl<'a> Standing<'a> {
-    fn of(state: &'a State, pin: &Pin, version: &'a PinVersion, node: &NodeId, available: bool) -> Self {
+    pub fn of(state: &'a State, pin: &Pin, version: &'a PinVersion, node: &NodeId, available: bool) -> Self {
         let last_job = version
             .job_on(node)
             .filter(|job| job.generation == pin.generation);
@@ -415,7 +348,7 @@ impl<'a> Standing<'a> {
         }
     }
 
-    fn failures(&self) -> u32 {
+    pub fn failures(&self) -> u32 {
         match self.progress {
             Progress::Staged => 0,
             Progress::Failed { failures, .. } => failures,
@@ -433,7 +366,7 @@ struct Wants {
     link: Option<usize>,
 }
 
-fn wants(standing: &[Standing<'_>], has_pending: bool, keep: u32) -> Wants {
+fn wants(standing: &[Standing<'_>], has_pending: bool) -> Wants {
     let (current, pending) = (&standing[0], has_pending.then(|| &standing[1]));
     let previous = standing.iter().enumerate().skip(1 + usize::from(has_pending));
     let mut wants = Wants::default();
@@ -451,7 +384,6 @@ fn wants(standing: &[Standing<'_>], has_pending: bool, keep: u32) -> Wants {
             |version: &Standing<'_>| version.available && pending.is_none_or(|pending| pending.on_disk);
         wants.versions.extend(
             previous
-                .take(keep.saturating_sub(1) as usize)
                 .filter(|(_, version)| is_wanted(version))
                 .map(|(at, _)| (at, false)),
         );

@@ -21,7 +21,7 @@ const MAX_PROVEN_SEEDS: usize = 3;
 /// The newest jobs that are searched for them.
 const MAX_REMEMBERED_JOBS: usize = 1_000;
 /// A node's reported free space may not include a transfer that began within this time.
-const REPORT_LAG_MS: u64 = 4_000;
+pub(super) const REPORT_LAG_MS: u64 = 4_000;
 
 pub(crate) struct Ranking<'a> {
     state: &'a State,

@@ -434,6 +434,37 @@ fn updates_of_several_pins_share_space_for_one_more_version() {
 }
 
 #[test]
+fn a_slow_update_delays_no_other_that_fits_beside_it() {
+    on_fleet::<1>(4, |sim, [node]| {
+        sim.pin("slow", &model("slow", 0), on_pool("gpu"), false);
+        update(sim, 0);
+        sim.pin("slow", &model("slow", 1), on_pool("gpu"), false);
+        while sim.nodes[node].disk.len() < 3 {
+            sim.run(500);
+        }
+        sim.node(node).is_stuck = true;
+        update(sim, 1);
+        assert!(sim.nodes[node].tasks.contains_key(&model("chat", 1)));
+    });
+}
+
+#[test]
+fn a_joiner_gets_the_current_version_while_its_update_waits_for_space() {
+    on_fleet::<2>(9, |sim, nodes| {
+        sim.pin("slow", &model("slow", 0), on_pool("gpu"), false);
+        update(sim, 0);
+        sim.node(&nodes[1]).is_stuck = true;
+        sim.pin("slow", &model("slow", 1), on_pool("gpu"), false);
+        update(sim, 1);
+        let joiner = NodeId("joiner".into());
+        sim.join(&joiner, "gpu", 1, Access::None);
+        sim.node(&joiner).is_stuck = true;
+        sim.run(MINUTE_MS);
+        assert!(sim.nodes[&joiner].tasks.contains_key(&model("chat", 0)));
+    });
+}
+
+#[test]
 fn a_failing_update_does_not_keep_the_space_from_later_ones() {
     on_fleet::<2>(3, |sim, nodes| {
         sim.pin("broken", &model("broken", 0), on_pool("gpu"), false);
@@ -466,10 +497,8 @@ fn keep_one_retains_its_version_until_an_update_without_nodes_has_arrived() {
         sim.run(5 * MINUTE_MS);
         assert_eq!(link(sim, &joiner).as_deref(), Some("r0"));
 
-        for revision in 3..=4 {
-            sim.pin("chat", &model("chat", revision), settings.clone(), false);
-            sim.run(5 * MINUTE_MS);
-        }
+        sim.pin("chat", &model("chat", 3), settings, false);
+        sim.run(5 * MINUTE_MS);
         assert!(sim.state.is_expendable(&model("chat", 0)));
     });
 }
