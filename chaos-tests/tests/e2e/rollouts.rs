@@ -164,9 +164,9 @@ async fn a_rollback_to_a_version_that_nodes_lack_warns() -> Result<()> {
 
 #[tokio::test]
 async fn a_watched_update_waits_for_the_nodes_that_it_selects() -> Result<()> {
-    let fleet = Fleet::start(&["", "--download-limit=256KiB"]).await?;
+    let fleet = Fleet::start(&["", "--download-limit=2MiB"]).await?;
     fleet.pin("create --to=n0:1", "m@v1", &[0]).await?;
-    let v2 = fleet.version("m@v2")?;
+    let v2 = Version::create(&fleet.sources, "m@v2", &[("weights.bin", 8 << 20)])?;
     fleet.ok(&format!("pin update chat {v2} --all --watch")).await?;
     assert!(fleet.has(1, &v2));
     Ok(())

@@ -8,6 +8,8 @@ use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
 const PEAK_LIMIT_BYTES: u64 = 400 << 20;
+/// A round's 200 models stay on every node, and each takes about 12 KiB of its client's memory.
+const INVENTORY_BYTES: u64 = 200 * (12 << 10);
 
 fn peaks(cluster: &Cluster) -> Result<Vec<u64>> {
     cluster
@@ -64,7 +66,8 @@ async fn two_hundred_jobs_at_once_three_rounds() -> Result<()> {
             *peak <= PEAK_LIMIT_BYTES,
             "process {process} used {peak} bytes: {rounds:?}"
         );
-        let second = rounds[1][process];
+        let is_client = process >= cluster.masters.len();
+        let second = rounds[1][process] + if is_client { INVENTORY_BYTES } else { 0 };
         assert!(
             *peak <= second + second / 10,
             "process {process} grows: {rounds:?}"

@@ -206,23 +206,29 @@ impl ResolvedPin {
     }
 
     /// An upload that has not reached its first shard has no gap to show. Only the pin's current version tells.
-    async fn lost_weights(&self, ctx: &MasterContext, new: &Manifest) -> Result<Option<Warning>, ApiError> {
-        let has_weights = |manifest: &Manifest| {
-            manifest
-                .files
-                .iter()
-                .any(|file| mooncake_files::is_weights(&file.path))
-        };
+    async fn lost_weights(
+        &self,
+        ctx: &MasterContext,
+        new: &ManifestSpec,
+    ) -> Result<Option<Warning>, ApiError> {
+        let mut paths = new.files.iter().flatten().filter_map(|file| file.path.as_deref());
+        if paths.any(mooncake_files::is_weights) {
+            return Ok(None);
+        }
         let state = ctx.consensus.state();
         // Weights in a format that is not recognized would be of a similar size.
         let current = state.pin(&self.name).map(|pin| &pin.current.content);
-        let current = current.filter(|current| new.total_size_bytes < current.total_size_bytes / 4);
+        let current =
+            current.filter(|current| new.total_size_bytes.unwrap_or(0) < current.total_size_bytes / 4);
         let current = current.and_then(|current| state.blob(&current.manifest));
-        let Some(current) = current.filter(|_| !has_weights(new)).cloned() else {
+        let Some(current) = current.cloned() else {
             return Ok(None);
         };
         let parsers = parsers(current.len());
-        let check = move || Manifest::decode(&current).is_ok_and(|current| has_weights(&current));
+        let check = move || {
+            let files = Manifest::decode(&current).map_or(Vec::new(), |current| current.files);
+            files.iter().any(|file| mooncake_files::is_weights(&file.path))
+        };
         Ok(at_most(parsers, "pin parser", check).await?.then(|| Warning {
             code: "missing_shard".into(),
             pointer: None,
@@ -241,9 +247,9 @@ impl ResolvedPin {
             target_nodes: Some(vec![PLACEHOLDER_NODE.into()]),
             ..Default::default()
         };
-        let mut parsed = intake::parse_listing(ctx, listing, request).await?;
         self.warnings
-            .extend(self.lost_weights(ctx, &parsed.valid.manifest).await?);
+            .extend(self.lost_weights(ctx, &listing.manifest).await?);
+        let mut parsed = intake::parse_listing(ctx, listing, request).await?;
         self.warnings.append(&mut parsed.valid.warnings);
         self.content = Some(PinContent {
             model: parsed.valid.manifest.model.clone(),
