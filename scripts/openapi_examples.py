@@ -51,6 +51,7 @@ def jobs_and_models() -> None:
     call("get", JOBS, query={"job_id": "demo"}, until=lambda job: job["status"] == "completed")
     call("get", JOBS)
     call("get", f"{API}/objects", query={"key": "demo/demo/chunk-000"})
+    call("get", f"{API}/models/copies", query=MODEL)
     call("post", f"{API}/models/verify", body={"model": MODEL})
     call("post", f"{API}/models/delete", body={"model": MODEL, "all": True, "dry_run": True})
 
