@@ -262,10 +262,10 @@ impl<'a> Round<'a> {
                 .is_some_and(|report| !report.can_check)
         };
         let (too_old, receivers): (Vec<_>, Vec<_>) = receivers.partition(is_too_old);
-        // Each failure moves a node to the back.
         let size_bytes = state
             .artifact(model)
             .map_or(0, |artifact| artifact.total_size_bytes);
+        // Each failure moves a node to the back.
         let rank = |id: &&NodeId| (last_tried(id), self.ranking.as_receiver(model, size_bytes, id));
         let Some(target) = keeper.or_else(|| receivers.into_iter().min_by_key(rank)) else {
             // Such a node is a receiver as soon as its damage is committed.

@@ -101,29 +101,22 @@ impl<'a> Round<'a> {
     fn pin(&mut self, name: &str, pin: &'a Pin, recent_targets: &mut usize) -> Option<Rest> {
         let (state, lane, generation) = (self.state, Lane::Pin(name.to_owned()), pin.generation);
         let (targets, unavailable) = selected(state, pin);
+        let switch_to = |version: &PinVersion| PolicyChange::SwitchPin {
+            name: name.to_owned(),
+            generation,
+            model: version.content.model.clone(),
+        };
+        let keeps_extra = pin.previous.len() >= pin.settings.keep.max(1) as usize;
         let change = match (self.choose(pin), &pin.pending) {
             (Some(nodes), _) => Some(PolicyChange::ChoosePinNodes {
                 name: name.to_owned(),
                 generation,
                 nodes,
             }),
-            (None, Some(pending)) if should_switch(state, pin, pending, &targets) => {
-                Some(PolicyChange::SwitchPin {
-                    name: name.to_owned(),
-                    generation,
-                    model: pending.content.model.clone(),
-                })
-            }
+            (None, Some(pending)) if should_switch(state, pin, pending, &targets) => Some(switch_to(pending)),
             // The version that was kept beyond `keep` as a fallback is no longer needed. A switch drops it.
-            (None, None)
-                if pin.previous.len() >= pin.settings.keep.max(1) as usize
-                    && is_available(state, &pin.current.content.model) =>
-            {
-                Some(PolicyChange::SwitchPin {
-                    name: name.to_owned(),
-                    generation,
-                    model: pin.current.content.model.clone(),
-                })
+            (None, None) if keeps_extra && is_available(state, &pin.current.content.model) => {
+                Some(switch_to(&pin.current))
             }
             _ => None,
         };
@@ -146,18 +139,14 @@ impl<'a> Round<'a> {
                 .iter()
                 .map(|&(version, available)| Standing::of(state, pin, version, node, available));
             let standing: Vec<_> = standing.collect();
-            let mut wants = wants(&standing, pin.pending.is_some());
-            if pin.pending.is_some()
+            let is_held = pin.pending.is_some()
                 && !standing[1].on_disk
                 && !matches!(standing[1].progress, Progress::Running(_))
-                && self.awaits_earlier_update(pin, node)
-            {
-                wants.versions.retain(|(at, _)| *at > 1);
-                wants.versions.push((0, true));
-                is_quiet = false;
-            }
+                && self.awaits_earlier_update(pin, node);
+            let wants = wants(&standing, pin.pending.is_some(), is_held);
             // Jobs and retry delays end without any change that `Settled` would notice.
-            is_quiet &= wants.link.is_none()
+            is_quiet &= !is_held
+                && wants.link.is_none()
                 && !standing
                     .iter()
                     .any(|version| matches!(version.progress, Progress::Running(_)));
@@ -366,16 +355,19 @@ struct Wants {
     link: Option<usize>,
 }
 
-fn wants(standing: &[Standing<'_>], has_pending: bool) -> Wants {
+/// `is_held`: the pending version waits for another pin's update.
+fn wants(standing: &[Standing<'_>], has_pending: bool, is_held: bool) -> Wants {
     let (current, pending) = (&standing[0], has_pending.then(|| &standing[1]));
     let previous = standing.iter().enumerate().skip(1 + usize::from(has_pending));
     let mut wants = Wants::default();
-    wants.versions.extend(pending.map(|_| (1, true)));
+    wants
+        .versions
+        .extend(pending.filter(|_| !is_held).map(|_| (1, true)));
     // The update comes first, unless it fails or is still downloading while peers have the current version.
     let waits = pending.is_some_and(|pending| {
         !pending.on_disk && pending.failures() == 0 && (pending.available || !current.available)
     });
-    if !waits || current.on_disk {
+    if !waits || is_held || current.on_disk {
         wants.versions.push((0, true));
     }
     if current.on_disk {

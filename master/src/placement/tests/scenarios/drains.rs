@@ -1,0 +1,140 @@
+//! Drains and node removal.
+
+use super::*;
+
+#[test]
+fn two_nodes_that_drain_together_do_not_rely_on_each_other() {
+    on_fleet::<3>(2, |sim, nodes| {
+        put(sim, &model("m", 1), &nodes[..2]);
+        nodes[..2].iter().for_each(|id| sim.set_draining(id, true));
+        sim.run(1_000);
+        sim.fail_over();
+        sim.run(5 * MINUTE_MS);
+        assert_eq!(sim.intact_copies(&model("m", 1)), nodes, "without any poll");
+        assert_eq!(sim.can_leave(&nodes[..2]), nodes[..2]);
+    });
+}
+
+#[test]
+fn a_drain_repairs_a_rotten_keeper_and_replaces_a_vanished_one() {
+    on_fleet::<2>(2, |sim, nodes| {
+        let models = [model("m", 1), model("m", 2)];
+        models
+            .iter()
+            .for_each(|model| assert_eq!(put(sim, model, nodes), JobStatus::Completed));
+        rot(sim, &nodes[1], &models[0]);
+        sim.node(&nodes[1]).disk.remove(&models[1]);
+        sim.set_draining(&nodes[0], true);
+        sim.run(5 * MINUTE_MS);
+        assert_eq!(sim.can_leave(&nodes[..1]), nodes[..1]);
+        models
+            .iter()
+            .for_each(|model| assert_eq!(sim.intact_copies(model), nodes));
+    });
+}
+
+#[test]
+fn a_drain_is_blocked_until_some_node_has_room() {
+    on_fleet::<2>(1, |sim, nodes| {
+        put(sim, &model("m", 1), &nodes[..1]);
+        put(sim, &model("m", 2), &nodes[1..]);
+        sim.set_draining(&nodes[0], true);
+        sim.run(10 * MINUTE_MS);
+        assert_eq!(sim.can_leave(&nodes[..1]), []);
+        sim.join(&NodeId("new".into()), "gpu", 1, Access::None);
+        sim.run(5 * MINUTE_MS);
+        assert_eq!(sim.can_leave(&nodes[..1]), nodes[..1]);
+        sim.retire(&nodes[0]);
+    });
+}
+
+#[test]
+fn a_stopped_node_cannot_leave_while_the_other_copy_is_rotten() {
+    on_fleet::<2>(1, |sim, nodes| {
+        put(sim, &model("m", 1), nodes);
+        rot(sim, &nodes[1], &model("m", 1));
+        nodes.iter().for_each(|id| sim.node(id).access = Access::None);
+        sim.disconnect(&nodes[0]);
+        sim.run(5 * MINUTE_MS);
+        assert_eq!(sim.can_leave(&nodes[..1]), []);
+    });
+}
+
+#[test]
+fn a_drain_reaches_the_only_node_that_can_make_room() {
+    on_fleet::<70>(1, |sim, nodes| {
+        for (i, id) in nodes.iter().enumerate() {
+            sim.distribute(&model("own", i), id, std::slice::from_ref(id));
+        }
+        // The last in the ranking, and its copy is not the only one.
+        let (leaving, last) = (&nodes[0], NodeId("z".into()));
+        sim.join(&last, "gpu", 1, Access::Real);
+        put(sim, &model("own", 1), std::slice::from_ref(&last));
+        // Keeps the other holder from making room instead.
+        sim.observed.sessions.get_mut(&nodes[1]).unwrap().reclaims_space = false;
+        sim.set_draining(leaving, true);
+        sim.run(3 * HOUR_MS);
+        assert!(sim.state.is_staged(&model("own", 0), &last));
+    });
+}
+
+#[test]
+fn a_drain_sends_no_copies_to_clients_that_cannot_check_them() {
+    on_fleet::<3>(2, |sim, nodes| {
+        put(sim, &model("m", 1), &nodes[..1]);
+        for id in &nodes[1..] {
+            sim.observed.sessions.get_mut(id).unwrap().reclaims_space = false;
+        }
+        sim.set_draining(&nodes[0], true);
+        assert_eq!(sim.can_leave(&nodes[..1]), []);
+        assert_eq!(sim.intact_copies(&model("m", 1)), nodes[..1]);
+    });
+}
+
+#[test]
+fn a_new_disk_under_a_drained_id_is_in_service() {
+    on_fleet::<2>(3, |sim, nodes| {
+        update(sim, 1);
+        sim.set_draining(&nodes[0], true);
+        assert_eq!(sim.can_leave(&nodes[..1]), nodes[..1]);
+        sim.retire(&nodes[0]);
+        sim.join(&nodes[0], "gpu", 3, Access::None);
+        sim.run(MINUTE_MS);
+        assert_eq!(link(sim, &nodes[0]).as_deref(), Some("r1"));
+    });
+}
+
+#[test]
+fn a_new_leader_drains_to_the_emptiest_node_even_if_another_reconnects_first() {
+    on_fleet::<3>(3, |sim, nodes| {
+        put(sim, &model("m", 1), &nodes[..1]);
+        put(sim, &model("m", 2), &nodes[1..2]);
+        sim.set_draining(&nodes[0], true);
+        sim.disconnect(&nodes[2]);
+        sim.fail_over();
+        sim.run(2_000);
+        sim.connect(&nodes[2]);
+        sim.run(MINUTE_MS);
+        assert_eq!(
+            sim.intact_copies(&model("m", 1)),
+            [nodes[0].clone(), nodes[2].clone()]
+        );
+    });
+}
+
+#[test]
+fn a_drain_waits_for_the_repair_of_an_only_copy() {
+    on_fleet::<2>(1, |sim, nodes| {
+        let only = model("m", 1);
+        put(sim, &only, &nodes[..1]);
+        sim.missing.insert(only.clone());
+        rot(sim, &nodes[0], &only);
+        sim.set_draining(&nodes[0], true);
+        sim.run(20 * MINUTE_MS);
+        assert_eq!(sim.can_leave(&nodes[..1]), []);
+        sim.missing.clear();
+        sim.run(2 * HOUR_MS);
+        assert_eq!(sim.can_leave(&nodes[..1]), nodes[..1]);
+        assert_eq!(sim.intact_copies(&only), nodes);
+    });
+}

@@ -1,0 +1,106 @@
+//! Evictions and their keepers.
+
+use super::*;
+
+#[test]
+fn simultaneous_evictions_leave_exactly_one_copy() {
+    on_fleet::<8>(1, |sim, nodes| {
+        let (old, new) = (model("m", 1), model("m", 2));
+        put(sim, &old, nodes);
+        let jobs = nodes
+            .each_ref()
+            .map(|id| sim.distribute(&new, id, std::slice::from_ref(id)));
+        sim.run(5 * MINUTE_MS);
+        let completed = jobs
+            .iter()
+            .filter(|id| sim.state.job(id).unwrap().status == JobStatus::Completed);
+        assert_eq!((completed.count(), sim.intact_copies(&old).len()), (7, 1));
+    });
+}
+
+#[test]
+fn an_eviction_does_not_rely_on_a_rotten_copy() {
+    on_fleet::<3>(1, |sim, nodes| {
+        let old = model("m", 1);
+        put(sim, &old, nodes);
+        nodes[1..].iter().for_each(|id| rot(sim, id, &old));
+        put(sim, &model("m", 2), &nodes[..1]);
+        assert!(sim.rereads > 0 && !sim.intact_copies(&old).is_empty());
+    });
+}
+
+#[test]
+fn an_eviction_does_not_rely_on_a_draining_node() {
+    on_fleet::<2>(1, |sim, nodes| {
+        put(sim, &model("m", 1), nodes);
+        sim.set_draining(&nodes[1], true);
+        assert_eq!(put(sim, &model("m", 2), &nodes[..1]), JobStatus::Failed);
+        assert_eq!(sim.evictions, 0);
+    });
+}
+
+#[test]
+fn a_keeper_is_reread_only_when_copies_are_few_and_only_once_an_hour() {
+    on_fleet::<5>(1, |sim, nodes| {
+        put(sim, &model("m", 0), nodes);
+        for (i, rereads) in [0, 0, 1, 1].into_iter().enumerate() {
+            // The keeper's own job would fail.
+            let is_keeper = |id: &NodeId| sim.nodes[id].disk.get(&model("m", 0)).map(|copy| copy.reread_ms);
+            let oldest = nodes
+                .iter()
+                .filter_map(|id| Some((is_keeper(id)?, id)))
+                .min()
+                .unwrap()
+                .1;
+            assert_eq!(
+                put(sim, &model("m", i + 1), std::slice::from_ref(oldest)),
+                JobStatus::Completed
+            );
+            assert_eq!(sim.rereads, rereads, "eviction {i}");
+        }
+    });
+}
+
+/// Both nodes get the model, and the first crashes before it hears of its eviction. The source is gone.
+fn delay_eviction(sim: &mut Sim, nodes: &[NodeId; 2]) -> ModelRef {
+    let (old, [node, keeper]) = (model("m", 1), nodes.clone());
+    put(sim, &old, nodes);
+    sim.missing.insert(old.clone());
+    sim.disconnect(&node);
+    let eviction = Operation::DeleteModel {
+        model: old.clone(),
+        generation: sim.state.artifact(&old).unwrap().generation,
+        scope: DeleteScope::Evict { node, keeper },
+    };
+    assert!(sim.commit(eviction.at(sim.now_ms)));
+    sim.run(2 * HOUR_MS);
+    old
+}
+
+#[test]
+fn a_delayed_eviction_is_withdrawn_if_the_keeper_is_gone_or_rotten() {
+    for is_gone in [true, false] {
+        on_fleet::<2>(1, |sim, nodes| {
+            let old = delay_eviction(sim, nodes);
+            match is_gone {
+                true => sim.destroy(&nodes[1]),
+                false => rot(sim, &nodes[1], &old),
+            }
+            sim.run(5 * MINUTE_MS);
+            sim.connect(&nodes[0]);
+            sim.run(5 * MINUTE_MS);
+            assert!(sim.state.is_staged(&old, &nodes[0]) && sim.evictions == 0);
+        });
+    }
+}
+
+#[test]
+fn a_node_cannot_leave_with_an_evicted_copy_that_became_the_last() {
+    on_fleet::<2>(1, |sim, nodes| {
+        let old = delay_eviction(sim, nodes);
+        assert_eq!(sim.can_leave(&nodes[..1]), nodes[..1]);
+        sim.run(2 * HOUR_MS);
+        rot(sim, &nodes[1], &old);
+        assert_eq!(sim.can_leave(&nodes[..1]), []);
+    });
+}

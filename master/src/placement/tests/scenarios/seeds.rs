@@ -1,0 +1,83 @@
+//! Finding a node that can read the source.
+
+use super::*;
+
+#[test]
+fn the_one_node_with_real_access_seeds_even_outside_a_large_pool() {
+    on_fleet::<50>(3, |sim, nodes| {
+        nodes.iter().for_each(|id| sim.node(id).access = Access::Claimed);
+        sim.join(&NodeId("z-gateway".into()), "cpu", 3, Access::Real);
+        let settings = PinSettings {
+            seed: Some(nodes[0].clone()),
+            ..on_pool("gpu")
+        };
+        sim.destroy(&nodes[0]);
+        sim.run(MINUTE_MS);
+        sim.pin("chat", &model("chat", 1), settings, false);
+        sim.run(10 * MINUTE_MS);
+        assert_eq!((link(sim, &nodes[49]).as_deref(), sim.downloads), (Some("r1"), 1));
+    });
+}
+
+#[test]
+fn a_node_that_downloaded_once_is_among_the_seeds_of_the_next_version() {
+    on_fleet::<2>(3, |sim, nodes| {
+        nodes.iter().for_each(|id| sim.node(id).access = Access::Claimed);
+        for i in 0..50 {
+            sim.join(&NodeId(format!("other-{i}")), "cpu", 3, Access::Claimed);
+        }
+        sim.join(&NodeId("z-gateway".into()), "cpu", 3, Access::Real);
+        let failed_jobs = |sim: &Sim| {
+            let jobs = sim.state.jobs();
+            jobs.filter(|(_, job)| job.status == JobStatus::Failed).count()
+        };
+        update(sim, 1);
+        let searches = failed_jobs(sim);
+        sim.fail_over();
+        update(sim, 2);
+        assert_eq!(link(sim, &nodes[1]).as_deref(), Some("r2"));
+        assert!(searches > 0 && failed_jobs(sim) == searches);
+    });
+}
+
+#[test]
+fn the_node_that_listed_the_source_is_tried_again_after_an_outage() {
+    on_fleet::<40>(3, |sim, nodes| {
+        nodes
+            .iter()
+            .for_each(|id| sim.node(id).access = Access::Unreachable);
+        sim.lister = Some(nodes[39].clone());
+        update(sim, 1);
+        sim.node(&nodes[39]).access = Access::Real;
+        sim.run(6 * MINUTE_MS);
+        assert_eq!(link(sim, &nodes[0]).as_deref(), Some("r1"));
+    });
+}
+
+#[test]
+fn a_damaged_last_copy_is_repaired_through_another_node() {
+    on_fleet::<2>(1, |sim, nodes| {
+        let only = model("m", 1);
+        put(sim, &only, &nodes[..1]);
+        sim.node(&nodes[0]).access = Access::None;
+        rot(sim, &nodes[0], &only);
+        sim.reread(&nodes[0], &only);
+        sim.run(5 * MINUTE_MS);
+        assert_eq!(sim.intact_copies(&only), nodes);
+    });
+}
+
+#[test]
+fn a_repair_finds_the_one_node_with_real_access_in_a_large_fleet() {
+    on_fleet::<100>(1, |sim, nodes| {
+        let only = model("m", 1);
+        put(sim, &only, &nodes[..1]);
+        nodes[..99]
+            .iter()
+            .for_each(|id| sim.node(id).access = Access::Claimed);
+        rot(sim, &nodes[0], &only);
+        sim.reread(&nodes[0], &only);
+        sim.run(HOUR_MS);
+        assert!(sim.intact_copies(&only).contains(&nodes[0]));
+    });
+}
