@@ -211,6 +211,11 @@ pub(crate) fn render_with(sources: &Sources, gauges: &[(&str, &str, u64)]) -> Re
             sources.store.available_bytes(),
         ),
         (
+            "store_deficit",
+            "What must be freed to get back within --max-store-size and --min-free",
+            Ok(sources.store.deficit_bytes()),
+        ),
+        (
             "disk_free",
             "Free on the filesystem of the models",
             sources.store.free_bytes(),

@@ -29,7 +29,7 @@ pub enum Command {
 type Inspect = fn(&Survey, &mut Check);
 
 /// The checks that need a response from at least one master.
-const CHECKS: [(&str, Inspect); 11] = [
+const CHECKS: [(&str, Inspect); 12] = [
     ("quorum", masters::quorum),
     ("masters", masters::members),
     ("nodes", nodes::status),
@@ -41,6 +41,7 @@ const CHECKS: [(&str, Inspect); 11] = [
     ("versions", hosts::versions),
     ("jobs", work::jobs),
     ("pins", work::pins),
+    ("models", work::models),
 ];
 
 /// Runs every check and prints the report.

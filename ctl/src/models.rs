@@ -147,6 +147,13 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
         dry_run: true,
     };
     let plan: ModelDeleted = api.post(&DELETE, Some(&request)).await?;
+    let without_copy = Vec::from_iter(args.from.iter().filter(|node| !plan.nodes.contains(node)));
+    if !without_copy.is_empty() {
+        note(format!(
+            "no copy is recorded on {}. A directory that a node has no record of is never deleted; remove it by hand",
+            names(without_copy)
+        ));
+    }
     if args.dry_run {
         output::print(format, &plan, output::deleted);
         return Ok(());

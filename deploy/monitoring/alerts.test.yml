@@ -139,6 +139,28 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'mooncake_client_store_deficit_bytes{job="n",instance="a"}', values: 0x5 4x25 }
+      - { series: 'mooncake_client_store_evicts{job="n",instance="a"}', values: 1x30 }
+      - { series: 'mooncake_client_store_deficit_bytes{job="n",instance="keeps"}', values: 4x30 }
+      - { series: 'mooncake_client_store_evicts{job="n",instance="keeps"}', values: 0x30 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeStoreOverLimit"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeStoreOverLimit",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="n",instance="a"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'mooncake_lost_models{job="m",instance="a"}', values: 0x5 1x25 }
+      - { series: 'mooncake_lost_models{job="m",instance="behind"}', values: 1x30 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeModelsLost"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job) (ALERTS{alertname="MooncakeModelsLost",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
       - { series: 'mooncake_client_damaged_files_total{job="n",instance="a"}', values: 2x5 3x25 }
     promql_expr_test:
       - { expr: 'ALERTS{alertname="MooncakeFilesDamaged"}', eval_time: 5m, exp_samples: [] }

@@ -93,6 +93,14 @@ groups:
           summary: A job failed in the last 15 minutes
           description: Run mooncakectl jobs list --status failed.
 
+      - alert: MooncakeModelsLost
+        expr: min by (job) (mooncake_lost_models) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} protected model versions have no intact copy left"
+          description: Run mooncakectl models list. Distribute them again, or delete them.
+
       - alert: MooncakeNodeDisconnected
         expr: mooncake_client_session_registered == 0
         for: 5m
@@ -119,6 +127,14 @@ groups:
         annotations:
           summary: The store of node {{ $labels.instance }} is 95% full
           description: Delete models, start the node with --evict, or add space.
+
+      - alert: MooncakeStoreOverLimit
+        expr: mooncake_client_store_deficit_bytes > 0 and mooncake_client_store_evicts == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Node {{ $labels.instance }} cannot evict enough to stay within --min-free or --max-store-size
+          description: Free other files on its disk, or delete models. mooncakectl models get says what keeps each one.
 
       - alert: MooncakeFilesDamaged
         expr: increase(mooncake_client_damaged_files_total[1h]) > 0

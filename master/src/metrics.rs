@@ -71,6 +71,7 @@ pub struct Metrics {
     jobs: Family<StatusLabels, Gauge>,
     nodes: Family<StatusLabels, Gauge>,
     models: Gauge,
+    lost_models: Gauge,
     /// Other masters came to lead.
     pub leader_changes: Counter,
     /// Requests answered by the leader for this master.
@@ -190,6 +191,11 @@ impl Metrics {
             jobs: metric!("mooncake_jobs", "Jobs by status", Family::default()),
             nodes: metric!("mooncake_nodes", "Nodes by status", Family::default()),
             models: metric!("mooncake_models", "Model versions known", Gauge::default()),
+            lost_models: metric!(
+                "mooncake_lost_models",
+                "Protected model versions with no intact copy left",
+                Gauge::default()
+            ),
             leader_changes: metric!("master_leader_changes", "Leaders seen", Counter::default()),
             forwarded: metric!(
                 "master_forwarded_requests",
@@ -329,6 +335,7 @@ impl Metrics {
         let (jobs, nodes, models) = {
             let state = ctx.consensus.state();
             self.cluster_version.set(state.cluster_version().into());
+            self.lost_models.set(state.lost_models().count() as i64);
             let mut nodes = [0i64; 3];
             for (_, node) in state.nodes() {
                 nodes[node.status as usize] += 1;

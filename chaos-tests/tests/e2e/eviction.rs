@@ -186,3 +186,53 @@ async fn doctor_does_not_report_a_full_store_that_evicts() -> Result<()> {
     assert!(!is_reported(&fleet).await?);
     Ok(())
 }
+
+#[tokio::test]
+async fn a_store_that_cannot_evict_names_its_last_copies_and_doctor_reports_it() -> Result<()> {
+    let mut fleet = Fleet::start(&[EVICTS]).await?;
+    fleet.stage("only@r1", &[0]).await?;
+    let command = format!(
+        "distribute {} --all --max-attempts=1 --watch",
+        fleet.version("m@r1")?
+    );
+    fleet
+        .fails(&command, 1, "last copies, such as test/only@r1")
+        .await?;
+    assert!(!fleet.ok("doctor").await?.contains("has not evicted"));
+    fleet.stop(0).await?;
+    fleet.join(0, "--max-store-size=256KiB --evict").await?;
+    assert!(
+        fleet
+            .ok("doctor")
+            .await?
+            .contains("has not evicted the 256.0 KiB")
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn retrying_the_job_of_a_pin_does_not_protect_its_version() -> Result<()> {
+    let fleet = Fleet::start(&["--evict"]).await?;
+    let v1 = fleet.version("m@v1")?;
+    let hidden = v1.folder.with_extension("hidden");
+    fleet.ok("nodes drain n0:1").await?;
+    fleet
+        .ok(&format!("pin create chat {v1} --all --keep=1 --max-attempts=1"))
+        .await?;
+    std::fs::rename(&v1.folder, &hidden)?;
+    fleet.ok("nodes undrain n0:1").await?;
+    let job = eventually("the pin's job has failed", async || {
+        let jobs = fleet.json("jobs list --status=failed").await?;
+        Ok(jobs["jobs"][0]["job_id"].as_str().map(String::from))
+    })
+    .await?;
+    std::fs::rename(&hidden, &v1.folder)?;
+    fleet.ok(&format!("jobs retry {job} --watch")).await?;
+    fleet.pin("update", "m@v2", &[0]).await?;
+    let (reason, holds) = fleet.explain("m@v1", 0).await?;
+    assert!(
+        reason.contains("old version of pin chat") && holds.is_empty(),
+        "{reason}: {holds:?}"
+    );
+    Ok(())
+}

@@ -108,3 +108,11 @@ async fn the_first_named_target_seeds_a_local_model() -> Result<()> {
     assert_eq!(job["seed_node_id"], "n1:1");
     Ok(())
 }
+
+#[tokio::test]
+async fn a_refused_listing_names_a_draining_node_that_has_access() -> Result<()> {
+    let fleet = Fleet::start(&["", NO_ACCESS]).await?;
+    fleet.ok("nodes drain n0:1").await?;
+    let command = format!("distribute file://{} --to=n1:1", fleet.version("m@r1")?);
+    fleet.fails(&command, 2, "Node n0:1 may, but is draining").await
+}

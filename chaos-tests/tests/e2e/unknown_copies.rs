@@ -119,3 +119,44 @@ async fn a_returning_copy_with_other_content_is_listed_and_kept_until_deleted() 
     assert!(fleet.has(0, &new) && fleet.has(1, &new));
     Ok(())
 }
+
+#[tokio::test]
+async fn old_versions_of_a_pin_make_space_when_a_removed_node_returns_with_them() -> Result<()> {
+    const FITS_TWO: &str = "--max-store-size=1280KiB --evict";
+    let mut fleet = Fleet::start(&[FITS_TWO, FITS_TWO]).await?;
+    fleet.pin("create --all --keep=1", "m@v1", &[0, 1]).await?;
+    fleet.pin("update", "m@v2", &[0, 1]).await?;
+    fleet.stop(1).await?;
+    fleet.ok("nodes remove n1:1").await?;
+    fleet.pin("update", "m@v3", &[0]).await?;
+    let v4 = fleet.pin("update", "m@v4", &[0]).await?;
+    fleet
+        .until("models", "/models/0/model_ref/revision", "v3")
+        .await?;
+
+    fleet.join(1, FITS_TWO).await?;
+    fleet.wait_links(&[1], &v4).await?;
+    fleet.pin("update", "m@v5", &[0, 1]).await.map(drop)
+}
+
+#[tokio::test]
+async fn doctor_reports_a_model_that_was_lost_with_its_node_until_it_is_deleted() -> Result<()> {
+    let mut fleet = Fleet::start(&["", ""]).await?;
+    fleet.stage("m@r1", &[1]).await?;
+    let is_reported =
+        async |fleet: &Fleet| anyhow::Ok(fleet.ok("doctor --json").await?.contains("models_lost"));
+    fleet.stop(1).await?;
+    assert!(!is_reported(&fleet).await?);
+    fleet.ok("nodes remove n1:1 --force").await?;
+    assert!(is_reported(&fleet).await?);
+    fleet
+        .fails(
+            "models delete m@r1 --from=n0:1 --dry-run",
+            0,
+            "no copy is recorded on n0:1",
+        )
+        .await?;
+    fleet.ok("models delete m@r1 --all --yes").await?;
+    assert!(!is_reported(&fleet).await?);
+    Ok(())
+}

@@ -66,6 +66,7 @@ impl Shared {
         needed_bytes: u64,
         best_effort: bool,
     ) -> Result<bool, TaskFailure> {
+        self.reclaimer.response.send_replace(pb::Reclaimed::default());
         let this = self.clone();
         let survey = move || (!this.store.clear_quarantine()).then(|| this.candidates());
         let candidates = match blocking(survey).await? {
@@ -95,6 +96,26 @@ impl Shared {
         };
         blocking(remove).await?.map_err(|error| store_failure(&error))?;
         Ok(progress)
+    }
+
+    /// The remedy to append to an error, after [`Shared::reclaim`] has freed too little.
+    pub(super) fn space_advice(&self) -> String {
+        if !self.store.evicts() {
+            return ". To delete unused models automatically, enable --evict".into();
+        }
+        let last_copies = self.reclaimer.response.borrow().last_copies.clone();
+        let names = Vec::from_iter(
+            last_copies
+                .into_iter()
+                .map(|model| ModelRef::from(model).to_string()),
+        );
+        let advice = match names.is_empty() {
+            true => "See `mooncakectl models get`".into(),
+            false => format!("Delete or move last copies, such as {}", names.join(", ")),
+        };
+        format!(
+            ". Eviction cannot free enough: it keeps last copies and models that are pinned or in use. {advice}"
+        )
     }
 
     /// What keeps a published copy from eviction, as far as this node knows. Blocking.

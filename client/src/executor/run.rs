@@ -327,12 +327,7 @@ impl Task {
             let shortage = error.shortage_bytes().ok_or_else(|| store_failure(&error))?;
             if rounds == MAX_RECLAIMS || idle_rounds == MAX_IDLE_RECLAIMS {
                 let mut failure = store_failure(&error);
-                failure.message += match self.shared.store.evicts() {
-                    true => {
-                        ". Eviction cannot free enough: it keeps last copies and models that are pinned or in use. See `mooncakectl models get`"
-                    }
-                    false => ". To delete unused models automatically, enable --evict",
-                };
+                failure.message += &self.shared.space_advice();
                 return Err(failure);
             }
             let step = async {

@@ -118,16 +118,19 @@ pub(super) fn storage(survey: &Survey, check: &mut Check) {
             check.fail("store_read_only", format!("{} cannot write to its --root", host.name),
                 "Check the directory's owner and mode, and the kernel log for disk errors. Remount it read-write");
         }
-        // Such a store is meant to be full. The checks of jobs and pins report if it cannot make room.
-        if host
-            .scrape
-            .as_ref()
-            .is_ok_and(|scrape| scrape.gauge("store_evicts") == Some(1))
-        {
+        let size = |name| u64::try_from(host.scrape.as_ref().ok()?.gauge(name)?).ok();
+        // Such a store is meant to be full, but not beyond its limits.
+        if size("store_evicts") == Some(1) {
+            if let Some(deficit @ 1..) = size("store_deficit_bytes") {
+                check.warn(
+                    "store_over_limit",
+                    format!("{} has not evicted the {} that --min-free or --max-store-size requires", host.name, bytes(deficit)),
+                    "Free other files on its disk, or delete models. `mooncakectl models get` says what keeps each one",
+                );
+            }
             continue;
         }
         // Not relative to the filesystem, which may be much larger than --max-store-size.
-        let size = |name| u64::try_from(host.scrape.as_ref().ok()?.gauge(name)?).ok();
         let free = size("store_available_bytes").unwrap_or(view.free_bytes);
         let total = free.saturating_add(size("store_used_bytes").unwrap_or(0));
         let cause = format!("{} has {} left for models", host.name, bytes(free));

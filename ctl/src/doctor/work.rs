@@ -1,6 +1,6 @@
-//! Checks of recent jobs and of pins.
+//! Checks of recent jobs, pins and models.
 
-use super::{report::Check, survey::Survey};
+use super::{hosts::gauge, report::Check, survey::Survey};
 use jiff::{SignedDuration, Timestamp};
 use mooncake_proto::api::{JobStatus, PIN_JOB_PREFIX, PinStatus};
 use std::collections::BTreeSet;
@@ -58,5 +58,28 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
                 "Compare its targets with the labels in `mooncakectl nodes`, or start more nodes",
             );
         }
+    }
+}
+
+pub(super) fn models(survey: &Survey, check: &mut Check) {
+    check.summary = "no protected model has lost its last copy".into();
+    let leader = survey
+        .confirmed
+        .as_ref()
+        .ok()
+        .and_then(|cluster| cluster.leader_id);
+    let Some(leader) = survey
+        .masters
+        .iter()
+        .find(|master| Some(master.view.id) == leader)
+    else {
+        return check.skip("needs a leader");
+    };
+    if let Some(count @ 1..) = gauge(check, &leader.host, "mooncake_lost_models") {
+        check.warn(
+            "models_lost",
+            format!("model versions with no intact copy left: {count}"),
+            "Find them in `mooncakectl models list`. Distribute them again, or delete them",
+        );
     }
 }

@@ -13,7 +13,7 @@ use crate::{
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_proto::{
-    api::{CreateJobRequest, ListRequest, Listing, ModelSpec, ProblemCode},
+    api::{CreateJobRequest, ListRequest, Listing, ModelSpec, NodeStatus, ProblemCode},
     ids::NodeId,
     manifest::ValidateOptions,
     pb::session::request::Body,
@@ -125,6 +125,16 @@ async fn ask_until_settled(
             rest = last.filter(|_| may_be_more).map_or(&[], |at| &rest[at + 1..]);
         }
         if errors.is_empty() {
+            if without_access
+                .iter()
+                .all(|(_, error)| *error != CallError::Disconnected)
+                && let Some(node) = draining_seed(ctx, &request.source, may_list).await
+            {
+                let why = format!(
+                    "no node in service may read it. Node {node} may, but is draining. Undrain it, or allow the source on another node"
+                );
+                return Err(unavailable(why).into());
+            }
             errors = without_access;
         }
         // A disconnected node either reconnects or stops being a candidate.
@@ -136,6 +146,25 @@ async fn ask_until_settled(
         }
         sleep(RECONNECT_PAUSE).await;
     }
+}
+
+/// A draining node that may read the source.
+async fn draining_seed(
+    ctx: &MasterContext,
+    source: &str,
+    may_list: impl Fn(&NodeId) -> bool,
+) -> Option<NodeId> {
+    let state = ctx.consensus.state().state;
+    let nodes = state
+        .nodes()
+        .filter(|(id, node)| node.status == NodeStatus::Up && state.is_draining(id) && may_list(id));
+    let nodes = Vec::from_iter(nodes.map(|(id, _)| id.clone()));
+    ctx.sessions
+        .with_access(&nodes, source)
+        .await
+        .0
+        .into_iter()
+        .next()
 }
 
 /// If many nodes cannot reach the source, it is probably down, and each takes seconds to find that out.
@@ -221,4 +250,21 @@ fn unavailable(why: String) -> ApiError {
         ProblemCode::SourceUnavailable,
         format!("cannot list the source: {why}"),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listing_gives_up_sooner_on_a_source_that_is_down_than_on_one_that_refuses() {
+        let nodes_tried = |code: &str| {
+            let (code, message) = (code.to_owned(), String::new());
+            let errors = vec![(NodeId("n".into()), CallError::Failed { code, message }); 1_000];
+            (1..errors.len()).find(|tried| !is_worth_more_nodes(&errors[..*tried]))
+        };
+        assert_eq!(nodes_tried("source_invalid"), Some(1));
+        assert_eq!(nodes_tried("source_unavailable"), Some(16));
+        assert_eq!(nodes_tried("source_forbidden"), Some(256));
+    }
 }

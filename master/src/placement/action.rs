@@ -52,6 +52,8 @@ pub(super) enum Action {
         /// Unwanted partial transfers, which the node removes.
         staging: Vec<ModelRef>,
         progress: bool,
+        /// Some of the candidates that stay because they are protected last copies.
+        last_copies: Vec<ModelRef>,
     },
 }
 

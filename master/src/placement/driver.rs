@@ -154,19 +154,15 @@ impl Driver {
                 id,
                 staging,
                 progress,
+                last_copies,
             } => {
-                let staging = staging.into_iter().map(Into::into).collect();
-                self.ctx
-                    .sessions
-                    .respond(
-                        &node,
-                        pb::Reclaimed {
-                            id,
-                            staging,
-                            progress,
-                        },
-                    )
-                    .await;
+                let response = pb::Reclaimed {
+                    id,
+                    staging: staging.into_iter().map(Into::into).collect(),
+                    progress,
+                    last_copies: last_copies.into_iter().map(Into::into).collect(),
+                };
+                self.ctx.sessions.respond(&node, response).await;
             }
         }
         if done { Outcome::Done } else { Outcome::Interrupted }

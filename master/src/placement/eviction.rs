@@ -11,6 +11,9 @@ use mooncake_proto::ids::{ModelRef, NodeId};
 use mooncake_state::{Command, DeleteScope, Operation, PlacementChange};
 use std::collections::BTreeMap;
 
+/// Last copies that a refusal names.
+const MAX_NAMED: usize = 3;
+
 /// A request whose evictions have been decided.
 pub(super) struct Evicting {
     id: u64,
@@ -26,6 +29,8 @@ enum Removal<'a> {
     Covered(u64, Cover<'a>),
     /// It may become removable without anyone's intervention.
     Later,
+    /// It stays until someone deletes it or puts it on another node.
+    LastCopy,
 }
 
 impl<'a> Round<'a> {
@@ -35,6 +40,7 @@ impl<'a> Round<'a> {
         let is_current =
             |node: &NodeId, evicting: &mut Evicting| request_of(node).is_some_and(|r| r.id == evicting.id);
         self.memory.evicting.retain(is_current);
+        self.memory.full.retain(|node| reports.nodes.contains_key(node));
         let requests: Vec<_> = reports
             .nodes
             .keys()
@@ -66,7 +72,7 @@ impl<'a> Round<'a> {
                 let is_committing =
                     |model: &ModelRef| self.memory.running.contains_key(&Lane::Model(model.clone()));
                 if !evicting.models.iter().any(is_committing) {
-                    self.respond(node, request, evicting.staging.clone(), true);
+                    self.respond(node, request, evicting.staging.clone());
                 }
             } else if !self.is_busy(&Lane::Space(node.clone())) {
                 self.free_space(node, request, &mut commands);
@@ -85,9 +91,11 @@ impl<'a> Round<'a> {
         commands: &mut BTreeMap<&'a ModelRef, Vec<Command>>,
     ) {
         let (mut removals, mut missing_bytes, mut uncertain_bytes) = (Vec::new(), request.needed_bytes, 0u64);
+        let mut last_copies = Vec::new();
         for (model, size_bytes, published) in &request.candidates {
             match self.removal(node, request, model, *published) {
                 None => {}
+                Some(Removal::LastCopy) => last_copies.push(model),
                 Some(Removal::Later) => uncertain_bytes = uncertain_bytes.saturating_add(*size_bytes),
                 Some(removal) => {
                     removals.push((model, removal));
@@ -102,7 +110,7 @@ impl<'a> Round<'a> {
             return;
         }
         if removals.is_empty() || (missing_bytes > 0 && !request.best_effort) {
-            return self.respond(node, request, Vec::new(), false);
+            return self.refuse(node, request, &last_copies);
         }
         let mut verified = true;
         for (model, removal) in &removals {
@@ -150,7 +158,7 @@ impl<'a> Round<'a> {
             models.push(name.clone());
         }
         if models.is_empty() {
-            return self.respond(node, request, staging, true);
+            return self.respond(node, request, staging);
         }
         let id = request.id;
         self.memory
@@ -202,18 +210,32 @@ impl<'a> Round<'a> {
         match self.cover(model, node, recency) {
             // An intact copy that is not recorded yet is about to be, and may be on several nodes.
             Cover::Missing(_) if self.awaits_record(model) => Some(Removal::Later),
-            Cover::Missing(_) => None,
+            Cover::Missing(_) => Some(Removal::LastCopy),
             Cover::Unknown => Some(Removal::Later),
             cover => Some(Removal::Covered(generation, cover)),
         }
     }
 
-    fn respond(&mut self, node: &NodeId, request: &SpaceRequest, staging: Vec<ModelRef>, progress: bool) {
+    fn respond(&mut self, node: &NodeId, request: &SpaceRequest, staging: Vec<ModelRef>) {
+        self.memory.full.remove(node);
         let action = Action::Respond {
             node: node.clone(),
             id: request.id,
             staging,
-            progress,
+            progress: true,
+            last_copies: Vec::new(),
+        };
+        self.start(Lane::Space(node.clone()), action);
+    }
+
+    fn refuse(&mut self, node: &NodeId, request: &SpaceRequest, last_copies: &[&ModelRef]) {
+        self.memory.full.insert(node.clone());
+        let action = Action::Respond {
+            node: node.clone(),
+            id: request.id,
+            staging: Vec::new(),
+            progress: false,
+            last_copies: last_copies.iter().copied().take(MAX_NAMED).cloned().collect(),
         };
         self.start(Lane::Space(node.clone()), action);
     }

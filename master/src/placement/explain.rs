@@ -85,7 +85,9 @@ fn causes<'a>(state: &'a State, model: &ModelRef) -> BTreeMap<&'a NodeId, String
         let only_checks = state
             .job_options(id)
             .is_some_and(|options| options.existing_copies);
-        if only_checks || id.as_str().starts_with(PIN_JOB_PREFIX) {
+        // If no caller's job asked for the model, this one is the retry of a pin's job.
+        let is_retry = purpose != Some(Purpose::Drain) && state.provenance(model).is_some();
+        if only_checks || is_retry || id.as_str().starts_with(PIN_JOB_PREFIX) {
             continue;
         }
         for (at, node) in job.nodes().enumerate() {
@@ -109,7 +111,7 @@ fn origin(state: &State, model: &ModelRef, pins: &[(&String, &Pin)]) -> String {
         }
         (_, Some(Provenance::Superseded(pin))) => format!("old version of pin {pin}, beyond --keep"),
         (_, Some(Provenance::Adopted(node))) => {
-            format!("found on node {node}, unknown to the masters until then")
+            format!("unknown to the masters until node {node} reported the model")
         }
         (_, Some(_)) => "left by a deleted pin".into(),
         (_, None) => "left by an earlier job or pin".into(),

@@ -37,7 +37,7 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
 };
 use mooncake_state::State;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Concurrent calls of one kind per node. Long rereads therefore never delay the checks that new jobs wait for.
 const MAX_CALLS_PER_KIND: usize = MAX_NODE_REQUESTS / 8;
@@ -65,6 +65,8 @@ struct Planner {
     checks: keepers::Checks,
     retries: upkeep::Retries,
     evicting: BTreeMap<NodeId, eviction::Evicting>,
+    /// Nodes whose latest request for space was refused.
+    full: BTreeSet<NodeId>,
     settled_pins: pins::Settled,
     next_sweep_ms: u64,
 }

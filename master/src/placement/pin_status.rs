@@ -75,6 +75,20 @@ pub(super) fn progress<'a>(
     }
 }
 
+/// The consecutive jobs that have failed to bring the version to the node, also while the next one runs.
+pub(super) fn failures(progress: &Progress<'_>, pin: &Pin, version: &PinVersion, node: &NodeId) -> u32 {
+    match progress {
+        Progress::Staged => 0,
+        Progress::Failed { failures, .. } => *failures,
+        Progress::Running(_) | Progress::Missing => {
+            let last_job = version
+                .job_on(node)
+                .filter(|job| job.generation == pin.generation);
+            last_job.map_or(0, |job| job.failures)
+        }
+    }
+}
+
 /// The pin as the API shows it.
 pub(crate) fn view(state: &State, name: &str, pin: &Pin) -> PinView {
     let (targets, unavailable) = selected(state, pin);

@@ -4,7 +4,7 @@ use super::{
     Round,
     action::{Action, Lane, NewJob, Owner},
     is_available,
-    pin_status::{Progress, progress, selected},
+    pin_status::{Progress, failures, progress, selected},
     rank::{Candidates, Download},
 };
 use mooncake_proto::{
@@ -113,7 +113,11 @@ impl<'a> Round<'a> {
                 generation,
                 nodes,
             }),
-            (None, Some(pending)) if should_switch(state, pin, pending, &targets) => Some(switch_to(pending)),
+            (None, Some(pending))
+                if should_switch(state, pin, pending, &targets) || self.ends_deadlock(pin) =>
+            {
+                Some(switch_to(pending))
+            }
             // The version that was kept beyond `keep` as a fallback is no longer needed. A switch drops it.
             (None, None) if keeps_extra && is_available(state, &pin.current.content.model) => {
                 Some(switch_to(&pin.current))
@@ -315,33 +319,23 @@ fn should_switch(state: &State, pin: &Pin, pending: &PinVersion, targets: &[&Nod
 }
 
 /// One version on one node.
-pub(super) struct Standing<'a> {
+struct Standing<'a> {
     progress: Progress<'a>,
-    /// Consecutive jobs that failed before the latest one.
-    failed_jobs: u32,
+    /// Consecutive failed jobs.
+    failures: u32,
     on_disk: bool,
     /// Peers can supply it.
     available: bool,
 }
 
 impl<'a> Standing<'a> {
-    pub fn of(state: &'a State, pin: &Pin, version: &'a PinVersion, node: &NodeId, available: bool) -> Self {
-        let last_job = version
-            .job_on(node)
-            .filter(|job| job.generation == pin.generation);
+    fn of(state: &'a State, pin: &Pin, version: &'a PinVersion, node: &NodeId, available: bool) -> Self {
+        let progress = progress(state, pin, version, node);
         Self {
-            progress: progress(state, pin, version, node),
-            failed_jobs: last_job.map_or(0, |job| job.failures),
+            failures: failures(&progress, pin, version, node),
+            progress,
             on_disk: state.is_staged(&version.content.model, node),
             available,
-        }
-    }
-
-    pub fn failures(&self) -> u32 {
-        match self.progress {
-            Progress::Staged => 0,
-            Progress::Failed { failures, .. } => failures,
-            Progress::Running(_) | Progress::Missing => self.failed_jobs,
         }
     }
 }
@@ -365,7 +359,7 @@ fn wants(standing: &[Standing<'_>], has_pending: bool, is_held: bool) -> Wants {
         .extend(pending.filter(|_| !is_held).map(|_| (1, true)));
     // The update comes first, unless it fails or is still downloading while peers have the current version.
     let waits = pending.is_some_and(|pending| {
-        !pending.on_disk && pending.failures() == 0 && (pending.available || !current.available)
+        !pending.on_disk && pending.failures == 0 && (pending.available || !current.available)
     });
     if !waits || is_held || current.on_disk {
         wants.versions.push((0, true));
@@ -379,7 +373,7 @@ fn wants(standing: &[Standing<'_>], has_pending: bool, is_held: bool) -> Wants {
                 .filter(|(_, version)| is_wanted(version))
                 .map(|(at, _)| (at, false)),
         );
-    } else if current.failures() >= FALLBACK_AFTER_FAILURES {
+    } else if current.failures >= FALLBACK_AFTER_FAILURES {
         wants.link = previous
             .clone()
             .find(|(_, version)| version.on_disk)
@@ -387,7 +381,7 @@ fn wants(standing: &[Standing<'_>], has_pending: bool, is_held: bool) -> Wants {
         if wants.link.is_none() {
             // Peers are the surest supply. Without them, each version whose download keeps failing adds the next.
             let is_promising =
-                |(_, version): &(usize, &Standing<'_>)| version.failures() < FALLBACK_AFTER_FAILURES;
+                |(_, version): &(usize, &Standing<'_>)| version.failures < FALLBACK_AFTER_FAILURES;
             let on_peers = previous
                 .clone()
                 .filter(is_promising)

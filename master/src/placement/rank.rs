@@ -116,7 +116,7 @@ impl<'a> Ranking<'a> {
         let mut nodes: Vec<_> = self.usable().map(|(id, _)| id).collect();
         nodes.sort_by_cached_key(|&node| {
             let preference = download.preferred.iter().position(|other| other == node);
-            let fits = self.free_bytes(node) >= download.size_bytes;
+            let fits = self.can_free(node, self.free_bytes(node), download.size_bytes);
             let downloads = self.load(node).downloads;
             (
                 preference.unwrap_or(usize::MAX),

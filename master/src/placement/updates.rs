@@ -1,12 +1,17 @@
 //! Makes the updates of different pins take turns on a node that cannot hold them together.
 //!
 //! A pending version is never evicted, and a pin switches only when all its nodes have it. Updates that took the last
-//! space on different nodes would therefore wait for each other forever.
+//! space on different nodes would therefore wait for each other forever. Turns make that rare. They cannot rule it out,
+//! because space is an estimate and the order can change, so a deadlock is also detected and ended.
 
-use super::{Round, pin_status::selected, pins::Standing, rank::REPORT_LAG_MS};
+use super::{
+    Round,
+    pin_status::{failures, progress, selected},
+    rank::REPORT_LAG_MS,
+};
 use mooncake_proto::{api::PlacementState, ids::NodeId};
 use mooncake_state::{Pin, PinVersion, State};
-use std::cell::OnceCell;
+use std::{cell::OnceCell, collections::BTreeMap, ptr};
 
 /// An update stops going ahead of later ones once this many consecutive jobs have failed on one of its nodes.
 const YIELD_AFTER_FAILURES: u32 = 3;
@@ -15,6 +20,8 @@ const YIELD_AFTER_FAILURES: u32 = 3;
 pub(super) struct Updates<'a> {
     oldest_first: Vec<Update<'a>>,
     total_bytes: u64,
+    /// See [`Round::ends_deadlock`].
+    deadlocked: OnceCell<Option<&'a Pin>>,
 }
 
 struct Update<'a> {
@@ -40,6 +47,7 @@ impl<'a> Updates<'a> {
         Self {
             total_bytes: sizes.fold(0, u64::saturating_add),
             oldest_first,
+            deadlocked: OnceCell::new(),
         }
     }
 }
@@ -57,17 +65,80 @@ impl Update<'_> {
             || running_since_ms.is_some_and(|ms| Some(ms) < before_ms)
     }
 
+    fn failures(&self, state: &State, node: &NodeId) -> u32 {
+        let (pin, version) = (self.pin, self.version);
+        failures(&progress(state, pin, version, node), pin, version, node)
+    }
+
     fn is_failing(&self, state: &State) -> bool {
         *self.is_failing.get_or_init(|| {
             let mut nodes = selected(state, self.pin).0.into_iter();
-            nodes.any(|node| {
-                Standing::of(state, self.pin, self.version, node, false).failures() >= YIELD_AFTER_FAILURES
-            })
+            nodes.any(|node| self.failures(state, node) >= YIELD_AFTER_FAILURES)
         })
     }
 }
 
-impl Round<'_> {
+/// By update, and for each node that it waits for: the other updates that have taken the space there.
+type Waits = BTreeMap<usize, Vec<Vec<usize>>>;
+
+/// The oldest update that waits only for updates which cannot finish either, and that one of them waits for.
+fn oldest_in_cycle(mut waits: Waits) -> Option<usize> {
+    loop {
+        let is_in_cycle = |update: &usize| {
+            let is_stuck = |holders: &Vec<usize>| holders.iter().any(|holder| waits.contains_key(holder));
+            waits[update].iter().all(is_stuck)
+                && waits.values().flatten().flatten().any(|other| other == update)
+        };
+        match waits.keys().copied().find(|update| !is_in_cycle(update)) {
+            Some(update) => waits.remove(&update),
+            None => return waits.into_keys().next(),
+        };
+    }
+}
+
+impl<'a> Round<'a> {
+    /// Whether the pin must switch before all its nodes have the update. That releases its oldest version, and the space
+    /// lets the other updates finish. Nodes keep their link until they have the new version.
+    pub(super) fn ends_deadlock(&mut self, pin: &Pin) -> bool {
+        if self.memory.full.is_empty() {
+            return false;
+        }
+        let state = self.state;
+        self.updates.get_or_insert_with(|| Updates::of(state));
+        let updates = self.updates.as_ref().expect("just inserted");
+        let all = &updates.oldest_first;
+        let deadlocked = updates.deadlocked.get_or_init(|| {
+            let waits = (0..all.len()).filter_map(|at| Some((at, self.waits_for_space(&all[at], all)?)));
+            oldest_in_cycle(waits.collect()).map(|at| all[at].pin)
+        });
+        deadlocked.is_some_and(|deadlocked| ptr::eq(deadlocked, pin))
+    }
+
+    /// The update's entry in [`Waits`]. `None` if it waits for nothing, or also for something else.
+    fn waits_for_space(&self, update: &Update<'_>, all: &[Update<'_>]) -> Option<Vec<Vec<usize>>> {
+        let (state, content) = (self.state, &update.version.content);
+        let holders_on = |node: &NodeId| {
+            if !self.memory.full.contains(node) || update.failures(state, node) == 0 {
+                return None;
+            }
+            let holds = |at: &usize| {
+                state.is_staged(&all[*at].version.content.model, node)
+                    && state.is_selected(all[*at].pin, node)
+            };
+            let holders = Vec::from_iter((0..all.len()).filter(holds));
+            let sizes = holders.iter().map(|at| all[*at].version.content.total_size_bytes);
+            let free_bytes = sizes.fold(self.ranking.reported_free_bytes(node), u64::saturating_add);
+            self.ranking
+                .can_free(node, free_bytes, content.total_size_bytes)
+                .then_some(holders)
+        };
+        let nodes = selected(state, update.pin).0.into_iter();
+        let lagging = nodes
+            .filter(|node| state.predates_change(update.pin, node) && !state.is_staged(&content.model, node));
+        let waits: Vec<_> = lagging.map(holders_on).collect::<Option<_>>()?;
+        (!waits.is_empty()).then_some(waits)
+    }
+
     /// Whether the node has no space for this pin's update beside older ones. One that keeps failing delays no other.
     pub(super) fn awaits_earlier_update(&mut self, pin: &Pin, node: &NodeId) -> bool {
         let state = self.state;
@@ -99,5 +170,25 @@ impl Round<'_> {
                 }
                 !self.ranking.can_free(node, free_bytes, needed_bytes)
             })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_update_in_a_cycle_switches_early() {
+        let oldest = |waits: &[(usize, &[&[usize]])]| {
+            let nodes = |nodes: &[&[usize]]| nodes.iter().map(|holders| holders.to_vec()).collect();
+            oldest_in_cycle(waits.iter().map(|(at, on)| (*at, nodes(on))).collect())
+        };
+        assert_eq!(oldest(&[(0, &[&[1]]), (1, &[&[0]])]), Some(0));
+        assert_eq!(oldest(&[(0, &[&[1]]), (1, &[&[2]]), (2, &[&[0, 3]])]), Some(0));
+        // Update 0 waits behind the cycle.
+        assert_eq!(oldest(&[(0, &[&[1]]), (1, &[&[2]]), (2, &[&[1]])]), Some(1));
+        // Update 2 can still finish.
+        assert_eq!(oldest(&[(0, &[&[1]]), (1, &[&[2]])]), None);
+        assert_eq!(oldest(&[(0, &[&[1], &[2]]), (1, &[&[0]])]), None);
     }
 }

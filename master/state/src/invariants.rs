@@ -308,6 +308,7 @@ fn planner_tables_have_subjects(state: &State) -> Check {
         && planning
             .keep_last_copy
             .keys()
+            .chain(planning.forgotten.keys())
             .all(|name| state.pin(name).is_some())
         && planning.joined.keys().all(|node| state.node(node).is_some());
     ensure(holds, || format!("an entry has no subject: {planning:?}"))

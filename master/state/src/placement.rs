@@ -106,6 +106,9 @@ pub enum Provenance {
     Adopted(NodeId),
 }
 
+/// The start of a manifest's digest.
+pub(crate) type Fingerprint = [u8; 8];
+
 /// The part of the state that snapshot version 5 adds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Planning {
@@ -119,6 +122,9 @@ pub(crate) struct Planning {
     /// The policy revision at which each node last entered service.
     #[serde(with = "map")]
     pub(crate) joined: OrdMap<NodeId, u64>,
+    /// By pin, oldest first: its old versions that were forgotten, in case a forgotten node returns with one.
+    #[serde(with = "map")]
+    pub(crate) forgotten: OrdMap<String, Vec<Fingerprint>>,
 }
 
 impl PlacementChange {
@@ -199,6 +205,13 @@ impl State {
     pub fn is_expendable(&self, model: &ModelRef) -> bool {
         matches!(self.provenance(model), Some(Provenance::Superseded(pin)) if !self.keeps_last_copy(pin))
             && self.pins_of(model).next().is_none()
+    }
+
+    /// The protected models that were once staged, of which no intact copy is left and that nothing will fetch again.
+    pub fn lost_models(&self) -> impl Iterator<Item = &ModelRef> {
+        let sealed = self.artifacts().filter(|(_, artifact)| artifact.seal.is_some());
+        let models = sealed.map(|(model, _)| model);
+        models.filter(|model| self.can_forget(model) && !self.is_expendable(model))
     }
 
     /// The pins that have the model as their current, pending or a previous version.

@@ -157,6 +157,18 @@ async fn a_real_s3_server() -> Result<()> {
         "{job:#}"
     );
 
+    // A full seed tests its access before it frees space. An empty object, which lists as no file, is not that test.
+    server
+        .upload("private/sparse", &[("a", 0), ("b", 1 << 20)])
+        .await?;
+    cluster.clients[0].args_mut().pop();
+    cluster.clients[0].args_mut().push("--max-store-size=1MiB".into());
+    restart(&mut cluster, 0, &[]).await?;
+    let sparse = json!({"job_id": "full", "source": "s3://private/sparse", "target_nodes": [seed], "seed_node_id": seed, "policy": {"max_attempts": 1}});
+    cluster.create(&sparse).await?;
+    let job = cluster.wait_ended("full", JOB).await?;
+    assert!(job.to_string().contains("not enough space"), "{job:#}");
+
     cluster.clients[0].args_mut().pop();
     restart(
         &mut cluster,

@@ -319,6 +319,12 @@ impl Sim {
         nodes.iter().filter(is_done).cloned().collect()
     }
 
+    /// Whether the latest plan says that something keeps the node from draining.
+    pub fn is_blocked(&self, id: &NodeId) -> bool {
+        let departure = self.leader.departures.get(id);
+        departure.is_some_and(|departure| !departure.blocked.is_empty())
+    }
+
     /// Terminates a node that the planner said can leave.
     pub fn retire(&mut self, id: &NodeId) {
         for model in Vec::from_iter(self.nodes[id].disk.keys().cloned()) {
@@ -475,6 +481,7 @@ impl Sim {
                 id,
                 staging,
                 progress,
+                ..
             } => {
                 self.on_space(&node, id, &staging, progress);
                 Vec::new()

@@ -33,6 +33,8 @@ pub struct Node {
     pub access: Access,
     /// Its transfers make no progress.
     pub is_stuck: bool,
+    /// A model whose transfers fail before they take any space.
+    pub rejects: Option<ModelRef>,
     pub session: u64,
     pub disk: BTreeMap<ModelRef, Copy>,
     pub tasks: BTreeMap<ModelRef, Task>,
@@ -202,6 +204,10 @@ impl Sim {
         let now_ms = self.now_ms;
         if self.nodes[id].space.is_some() {
             return false;
+        }
+        if self.nodes[id].rejects.as_ref() == Some(model) {
+            self.fail(id, model, "source_unavailable");
+            return true;
         }
         self.update_links(id);
         let node = self.node(id);

@@ -205,6 +205,7 @@ impl Apply<'_> {
             self.release(&old.manifest);
             self.set_origin(model, None);
         }
+        self.recall_version(digest);
         self.refer(digest, &bytes);
         let artifact = Artifact {
             generation: generation + 1,

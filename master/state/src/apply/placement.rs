@@ -1,13 +1,22 @@
 //! Applies [`PlacementChange`]s, and keeps the planner's tables up to date.
 
 use super::{Apply, stale};
-use crate::{JobIntent, Pin, Placement, PlacementChange, Provenance, Reply, ReportId};
+use crate::{
+    JobIntent, Pin, Placement, PlacementChange, Provenance, Reply, ReportId, placement::Fingerprint,
+};
 use mooncake_proto::{
     api::PlacementState,
     digest::Digest,
     ids::{ModelRef, NodeId},
     manifest::{BLOCK_SIZE_RANGE, Manifest, Seal},
 };
+
+/// Forgotten versions that are remembered per pin. An older one that returns is protected like any unknown copy.
+const MAX_FORGOTTEN_VERSIONS: usize = 128;
+
+fn fingerprint(manifest: Digest) -> Fingerprint {
+    std::array::from_fn(|at| manifest.as_bytes()[at])
+}
 
 impl Apply<'_> {
     pub(super) fn placement_change(&mut self, change: &PlacementChange) -> Result<Reply, Reply> {
@@ -82,11 +91,15 @@ impl Apply<'_> {
             .ok_or_else(|| Reply::Invalid {
                 detail: format!("node {node} has an unreadable manifest or block size for {model}"),
             })?;
+        let provenance = match self.recall_version(digest) {
+            Some(pin) => Provenance::Superseded(pin),
+            None => Provenance::Adopted(node.clone()),
+        };
         self.put_artifact(&manifest, (digest, bytes), block_size, seal.algorithm);
         let now = self.now;
         let artifact = self.artifact_mut(model);
         (artifact.seal, artifact.unwanted_since_ms) = (Some(*seal), Some(now));
-        self.set_provenance(model, Some(Provenance::Adopted(node.clone())));
+        self.set_provenance(model, Some(provenance));
         Ok(())
     }
 
@@ -121,6 +134,30 @@ impl Apply<'_> {
         };
     }
 
+    /// The model is about to be forgotten. If it is an old version of a pin, that much is remembered.
+    pub(super) fn remember_version(&mut self, model: &ModelRef, manifest: Digest) {
+        if let Some(Provenance::Superseded(pin)) = self.state.provenance(model).cloned()
+            && self.state.pin(&pin).is_some()
+        {
+            let versions = self.state.data.planning.forgotten.entry(pin).or_default();
+            if versions.len() == MAX_FORGOTTEN_VERSIONS {
+                versions.remove(0);
+            }
+            versions.push(fingerprint(manifest));
+        }
+    }
+
+    /// The model is about to be known again. Returns the pin whose old version it was.
+    pub(super) fn recall_version(&mut self, manifest: Digest) -> Option<String> {
+        let (forgotten, wanted) = (&mut self.state.data.planning.forgotten, fingerprint(manifest));
+        let (pin, _) = forgotten
+            .iter()
+            .find(|(_, versions)| versions.contains(&wanted))?;
+        let pin = pin.clone();
+        forgotten[&pin].retain(|version| *version != wanted);
+        Some(pin)
+    }
+
     pub(super) fn set_keep_last_copy(&mut self, name: &str, keep: bool) {
         let pins = &mut self.state.data.planning.keep_last_copy;
         match keep {
@@ -132,6 +169,7 @@ impl Apply<'_> {
     /// The pin was deleted. The old versions that it protected stay protected.
     pub(super) fn forget_retention(&mut self, name: &str) {
         let planning = &mut self.state.data.planning;
+        planning.forgotten.remove(name);
         if planning.keep_last_copy.remove(name).is_some() {
             let superseded = Provenance::Superseded(name.to_owned());
             let others = planning.provenance.clone().into_iter();

@@ -143,6 +143,7 @@ impl Apply<'_> {
         }
         self.release(&artifact.manifest);
         self.set_origin(model, None);
+        self.remember_version(model, artifact.manifest);
         self.set_provenance(model, None);
         if let Some(at) = artifact.unwanted_since_ms {
             self.state.index.unwanted.remove(&(at, model.clone()));

@@ -1,7 +1,7 @@
 //! The placement planner's commands: their encodings, and the rules that a replay of the log depends on.
 
 use super::{
-    policy::{content, pinned, put, stored},
+    policy::{content, pinned, put, start, stored},
     *,
 };
 
@@ -152,7 +152,8 @@ fn snapshot_5_keeps_the_planners_tables() {
     ] {
         assert!(!apply(&mut state, command.clone()).is_refusal(), "{command:?}");
     }
-    let read = check_snapshot(SNAPSHOT_5, &state);
+    let old = forget_a_version(&mut state, manifest.clone());
+    let mut read = check_snapshot(SNAPSHOT_5, &state);
     assert_eq!(
         read.job_intent(&JobId("drain".into())).unwrap().purpose,
         Purpose::Drain
@@ -162,6 +163,40 @@ fn snapshot_5_keeps_the_planners_tables() {
         Some(&Provenance::Adopted(node()))
     );
     assert!(read.keeps_last_copy("p"));
+    let adopt = PlacementChange::AdoptModel {
+        model: old.model.clone(),
+        node: node(),
+        manifest: old.manifest,
+        seal: seal(Algorithm::Blake3),
+    };
+    assert_eq!(apply(&mut read, adopt.at(0)), Reply::Done);
+    assert_eq!(
+        read.provenance(&old.model),
+        Some(&Provenance::Superseded("p".into()))
+    );
+}
+
+/// Starts an update of pin `p`, abandons it, and forgets that version.
+fn forget_a_version(state: &mut State, mut manifest: Manifest) -> PinContent {
+    manifest.model.revision = "old".into();
+    let old = PinContent {
+        manifest: Digest::sha256(&manifest.encode()),
+        ..stored(state, "old")
+    };
+    let generation = |state: &State| state.pin("p").unwrap().generation;
+    let job = state.derive_job(JobId("old".into()), old.manifest, &model(), vec![node()], 0);
+    let mut create = job.unwrap().0;
+    (create.model, create.manifest) = (old.model.clone(), BlobRef::Stored(old.manifest));
+    apply(state, blob_parts(&manifest.encode(), 0).remove(0));
+    apply(state, put("p", generation(state), old.clone()).at(0));
+    apply(state, start(generation(state), create).at(0));
+    apply(state, put("p", generation(state), stored(state, "r1")).at(0));
+    let forget = PlacementChange::ForgetModel {
+        model: old.model.clone(),
+        generation: state.artifact(&old.model).unwrap().generation,
+    };
+    assert_eq!(apply(state, forget.at(0)), Reply::Done);
+    old
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub fn content(revision: &str, manifest: Digest, sources: Digest) -> PinContent 
     }
 }
 
-fn start(generation: u64, create: Box<CreateJob>) -> PolicyChange {
+pub fn start(generation: u64, create: Box<CreateJob>) -> PolicyChange {
     PolicyChange::StartPinJob {
         name: "p".into(),
         generation,

@@ -138,3 +138,20 @@ fn a_drain_waits_for_the_repair_of_an_only_copy() {
         assert_eq!(sim.intact_copies(&only), nodes);
     });
 }
+
+#[test]
+fn a_drain_is_not_blocked_while_the_other_holder_reports_damage() {
+    on_fleet::<2>(1, |sim, nodes| {
+        let both = model("m", 1);
+        put(sim, &both, nodes);
+        rot(sim, &nodes[1], &both);
+        sim.reread(&nodes[1], &both);
+        sim.set_draining(&nodes[0], true);
+        for _ in 0..20 {
+            sim.run(500);
+            assert!(!sim.is_blocked(&nodes[0]));
+        }
+        assert_eq!(sim.can_leave(&nodes[..1]), nodes[..1]);
+        sim.retire(&nodes[0]);
+    });
+}

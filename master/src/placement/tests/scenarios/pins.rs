@@ -140,6 +140,34 @@ fn updates_of_several_pins_share_space_for_one_more_version() {
 }
 
 #[test]
+fn updates_that_took_the_last_space_on_different_nodes_both_finish() {
+    for keep in [1, 2] {
+        on_fleet::<2>(2 * keep + 1, |sim, nodes| {
+            let settings = PinSettings {
+                keep: keep as u32,
+                ..on_pool("gpu")
+            };
+            for (night, name) in [(0, "x"), (0, "y"), (1, "x"), (1, "y")] {
+                sim.pin(name, &model(name, night), settings.clone(), false);
+                sim.run(5 * MINUTE_MS);
+            }
+            // Each update fails on one node, and so gives up its turn there.
+            for (name, node) in [("x", &nodes[0]), ("y", &nodes[1])] {
+                sim.node(node).rejects = Some(model(name, 2));
+                sim.pin(name, &model(name, 2), settings.clone(), false);
+                sim.run(10 * MINUTE_MS);
+            }
+            nodes.iter().for_each(|id| sim.node(id).rejects = None);
+            sim.run(HOUR_MS);
+            for id in nodes {
+                sim.update_links(id);
+                assert!(sim.nodes[id].links.values().eq(&[model("x", 2), model("y", 2)]));
+            }
+        });
+    }
+}
+
+#[test]
 fn a_slow_update_delays_no_other_that_fits_beside_it() {
     on_fleet::<1>(4, |sim, [node]| {
         sim.pin("slow", &model("slow", 0), on_pool("gpu"), false);

@@ -63,3 +63,43 @@ fn a_copy_with_other_content_is_listed_and_never_evicted() {
         assert!(error.as_ref().unwrap().contains("other content"), "{error:?}");
     });
 }
+
+/// Stops the second node and forgets it, then updates the pin until the versions on that node are forgotten too.
+fn forget_node_and_its_versions(sim: &mut Sim, nodes: &[NodeId; 2]) {
+    (1..=3).for_each(|revision| update(sim, revision));
+    sim.disconnect(&nodes[1]);
+    sim.run(5 * MINUTE_MS);
+    let (node, force) = (nodes[1].clone(), false);
+    assert!(sim.commit(Operation::RemoveNode { node, force }.at(sim.now_ms)));
+    (4..=7).for_each(|revision| update(sim, revision));
+    assert!(sim.state.artifact(&model("chat", 3)).is_none());
+}
+
+#[test]
+fn old_versions_of_a_pin_that_return_on_a_forgotten_node_are_evictable() {
+    on_fleet::<2>(3, |sim, nodes| {
+        forget_node_and_its_versions(sim, nodes);
+        sim.connect(&nodes[1]);
+        sim.run(5 * MINUTE_MS);
+        assert_eq!(link(sim, &nodes[1]).as_deref(), Some("r7"));
+        update(sim, 8);
+        assert_eq!(link(sim, &nodes[1]).as_deref(), Some("r8"));
+    });
+}
+
+#[test]
+fn a_returning_version_is_protected_if_a_job_asked_for_it_meanwhile() {
+    on_fleet::<2>(3, |sim, nodes| {
+        forget_node_and_its_versions(sim, nodes);
+        let spot = NodeId("spot".into());
+        sim.join(&spot, "other", 1, Access::Real);
+        put(sim, &model("chat", 1), std::slice::from_ref(&spot));
+        sim.destroy(&spot);
+        sim.run(40 * 24 * HOUR_MS);
+        assert!(sim.state.artifact(&model("chat", 1)).is_none());
+        sim.connect(&nodes[1]);
+        sim.run(5 * MINUTE_MS);
+        update(sim, 8);
+        assert_eq!(sim.intact_copies(&model("chat", 1)), nodes[1..]);
+    });
+}
