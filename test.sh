@@ -9,7 +9,7 @@ set -euo pipefail
 cd "$(dirname "$0")"
 
 default=(fmt clippy shellcheck lint crash sabotage tests quickstart readme rdma)
-long=(year ui monitoring openapi deploy upgrade fuzz)
+long=(year engines ui monitoring openapi deploy upgrade fuzz)
 case "$*" in
 "") only=("${default[@]}") ;;
 long) only=("${long[@]}") ;;
@@ -60,7 +60,7 @@ built() {
 
 step fmt cargo fmt --check
 step clippy cargo clippy --quiet --workspace --all-targets -- -D warnings
-step shellcheck shellcheck -x scripts/test-{deploy,monitoring,openapi,readme,sources,ui,upgrade}.sh \
+step shellcheck shellcheck -x scripts/test-{deploy,engines,monitoring,openapi,readme,sources,ui,upgrade}.sh \
     scripts/{bench-hub,fuzz,lint}.sh fuzz/instrument.sh deploy/{package.sh,compose/init.sh,debian/p*}
 step lint scripts/lint.sh
 # First, because they build the product with failpoints and with switches that break it on purpose, which the binaries
@@ -74,6 +74,7 @@ step readme built scripts/test-readme.sh "$bin"
 # In virtual machines; where this host cannot run any it says so, loudly.
 step rdma rdma/vm/test.sh
 step year env MOONCAKE_YEAR=full cargo test --quiet --workspace --lib a_fleet_runs_for_a_year -- --nocapture
+step engines built scripts/test-engines.sh "$bin"
 step ui built scripts/test-ui.sh
 step monitoring built scripts/test-monitoring.sh
 step openapi built scripts/test-openapi.sh "$bin"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Fuzzes the parsers for FUZZ_SECONDS each (default: 120). Corpora and failing inputs stay in the target directory.
-# Usage: scripts/fuzz.sh [request|wire|stored|text|config]...
+# Usage: scripts/fuzz.sh [request|wire|stored|text|config|block|weights|journal|hub]...
 set -euo pipefail
 cd "$(dirname "$0")/.."
 scripts/setup.sh
@@ -9,7 +9,7 @@ scripts/setup.sh
 RUSTC_WORKSPACE_WRAPPER=$PWD/fuzz/instrument.sh cargo build --quiet --workspace --features mooncake-fuzz/libfuzzer --bin fuzz
 
 corpus=$CARGO_TARGET_DIR/fuzz
-mkdir -p "$corpus"/{request,wire,stored,text,config}
+mkdir -p "$corpus"/{request,wire,stored,text,config,block,weights,journal,hub}
 cp proto/tests/data/rfc_example.json "$corpus/request"
 printf '\0\0\0\x37\x0a\x08MOONCAKE\x10\x01\x18\x01\x2a\x01c\x30\x01\x42\x20%032d\x48\x01\0\0\0\0' 0 >"$corpus/wire/client"
 printf '\0\0\0\x05\x08\x01\x1a\x01c\0\0\0\0' >"$corpus/wire/server"
@@ -23,8 +23,15 @@ seeds=(1.5GiB 200mbit 1h30m '[::1]:80' '1=a:1/a:2,2=b:1/b:2' hf://org/name@rev/f
 for i in "${!seeds[@]}"; do printf %s "${seeds[i]}" >"$corpus/text/$i"; done
 printf 'masters = ["a:1"]\nlabel = { rack = "r" }\nupload_limit = "1gbit"\n' >"$corpus/config/client"
 printf 'node_id: 1\nbootstrap: true\nnode-grace-s: 1m\ninitial_cluster: [1=a:1/a:2]\n' >"$corpus/config/master"
+printf '\4\0\4\2\4\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\1\0\0\0\1\0\0\0\1\1\0\0\0\4\1\0\0\0\0' >"$corpus/block/sparse"
+printf '\x40\0\0\1\x40\0\0\0\x0a\0\0\0\x28\xb5\x2f\xfd\0\0\x03\x02\0a' >"$corpus/block/zstd"
+printf '\x2c\0\0\0\0\0\0\0{"a":{"dtype":"BF16","data_offsets":[0,98]}}%0100d' 0 >"$corpus/weights/safetensors"
+printf 'GGUF\3\0\0\0\1\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\1\0\0\0\0\0\0\0a\0\0\0\0\x1e\0\0\0\0\0\0\0\0\0\0\0%0100d' 0 >"$corpus/weights/gguf"
+printf '\1%043d' 0 >"$corpus/journal/record"
+printf 'GET /o/m/resolve/main/a HTTP/1.1\r\nRange: bytes=1-2\r\n\r\n' >"$corpus/hub/file"
+printf 'POST /api/models/o/m/paths-info/main HTTP/1.1\r\nContent-Length: 7\r\n\r\npaths=a' >"$corpus/hub/paths"
 
-if [ $# = 0 ]; then set -- request wire stored text config; fi
+if [ $# = 0 ]; then set -- request wire stored text config block weights journal hub; fi
 for target; do
     echo "==== $target"
     FUZZ_TARGET=$target "$CARGO_TARGET_DIR/debug/fuzz" "$corpus/$target" -artifact_prefix="$corpus/$target-" \

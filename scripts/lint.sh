@@ -9,5 +9,5 @@ if [ ! -x "$venv/bin/ruff" ]; then
     python3 -m venv --clear "$venv"
     "$venv/bin/pip" install --quiet --retries 10 "ruff==$version"
 fi
-"$venv/bin/ruff" check --no-cache --extend-select ANN0,ANN2 chaos-tests/tests deploy scripts
+"$venv/bin/ruff" check --no-cache --extend-select ANN0,ANN2 chaos-tests/engines chaos-tests/tests deploy scripts
 scripts/test-ui.sh lint

@@ -17,6 +17,7 @@ until grep -qs '^Endpoint:' dev.log; do
 done
 timeout 900 bash -euxo pipefail -c "${examples#*$'\n'}"
 
+test -s embed/model.safetensors
 for root in .mooncake/offset-0/client-*; do
     test -s "$root/pins/embed/current/model.safetensors"
     test -s "$(mooncakectl wait distilbert/distilgpt2 --root "$root" --deadline 0)/model.safetensors"

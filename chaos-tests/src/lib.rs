@@ -11,7 +11,7 @@
 //! - [`session`]: a node's end of a session, without a node.
 //! - [`arguments`], [`report`]: what the benchmarks have in common.
 //! - [`workload`]: callers; [`history`]: what they saw; [`checks`]: what must hold of it; [`soak`]: all of it for hours.
-//! - [`model`]: model folders and the requests that distribute them.
+//! - [`model`]: model folders and the requests that distribute them; [`weights`]: models that compress like real ones.
 //!
 //! The binaries are taken from the target folder that this test was built into; `test.sh` builds them first.
 
@@ -34,6 +34,7 @@ pub mod soak;
 pub mod source;
 pub mod testbed;
 mod warm_memory;
+pub mod weights;
 pub mod workload;
 
 pub use cluster::{Cluster, ClusterOptions};

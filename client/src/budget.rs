@@ -64,14 +64,25 @@ impl MemoryBudget {
             .clamp(1, MAX_SOURCE_SCALE)
     }
 
-    /// Bytes requested from peers and not yet written. Source connections get as much again.
-    pub(crate) fn window_bytes(self, cores: usize) -> u64 {
+    /// What the three shares below divide among them.
+    fn transfer_bytes(self, cores: usize) -> u64 {
         let shared_buffers = (self.source_scale(cores) * MAX_BUFFERS) as u64 * BLOCK_BYTES;
-        (self.0 - self.0 / 16 - RESERVED_BYTES - shared_buffers) / 2
+        self.0 - self.0 / 16 - RESERVED_BYTES - shared_buffers
+    }
+
+    /// For encoding, decoding and the cache of compressed blocks.
+    pub(crate) fn coding_bytes(self, cores: usize) -> u64 {
+        (self.transfer_bytes(cores) / 8).max(crate::swarm::coding::MIN_BYTES as u64)
+    }
+
+    /// Bytes requested from peers and not yet written.
+    pub(crate) fn window_bytes(self, cores: usize) -> u64 {
+        ((self.transfer_bytes(cores) - self.coding_bytes(cores)) / 2).max(2 * BLOCK_BYTES)
     }
 
     pub(crate) fn source_connections(self, cores: usize) -> usize {
-        POOLED_CONNECTIONS + (self.window_bytes(cores) / CONNECTION_BYTES) as usize
+        let bytes = self.transfer_bytes(cores) - self.coding_bytes(cores) - self.window_bytes(cores);
+        POOLED_CONNECTIONS + (bytes / CONNECTION_BYTES) as usize
     }
 }
 
@@ -149,7 +160,8 @@ mod tests {
                     - POOLED_CONNECTIONS;
                 assert!(window >= 2 * BLOCK_BYTES, "{text}");
                 assert!(
-                    RESERVED_BYTES + window + buffers as u64 * BLOCK_BYTES <= budget.0,
+                    RESERVED_BYTES + window + budget.coding_bytes(cores) + buffers as u64 * BLOCK_BYTES
+                        <= budget.0,
                     "{text}"
                 );
             }

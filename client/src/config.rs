@@ -7,7 +7,7 @@ pub use mooncake_program::logging::LogFormat;
 pub use rdma::{RdmaArgs, TransportChoice};
 pub use serving::ServingArgs;
 
-use crate::{budget::MemoryBudget, rate::Limit, source::AllowList, store::MinFree};
+use crate::{budget::MemoryBudget, rate::Limit, source::AllowList, store::MinFree, swarm::Compression};
 use clap::{
     ArgAction, Parser,
     builder::{BoolishValueParser, RangedU64ValueParser},
@@ -189,14 +189,33 @@ pub struct Args {
 
 // `Args` and `Settings` can be written as literals by other crates, so new flags go here.
 #[allow(missing_docs)]
-#[derive(Clone, Debug, Parser)]
-#[command(name = "mooncake_client")]
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
 #[non_exhaustive]
-pub struct Flags {
+pub struct Options {
     /// Space to keep free on the store's filesystem, e.g. 15% or 200GB. A new model that would take it frees space
     /// first, or fails
     #[arg(long, value_name = "SIZE|PERCENT", default_value = "0", display_order = 22)]
     pub min_free: MinFree,
+
+    /// Compress weights between nodes, and send deltas against a version that both have. Staged files are not affected
+    #[arg(
+        long,
+        value_name = "MODE",
+        value_enum,
+        ignore_case = true,
+        default_value_t,
+        display_order = 22
+    )]
+    pub compression: Compression,
+}
+
+#[allow(missing_docs)]
+#[derive(Clone, Debug, Parser)]
+#[command(name = "mooncake_client")]
+#[non_exhaustive]
+pub struct Flags {
+    #[command(flatten)]
+    pub options: Options,
 
     #[command(flatten)]
     pub args: Args,
@@ -456,11 +475,11 @@ mod tests {
         let file = file(".yaml", "min_free: 15 %\nroot:\n");
         let config = format!("--config={}", file.path().display());
         let read = |args: &[&str]| Flags::read(["mooncake_client"].iter().chain(args)).unwrap();
-        assert_eq!(read(&[]).min_free, MinFree::default());
-        assert_eq!(read(&[&config]).min_free, MinFree::Percent(15.0));
+        assert_eq!(read(&[]).options.min_free, MinFree::default());
+        assert_eq!(read(&[&config]).options.min_free, MinFree::Percent(15.0));
         assert_eq!(read(&[&config]).args.warnings.len(), 1);
         let flags = read(&[&config, "--min-free=1%", "--min_free", "2GB"]);
-        assert_eq!(flags.min_free, MinFree::Bytes(2_000_000_000));
+        assert_eq!(flags.options.min_free, MinFree::Bytes(2_000_000_000));
     }
 
     #[test]

@@ -23,9 +23,9 @@ use axum::{
 use bytes::Bytes;
 use mooncake_proto::{
     api::{Problem, ProblemCode},
-    catalog::Catalog,
     http::Limits as PortLimits,
     ids::ModelRef,
+    names::NodeCatalog,
 };
 use mooncake_tls::Tls;
 use serde::Deserialize;
@@ -76,7 +76,7 @@ pub struct Http {
     limits: Arc<Limits>,
     tls: Option<Tls>,
     pub(crate) policy: Policy,
-    pub(crate) catalog: watch::Receiver<Arc<Catalog>>,
+    pub(crate) catalog: watch::Receiver<Arc<NodeCatalog>>,
     pub(crate) allowed_sources: usize,
 }
 

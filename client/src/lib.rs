@@ -5,6 +5,8 @@ mod catalog;
 mod checksum;
 pub mod config;
 pub mod executor;
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod http;
 mod hub;
 pub mod memory;

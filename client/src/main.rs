@@ -20,7 +20,7 @@ fn main() -> ExitCode {
     // FAILPOINTS in the environment, for tests of whole processes.
     #[cfg(feature = "failpoints")]
     let _failpoints = fail::FailScenario::setup();
-    let Flags { args, min_free, .. } = Flags::read(std::env::args_os()).unwrap_or_else(|e| e.exit());
+    let Flags { args, options, .. } = Flags::read(std::env::args_os()).unwrap_or_else(|e| e.exit());
     if let Err(why) = logging::init(args.log_format, &args.log_level, "info") {
         return usage(&why);
     }
@@ -48,7 +48,7 @@ fn main() -> ExitCode {
     };
     let ended: anyhow::Result<Infallible> = runtime.block_on(async {
         let mut signals = Signals::new().context("cannot wait for signals")?;
-        let mut node = Node::start_with_min_free(settings, min_free).await?;
+        let mut node = Node::start_with(settings, options).await?;
         let fault = tokio::select! {
             _ = signals.next() => None,
             fault = node.failed() => Some(fault),

@@ -134,6 +134,7 @@ pub(crate) fn render_with(sources: &Sources, gauges: &[(&str, &str, u64)]) -> Re
         }
         registry.register_with_unit(name, help, Unit::Bytes, family);
     }
+    compression(&mut registry, sources.swarm.coding());
     if let Some(fabric) = &sources.rdma {
         rdma(&mut registry, fabric);
     }
@@ -259,6 +260,35 @@ pub(crate) fn render_with(sources: &Sources, gauges: &[(&str, &str, u64)]) -> Re
     let mut text = String::new();
     encode(&mut text, &registry)?;
     Ok(text)
+}
+
+fn compression(registry: &mut Registry, coding: &crate::swarm::coding::Coding) {
+    let saved = Family::<[(&str, &str); 1], Counter>::default();
+    for (direction, bytes) in [
+        ("sent", &coding.sent_saved_bytes),
+        ("received", &coding.received_saved_bytes),
+    ] {
+        saved
+            .get_or_create(&[("direction", direction)])
+            .inc_by(bytes.load(Ordering::Relaxed));
+    }
+    let help = "How much shorter compression and deltas made the payload on the wire";
+    registry.register_with_unit("compression_saved", help, Unit::Bytes, saved);
+    let failures = Counter::<u64>::default();
+    failures.inc_by(coding.failures.load(Ordering::Relaxed));
+    let help = "Compressed blocks that did not decode to their digest, and were requested again";
+    registry.register("decode_failures", help, failures);
+    let bases = Family::<[(&str, String); 2], Gauge>::default();
+    for (model, base) in &*coding.recent_bases.lock() {
+        bases
+            .get_or_create(&[("model", model.to_string()), ("base", base.to_string())])
+            .set(1);
+    }
+    registry.register(
+        "delta_base",
+        "The base of each of the latest transfers that received deltas",
+        bases,
+    );
 }
 
 fn rdma(registry: &mut Registry, fabric: &Fabric) {

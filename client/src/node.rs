@@ -3,7 +3,7 @@
 use crate::{
     budget::{self, MemoryBudget},
     catalog::{self, Publisher},
-    config::{ServingArgs, Settings},
+    config::{Options, ServingArgs, Settings},
     executor::{self, AcquireJob, Boxed, Executor, FetchJob, Reports, Transfer},
     http::{self, Http},
     hub::{self, Hub},
@@ -13,14 +13,14 @@ use crate::{
     scrub::{self, Scrubber},
     session::{Facts, Leader, Session, SessionConfig, Status},
     source::{self, AcquireTask, AllowList, SourceConfig},
-    store::{MinFree, SpacePolicy, Store, StoreConfig},
+    store::{SpacePolicy, Store, StoreConfig},
     swarm::{BadSource, BadSources, Swarm, SwarmConfig},
     task::TaskFailure,
     transport::{rdma::Fabric, told::Told},
 };
 use anyhow::Context;
 use mooncake_proto::{
-    api::{ListRequest, Listing},
+    api::{ListSource, SourceListing},
     hello::{FEATURE_RDMA, HelloConfig},
     manifest::Seal,
     pb::session as pb,
@@ -121,9 +121,9 @@ impl Transfer for Mover {
         Box::pin(source::access::check(source, self.allow.clone()))
     }
 
-    fn list(&self, request: ListRequest) -> Boxed<Result<Listing, TaskFailure>> {
+    fn list_source(&self, request: ListSource) -> Boxed<Result<SourceListing, TaskFailure>> {
         let (allow, config) = (self.allow.clone(), self.source_config.clone());
-        Box::pin(async move { source::list(request, &allow, &config).await })
+        Box::pin(async move { source::list_source(request, &allow, &config).await })
     }
 
     fn fetch(&self, job: FetchJob, cancel: CancellationToken) -> Boxed<Result<(), TaskFailure>> {
@@ -132,11 +132,11 @@ impl Transfer for Mover {
         let bad: BadSources = Arc::new(move |b: BadSource| live.bad_source(b.node_id, b.reason));
         Box::pin(async move {
             swarm
-                .fetch(
+                .fetch_with_savings(
                     job.artifact,
                     job.peers,
                     job.seal,
-                    job.live.counters.clone(),
+                    (job.live.counters.clone(), job.live.savings.clone()),
                     bad,
                     cancel,
                 )
@@ -169,6 +169,7 @@ fn apply_budget(memory: MemoryBudget, wanted_connections: Option<usize>) -> usiz
     tracing::info!(
         bytes = memory.bytes(),
         window_bytes,
+        compression_bytes = memory.coding_bytes(cores),
         source_connections,
         cores,
         "memory budget"
@@ -193,11 +194,11 @@ pub fn blocking_calls(max_uploads: usize) -> usize {
 impl Node {
     /// Starts everything. An error says which flag or folder is at fault.
     pub async fn start(settings: Settings) -> anyhow::Result<Self> {
-        Self::start_with_min_free(settings, MinFree::default()).await
+        Self::start_with(settings, Options::default()).await
     }
 
-    /// [`Node::start`] with `--min-free`.
-    pub async fn start_with_min_free(settings: Settings, min_free: MinFree) -> anyhow::Result<Self> {
+    /// [`Node::start`] with the flags that later releases added.
+    pub async fn start_with(settings: Settings, options: Options) -> anyhow::Result<Self> {
         // Ports first: a second client on the same ports must not touch the folder.
         let data = bind("--data-address", settings.data_listen).await?;
         let http_listener = bind("--http-address", settings.http_listen).await?;
@@ -225,9 +226,10 @@ impl Node {
             max_bytes: settings.max_store_size,
             evict: settings.evict,
         };
-        let store = tokio::task::spawn_blocking(move || Store::open_with_min_free(config, policy, min_free))
-            .await?
-            .with_context(|| format!("cannot use --root {}", settings.root.display()))?;
+        let store =
+            tokio::task::spawn_blocking(move || Store::open_with_min_free(config, policy, options.min_free))
+                .await?
+                .with_context(|| format!("cannot use --root {}", settings.root.display()))?;
         tracing::info!(
             node = %node_id, store_id = %store.store_id(), root = %store.root().display(),
             data = %data_address, advertised = %advertise, http = %http_address, "node starts"
@@ -272,7 +274,11 @@ impl Node {
             ..swarm_config(settings.max_uploads)
         };
         memory::warm(source::limits::MAX_BUFFERS + swarm_config.max_received);
-        let swarm = Swarm::new(store.clone(), hello.clone(), swarm_config, rdma.clone());
+        let coding = (
+            options.compression,
+            settings.memory_budget.coding_bytes(budget::cores()) as usize,
+        );
+        let swarm = Swarm::with_compression(store.clone(), hello.clone(), swarm_config, rdma.clone(), coding);
         let (server, server_stop) = (swarm.clone(), stop.clone());
         vital.spawn(async move {
             server.serve(data, server_stop).await;
@@ -313,6 +319,7 @@ impl Node {
             max_transfers: settings.max_transfers.unwrap_or(0),
             process_id: uuid::Uuid::new_v4().to_string(),
             serves_requests: true,
+            compresses: options.compression != crate::swarm::Compression::Off,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             ..Default::default()
         };

@@ -1,8 +1,11 @@
-//! The leader's policy for this node: tokens and pins. It is stored, so that it also applies without a master.
+//! The leader's policy for this node: tokens, pins and names. It is stored, so that it also applies without a master.
 
-use crate::store::durable::{self, ANY_POINTS, Kind};
+use crate::store::{
+    Store,
+    durable::{self, ANY_POINTS, Kind},
+};
 use axum::http::{HeaderMap, header::AUTHORIZATION};
-use mooncake_proto::{api::bearer_hash, pb::session as pb};
+use mooncake_proto::{api::bearer_hash, names, pb::session as pb};
 use prost::Message;
 use std::{
     fs::{DirBuilder, File},
@@ -58,7 +61,12 @@ impl Policy {
     }
 
     /// Takes effect immediately. Never waits for the disk.
-    pub(crate) fn replace(&self, policy: pb::Policy) {
+    pub(crate) fn replace(&self, mut policy: pb::Policy, store: &Store) {
+        if let Some(earlier) = self.current().filter(|_| policy.has_names) {
+            let artifacts = store.artifacts();
+            let models = artifacts.iter().filter(|a| a.is_published()).map(|a| a.model());
+            names::keep_forgotten(&mut policy.repositories, &earlier.repositories, models);
+        }
         if self.current().as_deref() != Some(&policy) {
             self.current.send_replace(Some(Arc::new(policy)));
         }

@@ -10,6 +10,7 @@ pub use lifecycle::{DeleteArgs, Group, ModelName, ModelsCommand, NewJobArgs, Nod
 
 use crate::{api::Api, credentials::CredentialFlags, error::Failure};
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use mooncake_files::Weights;
 use mooncake_program::units::{positive_duration as parse_duration, positive_size as parse_size};
 use mooncake_proto::{
     api::{JobStatus, ModelSpec},
@@ -98,7 +99,10 @@ pub enum Command {
     #[command(subcommand)]
     Manifest(ManifestCommand),
     /// Distribute a model from a URL, directory, file or manifest
-    #[command(after_help = DISTRIBUTE_EXAMPLES)]
+    #[command(name = "distribute", after_help = DISTRIBUTE_EXAMPLES)]
+    DistributeWeights(Box<WithWeights<DistributeArgs>>),
+    /// `distribute` without `--weights`, for programs that construct a command.
+    #[command(skip)]
     Distribute(Box<DistributeArgs>),
     /// List, watch, retry and cancel jobs
     #[command(subcommand)]
@@ -254,6 +258,20 @@ pub struct FilterArgs {
     pub keep_metadata: bool,
 }
 
+/// A command's arguments, and its options for weights.
+#[derive(Debug, Args)]
+#[non_exhaustive]
+pub struct WithWeights<A: Args> {
+    #[command(flatten)]
+    pub(crate) args: A,
+    /// Keep one format of weights: auto, safetensors, pytorch, onnx, gguf:Q4_K_M, ... [default: all of them]
+    #[arg(long, value_name = "FORMAT")]
+    pub(crate) weights: Option<Weights>,
+    /// Send only the differences from this staged model, such as a fine-tune's parent [default: another version of the model]
+    #[arg(long, value_name = "MODEL")]
+    pub(crate) base: Option<String>,
+}
+
 /// `distribute …`.
 #[derive(Debug, Args)]
 pub struct DistributeArgs {
@@ -276,7 +294,7 @@ pub struct DistributeArgs {
     /// Show the files, name and nodes without creating a job
     #[arg(long)]
     pub dry_run: bool,
-    /// Node that downloads from the source [default: chosen automatically for a URL, otherwise the first target]
+    /// Node that downloads from the source [default: one with access to it, preferably a target that has the base]
     #[arg(long, value_name = "NODE", value_parser = parse_node)]
     pub seed: Option<NodeId>,
     /// Show progress until the job finishes

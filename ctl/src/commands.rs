@@ -37,7 +37,17 @@ pub async fn run(cli: Cli) -> Result<(), Failure> {
             }
             Ok(())
         }
-        Command::Distribute(args) => distribute::run(&api()?, args, format(&args.output)).await,
+        Command::Distribute(args) => distribute::run(&api()?, args, (None, None), format(&args.output)).await,
+        Command::DistributeWeights(command) => {
+            let format = format(&command.args.output);
+            distribute::run(
+                &api()?,
+                &command.args,
+                (command.weights.as_ref(), command.base.as_deref()),
+                format,
+            )
+            .await
+        }
         Command::Jobs(JobsCommand::List {
             status,
             node,
@@ -48,14 +58,29 @@ pub async fn run(cli: Cli) -> Result<(), Failure> {
             let mut filter = Vec::new();
             filter.extend(status.map(|s| ("status", output::name(s))));
             filter.extend(node.as_ref().map(|n| ("node", n.to_string())));
-            filter.extend(model_id.as_ref().map(|m| ("model_id", m.clone())));
-            let list = jobs(&api()?, filter, *limit).await?;
+            let api = api()?;
+            let of = |id: Option<&String>| {
+                filter
+                    .iter()
+                    .cloned()
+                    .chain(id.map(|id| ("model_id", id.clone())))
+                    .collect()
+            };
+            let mut list = jobs(&api, of(model_id.as_ref()), *limit).await?;
+            // It may be a name as other commands print it.
+            if let Some(text) = model_id.as_ref().filter(|_| list.jobs.is_empty())
+                && let Some(found) = models::find(&api, text).await?.0.first()
+            {
+                list = jobs(&api, of(Some(&found.model_ref.model_id)), *limit).await?;
+            }
             output::print(format(output), &list, output::job_list);
             Ok(())
         }
         Command::Jobs(JobsCommand::Get { job_id, output }) => {
-            let job = watch::get(&api()?, job_id).await?;
-            output::print(format(output), &job, output::job);
+            let job = watch::details(&api()?, job_id).await?;
+            output::print(format(output), &job, |all| {
+                output::job_details(&all.job, all.transfer.as_ref(), true)
+            });
             Ok(())
         }
         Command::Jobs(JobsCommand::Watch { job_id, output }) => {

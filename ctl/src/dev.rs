@@ -22,6 +22,7 @@ const RPC_PORTS: [u16; 3] = [50051, 50061, 50071];
 const API_PORTS: [u16; 3] = [9003, 9013, 9023];
 const DATA_PORTS: [u16; 3] = [25001, 25002, 25003];
 const NODE_HTTP_PORTS: [u16; 3] = [9300, 9310, 9320];
+const HUB_PORTS: [u16; 3] = [9301, 9311, 9321];
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -134,20 +135,21 @@ async fn serve(
     wait_until_ready(processes).await?;
 
     let ui = format!("{}/ui", endpoints[0]);
+    let hub = format!("http://{}", args.addresses(HUB_PORTS)[0]);
     if cli.json {
         println!(
             "{}",
-            json!({"endpoints": endpoints, "ui": ui, "cluster_file": cluster_file})
+            json!({"endpoints": endpoints, "ui": ui, "hub": hub, "cluster_file": cluster_file})
         );
     } else {
         println!(
-            "Endpoint:  {}\nWeb page:  {ui}\nProcesses: {}",
+            "Endpoint:  {}\nWeb page:  {ui}\nHub:       {hub} (for HF_ENDPOINT)\nProcesses: {}",
             endpoints[0],
             escape(&cluster_file.to_string_lossy())
         );
         eprintln!(
             "\nThe cluster is up, without TLS or tokens. Ctrl-C stops it. In another terminal, try:\n  \
-             export MOONCAKE_ENDPOINTS={}\n  mooncakectl distribute hf://distilbert/distilgpt2 --all --watch",
+             export MOONCAKE_ENDPOINTS={}\n  mooncakectl distribute hf://distilbert/distilgpt2 --weights auto --all --watch",
             endpoints.join(",")
         );
     }
@@ -214,7 +216,17 @@ fn specs(args: &Args, dir: &str) -> Result<Vec<Spec>, Failure> {
             "--root",
             [("data", data[i]), ("http", http[i])],
         );
-        spec.argv.extend(["--masters", &masters].map(String::from));
+        let hub = args.addresses(HUB_PORTS)[i];
+        spec.addresses.insert("hub", hub);
+        let flags = [
+            "--masters",
+            &masters,
+            "--hub-address",
+            &hub.to_string(),
+            "--hub-pull-through",
+            "--hub-cache",
+        ];
+        spec.argv.extend(flags.map(String::from));
         for source in &sources {
             spec.argv.extend(["--allow-source", source].map(String::from));
         }

@@ -9,13 +9,13 @@ use crate::{
     error::Failure,
     manifest, models, output, watch,
 };
-use mooncake_files::{METADATA_SKIPPED, Tree};
+use mooncake_files::{METADATA_SKIPPED, Tree, Weights};
 use mooncake_proto::{
     api::{
         ChosenBy, CreateJobRequest, JobPolicy, JobPreview, ManifestSpec, ProblemCode, SourceJobRequest,
         Warning,
     },
-    ids::{JobId, NodeId},
+    ids::{JobId, ModelRef, NodeId},
     manifest::{ValidateOptions, validate},
 };
 use std::{path::Path, time::Duration};
@@ -29,6 +29,7 @@ pub(crate) struct Input<'a> {
     pub what: &'a Path,
     pub model: &'a ModelArgs,
     pub filter: &'a FilterArgs,
+    pub weights: Option<&'a Weights>,
 }
 
 impl Input<'_> {
@@ -63,19 +64,32 @@ impl Input<'_> {
     }
 }
 
-pub async fn run(api: &Api, args: &DistributeArgs, format: Format) -> Result<(), Failure> {
+pub async fn run(
+    api: &Api,
+    args: &DistributeArgs,
+    (weights, base): (Option<&Weights>, Option<&str>),
+    format: Format,
+) -> Result<(), Failure> {
+    let base = models::find_base(api, base).await?;
     let input = Input {
         what: &args.what,
         model: &args.model,
         filter: &args.filter,
+        weights,
     };
     match input.url()? {
-        Some(url) => from_source(api, args, url, format).await,
-        None => from_path(api, args, &input, format).await,
+        Some(url) => from_source(api, args, url, (weights, base), format).await,
+        None => from_path(api, args, &input, base, format).await,
     }
 }
 
-async fn from_source(api: &Api, args: &DistributeArgs, source: &str, format: Format) -> Result<(), Failure> {
+async fn from_source(
+    api: &Api,
+    args: &DistributeArgs,
+    source: &str,
+    (weights, base): (Option<&Weights>, Option<ModelRef>),
+    format: Format,
+) -> Result<(), Failure> {
     let selector = targets::selector(args)?;
     if selector.is_none() && args.to.is_empty() {
         return Err(targets::missing());
@@ -99,6 +113,14 @@ async fn from_source(api: &Api, args: &DistributeArgs, source: &str, format: For
         priority: args.priority,
         dry_run: args.dry_run,
     };
+    let mut request = serde_json::json!(request);
+    // Older masters refuse these fields.
+    if let Some(weights) = weights {
+        request["weights"] = weights.to_string().into();
+    }
+    if let Some(base) = base {
+        request["base"] = serde_json::json!(base);
+    }
     if output::is_live() {
         output::note("listing the source");
     }
@@ -118,6 +140,7 @@ async fn from_path(
     api: &Api,
     args: &DistributeArgs,
     input: &Input<'_>,
+    base: Option<ModelRef>,
     format: Format,
 ) -> Result<(), Failure> {
     let is_document = document::is_document(&args.what)?;
@@ -158,6 +181,7 @@ async fn from_path(
         request,
         chosen_by: Some(chosen_by).filter(|chosen_by| *chosen_by != ChosenBy::default()),
         seeds: args.seeds,
+        base,
     };
     let mut response = api.post(&JOBS, Some(&body)).await;
     // A rerun names the existing job's seed. If the cluster chose that one, the original request named the first target.
@@ -195,7 +219,7 @@ pub(crate) fn policy(
 }
 
 async fn hash_local(api: &Api, args: &Input<'_>) -> Result<(ManifestSpec, Vec<Warning>), Failure> {
-    let mut tree = manifest::list(args.what, args.filter, args.model)?;
+    let mut tree = manifest::list(args.what, args.filter, args.weights, args.model)?;
     let mut existing = None;
     if let Some(at) = tree.warnings.iter().position(|w| w.code == METADATA_SKIPPED) {
         existing = existing_with_metadata(api, args, &tree).await?;
@@ -221,7 +245,7 @@ async fn existing_with_metadata(
         keep_metadata: true,
         ..args.filter.clone()
     };
-    let Ok(whole) = manifest::list(args.what, &filter, args.model) else {
+    let Ok(whole) = manifest::list(args.what, &filter, args.weights, args.model) else {
         return Ok(None);
     };
     let shape = (
@@ -251,6 +275,8 @@ struct ManifestRequest {
     seeds: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     chosen_by: Option<ChosenBy>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    base: Option<ModelRef>,
 }
 
 /// Validates locally: a master would ignore `dry_run` in a request with a manifest and create the job.

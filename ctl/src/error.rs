@@ -72,6 +72,9 @@ impl Failure {
 
 fn problem_text(problem: &Problem) -> String {
     let detail = match problem.code {
+        _ if problem.errors.iter().any(|fault| fault.code == "unknown_member") => {
+            " the masters may be too old for this option. See `mooncakectl cluster`".into()
+        }
         // Their detail only repeats or counts the errors.
         ProblemCode::InvalidRequest | ProblemCode::InvalidJson if !problem.errors.is_empty() => String::new(),
         ProblemCode::Unauthenticated => format!(

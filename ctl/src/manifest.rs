@@ -7,7 +7,7 @@ use crate::{
     error::Failure,
     output,
 };
-use mooncake_files::{Entry, Filter, LocalFile, Tree, derive_revision};
+use mooncake_files::{Entry, Filter, LocalFile, Tree, Weights, derive_revision};
 use mooncake_proto::{
     api::{CreateJobRequest, ManifestSpec, ModelSpec},
     digest::{Algorithm, Digest},
@@ -31,7 +31,7 @@ pub fn create(folder: &Path, args: &ModelArgs) -> Result<ManifestSpec, Failure> 
 
 /// Like [`create`], for the files that `filter` selects.
 pub fn create_filtered(path: &Path, args: &ModelArgs, filter: &FilterArgs) -> Result<ManifestSpec, Failure> {
-    let tree = list(path, filter, args)?;
+    let tree = list(path, filter, None, args)?;
     output::warn(&tree.warnings);
     hash_tree(&tree, args)
 }
@@ -40,8 +40,13 @@ pub(crate) fn filter(args: &FilterArgs) -> Result<Filter, Failure> {
     Ok(Filter::new(&args.include, &args.exclude, args.keep_metadata)?)
 }
 
-pub(crate) fn list(path: &Path, patterns: &FilterArgs, args: &ModelArgs) -> Result<Tree, Failure> {
-    let mut tree = mooncake_files::walk(path, filter(patterns)?, |_| true)?;
+pub(crate) fn list(
+    path: &Path,
+    patterns: &FilterArgs,
+    weights: Option<&Weights>,
+    args: &ModelArgs,
+) -> Result<Tree, Failure> {
+    let mut tree = mooncake_files::walk(path, filter(patterns)?.with_weights(weights.cloned()), |_| true)?;
     tree.warnings.extend(tree.hub_cache_warning(&args.name()));
     Ok(tree)
 }

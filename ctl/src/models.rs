@@ -1,19 +1,27 @@
 //! `models …`.
 
+mod name;
+
+pub(crate) use name::find_base;
+
+pub(crate) use name::find;
+
 use crate::{
     api::Api,
-    cli::{DeleteArgs, Format, ModelName, ModelsCommand},
+    cli::{DeleteArgs, Format, ModelsCommand},
     error::Failure,
     output::{self, names, note},
     watch,
 };
 use mooncake_proto::{
     api::{
-        DeleteModel, DeletionList, ModelDeleted, ModelDetails, ModelList, ModelView, NodeStatus, ProblemCode,
+        DeleteModel, DeletionList, ModelDeleted, ModelDetails, ModelList, NodeStatus, ProblemCode,
         VerifyModel,
     },
     ids::{JobId, ModelRef, NodeId},
+    names::Reading,
 };
+use name::resolve;
 use std::{
     io::IsTerminal,
     time::{Duration, Instant},
@@ -22,7 +30,6 @@ use std::{
 const DELETE: [&str; 4] = ["api", "v1", "models", "delete"];
 const DELETIONS: [&str; 4] = ["api", "v1", "models", "deletions"];
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const MIN_PREFIX_DIGITS: usize = 4;
 
 pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> Result<(), Failure> {
     match command {
@@ -53,6 +60,13 @@ pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> 
             watch::created(api, &id, response, job.watch, format).await?;
         }
         Some(ModelsCommand::Delete(args)) => delete(api, args, format).await?,
+        Some(ModelsCommand::Refs { model }) => {
+            let list = match model {
+                Some(text) => name::refs_of(api, text).await?,
+                None => name::refs(api, None).await?,
+            };
+            output::print(format, &list, output::refs)
+        }
         Some(ModelsCommand::Deletions) => {
             output::print(format, &api.get(&DELETIONS, &[]).await?, output::deletions)
         }
@@ -76,63 +90,6 @@ pub async fn list(api: &Api, model_id: Option<&str>) -> Result<ModelList, Failur
         if all.next_page_token.is_none() {
             return Ok(all);
         }
-    }
-}
-
-async fn resolve(api: &Api, name: &ModelName) -> Result<ModelView, Failure> {
-    let text = &name.model;
-    // Ids and revisions can both contain `@`.
-    let splits = text
-        .rmatch_indices('@')
-        .map(|(at, _)| (&text[..at], Some(&text[at + 1..])));
-    for (id, revision) in splits.chain([(text.as_str(), None)]) {
-        let mut versions = list(api, Some(id)).await?.models;
-        // Job output shows PROVIDER/ID, and a source is hf://ID.
-        if versions.is_empty()
-            && let Some((provider, id)) = id.replace("hf://", "huggingface/").split_once('/')
-        {
-            versions = list(api, Some(id)).await?.models;
-            versions.retain(|v| v.model_ref.provider == provider);
-        }
-        if !versions.is_empty() {
-            return choose(versions, name, revision);
-        }
-    }
-    Err(Failure::Usage(format!(
-        "there is no model {text:?}. See `mooncakectl models`"
-    )))
-}
-
-fn choose(
-    mut versions: Vec<ModelView>,
-    name: &ModelName,
-    revision: Option<&str>,
-) -> Result<ModelView, Failure> {
-    let known = names(versions.iter().map(|v| &v.model_ref));
-    let fits = |wanted: &Option<String>, value: &String| wanted.as_ref().is_none_or(|w| w == value);
-    versions
-        .retain(|v| fits(&name.format, &v.model_ref.format) && fits(&name.provider, &v.model_ref.provider));
-    if let Some(revision) = revision {
-        let is_prefix = revision.len() >= MIN_PREFIX_DIGITS
-            && revision.bytes().all(|b| b.is_ascii_hexdigit())
-            && versions.iter().all(|v| v.model_ref.revision != revision);
-        versions.retain(|v| {
-            v.model_ref
-                .revision
-                .strip_prefix(revision)
-                .is_some_and(|rest| is_prefix || rest.is_empty())
-        });
-    }
-    let text = &name.model;
-    match versions.len() {
-        1 => Ok(versions.remove(0)),
-        0 => Err(Failure::Usage(format!(
-            "no version matches {text:?}. Known versions: {known}"
-        ))),
-        _ => Err(Failure::Usage(format!(
-            "{text:?} is ambiguous: {}. Give the full revision, --format or --provider",
-            names(versions.iter().map(|v| &v.model_ref))
-        ))),
     }
 }
 
@@ -160,7 +117,10 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
     }
     if !args.yes {
         confirm(&plan)?;
-    } else if !args.name.model.ends_with(&format!("@{}", model.revision)) {
+    } else if !Reading::all(&args.name.model)
+        .iter()
+        .any(|reading| reading.revision == Some(&model.revision))
+    {
         // Otherwise a script that runs twice could delete a second version.
         return Err(Failure::usage(format!(
             "--yes requires the full revision: {}@{}",

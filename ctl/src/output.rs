@@ -5,6 +5,7 @@ mod lifecycle;
 pub(crate) mod table;
 
 pub(crate) use lifecycle::model_details;
+pub(crate) use lifecycle::refs;
 pub use lifecycle::{deleted, deletions, drain, model, preview};
 
 use crate::{cli::Format, error::Failure};
@@ -12,7 +13,7 @@ use comfy_table::{Cell, Color};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mooncake_proto::api::{
     ClusterHealth, ClusterStatus, JobList, JobSnapshot, JobStatus, MembershipAnswer, ModelList, NodeList,
-    NodeStatus, PlacementState, Warning,
+    NodeStatus, PlacementState, Transfer, Warning,
 };
 use mooncake_proto::{
     backup::BackupInfo,
@@ -213,10 +214,18 @@ pub fn job_list(list: &JobList) -> String {
 
 /// `jobs get`, and the end of a watch.
 pub fn job(job: &JobSnapshot) -> String {
-    job_details(job, true)
+    job_details(job, None, true)
 }
 
-pub(crate) fn job_details(job: &JobSnapshot, with_error: bool) -> String {
+/// The bytes on the wire, if compression has saved any.
+pub(crate) fn wire(transfer: &Transfer) -> Option<String> {
+    let (wire_bytes, content_bytes) = (transfer.wire_bytes, transfer.content_bytes);
+    let share = 100.0 * wire_bytes as f64 / content_bytes as f64;
+    (wire_bytes < content_bytes)
+        .then(|| format!("{} for {} ({share:.1}%)", bytes(wire_bytes), bytes(content_bytes)))
+}
+
+pub(crate) fn job_details(job: &JobSnapshot, transfer: Option<&Transfer>, with_error: bool) -> String {
     let p = &job.progress;
     let mut text = format!(
         "job     {}\nstatus  {}\nmodel   {}\nseed    {}\nbytes   {} of {} ({}%), {}/s\n",
@@ -229,6 +238,12 @@ pub(crate) fn job_details(job: &JobSnapshot, with_error: bool) -> String {
         percent(p.bytes_staged, p.bytes_total),
         bytes(p.bytes_per_second),
     );
+    if let Some(wire) = transfer.and_then(wire) {
+        text += &line("wire", format!("{wire} from peers"));
+    }
+    for base in transfer.iter().flat_map(|transfer| &transfer.bases) {
+        text += &line("base", base.to_string());
+    }
     for (status, at) in &job.transitions {
         text += &line("", format!("{at} {}", name(status)));
     }

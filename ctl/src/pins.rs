@@ -11,10 +11,11 @@ use crate::{
     cli::{Cli, Format},
     distribute::{Input, LISTING_TIME},
     error::Failure,
+    models,
     output::{names, note, print, warn},
 };
 use args::{ChangeArgs, PinArgs, PinCommand};
-use mooncake_files::is_incomplete;
+use mooncake_files::{describe_filters, is_incomplete};
 use mooncake_proto::{
     api::{
         ApplyPin, PinApplied, PinDetails, PinOutcome, PinSpec, PinStatus, PinView, ProblemCode, RollbackPin,
@@ -76,7 +77,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
         } => {
             let pin = get(api, name).await?.pin;
             let request = RollbackPin {
-                to: rollback_target(&pin, to_revision.as_deref())?,
+                to: rollback_target(api, &pin, to_revision.as_deref()).await?,
                 if_generation: Some(pin.generation),
             };
             let mut pin: PinView = api
@@ -124,6 +125,12 @@ struct Request {
     allow_incomplete: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     keep_last_copy: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    weights: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    base: Option<mooncake_proto::ids::ModelRef>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    filters: Vec<String>,
     #[serde(skip)]
     earlier: Option<PinSpec>,
 }
@@ -173,7 +180,16 @@ async fn request(
             )));
         }
     }
+    let weights = args.weights.as_ref().map(ToString::to_string);
+    let filters = describe_filters(&args.filter.include, &args.filter.exclude, weights.as_deref());
     let request = Request {
+        base: crate::models::find_base(api, args.base.as_deref()).await?,
+        weights: weights.filter(|_| pin.source.is_some()),
+        filters: if pin.manifest.is_some() {
+            filters
+        } else {
+            Vec::new()
+        },
         pin,
         allow_incomplete: args.allow_incomplete,
         keep_last_copy: args.keep_last_copy.filter(|keep| *keep != keeps_last_copy),
@@ -202,14 +218,24 @@ async fn content(
         ..bare.clone()
     };
     let Some(what) = source else {
-        if listed != bare || model.url_prefix.is_some() || model.chunk_size.is_some() {
+        if listed != bare
+            || model.url_prefix.is_some()
+            || model.chunk_size.is_some()
+            || args.weights.is_some()
+            || args.base.is_some()
+        {
             return Err(Failure::usage(
-                "options that select files or name the model apply to a SOURCE. Pass the source again",
+                "options that select files, name the model or name its base apply to a SOURCE. Pass the source again",
             ));
         }
         return Ok((bare, Vec::new()));
     };
-    let input = Input { what, model, filter };
+    let input = Input {
+        what,
+        model,
+        filter,
+        weights: args.weights.as_ref(),
+    };
     if let Some(url) = input.url()? {
         let source = Some(url.to_owned());
         return Ok((ApplyPin { source, ..listed }, Vec::new()));
@@ -220,7 +246,14 @@ async fn content(
 
 async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<(PinApplied, Change), Failure> {
     request.pin.dry_run = change.dry_run;
-    let applied: PinApplied = api.post_slow(&PINS, &request, LISTING_TIME).await?;
+    let applied: PinApplied = match api.post_slow(&PINS, &request, LISTING_TIME).await {
+        // An older master does not remember filters.
+        Err(error) if error.is(ProblemCode::InvalidJson) && !request.filters.is_empty() => {
+            request.filters.clear();
+            api.post_slow(&PINS, &request, LISTING_TIME).await?
+        }
+        other => other?,
+    };
     // Those about a manifest's files were shown when it was made.
     let is_new = |warning: &&Warning| request.pin.manifest.is_none() || !is_incomplete(warning);
     warn(&Vec::from_iter(applied.warnings.iter().filter(is_new).cloned()));
@@ -277,7 +310,7 @@ async fn apply(api: &Api, path: &Path, change: ChangeArgs, format: Format) -> Re
 }
 
 /// During an update, the default is the version that is still current.
-fn rollback_target(pin: &PinView, revision: Option<&str>) -> Result<ModelRef, Failure> {
+async fn rollback_target(api: &Api, pin: &PinView, revision: Option<&str>) -> Result<ModelRef, Failure> {
     let kept: Vec<_> = [&pin.current]
         .into_iter()
         .chain(&pin.previous)
@@ -292,12 +325,20 @@ fn rollback_target(pin: &PinView, revision: Option<&str>) -> Result<ModelRef, Fa
             ))
         });
     };
-    let matching: Vec<_> = kept
-        .iter()
-        .filter(|model| model.revision == revision || model.to_string() == revision)
-        .collect();
+    let mut matching = kept.clone();
+    matching.retain(|model| model.revision == revision || model.to_string() == revision);
+    let qualified = format!("{}@{revision}", pin.current.model_ref.model_id);
+    for text in [&qualified, revision] {
+        if matching.is_empty() {
+            let named = models::find(api, text).await?.0;
+            matching.extend(
+                kept.iter()
+                    .filter(|model| named.iter().any(|view| view.model_ref == ***model)),
+            );
+        }
+    }
     match matching[..] {
-        [&model] => Ok(model.clone()),
+        [model] => Ok(model.clone()),
         _ => Err(Failure::usage(format!(
             "{} kept versions match {revision:?}. Give the revision or full name of one of: {}",
             matching.len(),

@@ -11,7 +11,10 @@ use crate::{
 };
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use mooncake_proto::{
-    api::{CreateToken, ProblemCode, Role, TokenCreated, TokenList, TokenView, WhoAmI, generate_token},
+    api::{
+        CreateToken, ProblemCode, Role, TokenCreated, TokenList, TokenView, WhoAmI, generate_token,
+        hub_spelling,
+    },
     digest::Digest,
     text::escape,
 };
@@ -40,6 +43,10 @@ pub enum TokenCommand {
         /// and tokens
         #[arg(long, value_parser = PossibleValuesParser::new(["read", "operate", "admin"]).try_map(|role| role.parse::<Role>()))]
         role: Role,
+        /// Print the token as hf_mct..., the only spelling that llama.cpp sends. Any token works with hf_mct in place
+        /// of mct_
+        #[arg(long)]
+        hf: bool,
     },
     /// List the names and roles of all tokens
     List,
@@ -56,8 +63,12 @@ pub async fn run(cli: &Cli, Command::Token { command, output }: &Command) -> Res
     let api = cli.api()?;
     let format = if cli.json { Format::Json } else { output.output };
     match command {
-        TokenCommand::Create { name, role } => {
-            output::print(format, &create(&api, name, *role).await?, |created| {
+        TokenCommand::Create { name, role, hf } => {
+            let mut created = create(&api, name, *role).await?;
+            if *hf {
+                created.token = created.token.as_deref().map(hub_spelling);
+            }
+            output::print(format, &created, |created| {
                 created.token.clone().unwrap_or_default()
             });
             if whoami(&api).await.is_ok_and(|caller| !caller.tokens_enabled) {

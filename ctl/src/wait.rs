@@ -6,10 +6,7 @@ use crate::{
     error::Failure,
 };
 use mooncake_program::{input, units};
-use mooncake_proto::{
-    catalog::{self, Catalog, MAIN, Version},
-    text::escape,
-};
+use mooncake_proto::{catalog, names::NodeCatalog, text::escape};
 use std::{
     io::ErrorKind,
     path::{Path, PathBuf},
@@ -28,7 +25,7 @@ pub enum Command {
     /// Wait until a node has a model or pin, then print its directory
     #[command(after_help = "Example:\n  vllm serve \"$(mooncakectl wait chat --root /nvme/models)\"")]
     #[command(mut_arg("model", |arg| arg.value_name("PIN|ID[@REV]").value_parser(clap::builder::NonEmptyStringValueParser::new())
-        .help("A pin or a model id. Without a revision: the model's pinned or newest version")))]
+        .help("A pin, or a model id with a branch, tag, commit or revision [default revision: main]")))]
     Wait(WaitArgs),
 }
 
@@ -124,7 +121,7 @@ fn read(root: &Path, name: &ModelName) -> Result<Lookup, Failure> {
 }
 
 async fn ask(url: &Url, api: &Api, name: &ModelName, limit: Duration) -> Result<Lookup, Failure> {
-    let request = api.get::<Catalog>(&["api", "v1", "catalog"], &[]);
+    let request = api.get::<NodeCatalog>(&["api", "v1", "catalog"], &[]);
     let cause = match tokio::time::timeout(limit.max(MIN_REQUEST_TIME), request).await {
         Ok(Ok(catalog)) => {
             let root = PathBuf::from(&catalog.root);
@@ -143,40 +140,16 @@ async fn ask(url: &Url, api: &Api, name: &ModelName, limit: Duration) -> Result<
     )))
 }
 
-fn locate(mut catalog: Catalog, name: &ModelName) -> Lookup {
+fn locate(mut catalog: NodeCatalog, name: &ModelName) -> Lookup {
     let fits = |wanted: &Option<String>, value: &str| wanted.as_deref().is_none_or(|wanted| value == wanted);
     catalog
         .versions
         .retain(|v| fits(&name.format, &v.model.format) && fits(&name.provider, &v.model.provider));
-    let text = name.model.strip_prefix("hf://").unwrap_or(&name.model);
-    // Ids and revisions can both contain `@`.
-    let splits = text
-        .rmatch_indices('@')
-        .map(|(at, _)| (&text[..at], &text[at + 1..]));
-    let version = catalog.pin(&name.model).or_else(|| {
-        splits.chain([(text, MAIN)]).find_map(|(id, revision)| {
-            catalog
-                .resolve(id, revision)
-                .or_else(|| by_prefix(&catalog, id, revision))
-        })
-    });
-    match version {
+    match catalog.locate(&name.model) {
         Some(version) if version.intact => Ok(version.path.clone()),
         Some(version) => Err(format!("the copy of {} needs repair", version.model)),
         None => Err(
             "it is not staged on this node. See `mooncakectl jobs list` and `mooncakectl pin list`".into(),
         ),
     }
-}
-
-/// Only commit ids can be shortened: waiting for step `1000` must not return step `10000`.
-fn by_prefix<'a>(catalog: &'a Catalog, id: &str, prefix: &str) -> Option<&'a Version> {
-    let mut matches = catalog.versions_of(id).filter(|v| {
-        prefix.len() >= 7
-            && v.model
-                .revision
-                .get(..40)
-                .is_some_and(|commit| catalog::is_commit(commit) && commit.starts_with(prefix))
-    });
-    matches.next().filter(|_| matches.next().is_none())
 }

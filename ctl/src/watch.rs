@@ -8,7 +8,7 @@ use crate::{
 };
 use indicatif::{ProgressBar, ProgressStyle};
 use mooncake_proto::{
-    api::{JobSnapshot, JobStatus, PlacementState, Warning},
+    api::{JobDetails, JobSnapshot, JobStatus, PlacementState, Warning},
     ids::JobId,
     text::escape,
 };
@@ -26,6 +26,10 @@ const LINE_EVERY_PERCENT: u64 = 10;
 
 /// One look at a job.
 pub async fn get(api: &Api, id: &JobId) -> Result<JobSnapshot, Failure> {
+    Ok(details(api, id).await?.job)
+}
+
+pub(crate) async fn details(api: &Api, id: &JobId) -> Result<JobDetails, Failure> {
     api.get(&["api", "v1", "model-distribution", "jobs", id.as_str()], &[])
         .await
 }
@@ -54,20 +58,20 @@ pub(crate) async fn created(
         return finish(&until_finished(api, id, format).await?, &job.warnings, format);
     }
     if job.status == JobStatus::Failed {
-        return finish(&job, &[], format);
+        return finish(&JobDetails::new(job, None), &[], format);
     }
     output::print(format, &job, output::job);
     Ok(())
 }
 
 /// Prints a finished job without the warnings already `shown`. Its error goes to standard error only.
-fn finish(job: &JobSnapshot, shown: &[Warning], format: Format) -> Result<(), Failure> {
-    output::print(format, job, |job| {
-        let mut job = job.clone();
+fn finish(details: &JobDetails, shown: &[Warning], format: Format) -> Result<(), Failure> {
+    output::print(format, details, |details| {
+        let mut job = details.job.clone();
         job.warnings.retain(|warning| !shown.contains(warning));
-        output::job_details(&job, false)
+        output::job_details(&job, details.transfer.as_ref(), false)
     });
-    outcome(job)
+    outcome(&details.job)
 }
 
 /// Follows `id`; the last snapshot is printed in `format`. Fails if the job did not complete.
@@ -75,12 +79,13 @@ pub async fn follow(api: &Api, id: &JobId, format: Format) -> Result<(), Failure
     finish(&until_finished(api, id, format).await?, &[], format)
 }
 
-async fn until_finished(api: &Api, id: &JobId, format: Format) -> Result<JobSnapshot, Failure> {
+async fn until_finished(api: &Api, id: &JobId, format: Format) -> Result<JobDetails, Failure> {
     let mut view = View::new(format);
-    let mut job = get(api, id).await?;
+    let mut latest = details(api, id).await?;
     let mut silent_since: Option<Instant> = None;
     loop {
-        view.show(&job);
+        view.show(&latest);
+        let job = &latest.job;
         if job.status.is_terminal() {
             break;
         }
@@ -92,7 +97,7 @@ async fn until_finished(api: &Api, id: &JobId, format: Format) -> Result<JobSnap
         let path = ["api", "v1", "model-distribution", "jobs", id.as_str()];
         match api.poll(&path, &query, wait).await {
             Ok(next) => {
-                job = next;
+                latest = next;
                 silent_since = None;
             }
             Err(Failure::Unreachable(why)) => {
@@ -113,7 +118,7 @@ async fn until_finished(api: &Api, id: &JobId, format: Format) -> Result<JobSnap
         }
     }
     view.end();
-    Ok(job)
+    Ok(latest)
 }
 
 /// Success only for a completed job.
@@ -144,7 +149,7 @@ impl View {
             Format::Json => Self::Quiet,
             Format::Table if output::is_live() => {
                 let bar = output::bytes_bar(0, "");
-                let style = "{bar:30} {bytes}/{total_bytes} {msg}";
+                let style = "{bar:30} {bytes}/{total_bytes} {wide_msg}";
                 bar.set_style(ProgressStyle::with_template(style).expect("a valid template"));
                 Self::Bar(bar)
             }
@@ -163,15 +168,21 @@ impl View {
         }
     }
 
-    fn show(&mut self, job: &JobSnapshot) {
+    fn show(&mut self, JobDetails { job, transfer, .. }: &JobDetails) {
         let p = &job.progress;
+        let wire = transfer.as_ref().and_then(output::wire);
+        let wire = wire.map_or(String::new(), |wire| format!(", wire {wire}"));
         match self {
             Self::Quiet => {}
             Self::Bar(bar) => {
+                let base = transfer.iter().flat_map(|transfer| &transfer.bases).next();
+                let base = base.map_or(String::new(), |base| {
+                    format!(", base {}", escape(&base.to_string()))
+                });
                 bar.set_length(p.bytes_total);
                 bar.set_position(p.bytes_staged);
                 bar.set_message(format!(
-                    "{}/s {} {}/{} staged",
+                    "{}/s {} {}/{} staged{wire}{base}",
                     bytes(p.bytes_per_second),
                     name(job.status),
                     p.placements_staged,
@@ -199,7 +210,7 @@ impl View {
                 if state != *last || done >= *shown + LINE_EVERY_PERCENT {
                     let (staged, total) = (bytes(p.bytes_staged), bytes(p.bytes_total));
                     eprintln!(
-                        "{}: {state}, {staged} of {total} ({done}%), {}/s",
+                        "{}: {state}, {staged} of {total} ({done}%), {}/s{wire}",
                         escape(job.job_id.as_str()),
                         bytes(p.bytes_per_second)
                     );

@@ -134,7 +134,7 @@ fn is_whole_model(name: &str) -> bool {
 }
 
 /// Files that a trainer saves beside the weights, with the same extensions.
-fn is_trainer_state(name: &str) -> bool {
+pub(crate) fn is_trainer_state(name: &str) -> bool {
     let prefixes = ["training_args", "optimizer", "scheduler", "rng_state", "scaler"];
     prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
@@ -149,6 +149,11 @@ fn shards_in(index: &[u8]) -> BTreeSet<String> {
     index
         .map(|index| index.weight_map.into_values().collect())
         .unwrap_or_default()
+}
+
+/// What the shards of one series have in common. `None` if the file is no shard.
+pub(crate) fn series_of(path: &str) -> Option<String> {
+    Series::parse(path).map(|(series, ..)| format!("{}*-of-{}", series.prefix, series.rest))
 }
 
 /// Files named like `model-00001-of-00004.safetensors`.

@@ -1,6 +1,6 @@
 //! Include and exclude patterns.
 
-use crate::{Error, Sample};
+use crate::{Error, Sample, Weights, weights};
 use glob::Pattern;
 use mooncake_proto::{api::Warning, manifest::MAX_FILES, text::cut};
 use std::collections::BTreeSet;
@@ -20,7 +20,9 @@ const MAX_PATTERN_BYTES: usize = 4096;
 pub struct Filter {
     /// Each with whether it has matched a file.
     include: Vec<(Pattern, bool)>,
-    exclude: Vec<Pattern>,
+    exclude: Vec<(Pattern, bool)>,
+    weights: Option<Weights>,
+    duplicates: Option<Warning>,
     keep_metadata: bool,
     skipped: BTreeSet<&'static str>,
     rejected: Sample,
@@ -31,15 +33,40 @@ impl Filter {
     /// An empty `include` selects every file. `keep_metadata` keeps `.git` and `.cache/huggingface`.
     pub fn new(include: &[String], exclude: &[String], keep_metadata: bool) -> Result<Self, Error> {
         Ok(Self {
-            include: compile(include)?.into_iter().map(|p| (p, false)).collect(),
+            include: compile(include)?,
             exclude: compile(exclude)?,
             keep_metadata,
             ..Self::default()
         })
     }
 
+    /// Also keeps only one format of weights, in [`Filter::choose_weights`].
+    pub fn with_weights(self, weights: Option<Weights>) -> Self {
+        Self { weights, ..self }
+    }
+
+    /// Removes the other formats from the accepted files, each given as its path and size. If no format was asked
+    /// for, [`Filter::finish`] warns of the duplicates instead.
+    pub fn choose_weights<T>(
+        &mut self,
+        files: &mut Vec<T>,
+        describe: impl Fn(&T) -> (&str, u64),
+    ) -> Result<(), Error> {
+        let all = Vec::from_iter(files.iter().map(describe));
+        let Some(weights) = &self.weights else {
+            self.duplicates = weights::duplicates(&all);
+            return Ok(());
+        };
+        let mut keep = weights.select(&all)?.into_iter();
+        files.retain(|_| keep.next() == Some(true));
+        Ok(())
+    }
+
     /// Whether the file at this relative path is selected. Fails once too many files are.
     pub fn accept(&mut self, path: &str) -> Result<bool, Error> {
+        for (pattern, used) in &mut self.exclude {
+            *used = *used || pattern.matches(path);
+        }
         if self.skip_metadata(path) {
             return Ok(false);
         }
@@ -57,7 +84,7 @@ impl Filter {
         Ok(true)
     }
 
-    /// Warns of skipped metadata and unused include patterns. Fails if no file was selected.
+    /// Warns of skipped metadata, unused patterns and duplicate weights. Fails if no file was selected.
     pub fn finish(self) -> Result<Vec<Warning>, Error> {
         match (self.accepted, self.rejected.count) {
             (0, 0) => return Err(Error::Empty),
@@ -68,6 +95,10 @@ impl Filter {
         self.skipped.iter().for_each(|name| skipped.add(name));
         for (pattern, _) in self.include.iter().filter(|(_, used)| !used) {
             unused.add(pattern.as_str());
+        }
+        let mut unmatched = Sample::default();
+        for (pattern, _) in self.exclude.iter().filter(|(_, used)| !used) {
+            unmatched.add(pattern.as_str());
         }
         let warnings = [
             skipped.warning(
@@ -80,22 +111,29 @@ impl Filter {
                 "include patterns that select no file",
                 "Patterns match whole paths",
             ),
+            unmatched.warning(
+                "pattern_unused",
+                "exclude patterns that match no file",
+                "Patterns match whole paths",
+            ),
+            self.duplicates,
         ];
         Ok(warnings.into_iter().flatten().collect())
     }
 
     pub(crate) fn matches(&self, path: &str) -> bool {
         (self.include.is_empty() || self.include.iter().any(|(p, _)| p.matches(path)))
-            && !self.exclude.iter().any(|p| p.matches(path))
+            && !self.exclude.iter().any(|(p, _)| p.matches(path))
     }
 
     /// Whether nothing below this directory can be selected, so that it need not be readable.
     pub(crate) fn skip_directory(&mut self, path: &str) -> bool {
         let prefix = format!("{path}/");
-        let excluded = self
-            .exclude
-            .iter()
-            .any(|p| p.as_str().ends_with('*') && p.matches(&prefix));
+        let mut excluded = false;
+        for (pattern, used) in &mut self.exclude {
+            let matches = pattern.as_str().ends_with('*') && pattern.matches(&prefix);
+            (*used, excluded) = (*used || matches, excluded || matches);
+        }
         if excluded {
             self.rejected.add(&prefix);
         }
@@ -115,7 +153,7 @@ impl Filter {
     }
 }
 
-fn compile(patterns: &[String]) -> Result<Vec<Pattern>, Error> {
+fn compile(patterns: &[String]) -> Result<Vec<(Pattern, bool)>, Error> {
     let compile_one = |text: &String| {
         let invalid = |reason: String| Error::Pattern {
             pattern: cut(text).into(),
@@ -133,7 +171,18 @@ fn compile(patterns: &[String]) -> Result<Vec<Pattern>, Error> {
         // `**` has no special meaning in fnmatch.
         chars.dedup_by(|a, b| (*a, *b) == ('*', '*'));
         Pattern::new(&String::from_iter(chars))
+            .map(|pattern| (pattern, false))
             .map_err(|e| invalid(format!("{}. Write a literal [ as [[]", e.msg)))
     };
     patterns.iter().map(compile_one).collect()
+}
+
+/// The options as they are typed on the command line, each kind before the repetitions of any.
+pub fn describe_filters(include: &[String], exclude: &[String], weights: Option<&str>) -> Vec<String> {
+    let mut options = Vec::from_iter(weights.map(|format| format!("--weights {format}")));
+    for at in 0..include.len().max(exclude.len()) {
+        options.extend(include.get(at).map(|pattern| format!("--include {pattern:?}")));
+        options.extend(exclude.get(at).map(|pattern| format!("--exclude {pattern:?}")));
+    }
+    options
 }

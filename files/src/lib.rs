@@ -1,17 +1,19 @@
 //! Turns a list of files into a manifest, the same way in `mooncakectl` and on a node that lists a source.
 //!
-//! For a remote source, pass each path to [`Filter::accept`], then call [`Filter::finish`] and [`check_model`].
+//! For a remote source, pass each path to [`Filter::accept`], then call [`Filter::choose_weights`], [`Filter::finish`] and [`check_model`].
 //! For a local path, [`walk`] does all three. [`manifest`] builds the result.
 
 mod check;
 mod filter;
 mod local;
 mod spec;
+mod weights;
 
 pub use check::{check_model, is_incomplete, is_shard_index, is_weights};
-pub use filter::{Filter, METADATA_SKIPPED};
+pub use filter::{Filter, METADATA_SKIPPED, describe_filters};
 pub use local::{LocalFile, Tree, walk};
-pub use spec::{Entry, derive_revision, guess_format, manifest};
+pub use spec::{Entry, derive_revision, fingerprint, guess_format, hub_revision, manifest};
+pub use weights::{Weights, is_small, may_be_weights, pull_set, weight_set};
 
 use mooncake_proto::{api::Warning, manifest::MAX_FILES, text::cut};
 use std::path::PathBuf;
@@ -20,7 +22,7 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum Error {
-    #[error("invalid pattern {pattern:?}: {reason}")]
+    #[error("{} {pattern:?}: {reason}", if .pattern.starts_with("--weights ") { "cannot apply" } else { "invalid pattern" })]
     Pattern { pattern: String, reason: String },
     #[error("the source holds no file. Check its path")]
     Empty,

@@ -125,6 +125,7 @@ pub fn walk(source: &Path, mut filter: Filter, allowed: impl Fn(&Path) -> bool) 
         }
     }
     files.sort_by(|a, b| a.path.cmp(&b.path));
+    filter.choose_weights(&mut files, |file| (&file.path, file.size_bytes))?;
     let mut warnings = filter.finish()?;
     let dropped = [
         executable.warning(

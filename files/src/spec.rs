@@ -99,3 +99,20 @@ pub(crate) fn format_of(path: &str) -> Option<&'static str> {
         _ => None,
     }
 }
+
+/// A short digest of the entries' paths, sizes and versions, whatever their order.
+pub fn fingerprint(scope: &str, entries: &[Entry]) -> String {
+    let version = |e: &Entry| format!("{} {}\n", e.size_bytes, e.checksum.as_deref().unwrap_or_default());
+    let mut files: Vec<_> = entries.iter().map(|e| (e.path.as_str(), version(e))).collect();
+    files.push(("", scope.into()));
+    files.sort_unstable();
+    derive_revision(files)
+}
+
+/// The revision of some files of a hub commit, which has `commit_files` in all.
+pub fn hub_revision(commit: &str, commit_files: usize, entries: &[Entry]) -> String {
+    match entries.len() == commit_files {
+        true => commit.to_owned(),
+        false => format!("{commit}-{}", fingerprint("", entries)),
+    }
+}

@@ -54,7 +54,12 @@ fn patterns_match_like_fnmatch() {
         ("", "[!w]*", "w1.bin"),
     ] {
         let tree = list(&dir, include, exclude).unwrap();
-        assert_eq!((&*paths(&tree), &*tree.warnings), (expected, &[][..]));
+        assert_eq!(paths(&tree), expected);
+        assert!(
+            tree.warnings
+                .iter()
+                .all(|warning| warning.code == "duplicate_weights")
+        );
     }
     assert_warns(
         &list(&dir, "*.bin *.jsno", "").unwrap(),
@@ -190,4 +195,128 @@ fn default_chunk_sizes() {
         let layout = spec.files.unwrap().remove(0).chunk_layout.unwrap();
         assert_eq!(layout.chunk_size_bytes, Some(chunk));
     }
+}
+
+/// The paths that `--weights` keeps, of files with 1 byte each.
+fn with_weights(format: &str, paths: &str) -> Result<String, Error> {
+    let mut files = Vec::from_iter(paths.split(' '));
+    let mut filter = Filter::default().with_weights(Some(format.parse().unwrap()));
+    filter.choose_weights(&mut files, |path| (path, 1))?;
+    Ok(files.join(" "))
+}
+
+#[test]
+fn one_format_of_weights_stays_with_every_other_file() {
+    let exports = "config.json model.safetensors pytorch_model.bin pytorch_model.bin.index.json tf_model.h5 rust_model.ot \
+        onnx/model.onnx onnx/model.onnx_data openvino/openvino_model.bin coreml/m.mlpackage/weight.bin";
+    let quants =
+        "README.md m-Q4_K_M.gguf m-Q4_K.gguf m-BF16.gguf F16/m-00001-of-00002.gguf F16/m-00002-of-00002.gguf";
+    for (format, paths, expected) in [
+        ("auto", exports, "config.json model.safetensors"),
+        (
+            "PyTorch",
+            exports,
+            "config.json pytorch_model.bin pytorch_model.bin.index.json",
+        ),
+        (
+            "onnx",
+            exports,
+            "config.json onnx/model.onnx onnx/model.onnx_data",
+        ),
+        ("auto", "config.json", "config.json"),
+        (
+            "auto",
+            "model.safetensors original/consolidated.00.pth consolidated.safetensors",
+            "model.safetensors",
+        ),
+        (
+            "auto",
+            "model.safetensors sparse_linear.pt 2_Dense/pytorch_model.bin",
+            "model.safetensors sparse_linear.pt 2_Dense/pytorch_model.bin",
+        ),
+        (
+            "auto",
+            "pytorch_model.bin adapter_model.safetensors adapter_model.bin",
+            "pytorch_model.bin adapter_model.safetensors",
+        ),
+        ("auto", quants, "README.md m-Q4_K_M.gguf"),
+        ("gguf:q4_k", quants, "README.md m-Q4_K.gguf"),
+        (
+            "gguf:F16",
+            quants,
+            "README.md F16/m-00001-of-00002.gguf F16/m-00002-of-00002.gguf",
+        ),
+        (
+            "gguf",
+            "m-Q8_0.gguf mmproj-F32.gguf mmproj-F16.gguf",
+            "m-Q8_0.gguf mmproj-F16.gguf",
+        ),
+    ] {
+        assert_eq!(with_weights(format, paths).unwrap(), expected, "{format}");
+    }
+    for (format, paths, says) in [
+        ("safetensors", quants, "has only gguf"),
+        ("gguf:Q5_K_M", quants, "m-Q4_K.gguf"),
+        ("auto", "m-Q2_K.gguf m-Q8_0.gguf", "gguf:QUANTIZATION"),
+    ] {
+        let error = with_weights(format, paths).unwrap_err().to_string();
+        assert!(error.contains(says), "{error}");
+    }
+    for text in ["", "safetensor", "gguf:", "onnx:Q4", "gguf:a/b"] {
+        assert!(text.parse::<mooncake_files::Weights>().is_err(), "{text}");
+    }
+}
+
+#[test]
+fn duplicate_formats_and_unused_exclusions_are_reported() {
+    let dir = folder(&[
+        "config.json",
+        "model.safetensors",
+        "pytorch_model.bin",
+        "tf_model.h5",
+    ]);
+    let details = |exclude| {
+        Vec::from_iter(
+            list(&dir, "", exclude)
+                .unwrap()
+                .warnings
+                .into_iter()
+                .map(|w| w.detail),
+        )
+        .join(" ")
+    };
+    assert!(details("").starts_with("2 bytes of 4 bytes are duplicate formats"));
+    assert_eq!(details("*.bin *.h5"), "");
+    assert!(details("*.bin *.h5 *.onnx").contains("match no file: \"*.onnx\""));
+}
+
+#[test]
+fn a_pull_takes_the_small_files_and_one_set() {
+    let large = [
+        "a-00001-of-00002.gguf",
+        "a-00002-of-00002.gguf",
+        "b.gguf",
+        "m.onnx",
+        "m.onnx_data",
+        "video.mp4",
+    ];
+    let files = Vec::from_iter(
+        [("config.json", 2)]
+            .into_iter()
+            .chain(large.map(|path| (path, 1 << 30))),
+    );
+    let pulled = |files: &[(&str, u64)], wanted| {
+        let kept = mooncake_files::pull_set(files, wanted).into_iter().enumerate();
+        Vec::from_iter(kept.filter(|(_, keep)| *keep).map(|(at, _)| at))
+    };
+    assert_eq!(pulled(&files, "config.json"), [0]);
+    assert_eq!(pulled(&files, large[1]), [0, 1, 2]);
+    assert_eq!(pulled(&files, "m.onnx"), [0, 4, 5]);
+    assert_eq!(pulled(&files, "video.mp4"), [6]);
+    let images = Vec::from_iter((0..20).map(|n| format!("{n}.png")));
+    let mut many = vec![("tokenizer.json", 100 << 20), ("m.gguf", 1 << 30)];
+    many.extend(images.iter().map(|path| (path.as_str(), 10 << 20)));
+    assert_eq!(pulled(&many, "m.gguf"), [0, 1, 2, 3]);
+    assert_eq!(pulled(&many, "19.png"), Vec::from_iter(4..22));
+    assert_eq!(pulled(&[files[0], ("model.bin", 1 << 20)], "config.json"), [0, 1]);
 }

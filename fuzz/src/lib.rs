@@ -4,6 +4,7 @@ use mooncake_client::{
     source::allow::{AllowList, Location},
     transport::frame::Header,
 };
+use mooncake_codec::{BaseIndex, Decoder, Encoder, Location as BaseLocation, Tensors};
 use mooncake_program::units;
 use mooncake_proto::{
     backup,
@@ -23,6 +24,10 @@ pub fn target(name: &str) -> Option<fn(&[u8])> {
         "stored" => stored,
         "text" => text,
         "config" => config,
+        "block" => block,
+        "weights" => weights,
+        "journal" => mooncake_client::fuzzing::journal,
+        "hub" => mooncake_client::fuzzing::hub_requests,
         _ => return None,
     })
 }
@@ -111,6 +116,44 @@ fn text(data: &[u8]) {
         let _ = filter.accept(rest);
     }
     mooncake_files::check_model([(first, 1)], |_| Some(rest.into()));
+}
+
+fn read_from(bytes: &[u8], offset: u64, to: &mut [u8]) -> bool {
+    let from = bytes.get(offset as usize..).and_then(|rest| rest.get(..to.len()));
+    from.map(|from| to.copy_from_slice(from)).is_some()
+}
+
+/// A compressed block after its length.
+fn block(data: &[u8]) {
+    thread_local!(static DECODER: std::cell::RefCell<Decoder> = Default::default());
+    let Some((len, encoded)) = data.split_first_chunk() else {
+        return;
+    };
+    let mut block = vec![0; u16::from_le_bytes(*len).into()];
+    let mut base = |at: BaseLocation, to: &mut [u8]| read_from(&[7; 4096], at.offset, to);
+    let _ = DECODER.with_borrow_mut(|decoder| decoder.decode(encoded, &mut base, &mut block));
+}
+
+/// A safetensors or GGUF file. If its header is accepted, its blocks round-trip against a shifted copy.
+fn weights(data: &[u8]) {
+    for path in ["m.safetensors", "m.gguf"] {
+        let Ok(tensors) = Tensors::read(path, data.len() as u64, &mut &data[..]) else {
+            continue;
+        };
+        let index = BaseIndex::new([(0, tensors.clone())].into_iter());
+        let mut base = |at: BaseLocation, to: &mut [u8]| read_from(&data[data.len() % 2..], at.offset, to);
+        let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
+        for (number, block) in data.chunks(101).enumerate() {
+            let spans = tensors.spans(number as u64 * 101, block.len(), Some(&index));
+            let (mut encoded, mut decoded) = (Vec::new(), vec![0; block.len()]);
+            let mut read = |at: usize, to: &mut [u8]| read_from(block, at as u64, to);
+            encoder
+                .encode(&spans, &mut read, &mut base, 1 << 20, &mut encoded)
+                .unwrap();
+            decoder.decode(&encoded, &mut base, &mut decoded).unwrap();
+            assert_eq!(decoded, block);
+        }
+    }
 }
 
 fn config(data: &[u8]) {

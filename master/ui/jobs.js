@@ -56,6 +56,12 @@ export function jobList({ jobs }) {
   );
 }
 
+/** @param {NonNullable<Job["transfer"]>} transfer */
+function transfer({ wire_bytes, content_bytes, bases }) {
+  const deltas = bases.length > 0 ? `, as deltas against ${bases.map(fullName).join(", ")}` : "";
+  return h("small", {}, `On the wire: ${bytes(wire_bytes)} for ${bytes(content_bytes)} from peers${deltas}`);
+}
+
 /** @param {Job} job */
 export function jobDetails(job) {
   const size = job.progress.bytes_total / job.progress.placements_total || 1;
@@ -82,6 +88,7 @@ export function jobDetails(job) {
       jobAction(job),
     ),
     progress(job),
+    job.transfer && transfer(job.transfer),
     job.status === "failed" && h("p.notice", {}, job.last_error),
     job.waiting_for && h("p.notice.warn", {}, `Waiting: ${job.waiting_for}`),
     h("div.scroll", {}, placements),

@@ -61,6 +61,7 @@ interface JobBase {
 interface Job extends JobBase {
   seed_node_id: string;
   waiting_for?: string;
+  transfer?: { wire_bytes: number; content_bytes: number; bases: JobBase["model_ref"][] };
   placements: (Placement & { staged_bytes: number })[];
   warnings: { detail: string }[];
 }

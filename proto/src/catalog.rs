@@ -1,6 +1,7 @@
 //! The models that one node has published, and the names that refer to them.
 //!
-//! A node writes this to [`FILE`] and serves it at `/api/v1/catalog`.
+//! A node writes this to [`FILE`] and serves it at `/api/v1/catalog`, with the added fields of
+//! [`crate::names::NodeCatalog`]. That type resolves names by the cluster's records; this one only by its own order.
 
 use crate::ids::ModelRef;
 use serde::{Deserialize, Serialize};

@@ -24,6 +24,7 @@ pub mod http;
 pub mod ids;
 pub mod manifest;
 pub mod mesh;
+pub mod names;
 pub mod pb;
 pub mod text;
 pub mod time;
@@ -55,3 +56,5 @@ pub const MAX_NODE_REQUESTS: usize = 128;
 pub const MAX_PULLS: usize = 32;
 /// Failure code: a copy that was staged is damaged or absent.
 pub const COPY_LOST: &str = "copy_lost";
+/// The versions that a node offers its peers as the base of deltas.
+pub const MAX_BASES: usize = 4;

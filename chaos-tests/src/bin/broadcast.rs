@@ -6,7 +6,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use mooncake_chaos::{
     arguments::parse_size,
     broadcast::{
-        Benchmark, Machine, Peer, Report, Setup, Slow, Subject, available_memory, disk_rate, tools_are_there,
+        Benchmark, Machine, Peer, Report, Setup, Slow, Subject, WeightsArgs, Work, available_memory,
+        disk_rate, tools_are_there,
     },
     process,
     report::{exit_code, print_if_interrupted},
@@ -24,7 +25,7 @@ use std::{
 ///
 /// The bound is S/B: the size by what one plain TCP stream brings on the same testbed. Exit code 0: all that is wanted
 /// of the rows measured holds (docs/performance.md lists it); 2: some of it does not, and is named; 1: it could not be
-/// measured. Needs root, Debian's iproute2 and nftables, and what the peers need: aria2, nginx-light and curl, socat, rsync.
+/// measured. Needs root, Debian's iproute2 and nftables, and what the peers need: aria2, nginx-light and curl, socat, rsync, zstd.
 /// Ctrl-C prints what was measured so far and removes all of it.
 #[derive(Parser)]
 #[command(version)]
@@ -41,13 +42,19 @@ struct Arguments {
     /// Split the model into this many files of equal size.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     files: u64,
+    #[command(flatten)]
+    weights: WeightsArgs,
+    /// The nodes' --compression.
+    #[arg(long, default_value = "auto", value_parser = ["auto", "on", "off"])]
+    compression: String,
     /// Cap each TCP flow between nodes. The bound stays that of the whole link.
     #[arg(long, value_name = "RATE", value_parser = parse_rate, conflicts_with_all = ["slow", "seed_link"])]
     flow_limit: Option<u64>,
     /// Chunk sizes of the manifest; a row for each.
     #[arg(long, value_delimiter = ',', default_values = ["4MiB", "256MiB"], value_parser = parse_size)]
     chunk: Vec<u64>,
-    /// Whom to measure beside; default: aria2, nginx and socat; rsync with --files; none with --source-limit.
+    /// Whom to measure beside; default: aria2, nginx and socat; aria2, rsync and zstd with real weights; rsync with
+    /// several files; none with --source-limit.
     #[arg(long, value_enum, value_delimiter = ',')]
     peers: Option<Vec<Beside>>,
     /// Of each; medians are compared.
@@ -88,6 +95,7 @@ enum Beside {
     Nginx,
     Socat,
     Rsync,
+    Zstd,
     /// Nobody.
     None,
 }
@@ -111,7 +119,13 @@ fn parse_slow(text: &str) -> Result<Slow, String> {
 }
 
 impl Arguments {
-    fn setup(&self) -> Setup {
+    fn setup(&self, weights: Option<Work>) -> Setup {
+        let (size_bytes, files) = weights.as_ref().map_or((self.size, self.files), |work| {
+            (
+                work.layout.iter().map(|(_, size)| size).sum(),
+                work.layout.len() as u64,
+            )
+        });
         let peers = match &self.peers {
             Some(given) => {
                 let mut peers: Vec<_> = given.iter().filter_map(|peer| peer.peer()).collect();
@@ -120,15 +134,18 @@ impl Arguments {
                 peers
             }
             None if self.source_limit.is_some() => Vec::new(),
-            None if self.files > 1 => vec![Peer::Rsync],
+            None if files > 1 => vec![Peer::Rsync],
+            None if weights.is_some() => vec![Peer::Aria2, Peer::Rsync, Peer::Zstd],
             None => Peer::ALL.to_vec(),
         };
         let mut followers = self.followers.clone();
         followers.sort_unstable();
         followers.dedup();
         Setup {
-            size_bytes: self.size,
-            files: self.files,
+            size_bytes,
+            files,
+            weights,
+            compression: self.compression.clone(),
             seeds: self.seeds,
             source_per_node: self.per_node,
             flow_bits_per_s: self.flow_limit,
@@ -153,6 +170,7 @@ impl Beside {
             Self::Nginx => Some(Peer::Nginx),
             Self::Socat => Some(Peer::Socat),
             Self::Rsync => Some(Peer::Rsync),
+            Self::Zstd => Some(Peer::Zstd),
             Self::None => None,
         }
     }
@@ -164,13 +182,14 @@ async fn main() -> ExitCode {
 }
 
 async fn measure(arguments: &Arguments) -> Result<bool> {
-    let setup = arguments.setup();
+    let folder = tempfile::Builder::new().prefix("mooncake-model-").tempdir()?;
+    let [model, base] = ["model", "base"].map(|name| folder.path().join(name));
+    let setup = arguments.setup(arguments.weights.prepare(&model, &base)?);
     setup.check()?;
     let path = std::env::var_os("PATH").context("there is no PATH")?;
     let path: Vec<PathBuf> = std::env::split_paths(&path).collect();
     tools_are_there(&setup.peers, path.iter().map(PathBuf::as_path))?;
     process::build_product()?;
-    let folder = tempfile::Builder::new().prefix("mooncake-model-").tempdir()?;
     let disk_bytes_per_s = disk_rate(folder.path(), setup.size_bytes)?;
     let memory = match arguments.folders {
         Folders::Auto => setup.wants_memory(disk_bytes_per_s),
@@ -182,6 +201,7 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
     }
     // The targets' copies, the seed's, the source and a margin.
     let copies = setup.followers.last().map_or(0, |&most| most as u64) + 3;
+    let copies = copies * if setup.base().is_some() { 2 } else { 1 };
     // On a disk, the page cache takes one folio per block, and only half of the warm memory is that contiguous.
     mooncake_chaos::warm_memory(setup.size_bytes * copies * if memory { 1 } else { 2 })?;
     let machine = Machine {
@@ -197,7 +217,7 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
             print(&report.lock(), json);
         }
     });
-    let done = all(setup, folder.path(), memory, &report).await;
+    let done = all(setup, &model, memory, &report).await;
     let report = report.lock();
     print(&report, json);
     done?;

@@ -5,9 +5,10 @@ use clap::Parser;
 use mooncake_chaos::{
     Cluster, ClusterOptions, HttpSource, Model, Process,
     cluster::{MASTER, READY_DEADLINE as DEADLINE, Security},
-    model::journaled_blocks,
+    model::{Prepared, journaled_blocks},
     process::{binary_path, build_product},
     testbed::command,
+    weights::Weights,
 };
 use mooncake_state::{POLICY_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION};
 use serde_json::Value;
@@ -99,6 +100,21 @@ impl Bed {
         let request = self.request(job, model, &self.folder.to_string_lossy(), seed)?;
         self.cluster.complete(&request, DEADLINE).await?;
         self.compare_copies(model)
+    }
+
+    /// Distributes the next revision of a model that upgraded nodes compress, and send as deltas.
+    async fn send_weights(&mut self, revision: &str, weights: &Weights, seed: usize) -> Result<()> {
+        let (job, nodes) = (format!("weights-{revision}"), self.cluster.nodes.clone());
+        let model = Model::existing(&self.folder.join(&job), "weights");
+        weights.write(&model.folder, 1)?;
+        let prepared = Prepared::of(model.clone())?.revised(revision);
+        let request = prepared.request(&job, &model.folder.to_string_lossy(), &nodes[seed], &nodes)?;
+        self.cluster.complete(&request, DEADLINE).await?;
+        let copy = |root: &PathBuf| format!("{}/test/weights/{revision}/bin", root.display());
+        self.cluster
+            .roots
+            .iter()
+            .try_for_each(|root| model.assert_equal(&copy(root)))
     }
 
     /// Starts the job `partial`, and holds it once every node has journaled `blocks` blocks.
@@ -250,6 +266,7 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         bed.pin(old, pinned, 3).await?;
     }
     let partial = bed.start_partial(blocks).await?;
+    let mut weights = Weights::synthetic(8 * BLOCK_BYTES as usize);
 
     for (program, index) in order
         .into_iter()
@@ -283,6 +300,8 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         for seed in [0, 2] {
             let id = format!("{name}-seed-{seed}");
             bed.distribute(&id, &id, seed).await?;
+            weights = weights.step(0.01, 1);
+            bed.send_weights(&id, &weights, seed).await?;
         }
         for binaries in [old, &new] {
             bed.ctl(binaries, &["jobs", "get", &format!("reuse-{name}")])?;

@@ -18,10 +18,12 @@ mod peers;
 mod plan;
 mod report;
 pub(crate) mod stream;
+mod weights;
 
 pub use plan::{Peer, Round, Setup, Slow, Subject, tools_are_there};
 pub use report::{Machine, Report};
 pub use stream::{available_memory, disk_rate};
+pub use weights::{WeightsArgs, Work};
 
 use crate::{
     model::{Model, Prepared},
@@ -44,8 +46,6 @@ const MOST_PLAIN_BYTES: u64 = 256 << 20;
 /// Whatever carries the file may take so many times what a star would need, and [`SPARE`]: it is given up then.
 const PATIENCE: u32 = 3;
 const SPARE: Duration = Duration::from_secs(120);
-/// The first file of [`Setup::layout`].
-const MODEL: &str = "model-00000.bin";
 
 /// What one run of one subject brought.
 #[derive(Clone, Debug)]
@@ -88,6 +88,8 @@ pub struct Benchmark {
     setup: Setup,
     memory: bool,
     prepared: Prepared,
+    /// The same model's earlier revision.
+    base: Option<Prepared>,
     torrent: Option<Torrent>,
     folder: PathBuf,
 }
@@ -108,18 +110,25 @@ impl Benchmark {
         setup.check()?;
         let layout = setup.layout();
         let files: Vec<_> = layout.iter().map(|(name, size)| (name.as_str(), *size)).collect();
-        let model = Model::create(folder, "broadcast", &files)?;
-        let file = folder.join(MODEL);
+        let model = match setup.weights {
+            Some(_) => Model::existing(folder, "broadcast"),
+            None => Model::create(folder, "broadcast", &files)?,
+        };
+        let base = setup
+            .base()
+            .map(|base| Prepared::of(Model::existing(base, "broadcast")));
+        let file = folder.join(files[0].0);
         // Or it would be written to the disk while something is measured.
         rustix::fs::syncfs(File::open(&file)?)?;
         let torrent = match setup.peers.contains(&Peer::Aria2) {
-            true => Some(Torrent::of(&file, MODEL)?),
+            true => Some(Torrent::of(&file, files[0].0)?),
             false => None,
         };
         Ok(Self {
             setup,
             memory,
             prepared: Prepared::of(model)?,
+            base: base.transpose()?.map(|base| base.revised("r0")),
             torrent,
             folder: folder.to_owned(),
         })
@@ -139,16 +148,24 @@ impl Benchmark {
             link: Some(setup.link_bits_per_s),
             balancer: None,
             client_memory_bytes: self.memory.then(|| setup.memory_bytes(round.followers)),
-            allow_sources: vec![self.folder.display().to_string()],
+            allow_sources: setup
+                .base()
+                .into_iter()
+                .chain([&*self.folder])
+                .map(|dir| dir.display().to_string())
+                .collect(),
+            client_args: vec![format!("--compression={}", setup.compression)],
             ..Default::default()
         })
         .await?;
         if let Some(rate) = setup.seed_link_bits_per_s {
             bed.network.shape(&client_host(0), Some(rate))?;
         }
-        for client in setup.usual(round.followers).end() + 1..=round.followers {
-            let rate = setup.slow.map(|slow| slow.link_bits_per_s);
-            bed.network.shape(&client_host(client), rate)?;
+        if let Some(slow) = setup.slow {
+            for client in setup.usual(round.followers).end() + 1..=round.followers {
+                bed.network
+                    .shape(&client_host(client), Some(slow.link_bits_per_s))?;
+            }
         }
         let bound = self.bound(&mut bed).await?;
         if let Some(cap) = setup.flow_bits_per_s {
@@ -222,9 +239,11 @@ impl Benchmark {
             }
             Subject::Peer(peer) => peer,
         };
-        let file = self.folder.join(MODEL);
+        let file = self.folder.join(&self.setup.layout()[0].0);
         let delivery = Delivery {
             file: &file,
+            is_weights: self.setup.weights.is_some(),
+            base: self.setup.base(),
             torrent: self.torrent.as_ref(),
             followers: round.followers,
         };
@@ -280,7 +299,7 @@ impl Benchmark {
                 true => layout
                     .iter()
                     .try_for_each(|(name, _)| same(&source.join(name), &copy.join(name))),
-                false => same(&source.join(MODEL), &copy),
+                false => same(&source.join(&layout[0].0), &copy),
             };
             tokio::task::spawn_blocking(compare).await??;
         }

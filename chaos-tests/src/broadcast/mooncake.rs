@@ -45,6 +45,15 @@ pub(super) async fn run(
         waited.remove(&victim);
     }
 
+    if let Some((earlier, dir)) = benchmark.base.as_ref().zip(setup.base()) {
+        let holders = &nodes[..=*setup.usual(round.followers).end()];
+        let body = earlier.request("base", &format!("file://{}", dir.display()), &nodes[0], holders)?;
+        bed.cluster.complete(&body, 10 * bound + WAIT).await?;
+    }
+    let (mut read_before, sent_before) = (Vec::new(), bed.cluster.client_metric(0, SENT).await?);
+    for client in 0..=round.followers {
+        read_before.push(bed.cluster.client_metric(client, READ).await?);
+    }
     let term = bed.cluster.term().await?;
     let before = bed.network.traffic()?;
     let began = Instant::now();
@@ -79,11 +88,15 @@ pub(super) async fn run(
     );
     let traffic = since(&before, &bed.network.traffic()?);
     let mut read = Vec::new();
-    for &client in watch.at.keys().filter(|client| **client != 0) {
-        read.push(bed.cluster.client_metric(client, READ).await?);
+    for &client in watch
+        .at
+        .keys()
+        .filter(|client| (1..=round.followers - setup.without_base()).contains(client))
+    {
+        read.push(bed.cluster.client_metric(client, READ).await? - read_before[client]);
     }
     let payload = Payload {
-        sent_bytes: bed.cluster.client_metric(0, SENT).await?,
+        sent_bytes: bed.cluster.client_metric(0, SENT).await? - sent_before,
         received_bytes: read.into_iter().max().unwrap_or_default(),
     };
     let mut at = watch.since(began);

@@ -25,6 +25,8 @@ pub enum Peer {
     Socat,
     /// One rsync daemon; every node, the seed too, copies the directory and syncs it.
     Rsync,
+    /// A patch or a compressed file, sent down a chain.
+    Zstd,
 }
 
 impl Peer {
@@ -38,6 +40,7 @@ impl Peer {
             Self::Nginx => "nginx+curl",
             Self::Socat => "socat chain",
             Self::Rsync => "rsync+sync",
+            Self::Zstd => "zstd+socat",
         }
     }
 
@@ -48,6 +51,7 @@ impl Peer {
             Self::Nginx => &[("nginx", "nginx-light"), ("curl", "curl")],
             Self::Socat => &[("socat", "socat"), ("tee", "coreutils")],
             Self::Rsync => &[("rsync", "rsync"), ("sync", "coreutils")],
+            Self::Zstd => &[("zstd", "zstd"), ("socat", "socat")],
         }
     }
 
@@ -58,6 +62,7 @@ impl Peer {
             Self::Nginx => "nginx",
             Self::Socat => "socat",
             Self::Rsync => "rsync",
+            Self::Zstd => "zstd",
         }
     }
 }
@@ -125,6 +130,10 @@ pub struct Setup {
     pub size_bytes: u64,
     /// Files of equal size that the model consists of.
     pub files: u64,
+    /// Real weights instead of noise. `size_bytes` and `files` are then theirs.
+    pub weights: Option<super::Work>,
+    /// The nodes' `--compression`.
+    pub compression: String,
     /// Nodes that each download a part of the source.
     pub seeds: u32,
     /// The source's limit applies to each node instead of to their sum.
@@ -210,6 +219,10 @@ impl Setup {
                 );
             }
             ensure!(
+                self.without_base() < followers,
+                "--without-base: at least one of the {followers} followers must have the base"
+            );
+            ensure!(
                 !self.kill || followers >= 2,
                 "--kill needs at least 2 followers, so that one is left"
             );
@@ -229,6 +242,9 @@ impl Setup {
 
     /// Names and sizes of the model's files.
     pub fn layout(&self) -> Vec<(String, u64)> {
+        if let Some(work) = &self.weights {
+            return work.layout.clone();
+        }
         let size = |n| self.size_bytes / self.files + u64::from(n < self.size_bytes % self.files);
         (0..self.files)
             .map(|n| (format!("model-{n:05}.bin"), size(n)))
@@ -272,20 +288,32 @@ impl Setup {
 
     /// The followers with the usual link, as indices of clients; the seed is client 0.
     pub fn usual(&self, followers: usize) -> std::ops::RangeInclusive<usize> {
-        1..=followers - self.slow.map_or(0, |slow| slow.followers)
+        1..=followers - self.slow.map_or(0, |slow| slow.followers) - self.without_base()
+    }
+
+    /// The last followers, which lack the base.
+    pub fn without_base(&self) -> usize {
+        self.weights.as_ref().map_or(0, |work| work.without_base)
+    }
+
+    /// The directory of the weights that the nodes have beforehand.
+    pub fn base(&self) -> Option<&Path> {
+        self.weights.as_ref()?.base.as_deref()
     }
 
     /// Whether all followers at once would be about the disk and not about the network.
     pub fn wants_memory(&self, disk_bytes_per_s: f64) -> bool {
         let most = self.followers.iter().copied().max().unwrap_or_default();
         let needed = most as f64 * self.link_bits_per_s as f64 / 8.0;
-        needed > DISK_SHARE * disk_bytes_per_s
+        let speedup = self.weights.as_ref().map_or(1.0, |work| 1.0 / work.targets.0);
+        needed * speedup > DISK_SHARE * disk_bytes_per_s
     }
 
     /// Of the tmpfs of a round's testbed.
     pub fn memory_bytes(&self, followers: usize) -> u64 {
         // Each file can waste most of a page.
-        (self.size_bytes + self.files * 4096) * self.clients(followers) as u64 + MEMORY_SPARE_BYTES
+        let copies = self.clients(followers) as u64 * if self.weights.is_some() { 2 } else { 1 };
+        (self.size_bytes + self.files * 4096) * copies + MEMORY_SPARE_BYTES
     }
 
     /// Refuses folders in memory where there is not enough.
@@ -323,6 +351,8 @@ mod tests {
             slow: None,
             source_bits_per_s: None,
             files: 1,
+            weights: None,
+            compression: "auto".into(),
             seeds: 1,
             source_per_node: false,
             flow_bits_per_s: None,

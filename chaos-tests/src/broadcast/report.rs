@@ -30,6 +30,8 @@ const SEED_EFFICIENCY: f64 = 0.825;
 /// Below this file size the file system is the bottleneck, so the reference is rsync instead of the link.
 const SMALL_FILE_BYTES: u64 = 256 << 10;
 const TIMES_RSYNC: f64 = 2.0;
+/// Up to this rate, the targets for real weights apply.
+const SLOW_LINK_BITS_PER_S: u64 = 200_000_000;
 
 /// Where it was measured.
 #[derive(Clone, Copy, Debug)]
@@ -101,7 +103,9 @@ impl Report {
         let rows = self.rows();
         for row in rows.iter().filter(|row| !matches!(row.subject, Subject::Peer(_))) {
             self.check_alone(row, &mut broken);
-            if row.subject == Subject::Mooncake {
+            if self.setup.weights.is_some() {
+                check_beats_all(row, &rows, &mut broken);
+            } else if row.subject == Subject::Mooncake {
                 if !self.has_small_files() {
                     check_flat(row, &rows, &mut broken);
                 }
@@ -131,7 +135,13 @@ impl Report {
         };
         let (median, worst) = (row.median(Measured::ratio), row.worst(Measured::ratio));
         if row.subject == Subject::Mooncake && !self.has_small_files() {
-            if setup.seeds > 1 {
+            if let Some(work) = &setup.weights {
+                if setup.compression != "off" && setup.link_bits_per_s <= SLOW_LINK_BITS_PER_S {
+                    let bytes = row.median(|m| Some(m.received_bytes as f64 / setup.size_bytes as f64));
+                    check("the bytes into a follower (link)", bytes, work.targets.0);
+                    check("the median ratio", median, work.targets.1);
+                }
+            } else if setup.seeds > 1 {
                 check(
                     "the median ratio",
                     median,
@@ -209,7 +219,7 @@ impl Report {
     }
 
     fn table(&self) -> Table {
-        let slow = self.setup.slow.is_some();
+        let slow = self.setup.slow.is_some() || self.setup.without_base() > 0;
         let joined = self.setup.join;
         let mut header = vec![
             "tool",
@@ -283,6 +293,8 @@ impl Report {
             "tool": "broadcast",
             "size_bytes": setup.size_bytes,
             "files": setup.files,
+            "real_weights": setup.weights.is_some(),
+            "compression": setup.compression,
             "seeds": setup.seeds,
             "source_per_node": setup.source_per_node,
             "flow_bits_per_s": setup.flow_bits_per_s,
@@ -405,6 +417,23 @@ fn check_peers(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
     }
 }
 
+/// With real weights, every other tool must take more time and more bytes.
+fn check_beats_all(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
+    let bytes = |row: &Row<'_>| row.median(|m| Some(m.received_bytes as f64));
+    let peers = rows
+        .iter()
+        .filter(|peer| matches!(peer.subject, Subject::Peer(_)));
+    for peer in peers.filter(|peer| peer.followers == row.followers) {
+        if peer.makespan() <= row.makespan() || bytes(peer) <= bytes(row) {
+            broken.push(format!(
+                "{}: {} takes no more time or bytes",
+                row.name(),
+                peer.subject.name()
+            ));
+        }
+    }
+}
+
 /// Those that are left against all without a disturbance.
 fn check_disturbed(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
     let calm = rows.iter().find(|r| {
@@ -438,6 +467,8 @@ mod tests {
             slow: None,
             source_bits_per_s: None,
             files: 1,
+            weights: None,
+            compression: "auto".into(),
             seeds: 1,
             source_per_node: false,
             flow_bits_per_s: None,

@@ -1,5 +1,5 @@
 //! What engines use on a node: the hub endpoint, the hub cache, pin links and `wait`.
-//! Pull-through is tested in `sources/hub/pull_through.rs`.
+//! Names and pull-through are tested in `names.rs` and `sources/hub/pull_through.rs`.
 
 use crate::{JOB, bed::eventually, sources::install};
 use anyhow::{Result, ensure};
@@ -351,6 +351,8 @@ async fn tokens_protect_both_ports_also_without_masters() -> Result<()> {
     let urls = [
         format!("{hub}/m/resolve/main/w"),
         format!("{hub}/api/models/m"),
+        format!("{hub}/api/models/m/auth-check"),
+        format!("{hub}/api/whoami-v2"),
         format!("{node}/api/v1/holdings"),
         format!("{node}/api/v1/catalog"),
         format!("{node}/api/v1/object?model_id=m&revision=r1&format=bin&provider=test&key=m/r1/0/chunk-000"),
@@ -391,7 +393,14 @@ async fn tokens_protect_both_ports_also_without_masters() -> Result<()> {
 
     cluster.masters[0].kill();
     restart(&mut cluster, 0).await?;
-    for (token, expected) in [("", 401), (&revoked, 401), (&reader, 200), (ADMIN, 200)] {
+    let spelled = mooncake_proto::api::hub_spelling(&reader);
+    for (token, expected) in [
+        ("", 401),
+        (&revoked, 401),
+        (&reader, 200),
+        (&spelled, 200),
+        (ADMIN, 200),
+    ] {
         check(&cluster, token, expected).await?;
     }
     assert_eq!(

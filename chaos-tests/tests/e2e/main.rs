@@ -1,6 +1,7 @@
 //! End to end, with real processes: the list of the RFC's "End-to-End Validation" and what must hold.
 
 mod bed;
+mod compression;
 mod doctor;
 mod drains;
 mod eviction;
@@ -14,6 +15,7 @@ mod lifecycle;
 mod limits;
 mod membership;
 mod memory;
+mod names;
 mod operations;
 mod pins;
 mod quorum;

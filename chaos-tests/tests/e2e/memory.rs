@@ -24,7 +24,7 @@ async fn a_model_of_ten_times_the_budget_stays_within_it() -> Result<()> {
     .await?;
     let log = cluster.clients[0].log_tail();
     assert!(
-        log.contains("1024 does not fit the memory budget; using 7"),
+        log.contains("1024 does not fit the memory budget; using 6"),
         "{log}"
     );
 

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
 const PEAK_LIMIT_BYTES: u64 = 400 << 20;
-/// A round's 200 models stay on every node, and each takes about 12 KiB of its client's memory.
-const INVENTORY_BYTES: u64 = 200 * (12 << 10);
+/// A round's 200 models stay on every node, and each takes about 15 KiB of its client's memory.
+const INVENTORY_BYTES: u64 = 200 * (16 << 10);
 
 fn peaks(cluster: &Cluster) -> Result<Vec<u64>> {
     cluster

@@ -1,101 +1,297 @@
-//! A `huggingface_hub` cache whose snapshots are links to the published directories.
+//! A `huggingface_hub` cache of the published models, in the library's own layout.
 //!
 //! ```text
-//! ROOT/.hub-cache/models--ORG--NAME/snapshots/COMMIT   link
-//! ROOT/.hub-cache/models--ORG--NAME/refs/REVISION      contains COMMIT
+//! ROOT/.hub-cache/models--ORG--NAME/blobs/ETAG               hard link to the staged file
+//! ROOT/.hub-cache/models--ORG--NAME/snapshots/COMMIT/PATH    symbolic link to its blob
+//! ROOT/.hub-cache/models--ORG--NAME/refs/REVISION            contains COMMIT
+//! ROOT/.hub-cache/models--ORG--NAME/.mooncake                lists the entries that this node made
 //! ```
 //!
-//! Snapshots that the library downloaded itself are directories, and are left alone.
+//! The library replaces and deletes links and blobs, and some versions resolve every symbolic link first. A hard link
+//! is as far as that reaches. What the library downloaded itself is left alone.
 
 use super::links::{self, is_plain};
+use crate::{
+    hub::etag,
+    store::{Artifact, Store},
+};
 use anyhow::Context;
-use mooncake_proto::catalog::{Catalog, MAIN, is_commit};
-use std::{collections::BTreeMap, fs, io, path::Path};
+use mooncake_proto::{
+    catalog::is_commit,
+    names::{Entry, Names, NodeCatalog},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    hash::{DefaultHasher, Hash, Hasher},
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 const DIR: &str = ".hub-cache";
+const OWN_ENTRIES: &str = ".mooncake";
+
+/// Remembers what it has written, so that an update without changes does not look at every file.
+#[derive(Default)]
+pub(super) struct HubCache {
+    /// By directory name: see [`Repository::fingerprint`].
+    written: BTreeMap<String, u64>,
+}
 
 #[derive(Default)]
 struct Repository<'a> {
-    /// The model directory of each commit.
-    snapshots: BTreeMap<&'a str, &'a Path>,
+    /// The intact versions of each commit.
+    snapshots: BTreeMap<&'a str, Vec<(&'a Entry, Arc<Artifact>)>>,
     /// The commit of each revision.
     refs: BTreeMap<&'a str, &'a str>,
 }
 
-/// Without a catalog, removes the links of an earlier run.
-pub(super) fn update(root: &Path, catalog: Option<&Catalog>) -> Vec<anyhow::Error> {
-    let cache = root.join(DIR);
-    let mut repositories = catalog.map(repositories).unwrap_or_default();
-    for name in links::names(&cache) {
-        repositories.entry(name).or_default();
+impl HubCache {
+    /// Without a catalog, removes the entries of an earlier run.
+    pub(super) fn update(&mut self, store: &Store, catalog: Option<&NodeCatalog>) -> Vec<anyhow::Error> {
+        let cache = store.root().join(DIR);
+        let mut repositories = BTreeMap::new();
+        for (catalog, id) in catalog
+            .iter()
+            .flat_map(|catalog| ids(catalog).map(move |id| (catalog, id)))
+        {
+            let name = format!("models--{}", id.replacen('/', "--", 1));
+            // The library rejects these ids, and their directory names could collide.
+            if is_plain(&name) && !id.contains("--") && !name.contains("---") {
+                repositories.insert(name, Repository::of(store, &catalog.names(id).loadable()));
+            }
+        }
+        for name in links::names(&cache).filter(|name| name.starts_with("models--")) {
+            repositories.entry(name).or_default();
+        }
+        let (earlier, mut errors) = (std::mem::take(&mut self.written), Vec::new());
+        for (name, repository) in repositories {
+            let fingerprint = || repository.fingerprint(store, &cache, &name);
+            let written = match earlier.get(&name) == Some(&fingerprint()) {
+                true => repository.write_refs(&cache.join(&name)),
+                false => repository.write(&cache, &name),
+            };
+            match written.with_context(|| format!("{DIR}/{name}")) {
+                Ok(()) => drop(self.written.insert(name.clone(), fingerprint())),
+                Err(error) => errors.push(error),
+            }
+        }
+        errors
     }
-    repositories
+}
+
+/// The library tells spellings apart, so each one that the cluster knows gets a directory.
+fn ids(catalog: &NodeCatalog) -> impl Iterator<Item = &String> {
+    let known = catalog
+        .repositories
         .iter()
-        .filter_map(|(name, repository)| {
-            repository
-                .write(&cache, name)
-                .with_context(|| format!("{DIR}/{name}"))
-                .err()
-        })
+        .flat_map(|known| known.former_ids.iter().chain([&known.id]));
+    BTreeSet::from_iter(
+        catalog
+            .versions
+            .iter()
+            .map(|entry| &entry.model.model_id)
+            .chain(known),
+    )
+    .into_iter()
+}
+
+impl<'a> Repository<'a> {
+    fn of(store: &Store, names: &Names<'a>) -> Self {
+        let mut repository = Self::default();
+        // Offline, the library would return wrong bytes as a success.
+        for entry in names.versions().filter(|entry| entry.intact) {
+            let own_id =
+                Some(entry.version.commit.as_str()).filter(|_| entry.is_subset() && !entry.is_pulled());
+            for commit in own_id.into_iter().chain([entry.commit_id()]) {
+                let versions = repository.snapshots.entry(commit).or_default();
+                versions.extend(store.find(&entry.model).map(|artifact| (entry, artifact)));
+            }
+        }
+        let revisions = names
+            .versions()
+            .map(|entry| entry.version.model.revision.as_str());
+        for name in revisions.chain(names.refs()) {
+            let commit = names.resolve(name).map(|commit| commit.id);
+            if let Some(commit) = commit.filter(|commit| repository.snapshots.contains_key(commit))
+                && !is_commit(name)
+                && name.split('/').all(is_plain)
+            {
+                repository.refs.insert(name, commit);
+            }
+        }
+        repository
+    }
+
+    /// Changes with what should be in the directory, after any damage, and when something else adds or removes entries.
+    fn fingerprint(&self, store: &Store, cache: &Path, name: &str) -> u64 {
+        let (dir, mut hasher) = (cache.join(name), DefaultHasher::new());
+        let mut dirs = vec![dir.join("blobs"), cache.join(".locks").join(name)];
+        for (commit, versions) in &self.snapshots {
+            dirs.extend(["snapshots", ".no_exist"].map(|parent| dir.join(parent).join(commit)));
+            dirs.push(dir.join("trees").join(format!("{commit}.json")));
+            versions
+                .iter()
+                .for_each(|(_, artifact)| (commit, artifact.id).hash(&mut hasher));
+        }
+        for dir in dirs {
+            dir.metadata()
+                .and_then(|meta| meta.modified())
+                .ok()
+                .hash(&mut hasher);
+        }
+        (&self.refs, store.check_totals().1).hash(&mut hasher);
+        hasher.finish()
+    }
+
+    /// Ordered so that a ref names a complete snapshot. One failure does not stop the other steps.
+    fn write(&self, cache: &Path, name: &str) -> io::Result<()> {
+        let (dir, mut result) = (cache.join(name), Ok(()));
+        let earlier = fs::read(dir.join(OWN_ENTRIES))
+            .ok()
+            .and_then(|json| serde_json::from_slice(&json).ok());
+        let mut earlier: BTreeSet<PathBuf> = earlier.unwrap_or_default();
+        earlier.extend(remove_directory_links(&dir));
+
+        let (mut blobs, mut pointers) = (BTreeMap::new(), BTreeMap::new());
+        for (commit, versions) in &self.snapshots {
+            for (entry, artifact) in versions {
+                let Some(seal) = artifact.published_seal() else {
+                    continue;
+                };
+                for file in &artifact.manifest().files {
+                    let blob =
+                        Path::new("blobs").join(etag(&file.checksum, &file.path, &seal.root.to_string()));
+                    let to_blob = Path::new(&"../".repeat(2 + file.path.matches('/').count())).join(&blob);
+                    let pointer = Path::new("snapshots").join(commit).join(&file.path);
+                    // Whether the library has put this file there.
+                    let is_theirs = |path: &PathBuf| {
+                        !earlier.contains(path)
+                            && dir
+                                .join(path)
+                                .metadata()
+                                .is_ok_and(|meta| meta.len() == file.size_bytes)
+                    };
+                    if !is_theirs(&pointer) && !pointers.contains_key(&pointer) {
+                        pointers.insert(pointer, to_blob);
+                        if !is_theirs(&blob) {
+                            blobs.entry(blob).or_insert(entry.path.join(&file.path));
+                        }
+                    }
+                }
+            }
+        }
+        let refs = self.refs.keys().map(|name| Path::new("refs").join(name));
+        let own = BTreeSet::from_iter(blobs.keys().chain(pointers.keys()).cloned().chain(refs));
+        let record =
+            |entries: Vec<&PathBuf>| links::write(&dir.join(OWN_ENTRIES), &serde_json::to_vec(&entries)?);
+        if !own.is_empty() {
+            // First, so that a crash leaves nothing that would never be removed.
+            record(own.union(&earlier).collect())?;
+        }
+
+        for (blob, file) in &blobs {
+            let (staged, relative) = (cache.with_file_name(file), Path::new("../../..").join(file));
+            result = result.and(links::hard_link(&dir.join(blob), &staged, &relative));
+        }
+        for (pointer, to_blob) in &pointers {
+            let pointer = dir.join(pointer);
+            if !pointer.is_symlink() {
+                let _ = fs::remove_file(&pointer);
+            }
+            result = result.and(links::link(&pointer, to_blob));
+        }
+        self.forget_absences(&dir);
+        result = result.and(self.write_refs(&dir));
+        let stale = Vec::from_iter(earlier.difference(&own).filter(|path| is_entry(path)));
+        for path in stale
+            .iter()
+            .map(|path| dir.join(path))
+            .filter(|path| path.symlink_metadata().is_ok())
+        {
+            result = result.and(links::remove(&path, cache));
+        }
+        if !stale.is_empty() {
+            remove_dangling_links(cache, &dir);
+        }
+        result?;
+
+        // On a read-only mount, the library fails if it has to create one of these.
+        let locks = cache.join(".locks").join(name);
+        if !own.is_empty() {
+            fs::create_dir_all(locks).and(fs::create_dir_all(dir.join("blobs")))?;
+            record(own.iter().collect())?;
+        } else if !earlier.is_empty() {
+            let _ = (
+                links::remove(&dir.join(OWN_ENTRIES), cache),
+                fs::remove_dir(locks),
+            );
+        }
+        Ok(())
+    }
+
+    fn write_refs(&self, dir: &Path) -> io::Result<()> {
+        let written = self
+            .refs
+            .iter()
+            .map(|(name, commit)| links::write(&dir.join("refs").join(name), commit.as_bytes()));
+        written.fold(Ok(()), Result::and)
+    }
+
+    /// Removes the library's notes that would hide a staged file: that it does not exist, and listings without it.
+    fn forget_absences(&self, dir: &Path) {
+        for (commit, versions) in &self.snapshots {
+            let paths = || {
+                versions
+                    .iter()
+                    .flat_map(|(_, artifact)| &artifact.manifest().files)
+                    .map(|file| &file.path)
+            };
+            let absences = dir.join(".no_exist").join(commit);
+            if absences.exists() {
+                paths().for_each(|path| drop(fs::remove_file(absences.join(path))));
+            }
+            let listing = dir.join("trees").join(format!("{commit}.json"));
+            let json = fs::read(&listing)
+                .ok()
+                .and_then(|json| serde_json::from_slice(&json).ok());
+            if json.is_some_and(|json: serde_json::Value| paths().any(|path| json["files"][path].is_null())) {
+                let _ = fs::remove_file(listing);
+            }
+        }
+    }
+}
+
+/// Whoever can write to the cache can also edit the list of entries, which must not reach beyond its directory.
+fn is_entry(path: &Path) -> bool {
+    path.components()
+        .all(|part| matches!(part, std::path::Component::Normal(_)))
+}
+
+/// An earlier release linked each snapshot to a staged directory. Returns the refs to those snapshots.
+fn remove_directory_links(dir: &Path) -> Vec<PathBuf> {
+    let snapshots = dir.join("snapshots");
+    let is_removed = |commit: &String| {
+        snapshots.join(commit).is_symlink() && fs::remove_file(snapshots.join(commit)).is_ok()
+    };
+    let commits = BTreeSet::from_iter(links::names(&snapshots).filter(is_removed));
+    if commits.is_empty() {
+        return Vec::new();
+    }
+    let _ = fs::remove_dir(snapshots);
+    let refs = walkdir::WalkDir::new(dir.join("refs")).into_iter().flatten();
+    let refs =
+        refs.filter(|entry| fs::read_to_string(entry.path()).is_ok_and(|commit| commits.contains(&commit)));
+    refs.filter_map(|entry| Some(entry.path().strip_prefix(dir).ok()?.to_owned()))
         .collect()
 }
 
-fn repositories(catalog: &Catalog) -> BTreeMap<String, Repository<'_>> {
-    let mut repositories = BTreeMap::<_, Repository<'_>>::new();
-    for version in &catalog.versions {
-        let id = &version.model.model_id;
-        let name = format!("models--{}", id.replacen('/', "--", 1));
-        // The library rejects these ids, and their directory names could collide.
-        if !is_plain(&name) || id.contains("--") || name.contains("---") {
-            continue;
+/// The library may have linked a snapshot of its own to a blob that has gone with its model.
+fn remove_dangling_links(cache: &Path, dir: &Path) {
+    for entry in Vec::from_iter(walkdir::WalkDir::new(dir.join("snapshots")).into_iter().flatten()) {
+        if entry.path_is_symlink() && !entry.path().exists() {
+            let _ = links::remove(entry.path(), cache);
         }
-        let repository = repositories.entry(name).or_default();
-        repository
-            .snapshots
-            .entry(&version.commit)
-            .or_insert(&version.path);
-        let names = version
-            .pulled_as
-            .iter()
-            .map(String::as_str)
-            .chain([MAIN, &version.model.revision]);
-        for name in names.filter(|name| !is_commit(name) && name.split('/').all(is_plain)) {
-            repository
-                .refs
-                .extend(catalog.resolve(id, name).map(|v| (name, v.commit.as_str())));
-        }
-    }
-    repositories
-}
-
-impl Repository<'_> {
-    /// Ordered so that a ref always names an existing snapshot. One failure does not stop the other steps.
-    fn write(&self, cache: &Path, name: &str) -> io::Result<()> {
-        let (snapshots, refs) = (cache.join(name).join("snapshots"), cache.join(name).join("refs"));
-        let mut result = Ok(());
-        for (commit, path) in &self.snapshots {
-            result = result.and(links::link(
-                &snapshots.join(commit),
-                &Path::new("../../..").join(path),
-            ));
-        }
-        for (name, commit) in &self.refs {
-            result = result.and(links::write(&refs.join(name), commit.as_bytes()));
-        }
-        for commit in links::names(&snapshots) {
-            let snapshot = snapshots.join(&commit);
-            if self.snapshots.contains_key(commit.as_str()) || !snapshot.is_symlink() {
-                continue;
-            }
-            for entry in walkdir::WalkDir::new(&refs).into_iter().flatten() {
-                if entry.file_type().is_file()
-                    && fs::read_to_string(entry.path()).is_ok_and(|text| text == commit)
-                {
-                    result = result.and(links::remove(entry.path(), cache));
-                }
-            }
-            result = result.and(links::remove(&snapshot, cache));
-        }
-        result
     }
 }

@@ -1,6 +1,10 @@
 //! Atomic replacement of links and small files. Nothing is written if it is already correct.
 
-use std::{fs, io, os::unix::fs::symlink, path::Path};
+use std::{
+    fs, io,
+    os::unix::fs::{MetadataExt, symlink},
+    path::Path,
+};
 
 /// No model directory or hub ref starts with a dot.
 const TEMPORARY: &str = ".mooncake-new";
@@ -13,6 +17,17 @@ pub(super) fn link(path: &Path, target: &Path) -> io::Result<()> {
         ))),
         _ => replace(path, |temporary| symlink(target, temporary)),
     }
+}
+
+/// Falls back to a symbolic link to `relative` where hard links are impossible, as across filesystems.
+pub(super) fn hard_link(path: &Path, file: &Path, relative: &Path) -> io::Result<()> {
+    let inode = |path: &Path| path.metadata().map(|meta| (meta.dev(), meta.ino()));
+    if inode(path).ok() == Some(inode(file)?) {
+        return Ok(());
+    }
+    replace(path, |temporary| {
+        fs::hard_link(file, temporary).or_else(|_| symlink(relative, temporary))
+    })
 }
 
 pub(super) fn write(path: &Path, content: &[u8]) -> io::Result<()> {

@@ -6,8 +6,10 @@
 mod hub_cache;
 mod links;
 mod pins;
+mod trees;
 
 pub(crate) use pins::is_reserved;
+pub(crate) use trees::Trees;
 
 use crate::{
     policy::Policy,
@@ -18,8 +20,10 @@ use crate::{
 };
 use anyhow::Context;
 use mooncake_proto::{
-    catalog::{self, Catalog, MAIN, Version, is_commit},
+    catalog::{self, MAIN, Version},
     ids::ModelRef,
+    names::{self, Entry, NodeCatalog},
+    pb::session as pb,
 };
 use parking_lot::Mutex;
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
@@ -47,8 +51,9 @@ pub(crate) struct Publisher {
     store: Store,
     policy: Policy,
     hub_cache: bool,
-    catalog: watch::Sender<Arc<Catalog>>,
+    catalog: watch::Sender<Arc<NodeCatalog>>,
     sampler: Sampler,
+    pub(crate) trees: Trees,
     /// Held for the whole of an update.
     state: Mutex<State>,
 }
@@ -57,6 +62,9 @@ pub(crate) struct Publisher {
 struct State {
     /// The store's change counter at the last update.
     store_changes: u64,
+    /// The policy at the last update.
+    policy: Option<Arc<pb::Policy>>,
+    hub_cache: hub_cache::HubCache,
     deleting: Vec<ModelRef>,
     /// The revision that each pull asked for, oldest first.
     pulled: Vec<(String, ModelRef)>,
@@ -76,6 +84,7 @@ impl Publisher {
             Vec::new()
         });
         let publisher = Self {
+            trees: Trees::new(store.root()),
             store,
             policy,
             hub_cache,
@@ -90,7 +99,7 @@ impl Publisher {
         Arc::new(publisher)
     }
 
-    pub(crate) fn catalog(&self) -> watch::Receiver<Arc<Catalog>> {
+    pub(crate) fn catalog(&self) -> watch::Receiver<Arc<NodeCatalog>> {
         self.catalog.subscribe()
     }
 
@@ -157,7 +166,7 @@ impl Publisher {
         result
     }
 
-    /// Records what the hub resolved `revision` to. Blocking.
+    /// Records that a pull of `revision` brings the model here, which therefore is not `main` unless the cluster says so. Blocking.
     pub(crate) fn pulled(&self, revision: &str, model: &ModelRef) {
         let mut state = self.state.lock();
         let catalog = self.catalog.borrow().clone();
@@ -186,17 +195,20 @@ impl Publisher {
         }
     }
 
-    /// Updates now if the store has changed: a job can complete before the next batch. Blocking.
+    /// Updates now if the store or the policy has changed: a job can complete before the next batch. Blocking.
     pub(crate) fn catch_up(&self) {
-        let seen = self.state.lock().store_changes;
-        if seen != *self.store.changed().borrow() {
+        let state = self.state.lock();
+        let is_current = state.store_changes == *self.store.changed().borrow()
+            && state.policy.as_ref().map(Arc::as_ptr) == self.policy.current().as_ref().map(Arc::as_ptr);
+        drop(state);
+        if !is_current {
             self.update();
         }
     }
 
     fn update(&self) {
         let mut state = self.state.lock();
-        state.store_changes = *self.store.changed().borrow();
+        (state.store_changes, state.policy) = (*self.store.changed().borrow(), self.policy.current());
         let root = self.store.root();
         let mut artifacts = self.store.artifacts();
         artifacts.retain(|a| a.is_published() && !state.deleting.contains(a.model()));
@@ -208,15 +220,22 @@ impl Publisher {
                     .ok(),
             )
         });
-        let mut versions: Vec<_> = artifacts.iter().filter_map(|a| self.version(a, &state)).collect();
-        let mut errors = pins::update(&self.store, self.policy.current().as_deref(), &mut versions);
-        prefer_whole_commits(&mut versions);
-        versions.sort_by_key(|version| version.pins.is_empty());
-        let catalog = Catalog {
-            root: root.to_string_lossy().into_owned(),
-            versions,
-        };
-        errors.extend(hub_cache::update(root, self.hub_cache.then_some(&catalog)));
+        let mut catalog = NodeCatalog::default();
+        catalog.root = root.to_string_lossy().into_owned();
+        catalog.versions = artifacts.iter().filter_map(|a| self.version(a, &state)).collect();
+        catalog.repositories = state
+            .policy
+            .as_ref()
+            .map_or(Vec::new(), |policy| policy.repositories.clone());
+        let mut errors = pins::update(&self.store, state.policy.as_deref(), &mut catalog.versions);
+        catalog.versions.sort_by_key(|version| version.pins.is_empty());
+        catalog.order_for_older_readers();
+        errors.extend(
+            state
+                .hub_cache
+                .update(&self.store, self.hub_cache.then_some(&catalog)),
+        );
+        self.trees.retain(&catalog);
         let json = serde_json::to_vec(&catalog).expect("plain data");
         errors.extend(
             links::write(&root.join(catalog::FILE), &json)
@@ -233,10 +252,10 @@ impl Publisher {
     }
 
     /// `None` if the copy was removed meanwhile.
-    fn version(&self, artifact: &Artifact, state: &State) -> Option<Version> {
+    fn version(&self, artifact: &Artifact, state: &State) -> Option<Entry> {
         let model = artifact.model();
         let pulls = state.pulled.iter().filter(|(_, other)| other == model);
-        Some(Version {
+        let version = Version {
             model: model.clone(),
             path: artifact
                 .final_path
@@ -244,32 +263,14 @@ impl Publisher {
                 .ok()?
                 .to_owned(),
             intact: artifact.damage().is_none(),
-            commit: commit(artifact)?,
+            commit: names::version_id(model, &artifact.published_seal()?.root),
             pins: Vec::new(),
             pulled_as: pulls.map(|(name, _)| name.clone()).collect(),
-        })
-    }
-}
-
-/// Moves each hub commit ahead of newer subsets of it, which may lack the weights.
-fn prefer_whole_commits(versions: &mut [Version]) {
-    for index in 0..versions.len() {
-        let subset = &versions[index].model;
-        if let Some((commit, _)) = subset.revision.split_once('-')
-            && is_commit(commit)
-            && let Some(offset) = versions[index..]
-                .iter()
-                .position(|v| v.model.revision == commit && v.model.model_id == subset.model_id)
-        {
-            versions[index..=index + offset].rotate_right(1);
-        }
-    }
-}
-
-fn commit(artifact: &Artifact) -> Option<String> {
-    let revision = &artifact.model().revision;
-    match is_commit(revision) {
-        true => Some(revision.clone()),
-        false => Some(artifact.published_seal()?.root.to_string()[..40].to_owned()),
+        };
+        // Only subsets are told apart by this, and looking at every file of every model would take time.
+        let mut files = artifact.manifest().files.iter();
+        let lacks_weights = names::is_subset(model)
+            && !files.any(|file| mooncake_files::may_be_weights(&file.path, file.size_bytes));
+        Some(Entry::new(version, lacks_weights))
     }
 }

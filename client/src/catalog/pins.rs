@@ -3,7 +3,7 @@
 use super::links;
 use crate::store::Store;
 use anyhow::Context;
-use mooncake_proto::{catalog::Version, ids::ModelRef, pb::session as pb};
+use mooncake_proto::{ids::ModelRef, names::Entry, pb::session as pb};
 use std::{collections::BTreeSet, fs, path::Path};
 
 const DIR: &str = "pins";
@@ -19,7 +19,7 @@ pub(crate) fn is_reserved(model: &ModelRef) -> bool {
 pub(super) fn update(
     store: &Store,
     policy: Option<&pb::Policy>,
-    versions: &mut [Version],
+    versions: &mut [Entry],
 ) -> Vec<anyhow::Error> {
     let dir = store.root().join(DIR);
     let pins = policy.map_or(&[][..], |policy| &policy.pins);
@@ -40,13 +40,13 @@ pub(super) fn update(
         };
         errors.extend(result.with_context(|| format!("the link of pin {name}")).err());
         if let Some(index) = target(&path, versions) {
-            versions[index].pins.push(name);
+            versions[index].version.pins.push(name);
         }
     }
     errors
 }
 
-fn staged<'a>(store: &Store, pin: &pb::PinLink, versions: &'a [Version]) -> Option<&'a Version> {
+fn staged<'a>(store: &Store, pin: &pb::PinLink, versions: &'a [Entry]) -> Option<&'a Entry> {
     let artifact = store.find(&pin.model.clone()?.into())?;
     let usable =
         artifact.manifest_digest().as_bytes()[..] == pin.manifest_digest[..] && artifact.final_path.is_dir();
@@ -55,7 +55,7 @@ fn staged<'a>(store: &Store, pin: &pb::PinLink, versions: &'a [Version]) -> Opti
         .find(|v| usable && v.intact && v.model == *artifact.model())
 }
 
-fn target(link: &Path, versions: &[Version]) -> Option<usize> {
+fn target(link: &Path, versions: &[Entry]) -> Option<usize> {
     let target = fs::read_link(link).ok()?;
     let path = target.strip_prefix(TO_ROOT).ok()?;
     versions.iter().position(|version| version.path == path)

@@ -23,6 +23,7 @@ mod tests;
 mod transfer;
 
 pub use decide::{Action, Ask, Current, Head, Phase, Refusal, TaskKind, decide};
+pub(crate) use order::Extras;
 pub use order::{AcquireOrder, Layout, Order, OrderError, ReplicateOrder, Secretive, What};
 pub(crate) use reports::wire_failure;
 pub use reports::{Cursor, Live, MAX_BAD_SOURCES, MAX_OUTCOMES, Moved, Outcome, Reports, Totals};
@@ -118,10 +119,10 @@ impl Executor {
 
     /// Takes an order. Never blocks on a disk or on a task.
     pub fn submit(&self, order: Order) {
-        self.submit_with_share(order, None);
+        self.submit_with(order, Extras::default());
     }
 
-    pub(crate) fn submit_with_share(&self, order: Order, share: Option<Share>) {
+    pub(crate) fn submit_with(&self, order: Order, extras: Extras) {
         if self.stop.is_cancelled() {
             return;
         }
@@ -130,7 +131,7 @@ impl Executor {
         let touched = slots.orders;
         if let Some(handle) = slots.by_model.get_mut(&order.model) {
             handle.touched = touched;
-            handle.inbox.push(order, share);
+            handle.inbox.push(order, extras);
             return;
         }
         if slots.by_model.len() >= MAX_SLOTS {
@@ -154,7 +155,7 @@ impl Executor {
         );
         self.tasks.spawn_on(slot.work(), &self.runtime);
         let model = order.model.clone();
-        inbox.push(order, share);
+        inbox.push(order, extras);
         slots.by_model.insert(model, Handle { inbox, stop, touched });
     }
 

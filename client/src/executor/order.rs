@@ -26,6 +26,14 @@ pub struct Order {
     pub what: What,
 }
 
+/// What later releases added to an order that starts a task.
+#[derive(Debug, Default)]
+pub(crate) struct Extras {
+    pub(crate) share: Option<super::Share>,
+    /// The versions to accept deltas against, the best first.
+    pub(crate) bases: Vec<ModelRef>,
+}
+
 /// What an order says.
 #[derive(Clone, Debug)]
 pub enum What {
@@ -248,6 +256,7 @@ mod tests {
         };
         let wire = |body| pb::Order {
             share: None,
+            bases: Vec::new(),
             model: Some(model().into()),
             generation: 7,
             fence: Some(pb::Fence {

@@ -35,6 +35,7 @@ pub struct Live {
     pub artifact: OnceLock<Arc<Artifact>>,
     /// Of this attempt.
     pub counters: Arc<TransferCounters>,
+    pub(crate) savings: Arc<crate::swarm::coding::Savings>,
     /// Peers that were left, newest last. Held for a push or a copy only.
     bad_sources: Mutex<VecDeque<pb::BadSource>>,
 }
@@ -114,6 +115,8 @@ impl Entry {
             refetched_bytes,
             checked_bytes: live.map_or(0, |l| l.counters.checked()),
             rdma_bytes: live.map_or(0, |l| l.counters.rdma()),
+            saved_bytes: live.map_or(0, |l| l.savings.bytes.load(std::sync::atomic::Ordering::Relaxed)),
+            base: live.and_then(|l| l.savings.base.get()).cloned().map(Into::into),
             bad_sources: live.map_or_else(Vec::new, |l| l.bad_sources.lock().iter().cloned().collect()),
             ..Default::default()
         };

@@ -37,7 +37,7 @@ impl Executor {
             Some(Body::Access(source)) => transfer.check_access(source).await?,
             Some(Body::List(json)) => {
                 let request = serde_json::from_slice(&json).map_err(|_| undecodable("list request"))?;
-                return Ok(serde_json::to_vec(&transfer.list(request).await?).expect("plain data"));
+                return Ok(serde_json::to_vec(&transfer.list_source(request).await?).expect("plain data"));
             }
             Some(Body::Cancel(_)) | None => return Err(undecodable("request")),
         }

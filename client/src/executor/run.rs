@@ -24,7 +24,7 @@ use crate::{
     transport::PeerAddress,
 };
 use mooncake_proto::{
-    api::ListRequest,
+    api::{ListRequest, ListSource},
     ids::ModelRef,
     manifest::{Manifest, Seal, Sources},
 };
@@ -282,7 +282,8 @@ impl Task {
 
     /// Fails if the source certainly refuses this node or lacks the file. Other problems are left to the download.
     async fn probe(&self, source: &str) -> Result<(), TaskFailure> {
-        let request = ListRequest {
+        let mut request = ListSource::default();
+        request.request = ListRequest {
             source: source.to_owned(),
             keep_metadata: true,
             ..ListRequest::default()
@@ -295,7 +296,7 @@ impl Task {
             "source_config",
             "source_unavailable",
         ];
-        match self.shared.transfer.list(request).await {
+        match self.shared.transfer.list_source(request).await {
             Err(failure) if unreadable.contains(&&*failure.code) => Err(failure),
             _ => Ok(()),
         }
@@ -334,6 +335,11 @@ impl Task {
                 if reclaiming.is_none() {
                     if let Some(source) = source {
                         self.probe(source).await?;
+                    }
+                    // Eviction takes what was used least recently, which should not be this task's base.
+                    let base = self.live.savings.candidates.get().and_then(|bases| bases.first());
+                    if let Some(base) = base.and_then(|base| self.shared.store.find(base)) {
+                        blocking(move || base.note_use()).await?;
                     }
                     // Measure again afterwards: the task ahead of this one changes the free space.
                     reclaiming = Some(self.shared.reclaimer.turn.lock().await);

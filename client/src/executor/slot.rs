@@ -2,10 +2,10 @@
 
 use super::{
     decide::{Action, Current, Phase, Refusal, TaskKind, decide},
+    order::Extras,
     order::{Order, What, enqueue},
     reports::Outcome,
     run::{Shared, Task, Work, blocking, internal},
-    share::Share,
 };
 use crate::{
     store::{Fence, FenceError},
@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 struct Waiting {
     orders: VecDeque<Order>,
     /// For the task with this fence.
-    share: Option<(Fence, Share)>,
+    extras: Option<(Fence, Extras)>,
     /// The worker has no task and handles no order: the slot can be dropped.
     idle: bool,
 }
@@ -40,9 +40,9 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    pub(super) fn push(&self, order: Order, share: Option<Share>) {
-        if let Some(share) = share {
-            self.waiting.lock().share = Some((order.fence, share));
+    pub(super) fn push(&self, order: Order, extras: Extras) {
+        if extras.share.is_some() || !extras.bases.is_empty() {
+            self.waiting.lock().extras = Some((order.fence, extras));
         }
         let late = enqueue(&mut self.waiting.lock().orders, order);
         match late {
@@ -284,14 +284,17 @@ impl Slot {
         };
         let (peers, seal) = (watch::Sender::new(peers), watch::Sender::new(seal));
         let cancel = self.stop.child_token();
-        let share = self.inbox.waiting.lock().share.take_if(|(of, _)| *of == fence);
+        let extras = self.inbox.waiting.lock().extras.take_if(|(of, _)| *of == fence);
+        let Extras { share, bases } = extras.map(|(_, extras)| extras).unwrap_or_default();
+        let live = self.shared.reports.begin(&self.model, generation, fence, kind);
+        let _ = live.savings.candidates.set(bases);
         let task = Task {
-            share: share.map(|(_, share)| share),
+            share,
             shared: self.shared.clone(),
             model: self.model.clone(),
             generation,
             fence,
-            live: self.shared.reports.begin(&self.model, generation, fence, kind),
+            live,
             peers: peers.subscribe(),
             seal: seal.subscribe(),
             cancel: cancel.clone(),

@@ -4,7 +4,7 @@
 use super::reports::Live;
 use crate::{store::Artifact, task::TaskFailure, transport::PeerAddress};
 use mooncake_proto::{
-    api::{ListRequest, Listing},
+    api::{ListRequest, ListSource, Listing, SourceListing},
     manifest::{Seal, Sources},
 };
 use std::{future::Future, ops::Range, pin::Pin, sync::Arc};
@@ -61,6 +61,15 @@ pub trait Transfer: Send + Sync + 'static {
     /// Lists a source's files.
     fn list(&self, _request: ListRequest) -> Boxed<Result<Listing, TaskFailure>> {
         no_sources()
+    }
+    /// [`Transfer::list`] with the options and results that later releases added. By default it ignores them.
+    fn list_source(&self, source: ListSource) -> Boxed<Result<SourceListing, TaskFailure>> {
+        let listed = self.list(source.request);
+        Box::pin(async move {
+            let (Listing { manifest, warnings }, mut listing) = (listed.await?, SourceListing::default());
+            (listing.manifest, listing.warnings) = (manifest, warnings);
+            Ok(listing)
+        })
     }
 }
 

@@ -6,16 +6,26 @@ use super::{
 };
 use axum::http::{Method, Request, StatusCode, Version, header};
 use bytes::{Buf, Bytes, BytesMut};
+use futures_util::FutureExt;
 use mooncake_tls::{Stream, Tls};
-use std::{io, sync::Arc, time::Duration};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
+    sync::oneshot,
     task::JoinSet,
     time::{sleep, timeout},
 };
 
-const MAX_CONNECTIONS: usize = 256;
+const MAX_CONNECTIONS: usize = 1024;
+/// At that limit, a new connection replaces one that has had no request for this long.
+const MIN_IDLE: Duration = Duration::from_millis(500);
 /// Head and body together.
 const MAX_REQUEST_BYTES: usize = 256 << 10;
 const MAX_HEADERS: usize = 100;
@@ -25,43 +35,116 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Not 102: Python's `http.client` skips only this interim status.
 const KEEPALIVE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
+/// Parts of the user agents that are known to accept those. Python's own client sends none.
+const PATIENT_AGENTS: [&str; 4] = ["hf_hub/", "python", "curl/", "llama-cpp"];
 /// `huggingface_hub` 0.x uses `http.client`, which accepts 100 interim responses. A redirect restarts its count.
 const LEGACY_KEEPALIVES: usize = 90;
+/// Node.js rejects interim responses, and waits 300 s for a final one.
+const FETCH_WAIT: Duration = Duration::from_secs(280);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// The connections that wait for a request, oldest first.
+#[derive(Default)]
+struct Idle(Mutex<BTreeMap<(Instant, u64), oneshot::Sender<()>>>);
+
+impl Idle {
+    /// Runs `wait`, unless the connection has to make way for a new one first.
+    async fn during<T>(&self, wait: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        let (key, (close, closed)) = ((Instant::now(), rand::random()), oneshot::channel());
+        self.0.lock().insert(key, close);
+        let result = tokio::select! {
+            biased;
+            result = timeout(TIMEOUT, wait) => result.unwrap_or_else(|late| Err(late.into())),
+            _ = closed => Err(io::Error::other("closed for a new connection")),
+        };
+        self.0.lock().remove(&key);
+        result
+    }
+
+    fn close_oldest(&self) {
+        let mut idle = self.0.lock();
+        let oldest = idle
+            .first_entry()
+            .filter(|entry| entry.key().0.elapsed() >= MIN_IDLE);
+        drop(oldest.map(|entry| entry.remove()));
+    }
+}
+
+pub(super) fn agent(request: &Request<Bytes>) -> String {
+    let agent = request.headers().get(header::USER_AGENT);
+    agent
+        .and_then(|agent| agent.to_str().ok())
+        .unwrap_or_default()
+        .to_ascii_lowercase()
+}
+
+/// How to keep a client waiting: whether it gets interim responses, and when it is redirected to ask again.
+fn patience(request: &Request<Bytes>) -> (bool, Duration) {
+    let agent = agent(request);
+    let is_patient = agent.is_empty() || PATIENT_AGENTS.iter().any(|known| agent.contains(known));
+    if request.headers().contains_key("sec-fetch-mode") {
+        (false, FETCH_WAIT)
+    } else if agent.contains("hf_hub/0.") {
+        (true, KEEPALIVE_INTERVAL * LEGACY_KEEPALIVES as u32)
+    } else {
+        (is_patient && request.version() == Version::HTTP_11, Duration::MAX)
+    }
+}
 
 impl Hub {
     /// Dropping the future closes all connections; clients resume with a range request.
     pub(crate) async fn serve(self: Arc<Self>, listener: TcpListener, tls: Option<Tls>) {
-        let mut connections = JoinSet::new();
+        let (mut connections, idle) = (JoinSet::new(), Arc::new(Idle::default()));
+        let log = |ended| {
+            if let Some(Ok(Err::<(), io::Error>(error))) = ended {
+                tracing::debug!(%error, "a hub connection ended");
+            }
+        };
         loop {
-            tokio::select! {
-                Some(ended) = connections.join_next() => if let Ok(Err(error)) = ended {
-                    tracing::debug!(%error, "a hub connection ended");
-                },
-                accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
-                    Ok((socket, _)) => drop(connections.spawn(self.clone().connection(socket, tls.clone()))),
+            let socket = tokio::select! {
+                ended @ Some(_) = connections.join_next() => {
+                    log(ended);
+                    continue;
+                }
+                accepted = listener.accept() => match accepted {
+                    Ok((socket, _)) => socket,
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a hub connection");
+                        idle.close_oldest();
                         sleep(ACCEPT_PAUSE).await;
+                        continue;
                     }
                 },
+            };
+            while connections.len() >= MAX_CONNECTIONS {
+                idle.close_oldest();
+                log(timeout(ACCEPT_PAUSE, connections.join_next())
+                    .await
+                    .unwrap_or(None));
             }
+            connections.spawn(self.clone().connection(socket, tls.clone(), idle.clone()));
         }
     }
 
-    /// Keeps the client waiting until the response is ready.
-    async fn respond(self: &Arc<Self>, request: &Request<Bytes>, stream: &mut Stream) -> io::Result<Reply> {
-        let agent = request
-            .headers()
-            .get(header::USER_AGENT)
-            .and_then(|agent| agent.to_str().ok());
-        let limited = agent.is_some_and(|agent| agent.contains("hf_hub/0."));
+    /// Keeps the client waiting until the response is ready. `buffer` takes what it sends meanwhile.
+    async fn respond(
+        self: &Arc<Self>,
+        request: &Request<Bytes>,
+        stream: &mut Stream,
+        buffer: &mut BytesMut,
+    ) -> io::Result<Reply> {
+        let (started, (takes_keepalives, limit)) = (Instant::now(), patience(request));
         let mut reply = std::pin::pin!(self.handle(request));
-        for _ in 0..if limited { LEGACY_KEEPALIVES } else { usize::MAX } {
-            match timeout(KEEPALIVE_INTERVAL, &mut reply).await {
-                Ok(Ok(reply) | Err(reply)) => return Ok(reply),
-                Err(_) if request.version() == Version::HTTP_10 => {}
-                Err(_) => write(stream, KEEPALIVE).await?,
+        while started.elapsed() < limit {
+            if let Ok(Ok(reply) | Err(reply)) = timeout(KEEPALIVE_INTERVAL, &mut reply).await {
+                return Ok(reply);
+            }
+            if takes_keepalives {
+                write(stream, KEEPALIVE).await?;
+            } else if buffer.len() < MAX_REQUEST_BYTES
+                && let Some(Ok(0) | Err(_)) = stream.read_buf(buffer).now_or_never()
+            {
+                return Err(io::ErrorKind::ConnectionAborted.into());
             }
         }
         let target = request
@@ -74,13 +157,18 @@ impl Hub {
         )
     }
 
-    async fn connection(self: Arc<Self>, socket: TcpStream, tls: Option<Tls>) -> io::Result<()> {
+    async fn connection(
+        self: Arc<Self>,
+        socket: TcpStream,
+        tls: Option<Tls>,
+        idle: Arc<Idle>,
+    ) -> io::Result<()> {
         socket.set_nodelay(true)?;
-        let mut stream = timeout(TIMEOUT, mooncake_proto::http::secure(socket, tls)).await??;
+        let mut stream = idle.during(mooncake_proto::http::secure(socket, tls)).await?;
         let mut buffer = BytesMut::new();
         let mut close = false;
         while !close {
-            let (reply, head_only) = match timeout(TIMEOUT, read(&mut stream, &mut buffer)).await?? {
+            let (reply, head_only) = match idle.during(read(&mut stream, &mut buffer)).await? {
                 Ok(request) => {
                     close = request.version() == Version::HTTP_10
                         || request
@@ -88,7 +176,7 @@ impl Hub {
                             .get(header::CONNECTION)
                             .is_some_and(|v| v.as_bytes().eq_ignore_ascii_case(b"close"));
                     (
-                        self.respond(&request, &mut stream).await?,
+                        self.respond(&request, &mut stream, &mut buffer).await?,
                         request.method() == Method::HEAD,
                     )
                 }
@@ -100,18 +188,19 @@ impl Hub {
             write(&mut stream, reply.head(close).as_bytes()).await?;
             match reply.body {
                 _ if head_only => {}
+                Body::Omitted(_) => {}
                 Body::Bytes(bytes) => write(&mut stream, &bytes).await?,
                 Body::File(file) => file.send(&self, &mut stream).await?,
             }
         }
-        timeout(TIMEOUT, async {
+        idle.during(async {
             stream.shutdown().await?;
             // Unread input would reset the connection before the client has the response.
             tokio::io::copy(&mut stream, &mut tokio::io::sink())
                 .await
                 .map(drop)
         })
-        .await?
+        .await
     }
 }
 
@@ -180,6 +269,22 @@ fn parse(buffer: &mut BytesMut) -> Result<Option<Request<Bytes>>, Reply> {
         _ => {
             buffer.advance(head_bytes);
             Ok(Some(request.map(|()| buffer.split_to(body_bytes).freeze())))
+        }
+    }
+}
+
+/// Parses every request in the data, with its route and range.
+pub(crate) fn fuzz(data: &[u8]) {
+    let mut buffer = BytesMut::from(data);
+    while let Ok(Some(request)) = parse(&mut buffer) {
+        let _ = (super::Route::parse(&request), patience(&request));
+        let header = request
+            .headers()
+            .get(header::RANGE)
+            .and_then(|range| range.to_str().ok());
+        for size in [0, 100, u64::MAX] {
+            let range = header.and_then(|header| super::file::parse_range(header, size));
+            assert!(range.is_none_or(|range| range.is_empty() || range.end <= size));
         }
     }
 }

@@ -5,11 +5,12 @@
 use super::{
     Hub,
     connection::{TIMEOUT, write},
-    listing::Snapshot,
+    listing::{Part, etag},
     reply::{Body, Reply},
 };
 use crate::store::{Artifact, Store};
 use axum::http::{HeaderMap, StatusCode, header};
+use mooncake_proto::{api::TreeFile, manifest::Checksum};
 use mooncake_tls::Stream;
 use std::{
     fs::File,
@@ -41,21 +42,17 @@ pub(super) struct FileRange {
 }
 
 /// Blocking.
-pub(super) fn reply(store: &Store, snapshot: &Snapshot, path: &str, headers: &HeaderMap) -> Reply {
-    let Some((index, entry)) = snapshot
-        .files()
-        .iter()
-        .enumerate()
-        .find(|(_, file)| file.path == path)
-    else {
-        return Reply::no_entry(path);
-    };
-    let artifact = snapshot.artifact.clone();
+pub(super) fn reply(store: &Store, part: &Part, index: usize, headers: &HeaderMap) -> Reply {
+    let (artifact, entry) = (part.artifact.clone(), &part.artifact.manifest().files[index]);
+    let path = &entry.path;
     let _in_use = match open_verified(store, &artifact, index) {
         Ok(file) => file,
         Err(error) => return Reply::unavailable(format!("cannot serve {path:?}: {error}")),
     };
-    let (size, etag) = (entry.size_bytes, format!("\"{}\"", snapshot.etag(entry)));
+    let (size, etag) = (
+        entry.size_bytes,
+        format!("\"{}\"", etag(&entry.checksum, path, &part.root)),
+    );
     let range = headers
         .get(header::RANGE)
         .filter(|_| headers.get(header::IF_RANGE).is_none_or(|tag| *tag == etag))
@@ -80,7 +77,25 @@ pub(super) fn reply(store: &Store, snapshot: &Snapshot, path: &str, headers: &He
             format!("bytes {}-{}/{size}", range.start, range.end - 1),
         ),
     };
-    reply.header("etag", etag).header("accept-ranges", "bytes")
+    described(reply, &etag, size)
+}
+
+/// The response to `HEAD` for a file that is not here yet. `None` unless its `ETag` is known already.
+pub(super) fn preview(file: &TreeFile) -> Option<Reply> {
+    let checksum = Some(Checksum::parse(&file.checksum)).filter(Checksum::is_digest)?;
+    let reply = Reply::new(StatusCode::OK, Body::Omitted(file.size_bytes));
+    Some(described(
+        reply,
+        &format!("\"{}\"", etag(&checksum, "", "")),
+        file.size_bytes,
+    ))
+}
+
+fn described(reply: Reply, etag: &str, size: u64) -> Reply {
+    let reply = reply.header("etag", etag).header("x-linked-etag", etag);
+    reply
+        .header("x-linked-size", size.to_string())
+        .header("accept-ranges", "bytes")
 }
 
 /// Rehashes the file first if its metadata changed since it was verified.
@@ -98,7 +113,7 @@ fn open_verified(store: &Store, artifact: &Artifact, index: usize) -> anyhow::Re
 }
 
 /// `None` unless the header is a single valid range; RFC 9110 lets a server ignore it then.
-fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
+pub(super) fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
     let number = |text: &str| text.parse::<u64>().ok();
     Some(match header.strip_prefix("bytes=")?.split_once('-')? {
         ("", suffix) => size.saturating_sub(number(suffix)?)..size,

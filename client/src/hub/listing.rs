@@ -1,92 +1,196 @@
-//! A manifest in the hub's JSON formats.
+//! A commit in the hub's JSON formats.
 
-use super::reply::Reply;
+use super::{offer::Offer, reply::Reply};
 use crate::store::Artifact;
-use mooncake_proto::{digest::Digest, manifest::ManifestFile};
+use mooncake_proto::{
+    catalog::MAIN,
+    digest::Digest,
+    manifest::Checksum,
+    names::{Names, Revision},
+};
 use serde::Serialize;
-use std::{collections::BTreeSet, sync::Arc};
+use serde_json::{Value, json};
+use sha1::{Digest as _, Sha1};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Read,
+    sync::Arc,
+};
 
-/// A Git LFS pointer file without the digits of its size.
-const LFS_POINTER_BYTES: usize = 125;
+/// The cluster keeps no dates of commits, and some clients need one.
+const NO_DATE: &str = "1970-01-01T00:00:00.000Z";
+const MAX_CARD_BYTES: u64 = 1 << 20;
 
-/// A staged version as a commit of a repository.
-pub(super) struct Snapshot {
+/// One staged version of a commit.
+pub(super) struct Part {
     pub(super) artifact: Arc<Artifact>,
-    pub(super) commit: String,
-    /// The sealed root.
-    pub(super) root: Digest,
+    /// The sealed root, in hex.
+    pub(super) root: String,
+}
+
+/// The files that a client is told about.
+pub(super) struct Listing<'a> {
+    commit: &'a str,
+    /// By path: the size, the checksum, and what a derived id depends on.
+    files: BTreeMap<&'a str, (u64, Checksum, &'a str)>,
+    /// Each entry gets a last commit.
+    pub(super) expand: bool,
+    /// The client would remember the listing for good, although more files may come.
+    pub(super) is_provisional: bool,
 }
 
 #[derive(Serialize)]
-struct Info<'a> {
-    id: &'a str,
-    sha: &'a str,
-    private: bool,
-    gated: bool,
-    tags: [&'a str; 0],
-    siblings: Vec<Sibling<'a>>,
-}
-
-#[derive(Serialize)]
-struct Sibling<'a> {
-    rfilename: &'a str,
-    size: u64,
-}
-
-#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
 struct Entry<'a> {
     r#type: &'static str,
     path: &'a str,
     size: u64,
     oid: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    lfs: Option<Lfs>,
+    lfs: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_commit: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    xet_hash: Option<&'static str>,
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Lfs {
-    oid: String,
-    size: u64,
-    pointer_size: usize,
+/// Clients name cached files by this. For a hub model it equals the hub's own.
+pub(crate) fn etag(checksum: &Checksum, path: &str, root: &str) -> String {
+    let digest = checksum.sha256().map(|digest| digest.to_string());
+    digest
+        .or(checksum.git_blob_id().map(str::to_owned))
+        .unwrap_or_else(|| derived_id(root, path))
 }
 
-impl Snapshot {
-    pub(super) fn files(&self) -> &[ManifestFile] {
-        &self.artifact.manifest().files
+/// Equal on all nodes, and different for different content.
+fn derived_id(root: &str, path: &str) -> String {
+    Digest::sha256(format!("{root}/{path}").as_bytes()).to_string()[..40].to_owned()
+}
+
+/// The git blob id and the size of the pointer that stands for a large file.
+fn lfs_pointer(digest: Digest, size: u64) -> (String, usize) {
+    let pointer = format!("version https://git-lfs.github.com/spec/v1\noid sha256:{digest}\nsize {size}\n");
+    let id = Sha1::digest(format!("blob {}\0{pointer}", pointer.len()));
+    (
+        id.iter().map(|byte| format!("{byte:02x}")).collect(),
+        pointer.len(),
+    )
+}
+
+/// A field in the front matter of a model card, if it is one plain word.
+fn card_field<'a>(card: &'a str, key: &str) -> Option<&'a str> {
+    let mut lines = card
+        .trim_start_matches('\u{feff}')
+        .trim_start()
+        .lines()
+        .map(str::trim_end);
+    lines.next().filter(|line| *line == "---")?;
+    let value = lines
+        .take_while(|line| *line != "---")
+        .find_map(|line| line.strip_prefix(key)?.strip_prefix(':'))?;
+    let word = value.split(" #").next()?.trim().trim_matches(['"', '\'']);
+    let is_word = word
+        .bytes()
+        .all(|b| b.is_ascii_alphanumeric() || b"-_. ".contains(&b));
+    (is_word && !matches!(word, "" | "null")).then_some(word)
+}
+
+/// Blocking.
+fn card(parts: &[Part]) -> Option<String> {
+    let (part, index) = parts
+        .iter()
+        .find_map(|part| Some((part, part.find("README.md")?)))?;
+    let (file, mut card) = (
+        std::fs::File::open(part.artifact.file_path(index)).ok()?,
+        Vec::new(),
+    );
+    file.take(MAX_CARD_BYTES).read_to_end(&mut card).ok()?;
+    Some(String::from_utf8_lossy(&card).into_owned())
+}
+
+impl Part {
+    /// The index of the file in the manifest.
+    pub(super) fn find(&self, path: &str) -> Option<usize> {
+        self.artifact
+            .manifest()
+            .files
+            .iter()
+            .position(|file| file.path == path)
+    }
+}
+
+/// The branches and tags that resolve on this node. `main` is the commit that it serves as that.
+pub(super) fn refs(names: &Names<'_>, main: Option<&str>) -> Reply {
+    let describe = |kind: &str, name: &str, commit: &str| json!({"name": name, "ref": format!("refs/{kind}/{name}"), "targetCommit": commit});
+    // A hub does not say which kind of name it resolved.
+    let others = names.refs().into_iter().filter(|name| *name != MAIN);
+    let tags = others.filter_map(|name| Some(describe("tags", name, names.resolve(name)?.id)));
+    let branches = Vec::from_iter(main.map(|commit| describe("heads", MAIN, commit)));
+    Reply::json(
+        &json!({"branches": branches, "tags": Vec::from_iter(tags), "converts": [], "pullRequests": []}),
+    )
+}
+
+impl<'a> Listing<'a> {
+    pub(super) fn new(offer: &'a Offer, parts: &'a [Part]) -> Self {
+        let mut files = BTreeMap::new();
+        for file in offer.listed_tree().into_iter().flat_map(|tree| &tree.files) {
+            files.insert(
+                &*file.path,
+                (file.size_bytes, Checksum::parse(&file.checksum), &*offer.commit),
+            );
+        }
+        for part in parts.iter().rev() {
+            for file in &part.artifact.manifest().files {
+                files.insert(&file.path, (file.size_bytes, file.checksum.clone(), &part.root));
+            }
+        }
+        Self {
+            commit: &offer.commit,
+            files,
+            expand: false,
+            is_provisional: false,
+        }
     }
 
-    /// Clients name cached files by this. For a hub model it equals the hub's own.
-    pub(super) fn etag(&self, file: &ManifestFile) -> String {
-        file.checksum
-            .sha256()
-            .map_or_else(|| self.blob_id(file), |digest| digest.to_string())
-    }
-
-    fn blob_id(&self, file: &ManifestFile) -> String {
-        file.checksum
-            .git_blob_id()
-            .map_or_else(|| self.derived_id(&file.path), str::to_owned)
-    }
-
-    /// Equal on all nodes, and different for different content.
-    fn derived_id(&self, path: &str) -> String {
-        Digest::sha256(format!("{}/{path}", self.root).as_bytes()).to_string()[..40].to_owned()
-    }
-
-    pub(super) fn info(&self) -> Reply {
-        let siblings = self.files().iter().map(|file| Sibling {
-            rfilename: &file.path,
-            size: file.size_bytes,
+    /// Blocking.
+    pub(super) fn info(&self, offer: &Offer, parts: &[Part]) -> Reply {
+        let siblings = self
+            .files
+            .iter()
+            .map(|(path, (size, checksum, root))| match checksum.sha256() {
+                Some(digest) => {
+                    let (id, pointer_size) = lfs_pointer(digest, *size);
+                    let lfs =
+                        json!({"sha256": digest.to_string(), "size": size, "pointerSize": pointer_size});
+                    json!({"rfilename": path, "size": size, "blobId": id, "lfs": lfs})
+                }
+                None => json!({"rfilename": path, "size": size, "blobId": etag(checksum, path, root)}),
+            });
+        let id = &offer.repo;
+        let mut info = json!({
+            "_id": derived_id("", id)[..24], "id": id, "modelId": id, "author": id.split_once('/').map(|(org, _)| org),
+            "sha": self.commit, "private": false, "gated": false, "disabled": false, "downloads": 0, "likes": 0,
+            "createdAt": NO_DATE, "lastModified": NO_DATE, "siblings": Vec::from_iter(siblings),
         });
-        Reply::json(&Info {
-            id: &self.artifact.model().model_id,
-            sha: &self.commit,
-            private: false,
-            gated: false,
-            tags: [],
-            siblings: siblings.collect(),
-        })
+        let Revision {
+            pipeline_tag,
+            library_name,
+            ..
+        } = &offer.description;
+        let card = (pipeline_tag.is_empty() || library_name.is_empty())
+            .then(|| card(parts))
+            .flatten();
+        let mut tags = Vec::new();
+        for (key, known) in [("library_name", library_name), ("pipeline_tag", pipeline_tag)] {
+            let value = Some(known.as_str()).filter(|known| !known.is_empty());
+            if let Some(value) = value.or_else(|| card_field(card.as_deref()?, key)) {
+                info[key] = value.into();
+                tags.push(value);
+            }
+        }
+        info["tags"] = tags.into();
+        Reply::json(&info)
     }
 
     pub(super) fn tree(&self, dir: &str, recursive: bool) -> Reply {
@@ -94,49 +198,76 @@ impl Snapshot {
             "" => String::new(),
             dir => format!("{dir}/"),
         };
-        let entries = self.entries(|path| {
+        let mut entries = self.entries(|path| {
             path.strip_prefix(&prefix)
                 .is_some_and(|rest| recursive || !rest.contains('/'))
         });
-        if entries.is_empty() {
-            Reply::no_entry(dir)
-        } else {
-            Reply::json(&entries)
-        }
+        let Some(last) = entries.last_mut() else {
+            return Reply::no_entry(dir);
+        };
+        // `huggingface_hub` stores no listing that has an invalid Xet hash, and it ignores an empty one otherwise.
+        last.xet_hash = self.is_provisional.then_some("");
+        Reply::json(&entries)
     }
 
     pub(super) fn paths(&self, paths: &BTreeSet<String>) -> Reply {
         Reply::json(&self.entries(|path| paths.contains(path)))
     }
 
-    fn entries(&self, selected: impl Fn(&str) -> bool) -> Vec<Entry<'_>> {
-        let dirs = self
-            .files()
-            .iter()
-            .flat_map(|file| file.path.match_indices('/').map(|(at, _)| &file.path[..at]));
-        let dirs: BTreeSet<_> = dirs.filter(|dir| selected(dir)).collect();
-        let dirs = dirs.into_iter().map(|path| Entry {
-            r#type: "directory",
+    fn entries(&self, selected: impl Fn(&str) -> bool) -> Vec<Entry<'a>> {
+        let entry = |r#type, path, size, oid, lfs| Entry {
+            r#type,
             path,
-            size: 0,
-            oid: self.derived_id(path),
-            lfs: None,
+            size,
+            oid,
+            lfs,
+            last_commit: self
+                .expand
+                .then(|| json!({"id": self.commit, "title": "", "date": NO_DATE})),
+            xet_hash: None,
+        };
+        let dirs = self
+            .files
+            .keys()
+            .flat_map(|path| path.match_indices('/').map(|(at, _)| &path[..at]));
+        let dirs = BTreeSet::from_iter(dirs.filter(|dir| selected(dir))).into_iter();
+        let dirs = dirs.map(|path| entry("directory", path, 0, derived_id(self.commit, path), None));
+        let files = self.files.iter().filter(|(path, _)| selected(path));
+        let files = files.map(|(path, (size, checksum, root))| match checksum.sha256() {
+            Some(digest) => {
+                let (id, pointer_size) = lfs_pointer(digest, *size);
+                let lfs = json!({"oid": digest.to_string(), "size": size, "pointerSize": pointer_size});
+                entry("file", path, *size, id, Some(lfs))
+            }
+            None => entry("file", path, *size, etag(checksum, path, root), None),
         });
-        let files = self
-            .files()
-            .iter()
-            .filter(|file| selected(&file.path))
-            .map(|file| Entry {
-                r#type: "file",
-                path: &file.path,
-                size: file.size_bytes,
-                oid: self.blob_id(file),
-                lfs: file.checksum.sha256().map(|digest| Lfs {
-                    oid: digest.to_string(),
-                    size: file.size_bytes,
-                    pointer_size: LFS_POINTER_BYTES + file.size_bytes.to_string().len(),
-                }),
-            });
         dirs.chain(files).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_front_matter_of_a_card_counts() {
+        for (card, expected) in [
+            (
+                "---\nlicense: mit\npipeline_tag: fill-mask\n---\n",
+                Some("fill-mask"),
+            ),
+            (
+                "\u{feff}---\r\npipeline_tag: 'fill-mask'  # BERT\r\n---\r\n",
+                Some("fill-mask"),
+            ),
+            (
+                "---\nwidget:\n  pipeline_tag: fill-mask\n---\npipeline_tag: fill-mask\n",
+                None,
+            ),
+            ("pipeline_tag: fill-mask\n", None),
+            ("---\npipeline_tag: [a, b]\n---\n", None),
+        ] {
+            assert_eq!(card_field(card, "pipeline_tag"), expected, "{card}");
+        }
     }
 }

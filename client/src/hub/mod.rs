@@ -2,39 +2,51 @@
 //!
 //! No byte of a model is sent before the model is staged. Clients resume a broken download without checking its
 //! hash, so a byte that was sent early and failed its checksum later would stay in their file. A request that waits
-//! for a pull gets interim responses instead, which restart the client's read timeout.
+//! for a pull is kept alive instead, in a way that its client accepts.
 
 mod connection;
 mod file;
 mod listing;
+mod offer;
 mod pull;
 mod reply;
 mod route;
 
+pub(crate) use connection::fuzz as fuzz_requests;
+pub(crate) use listing::etag;
+
 use crate::{catalog::Publisher, session::Leader, store::Store};
-use axum::http::{Request, StatusCode};
+use axum::http::{Method, Request, StatusCode};
 use bytes::Bytes;
-use listing::Snapshot;
+use listing::{Listing, Part};
 use mooncake_proto::{
-    catalog::{MAIN, Version, is_commit},
-    pb::session::Role,
+    api::TreeFile,
+    names::Entry,
+    pb::session::{PullKind, Role},
 };
+use offer::{Missing, Offer};
 use parking_lot::Mutex;
+use pull::Pull;
 use reply::Reply;
 use route::{Resource, Route};
+use serde_json::json;
 use std::{io, sync::Arc, time::Duration};
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::timeout};
 
 pub(crate) const BLOCKING_CALLS: usize = 16;
 /// How long a request waits for the repair of a damaged copy.
 const REPAIR_WAIT: Duration = Duration::from_secs(30);
+/// How long a request waits for a commit's listing if it can do without.
+const OPTIONAL_WAIT: Duration = Duration::from_secs(5);
+/// Pulls for one request. A pull that it joined may bring other files, and eviction may take them again.
+const MAX_PULL_ROUNDS: usize = 4;
 
 pub(crate) struct Hub {
     store: Store,
     publisher: Arc<Publisher>,
     leader: Leader,
     pull_through: bool,
-    open_pulls: Mutex<pull::OpenPulls>,
+    pulls: Mutex<pull::Pulls>,
     threads: Arc<Semaphore>,
 }
 
@@ -50,49 +62,32 @@ impl Hub {
             publisher,
             leader,
             pull_through,
-            open_pulls: Mutex::default(),
+            pulls: Mutex::default(),
             threads: Arc::new(Semaphore::new(BLOCKING_CALLS)),
         })
     }
 
     async fn handle(self: &Arc<Self>, request: &Request<Bytes>) -> Result<Reply, Reply> {
         let role = self.authenticate(request)?;
-        let Route {
-            repo,
-            revision,
-            resource,
-        } = Route::parse(request)?;
-        let version = self.find(&repo, &revision, role).await?;
+        let route = Route::parse(request)?;
+        let reply = match &route.resource {
+            Resource::WhoAmI => {
+                let token = json!({"displayName": "mooncake", "role": "read"});
+                let auth = json!({"type": "access_token", "accessToken": token});
+                return Ok(Reply::json(
+                    &json!({"type": "user", "name": "mooncake", "orgs": [], "auth": auth}),
+                ));
+            }
+            Resource::Refs | Resource::AuthCheck => self.repository(&route, role).await?,
+            Resource::File(path) => self.file(self.offer(&route, role).await?, path, request).await?,
+            _ => {
+                self.list(self.offer(&route, role).await?, route.resource, request)
+                    .await?
+            }
+        };
         // The token may have been revoked during a pull.
         self.authenticate(request)?;
-        let (store, headers) = (self.store.clone(), request.headers().clone());
-        let reply = self.blocking(move || {
-            let artifact = store
-                .find(&version.model)
-                .filter(|artifact| artifact.is_published())?;
-            let snapshot = Snapshot {
-                root: artifact.seal_if_whole()?.root,
-                artifact,
-                // A client that asks for a commit expects its files under that commit, even for a subset.
-                commit: if is_commit(&revision) {
-                    revision
-                } else {
-                    version.commit
-                },
-            };
-            let reply = match resource {
-                Resource::Info => snapshot.info(),
-                Resource::Tree { dir, recursive } => snapshot.tree(&dir, recursive),
-                Resource::Paths(paths) => snapshot.paths(&paths),
-                Resource::File(path) => file::reply(&store, &snapshot, &path, &headers),
-            };
-            Some(reply.header("x-repo-commit", snapshot.commit))
-        });
-        reply.await.map_err(Reply::unavailable)?.ok_or_else(|| {
-            Reply::unavailable(format!(
-                "this node's copy of {repo:?} is damaged or was removed. See `mooncakectl jobs list`"
-            ))
-        })
+        Ok(reply)
     }
 
     fn authenticate(&self, request: &Request<Bytes>) -> Result<Role, Reply> {
@@ -100,48 +95,307 @@ impl Hub {
             .policy
             .authenticate(request.headers())
             .map_err(|cause| {
-                Reply::error(
-                    StatusCode::UNAUTHORIZED,
-                    format!("{cause}. HF_TOKEN must be a Mooncake token"),
-                )
-                .header("www-authenticate", "Bearer")
+                let message = format!("{cause}. HF_TOKEN must be a Mooncake token");
+                Reply::denied(StatusCode::UNAUTHORIZED, message).header("www-authenticate", "Bearer")
             })
     }
 
-    async fn find(self: &Arc<Self>, repo: &str, revision: &str, role: Role) -> Result<Version, Reply> {
-        let mut catalog = self.publisher.catalog();
-        let missing = || catalog.borrow().resolve(repo, revision).is_none();
-        if missing() || revision == MAIN {
-            let publisher = self.publisher.clone();
-            self.blocking(move || publisher.catch_up())
-                .await
-                .map_err(Reply::unavailable)?;
-        }
-        if missing() && self.pull_through {
-            if role < Role::Operate {
-                let message = format!(
-                    "{repo:?} at {revision:?} is not on this node, and pulling it needs a token with the operate role"
-                );
-                return Err(Reply::error(StatusCode::FORBIDDEN, message));
-            }
-            self.pull(repo, revision).await?;
-        }
-        let repaired = catalog.wait_for(|catalog| {
-            catalog
-                .resolve(repo, revision)
-                .is_none_or(|version| version.intact)
-        });
-        let _ = tokio::time::timeout(REPAIR_WAIT, repaired).await;
-        let catalog = catalog.borrow();
-        catalog.resolve(repo, revision).cloned().ok_or_else(|| {
-            Reply::not_found(
-                catalog
-                    .versions_of(repo)
-                    .next()
-                    .map_or("RepoNotFound", |_| "RevisionNotFound"),
-                format!("{repo:?} at {revision:?} is not staged on this node. Distribute or pin it first"),
-            )
+    /// The routes that name no revision. They work for a repository that has no `main` here.
+    async fn repository(self: &Arc<Self>, route: &Route, role: Role) -> Result<Reply, Reply> {
+        let main = self.offer(route, role).await;
+        let catalog = self.publisher.catalog().borrow().clone();
+        let names = catalog.names(&route.repo);
+        let main = match main {
+            Err(refusal) if names.versions().next().is_none() => return Err(refusal),
+            main => main.ok().map(|offer| offer.commit),
+        };
+        Ok(match route.resource {
+            Resource::Refs => listing::refs(&names, main.as_deref()),
+            _ => Reply::json(&json!({})),
         })
+    }
+
+    /// Resolves the route's revision: on this node if it has what the name means, and otherwise through the leader.
+    async fn offer(self: &Arc<Self>, route: &Route, role: Role) -> Result<Offer, Reply> {
+        let (repo, revision) = (route.repo.as_str(), route.revision.as_str());
+        let mut offer = Offer {
+            repo: repo.into(),
+            may_pull: self.pull_through && role >= Role::Operate,
+            ..Offer::default()
+        };
+        self.refresh(&mut offer, revision).await?;
+        let (pull, is_here) = (
+            Pull::new(repo, revision, PullKind::Tree, None),
+            !offer.versions.is_empty(),
+        );
+        if offer.may_pull && (!is_here || (offer.is_fallback && self.is_promising(&pull))) {
+            let catalog = self.publisher.catalog();
+            let is_staged = || {
+                catalog
+                    .borrow()
+                    .names(repo)
+                    .resolve(revision)
+                    .is_some_and(|commit| !commit.is_fallback)
+            };
+            match self.pull(pull, is_staged).await {
+                Ok(Some(tree)) => {
+                    offer = Offer {
+                        may_pull: true,
+                        ..Offer::default()
+                    };
+                    offer.set_tree(tree.clone());
+                    self.refresh(&mut offer, &tree.commit).await?;
+                }
+                Err(refusal) if !is_here => return Err(refusal),
+                _ => self.refresh(&mut offer, revision).await?,
+            }
+        }
+        if !offer.commit.is_empty() {
+            return Ok(offer);
+        }
+        let subject = format!("{repo:?} at {revision:?} is not staged on this node");
+        if self.pull_through && !offer.may_pull {
+            let message = format!("{subject}, and pulling it needs a token with the operate role");
+            return Err(Reply::denied(StatusCode::FORBIDDEN, message));
+        }
+        let is_known = self
+            .publisher
+            .catalog()
+            .borrow()
+            .names(repo)
+            .versions()
+            .next()
+            .is_some();
+        let code = if is_known {
+            "RevisionNotFound"
+        } else {
+            "RepoNotFound"
+        };
+        Err(Reply::not_found(
+            code,
+            format!("{subject}. Distribute or pin it first"),
+        ))
+    }
+
+    /// Looks for the revision among the versions that the node has now.
+    async fn refresh(&self, offer: &mut Offer, revision: &str) -> Result<(), Reply> {
+        let publisher = self.publisher.clone();
+        self.blocking(move || publisher.catch_up())
+            .await
+            .map_err(Reply::unavailable)?;
+        let catalog = self.publisher.catalog().borrow().clone();
+        let names = catalog.names(&offer.repo);
+        (offer.versions, offer.is_whole) = (Vec::new(), false);
+        // An earlier commit that is complete is better than one whose weights cannot be pulled now.
+        let can_pull = offer.may_pull && self.leader.pulls.is_connected();
+        let found = names.resolve(revision);
+        let earlier = found
+            .as_ref()
+            .filter(|commit| !can_pull && commit.lacks_weights())
+            .and_then(|_| catalog.names(&offer.repo).loadable().resolve(revision));
+        if let Some(commit) = earlier.or(found) {
+            offer.set_local(&commit);
+            let id = names
+                .repository
+                .map_or(&commit.versions[0].model.model_id, |known| &known.id);
+            offer.repo.clone_from(id);
+        }
+        Ok(())
+    }
+
+    /// Adds the listing of a commit of which this node has a subset, if it is stored or worth asking the leader for.
+    async fn add_tree(self: &Arc<Self>, offer: &mut Offer) -> Result<(), Reply> {
+        if offer.is_whole || offer.tree.is_some() {
+            return Ok(());
+        }
+        let (publisher, commit) = (self.publisher.clone(), offer.commit.clone());
+        offer.tree = self
+            .blocking(move || publisher.trees.get(&commit))
+            .await
+            .map_err(Reply::unavailable)?;
+        let kind = if offer.may_pull {
+            PullKind::Tree
+        } else {
+            PullKind::StoredTree
+        };
+        let pull = Pull::new(&offer.repo, &offer.commit, kind, None);
+        let has_names = self
+            .leader
+            .policy
+            .current()
+            .is_some_and(|policy| policy.has_names);
+        if offer.tree.is_some() || !has_names {
+            return Ok(());
+        }
+        if offer.needs_tree() {
+            offer.tree = self.pull(pull, || false).await?;
+        } else if (offer.may_pull || !offer.has_weights()) && self.is_promising(&pull) {
+            let tree = timeout(OPTIONAL_WAIT, self.pull(pull, || false)).await;
+            offer.tree = tree.ok().and_then(Result::ok).flatten();
+        }
+        Ok(())
+    }
+
+    /// The versions that are still in the store. Blocking.
+    fn parts(&self, versions: &[Entry]) -> Vec<Part> {
+        let part = |entry: &Entry| {
+            let artifact = self
+                .store
+                .find(&entry.model)
+                .filter(|artifact| artifact.is_published())?;
+            let root = artifact.published_seal()?.root.to_string();
+            Some(Part { artifact, root })
+        };
+        versions.iter().filter_map(part).collect()
+    }
+
+    async fn list(
+        self: &Arc<Self>,
+        mut offer: Offer,
+        resource: Resource,
+        request: &Request<Bytes>,
+    ) -> Result<Reply, Reply> {
+        self.add_tree(&mut offer).await?;
+        let pull = Pull::new(&offer.repo, &offer.commit, PullKind::OutageTree, None);
+        if offer.may_pull
+            && offer.listed_tree().is_some_and(|tree| !tree.is_partial)
+            && self.is_promising(&pull)
+            && let Ok(Ok(Some(tree))) = timeout(OPTIONAL_WAIT, self.pull(pull, || false)).await
+        {
+            offer.tree = Some(tree);
+        }
+        let (hub, expand) = (self.clone(), route::expands(request));
+        let is_provisional = offer.is_partial() && connection::agent(request).contains("hf_hub/");
+        let reply = self.blocking(move || {
+            let parts = hub.parts(&offer.versions);
+            if parts.len() < offer.versions.len() && offer.listed_tree().is_none() {
+                return Reply::unavailable("a copy was removed meanwhile. Try again");
+            }
+            let mut listing = Listing::new(&offer, &parts);
+            (listing.expand, listing.is_provisional) = (expand, is_provisional);
+            let reply = match resource {
+                Resource::Tree { dir, recursive } => listing.tree(&dir, recursive),
+                Resource::Paths(paths) => listing.paths(&paths),
+                _ => listing.info(&offer, &parts),
+            };
+            reply.header("x-repo-commit", &offer.commit)
+        });
+        reply.await.map_err(Reply::unavailable)
+    }
+
+    async fn file(
+        self: &Arc<Self>,
+        mut offer: Offer,
+        path: &str,
+        request: &Request<Bytes>,
+    ) -> Result<Reply, Reply> {
+        let (repo, commit) = (offer.repo.clone(), offer.commit.clone());
+        let catalog = self.publisher.catalog();
+        let has_file = |entry: &Entry| {
+            let artifact = self.store.find(&entry.model);
+            artifact.is_some_and(|artifact| artifact.manifest().files.iter().any(|file| file.path == path))
+        };
+        let is_staged = || {
+            let catalog = catalog.borrow().clone();
+            let found = catalog.names(&repo).resolve(&commit);
+            found.is_some_and(|found| {
+                found
+                    .versions
+                    .into_iter()
+                    .any(|entry| entry.intact && has_file(entry))
+            })
+        };
+        for _ in 0..MAX_PULL_ROUNDS {
+            let holders = offer.versions.iter().filter(|entry| has_file(entry));
+            match holders.min_by_key(|entry| !entry.intact).cloned() {
+                Some(entry) if entry.intact => {
+                    if let Some(reply) = self.open(entry, path, request).await? {
+                        return Ok(reply.header("x-repo-commit", commit));
+                    }
+                }
+                // The cluster does not repair the only copy of what it may evict.
+                Some(entry) if offer.may_pull && entry.is_pulled() => {
+                    let file = TreeFile::new(path.into(), u64::MAX, String::new());
+                    self.pull(Pull::new(&repo, &commit, PullKind::File, Some(&file)), is_staged)
+                        .await?;
+                }
+                Some(_) => {
+                    let mut changes = catalog.clone();
+                    let repaired = async { while !is_staged() && changes.changed().await.is_ok() {} };
+                    if timeout(REPAIR_WAIT, repaired).await.is_err() {
+                        break;
+                    }
+                }
+                None => {
+                    self.add_tree(&mut offer).await?;
+                    if let Some(reply) = self.fetch(&offer, path, request, is_staged).await? {
+                        return Ok(reply);
+                    }
+                }
+            }
+            self.refresh(&mut offer, &commit).await?;
+        }
+        Err(Reply::unavailable(format!(
+            "this node's copy of {repo:?} is damaged or was removed. See `mooncakectl jobs list`"
+        )))
+    }
+
+    /// `None` if the copy has gone or is damaged.
+    async fn open(
+        self: &Arc<Self>,
+        entry: Entry,
+        path: &str,
+        request: &Request<Bytes>,
+    ) -> Result<Option<Reply>, Reply> {
+        let (hub, path, headers) = (self.clone(), path.to_owned(), request.headers().clone());
+        let reply = self.blocking(move || {
+            let part = hub.parts(&[entry]).pop()?;
+            part.artifact.seal_if_whole()?;
+            Some(file::reply(&hub.store, &part, part.find(&path)?, &headers))
+        });
+        reply.await.map_err(Reply::unavailable)
+    }
+
+    /// Responds for a file that the node lacks. `None` if it has been pulled.
+    async fn fetch(
+        self: &Arc<Self>,
+        offer: &Offer,
+        path: &str,
+        request: &Request<Bytes>,
+        is_staged: impl Fn() -> bool,
+    ) -> Result<Option<Reply>, Reply> {
+        // Without the commit, clients do not remember that the file is missing.
+        let not_staged = || {
+            let message =
+                format!("{path:?} is not among the files of this commit that are staged on this node");
+            Reply::not_found("EntryNotFound", message)
+        };
+        match offer.missing(path) {
+            Missing::Absent => Err(Reply::no_entry(path).header("x-repo-commit", &offer.commit)),
+            Missing::NotStaged => Err(not_staged()),
+            Missing::Refused => Err(Reply::denied(
+                StatusCode::FORBIDDEN,
+                format!(
+                    "{path:?} is not on this node. Pulling it needs --hub-pull-through and the operate role"
+                ),
+            )),
+            Missing::Pull { file, is_listed } => {
+                // A client asks whether a file exists, or how large it is, without wanting it.
+                if let Some(reply) =
+                    file::preview(file).filter(|_| is_listed && request.method() == Method::HEAD)
+                {
+                    return Ok(Some(reply.header("x-repo-commit", &offer.commit)));
+                }
+                let pull = Pull::new(&offer.repo, &offer.commit, PullKind::File, Some(file));
+                if !is_listed && !self.is_promising(&pull) {
+                    return Err(not_staged());
+                }
+                let pulled = self.pull(pull, is_staged).await;
+                pulled
+                    .map(|_| None)
+                    .map_err(|refusal| if is_listed { refusal } else { not_staged() })
+            }
+        }
     }
 
     /// The work keeps its slot until it ends, even if the caller is gone.

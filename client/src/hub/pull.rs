@@ -1,87 +1,154 @@
-//! Pull-through. Requests for the same revision share one pull, which continues if they disconnect.
+//! Pull-through. Requests for the same files share one pull, which continues if they disconnect.
 
 use super::{Hub, reply::Reply};
 use crate::task::TaskFailure;
 use axum::http::StatusCode;
-use mooncake_proto::{MAX_PULLS, ids::MAX_MODEL_COMPONENT_BYTES};
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use mooncake_proto::{
+    MAX_PULLS,
+    api::{CommitTree, TreeFile},
+    catalog::MAIN,
+    ids::MAX_MODEL_COMPONENT_BYTES,
+    pb::session::{self as pb, PullKind},
+};
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use tokio::sync::watch;
 
 const MAX_PULL_TIME: Duration = Duration::from_secs(24 * 3600);
+/// After a failure, requests that can do without a pull do not try it again for this long.
+const FAILURE_TTL: Duration = Duration::from_secs(30);
+const MAX_FAILURES: usize = 1024;
 
-/// By repository and revision. The value is set when the pull ends.
-pub(super) type OpenPulls = HashMap<(String, String), Outcome>;
-type Outcome = watch::Receiver<Option<Result<(), TaskFailure>>>;
+/// The repository, the revision, the kind and the set of files.
+type Key = (String, String, PullKind, String);
+/// Set when the pull ends. An older leader stages the whole repository instead of sending a listing.
+type Outcome = watch::Receiver<Option<Result<Option<Arc<CommitTree>>, TaskFailure>>>;
+
+#[derive(Default)]
+pub(super) struct Pulls {
+    open: HashMap<Key, Outcome>,
+    failed: HashMap<Key, Instant>,
+}
+
+/// One request to the leader.
+pub(super) struct Pull(pb::Pull, Key);
+
+impl Pull {
+    pub(super) fn new(repo: &str, revision: &str, kind: PullKind, file: Option<&TreeFile>) -> Self {
+        let large = file.filter(|file| !mooncake_files::is_small(&file.path, file.size_bytes));
+        let set = large.map_or(String::new(), |file| mooncake_files::weight_set(&file.path));
+        let request = pb::Pull {
+            id: 0,
+            repo: repo.into(),
+            revision: revision.into(),
+            kind: kind.into(),
+            path: file.map_or(String::new(), |file| file.path.clone()),
+        };
+        Self(request, (repo.to_ascii_lowercase(), revision.into(), kind, set))
+    }
+}
 
 impl Hub {
-    /// Returns when the revision is in the catalog.
-    pub(super) async fn pull(self: &Arc<Self>, repo: &str, revision: &str) -> Result<(), Reply> {
+    /// Whether a pull that a request can do without is likely to succeed soon.
+    pub(super) fn is_promising(&self, Pull(_, key): &Pull) -> bool {
+        let failed = self.pulls.lock().failed.get(key).copied();
+        self.leader.pulls.is_connected() && failed.is_none_or(|at| at.elapsed() > FAILURE_TTL)
+    }
+
+    /// Returns when the pull has ended or `is_done`: the masters may go down after this node has staged the files.
+    pub(super) async fn pull(
+        self: &Arc<Self>,
+        pull: Pull,
+        is_done: impl Fn() -> bool,
+    ) -> Result<Option<Arc<CommitTree>>, Reply> {
+        let (repo, revision) = (pull.0.repo.clone(), pull.0.revision.clone());
         if repo.len().max(revision.len()) > MAX_MODEL_COMPONENT_BYTES {
             return Err(Reply::malformed(format!(
                 "a name is limited to {MAX_MODEL_COMPONENT_BYTES} bytes"
             )));
         }
-        let mut outcome = self.join_pull((repo.to_owned(), revision.to_owned()))?;
-        let mut catalog = self.publisher.catalog();
+        let (mut outcome, mut catalog) = (self.join_pull(pull)?, self.publisher.catalog());
+        let staged = async { while catalog.changed().await.is_ok() && !is_done() {} };
         tokio::select! {
-            // The masters may go down after this node has staged the model.
-            _ = catalog.wait_for(|catalog| catalog.resolve(repo, revision).is_some()) => Ok(()),
+            () = staged => Ok(None),
             ended = outcome.wait_for(Option::is_some) => match ended.as_deref() {
-                Ok(Some(Err(failure))) => Err(refusal(failure, repo, revision)),
-                _ => Ok(()),
+                Ok(Some(Err(failure))) => Err(refusal(failure, &repo, &revision)),
+                Ok(Some(Ok(tree))) => Ok(tree.clone()),
+                _ => Ok(None),
             },
         }
     }
 
-    fn join_pull(self: &Arc<Self>, key: (String, String)) -> Result<Outcome, Reply> {
-        let mut open = self.open_pulls.lock();
+    fn join_pull(self: &Arc<Self>, Pull(request, key): Pull) -> Result<Outcome, Reply> {
+        let open = &mut self.pulls.lock().open;
         if let Some(outcome) = open.get(&key) {
             return Ok(outcome.clone());
         }
         if open.len() >= MAX_PULLS {
             return Err(Reply::unavailable(format!(
-                "{MAX_PULLS} models are being pulled. Try again later"
+                "{MAX_PULLS} pulls are running. Try again later"
             )));
         }
         let (done, outcome) = watch::channel(None);
         open.insert(key.clone(), outcome.clone());
         let hub = self.clone();
         tokio::spawn(async move {
-            let (repo, revision) = &key;
-            tracing::info!(?repo, ?revision, "pulling for the hub endpoint");
-            let pull = hub.leader.pulls.pull(repo, revision, |model| {
-                let (publisher, revision) = (hub.publisher.clone(), revision.clone());
-                hub.blocking(move || publisher.pulled(&revision, &model))
-            });
+            let pb::Pull {
+                repo, revision, path, ..
+            } = &request;
+            if request.kind() != PullKind::OutageTree {
+                tracing::info!(?repo, ?revision, ?path, "pulling for the hub endpoint");
+            }
             let late = |_| {
                 Err(TaskFailure::retryable(
                     "unavailable",
                     "the job is still running. See `mooncakectl jobs list`",
                 ))
             };
-            let result = tokio::time::timeout(MAX_PULL_TIME, pull)
-                .await
-                .unwrap_or_else(late);
+            let result = tokio::time::timeout(MAX_PULL_TIME, hub.ask_leader(&request)).await;
+            let result = result.unwrap_or_else(late);
+            let mut pulls = hub.pulls.lock();
+            pulls.open.remove(&key);
+            pulls
+                .failed
+                .retain(|other, at| *other != key && at.elapsed() <= FAILURE_TTL);
             if let Err(failure) = &result {
-                tracing::warn!(?repo, ?revision, %failure, "the pull failed");
+                tracing::warn!(?repo, ?revision, ?path, %failure, "the pull failed");
+                if pulls.failed.len() < MAX_FAILURES {
+                    pulls.failed.insert(key, Instant::now());
+                }
             }
-            hub.open_pulls.lock().remove(&key);
             done.send_replace(Some(result));
         });
         Ok(outcome)
+    }
+
+    async fn ask_leader(&self, request: &pb::Pull) -> Result<Option<Arc<CommitTree>>, TaskFailure> {
+        let pulled = self.leader.pulls.pull(request, |model| {
+            let (publisher, revision) = (self.publisher.clone(), request.revision.clone());
+            self.blocking(move || publisher.pulled(&revision, &model))
+        });
+        let (json, publisher) = (pulled.await?, self.publisher.clone());
+        let stored = self.blocking(move || {
+            let tree = Arc::new(serde_json::from_slice(&json).ok()?);
+            publisher.trees.put(&tree);
+            Some(tree)
+        });
+        Ok(stored.await.ok().flatten())
     }
 }
 
 fn refusal(failure: &TaskFailure, repo: &str, revision: &str) -> Reply {
     let message = format!("cannot pull {repo:?} at {revision:?}: {failure}");
     match failure.code.as_str() {
-        "source_not_found" if revision != mooncake_proto::catalog::MAIN => {
-            Reply::not_found("RevisionNotFound", message)
-        }
+        "source_not_found" if revision != MAIN => Reply::not_found("RevisionNotFound", message),
         "source_not_found" | "invalid_request" | "source_invalid" => {
             Reply::not_found("RepoNotFound", message)
         }
-        "source_forbidden" | "source_not_allowed" => Reply::error(StatusCode::FORBIDDEN, message),
+        "source_forbidden" | "source_not_allowed" => Reply::denied(StatusCode::FORBIDDEN, message),
         "unavailable" | "overloaded" => Reply::unavailable(message),
         // Not a 5xx: the job has used up its attempts, and each retry by the client would start another.
         _ => Reply::error(StatusCode::FAILED_DEPENDENCY, message),

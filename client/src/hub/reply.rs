@@ -18,13 +18,15 @@ pub(super) struct Reply {
 pub(super) enum Body {
     Bytes(Vec<u8>),
     File(FileRange),
+    /// Only the length, for `HEAD`.
+    Omitted(u64),
 }
 
 impl Reply {
     pub(super) fn new(status: StatusCode, body: Body) -> Self {
         let content_type = match body {
             Body::Bytes(_) => "application/json",
-            Body::File(_) => "application/octet-stream",
+            Body::File(_) | Body::Omitted(_) => "application/octet-stream",
         };
         Self {
             status,
@@ -65,6 +67,11 @@ impl Reply {
         Self::error(StatusCode::NOT_FOUND, message).header("x-error-code", code)
     }
 
+    /// Without this code, the hub's library reports a refusal as a network failure.
+    pub(super) fn denied(status: StatusCode, message: impl Display) -> Self {
+        Self::error(status, message).header("x-error-code", "GatedRepo")
+    }
+
     pub(super) fn no_entry(path: &str) -> Self {
         Self::not_found("EntryNotFound", format!("this version has no {path:?}"))
     }
@@ -78,6 +85,7 @@ impl Reply {
         let length = match &self.body {
             Body::Bytes(bytes) => bytes.len() as u64,
             Body::File(file) => file.remaining(),
+            Body::Omitted(length) => *length,
         };
         let connection = if close { "connection: close\r\n" } else { "" };
         format!(

@@ -14,7 +14,11 @@ pub(super) struct Route {
     pub(super) resource: Resource,
 }
 
+#[derive(Clone)]
 pub(super) enum Resource {
+    WhoAmI,
+    AuthCheck,
+    Refs,
     Info,
     Tree { dir: String, recursive: bool },
     Paths(BTreeSet<String>),
@@ -31,11 +35,26 @@ impl Route {
         let segments: Vec<&str> = decoded.iter().map(AsRef::as_ref).collect();
         let api = segments.strip_prefix(&["api", "models"]);
         // A repository is ORG/NAME or NAME.
-        let route = [2, 1].into_iter().find_map(|length| {
+        let lengths = match segments[..] {
+            ["api", "whoami-v2"] => [0, 0],
+            ["api", "models", _, "refs" | "auth-check"] => [1, 1],
+            _ => [2, 1],
+        };
+        let route = lengths.into_iter().find_map(|length| {
             let (repo, rest) = api.unwrap_or(&segments).split_at_checked(length)?;
             let (revision, resource) = match (api.is_some(), rest) {
+                (false, ["api", "whoami-v2"]) if length == 0 => (MAIN, Resource::WhoAmI),
+                (true, ["auth-check"]) => (MAIN, Resource::AuthCheck),
+                (true, ["refs"]) => (MAIN, Resource::Refs),
                 (true, []) => (MAIN, Resource::Info),
                 (true, ["revision", revision]) => (*revision, Resource::Info),
+                (true, ["tree"]) => (
+                    MAIN,
+                    Resource::Tree {
+                        dir: String::new(),
+                        recursive: false,
+                    },
+                ),
                 (true, ["tree", revision, dir @ ..]) => {
                     let query = request.uri().query().unwrap_or_default().as_bytes();
                     let recursive = values(query, "recursive")
@@ -54,7 +73,7 @@ impl Route {
             };
             Some(Self {
                 repo: repo.join("/"),
-                revision: revision.into(),
+                revision: if revision.is_empty() { MAIN } else { revision }.into(),
                 resource,
             })
         });
@@ -77,6 +96,17 @@ impl Route {
         }
         Ok(route)
     }
+}
+
+/// Whether a listing should include the last commit of each entry.
+pub(super) fn expands(request: &Request<Bytes>) -> bool {
+    let is_true = |value: String| value == "1" || value.eq_ignore_ascii_case("true");
+    let query = request.uri().query().unwrap_or_default().as_bytes();
+    let json = serde_json::from_slice::<serde_json::Value>(request.body());
+    values(query, "expand")
+        .chain(values(request.body(), "expand"))
+        .any(is_true)
+        || json.is_ok_and(|json| json["expand"] == true)
 }
 
 fn values(form: &[u8], key: &str) -> impl Iterator<Item = String> {

@@ -261,7 +261,7 @@ pub(super) async fn run(
                 }
             }
             Some(MasterBody::Policy(policy)) => {
-                fixed.leader.policy.replace(policy);
+                fixed.leader.policy.replace(policy, &fixed.facts.store);
                 fixed.leader.pulls.attach(requests.out.clone());
             }
             Some(MasterBody::Pulled(response)) => fixed.leader.pulls.deliver(response),
@@ -287,9 +287,12 @@ fn take_order(fixed: &Fixed, blobs: &mut Blobs, mut order: pb::Order) -> Result<
         let sources = blobs.get(&share.sources_digest)?;
         Share::new(share, sources)
     });
+    let bases = order.bases.drain(..).map(Into::into).collect();
     match Order::from_wire(order, |digest| blobs.get(digest)) {
         Ok(order) => {
-            fixed.executor.submit_with_share(order, share);
+            fixed
+                .executor
+                .submit_with(order, crate::executor::Extras { share, bases });
             Ok(())
         }
         Err(e @ OrderError::MissingBlob) => {

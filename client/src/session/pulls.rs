@@ -1,4 +1,4 @@
-//! Asks the leader to stage a hub repository on this node. A request continues across sessions.
+//! Asks the leader for a model that this node lacks. A request continues across sessions.
 
 use crate::task::TaskFailure;
 use mooncake_proto::{
@@ -39,14 +39,18 @@ impl Pulls {
         let _ = self.responses.send(response);
     }
 
-    /// Returns when the job has ended on this node. `resolved` is called with the model when the job exists, and
-    /// again when it has ended.
+    /// Whether a request would reach a leader now.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.session.borrow().as_ref().is_some_and(|out| !out.is_closed())
+    }
+
+    /// Returns the listing, if the leader sent one, when every job has ended on this node. `resolved` is called with
+    /// the model when a job exists, and again when the last has ended.
     pub(crate) async fn pull<F: Future>(
         &self,
-        repo: &str,
-        revision: &str,
+        request: &pb::Pull,
         resolved: impl Fn(ModelRef) -> F,
-    ) -> Result<(), TaskFailure> {
+    ) -> Result<Vec<u8>, TaskFailure> {
         let mut last = TaskFailure::retryable(
             "unavailable",
             "no leader that supports pull-through is reachable. Check the masters",
@@ -56,11 +60,13 @@ impl Pulls {
                 break;
             };
             let (id, mut responses) = (rand::random(), self.responses.subscribe());
-            let request = pb::Pull {
-                id,
-                repo: repo.into(),
-                revision: revision.into(),
-            };
+            let (request, mut tree) = (
+                pb::Pull {
+                    id,
+                    ..request.clone()
+                },
+                Vec::new(),
+            );
             let _ = session.send(Body::Pull(request)).await;
             while let Some(response) = tokio::select! {
                 biased;
@@ -80,8 +86,9 @@ impl Pulls {
                 if let Some(model) = response.model {
                     resolved(model.into()).await;
                 }
+                tree.extend_from_slice(&response.tree);
                 if response.finished {
-                    return Ok(());
+                    return Ok(tree);
                 }
             }
             tokio::time::sleep(RETRY_PAUSE).await;

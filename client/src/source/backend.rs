@@ -11,7 +11,7 @@ use super::{
 use crate::task::TaskFailure;
 use async_trait::async_trait;
 use mooncake_files::{Entry, Filter};
-use mooncake_proto::api::{ModelSpec, Warning};
+use mooncake_proto::api::{CommitTree, ModelSpec, Warning};
 use std::sync::Arc;
 
 /// A file, or a tree of files, outside the cluster.
@@ -55,6 +55,8 @@ pub(super) struct Tree {
     pub(super) revision: Option<String>,
     pub(super) entries: Vec<Entry>,
     pub(super) warnings: Vec<Warning>,
+    /// The commit of a hub source, and the branch or tag that named it.
+    pub(super) commit: Option<(CommitTree, Option<String>)>,
 }
 
 /// Why a source could not be listed or read. No message contains credentials.

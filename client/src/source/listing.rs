@@ -8,9 +8,9 @@ use super::{
     hub, provenance,
 };
 use crate::task::TaskFailure;
-use mooncake_files::{Entry, Filter};
+use mooncake_files::{Entry, Filter, fingerprint};
 use mooncake_proto::{
-    api::{ListRequest, Listing, ModelSpec, Warning},
+    api::{ListRequest, ListSource, Listing, ModelSpec, SourceListing, Warning},
     manifest::Checksum,
 };
 use std::{path::Path, time::Duration};
@@ -28,8 +28,24 @@ pub async fn list(
     allow: &AllowList,
     config: &SourceConfig,
 ) -> Result<Listing, TaskFailure> {
-    let filter =
-        Filter::new(&request.include, &request.exclude, request.keep_metadata).map_err(SourceError::from)?;
+    let mut source = ListSource::default();
+    source.request = request;
+    let SourceListing {
+        manifest, warnings, ..
+    } = list_source(source, allow, config).await?;
+    Ok(Listing { manifest, warnings })
+}
+
+/// [`list`], with a choice of weights and the names of a hub source.
+pub(crate) async fn list_source(
+    ListSource { request, weights, .. }: ListSource,
+    allow: &AllowList,
+    config: &SourceConfig,
+) -> Result<SourceListing, TaskFailure> {
+    let format = weights.as_deref().map(str::parse).transpose();
+    let format = format.map_err(|why: String| TaskFailure::permanent("source_invalid", why))?;
+    let filter = Filter::new(&request.include, &request.exclude, request.keep_metadata);
+    let filter = filter.map_err(SourceError::from)?.with_weights(format);
     let location = hub::recognize(Location::parse(request.source.trim())?, allow, true);
     let name = request.model.model_id.as_deref().unwrap_or("model");
     if matches!(&location, Location::Url(url) if !allow.allows_url(url)) {
@@ -64,19 +80,21 @@ pub async fn list(
         format: None,
         provider: Some(tree.provider.into()),
     };
-    Ok(Listing {
-        manifest: mooncake_files::manifest(&request.model, derived, tree.entries, None),
-        warnings: tree.warnings,
-    })
-}
-
-/// A short digest of the entries' paths, sizes and versions, whatever their order.
-pub(super) fn fingerprint(scope: &str, entries: &[Entry]) -> String {
-    let version = |e: &Entry| format!("{} {}\n", e.size_bytes, e.checksum.as_deref().unwrap_or_default());
-    let mut files: Vec<_> = entries.iter().map(|e| (e.path.as_str(), version(e))).collect();
-    files.push(("", scope.into()));
-    files.sort_unstable();
-    mooncake_files::derive_revision(files)
+    let mut listing = SourceListing::default();
+    listing.manifest = mooncake_files::manifest(&request.model, derived, tree.entries, None);
+    (listing.warnings, listing.weights) = (tree.warnings, weights);
+    if let Some((mut commit, name)) = tree.commit {
+        // Under an id of the caller's choice it is a repository of its own, which the hub cannot complete.
+        if let Some(id) = request
+            .model
+            .model_id
+            .filter(|id| !id.eq_ignore_ascii_case(&commit.repo))
+        {
+            (commit.repo, commit.files, commit.is_partial) = (id, Vec::new(), true);
+        }
+        (listing.tree, listing.name) = (Some(commit), name);
+    }
+    Ok(listing)
 }
 
 /// The manifest checksum that pins a file to an ETag or modification time.
@@ -93,8 +111,9 @@ pub(super) fn stem(name: &str) -> String {
         .into_owned()
 }
 
-/// Ends a remote listing. The checks see only names and sizes.
-pub(super) fn warnings(filter: Filter, entries: &[Entry]) -> Result<Vec<Warning>, SourceError> {
+/// Ends a remote listing, and removes the weights that the filter does not want. The checks see only names and sizes.
+pub(super) fn warnings(mut filter: Filter, entries: &mut Vec<Entry>) -> Result<Vec<Warning>, SourceError> {
+    filter.choose_weights(entries, |entry| (&entry.path, entry.size_bytes))?;
     let mut warnings = filter.finish()?;
     let sizes = entries.iter().map(|e| (e.path.as_str(), e.size_bytes));
     warnings.extend(mooncake_files::check_model(sizes, |_| None));

@@ -66,6 +66,7 @@ impl backend::Source for Local {
             revision: None,
             entries: entries.collect(),
             warnings: tree.warnings,
+            commit: None,
         })
     }
 

@@ -53,6 +53,7 @@ pub use allow::{AllowList, Location, redact};
 pub use connections::set_max_connections;
 pub use limits::SourceConfig;
 pub use listing::list;
+pub(crate) use listing::list_source;
 
 use crate::{
     store::{Artifact, ArtifactState},

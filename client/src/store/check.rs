@@ -42,6 +42,7 @@ pub(crate) enum Stamp {
         mtime_ns: i64,
         ctime: (i64, i64),
         inode: u64,
+        links: u64,
         size_bytes: u64,
     },
     /// Absent, or not a regular file.
@@ -55,10 +56,28 @@ impl Stamp {
                 mtime_ns: mtime_ns(meta),
                 ctime: (meta.ctime(), meta.ctime_nsec()),
                 inode: meta.ino(),
+                links: meta.nlink(),
                 size_bytes: meta.len(),
             },
             false => Self::Missing,
         }
+    }
+
+    /// Whether the file is as it was. A hard link that comes or goes, as in the hub cache, also sets the change time.
+    fn follows(mut self, known: Self) -> bool {
+        if let (
+            Self::File { ctime, links, .. },
+            Self::File {
+                ctime: known_ctime,
+                links: known_links,
+                ..
+            },
+        ) = (&mut self, known)
+            && *links != known_links
+        {
+            (*ctime, *links) = (known_ctime, known_links);
+        }
+        self == known
     }
 
     fn mtime_ns(self) -> i64 {
@@ -175,7 +194,8 @@ impl Artifact {
 
     /// Whether published file `index` still has the metadata that it had when it was last verified.
     pub(crate) fn is_unchanged(&self, index: usize, meta: &Metadata) -> bool {
-        self.state.lock().stamps.get(index) == Some(&Stamp::of(meta))
+        let known = self.state.lock().stamps.get(index).copied();
+        known.is_some_and(|known| Stamp::of(meta).follows(known))
     }
 
     /// Queues a check of a block that could not be read, or that a peer received corrupt.
@@ -263,7 +283,7 @@ impl Artifact {
             let stamp = self.stamp(index)?;
             let unchanged = match known {
                 Stamp::Recorded { mtime_ns } => stamp.mtime_ns() == mtime_ns && stamp.has_size(size_bytes),
-                _ => stamp == known,
+                _ => stamp.follows(known),
             };
             if unchanged && depth == Depth::Changed {
                 if known != stamp {

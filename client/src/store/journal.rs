@@ -124,6 +124,36 @@ fn decode_record(header_crc: u32, index: u64, bytes: &[u8]) -> Option<Entry> {
     }
 }
 
+/// The verified blocks, and how many records are intact.
+fn replay(header_crc: u32, body: &[u8]) -> (BTreeMap<u32, Recorded>, u64) {
+    let (mut known, mut records) = (BTreeMap::new(), 0);
+    for chunk in body.chunks_exact(RECORD_BYTES) {
+        match decode_record(header_crc, records, chunk) {
+            Some(Entry::Verified(block, recorded)) => known.insert(block, recorded),
+            Some(Entry::Forgotten(block)) => known.remove(&block),
+            None => break,
+        };
+        records += 1;
+    }
+    (known, records)
+}
+
+/// Replays the data as it is and with correct checksums. Compacting the result must not change it.
+pub(crate) fn fuzz(data: &[u8]) {
+    let mut summed = data.to_vec();
+    for (index, record) in (0..).zip(summed.chunks_exact_mut(RECORD_BYTES)) {
+        let (content, crc) = record.split_at_mut(RECORD_BYTES - 4);
+        crc.copy_from_slice(&record_crc(0, index, content).to_le_bytes());
+    }
+    for body in [data, &summed] {
+        let ((known, _), mut compacted) = (replay(0, body), Vec::new());
+        for (index, (block, recorded)) in (0..).zip(&known) {
+            encode_record(0, index, &Entry::Verified(*block, *recorded), &mut compacted);
+        }
+        assert_eq!(replay(0, &compacted).0, known);
+    }
+}
+
 impl Journal {
     /// A new, empty journal at `path`, in place of whatever is there. The caller syncs the folder.
     pub(crate) fn create(path: &Path, binding: &Binding) -> Result<Self, StoreError> {
@@ -180,16 +210,7 @@ impl Journal {
         }
         let header_crc = crc32fast::hash(&header);
         let body = &bytes[HEADER_BYTES..];
-        let mut known = BTreeMap::new();
-        let mut records = 0u64;
-        for chunk in body.chunks_exact(RECORD_BYTES) {
-            match decode_record(header_crc, records, chunk) {
-                Some(Entry::Verified(block, recorded)) => known.insert(block, recorded),
-                Some(Entry::Forgotten(block)) => known.remove(&block),
-                None => break,
-            };
-            records += 1;
-        }
+        let (known, records) = replay(header_crc, body);
         let good = records as usize * RECORD_BYTES;
         if good < body.len() {
             let lost = (body.len() - good).div_ceil(RECORD_BYTES);

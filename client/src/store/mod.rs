@@ -71,6 +71,7 @@ pub use crash::{
     BEGIN_FAILPOINTS, DELETE_FAILPOINTS, FLUSH_FAILPOINTS, PUBLISH_FAILPOINTS, REPAIR_FAILPOINTS,
 };
 pub use error::{EpochError, FenceError, PublishError, StoreError, WriteError};
+pub(crate) use journal::fuzz as fuzz_journal;
 pub use min_free::MinFree;
 pub use rescan::Rehash;
 pub(crate) use sample::Sampler;

@@ -83,6 +83,12 @@ impl Artifact {
         Ok((file?, range.offset, range.len))
     }
 
+    /// Fills `bytes` from a published file without verifying them, and returns whether it could. Not a use of the model.
+    pub(crate) fn read_at(&self, file: usize, offset: u64, bytes: &mut [u8]) -> bool {
+        let read = self.with_own_file(file, |file| file.read_exact_at(bytes, offset));
+        matches!(read, Ok(Some(Ok(()))))
+    }
+
     /// Where an object's bytes are; `None` if the manifest has no such object.
     pub fn object(&self, id: &str) -> Option<ObjectRange> {
         let (file, chunk) = self.manifest.find_object(id)?;

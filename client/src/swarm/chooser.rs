@@ -11,7 +11,8 @@
 //! - A block that the rack has is not asked of another rack. One that it has not is brought in by one of its
 //!   gateways (those of its members that have peers elsewhere; by rendezvous hashing again), unless it is a first
 //!   copy, which whoever gets it brings in: where all know the seed, it may cross to another rack and back.
-//! - Rarest first, ties in an order of this node's own, so that nodes differ.
+//! - Rarest first, ties in an order of this node's own, so that nodes differ. Urgent blocks count as the rarest.
+//! - A costly peer, which cannot send deltas, is not asked for what another peer that can has, unless starved.
 //! - Each peer has a window of outstanding requests which follows the bandwidth-delay product; it is one block
 //!   until a block of that peer was verified.
 //! - A seed that has no first copies left helps out where relays alone were seen to bring clearly less than this node can
@@ -84,6 +85,8 @@ struct Peer {
     verifying: u32,
     /// A block of it was verified.
     trusted: bool,
+    /// See [`Chooser::set_costly`].
+    is_costly: bool,
 }
 
 impl Peer {
@@ -160,6 +163,7 @@ pub struct Chooser {
     choices: u64,
     /// See [`Self::with_stripes`].
     stripes: u64,
+    urgent: Bits,
     starved_since_us: Option<u64>,
     /// When the last block came, from whomever.
     delivered_us: u64,
@@ -194,6 +198,7 @@ impl Chooser {
             intake: Intake::default(),
             choices: 0,
             stripes: 1,
+            urgent: Bits::new(blocks),
             starved_since_us: None,
             delivered_us: 0,
             duplicates: 0,
@@ -209,6 +214,19 @@ impl Chooser {
     pub(super) fn with_stripes(mut self, stripes: usize) -> Self {
         self.stripes = stripes.max(1) as u64;
         self
+    }
+
+    /// Requests these blocks before others that are as easy to get.
+    pub(super) fn with_urgent(mut self, blocks: impl Iterator<Item = u32>) -> Self {
+        blocks.for_each(|block| self.urgent.assign(block, true));
+        self
+    }
+
+    /// Whether the peer sends whole blocks where others may send deltas.
+    pub(super) fn set_costly(&mut self, peer: PeerIndex, is_costly: bool) {
+        if let Some(p) = self.peers.get_mut(&peer) {
+            p.is_costly = is_costly;
+        }
     }
 
     /// Keeps the peer's window large enough for this many parallel connections.
@@ -263,6 +281,7 @@ impl Chooser {
             stalled_since_us: None,
             verifying: 0,
             trusted: false,
+            is_costly: false,
         };
         assert!(
             self.peers.insert(peer, fresh).is_none(),

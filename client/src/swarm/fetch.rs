@@ -3,14 +3,18 @@
 //! them alone.
 
 mod contacts;
+mod decoding;
 mod lanes;
 mod tuner;
 mod writes;
+
+pub(super) use decoding::MAX_SUSPECTED_BLOCKS;
 
 use super::{
     BUDGET_UNIT_BYTES, Inner,
     bits::Bits,
     chooser::{Chooser, Decline, hash_id},
+    coding::{Base, Savings},
     link::{Event, Link},
     repair::ListState,
     words::{Change, PeerIndex, Words},
@@ -68,10 +72,20 @@ pub(super) struct Session {
     pub(super) link: Arc<Link>,
     pub(super) subscription: u32,
     lanes: lanes::Lanes,
-    /// By block: the request's connection and id, and the digest that the peer had announced.
-    requests: HashMap<u32, (Weak<Link>, u64, Digest)>,
+    /// By block.
+    requests: HashMap<u32, Request>,
+    coding: decoding::PeerCoding,
     /// The root over the peer's own list, once it is whole.
     pub(super) own_root: Option<Digest>,
+}
+
+/// A request that has no response yet.
+struct Request {
+    link: Weak<Link>,
+    id: u64,
+    /// What the peer had announced.
+    digest: Digest,
+    base: Option<Arc<Base>>,
 }
 
 /// What a task of the fetch brings back.
@@ -86,6 +100,7 @@ pub(super) enum Done {
     },
     Written(writes::Outcome),
     BatchWritten(Vec<writes::Outcome>),
+    Undecodable(decoding::Failure),
     OwnRoot(Option<Seal>),
     Forgot {
         blocks: Vec<u32>,
@@ -120,6 +135,7 @@ pub(super) struct Fetch {
     pub(super) on_disk: TaskTracker,
     pub(super) writing: usize,
     batch: writes::Batch,
+    decoding: decoding::Decoding,
     /// Blocks from before a restart, until their rehash has finished.
     resumed: Vec<u32>,
     pub(super) list: ListState,
@@ -138,6 +154,7 @@ impl Fetch {
         swarm: Arc<Inner>,
         artifact: Arc<Artifact>,
         counters: Arc<TransferCounters>,
+        savings: Arc<Savings>,
         bad_sources: BadSources,
     ) -> Self {
         let blocks = artifact.blocks().len();
@@ -149,10 +166,12 @@ impl Fetch {
             mean_block_bytes.max(1) as u32,
         )
         .with_window_bytes(swarm.config.buffer_bytes as u64 / 2)
-        .with_stripes(crate::budget::cores() / 2);
+        .with_stripes(crate::budget::cores() / 2)
+        .with_urgent(decoding::header_blocks(&artifact));
         let resumed = artifact.resumed_blocks();
         resumed.iter().for_each(|&block| chooser.verifying_locally(block));
         Self {
+            decoding: decoding::Decoding::new(&swarm, &artifact, savings),
             swarm,
             artifact,
             counters,
@@ -183,6 +202,10 @@ impl Fetch {
 
     fn now_us(&self) -> u64 {
         self.started.elapsed().as_micros() as u64
+    }
+
+    fn block_len(&self, block: u32) -> u32 {
+        self.artifact.blocks().locate(block).map_or(0, |range| range.len)
     }
 
     /// To the end; when it returns, nothing of it touches the artifact any more.
@@ -313,12 +336,7 @@ impl Fetch {
                     .declined(pick.peer, pick.block, Decline::NotHeld, now_us);
                 continue;
             };
-            let len = self
-                .artifact
-                .blocks()
-                .locate(pick.block)
-                .expect("a block of the artifact")
-                .len;
+            let (len, (encoding, base)) = (self.block_len(pick.block), self.encoding(pick.peer, pick.block));
             let mut paid = permit.take().expect("just acquired");
             // Buffers come in powers of two.
             let needed = len.next_power_of_two().div_ceil(BUDGET_UNIT_BYTES).min(units);
@@ -329,20 +347,33 @@ impl Fetch {
                 .expect("the chooser knows the sessions' peers only");
             let wanted = (pick.block, &expected);
             let (link, subscription) = session.route();
-            match link.request(subscription, wanted, len, pick.unless_sent, paid) {
-                Ok(request) => {
-                    session
-                        .requests
-                        .insert(pick.block, (Arc::downgrade(&link), request, expected));
+            match link.request(
+                subscription,
+                wanted,
+                len,
+                pick.unless_sent,
+                (encoding, base.is_some()),
+                paid,
+            ) {
+                Ok(id) => {
+                    let request = Request {
+                        link: Arc::downgrade(&link),
+                        id,
+                        digest: expected,
+                        base,
+                    };
+                    session.requests.insert(pick.block, request);
                     self.owed = self.owed.saturating_add(len.into());
                 }
-                Err(_) if !Arc::ptr_eq(&link, &session.link) => {
-                    let now_us = self.now_us();
+                Err(_) => {
+                    let (is_lane, now_us) = (!Arc::ptr_eq(&link, &session.link), self.now_us());
                     self.chooser
                         .declined(pick.peer, pick.block, Decline::Canceled, now_us);
+                    if !is_lane {
+                        // `Event::Down` ends the session, after the blocks that are still in the inbox.
+                        return;
+                    }
                 }
-                // The link's end is in the inbox already, or about to be.
-                Err(_) => self.leave(pick.peer, false),
             }
         }
     }
@@ -367,7 +398,9 @@ impl Fetch {
                 peer,
                 known,
                 own_root,
+                base,
             } => {
+                self.set_base(peer, base);
                 let Some(session) = self.sessions.get_mut(&peer) else {
                     return;
                 };
@@ -404,6 +437,8 @@ impl Fetch {
                 self.counters.add_fetched(len);
                 if by == RDMA {
                     self.counters.add_rdma(len);
+                } else {
+                    self.count_arrival(peer, block, &bytes);
                 }
                 if !self.take(peer, block, bytes, permit) {
                     self.counters.add_duplicate(len);
@@ -412,8 +447,7 @@ impl Fetch {
             Event::Declined { peer, block, why } => {
                 if let Some(session) = self.sessions.get_mut(&peer) {
                     if session.requests.remove(&block).is_some() {
-                        let len = self.artifact.blocks().locate(block).map_or(0, |r| r.len);
-                        self.owed = self.owed.saturating_sub(len.into());
+                        self.owed = self.owed.saturating_sub(self.block_len(block).into());
                     }
                     if why == Decline::NotHeld {
                         let change = self.words.retract(peer, block);
@@ -447,7 +481,12 @@ impl Fetch {
         let Some(session) = self.sessions.get_mut(&peer) else {
             return false;
         };
-        let Some((_, _, promised)) = session.requests.remove(&block) else {
+        let Some(Request {
+            digest: promised,
+            base,
+            ..
+        }) = session.requests.remove(&block)
+        else {
             return false;
         };
         let now_us = self.now_us();
@@ -456,7 +495,8 @@ impl Fetch {
             self.chooser.declined(peer, block, Decline::Canceled, now_us);
             return false;
         }
-        let delivery = self.chooser.delivered(peer, block, bytes.len() as u64, now_us);
+        let len = self.block_len(block);
+        let delivery = self.chooser.delivered(peer, block, len.into(), now_us);
         for other in delivery.cancel {
             self.cancel(other, block);
         }
@@ -471,24 +511,25 @@ impl Fetch {
             true => self.artifact.algorithm().digest(&bytes),
             false => promised,
         };
-        self.write(
-            writes::Received {
-                peer,
-                block,
-                digest: promised,
-                _budget: permit,
-            },
-            bytes,
-        );
+        let received = writes::Received {
+            peer,
+            block,
+            digest: promised,
+            _budget: permit,
+        };
+        match bytes.len() < len as usize {
+            true => self.decode(received, bytes, base),
+            false => self.write(received, bytes),
+        }
         true
     }
 
     fn cancel(&self, peer: PeerIndex, block: u32) {
         if let Some(session) = self.sessions.get(&peer)
-            && let Some((link, request, _)) = session.requests.get(&block)
-            && let Some(link) = link.upgrade()
+            && let Some(request) = session.requests.get(&block)
+            && let Some(link) = request.link.upgrade()
         {
-            link.cancel(*request);
+            link.cancel(request.id);
         }
     }
 
@@ -500,6 +541,7 @@ impl Fetch {
             Done::Lane { peer, link } => self.lane_dialled(peer, link),
             Done::Written(outcome) => self.written(outcome)?,
             Done::BatchWritten(outcomes) => self.batch_written(outcomes)?,
+            Done::Undecodable(failure) => self.decoding_failed(failure),
             Done::OwnRoot(seal) => self.list.own_root(seal),
             Done::Forgot { blocks, result } => self.forgot(blocks, result)?,
             Done::ListChecked { peer, list, root } => self.list_checked(peer, list, root),
@@ -552,6 +594,7 @@ impl Fetch {
                 }
             }
         }
+        self.avoid_costly_peers();
         self.tune_lanes();
         self.dial_due();
     }

@@ -48,6 +48,8 @@ pub(super) enum Event {
         peer: PeerIndex,
         known: bool,
         own_root: Option<Digest>,
+        /// See [`pb::Status::base`].
+        base: u32,
     },
     /// The peer verified these blocks.
     Have {
@@ -84,6 +86,7 @@ enum Due {
     Block {
         block: u32,
         len: u32,
+        accepts_compressed: bool,
         permit: OwnedSemaphorePermit,
     },
     Digests {
@@ -157,6 +160,20 @@ impl BlockGate for Shared {
             _ => None,
         }
     }
+
+    fn accepts_compressed(&self, id: u64) -> bool {
+        let state = self.state.lock();
+        matches!(
+            state.due.get(&id),
+            Some((
+                _,
+                Due::Block {
+                    accepts_compressed: true,
+                    ..
+                }
+            ))
+        )
+    }
 }
 
 /// One connection to one peer.
@@ -203,9 +220,9 @@ impl Link {
                 () = write_ended.cancelled() => return,
                 result = write(sender, queue, writer.transport == TCP) => result,
             };
-            writer
-                .fail(why.err().map_or_else(|| "closed".into(), |e| e.to_string()))
-                .await;
+            // Only the reader tells the subscribers, so that no block follows `Event::Down`.
+            let why = why.err().map_or_else(|| "closed".into(), |e| e.to_string());
+            writer.state.lock().dead.get_or_insert(why);
             write_ended.cancel();
         });
         tokio::spawn(async move {
@@ -272,6 +289,7 @@ impl Link {
     pub(super) fn subscribe(
         &self,
         artifact: &Artifact,
+        bases: &[pb::Base],
         peer: PeerIndex,
         events: mpsc::Sender<Event>,
     ) -> Result<u32, Closed> {
@@ -303,6 +321,7 @@ impl Link {
             manifest_digest: artifact.manifest_digest().as_bytes().to_vec().into(),
             block_size_bytes: artifact.blocks().block_size(),
             algorithm: mooncake_proto::pb::session::DigestAlgorithm::from(artifact.algorithm()) as u32,
+            bases: bases.to_vec(),
         }));
         Ok(subscription)
     }
@@ -314,8 +333,12 @@ impl Link {
     }
 
     /// Asks the peer to check its copy of a block that arrived corrupt.
-    pub(super) fn report_bad_block(self: &Arc<Self>, subscription: u32, block: u32) {
-        self.send(Body::BadBlock(pb::BadBlock { subscription, block }));
+    pub(super) fn report_bad_block(self: &Arc<Self>, subscription: u32, block: u32, base_blocks: Vec<u32>) {
+        self.send(Body::BadBlock(pb::BadBlock {
+            subscription,
+            block,
+            base_blocks,
+        }));
         // The fetch leaves this peer next. Closing the connection now would discard the report.
         let link = self.clone();
         tokio::spawn(async move {
@@ -331,15 +354,27 @@ impl Link {
         (block, expected): (u32, &Digest),
         len: u32,
         unless_sent: bool,
+        (encoding, is_delta): (pb::Encoding, bool),
         permit: OwnedSemaphorePermit,
     ) -> Result<u64, Closed> {
-        let request = self.note(subscription, Due::Block { block, len, permit })?;
+        let accepts_compressed = encoding != pb::Encoding::Raw;
+        let request = self.note(
+            subscription,
+            Due::Block {
+                block,
+                len,
+                accepts_compressed,
+                permit,
+            },
+        )?;
         self.send(Body::Request(pb::Request {
             request,
             subscription,
             block,
             unless_sent,
             expected: expected.as_bytes().to_vec().into(),
+            encoding: encoding.into(),
+            is_delta,
         }));
         Ok(request)
     }
@@ -502,6 +537,7 @@ impl Shared {
                         peer,
                         known,
                         own_root,
+                        base: status.base,
                     },
                 )
             }
@@ -596,7 +632,7 @@ impl Shared {
     async fn fail(&self, mut why: String) {
         let (subscriptions, due) = {
             let mut state = self.state.lock();
-            // Unless it was given one when it was abandoned.
+            // The first reason stays.
             why = state.dead.get_or_insert(why).clone();
             (
                 std::mem::take(&mut state.subscriptions),

@@ -6,7 +6,7 @@
 //!
 //! [`chooser`] (what to ask of whom), [`words`] (which digest to expect), [`sent`] (one copy before a second),
 //! [`slots`] (who sends next) and [`bits`] are pure, and [`simulation`] drives them with thousands of nodes; `link` is the puller's end of a connection, `serve` the server's, `fetch` the loop
-//! that joins them.
+//! that joins them. `coding` compresses blocks on the wire.
 //!
 //! # Guaranteed
 //! - Nothing is recorded whose bytes did not match the digest that their sender had announced for them; a
@@ -30,6 +30,7 @@
 
 pub mod bits;
 pub mod chooser;
+pub(crate) mod coding;
 pub mod fetch;
 mod link;
 mod repair;
@@ -42,6 +43,7 @@ mod tests;
 pub mod words;
 
 pub use crate::transport::PeerAddress;
+pub use coding::Compression;
 pub use fetch::{BadSource, BadSources};
 pub use link::Received;
 pub use serve::ServeStats;
@@ -57,6 +59,7 @@ use crate::{
         tcp::{self, Tcp},
     },
 };
+use coding::{Coding, Savings};
 use link::Links;
 use mooncake_proto::{
     hello::HelloConfig,
@@ -156,6 +159,7 @@ struct Inner {
     config: SwarmConfig,
     links: Arc<Links>,
     server: Arc<Server>,
+    coding: Arc<Coding>,
     /// In units of [`BUDGET_UNIT_BYTES`].
     budget: Arc<Semaphore>,
     writers: Arc<Semaphore>,
@@ -178,6 +182,18 @@ impl Swarm {
         config: SwarmConfig,
         rdma: Option<Arc<Fabric>>,
     ) -> Self {
+        Self::with_compression(store, hello, config, rdma, (Compression::Auto, coding::MIN_BYTES))
+    }
+
+    /// [`Swarm::new`] with `--compression`, and the memory for it.
+    pub(crate) fn with_compression(
+        store: Store,
+        hello: Arc<HelloConfig>,
+        config: SwarmConfig,
+        rdma: Option<Arc<Fabric>>,
+        (compression, coding_bytes): (Compression, usize),
+    ) -> Self {
+        let coding = Arc::new(Coding::new(compression, store.clone(), coding_bytes));
         let transport = Arc::new(Tcp::with_rdma(hello.clone(), rdma.clone()));
         let lanes = Arc::new(transport.blocks_only());
         let buffers = Arc::new(BufferPool::new(config.max_received));
@@ -197,7 +213,9 @@ impl Swarm {
                     rdma,
                     config.upload_slots(),
                     Rate::new(config.upload),
+                    coding.clone(),
                 )),
+                coding,
                 budget: Arc::new(Semaphore::new(budget)),
                 writers: Arc::new(Semaphore::new(config.max_writers.max(1))),
                 proofs: Arc::new(Semaphore::new(MAX_PROOFS)),
@@ -222,6 +240,10 @@ impl Swarm {
         self.inner.links.received()
     }
 
+    pub(crate) fn coding(&self) -> &Coding {
+        &self.inner.coding
+    }
+
     /// Fetches what `artifact` misses from `peers`, whose list may change at any time, and proves it by
     /// `seal`, which may come at any time: returns `Ok` once every block is held and the digest list
     /// reproduces the seal. Fails only for local reasons (disk, cancellation). What was verified stays.
@@ -234,7 +256,22 @@ impl Swarm {
         bad_sources: BadSources,
         cancel: CancellationToken,
     ) -> Result<(), TaskFailure> {
-        fetch::Fetch::new(self.inner.clone(), artifact, counters, bad_sources)
+        let counters = (counters, Arc::default());
+        self.fetch_with_savings(artifact, peers, seal, counters, bad_sources, cancel)
+            .await
+    }
+
+    /// [`Swarm::fetch`] that accepts deltas against the candidates in its [`Savings`].
+    pub(crate) async fn fetch_with_savings(
+        &self,
+        artifact: Arc<Artifact>,
+        peers: watch::Receiver<Vec<PeerAddress>>,
+        seal: watch::Receiver<Option<Seal>>,
+        (counters, savings): (Arc<TransferCounters>, Arc<Savings>),
+        bad_sources: BadSources,
+        cancel: CancellationToken,
+    ) -> Result<(), TaskFailure> {
+        fetch::Fetch::new(self.inner.clone(), artifact, counters, savings, bad_sources)
             .run(peers, seal, cancel)
             .await
     }

@@ -10,6 +10,7 @@
 
 mod answers;
 mod batch;
+mod encoded;
 mod queue;
 mod turns;
 mod waits;
@@ -17,8 +18,10 @@ mod waits;
 pub(super) use answers::ANNOUNCE_INTERVAL;
 
 use super::{
+    coding::{Base, Coding, ModelEncoder},
+    fetch::MAX_SUSPECTED_BLOCKS,
     sent::{ConnectionId, SentLog},
-    slots::next_of,
+    slots::{Rank, next_of},
 };
 use crate::{
     rate::Rate,
@@ -102,6 +105,7 @@ pub(super) struct Server {
     rdma: Option<Arc<Fabric>>,
     uploads: Arc<Turns>,
     rate: Rate,
+    coding: Arc<Coding>,
     seals: Arc<Semaphore>,
     /// By manifest. Short sections, never across an await; so too the logs themselves.
     logs: Logs,
@@ -117,6 +121,10 @@ struct Served {
     artifact: Option<Arc<Artifact>>,
     log: Arc<Mutex<SentLog>>,
     stop: CancellationToken,
+    /// The base that both ends have, and its number in the subscription.
+    base: Option<(u32, Arc<Base>)>,
+    /// Of `artifact`, once a request has needed it.
+    encoder: Option<Arc<ModelEncoder>>,
 }
 
 /// One connection, as its tasks share it.
@@ -144,6 +152,22 @@ impl Peer {
         next.and_then(|at| queue.get(at)).map_or(0, Queued::len)
     }
 
+    /// Queues checks of a block that arrived wrong, and of the parts of the base that it was encoded against.
+    fn check(&self, bad: &pb::BadBlock) {
+        let subscriptions = self.subscriptions.lock();
+        let Some(served) = subscriptions.get(&bad.subscription) else {
+            return;
+        };
+        served
+            .artifact
+            .iter()
+            .for_each(|artifact| artifact.suspect(bad.block));
+        if let Some((_, base)) = &served.base {
+            let blocks = bad.base_blocks.iter().take(MAX_SUSPECTED_BLOCKS);
+            blocks.for_each(|block| base.artifact.suspect(*block));
+        }
+    }
+
     /// Takes what is to be sent next out of the queue.
     fn next(&self) -> Option<Queued> {
         let mut queue = self.queue.lock();
@@ -160,6 +184,7 @@ impl Server {
         rdma: Option<Arc<Fabric>>,
         max_uploads: usize,
         rate: Rate,
+        coding: Arc<Coding>,
     ) -> Self {
         Self {
             store,
@@ -168,6 +193,7 @@ impl Server {
             rdma,
             uploads: Arc::new(Turns::new(max_uploads)),
             rate,
+            coding,
             seals: Arc::new(Semaphore::new(MAX_SEALS)),
             logs: Mutex::default(),
             nodes: Mutex::default(),
@@ -350,16 +376,7 @@ impl Server {
                     }
                     None => peer.decline(fetch.request, pb::DeclineReason::NotHeld).await?,
                 },
-                Some(Body::BadBlock(bad)) => {
-                    let artifact = peer
-                        .subscriptions
-                        .lock()
-                        .get(&bad.subscription)
-                        .and_then(|s| s.artifact.clone());
-                    if let Some(artifact) = artifact {
-                        artifact.suspect(bad.block);
-                    }
-                }
+                Some(Body::BadBlock(bad)) => peer.check(&bad),
                 Some(Body::Ping(ping)) => {
                     peer.send(Body::Pong(pb::Pong {
                         sequence: ping.sequence,
@@ -381,7 +398,10 @@ impl Server {
     ) -> io::Result<()> {
         let wanted = Wanted::parse(&subscribe)?;
         let log = self.log(wanted.manifest_digest);
-        let stop = CancellationToken::new();
+        let (stop, base) = (
+            CancellationToken::new(),
+            self.coding.common_base(&subscribe.bases),
+        );
         {
             let mut subscriptions = peer.subscriptions.lock();
             if subscriptions.len() >= MAX_SUBSCRIPTIONS || subscriptions.contains_key(&subscribe.subscription)
@@ -392,6 +412,8 @@ impl Server {
                 artifact: None,
                 log: log.clone(),
                 stop: stop.clone(),
+                base,
+                encoder: None,
             };
             subscriptions.insert(subscribe.subscription, served);
         }
@@ -409,13 +431,25 @@ impl Server {
 
     /// Puts a request into the queue, or says why not.
     fn admit(&self, peer: &Peer, request: &pb::Request) -> Result<(), pb::DeclineReason> {
-        let (artifact, log) = {
-            let subscriptions = peer.subscriptions.lock();
+        let (artifact, log, is_separate, encoding) = {
+            let mut subscriptions = peer.subscriptions.lock();
             let served = subscriptions
-                .get(&request.subscription)
+                .get_mut(&request.subscription)
                 .ok_or(pb::DeclineReason::NotHeld)?;
             let artifact = served.artifact.clone().ok_or(pb::DeclineReason::NotHeld)?;
-            (artifact, served.log.clone())
+            let encoding = self
+                .encoding(served, &artifact, request)
+                .filter(|_| !peer.by_rdma);
+            let separate = served.separate_log(encoding.as_ref());
+            // A receiver is never disconnected there. Its promises lapse all the same.
+            separate.iter().for_each(|log| log.lock().connect(peer.id));
+            let is_separate = separate.is_some();
+            (
+                artifact,
+                separate.unwrap_or(served.log.clone()),
+                is_separate,
+                encoding,
+            )
         };
         let expected = match request.expected.is_empty() {
             true => None,
@@ -432,6 +466,7 @@ impl Server {
         }
         let promised = Promise::make(log, (peer.id, request.block), request.unless_sent, self.now_ms());
         let (promise, rank) = promised.ok_or(pb::DeclineReason::SentElsewhere)?;
+        let rank = if is_separate { Rank::Again } else { rank };
         let (request, subscription, block) = (request.request, request.subscription, request.block);
         queue.push_back(Queued {
             rank,
@@ -441,6 +476,7 @@ impl Server {
             expected,
             artifact,
             promise,
+            encoding,
         });
         drop(queue);
         self.uploads.improve(peer.id, rank);
@@ -488,9 +524,18 @@ impl Server {
                     self.upload_batch(peer, &mut sender, next, slot).await?
                 }
                 Some(slot) => {
-                    balance -= Balance::from(next.len());
-                    let room = room.unwrap_or_default();
-                    self.upload(peer, &mut sender, next, (slot, room)).await?;
+                    let active = Active::new(self, slot);
+                    if let Some(encoded) = self.encode(&next).await {
+                        balance -= Balance::from(encoded.len);
+                        sender.send_batch(encoded.frame).await?;
+                        let saved = &self.coding.sent_saved_bytes;
+                        saved.fetch_add((next.len() - encoded.len).into(), Ordering::Relaxed);
+                        self.count_sent(peer, next.promise, encoded.len);
+                    } else {
+                        balance -= Balance::from(next.len());
+                        let room = room.unwrap_or_default();
+                        self.upload(peer, &mut sender, next, (active, room)).await?;
+                    }
                 }
                 None => {
                     let request = next.request;
@@ -506,7 +551,7 @@ impl Server {
         peer: &Peer,
         sender: &mut Box<dyn FrameSender>,
         next: Queued,
-        (slot, room): (Turn, Room),
+        (active, room): (Active, Room),
     ) -> io::Result<()> {
         let len = next.len();
         let Queued {
@@ -521,7 +566,7 @@ impl Server {
             artifact: artifact.clone(),
             block,
             expected,
-            _active: Active::new(self, slot),
+            _active: active,
         };
         let sent = sender.send_block(request, Box::new(upload), room).await;
         // `sendfile` reports disk and network errors alike.

@@ -2,7 +2,7 @@
 
 use crate::memory::Block;
 use mooncake_rdma::Lease;
-use std::{ops::Deref, sync::Arc};
+use std::{ops::Deref, sync::Arc, time::Duration};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The least that [`BufferPool::new`] allows: a peer that sends slowly keeps one until it is given up, and a node
@@ -40,6 +40,7 @@ impl BufferPool {
         BlockBuffer {
             bytes: Memory::Own(Block::take(len)),
             _turn: turn,
+            arrival_time: Duration::ZERO,
         }
     }
 
@@ -65,14 +66,21 @@ pub struct BlockBuffer {
     // Before its turn is over: fields are dropped in this order, and the next one finds the memory.
     bytes: Memory,
     _turn: Turn,
+    pub(super) arrival_time: Duration,
 }
 
 impl BlockBuffer {
+    /// From its first byte to its last, over TCP.
+    pub(crate) fn arrival_time(&self) -> Duration {
+        self.arrival_time
+    }
+
     /// A block of `len` bytes that was read into a slab.
     pub(super) fn registered(slab: Lease, len: usize, turn: Turn) -> Self {
         Self {
             bytes: Memory::Registered(slab, len),
             _turn: turn,
+            arrival_time: Duration::ZERO,
         }
     }
 

@@ -86,6 +86,16 @@ impl Header {
 pub struct Batch(pub(super) Vec<u8>);
 
 impl Batch {
+    /// One block frame whose body `write` appends, and the length of that body.
+    pub(crate) fn of_block(id: u64, write: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> Option<(Self, usize)> {
+        let mut frame = vec![0; HEADER_BYTES];
+        write(&mut frame)?;
+        let (kind, len) = (Kind::Block, (frame.len() - HEADER_BYTES) as u32);
+        frame[..HEADER_BYTES].copy_from_slice(&Header { kind, len, id }.encode());
+        frame.shrink_to_fit();
+        Some((Self(frame), len as usize))
+    }
+
     /// Appends a frame. `id` is the request that a block responds to, and 0 for a control message.
     pub(crate) fn push(&mut self, kind: Kind, id: u64, body: &[u8]) {
         let len = body.len() as u32;

@@ -179,6 +179,10 @@ pub enum Frame {
 pub trait BlockGate: Send + Sync {
     /// The exact length due for request `id`; `None` if nothing is due under this id.
     fn due(&self, id: u64) -> Option<u32>;
+    /// Whether the request allows a compressed block, which is shorter.
+    fn accepts_compressed(&self, _id: u64) -> bool {
+        false
+    }
 }
 
 /// A gate that lets no block in: for the side that serves.

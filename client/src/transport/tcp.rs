@@ -456,7 +456,9 @@ impl TcpReceiver {
             }
             Kind::Block => {
                 let due = gate.due(header.id);
-                if due != Some(header.len) {
+                let is_compressed =
+                    header.len > 0 && due > Some(header.len) && gate.accepts_compressed(header.id);
+                if due != Some(header.len) && !is_compressed {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidData,
                         format!(
@@ -467,7 +469,7 @@ impl TcpReceiver {
                 }
                 // Until there is room the connection rests, and with it its sender.
                 let mut buffer = self.buffers.take(header.len as usize).await;
-                let most = (self.block_time)(header.len);
+                let (most, started) = ((self.block_time)(header.len), Instant::now());
                 // Not for ever, byte by byte: others wait for the buffer.
                 timeout(
                     most,
@@ -475,6 +477,7 @@ impl TcpReceiver {
                 )
                 .await
                 .unwrap_or_else(|_| Err(too_slow("sent", header.len, most)))?;
+                buffer.arrival_time = started.elapsed();
                 Ok(Frame::Block {
                     id: header.id,
                     bytes: buffer,

@@ -35,11 +35,16 @@ pub enum ModelsCommand {
     Delete(DeleteArgs),
     /// List deletions that nodes have not confirmed yet
     Deletions,
+    /// List branches and tags, and the commits that they refer to on every node
+    Refs {
+        /// Model id [default: all models]
+        model: Option<String>,
+    },
 }
 
 #[derive(Debug, Args)]
 pub struct ModelName {
-    /// Model id and revision. A hexadecimal revision can be shortened to a unique prefix of 4 or more digits
+    /// Model id with a revision, branch, tag or commit. A hexadecimal one can be shortened to 4 or more digits
     #[arg(value_name = "ID@REV")]
     pub model: String,
     /// Model format, if several versions match

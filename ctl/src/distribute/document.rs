@@ -9,7 +9,7 @@ use crate::{
 use mooncake_files::Filter;
 use mooncake_program::input;
 use mooncake_proto::{
-    api::{CreateJobRequest, ManifestSpec},
+    api::{CreateJobRequest, FileSpec, ManifestSpec},
     text::cut,
 };
 use serde::{
@@ -152,13 +152,20 @@ fn rename(request: &mut CreateJobRequest, name: &ModelArgs) {
 
 /// Metadata that a manifest lists explicitly is kept.
 fn select_files(manifest: &mut ManifestSpec, args: &Input<'_>) -> Result<(), Failure> {
-    if args.filter.include.is_empty() && args.filter.exclude.is_empty() {
+    if args.filter.include.is_empty() && args.filter.exclude.is_empty() && args.weights.is_none() {
         return Ok(());
     }
-    let mut filter = Filter::new(&args.filter.include, &args.filter.exclude, true)?;
+    let mut filter =
+        Filter::new(&args.filter.include, &args.filter.exclude, true)?.with_weights(args.weights.cloned());
     let all = manifest.files.take().unwrap_or_default();
     let count = all.len();
-    let mut kept = Vec::new();
+    let size = |files: &[FileSpec]| {
+        files
+            .iter()
+            .filter_map(|file| file.size_bytes)
+            .fold(0, u64::saturating_add)
+    };
+    let (all_bytes, mut kept) = (size(&all), Vec::new());
     for file in all {
         // A file without a path stays, so that validation reports it.
         if file
@@ -167,9 +174,16 @@ fn select_files(manifest: &mut ManifestSpec, args: &Input<'_>) -> Result<(), Fai
             .map_or(Ok(true), |path| filter.accept(path))?
         {
             kept.push(file);
-        } else if let Some(total) = &mut manifest.total_size_bytes {
-            *total = total.saturating_sub(file.size_bytes.unwrap_or_default());
         }
+    }
+    filter.choose_weights(&mut kept, |file| {
+        (
+            file.path.as_deref().unwrap_or_default(),
+            file.size_bytes.unwrap_or_default(),
+        )
+    })?;
+    if let Some(total) = &mut manifest.total_size_bytes {
+        *total = total.saturating_sub(all_bytes - size(&kept));
     }
     output::warn(&filter.finish()?);
     if kept.len() < count && args.model.revision.is_none() {

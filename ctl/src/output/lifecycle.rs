@@ -1,7 +1,9 @@
 //! Output of dry runs, deletions, drains and single models.
 
 use super::{bytes, cell, line, name, names, placement_cell, render, shown, table, warning_lines};
-use mooncake_proto::api::{DeletionList, DrainStatus, JobPreview, ModelDeleted, ModelDetails, ModelView};
+use mooncake_proto::api::{
+    DeletionList, DrainStatus, JobPreview, ModelDeleted, ModelDetails, ModelView, RefList,
+};
 
 /// `distribute --dry-run`.
 pub fn preview(preview: &JobPreview) -> String {
@@ -111,5 +113,41 @@ pub fn drain(status: &DrainStatus) -> String {
             names(&status.jobs),
             names(&status.only_copies)
         )
+    }
+}
+
+/// `models refs`.
+pub(crate) fn refs(list: &RefList) -> String {
+    let (mut rows, mut former) = (table(&["MODEL", "NAME", "COMMIT", "VERSIONS"]), String::new());
+    for model in &list.models {
+        for named in &model.refs {
+            let versions =
+                names(
+                    named
+                        .versions
+                        .iter()
+                        .map(|version| match version.model_id == model.model_id {
+                            true => version.revision.clone(),
+                            false => format!("{}@{}", version.model_id, version.revision),
+                        }),
+                );
+            rows.add_row(vec![
+                cell(&model.model_id),
+                cell(&named.name),
+                cell(&named.commit),
+                cell(versions),
+            ]);
+        }
+        if !model.former_ids.is_empty() {
+            former += &format!(
+                "\n{} is also called {}",
+                names([&model.model_id]),
+                names(&model.former_ids)
+            );
+        }
+    }
+    match list.models.iter().all(|model| model.refs.is_empty()) {
+        true => "no branches or tags".into(),
+        false => render(rows) + &former,
     }
 }

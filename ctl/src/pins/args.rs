@@ -6,6 +6,7 @@ use crate::{
     error::Failure,
 };
 use clap::{Args, Subcommand};
+use mooncake_files::Weights;
 use mooncake_program::units::positive_duration;
 use mooncake_proto::{
     api::{PinSpec, parse_pin_name},
@@ -77,7 +78,7 @@ pub enum PinCommand {
     /// Stage a new version and then switch to it, or change a pin's settings
     #[command(after_help = "\
 Target and job options that you omit keep their values. Options that select files or name the model, such as \
---include and --model-id, describe SOURCE and must be repeated with it.")]
+--weights and --model-id, describe SOURCE and must be repeated with it.")]
     Update {
         /// Pin name
         #[arg(value_parser = parse_pin_name)]
@@ -162,6 +163,12 @@ pub struct PinArgs {
     pub model: ModelArgs,
     #[command(flatten)]
     pub filter: FilterArgs,
+    /// Keep one format of weights: auto, safetensors, pytorch, onnx, gguf:Q4_K_M, ... [default: all of them]
+    #[arg(long, value_name = "FORMAT")]
+    pub(crate) weights: Option<Weights>,
+    /// Send only the differences from this staged model, such as a fine-tune's parent [default: the current version]
+    #[arg(long, value_name = "MODEL")]
+    pub(crate) base: Option<String>,
 }
 
 impl PinArgs {

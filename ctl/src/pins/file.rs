@@ -55,6 +55,8 @@ struct Fields {
     chunk_size: Option<String>,
     include: Vec<String>,
     exclude: Vec<String>,
+    weights: Option<String>,
+    base: Option<String>,
     keep_metadata: bool,
 }
 
@@ -151,6 +153,8 @@ impl Fields {
                 url_prefix: optional("url_prefix", self.url_prefix, parse_prefix)?,
                 chunk_size: optional("chunk_size", self.chunk_size, units::positive_size)?,
             },
+            weights: optional("weights", self.weights, str::parse)?,
+            base: self.base,
             filter: FilterArgs {
                 include: self.include,
                 exclude: self.exclude,

@@ -58,10 +58,14 @@ pub fn list(list: &PinList) -> String {
 }
 
 pub fn get(pin: &PinDetails) -> String {
-    match pin.keep_last_copy {
-        true => details(&pin.pin) + "The last copies of old versions are never evicted (--keep-last-copy).\n",
-        false => details(&pin.pin),
+    let mut text = details(&pin.pin);
+    if !pin.filters.is_empty() {
+        text += &line("filters", pin.filters.join(" "));
     }
+    if pin.keep_last_copy {
+        text += "The last copies of old versions are never evicted (--keep-last-copy).\n";
+    }
+    text
 }
 
 pub fn details(pin: &PinView) -> String {

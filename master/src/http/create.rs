@@ -33,7 +33,7 @@ use axum::{
 use bytes::Bytes;
 use json::parse_json;
 use mooncake_proto::{
-    api::{ChosenBy, JobSnapshot, Role},
+    api::{ChosenBy, JobDetails, Role},
     digest::Digest,
     ids::{JobId, NodeId},
     manifest::ValidateOptions,
@@ -71,7 +71,7 @@ pub(super) fn register(api: &mut Routes) {
     post, path = "/api/v1/model-distribution/jobs", operation_id = "create_job",
     request_body = JobRequest,
     responses(
-        (status = 201, description = "The job was created", body = JobSnapshot),
+        (status = 201, description = "The job was created", body = JobDetails),
         (status = 200, description = "The job already exists, or this was a dry run", body = JobOrPreview),
     )
 )]
@@ -87,7 +87,7 @@ async fn create(
         require_checksums: ctx.options.require_checksums,
     };
     if names_source(&body.bytes) {
-        return source::create(&ctx, read_json(&body.bytes)?, &generated_job_id).await;
+        return source::create(&ctx, &body.bytes, &generated_job_id).await;
     }
     let parsed = parse_somewhere(body.bytes.clone(), options).await?;
     drop(body);
@@ -108,6 +108,8 @@ async fn create(
         }
     };
     let job = parsed.valid.job_id.clone().unwrap_or(generated_job_id);
+    let base = parsed.requested_base.take();
+    parsed.set_base(&ctx.consensus.state(), base);
     if parsed.intent.any_seed {
         parsed.choose_seed(&ctx).await;
     }
@@ -158,6 +160,7 @@ fn parse(bytes: &[u8], options: ValidateOptions) -> Result<Parsed, ParseError> {
         seeds: Option<u32>,
         dry_run: Option<bool>,
         chosen_by: Option<ChosenBy>,
+        base: Option<mooncake_proto::ids::ModelRef>,
     }
     let (request, mut unknown) = parse_json(bytes).map_err(ParseError::Json)?;
     // Read separately: a new field in `CreateJobRequest` would break the programs that construct one.
@@ -165,17 +168,24 @@ fn parse(bytes: &[u8], options: ValidateOptions) -> Result<Parsed, ParseError> {
         seeds,
         dry_run,
         chosen_by,
+        base,
     } = match unknown.is_empty() {
         true => Extras::default(),
         false => read_json(bytes).map_err(ParseError::Json)?,
     };
-    unknown.retain(|warning| !matches!(warning.pointer.as_deref(), Some("/seeds" | "/chosen_by")));
+    unknown.retain(|warning| {
+        !matches!(
+            warning.pointer.as_deref(),
+            Some("/seeds" | "/chosen_by" | "/base")
+        )
+    });
     if dry_run == Some(true) {
         let detail = "only requests with a source support a dry run. For a manifest, use mooncakectl distribute --dry-run";
         return Err(ParseError::Json(ApiError::invalid("/dry_run", detail)));
     }
     let extra = extra_seeds(seeds).map_err(ParseError::Json)?;
     let mut parsed = intake::validate(request, unknown, options).map_err(ParseError::Refused)?;
+    parsed.requested_base = base;
     if let Some(chosen_by) = chosen_by {
         if chosen_by.count == Some(0) {
             return Err(ParseError::Json(ApiError::invalid(

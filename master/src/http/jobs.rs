@@ -12,7 +12,7 @@ use super::{
 use crate::context::MasterContext;
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
-    api::{JobList, JobSnapshot, JobStatus, ProblemCode, Role},
+    api::{JobDetails, JobList, JobStatus, PlacementState, ProblemCode, Role},
     ids::JobId,
     text::cut,
 };
@@ -67,7 +67,7 @@ async fn get_or_list(
         ("wait" = Option<String>, Query, description = "Wait for a change, up to 60 s", example = "1s"),
         ("since" = Option<u64>, Query, description = "Wait until `version` is above this"),
     ),
-    responses((status = 200, description = "The job status", body = JobSnapshot))
+    responses((status = 200, description = "The job status", body = JobDetails))
 )]
 async fn get(
     State(ctx): State<Arc<MasterContext>>,
@@ -146,7 +146,20 @@ pub(super) fn snapshot_of(ctx: &MasterContext, id: &JobId, live: bool) -> Result
     };
     with_live(ctx, consistency, |state, live| {
         match state.job_snapshot(id, live) {
-            Some(snapshot) => Ok(json_at(state.applied_index, &snapshot)),
+            Some(job) => {
+                let transfers = job
+                    .placements
+                    .iter()
+                    .filter(|placement| placement.transitions.contains_key(&PlacementState::Acquiring))
+                    .filter_map(|placement| {
+                        live.transfer(&job.model_ref, &placement.node_id, placement.attempt)
+                    });
+                let transfer = transfers.reduce(|mut sum, other| {
+                    sum.add(other);
+                    sum
+                });
+                Ok(json_at(state.applied_index, &JobDetails::new(job, transfer)))
+            }
             None => Err(not_found(id).at(state.applied_index)),
         }
     })
@@ -194,7 +207,7 @@ fn list(ctx: &MasterContext, params: &Params, consistency: Consistency) -> Resul
 #[utoipa::path(
     post, path = "/api/v1/model-distribution/jobs/{job_id}/cancel", operation_id = "cancel_job",
     params(("job_id" = String, Path)),
-    responses((status = 200, description = "The job status", body = JobSnapshot))
+    responses((status = 200, description = "The job status", body = JobDetails))
 )]
 async fn cancel(State(ctx): State<Arc<MasterContext>>, Segment(id): Segment) -> Result<Response, ApiError> {
     let id = JobId::parse(&id).map_err(|why| ApiError::parameter(format!("job_id: {}", cut(&why))))?;

@@ -19,7 +19,7 @@ use axum::{
 };
 use mooncake_proto::{
     api::{
-        DeleteModel, DeletionList, JobSnapshot, JobStatus, ModelDeleted, NodeStatus, PendingDeletion,
+        DeleteModel, DeletionList, JobDetails, JobStatus, ModelDeleted, NodeStatus, PendingDeletion,
         ProblemCode, RetryJob, Role, VerifyModel,
     },
     codec,
@@ -47,8 +47,8 @@ pub(super) fn register(api: &mut Routes) {
     post, path = "/api/v1/models/verify", operation_id = "verify_model",
     request_body = VerifyModel,
     responses(
-        (status = 201, description = "The job was created", body = JobSnapshot),
-        (status = 200, description = "The job already exists", body = JobSnapshot),
+        (status = 201, description = "The job was created", body = JobDetails),
+        (status = 200, description = "The job already exists", body = JobDetails),
     )
 )]
 async fn verify(
@@ -122,8 +122,8 @@ async fn verify(
     params(("job_id" = String, Path)),
     request_body = Option<RetryJob>,
     responses(
-        (status = 201, description = "The job was created", body = JobSnapshot),
-        (status = 200, description = "The job already exists", body = JobSnapshot),
+        (status = 201, description = "The job was created", body = JobDetails),
+        (status = 200, description = "The job already exists", body = JobDetails),
     )
 )]
 async fn retry(

@@ -24,6 +24,7 @@ mod params;
 mod pins;
 mod probes;
 mod read;
+mod refs;
 mod routes;
 mod tokens;
 mod ui;
@@ -64,6 +65,7 @@ fn routes(ctx: &Arc<MasterContext>) -> Router<Arc<MasterContext>> {
     overview::register(&mut api);
     pins::register(&mut api);
     probes::register(&mut api);
+    refs::register(&mut api);
     read::register(&mut api);
     tokens::register(&mut api);
     ui::register(&mut api);

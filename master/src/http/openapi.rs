@@ -8,7 +8,7 @@ use axum::{
 };
 use bytes::Bytes;
 use mooncake_proto::api::{
-    ChosenBy, CreateJobRequest, JobList, JobPreview, JobSnapshot, PROBLEM_JSON, Problem, Role,
+    ChosenBy, CreateJobRequest, JobDetails, JobList, JobPreview, PROBLEM_JSON, Problem, Role,
     SourceJobRequest,
 };
 use serde_json::{Value, json};
@@ -48,7 +48,19 @@ impl Document {
 
     pub fn add_schemas(&mut self, schemas: Vec<(String, RefOr<Schema>)>) {
         for (name, schema) in schemas {
-            self.0["components"]["schemas"][name] = json!(schema);
+            let mut schema = json!(schema);
+            // The released type cannot gain the fields, and it allows no others beside them.
+            if name == "SourceJobRequest" {
+                schema["properties"]["weights"] = json!({
+                    "type": ["string", "null"],
+                    "description": "Keep one format of weights: `auto`, a format such as `safetensors`, or `gguf:Q4_K_M`.",
+                });
+                schema["properties"]["base"] = json!({
+                    "oneOf": [{"type": "null"}, {"$ref": "#/components/schemas/ModelRef"}],
+                    "description": "The version to send deltas against. Default: another version of the model",
+                });
+            }
+            self.0["components"]["schemas"][name] = schema;
         }
     }
 
@@ -105,8 +117,8 @@ macro_rules! either {
 }
 
 either!(JobRequest: SourceJobRequest | ManifestJobRequest);
-either!(JobOrPreview: JobSnapshot | JobPreview);
-either!(JobOrList: JobSnapshot | JobList);
+either!(JobOrPreview: JobDetails | JobPreview);
+either!(JobOrList: JobDetails | JobList);
 
 /// A job whose request lists the files.
 #[derive(serde::Serialize, ToSchema)]
@@ -117,4 +129,6 @@ pub(super) struct ManifestJobRequest {
     #[schema(minimum = 1, maximum = 16)]
     seeds: Option<u32>,
     chosen_by: Option<ChosenBy>,
+    /// The version to send deltas against. Default: another version of the model.
+    base: Option<mooncake_proto::ids::ModelRef>,
 }

@@ -21,8 +21,8 @@ use mooncake_proto::{
     text::cut,
 };
 use mooncake_state::{
-    Command, PLACEMENT_CLUSTER_VERSION, POLICY_CLUSTER_VERSION, Pin, PlacementChange, PolicyChange, Reply,
-    State as Replicated,
+    Command, NameChange, PLACEMENT_CLUSTER_VERSION, POLICY_CLUSTER_VERSION, Pin, PlacementChange,
+    PolicyChange, Reply, State as Replicated,
 };
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -115,14 +115,24 @@ async fn put(ctx: &MasterContext, request: &ResolvedPin) -> Result<(PinOutcome, 
             let required = PLACEMENT_CLUSTER_VERSION;
             return Err(ApiError::refused(Reply::Gated { required }));
         }
+        let naming = request.naming().filter(|_| state.has_placement());
+        let is_renamed = naming.zip(content.as_ref()).is_some_and(|(naming, content)| {
+            state.pinned_as(name, &content.model) != Some((&naming.name, &naming.filters))
+        });
         let (outcome, generation) = match state.pin(name) {
             Some(pin) if pin.is_unchanged_by(settings, content.as_ref()) && keep_last_copy.is_none() => {
-                return Ok((PinOutcome::Unchanged, pin.clone()));
+                if !is_renamed {
+                    return Ok((PinOutcome::Unchanged, pin.clone()));
+                }
+                // Only the name is recorded, such as another tag of the same commit.
+                (PinOutcome::Unchanged, pin.generation)
             }
             Some(pin) => (PinOutcome::Updated, pin.generation),
             None => (PinOutcome::Created, 0),
         };
-        check_generation(name, request.if_generation, generation)?;
+        if outcome != PinOutcome::Unchanged {
+            check_generation(name, request.if_generation, generation)?;
+        }
         let preview = state
             .changed_pin(name, generation, settings, content.as_ref())
             .map_err(|reply| refused(name, reply))?;
@@ -131,23 +141,28 @@ async fn put(ctx: &MasterContext, request: &ResolvedPin) -> Result<(PinOutcome, 
         }
         request.store_blobs(ctx).await?;
         let command = {
+            let keep_last_copy = keep_last_copy.unwrap_or(state.keeps_last_copy(name));
             let (name, settings, content) = (name.clone(), settings.clone(), content.clone());
-            match keep_last_copy {
-                Some(keep_last_copy) => PlacementChange::PutPin {
+            if state.has_placement() {
+                let change = PlacementChange::PutPin {
                     name,
                     generation,
                     settings,
                     content,
                     keep_last_copy,
+                };
+                match naming.cloned() {
+                    Some(naming) => NameChange::Request { change, naming }.at(ctx.now_ms()),
+                    None => change.at(ctx.now_ms()),
                 }
-                .at(ctx.now_ms()),
-                None => PolicyChange::PutPin {
+            } else {
+                PolicyChange::PutPin {
                     name,
                     generation,
                     settings,
                     content,
                 }
-                .at(ctx.now_ms()),
+                .at(ctx.now_ms())
             }
         };
         if commit(ctx, name, command).await? {
@@ -221,7 +236,11 @@ async fn delete(State(ctx): Context, Segment(name): Segment, uri: Uri) -> Result
 fn show(ctx: &MasterContext, name: &str) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     let pin = find(&state, name).map_err(|error| error.at(state.applied_index))?;
-    let details = PinDetails::new(view(&state, name, pin), state.keeps_last_copy(name));
+    let mut details = PinDetails::new(view(&state, name, pin), state.keeps_last_copy(name));
+    let latest = &pin.pending.as_ref().unwrap_or(&pin.current).content.model;
+    details.filters = state
+        .pinned_as(name, latest)
+        .map_or(Vec::new(), |(_, filters)| filters.to_vec());
     Ok(json_at(state.applied_index, &details))
 }
 

@@ -3,7 +3,12 @@
 //! Being allowed to read a source does not mean that a node has the credentials or the route. So nodes are tried
 //! until one succeeds, and that one becomes the seed.
 
-use super::{PARSE_LARGE, Parsed, nodes::ranked, validate};
+use super::{
+    PARSE_LARGE, Parsed,
+    name::{self, Name},
+    nodes::ranked,
+    validate,
+};
 use crate::{
     context::MasterContext,
     placement::{Download, MAX_SEED_CANDIDATES},
@@ -13,7 +18,10 @@ use crate::{
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_proto::{
-    api::{CreateJobRequest, ListRequest, Listing, ModelSpec, NodeStatus, ProblemCode},
+    api::{
+        CreateJobRequest, ListSource, ManifestSpec, ModelSpec, NodeStatus, ProblemCode, SourceListing,
+        Warning,
+    },
     ids::NodeId,
     manifest::ValidateOptions,
     pb::session::request::Body,
@@ -66,12 +74,17 @@ impl From<ListError> for ApiError {
     }
 }
 
+/// Whether a new listing has to wait for others.
+pub(super) fn is_busy() -> bool {
+    LISTINGS.available_permits() == 0
+}
+
 /// The listing; the node that made it, followed by spare seeds; and a permit that accounts for the listing's memory.
 pub(crate) async fn list(
     ctx: &MasterContext,
-    request: &ListRequest,
+    request: &ListSource,
     seeding: &Seeding<'_>,
-) -> Result<(Listing, Vec<NodeId>, SemaphorePermit<'static>), ListError> {
+) -> Result<(SourceListing, Vec<NodeId>, SemaphorePermit<'static>), ListError> {
     let listed = timeout(LIST_TIMEOUT, async {
         let permit = LISTINGS.acquire().await.expect("never closed");
         let (json, seeds) = ask_until_settled(ctx, request, seeding).await?;
@@ -79,8 +92,16 @@ pub(crate) async fn list(
             serde_json::from_slice(&json)
         })
         .await?;
-        let listing =
+        let mut listing: SourceListing =
             listing.map_err(|_| unavailable(format!("node {} sent an unreadable listing", seeds[0])))?;
+        if listing.weights != request.weights {
+            let why = format!(
+                "the client on node {} is too old to select weights. Upgrade it, or use patterns",
+                seeds[0]
+            );
+            return Err(unavailable(why).into());
+        }
+        name::complete(&mut listing, &request.request.source);
         Ok((listing, seeds, permit))
     });
     listed.await.map_err(|_| {
@@ -93,7 +114,7 @@ pub(crate) async fn list(
 
 async fn ask_until_settled(
     ctx: &MasterContext,
-    request: &ListRequest,
+    request: &ListSource,
     seeding: &Seeding<'_>,
 ) -> Result<(Vec<u8>, Vec<NodeId>), ListError> {
     let may_list = |node: &NodeId| seeding.named.as_ref().is_none_or(|named| named == node);
@@ -112,7 +133,7 @@ async fn ask_until_settled(
         let (mut errors, mut without_access) = (Vec::new(), Vec::new());
         let mut rest = &candidates.nodes[..];
         while !rest.is_empty() && is_worth_more_nodes(&errors) {
-            let (mut seeds, denied) = ctx.sessions.with_access(rest, &request.source).await;
+            let (mut seeds, denied) = ctx.sessions.with_access(rest, &request.request.source).await;
             let listers: Vec<_> = seeds.iter().filter(|node| may_list(node)).cloned().collect();
             without_access.extend(denied.into_iter().filter(|(node, _)| may_list(node)));
             if let Some((lister, json)) = ask(ctx, request, &listers, &mut errors).await {
@@ -128,7 +149,7 @@ async fn ask_until_settled(
             if without_access
                 .iter()
                 .all(|(_, error)| *error != CallError::Disconnected)
-                && let Some(node) = draining_seed(ctx, &request.source, may_list).await
+                && let Some(node) = draining_seed(ctx, &request.request.source, may_list).await
             {
                 let why = format!(
                     "no node in service may read it. Node {node} may, but is draining. Undrain it, or allow the source on another node"
@@ -183,7 +204,7 @@ fn is_final((_, error): &(NodeId, CallError)) -> bool {
 /// The first listing that one of the nodes delivers.
 async fn ask(
     ctx: &MasterContext,
-    request: &ListRequest,
+    request: &ListSource,
     nodes: &[NodeId],
     errors: &mut Vec<(NodeId, CallError)>,
 ) -> Option<(NodeId, Vec<u8>)> {
@@ -218,10 +239,22 @@ async fn ask(
     }
 }
 
-/// Validates `request` with the listing as its model and manifest.
+/// [`parse_manifest`] for a listing, which also says what the job or pin is named.
 pub(crate) async fn parse_listing(
     ctx: &MasterContext,
-    Listing { manifest, warnings }: Listing,
+    listing: SourceListing,
+    request: CreateJobRequest,
+) -> Result<Parsed, ApiError> {
+    let name = Name::of(&listing);
+    let parsed = parse_manifest(ctx, listing.manifest, listing.warnings, request).await?;
+    Ok(Parsed { name, ..parsed })
+}
+
+/// Validates `request` with this model and manifest.
+pub(crate) async fn parse_manifest(
+    ctx: &MasterContext,
+    manifest: ManifestSpec,
+    warnings: Vec<Warning>,
     request: CreateJobRequest,
 ) -> Result<Parsed, ApiError> {
     let options = ValidateOptions {

@@ -2,10 +2,11 @@
 
 mod difference;
 mod listing;
+mod name;
 mod nodes;
 pub(crate) mod pull;
 
-pub(crate) use listing::{LIST_TIMEOUT, Seeding, list, parse_listing};
+pub(crate) use listing::{LIST_TIMEOUT, Seeding, list, parse_listing, parse_manifest};
 pub(crate) use nodes::{choose_targets, find_seeds, matching_nodes};
 
 use crate::{
@@ -23,9 +24,10 @@ use mooncake_proto::{
     manifest::{Examined, Faults, Manifest, ValidJob, ValidateOptions, block_size_for, examine},
 };
 use mooncake_state::{
-    BlobRef, Command, CreateJob, JobIntent, JobOptions, PRIORITY_CLUSTER_VERSION, Reply, State as Replicated,
-    blob_parts,
+    BlobRef, Command, CreateJob, JobIntent, JobOptions, NameChange, PRIORITY_CLUSTER_VERSION,
+    PlacementChange, Reply, State as Replicated, blob_parts,
 };
+use std::cmp::Reverse;
 use tokio::sync::Semaphore;
 
 /// Blobs up to this size travel inside the create command; with both of them and every target there is room.
@@ -47,6 +49,10 @@ pub(crate) struct Parsed {
     pub(crate) policy_faults: Faults,
     options: JobOptions,
     pub intent: JobIntent,
+    /// `None` if the request moves no name.
+    pub name: Option<name::Name>,
+    /// The `base` of a request with a manifest, until [`Parsed::set_base`] has checked it.
+    pub requested_base: Option<ModelRef>,
     /// The source of one file, to ask nodes whether they may read it.
     first_source: Option<String>,
     /// Every file declares a digest.
@@ -101,6 +107,57 @@ impl Parsed {
         if !seeds.is_empty() {
             self.valid.seed = seeds.remove(0);
             self.set_seeds(seeds, self.options.extra_seeds);
+            self.prefer_seed_with_base(ctx);
+        }
+    }
+
+    /// A base is only a hint, so one that cannot be used gives a warning.
+    pub fn set_base(&mut self, state: &Replicated, base: Option<ModelRef>) {
+        let Some(base) = base else { return };
+        let why = match &mut self.name {
+            _ if state.artifact(&base).is_none() => "the cluster does not have it",
+            Some(name) if state.has_placement() => return name.naming.base = Some(base),
+            _ => "the masters and the seed must be upgraded first",
+        };
+        self.valid.warnings.push(Warning {
+            code: "base_ignored".into(),
+            pointer: Some("/base".into()),
+            detail: format!(
+                "{} is not used as the base: {why}",
+                mooncake_proto::text::cut(&base.to_string())
+            ),
+        });
+    }
+
+    /// Only a seed that has a base can send deltas. The seed that it replaces becomes the first spare.
+    pub fn prefer_seed_with_base(&mut self, ctx: &MasterContext) {
+        let facts = ctx.sessions.facts();
+        let state = ctx.consensus.state();
+        let (valid, named) = (
+            &self.valid,
+            self.name.as_ref().and_then(|name| name.naming.base.as_ref()),
+        );
+        let model = (&valid.manifest.model, valid.manifest.total_size_bytes);
+        let rank = |node: &NodeId| {
+            let compresses = facts
+                .observed
+                .sessions
+                .get(node)
+                .is_some_and(|session| session.compresses);
+            Reverse(if compresses {
+                state.base_rank(model, named, node)
+            } else {
+                0
+            })
+        };
+        let spares = self.options.spare_seeds.iter().enumerate();
+        let best = spares
+            .filter(|(_, node)| valid.targets.contains(node))
+            .map(|(at, node)| (rank(node), at))
+            .min();
+        if let Some((_, at)) = best.filter(|(best, _)| *best < rank(&valid.seed)) {
+            self.options.spare_seeds[..=at].rotate_right(1);
+            std::mem::swap(&mut self.valid.seed, &mut self.options.spare_seeds[0]);
         }
     }
 
@@ -177,6 +234,8 @@ pub(crate) fn validate(
         policy_faults,
         options: JobOptions::default(),
         intent: JobIntent::default(),
+        name: Some(name::Name::default()),
+        requested_base: None,
         first_source,
         has_digests,
     })
@@ -360,6 +419,16 @@ fn command(ctx: &MasterContext, job: &JobId, parsed: &Parsed, inline: Inline) ->
     });
     let state = ctx.consensus.state();
     let options = state.has_lifecycle().then(|| parsed.options.clone());
+    if let Some(name) = parsed.name.as_ref().filter(|_| state.has_placement()) {
+        let change = PlacementChange::CreateJob {
+            create,
+            priority,
+            options: parsed.options.clone(),
+            intent: parsed.intent.clone(),
+        };
+        let naming = name.naming.clone();
+        return NameChange::Request { change, naming }.at(now_ms);
+    }
     state.create_command(
         create,
         priority,
@@ -393,11 +462,15 @@ pub(crate) async fn put_blobs(
     inline: Inline,
     again: bool,
 ) -> Result<(), ApiError> {
-    for blob in [&parsed.manifest, &parsed.sources] {
-        if inline.takes(blob) || (!again && ctx.consensus.state().blob(&blob.digest).is_some()) {
-            continue;
+    let blobs = [&parsed.manifest, &parsed.sources]
+        .into_iter()
+        .filter(|blob| !inline.takes(blob));
+    let tree = parsed.name.as_ref().and_then(|name| name.tree.as_ref());
+    let tree = tree.filter(|_| ctx.consensus.state().has_placement());
+    for blob in Vec::from_iter(blobs.chain(tree)) {
+        if again || ctx.consensus.state().blob(&blob.digest).is_none() {
+            put_blob(ctx, &blob.bytes).await?;
         }
-        put_blob(ctx, &blob.bytes).await?;
     }
     Ok(())
 }

@@ -1,34 +1,64 @@
-//! Pull-through: stages a hub model on the node that asks for it.
+//! Pull-through: resolves a name for a node, and stages the files that an engine asks it for.
 //!
-//! Concurrent requests for one source share a listing, so they agree on the commit. Each node gets its own job, and
-//! jobs for one model share one download.
+//! The cluster comes first, for names and for bytes. The hub is asked once for each name, and its response is recorded.
+//! Each node gets its own job, and jobs for the same files share one download.
+
+mod plan;
 
 use super::{
+    PARSE_LARGE,
     listing::{self, ListError, Seeding},
-    submit,
+    name::Name,
+    put_blob, submit,
 };
-use crate::{context::MasterContext, problem::ApiError, session::CallError};
+use crate::{context::MasterContext, problem::ApiError, session::CallError, work::at_most};
 use mooncake_proto::{
-    api::{CreateJobRequest, ListRequest, Listing, PlacementState, ProblemCode},
-    ids::{JobId, MAX_MODEL_COMPONENT_BYTES, NodeId},
-    pb::session::{self as pb, master_frame, request},
+    MAX_SESSION_FRAME_BYTES,
+    api::{CommitTree, CreateJobRequest, ListSource, ManifestSpec, PlacementState, ProblemCode},
+    digest::Digest,
+    ids::{JobId, MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
+    names::{abbreviates, short_ref},
+    pb::session::{self as pb, PullKind, master_frame, request},
 };
+use mooncake_state::{JobIntent, NameChange, Purpose, State};
 use parking_lot::Mutex;
+use plan::Found;
 use std::{
     collections::HashMap,
     sync::{Arc, Weak},
+    time::{Duration, Instant},
 };
-use tokio::sync::{OnceCell, mpsc};
+use tokio::{
+    sync::{OnceCell, mpsc},
+    time::timeout,
+};
 
-type SharedListing = OnceCell<Result<(Listing, Vec<NodeId>), pb::Failure>>;
+/// A hub that takes longer counts as down. A node waits a second more for the listing that depends on it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+const PROBE_TTL: Duration = Duration::from_secs(15);
 
-/// The listings of the pulls in progress, by source.
+type SharedListing = OnceCell<Result<Arc<CommitTree>, pb::Failure>>;
+
+/// Requests to the hub that pulls share, by source.
 #[derive(Default)]
-pub(crate) struct Listings(Mutex<HashMap<String, Weak<SharedListing>>>);
+pub(crate) struct Listings {
+    running: Mutex<HashMap<String, Weak<SharedListing>>>,
+    probes: Mutex<HashMap<String, Probe>>,
+}
+
+/// When it started, and whether the hub responded.
+type Probe = (Instant, Arc<OnceCell<bool>>);
 
 impl Listings {
+    fn share_probe(&self, source: &str) -> Arc<OnceCell<bool>> {
+        let mut all = self.probes.lock();
+        all.retain(|_, (started, _)| started.elapsed() < PROBE_TTL);
+        let probe = all.entry(source.to_owned());
+        probe.or_insert((Instant::now(), Arc::default())).1.clone()
+    }
+
     fn share(&self, source: &str) -> Arc<SharedListing> {
-        let mut all = self.0.lock();
+        let mut all = self.running.lock();
         all.retain(|_, listing| listing.strong_count() > 0);
         let listing = all.get(source).and_then(Weak::upgrade).unwrap_or_default();
         all.insert(source.to_owned(), Arc::downgrade(&listing));
@@ -36,110 +66,306 @@ impl Listings {
     }
 }
 
+/// One request of a node.
+struct Pull {
+    ctx: Arc<MasterContext>,
+    node: NodeId,
+    request: pb::Pull,
+    frames: mpsc::Sender<master_frame::Body>,
+    /// Kept until the end, so that pulls which overlap agree on the commit even where names cannot be recorded.
+    listing: Option<Arc<SharedListing>>,
+}
+
 /// Sends the responses to one request.
 pub(crate) async fn serve(
     ctx: Arc<MasterContext>,
     node: NodeId,
-    pull: pb::Pull,
+    mut request: pb::Pull,
     frames: mpsc::Sender<master_frame::Body>,
 ) {
-    let mut response = pb::Pulled {
-        id: pull.id,
-        ..Default::default()
-    };
-    let staged = async {
-        let source = source_of(&pull)?;
-        // Otherwise a caller could use the source policy and credentials of any other node.
-        ctx.sessions
-            .call(&node, request::Body::Access(source.clone()))
-            .await?;
-        let listing = ctx.sessions.listings.share(&source);
-        let (listed, seeds) = listing.get_or_init(|| list(&ctx, &node, source)).await.clone()?;
-        response = pb::Pulled {
-            id: pull.id,
-            ..start(&ctx, &node, listed, seeds).await?
-        };
-        let _ = frames.send(master_frame::Body::Pulled(response.clone())).await;
-        wait(&ctx, &node, &JobId(response.job_id.clone())).await
-    };
-    response.failure = staged.await.err();
-    response.finished = true;
-    let _ = frames.send(master_frame::Body::Pulled(response)).await;
-}
-
-fn source_of(pull: &pb::Pull) -> Result<String, pb::Failure> {
-    let revision = if pull.revision.is_empty() {
-        "main"
-    } else {
-        &pull.revision
-    };
-    let is_name = |part: &str| {
-        !matches!(part, "" | "." | "..") && part.chars().all(|c| c.is_alphanumeric() || "._-+".contains(c))
-    };
-    let is_valid = |text: &str| text.len() <= MAX_MODEL_COMPONENT_BYTES && text.split('/').all(is_name);
-    if !is_valid(&pull.repo) || !is_valid(revision) || pull.repo.matches('/').count() != 1 {
-        return Err(failure(
-            "invalid_request",
-            "expected a repository such as org/name, and a branch, tag or commit",
-        ));
+    if request.revision.is_empty() {
+        request.revision = mooncake_proto::catalog::MAIN.into();
     }
-    Ok(format!("hf://{}@{}", pull.repo, revision.replace('/', "%2F")))
-}
-
-async fn list(
-    ctx: &MasterContext,
-    node: &NodeId,
-    source: String,
-) -> Result<(Listing, Vec<NodeId>), pb::Failure> {
-    let request = ListRequest {
-        source,
-        ..Default::default()
+    let mut pull = Pull {
+        ctx,
+        node,
+        request,
+        frames,
+        listing: None,
     };
-    let seeding = Seeding {
-        named: None,
-        preferred: None,
-        targets: std::slice::from_ref(node),
-    };
-    match listing::list(ctx, &request, &seeding).await {
-        Ok((listing, seeds, _permit)) => Ok((listing, seeds)),
-        Err(ListError::Node(_, error)) => Err(error.into()),
-        Err(ListError::Other(error)) => Err(error.into()),
-    }
-}
-
-/// Finds or creates the node's job.
-async fn start(
-    ctx: &MasterContext,
-    node: &NodeId,
-    listing: Listing,
-    mut seeds: Vec<NodeId>,
-) -> Result<pb::Pulled, ApiError> {
-    seeds.retain(|seed| ctx.consensus.state().is_in_service(seed));
-    let mut seeds = seeds.into_iter();
-    let request = CreateJobRequest {
-        seed_node_id: Some(seeds.next().as_ref().unwrap_or(node).to_string()),
-        target_nodes: Some(vec![node.to_string()]),
-        ..Default::default()
-    };
-    let mut parsed = listing::parse_listing(ctx, listing, request).await?;
-    parsed.set_seeds(seeds.collect(), 0);
-    let state = ctx.consensus.state();
-    let running = state
-        .live_jobs_on(node)
-        .find(|(_, job)| job.manifest == parsed.manifest.digest && job.is_target(node) && job.is_open(node));
-    let job = running.map_or_else(
-        || JobId(format!("pull-{}", JobId::generate())),
-        |(id, _)| id.clone(),
-    );
+    let result = pull.run().await;
     let response = pb::Pulled {
-        model: Some(parsed.valid.manifest.model.clone().into()),
-        job_id: job.to_string(),
+        finished: true,
+        failure: result.as_ref().err().cloned(),
+        model: result.ok().flatten().map(Into::into),
         ..Default::default()
     };
-    if running.is_none() {
-        submit(ctx, &job, parsed).await?;
+    pull.send(response).await;
+}
+
+impl Pull {
+    /// Returns the version that it staged, as [`Pull::stage`] does.
+    async fn run(&mut self) -> Result<Option<ModelRef>, pb::Failure> {
+        let has_names = self.ctx.consensus.state().has_placement();
+        let kind = Some(self.request.kind())
+            .filter(|_| has_names)
+            .unwrap_or(PullKind::Whole);
+        let known = self.find().await?;
+        let found = match known {
+            Some(found) if kind == PullKind::StoredTree || !found.is_from_hub => found,
+            None if kind == PullKind::StoredTree => {
+                return Err(failure("source_not_found", "the cluster lacks it"));
+            }
+            known => self.ask_hub(known).await?,
+        };
+        match kind {
+            PullKind::Whole => self.stage(&found.spelled(&self.request.repo), None).await,
+            PullKind::File => {
+                let path = Some(self.request.path.as_str()).filter(|_| !found.is_too_large);
+                // The seed then copies the small files instead of downloading them again.
+                if let Some(small) = path.and_then(|path| found.small_file_before(path, &self.node)) {
+                    self.stage(&found, Some(small)).await?;
+                }
+                self.stage(&found, path).await
+            }
+            PullKind::Tree if found.is_too_large => self.stage(&found, None).await,
+            PullKind::Tree | PullKind::StoredTree => {
+                self.send_tree(&found.tree).await;
+                Ok(None)
+            }
+            PullKind::OutageTree => {
+                if let Some(tree) = found.outage_tree()
+                    && !self.is_hub_up(&found).await
+                {
+                    self.send_tree(&tree).await;
+                }
+                Ok(None)
+            }
+        }
     }
-    Ok(response)
+
+    async fn send_tree(&self, tree: &CommitTree) {
+        let json = serde_json::to_vec(tree).expect("plain data");
+        for part in json.chunks(MAX_SESSION_FRAME_BYTES / 2) {
+            let tree = part.to_vec().into();
+            self.send(pb::Pulled {
+                tree,
+                ..Default::default()
+            })
+            .await;
+        }
+    }
+
+    fn seeding(&self) -> Seeding<'_> {
+        Seeding {
+            named: None,
+            preferred: None,
+            targets: std::slice::from_ref(&self.node),
+        }
+    }
+
+    /// Asked only where the cluster could stand in for the hub, since a job takes minutes to give up on it.
+    async fn is_hub_up(&self, found: &Found) -> bool {
+        let mut request = ListSource::default();
+        request.request.source = found.probe().unwrap_or_default();
+        let probe = self.ctx.sessions.listings.share_probe(&request.request.source);
+        let list = async || {
+            let is_queued = listing::is_busy();
+            match timeout(PROBE_TIMEOUT, listing::list(&self.ctx, &request, &self.seeding())).await {
+                Ok(Err(ListError::Node(_, CallError::Failed { .. }))) => false,
+                Ok(_) => true,
+                // Other listings may have held it up, which says nothing about the hub.
+                Err(_) => is_queued,
+            }
+        };
+        *probe.get_or_init(list).await
+    }
+
+    async fn send(&self, response: pb::Pulled) {
+        let id = self.request.id;
+        let _ = self
+            .frames
+            .send(master_frame::Body::Pulled(pb::Pulled { id, ..response }))
+            .await;
+    }
+
+    /// What the name means in the cluster.
+    async fn find(&self) -> Result<Option<Found>, ApiError> {
+        let (state, request) = (self.ctx.consensus.state().state, self.request.clone());
+        let find = move || Found::in_cluster(state, &request.repo, &request.revision);
+        at_most(&PARSE_LARGE, "pull", find).await
+    }
+
+    /// Completes what the cluster knows. While the hub is down, the files that are staged somewhere have to do.
+    async fn ask_hub(&mut self, known: Option<Found>) -> Result<Found, pb::Failure> {
+        let (repo, revision) = match &known {
+            Some(found) => (&found.tree.repo, &found.tree.commit),
+            None => (&self.request.repo, &self.request.revision),
+        };
+        let source = plan::source(repo, short_ref(revision))?;
+        // Otherwise a caller could use the source policy and credentials of any other node.
+        let access = request::Body::Access(source.clone());
+        self.ctx.sessions.call(&self.node, access).await?;
+        let known = match known {
+            Some(found) if !found.tree.is_partial => return Ok(found),
+            partial => partial,
+        };
+        let listing = self
+            .listing
+            .insert(self.ctx.sessions.listings.share(&source))
+            .clone();
+        let listed = listing.get_or_init(|| self.list(source, known.is_none())).await;
+        let tree = match (listed.clone(), known) {
+            (Ok(tree), _) => tree,
+            (Err(_), Some(partial)) if !partial.tree.files.is_empty() => return Ok(partial),
+            (Err(error), _) => return Err(error),
+        };
+        // Another request may have been first to name a commit.
+        let state = self.ctx.consensus.state().state;
+        Ok(match self.find().await? {
+            Some(found) if !found.tree.is_partial => found,
+            _ => Found::unrecorded(state, tree),
+        })
+    }
+
+    /// Lists the commit and records it, with the requested name if `is_new`.
+    async fn list(&self, source: String, is_new: bool) -> Result<Arc<CommitTree>, pb::Failure> {
+        let (ctx, mut request) = (&self.ctx, ListSource::default());
+        request.request.source = source;
+        let (listing, _, _permit) = listing::list(ctx, &request, &self.seeding())
+            .await
+            .map_err(|error| match error {
+                ListError::Node(_, error) => pb::Failure::from(error),
+                ListError::Other(error) => error.into(),
+            })?;
+        let current_id = listing.tree.as_ref().map(|tree| tree.repo.clone());
+        let tree = listing.tree.filter(|tree| !tree.is_partial);
+        let tree = tree.unwrap_or_else(|| plan::tree_of(listing.manifest));
+        if ctx.consensus.state().has_placement() {
+            let name = Some(short_ref(&self.request.revision));
+            let mut name = Name::of_commit(
+                name.filter(|name| is_new && !abbreviates(name, &tree.commit)),
+                &tree,
+            );
+            if let Some(hub) = &mut name.naming.hub {
+                hub.repo = current_id
+                    .filter(|id| id.len() <= MAX_MODEL_COMPONENT_BYTES)
+                    .unwrap_or_default();
+            }
+            if let Some(blob) = &name.tree {
+                put_blob(ctx, &blob.bytes).await?;
+            }
+            let change = NameChange::Resolve {
+                model_id: self.request.repo.clone(),
+                commit: tree.commit.clone(),
+                naming: name.naming,
+            };
+            self.commit(change.at(ctx.now_ms())).await?;
+        }
+        Ok(Arc::new(tree))
+    }
+
+    /// Stages a version that has the file, or the whole commit. The first supply that fails gives way to the other.
+    ///
+    /// Returns the version, unless a caller's job was bringing it anyway: the node must not take that for a cache.
+    async fn stage(&self, found: &Found, path: Option<&str>) -> Result<Option<ModelRef>, pb::Failure> {
+        let mut last = failure("source_not_found", "the commit has no such file");
+        let mut supplies = found.supplies(path);
+        if matches!(supplies[..], [plan::Supply::Hub(_), _]) && !self.is_hub_up(found).await {
+            supplies.reverse();
+        }
+        for supply in supplies {
+            let (model, job) = match supply {
+                plan::Supply::Cluster(model) => (model.clone(), self.replicate(model).await),
+                plan::Supply::Hub(manifest) => (plan::model_of(&manifest), self.download(*manifest).await),
+            };
+            let staged = async {
+                let job = job?;
+                let purpose = self
+                    .ctx
+                    .consensus
+                    .state()
+                    .job_intent(&job)
+                    .map(|intent| intent.purpose);
+                let model = Some(model).filter(|_| path.is_none() || purpose == Some(Purpose::Pull));
+                let response = pb::Pulled {
+                    model: model.clone().map(Into::into),
+                    job_id: job.to_string(),
+                    ..Default::default()
+                };
+                self.send(response).await;
+                wait(&self.ctx, &self.node, &job).await.map(|()| model)
+            };
+            match staged.await {
+                Ok(model) => return Ok(model),
+                Err(error) => last = error,
+            }
+        }
+        Err(last)
+    }
+
+    /// An unfinished job that brings the model to this node.
+    fn running(&self, state: &State, model: &ModelRef) -> Option<JobId> {
+        let mut jobs = state.live_jobs_of(model);
+        let found = jobs.find(|(_, job)| job.is_target(&self.node) && job.is_open(&self.node));
+        found.map(|(id, _)| id.clone())
+    }
+
+    async fn replicate(&self, model: &ModelRef) -> Result<JobId, ApiError> {
+        let (state, id) = (self.ctx.consensus.state().state, job_id());
+        if let Some(running) = self.running(&state, model) {
+            return Ok(running);
+        }
+        let digest = Digest::sha256(id.as_str().as_bytes());
+        let job = state.derive_job(
+            id.clone(),
+            digest,
+            model,
+            vec![self.node.clone()],
+            self.ctx.now_ms(),
+        );
+        let (mut create, options) = job.ok_or(ApiError::refused(mooncake_state::Reply::ModelNotFound))?;
+        if state
+            .artifact(model)
+            .is_some_and(|artifact| state.is_available(artifact))
+        {
+            create.seed = self.node.clone();
+        }
+        self.commit(state.create_command(create, 0, options, Purpose::Pull.into()))
+            .await?;
+        self.ctx.metrics.jobs_created.inc();
+        Ok(id)
+    }
+
+    async fn download(&self, manifest: ManifestSpec) -> Result<JobId, ApiError> {
+        let ctx = &self.ctx;
+        if let Some(running) = self.running(&ctx.consensus.state(), &plan::model_of(&manifest)) {
+            return Ok(running);
+        }
+        let request = CreateJobRequest {
+            seed_node_id: Some(self.node.to_string()),
+            target_nodes: Some(vec![self.node.to_string()]),
+            ..Default::default()
+        };
+        let mut parsed = listing::parse_manifest(ctx, manifest, Vec::new(), request).await?;
+        (parsed.name, parsed.intent) = (None, JobIntent::from(Purpose::Pull));
+        parsed.intent.any_seed = true;
+        parsed.choose_seed(ctx).await;
+        let id = job_id();
+        submit(ctx, &id, parsed).await?;
+        Ok(id)
+    }
+
+    async fn commit(&self, command: mooncake_state::Command) -> Result<(), ApiError> {
+        match self.ctx.consensus.propose(&command).await?.reply {
+            reply if reply.is_refusal() => Err(ApiError::refused(reply)),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn job_id() -> JobId {
+    JobId(format!("pull-{}", JobId::generate()))
 }
 
 /// Waits until the job has ended on the node. The planner fails a job that stalls.
@@ -187,7 +413,9 @@ impl From<ApiError> for pb::Failure {
         let code = match problem.code {
             ProblemCode::InvalidRequest => "invalid_request",
             ProblemCode::Overloaded => "overloaded",
-            ProblemCode::ArtifactConflict | ProblemCode::NodeDraining => "job_failed",
+            ProblemCode::ArtifactConflict | ProblemCode::NodeDraining | ProblemCode::ModelNotFound => {
+                "job_failed"
+            }
             _ => "unavailable",
         };
         failure(code, &problem.detail)

@@ -85,7 +85,7 @@ fn causes<'a>(state: &'a State, model: &ModelRef) -> BTreeMap<&'a NodeId, String
         let only_checks = state
             .job_options(id)
             .is_some_and(|options| options.existing_copies);
-        // If no caller's job asked for the model, this one is the retry of a pin's job.
+        // If no caller's job asked for the model, this one is a pull or the retry of a pin's job.
         let is_retry = purpose != Some(Purpose::Drain) && state.provenance(model).is_some();
         if only_checks || is_retry || id.as_str().starts_with(PIN_JOB_PREFIX) {
             continue;
@@ -113,6 +113,7 @@ fn origin(state: &State, model: &ModelRef, pins: &[(&String, &Pin)]) -> String {
         (_, Some(Provenance::Adopted(node))) => {
             format!("unknown to the masters until node {node} reported the model")
         }
+        (_, Some(Provenance::Pulled)) => "pulled through a hub endpoint; a cache".into(),
         (_, Some(_)) => "left by a deleted pin".into(),
         (_, None) => "left by an earlier job or pin".into(),
     }

@@ -216,11 +216,30 @@ impl<'a> Round<'a> {
                     Progress::Failed { failures, .. } => failures,
                     _ => 0,
                 });
+            // Only a seed that has the base can send deltas. The node that listed the source is the next choice.
+            let (model, named_base) = (
+                (&content.model, content.total_size_bytes),
+                state.named_base(&content.model),
+            );
+            let sends_deltas = |node: &&NodeId| {
+                self.reports
+                    .nodes
+                    .get(*node)
+                    .is_some_and(|report| report.compresses)
+                    && state.base_rank(model, named_base, node) > 0
+            };
+            let with_base = content.listed_by.iter().chain(&targets).find(sends_deltas);
+            let mut preferred = Vec::from_iter(with_base.into_iter().chain(&content.listed_by).cloned());
+            preferred.dedup();
+            // Without a listing, the ranking spreads the downloads of several pins over their targets.
+            if content.listed_by.is_none() && targets.iter().all(|node| sends_deltas(&node)) {
+                preferred.clear();
+            }
             candidates = self.ranking.seeds(&Download {
                 model: Some(&content.model),
                 size_bytes: content.total_size_bytes,
                 targets: &targets,
-                preferred: content.listed_by.as_slice(),
+                preferred: &preferred,
                 failed_jobs: failed.max().unwrap_or(0),
             });
             if let Some(seed) = named.or(candidates.nodes.first()) {

@@ -26,6 +26,8 @@ pub(crate) struct NodeReport {
     pub inventory_complete: bool,
     /// Its client is new enough to check copies.
     pub can_check: bool,
+    /// It can send deltas.
+    pub compresses: bool,
     pub free_bytes: u64,
     /// Published copies that need repair.
     pub damaged: BTreeMap<ModelRef, Damage>,
@@ -56,6 +58,7 @@ impl NodeReport {
         Self {
             inventory_complete: session.inventory_complete,
             can_check: session.reclaims_space,
+            compresses: session.compresses,
             free_bytes: session.space.map_or(0, |space| space.free_bytes),
             damaged: session.damaged.clone(),
             unsettled: unsettled.filter_map(held).collect(),

@@ -82,10 +82,14 @@ pub struct Session {
     /// How the last copy of each model version came, as far as it has: of those that the cluster knows. The same process of
     /// a node says it again in its next session; one that was restarted has forgotten it.
     pub carried: BTreeMap<ModelRef, Carried>,
+    /// For each of these: the bytes that compression saved, and the base of its deltas.
+    pub(crate) savings: BTreeMap<ModelRef, (u64, Option<ModelRef>)>,
     /// Published copies that need repair.
     pub damaged: BTreeMap<ModelRef, Damage>,
     /// The node frees space when a task needs it, so its free bytes understate what fits.
     pub reclaims_space: bool,
+    /// The node can send deltas.
+    pub(crate) compresses: bool,
     /// Changes whenever a method updates `holdings` or `sent`. Unique across sessions, and never 0.
     pub revision: u64,
     /// The models of the latest revisions, oldest first. It is complete from `recent_since` on.
@@ -225,8 +229,10 @@ impl Observed {
             reported: BTreeSet::new(),
             sent: BTreeMap::new(),
             carried: BTreeMap::new(),
+            savings: BTreeMap::new(),
             damaged: BTreeMap::new(),
             reclaims_space: false,
+            compresses: false,
             revision,
             recent: VecDeque::new(),
             recent_since: revision,
@@ -307,6 +313,7 @@ impl Session {
             None => {
                 self.holdings.remove(&model);
                 self.carried.remove(&model);
+                self.savings.remove(&model);
                 self.absent.insert(model);
             }
         }
@@ -421,6 +428,7 @@ impl Session {
     pub fn read_from_source(&mut self, model: &ModelRef, fence: Fence) {
         if self.carried.get(model).is_some_and(|known| known.fence < fence) {
             self.carried.remove(model);
+            self.savings.remove(model);
         }
     }
 }

@@ -166,6 +166,7 @@ impl Order {
             }),
         };
         pb::Order {
+            bases: Vec::new(),
             model: Some(self.model.clone().into()),
             generation: self.generation,
             fence: Some(self.fence.into()),

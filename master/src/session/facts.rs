@@ -552,6 +552,18 @@ impl Facts {
                 rdma_bytes: report.rdma_bytes,
             };
             session.carried(&model, carried);
+            if session.carried[&model].fence == fence {
+                match report.saved_bytes {
+                    0 => session.savings.remove(&model),
+                    bytes => {
+                        let base = report
+                            .base
+                            .map(ModelRef::from)
+                            .filter(|base| state.artifact(base).is_some());
+                        session.savings.insert(model.clone(), (bytes, base))
+                    }
+                };
+            }
         }
 
         let missing = |what: &str| Violation(format!("a report of {outcome:?} without {what}"));
@@ -645,6 +657,27 @@ impl Live for Facts {
             .and_then(|session| session.carried.get(model))
             .map(Carried::transports)
             .unwrap_or_default()
+    }
+
+    fn transfer(
+        &self,
+        model: &ModelRef,
+        node: &NodeId,
+        attempt: u64,
+    ) -> Option<mooncake_proto::api::Transfer> {
+        let (session, mut transfer) = (
+            self.observed.sessions.get(node)?,
+            mooncake_proto::api::Transfer::default(),
+        );
+        transfer.wire_bytes = session
+            .carried
+            .get(model)
+            .filter(|carried| carried.fence.attempt == attempt && carried.bytes > 0)?
+            .bytes;
+        let (saved_bytes, base) = session.savings.get(model).cloned().unwrap_or_default();
+        transfer.content_bytes = transfer.wire_bytes.saturating_add(saved_bytes);
+        transfer.bases.extend(base);
+        Some(transfer)
     }
 
     fn free_bytes(&self, node: &NodeId) -> Option<u64> {

@@ -9,6 +9,7 @@ mod calls;
 mod convert;
 mod facts;
 mod meter;
+mod names;
 mod orders;
 mod policy;
 mod stream;
@@ -52,7 +53,10 @@ pub struct Sessions {
     pub(crate) planning: tokio::sync::RwLock<()>,
     /// Holds the hashes of the admin tokens, and is notified of every change of the nodes' policy.
     policy: watch::Sender<Vec<Digest>>,
+    /// Wakes one node's session when only its names may have changed.
+    renamed: parking_lot::Mutex<BTreeMap<NodeId, std::sync::Weak<Notify>>>,
     pub(crate) listings: Listings,
+    names: tokio::sync::Mutex<names::RecentNames>,
     /// Wakes the placement planner.
     pub(crate) replan: Notify,
     /// The planner's latest results for departing nodes.

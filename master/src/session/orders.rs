@@ -51,12 +51,27 @@ impl OrderSender {
             self.ctx.metrics.orders.inc();
             let frame = Body::Order(pb::Order {
                 share,
+                bases: self.bases(&order),
                 ..order.to_wire(self.term, self.ctx.options.require_checksums)
             });
             if self.frames.send(frame).await.is_err() {
                 return;
             }
         }
+    }
+
+    fn bases(&self, order: &Order) -> Vec<pb::ModelRef> {
+        let (state, model) = (self.ctx.consensus.state(), &order.model);
+        let starts_task = matches!(order.body, OrderBody::Acquire(_) | OrderBody::Replicate { .. });
+        let Some(artifact) = state.artifact(model).filter(|_| starts_task) else {
+            return Vec::new();
+        };
+        let bases = state.bases(
+            (model, artifact.total_size_bytes),
+            state.named_base(model),
+            &self.node,
+        );
+        bases.into_iter().map(|base| base.clone().into()).collect()
     }
 
     /// The source list and the node's share of it, if the order starts a task on one of several seeds.

@@ -1,5 +1,6 @@
-//! Sends each node the tokens and the pins that apply to it.
+//! Sends each node the tokens, and the pins and names that apply to it.
 
+use super::names::NodeNames;
 use crate::context::MasterContext;
 use mooncake_proto::{
     digest::Digest,
@@ -9,23 +10,39 @@ use mooncake_proto::{
 };
 use mooncake_state::{PinContent, Role, State};
 use prost::Message;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::sync::mpsc;
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use tokio::sync::{Notify, mpsc};
 
 /// A change reaches the nodes within this time for each pin and node, up to the maximum.
 const SPREAD_US_PER_PIN: usize = 50;
 const MAX_SPREAD_US: usize = 5_000_000;
 
-/// Wakes the sessions when the replicated policy changes, so that they need not watch every log entry. Runs for one
-/// term of leadership.
+/// The pause after looking for changes, or after building a policy, is this multiple of its duration.
+const PAUSE_FACTOR: u32 = 20;
+
+/// Wakes the sessions whose policy may have changed, so that they need not watch every log entry. Runs for one term of
+/// leadership.
 pub(crate) async fn announce_policy(ctx: &MasterContext) {
     let mut applied = ctx.consensus.applied();
-    let mut announced = None;
+    let mut announced: Option<State> = None;
     loop {
-        let revision = ctx.consensus.state().policy_revision();
-        if announced.replace(revision) != Some(revision) {
-            ctx.sessions.policy.send_modify(|_| {});
+        let (started, state) = (Instant::now(), ctx.consensus.state().state);
+        let version = |state: &State| (state.policy_revision(), state.cluster_version());
+        match announced.filter(|earlier| version(earlier) == version(&state)) {
+            Some(earlier) => {
+                let nodes = state.renamed_nodes(&earlier);
+                let sessions = ctx.sessions.renamed.lock();
+                let wakers = nodes.into_iter().filter_map(|node| sessions.get(node)?.upgrade());
+                wakers.for_each(|waker| waker.notify_one());
+            }
+            None => ctx.sessions.policy.send_modify(|_| {}),
         }
+        announced = Some(state);
+        tokio::time::sleep(started.elapsed() * PAUSE_FACTOR).await;
         if !applied.changed().await {
             return std::future::pending().await;
         }
@@ -35,7 +52,12 @@ pub(crate) async fn announce_policy(ctx: &MasterContext) {
 /// Runs for one session. Labels change only when a node registers.
 pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Sender<Body>) {
     let mut changes = ctx.sessions.policy.subscribe();
-    let mut sent = None;
+    let (renamed, mut sent) = (Arc::new(Notify::new()), None);
+    {
+        let mut sessions = ctx.sessions.renamed.lock();
+        sessions.retain(|_, waker| waker.strong_count() > 0);
+        sessions.insert(node.clone(), Arc::downgrade(&renamed));
+    }
     loop {
         let admin_tokens = changes.borrow_and_update().clone();
         let turn = ctx.sessions.planning.read().await;
@@ -47,23 +69,38 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
             .cloned()
             .unwrap_or_default();
         drop(turn);
-        let policy = policy(&ctx.consensus.state(), &node, &admin_tokens, &fallbacks);
-        let digest = Digest::sha256(&policy.encode_to_vec());
-        if sent.replace(digest) != Some(digest) && frames.send(Body::Policy(policy)).await.is_err() {
+        let Some((state, names)) = NodeNames::of(&ctx, &node).await else {
+            return;
+        };
+        let started = Instant::now();
+        let mut policy = policy(&state, &node, &admin_tokens, &fallbacks);
+        let digests = (Digest::sha256(&policy.encode_to_vec()), names.digest);
+        let is_new = sent.replace(digests) != Some(digests);
+        if is_new {
+            policy.repositories.clone_from(&names.repositories);
+        }
+        let pause = started.elapsed() * PAUSE_FACTOR;
+        drop((state, names));
+        if is_new && frames.send(Body::Policy(policy)).await.is_err() {
             return;
         }
-        if changes.changed().await.is_err() {
-            return;
+        tokio::select! {
+            () = renamed.notified() => {}
+            changed = changes.changed() => if changed.is_err() {
+                return;
+            },
         }
         // Spreads a large fleet's work over time, and lets changes that follow each other share it.
         let state = ctx.consensus.state();
         let window_us = state.node_count() * (state.pins().count() + 1) * SPREAD_US_PER_PIN;
         drop(state);
         let delay_us = hash_id(node.as_str()) % (window_us.min(MAX_SPREAD_US) as u64 + 1);
-        tokio::time::sleep(Duration::from_micros(delay_us)).await;
+        let delay = Duration::from_micros(delay_us);
+        tokio::time::sleep(delay.max(pause.saturating_sub(started.elapsed()))).await;
     }
 }
 
+/// Without its names.
 fn policy(
     state: &State,
     node: &NodeId,
@@ -77,6 +114,8 @@ fn policy(
         .pins()
         .filter(|(_, pin)| labels.is_some_and(|labels| pin.selects(node, labels)));
     pb::Policy {
+        has_names: state.has_placement(),
+        repositories: Vec::new(),
         tokens_required: !admin_tokens.is_empty(),
         tokens: tokens.map(|(sha256, role)| grant(sha256, role)).collect(),
         pins: pins

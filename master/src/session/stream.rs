@@ -300,6 +300,7 @@ impl Opening {
         facts.limit_transfers(node, NonZeroU32::new(register.max_transfers));
         if let Some(session) = facts.observed.sessions.get_mut(node) {
             session.reclaims_space = register.serves_requests;
+            session.compresses = register.compresses;
         }
         let heard = (Instant::now(), self.ctx.now_ms());
         let named = facts.holdings(node, number, register.holdings.clone(), false, heard);

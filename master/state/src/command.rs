@@ -7,6 +7,7 @@
 use crate::{
     bytes::Bytes,
     lifecycle::{LIFECYCLE_CLUSTER_VERSION, Operation},
+    names::NameChange,
     placement::{PLACEMENT_CLUSTER_VERSION, PlacementChange},
     policy::{POLICY_CLUSTER_VERSION, PolicyChange},
     types::{Failure, Fence, Limits, NodeAbout},
@@ -168,6 +169,8 @@ pub enum Command {
         change: Box<PlacementChange>,
         now_ms: u64,
     },
+    /// #22, since cluster version 5.
+    Names { change: Box<NameChange>, now_ms: u64 },
 }
 
 /// [`Command::CreateJob`].
@@ -269,6 +272,13 @@ impl Command {
                 PlacementChange::CreateJob { create, .. } => Some(create),
                 _ => None,
             },
+            Self::Names { change, .. } => match &**change {
+                NameChange::Request {
+                    change: PlacementChange::CreateJob { create, .. },
+                    ..
+                } => Some(create),
+                _ => None,
+            },
             _ => None,
         }
     }
@@ -312,7 +322,7 @@ impl Command {
             Self::CreateJobWithPriority { .. } => PRIORITY_CLUSTER_VERSION,
             Self::Lifecycle { .. } => LIFECYCLE_CLUSTER_VERSION,
             Self::Policy { .. } => POLICY_CLUSTER_VERSION,
-            Self::Placement { .. } => PLACEMENT_CLUSTER_VERSION,
+            Self::Placement { .. } | Self::Names { .. } => PLACEMENT_CLUSTER_VERSION,
         }
     }
 
@@ -339,6 +349,7 @@ impl Command {
             | Self::Lifecycle { now_ms, .. }
             | Self::Policy { now_ms, .. }
             | Self::Placement { now_ms, .. }
+            | Self::Names { now_ms, .. }
             | Self::SetLimits { now_ms, .. } => *now_ms,
         }
     }
@@ -368,6 +379,7 @@ impl Command {
             Self::Lifecycle { operation, .. } => operation.name(),
             Self::Policy { change, .. } => change.name(),
             Self::Placement { change, .. } => change.name(),
+            Self::Names { change, .. } => change.name(),
         }
     }
 }

@@ -36,6 +36,7 @@ pub fn check(state: &State) -> Check {
     priorities_can_be_kept(state)?;
     deleted_copies_are_unplaced(state)?;
     planner_tables_have_subjects(state)?;
+    names_have_subjects(state)?;
     blobs_are_right(state)
 }
 
@@ -312,6 +313,27 @@ fn planner_tables_have_subjects(state: &State) -> Check {
             .all(|name| state.pin(name).is_some())
         && planning.joined.keys().all(|node| state.node(node).is_some());
     ensure(holds, || format!("an entry has no subject: {planning:?}"))
+}
+
+/// A name that outlived its versions would grow the state, and hide the commit that had it before.
+fn names_have_subjects(state: &State) -> Check {
+    let names = &state.data.names;
+    let exists = |model| state.artifact(model).is_some() || state.pins_of(model).next().is_some();
+    let holds = names.records.iter().all(|(key, record)| {
+        (record.resolved.is_some() || !record.versions.is_empty())
+            && record
+                .versions
+                .iter()
+                .all(|model| exists(model) && names.key(model) == *key)
+    }) && names
+        .former_ids
+        .values()
+        .all(|(_, id)| names.of(id).next().is_some())
+        && names
+            .pins
+            .keys()
+            .all(|(pin, model)| state.pin(pin).is_some_and(|pin| pin.version(model).is_some()));
+    ensure(holds, || format!("a name has no subject: {names:?}"))
 }
 
 /// Nodes check what they are sent by its digest: a wrong blob would fail every job that uses it.

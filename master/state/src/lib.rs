@@ -22,10 +22,12 @@
 compile_error!("the feature `sabotage` breaks the product on purpose: it exists in debug builds only");
 
 mod apply;
+mod bases;
 mod bytes;
 mod command;
 pub mod invariants;
 mod lifecycle;
+mod names;
 mod placement;
 mod policy;
 pub mod rules;
@@ -36,6 +38,7 @@ pub mod views;
 pub use bytes::Bytes;
 pub use command::*;
 pub use lifecycle::{DeleteScope, Deletion, JobOptions, LIFECYCLE_CLUSTER_VERSION, Operation, Tombstone};
+pub use names::{HubFacts, NameChange, Naming, RefName};
 pub use placement::{JobIntent, PLACEMENT_CLUSTER_VERSION, PlacementChange, Provenance, Purpose};
 pub use policy::{
     MAX_PINS, MAX_TOKENS, POLICY_CLUSTER_VERSION, Pin, PinContent, PinJob, PinSettings, PinVersion,

@@ -81,7 +81,7 @@ impl From<Purpose> for JobIntent {
     }
 }
 
-/// Who wants a job. Limits on new jobs apply only to [`Purpose::Requested`].
+/// Who wants a job. Limits on new jobs do not apply to repairs and drains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Purpose {
@@ -92,6 +92,8 @@ pub enum Purpose {
     Repair,
     /// The planner, to preserve a model that a draining node has.
     Drain,
+    /// An engine, through a node's hub endpoint.
+    Pull,
 }
 
 /// How a model came into the cluster, unless a caller's job asked for it or an earlier release stored it.
@@ -104,6 +106,8 @@ pub enum Provenance {
     Superseded(String),
     /// It was found on this node.
     Adopted(NodeId),
+    /// Only pull-through has asked for it.
+    Pulled,
 }
 
 /// The start of a manifest's digest.
@@ -195,16 +199,24 @@ impl State {
         self.sources(sources)?.0.into_iter().find(|url| !url.is_empty())
     }
 
+    /// [`State::first_source`] of the sources that the model was downloaded from.
+    pub fn origin_source(&self, model: &ModelRef) -> Option<String> {
+        self.first_source(&self.data.lifecycle.origins.get(model)?.sources)
+    }
+
     /// See [`Provenance`].
     pub fn provenance(&self, model: &ModelRef) -> Option<&Provenance> {
         self.data.planning.provenance.get(model)
     }
 
-    /// Whether even the last copy may go: only pins asked for the model, all of them have moved on, and none
-    /// has opted out.
+    /// Whether even the last copy may go: no pin has the model, and only pull-through asked for it, or pins that have
+    /// moved on without opting out.
     pub fn is_expendable(&self, model: &ModelRef) -> bool {
-        matches!(self.provenance(model), Some(Provenance::Superseded(pin)) if !self.keeps_last_copy(pin))
-            && self.pins_of(model).next().is_none()
+        let is_unwanted = match self.provenance(model) {
+            Some(Provenance::Superseded(pin)) => !self.keeps_last_copy(pin),
+            other => other == Some(&Provenance::Pulled),
+        };
+        is_unwanted && self.pins_of(model).next().is_none()
     }
 
     /// The protected models that were once staged, of which no intact copy is left and that nothing will fetch again.

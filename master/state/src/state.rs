@@ -4,6 +4,7 @@ use crate::{
     PRIORITY_CLUSTER_VERSION,
     bytes::{Shared, map},
     lifecycle::{LIFECYCLE_CLUSTER_VERSION, Lifecycle},
+    names::Names,
     placement::{PLACEMENT_CLUSTER_VERSION, Planning},
     policy::{POLICY_CLUSTER_VERSION, Policy},
     types::*,
@@ -27,7 +28,7 @@ pub const SNAPSHOT_VERSION_2: u8 = 2;
 pub const SNAPSHOT_VERSION_3: u8 = 3;
 /// From [`POLICY_CLUSTER_VERSION`] on: version 3 followed by the tokens and pins. Frozen.
 pub const SNAPSHOT_VERSION_4: u8 = 4;
-/// From [`PLACEMENT_CLUSTER_VERSION`] on: version 4 followed by the placement planner's tables. Frozen.
+/// From [`PLACEMENT_CLUSTER_VERSION`] on: version 4 followed by the placement planner's tables and the names. Frozen.
 pub const SNAPSHOT_VERSION_5: u8 = 5;
 /// The newest cluster version that this build can run under.
 pub const SUPPORTED_CLUSTER_VERSION: u32 = PLACEMENT_CLUSTER_VERSION;
@@ -77,6 +78,9 @@ pub(crate) struct Data {
     /// Encoded separately, from snapshot version 5 on.
     #[serde(skip)]
     pub(crate) planning: Planning,
+    /// Likewise.
+    #[serde(skip)]
+    pub(crate) names: Names,
 }
 
 /// Derived from [`Data`]; rebuilt when a snapshot is read, never encoded.
@@ -154,7 +158,13 @@ impl Index {
         for origin in data.lifecycle.origins.values() {
             index.refer(origin.sources);
         }
-        for digest in data.policy.pins.values().flat_map(|pin| pin.blobs()) {
+        for digest in data
+            .policy
+            .pins
+            .values()
+            .flat_map(|pin| pin.blobs())
+            .chain(data.names.blobs())
+        {
             index.refer(digest);
         }
         for (id, past) in &data.past_jobs {
@@ -306,6 +316,7 @@ impl State {
             lifecycle: Lifecycle::default(),
             policy: Policy::default(),
             planning: Planning::default(),
+            names: Names::default(),
         })
     }
 
@@ -335,7 +346,14 @@ impl State {
         match data.cluster_version {
             PLACEMENT_CLUSTER_VERSION.. => codec::encode(
                 SNAPSHOT_VERSION_5,
-                &(data, priorities, &data.lifecycle, &data.policy, &data.planning),
+                &(
+                    data,
+                    priorities,
+                    &data.lifecycle,
+                    &data.policy,
+                    &data.planning,
+                    &data.names,
+                ),
             ),
             POLICY_CLUSTER_VERSION => codec::encode(
                 SNAPSHOT_VERSION_4,
@@ -372,13 +390,14 @@ impl State {
                 )
             }
             _ => {
-                let (data, priorities, lifecycle, policy, planning) =
+                let (data, priorities, lifecycle, policy, planning, names) =
                     codec::decode(SNAPSHOT_VERSION_5, bytes)?;
                 (
                     Data {
                         lifecycle,
                         policy,
                         planning,
+                        names,
                         ..data
                     },
                     priorities,

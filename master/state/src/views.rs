@@ -19,6 +19,15 @@ pub trait Live {
     fn transports(&self, _model: &ModelRef, _node: &NodeId) -> Vec<&'static str> {
         Vec::new()
     }
+    /// What this attempt of the node took on the wire, if it fetched anything from peers.
+    fn transfer(
+        &self,
+        _model: &ModelRef,
+        _node: &NodeId,
+        _attempt: u64,
+    ) -> Option<mooncake_proto::api::Transfer> {
+        None
+    }
     /// Free bytes by the node's last heartbeat.
     fn free_bytes(&self, _node: &NodeId) -> Option<u64> {
         None

@@ -90,6 +90,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         .chain(operations)
         .chain(policy::commands())
         .chain(placement::commands())
+        .chain(placement::name_commands())
         .collect()
 }
 

@@ -2,16 +2,19 @@
 
 mod cluster;
 mod lifecycle;
+mod names;
 mod pins;
 mod placement;
 mod problem;
 mod request;
 mod source;
 mod tokens;
+mod transfer;
 mod views;
 
 pub use cluster::*;
 pub use lifecycle::*;
+pub use names::*;
 pub use pins::*;
 pub use placement::*;
 pub use problem::{Problem, ProblemCode};
@@ -20,6 +23,7 @@ pub use request::{
 };
 pub use source::*;
 pub use tokens::*;
+pub use transfer::*;
 pub use views::*;
 
 /// Header on every answer: the master (its Raft id) that served it.

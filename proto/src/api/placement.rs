@@ -72,12 +72,19 @@ pub struct PinDetails {
     /// The last copy of a version that fell out of `keep` is never evicted.
     #[serde(default)]
     pub keep_last_copy: bool,
+    /// The options that selected the files of the latest version, such as `--weights auto`.
+    #[serde(default)]
+    pub filters: Vec<String>,
 }
 
 impl PinDetails {
     /// From its fields.
     pub fn new(pin: PinView, keep_last_copy: bool) -> Self {
-        Self { pin, keep_last_copy }
+        Self {
+            pin,
+            keep_last_copy,
+            filters: Vec::new(),
+        }
     }
 }
 

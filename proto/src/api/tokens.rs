@@ -7,6 +7,13 @@ use utoipa::ToSchema;
 
 /// Lets secret scanners and the audit log recognise generated tokens.
 const TOKEN_PREFIX: &str = "mct_";
+/// Replaces it in a token's other spelling. llama.cpp sends only tokens of `hf_` and letters or digits.
+const HUB_TOKEN_PREFIX: &str = "hf_mct";
+
+/// A generated token, spelled like one of the Hugging Face hub. Every port accepts both spellings.
+pub fn hub_spelling(token: &str) -> String {
+    token.replacen(TOKEN_PREFIX, HUB_TOKEN_PREFIX, 1)
+}
 
 /// A new token with 244 bits from the operating system's random source.
 pub fn generate_token() -> String {
@@ -17,14 +24,19 @@ pub fn generate_token() -> String {
 /// The SHA-256 of the token in an `Authorization` header value, if its scheme is `Bearer`.
 pub fn bearer_hash(authorization: &str) -> Option<Digest> {
     let (scheme, token) = authorization.split_once(' ')?;
+    let token = match token.trim().strip_prefix(HUB_TOKEN_PREFIX) {
+        Some(secret) if secret.parse::<Digest>().is_ok() => &format!("{TOKEN_PREFIX}{secret}"),
+        _ => token.trim(),
+    };
     scheme
         .eq_ignore_ascii_case("bearer")
-        .then(|| Digest::sha256(token.trim().as_bytes()))
+        .then(|| Digest::sha256(token.as_bytes()))
 }
 
 /// Whether the text contains at least the first half of a generated token.
 pub fn looks_like_token(text: &str) -> bool {
-    text.split(TOKEN_PREFIX)
+    text.replace(HUB_TOKEN_PREFIX, TOKEN_PREFIX)
+        .split(TOKEN_PREFIX)
         .skip(1)
         .any(|rest| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 32)
 }

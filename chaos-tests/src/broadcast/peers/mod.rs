@@ -8,6 +8,7 @@ mod nginx;
 mod rsync;
 mod socat;
 mod torrent;
+mod zstd;
 
 pub use torrent::Torrent;
 
@@ -28,6 +29,10 @@ use tokio::task::JoinSet;
 pub struct Delivery<'a> {
     /// On the seed.
     pub file: &'a Path,
+    /// It is real weights, which a tool should compress.
+    pub is_weights: bool,
+    /// The directory of an earlier version, which every node has.
+    pub base: Option<&'a Path>,
     /// The same, for BitTorrent.
     pub torrent: Option<&'a Torrent>,
     /// How many followers: clients 1 and up.
@@ -43,6 +48,7 @@ pub async fn deliver(peer: Peer, bed: &mut Testbed, delivery: &Delivery<'_>) -> 
         Peer::Aria2 => aria2::deliver(bed, delivery).await,
         Peer::Nginx => nginx::deliver(bed, delivery).await,
         Peer::Rsync => rsync::deliver(bed, delivery).await,
+        Peer::Zstd => zstd::deliver(bed, delivery).await,
         Peer::Socat => socat::deliver(bed, delivery).await,
     }
     .with_context(|| format!("the peer {}", peer.name()))

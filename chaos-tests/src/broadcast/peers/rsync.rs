@@ -1,5 +1,6 @@
 //! One rsync daemon on the seed. Every node copies the directory and syncs it. That includes the seed, which comes
-//! first in the result, so there are as many durable copies as Mooncake makes.
+//! first in the result, so there are as many durable copies as Mooncake makes. Real weights are compressed,
+//! and go onto the old version if there is one.
 
 use super::{Delivered, Delivery, Tool, address, all, on_client, strings};
 use crate::testbed::Testbed;
@@ -8,7 +9,7 @@ use std::time::Instant;
 use tokio::task::JoinSet;
 
 const PORT: u16 = 873;
-const COPY: &str = r#"rsync --recursive "$1" "$2" && sync --file-system "$2""#;
+const COPY: &str = r#"rsync --recursive $3 "$1" "$2" && sync --file-system "$2""#;
 
 pub(super) async fn deliver(bed: &mut Testbed, delivery: &Delivery<'_>) -> Result<Delivered> {
     let source = delivery.file.parent().context("the model has no directory")?;
@@ -23,10 +24,20 @@ pub(super) async fn deliver(bed: &mut Testbed, delivery: &Delivery<'_>) -> Resul
     daemon.listens(PORT).await?;
 
     let url = format!("rsync://{}/model/", address(bed, 0)?);
+    if let Some(base) = delivery.base {
+        for root in &bed.cluster.roots[..=delivery.followers] {
+            crate::broadcast::weights::copy(base, &root.join("rsync"))?;
+        }
+    }
+    let options = if delivery.is_weights {
+        "--compress --ignore-times --inplace --fuzzy"
+    } else {
+        ""
+    };
     let (began, mut copies, mut targets) = (Instant::now(), JoinSet::new(), Vec::new());
     for client in 0..=delivery.followers {
         let target = bed.cluster.roots[client].join("rsync");
-        let args = strings(&["-c", COPY, "sh", &url, &target.to_string_lossy()]);
+        let args = strings(&["-c", COPY, "sh", &url, &target.to_string_lossy(), options]);
         let mut copy = Tool::start(on_client(bed, client, "rsync", "sh", args)?)?;
         copies.spawn(async move { copy.finished().await.map(|()| (client, Instant::now())) });
         targets.push(target);

@@ -12,6 +12,7 @@ use super::{Scene, Template};
 use crate::{
     Cluster, Model,
     history::{History, PoolEvent, PoolOperation, Record},
+    weights::Weights,
 };
 use anyhow::Result;
 use nodes::Replacement;
@@ -61,6 +62,8 @@ struct State {
     excused: BTreeSet<String>,
     /// By pin: the last acknowledged version, then any that is still being requested.
     wanted: BTreeMap<&'static str, Vec<String>>,
+    /// By pin: the weights of its latest version.
+    weights: BTreeMap<&'static str, Weights>,
     /// The large model that is filling a store. Pins cannot converge until it is deleted.
     filler: Option<String>,
     draining: Option<String>,
@@ -123,9 +126,16 @@ impl Pool {
 
     /// Writes a new model to the source. Each has its own `model_id`, by which downloads are counted.
     fn new_model(&self, prefix: &str, bytes: u64) -> Result<Template> {
+        self.add_model(prefix, |folder| {
+            Model::create(folder, "", &[(FILE, bytes)]).map(drop)
+        })
+    }
+
+    fn add_model(&self, prefix: &str, write: impl FnOnce(&Path) -> Result<()>) -> Result<Template> {
         let ((folder, url), models) = (&self.source, &mut self.state.lock().models);
         let id = format!("{prefix}-{}", models.len());
-        let model = Model::create(&folder.join(&id), &id, &[(FILE, bytes)])?;
+        write(&folder.join(&id))?;
+        let model = Model::existing(&folder.join(&id), &id);
         let template = Template::of(&model, &format!("{url}/{id}"))?;
         models.insert(id, template.clone());
         Ok(template)

@@ -1,12 +1,15 @@
 //! Updates pins, rolls them back, and hashes what their links lead to.
+//!
+//! Each version is a training step from the one before, so it travels as a delta. Its base may rot meanwhile, or be
+//! evicted, or go with its node.
 
 use super::{LABEL, MODEL_BYTES, POLL, Pool};
-use crate::{history::PoolOperation, model::tree};
+use crate::{history::PoolOperation, model::tree, weights::Weights};
 use anyhow::{Context, Result, ensure};
 use mooncake_proto::api::{PinStatus, PinVersionView, PinView};
 use rand::{RngExt, rngs::StdRng};
 use serde_json::json;
-use std::{ops::Range, time::Duration};
+use std::{fs::File, ops::Range, os::unix::fs::FileExt, path::Path, time::Duration};
 use tokio::time::sleep;
 
 pub(super) const PINS: [Pin; 2] = [
@@ -27,6 +30,28 @@ const PAUSE: Range<Duration> = Duration::from_millis(200)..Duration::from_secs(2
 const ROLLBACKS: f64 = 0.25;
 /// The share of changes that the next one does not wait for.
 const OVERTAKEN: f64 = 0.2;
+/// The share of changes during which a copy of the version before is damaged.
+const ROTTEN: f64 = 0.2;
+
+/// One wrong byte in a staged file, until this is dropped.
+struct Rot(File, u8);
+
+impl Rot {
+    const OFFSET: u64 = MODEL_BYTES / 2;
+
+    fn start(path: &Path) -> std::io::Result<Self> {
+        let (file, mut byte) = (File::options().read(true).write(true).open(path)?, [0]);
+        file.read_exact_at(&mut byte, Self::OFFSET)?;
+        file.write_all_at(&[!byte[0]], Self::OFFSET)?;
+        Ok(Self(file, byte[0]))
+    }
+}
+
+impl Drop for Rot {
+    fn drop(&mut self) {
+        let _ = self.0.write_all_at(&[self.1], Self::OFFSET);
+    }
+}
 
 pub(super) struct Pin {
     name: &'static str,
@@ -37,7 +62,14 @@ pub(super) struct Pin {
 impl Pool {
     pub(super) async fn update_pin(&self, pin: &Pin, mut rng: StdRng) -> Result<()> {
         loop {
-            self.change_pin(pin, rng.random_bool(ROLLBACKS)).await?;
+            let rolls_back = rng.random_bool(ROLLBACKS);
+            let rots = pin.count.is_none() && !rolls_back && rng.random_bool(ROTTEN);
+            let rot = rots.then(|| self.rot_base(pin, rng.random_range(self.members.clone())));
+            self.change_pin(pin, rolls_back).await?;
+            if rots {
+                sleep(PAUSE.end).await;
+            }
+            drop(rot);
             if !rng.random_bool(OVERTAKEN) {
                 // A pin that is stuck stays as it is, for the convergence check to report.
                 while self.check_pin(pin, false).await.is_err() {
@@ -47,6 +79,13 @@ impl Pool {
             }
             sleep(rng.random_range(PAUSE)).await;
         }
+    }
+
+    /// The damaged copy may be the last, so that version is no longer required to survive.
+    fn rot_base(&self, pin: &Pin, client: usize) -> Option<Rot> {
+        let model = self.state.lock().wanted.get(pin.name)?.last()?.clone();
+        self.state.lock().excused.insert(model.clone());
+        Rot::start(&self.copy(client, &model).join("model.safetensors")).ok()
     }
 
     async fn change_pin(&self, pin: &Pin, roll_back: bool) -> Result<()> {
@@ -61,7 +100,13 @@ impl Pool {
                 json!({"to": kept.model_ref}),
             ),
             None => {
-                let model = self.new_model(&format!("pin-{}", pin.name), MODEL_BYTES)?;
+                let earlier = self.state.lock().weights.remove(pin.name);
+                let weights = earlier
+                    .unwrap_or_else(|| Weights::synthetic(MODEL_BYTES as usize))
+                    .step(0.02, 2);
+                let model =
+                    self.add_model(&format!("pin-{}", pin.name), |folder| weights.write(folder, 1))?;
+                self.state.lock().weights.insert(pin.name, weights);
                 let settings = json!({"selector": {LABEL.0: LABEL.1}, "count": pin.count, "keep": pin.keep});
                 let request = json!({"name": pin.name, "settings": settings, "manifest": model.manifest()});
                 (PoolOperation::Update, model.id, "pins".into(), request)

@@ -273,20 +273,21 @@ fn without_directories(mut entries: Vec<Entry>) -> Vec<Entry> {
 impl Source for Object {
     async fn list(&self, lister: &Lister<'_>, mut filter: Filter) -> Result<Tree, SourceError> {
         let name = self.key.filename().unwrap_or(self.name());
-        let (model_id, entries) = match self.single(lister).await? {
+        let (model_id, mut entries) = match self.single(lister).await? {
             Some(object) => {
                 filter.accept(name)?;
                 (listing::stem(name), vec![self.entry(name, &object)])
             }
             None => (name.into(), self.entries(lister, &mut filter).await?),
         };
-        let warnings = listing::warnings(filter, &entries)?;
+        let warnings = listing::warnings(filter, &mut entries)?;
         Ok(Tree {
             provider: self.scheme,
             model_id,
             revision: None,
             entries,
             warnings,
+            commit: None,
         })
     }
 

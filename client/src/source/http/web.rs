@@ -48,13 +48,13 @@ impl Source for Web {
         };
         let version = Version::of(headers).strong_validator();
         filter.accept(name)?;
-        let entries = vec![Entry {
+        let mut entries = vec![Entry {
             path: name.into(),
             size_bytes: size.ok_or_else(|| protocol(&lister.subject, "does not report the file's size"))?,
             checksum: version.as_deref().map(listing::pin),
             url: self.0.to_string(),
         }];
-        let mut warnings = listing::warnings(filter, &entries)?;
+        let mut warnings = listing::warnings(filter, &mut entries)?;
         let mut warn = |code: &str, detail: &str| {
             warnings.push(Warning {
                 code: code.into(),
@@ -76,6 +76,7 @@ impl Source for Web {
             );
         }
         Ok(Tree {
+            commit: None,
             provider: "http",
             model_id: listing::stem(name),
             revision: None,

@@ -13,17 +13,24 @@ use super::{
     limits, listing,
 };
 use async_trait::async_trait;
-use mooncake_files::{Entry, Filter};
-use mooncake_proto::manifest::Checksum;
+use mooncake_files::{Entry, Filter, hub_revision};
+use mooncake_proto::{
+    api::{CommitTree, HUB_PROVIDER, NO_ORGANIZATION, TreeFile},
+    manifest::Checksum,
+    names::{abbreviates, short_ref},
+};
 use reqwest::{
     Response,
     header::{HeaderMap, HeaderValue, LINK},
 };
 use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::Value;
 use std::sync::Arc;
 use url::Url;
 
 const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
+/// Of a commit with more files, the cluster learns only the selected ones.
+const MAX_TREE_FILES: usize = 50_000;
 
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.trim().is_empty())
@@ -103,7 +110,7 @@ pub(super) fn explain(response: &Response, has_token: bool) -> Option<(&'static 
         ),
         (404, Some("RevisionNotFound"), _) => (
             "source_not_found",
-            "no such branch, tag or commit. Check the revision",
+            "no such branch, tag or commit. Check the revision, and write a slash in it as %2F",
         ),
         (404, Some("EntryNotFound"), _) => (
             "source_not_found",
@@ -125,6 +132,12 @@ pub(super) fn explain(response: &Response, has_token: bool) -> Option<(&'static 
 #[derive(Deserialize)]
 struct Revision {
     sha: String,
+    id: Option<String>,
+    /// Publishers can put anything into these two.
+    #[serde(default)]
+    pipeline_tag: Value,
+    #[serde(default)]
+    library_name: Value,
 }
 
 #[derive(Deserialize)]
@@ -144,15 +157,23 @@ struct Lfs {
 
 impl HubPath {
     fn api(&self, resource: &str, revision: &str) -> Result<Url, SourceError> {
+        let repository = [self.org.as_str(), &self.name].into_iter();
+        let repository = repository.skip(usize::from(self.org == NO_ORGANIZATION));
         Ok(append(
             &endpoint()?,
-            ["api", "models", &self.org, &self.name, resource, revision],
+            ["api", "models"]
+                .into_iter()
+                .chain(repository)
+                .chain([resource, revision]),
         ))
     }
 
     async fn download(&self) -> Result<Target, SourceError> {
         let repository = [&self.org, &self.name, "resolve", &self.revision];
-        let url = append(&endpoint()?, repository.into_iter().chain(self.path.split('/')));
+        let repository = repository
+            .into_iter()
+            .skip(usize::from(self.org == NO_ORGANIZATION));
+        let url = append(&endpoint()?, repository.chain(self.path.split('/')));
         target(url).await
     }
 
@@ -164,38 +185,44 @@ impl HubPath {
         }
     }
 
-    /// The selected files, and whether they are all that the commit has.
+    /// The selected files, and how many the commit has. Adds all of them to `tree`.
     async fn entries(
         &self,
         lister: &Lister<'_>,
-        commit: &str,
+        tree: &mut CommitTree,
         filter: &mut Filter,
-    ) -> Result<(Vec<Entry>, bool), SourceError> {
-        let mut url = self.api("tree", commit)?;
+    ) -> Result<(Vec<Entry>, usize), SourceError> {
+        let mut url = self.api("tree", &tree.commit)?;
         url.set_query(Some("recursive=true&expand=false"));
-        let (mut entries, mut complete) = (Vec::new(), true);
+        let (mut entries, mut tree_files) = (Vec::new(), 0);
         for _ in 0..limits::MAX_PAGES {
             let (page, next) = get_json::<Vec<TreeEntry>>(lister, url.clone()).await?;
             for file in page.into_iter().filter(|entry| entry.r#type == "file") {
-                if !(std::path::Path::new(&file.path).starts_with(&self.path) && filter.accept(&file.path)?) {
-                    complete = false;
-                    continue;
+                // The blob id of an LFS file is that of its pointer.
+                let checksum = match file.lfs {
+                    Some(lfs) => format!("sha256:{}", lfs.oid),
+                    None => format!("{}{}", Checksum::GIT_BLOB_PREFIX, file.oid),
+                };
+                let is_selected =
+                    std::path::Path::new(&file.path).starts_with(&self.path) && filter.accept(&file.path)?;
+                if is_selected {
+                    entries.push(Entry {
+                        url: self.file(&tree.commit, &file.path).url().into(),
+                        path: file.path.clone(),
+                        size_bytes: file.size,
+                        checksum: Some(checksum.clone()),
+                    });
                 }
-                entries.push(Entry {
-                    url: self.file(commit, &file.path).url().into(),
-                    path: file.path,
-                    size_bytes: file.size,
-                    // The blob id of an LFS file is that of its pointer.
-                    checksum: Some(match file.lfs {
-                        Some(lfs) => format!("sha256:{}", lfs.oid),
-                        None => format!("{}{}", Checksum::GIT_BLOB_PREFIX, file.oid),
-                    }),
-                });
+                match tree.files.len() < MAX_TREE_FILES {
+                    true => tree.files.push(TreeFile::new(file.path, file.size, checksum)),
+                    false => tree.is_partial = true,
+                }
+                tree_files += 1;
             }
             // Only the cursor is taken: a mirror may link to another host, which must not get the token.
             match next {
                 Some(next) => url.set_query(next.query()),
-                None => return Ok((entries, complete)),
+                None => return Ok((entries, tree_files)),
             }
         }
         Err(SourceError::TooManyPages)
@@ -205,12 +232,29 @@ impl HubPath {
 #[async_trait]
 impl Source for HubPath {
     async fn list(&self, lister: &Lister<'_>, mut filter: Filter) -> Result<Tree, SourceError> {
-        let (Revision { sha }, _) = get_json(lister, self.api("revision", &self.revision)?).await?;
+        let (described, _) = get_json::<Revision>(lister, self.api("revision", &self.revision)?).await?;
+        let sha = described.sha;
         if sha.len() != 40 || !sha.bytes().all(|b| b.is_ascii_hexdigit()) {
             return Err(protocol(&lister.subject, "reports a commit id that is not 40 hex digits").into());
         }
-        let (entries, complete) = self.entries(lister, &sha, &mut filter).await?;
-        let warnings = listing::warnings(filter, &entries)?;
+        let given_id = match &*self.org {
+            NO_ORGANIZATION => self.name.clone(),
+            org => format!("{org}/{}", self.name),
+        };
+        let is_id = |id: &String| {
+            id.split_once('/')
+                .is_some_and(|(org, name)| is_name(org) && is_name(name))
+        };
+        let text = |value: Value| value.as_str().unwrap_or_default().to_owned();
+        let mut tree = CommitTree::default();
+        (tree.repo, tree.commit) = (
+            described.id.filter(is_id).unwrap_or(given_id.clone()),
+            sha.clone(),
+        );
+        (tree.pipeline_tag, tree.library_name) = (text(described.pipeline_tag), text(described.library_name));
+        let (mut entries, commit_files) = self.entries(lister, &mut tree, &mut filter).await?;
+        tree.files.sort_by(|a, b| a.path.cmp(&b.path));
+        let warnings = listing::warnings(filter, &mut entries)?;
         // Anyone can list a gated repository. Fail now if this node cannot download from it.
         if let Some(largest) = entries.iter().max_by_key(|entry| entry.size_bytes) {
             let (target, range) = (
@@ -219,17 +263,14 @@ impl Source for HubPath {
             );
             retrying(lister, || lister.fetcher.get(&lister.subject, &target, &range)).await?;
         }
-        let revision = if complete {
-            sha
-        } else {
-            format!("{sha}-{}", listing::fingerprint("", &entries))
-        };
+        let name = Some(short_ref(&self.revision)).filter(|name| !abbreviates(name, &sha));
         Ok(Tree {
-            provider: "huggingface",
-            model_id: format!("{}/{}", self.org, self.name),
-            revision: Some(revision),
+            provider: HUB_PROVIDER,
+            model_id: given_id,
+            revision: Some(hub_revision(&sha, commit_files, &entries)),
             entries,
             warnings,
+            commit: Some((tree, name.map(str::to_owned))),
         })
     }
 

@@ -227,6 +227,11 @@ impl Chooser {
         if strict
             && p.traits.seed
             && p.traits.near
+            && (!p.is_costly
+                || self
+                    .peers
+                    .values()
+                    .all(|other| other.is_costly || !other.traits.seed))
             && let Some(block) = self.next_of_share(p, now_us)
         {
             return Some(Pick {
@@ -235,12 +240,22 @@ impl Chooser {
                 unless_sent: self.receivers > 0,
             });
         }
+        let is_cheaper = |other: &&Peer| {
+            !other.is_costly
+                && other.stalled_since_us.is_none()
+                && (p.traits.seed || (!other.traits.seed && (other.traits.near || !p.traits.near)))
+        };
+        let cheaper = match p.is_costly && mode != Mode::Starved {
+            true => Vec::from_iter(self.peers.values().filter(is_cheaper)),
+            false => Vec::new(),
+        };
         let words = self.wanted.words();
         let start = (weight(self.node, self.choices as u32) % words as u64) as u32;
         let mut looked_at = 0;
         let mut best: Option<(Score, u32)> = None;
         for w in p.offers.iter_from(start).map(|w| w as usize) {
             let mut candidates = self.wanted.word(w) & p.has.word(w);
+            cheaper.iter().for_each(|other| candidates &= !other.has.word(w));
             let first_copies = !self.relayed.word(w);
             if seed_helps && candidates & first_copies != 0 {
                 return None;
@@ -264,11 +279,12 @@ impl Chooser {
                 }
                 looked_at += 1;
                 let not_mine = p.traits.seed && !self.shares.owns(block);
-                let rough = (not_mine, holders.all);
+                let copies = if self.urgent.get(block) { 0 } else { holders.all };
+                let rough = (not_mine, copies);
                 if best.is_some_and(|((not_mine, all, _), _)| rough > (not_mine, all)) {
                     continue;
                 }
-                let score = (not_mine, holders.all, weight(self.node, block));
+                let score = (not_mine, copies, weight(self.node, block));
                 // Canceled there and not answered yet: a second request would make two of one answer.
                 if best.is_none_or(|(s, _)| score < s) && !p.asked.contains_key(&block) {
                     best = Some((score, block));

@@ -565,3 +565,30 @@ fn of_two_peers_the_slow_one_does_not_say_what_is_late() {
     let again = c.next(SLOW_US + ENDGAME_AGE_US).map(|p| (p.peer, p.block));
     assert_eq!(again, Some((0, 2)));
 }
+
+#[test]
+fn a_costly_peer_is_asked_only_for_what_no_cheap_one_has() {
+    // A cheap seed or relay, and a costly relay that has one block more.
+    for is_seed in [true, false] {
+        let mut c = chooser(4);
+        add(&mut c, 0, traits(0, is_seed));
+        add(&mut c, 1, traits(1, false));
+        for (peer, block) in [(0, 0), (0, 1), (0, 2), (1, 0), (1, 1), (1, 2), (1, 3)] {
+            c.announce(peer, block, 0);
+        }
+        c.set_costly(1, true);
+        c.set_seed(1, is_seed);
+        let picks = BTreeSet::from_iter(drain(&mut c, SHARE_US).iter().map(|p| (p.peer, p.block)));
+        assert_eq!(picks, [(0, 0), (0, 1), (0, 2), (1, 3)].into());
+    }
+}
+
+#[test]
+fn urgent_blocks_are_requested_first() {
+    let mut c = chooser(100).with_urgent([57].into_iter());
+    add(&mut c, 1, traits(1, false));
+    for block in 0..100 {
+        c.announce(1, block, 0);
+    }
+    assert_eq!(c.next(0).unwrap().block, 57);
+}

@@ -175,10 +175,12 @@ impl Fetch {
         }
         let seed = listed.address.seed;
         let subscribed = match link {
-            Ok(link) => match link.subscribe(&self.artifact, peer, self.events.clone()) {
-                Ok(subscription) => Ok((link, subscription)),
-                Err(_) => Err("the connection closed at once".to_owned()),
-            },
+            Ok(link) => {
+                match link.subscribe(&self.artifact, &self.decoding.offers, peer, self.events.clone()) {
+                    Ok(subscription) => Ok((link, subscription)),
+                    Err(_) => Err("the connection closed at once".to_owned()),
+                }
+            }
             Err(e) => Err(e.to_string()),
         };
         let (link, subscription) = match subscribed {
@@ -211,6 +213,7 @@ impl Fetch {
             subscription,
             lanes: Default::default(),
             requests: HashMap::new(),
+            coding: Default::default(),
             own_root: None,
         };
         self.sessions.insert(peer, session);

@@ -94,7 +94,8 @@ impl Fetch {
         };
         lanes.dialling -= 1;
         if let Some(link) = link
-            && let Ok(subscription) = link.subscribe(&self.artifact, peer, self.events.clone())
+            && let Ok(subscription) =
+                link.subscribe(&self.artifact, &self.decoding.offers, peer, self.events.clone())
         {
             lanes.open.push((link, subscription));
             self.chooser.set_connections(peer, 1 + lanes.open.len());

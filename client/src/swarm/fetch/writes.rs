@@ -25,7 +25,7 @@ pub(super) struct Received {
 pub(in crate::swarm) type Outcome = (PeerIndex, u32, Result<(), WriteError>);
 
 impl Received {
-    fn write(self, artifact: &Arc<Artifact>, bytes: &[u8]) -> Outcome {
+    pub(super) fn write(self, artifact: &Arc<Artifact>, bytes: &[u8]) -> Outcome {
         (
             self.peer,
             self.block,
@@ -48,7 +48,9 @@ impl Fetch {
             // The copy frees the receive buffer, of which there are few.
             self.batch.queued.push((received, bytes.to_vec()));
         } else {
-            self.spawn_write(move |artifact| Done::Written(received.write(artifact, &bytes)));
+            self.spawn_write(async {}, move |artifact| {
+                Done::Written(received.write(artifact, &bytes))
+            });
         }
     }
 
@@ -61,7 +63,7 @@ impl Fetch {
             }
             let blocks: Vec<_> = self.batch.queued.drain(..count).collect();
             self.batch.running += 1;
-            self.spawn_write(move |artifact| {
+            self.spawn_write(async {}, move |artifact| {
                 let outcomes = blocks
                     .into_iter()
                     .map(|(received, bytes)| received.write(artifact, &bytes));
@@ -70,13 +72,19 @@ impl Fetch {
         }
     }
 
-    fn spawn_write(&mut self, write: impl FnOnce(&Arc<Artifact>) -> Done + Send + 'static) {
+    /// Holds what `memory` gives until the write has ended.
+    pub(super) fn spawn_write(
+        &mut self,
+        memory: impl Future<Output: Send + 'static> + Send + 'static,
+        write: impl FnOnce(&Arc<Artifact>) -> Done + Send + 'static,
+    ) {
         let (artifact, writers) = (self.artifact.clone(), self.swarm.writers.clone());
         let on_disk = self.on_disk.clone();
         self.tasks.spawn(async move {
+            let memory = memory.await;
             let slot = writers.acquire_owned().await.expect("never closed");
             let write = on_disk.spawn_blocking(move || {
-                let _slot = slot;
+                let _held = (slot, memory);
                 write(&artifact)
             });
             write.await.expect("writing a block does not panic")
@@ -99,7 +107,9 @@ impl Fetch {
             Err(e @ (WriteError::DigestMismatch { .. } | WriteError::WrongLength { .. })) => {
                 self.chooser.failed(block);
                 if let Some(session) = self.sessions.get(&peer) {
-                    session.link.report_bad_block(session.subscription, block);
+                    session
+                        .link
+                        .report_bad_block(session.subscription, block, Vec::new());
                 }
                 let reason = format!("sent bytes that are not what it had announced: {e}");
                 if !self.excuse(peer, &reason) && !self.fall_back(peer, &reason) {

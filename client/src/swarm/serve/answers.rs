@@ -37,7 +37,10 @@ impl Peer {
         root: Option<Digest>,
     ) -> io::Result<()> {
         let own_root = root.map(|r| r.as_bytes().to_vec().into()).unwrap_or_default();
+        let number = |served: &super::Served| Some(served.base.as_ref()?.0);
+        let base = self.subscriptions.lock().get(&subscription).and_then(number);
         self.send(Body::Status(pb::Status {
+            base: base.unwrap_or(0),
             subscription,
             state: state.into(),
             own_root,
@@ -47,7 +50,7 @@ impl Peer {
 
     pub(super) fn serve_from(&self, subscription: u32, artifact: Option<Arc<Artifact>>) {
         if let Some(served) = self.subscriptions.lock().get_mut(&subscription) {
-            served.artifact = artifact;
+            (served.artifact, served.encoder) = (artifact, None);
         }
     }
 

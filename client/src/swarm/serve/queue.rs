@@ -1,6 +1,6 @@
 //! What a peer asked for, until it has gone out.
 
-use super::{Server, turns::Turn};
+use super::{Server, encoded::Encoding, turns::Turn};
 use crate::{
     store::Artifact,
     swarm::{
@@ -71,6 +71,7 @@ pub(super) struct Queued {
     pub(super) expected: Option<Digest>,
     pub(super) artifact: Arc<Artifact>,
     pub(super) promise: Promise,
+    pub(super) encoding: Option<Encoding>,
 }
 
 impl Queued {

@@ -165,13 +165,20 @@ async fn what_is_another_block_by_now_is_declined() {
     a.fill(&bytes, a.all());
     let link = b.swarm.inner.links.get(&a.peer(true)).await.unwrap();
     let (events, mut heard) = tokio::sync::mpsc::channel(8);
-    let subscription = link.subscribe(&b.artifact, 1, events).unwrap();
+    let subscription = link.subscribe(&b.artifact, &[], 1, events).unwrap();
     let budget = Arc::new(Semaphore::new(2));
     let mut ask = async |expected: &Digest| {
         // It is served from when it has been announced.
         let permit = budget.clone().acquire_owned().await.unwrap();
-        link.request(subscription, (1, expected), BLOCK, false, permit)
-            .unwrap();
+        link.request(
+            subscription,
+            (1, expected),
+            BLOCK,
+            false,
+            Default::default(),
+            permit,
+        )
+        .unwrap();
         loop {
             let event = tokio::time::timeout(PATIENCE, heard.recv()).await.unwrap();
             match event.unwrap() {
@@ -203,7 +210,7 @@ impl crate::transport::BlockSource for PartOfFile {
 }
 
 /// Announces every block of `good` and serves it, except for the first one that it is ever asked for: that is `bad`. Tells of
-/// each connection.
+/// each connection. If a compressed block is accepted, it sends a malformed one instead, and no `bad` one.
 async fn wrong_once(
     listener: TcpListener,
     hello: Arc<HelloConfig>,
@@ -235,6 +242,7 @@ async fn wrong_once(
             let answer = match pb::PeerMessage::decode(bytes).unwrap().body {
                 Some(Body::Subscribe(s)) => {
                     let status = pb::Status {
+                        base: 0,
                         subscription: s.subscription,
                         state: pb::HoldingState::Partial.into(),
                         own_root: Default::default(),
@@ -251,6 +259,13 @@ async fn wrong_once(
                         subscription: s.subscription,
                         runs: vec![run],
                     })
+                }
+                Some(Body::Request(r)) if r.encoding() != pb::Encoding::Raw => {
+                    is_wrong = false;
+                    let (file, offset, len) = (bad.clone(), 0, 1000);
+                    let junk = Box::new(PartOfFile { file, offset, len });
+                    let _ = sender.send_block(r.request, junk, Room::default()).await;
+                    continue;
                 }
                 Some(Body::Request(r)) => {
                     let file = if std::mem::take(&mut is_wrong) {
@@ -330,4 +345,19 @@ async fn a_seed_may_be_wrong_once_before_the_seal_and_nobody_else() {
         let _ = finish(task).await;
         serving.abort();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_whose_compressed_blocks_are_malformed_is_asked_for_raw_ones() {
+    let m = manifest(&[("model.safetensors", 64 * BLOCK as usize)]);
+    let (bytes, b) = (model_bytes(&m, 7), Node::start("b", &m).await);
+    let (listener, peer, hello) = b.impostor("a", false).await;
+    let (connected, _heard) = tokio::sync::mpsc::unbounded_channel();
+    let serving = tokio::spawn(wrong_once(listener, hello, bytes[0].clone(), connected));
+    let ((_p, peers), (_s, seal)) = (watch::channel(vec![peer]), sealed(Some(seal_of(&m, &bytes))));
+    finish(b.fetch(&peers, &seal).0).await.unwrap();
+    b.assert_equals(&bytes);
+    assert!(b.bad.lock().is_empty());
+    assert!((3..32).contains(&b.swarm.coding().failures.load(Ordering::Relaxed)));
+    serving.abort();
 }

@@ -10,13 +10,14 @@ use crate::{
 use bytes::Bytes;
 use mooncake_proto::{
     api::{
-        CreateJobRequest, ListRequest, Listing, ManifestSpec, ModelSpec, PinSpec, Warning, parse_pin_name,
+        CreateJobRequest, ListRequest, ListSource, ManifestSpec, ModelSpec, PinSpec, Warning, parse_pin_name,
     },
-    ids::NodeId,
+    ids::{ModelRef, NodeId},
     manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
+    names::is_subset,
     text::cut,
 };
-use mooncake_state::{PinContent, PinSettings};
+use mooncake_state::{Naming, PinContent, PinSettings, State};
 use std::collections::BTreeMap;
 
 const DEFAULT_KEEP: u32 = 2;
@@ -24,6 +25,8 @@ const MAX_KEEP: u32 = 10;
 /// Most nodes that a pin names or counts; their ids must fit into a log entry.
 const MAX_NODES: u32 = 1024;
 const MAX_SELECTOR_BYTES: usize = 4096;
+/// Filters that are remembered for a version.
+const MAX_FILTERS: usize = 32;
 /// Job validation requires a seed and a target, but a pin's nodes are chosen later.
 const PLACEHOLDER_NODE: &str = "pin:1";
 
@@ -46,6 +49,13 @@ pub(in crate::http) struct PinRequest {
     /// Glob patterns of the source's files to skip.
     #[serde(default)]
     exclude: Vec<String>,
+    /// Keep one format of the source's weights: `auto`, a format such as `safetensors`, or `gguf:Q4_K_M`.
+    weights: Option<String>,
+    /// The version to send deltas against. Default: the pin's current version.
+    base: Option<ModelRef>,
+    /// The options that selected the files of `manifest`, such as `--weights auto`. An update warns if it drops them.
+    #[serde(default)]
+    filters: Vec<String>,
     /// Keep the source's `.git` and `.cache/huggingface`.
     #[serde(default)]
     keep_metadata: bool,
@@ -101,11 +111,18 @@ impl ResolvedPin {
             model: request.model,
             ..Default::default()
         };
+        let weights = source::check_weights(request.weights)?;
+        let filters = match request.source {
+            Some(_) => {
+                mooncake_files::describe_filters(&options.include, &options.exclude, weights.as_deref())
+            }
+            None => request.filters,
+        };
         let invalid = |detail: &str| Err(ApiError::invalid("/source", detail));
         match (request.source, request.manifest) {
             (Some(_), Some(_)) => return invalid("give either a source or a manifest"),
-            (None, _) if options != ListRequest::default() => {
-                return invalid("include, exclude, keep_metadata and model require a source");
+            (None, _) if options != ListRequest::default() || weights.is_some() => {
+                return invalid("include, exclude, weights, keep_metadata and model require a source");
             }
             (Some(_), None) if body_bytes > source::MAX_REQUEST_BYTES => {
                 return invalid(&format!(
@@ -124,9 +141,13 @@ impl ResolvedPin {
                         .next(),
                     targets: &matching,
                 };
-                let (listing, seeds, _permit) =
-                    intake::list(ctx, &ListRequest { source, ..options }, &seeding).await?;
-                pin.set_content(ctx, listing, seeds.into_iter().next()).await?;
+                let mut list = ListSource::default();
+                (list.request, list.weights) = (ListRequest { source, ..options }, weights);
+                let (listing, seeds, _permit) = intake::list(ctx, &list, &seeding).await?;
+                pin.warnings
+                    .extend(pin.lost_weights(ctx, &listing.manifest).await?);
+                let parsed = intake::parse_listing(ctx, listing, placeholder()).await?;
+                pin.set_content(ctx, parsed, seeds.into_iter().next(), filters, request.base);
             }
             (None, Some(manifest)) => {
                 let check = move || {
@@ -134,11 +155,14 @@ impl ResolvedPin {
                     let files = files.filter_map(|file| file.path.as_deref().zip(file.size_bytes));
                     let mut warnings = mooncake_files::check_model(files, |_| None);
                     warnings.retain(mooncake_files::is_incomplete);
-                    Listing { manifest, warnings }
+                    (manifest, warnings)
                 };
-                let listing = at_most(parsers(body_bytes), "pin parser", check).await?;
-                pin.set_content(ctx, listing, None).await?
+                let (manifest, warnings) = at_most(parsers(body_bytes), "pin parser", check).await?;
+                pin.warnings.extend(pin.lost_weights(ctx, &manifest).await?);
+                let parsed = intake::parse_manifest(ctx, manifest, warnings, placeholder()).await?;
+                pin.set_content(ctx, parsed, None, filters, request.base);
             }
+            (None, None) if request.base.is_some() => return invalid("base requires a source or a manifest"),
             (None, None) => {}
         }
         if !request.allow_incomplete {
@@ -236,20 +260,33 @@ impl ResolvedPin {
         }))
     }
 
-    async fn set_content(
+    /// What the command records about the version's name and filters.
+    pub fn naming(&self) -> Option<&Naming> {
+        Some(&self.parsed.as_ref()?.name.as_ref()?.naming)
+    }
+
+    fn set_content(
         &mut self,
         ctx: &MasterContext,
-        listing: Listing,
+        mut parsed: Parsed,
         listed_by: Option<NodeId>,
-    ) -> Result<(), ApiError> {
-        let request = CreateJobRequest {
-            seed_node_id: Some(PLACEHOLDER_NODE.into()),
-            target_nodes: Some(vec![PLACEHOLDER_NODE.into()]),
-            ..Default::default()
-        };
+        filters: Vec<String>,
+        base: Option<ModelRef>,
+    ) {
+        let filters = Vec::from_iter(
+            filters
+                .iter()
+                .take(MAX_FILTERS)
+                .map(|filter| cut(filter).into_owned()),
+        );
+        let state = ctx.consensus.state();
+        parsed.set_base(&state, base);
+        let model = &parsed.valid.manifest.model;
         self.warnings
-            .extend(self.lost_weights(ctx, &listing.manifest).await?);
-        let mut parsed = intake::parse_listing(ctx, listing, request).await?;
+            .extend(dropped_filters(&state, &self.name, model, &filters));
+        if let Some(name) = &mut parsed.name {
+            name.naming.filters = filters;
+        }
         self.warnings.append(&mut parsed.valid.warnings);
         self.content = Some(PinContent {
             model: parsed.valid.manifest.model.clone(),
@@ -259,8 +296,37 @@ impl ResolvedPin {
             listed_by,
         });
         self.parsed = Some(parsed);
-        Ok(())
     }
+}
+
+fn placeholder() -> CreateJobRequest {
+    CreateJobRequest {
+        seed_node_id: Some(PLACEHOLDER_NODE.into()),
+        target_nodes: Some(vec![PLACEHOLDER_NODE.into()]),
+        ..Default::default()
+    }
+}
+
+/// Warns if an update to another version omits an option that selected the files of the pin's latest one.
+fn dropped_filters(state: &State, name: &str, model: &ModelRef, filters: &[String]) -> Option<Warning> {
+    let pin = state.pin(name)?;
+    let latest = Some(&pin.pending.as_ref().unwrap_or(&pin.current).content.model)
+        .filter(|latest| *latest != model)?;
+    let option = |filter: &String| filter.split(' ').next().map(str::to_owned);
+    let is_dropped = |earlier: &&String| !filters.iter().any(|filter| option(filter) == option(earlier));
+    let dropped = match state.pinned_as(name, latest) {
+        Some((_, earlier)) => Vec::from_iter(earlier.iter().filter(is_dropped).cloned()).join(" "),
+        // An earlier release did not record them.
+        None if is_subset(latest) && filters.is_empty() => "--include or --exclude".into(),
+        None => String::new(),
+    };
+    (!dropped.is_empty()).then(|| Warning {
+        code: "filters_dropped".into(),
+        pointer: None,
+        detail: format!(
+            "pin {name}: this update drops the filters of the version before it ({dropped}), and may stage more files. Repeat them with each source"
+        ),
+    })
 }
 
 pub(super) fn check_selector(selector: &BTreeMap<String, String>) -> Result<(), String> {

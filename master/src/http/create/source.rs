@@ -3,15 +3,16 @@
 //! Nothing is stored or acknowledged until the listing is complete. If the node dies, another one is asked. If the
 //! leader dies, the request is forwarded or retried like any other.
 
-use super::{answer, existing_job, job_id};
+use super::{answer, existing_job, job_id, read_json};
 use crate::{
     context::MasterContext,
     http::{error::ApiError, json_at},
     intake::{self, Seeding},
 };
 use axum::response::Response;
+use mooncake_files::Weights;
 use mooncake_proto::{
-    api::{CreateJobRequest, JobPreview, ListRequest, SourceJobRequest},
+    api::{CreateJobRequest, JobPreview, ListRequest, ListSource, SourceJobRequest},
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
     manifest::MAX_URL_BYTES,
@@ -24,15 +25,41 @@ pub(super) const MAX_REQUEST_BYTES: usize = 512 << 10;
 pub(super) const TARGETS_ADVICE: &str =
     "give either target_nodes, or selector and/or count (\"selector\": {} matches every node)";
 
+/// The fields that the released [`SourceJobRequest`] cannot gain.
+#[derive(serde::Deserialize)]
+struct Added {
+    weights: Option<String>,
+    base: Option<ModelRef>,
+}
+
+fn read(body: &[u8]) -> Result<(SourceJobRequest, Added), ApiError> {
+    let Added { weights, base } = read_json(body)?;
+    let mut fields: serde_json::Map<_, _> = read_json(body)?;
+    let request = match [fields.remove("weights"), fields.remove("base")] {
+        [None, None] => read_json(body)?,
+        _ => read_json(&serde_json::to_vec(&fields).expect("plain data"))?,
+    };
+    let weights = check_weights(weights)?;
+    Ok((request, Added { weights, base }))
+}
+
+/// The usual spelling of a format.
+pub(super) fn check_weights(weights: Option<String>) -> Result<Option<String>, ApiError> {
+    let parsed = weights.map(|text| text.parse::<Weights>()).transpose();
+    let parsed = parsed.map_err(|why| ApiError::invalid("/weights", why))?;
+    Ok(parsed.map(|weights| weights.to_string()))
+}
+
 pub(super) async fn create(
     ctx: &MasterContext,
-    mut request: SourceJobRequest,
+    body: &[u8],
     generated_id: &JobId,
 ) -> Result<Response, ApiError> {
+    let (mut request, Added { weights, base }) = read(body)?;
     let job = job_id(request.job_id.take().as_deref(), generated_id)?;
     check_source(&request.source)?;
     let extra_seeds = super::extra_seeds(request.seeds)?;
-    let request_digest = digest(&request);
+    let request_digest = digest(&request, weights.as_deref());
     if !request.dry_run
         && let Some(response) = existing_job(ctx, &job, request_digest)
     {
@@ -53,7 +80,9 @@ pub(super) async fn create(
         preferred: None,
         targets: &matching,
     };
-    let list = ListRequest {
+    let mut list = ListSource::default();
+    list.weights = weights;
+    list.request = ListRequest {
         source: request.source.clone(),
         include: request.include.clone(),
         exclude: request.exclude.clone(),
@@ -99,6 +128,10 @@ pub(super) async fn create(
     };
     let mut parsed = intake::parse_listing(ctx, listing, create).await?;
     parsed.set_seeds(seeds, extra_seeds);
+    parsed.set_base(&ctx.consensus.state(), base);
+    if intent.any_seed {
+        parsed.prefer_seed_with_base(ctx);
+    }
     if request.dry_run {
         let valid = parsed.valid;
         let preview = JobPreview {
@@ -127,9 +160,10 @@ pub(super) fn check_source(source: &str) -> Result<(), ApiError> {
 
 /// Identifies the request rather than its listing, so a retry finds its job even if the source has changed. Fields
 /// with default values are omitted, so adding a field keeps stored digests valid.
-fn digest(request: &SourceJobRequest) -> Digest {
+fn digest(request: &SourceJobRequest, weights: Option<&str>) -> Digest {
     let defaults = serde_json::json!(SourceJobRequest::default());
     let mut fields = serde_json::json!(request);
+    fields["weights"] = weights.into();
     fields
         .as_object_mut()
         .expect("a struct")

@@ -10,13 +10,15 @@ use crate::{
     plan::{self, Intent, Observed, PlanConfig},
 };
 use mooncake_proto::{
+    catalog::{MAIN, Version},
     digest::{Algorithm, Digest},
     ids::{JobId, ModelRef, NodeId},
     manifest::{Checksum, Manifest, ManifestFile, ObjectIds, Seal, Sources, block_size_for},
+    names::{Entry, NodeCatalog},
 };
 use mooncake_state::{
-    BlobRef, Command, CreateJob, NodeAbout, Operation, PLACEMENT_CLUSTER_VERSION, PinContent, PinSettings,
-    PlacementChange, PolicyChange, Purpose, Reply, State, blob_parts,
+    BlobRef, Command, CreateJob, NameChange, Naming, NodeAbout, Operation, PLACEMENT_CLUSTER_VERSION,
+    PinContent, PinSettings, PlacementChange, PolicyChange, Purpose, Reply, State, blob_parts,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +39,7 @@ pub enum Fault {
     UnknownCopiesAreIgnored,
     FirstTargetSeeds,
     UpdatesWaitForJoiners,
+    NodesGuessNames,
 }
 
 pub struct Sim {
@@ -273,13 +276,13 @@ impl Sim {
             content: Some(content),
             keep_last_copy: keep_last_copy || self.fault == Some(Fault::OldVersionsStayProtected),
         };
-        assert!(self.commit(change.at(self.now_ms)), "pin {name} to {model}");
+        assert!(self.request(change), "pin {name} to {model}");
     }
 
     /// Creates a caller's job, which protects the model.
     pub fn distribute(&mut self, model: &ModelRef, seed: &NodeId, targets: &[NodeId]) -> JobId {
         let job = JobId(format!("job-{}", self.next_number()));
-        assert!(self.commit(Command::CreateJob(Box::new(CreateJob {
+        let create = Box::new(CreateJob {
             job: job.clone(),
             request_digest: Digest::sha256(job.0.as_bytes()),
             model: model.clone(),
@@ -294,9 +297,48 @@ impl Sim {
             deadline_ms: None,
             warnings: Vec::new(),
             now_ms: self.now_ms,
-        }))));
+        });
+        assert!(self.request(PlacementChange::CreateJob {
+            create,
+            priority: 0,
+            options: Default::default(),
+            intent: Default::default(),
+        }));
         self.protected.insert(model.clone());
         job
+    }
+
+    fn request(&mut self, change: PlacementChange) -> bool {
+        let naming = Naming::default();
+        self.commit(NameChange::Request { change, naming }.at(self.now_ms))
+    }
+
+    /// The revision that the node serves as `main`, and whether that is a fallback. Its copies are in order of last use.
+    pub fn main_on(&self, id: &NodeId, model_id: &str) -> Option<(String, bool)> {
+        let (node, mut catalog) = (&self.nodes[id], NodeCatalog::default());
+        let mut copies = Vec::from_iter(
+            node.disk
+                .iter()
+                .filter(|(model, copy)| copy.published && model.model_id == model_id),
+        );
+        copies.sort_by_key(|(_, copy)| std::cmp::Reverse(copy.used_ms));
+        for (model, _) in copies {
+            let links = node.links.iter().filter(|(_, linked)| *linked == model);
+            let version = Version {
+                model: model.clone(),
+                path: Default::default(),
+                intact: true,
+                commit: model.revision.clone(),
+                pins: links.map(|(name, _)| name.clone()).collect(),
+                pulled_as: Vec::new(),
+            };
+            catalog.versions.push(Entry::new(version, false));
+        }
+        if self.fault != Some(Fault::NodesGuessNames) {
+            catalog.repositories = self.state.repositories_on(id);
+        }
+        let main = catalog.names(model_id).resolve(MAIN)?;
+        Some((main.id.to_owned(), main.is_fallback))
     }
 
     pub fn set_draining(&mut self, node: &NodeId, draining: bool) {

@@ -104,6 +104,7 @@ impl Year {
         leaving.iter().for_each(|slot| self.fill(*slot));
         self.sim.run(3 * HOUR_MS);
         self.check_convergence();
+        self.check_names();
 
         self.rot();
         self.sim.run(end_ms - self.sim.now_ms);
@@ -300,6 +301,46 @@ impl Year {
         }
     }
 
+    /// Every node that has the latest version of a model serves it as `main`, and no other node believes that it does.
+    fn check_names(&mut self) {
+        let sim = &mut self.sim;
+        let state = sim.state.clone();
+        let archives = state
+            .artifacts()
+            .filter(|(model, a)| model.model_id == "archive" && a.seal.is_some());
+        let archive = archives
+            .map(|(model, _)| model)
+            .max_by_key(|model| model.revision[1..].parse::<usize>().unwrap());
+        // One pin a day, because a node's names take time to build.
+        let pin = state
+            .pin(&pin_name(self.day % self.size.pins))
+            .map(|pin| &pin.current.content.model);
+        for latest in archive
+            .into_iter()
+            .chain(pin)
+            .filter(|model| state.artifact(model).is_some_and(|a| a.seal.is_some()))
+        {
+            for id in self.slots.iter().flatten() {
+                if !sim.nodes[id]
+                    .disk
+                    .keys()
+                    .any(|model| model.model_id == latest.model_id)
+                {
+                    continue;
+                }
+                let main = sim.main_on(id, &latest.model_id);
+                let has_it = sim.nodes[id].disk.get(latest).is_some_and(|copy| copy.published);
+                let agrees = match has_it {
+                    true => main == Some((latest.revision.clone(), false)),
+                    false => main.as_ref().is_none_or(|(_, is_fallback)| *is_fallback),
+                };
+                sim.require(agrees, || {
+                    format!("names disagree: {id} serves {main:?} for {latest}")
+                });
+            }
+        }
+    }
+
     /// Half of the day's churn is sudden, and half is drained.
     fn churned(&mut self, slots: &[usize]) -> Vec<usize> {
         slots
@@ -378,6 +419,7 @@ fn the_year_catches_faults() {
         (Fault::UnknownCopiesAreIgnored, "is not listed"),
         (Fault::FirstTargetSeeds, "did not"),
         (Fault::UpdatesWaitForJoiners, "did not switch"),
+        (Fault::NodesGuessNames, "names disagree"),
     ] {
         let result = Year::live(SHORT, 1, Some(fault));
         println!("{fault:?}: {result:?}");

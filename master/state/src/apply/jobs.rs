@@ -3,7 +3,7 @@
 use super::Apply;
 use super::blobs::Resolved;
 use crate::{
-    JobOptions, Purpose, State,
+    JobOptions, Provenance, Purpose, State,
     bytes::Shared,
     command::{CreateJob, Reply},
     rules::{self, JobFacts},
@@ -54,7 +54,7 @@ impl Apply<'_> {
             .check_create(create)
             .and_then(|()| self.check_options(create, options));
         let room = match purpose {
-            Purpose::Requested => self.check_room(),
+            Purpose::Requested | Purpose::Pull => self.check_room(),
             // The planner bounds these, and they add no manifest.
             Purpose::Repair | Purpose::Drain => Ok(()),
         };
@@ -69,8 +69,12 @@ impl Apply<'_> {
         if let Some(detail) = self.state.pin_conflict(&create.model, manifest_digest, None) {
             return Reply::ArtifactConflict { detail };
         }
+        let is_known = self
+            .state
+            .artifact(&create.model)
+            .is_some_and(|known| known.manifest == manifest_digest);
         match self.state.artifact(&create.model) {
-            Some(artifact) if artifact.manifest == manifest_digest => {}
+            Some(_) if is_known => {}
             Some(artifact) => {
                 if let Some(detail) = self.state.content_conflict(&create.model, artifact) {
                     return Reply::ArtifactConflict { detail };
@@ -90,6 +94,9 @@ impl Apply<'_> {
             ),
         }
         self.refer(sources, &sources_bytes);
+        if options.generation.is_none() {
+            self.break_promises(&create.model);
+        }
         self.insert_job(create, priority, &manifest, manifest_digest, sources);
         if *options != JobOptions::default() {
             self.state
@@ -100,7 +107,15 @@ impl Apply<'_> {
         }
         if self.state.has_lifecycle() && options.generation.is_none() {
             self.note_source(&create.job);
-            self.set_provenance(&create.model, None);
+            match purpose {
+                Purpose::Pull if is_known => {}
+                Purpose::Pull => self.set_provenance(&create.model, Some(Provenance::Pulled)),
+                _ => self.set_provenance(&create.model, None),
+            }
+        }
+        match purpose {
+            Purpose::Drain => self.version_moved(&create.model),
+            _ => self.add_version(&create.model),
         }
         Reply::Job { created: true }
     }

@@ -258,6 +258,7 @@ impl Apply<'_> {
         }
         if deletion.frees_name {
             self.forget_artifact(model);
+            self.release_version(model, true);
         }
     }
 

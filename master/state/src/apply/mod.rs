@@ -3,6 +3,7 @@
 mod blobs;
 mod jobs;
 mod lifecycle;
+mod names;
 mod nodes;
 mod placement;
 mod policy;
@@ -12,7 +13,7 @@ mod seeds;
 mod tasks;
 
 use crate::{
-    JobOptions,
+    JobOptions, PLACEMENT_CLUSTER_VERSION,
     command::{Applied, Command, Reply},
     state::State,
 };
@@ -111,6 +112,9 @@ impl Apply<'_> {
             Command::Placement { change, now_ms: _ } => {
                 self.placement_change(change).unwrap_or_else(|refusal| refusal)
             }
+            Command::Names { change, now_ms: _ } => {
+                self.name_change(change).unwrap_or_else(|refusal| refusal)
+            }
             Command::CancelJob {
                 job,
                 progress,
@@ -175,7 +179,9 @@ impl Apply<'_> {
                         detail: format!("the cluster version is {current} and never goes back"),
                     };
                 }
-                *current = *version;
+                if std::mem::replace(current, *version) < PLACEMENT_CLUSTER_VERSION {
+                    self.name_pins();
+                }
                 Reply::Done
             }
             Command::SetLimits { limits, now_ms: _ } => {

@@ -100,6 +100,7 @@ impl Apply<'_> {
         let artifact = self.artifact_mut(model);
         (artifact.seal, artifact.unwanted_since_ms) = (Some(*seal), Some(now));
         self.set_provenance(model, Some(provenance));
+        self.add_version(model);
         Ok(())
     }
 

@@ -164,6 +164,12 @@ impl Apply<'_> {
             }
             None => policy.pins.remove(name),
         };
+        let current = self.state.pin(name).map(|pin| pin.current.content.model.clone());
+        if let Some(model) =
+            current.filter(|model| old.as_ref().is_none_or(|old| old.current.content.model != *model))
+        {
+            self.pin_switched(name, &model);
+        }
         let Some(old) = old else { return };
         old.blobs().for_each(|digest| self.release(&digest));
         for version in old.versions() {
@@ -182,6 +188,12 @@ impl Apply<'_> {
             }
             if dropped {
                 self.version_dropped(name, model);
+                self.state
+                    .data
+                    .names
+                    .pins
+                    .remove(&(name.to_owned(), model.clone()));
+                self.release_version(model, false);
             }
         }
     }

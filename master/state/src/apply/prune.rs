@@ -145,6 +145,7 @@ impl Apply<'_> {
         self.set_origin(model, None);
         self.remember_version(model, artifact.manifest);
         self.set_provenance(model, None);
+        self.release_version(model, false);
         if let Some(at) = artifact.unwanted_since_ms {
             self.state.index.unwanted.remove(&(at, model.clone()));
         }

@@ -289,6 +289,7 @@ impl Apply<'_> {
         artifact.acquiring = None;
         let total = artifact.total_size_bytes;
         self.placement_mut(model, node).whole = true;
+        self.add_version(model);
         for id in self.live_jobs(model) {
             let job = &self.state.data.jobs[&id];
             let Some(at) = job.position(node).filter(|at| !job.views[*at].is_finished()) else {

@@ -85,6 +85,55 @@ pub fn commands() -> [(&'static str, Command); 8] {
     .map(|(name, change)| (name, change.at(1_800_000_000_005)))
 }
 
+pub fn name_commands() -> [(&'static str, Command); 3] {
+    let (digest, model_id, commit) = (Digest::new([1; 32]), "old".into(), "a".repeat(40));
+    let create = Box::new(create(BlobRef::Stored(digest)).created().unwrap().clone());
+    let request = |change, name| NameChange::Request {
+        change,
+        naming: naming(name, digest),
+    };
+    let pin = put_keeping_last_copy(7, content("r1", digest, digest));
+    let naming = naming(RefName::Named("v1".into()), digest);
+    [
+        (
+            "22_create_named_job",
+            request(
+                create_job(create, JobOptions::default(), Purpose::Pull),
+                RefName::Default,
+            ),
+        ),
+        ("22_put_named_pin", request(pin, RefName::Commit)),
+        (
+            "22_resolve_name",
+            NameChange::Resolve {
+                model_id,
+                commit,
+                naming,
+            },
+        ),
+    ]
+    .map(|(name, change)| (name, change.at(1_800_000_000_006)))
+}
+
+fn naming(name: RefName, tree: Digest) -> Naming {
+    let (mut naming, mut hub) = (Naming::default(), HubFacts::default());
+    (hub.repo, hub.tree) = (model().model_id, Some(tree));
+    (hub.pipeline_tag, hub.library_name) = ("fill-mask".into(), "transformers".into());
+    (naming.name, naming.hub, naming.filters) = (name, Some(hub), vec!["--weights auto".into()]);
+    naming
+}
+
+fn resolve(state: &State, name: &str, commit: &str) -> Command {
+    let (model_id, commit) = ("Old".into(), commit.repeat(40));
+    let naming = naming(RefName::Named(name.into()), stored(state, "r1").manifest);
+    NameChange::Resolve {
+        model_id,
+        commit,
+        naming,
+    }
+    .at(0)
+}
+
 fn apply(state: &mut State, command: Command) -> Reply {
     let reply = state.apply(400, &command).reply;
     invariants::check(state).unwrap();
@@ -95,7 +144,7 @@ fn apply(state: &mut State, command: Command) -> Reply {
 fn upgraded() -> State {
     let mut state = pinned();
     let (version, now_ms) = (PLACEMENT_CLUSTER_VERSION, state.time_ms());
-    for (name, command) in commands() {
+    for (name, command) in commands().into_iter().chain(name_commands()) {
         let reply = state.clone().apply(400, &command).reply;
         assert_eq!(reply, Reply::Gated { required: version }, "{name}");
     }
@@ -147,6 +196,12 @@ fn snapshot_5_keeps_the_planners_tables() {
         put_keeping_last_copy(1, stored(&state, "r1")).at(0),
         blob_parts(&manifest.encode(), 0).remove(0),
         adopt.at(0),
+        resolve(&state, "v1", "a"),
+        NameChange::Request {
+            change: put_keeping_last_copy(2, stored(&state, "r1")),
+            naming: naming(RefName::Named("v2".into()), stored(&state, "r1").manifest),
+        }
+        .at(0),
         draining(true),
         draining(false),
     ] {
@@ -163,6 +218,13 @@ fn snapshot_5_keeps_the_planners_tables() {
         Some(&Provenance::Adopted(node()))
     );
     assert!(read.keeps_last_copy("p"));
+    assert!(
+        read.repository("OLD")
+            .unwrap()
+            .names()
+            .into_iter()
+            .eq(["main", "v1", "v2"])
+    );
     let adopt = PlacementChange::AdoptModel {
         model: old.model.clone(),
         node: node(),
@@ -258,4 +320,16 @@ fn the_limit_on_unfinished_jobs_refuses_no_repair_or_drain() {
         let command = derived(&state, id, purpose);
         assert_eq!(apply(&mut state, command), Reply::Job { created: true });
     }
+}
+
+#[test]
+fn a_pull_moves_no_name_and_the_pins_of_an_earlier_release_stay_main() {
+    let mut state = upgraded();
+    for (name, commit) in [("v1", "a"), ("v1", "b"), ("main", "b")] {
+        let command = resolve(&state, name, commit);
+        assert_eq!(apply(&mut state, command), Reply::Done);
+    }
+    let repository = state.repository("org/NAME").unwrap();
+    let targets = ["main", "v1"].map(|name| repository.named(name, |_| false).unwrap().target.clone());
+    assert_eq!(targets, [model().to_string(), "a".repeat(40)]);
 }

@@ -333,3 +333,31 @@ fn old_versions_are_released_by_opting_in_again_but_not_by_deleting_the_pin() {
         );
     });
 }
+
+#[test]
+fn main_moves_when_an_update_becomes_current_and_back_with_a_rollback() {
+    on_fleet::<2>(3, |sim, nodes| {
+        let main = |sim: &Sim| sim.main_on(&nodes[0], "chat").unwrap().0;
+        update(sim, 1);
+        sim.node(&nodes[1]).is_stuck = true;
+        sim.lister = Some(nodes[0].clone());
+        update(sim, 2);
+        assert!(sim.state.is_staged(&model("chat", 2), &nodes[0]) && main(sim) == "r1");
+        sim.node(&nodes[1]).is_stuck = false;
+        sim.run(MINUTE_MS);
+        assert_eq!(main(sim), "r2");
+        let (name, generation) = ("chat".into(), sim.state.pin("chat").unwrap().generation);
+        let model = model("chat", 1);
+        assert!(
+            sim.commit(
+                PolicyChange::SwitchPin {
+                    name,
+                    generation,
+                    model
+                }
+                .at(sim.now_ms)
+            )
+        );
+        assert_eq!(main(sim), "r1");
+    });
+}

@@ -1,0 +1,101 @@
+//! A hub whose repositories a test can push to. Like the public one, it ignores letter case and redirects former names.
+
+use axum::{
+    Json,
+    extract::{Request, State},
+    http::StatusCode,
+    response::{IntoResponse, Redirect, Response},
+};
+use mooncake_proto::digest::Digest;
+use parking_lot::Mutex;
+use serde_json::json;
+use std::{collections::BTreeMap, sync::Arc};
+
+pub(super) const REPO: &str = "Org/m";
+
+type Files = BTreeMap<String, Vec<u8>>;
+
+#[derive(Default)]
+pub(super) struct Upstream {
+    /// The commit and its files, by branch, tag and commit.
+    revisions: BTreeMap<String, (String, Files)>,
+    pub(super) is_down: bool,
+    /// `Org/other` is a former name, rather than a repository of its own with the same revisions.
+    pub(super) redirects_other: bool,
+    /// Bytes sent of each file, without the probes of a listing.
+    pub(super) sent: BTreeMap<String, usize>,
+}
+
+impl Upstream {
+    /// Adds a commit with new content: 2 MiB for weights, and a few bytes for other files.
+    pub(super) fn push(&mut self, name: &str, paths: &str) -> String {
+        let commit = Digest::new(rand::random()).to_string()[..40].to_owned();
+        let content = |path: &str| match !path.ends_with(".json") {
+            true => rand::random::<[u8; 32]>().repeat(1 << 16),
+            false => commit.clone().into_bytes(),
+        };
+        let files = Files::from_iter(paths.split(' ').map(|path| (path.to_owned(), content(path))));
+        for name in [name, &commit] {
+            self.revisions
+                .insert(name.into(), (commit.clone(), files.clone()));
+        }
+        commit
+    }
+
+    pub(super) fn file(&self, revision: &str, path: &str) -> Vec<u8> {
+        self.revisions[revision].1[path].clone()
+    }
+}
+
+pub(super) async fn respond(State(upstream): State<Arc<Mutex<Upstream>>>, request: Request) -> Response {
+    let (mut upstream, uri) = (upstream.lock(), request.uri().to_string());
+    let missing = |code| (StatusCode::NOT_FOUND, [("x-error-code", code)]).into_response();
+    if upstream.is_down {
+        return StatusCode::SERVICE_UNAVAILABLE.into_response();
+    }
+    if let Some(former) = ["/org/m/", "/former/"]
+        .into_iter()
+        .chain(upstream.redirects_other.then_some("/Org/other/"))
+        .find(|former| uri.contains(former))
+    {
+        return Redirect::temporary(&uri.replacen(former, &format!("/{REPO}/"), 1)).into_response();
+    }
+    let path = request.uri().path().trim_start_matches("/api/models");
+    let repo = if path.starts_with("/Org/other/") {
+        "Org/other"
+    } else {
+        REPO
+    };
+    let Some(rest) = path.strip_prefix(&format!("/{repo}/")) else {
+        return missing("RepoNotFound");
+    };
+    let parts = Vec::from_iter(rest.splitn(3, '/'));
+    let Some((commit, files)) = upstream.revisions.get(parts[1]) else {
+        return missing("RevisionNotFound");
+    };
+    match parts[0] {
+        "revision" => {
+            Json(json!({"id": repo, "sha": commit, "pipeline_tag": "text-generation"})).into_response()
+        }
+        "tree" => {
+            let entry = |(path, data): (_, &Vec<u8>)| {
+                let lfs = json!({"oid": Digest::sha256(data).to_string()});
+                json!({"type": "file", "path": path, "size": data.len(), "oid": commit, "lfs": lfs})
+            };
+            Json(Vec::from_iter(files.iter().map(entry))).into_response()
+        }
+        _ => {
+            let (data, range) = (
+                &files[parts[2]],
+                &request.headers()["range"].to_str().unwrap()["bytes=".len()..],
+            );
+            let (first, last) = range.split_once('-').unwrap();
+            let body = data[first.parse().unwrap()..=last.parse().unwrap()].to_vec();
+            let range = [("content-range", format!("bytes {range}/{}", data.len()))];
+            if body.len() > 1 {
+                *upstream.sent.entry(parts[2].into()).or_default() += body.len();
+            }
+            (StatusCode::PARTIAL_CONTENT, range, body).into_response()
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The listings of hub commits of which this node has only some files. They are stored, so that it can list those
+//! commits without a master.
+
+use super::links;
+use crate::store::durable::{self, ANY_POINTS, Kind};
+use mooncake_proto::{api::CommitTree, catalog::is_commit, names::NodeCatalog};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+const DIR: &str = ".mooncake/trees";
+const KIND: Kind = Kind {
+    magic: b"MCCOMMIT",
+    version: 1,
+    points: ANY_POINTS,
+};
+/// A listing arrives before the first of its files, which may take this long.
+const UNUSED_TTL: Duration = Duration::from_secs(24 * 3600);
+/// Stored listings of commits without a version here, and decoded listings in memory.
+const MAX_UNUSED: usize = 64;
+const MAX_DECODED: usize = 8;
+
+pub(crate) struct Trees {
+    dir: PathBuf,
+    /// Oldest first.
+    decoded: Mutex<Vec<Arc<CommitTree>>>,
+}
+
+impl Trees {
+    pub(super) fn new(root: &Path) -> Self {
+        Self {
+            dir: root.join(DIR),
+            decoded: Mutex::default(),
+        }
+    }
+
+    /// Blocking.
+    pub(crate) fn get(&self, commit: &str) -> Option<Arc<CommitTree>> {
+        if let Some(tree) = self.decoded.lock().iter().find(|tree| tree.commit == commit) {
+            return Some(tree.clone());
+        }
+        let json = durable::read(&self.dir.join(commit), KIND).ok()??;
+        let tree = Arc::<CommitTree>::new(serde_json::from_slice(&json).ok()?);
+        self.remember(&tree);
+        Some(tree)
+    }
+
+    /// Blocking.
+    pub(crate) fn put(&self, tree: &Arc<CommitTree>) {
+        let path = self.dir.join(&tree.commit);
+        if tree.is_partial || !is_commit(&tree.commit) || (path.exists() && self.get(&tree.commit).is_some())
+        {
+            return;
+        }
+        self.remember(tree);
+        let _ = fs::create_dir(&self.dir);
+        if let Err(error) = durable::write(&path, KIND, &serde_json::to_vec(&**tree).expect("plain data")) {
+            tracing::warn!(%error, "cannot store the listing of a commit. After a restart it takes a master to list it");
+        }
+    }
+
+    fn remember(&self, tree: &Arc<CommitTree>) {
+        let mut decoded = self.decoded.lock();
+        if decoded.len() == MAX_DECODED {
+            decoded.remove(0);
+        }
+        decoded.push(tree.clone());
+    }
+
+    /// Removes old listings of commits that have no version in the catalog. Blocking.
+    pub(super) fn retain(&self, catalog: &NodeCatalog) {
+        let used = BTreeSet::from_iter(catalog.versions.iter().map(|entry| entry.commit_id()));
+        let unused = links::names(&self.dir).filter(|name| !used.contains(name.as_str()));
+        let aged = unused.map(|name| self.dir.join(name)).filter_map(|path| {
+            Some((
+                path.metadata()
+                    .ok()?
+                    .modified()
+                    .ok()?
+                    .elapsed()
+                    .unwrap_or_default(),
+                path,
+            ))
+        });
+        for (newer, (age, path)) in BTreeSet::from_iter(aged).into_iter().enumerate() {
+            if newer >= MAX_UNUSED || age > UNUSED_TTL {
+                let _ = fs::remove_file(path);
+            }
+        }
+    }
+}

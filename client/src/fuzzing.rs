@@ -1,0 +1,11 @@
+//! Fuzz targets for private parsers. They are not part of the library's API.
+
+/// A journal with this content after its header.
+pub fn journal(data: &[u8]) {
+    crate::store::fuzz_journal(data);
+}
+
+/// What a client sends to the hub endpoint.
+pub fn hub_requests(data: &[u8]) {
+    crate::hub::fuzz_requests(data);
+}

@@ -1,0 +1,103 @@
+//! A published model that deltas refer to. Reading it does not keep it from eviction.
+
+use crate::store::Artifact;
+use mooncake_codec::{BaseIndex, Format, Location, Tensors};
+use mooncake_proto::{digest::Digest, ids::ModelRef, pb::peer as pb};
+use std::{
+    io::{self, BufReader, Read},
+    ops::Range,
+    sync::{Arc, OnceLock},
+};
+
+const HEADER_BUFFER_BYTES: usize = 64 << 10;
+
+pub(in crate::swarm) struct Base {
+    pub(in crate::swarm) artifact: Arc<Artifact>,
+    /// Its seal's root, by which peers agree on it.
+    pub(super) root: Digest,
+    /// Only a sender needs it.
+    index: OnceLock<BaseIndex>,
+}
+
+impl Base {
+    pub(super) fn new(artifact: Arc<Artifact>, root: Digest) -> Self {
+        let index = OnceLock::new();
+        Self {
+            artifact,
+            root,
+            index,
+        }
+    }
+
+    pub(in crate::swarm) fn offer(&self) -> pb::Base {
+        let model = self.artifact.model().clone();
+        pb::Base {
+            model_id: model.model_id,
+            revision: model.revision,
+            format: model.format,
+            provider: model.provider,
+            root: self.root.as_bytes().to_vec().into(),
+        }
+    }
+
+    /// False once it is known to be damaged or gone.
+    pub(in crate::swarm) fn is_usable(&self) -> bool {
+        self.artifact.closed().is_none() && self.artifact.damage().is_none()
+    }
+
+    /// Blocking.
+    pub(in crate::swarm) fn read(&self, at: Location, bytes: &mut [u8]) -> bool {
+        self.blocks(at, bytes.len()).is_some() && self.artifact.read_at(at.file as usize, at.offset, bytes)
+    }
+
+    /// The blocks that hold these bytes, if the base has them.
+    pub(in crate::swarm) fn blocks(&self, at: Location, len: usize) -> Option<Range<u32>> {
+        let (file, end) = (at.file as usize, at.offset.checked_add(len as u64)?);
+        (end <= self.artifact.manifest().files.get(file)?.size_bytes)
+            .then(|| self.artifact.blocks().overlapping(file, at.offset..end))
+    }
+
+    /// Blocking: the first call reads the header of every file.
+    pub(super) fn index(&self) -> &BaseIndex {
+        self.index.get_or_init(|| {
+            let files = (0..).zip(&self.artifact.manifest().files);
+            let files = files.filter(|(_, file)| Format::of(&file.path).is_some());
+            BaseIndex::new(files.filter_map(|(number, file)| {
+                let read = |offset, bytes: &mut [u8]| match self.read(Location::new(number, offset), bytes) {
+                    true => Ok(bytes.len()),
+                    false => Err(io::ErrorKind::NotFound.into()),
+                };
+                Some((number, read_header(&file.path, file.size_bytes, read).ok()?))
+            }))
+        })
+    }
+}
+
+pub(super) fn model_of(offer: &pb::Base) -> ModelRef {
+    ModelRef {
+        model_id: offer.model_id.clone(),
+        revision: offer.revision.clone(),
+        format: offer.format.clone(),
+        provider: offer.provider.clone(),
+    }
+}
+
+/// `read_at` fills the start of a buffer from an offset, and returns how much.
+pub(super) fn read_header(
+    path: &str,
+    size_bytes: u64,
+    read_at: impl FnMut(u64, &mut [u8]) -> io::Result<usize>,
+) -> io::Result<Tensors> {
+    struct Reader<F>(u64, F);
+    impl<F: FnMut(u64, &mut [u8]) -> io::Result<usize>> Read for Reader<F> {
+        fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+            (self.1)(self.0, bytes).inspect(|len| self.0 += *len as u64)
+        }
+    }
+    let reader = Reader(0, read_at).take(size_bytes);
+    Tensors::read(
+        path,
+        size_bytes,
+        &mut BufReader::with_capacity(HEADER_BUFFER_BYTES, reader),
+    )
+}

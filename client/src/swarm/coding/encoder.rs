@@ -1,0 +1,235 @@
+//! Encodes the blocks of one model, or finds them among those that arrived encoded.
+
+use super::{Base, Pool, SMALL_DELTA_SHARE, base::read_header};
+use crate::{store::Artifact, swarm::sent::SentLog};
+use mooncake_codec::{Encoder, Tensors};
+use mooncake_proto::{digest::Digest, manifest::BlockRange};
+use parking_lot::Mutex;
+use prost::bytes::Bytes;
+use std::{
+    collections::{HashMap, VecDeque},
+    io,
+    os::unix::fs::FileExt,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// A block is sent raw unless encoding saves this part of it.
+const MIN_SAVING_DIVISOR: usize = 32;
+/// After this many blocks in a row that did not pay, one more is skipped between attempts, up to the maximum.
+const MISSES_PER_SKIP: u32 = 4;
+const MAX_SKIPPED: u32 = 32;
+/// For the tensor lists of one model: about 500,000 tensors.
+const MAX_HEADERS_BYTES: usize = 16 << 20;
+/// What a cache entry takes beside its bytes.
+const ENTRY_BYTES: usize = 256;
+/// Longer than a pause between requests, and short against a transfer.
+const SMALL_DELTAS_LAST: Duration = Duration::from_millis(500);
+
+/// A block's digest, and the root of the base that it was requested with.
+type Key = (Digest, Option<Digest>);
+
+pub(in crate::swarm) struct ModelEncoder {
+    /// Held while a header is parsed, so only on blocking threads.
+    headers: Mutex<Headers>,
+    cache: Mutex<Cache>,
+    cache_memory: Arc<Semaphore>,
+    /// Without a base, and with one.
+    backoff: Mutex<[Backoff; 2]>,
+    last_small_delta: Mutex<Option<Instant>>,
+    /// What went to receivers without the base while small deltas went to others.
+    pub(in crate::swarm) whole_blocks: Arc<Mutex<SentLog>>,
+}
+
+#[derive(Default)]
+struct Headers {
+    by_file: HashMap<usize, Header>,
+    bytes: usize,
+}
+
+#[derive(Clone)]
+enum Header {
+    Known(Arc<Tensors>),
+    Unusable,
+    /// It needs this block, which has not arrived.
+    Awaits(u32),
+}
+
+#[derive(Default)]
+struct Cache {
+    blocks: HashMap<Key, (Bytes, OwnedSemaphorePermit)>,
+    /// Oldest first.
+    order: VecDeque<Key>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Backoff {
+    misses: u32,
+    skipped: u32,
+}
+
+impl Backoff {
+    fn should_try(&mut self) -> bool {
+        let is_due = self.skipped >= (self.misses / MISSES_PER_SKIP).min(MAX_SKIPPED);
+        self.skipped = if is_due { 0 } else { self.skipped + 1 };
+        is_due
+    }
+
+    fn record(&mut self, paid: bool) {
+        self.misses = if paid { 0 } else { self.misses.saturating_add(1) };
+    }
+}
+
+impl ModelEncoder {
+    pub(super) fn new(cache_memory: Arc<Semaphore>) -> Self {
+        Self {
+            headers: Mutex::default(),
+            cache: Mutex::default(),
+            cache_memory,
+            backoff: Mutex::default(),
+            last_small_delta: Mutex::default(),
+            whole_blocks: Arc::default(),
+        }
+    }
+
+    /// Keeps a block that decoded to its digest, so that relaying it costs no encoding.
+    pub(in crate::swarm) fn remember(&self, digest: Digest, base: Option<&Base>, encoded: &[u8]) {
+        let (key, mut cache) = ((digest, base.map(|base| base.root)), self.cache.lock());
+        let bytes = (encoded.len() + ENTRY_BYTES) as u32;
+        while !cache.blocks.contains_key(&key) {
+            if let Ok(memory) = self.cache_memory.clone().try_acquire_many_owned(bytes) {
+                cache
+                    .blocks
+                    .insert(key, (Bytes::copy_from_slice(encoded), memory));
+                cache.order.push_back(key);
+            } else if let Some(oldest) = cache.order.pop_front() {
+                cache.blocks.remove(&oldest);
+            } else {
+                return;
+            }
+        }
+    }
+
+    pub(in crate::swarm) fn cached(&self, digest: Digest, base: Option<&Base>) -> Option<Bytes> {
+        let key = (digest, base.map(|base| base.root));
+        self.cache.lock().blocks.get(&key).map(|(bytes, _)| bytes.clone())
+    }
+
+    /// False for most blocks while encoding has not been paying.
+    pub(in crate::swarm) fn should_try(&self, has_base: bool) -> bool {
+        self.backoff.lock()[usize::from(has_base)].should_try()
+    }
+
+    /// Skips the next blocks, as if encoding had long stopped paying.
+    pub(in crate::swarm) fn pause(&self, has_base: bool) {
+        self.backoff.lock()[usize::from(has_base)].misses = MAX_SKIPPED * MISSES_PER_SKIP;
+    }
+
+    pub(in crate::swarm) fn note_delta(&self, encoded_bytes: usize, block_bytes: u32) {
+        if encoded_bytes as f64 <= f64::from(block_bytes) * SMALL_DELTA_SHARE {
+            *self.last_small_delta.lock() = Some(Instant::now());
+        }
+    }
+
+    /// Whether receivers with a base are getting this model far faster than those without one.
+    pub(in crate::swarm) fn sends_small_deltas(&self) -> bool {
+        let last = *self.last_small_delta.lock();
+        last.is_some_and(|at| at.elapsed() < SMALL_DELTAS_LAST)
+    }
+
+    /// Appends the encoded block. `None` if it is better sent raw. Blocking.
+    pub(in crate::swarm) fn encode(
+        &self,
+        encoders: &Pool<Encoder>,
+        artifact: &Artifact,
+        block: u32,
+        base: Option<&Base>,
+        out: &mut Vec<u8>,
+    ) -> Option<()> {
+        let BlockRange { file, offset, len } = artifact.blocks().locate(block)?;
+        let (len, (data, start, _)) = (len as usize, artifact.block_file(block).ok()?);
+        let encoded = match self.header(artifact, file) {
+            Header::Awaits(_) => return None,
+            Header::Unusable => None,
+            Header::Known(tensors) => {
+                let spans = tensors.spans(offset, len, base.map(Base::index));
+                let mut read =
+                    |at: usize, bytes: &mut [u8]| data.read_exact_at(bytes, start + at as u64).is_ok();
+                let mut read_base = |at, bytes: &mut [u8]| base.is_some_and(|base| base.read(at, bytes));
+                let limit = len - len.div_ceil(MIN_SAVING_DIVISOR);
+                out.reserve_exact(len);
+                encoders.with(|encoder| encoder.encode(&spans, &mut read, &mut read_base, limit, out))
+            }
+        };
+        self.backoff.lock()[usize::from(base.is_some())].record(encoded.is_some());
+        encoded
+    }
+
+    fn header(&self, artifact: &Artifact, file: usize) -> Header {
+        let mut headers = self.headers.lock();
+        match headers.by_file.get(&file) {
+            Some(Header::Awaits(block)) if artifact.has(*block) => {}
+            Some(known) => return known.clone(),
+            None => {}
+        }
+        let (entry, mut missing) = (&artifact.manifest().files[file], None);
+        let read = |offset: u64, bytes: &mut [u8]| -> io::Result<usize> {
+            let block = artifact.blocks().overlapping(file, offset..offset + 1).start;
+            let (data, start, len) = artifact
+                .block_file(block)
+                .inspect_err(|_| missing = Some(block))?;
+            let len = bytes.len().min((start + u64::from(len) - offset) as usize);
+            data.read_exact_at(&mut bytes[..len], offset).map(|()| len)
+        };
+        let header = match (read_header(&entry.path, entry.size_bytes, read), missing) {
+            (Ok(tensors), _) if headers.bytes < MAX_HEADERS_BYTES => {
+                headers.bytes += tensors.memory_bytes();
+                Header::Known(Arc::new(tensors))
+            }
+            (Err(_), Some(block)) => Header::Awaits(block),
+            (unusable, _) => {
+                let (model, error) = (artifact.model(), unusable.err());
+                tracing::debug!(%model, path = ?entry.path, ?error, "sending a file uncompressed");
+                Header::Unusable
+            }
+        };
+        headers.by_file.insert(file, header.clone());
+        header
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_that_do_not_pay_are_rarely_tried_until_one_does() {
+        let mut backoff = Backoff::default();
+        let mut tries = |blocks: u32, paid: bool| {
+            let mut attempt = || backoff.should_try().then(|| backoff.record(paid));
+            (0..blocks).filter_map(|_| attempt()).count()
+        };
+        assert_eq!(tries(4, false), 4);
+        assert!((300..400).contains(&tries(10_000, false)));
+        assert!(tries(1000, true) >= 1000 - MAX_SKIPPED as usize);
+    }
+
+    #[test]
+    fn the_cache_drops_its_oldest_blocks_and_returns_its_memory() {
+        let memory = Arc::new(Semaphore::new(2 * (100 + ENTRY_BYTES)));
+        let (encoder, digests) = (
+            ModelEncoder::new(memory.clone()),
+            [1, 2, 3].map(|n| Digest::sha256(&[n])),
+        );
+        digests
+            .iter()
+            .for_each(|digest| encoder.remember(*digest, None, &[0; 100]));
+        assert_eq!(
+            digests.map(|digest| encoder.cached(digest, None).is_some()),
+            [false, true, true]
+        );
+        drop(encoder);
+        assert_eq!(memory.available_permits(), 2 * (100 + ENTRY_BYTES));
+    }
+}

@@ -1,0 +1,208 @@
+//! Compression of weights between nodes, alone or as a delta against a base model that both ends have.
+//!
+//! It exists only on the wire. The receiver decodes a block before it checks the digest, so a damaged base or a
+//! malformed block costs a second request and nothing else. The sender may always respond with the raw block.
+
+mod base;
+mod encoder;
+mod link_speed;
+
+pub(super) use base::Base;
+pub(super) use encoder::ModelEncoder;
+pub(super) use link_speed::LinkSpeed;
+
+use crate::store::{Artifact, Store};
+use mooncake_codec::{Decoder, Encoder, Format, SCRATCH_BYTES};
+use mooncake_proto::{MAX_BASES, ids::ModelRef, manifest::BLOCK_SIZE_RANGE, pb::peer as pb};
+use parking_lot::Mutex;
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// The least memory for encoding, and for decoding: one block each.
+const MIN_POOL_BYTES: usize = *BLOCK_SIZE_RANGE.end() as usize;
+/// The least memory that compression works with.
+pub(crate) const MIN_BYTES: usize = 2 * MIN_POOL_BYTES;
+/// A relay forwards most blocks within seconds, so a larger cache would hold nothing useful.
+const MAX_CACHE_BYTES: usize = 256 << 20;
+/// While deltas are at most this share of their blocks, nodes with the base and nodes without it get separate first
+/// copies: a second, small copy from the seed costs less than a whole block from a relay.
+pub(super) const SMALL_DELTA_SHARE: f64 = 0.25;
+/// Transfers whose base the metrics show.
+const RECENT_BASES: usize = 16;
+
+/// The value of `--compression`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+#[non_exhaustive]
+pub enum Compression {
+    /// Unless the link is faster than the codec
+    #[default]
+    Auto,
+    /// Whenever it saves bytes, except over RDMA
+    #[value(aliases = ["true", "yes", "1"])]
+    On,
+    /// Neither send nor request compressed blocks
+    #[value(aliases = ["false", "no", "0"])]
+    Off,
+}
+
+/// Whether the block is of a file whose format the codec knows.
+pub(super) fn has_tensors(artifact: &Artifact, block: u32) -> bool {
+    let range = artifact.blocks().locate(block);
+    range.is_some_and(|range| Format::of(&artifact.manifest().files[range.file].path).is_some())
+}
+
+/// One task's use of compression.
+#[derive(Debug, Default)]
+pub(crate) struct Savings {
+    /// The versions that may serve as its base, the best first.
+    pub(crate) candidates: OnceLock<Vec<ModelRef>>,
+    /// The first base that a delta arrived for.
+    pub(crate) base: OnceLock<ModelRef>,
+    /// How much shorter the blocks were on the wire.
+    pub(crate) bytes: AtomicU64,
+}
+
+/// What all transfers of a node share.
+pub(crate) struct Coding {
+    pub(super) mode: Compression,
+    store: Store,
+    pub(super) encoders: Arc<Pool<Encoder>>,
+    pub(super) decoders: Arc<Pool<Decoder>>,
+    /// Bytes of all caches of encoded blocks.
+    cache: Arc<Semaphore>,
+    bases: Shared<Base>,
+    models: Shared<ModelEncoder>,
+    pub(crate) sent_saved_bytes: AtomicU64,
+    pub(crate) received_saved_bytes: AtomicU64,
+    /// Encoded blocks that did not give their digest.
+    pub(crate) failures: AtomicU64,
+    /// Models and their bases, oldest first.
+    pub(crate) recent_bases: Mutex<VecDeque<(ModelRef, ModelRef)>>,
+}
+
+impl Coding {
+    pub(super) fn new(mode: Compression, store: Store, memory_bytes: usize) -> Self {
+        let pool_bytes = (memory_bytes / 4).max(MIN_POOL_BYTES);
+        let cache_bytes = memory_bytes.saturating_sub(2 * pool_bytes).min(MAX_CACHE_BYTES);
+        Self {
+            mode,
+            store,
+            encoders: Pool::new(pool_bytes),
+            decoders: Pool::new(pool_bytes),
+            cache: Arc::new(Semaphore::new(cache_bytes)),
+            bases: Shared::default(),
+            models: Shared::default(),
+            sent_saved_bytes: AtomicU64::new(0),
+            received_saved_bytes: AtomicU64::new(0),
+            failures: AtomicU64::new(0),
+            recent_bases: Mutex::default(),
+        }
+    }
+
+    /// `None` unless the node has an intact copy.
+    pub(super) fn base(&self, model: &ModelRef) -> Option<Arc<Base>> {
+        let artifact = self.store.find(model).filter(|_| self.mode != Compression::Off)?;
+        let root = artifact.is_published().then(|| artifact.seal_if_whole())??.root;
+        Some(self.bases.get(artifact.id, || Base::new(artifact.clone(), root)))
+    }
+
+    /// The first of a receiver's bases that this node has too, and its number from 1.
+    pub(super) fn common_base(&self, offered: &[pb::Base]) -> Option<(u32, Arc<Base>)> {
+        let mut offered = (1..).zip(offered).take(MAX_BASES);
+        offered.find_map(|(number, offer)| {
+            let base = self.base(&base::model_of(offer))?;
+            (base.root.as_bytes()[..] == offer.root[..]).then_some((number, base))
+        })
+    }
+
+    pub(super) fn encoder(&self, artifact: &Artifact) -> Arc<ModelEncoder> {
+        self.models
+            .get(artifact.id, || ModelEncoder::new(self.cache.clone()))
+    }
+
+    pub(super) fn count_received(&self, savings: &Savings, saved_bytes: u64) {
+        self.received_saved_bytes
+            .fetch_add(saved_bytes, Ordering::Relaxed);
+        savings.bytes.fetch_add(saved_bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn note_base(&self, savings: &Savings, model: &ModelRef, base: &ModelRef) {
+        savings.base.get_or_init(|| {
+            tracing::info!(%model, %base, "receiving deltas");
+            let mut recent = self.recent_bases.lock();
+            recent.retain(|(other, _)| other != model);
+            if recent.len() == RECENT_BASES {
+                recent.pop_front();
+            }
+            recent.push_back((model.clone(), base.clone()));
+            base.clone()
+        });
+    }
+}
+
+/// One value for each artifact, by its id, for as long as a transfer uses it.
+struct Shared<T>(Mutex<HashMap<u64, Weak<T>>>);
+
+impl<T> Default for Shared<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T> Shared<T> {
+    fn get(&self, id: u64, new: impl FnOnce() -> T) -> Arc<T> {
+        let mut all = self.0.lock();
+        all.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
+            all.retain(|_, value| value.strong_count() > 0);
+            let value = Arc::new(new());
+            all.insert(id, Arc::downgrade(&value));
+            value
+        })
+    }
+}
+
+/// Encoders or decoders, and the memory for them and their output.
+pub(super) struct Pool<T> {
+    idle: Mutex<Vec<T>>,
+    memory: Arc<Semaphore>,
+    memory_bytes: usize,
+    max_idle: usize,
+}
+
+impl<T: Default> Pool<T> {
+    fn new(memory_bytes: usize) -> Arc<Self> {
+        let cores = crate::budget::cores();
+        // More would only wait for a core.
+        let memory_bytes = memory_bytes.min(4 * cores * (MIN_POOL_BYTES + SCRATCH_BYTES));
+        Arc::new(Self {
+            idle: Mutex::default(),
+            memory: Arc::new(Semaphore::new(memory_bytes)),
+            memory_bytes,
+            max_idle: cores,
+        })
+    }
+
+    /// Waits for the memory to code a block of this length. One permit is one byte.
+    pub(super) async fn reserve(&self, len: u32) -> OwnedSemaphorePermit {
+        let bytes = (len.next_power_of_two() as usize + SCRATCH_BYTES).min(self.memory_bytes);
+        let permit = self.memory.clone().acquire_many_owned(bytes as u32);
+        permit.await.expect("never closed")
+    }
+
+    pub(super) fn with<R>(&self, work: impl FnOnce(&mut T) -> R) -> R {
+        let idle = self.idle.lock().pop();
+        let mut coder = idle.unwrap_or_default();
+        let result = work(&mut coder);
+        let mut idle = self.idle.lock();
+        if idle.len() < self.max_idle {
+            idle.push(coder);
+        }
+        result
+    }
+}

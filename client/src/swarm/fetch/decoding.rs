@@ -1,0 +1,297 @@
+//! Requests compressed blocks, and decodes them.
+//!
+//! A block that does not decode to its digest is nobody's fault yet: either end's base may be damaged. Both check
+//! theirs, and the block is requested again without the base, and then raw. Only a raw block gets a peer blamed.
+
+use super::{Done, Fetch, Inner, PeerIndex, Session, writes::Received};
+use crate::{
+    memory::Block,
+    store::{Artifact, WriteError},
+    swarm::coding::{
+        Base, Coding, Compression, LinkSpeed, ModelEncoder, SMALL_DELTA_SHARE, Savings, has_tensors,
+    },
+    transport::{TCP, buffer::BlockBuffer},
+};
+use mooncake_codec::Format;
+use mooncake_proto::{MAX_BASES, pb::peer as pb};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::{Arc, atomic::Ordering},
+};
+
+/// After this many failures in one form, a peer is asked for the next simpler one.
+const MAX_FAILURES: u32 = 3;
+/// Blocks of the base that are checked after a failure. A block's tensors lie in few of them.
+pub(in crate::swarm) const MAX_SUSPECTED_BLOCKS: usize = 32;
+/// The start of a GGUF file that may be header, which includes the tokenizer.
+const GGUF_HEADER_BYTES: u64 = 16 << 20;
+
+/// The weight of the latest block in the usual size of a delta.
+const SMOOTHING: f64 = 0.05;
+
+/// In what form a block may arrive, the simplest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Form {
+    Raw,
+    Compressed,
+    Delta,
+}
+
+/// One fetch's state.
+pub(super) struct Decoding {
+    savings: Arc<Savings>,
+    bases: Vec<Arc<Base>>,
+    pub(super) offers: Vec<pb::Base>,
+    /// Holds the blocks that this node relays.
+    encoder: Arc<ModelEncoder>,
+    link_speed: LinkSpeed,
+    /// What recent blocks that were requested as deltas took on the wire, as a share of their length.
+    delta_share: Option<f64>,
+    /// The blocks that failed, and the form to try next.
+    retries: HashMap<u32, Form>,
+}
+
+/// One session's state.
+#[derive(Default)]
+pub(super) struct PeerCoding {
+    base: Option<Arc<Base>>,
+    /// Without a base, and with one.
+    failures: [u32; 2],
+}
+
+impl PeerCoding {
+    fn usable_base(&self) -> Option<&Arc<Base>> {
+        self.base
+            .as_ref()
+            .filter(|base| self.failures[1] < MAX_FAILURES && base.is_usable())
+    }
+}
+
+/// A block that did not decode to its digest.
+pub(in crate::swarm) struct Failure {
+    peer: PeerIndex,
+    block: u32,
+    base: Option<Arc<Base>>,
+    base_blocks: BTreeSet<u32>,
+}
+
+impl Decoding {
+    pub(super) fn new(swarm: &Inner, artifact: &Artifact, savings: Arc<Savings>) -> Self {
+        let candidates = savings.candidates.get().into_iter().flatten().take(MAX_BASES);
+        let bases = Vec::from_iter(candidates.filter_map(|model| swarm.coding.base(model)));
+        Self {
+            offers: bases.iter().map(|base| base.offer()).collect(),
+            bases,
+            savings,
+            encoder: swarm.coding.encoder(artifact),
+            link_speed: LinkSpeed::new(crate::budget::cores()),
+            delta_share: None,
+            retries: HashMap::new(),
+        }
+    }
+}
+
+/// The blocks without which a relay cannot encode the rest of their files.
+pub(super) fn header_blocks(artifact: &Artifact) -> impl Iterator<Item = u32> {
+    artifact
+        .manifest()
+        .files
+        .iter()
+        .enumerate()
+        .flat_map(|(at, file)| {
+            let bytes = match Format::of(&file.path) {
+                Some(Format::Gguf) => GGUF_HEADER_BYTES,
+                other => u64::from(other.is_some()),
+            };
+            artifact.blocks().overlapping(at, 0..bytes.min(file.size_bytes))
+        })
+}
+
+impl Fetch {
+    /// The peer has this one of the offered bases, counted from 1.
+    pub(super) fn set_base(&mut self, peer: PeerIndex, number: u32) {
+        let Some(session) = self.sessions.get_mut(&peer) else {
+            return;
+        };
+        let base = (number as usize)
+            .checked_sub(1)
+            .and_then(|at| self.decoding.bases.get(at));
+        session.coding.base = base.cloned();
+        self.avoid_costly_peers();
+    }
+
+    /// While small deltas arrive, tells the chooser to avoid the peers that cannot send any. If a seed can, they do
+    /// not count as relays either, so that a block which only they have is still requested from that seed.
+    pub(super) fn avoid_costly_peers(&mut self) {
+        let are_small = self
+            .decoding
+            .delta_share
+            .is_some_and(|share| share <= SMALL_DELTA_SHARE);
+        let is_cheap = |session: &Session| session.coding.usable_base().is_some();
+        let has_cheap_seed = self
+            .sessions
+            .values()
+            .any(|session| session.seed && is_cheap(session));
+        for (peer, session) in &self.sessions {
+            let is_costly = are_small && !is_cheap(session) && session.link.transport() == TCP;
+            self.chooser.set_costly(*peer, is_costly);
+            self.chooser
+                .set_seed(*peer, session.seed || (is_costly && has_cheap_seed));
+        }
+    }
+
+    /// What to accept from the peer for this block, and against which base.
+    pub(super) fn encoding(&self, peer: PeerIndex, block: u32) -> (pb::Encoding, Option<Arc<Base>>) {
+        let (session, mode) = (&self.sessions[&peer], self.swarm.coding.mode);
+        let form = self
+            .decoding
+            .retries
+            .get(&block)
+            .map_or(Form::Delta, |form| *form);
+        if mode == Compression::Off
+            || form == Form::Raw
+            || session.coding.failures[0] >= MAX_FAILURES
+            || session.link.transport() != TCP
+            || !has_tensors(&self.artifact, block)
+        {
+            return (pb::Encoding::Raw, None);
+        }
+        let is_wanted = mode == Compression::On
+            || self.swarm.config.download.is_limited()
+            || !self.decoding.link_speed.is_fast();
+        (
+            if is_wanted {
+                pb::Encoding::Wanted
+            } else {
+                pb::Encoding::Accepted
+            },
+            session
+                .coding
+                .usable_base()
+                .filter(|_| form == Form::Delta)
+                .cloned(),
+        )
+    }
+
+    /// Counts what the block saved. The download limit was charged for its full length.
+    pub(super) fn count_arrival(&mut self, peer: PeerIndex, block: u32, bytes: &BlockBuffer) {
+        let (wire_bytes, now_us) = (bytes.len() as u64, self.now_us());
+        let saved_bytes = u64::from(self.block_len(block)).saturating_sub(wire_bytes);
+        self.owed = self.owed.saturating_sub_unsigned(saved_bytes);
+        self.swarm
+            .coding
+            .count_received(&self.decoding.savings, saved_bytes);
+        let request = self
+            .sessions
+            .get(&peer)
+            .and_then(|session| session.requests.get(&block));
+        if request.is_some_and(|request| request.base.is_some()) {
+            let (share, earlier) = (
+                wire_bytes as f64 / (wire_bytes + saved_bytes) as f64,
+                self.decoding.delta_share,
+            );
+            self.decoding.delta_share =
+                Some(earlier.map_or(share, |usual| usual + SMOOTHING * (share - usual)));
+            if earlier.is_none() {
+                self.avoid_costly_peers();
+            }
+        }
+        let took_us = bytes.arrival_time().as_micros() as u64;
+        self.decoding.link_speed.arrived(wire_bytes, took_us, now_us);
+    }
+
+    /// Decodes, verifies and writes an encoded block on a blocking thread.
+    pub(super) fn decode(&mut self, received: Received, encoded: BlockBuffer, base: Option<Arc<Base>>) {
+        let job = Job {
+            coding: self.swarm.coding.clone(),
+            savings: self.decoding.savings.clone(),
+            relay: (self.sessions.len() > 1).then(|| self.decoding.encoder.clone()),
+            len: self.block_len(received.block),
+            base,
+        };
+        let (decoders, len) = (job.coding.decoders.clone(), job.len);
+        self.writing += 1;
+        self.spawn_write(async move { decoders.reserve(len).await }, move |artifact| {
+            job.run(artifact, received, &encoded)
+        });
+    }
+
+    pub(super) fn decoding_failed(&mut self, failure: Failure) {
+        let Failure {
+            peer,
+            block,
+            base,
+            base_blocks,
+        } = failure;
+        self.writing -= 1;
+        self.chooser.failed(block);
+        self.swarm.coding.failures.fetch_add(1, Ordering::Relaxed);
+        let next = if base.is_some() {
+            Form::Compressed
+        } else {
+            Form::Raw
+        };
+        self.decoding.retries.insert(block, next);
+        if let Some(base) = &base {
+            base_blocks.iter().for_each(|block| base.artifact.suspect(*block));
+        }
+        if let Some(session) = self.sessions.get_mut(&peer) {
+            let failures = &mut session.coding.failures[usize::from(base.is_some())];
+            *failures += 1;
+            if *failures == 1 {
+                let (model, node) = (self.artifact.model(), &session.node_id);
+                let base = base.map(|base| tracing::field::display(base.artifact.model().clone()));
+                tracing::info!(%model, %node, base, block, "a compressed block is wrong; requesting it again");
+            }
+            let base_blocks = Vec::from_iter(base_blocks);
+            session
+                .link
+                .report_bad_block(session.subscription, block, base_blocks);
+        }
+    }
+}
+
+struct Job {
+    coding: Arc<Coding>,
+    savings: Arc<Savings>,
+    relay: Option<Arc<ModelEncoder>>,
+    base: Option<Arc<Base>>,
+    len: u32,
+}
+
+impl Job {
+    fn run(self, artifact: &Arc<Artifact>, received: Received, encoded: &[u8]) -> Done {
+        let (mut bytes, mut base_blocks) = (Block::take(self.len as usize), BTreeSet::new());
+        bytes.resize(self.len as usize, 0);
+        let mut read_base = |at, bytes: &mut [u8]| {
+            self.base.as_ref().is_some_and(|base| {
+                let room = MAX_SUSPECTED_BLOCKS - base_blocks.len();
+                base_blocks.extend(base.blocks(at, bytes.len()).into_iter().flatten().take(room));
+                base.read(at, bytes)
+            })
+        };
+        let decoders = &self.coding.decoders;
+        let decoded = decoders.with(|decoder| decoder.decode(encoded, &mut read_base, &mut bytes));
+        let (peer, block, digest) = (received.peer, received.block, received.digest);
+        match decoded.map(|()| received.write(artifact, &bytes)) {
+            Ok((.., Err(WriteError::DigestMismatch { .. }))) | Err(_) => Done::Undecodable(Failure {
+                peer,
+                block,
+                base: self.base,
+                base_blocks,
+            }),
+            Ok(outcome) => {
+                // A sender that has lost its base compresses without it, which must not pass for a delta here.
+                let base = self.base.as_deref().filter(|_| !base_blocks.is_empty());
+                if let Some(relay) = self.relay.filter(|_| outcome.2.is_ok()) {
+                    relay.remember(digest, base, encoded);
+                }
+                if let Some(base) = base {
+                    self.coding
+                        .note_base(&self.savings, artifact.model(), base.artifact.model());
+                }
+                Done::Written(outcome)
+            }
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The header of a GGUF file. It is parsed as a stream, and only its tensors are kept.
+
+use super::{MAX_TENSORS, Tensor, hash, malformed};
+use crate::Element;
+use std::io::{self, Read};
+
+const DEFAULT_ALIGNMENT: u64 = 32;
+/// The format allows keys of this length, and shorter tensor names.
+const MAX_NAME_BYTES: u64 = 65_535;
+const MAX_DIMENSIONS: u32 = 8;
+const MAX_NESTING: usize = 4;
+/// Types of metadata values.
+const UINT32: u32 = 4;
+const STRING: u32 = 8;
+const ARRAY: u32 = 9;
+
+struct Header<'a, R> {
+    reader: &'a mut R,
+    position: u64,
+}
+
+impl<R: Read> Header<'_, R> {
+    fn fill(&mut self, bytes: &mut [u8]) -> io::Result<()> {
+        self.position += bytes.len() as u64;
+        self.reader.read_exact(bytes)
+    }
+
+    fn u32(&mut self) -> io::Result<u32> {
+        let mut bytes = [0; 4];
+        self.fill(&mut bytes).map(|()| u32::from_le_bytes(bytes))
+    }
+
+    fn u64(&mut self) -> io::Result<u64> {
+        let mut bytes = [0; 8];
+        self.fill(&mut bytes).map(|()| u64::from_le_bytes(bytes))
+    }
+
+    fn name(&mut self) -> io::Result<Vec<u8>> {
+        let len = Some(self.u64()?).filter(|len| *len <= MAX_NAME_BYTES);
+        let mut name = vec![0; len.ok_or_else(|| malformed("a name is too long"))? as usize];
+        self.fill(&mut name).map(|()| name)
+    }
+
+    /// Every value takes at least a byte, so the reader's limit ends any array.
+    fn skip_value(&mut self, kind: u32, depth: usize) -> io::Result<()> {
+        let mut len = match kind {
+            0 | 1 | 7 => 1,
+            2 | 3 => 2,
+            4..=6 => 4,
+            10..=12 => 8,
+            STRING => self.u64()?,
+            ARRAY if depth < MAX_NESTING => {
+                let (kind, count) = (self.u32()?, self.u64()?);
+                return (0..count).try_for_each(|_| self.skip_value(kind, depth + 1));
+            }
+            _ => return Err(malformed("a value has an unknown type or is nested too deeply")),
+        };
+        while len > 0 {
+            let part = len.min(256);
+            self.fill(&mut [0; 256][..part as usize])?;
+            len -= part;
+        }
+        Ok(())
+    }
+}
+
+/// The offset of the data, and the tensors within it.
+pub(super) fn read(reader: &mut impl Read, size_bytes: u64) -> io::Result<(u64, Vec<Tensor>)> {
+    let mut header = Header { reader, position: 0 };
+    if header.u32()?.to_le_bytes() != *b"GGUF" || !matches!(header.u32()?, 2 | 3) {
+        return Err(malformed("it is not little-endian GGUF of version 2 or 3"));
+    }
+    let (count, mut alignment) = (header.u64()?, DEFAULT_ALIGNMENT);
+    for _ in 0..header.u64()? {
+        match (&header.name()?[..], header.u32()?) {
+            (b"general.alignment", UINT32) => alignment = header.u32()?.into(),
+            (_, kind) => header.skip_value(kind, 0)?,
+        }
+    }
+    if count > MAX_TENSORS as u64 || alignment == 0 {
+        return Err(malformed("it has too many tensors, or no alignment"));
+    }
+    let mut tensors = Vec::new();
+    for _ in 0..count {
+        let (name, dimensions) = (header.name()?, header.u32()?);
+        if dimensions > MAX_DIMENSIONS {
+            return Err(malformed("a tensor has too many dimensions"));
+        }
+        (0..dimensions).try_for_each(|_| header.u64().map(drop))?;
+        let (kind, offset) = (header.u32()?, header.u64()?);
+        let element = match kind {
+            0 => Element::F32,
+            1 | 25 => Element::Bits16,
+            26 => Element::Bits32,
+            27 | 28 => Element::Bits64,
+            30 => Element::Bf16,
+            _ => Element::Byte,
+        };
+        tensors.push(Tensor {
+            key: hash((name, kind)),
+            element,
+            range: offset..offset,
+        });
+    }
+    // A tensor reaches to the next one, so no table of quantized block sizes is needed.
+    let data_start = header.position.next_multiple_of(alignment);
+    let mut end = size_bytes.saturating_sub(data_start);
+    tensors.sort_unstable_by_key(|tensor| tensor.range.start);
+    for tensor in tensors.iter_mut().rev() {
+        (tensor.range.end, end) = (end, tensor.range.start);
+    }
+    Ok((data_start, tensors))
+}

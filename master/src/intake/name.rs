@@ -1,0 +1,103 @@
+//! The branch or tag by which a job, a pin or a pull asked for its model.
+
+use super::Blob;
+use mooncake_proto::{
+    api::{CommitTree, HUB_PROVIDER, SourceListing},
+    catalog::{MAIN, is_commit},
+    ids::MAX_MODEL_COMPONENT_BYTES,
+    names::{abbreviates, short_ref},
+};
+use mooncake_state::{HubFacts, Naming, RefName};
+use percent_encoding::percent_decode_str;
+
+/// A larger listing of a commit is not stored, and a pull of that commit fetches all of it.
+const MAX_TREE_BYTES: usize = 8 << 20;
+
+/// What the command records, and the listing that it refers to.
+#[derive(Default)]
+pub(crate) struct Name {
+    pub naming: Naming,
+    pub(super) tree: Option<Blob>,
+}
+
+/// Adds what an older node leaves out of its listing of an `hf://` source.
+pub(super) fn complete(listing: &mut SourceListing, source: &str) {
+    let Some(path) = source
+        .trim()
+        .strip_prefix("hf://")
+        .filter(|_| listing.tree.is_none())
+    else {
+        return;
+    };
+    let revision = path.split_once('@').map_or(MAIN, |(_, rest)| rest);
+    let length = if revision.starts_with("refs/pr/") || revision.starts_with("refs/convert/") {
+        3
+    } else {
+        1
+    };
+    let revision = Vec::from_iter(revision.split('/').take(length)).join("/");
+    let revision = percent_decode_str(&revision).decode_utf8_lossy();
+    // Its `repo` stays empty: the node does not say whether the hub redirected it.
+    let (stored, mut tree) = (
+        listing.manifest.revision.as_deref().unwrap_or_default(),
+        CommitTree::default(),
+    );
+    tree.is_partial = true;
+    listing.name =
+        Some(short_ref(&revision).to_owned()).filter(|name| !is_commit(name) && !abbreviates(name, stored));
+    listing.tree = Some(tree);
+}
+
+impl Name {
+    /// `None` if an older node listed a hub's web URL, and so did not say which name it resolved.
+    pub(super) fn of(listing: &SourceListing) -> Option<Self> {
+        let Some(tree) = &listing.tree else {
+            return (listing.manifest.provider.as_deref() != Some(HUB_PROVIDER)).then(Self::default);
+        };
+        let mut name = Self::of_commit(listing.name.as_deref(), tree);
+        // Stored under another revision, the files are no longer that commit.
+        let revision = listing.manifest.revision.as_deref();
+        if !revision.is_some_and(|revision| revision.starts_with(&tree.commit)) {
+            (name.naming.hub, name.tree) = (None, None);
+        }
+        Some(name)
+    }
+
+    pub(super) fn of_commit(name: Option<&str>, tree: &CommitTree) -> Self {
+        let fits = |text: &&str| text.len() <= MAX_MODEL_COMPONENT_BYTES;
+        let bounded = |text: &str| Some(text).filter(fits).unwrap_or_default().to_owned();
+        let json = serde_json::to_vec(tree).expect("plain data");
+        let blob = (json.len() <= MAX_TREE_BYTES && !tree.is_partial).then(|| Blob::new(json));
+        let mut hub = HubFacts::default();
+        (hub.repo, hub.tree) = (bounded(&tree.repo), blob.as_ref().map(|blob| blob.digest));
+        (hub.pipeline_tag, hub.library_name) = (bounded(&tree.pipeline_tag), bounded(&tree.library_name));
+        let mut naming = Naming::default();
+        naming.name = name
+            .filter(fits)
+            .map_or(RefName::Commit, |name| RefName::Named(name.into()));
+        naming.hub = Some(hub);
+        Self { naming, tree: blob }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_an_older_nodes_listing_comes_from_its_source() {
+        let named = |name: &str| RefName::Named(name.into());
+        for (source, expected) in [
+            ("hf://o/m/onnx", named("main")),
+            ("hf://o/m@release%2F1/onnx", named("release/1")),
+            ("hf://o/m@refs/pr/2", named("refs/pr/2")),
+            ("hf://o/m@aaaaaaa", RefName::Commit),
+            ("s3://bucket/m@v1", RefName::Default),
+        ] {
+            let mut listing = SourceListing::default();
+            listing.manifest.revision = Some("a".repeat(40));
+            complete(&mut listing, source);
+            assert_eq!(Name::of(&listing).unwrap().naming.name, expected, "{source}");
+        }
+    }
+}

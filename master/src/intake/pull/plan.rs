@@ -1,0 +1,345 @@
+//! Decides what a pull means in the cluster, and where its files come from. It does no I/O.
+
+use super::failure;
+use mooncake_files::{Entry, hub_revision, is_small, may_be_weights, pull_set, weight_set};
+use mooncake_proto::{
+    api::{CommitTree, HUB_PROVIDER, ManifestSpec, ModelSpec, NO_ORGANIZATION, TreeFile},
+    catalog::{Version, is_commit},
+    ids::{MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
+    manifest::Checksum,
+    names::{self, NodeCatalog, abbreviates, hub_commit, short_ref},
+    pb::session as pb,
+};
+use mooncake_state::State;
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// A version in the cluster is preferred to the hub even if it has this much that nobody asked for.
+const SPARE_BYTES: u64 = 64 << 20;
+
+/// A commit, and what the cluster has of it.
+pub(super) struct Found {
+    state: State,
+    pub tree: Arc<CommitTree>,
+    /// The hub can supply its files.
+    pub is_from_hub: bool,
+    /// Its listing is not recorded, so it can only be staged whole.
+    pub is_too_large: bool,
+    versions: Vec<(ModelRef, BTreeMap<String, u64>)>,
+}
+
+/// Where a pull gets its files.
+#[derive(Debug, PartialEq)]
+pub(super) enum Supply<'a> {
+    Cluster(&'a ModelRef),
+    Hub(Box<ManifestSpec>),
+}
+
+/// The cluster's versions of a repository, as if one node had them all.
+fn catalog(state: &State, repo: &str) -> NodeCatalog {
+    let mut catalog = NodeCatalog::default();
+    catalog.repositories.extend(state.repository(repo));
+    let is_meant = |id: &str| match catalog.repositories.first() {
+        Some(repository) => repository.is_called(id),
+        None => id.eq_ignore_ascii_case(repo),
+    };
+    let mut artifacts = Vec::from_iter(state.artifacts().filter(|(model, _)| is_meant(&model.model_id)));
+    artifacts.sort_by_key(|(_, artifact)| Reverse(artifact.unwanted_since_ms));
+    for (model, artifact) in artifacts {
+        let Some(seal) = artifact.seal else { continue };
+        // Of a hub's version, only the records say that it is `main`.
+        let pulled_as = Vec::from_iter((model.provider == HUB_PROVIDER).then(|| model.revision.clone()));
+        let version = Version {
+            model: model.clone(),
+            path: Default::default(),
+            intact: true,
+            commit: names::version_id(model, &seal.root),
+            pins: Vec::new(),
+            pulled_as,
+        };
+        catalog.versions.push(names::Entry::new(version, false));
+    }
+    catalog
+}
+
+impl Found {
+    /// Decodes manifests and a listing, which takes time.
+    pub fn in_cluster(state: State, repo: &str, revision: &str) -> Option<Self> {
+        if !state.has_placement() {
+            return None;
+        }
+        let catalog = catalog(&state, repo);
+        let names = catalog.names(repo);
+        // Pull-through may have resolved a commit of which nothing is staged.
+        let record = names.repository.and_then(|known| {
+            let mut commits = known
+                .revisions
+                .iter()
+                .filter(|other| other.available && is_commit(&other.target));
+            let named = known.named(short_ref(revision), |_| false);
+            named.or_else(|| commits.find(|other| abbreviates(revision, &other.target)))
+        });
+        let hub_id = record
+            .map(|record| record.target.as_str())
+            .filter(|target| is_commit(target));
+        let staged = names.resolve(hub_id.unwrap_or(revision));
+        let mut tree = CommitTree::default();
+        tree.commit = hub_id.or(staged.as_ref().map(|commit| commit.id))?.to_owned();
+        let staged_versions = staged.iter().flat_map(|commit| &commit.versions);
+        let mut models = BTreeSet::from_iter(staged_versions.map(|entry| &entry.model));
+        let id = names
+            .repository
+            .map(|known| &known.id)
+            .or(models.first().map(|model| &model.model_id));
+        tree.repo = id?.clone();
+        let stored: Option<CommitTree> = state
+            .commit_tree(repo, &tree.commit)
+            .and_then(|json| serde_json::from_slice(json).ok());
+        // A caller may have stored it under an id that means something else on the hub.
+        let is_hub_version = |model: &&ModelRef| {
+            let own_source = format!("hf://{}@{}/", model.model_id, tree.commit);
+            state
+                .origin_source(model)
+                .map_or(model.provider == HUB_PROVIDER, |source| {
+                    source.starts_with(&own_source)
+                })
+                && hub_commit(model) == Some(&tree.commit)
+        };
+        let is_from_hub = stored.is_some() || models.is_empty() || models.iter().any(is_hub_version);
+        tree.is_partial = !staged.as_ref().is_some_and(names::Commit::is_whole);
+        // A download that has not ended supplies its followers too.
+        models.extend(state.versions_of_commit(repo, &tree.commit));
+        let (mut versions, mut files) = (Vec::new(), BTreeMap::new());
+        for model in models {
+            let Some(manifest) = state
+                .artifact(model)
+                .and_then(|artifact| state.manifest(&artifact.manifest))
+            else {
+                continue;
+            };
+            let sizes = manifest
+                .files
+                .iter()
+                .map(|file| (file.path.clone(), file.size_bytes));
+            versions.push((model.clone(), sizes.collect()));
+            for file in manifest.files {
+                let checksum = match file.checksum {
+                    Checksum::Sha256(digest) => format!("sha256:{digest}"),
+                    Checksum::Opaque(text) => text,
+                };
+                files.insert(
+                    file.path.clone(),
+                    TreeFile::new(file.path, file.size_bytes, checksum),
+                );
+            }
+        }
+        tree.files = files.into_values().collect();
+        if let Some(mut stored) = stored {
+            // The repository may have been renamed since.
+            stored.repo = tree.repo;
+            tree = stored;
+        }
+        Some(Self {
+            tree: Arc::new(tree),
+            is_from_hub,
+            is_too_large: false,
+            versions,
+            state,
+        })
+    }
+
+    /// A commit whose listing the cluster cannot record.
+    pub fn unrecorded(state: State, tree: Arc<CommitTree>) -> Self {
+        Self {
+            state,
+            tree,
+            is_from_hub: true,
+            is_too_large: true,
+            versions: Vec::new(),
+        }
+    }
+
+    /// For a node that finds a model only under exactly the id that it asked for.
+    pub fn spelled(mut self, repo: &str) -> Self {
+        self.versions.retain(|(model, _)| model.model_id == repo);
+        Arc::make_mut(&mut self.tree).repo = repo.to_owned();
+        self
+    }
+
+    /// The supplies of a file, or of the whole commit, in the order in which to try them.
+    pub fn supplies(&self, path: Option<&str>) -> Vec<Supply<'_>> {
+        let sizes = Vec::from_iter(
+            self.tree
+                .files
+                .iter()
+                .map(|file| (file.path.as_str(), file.size_bytes)),
+        );
+        let wanted = match path {
+            Some(path) if self.tree.file(path).is_none() => return Vec::new(),
+            Some(path) => pull_set(&sizes, path),
+            None => vec![true; sizes.len()],
+        };
+        let files = self.tree.files.iter().zip(wanted).filter(|(_, wanted)| *wanted);
+        let files = Vec::from_iter(files.map(|(file, _)| file));
+        let is_supplied = |model| {
+            let artifact = self.state.artifact(model);
+            artifact.is_some_and(|artifact| self.state.is_available(artifact) || artifact.acquiring.is_some())
+        };
+        let candidates = self.versions.iter().filter(|(model, has)| {
+            path.map_or(has.len() == sizes.len(), |path| has.contains_key(path))
+                && (is_supplied(model) || !self.is_from_hub || self.tree.is_partial)
+        });
+        let smallest = candidates.min_by_key(|(_, has)| has.values().sum::<u64>());
+        let mut supplies = Vec::from_iter(smallest.map(|(model, _)| Supply::Cluster(model)));
+        if self.is_from_hub && !self.tree.is_partial {
+            let needed_bytes = files.iter().map(|file| file.size_bytes).sum();
+            let at = usize::from(smallest.is_some_and(|(model, has)| is_worth_it(model, has, needed_bytes)));
+            supplies.insert(at, Supply::Hub(Box::new(self.manifest(&files))));
+        }
+        supplies
+    }
+
+    /// What to list while the hub is down, so that a download of everything works. `None` if the cluster has all files,
+    /// or no weights. Quantizations do not count: an engine would take the one that is left for the one that it wants.
+    pub fn outage_tree(&self) -> Option<CommitTree> {
+        let available = Vec::from_iter(self.versions.iter().filter(|(model, _)| {
+            let artifact = self.state.artifact(model);
+            artifact.is_some_and(|artifact| self.state.is_available(artifact))
+        }));
+        let mut tree = CommitTree::clone(&self.tree);
+        tree.files
+            .retain(|file| available.iter().any(|(_, has)| has.contains_key(&file.path)));
+        tree.is_partial = true;
+        let is_weights =
+            |file: &TreeFile| may_be_weights(&file.path, file.size_bytes) && !file.path.ends_with(".gguf");
+        (tree.files.len() < self.tree.files.len() && tree.files.iter().any(is_weights)).then_some(tree)
+    }
+
+    /// The source whose listing shows most cheaply that the hub has this commit.
+    pub fn probe(&self) -> Option<String> {
+        let smallest = self.tree.files.iter().min_by_key(|file| file.size_bytes)?;
+        self.manifest(&[smallest]).files?.pop()?.download_url
+    }
+
+    /// A small file to stage before the hub is asked for these weights, unless the node has it.
+    pub fn small_file_before(&self, path: &str, node: &NodeId) -> Option<&str> {
+        let file = self.tree.file(path)?;
+        let small = self
+            .tree
+            .files
+            .iter()
+            .filter(|file| is_small(&file.path, file.size_bytes));
+        let small = small.min_by_key(|file| (file.path.contains('/'), file.size_bytes));
+        let small = small.filter(|_| may_be_weights(path, file.size_bytes))?;
+        let has_it = |(model, has): &(_, BTreeMap<_, _>)| {
+            has.contains_key(&small.path) && self.state.is_staged(model, node)
+        };
+        let supplies = self.supplies(Some(path));
+        let is_needed = matches!(supplies.first(), Some(Supply::Hub(_)))
+            && supplies != self.supplies(Some(&small.path))
+            && !self.versions.iter().any(has_it);
+        is_needed.then_some(&small.path)
+    }
+
+    /// The version that a listing of the same files would give.
+    fn manifest(&self, files: &[&TreeFile]) -> ManifestSpec {
+        let tree = &self.tree;
+        let base = source(&tree.repo, &tree.commit)
+            .ok()
+            .and_then(|source| url::Url::parse(&source).ok());
+        let entry = |file: &&TreeFile| Entry {
+            path: file.path.clone(),
+            size_bytes: file.size_bytes,
+            checksum: Some(file.checksum.clone()),
+            url: base.clone().map_or(String::new(), |mut url| {
+                if let Ok(mut segments) = url.path_segments_mut() {
+                    segments.extend(file.path.split('/'));
+                }
+                url.into()
+            }),
+        };
+        let entries = Vec::from_iter(files.iter().map(entry));
+        let name = ModelSpec {
+            model_id: Some(tree.repo.clone()),
+            revision: Some(hub_revision(&tree.commit, tree.files.len(), &entries)),
+            format: None,
+            provider: Some(HUB_PROVIDER.into()),
+        };
+        mooncake_files::manifest(&ModelSpec::default(), name, entries, None)
+    }
+}
+
+/// Whether to replicate a version that may have more than is needed. An engine asks next for a model's only weights.
+fn is_worth_it(model: &ModelRef, files: &BTreeMap<String, u64>, needed_bytes: u64) -> bool {
+    let large = files
+        .iter()
+        .filter(|(path, size_bytes)| may_be_weights(path, **size_bytes));
+    let sets = BTreeSet::from_iter(large.map(|(path, _)| weight_set(path)));
+    files.values().sum::<u64>() <= needed_bytes.saturating_add(SPARE_BYTES)
+        || (sets.len() == 1 && model.format != "gguf")
+}
+
+pub(super) fn model_of(manifest: &ManifestSpec) -> ModelRef {
+    let part = |part: &Option<String>| part.clone().unwrap_or_default();
+    ModelRef {
+        model_id: part(&manifest.model_id),
+        revision: part(&manifest.revision),
+        format: part(&manifest.format),
+        provider: part(&manifest.provider),
+    }
+}
+
+/// From an older node's listing of a whole commit.
+pub(super) fn tree_of(manifest: ManifestSpec) -> CommitTree {
+    let (model, mut tree) = (model_of(&manifest), CommitTree::default());
+    tree.commit = hub_commit(&model).unwrap_or_default().to_owned();
+    tree.repo = model.model_id;
+    let files = manifest.files.into_iter().flatten();
+    tree.files = files
+        .filter_map(|file| Some(TreeFile::new(file.path?, file.size_bytes?, file.checksum?)))
+        .collect();
+    tree
+}
+
+pub(super) fn source(repo: &str, revision: &str) -> Result<String, pb::Failure> {
+    let is_name = |part: &str| {
+        !matches!(part, "" | "." | "..") && part.chars().all(|c| c.is_alphanumeric() || "._-+".contains(c))
+    };
+    let is_valid = |text: &str| text.len() <= MAX_MODEL_COMPONENT_BYTES && text.split('/').all(is_name);
+    let (org, name) = repo.split_once('/').unwrap_or((NO_ORGANIZATION, repo));
+    if !is_valid(repo) || !is_valid(revision) || name.contains('/') {
+        return Err(failure(
+            "invalid_request",
+            "expected a repository such as org/name, and a branch, tag or commit",
+        ));
+    }
+    Ok(format!("hf://{org}/{name}@{}", revision.replace('/', "%2F")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_version_in_the_cluster_goes_first_unless_it_has_other_large_weights() {
+        const GB: u64 = 1 << 30;
+        let is_first = |format: &str, weights: &[&str], needed_bytes| {
+            let mut model = model_of(&ManifestSpec::default());
+            model.format = format.into();
+            let files = weights.iter().map(|path| (path.to_string(), GB));
+            is_worth_it(
+                &model,
+                &files.chain([("config.json".into(), 2)]).collect(),
+                needed_bytes,
+            )
+        };
+        let shards = ["m-00001-of-00002.safetensors", "m-00002-of-00002.safetensors"];
+        assert!(is_first("safetensors", &shards, 2));
+        assert!(is_first("gguf", &["Q4.gguf"], GB));
+        assert!(!is_first("gguf", &["Q4.gguf"], 2));
+        assert!(!is_first("gguf", &["Q4.gguf", "Q8.gguf"], GB));
+    }
+}

@@ -1,0 +1,65 @@
+//! The names in a node's policy. Nodes with the same models share them, and they are never built on a session's thread.
+
+use crate::context::MasterContext;
+use mooncake_proto::{
+    MAX_SESSION_FRAME_BYTES,
+    digest::{Algorithm, Digest},
+    ids::{ModelRef, NodeId},
+    names::Repository,
+};
+use mooncake_state::State;
+use prost::Message;
+use std::{collections::VecDeque, sync::Arc};
+
+/// The names of one node take at most this much of a frame. Beyond it, the node goes by its own order.
+const MAX_BYTES: usize = MAX_SESSION_FRAME_BYTES / 2;
+/// Sets of models whose names are remembered.
+const MAX_RECENT: usize = 16;
+
+pub(super) struct NodeNames {
+    models: Vec<ModelRef>,
+    pub(super) repositories: Vec<Repository>,
+    pub(super) digest: Digest,
+}
+
+/// What was built from one state's names, the latest first.
+#[derive(Default)]
+pub(super) struct RecentNames {
+    state: Option<State>,
+    names: VecDeque<Arc<NodeNames>>,
+}
+
+impl NodeNames {
+    /// The current state, and the node's names in it. `None` if the runtime is shutting down.
+    pub(super) async fn of(ctx: &MasterContext, node: &NodeId) -> Option<(State, Arc<Self>)> {
+        let mut recent = ctx.sessions.names.lock().await;
+        let state = ctx.consensus.state().state;
+        let earlier = recent.state.replace(state.clone());
+        if !earlier.is_some_and(|earlier| earlier.has_same_names(&state)) {
+            recent.names.clear();
+        }
+        let is_same = |names: &&Arc<Self>| names.models.iter().eq(state.models_on(node));
+        if let Some(names) = recent.names.iter().find(is_same).cloned() {
+            return Some((state, names));
+        }
+        let node = node.clone();
+        let build = tokio::task::spawn_blocking(move || (Arc::new(Self::build(&state, &node)), state));
+        let (names, state) = build.await.ok()?;
+        recent.names.truncate(MAX_RECENT - 1);
+        recent.names.push_front(names.clone());
+        Some((state, names))
+    }
+
+    fn build(state: &State, node: &NodeId) -> Self {
+        let (mut repositories, mut bytes) = (state.repositories_on(node), Vec::new());
+        repositories.retain(|repository| {
+            bytes.len() + repository.encoded_len() <= MAX_BYTES
+                && repository.encode_length_delimited(&mut bytes).is_ok()
+        });
+        Self {
+            models: state.models_on(node).cloned().collect(),
+            repositories,
+            digest: Algorithm::Blake3.digest(&bytes),
+        }
+    }
+}

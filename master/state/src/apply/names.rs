@@ -1,0 +1,356 @@
+//! Applies [`NameChange`]s, and keeps the names in step with models and pins.
+
+use super::Apply;
+use crate::{
+    NameChange, Naming, PlacementChange, RefName, Reply,
+    names::{Claim, MAX_NAMES, Record},
+};
+use mooncake_proto::{catalog::MAIN, ids::ModelRef, names::MOVED_ORDER};
+
+/// Commits that only pull-through keeps known. Beyond this the oldest is forgotten, and its names are resolved again.
+const MAX_RESOLVED: usize = 4096;
+
+type Key = (String, String);
+
+impl Apply<'_> {
+    pub(super) fn name_change(&mut self, change: &NameChange) -> Result<Reply, Reply> {
+        let (NameChange::Request { naming, .. } | NameChange::Resolve { naming, .. }) = change;
+        let tree = naming.hub.as_ref().and_then(|hub| hub.tree);
+        if let Some(digest) = tree.filter(|digest| self.state.blob(digest).is_none()) {
+            return Err(Reply::BlobMissing { digest });
+        }
+        match change {
+            NameChange::Resolve { model_id, commit, .. } => self.resolve_name(model_id, commit, naming),
+            NameChange::Request { change, .. } => match change {
+                PlacementChange::CreateJob { create, .. } => {
+                    let reply = self.placement_change(change)?;
+                    if reply == (Reply::Job { created: true }) {
+                        self.describe(&create.model, naming);
+                        self.claim(&create.model, &naming.name, true);
+                    }
+                    Ok(reply)
+                }
+                PlacementChange::PutPin {
+                    name,
+                    content: Some(content),
+                    ..
+                } => self.put_named_pin(change, name, &content.model, naming),
+                _ => Err(Reply::Invalid {
+                    detail: "only a job or a pin's version has a name".into(),
+                }),
+            },
+        }
+    }
+
+    fn put_named_pin(
+        &mut self,
+        change: &PlacementChange,
+        pin: &str,
+        model: &ModelRef,
+        naming: &Naming,
+    ) -> Result<Reply, Reply> {
+        // The name must be in place when the version becomes current, which can be at once. So try on a copy first.
+        let mut trial = self.state.clone();
+        let reply = trial.apply(self.index, &change.clone().at(self.now)).reply;
+        if reply.is_refusal() {
+            return Err(reply);
+        }
+        let request = (naming.name.clone(), naming.filters.clone());
+        let key = (pin.to_owned(), model.clone());
+        let is_new = self.state.data.names.pins.insert(key, request.clone()) != Some(request);
+        self.describe(model, naming);
+        let is_current = self
+            .state
+            .pin(pin)
+            .is_some_and(|pin| pin.current.content.model == *model);
+        if is_new && is_current {
+            self.claim(model, &naming.name, false);
+        } else if is_new {
+            self.claim(model, &RefName::Commit, false);
+        }
+        self.placement_change(change)
+    }
+
+    fn resolve_name(&mut self, model_id: &str, commit: &str, naming: &Naming) -> Result<Reply, Reply> {
+        self.check_blob_room()?;
+        self.note_former_id(model_id, naming);
+        let key = (self.state.data.names.repository(model_id), commit.to_owned());
+        let repository = self.state.repository(model_id);
+        let is_taken = |name: &str| {
+            repository
+                .as_ref()
+                .is_some_and(|known| known.named(name, |_| false).is_some())
+        };
+        let name = match &naming.name {
+            RefName::Named(name) if is_taken(name) => return Ok(Reply::Done),
+            RefName::Named(name) => Some(name.clone()),
+            RefName::Default | RefName::Commit => None,
+        };
+        self.set_facts(&key, model_id, naming);
+        if self.record_mut(&key).resolved.is_none() {
+            self.record_mut(&key).resolved = Some(self.next_order());
+        }
+        if let Some(name) = name.filter(|_| self.record_mut(&key).names.len() < MAX_NAMES) {
+            // Any request of a caller goes ahead of it.
+            self.record_mut(&key).names.entry(name).or_insert(0);
+        }
+        let records = self.state.data.names.records.iter();
+        let unused = Vec::from_iter(records.filter(|(_, record)| record.versions.is_empty()));
+        let oldest = unused.iter().min_by_key(|(_, record)| record.resolved);
+        if let Some(key) = oldest
+            .filter(|_| unused.len() > MAX_RESOLVED)
+            .map(|(key, _)| Key::clone(key))
+        {
+            self.remove_record(&key);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Follows what the hub last said: a rename joins two repositories, and the reuse of a former id parts them.
+    fn note_former_id(&mut self, model_id: &str, naming: &Naming) {
+        let Some(hub) = naming.hub.as_ref().filter(|hub| !hub.repo.is_empty()) else {
+            return;
+        };
+        let (id, current) = (model_id.to_ascii_lowercase(), hub.repo.to_ascii_lowercase());
+        if self.state.data.names.repository(&id) == current {
+            return;
+        }
+        self.part(&id);
+        self.part(&current);
+        if id == current {
+            return;
+        }
+        let names = &mut self.state.data.names;
+        let former_ids = names.former_ids.clone().into_iter();
+        for (former, (spelling, _)) in former_ids.filter(|(_, (_, repository))| *repository == id) {
+            names.former_ids.insert(former, (spelling, current.clone()));
+        }
+        names
+            .former_ids
+            .insert(id.clone(), (model_id.to_owned(), current.clone()));
+        for (target, record) in self.records_of(&id) {
+            self.absorb(&(current.clone(), target.clone()), &hub.repo, record);
+            self.remove_record(&(id.clone(), target));
+        }
+    }
+
+    /// Makes a former id a repository of its own, with the versions that are stored under it.
+    fn part(&mut self, id: &str) {
+        let Some((spelling, repository)) = self.state.data.names.former_ids.remove(id) else {
+            return;
+        };
+        for (target, mut record) in self.records_of(&repository) {
+            let is_moved = |model: &ModelRef| model.model_id.eq_ignore_ascii_case(id);
+            record.versions.retain(is_moved);
+            record.promised.retain(|model, _| is_moved(model));
+            (record.sealed, record.resolved) = (record.versions.iter().any(|m| self.is_sealed(m)), None);
+            let moved = record.versions.clone();
+            if !moved.is_empty() {
+                self.absorb(&(id.to_owned(), target.clone()), &spelling, record);
+            }
+            for model in &moved {
+                self.remove_version(&(repository.clone(), target.clone()), model, false);
+            }
+        }
+    }
+
+    fn records_of(&self, repository: &str) -> Vec<(String, Record)> {
+        let records = self.state.data.names.of(repository);
+        Vec::from_iter(records.map(|(target, record)| (target.clone(), record.clone())))
+    }
+
+    /// Adds all that `other` says to the record with this key.
+    fn absorb(&mut self, key: &Key, model_id: &str, other: Record) {
+        let naming = Naming {
+            hub: other.hub,
+            base: other.base,
+            ..Naming::default()
+        };
+        self.set_facts(key, model_id, &naming);
+        let record = self.record_mut(key);
+        model_id.clone_into(&mut record.model_id);
+        (record.order, record.resolved) = (record.order.max(other.order), record.resolved.or(other.resolved));
+        record.sealed |= other.sealed;
+        record.promised.extend(other.promised);
+        record.versions.extend(other.versions);
+        for (name, order) in other.names {
+            record.take(&Claim {
+                name,
+                order,
+                by_default: other.main_by_default,
+            });
+        }
+    }
+
+    fn is_sealed(&self, model: &ModelRef) -> bool {
+        let artifact = self.state.artifact(model);
+        artifact.is_some_and(|artifact| artifact.seal.is_some())
+    }
+
+    fn describe(&mut self, model: &ModelRef, naming: &Naming) {
+        self.note_former_id(&model.model_id, naming);
+        self.set_facts(&self.state.data.names.key(model), &model.model_id, naming);
+        self.add_version(model);
+    }
+
+    /// Creates the record if there is none.
+    fn set_facts(&mut self, key: &Key, model_id: &str, naming: &Naming) {
+        let record = self.record_mut(key);
+        if record.model_id.is_empty() {
+            let current = naming
+                .hub
+                .as_ref()
+                .map(|hub| &*hub.repo)
+                .filter(|id| !id.is_empty());
+            record.model_id = current.unwrap_or(model_id).to_owned();
+        }
+        if naming.base.is_some() {
+            record.base.clone_from(&naming.base);
+        }
+        if naming.hub.is_some() && record.tree().is_none() {
+            record.hub.clone_from(&naming.hub);
+            if let Some(tree) = record.tree() {
+                self.state.index.refer(tree);
+            }
+        }
+    }
+
+    /// Records a request for the version, by this name.
+    fn claim(&mut self, model: &ModelRef, name: &RefName, by_job: bool) {
+        self.describe(model, &Naming::default());
+        let (order, key) = (self.next_order(), self.state.data.names.key(model));
+        let is_sealed = self.is_sealed(model);
+        // A variant of a commit, `COMMIT-text`, may lack its weights.
+        let whole = model
+            .revision
+            .split_once('-')
+            .map(|(commit, _)| (key.0.clone(), commit.to_owned()));
+        let is_variant =
+            whole.is_some_and(|whole| whole != key && self.state.data.names.records.contains_key(&whole));
+        let by_default = by_job && *name == RefName::Default;
+        let record = self.record_mut(&key);
+        record.order = order;
+        let name = match name {
+            RefName::Named(name) => name.clone(),
+            RefName::Default if !(by_default && is_variant) => MAIN.to_owned(),
+            RefName::Default | RefName::Commit => return,
+        };
+        let claim = Claim {
+            name,
+            order,
+            by_default,
+        };
+        if is_sealed || !by_job {
+            return record.take(&claim);
+        }
+        let claims = record.promised.entry(model.clone()).or_default();
+        claims.retain(|earlier| earlier.name != claim.name);
+        claims.truncate(MAX_NAMES - 1);
+        claims.push(claim);
+    }
+
+    /// The model gets a job that is no retry. Names that only its ended jobs asked for must not move when it is sealed.
+    pub(super) fn break_promises(&mut self, model: &ModelRef) {
+        let key = self.state.data.names.key(model);
+        let record = self.state.data.names.records.get(&key);
+        if record.is_some_and(|record| record.promised.contains_key(model))
+            && self.state.live_jobs_of(model).next().is_none()
+        {
+            self.record_mut(&key).promised.remove(model);
+        }
+    }
+
+    /// The pin has a new current version. One that an earlier release pinned is `main`, as it was then.
+    pub(super) fn pin_switched(&mut self, pin: &str, model: &ModelRef) {
+        if self.state.has_placement() {
+            let name = self.state.pinned_as(pin, model).map(|(name, _)| name.clone());
+            self.claim(model, &name.unwrap_or_default(), false);
+        }
+    }
+
+    /// The cluster starts to record names.
+    pub(super) fn name_pins(&mut self) {
+        let state = self.state.clone();
+        let mut pins = Vec::from_iter(state.pins());
+        pins.sort_by_key(|(_, pin)| pin.generation);
+        for (name, pin) in pins {
+            self.pin_switched(name, &pin.current.content.model);
+        }
+    }
+
+    /// Nodes order the versions of an earlier release by their arrival, which a drain must not change.
+    pub(super) fn version_moved(&mut self, model: &ModelRef) {
+        self.describe(model, &Naming::default());
+        let record = self.record_mut(&self.state.data.names.key(model));
+        if record.resolved.is_none() {
+            record.order = record.order.max(MOVED_ORDER);
+        }
+    }
+
+    /// The model has a new job or was sealed. Does nothing unless its commit has a record.
+    pub(super) fn add_version(&mut self, model: &ModelRef) {
+        let sealed = self.is_sealed(model);
+        let names = &mut self.state.data.names;
+        let key = names.key(model);
+        let is_news = |record: &Record| {
+            !record.versions.contains(model)
+                || (sealed && (!record.sealed || record.promised.contains_key(model)))
+        };
+        if names.records.get(&key).is_some_and(is_news) {
+            let record = self.record_mut(&key);
+            record.versions.insert(model.clone());
+            record.sealed |= sealed;
+            let claims = sealed.then(|| record.promised.remove(model));
+            claims
+                .into_iter()
+                .flatten()
+                .flatten()
+                .for_each(|claim| record.take(&claim));
+        }
+    }
+
+    /// The model was forgotten, or a pin dropped it. Its names return to the commits that had them before, unless
+    /// pull-through resolved this one and nobody `deleted` it.
+    pub(super) fn release_version(&mut self, model: &ModelRef, deleted: bool) {
+        let state = &*self.state;
+        if state.artifact(model).is_some() || state.pins_of(model).next().is_some() {
+            return;
+        }
+        self.remove_version(&state.data.names.key(model), model, deleted);
+    }
+
+    fn remove_version(&mut self, key: &Key, model: &ModelRef, deleted: bool) {
+        let Some(record) = self.state.data.names.records.get(key) else {
+            return;
+        };
+        let mut others = record.versions.iter().filter(|other| *other != model);
+        let sealed = others.any(|other| self.is_sealed(other));
+        let record = self.record_mut(key);
+        record.versions.remove(model);
+        record.promised.remove(model);
+        record.sealed = sealed;
+        if record.versions.is_empty() && (deleted || record.resolved.is_none()) {
+            self.remove_record(key);
+        }
+    }
+
+    fn remove_record(&mut self, key: &Key) {
+        let names = &mut self.state.data.names;
+        let tree = names.records.remove(key).and_then(|record| record.tree());
+        if names.of(&key.0).next().is_none() {
+            let former = names.former_ids.clone().into_iter();
+            names.former_ids = former.filter(|(_, (_, current))| *current != key.0).collect();
+        }
+        tree.iter().for_each(|tree| self.release(tree));
+    }
+
+    fn record_mut(&mut self, key: &Key) -> &mut Record {
+        self.state.data.names.records.entry(key.clone()).or_default()
+    }
+
+    fn next_order(&mut self) -> u64 {
+        let order = &mut self.state.data.names.order;
+        *order = (*order).max(MOVED_ORDER) + 1;
+        *order
+    }
+}

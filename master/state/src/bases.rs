@@ -1,0 +1,71 @@
+//! Which versions on a node another version can arrive as a delta against.
+
+use crate::State;
+use mooncake_proto::{
+    MAX_BASES,
+    ids::{ModelRef, NodeId},
+    names,
+};
+use std::cmp::Reverse;
+
+/// Versions whose sizes differ by at most this part probably have the same tensors.
+const SIMILAR_SIZE_DIVISOR: u64 = 100;
+
+impl State {
+    /// The best first: the one that the caller `named`, the versions of the model's pins, and then the model's other
+    /// versions, those of a similar size and the latest first. Every node ranks them alike, so peers agree on one.
+    pub fn bases<'a>(
+        &'a self,
+        (model, size_bytes): (&'a ModelRef, u64),
+        named: Option<&'a ModelRef>,
+        node: &NodeId,
+    ) -> Vec<&'a ModelRef> {
+        let is_usable = |other: &&ModelRef| *other != model && self.is_staged(other, node);
+        let repository = self.data.names.repository(&model.model_id);
+        let spellings = self
+            .data
+            .names
+            .of(&repository)
+            .flat_map(|(_, record)| &record.versions);
+        let spellings = spellings.filter(|other| other.model_id != model.model_id);
+        let versions = self.artifacts_of(&model.model_id).map(|(other, _)| other);
+        let mut versions = Vec::from_iter(versions.chain(spellings).filter(is_usable));
+        versions.sort_by_cached_key(|other| {
+            let other_bytes = self
+                .artifact(other)
+                .map_or(0, |artifact| artifact.total_size_bytes);
+            let record = self.record(&other.model_id, &names::target(other));
+            (
+                other_bytes.abs_diff(size_bytes) > size_bytes / SIMILAR_SIZE_DIVISOR,
+                Reverse(record.map(|record| record.order)),
+            )
+        });
+        let pinned = self.pins_of(model).flat_map(|(_, pin)| pin.versions());
+        // A pin file keeps naming the parent, but the pin's last version is then the closer relative.
+        let (siblings, others): (Vec<_>, Vec<_>) = pinned
+            .map(|version| &version.content.model)
+            .partition(|other| named.is_some() && self.named_base(other) == named);
+        let chosen = siblings.into_iter().chain(named).chain(others).filter(is_usable);
+        let mut ranked = Vec::from_iter(chosen.chain(versions));
+        // Formats name their tensors differently.
+        ranked.sort_by_key(|other| other.format != model.format);
+        let mut bases = Vec::new();
+        for base in ranked {
+            if bases.len() < MAX_BASES && !bases.contains(&base) {
+                bases.push(base);
+            }
+        }
+        bases
+    }
+
+    /// How well the node could send deltas: 2 with the named base, 1 with another, and 0 with none.
+    pub fn base_rank(&self, model: (&ModelRef, u64), named: Option<&ModelRef>, node: &NodeId) -> u8 {
+        let bases = self.bases(model, named, node);
+        u8::from(!bases.is_empty()) + u8::from(named.is_some_and(|named| bases.contains(&named)))
+    }
+
+    /// The base that a job or pin named for this version.
+    pub fn named_base(&self, model: &ModelRef) -> Option<&ModelRef> {
+        self.record(&model.model_id, &names::target(model))?.base.as_ref()
+    }
+}

@@ -1,0 +1,360 @@
+//! Which commit each branch and tag refers to. [`mooncake_proto::names`] resolves these records.
+//!
+//! The order of fields and variants is frozen: these types are in the Raft log and in snapshots.
+
+use crate::{Command, PlacementChange, State, bytes::map};
+use imbl::{OrdMap, ordmap::DiffItem};
+use mooncake_proto::{
+    catalog::MAIN,
+    digest::Digest,
+    ids::{ModelRef, NodeId},
+    names::{self, Repository, Revision},
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
+
+/// Branches and tags of one commit. Beyond this the oldest is forgotten.
+pub(crate) const MAX_NAMES: usize = 256;
+
+/// The payload of [`Command::Names`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+#[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
+#[non_exhaustive]
+pub enum NameChange {
+    /// A caller's job or pin. A job's name moves when its model is sealed, and a pin's when the version is current.
+    Request { change: PlacementChange, naming: Naming },
+    /// Pull-through asked the hub about `model_id`. A name that already refers to a commit does not move.
+    Resolve {
+        model_id: String,
+        commit: String,
+        naming: Naming,
+    },
+}
+
+/// How a caller named a model version.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Naming {
+    /// The branch or tag.
+    pub name: RefName,
+    /// What a hub says about the commit.
+    pub hub: Option<HubFacts>,
+    /// The options that selected a pin's files, as on the command line.
+    pub filters: Vec<String>,
+    /// The version to send deltas against.
+    pub base: Option<ModelRef>,
+}
+
+/// The name that a request moves.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum RefName {
+    /// `main`, because the source has no branches.
+    #[default]
+    Default,
+    /// None, because the caller named a commit.
+    Commit,
+    /// This branch or tag.
+    Named(String),
+}
+
+/// A hub's description of a commit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct HubFacts {
+    /// The repository's current id.
+    pub repo: String,
+    /// Blob: a [`mooncake_proto::api::CommitTree`] in JSON. `None` if the commit has too many files.
+    pub tree: Option<Digest>,
+    /// Empty if the description has none.
+    pub pipeline_tag: String,
+    /// Likewise.
+    pub library_name: String,
+}
+
+/// What the cluster knows about one commit. [`Revision`] describes the fields that nodes get.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) model_id: String,
+    pub(crate) order: u64,
+    pub(crate) names: BTreeMap<String, u64>,
+    pub(crate) main_by_default: bool,
+    /// By version: the names that jobs asked for, which it gets once it is sealed.
+    pub(crate) promised: BTreeMap<ModelRef, Vec<Claim>>,
+    /// One of its versions has been sealed.
+    pub(crate) sealed: bool,
+    /// When pull-through resolved it. Such a record outlives the eviction of its versions.
+    pub(crate) resolved: Option<u64>,
+    pub(crate) hub: Option<HubFacts>,
+    /// The latest that a caller named. It may be gone.
+    pub(crate) base: Option<ModelRef>,
+    /// Each has an artifact, or belongs to a pin.
+    pub(crate) versions: BTreeSet<ModelRef>,
+}
+
+/// One request by a name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Claim {
+    pub(crate) name: String,
+    pub(crate) order: u64,
+    /// A job named no branch or tag.
+    pub(crate) by_default: bool,
+}
+
+/// The part of snapshot version 5 that holds names. A repository's key is its id in lower case.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Names {
+    /// The latest order.
+    pub(crate) order: u64,
+    /// By repository and [`names::target`].
+    #[serde(with = "map")]
+    pub(crate) records: OrdMap<(String, String), Record>,
+    /// By former id in lower case: its spelling, and its repository.
+    #[serde(with = "map")]
+    pub(crate) former_ids: OrdMap<String, (String, String)>,
+    /// By pin and version: the name and filters of the request.
+    #[serde(with = "map")]
+    pub(crate) pins: OrdMap<(String, ModelRef), (RefName, Vec<String>)>,
+}
+
+impl NameChange {
+    /// The command, with the proposer's clock.
+    pub fn at(self, now_ms: u64) -> Command {
+        Command::Names {
+            change: Box::new(self),
+            now_ms,
+        }
+    }
+
+    pub(crate) const fn name(&self) -> &'static str {
+        match self {
+            Self::Request {
+                change: PlacementChange::PutPin { .. },
+                ..
+            } => "put_named_pin",
+            Self::Request { .. } => "create_named_job",
+            Self::Resolve { .. } => "resolve_name",
+        }
+    }
+}
+
+impl Names {
+    pub(crate) fn repository(&self, model_id: &str) -> String {
+        let id = model_id.to_ascii_lowercase();
+        self.former_ids
+            .get(&id)
+            .map_or(id, |(_, current)| current.clone())
+    }
+
+    pub(crate) fn key(&self, model: &ModelRef) -> (String, String) {
+        (self.repository(&model.model_id), names::target(model))
+    }
+
+    /// The records of a repository, by target.
+    pub(crate) fn of<'a: 'b, 'b>(
+        &'a self,
+        repository: &'b str,
+    ) -> impl Iterator<Item = (&'a String, &'a Record)> + use<'a, 'b> {
+        let records = self.records.range((repository.to_owned(), String::new())..);
+        records.map_while(move |((id, target), record)| (id == repository).then_some((target, record)))
+    }
+
+    pub(crate) fn blobs(&self) -> impl Iterator<Item = Digest> {
+        self.records.values().filter_map(Record::tree)
+    }
+}
+
+impl Record {
+    /// Takes the name, unless a later request already has.
+    pub(crate) fn take(&mut self, claim: &Claim) {
+        let order = self.names.entry(claim.name.clone()).or_default();
+        if claim.name == MAIN && claim.order > *order {
+            self.main_by_default = claim.by_default;
+        }
+        *order = claim.order.max(*order);
+        if self.names.len() > MAX_NAMES {
+            let oldest = self.names.iter().min_by_key(|(_, order)| **order);
+            let oldest = oldest.map(|(name, _)| name.clone()).unwrap_or_default();
+            self.names.remove(&oldest);
+        }
+    }
+
+    pub(crate) fn tree(&self) -> Option<Digest> {
+        self.hub.as_ref()?.tree
+    }
+}
+
+impl State {
+    /// The names of a model id, in any letter case or under a former id.
+    pub fn repository(&self, model_id: &str) -> Option<Repository> {
+        self.view(&self.data.names.repository(model_id), &self.pinned_versions())
+    }
+
+    /// The ids of the repositories that have names, in lower case and in order.
+    pub fn repositories_after(&self, after: &str) -> impl Iterator<Item = &String> {
+        let mut last = after.to_owned();
+        let records = self.data.names.records.range((last.clone(), String::new())..);
+        let ids = records.map(|((id, _), _)| id);
+        ids.filter(move |id| std::mem::replace(&mut last, id.to_string()) != **id)
+    }
+
+    /// What the node needs to resolve names: the commits that it has or is getting, and those that names refer to.
+    pub fn repositories_on(&self, node: &NodeId) -> Vec<Repository> {
+        let mut targets = BTreeMap::<_, BTreeSet<_>>::new();
+        for (repository, target) in self.models_on(node).map(|model| self.data.names.key(model)) {
+            targets.entry(repository).or_default().insert(target);
+        }
+        let pinned = self.pinned_versions();
+        let trimmed = targets.into_iter().filter_map(|(id, mut targets)| {
+            let mut repository = self.view(&id, &pinned)?;
+            let named = repository.names().into_iter();
+            let named = named.filter_map(|name| repository.named(name, |_| false));
+            // The latest request for `main` decides whether a pin keeps that name.
+            let latest = repository.revisions.iter().filter(|revision| revision.available);
+            let latest = latest.max_by_key(|revision| revision.names.get(MAIN));
+            targets.extend(named.chain(latest).map(|revision| revision.target.clone()));
+            repository
+                .revisions
+                .retain(|revision| targets.contains(&revision.target));
+            Some(repository)
+        });
+        trimmed.collect()
+    }
+
+    /// True only if [`State::repositories_on`] gives the same for the same models in both states.
+    pub fn has_same_names(&self, other: &Self) -> bool {
+        let (own, theirs) = (&self.data.names, &other.data.names);
+        own.records.ptr_eq(&theirs.records)
+            && own.former_ids.ptr_eq(&theirs.former_ids)
+            && self.policy_revision() == other.policy_revision()
+    }
+
+    /// The nodes for which [`State::repositories_on`] may have changed since `earlier`, other than by a change of a pin.
+    pub fn renamed_nodes<'a>(&'a self, earlier: &'a Self) -> BTreeSet<&'a NodeId> {
+        fn key<'a, K, V>(item: DiffItem<'a, 'a, K, V>) -> &'a K {
+            let (DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. }) =
+                item;
+            key
+        }
+        let mut nodes = BTreeSet::from_iter(
+            earlier
+                .index
+                .models_by_node
+                .diff(&self.index.models_by_node)
+                .map(key),
+        );
+        let changed = earlier.data.names.records.diff(&self.data.names.records).map(key);
+        let renamed = earlier
+            .data
+            .names
+            .former_ids
+            .diff(&self.data.names.former_ids)
+            .map(key);
+        let renamed = renamed.flat_map(|id| [self, earlier].map(|state| state.data.names.former_ids.get(id)));
+        let renamed = renamed.flatten().map(|(_, repository)| repository);
+        let mut ids = BTreeSet::new();
+        for repository in BTreeSet::from_iter(changed.map(|(repository, _)| repository).chain(renamed)) {
+            for (_, record) in self
+                .data
+                .names
+                .of(repository)
+                .chain(earlier.data.names.of(repository))
+            {
+                ids.extend(
+                    record
+                        .versions
+                        .iter()
+                        .map(|model| &model.model_id)
+                        .chain([&record.model_id]),
+                );
+            }
+        }
+        for id in ids {
+            let versions = self.artifacts_of(id);
+            nodes.extend(versions.flat_map(|(_, artifact)| artifact.placements.keys()));
+        }
+        nodes
+    }
+
+    /// The versions with exactly this id.
+    pub(crate) fn artifacts_of<'a>(
+        &'a self,
+        id: &'a str,
+    ) -> impl Iterator<Item = (&'a ModelRef, &'a crate::Artifact)> {
+        let [revision, format, provider] = [const { String::new() }; 3];
+        let first = ModelRef {
+            model_id: id.to_owned(),
+            revision,
+            format,
+            provider,
+        };
+        let later = self
+            .data
+            .artifacts
+            .range(first..)
+            .map(|(model, artifact)| (model, &**artifact));
+        later.take_while(move |(model, _)| model.model_id == id)
+    }
+
+    /// The versions that were requested as parts of a commit.
+    pub fn versions_of_commit(&self, model_id: &str, target: &str) -> impl Iterator<Item = &ModelRef> {
+        self.record(model_id, target)
+            .into_iter()
+            .flat_map(|record| &record.versions)
+    }
+
+    /// The stored listing of a hub commit: a [`mooncake_proto::api::CommitTree`] in JSON.
+    pub fn commit_tree(&self, model_id: &str, target: &str) -> Option<&crate::Bytes> {
+        self.blob(&self.record(model_id, target)?.tree()?)
+    }
+
+    /// The name and filters by which a pin's version was requested. `None` if an earlier release stored it.
+    pub fn pinned_as(&self, pin: &str, model: &ModelRef) -> Option<(&RefName, &[String])> {
+        let (name, filters) = self.data.names.pins.get(&(pin.to_owned(), model.clone()))?;
+        Some((name, filters))
+    }
+
+    pub(crate) fn record(&self, model_id: &str, target: &str) -> Option<&Record> {
+        let names = &self.data.names;
+        names
+            .records
+            .get(&(names.repository(model_id), target.to_owned()))
+    }
+
+    fn pinned_versions(&self) -> BTreeSet<&ModelRef> {
+        self.pins().map(|(_, pin)| &pin.current.content.model).collect()
+    }
+
+    fn view(&self, id: &str, pinned: &BTreeSet<&ModelRef>) -> Option<Repository> {
+        let (names, mut repository) = (&self.data.names, Repository::default());
+        for (target, record) in names.of(id) {
+            let (mut revision, mut record) = (Revision::default(), Cow::Borrowed(record));
+            revision.available = record.sealed || record.resolved.is_some();
+            // A node that has staged it must not wait for the next policy to learn its names.
+            if !revision.available {
+                let claims = Vec::from_iter(record.promised.values().flatten().cloned());
+                claims.iter().for_each(|claim| record.to_mut().take(claim));
+            }
+            (revision.target, revision.order) = (target.clone(), record.order);
+            (revision.names, revision.main_by_default) = (record.names.clone(), record.main_by_default);
+            revision.pinned = record.versions.iter().any(|model| pinned.contains(model));
+            if let Some(hub) = &record.hub {
+                (revision.pipeline_tag, revision.library_name) =
+                    (hub.pipeline_tag.clone(), hub.library_name.clone());
+            }
+            repository.revisions.push(revision);
+        }
+        let mut spellings = names.of(id).map(|(_, record)| record.model_id.as_str());
+        repository.id = spellings
+            .find(|spelling| spelling.eq_ignore_ascii_case(id))
+            .unwrap_or(id)
+            .to_owned();
+        let former = names.former_ids.values().filter(|(_, current)| current == id);
+        repository.former_ids = former.map(|(spelling, _)| spelling.clone()).collect();
+        (!repository.revisions.is_empty()).then_some(repository)
+    }
+}

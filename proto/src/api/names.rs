@@ -1,0 +1,122 @@
+//! Branches, tags and the commits that they refer to.
+
+use super::{ListRequest, ManifestSpec, Warning};
+use crate::ids::ModelRef;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The provider of models from a Hugging Face hub.
+pub const HUB_PROVIDER: &str = "huggingface";
+/// Stands for the organization in the source of a repository whose name has none, as in `hf://-/gpt2`.
+pub const NO_ORGANIZATION: &str = "-";
+
+/// `GET /api/v1/models/refs`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct RefList {
+    /// Sorted by model id.
+    pub models: Vec<ModelRefs>,
+    /// Absent on the last page.
+    pub next_page_token: Option<String>,
+}
+
+/// The names of one model.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ModelRefs {
+    /// Matches in any letter case.
+    pub model_id: String,
+    /// Ids that the hub redirects to this one.
+    pub former_ids: Vec<String>,
+    /// Its branches and tags.
+    pub refs: Vec<RefView>,
+}
+
+/// A branch or tag.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct RefView {
+    /// For example `main`.
+    pub name: String,
+    /// The commit id that engines see.
+    pub commit: String,
+    /// The versions that hold the commit's files. Empty if pull-through has resolved the name and none is staged.
+    pub versions: Vec<ModelRef>,
+}
+
+/// A [`ListRequest`] with the options that later releases added. Older nodes ignore them.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ListSource {
+    /// The source and its patterns.
+    #[serde(flatten)]
+    pub request: ListRequest,
+    /// The one format of weights to select.
+    pub weights: Option<String>,
+}
+
+/// A node's response to [`ListSource`]. It extends [`super::Listing`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SourceListing {
+    /// The selected files.
+    pub manifest: ManifestSpec,
+    /// Skipped files and signs of an incomplete model.
+    pub warnings: Vec<Warning>,
+    /// The request's `weights`, which shows that the node understood them.
+    pub weights: Option<String>,
+    /// The branch or tag of a hub source. `None` if it named a commit.
+    pub name: Option<String>,
+    /// The commit of a hub source.
+    pub tree: Option<CommitTree>,
+}
+
+/// Every file of a commit, whether or not it is staged.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct CommitTree {
+    /// The repository's id, as the hub spells it.
+    pub repo: String,
+    /// 40 hex digits.
+    pub commit: String,
+    /// From the hub's description; empty if it has none.
+    pub pipeline_tag: String,
+    /// Likewise.
+    pub library_name: String,
+    /// The commit may have more files than these.
+    pub is_partial: bool,
+    /// Sorted by path.
+    pub files: Vec<TreeFile>,
+}
+
+impl CommitTree {
+    /// The file at this path.
+    pub fn file(&self, path: &str) -> Option<&TreeFile> {
+        let at = self.files.binary_search_by_key(&path, |file| &file.path).ok()?;
+        Some(&self.files[at])
+    }
+}
+
+/// One file of a [`CommitTree`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TreeFile {
+    /// Relative to the repository.
+    pub path: String,
+    /// Exact size.
+    pub size_bytes: u64,
+    /// As in a manifest.
+    pub checksum: String,
+}
+
+impl TreeFile {
+    /// From its fields.
+    pub fn new(path: String, size_bytes: u64, checksum: String) -> Self {
+        Self {
+            path,
+            size_bytes,
+            checksum,
+        }
+    }
+}

@@ -1,0 +1,541 @@
+//! Name resolution, shared by the hub endpoint, the hub cache, `wait` and the leader. It does no I/O.
+//!
+//! A **repository** is a model id, in any letter case or under a former id. A **commit** is what an engine loads: a hub
+//! commit with all of its staged subsets, or one other model version. The cluster records each request for a commit by
+//! a branch or tag, and the latest request whose commit is available decides what that name means.
+
+#[cfg(test)]
+mod tests;
+
+pub use crate::pb::session::{Repository, Revision};
+
+use crate::{
+    api::HUB_PROVIDER,
+    catalog::{MAIN, Version, is_commit},
+    digest::Digest,
+    ids::ModelRef,
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+/// The shortest abbreviation of a commit id.
+const MIN_PREFIX_DIGITS: usize = 7;
+const FINGERPRINT_DIGITS: usize = 12;
+/// The order of a version without a recorded request once it has moved between nodes. It is below that of every request.
+pub const MOVED_ORDER: u64 = 1;
+/// Of several subsets, `wait` prints the one whose format comes first here.
+const PREFERRED_FORMATS: [&str; 3] = ["safetensors", "pytorch", "gguf"];
+
+/// The hub commit of a version. Its revision is that id or, for a subset that was listed on a hub, `COMMIT-FINGERPRINT`.
+pub fn hub_commit(model: &ModelRef) -> Option<&str> {
+    let is_fingerprint =
+        |text: &str| text.len() == FINGERPRINT_DIGITS && text.bytes().all(|b| b.is_ascii_hexdigit());
+    let commit = match model.revision.split_once('-') {
+        Some((commit, rest)) if model.provider == HUB_PROVIDER && is_fingerprint(rest) => commit,
+        _ => &model.revision,
+    };
+    is_commit(commit).then_some(commit)
+}
+
+/// Whether the version has only some files of a hub commit.
+pub fn is_subset(model: &ModelRef) -> bool {
+    hub_commit(model).is_some_and(|commit| commit != model.revision)
+}
+
+/// Identifies the version's commit within its repository, also before the version is sealed.
+pub fn target(model: &ModelRef) -> String {
+    hub_commit(model).map_or_else(|| model.to_string(), str::to_owned)
+}
+
+/// The id under which a sealed version is served alone: its revision if that is a commit id, otherwise derived.
+pub fn version_id(model: &ModelRef, root: &Digest) -> String {
+    match is_commit(&model.revision) {
+        true => model.revision.clone(),
+        false => root.to_string()[..40].to_owned(),
+    }
+}
+
+/// The id of the commit that a sealed version belongs to.
+pub fn commit_id(model: &ModelRef, root: &Digest) -> String {
+    hub_commit(model).map_or_else(|| version_id(model, root), str::to_owned)
+}
+
+/// A branch or tag without the prefix that git allows.
+pub fn short_ref(name: &str) -> &str {
+    let short = name
+        .strip_prefix("refs/heads/")
+        .or(name.strip_prefix("refs/tags/"));
+    short.unwrap_or(name)
+}
+
+/// Whether `text` is the commit id or an abbreviation of it.
+pub fn abbreviates(text: &str, commit: &str) -> bool {
+    let start = commit.get(..text.len());
+    text.len() >= MIN_PREFIX_DIGITS && start.is_some_and(|start| start.eq_ignore_ascii_case(text))
+}
+
+impl Repository {
+    /// Whether this is its id or a former one.
+    pub fn is_called(&self, id: &str) -> bool {
+        let mut ids = self.former_ids.iter().chain([&self.id]);
+        ids.any(|known| known.eq_ignore_ascii_case(id))
+    }
+
+    /// The record of a [`target`].
+    pub fn revision(&self, target: &str) -> Option<&Revision> {
+        self.revisions.iter().find(|revision| revision.target == target)
+    }
+
+    /// Every branch and tag that was requested.
+    pub fn names(&self) -> BTreeSet<&str> {
+        let names = self.revisions.iter().flat_map(|revision| revision.names.keys());
+        names.map(String::as_str).collect()
+    }
+
+    /// What a branch or tag refers to. A commit that `is_here` is available, even if its record does not say so yet.
+    pub fn named(&self, name: &str, is_here: impl Fn(&str) -> bool) -> Option<&Revision> {
+        let requested = self.revisions.iter().filter(|revision| {
+            revision.names.contains_key(name) && (revision.available || is_here(&revision.target))
+        });
+        let order = |revision: &&Revision| revision.names[name];
+        let latest = requested.clone().max_by_key(order)?;
+        // A job that named no branch takes `main` from a pin only when that pin has gone.
+        let yields = name == MAIN && latest.main_by_default;
+        let pinned = requested.filter(|revision| yields && revision.pinned);
+        pinned.max_by_key(order).or(Some(latest))
+    }
+}
+
+/// Adds to a leader's names those that a node knew of its `models` and that the cluster has lost, as in a restore.
+pub fn keep_forgotten<'a>(
+    current: &mut Vec<Repository>,
+    earlier: &[Repository],
+    models: impl Iterator<Item = &'a ModelRef>,
+) {
+    fn index(repositories: &[Repository]) -> BTreeMap<String, usize> {
+        let ids = repositories.iter().enumerate().flat_map(|(at, known)| {
+            let ids = known.former_ids.iter().chain([&known.id]);
+            ids.map(move |id| (id.to_ascii_lowercase(), at))
+        });
+        ids.collect()
+    }
+    let (in_earlier, mut in_current) = (index(earlier), index(current));
+    for model in models {
+        let (id, target) = (model.model_id.to_ascii_lowercase(), target(model));
+        let known = in_earlier.get(&id).map(|at| &earlier[*at]);
+        let Some((known, record)) = known.and_then(|known| Some((known, known.revision(&target)?))) else {
+            continue;
+        };
+        let at = in_current.get(&id).copied();
+        let repository = at.map(|at| &current[at]);
+        let is_requested = |record: &Revision| record.order > MOVED_ORDER;
+        if repository.is_some_and(|other| other.revision(&target).is_some_and(is_requested)) {
+            continue;
+        }
+        let mut record = record.clone();
+        record.names.retain(|name, _| {
+            known
+                .named(name, |_| false)
+                .is_some_and(|named| named.target == target)
+                && repository.is_none_or(|other| other.named(name, |_| false).is_none())
+        });
+        record.names.values_mut().for_each(|order| *order = 0);
+        (record.order, record.pinned) = (record.order.min(MOVED_ORDER), false);
+        let at = *in_current.entry(id).or_insert_with(|| {
+            current.push(Repository {
+                id: model.model_id.clone(),
+                ..Repository::default()
+            });
+            current.len() - 1
+        });
+        let revisions = &mut current[at].revisions;
+        match revisions.iter_mut().find(|other| other.target == target) {
+            Some(other) => other.names.append(&mut record.names),
+            None => revisions.push(record),
+        }
+    }
+}
+
+/// A [`crate::catalog::Catalog`] with the cluster's names. Each type can read the other's JSON.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NodeCatalog {
+    /// The store root as the node sees it.
+    pub root: String,
+    /// `main` and pinned versions first, then the latest to arrive.
+    pub versions: Vec<Entry>,
+    /// As the leader last sent them.
+    #[serde(default)]
+    pub repositories: Vec<Repository>,
+}
+
+/// One published model version.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Entry {
+    /// Its name and directory.
+    #[serde(flatten)]
+    pub version: Version,
+    /// It is a subset without weights.
+    #[serde(default)]
+    pub lacks_weights: bool,
+}
+
+impl std::ops::Deref for Entry {
+    type Target = Version;
+
+    fn deref(&self) -> &Version {
+        &self.version
+    }
+}
+
+impl Entry {
+    /// From its fields.
+    pub fn new(version: Version, lacks_weights: bool) -> Self {
+        Self {
+            version,
+            lacks_weights,
+        }
+    }
+
+    /// Whether it has only some files of a hub commit.
+    pub fn is_subset(&self) -> bool {
+        is_subset(&self.model)
+    }
+
+    /// Whether pull-through brought it here, rather than someone's choice.
+    pub fn is_pulled(&self) -> bool {
+        !self.pulled_as.is_empty() && self.pins.is_empty()
+    }
+
+    /// Whether it is the first step of a pull, from which no engine can load the model.
+    pub fn awaits_weights(&self) -> bool {
+        self.is_pulled() && self.is_subset() && self.lacks_weights
+    }
+
+    /// The id of its commit. A subset is also served alone, under [`Version::commit`].
+    pub fn commit_id(&self) -> &str {
+        hub_commit(&self.model).unwrap_or(&self.commit)
+    }
+}
+
+/// What a name resolves to on one node.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Commit<'a> {
+    /// 40 hex digits.
+    pub id: &'a str,
+    /// The versions that hold its files, the most useful first. Never empty.
+    pub versions: Vec<&'a Entry>,
+    /// The node lacks what the name means in the cluster, or the name has no meaning there yet.
+    pub is_fallback: bool,
+    /// What the cluster knows about it.
+    pub record: Option<&'a Revision>,
+}
+
+impl Commit<'_> {
+    /// Whether no file can be added under this id.
+    pub fn is_whole(&self) -> bool {
+        self.versions.iter().any(|entry| entry.commit == self.id)
+    }
+
+    /// Whether it has only subsets without weights here.
+    pub fn lacks_weights(&self) -> bool {
+        self.versions.iter().all(|entry| entry.lacks_weights)
+    }
+}
+
+/// The versions and names of one repository on one node.
+pub struct Names<'a> {
+    /// What the cluster knows about it.
+    pub repository: Option<&'a Repository>,
+    /// In the catalog's order, each with its [`target`].
+    versions: Vec<(&'a Entry, String)>,
+    prefers_weights: bool,
+}
+
+impl NodeCatalog {
+    /// The version that a pin's link points to.
+    pub fn pin(&self, name: &str) -> Option<&Entry> {
+        let mut versions = self.versions.iter();
+        versions.find(|entry| entry.pins.iter().any(|pin| pin == name))
+    }
+
+    /// The repository with this id.
+    pub fn names(&self, id: &str) -> Names<'_> {
+        let repository = self.repositories.iter().find(|known| known.is_called(id));
+        let versions = self.versions.iter().filter(|entry| match repository {
+            Some(repository) => repository.is_called(&entry.model.model_id),
+            None => entry.model.model_id.eq_ignore_ascii_case(id),
+        });
+        Names {
+            repository,
+            versions: versions.map(|entry| (entry, target(&entry.model))).collect(),
+            prefers_weights: false,
+        }
+    }
+
+    /// Moves each `main` to the front, and tells pulled versions their names, so that [`crate::catalog::Catalog`] resolves
+    /// them alike. It changes nothing that this type resolves.
+    pub fn order_for_older_readers(&mut self) {
+        let mut counts = BTreeMap::<_, usize>::new();
+        for entry in &self.versions {
+            *counts.entry(&entry.model.model_id).or_default() += if entry.is_pulled() { 2 } else { 1 };
+        }
+        let mut named = BTreeMap::<_, Vec<_>>::new();
+        for (id, _) in counts.into_iter().filter(|(_, count)| *count > 1) {
+            let names = self.names(id).loadable();
+            for name in names.refs() {
+                let is_meant = |commit: &Commit<'_>| {
+                    !commit.is_fallback || (name == MAIN && !commit.versions[0].is_pulled())
+                };
+                if let Some(commit) = names.resolve(name).filter(is_meant) {
+                    named
+                        .entry(commit.versions[0].model.clone())
+                        .or_default()
+                        .push(name.to_owned());
+                }
+            }
+        }
+        let is_main = |entry: &Entry| {
+            named
+                .get(&entry.model)
+                .is_some_and(|names| names.iter().any(|name| name == MAIN))
+        };
+        self.versions.sort_by_key(|entry| !is_main(entry));
+        for entry in self.versions.iter_mut().filter(|entry| entry.is_pulled()) {
+            let mut names = named.remove(&entry.model).unwrap_or_default();
+            names.retain(|name| !entry.pulled_as.contains(name));
+            entry.version.pulled_as.extend(names);
+        }
+    }
+
+    /// The version whose directory a user means by `text`: a pin, or any of the [`Reading`]s.
+    pub fn locate(&self, text: &str) -> Option<&Entry> {
+        self.pin(text).or_else(|| {
+            Reading::all(text).into_iter().find_map(|reading| {
+                let mut names = self.names(reading.id).loadable();
+                names.versions.retain(|(entry, _)| reading.fits(&entry.model));
+                Some(names.resolve(reading.revision.unwrap_or(MAIN))?.versions[0])
+            })
+        })
+    }
+}
+
+impl<'a> Names<'a> {
+    /// Without the pulls that have no weights yet. A name whose commit has none here falls back to an earlier one.
+    pub fn loadable(mut self) -> Self {
+        self.prefers_weights = true;
+        self.versions.retain(|(entry, _)| !entry.awaits_weights());
+        self
+    }
+
+    /// Its versions on this node.
+    pub fn versions(&self) -> impl Iterator<Item = &'a Entry> {
+        self.versions.iter().map(|(entry, _)| *entry)
+    }
+
+    /// The branches and tags that may resolve on this node.
+    pub fn refs(&self) -> BTreeSet<&'a str> {
+        let mut names = self.repository.map(Repository::names).unwrap_or_default();
+        let pulled = self.versions().flat_map(|entry| &entry.version.pulled_as);
+        names.extend(pulled.map(String::as_str).filter(|name| !is_commit(name)));
+        names.insert(MAIN);
+        names
+    }
+
+    /// Resolves a branch, a tag, a version's revision, or a commit id that may be abbreviated.
+    pub fn resolve(&self, revision: &str) -> Option<Commit<'a>> {
+        let name = short_ref(revision);
+        let is_here = |wanted: &str| self.versions.iter().any(|(_, target)| target == wanted);
+        let named = self.repository.and_then(|known| known.named(name, is_here));
+        let found = match named {
+            Some(record) => self.commit(&record.target).or_else(|| self.guess(name, true)),
+            None if name == MAIN => self.guess(name, false),
+            None => self.by_id(revision).or_else(|| self.guess(name, false)),
+        }?;
+        let is_passed_over = self.prefers_weights && found.lacks_weights();
+        is_passed_over
+            .then(|| self.earlier_with_weights(name))
+            .flatten()
+            .or(Some(found))
+    }
+
+    fn earlier_with_weights(&self, name: &str) -> Option<Commit<'a>> {
+        let had_name = |(entry, target): &&(&Entry, String)| {
+            let record = self.record(target);
+            !entry.lacks_weights
+                && record.is_none_or(|record| record.order == 0 || record.names.contains_key(name))
+        };
+        let earlier = Self {
+            versions: self.versions.iter().filter(had_name).cloned().collect(),
+            ..*self
+        };
+        let commit = self.commit(&target(&earlier.guess(name, true)?.versions[0].model))?;
+        Some(Commit {
+            is_fallback: true,
+            ..commit
+        })
+    }
+
+    fn record(&self, target: &str) -> Option<&'a Revision> {
+        self.repository?.revision(target)
+    }
+
+    fn commit(&self, wanted: &str) -> Option<Commit<'a>> {
+        let versions = self.versions.iter().filter(|(_, target)| target == wanted);
+        let mut versions = Vec::from_iter(versions.map(|(entry, _)| *entry));
+        versions.sort_by_key(|entry| {
+            (
+                entry.lacks_weights,
+                entry.pins.is_empty(),
+                entry.is_subset(),
+                entry.is_pulled(),
+                PREFERRED_FORMATS.map(|format| entry.model.format != format),
+            )
+        });
+        Some(Commit {
+            id: versions.first().copied()?.commit_id(),
+            versions,
+            is_fallback: false,
+            record: self.record(wanted),
+        })
+    }
+
+    fn by_id(&self, text: &str) -> Option<Commit<'a>> {
+        let alone = |(entry, target): &(&'a Entry, String)| Commit {
+            id: &entry.version.commit,
+            versions: vec![entry],
+            is_fallback: false,
+            record: self.record(target),
+        };
+        // Formats of one revision are different commits.
+        let exact = self
+            .versions
+            .iter()
+            .filter(|(entry, _)| entry.model.revision == text);
+        let latest = exact.min_by_key(|(_, target)| Reverse(self.record(target).map(|record| record.order)));
+        if let Some(version) = latest.filter(|_| !is_commit(text)) {
+            return Some(alone(version));
+        }
+        let mut matches = self.versions.iter().filter_map(|version @ (entry, target)| {
+            if abbreviates(text, entry.commit_id()) {
+                return self.commit(target);
+            }
+            let is_meant =
+                abbreviates(text, &entry.commit) || abbreviates_subset(text, &entry.model.revision);
+            is_meant.then(|| alone(version))
+        });
+        if let Some(first) = matches.next() {
+            return matches.all(|other| other.id == first.id).then_some(first);
+        }
+        // A revision of the caller's own, such as `COMMIT-text`, stands for the commit if nothing else does.
+        let mut variants = self.versions.iter().filter_map(|version| {
+            let (id, _) = version.0.version.model.revision.split_once('-')?;
+            (is_commit(id) && abbreviates(text, id)).then(|| Commit { id, ..alone(version) })
+        });
+        variants.next().filter(|_| variants.next().is_none())
+    }
+
+    /// The best version for a name whose commit the node lacks (`is_named`), or that the cluster has no record of.
+    fn guess(&self, name: &str, is_named: bool) -> Option<Commit<'a>> {
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        enum Claim {
+            /// Someone staged it under another name. It can stand in for `main`.
+            Other,
+            /// Only this node knows the names of what an earlier release stored.
+            Local,
+            Cluster,
+        }
+        let candidates = self.versions.iter().filter_map(|(entry, target)| {
+            let record = self.record(target);
+            let order = record.map_or(0, |record| record.order);
+            let was_pulled = entry.pulled_as.iter().any(|pulled| pulled == name);
+            let (claim, order) = match record.and_then(|record| record.names.get(name)) {
+                Some(order) => (Claim::Cluster, *order),
+                None if was_pulled || (order == 0 && name == MAIN && entry.can_be_main()) => {
+                    (Claim::Local, 0)
+                }
+                None if name == MAIN && !entry.is_pulled() => (Claim::Other, order),
+                None => return None,
+            };
+            let is_pinned = name == MAIN && !entry.pins.is_empty();
+            let goes_first = is_pinned && (is_named || claim > Claim::Other);
+            Some(((goes_first, claim, is_pinned, order), target))
+        });
+        let ((_, claim, ..), target) = candidates.min_by_key(|(rank, _)| Reverse(*rank))?;
+        Some(Commit {
+            is_fallback: is_named || claim == Claim::Other,
+            ..self.commit(target)?
+        })
+    }
+}
+
+/// Whether `text` is how the web page shortens the revision of a subset: the start of each of its two parts.
+pub fn abbreviates_subset(text: &str, revision: &str) -> bool {
+    let parts = text.split_once('-').zip(revision.split_once('-'));
+    parts.is_some_and(|((start, rest), (commit, fingerprint))| {
+        is_commit(commit) && abbreviates(start, commit) && fingerprint.starts_with(rest)
+    })
+}
+
+/// One way to read a model's name: `[PROVIDER/|hf://]ID[@REVISION][ (FORMAT)]`, or with ` (PROVIDER, FORMAT)`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[allow(missing_docs)]
+pub struct Reading<'a> {
+    pub id: &'a str,
+    pub revision: Option<&'a str>,
+    pub provider: Option<&'a str>,
+    pub format: Option<&'a str>,
+}
+
+impl<'a> Reading<'a> {
+    /// Every reading, the most literal first. Ids and revisions can contain any of the separators.
+    pub fn all(text: &'a str) -> Vec<Self> {
+        let whole = Self {
+            id: text.strip_prefix("hf://").unwrap_or(text),
+            ..Self::default()
+        };
+        let mut bases = vec![whole];
+        if let Some((id, details)) = whole.id.strip_suffix(')').and_then(|rest| rest.rsplit_once(" (")) {
+            let (provider, format) = details.split_once(", ").unzip();
+            bases.push(Self {
+                id,
+                provider,
+                format: format.or(Some(details)),
+                ..whole
+            });
+        }
+        let mut readings = Vec::new();
+        for base in bases {
+            let prefixed = base
+                .id
+                .split_once('/')
+                .filter(|_| base.provider.is_none() && whole.id == text);
+            let prefixed = prefixed.map(|(provider, id)| Self {
+                id,
+                provider: Some(provider),
+                ..base
+            });
+            for base in [base].into_iter().chain(prefixed) {
+                readings.extend(base.id.rmatch_indices('@').map(|(at, _)| Self {
+                    id: &base.id[..at],
+                    revision: Some(&base.id[at + 1..]),
+                    ..base
+                }));
+                readings.push(base);
+            }
+        }
+        readings
+    }
+
+    /// Whether the provider and format match, as far as they were given.
+    pub fn fits(&self, model: &ModelRef) -> bool {
+        self.provider.is_none_or(|provider| provider == model.provider)
+            && self.format.is_none_or(|format| format == model.format)
+    }
+}

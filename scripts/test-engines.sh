@@ -1,0 +1,35 @@
+#!/usr/bin/env bash
+# Installs real hub clients and runs them against a node's hub endpoint and cache. Needs micromamba, Node.js and root.
+# Usage: scripts/test-engines.sh BIN_DIR [WORD...]     words select checks by their names
+set -euo pipefail
+MOONCAKE_BIN=$(realpath -e "${1:?usage: $0 BIN_DIR [WORD...]}")
+export MOONCAKE_BIN
+cd "$(dirname "$0")/.."
+scripts/setup.sh python3-venv libssl-dev pkg-config
+. scripts/env.sh
+programs=$mooncake_cache/engines
+
+# install NAME PACKAGE...: creates a Python environment once.
+install() {
+    local prefix=$programs/$1
+    [ "$(cat "$prefix/.complete" 2>/dev/null)" != "$*" ] || return 0
+    rm -rf "$prefix"
+    if [ "$1" = current ]; then
+        micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge \
+            'llama.cpp=9222=cpu*' pytorch-cpu=2.13.0 python=3.12 pip
+    else
+        python3 -m venv "$prefix"
+    fi
+    "$prefix/bin/pip" install --quiet --retries 10 --root-user-action ignore "${@:2}"
+    echo "$*" >"$prefix/.complete"
+}
+install hub-0.23 huggingface_hub==0.23.5
+install hub-0.36 huggingface_hub==0.36.2
+install current huggingface_hub==2.8.0 transformers==5.27.1 sentence-transformers==6.3.0 gguf==0.19.0
+js=chaos-tests/js
+[ $js/node_modules -nt $js/package-lock.json ] || npm ci --prefix $js --no-audit --no-fund
+crate=(--manifest-path chaos-tests/engines/hf-hub/Cargo.toml)
+cargo fmt "${crate[@]}" --check
+CARGO_TARGET_DIR=$programs/target cargo build --quiet --locked "${crate[@]}"
+
+python3 -B chaos-tests/engines/run.py "$programs" "${@:2}"
