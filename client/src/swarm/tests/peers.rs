@@ -15,6 +15,7 @@ async fn mute(listener: &TcpListener, hello: Arc<HelloConfig>, seal: Seal, asked
     while let Ok(Frame::Control(bytes)) = receiver.receive(&NoBlocks).await {
         let answer = match pb::PeerMessage::decode(bytes).unwrap().body {
             Some(Body::Subscribe(s)) => Body::Status(pb::Status {
+                base: 0,
                 subscription: s.subscription,
                 state: pb::HoldingState::Whole.into(),
                 own_root: seal.root.as_bytes().to_vec().into(),
@@ -248,12 +249,12 @@ async fn what_an_abandoned_link_owed_is_free_and_nobody_gets_it_again() {
     });
     let link = b.swarm.inner.links.get(&silent).await.unwrap();
     let (events, mut heard) = tokio::sync::mpsc::channel(8);
-    let subscription = link.subscribe(&b.artifact, 1, events.clone()).unwrap();
-    link.subscribe(&b.artifact, 2, events).unwrap();
+    let subscription = link.subscribe(&b.artifact, &[], 1, events.clone()).unwrap();
+    link.subscribe(&b.artifact, &[], 2, events).unwrap();
     let budget = Arc::new(Semaphore::new(1));
     let permit = budget.clone().try_acquire_owned().unwrap();
     let any = Algorithm::Blake3.digest(b"");
-    link.request(subscription, (0, &any), BLOCK, false, permit)
+    link.request(subscription, (0, &any), BLOCK, false, Default::default(), permit)
         .unwrap();
     let again = b.swarm.inner.links.get(&silent).await.unwrap();
     assert!(Arc::ptr_eq(&link, &again), "a link is shared while it lives");
@@ -312,4 +313,86 @@ async fn a_link_is_shared_for_as_long_as_no_better_one_can_be_had() {
     tokio::time::sleep(rdma::rests::FIRST + Duration::from_millis(200)).await;
     let again = links.get(&peer).await.unwrap();
     assert!(Arc::ptr_eq(&link, &again));
+}
+
+/// The fetch finds the connection closed, by making a request, before it has read the last block from its inbox.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_block_of_a_closed_connection_is_kept() {
+    use crate::transport::{
+        Frame, NoBlocks,
+        frame::{Batch, Kind},
+    };
+    use mooncake_proto::pb::peer::{self as pb, peer_message::Body};
+    use prost::Message;
+    let (m, bytes, _) = model_of(3);
+    let b = Node::start("b", &m).await;
+    let (listener, address, hello) = b.impostor("a", true).await;
+    let (peers_tx, peers) = watch::channel(vec![address]);
+    let (_seal_tx, seal) = sealed(None);
+    let (artifact, counters, cancel) = (b.artifact.clone(), b.counters.clone(), CancellationToken::new());
+    let fetch = (b.swarm).fetch(artifact, peers, seal, counters, Arc::new(drop), cancel);
+    let mut fetch = std::pin::pin!(fetch);
+    let blocks = Vec::from_iter(bytes[0].chunks(BLOCK as usize));
+    let control = |body| {
+        let mut batch = Batch::default();
+        let message = pb::PeerMessage { body: Some(body) };
+        batch.push(Kind::Control, 0, &message.encode_to_vec());
+        batch
+    };
+    let block = |request: &pb::Request| {
+        let mut batch = Batch::default();
+        batch.push(Kind::Block, request.request, blocks[request.block as usize]);
+        batch
+    };
+
+    // Serves the first request, keeps the second open, and declines the third, which is then made again later.
+    let serve = async {
+        let (stream, _) = listener.accept().await.unwrap();
+        let accepted = crate::transport::tcp::accept(stream, &hello, Arc::default(), None).await;
+        let (mut sender, mut receiver) = accepted.map(|c| (c.sender, c.receiver)).unwrap();
+        let mut requests = Vec::new();
+        while requests.len() < 3 {
+            let Ok(Frame::Control(message)) = receiver.receive(&NoBlocks).await else {
+                panic!("the connection ended");
+            };
+            let answer = match pb::PeerMessage::decode(message).unwrap().body {
+                Some(Body::Subscribe(pb::Subscribe { subscription, .. })) => {
+                    let digests = blocks.iter().map(|block| Algorithm::Blake3.digest(block));
+                    let digests = digests.flat_map(|digest| digest.as_bytes().to_vec()).collect();
+                    let runs = vec![pb::Run { first: 0, digests }];
+                    control(Body::Have(pb::Have { subscription, runs }))
+                }
+                Some(Body::Request(request)) => {
+                    requests.push(request.clone());
+                    match requests.len() {
+                        1 => block(&request),
+                        2 => continue,
+                        _ => control(Body::Declined(pb::Declined {
+                            request: request.request,
+                            reason: pb::DeclineReason::Busy.into(),
+                        })),
+                    }
+                }
+                _ => continue,
+            };
+            sender.send_batch(answer).await.unwrap();
+        }
+        b.wait_for("the first block", |x| x.have_count() == 1).await;
+        tokio::time::sleep(Duration::from_millis(30)).await;
+        (sender, receiver, requests.swap_remove(1))
+    };
+    let (mut sender, receiver, open) = tokio::select! {
+        result = &mut fetch => panic!("the fetch ended: {result:?}"),
+        served = serve => served,
+    };
+
+    // The fetch is not polled meanwhile. A change of its peers then comes before its inbox.
+    sender.send_batch(block(&open)).await.unwrap();
+    drop((sender, receiver));
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    peers_tx.send_modify(|_| {});
+    tokio::select! {
+        result = &mut fetch => panic!("the fetch ended: {result:?}"),
+        () = b.wait_for("the second block", |x| x.have_count() == 2) => {}
+    }
 }
