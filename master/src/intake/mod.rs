@@ -133,6 +133,10 @@ impl Parsed {
     pub fn prefer_seed_with_base(&mut self, ctx: &MasterContext) {
         let facts = ctx.sessions.facts();
         let state = ctx.consensus.state();
+        if !state.has_placement() {
+            // A seed that cannot read the source would not be replaced.
+            return;
+        }
         let (valid, named) = (
             &self.valid,
             self.name.as_ref().and_then(|name| name.naming.base.as_ref()),

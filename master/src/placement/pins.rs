@@ -193,6 +193,27 @@ impl<'a> Round<'a> {
         None
     }
 
+    /// The node with the best base, unless every choice is as good.
+    fn seed_with_base<'n>(&self, content: &'n PinContent, targets: &'n [NodeId]) -> Option<&'n NodeId> {
+        let (model, named) = (
+            (&content.model, content.total_size_bytes),
+            self.state.named_base(&content.model),
+        );
+        let rank = |node| match self.reports.nodes.get(node) {
+            Some(report) if report.compresses => self.state.base_rank(model, named, node),
+            _ => 0,
+        };
+        let ranked = Vec::from_iter(
+            content
+                .listed_by
+                .iter()
+                .chain(targets)
+                .map(|node| (rank(node), node)),
+        );
+        let (best, node) = ranked.iter().min_by_key(|(rank, _)| Reverse(*rank))?;
+        ranked.iter().any(|(rank, _)| rank < best).then_some(*node)
+    }
+
     fn pin_job(
         &mut self,
         name: &str,
@@ -216,31 +237,18 @@ impl<'a> Round<'a> {
                     Progress::Failed { failures, .. } => failures,
                     _ => 0,
                 });
-            // Only a seed that has the base can send deltas. The node that listed the source is the next choice.
-            let (model, named_base) = (
-                (&content.model, content.total_size_bytes),
-                state.named_base(&content.model),
-            );
-            let sends_deltas = |node: &&NodeId| {
-                self.reports
-                    .nodes
-                    .get(*node)
-                    .is_some_and(|report| report.compresses)
-                    && state.base_rank(model, named_base, node) > 0
-            };
-            let with_base = content.listed_by.iter().chain(&targets).find(sends_deltas);
-            let mut preferred = Vec::from_iter(with_base.into_iter().chain(&content.listed_by).cloned());
+            let failed_jobs = failed.max().unwrap_or(0);
+            // Only a seed that has the base can send deltas. After a failure, access to the source matters more.
+            let with_base = (failed_jobs == 0).then(|| self.seed_with_base(content, &targets));
+            let mut preferred =
+                Vec::from_iter(with_base.flatten().into_iter().chain(&content.listed_by).cloned());
             preferred.dedup();
-            // Without a listing, the ranking spreads the downloads of several pins over their targets.
-            if content.listed_by.is_none() && targets.iter().all(|node| sends_deltas(&node)) {
-                preferred.clear();
-            }
             candidates = self.ranking.seeds(&Download {
                 model: Some(&content.model),
                 size_bytes: content.total_size_bytes,
                 targets: &targets,
                 preferred: &preferred,
-                failed_jobs: failed.max().unwrap_or(0),
+                failed_jobs,
             });
             if let Some(seed) = named.or(candidates.nodes.first()) {
                 self.ranking.assign(seed, 0, 1);

@@ -24,6 +24,10 @@ const MAX_SPREAD_US: usize = 5_000_000;
 /// The pause after looking for changes, or after building a policy, is this multiple of its duration.
 const PAUSE_FACTOR: u32 = 20;
 
+/// A session checks its policy after one to two times this, even if nothing woke it. [`announce_policy`] compares
+/// samples of the state, and so misses a change that is undone between two of them.
+const RESYNC_S: u64 = 60;
+
 /// Wakes the sessions whose policy may have changed, so that they need not watch every log entry. Runs for one term of
 /// leadership.
 pub(crate) async fn announce_policy(ctx: &MasterContext) {
@@ -58,6 +62,7 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
         sessions.retain(|_, waker| waker.strong_count() > 0);
         sessions.insert(node.clone(), Arc::downgrade(&renamed));
     }
+    let resync = Duration::from_secs(RESYNC_S + hash_id(node.as_str()) % RESYNC_S);
     loop {
         let admin_tokens = changes.borrow_and_update().clone();
         let turn = ctx.sessions.planning.read().await;
@@ -86,6 +91,7 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
         }
         tokio::select! {
             () = renamed.notified() => {}
+            () = tokio::time::sleep(resync) => {}
             changed = changes.changed() => if changed.is_err() {
                 return;
             },

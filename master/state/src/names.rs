@@ -256,26 +256,21 @@ impl State {
             .map(key);
         let renamed = renamed.flat_map(|id| [self, earlier].map(|state| state.data.names.former_ids.get(id)));
         let renamed = renamed.flatten().map(|(_, repository)| repository);
-        let mut ids = BTreeSet::new();
-        for repository in BTreeSet::from_iter(changed.map(|(repository, _)| repository).chain(renamed)) {
-            for (_, record) in self
-                .data
-                .names
-                .of(repository)
-                .chain(earlier.data.names.of(repository))
-            {
-                ids.extend(
-                    record
-                        .versions
-                        .iter()
-                        .map(|model| &model.model_id)
-                        .chain([&record.model_id]),
-                );
-            }
+        let changed = BTreeSet::from_iter(changed.map(|(repository, _)| repository).chain(renamed));
+        if changed.is_empty() {
+            return nodes;
         }
-        for id in ids {
-            let versions = self.artifacts_of(id);
-            nodes.extend(versions.flat_map(|(_, artifact)| artifact.placements.keys()));
+        // A version from before cluster version 5 has no record, and its id may be spelled in any way.
+        let mut last = ("", false);
+        for (model, artifact) in &self.data.artifacts {
+            if last.0 != model.model_id {
+                let is_changed =
+                    |state: &Self| changed.contains(&state.data.names.repository(&model.model_id));
+                last = (&model.model_id, is_changed(self) || is_changed(earlier));
+            }
+            if last.1 {
+                nodes.extend(artifact.placements.keys());
+            }
         }
         nodes
     }

@@ -129,7 +129,9 @@ pub(super) async fn create(
     let mut parsed = intake::parse_listing(ctx, listing, create).await?;
     parsed.set_seeds(seeds, extra_seeds);
     parsed.set_base(&ctx.consensus.state(), base);
-    if intent.any_seed {
+    // Another node may have other files at that path.
+    let is_path = request.source.starts_with('/') || request.source.starts_with("file:");
+    if intent.any_seed && !is_path {
         parsed.prefer_seed_with_base(ctx);
     }
     if request.dry_run {

@@ -333,3 +333,20 @@ fn a_pull_moves_no_name_and_the_pins_of_an_earlier_release_stay_main() {
     let targets = ["main", "v1"].map(|name| repository.named(name, |_| false).unwrap().target.clone());
     assert_eq!(targets, [model().to_string(), "a".repeat(40)]);
 }
+
+#[test]
+fn a_name_under_another_spelling_concerns_the_holders_of_an_earlier_releases_version() {
+    let earlier = upgraded();
+    let (mut state, model_id) = (earlier.clone(), model().model_id.to_uppercase());
+    let mut naming = naming(RefName::Named("v1".into()), stored(&state, "r1").manifest);
+    naming.hub.as_mut().unwrap().repo.clone_from(&model_id);
+    let commit = "a".repeat(40);
+    let change = NameChange::Resolve {
+        model_id,
+        commit,
+        naming,
+    };
+    assert_eq!(apply(&mut state, change.at(0)), Reply::Done);
+    assert_ne!(state.repositories_on(&node()), earlier.repositories_on(&node()));
+    assert!(state.renamed_nodes(&earlier).contains(&node()));
+}
