@@ -122,7 +122,7 @@ fn computed<T>(accounted: &mut Duration, work: impl FnOnce() -> T) -> T {
 }
 
 /// Time that this thread has computed for.
-fn thread_time() -> Duration {
+pub(crate) fn thread_time() -> Duration {
     let mut time = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,

@@ -1,9 +1,9 @@
 //! Sends each node the tokens, and the pins and names that apply to it.
 
 use super::names::NodeNames;
-use crate::context::MasterContext;
+use crate::{context::MasterContext, reconciler::thread_time};
 use mooncake_proto::{
-    digest::Digest,
+    digest::{Algorithm, Digest},
     ids::NodeId,
     mesh::hash_id,
     pb::session::{self as pb, master_frame::Body},
@@ -21,8 +21,13 @@ use tokio::sync::{Notify, mpsc};
 const SPREAD_US_PER_PIN: usize = 50;
 const MAX_SPREAD_US: usize = 5_000_000;
 
-/// The pause after looking for changes, or after building a policy, is this multiple of its duration.
+/// The pause after looking for changes is this multiple of its duration.
 const PAUSE_FACTOR: u32 = 20;
+
+/// While changes keep coming, building policies takes one part in this many of a core, unless that would hold one back
+/// for longer than the maximum.
+const CPU_SHARE_DIVISOR: u32 = 20;
+const MAX_BACKOFF: Duration = Duration::from_secs(20);
 
 /// A session checks its policy after one to two times this, even if nothing woke it. [`announce_policy`] compares
 /// samples of the state, and so misses a change that is undone between two of them.
@@ -77,14 +82,15 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
         let Some((state, names)) = NodeNames::of(&ctx, &node).await else {
             return;
         };
-        let started = Instant::now();
+        let cpu_before = thread_time();
         let mut policy = policy(&state, &node, &admin_tokens, &fallbacks);
-        let digests = (Digest::sha256(&policy.encode_to_vec()), names.digest);
+        let digests = (Algorithm::Blake3.digest(&policy.encode_to_vec()), names.digest);
         let is_new = sent.replace(digests) != Some(digests);
+        let (mut next_build, sent_tokens) = (Instant::now(), policy.tokens.clone());
         if is_new {
             policy.repositories.clone_from(&names.repositories);
+            next_build += backoff(thread_time().saturating_sub(cpu_before), state.node_count());
         }
-        let pause = started.elapsed() * PAUSE_FACTOR;
         drop((state, names));
         if is_new && frames.send(Body::Policy(policy)).await.is_err() {
             return;
@@ -101,9 +107,22 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
         let window_us = state.node_count() * (state.pins().count() + 1) * SPREAD_US_PER_PIN;
         drop(state);
         let delay_us = hash_id(node.as_str()) % (window_us.min(MAX_SPREAD_US) as u64 + 1);
-        let delay = Duration::from_micros(delay_us);
-        tokio::time::sleep(delay.max(pause.saturating_sub(started.elapsed()))).await;
+        tokio::time::sleep(Duration::from_micros(delay_us)).await;
+        // A change of tokens does not wait for the backoff.
+        let has_same_tokens = || grants(&ctx.consensus.state(), &ctx.sessions.admin_tokens()) == sent_tokens;
+        while let Some(rest) = next_build.checked_duration_since(Instant::now())
+            && has_same_tokens()
+        {
+            tokio::time::sleep(rest.min(Duration::from_micros(MAX_SPREAD_US as u64))).await;
+        }
     }
+}
+
+/// The least time between two policies for a node, if one takes `cpu` to build.
+fn backoff(cpu: Duration, nodes: usize) -> Duration {
+    (cpu * CPU_SHARE_DIVISOR)
+        .saturating_mul(nodes as u32)
+        .min(MAX_BACKOFF)
 }
 
 /// Without its names.
@@ -113,8 +132,6 @@ fn policy(
     admin_tokens: &[Digest],
     fallbacks: &BTreeMap<String, PinContent>,
 ) -> pb::Policy {
-    let stored = state.tokens().map(|(_, token)| (token.sha256, token.role));
-    let tokens = stored.chain(admin_tokens.iter().map(|&sha256| (sha256, Role::Admin)));
     let labels = state.node(node).map(|node| &node.about.labels);
     let pins = state
         .pins()
@@ -123,7 +140,7 @@ fn policy(
         has_names: state.has_placement(),
         repositories: Vec::new(),
         tokens_required: !admin_tokens.is_empty(),
-        tokens: tokens.map(|(sha256, role)| grant(sha256, role)).collect(),
+        tokens: grants(state, admin_tokens),
         pins: pins
             .map(|(name, pin)| {
                 let content = fallbacks.get(name).unwrap_or(&pin.current.content);
@@ -137,6 +154,12 @@ fn policy(
     }
 }
 
+fn grants(state: &State, admin_tokens: &[Digest]) -> Vec<pb::TokenGrant> {
+    let stored = state.tokens().map(|(_, token)| grant(token.sha256, token.role));
+    let admins = admin_tokens.iter().map(|&sha256| grant(sha256, Role::Admin));
+    stored.chain(admins).collect()
+}
+
 fn grant(sha256: Digest, role: Role) -> pb::TokenGrant {
     let role = match role {
         Role::Read => pb::Role::Read,
@@ -146,5 +169,16 @@ fn grant(sha256: Digest, role: Role) -> pb::TokenGrant {
     pb::TokenGrant {
         sha256: sha256.as_bytes().to_vec().into(),
         role: role.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_backoff_grows_with_the_fleet_up_to_its_maximum() {
+        let backoffs = [1, 100, 10_000].map(|nodes| backoff(Duration::from_millis(1), nodes).as_millis());
+        assert_eq!(backoffs, [20, 2_000, 20_000]);
     }
 }
