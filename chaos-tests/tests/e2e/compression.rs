@@ -96,7 +96,8 @@ async fn deltas_follow_tensors_into_other_files_and_to_a_named_base() -> Result<
         )
         .await?;
     let unrelated = fleet.weights("m@r4", &Weights::synthetic(BYTES), 1)?;
-    assert_wire(&fleet.send(&unrelated, "--all").await?, 0.6..0.72, None);
+    // Only its header resembles the base.
+    assert_wire(&fleet.send(&unrelated, "--all").await?, 0.6..0.72, Some("r3"));
     Ok(())
 }
 

@@ -12,7 +12,7 @@ use super::{
 use crate::context::MasterContext;
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
-    api::{JobDetails, JobList, JobStatus, PlacementState, ProblemCode, Role},
+    api::{JobDetails, JobList, JobStatus, ProblemCode, Role},
     ids::JobId,
     text::cut,
 };
@@ -147,13 +147,14 @@ pub(super) fn snapshot_of(ctx: &MasterContext, id: &JobId, live: bool) -> Result
     with_live(ctx, consistency, |state, live| {
         match state.job_snapshot(id, live) {
             Some(job) => {
-                let transfers = job
-                    .placements
-                    .iter()
-                    .filter(|placement| placement.transitions.contains_key(&PlacementState::Acquiring))
-                    .filter_map(|placement| {
-                        live.transfer(&job.model_ref, &placement.node_id, placement.attempt)
-                    });
+                // A copy that this job only checked has the figures of an earlier one.
+                let views = state
+                    .job(id)
+                    .into_iter()
+                    .flat_map(|job| job.nodes().zip(&job.views));
+                let transfers = views
+                    .filter(|(_, view)| view.kind.is_some())
+                    .filter_map(|(node, view)| live.transfer(&job.model_ref, node, view.attempt));
                 let transfer = transfers.reduce(|mut sum, other| {
                     sum.add(other);
                     sum
