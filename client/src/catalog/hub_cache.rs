@@ -68,12 +68,12 @@ impl HubCache {
         let (earlier, mut errors) = (std::mem::take(&mut self.written), Vec::new());
         for (name, repository) in repositories {
             let fingerprint = || repository.fingerprint(store, &cache, &name);
-            let written = match earlier.get(&name) == Some(&fingerprint()) {
-                true => repository.write_refs(&cache.join(&name)),
-                false => repository.write(&cache, &name),
+            let written = match earlier.get(&name).filter(|known| **known == fingerprint()) {
+                Some(known) => repository.write_refs(&cache.join(&name)).map(|()| *known),
+                None => repository.write(&cache, &name).map(|()| fingerprint()),
             };
             match written.with_context(|| format!("{DIR}/{name}")) {
-                Ok(()) => drop(self.written.insert(name.clone(), fingerprint())),
+                Ok(fingerprint) => drop(self.written.insert(name, fingerprint)),
                 Err(error) => errors.push(error),
             }
         }

@@ -237,7 +237,7 @@ fn show(ctx: &MasterContext, name: &str) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     let pin = find(&state, name).map_err(|error| error.at(state.applied_index))?;
     let mut details = PinDetails::new(view(&state, name, pin), state.keeps_last_copy(name));
-    let latest = &pin.pending.as_ref().unwrap_or(&pin.current).content.model;
+    let latest = &pin.latest().content.model;
     details.filters = state
         .pinned_as(name, latest)
         .map_or(Vec::new(), |(_, filters)| filters.to_vec());

@@ -22,7 +22,7 @@ use mooncake_proto::{
         CreateJobRequest, ListSource, ManifestSpec, ModelSpec, NodeStatus, ProblemCode, SourceListing,
         Warning,
     },
-    ids::NodeId,
+    ids::{ModelRef, NodeId},
     manifest::ValidateOptions,
     pb::session::request::Body,
 };
@@ -236,6 +236,17 @@ async fn ask(
             }
         }
         width = MAX_HEDGES.min(width * 2);
+    }
+}
+
+/// The name in a manifest that has not been validated.
+pub(crate) fn model_of(manifest: &ManifestSpec) -> ModelRef {
+    let part = |part: &Option<String>| part.clone().unwrap_or_default();
+    ModelRef {
+        model_id: part(&manifest.model_id),
+        revision: part(&manifest.revision),
+        format: part(&manifest.format),
+        provider: part(&manifest.provider),
     }
 }
 

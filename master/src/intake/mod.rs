@@ -6,7 +6,7 @@ mod name;
 mod nodes;
 pub(crate) mod pull;
 
-pub(crate) use listing::{LIST_TIMEOUT, Seeding, list, parse_listing, parse_manifest};
+pub(crate) use listing::{LIST_TIMEOUT, Seeding, list, model_of, parse_listing, parse_manifest};
 pub(crate) use nodes::{choose_targets, find_seeds, matching_nodes};
 
 use crate::{

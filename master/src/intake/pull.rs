@@ -277,7 +277,7 @@ impl Pull {
         for supply in supplies {
             let (model, job) = match supply {
                 plan::Supply::Cluster(model) => (model.clone(), self.replicate(model).await),
-                plan::Supply::Hub(manifest) => (plan::model_of(&manifest), self.download(*manifest).await),
+                plan::Supply::Hub(manifest) => (listing::model_of(&manifest), self.download(*manifest).await),
             };
             let staged = async {
                 let job = job?;
@@ -339,7 +339,7 @@ impl Pull {
 
     async fn download(&self, manifest: ManifestSpec) -> Result<JobId, ApiError> {
         let ctx = &self.ctx;
-        if let Some(running) = self.running(&ctx.consensus.state(), &plan::model_of(&manifest)) {
+        if let Some(running) = self.running(&ctx.consensus.state(), &listing::model_of(&manifest)) {
             return Ok(running);
         }
         let request = CreateJobRequest {

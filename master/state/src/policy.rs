@@ -209,6 +209,11 @@ impl PinVersion {
 }
 
 impl Pin {
+    /// The version of an unfinished update, or else the current one.
+    pub fn latest(&self) -> &PinVersion {
+        self.pending.as_ref().unwrap_or(&self.current)
+    }
+
     /// Whether the pin applies to the node, whatever its status.
     pub fn selects(&self, node: &NodeId, labels: &BTreeMap<String, String>) -> bool {
         self.settings.matches(node, labels) && (self.settings.count.is_none() || self.chosen.contains(node))
@@ -237,7 +242,7 @@ impl Pin {
 
     /// Whether [`PolicyChange::PutPin`] would change nothing.
     pub fn is_unchanged_by(&self, settings: &PinSettings, content: Option<&PinContent>) -> bool {
-        let wanted = &self.pending.as_ref().unwrap_or(&self.current).content;
+        let wanted = &self.latest().content;
         self.settings == *settings
             && content.is_none_or(|new| {
                 (&new.model, new.manifest, new.sources) == (&wanted.model, wanted.manifest, wanted.sources)

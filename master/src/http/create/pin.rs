@@ -310,8 +310,7 @@ fn placeholder() -> CreateJobRequest {
 /// Warns if an update to another version omits an option that selected the files of the pin's latest one.
 fn dropped_filters(state: &State, name: &str, model: &ModelRef, filters: &[String]) -> Option<Warning> {
     let pin = state.pin(name)?;
-    let latest = Some(&pin.pending.as_ref().unwrap_or(&pin.current).content.model)
-        .filter(|latest| *latest != model)?;
+    let latest = Some(&pin.latest().content.model).filter(|latest| *latest != model)?;
     let option = |filter: &String| filter.split(' ').next().map(str::to_owned);
     let is_dropped = |earlier: &&String| !filters.iter().any(|filter| option(filter) == option(earlier));
     let dropped = match state.pinned_as(name, latest) {

@@ -102,15 +102,7 @@ pub(super) async fn create(
         .filter_map(|file| file.path.clone().zip(file.size_bytes))
         .collect();
     let spec = &listing.manifest;
-    let [model_id, revision, format, provider] =
-        [&spec.model_id, &spec.revision, &spec.format, &spec.provider]
-            .map(|part| part.clone().unwrap_or_default());
-    let model = ModelRef {
-        model_id,
-        revision,
-        format,
-        provider,
-    };
+    let model = intake::model_of(spec);
     // Nodes may have come or gone during the listing.
     let mut targets = matching_nodes(ctx, &request, &intent)?;
     let size_bytes = spec.total_size_bytes.unwrap_or(0);

@@ -1,6 +1,7 @@
 //! Decides what a pull means in the cluster, and where its files come from. It does no I/O.
 
 use super::failure;
+use crate::intake::model_of;
 use mooncake_files::{Entry, hub_revision, is_small, may_be_weights, pull_set, weight_set};
 use mooncake_proto::{
     api::{CommitTree, HUB_PROVIDER, ManifestSpec, ModelSpec, NO_ORGANIZATION, TreeFile},
@@ -280,16 +281,6 @@ fn is_worth_it(model: &ModelRef, files: &BTreeMap<String, u64>, needed_bytes: u6
     let sets = BTreeSet::from_iter(large.map(|(path, _)| weight_set(path)));
     files.values().sum::<u64>() <= needed_bytes.saturating_add(SPARE_BYTES)
         || (sets.len() == 1 && model.format != "gguf")
-}
-
-pub(super) fn model_of(manifest: &ManifestSpec) -> ModelRef {
-    let part = |part: &Option<String>| part.clone().unwrap_or_default();
-    ModelRef {
-        model_id: part(&manifest.model_id),
-        revision: part(&manifest.revision),
-        format: part(&manifest.format),
-        provider: part(&manifest.provider),
-    }
 }
 
 /// From an older node's listing of a whole commit.
