@@ -10,12 +10,11 @@ use mooncake_proto::{
 };
 use mooncake_state::{PinContent, Role, State};
 use prost::Message;
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, Instant},
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{
+    sync::{Notify, mpsc},
+    time::Instant,
 };
-use tokio::sync::{Notify, mpsc};
 
 /// A change reaches the nodes within this time for each pin and node, up to the maximum.
 const SPREAD_US_PER_PIN: usize = 50;
@@ -108,13 +107,16 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
         drop(state);
         let delay_us = hash_id(node.as_str()) % (window_us.min(MAX_SPREAD_US) as u64 + 1);
         tokio::time::sleep(Duration::from_micros(delay_us)).await;
-        // A change of tokens does not wait for the backoff.
         let has_same_tokens = || grants(&ctx.consensus.state(), &ctx.sessions.admin_tokens()) == sent_tokens;
-        while let Some(rest) = next_build.checked_duration_since(Instant::now())
-            && has_same_tokens()
-        {
-            tokio::time::sleep(rest.min(Duration::from_micros(MAX_SPREAD_US as u64))).await;
-        }
+        back_off(next_build, has_same_tokens).await;
+    }
+}
+
+/// Waits until `end`. A change of tokens ends the wait within [`MAX_SPREAD_US`].
+async fn back_off(end: Instant, has_same_tokens: impl Fn() -> bool) {
+    while Instant::now() < end && has_same_tokens() {
+        let next_look = Instant::now() + Duration::from_micros(MAX_SPREAD_US as u64);
+        tokio::time::sleep_until(end.min(next_look)).await;
     }
 }
 
@@ -180,5 +182,14 @@ mod tests {
     fn the_backoff_grows_with_the_fleet_up_to_its_maximum() {
         let backoffs = [1, 100, 10_000].map(|nodes| backoff(Duration::from_millis(1), nodes).as_millis());
         assert_eq!(backoffs, [20, 2_000, 20_000]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_of_tokens_ends_the_backoff() {
+        for (change_s, waited_s) in [(0, 0), (7, 10), (60, 20)] {
+            let start = Instant::now();
+            back_off(start + MAX_BACKOFF, || start.elapsed().as_secs() < change_s).await;
+            assert_eq!(start.elapsed().as_secs(), waited_s);
+        }
     }
 }
