@@ -54,36 +54,39 @@ async fn known_refs(api: &Api, model_id: &str) -> Result<RefList, Failure> {
 /// The versions that the name matches, and the others of the same model.
 pub(crate) async fn find(api: &Api, text: &str) -> Result<(Vec<ModelView>, Vec<ModelView>), Failure> {
     let (readings, mut others) = (Reading::all(text), Vec::new());
-    for reading in &readings {
-        let mut versions = list(api, Some(reading.id)).await?.models;
-        versions.retain(|view| reading.fits(&view.model_ref));
-        let matching = select(api, reading, &versions).await?;
-        if !matching.is_empty() {
-            return Ok((matching, versions));
-        }
-        others = if others.is_empty() { versions } else { others };
-    }
-    // The id may be a former one, or in other letter case.
-    let all = list(api, None).await?.models;
-    for reading in &readings {
-        let known = known_refs(api, reading.id).await?.models;
-        let ids = known
-            .iter()
-            .flat_map(|known| known.former_ids.iter().chain([&known.model_id]));
-        let ids = Vec::from_iter(ids.map(String::as_str).chain([reading.id]));
-        let is_meant = |view: &&ModelView| {
-            ids.iter()
-                .any(|id| id.eq_ignore_ascii_case(&view.model_ref.model_id))
-                && reading.fits(&view.model_ref)
+    for is_exact in [true, false] {
+        let all = match is_exact {
+            true => None,
+            false => Some(list(api, None).await?.models),
         };
-        let versions = Vec::from_iter(all.iter().filter(is_meant).cloned());
-        let matching = select(api, reading, &versions).await?;
-        if !matching.is_empty() {
-            return Ok((matching, versions));
+        for reading in &readings {
+            let mut versions = match &all {
+                None => list(api, Some(reading.id)).await?.models,
+                Some(all) => under_any_id(api, reading.id, all).await?,
+            };
+            versions.retain(|view| reading.fits(&view.model_ref));
+            let matching = select(api, reading, &versions).await?;
+            if !matching.is_empty() {
+                return Ok((matching, versions));
+            }
+            others = if others.is_empty() { versions } else { others };
         }
-        others = if others.is_empty() { versions } else { others };
     }
     Ok((Vec::new(), others))
+}
+
+/// The versions of the model under its current and former ids, in any letter case.
+async fn under_any_id(api: &Api, id: &str, all: &[ModelView]) -> Result<Vec<ModelView>, Failure> {
+    let known = known_refs(api, id).await?.models;
+    let ids = known
+        .iter()
+        .flat_map(|known| known.former_ids.iter().chain([&known.model_id]));
+    let ids = Vec::from_iter(ids.map(String::as_str).chain([id]));
+    let is_meant = |view: &&ModelView| {
+        ids.iter()
+            .any(|id| id.eq_ignore_ascii_case(&view.model_ref.model_id))
+    };
+    Ok(all.iter().filter(is_meant).cloned().collect())
 }
 
 /// By revision, or else by an abbreviation or the commit id that engines see, or else by branch or tag.
