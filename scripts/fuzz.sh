@@ -23,8 +23,10 @@ seeds=(1.5GiB 200mbit 1h30m '[::1]:80' '1=a:1/a:2,2=b:1/b:2' hf://org/name@rev/f
 for i in "${!seeds[@]}"; do printf %s "${seeds[i]}" >"$corpus/text/$i"; done
 printf 'masters = ["a:1"]\nlabel = { rack = "r" }\nupload_limit = "1gbit"\n' >"$corpus/config/client"
 printf 'node_id: 1\nbootstrap: true\nnode-grace-s: 1m\ninitial_cluster: [1=a:1/a:2]\n' >"$corpus/config/master"
-printf '\4\0\4\2\4\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\1\0\0\0\1\0\0\0\1\1\0\0\0\4\1\0\0\0\0' >"$corpus/block/sparse"
-printf '\x40\0\0\1\x40\0\0\0\x0a\0\0\0\x28\xb5\x2f\xfd\0\0\x03\x02\0a' >"$corpus/block/zstd"
+printf '\4\0\0\4\2\4\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\1\0\0\0\1\0\0\0\1\1\0\0\0\4\1\0\0\0\0' >"$corpus/block/sparse"
+printf '\x40\0\0\0\1\x40\0\0\0\x0a\0\0\0\x28\xb5\x2f\xfd\0\0\x03\x02\0a' >"$corpus/block/zstd"
+printf '\0\0\4\2\2\0\0\4\0\0\0\0\0\0\0\0\0\0\0\0\0' >"$corpus/block/longest"
+printf '\x30\0\0\0\0\0\0\0{"a":{"dtype":"BF16","data_offsets":[0,300000]}}%0105d' 0 >"$corpus/weights/long"
 printf '\x2c\0\0\0\0\0\0\0{"a":{"dtype":"BF16","data_offsets":[0,98]}}%0100d' 0 >"$corpus/weights/safetensors"
 printf 'GGUF\3\0\0\0\1\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\1\0\0\0\0\0\0\0a\0\0\0\0\x1e\0\0\0\0\0\0\0\0\0\0\0%0100d' 0 >"$corpus/weights/gguf"
 printf '\1%043d' 0 >"$corpus/journal/record"

@@ -123,19 +123,28 @@ fn read_from(bytes: &[u8], offset: u64, to: &mut [u8]) -> bool {
     from.map(|from| to.copy_from_slice(from)).is_some()
 }
 
-/// A compressed block after its length.
+/// A compressed block after its length, which has 19 bits: more than the longest piece.
 fn block(data: &[u8]) {
     thread_local!(static DECODER: std::cell::RefCell<Decoder> = Default::default());
-    let Some((len, encoded)) = data.split_first_chunk() else {
+    static BASE: [u8; 1 << 19] = [7; _];
+    let Some((&[low, middle, high], encoded)) = data.split_first_chunk() else {
         return;
     };
-    let mut block = vec![0; u16::from_le_bytes(*len).into()];
-    let mut base = |at: BaseLocation, to: &mut [u8]| read_from(&[7; 4096], at.offset, to);
+    let mut block = vec![0; u32::from_le_bytes([low, middle, high & 7, 0]) as usize];
+    let mut base = |at: BaseLocation, to: &mut [u8]| read_from(&BASE, at.offset, to);
     let _ = DECODER.with_borrow_mut(|decoder| decoder.decode(encoded, &mut base, &mut block));
 }
 
 /// A safetensors or GGUF file. If its header is accepted, its blocks round-trip against a shifted copy.
 fn weights(data: &[u8]) {
+    // Some files go on with zeros, in one block of several pieces.
+    let (size, block_size) = match data.len() % 8 {
+        0 | 1 => (data.len() + (300 << 10), 1 << 19),
+        _ => (data.len(), 101),
+    };
+    let mut file = data.to_vec();
+    file.resize(size, 0);
+    let data = &file[..];
     for path in ["m.safetensors", "m.gguf"] {
         let Ok(tensors) = Tensors::read(path, data.len() as u64, &mut &data[..]) else {
             continue;
@@ -143,8 +152,8 @@ fn weights(data: &[u8]) {
         let index = BaseIndex::new([(0, tensors.clone())].into_iter());
         let mut base = |at: BaseLocation, to: &mut [u8]| read_from(&data[data.len() % 2..], at.offset, to);
         let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
-        for (number, block) in data.chunks(101).enumerate() {
-            let spans = tensors.spans(number as u64 * 101, block.len(), Some(&index));
+        for (number, block) in data.chunks(block_size).enumerate() {
+            let spans = tensors.spans((number * block_size) as u64, block.len(), Some(&index));
             let (mut encoded, mut decoded) = (Vec::new(), vec![0; block.len()]);
             let mut read = |at: usize, to: &mut [u8]| read_from(block, at as u64, to);
             encoder
