@@ -142,18 +142,11 @@ impl Parsed {
             self.name.as_ref().and_then(|name| name.naming.base.as_ref()),
         );
         let model = (&valid.manifest.model, valid.manifest.total_size_bytes);
-        let rank = |node: &NodeId| {
-            let compresses = facts
-                .observed
-                .sessions
-                .get(node)
-                .is_some_and(|session| session.compresses);
-            Reverse(if compresses {
-                state.base_rank(model, named, node)
-            } else {
-                0
-            })
-        };
+        let sessions = &facts.observed.sessions;
+        let nodes = valid.targets.iter().chain([&valid.seed]);
+        let nodes = nodes.filter(|node| sessions.get(*node).is_some_and(|session| session.compresses));
+        let ranks = state.base_ranks(model, named, nodes);
+        let rank = |node: &NodeId| Reverse(ranks.get(node).copied().unwrap_or(0));
         let spares = self.options.spare_seeds.iter().enumerate();
         let best = spares
             .filter(|(_, node)| valid.targets.contains(node))

@@ -27,7 +27,7 @@ mod upkeep;
 pub(crate) use departures::{Departure, Inquiry};
 pub(crate) use pin_status::view as pin_view;
 pub(crate) use pins::Fallbacks;
-pub(crate) use rank::{Download, MAX_SEED_CANDIDATES, Ranking};
+pub(crate) use rank::{Download, MAX_SEED_CANDIDATES, Ranking, is_path};
 pub(crate) use reports::{NodeReport, Reports, SpaceRequest};
 
 use action::{Action, Call, Lane, Outcome};

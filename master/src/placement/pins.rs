@@ -5,7 +5,7 @@ use super::{
     action::{Action, Lane, NewJob, Owner},
     is_available,
     pin_status::{Progress, failures, progress, selected},
-    rank::{Candidates, Download},
+    rank::{Candidates, Download, is_path},
 };
 use mooncake_proto::{
     api::{NodeStatus, PIN_JOB_PREFIX},
@@ -195,21 +195,23 @@ impl<'a> Round<'a> {
 
     /// The node with the best base, unless every choice is as good.
     fn seed_with_base<'n>(&self, content: &'n PinContent, targets: &'n [NodeId]) -> Option<&'n NodeId> {
-        let (model, named) = (
-            (&content.model, content.total_size_bytes),
-            self.state.named_base(&content.model),
-        );
-        let rank = |node| match self.reports.nodes.get(node) {
-            Some(report) if report.compresses => self.state.base_rank(model, named, node),
-            _ => 0,
+        let (state, model) = (self.state, &content.model);
+        if content.listed_by.is_some() && is_path(&state.first_source(&content.sources)?) {
+            return None;
+        }
+        let nodes = content.listed_by.iter().chain(targets);
+        let compresses = |node: &&NodeId| {
+            self.reports
+                .nodes
+                .get(*node)
+                .is_some_and(|report| report.compresses)
         };
-        let ranked = Vec::from_iter(
-            content
-                .listed_by
-                .iter()
-                .chain(targets)
-                .map(|node| (rank(node), node)),
+        let ranks = state.base_ranks(
+            (model, content.total_size_bytes),
+            state.named_base(model),
+            nodes.clone().filter(compresses),
         );
+        let ranked = Vec::from_iter(nodes.map(|node| (ranks.get(node).copied().unwrap_or(0), node)));
         let (best, node) = ranked.iter().min_by_key(|(rank, _)| Reverse(*rank))?;
         ranked.iter().any(|(rank, _)| rank < best).then_some(*node)
     }

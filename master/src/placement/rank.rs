@@ -189,6 +189,11 @@ impl<'a> Ranking<'a> {
     }
 }
 
+/// Another node may have other files at a path, so a better base is no reason to replace the node that listed it.
+pub(crate) fn is_path(source: &str) -> bool {
+    source.starts_with('/') || source.starts_with("file:")
+}
+
 /// A job gives up after some seeds, so each retry starts elsewhere: at 1/2 of the list, then 1/4, 3/4, 1/8 and so on.
 fn rotate(candidates: &mut [&NodeId], failed_jobs: u32) {
     let shift = (u64::from(failed_jobs.reverse_bits()) * candidates.len() as u64) >> u32::BITS;

@@ -6,7 +6,7 @@ use mooncake_proto::{
     ids::{ModelRef, NodeId},
     names,
 };
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 /// Versions whose sizes differ by at most this part probably have the same tensors.
 const SIMILAR_SIZE_DIVISOR: u64 = 100;
@@ -58,10 +58,21 @@ impl State {
         bases
     }
 
-    /// How well the node could send deltas: 2 with the named base, 1 with another, and 0 with none.
-    pub fn base_rank(&self, model: (&ModelRef, u64), named: Option<&ModelRef>, node: &NodeId) -> u8 {
-        let bases = self.bases(model, named, node);
-        u8::from(!bases.is_empty()) + u8::from(named.is_some_and(|named| bases.contains(&named)))
+    /// How well each of these nodes could send deltas to the others: 0 without a base, and otherwise the higher, the more
+    /// of them have one of its bases and the better they rank it.
+    pub fn base_ranks<'n>(
+        &self,
+        model: (&ModelRef, u64),
+        named: Option<&ModelRef>,
+        nodes: impl Iterator<Item = &'n NodeId>,
+    ) -> BTreeMap<&'n NodeId, usize> {
+        let bases = BTreeMap::from_iter(nodes.map(|node| (node, self.bases(model, named, node))));
+        let mut votes = BTreeMap::<_, usize>::new();
+        for (at, base) in bases.values().flat_map(|bases| bases.iter().enumerate()) {
+            *votes.entry(*base).or_default() += MAX_BASES - at;
+        }
+        let rank = |bases: &[&ModelRef]| bases.iter().map(|base| votes[base]).max().unwrap_or(0);
+        bases.iter().map(|(node, bases)| (*node, rank(bases))).collect()
     }
 
     /// The base that a job or pin named for this version.

@@ -8,6 +8,7 @@ use crate::{
     context::MasterContext,
     http::{error::ApiError, json_at},
     intake::{self, Seeding},
+    placement::is_path,
 };
 use axum::response::Response;
 use mooncake_files::Weights;
@@ -121,9 +122,7 @@ pub(super) async fn create(
     let mut parsed = intake::parse_listing(ctx, listing, create).await?;
     parsed.set_seeds(seeds, extra_seeds);
     parsed.set_base(&ctx.consensus.state(), base);
-    // Another node may have other files at that path.
-    let is_path = request.source.starts_with('/') || request.source.starts_with("file:");
-    if intent.any_seed && !is_path {
+    if intent.any_seed && !is_path(&request.source) {
         parsed.prefer_seed_with_base(ctx);
     }
     if request.dry_run {

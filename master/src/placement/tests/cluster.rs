@@ -265,7 +265,7 @@ impl Sim {
         let content = PinContent {
             model: model.clone(),
             manifest: self.put_blob(&manifest(model)),
-            sources: self.put_blob(&Sources(vec![format!("/source/{model}")]).encode()),
+            sources: self.put_blob(&Sources(vec![format!("s3://source/{model}")]).encode()),
             total_size_bytes: MODEL_BYTES,
             listed_by: self.lister.clone(),
         };
@@ -467,6 +467,7 @@ impl Sim {
         let nodes = self.observed.sessions.iter().map(|(id, session)| {
             let report = NodeReport {
                 session: self.nodes[id].session,
+                compresses: true,
                 space: self.nodes[id].space.as_ref().map(|(request, _)| request.clone()),
                 ..NodeReport::of(session, unrecorded.get(id))
             };

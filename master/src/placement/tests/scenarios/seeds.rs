@@ -55,6 +55,23 @@ fn the_node_that_listed_the_source_is_tried_again_after_an_outage() {
 }
 
 #[test]
+fn after_a_failure_the_node_that_listed_the_source_comes_before_those_with_the_base() {
+    on_fleet::<40>(3, |sim, nodes| {
+        update(sim, 1);
+        nodes
+            .iter()
+            .for_each(|id| sim.node(id).access = Access::Unreachable);
+        let gateway = NodeId("z-gateway".into());
+        sim.join(&gateway, "cpu", 3, Access::Unreachable);
+        sim.lister = Some(gateway.clone());
+        update(sim, 2);
+        sim.node(&gateway).access = Access::Real;
+        sim.run(6 * MINUTE_MS);
+        assert_eq!(link(sim, &nodes[0]).as_deref(), Some("r2"));
+    });
+}
+
+#[test]
 fn a_damaged_last_copy_is_repaired_through_another_node() {
     on_fleet::<2>(1, |sim, nodes| {
         let only = model("m", 1);
