@@ -14,7 +14,7 @@ const MAX_BYTES: u64 = 1 << 40;
 /// Gives one peer a window of 400 Gbit/s over about 15 ms.
 const MAX_DEFAULT_BYTES: u64 = 4 << 30;
 /// For code, stacks and the preallocated small buffers. A sixteenth of the budget is added for digest lists.
-const RESERVED_BYTES: u64 = 40 << 20;
+const RESERVED_BYTES: u64 = 38 << 20;
 /// One block, and the HTTP and TLS buffers.
 const CONNECTION_BYTES: u64 = BLOCK_BYTES + (1 << 20);
 /// Source connections that use the shared buffers and need none of their own.

@@ -21,7 +21,7 @@ use super::{
     coding::{Base, Coding, ModelEncoder},
     fetch::MAX_SUSPECTED_BLOCKS,
     sent::{ConnectionId, SentLog},
-    slots::{Rank, next_of},
+    slots::next_of,
 };
 use crate::{
     rate::Rate,
@@ -31,6 +31,7 @@ use crate::{
         buffer::BufferPool, rdma::Fabric, tcp,
     },
 };
+use encoded::Fallback;
 use mooncake_proto::{
     digest::{Algorithm, Digest},
     hello::HelloConfig,
@@ -40,7 +41,7 @@ use mooncake_proto::{
 use parking_lot::Mutex;
 use pb::peer_message::Body;
 use prost::{Message, bytes::Bytes};
-use queue::{Active, Promise, Queued, Upload, holds, unreadable};
+use queue::{Active, Promise, Queued, Upload, unreadable};
 use std::{
     collections::{HashMap, VecDeque},
     io,
@@ -68,8 +69,6 @@ const MAX_HANDSHAKES: usize = 256;
 /// Most subscriptions on one connection: each costs a task. 4,096 artifacts in flight at once between two
 /// nodes are far beyond what a node's session orders.
 const MAX_SUBSCRIPTIONS: usize = 4096;
-/// Most requests that wait on one connection: the full windows of 16 transfers.
-const MAX_QUEUED_REQUESTS: usize = 8192;
 /// Control messages that wait on one connection before those who make them have to wait.
 const CONTROL_QUEUE: usize = 64;
 /// How long a request waits for an upload slot before it is declined as busy.
@@ -429,61 +428,6 @@ impl Server {
         Ok(())
     }
 
-    /// Puts a request into the queue, or says why not.
-    fn admit(&self, peer: &Peer, request: &pb::Request) -> Result<(), pb::DeclineReason> {
-        let (artifact, log, is_separate, encoding) = {
-            let mut subscriptions = peer.subscriptions.lock();
-            let served = subscriptions
-                .get_mut(&request.subscription)
-                .ok_or(pb::DeclineReason::NotHeld)?;
-            let artifact = served.artifact.clone().ok_or(pb::DeclineReason::NotHeld)?;
-            let encoding = self
-                .encoding(served, &artifact, request)
-                .filter(|_| !peer.by_rdma);
-            let separate = served.separate_log(encoding.as_ref());
-            // A receiver is never disconnected there. Its promises lapse all the same.
-            separate.iter().for_each(|log| log.lock().connect(peer.id));
-            let is_separate = separate.is_some();
-            (
-                artifact,
-                separate.unwrap_or(served.log.clone()),
-                is_separate,
-                encoding,
-            )
-        };
-        let expected = match request.expected.is_empty() {
-            true => None,
-            false => {
-                Some(Digest::try_from(request.expected.as_ref()).map_err(|_| pb::DeclineReason::NotHeld)?)
-            }
-        };
-        if !holds(&artifact, request.block, expected) {
-            return Err(pb::DeclineReason::NotHeld);
-        }
-        let mut queue = peer.queue.lock();
-        if queue.len() >= MAX_QUEUED_REQUESTS {
-            return Err(pb::DeclineReason::Busy);
-        }
-        let promised = Promise::make(log, (peer.id, request.block), request.unless_sent, self.now_ms());
-        let (promise, rank) = promised.ok_or(pb::DeclineReason::SentElsewhere)?;
-        let rank = if is_separate { Rank::Again } else { rank };
-        let (request, subscription, block) = (request.request, request.subscription, request.block);
-        queue.push_back(Queued {
-            rank,
-            request,
-            subscription,
-            block,
-            expected,
-            artifact,
-            promise,
-            encoding,
-        });
-        drop(queue);
-        self.uploads.improve(peer.id, rank);
-        peer.pushed.notify_one();
-        Ok(())
-    }
-
     async fn write(
         self: &Arc<Self>,
         peer: &Peer,
@@ -525,16 +469,24 @@ impl Server {
                 }
                 Some(slot) => {
                     let active = Active::new(self, slot);
-                    if let Some(encoded) = self.encode(&next).await {
-                        balance -= Balance::from(encoded.len);
-                        sender.send_batch(encoded.frame).await?;
-                        let saved = &self.coding.sent_saved_bytes;
-                        saved.fetch_add((next.len() - encoded.len).into(), Ordering::Relaxed);
-                        self.count_sent(peer, next.promise, encoded.len);
-                    } else {
-                        balance -= Balance::from(next.len());
-                        let room = room.unwrap_or_default();
-                        self.upload(peer, &mut sender, next, (active, room)).await?;
+                    match self.encode(&next).await {
+                        Ok(encoded) => {
+                            balance -= Balance::from(encoded.len);
+                            sender.send_batch(encoded.frame).await?;
+                            let saved = &self.coding.sent_saved_bytes;
+                            saved.fetch_add((next.len() - encoded.len).into(), Ordering::Relaxed);
+                            self.count_sent(peer, next.promise, encoded.len);
+                        }
+                        Err(Fallback::Raw) => {
+                            balance -= Balance::from(next.len());
+                            let room = room.unwrap_or_default();
+                            self.upload(peer, &mut sender, next, (active, room)).await?;
+                        }
+                        Err(Fallback::Busy) => {
+                            let request = next.request;
+                            drop((next, active));
+                            self.busy(&mut sender, request).await?;
+                        }
                     }
                 }
                 None => {

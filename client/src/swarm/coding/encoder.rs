@@ -1,19 +1,18 @@
 //! Encodes the blocks of one model, or finds them among those that arrived encoded.
 
-use super::{Base, Pool, SMALL_DELTA_SHARE, base::read_header};
+use super::{Base, Cache, Pool, SMALL_DELTA_SHARE, base::read_header};
 use crate::{store::Artifact, swarm::sent::SentLog};
 use mooncake_codec::{Encoder, Tensors};
 use mooncake_proto::{digest::Digest, manifest::BlockRange};
 use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::HashMap,
     io,
     os::unix::fs::FileExt,
     sync::Arc,
     time::{Duration, Instant},
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A block is sent raw unless encoding saves this part of it.
 const MIN_SAVING_DIVISOR: usize = 32;
@@ -22,19 +21,13 @@ const MISSES_PER_SKIP: u32 = 4;
 const MAX_SKIPPED: u32 = 32;
 /// For the tensor lists of one model: about 500,000 tensors.
 const MAX_HEADERS_BYTES: usize = 16 << 20;
-/// What a cache entry takes beside its bytes.
-const ENTRY_BYTES: usize = 256;
 /// Longer than a pause between requests, and short against a transfer.
 const SMALL_DELTAS_LAST: Duration = Duration::from_millis(500);
-
-/// A block's digest, and the root of the base that it was requested with.
-type Key = (Digest, Option<Digest>);
 
 pub(in crate::swarm) struct ModelEncoder {
     /// Held while a header is parsed, so only on blocking threads.
     headers: Mutex<Headers>,
-    cache: Mutex<Cache>,
-    cache_memory: Arc<Semaphore>,
+    cache: Arc<Cache>,
     /// Without a base, and with one.
     backoff: Mutex<[Backoff; 2]>,
     last_small_delta: Mutex<Option<Instant>>,
@@ -56,13 +49,6 @@ enum Header {
     Awaits(u32),
 }
 
-#[derive(Default)]
-struct Cache {
-    blocks: HashMap<Key, (Bytes, OwnedSemaphorePermit)>,
-    /// Oldest first.
-    order: VecDeque<Key>,
-}
-
 #[derive(Clone, Copy, Default)]
 struct Backoff {
     misses: u32,
@@ -82,11 +68,10 @@ impl Backoff {
 }
 
 impl ModelEncoder {
-    pub(super) fn new(cache_memory: Arc<Semaphore>) -> Self {
+    pub(super) fn new(cache: Arc<Cache>) -> Self {
         Self {
             headers: Mutex::default(),
-            cache: Mutex::default(),
-            cache_memory,
+            cache,
             backoff: Mutex::default(),
             last_small_delta: Mutex::default(),
             whole_blocks: Arc::default(),
@@ -95,25 +80,11 @@ impl ModelEncoder {
 
     /// Keeps a block that decoded to its digest, so that relaying it costs no encoding.
     pub(in crate::swarm) fn remember(&self, digest: Digest, base: Option<&Base>, encoded: &[u8]) {
-        let (key, mut cache) = ((digest, base.map(|base| base.root)), self.cache.lock());
-        let bytes = (encoded.len() + ENTRY_BYTES) as u32;
-        while !cache.blocks.contains_key(&key) {
-            if let Ok(memory) = self.cache_memory.clone().try_acquire_many_owned(bytes) {
-                cache
-                    .blocks
-                    .insert(key, (Bytes::copy_from_slice(encoded), memory));
-                cache.order.push_back(key);
-            } else if let Some(oldest) = cache.order.pop_front() {
-                cache.blocks.remove(&oldest);
-            } else {
-                return;
-            }
-        }
+        self.cache.insert((digest, base.map(|base| base.root)), encoded);
     }
 
     pub(in crate::swarm) fn cached(&self, digest: Digest, base: Option<&Base>) -> Option<Bytes> {
-        let key = (digest, base.map(|base| base.root));
-        self.cache.lock().blocks.get(&key).map(|(bytes, _)| bytes.clone())
+        self.cache.get((digest, base.map(|base| base.root)))
     }
 
     /// False for most blocks while encoding has not been paying.
@@ -213,23 +184,5 @@ mod tests {
         assert_eq!(tries(4, false), 4);
         assert!((300..400).contains(&tries(10_000, false)));
         assert!(tries(1000, true) >= 1000 - MAX_SKIPPED as usize);
-    }
-
-    #[test]
-    fn the_cache_drops_its_oldest_blocks_and_returns_its_memory() {
-        let memory = Arc::new(Semaphore::new(2 * (100 + ENTRY_BYTES)));
-        let (encoder, digests) = (
-            ModelEncoder::new(memory.clone()),
-            [1, 2, 3].map(|n| Digest::sha256(&[n])),
-        );
-        digests
-            .iter()
-            .for_each(|digest| encoder.remember(*digest, None, &[0; 100]));
-        assert_eq!(
-            digests.map(|digest| encoder.cached(digest, None).is_some()),
-            [false, true, true]
-        );
-        drop(encoder);
-        assert_eq!(memory.available_permits(), 2 * (100 + ENTRY_BYTES));
     }
 }

@@ -4,15 +4,19 @@
 //! malformed block costs a second request and nothing else. The sender may always respond with the raw block.
 
 mod base;
+mod cache;
 mod encoder;
 mod link_speed;
+mod pool;
 
 pub(super) use base::Base;
 pub(super) use encoder::ModelEncoder;
 pub(super) use link_speed::LinkSpeed;
+pub(super) use pool::{Pool, Shortage};
 
 use crate::store::{Artifact, Store};
-use mooncake_codec::{Decoder, Encoder, Format, SCRATCH_BYTES};
+use cache::Cache;
+use mooncake_codec::{Decoder, Encoder, Format};
 use mooncake_proto::{MAX_BASES, ids::ModelRef, manifest::BLOCK_SIZE_RANGE, pb::peer as pb};
 use parking_lot::Mutex;
 use std::{
@@ -22,12 +26,13 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The least memory for encoding, and for decoding: one block each.
 const MIN_POOL_BYTES: usize = *BLOCK_SIZE_RANGE.end() as usize;
+/// A relay cannot encode a block that arrives before its file's header. Unless the cache has it, it goes on raw.
+const MIN_CACHE_BYTES: usize = 2 << 20;
 /// The least memory that compression works with.
-pub(crate) const MIN_BYTES: usize = 2 * MIN_POOL_BYTES;
+pub(crate) const MIN_BYTES: usize = 2 * MIN_POOL_BYTES + MIN_CACHE_BYTES;
 /// A relay forwards most blocks within seconds, so a larger cache would hold nothing useful.
 const MAX_CACHE_BYTES: usize = 256 << 20;
 /// While deltas are at most this share of their blocks, nodes with the base and nodes without it get separate first
@@ -74,8 +79,9 @@ pub(crate) struct Coding {
     store: Store,
     pub(super) encoders: Arc<Pool<Encoder>>,
     pub(super) decoders: Arc<Pool<Decoder>>,
-    /// Bytes of all caches of encoded blocks.
-    cache: Arc<Semaphore>,
+    /// Freed when no transfer uses it.
+    cache: Mutex<Weak<Cache>>,
+    cache_bytes: usize,
     bases: Shared<Base>,
     models: Shared<ModelEncoder>,
     pub(crate) sent_saved_bytes: AtomicU64,
@@ -95,7 +101,8 @@ impl Coding {
             store,
             encoders: Pool::new(pool_bytes),
             decoders: Pool::new(pool_bytes),
-            cache: Arc::new(Semaphore::new(cache_bytes)),
+            cache: Mutex::default(),
+            cache_bytes,
             bases: Shared::default(),
             models: Shared::default(),
             sent_saved_bytes: AtomicU64::new(0),
@@ -122,8 +129,14 @@ impl Coding {
     }
 
     pub(super) fn encoder(&self, artifact: &Artifact) -> Arc<ModelEncoder> {
-        self.models
-            .get(artifact.id, || ModelEncoder::new(self.cache.clone()))
+        self.models.get(artifact.id, || {
+            let mut shared = self.cache.lock();
+            let cache = shared
+                .upgrade()
+                .unwrap_or_else(|| Arc::new(Cache::new(self.cache_bytes)));
+            *shared = Arc::downgrade(&cache);
+            ModelEncoder::new(cache)
+        })
     }
 
     pub(super) fn count_received(&self, savings: &Savings, saved_bytes: u64) {
@@ -164,45 +177,5 @@ impl<T> Shared<T> {
             all.insert(id, Arc::downgrade(&value));
             value
         })
-    }
-}
-
-/// Encoders or decoders, and the memory for them and their output.
-pub(super) struct Pool<T> {
-    idle: Mutex<Vec<T>>,
-    memory: Arc<Semaphore>,
-    memory_bytes: usize,
-    max_idle: usize,
-}
-
-impl<T: Default> Pool<T> {
-    fn new(memory_bytes: usize) -> Arc<Self> {
-        let cores = crate::budget::cores();
-        // More would only wait for a core.
-        let memory_bytes = memory_bytes.min(4 * cores * (MIN_POOL_BYTES + SCRATCH_BYTES));
-        Arc::new(Self {
-            idle: Mutex::default(),
-            memory: Arc::new(Semaphore::new(memory_bytes)),
-            memory_bytes,
-            max_idle: cores,
-        })
-    }
-
-    /// Waits for the memory to code a block of this length. One permit is one byte.
-    pub(super) async fn reserve(&self, len: u32) -> OwnedSemaphorePermit {
-        let bytes = (len.next_power_of_two() as usize + SCRATCH_BYTES).min(self.memory_bytes);
-        let permit = self.memory.clone().acquire_many_owned(bytes as u32);
-        permit.await.expect("never closed")
-    }
-
-    pub(super) fn with<R>(&self, work: impl FnOnce(&mut T) -> R) -> R {
-        let idle = self.idle.lock().pop();
-        let mut coder = idle.unwrap_or_default();
-        let result = work(&mut coder);
-        let mut idle = self.idle.lock();
-        if idle.len() < self.max_idle {
-            idle.push(coder);
-        }
-        result
     }
 }

@@ -60,6 +60,11 @@ pub(super) struct PeerCoding {
 }
 
 impl PeerCoding {
+    /// What a further connection offers: the agreed base alone, since its blocks are decoded against that.
+    pub(super) fn offer(&self) -> Option<pb::Base> {
+        self.base.as_deref().map(Base::offer)
+    }
+
     fn usable_base(&self) -> Option<&Arc<Base>> {
         self.base
             .as_ref()
@@ -211,9 +216,10 @@ impl Fetch {
         };
         let (decoders, len) = (job.coding.decoders.clone(), job.len);
         self.writing += 1;
-        self.spawn_write(async move { decoders.reserve(len).await }, move |artifact| {
-            job.run(artifact, received, &encoded)
-        });
+        self.spawn_write(
+            async move { decoders.reserve(decoders.bytes_for(len)).await },
+            move |artifact| job.run(artifact, received, &encoded),
+        );
     }
 
     pub(super) fn decoding_failed(&mut self, failure: Failure) {

@@ -89,13 +89,17 @@ impl Fetch {
     }
 
     pub(super) fn lane_dialled(&mut self, peer: PeerIndex, link: Option<Arc<Link>>) {
-        let Some(Session { lanes, .. }) = self.sessions.get_mut(&peer) else {
+        let Some(Session { lanes, coding, .. }) = self.sessions.get_mut(&peer) else {
             return;
         };
         lanes.dialling -= 1;
         if let Some(link) = link
-            && let Ok(subscription) =
-                link.subscribe(&self.artifact, &self.decoding.offers, peer, self.events.clone())
+            && let Ok(subscription) = link.subscribe(
+                &self.artifact,
+                coding.offer().as_slice(),
+                peer,
+                self.events.clone(),
+            )
         {
             lanes.open.push((link, subscription));
             self.chooser.set_connections(peer, 1 + lanes.open.len());

@@ -7,23 +7,28 @@ use super::{
 use crate::{
     store::Artifact,
     swarm::{
-        coding::{Base, Compression, ModelEncoder, has_tensors},
+        coding::{Base, Compression, ModelEncoder, Shortage, has_tensors},
         sent::SentLog,
     },
     transport::frame::{Batch, Kind},
 };
 use mooncake_proto::pb::peer as pb;
 use parking_lot::Mutex;
-use std::{sync::Arc, time::Duration};
-use tokio::{sync::OwnedSemaphorePermit, task::spawn_blocking, time::timeout};
-
-/// Slow receivers may hold the memory for encoded blocks. Then this one goes raw, and its connection goes on.
-const MEMORY_WAIT: Duration = Duration::from_secs(1);
+use prost::bytes::Bytes;
+use std::sync::Arc;
+use tokio::{sync::OwnedSemaphorePermit, task::spawn_blocking};
 
 /// How to encode one requested block.
 pub(super) struct Encoding {
     encoder: Arc<ModelEncoder>,
     base: Option<Arc<Base>>,
+}
+
+/// Why a request gets no compressed block.
+pub(super) enum Fallback {
+    Raw,
+    /// It is declined, and made again.
+    Busy,
 }
 
 /// A frame that is ready to be sent.
@@ -70,38 +75,54 @@ impl Server {
         })
     }
 
-    /// `None` if the block is to be sent raw.
-    pub(super) async fn encode(&self, next: &Queued) -> Option<Encoded> {
-        let Encoding { encoder, base } = next.encoding.as_ref()?;
-        let (request, block, expected) = (next.request, next.block, next.expected?);
-        let is_cached = encoder.cached(expected, base.as_deref()).is_some();
-        if !holds(&next.artifact, block, Some(expected)) || !(is_cached || encoder.should_try(base.is_some()))
-        {
-            return None;
-        }
-        let cached = |base| {
-            let (bytes, mut frame) = (encoder.cached(expected, base)?, Batch::default());
-            frame.push(Kind::Block, request, &bytes);
-            Some((frame, bytes.len()))
+    pub(super) async fn encode(&self, next: &Queued) -> Result<Encoded, Fallback> {
+        let (Some(Encoding { encoder, base }), Some(expected)) = (&next.encoding, next.expected) else {
+            return Err(Fallback::Raw);
         };
-        let memory = timeout(MEMORY_WAIT, self.coding.encoders.reserve(next.len())).await;
-        let memory = memory.inspect_err(|_| encoder.pause(base.is_some()));
-        let (mut memory, mut encoded) = (memory.ok()?, cached(base.as_deref()));
+        let (request, block, encoders) = (next.request, next.block, &self.coding.encoders);
+        let cached = encoder.cached(expected, base.as_deref());
+        // A whole block on its way to a slow receiver must not keep the others' deltas from being encoded.
+        let delays_deltas =
+            base.is_none() && encoder.sends_small_deltas() && !encoders.has_room_beside(next.len());
+        if !holds(&next.artifact, block, Some(expected))
+            || delays_deltas
+            || !(cached.is_some() || encoder.should_try(base.is_some()))
+        {
+            return Err(Fallback::Raw);
+        }
+        let bytes = cached.as_ref().map_or(encoders.bytes_for(next.len()), Bytes::len);
+        let mut memory = encoders
+            .reserve_soon(bytes)
+            .await
+            .map_err(|shortage| match shortage {
+                Shortage::Busy => Fallback::Busy,
+                Shortage::Stuck => {
+                    encoder.pause(base.is_some());
+                    Fallback::Raw
+                }
+            })?;
+        let frame_of = |bytes: Bytes| {
+            let mut frame = Batch::default();
+            frame.push(Kind::Block, request, &bytes);
+            (frame, bytes.len())
+        };
+        let mut encoded = cached.map(frame_of);
         if encoded.is_none() {
-            let (encoders, artifact) = (self.coding.encoders.clone(), next.artifact.clone());
+            let (encoders, artifact) = (encoders.clone(), next.artifact.clone());
             let (encoder, base) = (encoder.clone(), base.clone());
             let work = spawn_blocking(move || {
                 let encode = |out: &mut _| encoder.encode(&encoders, &artifact, block, base.as_deref(), out);
                 (Batch::of_block(request, encode), memory)
             });
-            (encoded, memory) = work.await.ok()?;
+            (encoded, memory) = work.await.map_err(|_| Fallback::Raw)?;
         }
         // A relay may have a block before its file's header.
-        let (frame, len) = encoded.or_else(|| cached(None))?;
+        let encoded = encoded.or_else(|| encoder.cached(expected, None).map(frame_of));
+        let (frame, len) = encoded.ok_or(Fallback::Raw)?;
         if base.is_some() {
             encoder.note_delta(len, next.len());
         }
-        Some(Encoded {
+        Ok(Encoded {
             frame,
             len: len as u32,
             _memory: memory.split(len),

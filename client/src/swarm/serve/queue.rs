@@ -1,6 +1,6 @@
 //! What a peer asked for, until it has gone out.
 
-use super::{Server, encoded::Encoding, turns::Turn};
+use super::{Peer, Server, encoded::Encoding, turns::Turn};
 use crate::{
     store::Artifact,
     swarm::{
@@ -16,6 +16,66 @@ use std::{
     io,
     sync::{Arc, atomic::Ordering},
 };
+
+/// Most requests that wait on one connection: the full windows of 16 transfers.
+const MAX_QUEUED_REQUESTS: usize = 8192;
+
+impl Server {
+    /// Puts a request into the queue, or says why not.
+    pub(super) fn admit(&self, peer: &Peer, request: &pb::Request) -> Result<(), pb::DeclineReason> {
+        let (artifact, log, is_separate, encoding) = {
+            let mut subscriptions = peer.subscriptions.lock();
+            let served = subscriptions
+                .get_mut(&request.subscription)
+                .ok_or(pb::DeclineReason::NotHeld)?;
+            let artifact = served.artifact.clone().ok_or(pb::DeclineReason::NotHeld)?;
+            let encoding = self
+                .encoding(served, &artifact, request)
+                .filter(|_| !peer.by_rdma);
+            let separate = served.separate_log(encoding.as_ref());
+            // A receiver is never disconnected there. Its promises lapse all the same.
+            separate.iter().for_each(|log| log.lock().connect(peer.id));
+            let is_separate = separate.is_some();
+            (
+                artifact,
+                separate.unwrap_or(served.log.clone()),
+                is_separate,
+                encoding,
+            )
+        };
+        let expected = match request.expected.is_empty() {
+            true => None,
+            false => {
+                Some(Digest::try_from(request.expected.as_ref()).map_err(|_| pb::DeclineReason::NotHeld)?)
+            }
+        };
+        if !holds(&artifact, request.block, expected) {
+            return Err(pb::DeclineReason::NotHeld);
+        }
+        let mut queue = peer.queue.lock();
+        if queue.len() >= MAX_QUEUED_REQUESTS {
+            return Err(pb::DeclineReason::Busy);
+        }
+        let promised = Promise::make(log, (peer.id, request.block), request.unless_sent, self.now_ms());
+        let (promise, rank) = promised.ok_or(pb::DeclineReason::SentElsewhere)?;
+        let rank = if is_separate { Rank::Again } else { rank };
+        let (request, subscription, block) = (request.request, request.subscription, request.block);
+        queue.push_back(Queued {
+            rank,
+            request,
+            subscription,
+            block,
+            expected,
+            artifact,
+            promise,
+            encoding,
+        });
+        drop(queue);
+        self.uploads.improve(peer.id, rank);
+        peer.pushed.notify_one();
+        Ok(())
+    }
+}
 
 /// A block that the log has as due to a peer. However its request ends without it having gone out - canceled,
 /// declined, unreadable, with its connection -, it is struck from the log when this is dropped.

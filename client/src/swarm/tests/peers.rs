@@ -378,6 +378,7 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
             sender.send_batch(answer).await.unwrap();
         }
         b.wait_for("the first block", |x| x.have_count() == 1).await;
+        // The fetch takes the decline, which has no visible effect.
         tokio::time::sleep(Duration::from_millis(30)).await;
         (sender, receiver, requests.swap_remove(1))
     };
@@ -386,7 +387,7 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
         served = serve => served,
     };
 
-    // The fetch is not polled meanwhile. A change of its peers then comes before its inbox.
+    // The fetch is not polled while the decline's backoff passes. A change of its peers then comes before its inbox.
     sender.send_batch(block(&open)).await.unwrap();
     drop((sender, receiver));
     tokio::time::sleep(Duration::from_millis(500)).await;

@@ -1,0 +1,124 @@
+//! Encoders or decoders, and the memory for them and their output.
+
+use super::MIN_POOL_BYTES;
+use mooncake_codec::SCRATCH_BYTES;
+use parking_lot::Mutex;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
+
+/// An encoded block holds its memory until it is sent. Together with the wait for an upload slot, this stays within
+/// the time after which a receiver takes the sender for stalled.
+const MEMORY_WAIT: Duration = Duration::from_secs(1);
+
+/// Why a sender got no memory.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::swarm) enum Shortage {
+    /// Other blocks got it in turn. The link is in use, so a raw block would only load it more.
+    Busy,
+    /// Receivers that take nothing hold it.
+    Stuck,
+}
+
+pub(in crate::swarm) struct Pool<T> {
+    idle: Mutex<Vec<T>>,
+    /// One permit is one byte.
+    memory: Arc<Semaphore>,
+    memory_bytes: usize,
+    reservations: AtomicU64,
+    max_idle: usize,
+}
+
+impl<T: Default> Pool<T> {
+    pub(super) fn new(memory_bytes: usize) -> Arc<Self> {
+        let cores = crate::budget::cores();
+        // More would only wait for a core.
+        let memory_bytes = memory_bytes.min(4 * cores * (MIN_POOL_BYTES + SCRATCH_BYTES));
+        Arc::new(Self {
+            idle: Mutex::default(),
+            memory: Arc::new(Semaphore::new(memory_bytes)),
+            memory_bytes,
+            reservations: AtomicU64::new(0),
+            max_idle: cores,
+        })
+    }
+
+    /// The memory to code a block of this length.
+    pub(in crate::swarm) fn bytes_for(&self, len: u32) -> usize {
+        (len.next_power_of_two() as usize + SCRATCH_BYTES).min(self.memory_bytes)
+    }
+
+    /// Whether a block of this length would leave the memory for another.
+    pub(in crate::swarm) fn has_room_beside(&self, len: u32) -> bool {
+        self.memory.available_permits() >= len as usize + self.bytes_for(len)
+    }
+
+    /// Waits for at most [`Self::bytes_for`] a block.
+    pub(in crate::swarm) async fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
+        let permit = self.memory.clone().acquire_many_owned(bytes as u32).await;
+        self.reservations.fetch_add(1, Ordering::Relaxed);
+        permit.expect("never closed")
+    }
+
+    /// Like [`Self::reserve`], but gives up after [`MEMORY_WAIT`].
+    pub(in crate::swarm) async fn reserve_soon(
+        &self,
+        bytes: usize,
+    ) -> Result<OwnedSemaphorePermit, Shortage> {
+        let before = self.reservations.load(Ordering::Relaxed);
+        let permit = timeout(MEMORY_WAIT, self.reserve(bytes)).await;
+        permit.map_err(|_| match self.reservations.load(Ordering::Relaxed) == before {
+            true => Shortage::Stuck,
+            false => Shortage::Busy,
+        })
+    }
+
+    pub(in crate::swarm) fn with<R>(&self, work: impl FnOnce(&mut T) -> R) -> R {
+        let idle = self.idle.lock().pop();
+        let mut coder = idle.unwrap_or_default();
+        let result = work(&mut coder);
+        let mut idle = self.idle.lock();
+        if idle.len() < self.max_idle {
+            idle.push(coder);
+        }
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_link_is_told_from_a_receiver_that_takes_nothing() {
+        let pool = Pool::<()>::new(MIN_POOL_BYTES);
+        let send = async |took: Duration| {
+            let _memory = pool.reserve_soon(MIN_POOL_BYTES).await?;
+            tokio::time::sleep(took).await;
+            Ok(())
+        };
+        let slow = MEMORY_WAIT * 2 / 3;
+        assert_eq!(
+            tokio::join!(biased; send(slow), send(slow), send(slow)),
+            (Ok(()), Ok(()), Err(Shortage::Busy))
+        );
+        assert_eq!(
+            tokio::join!(biased; send(MEMORY_WAIT * 9), send(slow)),
+            (Ok(()), Err(Shortage::Stuck))
+        );
+    }
+
+    #[test]
+    fn the_smallest_pool_has_room_beside_a_short_block_only() {
+        let pool = Pool::<()>::new(MIN_POOL_BYTES);
+        assert!(pool.has_room_beside(1 << 20) && !pool.has_room_beside(4 << 20));
+    }
+}
