@@ -1,25 +1,25 @@
 //! Computes the checksums that a manifest declares for its files.
+//!
+//! One core hashes a whole file, which limits a download. Without the processor's SHA instructions, `ring` is more
+//! than twice as fast as `sha2`.
 
 use mooncake_proto::manifest::Checksum;
-use sha2::digest::DynDigest;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 
-pub(crate) type Hasher = Box<dyn DynDigest + Send>;
+pub(crate) type Hasher = ring::digest::Context;
 
 /// The hasher for a file's declared digest, the digest's prefix, and its hex digits.
 pub(crate) fn declared(checksum: &Checksum, size_bytes: u64) -> Option<(Hasher, &'static str, String)> {
     if let Some(digest) = checksum.sha256() {
-        return Some((Box::new(sha2::Sha256::default()), "sha256:", digest.to_string()));
+        return Some((Hasher::new(&SHA256), "sha256:", digest.to_string()));
     }
     let id = checksum.git_blob_id()?;
-    let mut hasher = Box::new(sha1::Sha1::default());
+    let mut hasher = Hasher::new(&SHA1_FOR_LEGACY_USE_ONLY);
     hasher.update(format!("blob {size_bytes}\0").as_bytes());
     Some((hasher, Checksum::GIT_BLOB_PREFIX, id.to_ascii_lowercase()))
 }
 
 pub(crate) fn hex(hasher: Hasher) -> String {
-    hasher
-        .finalize()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    let digest = hasher.finish();
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
