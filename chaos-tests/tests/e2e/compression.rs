@@ -285,8 +285,7 @@ async fn weights_and_deltas_of_ten_times_the_memory_budget_stay_within_it() -> R
     const BUDGET_BYTES: u64 = 128 << 20;
     let flags = format!("{ON} --memory-budget={BUDGET_BYTES}");
     let (fleet, mut weights) = (Fleet::start(&[&*flags; 3]).await?, Weights::synthetic(BYTES));
-    // These shares only show that the codec ran: with so little memory, a busy node sends some blocks raw.
-    for (name, share, base) in [("m@r1", 0.6..0.9, None), ("m@r2", 0.0..0.3, Some("r1"))] {
+    for (name, share, base) in [("m@r1", 0.6..0.75, None), ("m@r2", 0.0..0.1, Some("r1"))] {
         weights = weights.step(0.01, 1);
         let (version, dir) = (fleet.weights(name, &weights, 1)?, fleet.sources.join(name));
         for copy in 1..10 * BUDGET_BYTES / BYTES as u64 {
