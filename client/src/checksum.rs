@@ -1,7 +1,7 @@
 //! Computes the checksums that a manifest declares for its files.
 //!
-//! One core hashes a whole file, which limits a download. Without the processor's SHA instructions, `ring` is more
-//! than twice as fast as `sha2`.
+//! One core hashes a whole file, which limits a download. Without the processor's SHA instructions, `ring` is faster
+//! than `sha2`.
 
 use mooncake_proto::manifest::Checksum;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256};
