@@ -13,10 +13,15 @@ pub(crate) fn declared(checksum: &Checksum, size_bytes: u64) -> Option<(Hasher, 
     if let Some(digest) = checksum.sha256() {
         return Some((Hasher::new(&SHA256), "sha256:", digest.to_string()));
     }
-    let id = checksum.git_blob_id()?;
+    let id = checksum.git_blob_id()?.to_ascii_lowercase();
+    Some((git_blob(size_bytes), Checksum::GIT_BLOB_PREFIX, id))
+}
+
+/// The hasher for the git id of a file of this size.
+pub(crate) fn git_blob(size_bytes: u64) -> Hasher {
     let mut hasher = Hasher::new(&SHA1_FOR_LEGACY_USE_ONLY);
     hasher.update(format!("blob {size_bytes}\0").as_bytes());
-    Some((hasher, Checksum::GIT_BLOB_PREFIX, id.to_ascii_lowercase()))
+    hasher
 }
 
 pub(crate) fn hex(hasher: Hasher) -> String {

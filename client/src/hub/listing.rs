@@ -1,7 +1,7 @@
 //! A commit in the hub's JSON formats.
 
 use super::{offer::Offer, reply::Reply};
-use crate::store::Artifact;
+use crate::{checksum, store::Artifact};
 use mooncake_proto::{
     catalog::MAIN,
     digest::Digest,
@@ -10,7 +10,6 @@ use mooncake_proto::{
 };
 use serde::Serialize;
 use serde_json::{Value, json};
-use sha1::{Digest as _, Sha1};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::Read,
@@ -70,11 +69,9 @@ fn derived_id(root: &str, path: &str) -> String {
 /// The git blob id and the size of the pointer that stands for a large file.
 fn lfs_pointer(digest: Digest, size: u64) -> (String, usize) {
     let pointer = format!("version https://git-lfs.github.com/spec/v1\noid sha256:{digest}\nsize {size}\n");
-    let id = Sha1::digest(format!("blob {}\0{pointer}", pointer.len()));
-    (
-        id.iter().map(|byte| format!("{byte:02x}")).collect(),
-        pointer.len(),
-    )
+    let mut hasher = checksum::git_blob(pointer.len() as u64);
+    hasher.update(pointer.as_bytes());
+    (checksum::hex(hasher), pointer.len())
 }
 
 /// A field in the front matter of a model card, if it is one plain word.

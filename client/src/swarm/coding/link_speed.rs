@@ -7,8 +7,12 @@
 const RATE_PER_CORE: f64 = 200.0;
 /// A transfer has too few connections to use more cores.
 const MAX_CORES: usize = 8;
-/// Below this rate the codec takes a few percent of a core, however fast the blocks arrive.
-const HARMLESS_RATE: f64 = 50.0;
+/// The share of the bytes that must arrive faster than the codec works.
+const FAST_SHARE: f64 = 0.5;
+/// Below this rate the link may be slow, so it takes a larger share: on busy cores, up to half of a slow link's blocks
+/// are complete before they are read, and so seem fast.
+const LOW_RATE: f64 = 50.0;
+const FAST_SHARE_AT_LOW_RATE: f64 = 0.8;
 /// A shorter block can arrive in one burst on any link.
 const MIN_TIMED_BYTES: u64 = 32 << 10;
 /// Several times what a traffic shaper lets through at once.
@@ -43,8 +47,13 @@ impl LinkSpeed {
             self.fast_bytes += wire_bytes;
         }
         let rate = self.bytes as f64 / span_us.max(1) as f64;
+        let share = if rate > LOW_RATE {
+            FAST_SHARE
+        } else {
+            FAST_SHARE_AT_LOW_RATE
+        };
         self.is_fast = self.bytes >= MIN_SAMPLE_BYTES
-            && (rate > self.codec_rate || (rate > HARMLESS_RATE && 2 * self.fast_bytes > self.bytes));
+            && (rate > self.codec_rate || self.fast_bytes as f64 > share * self.bytes as f64);
         if span_us > 2 * HALF_LIFE_US {
             (self.bytes, self.fast_bytes) = (self.bytes / 2, self.fast_bytes / 2);
             self.since_us = Some(now_us - span_us / 2);
@@ -64,17 +73,20 @@ mod tests {
     fn only_a_link_that_outruns_the_codec_is_fast() {
         const BLOCK: u64 = 256 << 10;
         let (mut speed, mut now_us) = (LinkSpeed::new(2), 0);
-        // Bytes per microsecond of each block and of the whole transfer. Each case follows the one before.
-        for (case, bytes, block_rate, rate, is_fast) in [
-            ("200 Mbit/s", BLOCK, 25, 25, false),
-            ("a fast link and busy cores", BLOCK, 3000, 150, true),
-            ("1 Gbit/s", BLOCK, 125, 125, false),
-            ("many flows on a fast link", BLOCK, 100, 1000, true),
-            ("a fast link and a slow source", BLOCK, 3000, 20, false),
-            ("small deltas", 20 << 10, 3000, 100, false),
+        // Of every ten blocks, this many arrive in one burst. The rate is in bytes per microsecond. Each case follows
+        // the one before.
+        for (case, bytes, bursts, rate, is_fast) in [
+            ("200 Mbit/s", BLOCK, 0, 25, false),
+            ("a fast link and busy cores", BLOCK, 6, 150, true),
+            ("1 Gbit/s", BLOCK, 0, 125, false),
+            ("many flows on a fast link", BLOCK, 0, 1000, true),
+            ("200 Mbit/s and busy cores", BLOCK, 6, 25, false),
+            ("a fast link and saturated cores", BLOCK, 9, 35, true),
+            ("small deltas", 20 << 10, 10, 100, false),
         ] {
-            for _ in 0..5_000_000 * rate / bytes {
+            for block in 0..5_000_000 * rate / bytes {
                 now_us += bytes / rate;
+                let block_rate = if block % 10 < bursts { 3000 } else { rate.min(125) };
                 speed.arrived(bytes, bytes / block_rate, now_us);
             }
             assert_eq!(speed.is_fast(), is_fast, "{case}");

@@ -139,6 +139,11 @@ impl Coding {
         })
     }
 
+    #[cfg(test)]
+    pub(super) fn has_cache(&self) -> bool {
+        self.cache.lock().strong_count() > 0
+    }
+
     pub(super) fn count_received(&self, savings: &Savings, saved_bytes: u64) {
         self.received_saved_bytes
             .fetch_add(saved_bytes, Ordering::Relaxed);

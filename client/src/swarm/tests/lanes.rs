@@ -8,10 +8,13 @@ use tokio::{
 
 /// A proxy that throttles the first connection until a later one has carried two blocks, and cuts each later one
 /// after `cut_after` bytes. Without lanes, a transfer through it outlasts [`PATIENCE`].
-async fn proxy(listener: TcpListener, to: SocketAddr, cut_after: usize) {
+async fn proxy(listener: TcpListener, to: SocketAddr, cut_after: usize, before_lanes: impl Fn()) {
     let lane_worked = CancellationToken::new();
     for number in 0..u32::MAX {
         let (mut requests, mut puller) = listener.accept().await.unwrap().0.into_split();
+        if number == 1 {
+            before_lanes();
+        }
         let (mut responses, mut server) = TcpStream::connect(to).await.unwrap().into_split();
         tokio::spawn(async move { tokio::io::copy(&mut requests, &mut server).await });
         let lane_worked = lane_worked.clone();
@@ -43,7 +46,7 @@ async fn a_capped_flow_gets_lanes_and_losing_them_loses_no_block() {
     for cut_after in [usize::MAX, 5 * BLOCK as usize / 2] {
         let b = Node::start("b", &m).await;
         let (listener, address, _) = a.impostor("a", true).await;
-        tokio::spawn(proxy(listener, a.address, cut_after));
+        tokio::spawn(proxy(listener, a.address, cut_after, || ()));
         let (_p, peers) = watch::channel(vec![address]);
         let (_s, seal_rx) = sealed(Some(seal));
         finish(b.fetch(&peers, &seal_rx).0).await.unwrap();
@@ -51,4 +54,68 @@ async fn a_capped_flow_gets_lanes_and_losing_them_loses_no_block() {
         assert_eq!(b.counters.load(), (m.total_size_bytes, 0));
         assert!(b.bad.lock().is_empty());
     }
+}
+
+/// A safetensors file of 200 blocks. Each revision adds its own small changes to the same noise.
+fn weights(revision: u8) -> (Arc<Manifest>, Vec<Vec<u8>>, Seal) {
+    const HEADER_BYTES: usize = 128;
+    let data_bytes = 200 * BLOCK as usize - 8 - HEADER_BYTES;
+    let header =
+        format!(r#"{{"w":{{"dtype":"U8","shape":[{data_bytes}],"data_offsets":[0,{data_bytes}]}}}}"#);
+    let (mut data, mut changes) = (vec![0; data_bytes], vec![0; data_bytes]);
+    blake3::Hasher::new().finalize_xof().fill(&mut data);
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&[revision]).finalize_xof().fill(&mut changes);
+    for (byte, change) in data.iter_mut().zip(changes) {
+        *byte = byte.wrapping_add(change % 16);
+    }
+    let header = format!("{header:HEADER_BYTES$}");
+    let bytes = vec![[&(HEADER_BYTES as u64).to_le_bytes(), header.as_bytes(), &data].concat()];
+    let mut m = Manifest::clone(&manifest(&[("model.safetensors", bytes[0].len())]));
+    m.model.revision = format!("r{revision}");
+    let seal = seal_of(&m, &bytes);
+    (Arc::new(m), bytes, seal)
+}
+
+fn publish(store: &Store, (m, bytes, seal): &(Arc<Manifest>, Vec<Vec<u8>>, Seal)) {
+    let artifact = store.begin(new_artifact(m)).unwrap();
+    for (block, part) in (0..).zip(bytes[0].chunks(BLOCK as usize)) {
+        artifact.write_own_block(block, part).unwrap();
+    }
+    artifact.publish(seal).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lanes_keep_the_agreed_base_and_the_cache_ends_with_the_transfer() {
+    let [older, better, (m, bytes, seal)] = [1, 2, 3].map(weights);
+    let (a, b) = (Node::start("a", &m).await, Node::start("b", &m).await);
+    a.fill(&bytes, a.all());
+    for (node, base) in [(&a, &older), (&b, &older), (&b, &better)] {
+        publish(&node.store, base);
+    }
+    let (savings, agreed) = (Arc::new(Savings::default()), older.0.model.clone());
+    let candidates = vec![better.0.model.clone(), agreed.clone()];
+    savings.candidates.set(candidates).unwrap();
+    let (listener, address, _) = a.impostor("a", true).await;
+    let store = a.store.clone();
+    tokio::spawn(proxy(listener, a.address, usize::MAX, move || {
+        publish(&store, &better)
+    }));
+
+    let (_p, peers) = watch::channel(vec![address]);
+    let (_s, seal) = sealed(Some(seal));
+    let fetch = b.swarm.fetch_with_savings(
+        b.artifact.clone(),
+        peers,
+        seal,
+        (b.counters.clone(), savings.clone()),
+        Arc::new(drop),
+        CancellationToken::new(),
+    );
+    tokio::time::timeout(PATIENCE, fetch).await.unwrap().unwrap();
+    b.assert_equals(&bytes);
+    assert_eq!(a.store.artifacts().len(), 3, "no lane was opened");
+    assert_eq!(savings.base.get(), Some(&agreed));
+    assert_eq!(b.swarm.coding().failures.load(Ordering::Relaxed), 0);
+    assert!(!b.swarm.coding().has_cache());
 }
