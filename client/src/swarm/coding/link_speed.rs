@@ -3,6 +3,8 @@
 //! A transfer's rate does not tell, because its source, disk or cores may limit it. So this also looks at how long
 //! each block takes from its first byte to its last.
 
+use super::SMALL_DELTA_SHARE;
+
 /// What a core can spare for the codec, in bytes per microsecond on the wire: a part of its speed.
 const RATE_PER_CORE: f64 = 200.0;
 /// A transfer has too few connections to use more cores.
@@ -60,8 +62,10 @@ impl LinkSpeed {
         }
     }
 
-    pub(in crate::swarm) fn is_fast(&self) -> bool {
-        self.is_fast
+    /// Whether to do without compression. `delta_share` is what recent deltas took of their blocks' length, if the
+    /// next block can be one. Small deltas pay on any link, and can arrive in one burst on a slow one.
+    pub(in crate::swarm) fn prefers_raw(&self, delta_share: Option<f64>) -> bool {
+        self.is_fast && delta_share.is_none_or(|share| share > SMALL_DELTA_SHARE)
     }
 }
 
@@ -89,7 +93,17 @@ mod tests {
                 let block_rate = if block % 10 < bursts { 3000 } else { rate.min(125) };
                 speed.arrived(bytes, bytes / block_rate, now_us);
             }
-            assert_eq!(speed.is_fast(), is_fast, "{case}");
+            assert_eq!(speed.prefers_raw(None), is_fast, "{case}");
         }
+    }
+
+    #[test]
+    fn small_deltas_are_kept_however_fast_they_arrive() {
+        let mut speed = LinkSpeed::new(2);
+        for block in 1..100 {
+            speed.arrived(48 << 10, 10, block * 5000);
+        }
+        let prefers_raw = [Some(0.012), Some(0.52), None].map(|share| speed.prefers_raw(share));
+        assert_eq!(prefers_raw, [false, true, true]);
     }
 }

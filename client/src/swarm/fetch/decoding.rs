@@ -161,20 +161,18 @@ impl Fetch {
         {
             return (pb::Encoding::Raw, None);
         }
+        let base = session.coding.usable_base().filter(|_| form == Form::Delta);
+        let delta_share = base.and(self.decoding.delta_share);
         let is_wanted = mode == Compression::On
             || self.swarm.config.download.is_limited()
-            || !self.decoding.link_speed.is_fast();
+            || !self.decoding.link_speed.prefers_raw(delta_share);
         (
             if is_wanted {
                 pb::Encoding::Wanted
             } else {
                 pb::Encoding::Accepted
             },
-            session
-                .coding
-                .usable_base()
-                .filter(|_| form == Form::Delta)
-                .cloned(),
+            base.cloned(),
         )
     }
 

@@ -8,8 +8,13 @@ use tokio::{
 
 /// A proxy that throttles the first connection until a later one has carried two blocks, and cuts each later one
 /// after `cut_after` bytes. Without lanes, a transfer through it outlasts [`PATIENCE`].
-async fn proxy(listener: TcpListener, to: SocketAddr, cut_after: usize, before_lanes: impl Fn()) {
-    let lane_worked = CancellationToken::new();
+async fn proxy(
+    listener: TcpListener,
+    to: SocketAddr,
+    cut_after: usize,
+    lane_worked: CancellationToken,
+    before_lanes: impl Fn(),
+) {
     for number in 0..u32::MAX {
         let (mut requests, mut puller) = listener.accept().await.unwrap().0.into_split();
         if number == 1 {
@@ -46,7 +51,7 @@ async fn a_capped_flow_gets_lanes_and_losing_them_loses_no_block() {
     for cut_after in [usize::MAX, 5 * BLOCK as usize / 2] {
         let b = Node::start("b", &m).await;
         let (listener, address, _) = a.impostor("a", true).await;
-        tokio::spawn(proxy(listener, a.address, cut_after, || ()));
+        tokio::spawn(proxy(listener, a.address, cut_after, Default::default(), || ()));
         let (_p, peers) = watch::channel(vec![address]);
         let (_s, seal_rx) = sealed(Some(seal));
         finish(b.fetch(&peers, &seal_rx).0).await.unwrap();
@@ -97,10 +102,14 @@ async fn lanes_keep_the_agreed_base_and_the_cache_ends_with_the_transfer() {
     let candidates = vec![better.0.model.clone(), agreed.clone()];
     savings.candidates.set(candidates).unwrap();
     let (listener, address, _) = a.impostor("a", true).await;
-    let store = a.store.clone();
-    tokio::spawn(proxy(listener, a.address, usize::MAX, move || {
-        publish(&store, &better)
-    }));
+    let (store, lane_worked) = (a.store.clone(), CancellationToken::new());
+    tokio::spawn(proxy(
+        listener,
+        a.address,
+        usize::MAX,
+        lane_worked.clone(),
+        move || publish(&store, &better),
+    ));
 
     let (_p, peers) = watch::channel(vec![address]);
     let (_s, seal) = sealed(Some(seal));
@@ -114,7 +123,7 @@ async fn lanes_keep_the_agreed_base_and_the_cache_ends_with_the_transfer() {
     );
     tokio::time::timeout(PATIENCE, fetch).await.unwrap().unwrap();
     b.assert_equals(&bytes);
-    assert_eq!(a.store.artifacts().len(), 3, "no lane was opened");
+    assert!(lane_worked.is_cancelled(), "no lane carried a block");
     assert_eq!(savings.base.get(), Some(&agreed));
     assert_eq!(b.swarm.coding().failures.load(Ordering::Relaxed), 0);
     assert!(!b.swarm.coding().has_cache());
