@@ -3,7 +3,7 @@
 //! A transfer's rate does not tell, because its source, disk or cores may limit it. So this also looks at how long
 //! each block takes from its first byte to its last.
 
-use super::SMALL_DELTA_SHARE;
+use super::are_small_deltas;
 
 /// What a core can spare for the codec, in bytes per microsecond on the wire: a part of its speed.
 const RATE_PER_CORE: f64 = 200.0;
@@ -65,7 +65,7 @@ impl LinkSpeed {
     /// Whether to do without compression. `delta_share` is what recent deltas took of their blocks' length, if the
     /// next block can be one. Small deltas pay on any link, and can arrive in one burst on a slow one.
     pub(in crate::swarm) fn prefers_raw(&self, delta_share: Option<f64>) -> bool {
-        self.is_fast && delta_share.is_none_or(|share| share > SMALL_DELTA_SHARE)
+        self.is_fast && !are_small_deltas(delta_share)
     }
 }
 

@@ -62,6 +62,11 @@ pub(super) fn has_tensors(artifact: &Artifact, block: u32) -> bool {
     range.is_some_and(|range| Format::of(&artifact.manifest().files[range.file].path).is_some())
 }
 
+/// Whether recent deltas, if there were any, took at most [`SMALL_DELTA_SHARE`] of their blocks' length.
+pub(super) fn are_small_deltas(share: Option<f64>) -> bool {
+    share.is_some_and(|share| share <= SMALL_DELTA_SHARE)
+}
+
 /// One task's use of compression.
 #[derive(Debug, Default)]
 pub(crate) struct Savings {

@@ -8,7 +8,7 @@ use crate::{
     memory::Block,
     store::{Artifact, WriteError},
     swarm::coding::{
-        Base, Coding, Compression, LinkSpeed, ModelEncoder, SMALL_DELTA_SHARE, Savings, has_tensors,
+        Base, Coding, Compression, LinkSpeed, ModelEncoder, Savings, are_small_deltas, has_tensors,
     },
     transport::{TCP, buffer::BlockBuffer},
 };
@@ -128,10 +128,7 @@ impl Fetch {
     /// While small deltas arrive, tells the chooser to avoid the peers that cannot send any. If a seed can, they do
     /// not count as relays either, so that a block which only they have is still requested from that seed.
     pub(super) fn avoid_costly_peers(&mut self) {
-        let are_small = self
-            .decoding
-            .delta_share
-            .is_some_and(|share| share <= SMALL_DELTA_SHARE);
+        let are_small = are_small_deltas(self.decoding.delta_share);
         let is_cheap = |session: &Session| session.coding.usable_base().is_some();
         let has_cheap_seed = self
             .sessions
