@@ -218,7 +218,7 @@ async fn show_metrics(State(http): State<Http>) -> Response {
     gauges.extend(http.tls.as_ref().map(|tls| {
         (
             "tls_certificate_expiry_timestamp_seconds",
-            "When the TLS certificate expires, in Unix time",
+            "When the TLS certificate, or one above it, first expires, in Unix time",
             tls.expiry().max(0) as u64,
         )
     }));

@@ -286,6 +286,10 @@ impl Node {
         });
 
         let (leader, publisher) = start_catalog(&store, &settings.serving, &stop, &mut vital).await?;
+        vital.spawn(until(
+            stop.clone(),
+            swarm.clone().follow_rack(leader.policy.clone()),
+        ));
         if let Some(listener) = hub_listener {
             tracing::info!(address = %listener.local_addr()?, "serving the hub endpoint");
             let hub = Hub::new(

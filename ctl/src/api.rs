@@ -64,6 +64,16 @@ impl Api {
         Self::with_credentials(endpoints, timeout, &Credentials::default())
     }
 
+    /// Like [`Api::new`], trusting only the PEM certificates in `authorities` and sending `token`.
+    pub fn with_token(
+        endpoints: &[Url],
+        timeout: Duration,
+        authorities: &str,
+        token: &str,
+    ) -> Result<Self, Failure> {
+        Self::with_credentials(endpoints, timeout, &Credentials::new(authorities, token)?)
+    }
+
     pub(crate) fn with_credentials(
         endpoints: &[Url],
         timeout: Duration,

@@ -1,28 +1,25 @@
-//! `certs`: a certificate authority for one cluster.
+//! `certs`: keeps a cluster's certificate authority and certificates in a directory.
 
-use crate::{atomic_file, cli::parse_node, error::Failure};
+use crate::{
+    atomic_file,
+    authority::{Authority, CA_LIFETIME, generate_key},
+    cli::parse_node,
+    error::Failure,
+};
 use clap::{Args, Subcommand};
 use mooncake_program::{input, units};
 use mooncake_proto::text::escape;
 use mooncake_tls::{ANY_NODE, Identity, read_certificates, read_pem};
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,
-};
+use rcgen::KeyPair;
 use rustls::pki_types::ServerName;
 use std::{
     collections::BTreeSet,
     fs,
     net::IpAddr,
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 use x509_parser::extensions::GeneralName;
-
-const CA_LIFETIME: Duration = Duration::from_secs(3650 * 86_400);
-/// Certificates are backdated for hosts whose clocks are behind.
-const BACKDATE: Duration = Duration::from_secs(3600);
-const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -142,47 +139,19 @@ fn write_all(command: &Command) -> anyhow::Result<Vec<PathBuf>> {
         Command::Init(_) => dir.create_authority()?,
         Command::Issue(_) => anyhow::ensure!(!stems.is_empty(), "nothing to issue. Pass --master or --node"),
     }
-    let issuer = dir.authority()?;
+    let authority = dir.authority()?;
     for subject in subjects() {
-        let mut hosts: BTreeSet<_> = subject
-            .hosts
-            .iter()
-            .cloned()
-            .chain(LOOPBACK.map(String::from))
-            .collect();
+        let mut hosts = subject.hosts.clone();
         hosts.extend(dir.previous_hosts(&subject.file_stem)?);
         // A node that held these names could pose as the API.
         if matches!(subject.identity, Identity::Master(_)) {
             hosts.extend(request.host.iter().cloned());
         }
-        let mut params = parameters(&subject.file_stem, Vec::from_iter(hosts), request.valid_for)?;
-        params
-            .subject_alt_names
-            .push(SanType::URI(subject.identity.to_string().try_into()?));
-        params.is_ca = IsCa::ExplicitNoCa;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
-        params.use_authority_key_identifier_extension = true;
-        let certificate = params.signed_by(&dir.key(&subject.file_stem)?, &issuer)?;
-        dir.write(&format!("{}.crt", subject.file_stem), &certificate.pem(), 0o644)?;
+        let (stem, key) = (&subject.file_stem, dir.key(&subject.file_stem)?);
+        let certificate = authority.issue(stem, &subject.identity, hosts, request.valid_for, &key)?;
+        dir.write(&format!("{stem}.crt"), &certificate, 0o644)?;
     }
     Ok(dir.written)
-}
-
-fn parameters(name: &str, hosts: Vec<String>, lifetime: Duration) -> anyhow::Result<CertificateParams> {
-    let mut params = CertificateParams::new(hosts)?;
-    // X.509 limits a common name to 64 characters.
-    params
-        .distinguished_name
-        .push(DnType::CommonName, format!("{name:.64}"));
-    // The default derives from the key, so a renewal would repeat it.
-    params.serial_number = Some(SerialNumber::from_slice(uuid::Uuid::new_v4().as_bytes()));
-    params.not_before = (SystemTime::now() - BACKDATE).into();
-    params.not_after = (SystemTime::now() + lifetime).into();
-    Ok(params)
 }
 
 struct Directory<'a> {
@@ -197,25 +166,18 @@ impl Directory<'_> {
             "{} already holds a certificate authority. Use `mooncakectl certs issue`, or another directory",
             self.path.display()
         );
-        // Distinct names let old and new authorities share a file during a rotation.
-        let name = format!("Mooncake CA {}", uuid::Uuid::new_v4());
-        let mut params = parameters(&name, Vec::new(), CA_LIFETIME)?;
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&self.key("ca")?)?;
-        self.write("ca.crt", &certificate.pem(), 0o644)
+        let certificate = Authority::create(&self.key("ca")?)?;
+        self.write("ca.crt", &certificate, 0o644)
     }
 
-    fn authority(&self) -> anyhow::Result<Issuer<'static, KeyPair>> {
+    fn authority(&self) -> anyhow::Result<Authority> {
         let advise = |why| anyhow::anyhow!("{why}. Pass the directory that `mooncakectl certs init` created");
         let key = read_key(&self.path.join("ca.key")).map_err(advise)?;
-        let bundle = read_certificates(&self.path.join("ca.crt")).map_err(advise)?;
-        let public = key.der_bytes();
-        let own = bundle
-            .iter()
-            .find(|der| der.windows(public.len()).any(|bytes| bytes == public));
-        let own = own.ok_or_else(|| advise("ca.key does not belong to ca.crt".into()))?;
-        Ok(Issuer::from_ca_cert_der(own, key)?)
+        let path = self.path.join("ca.crt");
+        let bundle = read_certificates(&path)
+            .and_then(|_| read_pem(&path))
+            .map_err(advise)?;
+        Authority::open(&bundle, &key).map_err(|error| advise(error.to_string()))
     }
 
     /// The host names in the certificate that is being renewed, if any.
@@ -248,13 +210,13 @@ impl Directory<'_> {
     }
 
     /// The existing key, or a new one.
-    fn key(&mut self, stem: &str) -> anyhow::Result<KeyPair> {
+    fn key(&mut self, stem: &str) -> anyhow::Result<String> {
         let name = format!("{stem}.key");
         if self.path.join(&name).exists() {
             return read_key(&self.path.join(name)).map_err(anyhow::Error::msg);
         }
-        let key = KeyPair::generate()?;
-        self.write(&name, &key.serialize_pem(), 0o600)?;
+        let key = generate_key()?;
+        self.write(&name, &key, 0o600)?;
         Ok(key)
     }
 
@@ -268,6 +230,9 @@ impl Directory<'_> {
     }
 }
 
-fn read_key(path: &Path) -> Result<KeyPair, String> {
-    KeyPair::from_pem(&read_pem(path)?).map_err(|e| format!("{} is not a PKCS #8 key: {e}", path.display()))
+fn read_key(path: &Path) -> Result<String, String> {
+    let pem = read_pem(path)?;
+    KeyPair::from_pem(&pem)
+        .map(|_| pem)
+        .map_err(|e| format!("{} is not a PKCS #8 key: {e}", path.display()))
 }

@@ -49,22 +49,7 @@ impl CredentialFlags {
             }
         }
         if let Some((token, origin)) = self.token()? {
-            // An admin token file can hold comments, and a second token during a rotation.
-            let token = token
-                .lines()
-                .map(str::trim)
-                .find(|line| !line.is_empty() && !line.starts_with('#'))
-                .unwrap_or_default();
-            let mut header = HeaderValue::from_str(&format!("Bearer {token}"))
-                .ok()
-                .filter(|_| !token.is_empty() && token.bytes().all(|b| b.is_ascii_graphic()))
-                .ok_or_else(|| {
-                    Failure::usage(format!(
-                        "{origin} holds no token. Put the token alone on the first line"
-                    ))
-                })?;
-            header.set_sensitive(true);
-            credentials.headers.insert(AUTHORIZATION, header);
+            credentials.set_token(&token, &origin)?;
         }
         Ok(self.loaded.get_or_init(|| credentials))
     }
@@ -97,6 +82,35 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
+    pub fn new(authorities: &str, token: &str) -> Result<Self, Failure> {
+        let mut credentials = Self {
+            authorities: Certificate::from_pem_bundle(authorities.as_bytes()).map_err(Failure::usage)?,
+            headers: HeaderMap::new(),
+        };
+        credentials.set_token(token, "the token's text")?;
+        Ok(credentials)
+    }
+
+    fn set_token(&mut self, token: &str, origin: &str) -> Result<(), Failure> {
+        // An admin token file can hold comments, and a second token during a rotation.
+        let token = token
+            .lines()
+            .map(str::trim)
+            .find(|line| !line.is_empty() && !line.starts_with('#'))
+            .unwrap_or_default();
+        let mut header = HeaderValue::from_str(&format!("Bearer {token}"))
+            .ok()
+            .filter(|_| !token.is_empty() && token.bytes().all(|b| b.is_ascii_graphic()))
+            .ok_or_else(|| {
+                Failure::usage(format!(
+                    "{origin} holds no token. Put the token alone on the first line"
+                ))
+            })?;
+        header.set_sensitive(true);
+        self.headers.insert(AUTHORIZATION, header);
+        Ok(())
+    }
+
     pub fn trust(&self, builder: ClientBuilder) -> ClientBuilder {
         match self.authorities.is_empty() {
             true => builder,

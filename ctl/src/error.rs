@@ -46,7 +46,7 @@ impl Failure {
     }
 
     /// Whether a master rejected the request with `code`.
-    pub(crate) fn is(&self, code: ProblemCode) -> bool {
+    pub fn is(&self, code: ProblemCode) -> bool {
         matches!(self, Self::Refused(problem) if problem.code == code)
     }
 

@@ -10,6 +10,7 @@
 
 pub mod api;
 mod atomic_file;
+pub mod authority;
 mod certs;
 pub mod cli;
 pub mod cluster;
@@ -19,6 +20,7 @@ mod dev;
 mod distribute;
 mod doctor;
 pub mod error;
+mod labels;
 mod man;
 pub mod manifest;
 mod models;
@@ -28,3 +30,5 @@ mod pins;
 mod tokens;
 mod wait;
 pub mod watch;
+
+pub use models::find_base;

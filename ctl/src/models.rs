@@ -2,7 +2,7 @@
 
 mod name;
 
-pub(crate) use name::find_base;
+pub use name::find_base;
 
 pub(crate) use name::find;
 

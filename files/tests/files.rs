@@ -1,6 +1,6 @@
 //! Selection and warnings on real directories.
 
-use mooncake_files::{Entry, Error, Filter, Tree, check_model, is_incomplete, manifest, walk};
+use mooncake_files::{Entry, Error, Filter, Tree, check_model, is_incomplete, lease::Leases, manifest, walk};
 use mooncake_proto::api::ModelSpec;
 use std::{
     fs,
@@ -319,4 +319,32 @@ fn a_pull_takes_the_small_files_and_one_set() {
     assert_eq!(pulled(&many, "m.gguf"), [0, 1, 2, 3]);
     assert_eq!(pulled(&many, "19.png"), Vec::from_iter(4..22));
     assert_eq!(pulled(&[files[0], ("model.bin", 1 << 20)], "config.json"), [0, 1]);
+}
+
+#[test]
+fn a_lease_excludes_a_removal_and_stays_inside_the_store() {
+    let root = folder(&[".mooncake/lock", "m/r1/bin/weights"]);
+    let (leases, version) = (Leases::of(root.path()), Path::new("m/r1/bin"));
+    let removal = leases.exclude(version).unwrap();
+    assert_eq!(
+        leases.acquire("a", version).unwrap_err().kind(),
+        std::io::ErrorKind::WouldBlock
+    );
+    assert_eq!(leases.holder(version).unwrap(), None);
+    drop(removal);
+    leases.acquire("a", version).unwrap();
+    assert_eq!(leases.holder(version).unwrap().as_deref(), Some("a"));
+
+    let outside = folder(&["r1/bin/secret"]);
+    symlink(outside.path(), root.path().join("link")).unwrap();
+    let absolute = outside.path().join("r1/bin");
+    for path in [
+        Path::new("link/r1/bin"),
+        Path::new("m/../link"),
+        Path::new("link"),
+        &absolute,
+    ] {
+        assert!(leases.acquire("b", path).is_err(), "{path:?}");
+    }
+    assert!(leases.list().unwrap().into_keys().eq(["a"]));
 }

@@ -300,7 +300,7 @@ impl Metrics {
         if let Some(tls) = &ctx.tls {
             optional.register(
                 "master_tls_certificate_expiry_timestamp_seconds",
-                "When the TLS certificate in use expires",
+                "When the TLS certificate in use, or one above it, first expires",
                 ConstGauge::new(tls.expiry()),
             );
         }

@@ -91,9 +91,9 @@ impl Tls {
         self.0.mode == Mode::Require
     }
 
-    /// When the certificate in use expires, in seconds since the Unix epoch.
+    /// When the certificate in use, an intermediate or its authority first expires, in seconds since the Unix epoch.
     pub fn expiry(&self) -> i64 {
-        self.0.material.read().certificate.not_after
+        self.0.material.read().expiry
     }
 
     /// Starts TLS on an outgoing connection if the mode says so. The caller sets a timeout and checks the identity.

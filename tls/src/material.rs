@@ -84,6 +84,8 @@ impl Pem {
 pub(crate) struct Material {
     pub pem: Pem,
     pub certificate: Certificate,
+    /// When the first certificate from this one up to its authority expires.
+    pub expiry: i64,
     /// Set if the certificate was expired or not yet valid when it was read.
     pub validity_error: Option<String>,
     pub client: Arc<ClientConfig>,
@@ -113,7 +115,9 @@ impl Material {
         let signer = Arc::new(SingleCertAndKey::from(signer));
 
         let mut roots = RootCertStore::empty();
-        for authority in certificates(&files.ca, &pem.ca)? {
+        let authorities = certificates(&files.ca, &pem.ca)?;
+        let expiry = chain_expiry(&chain, &authorities).unwrap_or(certificate.not_after);
+        for authority in authorities {
             roots
                 .add(authority)
                 .map_err(|e| format!("{ca_file} is damaged: {e}"))?;
@@ -167,12 +171,32 @@ impl Material {
         Ok(Self {
             pem,
             certificate,
+            expiry,
             validity_error,
             client: Arc::new(client),
             mutual: Arc::new(mutual),
             http: Arc::new(http),
         })
     }
+}
+
+/// Follows issuer names from `chain[0]` to a root. Other certificates in the files, such as a retired authority, do
+/// not count. Of several with the issuer's name, the one that lasts longest does.
+fn chain_expiry(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> Option<i64> {
+    let parse = |der| Some(x509_parser::parse_x509_certificate(der).ok()?.1);
+    let mut current = parse(chain.first()?)?;
+    let mut issuers = Vec::from_iter(chain[1..].iter().chain(authorities).filter_map(|der| parse(der)));
+    issuers.sort_by_key(|issuer| issuer.validity().not_after);
+    let mut expiry = current.validity().not_after;
+    while current.issuer() != current.subject()
+        && let Some(next) = issuers
+            .iter()
+            .rposition(|issuer| issuer.subject() == current.issuer())
+    {
+        current = issuers.remove(next);
+        expiry = expiry.min(current.validity().not_after);
+    }
+    Some(expiry.timestamp())
 }
 
 /// rustls's server verification without the host name, which the identity check replaces.

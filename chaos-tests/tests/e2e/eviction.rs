@@ -5,6 +5,7 @@ use crate::{
     fleet::{EVICTS, Fleet},
 };
 use anyhow::Result;
+use mooncake_files::lease::Leases;
 use std::fs::File;
 
 /// Space for three versions.
@@ -235,4 +236,48 @@ async fn retrying_the_job_of_a_pin_does_not_protect_its_version() -> Result<()> 
         "{reason}: {holds:?}"
     );
     Ok(())
+}
+
+#[tokio::test]
+async fn a_lease_holds_off_eviction_and_deletion_across_restarts() -> Result<()> {
+    let mut fleet = Fleet::start(&["", EVICTS]).await?;
+    let model = fleet.stage("m@r1", &[0, 1]).await?;
+    let (root, copy) = (fleet.cluster.roots[1].clone(), fleet.copy(1, &model));
+    let (leases, path) = (Leases::of(&root), copy.strip_prefix(&root)?);
+    leases.acquire("pod.a", path)?;
+    fleet.stop(1).await?;
+    fleet.join(1, EVICTS).await?;
+    fleet.assert_full(1).await?;
+    assert_eq!(fleet.explain("m@r1", 1).await?.1, ["in_use"]);
+
+    fleet.ok("models delete m@r1 --from=n1:1 --yes").await?;
+    eventually("the deletion names the lease", async || {
+        Ok(fleet
+            .ok("models deletions")
+            .await?
+            .contains("pod.a")
+            .then_some(()))
+    })
+    .await?;
+    assert!(fleet.has(1, &model));
+    leases.release("pod.a")?;
+    fleet.until("models/deletions", "/deletions/0", ()).await?;
+    assert!(!copy.exists() && leases.acquire("pod.b", path).is_err());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_pin_withdraws_the_deletion_that_a_lease_holds_off() -> Result<()> {
+    let mut fleet = Fleet::start(&["", ""]).await?;
+    let model = fleet.stage("m@r1", &[0, 1]).await?;
+    let (root, copy) = (fleet.cluster.roots[1].clone(), fleet.copy(1, &model));
+    Leases::of(&root).acquire("pod.a", copy.strip_prefix(&root)?)?;
+    fleet.ok("models delete m@r1 --all --yes").await?;
+    fleet
+        .until("models/deletions", "/deletions/0/node_id", "n1:1")
+        .await?;
+    fleet.ok(&format!("pin create chat {model} --all")).await?;
+    fleet.until("pins/chat", "/status", "ready").await?;
+    fleet.until("models/deletions", "/deletions/0", ()).await?;
+    fleet.wait_links(&[0, 1], &model).await
 }

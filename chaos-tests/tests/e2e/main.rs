@@ -11,6 +11,7 @@ mod fleet;
 mod http;
 mod hub;
 mod idempotency;
+mod labels;
 mod lifecycle;
 mod limits;
 mod membership;

@@ -459,3 +459,30 @@ async fn a_renewal_keeps_the_key_and_the_host_names() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn the_expiry_is_that_of_the_whole_chain() -> Result<()> {
+    const SCRIPT: &str = r#"
+        new() { openssl req -x509 -newkey ed25519 -nodes -subj "/CN=$1" -keyout "$1.key" -out "$1.crt" -days "${@:2}"; }
+        new retired 1
+        new root "$1"
+        new middle "$2" -CA root.crt -CAkey root.key
+        new leaf "$3" -CA middle.crt -CAkey middle.key -addext basicConstraints=CA:FALSE
+        cat middle.crt >>leaf.crt
+        cat retired.crt >>root.crt"#;
+    for days in [["5", "50", "50"], ["50", "5", "50"], ["50", "50", "5"]] {
+        let dir = tempfile::tempdir()?;
+        let mut script = std::process::Command::new("bash");
+        let output = script
+            .args(["-ec", SCRIPT, "bash"])
+            .args(days)
+            .current_dir(&dir)
+            .output()?;
+        ensure!(output.status.success(), "{output:?}");
+        let [cert, key, ca] = ["leaf.crt", "leaf.key", "root.crt"].map(|name| dir.path().join(name));
+        let tls = Tls::load(Files { cert, key, ca }, Mode::Require).map_err(anyhow::Error::msg)?;
+        let left_s = tls.expiry() - std::time::UNIX_EPOCH.elapsed()?.as_secs() as i64;
+        assert_eq!((left_s + 43_200) / 86_400, 5, "{days:?}");
+    }
+    Ok(())
+}

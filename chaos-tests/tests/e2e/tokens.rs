@@ -35,6 +35,7 @@ const ACCESS: [(&str, &[&str]); 4] = [
         &[
             "GET /api/v1/cluster",
             "GET /api/v1/cluster/members",
+            "GET /api/v1/fleet",
             "GET /api/v1/model-distribution/jobs",
             "GET /api/v1/model-distribution/jobs/{job_id}",
             "GET /api/v1/models",
@@ -43,6 +44,7 @@ const ACCESS: [(&str, &[&str]); 4] = [
             "GET /api/v1/models/refs",
             "GET /api/v1/nodes",
             "GET /api/v1/nodes/{node_id}",
+            "GET /api/v1/nodes/{node_id}/labels",
             "GET /api/v1/objects",
             "GET /api/v1/overview",
             "GET /api/v1/pins",
@@ -61,6 +63,7 @@ const ACCESS: [(&str, &[&str]); 4] = [
             "POST /api/v1/models/delete",
             "POST /api/v1/models/verify",
             "POST /api/v1/nodes/{node_id}/drain",
+            "POST /api/v1/nodes/{node_id}/labels",
             "POST /api/v1/nodes/{node_id}/undrain",
             "POST /api/v1/pins",
             "POST /api/v1/pins/{name}/rollback",

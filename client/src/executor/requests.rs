@@ -141,10 +141,12 @@ impl Executor {
                     .find(&model)
                     .filter(|_| purge.unless_in_use)
                     .map(|artifact| artifact.lock_if_unused().filter(|_| !shared.is_linked(&model)));
-                if let Some(None) = lock {
+                let exclusion = store.exclude_leases(&model);
+                if matches!(lock, Some(None)) || (purge.unless_in_use && exclusion.is_err()) {
                     tracing::info!(%model, "not evicting a model that is in use");
                     return Ok(());
                 }
+                let _exclusion = exclusion.map_err(|why| TaskFailure::retryable("delete_failed", why))?;
                 let delete = || store.delete(&model, fence);
                 publisher
                     .map_or_else(delete, |publisher| publisher.unlinked(&model, delete))

@@ -3,8 +3,9 @@
 //! The node's own reads (checks, local copies, probes) are not a use: they leave access times alone, and never have a
 //! file open while a probe runs.
 
-use super::{Artifact, StoreError, tree};
-use mooncake_proto::manifest::ManifestFile;
+use super::{Artifact, Store, StoreError, naming, tree};
+use mooncake_files::lease::{Exclusion, Leases};
+use mooncake_proto::{ids::ModelRef, manifest::ManifestFile};
 use rustix::fs::OFlags;
 use std::{
     fs::{self, File, FileTimes},
@@ -24,6 +25,23 @@ const F_SETSIG: libc::c_int = 10;
 pub(super) struct Probe {
     /// The last probe returned the directory lock, and its caller may still hold it.
     lock_handed_out: bool,
+}
+
+impl Store {
+    /// Keeps new [leases](Leases) off the model, or says why it cannot be removed now. Blocking.
+    pub(crate) fn exclude_leases(&self, model: &ModelRef) -> Result<Exclusion, String> {
+        let (leases, path) = (Leases::of(self.root()), naming::final_path(model));
+        let exclusion = leases
+            .exclude(&path)
+            .map_err(|_| "a lease on it is being taken")?;
+        match leases.holder(&path) {
+            Ok(None) => Ok(exclusion),
+            Ok(Some(id)) => Err(format!(
+                "it is mounted, under the lease {id}. It is deleted when that ends"
+            )),
+            Err(error) => Err(format!("cannot read .mooncake/leases: {error}")),
+        }
+    }
 }
 
 impl Artifact {
@@ -63,7 +81,7 @@ impl Artifact {
             .max()
     }
 
-    /// Locks the directory if no process has a lock on it (a lease) or has one of the model's files open or mapped.
+    /// Locks the directory unless it is leased, by a lock or a link, or a process has one of its files open or mapped.
     /// If the filesystem cannot tell, the model counts as in use.
     pub(crate) fn lock_if_unused(&self) -> Option<File> {
         let mut probe = self.probe.write();
@@ -81,6 +99,10 @@ impl Artifact {
     }
 
     fn run_probe(&self, probe: &mut Probe, files: &[ManifestFile]) -> Option<File> {
+        let leases = Leases::of(self.plumbing.own.parent()?);
+        if leases.holder(&naming::final_path(self.model())).ok()?.is_some() {
+            return None;
+        }
         let dir = tree::open(&self.dir, ".", false).ok()?;
         let (maybe_ours, start) = (std::mem::take(&mut probe.lock_handed_out), Instant::now());
         while dir.try_lock().is_err() {

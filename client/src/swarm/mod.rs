@@ -157,6 +157,8 @@ impl SwarmConfig {
 struct Inner {
     hello: Arc<HelloConfig>,
     config: SwarmConfig,
+    /// Overrides [`SwarmConfig::rack`].
+    assigned_rack: parking_lot::Mutex<Option<String>>,
     links: Arc<Links>,
     server: Arc<Server>,
     coding: Arc<Coding>,
@@ -165,6 +167,15 @@ struct Inner {
     writers: Arc<Semaphore>,
     /// Roots and lists being computed and applied: each hashes up to 32 MiB, or waits for the disk.
     proofs: Arc<Semaphore>,
+}
+
+impl Inner {
+    /// A peer counts as near unless both racks are known and differ.
+    fn is_near(&self, rack: Option<&String>) -> bool {
+        let assigned = self.assigned_rack.lock();
+        let racks = assigned.as_ref().or(self.config.rack.as_ref()).zip(rack);
+        racks.is_none_or(|(own, other)| own == other)
+    }
 }
 
 /// A handle, cheap to clone. One per node.
@@ -221,7 +232,22 @@ impl Swarm {
                 proofs: Arc::new(Semaphore::new(MAX_PROOFS)),
                 hello,
                 config,
+                assigned_rack: Default::default(),
             }),
+        }
+    }
+
+    /// Follows the node's label `rack`, which callers can change. Never returns.
+    pub(crate) async fn follow_rack(self, policy: crate::policy::Policy) {
+        let mut updates = policy.subscribe();
+        loop {
+            let rack = updates
+                .borrow_and_update()
+                .as_ref()
+                .map(|policy| policy.rack.clone());
+            *self.inner.assigned_rack.lock() = rack.filter(|rack| !rack.is_empty());
+            // `policy` keeps the channel open.
+            let _ = updates.changed().await;
         }
     }
 

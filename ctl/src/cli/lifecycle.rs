@@ -109,6 +109,8 @@ pub enum NodesCommand {
         #[arg(value_parser = super::parse_node)]
         node: NodeId,
     },
+    /// Show, set or remove a node's labels
+    Label(crate::labels::LabelArgs),
     /// Removes one node. The command line is parsed into [`Self::RemoveNodes`]
     #[command(skip)]
     Remove { node: NodeId, force: bool },

@@ -126,7 +126,7 @@ async fn select(api: &Api, reading: &Reading<'_>, versions: &[ModelView]) -> Res
 }
 
 /// What `--base` names. A base may have been evicted, which must not fail a command that worked the day before.
-pub(crate) async fn find_base(api: &Api, text: Option<&str>) -> Result<Option<ModelRef>, Failure> {
+pub async fn find_base(api: &Api, text: Option<&str>) -> Result<Option<ModelRef>, Failure> {
     let Some(text) = text else { return Ok(None) };
     let mut versions = find(api, text).await?.0;
     if versions.len() > 1 {

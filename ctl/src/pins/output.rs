@@ -62,6 +62,9 @@ pub fn get(pin: &PinDetails) -> String {
     if !pin.filters.is_empty() {
         text += &line("filters", pin.filters.join(" "));
     }
+    if let Some(owner) = &pin.owner {
+        text += &line("owner", owner);
+    }
     if pin.keep_last_copy {
         text += "The last copies of old versions are never evicted (--keep-last-copy).\n";
     }

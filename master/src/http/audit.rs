@@ -34,6 +34,7 @@ use tokio::sync::oneshot;
 /// Body fields that say what a request acts on.
 const TARGET_FIELDS: &[&str] = &[
     "all",
+    "assigned",
     "count",
     "dry_run",
     "from",
@@ -44,6 +45,7 @@ const TARGET_FIELDS: &[&str] = &[
     "model",
     "name",
     "nodes",
+    "owner",
     "role",
     "rpc_address",
     "selector",
@@ -98,9 +100,10 @@ impl<'a> Entry<'a> {
             "path": path.join("/"),
             "target": {},
         });
-        let mut query = url::form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
-        if query.any(|(name, value)| name == "force" && value == "true") {
-            fields["target"]["force"] = true.into();
+        for (name, value) in url::form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes()) {
+            if matches!(&*name, "force" | "dry_run") && value == "true" {
+                fields["target"][&*name] = true.into();
+            }
         }
         let body = BodySlot::default();
         parts.extensions.insert(body.clone());

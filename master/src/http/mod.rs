@@ -15,6 +15,7 @@ mod create;
 mod error;
 mod forward;
 mod jobs;
+mod labels;
 mod lifecycle;
 mod listener;
 mod nodes;
@@ -60,6 +61,7 @@ fn routes(ctx: &Arc<MasterContext>) -> Router<Arc<MasterContext>> {
     jobs::register(&mut api);
     create::register(&mut api);
     copies::register(&mut api);
+    labels::register(&mut api);
     lifecycle::register(&mut api);
     nodes::register(&mut api);
     overview::register(&mut api);

@@ -69,28 +69,29 @@ async fn undrain(State(ctx): Context, Segment(node): Segment) -> Result<Response
     params(
         ("node_id" = String, Path),
         ("force" = Option<bool>, Query, description = "Even if it has the only intact copy of a model"),
+        ("dry_run" = Option<bool>, Query, description = "Report the outcome, and keep the node"),
     ),
     responses((status = 200, description = "The models that lost their only copy", body = DrainProgress))
 )]
 async fn remove_node(State(ctx): Context, Segment(node): Segment, uri: Uri) -> Result<Response, ApiError> {
     let node = node_id(&node)?;
     let params = Params::parse(uri.query())?;
-    params.only(&["force"])?;
-    let force = params.flag("force")?;
+    params.only(&["force", "dry_run"])?;
+    let (force, dry_run) = (params.flag("force")?, params.flag("dry_run")?);
     let state = ctx.consensus.state();
     let lost: Vec<_> = state.only_copies(&node).cloned().collect();
     let removal = Operation::RemoveNode {
         node: node.clone(),
         force,
     };
+    // Never proposed unchecked, because the node may be down by the time that the command is applied.
+    let reply = mooncake_state::State::clone(&state)
+        .apply(state.applied_index + 1, &removal.clone().at(ctx.now_ms()))
+        .reply;
+    if reply.is_refusal() {
+        return Err(ApiError::refused(reply));
+    }
     if !force {
-        // Never proposed unchecked, because the node may be down by the time that the command is applied.
-        let reply = mooncake_state::State::clone(&state)
-            .apply(state.applied_index + 1, &removal.clone().at(ctx.now_ms()))
-            .reply;
-        if reply.is_refusal() {
-            return Err(ApiError::refused(reply));
-        }
         let departure = check(&ctx, &node).await?;
         if let Some((model, why)) = departure.blocked.first_key_value() {
             let detail = format!(
@@ -110,9 +111,11 @@ async fn remove_node(State(ctx): Context, Segment(node): Segment, uri: Uri) -> R
             return Err(ApiError::new(ProblemCode::NodeInUse, detail).with_errors(faults.into_vec()));
         }
     }
-    commit(&ctx, removal.at(ctx.now_ms())).await?;
-    ctx.sessions.forget_departure(&node);
-    tracing::info!(%node, "node removed");
+    if !dry_run {
+        commit(&ctx, removal.at(ctx.now_ms())).await?;
+        ctx.sessions.forget_departure(&node);
+        tracing::info!(%node, "node removed");
+    }
     let status = DrainStatus {
         node_id: node,
         draining: false,
@@ -169,6 +172,6 @@ fn progress(ctx: &MasterContext, node: NodeId, departure: Departure) -> Response
     json_at(state.applied_index, &progress)
 }
 
-fn node_id(text: &str) -> Result<NodeId, ApiError> {
+pub(super) fn node_id(text: &str) -> Result<NodeId, ApiError> {
     NodeId::parse(text).map_err(|why| ApiError::parameter(format!("node_id: {}", cut(&why))))
 }

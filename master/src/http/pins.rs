@@ -9,7 +9,11 @@ use super::{
     params::{Params, Segment},
     routes::Routes,
 };
-use crate::{context::MasterContext, placement::pin_view as view, work::at_most};
+use crate::{
+    context::MasterContext,
+    placement::{pin_view as view, ready_pins},
+    work::at_most,
+};
 use axum::{
     Extension,
     extract::State,
@@ -17,12 +21,15 @@ use axum::{
     response::Response,
 };
 use mooncake_proto::{
-    api::{PinApplied, PinDetails, PinList, PinOutcome, PinView, ProblemCode, Role, RollbackPin},
+    api::{
+        Fleet, FleetNode, PinApplied, PinDetails, PinList, PinOutcome, PinView, ProblemCode, Role,
+        RollbackPin,
+    },
     text::cut,
 };
 use mooncake_state::{
-    Command, NameChange, PLACEMENT_CLUSTER_VERSION, POLICY_CLUSTER_VERSION, Pin, PlacementChange,
-    PolicyChange, Reply, State as Replicated,
+    Command, MetadataChange, NameChange, PLACEMENT_CLUSTER_VERSION, POLICY_CLUSTER_VERSION, Pin,
+    PlacementChange, PolicyChange, Reply, State as Replicated,
 };
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -38,6 +45,7 @@ static LISTS: Semaphore = Semaphore::const_new(2);
 pub(super) fn register(api: &mut Routes) {
     api.leader(Role::Read, Kind::Read, routes!(list));
     api.leader(Role::Read, Kind::Read, routes!(get));
+    api.leader(Role::Read, Kind::Read, routes!(fleet));
     api.leader(Role::Operate, Kind::Create, routes!(apply));
     api.leader(Role::Operate, Kind::Lifecycle, routes!(rollback));
     api.leader(Role::Operate, Kind::Lifecycle, routes!(delete));
@@ -54,6 +62,32 @@ async fn list(State(ctx): Context, uri: Uri) -> Result<Response, ApiError> {
     at_most(&LISTS, "pin list", move || {
         let pins = state.pins().map(|(name, pin)| view(&state, name, pin)).collect();
         json_at(state.applied_index, &PinList { pins })
+    })
+    .await
+}
+
+/// Summarize all nodes and pins, for controllers that poll.
+#[utoipa::path(
+    get, path = "/api/v1/fleet", operation_id = "get_fleet",
+    responses((status = 200, description = "The nodes and pins at one instant", body = Fleet))
+)]
+async fn fleet(State(ctx): Context, uri: Uri) -> Result<Response, ApiError> {
+    Params::parse(uri.query())?.only(&[])?;
+    let state = ctx.consensus.state();
+    at_most(&LISTS, "fleet summary", move || {
+        let mut fleet = Fleet::default();
+        fleet
+            .pins
+            .extend(state.pins().map(|(name, pin)| details(&state, name, pin)));
+        fleet.nodes.extend(state.nodes().map(|(id, node)| {
+            FleetNode::new(
+                id.clone(),
+                node.status,
+                state.labels_version(id),
+                ready_pins(&state, id, node),
+            )
+        }));
+        json_at(state.applied_index, &fleet)
     })
     .await
 }
@@ -108,6 +142,7 @@ async fn put(ctx: &MasterContext, request: &ResolvedPin) -> Result<(PinOutcome, 
     } = request;
     for _ in 0..MAX_TRIES {
         let state = ctx.consensus.state();
+        check_owner(&state, name, request.owner.as_deref())?;
         let keep_last_copy = request
             .keep_last_copy
             .filter(|keep| *keep != state.keeps_last_copy(name));
@@ -143,7 +178,7 @@ async fn put(ctx: &MasterContext, request: &ResolvedPin) -> Result<(PinOutcome, 
         let command = {
             let keep_last_copy = keep_last_copy.unwrap_or(state.keeps_last_copy(name));
             let (name, settings, content) = (name.clone(), settings.clone(), content.clone());
-            if state.has_placement() {
+            if state.has_placement() || request.owner.is_some() {
                 let change = PlacementChange::PutPin {
                     name,
                     generation,
@@ -151,9 +186,15 @@ async fn put(ctx: &MasterContext, request: &ResolvedPin) -> Result<(PinOutcome, 
                     content,
                     keep_last_copy,
                 };
-                match naming.cloned() {
-                    Some(naming) => NameChange::Request { change, naming }.at(ctx.now_ms()),
-                    None => change.at(ctx.now_ms()),
+                match (request.owner.clone(), naming.cloned()) {
+                    (Some(owner), naming) => MetadataChange::PutOwnedPin {
+                        owner,
+                        change,
+                        naming,
+                    }
+                    .at(ctx.now_ms()),
+                    (None, Some(naming)) => NameChange::Request { change, naming }.at(ctx.now_ms()),
+                    (None, None) => change.at(ctx.now_ms()),
                 }
             } else {
                 PolicyChange::PutPin {
@@ -191,6 +232,7 @@ async fn rollback(
     for _ in 0..MAX_TRIES {
         let state = ctx.consensus.state();
         let pin = find(&state, &name)?;
+        check_owner(&state, &name, None)?;
         let is_current = pin.current.content.model == to;
         if is_current && pin.pending.is_none() {
             return show(&ctx, &name);
@@ -217,31 +259,60 @@ async fn rollback(
 
 /// Delete a pin and its links, and keep its models.
 #[utoipa::path(
-    delete, path = "/api/v1/pins/{name}", operation_id = "delete_pin", params(("name" = String, Path)),
+    delete, path = "/api/v1/pins/{name}", operation_id = "delete_pin",
+    params(("name" = String, Path), ("owner" = Option<String>, Query, description = "Only if the pin has this owner"),
+        ("if_generation" = Option<u64>, Query, description = "With `owner`: only if it has this generation")),
     responses((status = 200, description = "The pin as it was", body = PinView))
 )]
 async fn delete(State(ctx): Context, Segment(name): Segment, uri: Uri) -> Result<Response, ApiError> {
-    Params::parse(uri.query())?.none()?;
+    let params = Params::parse(uri.query())?;
+    match params.get("owner") {
+        Some(_) => params.only(&["owner", "if_generation"])?,
+        None => params.none()?,
+    }
     let state = ctx.consensus.state();
     let deleted = view(&state, &name, find(&state, &name)?);
-    commit(
-        &ctx,
-        &name,
-        PolicyChange::DeletePin { name: name.clone() }.at(ctx.now_ms()),
-    )
-    .await?;
+    let command = match params.get("owner") {
+        Some(owner) => {
+            check_owner(&state, &name, Some(owner))?;
+            let generation = params.number("if_generation")?.unwrap_or(deleted.generation);
+            let (owner, name) = (owner.to_owned(), name.clone());
+            MetadataChange::DeleteOwnedPin {
+                owner,
+                name,
+                generation,
+            }
+            .at(ctx.now_ms())
+        }
+        None => PolicyChange::DeletePin { name: name.clone() }.at(ctx.now_ms()),
+    };
+    if !commit(&ctx, &name, command).await? {
+        return Err(changed(&name));
+    }
     Ok(json_at(ctx.consensus.state().applied_index, &deleted))
 }
 
 fn show(ctx: &MasterContext, name: &str) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     let pin = find(&state, name).map_err(|error| error.at(state.applied_index))?;
-    let mut details = PinDetails::new(view(&state, name, pin), state.keeps_last_copy(name));
+    Ok(json_at(state.applied_index, &details(&state, name, pin)))
+}
+
+fn details(state: &Replicated, name: &str, pin: &Pin) -> PinDetails {
+    let mut details = PinDetails::new(view(state, name, pin), state.keeps_last_copy(name));
     let latest = &pin.latest().content.model;
     details.filters = state
         .pinned_as(name, latest)
         .map_or(Vec::new(), |(_, filters)| filters.to_vec());
-    Ok(json_at(state.applied_index, &details))
+    details.owner = state.pin_owner(name).map(str::to_owned);
+    details
+}
+
+fn check_owner(state: &Replicated, name: &str, owner: Option<&str>) -> Result<(), ApiError> {
+    let conflict = state.owner_conflict(name, owner);
+    conflict.map_or(Ok(()), |detail| {
+        Err(ApiError::new(ProblemCode::PinConflict, detail))
+    })
 }
 
 fn find<'a>(state: &'a Replicated, name: &str) -> Result<&'a Pin, ApiError> {

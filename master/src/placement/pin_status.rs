@@ -2,11 +2,11 @@
 
 use super::backoff_ms;
 use mooncake_proto::{
-    api::{JobPolicy, PinFailure, PinSpec, PinStatus, PinVersionView, PinView, PlacementState},
+    api::{JobPolicy, NodeStatus, PinFailure, PinSpec, PinStatus, PinVersionView, PinView, PlacementState},
     ids::{JobId, NodeId},
     time::rfc3339,
 };
-use mooncake_state::{Pin, PinSettings, PinVersion, State};
+use mooncake_state::{Node, Pin, PinSettings, PinVersion, State};
 
 /// The delay after a failed job doubles from the first value up to the second.
 const FIRST_RETRY_MS: u64 = 2_000;
@@ -87,6 +87,17 @@ pub(super) fn failures(progress: &Progress<'_>, pin: &Pin, version: &PinVersion,
             last_job.map_or(0, |job| job.failures)
         }
     }
+}
+
+/// The pins whose current version an engine would find on the node.
+pub(crate) fn ready_pins(state: &State, id: &NodeId, node: &Node) -> Vec<String> {
+    if node.status == NodeStatus::Down || state.is_draining(id) {
+        return Vec::new();
+    }
+    let pins = state.pins().filter(|(_, pin)| {
+        pin.selects(id, &node.about.labels) && state.is_staged(&pin.current.content.model, id)
+    });
+    pins.map(|(name, _)| name.clone()).collect()
 }
 
 /// The pin as the API shows it.

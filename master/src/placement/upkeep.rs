@@ -117,9 +117,9 @@ impl Round<'_> {
         let (state, reports, now_ms) = (self.state, self.reports, self.now_ms);
         for (node, model, tombstone) in state.tombstones() {
             let lane = Lane::Call(node.clone(), Call::Purge, model.clone());
-            if reports.ready(node).is_none() || self.is_busy(&lane) {
+            let Some(report) = reports.ready(node).filter(|_| !self.is_busy(&lane)) else {
                 continue;
-            }
+            };
             let recency = Recency {
                 first_asked_ms: now_ms,
                 started_ms: 0,
@@ -130,6 +130,22 @@ impl Round<'_> {
                 model: model.clone(),
                 tombstone: *tombstone,
             };
+            // A lease can delay a deletion indefinitely. That must not hold up a pin that wants these very bytes.
+            let undeletable = report
+                .unsettled
+                .get(model)
+                .filter(|_| report.failed_deletions.contains(model));
+            let is_pinned_again = undeletable.is_some_and(|held| {
+                state.pins_of(model).any(|(_, pin)| {
+                    let version = pin.version(model);
+                    state.is_selected(pin, node)
+                        && version.is_some_and(|v| v.content.manifest == held.manifest)
+                })
+            });
+            if is_pinned_again {
+                self.start(lane, Action::Commit(vec![purge.confirmation().at(now_ms)]));
+                continue;
+            }
             match needs_keeper(state, model, tombstone).then(|| self.cover(model, node, recency)) {
                 None | Some(Cover::Verified(_)) => self.start(lane, Action::Purge(purge)),
                 Some(Cover::Unverified { keeper, reread }) => self.verify(model, keeper, reread),

@@ -42,7 +42,8 @@ pub(crate) async fn announce_policy(ctx: &MasterContext) {
         let version = |state: &State| (state.policy_revision(), state.cluster_version());
         match announced.filter(|earlier| version(earlier) == version(&state)) {
             Some(earlier) => {
-                let nodes = state.renamed_nodes(&earlier);
+                let mut nodes = state.renamed_nodes(&earlier);
+                nodes.extend(state.relabeled_nodes(&earlier));
                 let sessions = ctx.sessions.renamed.lock();
                 let wakers = nodes.into_iter().filter_map(|node| sessions.get(node)?.upgrade());
                 wakers.for_each(|waker| waker.notify_one());
@@ -57,7 +58,7 @@ pub(crate) async fn announce_policy(ctx: &MasterContext) {
     }
 }
 
-/// Runs for one session. Labels change only when a node registers.
+/// Runs for one session.
 pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Sender<Body>) {
     let mut changes = ctx.sessions.policy.subscribe();
     let (renamed, mut sent) = (Arc::new(Notify::new()), None);
@@ -139,6 +140,10 @@ fn policy(
         .pins()
         .filter(|(_, pin)| labels.is_some_and(|labels| pin.selects(node, labels)));
     pb::Policy {
+        rack: labels
+            .and_then(|labels| labels.get("rack"))
+            .cloned()
+            .unwrap_or_default(),
         has_names: state.has_placement(),
         repositories: Vec::new(),
         tokens_required: !admin_tokens.is_empty(),

@@ -337,6 +337,7 @@ impl Opening {
             state.node(node).map(|n| {
                 let same_about = NodeAbout {
                     free_bytes: 0,
+                    labels: state.configured_labels(node).cloned().unwrap_or_default(),
                     ..n.about.clone()
                 } == NodeAbout {
                     free_bytes: 0,

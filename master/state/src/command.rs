@@ -7,6 +7,7 @@
 use crate::{
     bytes::Bytes,
     lifecycle::{LIFECYCLE_CLUSTER_VERSION, Operation},
+    metadata::{METADATA_CLUSTER_VERSION, MetadataChange},
     names::NameChange,
     placement::{PLACEMENT_CLUSTER_VERSION, PlacementChange},
     policy::{POLICY_CLUSTER_VERSION, PolicyChange},
@@ -171,6 +172,11 @@ pub enum Command {
     },
     /// #22, since cluster version 5.
     Names { change: Box<NameChange>, now_ms: u64 },
+    /// #23, since cluster version 6.
+    Metadata {
+        change: Box<MetadataChange>,
+        now_ms: u64,
+    },
 }
 
 /// [`Command::CreateJob`].
@@ -323,6 +329,7 @@ impl Command {
             Self::Lifecycle { .. } => LIFECYCLE_CLUSTER_VERSION,
             Self::Policy { .. } => POLICY_CLUSTER_VERSION,
             Self::Placement { .. } | Self::Names { .. } => PLACEMENT_CLUSTER_VERSION,
+            Self::Metadata { .. } => METADATA_CLUSTER_VERSION,
         }
     }
 
@@ -350,6 +357,7 @@ impl Command {
             | Self::Policy { now_ms, .. }
             | Self::Placement { now_ms, .. }
             | Self::Names { now_ms, .. }
+            | Self::Metadata { now_ms, .. }
             | Self::SetLimits { now_ms, .. } => *now_ms,
         }
     }
@@ -380,6 +388,7 @@ impl Command {
             Self::Policy { change, .. } => change.name(),
             Self::Placement { change, .. } => change.name(),
             Self::Names { change, .. } => change.name(),
+            Self::Metadata { change, .. } => change.name(),
         }
     }
 }

@@ -37,6 +37,7 @@ pub fn check(state: &State) -> Check {
     deleted_copies_are_unplaced(state)?;
     planner_tables_have_subjects(state)?;
     names_have_subjects(state)?;
+    metadata_has_subjects(state)?;
     blobs_are_right(state)
 }
 
@@ -334,6 +335,20 @@ fn names_have_subjects(state: &State) -> Check {
             .keys()
             .all(|(pin, model)| state.pin(pin).is_some_and(|pin| pin.version(model).is_some()));
     ensure(holds, || format!("a name has no subject: {names:?}"))
+}
+
+/// Labels and owners belong to nodes and pins that exist, and each node has the labels that its layers give.
+fn metadata_has_subjects(state: &State) -> Check {
+    let metadata = &state.data.metadata;
+    let holds = metadata.owners.keys().all(|pin| state.pin(pin).is_some())
+        && metadata.labels.iter().all(|(id, layers)| {
+            state
+                .node(id)
+                .is_some_and(|node| node.about.labels == layers.merged())
+        });
+    ensure(holds, || {
+        format!("labels or an owner are out of date: {metadata:?}")
+    })
 }
 
 /// Nodes check what they are sent by its digest: a wrong blob would fail every job that uses it.

@@ -27,6 +27,7 @@ mod bytes;
 mod command;
 pub mod invariants;
 mod lifecycle;
+mod metadata;
 mod names;
 mod placement;
 mod policy;
@@ -38,6 +39,7 @@ pub mod views;
 pub use bytes::Bytes;
 pub use command::*;
 pub use lifecycle::{DeleteScope, Deletion, JobOptions, LIFECYCLE_CLUSTER_VERSION, Operation, Tombstone};
+pub use metadata::{METADATA_CLUSTER_VERSION, MetadataChange};
 pub use names::{HubFacts, NameChange, Naming, RefName};
 pub use placement::{JobIntent, PLACEMENT_CLUSTER_VERSION, PlacementChange, Provenance, Purpose};
 pub use policy::{
@@ -46,7 +48,7 @@ pub use policy::{
 };
 pub use state::{
     SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SNAPSHOT_VERSION_3, SNAPSHOT_VERSION_4, SNAPSHOT_VERSION_5,
-    SUPPORTED_CLUSTER_VERSION, State,
+    SNAPSHOT_VERSION_6, SUPPORTED_CLUSTER_VERSION, State,
 };
 pub use types::*;
 pub use views::{Live, LiveProgress, NodeTransports, Transfers};

@@ -4,6 +4,7 @@ use crate::{
     PRIORITY_CLUSTER_VERSION,
     bytes::{Shared, map},
     lifecycle::{LIFECYCLE_CLUSTER_VERSION, Lifecycle},
+    metadata::{METADATA_CLUSTER_VERSION, Metadata},
     names::Names,
     placement::{PLACEMENT_CLUSTER_VERSION, Planning},
     policy::{POLICY_CLUSTER_VERSION, Policy},
@@ -30,8 +31,10 @@ pub const SNAPSHOT_VERSION_3: u8 = 3;
 pub const SNAPSHOT_VERSION_4: u8 = 4;
 /// From [`PLACEMENT_CLUSTER_VERSION`] on: version 4 followed by the placement planner's tables and the names. Frozen.
 pub const SNAPSHOT_VERSION_5: u8 = 5;
+/// From [`METADATA_CLUSTER_VERSION`] on: version 5 followed by node labels and pin owners. Frozen.
+pub const SNAPSHOT_VERSION_6: u8 = 6;
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = PLACEMENT_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = METADATA_CLUSTER_VERSION;
 
 /// The replicated state. Its maps are persistent ones: cloning it takes the same short time however large it is, and what
 /// is changed while a clone lives is copied then, a few records at a time (of a model version all its placements). So neither
@@ -81,6 +84,9 @@ pub(crate) struct Data {
     /// Likewise.
     #[serde(skip)]
     pub(crate) names: Names,
+    /// Encoded separately, from snapshot version 6 on.
+    #[serde(skip)]
+    pub(crate) metadata: Metadata,
 }
 
 /// Derived from [`Data`]; rebuilt when a snapshot is read, never encoded.
@@ -317,6 +323,7 @@ impl State {
             policy: Policy::default(),
             planning: Planning::default(),
             names: Names::default(),
+            metadata: Metadata::default(),
         })
     }
 
@@ -343,18 +350,17 @@ impl State {
             .map(|(id, job)| (id, job.priority))
             .collect();
         let data = &self.data;
+        let version_5 = (
+            data,
+            &priorities,
+            &data.lifecycle,
+            &data.policy,
+            &data.planning,
+            &data.names,
+        );
         match data.cluster_version {
-            PLACEMENT_CLUSTER_VERSION.. => codec::encode(
-                SNAPSHOT_VERSION_5,
-                &(
-                    data,
-                    priorities,
-                    &data.lifecycle,
-                    &data.policy,
-                    &data.planning,
-                    &data.names,
-                ),
-            ),
+            METADATA_CLUSTER_VERSION.. => codec::encode(SNAPSHOT_VERSION_6, &(version_5, &data.metadata)),
+            PLACEMENT_CLUSTER_VERSION => codec::encode(SNAPSHOT_VERSION_5, &version_5),
             POLICY_CLUSTER_VERSION => codec::encode(
                 SNAPSHOT_VERSION_4,
                 &(data, priorities, &data.lifecycle, &data.policy),
@@ -389,15 +395,20 @@ impl State {
                     priorities,
                 )
             }
-            _ => {
-                let (data, priorities, lifecycle, policy, planning, names) =
-                    codec::decode(SNAPSHOT_VERSION_5, bytes)?;
+            version => {
+                let ((data, priorities, lifecycle, policy, planning, names), metadata) = match version {
+                    Some(&SNAPSHOT_VERSION_5) => {
+                        (codec::decode(SNAPSHOT_VERSION_5, bytes)?, Metadata::default())
+                    }
+                    _ => codec::decode(SNAPSHOT_VERSION_6, bytes)?,
+                };
                 (
                     Data {
                         lifecycle,
                         policy,
                         planning,
                         names,
+                        metadata,
                         ..data
                     },
                     priorities,

@@ -88,7 +88,7 @@ pub struct NodeAbout {
     pub http_address: String,
     /// `tcp`, `rdma`.
     pub transports: Vec<String>,
-    /// E.g. `rack`, `zone`.
+    /// E.g. `rack`, `zone`. In a [`Node`] they include the labels that callers have set.
     pub labels: BTreeMap<String, String>,
     /// Its software's version.
     pub version: String,

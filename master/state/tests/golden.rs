@@ -2,6 +2,7 @@
 //! is a broken upgrade, not a file to regenerate; new commands get new files:
 //! `MOONCAKE_WRITE_GOLDEN=1 cargo test -p mooncake-state --test golden` writes those that are missing.
 
+mod metadata;
 mod placement;
 mod policy;
 
@@ -20,6 +21,7 @@ const SNAPSHOT_2: &str = "snapshot_v2.hex";
 const SNAPSHOT_3: &str = "snapshot_v3.hex";
 const SNAPSHOT_4: &str = "snapshot_v4.hex";
 const SNAPSHOT_5: &str = "snapshot_v5.hex";
+const SNAPSHOT_6: &str = "snapshot_v6.hex";
 
 fn model() -> ModelRef {
     ModelRef {
@@ -91,6 +93,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         .chain(policy::commands())
         .chain(placement::commands())
         .chain(placement::name_commands())
+        .chain(metadata::commands())
         .collect()
 }
 
@@ -441,7 +444,12 @@ fn every_command_has_a_golden_file() {
     );
     let files = std::fs::read_dir(folder()).unwrap();
     let mut names: BTreeSet<_> = commands.iter().map(|(n, _)| format!("{n}.hex")).collect();
-    names.extend([SNAPSHOT, SNAPSHOT_2, SNAPSHOT_3, SNAPSHOT_4, SNAPSHOT_5].map(str::to_owned));
+    names.extend(
+        [
+            SNAPSHOT, SNAPSHOT_2, SNAPSHOT_3, SNAPSHOT_4, SNAPSHOT_5, SNAPSHOT_6,
+        ]
+        .map(str::to_owned),
+    );
     for file in files {
         let name = file.unwrap().file_name().into_string().unwrap();
         assert!(names.contains(&name), "{name} belongs to no command");

@@ -1,6 +1,7 @@
 //! The HTTP JSON types. Field names and lower-case states are the RFC's; what it does not name stands beside.
 
 mod cluster;
+mod fleet;
 mod lifecycle;
 mod names;
 mod pins;
@@ -13,6 +14,7 @@ mod transfer;
 mod views;
 
 pub use cluster::*;
+pub use fleet::*;
 pub use lifecycle::*;
 pub use names::*;
 pub use pins::*;

@@ -75,6 +75,9 @@ pub struct PinDetails {
     /// The options that selected the files of the latest version, such as `--weights auto`.
     #[serde(default)]
     pub filters: Vec<String>,
+    /// The program that manages the pin. Only it can update the pin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }
 
 impl PinDetails {
@@ -84,6 +87,7 @@ impl PinDetails {
             pin,
             keep_last_copy,
             filters: Vec::new(),
+            owner: None,
         }
     }
 }

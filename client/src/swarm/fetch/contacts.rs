@@ -124,10 +124,7 @@ impl Fetch {
     }
 
     fn near(&self, address: &PeerAddress) -> bool {
-        match (&self.swarm.config.rack, address.labels.get("rack")) {
-            (Some(own), Some(theirs)) => own == theirs,
-            _ => true,
-        }
+        self.swarm.is_near(address.labels.get("rack"))
     }
 
     /// Dials who is due, seed and own rack first, within the bound.

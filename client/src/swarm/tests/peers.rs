@@ -397,3 +397,24 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
         () = b.wait_for("the second block", |x| x.have_count() == 2) => {}
     }
 }
+
+#[tokio::test]
+async fn the_rack_follows_the_leaders_policy() {
+    let mut options = Options::default();
+    options.config.rack = Some("own".into());
+    let node = Node::start_with("a", &manifest(&[("f", 1)]), options).await;
+    let policy = crate::policy::Policy::default();
+    let mut follow = Box::pin(node.swarm.clone().follow_rack(policy.clone()));
+    for (rack, near) in [("assigned", [true, false]), ("", [false, true])] {
+        let update = mooncake_proto::pb::session::Policy {
+            rack: rack.into(),
+            ..Default::default()
+        };
+        policy.replace(update, &node.store);
+        futures_util::FutureExt::now_or_never(&mut follow);
+        assert_eq!(
+            ["assigned", "own"].map(|rack| node.swarm.inner.is_near(Some(&rack.into()))),
+            near
+        );
+    }
+}

@@ -24,6 +24,7 @@ const DEFAULT_KEEP: u32 = 2;
 const MAX_KEEP: u32 = 10;
 /// Most nodes that a pin names or counts; their ids must fit into a log entry.
 const MAX_NODES: u32 = 1024;
+const MAX_OWNER_BYTES: usize = 512;
 const MAX_SELECTOR_BYTES: usize = 4096;
 /// Filters that are remembered for a version.
 const MAX_FILTERS: usize = 32;
@@ -74,6 +75,8 @@ pub(in crate::http) struct PinRequest {
     allow_incomplete: bool,
     /// Never evict the last copy of a version that fell out of `keep`. Default: unchanged, or false for a new pin.
     keep_last_copy: Option<bool>,
+    /// The program that manages the pin. It is set at creation, and every update must repeat it.
+    owner: Option<String>,
 }
 
 /// A valid request.
@@ -81,6 +84,7 @@ pub(in crate::http) struct ResolvedPin {
     pub name: String,
     pub if_generation: Option<u64>,
     pub dry_run: bool,
+    pub owner: Option<String>,
     pub settings: PinSettings,
     pub keep_last_copy: Option<bool>,
     pub content: Option<PinContent>,
@@ -97,6 +101,7 @@ impl ResolvedPin {
             name: parse_pin_name(&request.name).map_err(|why| ApiError::invalid("/name", why))?,
             if_generation: request.if_generation,
             dry_run: request.dry_run,
+            owner: request.owner.map(check_owner).transpose()?,
             settings: settings(request.settings)?,
             keep_last_copy: request.keep_last_copy,
             content: None,
@@ -297,6 +302,14 @@ impl ResolvedPin {
         });
         self.parsed = Some(parsed);
     }
+}
+
+fn check_owner(owner: String) -> Result<String, ApiError> {
+    if (1..=MAX_OWNER_BYTES).contains(&owner.len()) && owner.bytes().all(|b| b.is_ascii_graphic()) {
+        return Ok(owner);
+    }
+    let detail = format!("use 1 to {MAX_OWNER_BYTES} printable ASCII characters without spaces");
+    Err(ApiError::invalid("/owner", detail))
 }
 
 fn placeholder() -> CreateJobRequest {

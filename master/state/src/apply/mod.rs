@@ -3,6 +3,7 @@
 mod blobs;
 mod jobs;
 mod lifecycle;
+mod metadata;
 mod names;
 mod nodes;
 mod placement;
@@ -114,6 +115,9 @@ impl Apply<'_> {
             }
             Command::Names { change, now_ms: _ } => {
                 self.name_change(change).unwrap_or_else(|refusal| refusal)
+            }
+            Command::Metadata { change, now_ms: _ } => {
+                self.metadata_change(change).err().unwrap_or(Reply::Done)
             }
             Command::CancelJob {
                 job,

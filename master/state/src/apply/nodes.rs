@@ -33,6 +33,10 @@ impl Apply<'_> {
         if self.state.node(id).is_some_and(|n| n.incarnation != incarnation) {
             self.forget_incarnation(id);
         }
+        let about = NodeAbout {
+            labels: self.configure_labels(id, &about.labels),
+            ..about.clone()
+        };
         let stayed = self.state.node(id).is_some_and(|node| {
             node.incarnation == incarnation
                 && node.status != NodeStatus::Down
@@ -44,7 +48,7 @@ impl Apply<'_> {
         let node = Node {
             store_id: store.to_owned(),
             incarnation,
-            about: about.clone(),
+            about,
             status: NodeStatus::Up,
             since_ms: now,
             free_at_ms: now,

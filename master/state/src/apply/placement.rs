@@ -206,6 +206,7 @@ impl Apply<'_> {
         }
         self.state.data.lifecycle.draining.remove(node);
         self.state.data.planning.joined.remove(node);
+        self.state.data.metadata.labels.remove(node);
         let mentions =
             |pin: &Pin| pin.chosen.contains(node) || pin.versions().any(|v| v.job_on(node).is_some());
         let pins = self.state.pins().filter(|(_, pin)| mentions(pin));

@@ -52,6 +52,7 @@ impl Apply<'_> {
                 self.state.pin(name).ok_or(Reply::NotFound)?;
                 self.replace_pin(name, None);
                 self.forget_retention(name);
+                self.state.data.metadata.owners.remove(name);
             }
             PolicyChange::ChoosePinNodes {
                 name,
@@ -230,7 +231,7 @@ impl Apply<'_> {
 }
 
 impl State {
-    fn pin_at(&self, name: &str, generation: u64) -> Result<&Pin, Reply> {
+    pub(super) fn pin_at(&self, name: &str, generation: u64) -> Result<&Pin, Reply> {
         let pin = self.pin(name).filter(|pin| pin.generation == generation);
         pin.ok_or_else(|| stale(format!("pin {name} was changed in the meantime")))
     }

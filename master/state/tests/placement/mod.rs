@@ -5,7 +5,7 @@ use super::{
     *,
 };
 
-fn put_keeping_last_copy(generation: u64, content: PinContent) -> PlacementChange {
+pub fn put_keeping_last_copy(generation: u64, content: PinContent) -> PlacementChange {
     let PolicyChange::PutPin {
         name,
         settings,
@@ -134,14 +134,14 @@ fn resolve(state: &State, name: &str, commit: &str) -> Command {
     .at(0)
 }
 
-fn apply(state: &mut State, command: Command) -> Reply {
+pub fn apply(state: &mut State, command: Command) -> Reply {
     let reply = state.apply(400, &command).reply;
     invariants::check(state).unwrap();
     reply
 }
 
 /// Pin `p` has `r1`, which was stored under cluster version 4.
-fn upgraded() -> State {
+pub fn upgraded() -> State {
     let mut state = pinned();
     let (version, now_ms) = (PLACEMENT_CLUSTER_VERSION, state.time_ms());
     for (name, command) in commands().into_iter().chain(name_commands()) {

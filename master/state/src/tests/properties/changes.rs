@@ -1,7 +1,7 @@
 //! Generates the commands that manage copies, nodes and pins.
 
 use super::*;
-use crate::{PinContent, PinSettings, PlacementChange, PolicyChange, Purpose};
+use crate::{MetadataChange, PinContent, PinSettings, PlacementChange, PolicyChange, Purpose};
 
 pub(super) fn operation(
     state: &State,
@@ -144,6 +144,14 @@ pub(super) fn placement(state: &State, kind: u8, at: &At, job: usize, now_ms: u6
             report,
             reason: "rot".into(),
         },
+        14 | 15 => {
+            let label = MetadataChange::LabelNode {
+                node,
+                assigned: [("rack".into(), flag.then(|| job.to_string()))].into(),
+                managed: (kind == 15).then(|| [("pool".into(), job.to_string())].into()),
+            };
+            return Some(label.at(now_ms));
+        }
         _ => {
             let mut create = Box::new(create_command(job, at.m, 0, at.i, &[0, 1]));
             create.now_ms = now_ms;
@@ -159,5 +167,16 @@ pub(super) fn placement(state: &State, kind: u8, at: &At, job: usize, now_ms: u6
             }
         }
     };
+    if kind == 2 {
+        let (owner, naming) = ("owner".into(), None);
+        return Some(
+            MetadataChange::PutOwnedPin {
+                owner,
+                change,
+                naming,
+            }
+            .at(now_ms),
+        );
+    }
     Some(change.at(now_ms))
 }

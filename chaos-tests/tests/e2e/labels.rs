@@ -1,0 +1,128 @@
+//! What a controller relies on: node labels, pin owners and the fleet summary.
+
+use crate::{bed::eventually, fleet::Fleet};
+use anyhow::Result;
+use serde_json::{Value, json};
+
+/// Returns the status and the body.
+async fn send(fleet: &Fleet, method: &str, path: &str, body: Value) -> Result<(u16, Value)> {
+    let url = format!("http://{}/api/v1/{path}", fleet.cluster.http_address(0));
+    let mut request = fleet.cluster.http.request(method.parse()?, url);
+    if !body.is_null() {
+        request = request.json(&body);
+    }
+    let response = request.send().await?;
+    Ok((response.status().as_u16(), response.json().await?))
+}
+
+#[tokio::test]
+async fn pins_follow_labels_across_restarts() -> Result<()> {
+    let mut fleet = Fleet::start(&["--label=pool=a", "--label=pool=b"]).await?;
+    let version = fleet.pin("create --selector=pool=a", "m@r1", &[0]).await?;
+    fleet.ok("nodes label n1:1 pool=a rack=rack-12").await?;
+    let policy = fleet.cluster.roots[1].join(".mooncake/private/policy");
+    eventually("the node knows its rack", async || {
+        let bytes = std::fs::read(&policy).unwrap_or_default();
+        Ok(String::from_utf8_lossy(&bytes).contains("rack-12").then_some(()))
+    })
+    .await?;
+    fleet.wait_links(&[1], &version).await?;
+    fleet
+        .until("fleet", "/nodes/1/ready_pins", json!(["chat"]))
+        .await?;
+
+    fleet.stop(1).await?;
+    fleet.until("fleet", "/nodes/1/ready_pins", json!([])).await?;
+    fleet.cluster.masters[0].kill();
+    fleet.start_masters().await?;
+    fleet.join(1, "--label=pool=c --label=gpu=x").await?;
+    let labels = json!({"gpu": "x", "pool": "a", "rack": "rack-12"});
+    fleet.until("nodes/n1:1", "/labels", labels).await?;
+
+    fleet
+        .fails("nodes label n1:1 pool-", 0, "comes from the client's --label")
+        .await?;
+    fleet.until("nodes/n1:1", "/labels/pool", "c").await?;
+    eventually("the link is gone", async || {
+        Ok((!fleet.link(1).exists()).then_some(()))
+    })
+    .await?;
+    assert!(fleet.has(1, &version) && fleet.link(0).exists());
+
+    fleet.destroy(1).await?;
+    fleet.join(1, "").await?;
+    fleet.until("nodes/n1:1", "/labels", json!({})).await
+}
+
+#[tokio::test]
+async fn bad_labels_change_nothing() -> Result<()> {
+    let fleet = Fleet::start(&[""]).await?;
+    fleet
+        .fails("nodes label n0:1 pool", 2, "expected KEY=VALUE")
+        .await?;
+    fleet.fails("nodes label n0:1 a=1 a-", 2, "given twice").await?;
+    fleet.fails("nodes label n9:1 a=1", 2, "not registered").await?;
+    let many = Value::from_iter((0..300).map(|key| (key.to_string(), "v")));
+    for labels in [
+        json!({"": "v"}),
+        json!({"a": "\u{1b}[2J"}),
+        json!({"a=b": "c"}),
+        many,
+    ] {
+        let request = json!({"assigned": {"valid": "v"}, "managed": labels});
+        let (status, problem) = send(&fleet, "POST", "nodes/n0:1/labels", request).await?;
+        assert_eq!(status, 400, "{problem}");
+    }
+    assert_eq!(fleet.json("nodes label n0:1").await?["version"], 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_its_owner_updates_a_pin() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    let version = fleet.version("m@r1")?;
+    let source = format!("file://{}", version.folder.display());
+    let request =
+        |owner: &str| json!({"name": "chat", "source": source, "settings": {"selector": {}}, "owner": owner});
+    assert_eq!(send(&fleet, "POST", "pins", request("gitops")).await?.0, 201);
+    fleet.wait_links(&[0], &version).await?;
+    fleet.until("fleet", "/pins/0/owner", "gitops").await?;
+
+    assert_eq!(send(&fleet, "POST", "pins", request("other")).await?.0, 409);
+    assert_eq!(
+        send(&fleet, "DELETE", "pins/chat?owner=other", Value::Null)
+            .await?
+            .0,
+        409
+    );
+    fleet
+        .fails("pin update chat --keep=3", 2, "managed by gitops")
+        .await?;
+    let rollback = json!({"to": fleet.json("pin get chat").await?["current"]["model_ref"]});
+    assert_eq!(send(&fleet, "POST", "pins/chat/rollback", rollback).await?.0, 409);
+    assert_eq!(send(&fleet, "POST", "pins", request("gitops")).await?.0, 200);
+
+    // An operator can still free the name of an owner that has gone.
+    fleet.ok("pin delete chat").await?;
+    fleet.pin("create --all", "m@r2", &[0]).await?;
+    assert_eq!(send(&fleet, "POST", "pins", request("gitops")).await?.0, 409);
+    assert_eq!(
+        send(&fleet, "DELETE", "pins/chat?owner=gitops", Value::Null)
+            .await?
+            .0,
+        409
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_dry_run_says_what_a_removal_would_lose() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    fleet.stage("m@r1", &[0]).await?;
+    let path = "nodes/n0:1?force=true&dry_run=true";
+    assert_eq!(send(&fleet, "DELETE", path, Value::Null).await?.0, 409);
+    fleet.stop(0).await?;
+    let (_, outcome) = send(&fleet, "DELETE", path, Value::Null).await?;
+    assert_eq!(outcome["only_copies"][0]["model_id"], "m");
+    fleet.until("nodes/n0:1", "/status", "down").await
+}

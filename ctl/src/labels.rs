@@ -1,0 +1,89 @@
+//! `nodes label`.
+
+use crate::{
+    api::Api,
+    cli::{Format, parse_label, parse_node},
+    error::Failure,
+    output::{
+        self, note,
+        table::{cell, render, table},
+    },
+};
+use mooncake_proto::{
+    api::{LabelNode, NodeLabels},
+    ids::NodeId,
+    text::escape,
+};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  mooncakectl nodes label gpu1:50052 pool=h100 rack=r12
+  mooncakectl nodes label gpu1:50052 pool-
+
+Pins follow the change. These labels override the client's --label, and last until the node is removed or returns \
+with a new disk.")]
+pub struct LabelArgs {
+    /// Node id, as HOST:PORT
+    #[arg(value_parser = parse_node)]
+    node: NodeId,
+    /// KEY=VALUE sets a label, and KEY- removes it [default: show the labels]
+    #[arg(value_name = "KEY=VALUE|KEY-", value_delimiter = ',', value_parser = parse_change)]
+    changes: Vec<(String, Option<String>)>,
+}
+
+fn parse_change(text: &str) -> Result<(String, Option<String>), String> {
+    match text.strip_suffix('-') {
+        Some(key) if !key.is_empty() && !key.contains('=') => Ok((key.into(), None)),
+        _ => parse_label(text)
+            .map(|(key, value)| (key, Some(value)))
+            .map_err(|_| "expected KEY=VALUE, or KEY- to remove a label".into()),
+    }
+}
+
+pub(crate) async fn run(api: &Api, args: &LabelArgs, format: Format) -> Result<(), Failure> {
+    let path = ["api", "v1", "nodes", args.node.as_str(), "labels"];
+    let mut request = LabelNode::default();
+    for (key, value) in &args.changes {
+        if request.assigned.insert(key.clone(), value.clone()).is_some() {
+            return Err(Failure::usage(format!("the label {key:?} is given twice")));
+        }
+    }
+    let labels: NodeLabels = match request.assigned.is_empty() {
+        true => api.get(&path, &[]).await?,
+        false => api.post(&path, Some(&request)).await?,
+    };
+    for (key, _) in args.changes.iter().filter(|(_, value)| value.is_none()) {
+        if labels.labels.contains_key(key) {
+            let origin = origin(&labels, key);
+            note(format!(
+                "warning: {} stays, because it comes from {origin}",
+                escape(key)
+            ));
+        }
+    }
+    output::print(format, &labels, show);
+    Ok(())
+}
+
+fn origin(labels: &NodeLabels, key: &str) -> &'static str {
+    match (
+        labels.assigned.contains_key(key),
+        labels.configured.contains_key(key),
+    ) {
+        (true, _) => "nodes label",
+        (_, true) => "the client's --label",
+        _ => "a controller",
+    }
+}
+
+fn show(labels: &NodeLabels) -> String {
+    if labels.labels.is_empty() {
+        return "no labels".into();
+    }
+    let mut rows = table(&["KEY", "VALUE", "FROM"]);
+    for (key, value) in &labels.labels {
+        rows.add_row(vec![cell(key), cell(value), cell(origin(labels, key))]);
+    }
+    render(rows)
+}

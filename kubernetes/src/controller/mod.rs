@@ -1,0 +1,249 @@
+//! The controller. Each round compares the masters' nodes and pins with the cached Node and Pin objects, and asks for the
+//! work that would remove the differences. It keeps nothing that a successor needs.
+
+mod credentials;
+mod election;
+mod nodes;
+mod pin_plan;
+mod pins;
+mod sources;
+mod tasks;
+
+use crate::{pin, secrets};
+use election::Election;
+use futures_util::StreamExt;
+use k8s_openapi::api::core::v1::{Node, ObjectReference};
+use kube::{
+    Api, Client, Resource,
+    core::PartialObjectMeta,
+    runtime::{
+        WatchStreamExt,
+        events::{Event, EventType, Recorder, Reporter},
+        reflector::{Store, store::Writer},
+        watcher,
+    },
+};
+use mooncake_ctl::api::Api as Masters;
+use mooncake_proto::{api::Fleet, text::escape};
+use serde::de::DeserializeOwned;
+use std::{fmt::Debug, hash::Hash, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
+use url::Url;
+
+/// The pause after a round is this multiple of its duration, within these bounds.
+const PAUSE_FACTOR: u32 = 10;
+const MIN_PAUSE: Duration = Duration::from_millis(500);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The API server refuses an event with more than 1,024.
+const MAX_MESSAGE_BYTES: usize = 1000;
+const API_PORT: u16 = 9003;
+
+type NodeMeta = PartialObjectMeta<Node>;
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// The Helm release. The names of the Lease and of the generated Secrets start with it
+    #[arg(long)]
+    release: String,
+    /// This process's name in the election
+    #[arg(long, env = "POD_NAME")]
+    identity: String,
+    /// Handle the Pins that name this driver. It is also the prefix of Node labels
+    #[arg(long, default_value = pin::GROUP)]
+    driver: String,
+    /// A master; repeatable
+    #[arg(long = "master", value_name = "ID=HOST", required = true, value_parser = parse_master)]
+    masters: Vec<(u64, String)>,
+    /// Let a namespace use sources with this prefix; repeatable. NAMESPACE may end with *
+    #[arg(long = "allow-source", value_name = "NAMESPACE=PREFIX")]
+    sources: Vec<sources::Rule>,
+    /// The Node label that becomes a node's rack
+    #[arg(long, value_name = "KEY", default_value = nodes::ZONE_LABEL)]
+    rack_label: String,
+    /// A Secret with ca.crt; repeatable. The first that exists is used
+    #[arg(long = "ca-secret", value_name = "NAME", required = true)]
+    ca_secrets: Vec<String>,
+    /// A Secret with a token; repeatable. The first that exists is used
+    #[arg(long = "token-secret", value_name = "NAME", required = true)]
+    token_secrets: Vec<String>,
+    /// Create these Secrets, and renew the certificates
+    #[arg(long, value_enum, value_name = "KIND")]
+    generate: Vec<credentials::Kind>,
+    /// Further names in the masters' certificates
+    #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
+    api_hosts: Vec<String>,
+    /// Names in the nodes' certificate
+    #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
+    hub_hosts: Vec<String>,
+}
+
+fn parse_master(text: &str) -> Result<(u64, String), String> {
+    let parsed = text
+        .split_once('=')
+        .and_then(|(id, host)| Some((id.parse().ok()?, host.into())));
+    parsed.ok_or_else(|| "expected ID=HOST".into())
+}
+
+/// What the work needs besides the masters.
+#[derive(Clone)]
+struct Context {
+    client: Client,
+    args: Arc<Args>,
+    events: Recorder,
+}
+
+pub async fn run(client: Client, args: Args, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+    let lease = format!("{}-controller", args.release);
+    let mut election = Election::new(client.clone(), lease, args.identity.clone());
+    let reporter = Reporter {
+        controller: format!("{}/controller", args.driver),
+        instance: Some(args.identity.clone()),
+    };
+    let ctx = Context {
+        events: Recorder::new(client.clone(), reporter),
+        args: Arc::new(args),
+        client,
+    };
+    let terms = async {
+        loop {
+            let since = election.win().await;
+            tracing::info!("leading");
+            tokio::select! {
+                biased;
+                () = election.keep(since) => tracing::warn!("lost the lease; standing by"),
+                () = credentials::maintain(&ctx.client, &ctx.args) => {}
+                () = lead(&ctx) => {}
+            }
+        }
+    };
+    tokio::select! {
+        () = terms => {}
+        () = stop => {}
+    }
+    election.resign().await;
+    Ok(())
+}
+
+/// Dropping the future cancels all work.
+async fn lead(ctx: &Context) {
+    let all_pins = Api::<pin::Pin>::all_with(ctx.client.clone(), &pin::resource());
+    let (pins, watch_pins) = cache(all_pins, pin::resource());
+    let (nodes, watch_nodes) = cache(Api::<NodeMeta>::all(ctx.client.clone()), ());
+    let rounds = async {
+        // An object that is missing from an incomplete cache would look deleted.
+        if pins.wait_until_ready().await.is_err() || nodes.wait_until_ready().await.is_err() {
+            return;
+        }
+        let (mut pin_work, mut node_work) = (pins::Work::new(ctx), nodes::Work::new(ctx));
+        let (mut connection, mut logged) = (None, None);
+        loop {
+            let started = Instant::now();
+            // A Pin's status must be no newer than the masters' pin, and the list of Nodes no older than their nodes.
+            let mut pins = pins.state();
+            let polled = poll(ctx, connection.take()).await;
+            let nodes = nodes.state();
+            pins.retain(|pin| pin::driver(pin) == ctx.args.driver);
+            match polled {
+                Ok((masters, fleet)) => {
+                    pin_work.round(&masters, &fleet, &pins, &nodes);
+                    node_work.round(&masters, &fleet, &nodes);
+                    if logged.replace(String::new()) != Some(String::new()) {
+                        tracing::info!(
+                            nodes = fleet.nodes.len(),
+                            pins = fleet.pins.len(),
+                            "in contact with the masters"
+                        );
+                    }
+                    connection = Some(masters);
+                }
+                Err(error) => {
+                    let error = message(&format!("{error:#}"));
+                    pin_work.round_without_masters(&pins, &error);
+                    if logged.replace(error.clone()).as_ref() != Some(&error) {
+                        tracing::warn!("cannot read the masters' state: {error}");
+                    }
+                }
+            }
+            sleep((started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+        }
+    };
+    tokio::select! {
+        () = rounds => {}
+        () = watch_pins => {}
+        () = watch_nodes => {}
+    }
+}
+
+/// The future keeps the store up to date.
+fn cache<K>(api: Api<K>, kind: K::DynamicType) -> (Store<K>, impl Future<Output = ()>)
+where
+    K: Resource + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+    K::DynamicType: Clone + Eq + Hash,
+{
+    let (name, writer) = (K::plural(&kind).into_owned(), Writer::new(kind));
+    let store = writer.as_reader();
+    let events = watcher(api, watcher::Config::default()).default_backoff();
+    let events = events.modify(|object| object.meta_mut().managed_fields = None);
+    let follow = events.reflect(writer).for_each(move |event| {
+        if let Err(error) = event {
+            tracing::warn!("cannot watch {name}: {error}");
+        }
+        std::future::ready(())
+    });
+    (store, follow)
+}
+
+/// Without a connection it reads the Secrets first, so a failure picks up a new authority or token.
+async fn poll(ctx: &Context, connection: Option<Arc<Masters>>) -> anyhow::Result<(Arc<Masters>, Fleet)> {
+    let masters = match connection {
+        Some(masters) => masters,
+        None => Arc::new(timeout(REQUEST_TIMEOUT, connect(ctx)).await??),
+    };
+    let fleet = masters.get(&["api", "v1", "fleet"], &[]).await?;
+    Ok((masters, fleet))
+}
+
+async fn connect(Context { client, args, .. }: &Context) -> anyhow::Result<Masters> {
+    let read = async |names: &[String], key: &str| {
+        secrets::first(client, names, key, |secret| {
+            secrets::text(secret, key).map(str::to_owned)
+        })
+        .await
+    };
+    let (authorities, token) = (
+        read(&args.ca_secrets, "ca.crt").await?,
+        read(&args.token_secrets, "token").await?,
+    );
+    let urls = args
+        .masters
+        .iter()
+        .map(|(_, host)| Url::parse(&format!("https://{host}:{API_PORT}")));
+    let urls = urls.collect::<Result<Vec<_>, _>>()?;
+    Ok(Masters::with_token(&urls, REQUEST_TIMEOUT, &authorities, &token)?)
+}
+
+impl Context {
+    /// Best effort: a namespace that is being deleted, or whose quota is used up, takes no events.
+    async fn event(&self, about: &ObjectReference, kind: EventType, reason: &str, text: &str) {
+        let event = Event {
+            type_: kind,
+            reason: reason.into(),
+            note: Some(message(text)),
+            action: "Reconcile".into(),
+            secondary: None,
+        };
+        if let Err(error) = self.events.publish(&event, about).await {
+            tracing::warn!(about = about.name, reason, "cannot record an event: {error}");
+        }
+    }
+}
+
+/// One line of bounded length, for a condition or an event.
+fn message(text: &str) -> String {
+    let mut line = escape(&Vec::from_iter(text.split_whitespace()).join(" ")).into_owned();
+    if let Some((end, _)) = line.char_indices().find(|(at, _)| *at >= MAX_MESSAGE_BYTES) {
+        line.replace_range(end.., "...");
+    }
+    line
+}

@@ -1,0 +1,273 @@
+//! Copies Node labels to the masters, labels each Node with its ready pins, and removes the nodes of deleted Nodes.
+
+use super::{
+    Context, Masters, NodeMeta,
+    tasks::{Limits, Tasks},
+};
+use crate::pin::GROUP;
+use k8s_openapi::api::core::v1::ObjectReference;
+use kube::{
+    Api, ResourceExt,
+    api::{Patch, PatchParams},
+    runtime::events::EventType,
+};
+use mooncake_ctl::error::Failure;
+use mooncake_proto::api::{
+    DrainStatus, Fleet, LabelNode, Labels, MAX_LABELS_BYTES, MAX_NODE_LABELS, NodeLabels, NodeStatus,
+    ProblemCode, STILL_CHECKING,
+};
+use serde_json::json;
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+/// Tells the nodes of this Kubernetes cluster from others that joined the same masters. The chart sets it too.
+const MARKER: &str = "mooncake.distribution/kubernetes";
+/// The chart's node ids are the Node's name and this.
+const ID_SUFFIX: &str = ":50052";
+
+const WRITES: Limits = Limits {
+    concurrency: 16,
+    timeout: Duration::from_secs(60),
+    max_retry: Duration::from_secs(10),
+    rest: Duration::from_secs(2),
+};
+
+pub fn node_id(name: &str) -> String {
+    format!("{name}{ID_SUFFIX}")
+}
+
+pub struct Work {
+    ctx: Context,
+    copies: Tasks,
+    marks: Tasks,
+    removals: Tasks,
+}
+
+impl Work {
+    pub fn new(ctx: &Context) -> Self {
+        // These two are wanted again after a success, and then only read.
+        let resting = |seconds| Limits {
+            rest: Duration::from_secs(seconds),
+            ..WRITES
+        };
+        Self {
+            ctx: ctx.clone(),
+            copies: Tasks::new("copy the Node's labels", resting(3600)),
+            marks: Tasks::new("label the Node", WRITES),
+            removals: Tasks::new("remove the node yet", resting(600)),
+        }
+    }
+
+    pub fn round(&mut self, masters: &Arc<Masters>, fleet: &Fleet, objects: &[Arc<NodeMeta>]) {
+        let (ctx, args) = (&self.ctx, &self.ctx.args);
+        let named = fleet
+            .nodes
+            .iter()
+            .filter_map(|node| Some((node.node_id.as_str().strip_suffix(ID_SUFFIX)?, node)));
+        let mut nodes = HashMap::<_, _>::from_iter(named);
+        let selectors = fleet.pins.iter().flat_map(|pin| &pin.pin.settings.selector);
+        let selected = BTreeSet::from_iter(selectors.flat_map(Labels::keys).map(String::as_str));
+        for object in objects {
+            let (name, labels) = (object.name_any(), object.labels());
+            let node = nodes.remove(&*name);
+            let patch = pin_labels(labels, &args.driver, node.map_or(&[], |node| &node.ready_pins));
+            if !patch.is_empty() {
+                self.marks
+                    .want(&name, &patch, || mark(ctx.clone(), name.clone(), patch.clone()));
+            }
+            if let Some(node) = node {
+                self.copies
+                    .want(&name, (labels, node.labels_version, &selected), || {
+                        let managed = managed_labels(labels, &args.driver, &args.rack_label, &selected);
+                        copy(masters.clone(), node_id(&name), managed)
+                    });
+            }
+        }
+        for (name, node) in nodes
+            .into_iter()
+            .filter(|(_, node)| node.status != NodeStatus::Up)
+        {
+            let input = (node.status == NodeStatus::Down, node.labels_version);
+            self.removals.want(name, input, || {
+                remove(ctx.clone(), masters.clone(), name.to_owned())
+            });
+        }
+        for tasks in [&mut self.copies, &mut self.marks, &mut self.removals] {
+            tasks.sweep();
+        }
+    }
+}
+
+/// The changes that give a Node one label for each ready pin. A pin whose name is no valid label gets none.
+fn pin_labels(labels: &Labels, driver: &str, ready: &[String]) -> BTreeMap<String, Option<&'static str>> {
+    let prefix = format!("{driver}/");
+    let stale = labels.keys().filter(|key| key.starts_with(&prefix));
+    let mut patch = BTreeMap::from_iter(stale.map(|key| (key.clone(), None)));
+    for pin in ready
+        .iter()
+        .filter(|pin| pin.ends_with(|c: char| c.is_ascii_alphanumeric()))
+    {
+        let key = format!("{prefix}{pin}");
+        match labels.get(&key).map(String::as_str) {
+            Some("ready") => patch.remove(&key),
+            _ => patch.insert(key, Some("ready")),
+        };
+    }
+    patch
+}
+
+/// The labels to give the masters. If there are too many, those that pins select by come first, and then short keys.
+fn managed_labels(labels: &Labels, driver: &str, rack_label: &str, selected: &BTreeSet<&str>) -> Labels {
+    // A pin that selected by the label of a pin could make both flap.
+    let is_pin_label = |key: &str| {
+        key.split_once('/')
+            .is_some_and(|(prefix, _)| prefix == driver || prefix.ends_with(GROUP))
+    };
+    let mut all = labels.clone();
+    all.retain(|key, _| !is_pin_label(key));
+    all.insert(MARKER.into(), "true".into());
+    for (alias, key) in [("zone", ZONE_LABEL), ("rack", rack_label)] {
+        if let Some(value) = labels.get(key) {
+            all.entry(alias.into()).or_insert_with(|| value.clone());
+        }
+    }
+    let mut all = Vec::from_iter(all);
+    all.sort_by_key(|(key, _)| {
+        (
+            ![MARKER, "zone", "rack"].contains(&&**key),
+            !selected.contains(&**key),
+            key.len(),
+        )
+    });
+    let mut bytes = 0;
+    let fitting = all.into_iter().take(MAX_NODE_LABELS).take_while(|(key, value)| {
+        bytes += key.len() + value.len();
+        bytes <= MAX_LABELS_BYTES
+    });
+    fitting.collect()
+}
+
+async fn mark(
+    ctx: Context,
+    name: String,
+    labels: BTreeMap<String, Option<&'static str>>,
+) -> anyhow::Result<()> {
+    let patch = Patch::Merge(json!({"metadata": {"labels": labels}}));
+    Api::<NodeMeta>::all(ctx.client)
+        .patch(&name, &PatchParams::default(), &patch)
+        .await?;
+    Ok(())
+}
+
+async fn copy(masters: Arc<Masters>, id: String, managed: Labels) -> anyhow::Result<()> {
+    let path = ["api", "v1", "nodes", &id, "labels"];
+    if masters.get::<NodeLabels>(&path, &[]).await?.managed != managed {
+        let mut request = LabelNode::default();
+        request.managed = Some(managed);
+        masters.post::<NodeLabels>(&path, Some(&request)).await?;
+        tracing::info!(node = id, "copied the Node's labels");
+    }
+    Ok(())
+}
+
+/// The disk is gone with the Node, so an only copy cannot hold up the removal. It is reported first.
+async fn remove(ctx: Context, masters: Arc<Masters>, name: String) -> anyhow::Result<()> {
+    let id = node_id(&name);
+    let labels: NodeLabels = masters.get(&["api", "v1", "nodes", &id, "labels"], &[]).await?;
+    if !labels.labels.contains_key(MARKER) {
+        return Ok(());
+    }
+    let delete = async |flags: &[&'static str]| {
+        let query = Vec::from_iter(flags.iter().map(|flag| (*flag, "true".to_owned())));
+        masters
+            .delete::<DrainStatus>(&["api", "v1", "nodes", &id], &query)
+            .await
+    };
+    match delete(&[]).await {
+        Err(Failure::Refused(problem))
+            if problem.code == ProblemCode::NodeInUse
+                && problem.errors.iter().all(|e| e.code != STILL_CHECKING) =>
+        {
+            let lost = delete(&["force", "dry_run"]).await?.only_copies;
+            if !lost.is_empty() {
+                let models = Vec::from_iter(lost.iter().map(ToString::to_string)).join(", ");
+                let text = format!(
+                    "The deleted Node had the only copy in service of these models. Pins download theirs again: {models}"
+                );
+                tracing::warn!(node = id, models, "a deleted Node had only copies");
+                ctx.event(&reference(name), EventType::Warning, "OnlyCopyLost", &text)
+                    .await;
+            }
+            delete(&["force"]).await?;
+        }
+        other => drop(other?),
+    }
+    tracing::info!(node = id, "removed, because its Node was deleted");
+    Ok(())
+}
+
+fn reference(name: String) -> ObjectReference {
+    ObjectReference {
+        api_version: Some("v1".into()),
+        kind: Some("Node".into()),
+        name: Some(name),
+        ..ObjectReference::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn labels(text: &str) -> Labels {
+        let pairs = text.split_whitespace().map(|pair| pair.split_once('=').unwrap());
+        pairs.map(|(key, value)| (key.into(), value.into())).collect()
+    }
+
+    #[test]
+    fn a_node_gets_the_labels_of_its_ready_pins_and_loses_only_ours() {
+        let before = labels("d/kept=ready d/stale=ready d/edited=x d.other/pin=ready pool=a");
+        let ready = ["kept", "edited", "new", "invalid-"].map(String::from);
+        let patch = json!(pin_labels(&before, "d", &ready));
+        assert_eq!(
+            patch,
+            json!({"d/stale": null, "d/edited": "ready", "d/new": "ready"})
+        );
+        assert!(pin_labels(&labels("d/kept=ready"), "d", &ready[..1]).is_empty());
+    }
+
+    #[test]
+    fn the_zone_is_the_rack_unless_the_node_has_one() {
+        let managed = |text: &str| managed_labels(&labels(text), "d", ZONE_LABEL, &BTreeSet::new());
+        let zoned = format!("{ZONE_LABEL}=z {MARKER}=true");
+        assert_eq!(
+            managed(&format!("{zoned} d/pin=ready")),
+            labels(&format!("{zoned} zone=z rack=z"))
+        );
+        assert_eq!(
+            managed(&format!("{zoned} rack=r")),
+            labels(&format!("{zoned} zone=z rack=r"))
+        );
+    }
+
+    #[test]
+    fn labels_that_pins_select_by_survive_the_limits() {
+        let long = "k".repeat(300);
+        for value in ["v".into(), "v".repeat(63)] {
+            let many = String::from_iter((0..400).map(|key| format!("feature/{key}={value} ")));
+            let all = labels(&format!("{many} {long}=v {ZONE_LABEL}=z"));
+            let managed = managed_labels(&all, "d", ZONE_LABEL, &[&*long].into());
+            let bytes: usize = managed.iter().map(|(key, value)| key.len() + value.len()).sum();
+            assert!((200..=MAX_NODE_LABELS).contains(&managed.len()) && bytes <= MAX_LABELS_BYTES);
+            assert!(
+                [&*long, "rack", MARKER]
+                    .iter()
+                    .all(|key| managed.contains_key(*key))
+            );
+        }
+    }
+}

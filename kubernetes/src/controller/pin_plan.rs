@@ -1,0 +1,293 @@
+//! Decides what a Pin needs, and what its status says.
+
+use super::{message, nodes::node_id, sources};
+use crate::pin::{self, Applied, Pin, READY, Spec, Status, digest};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use kube::ResourceExt;
+use mooncake_program::units;
+use mooncake_proto::api::{JobPolicy, PinDetails, PinSpec, PinStatus, PinVersionView};
+use serde_json::{Value, json};
+use std::fmt;
+
+/// What an installation allows.
+#[derive(Clone, Copy)]
+pub struct Policy<'a> {
+    pub sources: &'a [sources::Rule],
+    /// The installation's own namespace, which is not restricted.
+    pub namespace: &'a str,
+}
+
+/// Why a Pin's spec is not in effect.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Refusal {
+    pub reason: &'static str,
+    pub message: String,
+}
+
+pub const UNAVAILABLE: &str = "Unavailable";
+const INVALID: &str = "InvalidSpec";
+const NOT_ALLOWED: &str = "SourceNotAllowed";
+
+impl Refusal {
+    pub fn new(reason: &'static str, cause: impl fmt::Display) -> Self {
+        let message = message(&cause.to_string());
+        Self { reason, message }
+    }
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Refusal {}
+
+/// A change to send to the masters.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Request {
+    pub body: Value,
+    /// To be resolved and added to `body`.
+    pub base: Option<String>,
+    source: String,
+    source_digest: String,
+}
+
+pub fn owner(pin: &Pin) -> String {
+    format!("{}/{}/{}", pin::driver(pin), pin::namespace(pin), pin.name_any())
+}
+
+pub fn applied(pin: &Pin) -> Option<&Applied> {
+    pin.status.as_ref()?.applied.as_ref()
+}
+
+fn generation(pin: &Pin) -> i64 {
+    pin.metadata.generation.unwrap_or_default()
+}
+
+/// The version that the pin has or is moving to.
+fn wanted(actual: &PinDetails) -> &PinVersionView {
+    actual.pin.pending.as_ref().unwrap_or(&actual.pin.current)
+}
+
+fn settings_digest(actual: &PinDetails) -> String {
+    digest(&(&actual.pin.settings, actual.keep_last_copy))
+}
+
+impl Policy<'_> {
+    fn check_source(self, pin: &Pin, source: &str) -> Result<(), Refusal> {
+        match pin::namespace(pin) {
+            own if own == self.namespace => Ok(()),
+            other => {
+                sources::check(self.sources, other, source).map_err(|why| Refusal::new(NOT_ALLOWED, why))
+            }
+        }
+    }
+
+    /// Whether the masters must drop the pin: it is being deleted, or its namespace has lost the source in effect.
+    pub fn is_withdrawn(self, pin: &Pin) -> bool {
+        let mut sources = applied(pin)
+            .into_iter()
+            .flat_map(|applied| applied.current_source.iter().chain([&applied.source]));
+        pin.metadata.deletion_timestamp.is_some()
+            || sources.any(|source| self.check_source(pin, source).is_err())
+    }
+
+    /// The request that brings the masters' pin of this name in step, if it is not.
+    pub fn plan(self, pin: &Pin, actual: Option<&PinDetails>) -> Result<Option<Request>, Refusal> {
+        let spec: Spec =
+            serde_json::from_value(pin.spec.clone()).map_err(|why| Refusal::new(INVALID, why))?;
+        self.check_source(pin, &spec.source)?;
+        let namespace = pin::namespace(pin);
+        // Versions of one name are shared, and without checksums only a derived revision tells two sources apart.
+        let is_own_id = spec
+            .model_id
+            .as_ref()
+            .is_some_and(|id| id.starts_with(&format!("{namespace}/")));
+        if (spec.model_id.is_some() || spec.revision.is_some()) && !is_own_id && namespace != self.namespace {
+            let cause = format!(
+                "modelId and revision could name another team's model. Set modelId to {namespace}/NAME, or remove both. \
+                 A branch or tag belongs in the source, after @"
+            );
+            return Err(Refusal::new(INVALID, cause));
+        }
+        if let Some(other) = actual.filter(|actual| actual.owner != Some(owner(pin))) {
+            let cause = format!(
+                "the masters have a pin {} that this object does not own. Rename the Pin, or have that pin deleted",
+                other.pin.name
+            );
+            return Err(Refusal::new("NameTaken", cause));
+        }
+        if actual.is_some() && self.is_withdrawn(pin) {
+            return Err(Refusal::new(
+                UNAVAILABLE,
+                "removing the earlier source, which is no longer allowed",
+            ));
+        }
+        let mut body = json!({
+            "name": pin::cluster_name(pin),
+            "owner": owner(pin),
+            "if_generation": actual.map_or(0, |actual| actual.pin.generation),
+            "settings": settings(&spec)?,
+            "keep_last_copy": spec.keep_last_copy,
+        });
+        let content = [
+            ("source", json!(spec.source)),
+            ("include", json!(spec.include)),
+            ("exclude", json!(spec.exclude)),
+            ("weights", json!(spec.weights)),
+            ("keep_metadata", json!(spec.keep_metadata)),
+            ("allow_incomplete", json!(spec.allow_incomplete)),
+            (
+                "model",
+                json!({"model_id": spec.model_id, "revision": spec.revision, "format": spec.format, "provider": spec.provider}),
+            ),
+        ];
+        let source_digest = digest(&(&content, &spec.refresh));
+        let same_version = applied(pin).zip(actual).filter(|(applied, actual)| {
+            applied.source_digest == source_digest && applied.model == wanted(actual).model_ref.to_string()
+        });
+        match same_version {
+            Some((applied, actual)) => {
+                if applied.generation == generation(pin) && applied.settings_digest == settings_digest(actual)
+                {
+                    return Ok(None);
+                }
+            }
+            None => content.into_iter().for_each(|(field, value)| body[field] = value),
+        }
+        Ok(Some(Request {
+            body,
+            base: spec.base.filter(|_| same_version.is_none()),
+            source: spec.source,
+            source_digest,
+        }))
+    }
+}
+
+fn settings(spec: &Spec) -> Result<PinSpec, Refusal> {
+    let by_name = !spec.nodes.is_empty();
+    if by_name && (spec.count.is_some() || !spec.node_selector.is_empty()) {
+        return Err(Refusal::new(
+            INVALID,
+            "nodes cannot be combined with nodeSelector or count",
+        ));
+    }
+    let deadline = spec.deadline.as_deref().map(units::positive_duration).transpose();
+    let deadline = deadline.map_err(|why| Refusal::new(INVALID, format!("deadline: {why}")))?;
+    Ok(PinSpec {
+        target_nodes: by_name.then(|| spec.nodes.iter().map(|name| node_id(name)).collect()),
+        selector: (!by_name).then(|| spec.node_selector.clone()),
+        count: spec.count,
+        keep: spec.keep,
+        seed_node_id: spec.seed.as_deref().map(node_id),
+        seeds: spec.seeds,
+        policy: Some(JobPolicy {
+            max_attempts: spec.max_attempts,
+            deadline_s: deadline.map(|deadline| deadline.as_secs().max(1)),
+        }),
+        priority: spec.priority,
+    })
+}
+
+impl Request {
+    /// Records in the object that the masters accepted this request, with `actual` as the result.
+    pub fn record(self, pin: &mut Pin, actual: &PinDetails) {
+        let current = actual.pin.current.model_ref.to_string();
+        let current_source = applied(pin).and_then(|earlier| match earlier.model == current {
+            true => Some(earlier.source.clone()),
+            false => earlier.current_source.clone(),
+        });
+        pin.status.get_or_insert_default().applied = Some(Applied {
+            current_source,
+            generation: generation(pin),
+            source: self.source,
+            model: wanted(actual).model_ref.to_string(),
+            source_digest: self.source_digest,
+            settings_digest: settings_digest(actual),
+        });
+    }
+}
+
+/// The status of a Pin whose spec is either in effect or refused.
+pub fn status(pin: &Pin, actual: Option<&PinDetails>, refusal: Option<&Refusal>, now: &Time) -> Status {
+    let actual = actual.filter(|actual| actual.owner == Some(owner(pin)));
+    let (reason, text) = match (refusal, actual) {
+        (Some(refusal), _) => (refusal.reason, refusal.message.clone()),
+        (None, Some(actual)) => progress(actual),
+        (None, None) => (UNAVAILABLE, "the masters do not have the pin yet".into()),
+    };
+    Status {
+        current_model: actual.map(|actual| actual.pin.current.model_ref.to_string()),
+        nodes: actual.map_or(0, |actual| actual.pin.nodes),
+        staged_nodes: actual.map_or(0, |actual| wanted(actual).staged_nodes),
+        applied: actual.zip(applied(pin)).map(|(actual, applied)| Applied {
+            current_source: actual.pin.pending.as_ref().and(applied.current_source.clone()),
+            ..applied.clone()
+        }),
+        ..with_conditions(pin, reason, &text, now)
+    }
+}
+
+fn progress(actual: &PinDetails) -> (&'static str, String) {
+    let (pin, version) = (&actual.pin, wanted(actual));
+    let staged = format!(
+        "{} is on {} of {} nodes",
+        version.model_ref, version.staged_nodes, pin.nodes
+    );
+    match (pin.status, version.failures.first()) {
+        (PinStatus::Ready, _) => ("Staged", staged),
+        (PinStatus::WaitingForNodes, _) => (
+            "WaitingForNodes",
+            format!(
+                "{} nodes in service match, and {} more are down or draining. Nodes that join get the model",
+                pin.nodes, pin.unavailable_nodes
+            ),
+        ),
+        (_, Some(failure)) => (
+            "Failing",
+            format!("{staged}. Retrying on {}: {}", failure.node_id, failure.error),
+        ),
+        (_, None) => ("Staging", staged),
+    }
+}
+
+/// The Pin's status with new conditions. `Reconciling` and `Stalled` are what GitOps tools wait on.
+pub fn with_conditions(pin: &Pin, reason: &str, text: &str, now: &Time) -> Status {
+    let old = pin.status.clone().unwrap_or_default();
+    let (is_ready, is_stalled) = (reason == "Staged", [INVALID, NOT_ALLOWED].contains(&reason));
+    // A pool that is scaled to zero needs its pods to be created before it gets a node.
+    let is_busy = !is_ready && !is_stalled && reason != "WaitingForNodes";
+    let conditions = [
+        (READY, is_ready),
+        ("Reconciling", is_busy),
+        ("Stalled", is_stalled),
+    ]
+    .map(|(kind, holds)| {
+        let status = if holds { "True" } else { "False" };
+        let unchanged = old.condition(kind).filter(|old| old.status == status);
+        Condition {
+            type_: kind.into(),
+            status: status.into(),
+            reason: reason.into(),
+            message: if holds || kind == READY {
+                message(text)
+            } else {
+                String::new()
+            },
+            observed_generation: pin.metadata.generation,
+            last_transition_time: unchanged.map_or(now, |old| &old.last_transition_time).clone(),
+        }
+    });
+    let name = pin::cluster_name(pin);
+    Status {
+        observed_generation: generation(pin),
+        conditions: conditions.into(),
+        node_label: format!("{}/{name}", pin::driver(pin)),
+        pin: name,
+        ..old
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,149 @@
+use super::*;
+use k8s_openapi::jiff::Timestamp;
+
+fn plan(pin: &Pin, actual: Option<&PinDetails>) -> Result<Option<Request>, Refusal> {
+    let sources = &["team=hf://org/".parse().unwrap()];
+    Policy {
+        sources,
+        namespace: "ops",
+    }
+    .plan(pin, actual)
+}
+
+fn object(spec: Value) -> Pin {
+    pin::tests::pin("team", "chat", spec)
+}
+
+fn at(second: i64) -> Time {
+    Time(Timestamp::from_second(second).unwrap())
+}
+
+fn on_masters(revision: &str) -> PinDetails {
+    let model = json!({"model_id": "org/m", "revision": revision, "format": "f", "provider": "p"});
+    serde_json::from_value(json!({
+        "name": "team.chat", "owner": "mooncake.distribution/team/chat", "generation": 7, "updated_at": "",
+        "status": "ready", "settings": {}, "nodes": 2, "unavailable_nodes": 0, "previous": [],
+        "current": {"model_ref": model, "total_size_bytes": 1, "staged_nodes": 2, "failed_nodes": 0, "jobs": [], "failures": []},
+    }))
+    .unwrap()
+}
+
+fn settled() -> (Pin, PinDetails) {
+    let (mut pin, actual) = (object(json!({"source": "hf://org/m"})), on_masters("1"));
+    let request = plan(&pin, None).unwrap().unwrap();
+    assert_eq!(request.body["if_generation"], 0);
+    request.record(&mut pin, &actual);
+    pin.status = Some(status(&pin, Some(&actual), None, &at(1)));
+    (pin, actual)
+}
+
+fn edited(mut pin: Pin, field: &str, value: Value) -> Pin {
+    pin.spec[field] = value;
+    pin.metadata.generation = Some(generation(&pin) + 1);
+    pin
+}
+
+#[test]
+fn a_settled_pin_needs_no_write() {
+    let (pin, actual) = settled();
+    assert_eq!(plan(&pin, Some(&actual)), Ok(None));
+    assert_eq!(Some(status(&pin, Some(&actual), None, &at(2))), pin.status);
+}
+
+#[test]
+fn only_a_change_of_the_content_lists_the_source_again() {
+    for (field, value, lists) in [
+        ("nodeSelector", json!({"pool": "a"}), false),
+        ("keep", json!(3), false),
+        ("base", json!("org/parent"), false),
+        ("source", json!("hf://org/m@v2"), true),
+        ("weights", json!("auto"), true),
+        ("refresh", json!("1"), true),
+    ] {
+        let (pin, actual) = settled();
+        let request = plan(&edited(pin, field, value), Some(&actual)).unwrap().unwrap();
+        assert_eq!(request.body.get("source").is_some(), lists, "{field}");
+        assert_eq!((&request.body["if_generation"], request.base), (&json!(7), None));
+    }
+}
+
+#[test]
+fn a_restore_of_the_masters_is_corrected() {
+    let (pin, mut other_settings) = settled();
+    other_settings.pin.settings.keep = Some(9);
+    for (actual, lists) in [
+        (None, true),
+        (Some(on_masters("0")), true),
+        (Some(other_settings), false),
+    ] {
+        let request = plan(&pin, actual.as_ref()).unwrap().unwrap();
+        assert_eq!(request.body.get("source").is_some(), lists);
+    }
+}
+
+#[test]
+fn a_refused_edit_leaves_the_version_in_effect() {
+    for (field, value, reason) in [
+        ("source", json!("hf://other/m"), NOT_ALLOWED),
+        ("modelId", json!("meta/llama"), INVALID),
+        ("revision", json!("v1"), INVALID),
+        ("deadline", json!("soon"), INVALID),
+        ("count", json!(-1), INVALID),
+        ("unknown", json!(1), INVALID),
+    ] {
+        let (before, actual) = settled();
+        let pin = edited(before.clone(), field, value);
+        let refusal = plan(&pin, Some(&actual)).unwrap_err();
+        let status = status(&pin, Some(&actual), Some(&refusal), &at(2));
+        let conditions = status
+            .conditions
+            .iter()
+            .map(|c| (&*c.status, &*c.reason, c.observed_generation));
+        assert!(
+            conditions.eq(["False", "False", "True"].map(|status| (status, reason, Some(2)))),
+            "{status:?}"
+        );
+        assert_eq!(status.applied.as_ref(), applied(&before));
+    }
+}
+
+#[test]
+fn another_owners_pin_is_neither_changed_nor_shown() {
+    for owner in [None, Some("someone".into())] {
+        let (pin, mut actual) = settled();
+        actual.owner = owner;
+        let refusal = plan(&pin, Some(&actual)).unwrap_err();
+        let status = status(&pin, Some(&actual), Some(&refusal), &at(2));
+        assert_eq!(
+            (refusal.reason, status.current_model, status.applied),
+            ("NameTaken", None, None)
+        );
+    }
+}
+
+#[test]
+fn a_namespace_that_loses_a_source_loses_the_pin() {
+    let (pin, _) = settled();
+    let is_withdrawn = |namespace| {
+        Policy {
+            sources: &[],
+            namespace,
+        }
+        .is_withdrawn(&pin)
+    };
+    assert_eq!([is_withdrawn("ops"), is_withdrawn("team")], [true, false]);
+}
+
+#[test]
+fn the_source_of_the_current_version_counts_until_an_update_switches() {
+    let (pin, mut actual) = settled();
+    let mut pin = edited(pin, "source", json!("hf://org/new"));
+    let request = plan(&pin, Some(&actual)).unwrap().unwrap();
+    actual.pin.pending = Some(on_masters("2").pin.current);
+    request.record(&mut pin, &actual);
+    let (sources, namespace) = (&["team=hf://org/new".parse().unwrap()], "ops");
+    for (actual, is_withdrawn) in [(actual, true), (on_masters("2"), false)] {
+        pin.status = Some(status(&pin, Some(&actual), None, &at(2)));
+        assert_eq!(Policy { sources, namespace }.is_withdrawn(&pin), is_withdrawn);
+    }
+}

@@ -1,0 +1,252 @@
+//! Carries out the plans for Pins.
+
+use super::{
+    Context, Masters, NodeMeta, REQUEST_TIMEOUT,
+    pin_plan::{self, Policy, Refusal, Request, UNAVAILABLE, owner},
+    tasks::{Limits, Tasks},
+};
+use crate::pin::{self, Pin, READY, Status};
+use k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp};
+use kube::{
+    Resource, ResourceExt,
+    api::{Patch, PatchParams, PostParams},
+    runtime::events::EventType,
+};
+use mooncake_ctl::error::Failure;
+use mooncake_proto::api::{Fleet, NodeStatus, PinApplied, PinDetails, ProblemCode};
+use serde_json::json;
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+
+/// A node may take this long to list a source.
+const LISTING_TIME: Duration = Duration::from_secs(120);
+const WRITES: Limits = Limits {
+    concurrency: 8,
+    timeout: Duration::from_secs(60),
+    max_retry: Duration::from_secs(30),
+    rest: Duration::from_secs(2),
+};
+/// Each retry asks the source again.
+const APPLIES: Limits = Limits {
+    timeout: LISTING_TIME.saturating_add(REQUEST_TIMEOUT.saturating_mul(6)),
+    max_retry: Duration::from_secs(300),
+    ..WRITES
+};
+
+pub struct Work {
+    ctx: Context,
+    applies: Tasks,
+    reports: Tasks,
+    deletions: Tasks,
+}
+
+fn finalizer(pin: &Pin) -> String {
+    format!("{}/pin", pin::driver(pin))
+}
+
+impl Work {
+    pub fn new(ctx: &Context) -> Self {
+        Self {
+            ctx: ctx.clone(),
+            applies: Tasks::new("apply the Pin", APPLIES),
+            reports: Tasks::new("update the Pin object", WRITES),
+            deletions: Tasks::new("delete the pin", WRITES),
+        }
+    }
+
+    pub fn round(
+        &mut self,
+        masters: &Arc<Masters>,
+        fleet: &Fleet,
+        pins: &[Arc<Pin>],
+        nodes: &[Arc<NodeMeta>],
+    ) {
+        let ctx = self.ctx.clone();
+        let policy = Policy {
+            sources: &ctx.args.sources,
+            namespace: ctx.client.default_namespace(),
+        };
+        let by_name = HashMap::<_, _>::from_iter(fleet.pins.iter().map(|actual| (&actual.pin.name, actual)));
+        // Listing needs a node, so the first one ends every backoff.
+        let has_node = fleet.nodes.iter().any(|node| node.status == NodeStatus::Up);
+        for pin in pins {
+            let name = pin::cluster_name(pin);
+            let actual = by_name.get(&name).copied();
+            if pin.metadata.deletion_timestamp.is_some() {
+                self.finalize(pin, actual, nodes);
+                continue;
+            }
+            let refusal = match policy.plan(pin, actual) {
+                Ok(None) => None,
+                Err(refusal) => Some(refusal),
+                // The masters have lost it. Say so first, because listing the source again can take minutes.
+                Ok(Some(_)) if actual.is_none() && pin_plan::applied(pin).is_some() => None,
+                Ok(Some(request)) => {
+                    let input = (pin.uid(), pin.metadata.generation, has_node);
+                    let work = || apply(ctx.clone(), masters.clone(), Pin::clone(pin), request);
+                    match self.applies.want(&name, input, work).and_then(refusal) {
+                        None => continue,
+                        refusal => refusal,
+                    }
+                }
+            };
+            self.report(pin, pin_plan::status(pin, actual, refusal.as_ref(), &now()));
+        }
+
+        let wanted = HashSet::<_>::from_iter(
+            pins.iter()
+                .filter(|pin| !policy.is_withdrawn(pin))
+                .map(|pin| owner(pin)),
+        );
+        let prefix = format!("{}/", ctx.args.driver);
+        for PinDetails { pin, owner, .. } in &fleet.pins {
+            if let Some(owner) = owner
+                .as_ref()
+                .filter(|owner| owner.starts_with(&prefix) && !wanted.contains(*owner))
+            {
+                let work = || delete(masters.clone(), pin.name.clone(), owner.clone(), pin.generation);
+                self.deletions.want(&pin.name, pin.generation, work);
+            }
+        }
+        for tasks in [&mut self.applies, &mut self.reports, &mut self.deletions] {
+            tasks.sweep();
+        }
+    }
+
+    /// Tells new and edited Pins why nothing happens. The others keep their status, because their volumes still work.
+    pub fn round_without_masters(&mut self, pins: &[Arc<Pin>], error: &str) {
+        for pin in pins {
+            if pin.status.as_ref().map(|status| status.observed_generation) != pin.metadata.generation {
+                self.report(pin, pin_plan::with_conditions(pin, UNAVAILABLE, error, &now()));
+            }
+        }
+        for tasks in [&mut self.applies, &mut self.reports, &mut self.deletions] {
+            tasks.sweep();
+        }
+    }
+
+    fn report(&mut self, pin: &Pin, status: Status) {
+        if pin.status.as_ref() != Some(&status) {
+            let work = || report(self.ctx.clone(), pin.clone(), status);
+            self.reports
+                .want(&pin::cluster_name(pin), pin.resource_version(), work);
+        }
+    }
+
+    /// Lets the object go once its pin and its Node labels have gone.
+    fn finalize(&mut self, pin: &Pin, actual: Option<&PinDetails>, nodes: &[Arc<NodeMeta>]) {
+        let name = pin::cluster_name(pin);
+        let label = format!("{}/{name}", pin::driver(pin));
+        let is_gone = match actual {
+            Some(actual) => actual.owner != Some(owner(pin)),
+            None => !nodes.iter().any(|node| node.labels().contains_key(&label)),
+        };
+        let mut others = pin.finalizers().to_vec();
+        others.retain(|other| *other != finalizer(pin));
+        if is_gone && others.len() < pin.finalizers().len() {
+            let (ctx, object) = (self.ctx.clone(), pin.clone());
+            let work = || async move { set_finalizers(&ctx, &object, others).await.map(drop) };
+            self.reports.want(&name, pin.resource_version(), work);
+        }
+    }
+}
+
+/// What a failed apply means for the status. A conflict says only that the cache was behind.
+fn refusal(error: &anyhow::Error) -> Option<Refusal> {
+    match (error.downcast_ref::<Refusal>(), error.downcast_ref()) {
+        (Some(refusal), _) => Some(refusal.clone()),
+        (_, Some(kube::Error::Api(status))) if status.is_conflict() => None,
+        _ => Some(Refusal::new(UNAVAILABLE, format!("{error:#}"))),
+    }
+}
+
+fn now() -> Time {
+    Time(Timestamp::now())
+}
+
+async fn apply(
+    ctx: Context,
+    masters: Arc<Masters>,
+    mut pin: Pin,
+    mut request: Request,
+) -> anyhow::Result<()> {
+    if !pin.finalizers().contains(&finalizer(&pin)) {
+        pin = set_finalizers(&ctx, &pin, [pin.finalizers(), &[finalizer(&pin)]].concat()).await?;
+    }
+    let send = async {
+        request.body["base"] = json!(mooncake_ctl::find_base(&masters, request.base.as_deref()).await?);
+        masters
+            .post_slow::<PinApplied>(&["api", "v1", "pins"], &request.body, LISTING_TIME)
+            .await
+    };
+    let applied = send.await.map_err(|failure| match failure {
+        // The pin changed after this round read it.
+        conflict if conflict.is(ProblemCode::PinConflict) => Refusal::new("Conflict", conflict),
+        Failure::Unreachable(_) => Refusal::new(UNAVAILABLE, failure),
+        _ => Refusal::new("Refused", failure),
+    })?;
+    tracing::info!(pin = applied.pin.name, outcome = ?applied.outcome, "applied");
+    // The status says that nodes are missing, for as long as they are.
+    for warning in applied
+        .warnings
+        .iter()
+        .filter(|warning| warning.code != "missing_nodes")
+    {
+        notify(&ctx, &pin, EventType::Warning, "SourceWarning", &warning.detail).await;
+    }
+    let mut actual = PinDetails::new(applied.pin, request.body["keep_last_copy"] == true);
+    actual.owner = Some(owner(&pin));
+    request.record(&mut pin, &actual);
+    let status = pin_plan::status(&pin, Some(&actual), None, &now());
+    report(ctx, pin, status).await
+}
+
+/// Fails if the object has changed since it was read.
+async fn report(ctx: Context, mut pin: Pin, status: Status) -> anyhow::Result<()> {
+    let earlier = pin.status.as_ref().and_then(|earlier| earlier.condition(READY));
+    if let Some(ready) = status.condition(READY)
+        && earlier.is_none_or(|old| {
+            (&old.reason, old.observed_generation) != (&ready.reason, ready.observed_generation)
+        })
+    {
+        let kind = match &*ready.reason {
+            "Staged" | "Staging" | "WaitingForNodes" => EventType::Normal,
+            _ => EventType::Warning,
+        };
+        notify(&ctx, &pin, kind, &ready.reason, &ready.message).await;
+    }
+    pin.status = Some(status);
+    let api = pin::api(&ctx.client, pin::namespace(&pin));
+    api.replace_status(&pin.name_any(), &PostParams::default(), &pin)
+        .await?;
+    Ok(())
+}
+
+async fn notify(ctx: &Context, pin: &Pin, kind: EventType, reason: &str, text: &str) {
+    ctx.event(&pin.object_ref(&pin::resource()), kind, reason, text)
+        .await;
+}
+
+/// Fails if the object has changed since it was read.
+async fn set_finalizers(ctx: &Context, pin: &Pin, finalizers: Vec<String>) -> anyhow::Result<Pin> {
+    let patch = json!({"metadata": {"resourceVersion": pin.resource_version(), "finalizers": finalizers}});
+    let api = pin::api(&ctx.client, pin::namespace(pin));
+    Ok(api
+        .patch(&pin.name_any(), &PatchParams::default(), &Patch::Merge(patch))
+        .await?)
+}
+
+async fn delete(masters: Arc<Masters>, name: String, owner: String, generation: u64) -> anyhow::Result<()> {
+    let (path, query) = (
+        ["api", "v1", "pins", &name],
+        [("owner", owner), ("if_generation", generation.to_string())],
+    );
+    match masters.delete::<serde_json::Value>(&path, &query).await {
+        Err(failure) if !failure.is(ProblemCode::PinNotFound) => return Err(failure.into()),
+        _ => tracing::info!(pin = name, "deleted"),
+    }
+    Ok(())
+}

@@ -1,0 +1,73 @@
+//! `mooncake_kubernetes`: everything that knows about Kubernetes. It uses only the masters' HTTP API, and a node's
+//! catalog and leases. The Helm chart starts it; `docs/kubernetes.md` describes the result.
+
+mod controller;
+mod master_key;
+mod pin;
+mod secrets;
+mod volume;
+
+use anyhow::Context;
+use clap::{Parser, Subcommand};
+use mooncake_program::{logging, process::Signals};
+use std::process::ExitCode;
+
+/// Connects Mooncake distribution to Kubernetes. The Helm chart runs it
+#[derive(Parser)]
+#[command(version, name = "mooncake_kubernetes")]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    /// Format of log lines
+    #[arg(long, global = true, value_enum, default_value = "text")]
+    log_format: logging::LogFormat,
+    /// A level, or a filter such as info,kube=debug
+    #[arg(long, global = true, env = "RUST_LOG", default_value = "info")]
+    log_level: String,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Keep pins in step with Pin objects, and nodes with Node objects
+    Controller(controller::Args),
+    /// Mount models into the pods of one node, as a CSI driver
+    Volumes(volume::Args),
+    /// Copy one master's certificate and key from its Secret to a directory
+    MasterKey(master_key::Args),
+}
+
+#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
+async fn main() -> ExitCode {
+    let cli = Cli::parse();
+    if let Err(error) = logging::init(cli.log_format, &cli.log_level, "info") {
+        eprintln!("{error}");
+        return ExitCode::from(2);
+    }
+    match run(cli.command).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            tracing::error!("{error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run(command: Command) -> anyhow::Result<()> {
+    let mut signals = Signals::new()?;
+    let stop = async move {
+        let signal = signals.next().await;
+        tracing::info!(%signal, "stopping");
+    };
+    // An error says that one is installed already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let client = kube::Client::try_default().await;
+    let client = client.context("cannot find the Kubernetes API. Run this in a pod, or set KUBECONFIG")?;
+    match command {
+        Command::Controller(args) => controller::run(client, args, stop).await,
+        Command::Volumes(args) => volume::run(client, args, stop).await,
+        Command::MasterKey(args) => tokio::select! {
+            result = master_key::run(client, args) => result,
+            () = stop => Ok(()),
+        },
+    }
+}

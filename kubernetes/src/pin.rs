@@ -1,0 +1,142 @@
+//! The `Pin` object. The chart's `crd.yaml` has its schema and describes each field.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use kube::{
+    ResourceExt,
+    api::{ApiResource, GroupVersionKind, Object},
+};
+use mooncake_proto::{api::Labels, digest::Digest};
+use serde::{Deserialize, Serialize};
+
+/// The API group, and the default name of the driver.
+pub const GROUP: &str = "mooncake.distribution";
+pub const READY: &str = "Ready";
+/// Of a pin's name, and of the name part of a label key.
+const MAX_NAME_BYTES: usize = 63;
+const HASH_DIGITS: usize = 24;
+
+/// The spec stays untyped, so that one malformed object cannot fail the list of all.
+pub type Pin = Object<serde_json::Value, Status>;
+
+pub fn resource() -> ApiResource {
+    ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, "v1", "Pin"))
+}
+
+pub fn api(client: &kube::Client, namespace: &str) -> kube::Api<Pin> {
+    kube::Api::namespaced_with(client.clone(), namespace, &resource())
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+pub struct Spec {
+    #[serde(rename = "driver")]
+    _driver: Option<String>,
+    pub source: String,
+    pub refresh: Option<String>,
+    pub node_selector: Labels,
+    pub nodes: Vec<String>,
+    pub count: Option<u32>,
+    pub keep: Option<u32>,
+    pub keep_last_copy: bool,
+    pub allow_incomplete: bool,
+    pub seed: Option<String>,
+    pub seeds: Option<u32>,
+    pub max_attempts: Option<u32>,
+    pub priority: Option<i64>,
+    pub deadline: Option<String>,
+    pub model_id: Option<String>,
+    pub revision: Option<String>,
+    pub format: Option<String>,
+    pub provider: Option<String>,
+    pub include: Vec<String>,
+    pub exclude: Vec<String>,
+    pub weights: Option<String>,
+    pub base: Option<String>,
+    pub keep_metadata: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Status {
+    pub observed_generation: i64,
+    pub conditions: Vec<Condition>,
+    pub pin: String,
+    pub node_label: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub current_model: Option<String>,
+    pub nodes: u64,
+    pub staged_nodes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub applied: Option<Applied>,
+}
+
+/// What the masters last accepted.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Applied {
+    pub generation: i64,
+    pub source: String,
+    pub model: String,
+    /// While `model` is pending: the source of the version that pods still get.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub current_source: Option<String>,
+    /// Of the fields that decide the version. The source is listed again only when they change.
+    pub source_digest: String,
+    /// Of the settings as the masters report them. They differ after a restore.
+    pub settings_digest: String,
+}
+
+impl Status {
+    pub fn condition(&self, kind: &str) -> Option<&Condition> {
+        self.conditions.iter().find(|condition| condition.type_ == kind)
+    }
+}
+
+/// The driver whose installation handles the Pin.
+pub fn driver(pin: &Pin) -> &str {
+    pin.spec["driver"].as_str().unwrap_or(GROUP)
+}
+
+pub fn namespace(pin: &Pin) -> &str {
+    pin.metadata.namespace.as_deref().unwrap_or_default()
+}
+
+/// The name of the Pin's counterpart on the masters. No two Pins share one: a namespace has no dot, and no object's name
+/// has an underscore.
+pub fn cluster_name(pin: &Pin) -> String {
+    let name = format!("{}.{}", namespace(pin), pin.name_any());
+    match name.len() {
+        ..=MAX_NAME_BYTES => name,
+        _ => format!("{name:.0$}_{1}", MAX_NAME_BYTES - HASH_DIGITS - 1, digest(&name)),
+    }
+}
+
+/// A short digest that is the same in every release.
+pub fn digest(value: &impl Serialize) -> String {
+    let json = serde_json::to_vec(value).expect("plain data");
+    Digest::sha256(&json).to_string()[..HASH_DIGITS].to_owned()
+}
+
+#[cfg(test)]
+pub mod tests {
+    use super::*;
+    use mooncake_proto::api::parse_pin_name;
+    use serde_json::json;
+
+    pub fn pin(namespace: &str, name: &str, spec: serde_json::Value) -> Pin {
+        let metadata = json!({"namespace": namespace, "name": name, "generation": 1});
+        serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+    }
+
+    #[test]
+    fn every_pin_has_its_own_valid_name() {
+        let name = |namespace: &str, name: &str| cluster_name(&pin(namespace, name, json!({})));
+        assert_eq!(name("team", "chat.v2"), "team.chat.v2");
+        let long = "n".repeat(252);
+        let names = [name("a", &format!("{long}1")), name("a", &format!("{long}2"))];
+        assert_ne!(names[0], names[1]);
+        for name in names {
+            assert_eq!(parse_pin_name(&name).unwrap().len(), MAX_NAME_BYTES);
+        }
+    }
+}

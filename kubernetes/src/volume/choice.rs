@@ -1,0 +1,207 @@
+//! Decides which version a volume gets.
+
+use crate::pin::{self, Pin, READY};
+use mooncake_proto::{
+    names::{Entry, NodeCatalog},
+    text::cut,
+};
+use std::collections::BTreeMap;
+
+/// The kubelet sets the attributes with this prefix, whatever the pod says.
+const KUBELET_PREFIX: &str = "csi.storage.k8s.io/";
+
+/// What a pod asks for.
+#[derive(Debug, PartialEq)]
+pub enum Wanted {
+    Pin(PinVolume),
+    /// Any model or pin of the node, as for `mooncakectl wait`.
+    Model(String),
+}
+
+#[derive(Debug, PartialEq)]
+pub struct PinVolume {
+    pub namespace: String,
+    pub name: String,
+    /// Wait until the Pin has switched to this source.
+    source: Option<String>,
+}
+
+impl Wanted {
+    /// Only pods of `own_namespace`, which could mount the store anyway, may name a model.
+    pub fn parse(mut attributes: BTreeMap<String, String>, own_namespace: &str) -> Result<Self, String> {
+        let namespace = attributes.remove(&format!("{KUBELET_PREFIX}pod.namespace"));
+        let namespace =
+            namespace.ok_or("the request names no pod. Set podInfoOnMount in the CSIDriver object")?;
+        let [pin, source, model] = ["pin", "source", "model"].map(|key| attributes.remove(key));
+        if let Some(key) = attributes.keys().find(|key| !key.starts_with(KUBELET_PREFIX)) {
+            return Err(format!(
+                "unknown volume attribute {:?}. Use pin, and optionally source",
+                cut(key)
+            ));
+        }
+        let is_name = |text: &str| {
+            (1..=253).contains(&text.len())
+                && text
+                    .bytes()
+                    .all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
+        };
+        match (pin, model) {
+            (Some(name), None) if is_name(&name) => Ok(Self::Pin(PinVolume {
+                namespace,
+                name,
+                source,
+            })),
+            (Some(name), None) => Err(format!(
+                "{:?} is not the name of a Pin. A pod can mount only a Pin of its own namespace, {namespace}",
+                cut(&name)
+            )),
+            (None, Some(model)) if namespace == own_namespace && source.is_none() => Ok(Self::Model(model)),
+            _ => Err(format!(
+                "set volumeAttributes.pin to a Pin in namespace {namespace}, without model"
+            )),
+        }
+    }
+}
+
+/// The version that `mooncakectl wait` would print, or the reason to keep waiting.
+pub fn of_model<'a>(name: &str, catalog: &'a NodeCatalog) -> Result<&'a Entry, String> {
+    let found = catalog.locate(name);
+    intact(found.ok_or_else(|| {
+        format!(
+            "waiting for {:?}: no job or pin has staged it on this node",
+            cut(name)
+        )
+    })?)
+}
+
+fn intact(version: &Entry) -> Result<&Entry, String> {
+    match version.intact {
+        true => Ok(version),
+        false => Err(format!(
+            "waiting for the repair of this node's copy of {}",
+            version.model
+        )),
+    }
+}
+
+impl PinVolume {
+    /// The version that the node links for the Pin, or the reason to keep waiting. The link must agree with the Pin's
+    /// status, because it may lag behind an update or be left from an earlier pin of this name.
+    pub fn choose<'a>(
+        &self,
+        pin: Option<&Pin>,
+        driver: &str,
+        catalog: &'a NodeCatalog,
+    ) -> Result<&'a Entry, String> {
+        let waiting = |why: &str| Err(format!("waiting for Pin {}/{}: {why}", self.namespace, self.name));
+        let Some(pin) = pin else {
+            return waiting("it does not exist. A pod can mount only a Pin of its own namespace");
+        };
+        if pin.metadata.deletion_timestamp.is_some() {
+            return waiting("it is being deleted");
+        }
+        if pin::driver(pin) != driver {
+            return waiting(&format!(
+                "it belongs to the driver {}. Use that in the volume",
+                pin::driver(pin)
+            ));
+        }
+        let Some((status, ready)) = pin
+            .status
+            .as_ref()
+            .and_then(|status| Some((status, status.condition(READY)?)))
+        else {
+            return waiting("the controller has not handled it yet");
+        };
+        let state = format!("{}: {}", ready.reason, ready.message);
+        let Some(applied) = &status.applied else {
+            return waiting(&state);
+        };
+        if self
+            .source
+            .as_ref()
+            .is_some_and(|source| *source != applied.source)
+        {
+            return waiting(&format!(
+                "the source in effect is not the one that the volume names. {state}"
+            ));
+        }
+        let is_expected = |version: &&Entry| {
+            let model = version.model.to_string();
+            model == applied.model || (self.source.is_none() && status.current_model == Some(model))
+        };
+        match catalog.pin(&pin::cluster_name(pin)).filter(is_expected) {
+            Some(version) => intact(version),
+            None if ["Staged", "WaitingForNodes"].contains(&&*ready.reason) => waiting(&format!(
+                "this node does not have it. Check that the Pin selects the node, and that it is not draining. {state}"
+            )),
+            None => waiting(&state),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn parse(namespace: &str, attributes: &[(&str, &str)]) -> Result<Wanted, String> {
+        let all = attributes
+            .iter()
+            .copied()
+            .chain([("csi.storage.k8s.io/pod.namespace", namespace)]);
+        Wanted::parse(
+            all.map(|(key, value)| (key.into(), value.into())).collect(),
+            "ops",
+        )
+    }
+
+    #[test]
+    fn a_pod_can_name_nothing_outside_its_namespace() {
+        assert_eq!(
+            parse("ops", &[("model", "org/m")]),
+            Ok(Wanted::Model("org/m".into()))
+        );
+        for attributes in [
+            &[("model", "other.chat")][..],
+            &[("pin", "other/chat")],
+            &[("pin", "chat,metadata.name=x")],
+            &[("pin", "chat"), ("namespace", "other")],
+            &[("pin", "chat"), ("model", "m")],
+            &[],
+        ] {
+            assert!(parse("team", attributes).is_err(), "{attributes:?}");
+        }
+    }
+
+    #[test]
+    fn the_link_must_agree_with_the_status() {
+        let model = |revision: &str| format!("p/m@{revision} (f)");
+        let mut pin = pin::tests::pin("team", "chat", json!({}));
+        let ready = json!({"type": READY, "status": "False", "reason": "Staging", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z"});
+        let status = json!({"conditions": [ready], "currentModel": model("2"), "applied": {"source": "s3", "model": model("3")}});
+        pin.status = serde_json::from_value(status).unwrap();
+        for (linked, intact, source, is_mounted) in [
+            ("1", true, None, false),
+            ("2", true, None, true),
+            ("2", false, None, false),
+            ("3", true, None, true),
+            ("2", true, Some("s3"), false),
+            ("3", true, Some("s3"), true),
+            ("3", true, Some("s4"), false),
+        ] {
+            let model = json!({"model_id": "m", "revision": linked, "format": "f", "provider": "p"});
+            let version = json!({"model": model, "path": "x", "intact": intact, "commit": "", "pins": ["team.chat"], "pulled_as": []});
+            let catalog = serde_json::from_value(json!({"root": "/", "versions": [version]})).unwrap();
+            let volume = PinVolume {
+                namespace: "team".into(),
+                name: "chat".into(),
+                source: source.map(Into::into),
+            };
+            let chosen = volume.choose(Some(&pin), pin::GROUP, &catalog);
+            assert_eq!(chosen.is_ok(), is_mounted, "{linked} {source:?}: {chosen:?}");
+            assert!(volume.choose(None, pin::GROUP, &catalog).is_err());
+            assert!(volume.choose(Some(&pin), "another", &catalog).is_err());
+        }
+    }
+}

@@ -1,0 +1,296 @@
+//! The CSI driver. It keeps no state besides the mounts and their leases, and never starts a download: a call only waits
+//! for what a pin stages anyway.
+
+mod choice;
+mod mounts;
+
+mod csi {
+    tonic::include_proto!("csi.v1");
+}
+mod registration {
+    tonic::include_proto!("pluginregistration");
+}
+
+use crate::pin;
+use anyhow::Context;
+use choice::Wanted;
+use csi::{Empty, identity_server::IdentityServer, node_server::NodeServer};
+use futures_util::{StreamExt, stream};
+use kube::runtime::{WatchStreamExt, watcher::watch_object};
+use mooncake_proto::{catalog, names::NodeCatalog, text::escape};
+use mounts::{Mounts, Target};
+use registration::registration_server::RegistrationServer;
+use std::{
+    collections::HashMap,
+    fs,
+    io::{self, Read},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    net::UnixListener,
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+use tokio_stream::wrappers::UnixListenerStream;
+use tonic::{Request, Response, Status};
+
+/// A volume's first call fails this soon, so that the pod gets an event that says what it waits for.
+const FIRST_WAIT: Duration = Duration::from_secs(3);
+/// Later calls last almost until the kubelet's timeout of 2 minutes, because each failure doubles its pause.
+const LONG_WAIT: Duration = Duration::from_secs(110);
+/// Longer than a call and the kubelet's longest pause.
+const WAITER_MEMORY: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_CATALOG_BYTES: u64 = 32 << 20;
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// The name of the CSIDriver object
+    #[arg(long, default_value = pin::GROUP)]
+    driver: String,
+    /// This Node's name
+    #[arg(long, env = "NODE_NAME")]
+    node: String,
+    /// The client's --root
+    #[arg(long, value_name = "DIR")]
+    root: PathBuf,
+    /// The kubelet's --root-dir
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/kubelet")]
+    kubelet_dir: PathBuf,
+}
+
+struct Driver {
+    client: kube::Client,
+    args: Args,
+    mounts: Arc<Mounts>,
+    /// Fair, so an unmount cannot overtake a mount whose caller has given up.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// When each waiting volume last called, by lease.
+    waiters: parking_lot::Mutex<HashMap<String, Instant>>,
+}
+
+pub async fn run(client: kube::Client, args: Args, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+    // The kubelet sends the escaped path as the HTTP/2 authority. That is valid only as the user part, before an @.
+    let socket = args
+        .kubelet_dir
+        .join(format!("plugins_registry/{}@csi", args.driver));
+    let _ = fs::remove_file(&socket);
+    let listener = UnixListener::bind(&socket).with_context(|| format!("cannot listen on {socket:?}"))?;
+    let driver = Arc::new(Driver {
+        mounts: Arc::new(Mounts {
+            root: args.root.clone(),
+            pods: args.kubelet_dir.join("pods"),
+        }),
+        turn: Arc::default(),
+        waiters: Default::default(),
+        client,
+        args,
+    });
+    let server = tonic::transport::Server::builder()
+        .add_service(RegistrationServer::from_arc(driver.clone()))
+        .add_service(IdentityServer::from_arc(driver.clone()))
+        .add_service(NodeServer::from_arc(driver.clone()))
+        .serve_with_incoming(UnixListenerStream::new(listener));
+    let result = tokio::select! {
+        result = server => result.context("cannot serve the kubelet"),
+        () = driver.clean_up() => Ok(()),
+        () = stop => Ok(()),
+    };
+    let _ = fs::remove_file(&socket);
+    result
+}
+
+impl Driver {
+    /// Runs `change` to its end, even if this future is dropped.
+    async fn with_mounts<T: Send + 'static>(
+        &self,
+        change: impl FnOnce(&Mounts) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (turn, mounts) = (self.turn.clone().lock_owned().await, self.mounts.clone());
+        spawn_blocking(move || (change(&mounts), turn).0).await?
+    }
+
+    async fn clean_up(&self) {
+        loop {
+            if let Err(error) = self.with_mounts(Mounts::release_unmounted).await {
+                tracing::warn!(%error, "cannot look for leases without a mount");
+            }
+            self.waiters
+                .lock()
+                .retain(|_, called| called.elapsed() < WAITER_MEMORY);
+            sleep(CLEANUP_INTERVAL).await;
+        }
+    }
+
+    /// The error says what the volume still waits for.
+    async fn mount_when_ready(
+        &self,
+        target: &Target,
+        wanted: &Wanted,
+        patience: Duration,
+    ) -> Result<(), String> {
+        let mut updates = match wanted {
+            Wanted::Model(_) => stream::pending().boxed(),
+            Wanted::Pin(volume) => {
+                let api = pin::api(&self.client, &volume.namespace);
+                watch_object(api, &volume.name).default_backoff().boxed()
+            }
+        };
+        let (started, mut object) = (
+            Instant::now(),
+            Err("the Kubernetes API has not responded".to_owned()),
+        );
+        loop {
+            let root = self.args.root.clone();
+            let catalog = spawn_blocking(move || read_catalog(&root))
+                .await
+                .map_err(|error| error.to_string())?;
+            let catalog =
+                catalog.map_err(|error| format!("waiting for this node's client to start: {error}"));
+            let chosen =
+                catalog
+                    .as_ref()
+                    .map_err(String::clone)
+                    .and_then(|catalog| match (wanted, &object) {
+                        (Wanted::Model(name), _) => choice::of_model(name, catalog),
+                        (Wanted::Pin(volume), Ok(pin)) => {
+                            volume.choose(Option::as_ref(pin), &self.args.driver, catalog)
+                        }
+                        (Wanted::Pin(volume), Err(why)) => {
+                            Err(format!("cannot read Pin {}: {why}", volume.name))
+                        }
+                    });
+            let reason = match chosen {
+                Err(reason) => reason,
+                Ok(version) => {
+                    let (model, lease) = (&version.model, &target.lease);
+                    let (target, path) = (target.clone(), version.path.clone());
+                    match self.with_mounts(move |mounts| mounts.mount(&target, &path)).await {
+                        Ok(()) => {
+                            tracing::info!(%model, lease, elapsed_ms = started.elapsed().as_millis(), "mounted");
+                            return Ok(());
+                        }
+                        Err(error) => format!("cannot mount {model}: {error}"),
+                    }
+                }
+            };
+            if started.elapsed() >= patience {
+                return Err(reason);
+            }
+            tokio::select! {
+                Some(update) = updates.next() => match update {
+                    Ok(pin) => object = Ok(pin),
+                    // A watch that resumes does not repeat an object that has not changed.
+                    Err(error) => object = object.or(Err(error.to_string())),
+                },
+                () = sleep(POLL_INTERVAL) => {}
+            }
+        }
+    }
+}
+
+fn read_catalog(root: &Path) -> io::Result<NodeCatalog> {
+    let mut bytes = Vec::new();
+    fs::File::open(root.join(catalog::FILE))?
+        .take(MAX_CATALOG_BYTES)
+        .read_to_end(&mut bytes)?;
+    Ok(serde_json::from_slice(&bytes)?)
+}
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl csi::node_server::Node for Driver {
+    async fn node_get_info(&self, _: Request<Empty>) -> Reply<csi::NodeInfo> {
+        let node_id = self.args.node.clone();
+        Ok(Response::new(csi::NodeInfo { node_id }))
+    }
+
+    async fn node_get_capabilities(&self, _: Request<Empty>) -> Reply<Empty> {
+        Ok(Response::new(Empty {}))
+    }
+
+    async fn node_publish_volume(&self, request: Request<csi::Publish>) -> Reply<Empty> {
+        let request = request.into_inner();
+        let target = self
+            .mounts
+            .target(&request.target_path)
+            .map_err(Status::invalid_argument)?;
+        // A restarted kubelet publishes its volumes again. They stay as they are, even if their Pin has gone.
+        let probe = target.clone();
+        if self.with_mounts(move |_| probe.is_mounted()).await? {
+            return Ok(Response::new(Empty {}));
+        }
+        let wanted = Wanted::parse(request.volume_context, self.client.default_namespace());
+        let wanted = wanted.map_err(Status::invalid_argument)?;
+        if !request.readonly {
+            return Err(Status::invalid_argument(
+                "models are read-only. Set readOnly: true in the volume's csi section",
+            ));
+        }
+        let earlier_call = self.waiters.lock().insert(target.lease.clone(), Instant::now());
+        let patience = earlier_call.map_or(FIRST_WAIT, |_| LONG_WAIT);
+        let result = self.mount_when_ready(&target, &wanted, patience).await;
+        result.map_err(|reason| Status::failed_precondition(escape(&reason)))?;
+        self.waiters.lock().remove(&target.lease);
+        Ok(Response::new(Empty {}))
+    }
+
+    async fn node_unpublish_volume(&self, request: Request<csi::Unpublish>) -> Reply<Empty> {
+        let target = self
+            .mounts
+            .target(&request.get_ref().target_path)
+            .map_err(Status::invalid_argument)?;
+        let lease = target.lease.clone();
+        let result = self.with_mounts(move |mounts| mounts.unmount(&target)).await;
+        result.map_err(|error| Status::internal(format!("cannot unmount the model: {error}")))?;
+        tracing::info!(lease, "unmounted");
+        Ok(Response::new(Empty {}))
+    }
+}
+
+#[tonic::async_trait]
+impl csi::identity_server::Identity for Driver {
+    async fn get_plugin_info(&self, _: Request<Empty>) -> Reply<csi::PluginInfo> {
+        Ok(Response::new(csi::PluginInfo {
+            name: self.args.driver.clone(),
+            vendor_version: env!("CARGO_PKG_VERSION").into(),
+        }))
+    }
+
+    async fn get_plugin_capabilities(&self, _: Request<Empty>) -> Reply<Empty> {
+        Ok(Response::new(Empty {}))
+    }
+
+    async fn probe(&self, _: Request<Empty>) -> Reply<Empty> {
+        Ok(Response::new(Empty {}))
+    }
+}
+
+#[tonic::async_trait]
+impl registration::registration_server::Registration for Driver {
+    async fn get_info(&self, _: Request<registration::Empty>) -> Reply<registration::Info> {
+        Ok(Response::new(registration::Info {
+            r#type: "CSIPlugin".into(),
+            name: self.args.driver.clone(),
+            supported_versions: vec!["1.0.0".into()],
+        }))
+    }
+
+    async fn notify_registration_status(
+        &self,
+        outcome: Request<registration::Outcome>,
+    ) -> Reply<registration::Empty> {
+        match outcome.get_ref() {
+            outcome if outcome.plugin_registered => tracing::info!("registered with the kubelet"),
+            outcome => tracing::warn!(
+                error = outcome.error,
+                "the kubelet refused the driver, and will retry"
+            ),
+        }
+        Ok(Response::new(registration::Empty {}))
+    }
+}

@@ -1,0 +1,211 @@
+//! Bind mounts and their leases. All calls block, and the caller makes one at a time.
+//!
+//! A lease is taken before its mount and released after it, so a crash can leave only a lease without a mount.
+
+use mooncake_files::lease::Leases;
+use rustix::{
+    fs::{CWD, Mode, OFlags, ResolveFlags, openat2},
+    io::Errno,
+    mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, open_tree, unmount},
+};
+use std::{
+    fs::{self, File},
+    io::{self, ErrorKind},
+    os::fd::{AsRawFd, OwnedFd},
+    path::{Path, PathBuf},
+};
+
+const LEASE_PREFIX: &str = "pod.";
+const MOUNT_DIR: &str = "mount";
+
+pub struct Mounts {
+    /// The store.
+    pub root: PathBuf,
+    /// The kubelet's directory of pods.
+    pub pods: PathBuf,
+}
+
+/// One volume of one pod.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Target {
+    /// The directory that the kubelet made for the volume.
+    dir: PathBuf,
+    pub lease: String,
+}
+
+impl Mounts {
+    /// Accepts only the paths that the kubelet uses, so that a lease's id leads back to its mount.
+    pub fn target(&self, path: &str) -> Result<Target, String> {
+        let mut parts = Path::new(path).strip_prefix(&self.pods).into_iter().flatten();
+        let (pod, volume) = (parts.next(), parts.nth(2));
+        let target = pod
+            .zip(volume)
+            .and_then(|(pod, volume)| self.volume(pod.to_str()?, volume.to_str()?));
+        target
+            .filter(|target| target.dir.join(MOUNT_DIR) == Path::new(path))
+            .ok_or_else(|| {
+                format!(
+                    "{path:?} is no volume below {:?}. Correct the chart's csi.kubeletDir",
+                    self.pods
+                )
+            })
+    }
+
+    fn volume(&self, pod: &str, volume: &str) -> Option<Target> {
+        let is_plain =
+            |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+        (is_plain(pod) && is_plain(volume)).then(|| Target {
+            dir: self.pods.join(pod).join("volumes/kubernetes.io~csi").join(volume),
+            lease: format!("{LEASE_PREFIX}{pod}.{volume}"),
+        })
+    }
+
+    /// Does nothing if the volume is mounted, whatever its version.
+    pub fn mount(&self, target: &Target, version: &Path) -> io::Result<()> {
+        if target.is_mounted()? {
+            return Ok(());
+        }
+        let mounted = Leases::of(&self.root)
+            .acquire(&target.lease, version)
+            .and_then(|directory| {
+                let flags = OpenTreeFlags::OPEN_TREE_CLONE
+                    | OpenTreeFlags::OPEN_TREE_CLOEXEC
+                    | OpenTreeFlags::AT_EMPTY_PATH;
+                let tree = open_tree(&directory, "", flags)?;
+                restrict(&tree)?;
+                let path = target.dir.join(MOUNT_DIR);
+                ignore(ErrorKind::AlreadyExists, fs::create_dir(&path))?;
+                Ok(move_mount(
+                    &tree,
+                    "",
+                    CWD,
+                    &path,
+                    MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+                )?)
+            });
+        if mounted.is_err() {
+            // The kubelet may never call again. What this misses, `release_unmounted` finds.
+            let _ = self.unmount(target);
+        }
+        mounted
+    }
+
+    pub fn unmount(&self, target: &Target) -> io::Result<()> {
+        let path = target.dir.join(MOUNT_DIR);
+        while target.is_mounted()? {
+            unmount(&path, UnmountFlags::NOFOLLOW)?;
+        }
+        Leases::of(&self.root).release(&target.lease)?;
+        ignore(ErrorKind::NotFound, fs::remove_dir(&path))
+    }
+
+    /// Ends the leases that a crash or a reboot left without a mount.
+    pub fn release_unmounted(&self) -> io::Result<()> {
+        let leases = Leases::of(&self.root);
+        for id in leases.list()?.into_keys() {
+            let parts = id
+                .strip_prefix(LEASE_PREFIX)
+                .and_then(|rest| rest.split_once('.'));
+            if let Some(target) = parts.and_then(|(pod, volume)| self.volume(pod, volume))
+                && !target.is_mounted()?
+            {
+                leases.release(&id)?;
+                tracing::info!(lease = id, "released a lease without a mount");
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Target {
+    /// Unlike a comparison of device numbers, this also detects a bind mount within one file system.
+    pub fn is_mounted(&self) -> io::Result<bool> {
+        let dir = match File::open(&self.dir) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+            other => other?,
+        };
+        match openat2(
+            &dir,
+            MOUNT_DIR,
+            OFlags::PATH | OFlags::CLOEXEC,
+            Mode::empty(),
+            ResolveFlags::NO_XDEV,
+        ) {
+            Err(Errno::XDEV) => Ok(true),
+            Ok(_) | Err(Errno::NOENT) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Makes a detached mount read-only before anything can see it. Linux before 5.12 cannot; there only the containers'
+/// own mounts are read-only, which is why a volume must say `readOnly`.
+fn restrict(tree: &OwnedFd) -> io::Result<()> {
+    let attributes = libc::mount_attr {
+        attr_set: libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV,
+        attr_clr: 0,
+        propagation: 0,
+        userns_fd: 0,
+    };
+    // SAFETY: the descriptor is open, the path is a C string, and the kernel reads `attributes` only up to its size.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_mount_setattr,
+            tree.as_raw_fd(),
+            c"".as_ptr(),
+            libc::AT_EMPTY_PATH,
+            &raw const attributes,
+            size_of_val(&attributes),
+        )
+    };
+    match result {
+        0 => Ok(()),
+        _ => ignore(ErrorKind::Unsupported, Err(io::Error::last_os_error())),
+    }
+}
+
+fn ignore(kind: ErrorKind, result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == kind { Ok(()) } else { Err(error) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_kubelets_paths_are_targets() {
+        let (root, pods) = (PathBuf::new(), "/k/pods".into());
+        let mounts = Mounts { root, pods };
+        let target = mounts.target("/k/pods/u-1/volumes/kubernetes.io~csi/model/mount");
+        assert_eq!(target.unwrap().lease, "pod.u-1.model");
+        for path in [
+            "/etc",
+            "/k/pods/u-1",
+            "/k/pods/../volumes/kubernetes.io~csi/model/mount",
+            "/k/pods/u-1/volumes/kubernetes.io~secret/model/mount",
+            "/k/pods/u-1/volumes/kubernetes.io~csi/model/mount/../..",
+        ] {
+            assert!(mounts.target(path).is_err(), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_lease_without_a_mount_is_released_unless_another_program_took_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, pods) = (dir.path().join("store"), dir.path().join("pods"));
+        for path in [
+            root.join(".mooncake"),
+            root.join("m/v"),
+            pods.join("a/volumes/kubernetes.io~csi/x/mount"),
+        ] {
+            fs::create_dir_all(path).unwrap();
+        }
+        let mounts = Mounts { root, pods };
+        let leases = Leases::of(&mounts.root);
+        for id in ["pod.a.x", "pod.gone.x", "backup"] {
+            leases.acquire(id, Path::new("m/v")).unwrap();
+        }
+        mounts.release_unmounted().unwrap();
+        assert!(leases.list().unwrap().into_keys().eq(["backup"]));
+    }
+}

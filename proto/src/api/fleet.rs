@@ -1,0 +1,80 @@
+//! Node labels, and the summary of nodes and pins that controllers poll.
+
+use super::{NodeStatus, PinDetails};
+use crate::ids::NodeId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// Most managed labels of a node, and most assigned ones.
+pub const MAX_NODE_LABELS: usize = 256;
+/// Most bytes of their keys and values together.
+pub const MAX_LABELS_BYTES: usize = 16 << 10;
+
+/// Values by key.
+pub type Labels = BTreeMap<String, String>;
+
+/// Changes a node's labels.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct LabelNode {
+    /// Sets these assigned labels, and removes those whose value is null.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub assigned: BTreeMap<String, Option<String>>,
+    /// Replaces all managed labels.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub managed: Option<BTreeMap<String, String>>,
+}
+
+/// A node's labels. An assigned label overrides a configured one, which overrides a managed one.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct NodeLabels {
+    /// The result, which selectors match.
+    pub labels: BTreeMap<String, String>,
+    /// Set with `mooncakectl nodes label`.
+    pub assigned: BTreeMap<String, String>,
+    /// The client's `--label`.
+    pub configured: BTreeMap<String, String>,
+    /// Copied by a controller from another system, such as Kubernetes.
+    pub managed: BTreeMap<String, String>,
+    /// Changes with the labels. 0 until a caller has labeled the node.
+    pub version: u64,
+}
+
+/// `GET /api/v1/fleet`: all nodes and pins at one instant.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Fleet {
+    /// Sorted by id.
+    pub nodes: Vec<FleetNode>,
+    /// Sorted by name.
+    pub pins: Vec<PinDetails>,
+}
+
+/// A node in a [`Fleet`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct FleetNode {
+    /// `host:port`.
+    pub node_id: NodeId,
+    /// Its status.
+    pub status: NodeStatus,
+    /// The `version` of its labels.
+    pub labels_version: u64,
+    /// The pins that select it and whose current version it has. Empty while it is down or draining.
+    pub ready_pins: Vec<String>,
+}
+
+impl FleetNode {
+    /// From its fields.
+    pub fn new(node_id: NodeId, status: NodeStatus, labels_version: u64, ready_pins: Vec<String>) -> Self {
+        Self {
+            node_id,
+            status,
+            labels_version,
+            ready_pins,
+        }
+    }
+}
