@@ -9,7 +9,7 @@ set -euo pipefail
 cd "$(dirname "$0")"
 
 default=(fmt clippy shellcheck lint crash sabotage tests quickstart readme rdma)
-long=(year engines ui monitoring openapi deploy upgrade fuzz)
+long=(year engines ui monitoring openapi deploy kubernetes upgrade fuzz)
 case "$*" in
 "") only=("${default[@]}") ;;
 long) only=("${long[@]}") ;;
@@ -61,7 +61,7 @@ built() {
 step fmt cargo fmt --check
 step clippy cargo clippy --quiet --workspace --all-targets -- -D warnings
 step shellcheck shellcheck -x scripts/test-{deploy,engines,monitoring,openapi,readme,sources,ui,upgrade}.sh \
-    scripts/{bench-hub,fuzz,lint}.sh fuzz/instrument.sh deploy/{package.sh,compose/init.sh,debian/p*}
+    scripts/{bench-hub,fuzz,lint,release-bin}.sh fuzz/instrument.sh deploy/{package.sh,compose/init.sh,tests/node.sh,debian/p*}
 step lint scripts/lint.sh
 # First, because they build the product with failpoints and with switches that break it on purpose, which the binaries
 # under test must not have.
@@ -79,6 +79,7 @@ step ui built scripts/test-ui.sh
 step monitoring built scripts/test-monitoring.sh
 step openapi built scripts/test-openapi.sh "$bin"
 step deploy built scripts/test-deploy.sh
+step kubernetes built scripts/test-deploy.sh kubernetes
 step upgrade scripts/test-upgrade.sh
 step fuzz scripts/fuzz.sh
 

@@ -20,7 +20,7 @@ cd "$(dirname "$0")/.."
 scripts/setup.sh binutils help2man jq patchelf >&2
 . scripts/env.sh
 
-programs=(mooncake_master mooncake_client mooncakectl)
+programs=(mooncake_master mooncake_client mooncakectl mooncake_kubernetes)
 if [ -z "$bin" ]; then
     cargo build --release --locked --workspace "${programs[@]/#/--bin=}"
     bin=$CARGO_TARGET_DIR/release
@@ -80,7 +80,7 @@ add_programs() {
 add_crate_licenses() {
     local crate license directory
     cargo tree --quiet --locked --edges normal,no-proc-macro --prefix none \
-        --package mooncake-master --package mooncake-client --package mooncake-ctl >"$work/crates"
+        --package mooncake-master --package mooncake-client --package mooncake-ctl --package mooncake-kubernetes >"$work/crates"
     cargo metadata --quiet --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
         jq -r --rawfile linked "$work/crates" '($linked | split("\n")) as $lines | .packages[]
             | select(.source and ("\(.name) v\(.version)" | IN($lines[])))
@@ -137,7 +137,7 @@ add_manuals
 install -D -m 0644 -t "$tree/lib/systemd/system" deploy/systemd/*.{service,timer}
 install -D -m 0644 deploy/systemd/sysusers.conf "$tree/lib/sysusers.d/mooncake.conf"
 install -D -m 0644 -t "$tree/share/mooncake" deploy/{haproxy.cfg,nginx.conf,systemd/logrotate.conf}
-cp -r deploy/{config,compose,helm,monitoring} "$tree/share/mooncake"
+cp -rL deploy/{config,compose,helm,monitoring} "$tree/share/mooncake"
 chmod -R u=rwX,go=rX "$tree"
 
 mkdir -p "$out"

@@ -1,7 +1,9 @@
 #!/usr/bin/env bash
-# Builds the packages and the image, then tests them, the Helm chart and the compose file in private namespaces.
-# Needs root, cgroup v2 and micromamba. docs/deploy.md says what is real and what is simulated.
-# Usage: [MOONCAKE_BIN=DIR] scripts/test-deploy.sh [PYTEST ARGUMENT...]
+# Builds the packages and the image, and tests them in private namespaces. Needs root and micromamba.
+# Usage: [MOONCAKE_BIN=DIR] scripts/test-deploy.sh [kubernetes] [PYTEST ARGUMENT...]
+#   kubernetes     test the Helm chart instead of the packages and the compose file
+#   OLD_RELEASE    a directory with the programs of 493085f [default: build them, once]
+# docs/deploy.md and docs/kubernetes.md say what is real and what is simulated.
 set -euo pipefail
 [ -z "${MOONCAKE_BIN:-}" ] || MOONCAKE_BIN=$(realpath -- "$MOONCAKE_BIN")
 cd "$(dirname "$0")/.."
@@ -9,19 +11,21 @@ if [ "$(id -u)" != 0 ] || ! command -v micromamba >/dev/null; then
     echo "test-deploy: run this as root, with micromamba installed" >&2
     exit 1
 fi
-scripts/setup.sh bubblewrap buildah dnsmasq-base haproxy iproute2 man-db mmdebstrap openssl python3-pytest
+scripts/setup.sh bubblewrap buildah containernetworking-plugins dnsmasq-base haproxy iproute2 man-db mmdebstrap \
+    openssl python3-pytest python3-yaml
 . scripts/env.sh
 if [ -z "${MOONCAKE_BIN:-}" ]; then
-    cargo build --quiet --workspace --bin mooncake_master --bin mooncake_client --bin mooncakectl
+    cargo build --quiet --workspace --bin mooncake_master --bin mooncake_client --bin mooncakectl --bin mooncake_kubernetes
     export MOONCAKE_BIN=$CARGO_TARGET_DIR/debug
 fi
 
 tools=$mooncake_cache/deploy-tools
-if [ ! -e "$tools/.complete" ]; then
+if [ ! -x "$tools/containerd/usr/bin/containerd" ]; then
     rm -rf "$tools"
     micromamba create --quiet --yes --prefix "$tools" --channel conda-forge \
-        kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4 etcd docker-compose=5
-    touch "$tools/.complete"
+        kubernetes-{server,node,client}=1.34 kubernetes-helm=4 crun=1.27 etcd docker-compose=5
+    # Installing the package would add a service to this machine.
+    (cd "$tools" && apt-get -qq -o APT::Sandbox::User=root download containerd && dpkg -x containerd_*.deb partial && mv partial containerd)
 fi
 # A clean Debian system: the package's test hosts, and the image's base instead of one from a registry.
 base=$mooncake_cache/debian-bookworm
@@ -47,7 +51,35 @@ container=$("${buildah[@]}" from scratch)
 container=$("${buildah[@]}" from --pull-never localhost/mooncake)
 ln -s "$("${buildah[@]}" mount "$container")" "$work/image"
 
+tests=(deploy/tests/test_{containers,package}.py) model=
+if [ "${1:-}" = kubernetes ]; then
+    shift
+    tests=(deploy/tests/test_{chart,kubernetes}.py)
+    model=$(scripts/real-model.sh | tail -n 1)
+    old_bin=$(scripts/release-bin.sh "${OLD_RELEASE:-493085f}")
+    mkdir "$work/old"
+    git archive 493085f deploy/helm | tar -x -C "$work/old"
+
+    # For the kubelets: the image under the chart's default name, the same with the old programs, and a pause image.
+    push() { "${buildah[@]}" push --quiet --disable-compression "$1" "oci:$work/images:$2"; }
+    push localhost/mooncake docker.io/library/mooncake-distribution:0.1.0
+    old=$("${buildah[@]}" from --pull-never localhost/mooncake)
+    programs=$("${buildah[@]}" mount "$old")/usr/bin
+    rm "$programs/mooncake_kubernetes"
+    for program in mooncake_master mooncake_client mooncakectl; do
+        strip -o "$programs/$program" "$old_bin/$program"
+        patchelf --set-rpath /usr/lib/mooncake "$programs/$program"
+    done
+    "${buildah[@]}" commit --quiet --rm "$old" localhost/old >/dev/null
+    push localhost/old docker.io/library/mooncake-distribution:493085f-old
+    pause=$("${buildah[@]}" from --pull-never localhost/base)
+    "${buildah[@]}" config --cmd 'sleep infinity' "$pause"
+    "${buildah[@]}" commit --quiet --rm "$pause" localhost/pause >/dev/null
+    push localhost/pause localhost/pause:1
+    tar -C "$work/images" -cf "$work/images.tar" .
+fi
+
 # The network has no route out, and every process and mount ends with the namespaces.
 unshare --net --pid --mount-proc --kill-child \
-    env -i PATH="$tools/bin:/usr/sbin:/usr/bin" HOME="$work" DEPLOY_TEST_DIR="$work" \
-    python3 -B -m pytest -p no:cacheprovider --basetemp "$work/tmp" --tb=short -v deploy/tests "$@"
+    env -i PATH="$tools/bin:$tools/containerd/usr/bin:/usr/sbin:/usr/bin" HOME="$work" DEPLOY_TEST_DIR="$work" REAL_MODEL="$model" \
+    python3 -B -m pytest -p no:cacheprovider --basetemp "$work/tmp" --tb=short -v "${tests[@]}" "$@"

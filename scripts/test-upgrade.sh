@@ -25,20 +25,7 @@ fi
 (cd "$repo" && cargo build --quiet --workspace --bin mooncake_master --bin mooncake_client --bin mooncakectl --bin upgrade)
 
 for release in "${releases[@]}"; do
-    if [[ -d $release ]]; then
-        old=$(realpath "$release")
-    else
-        git -C "$repo" cat-file -e "$release^{commit}" || {
-            echo "$release is neither a directory nor a commit in this clone. Run 'git fetch --unshallow', or pass a directory with the release's binaries" >&2
-            exit 2
-        }
-        tree=$mooncake_cache/release-$release
-        mkdir -p "$tree"
-        git -C "$repo" archive "$release" | tar -x -C "$tree"
-        (cd "$tree" && cargo build --locked --workspace --target-dir target \
-            --bin mooncake_master --bin mooncake_client --bin mooncakectl)
-        old=$tree/target/debug
-    fi
+    old=$("$repo/scripts/release-bin.sh" "$release")
     echo "from $release:"
     "$CARGO_TARGET_DIR/debug/upgrade" "$old" "$@"
 done

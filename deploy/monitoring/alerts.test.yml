@@ -137,6 +137,21 @@ tests:
         eval_time: 30m
         exp_samples: [{ labels: '{job="n",instance="a"}', value: 1 }]
 
+  # With --min-free 20%, it fires at 25% free. A small --max-store-size on an empty disk does not count.
+  - interval: 1m
+    input_series:
+      - { series: 'mooncake_client_store_available_bytes{job="n",instance="a"}', values: 6x5 4x25 }
+      - { series: 'mooncake_client_disk_free_bytes{job="n",instance="a"}', values: 26x5 24x25 }
+      - { series: 'mooncake_client_disk_capacity_bytes{job="n",instance="a"}', values: 100x30 }
+      - { series: 'mooncake_client_store_available_bytes{job="n",instance="small"}', values: 4x30 }
+      - { series: 'mooncake_client_disk_free_bytes{job="n",instance="small"}', values: 90x30 }
+      - { series: 'mooncake_client_disk_capacity_bytes{job="n",instance="small"}', values: 100x30 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeDiskNearLimit"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeDiskNearLimit",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="n",instance="a"}', value: 1 }]
+
   - interval: 1m
     input_series:
       - { series: 'mooncake_client_store_deficit_bytes{job="n",instance="a"}', values: 0x5 4x25 }

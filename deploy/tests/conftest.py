@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from sandbox import GATEWAY, WORK, Sandbox, run
@@ -41,6 +42,7 @@ def network() -> None:
     )
     run("ip", "addr", "add", f"{GATEWAY}/24", "dev", "br0")
     (WORK / "resolv.conf").write_text(f"nameserver {GATEWAY}\n")
+    run("mount", "--bind", WORK / "resolv.conf", "/etc/resolv.conf")
 
 
 @pytest.fixture
@@ -48,3 +50,9 @@ def sandbox(network: None, tmp_path: Path) -> Iterator[Sandbox]:
     sandbox = Sandbox(tmp_path)
     yield sandbox
     sandbox.close()
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    for report in terminalreporter.getreports("passed"):
+        for name, value in report.user_properties:
+            terminalreporter.write_line(f"{name}: {value}")

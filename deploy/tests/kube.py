@@ -1,47 +1,120 @@
-"""A real Kubernetes control plane, and a stand-in for the kubelets and cluster DNS."""
+"""A Kubernetes cluster with real kubelets. The sandbox's DNS server stands in for cluster DNS and kube-proxy."""
 
-import base64
 import json
 import os
-import re
 import secrets
 import ssl
-import subprocess
+import threading
 import urllib.request
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
-from sandbox import GATEWAY, TIMEOUT, Container, Host, Sandbox, run, status, stop, until
+from sandbox import GATEWAY, TIMEOUT, Host, Sandbox, main_pid, run, status, until
 
-SERVER = f"https://{GATEWAY}:6443"
+SERVER = f"https://{GATEWAY}"
+# The address of the Service `kubernetes`.
+SERVICE_IP = "10.78.0.1"
 NAMESPACE = "models"
 CORE = f"/api/v1/namespaces/{NAMESPACE}"
 NODES = ["gpu-a", "gpu-b", "gpu-c"]
-CONTROLLERS = "statefulset,daemonset,deployment,replicaset,endpointslice,disruption,serviceaccount,persistentvolume-binder,pvc-protection"
+CONTROLLERS = (
+    "statefulset,daemonset,deployment,replicaset,endpointslice,disruption,serviceaccount,persistentvolume-binder,"
+    "pvc-protection,root-ca-cert-publisher,clusterrole-aggregation,garbagecollector,namespace"
+)
+# Logs what the chart's service accounts change.
+AUDIT_POLICY = {
+    "apiVersion": "audit.k8s.io/v1",
+    "kind": "Policy",
+    "omitStages": ["RequestReceived"],
+    "rules": [
+        {
+            "level": "Metadata",
+            "userGroups": [f"system:serviceaccounts:{NAMESPACE}"],
+            "verbs": ["create", "update", "patch", "delete"],
+        }
+    ],
+}
+
+
+@dataclass(frozen=True, order=True)
+class Pod:
+    """A pod as it was when it was listed. A pod that was created again under its name is not equal to it."""
+
+    name: str
+    uid: str
+    manifest: dict = field(compare=False, repr=False)
+
+    @property
+    def node(self) -> str:
+        return self.manifest["spec"]["nodeName"]
+
+    @property
+    def ip(self) -> str | None:
+        return self.manifest["status"].get("podIP")
+
+    @property
+    def containers(self) -> list[dict]:
+        return self.manifest["status"].get("containerStatuses", [])
+
+    def has(self, condition: str) -> bool:
+        return "deletionTimestamp" not in self.manifest["metadata"] and any(
+            (item["type"], item["status"]) == (condition, "True")
+            for item in self.manifest["status"].get("conditions", [])
+        )
+
+    def exec(self, *command: str) -> str:
+        namespace = self.manifest["metadata"]["namespace"]
+        return run("kubectl", "exec", "-n", namespace, self.name, "--", *command)
+
+
+class Node:
+    def __init__(self, sandbox: Sandbox, name: str, number: int) -> None:
+        host, subnet = Host(), f"10.76.{number}.0/24"
+        self.dir = sandbox.dir / name
+        run("ip", "route", "replace", subnet, "via", host.ip)
+        run(*host.enter, "ip", "route", "add", "default", "via", GATEWAY)
+        self.process = sandbox.spawn(
+            name,
+            *host.enter,
+            *("unshare", "--mount", "--pid", "--uts", "--ipc"),
+            *("--fork", "--kill-child", "--mount-proc"),
+            *(Path(__file__).with_name("node.sh"), name, host.ip, subnet, GATEWAY),
+            self.dir,
+        )
+
+    def path(self, path: str) -> Path:
+        """Where the test finds a path below the node's /var/lib."""
+        return self.dir / "lib" / Path(path).relative_to("/var/lib")
+
+    def run(self, *command: str) -> str:
+        target = f"--target={main_pid(self.process)}"
+        return run("nsenter", target, "--mount", "--pid", *command)
+
+    def mounts(self) -> list[str]:
+        return self.run("cat", "/proc/1/mountinfo").splitlines()
+
+    def restart_kubelet(self) -> None:
+        self.run("sh", "-c", 'kill -KILL "$(cat /run/kubelet.pid)"')
 
 
 class Cluster:
     def __init__(self, sandbox: Sandbox) -> None:
         self.sandbox = sandbox
         self.token = secrets.token_hex()
-        self.pods: dict[str, Pod] = {}
-        self.nodes = {name: Host() for name in NODES}
+        # Deliberate kills, by pod and container.
+        self.kills: dict[tuple[str, str], int] = {}
         self.start_control_plane()
+        # This network namespace routes between the nodes' pods, and has no route out.
+        Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+        self.nodes = {name: Node(sandbox, name, n) for n, name in enumerate(NODES)}
         self.api("/api/v1/namespaces", "POST", {"metadata": {"name": NAMESPACE}})
-        capacity = {
-            "cpu": "8",
-            "memory": "8Gi",
-            "pods": "20",
-            "rdma/hca_shared_devices_a": "1",
-        }
-        for name in NODES:
-            metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
-            self.api(
-                "/api/v1/nodes",
-                "POST",
-                {"metadata": metadata, "status": {"capacity": capacity}},
-            )
         for name in "disk-1", "disk-2", "disk-3", "disk-4":
+            # fsGroup does not apply to hostPath volumes.
+            (sandbox.dir / name).mkdir()
+            os.chown(sandbox.dir / name, 10001, 10001)
             spec = {
                 "capacity": {"storage": "10Gi"},
                 "accessModes": ["ReadWriteOnce"],
@@ -52,25 +125,40 @@ class Cluster:
                 "POST",
                 {"metadata": {"name": name}, "spec": spec},
             )
+        self.until(
+            "the nodes", lambda: len(self.api("/api/v1/nodes")["items"]) == len(NODES)
+        )
+        device = {"status": {"capacity": {"rdma/hca_shared_devices_a": "1"}}}
+        for name in NODES:
+            self.api(f"/api/v1/nodes/{name}/status", "PATCH", device)
+        threading.Thread(target=self.serve_dns, daemon=True).start()
 
     def start_control_plane(self) -> None:
         directory, spawn = self.sandbox.dir, self.sandbox.spawn
         key, certificate = directory / "accounts.key", directory / "apiserver.crt"
         run("openssl", "genrsa", "-out", key)
         (directory / "tokens.csv").write_text(f"{self.token},test,1,system:masters\n")
-        spawn("etcd", "etcd", "--data-dir=/run/etcd")
+        (directory / "audit.json").write_text(json.dumps(AUDIT_POLICY))
+        run("ip", "addr", "replace", f"{SERVICE_IP}/32", "dev", "br0")
+        spawn("etcd", "etcd", f"--data-dir=/run/etcd-{self.token}")
         spawn(
             "kube-apiserver",
             "kube-apiserver",
             "--etcd-servers=http://127.0.0.1:2379",
             f"--advertise-address={GATEWAY}",
             f"--cert-dir={directory}",
+            "--secure-port=443",
+            "--authorization-mode=RBAC",
+            "--allow-privileged",
+            f"--audit-policy-file={directory}/audit.json",
+            f"--audit-log-path={directory}/audit",
             f"--token-auth-file={directory}/tokens.csv",
             f"--service-account-issuer={SERVER}",
             f"--service-account-key-file={key}",
             f"--service-account-signing-key-file={key}",
             "--service-cluster-ip-range=10.78.0.0/24",
             "--disable-admission-plugins=TaintNodesByCondition",
+            "--kubelet-preferred-address-types=InternalIP",
         )
         until("the API server", lambda: status(f"{SERVER}/readyz", self.token) == 200)
         self.tls = ssl.create_default_context(cafile=certificate)
@@ -101,6 +189,7 @@ class Cluster:
             "kube-controller-manager",
             *common,
             f"--controllers={CONTROLLERS}",
+            f"--root-ca-file={certificate}",
             f"--flex-volume-plugin-dir={directory}/plugins",
         )
 
@@ -134,129 +223,63 @@ class Cluster:
                     if "hostname" in endpoint:
                         yield f"{endpoint['hostname']}.{name}", endpoint["addresses"][0]
 
-    def sync(self) -> None:
-        for manifest in self.api(f"{CORE}/pods")["items"]:
-            name = manifest["metadata"]["name"]
-            if "deletionTimestamp" in manifest["metadata"]:
-                if pod := self.pods.pop(name, None):
-                    stop(pod.process)
-                self.api(f"{CORE}/pods/{name}?gracePeriodSeconds=0", "DELETE")
-            elif name in self.pods:
-                self.pods[name].sync()
-            elif "nodeName" in manifest["spec"]:
-                self.pods[name] = Pod(self, manifest)
-        self.sandbox.publish(self.records())
+    def serve_dns(self) -> None:
+        while not self.sandbox.closed.wait(0.5):
+            with suppress(OSError):
+                self.sandbox.publish(self.records())
 
-    def until(self, what: str, condition: Callable[[], object]) -> None:
-        until(what, lambda: self.sync() or condition())
+    def writes(self, leases: bool = False) -> list[str]:
+        """What the chart's pods have changed through the API: either leases, or all else."""
+        lines = (self.sandbox.dir / "audit").read_text().splitlines()
+        return [line for line in lines if ('"resource":"leases"' in line) == leases]
 
-    def ready(self, component: str) -> list["Pod"]:
-        return [
-            pod
-            for name, pod in sorted(self.pods.items())
-            if f"-{component}-" in name and pod.ready
-        ]
+    def pods(self, namespace: str = NAMESPACE) -> dict[str, Pod]:
+        items = self.api(f"/api/v1/namespaces/{namespace}/pods")["items"]
+        pods = (Pod(i["metadata"]["name"], i["metadata"]["uid"], i) for i in items)
+        return {pod.name: pod for pod in pods}
 
+    def of(self, component: str) -> list[Pod]:
+        return sorted(p for p in self.pods().values() if f"-{component}-" in p.name)
 
-class Pod:
-    """Runs the init containers, then the one main container. A crash fails the test."""
+    def ready(self, component: str) -> list[Pod]:
+        return [pod for pod in self.of(component) if pod.has("Ready")]
 
-    def __init__(self, cluster: Cluster, manifest: dict) -> None:
-        self.cluster, self.spec = cluster, manifest["spec"]
-        self.name, self.uid = manifest["metadata"]["name"], manifest["metadata"]["uid"]
-        self.node = self.spec["nodeName"]
-        assert not self.spec["enableServiceLinks"]
-        self.host = cluster.nodes[self.node] if self.spec.get("hostNetwork") else Host()
-        self.volumes = {
-            volume["name"]: self.volume(volume) for volume in self.spec["volumes"]
-        }
-        (self.main,) = self.spec["containers"]
-        self.pending = [*self.spec.get("initContainers", []), self.main]
-        self.ready: bool | None = None
-        self.process = self.start_next()
+    def kill(self, pod: Pod, name: str, signal: str = "KILL") -> None:
+        (container,) = (c for c in pod.containers if c["name"] == name)
+        self.nodes[pod.node].run(
+            *("ctr", "--namespace=k8s.io", "tasks", "kill", f"--signal={signal}"),
+            container["containerID"].removeprefix("containerd://"),
+        )
+        if signal == "KILL":
+            self.kills[pod.uid, name] = container["restartCount"] + 1
 
-    def volume(self, volume: dict) -> Path:
-        api, top = self.cluster.api, self.cluster.sandbox.dir
-        group = self.spec["securityContext"].get("fsGroup", 0)
-        path, files = top / self.uid / volume["name"], {}
-        match volume:
-            case {"hostPath": source}:
-                path, group = top / (self.node + source["path"]), 0
-            case {"persistentVolumeClaim": source}:
-                path = (
-                    top
-                    / api(f"{CORE}/persistentvolumeclaims/{source['claimName']}")[
-                        "spec"
-                    ]["volumeName"]
+    def has_restarted(self) -> bool:
+        """Whether every container that was killed runs again."""
+        return all(
+            c["restartCount"] == self.kills.get((pod.uid, c["name"]), 0)
+            and "running" in c["state"]
+            for pod in self.pods().values()
+            for c in pod.containers
+        )
+
+    def assert_no_crash(self) -> None:
+        for name, node in self.nodes.items():
+            assert node.process.poll() is None, f"{name} stopped"
+        for pod in self.pods().values():
+            for c in (
+                []
+                if "deletionTimestamp" in pod.manifest["metadata"]
+                else pod.containers
+            ):
+                assert c["restartCount"] <= self.kills.get((pod.uid, c["name"]), 0), (
+                    run("kubectl", "logs", "--previous", pod.name, c["name"])
                 )
-            case {"configMap": source}:
-                files = api(f"{CORE}/configmaps/{source['name']}")["data"]
-            case {"secret": source}:
-                data = api(f"{CORE}/secrets/{source['secretName']}")["data"]
-                files = {
-                    name: base64.b64decode(text).decode() for name, text in data.items()
-                }
-        path.mkdir(parents=True, exist_ok=True)
-        if group:
-            os.chown(path, -1, group)
-            path.chmod(0o2775)
-        if "emptyDir" in volume:
-            path.chmod(0o777)
-        for name, text in files.items():
-            (path / name).write_text(text)
-            (path / name).chmod(source["defaultMode"])
-        return path
 
-    def start_next(self) -> subprocess.Popen:
-        spec = self.pending.pop(0)
-        fields = {
-            "metadata.name": self.name,
-            "spec.nodeName": self.node,
-            "status.podIP": self.host.ip,
-        }
-        env = {
-            item["name"]: item.get("value")
-            or fields[item["valueFrom"]["fieldRef"]["fieldPath"]]
-            for item in spec.get("env", [])
-        }
-        mounts = [
-            (self.volumes[m["name"]], m["mountPath"], m.get("readOnly", False))
-            for m in spec["volumeMounts"]
-        ]
-        self.container = Container(self.host, env, mounts)
-        if security := spec.get("securityContext"):
-            self.container.user = f"{security['runAsUser']}:{security['runAsGroup']}"
-            self.container.capabilities = security["capabilities"].get("add", [])
-        command = [
-            re.sub(r"\$\$|\$\((\w+)\)", lambda m: env[m[1]] if m[1] else "$", word)
-            for word in spec["command"] + spec.get("args", [])
-        ]
-        return self.cluster.sandbox.spawn(self.name, *self.container.argv(*command))
-
-    def probe(self, kind: str) -> bool:
-        if kind not in self.main:
-            return True
-        get = self.main[kind]["httpGet"]
-        (port,) = (
-            p["containerPort"] for p in self.main["ports"] if p["name"] == get["port"]
-        )
-        return status(f"{get['scheme']}://{self.host.ip}:{port}{get['path']}") == 200
-
-    def sync(self) -> None:
-        if (code := self.process.poll()) is not None:
-            assert code == 0 and self.pending, f"{self.name} exited with {code}"
-            self.process = self.start_next()
-        probes = ["readinessProbe"] + (
-            [] if self.ready else ["startupProbe", "livenessProbe"]
-        )
-        ready = not self.pending and all(map(self.probe, probes))
-        if ready != self.ready:
-            self.ready = ready
-            state = {
-                "phase": "Running",
-                "podIP": self.host.ip,
-                "conditions": [{"type": "Ready", "status": str(ready)}],
-            }
-            self.cluster.api(
-                f"{CORE}/pods/{self.name}/status", "PATCH", {"status": state}
+    def until(self, what: str, condition: Callable[[], Any]) -> Any:
+        try:
+            return until(
+                what, lambda: self.assert_no_crash() or condition(), 2 * TIMEOUT
             )
+        except AssertionError:
+            print(run("kubectl", "get", "pods,events", "--all-namespaces"))
+            raise

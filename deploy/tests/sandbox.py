@@ -6,6 +6,7 @@ import os
 import signal
 import ssl
 import subprocess
+import threading
 import time
 import urllib.error
 import urllib.request
@@ -35,11 +36,12 @@ def run(*argv: Arg, fails: bool = False, **options: Any) -> str:
     return done.stderr if fails else done.stdout
 
 
-def until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
+def until(what: str, condition: Callable[[], Any], timeout: int = TIMEOUT) -> Any:
+    deadline = time.monotonic() + timeout
+    while not (result := condition()):
         assert time.monotonic() < deadline, f"timed out waiting for {what}"
         time.sleep(0.3)
+    return result
 
 
 def status(url: str, token: str = "") -> int | None:
@@ -117,6 +119,7 @@ class Sandbox:
     def __init__(self, directory: Path) -> None:
         self.dir = directory
         self.processes: list[subprocess.Popen] = []
+        self.closed = threading.Event()
         self.records = directory / "hosts"
         self.records.touch()
         self.dns = self.spawn(
@@ -149,6 +152,7 @@ class Sandbox:
             self.dns.send_signal(signal.SIGHUP)
 
     def close(self) -> None:
+        self.closed.set()
         for process in reversed(self.processes):
             stop(process, signal.SIGKILL)
         # pytest shows this only if the test failed.
@@ -191,19 +195,17 @@ class Container:
     # Source, target, read-only.
     mounts: list[tuple[Arg, str, bool]] = field(default_factory=list)
     user: str = IMAGE["User"]
-    capabilities: Iterable[str] = ()
 
     def argv(self, *command: str) -> list[Arg]:
         argv = isolate(self.host, WORK / "image")
         for source, target, read_only in self.mounts:
             argv += ["--ro-bind" if read_only else "--bind", source, target]
         uid, gid = self.user.split(":")
-        allowed = "".join(f",+{name.lower()}" for name in self.capabilities)
         return [
             *argv,
             *("--remount-ro", "/", "--chdir", IMAGE["WorkingDir"], "--cap-add", "ALL"),
             *("setpriv", f"--reuid={uid}", f"--regid={gid}", "--clear-groups"),
-            *("--no-new-privs", "--inh-caps=-all", f"--bounding-set=-all{allowed}"),
+            *("--no-new-privs", "--inh-caps=-all", "--bounding-set=-all"),
             *("env", "-i", *IMAGE["Env"], *map("=".join, self.env.items())),
             *command,
         ]

@@ -1,42 +1,46 @@
 """The Helm chart, from installation to the replacement of a master."""
 
 import json
-import shutil
-import signal
-from dataclasses import replace
+import re
 from pathlib import Path
 from urllib.error import HTTPError
 
 import pytest
-from kube import CORE, NAMESPACE, NODES, Cluster
-from sandbox import (
-    REPO,
-    Sandbox,
-    assert_closed,
-    assert_staged,
-    main_pid,
-    make_model,
-    run,
-    status,
-    stop,
+import yaml
+from installation import (
+    CHART,
+    CLIENT,
+    DOMAIN,
+    DRIVER,
+    IMAGE,
+    STORE,
+    Installation,
+    apply,
+    pin,
 )
+from kube import CORE, NAMESPACE, NODES, Cluster
+from sandbox import REPO, Sandbox, assert_closed, assert_staged, make_model, run, status
 
-CHART = REPO / "deploy/helm/mooncake"
-DOMAIN = f"{NAMESPACE}.svc.cluster.local"
 ENGINE = "trap exit TERM; cp /model/current/model.safetensors /model/loaded; echo loaded; sleep infinity & wait"
 VALUES = {
     "master": {"config": {"id_retention_count": 2_000_000}},
     "client": {
-        "allowSource": ["/models"],
-        "config": {"label": {"pool": "a"}, "max_store_size": 2_000_000_000},
-        "extraVolumes": [{"name": "source", "hostPath": {"path": "/models"}}],
-        "extraVolumeMounts": [{"name": "source", "mountPath": "/models"}],
+        **CLIENT,
+        "config": {
+            "label": {"pool": "a"},
+            "max_store_size": 2_000_000_000,
+            "min_free": 0,
+        },
+        "podLabels": {"team": "a", "app.kubernetes.io/component": "ignored"},
     },
     "hub": {"enabled": True},
     "engine": {
         "enabled": True,
         "model": "first",
-        "container": {"image": "engine", "command": ["sh", "-ec", ENGINE]},
+        "container": {
+            "image": IMAGE,
+            "command": ["sh", "-ec", ENGINE],
+        },
     },
 }
 
@@ -49,6 +53,11 @@ VALUES = {
         ("client.hostPath=/", "hostPath"),
         ("client.config.require-token=false", "is set by the chart"),
         ("engine.enabled=true,engine.container.image=x", "needs engine.model"),
+        ("controller.sources[0].allow={hf://}", "namespaces"),
+        (
+            "controller.sources[0].namespaces={a},controller.sources[0].allow={org/name}",
+            "allow",
+        ),
     ],
 )
 def test_bad_values(setting: str, message: str) -> None:
@@ -56,109 +65,180 @@ def test_bad_values(setting: str, message: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("setting", "line"),
+    ("setting", "lines"),
     [
-        ("client.config.evict=true", "min_free: 15%"),
-        ("client.config.min_free=200GB", "min_free: 200GB"),
-        ("client.config.min_free=0", "min_free: 0"),
+        ("evict=true", {"min_free: 20%", f"memory_budget: {512 << 20}"}),
+        (
+            "min_free=200GB,client.config.memory-budget=2GiB",
+            {"min_free: 200GB", "memory-budget: 2GiB"},
+        ),
+        (
+            "min_free=0,client.resources.requests.memory=1.5Gi",
+            {"min_free: 0", f"memory_budget: {3 << 29}"},
+        ),
+        (
+            "min_free=0,client.resources.requests.memory=2G",
+            {"min_free: 0", "memory_budget: 2000000000"},
+        ),
+        (
+            "min_free=0,client.resources.requests.memory=64Mi",
+            {"min_free: 0", f"memory_budget: {128 << 20}"},
+        ),
+        ("min-free=9%,client.resources=null", {"min-free: 9%"}),
+        ("min_free=0,client.resources=null", {"min_free: 0"}),
     ],
 )
-def test_min_free(setting: str, line: str) -> None:
-    assert line in run("helm", "template", CHART, "--set", setting)
+def test_space_and_memory(setting: str, lines: set[str]) -> None:
+    text = run("helm", "template", CHART, "--set", f"client.config.{setting}")
+    assert set(re.findall(r"(?:min.free|memory.budget): .*", text)) == lines
 
 
-class Installation:
-    def __init__(self, sandbox: Sandbox, release: Path) -> None:
-        self.dir, self.release = sandbox.dir, release
-        self.cluster = Cluster(sandbox)
-        notes = run(
-            "helm", "install", "mooncake", CHART, "-f", "-", input=json.dumps(VALUES)
+def test_null_values() -> None:
+    values = "client.config=null,master.config=null,controller=null,csi=null,priorityClass=null"
+    text = run("helm", "template", CHART, "--set", values)
+    assert (
+        "Cluster" not in re.findall(r"(?m)^kind: (Cluster)?", text)
+        and "mooncake_kubernetes" not in text
+    )
+
+
+def test_monitoring() -> None:
+    assert "monitoring.coreos.com" not in run("helm", "template", CHART)
+    values = "monitoring.enabled=true,monitoring.labels.release=prometheus"
+    text = run("helm", "template", CHART, "--set", values)
+    objects = [item for item in yaml.safe_load_all(text) if item]
+    *monitors, rule = sorted(
+        (item for item in objects if "monitoring" in item["apiVersion"]),
+        key=lambda item: item["kind"],
+    )
+    assert rule["spec"] == yaml.safe_load(
+        (REPO / "deploy/monitoring/alerts.yml").read_text()
+    )
+    pods = [
+        item["spec"]["template"]
+        for item in objects
+        if item["kind"] in ("StatefulSet", "DaemonSet")
+    ]
+    assert len(monitors) == len(pods) == 2
+    for pod in pods:
+        labels = pod["metadata"]["labels"].items()
+        (monitor,) = (
+            m
+            for m in monitors
+            if m["spec"]["selector"]["matchLabels"].items() <= labels
         )
-        # The second paragraph of the notes creates the Secrets.
-        self.sh(notes.split("NOTES:")[1].split("\n\n")[1])
-        self.wait()
-
-    def sh(self, script: str) -> None:
-        run("bash", "-ec", f'PATH="$0/bin:$PATH"\n{script}', self.release, cwd=self.dir)
-
-    def wait(self) -> None:
-        ready = self.cluster.ready
-        self.cluster.until(
-            "all pods",
-            lambda: (
-                len(ready("master")) == len(ready("client")) == 3
-                and self.cluster.sandbox.records.read_text().count("mooncake-api") == 3
-            ),
+        (endpoint,) = monitor["spec"]["podMetricsEndpoints"]
+        assert endpoint["port"] in (
+            p["name"] for p in pod["spec"]["containers"][0]["ports"]
         )
-
-    def upgrade(self, settings: str) -> None:
-        run("helm", "upgrade", "mooncake", CHART, "--reuse-values", "--set", settings)
-
-    def ctl(self, *arguments: str) -> str:
-        master = self.cluster.pods["mooncake-master-0"].container
-        container = replace(
-            master,
-            mounts=[*master.mounts, (self.dir / NODES[0] / "models", "/models", True)],
-        )
-        return run(*container.argv("mooncakectl", *arguments))
-
-    def distribute(self, name: str) -> Path:
-        model = make_model(self.dir / name)
-        for node in NODES:
-            shutil.copytree(model, self.dir / node / "models" / name)
-        self.ctl(
-            "distribute",
-            f"/models/{name}",
-            "--selector=pool=a",
-            "--watch",
-            f"--job-id={name}",
-            f"--endpoint=https://mooncake-api.{DOMAIN}:9003",
-        )
-        assert_staged(
-            model, (self.dir / node / "var/lib/mooncake-models" for node in NODES)
-        )
-        return model
+    assert all(
+        item["metadata"]["labels"]["release"] == "prometheus"
+        for item in [*monitors, rule]
+    )
 
 
-def test_chart(sandbox: Sandbox, release: Path) -> None:
+def distribute(chart: Installation, name: str) -> Path:
+    model = make_model(chart.dir / name)
+    chart.ctl(
+        "distribute",
+        chart.offer(model, name),
+        "--selector=pool=a",
+        "--watch",
+        f"--job-id={name}",
+        f"--endpoint=https://mooncake-api.{DOMAIN}:9003",
+    )
+    assert_staged(model, (node.path(STORE) for node in chart.cluster.nodes.values()))
+    return model
+
+
+def test_chart(sandbox: Sandbox) -> None:
     run("helm", "lint", "--strict", CHART)
-    chart = Installation(sandbox, release)
+    chart = Installation(Cluster(sandbox), VALUES)
+    chart.wait()
     masters, clients = chart.cluster.ready("master"), chart.cluster.ready("client")
     assert sorted(pod.node for pod in masters) == NODES
-    assert_closed(f"{masters[0].host.ip}:9003", f"{clients[0].host.ip}:9300")
+    assert_closed(f"{masters[0].ip}:9003", f"{clients[0].ip}:9300")
+    assert all(pod.manifest["spec"]["priority"] > 0 for pod in masters + clients)
+    assert all(pod.manifest["metadata"]["labels"]["team"] == "a" for pod in clients)
+    for number, pod in enumerate(masters, 1):
+        files = pod.exec("ls", "/etc/mooncake/tls")
+        assert files.split() == [
+            "ca.crt",
+            f"master-{number}.crt",
+            f"master-{number}.key",
+        ]
+    for pod in masters + clients:
+        assert not pod.exec("find", "/run", "-name", "token"), (
+            "it can call the Kubernetes API"
+        )
     engine_and_hub(chart)
+    audit_log(chart)
     full_restart(chart)
     disruption_budget(chart)
     rolling_upgrade_to_rdma(chart)
     replace_master(chart)
+    second_release(chart)
 
 
 def engine_and_hub(chart: Installation) -> None:
     cluster = chart.cluster
-    (engine,) = (pod for name, pod in cluster.pods.items() if "engine" in name)
-    assert engine.pending, "the engine started without its model"
-    weights = chart.distribute("first") / "model.safetensors"
-    cluster.until("the engine", lambda: "loaded" in cluster.sandbox.log(engine.name))
-    run("cmp", weights, engine.volumes["model"] / "loaded")
+    (engine,) = cluster.of("engine")
+    assert not engine.has("Ready"), "the engine started without its model"
+    weights = distribute(chart, "first") / "model.safetensors"
+    cluster.until(
+        "the engine",
+        lambda: (
+            cluster.ready("engine") and "loaded" in run("kubectl", "logs", engine.name)
+        ),
+    )
+    assert (
+        engine.exec("sha256sum", "/model/loaded")[:64] == run("sha256sum", weights)[:64]
+    )
 
     hub, path = f"mooncake-hub.{DOMAIN}", "first/resolve/main/model.safetensors"
     ip = dict(cluster.records())[hub]
     assert status(f"https://{ip}:9301/{path}") == 401
-    chart.sh(f"""curl -fsS --cacert pki/ca.crt --oauth2-bearer "$(cat pki/admin.token)" \\
-        --resolve {hub}:9301:{ip} https://{hub}:9301/{path} | cmp - {weights}""")
+    (chart.dir / "ca.crt").write_text(chart.secret("mooncake-generated-node", "ca.crt"))
+    token = chart.secret("mooncake-generated-admin-token", "token")
+    run(
+        *(
+            "curl",
+            "-fsS",
+            "--cacert",
+            "ca.crt",
+            "--oauth2-bearer",
+            token,
+            "-o",
+            "served",
+        ),
+        f"https://{hub}:9301/{path}",
+        cwd=chart.dir,
+    )
+    run("cmp", chart.dir / "served", weights)
+
+
+def audit_log(chart: Installation) -> None:
+    (entry,) = (entry for entry in chart.audit_log() if entry["path"].endswith("/jobs"))
+    assert (entry["result"], entry["role"], entry["target"]["job_id"]) == (
+        "ok",
+        "admin",
+        "first",
+    )
 
 
 def full_restart(chart: Installation) -> None:
-    pods = chart.cluster.pods
-    old = {pod.host.ip for pod in pods.values()}
-    for pod in pods.values():
-        stop(pod.process, signal.SIGKILL)
+    cluster = chart.cluster
+    old = set(cluster.pods().values())
+    for component in "master", "client":
+        for pod in cluster.of(component):
+            cluster.kill(pod, component)
     run("kubectl", "delete", "pods", "--all", "--wait=false")
+    cluster.until("new pods", lambda: old.isdisjoint(cluster.pods().values()))
     chart.wait()
-    assert old.isdisjoint(pod.host.ip for pod in pods.values())
+    assert {pod.ip for pod in old}.isdisjoint(pod.ip for pod in cluster.pods().values())
     assert "completed" in chart.ctl("jobs", "get", "first")
     assert len(json.loads(chart.ctl("nodes", "--json"))["nodes"]) == 3
-    chart.distribute("after-restart")
+    distribute(chart, "after-restart")
 
 
 def disruption_budget(chart: Installation) -> None:
@@ -181,33 +261,90 @@ def rolling_upgrade_to_rdma(chart: Installation) -> None:
     cluster = chart.cluster
     old = {*cluster.ready("master"), *cluster.ready("client")}
     chart.upgrade("rdma.enabled=true,master.antiAffinity=preferred")
-    cluster.until("new pods", lambda: old.isdisjoint(cluster.pods.values()))
+    cluster.until("new pods", lambda: old.isdisjoint(cluster.pods().values()))
     chart.wait()
     for pod in cluster.ready("client"):
-        process = Path(f"/proc/{main_pid(pod.process)}/status").read_text()
+        process = pod.exec("cat", "/proc/1/status")
         assert "Uid:\t10001\t10001\t10001" in process
         assert "CapEff:\t0000000000004000" in process, "expected only CAP_IPC_LOCK"
-    chart.distribute("after-upgrade")
+    distribute(chart, "after-upgrade")
 
 
 def replace_master(chart: Installation) -> None:
     cluster, name = chart.cluster, "mooncake-master-1"
     host = f"{name}.mooncake-master.{DOMAIN}"
-    survivors = {pod for pod in cluster.ready("master") if pod.name != name}
-    chart.sh(f"""mooncakectl certs issue pki --master 4={host},mooncake-api.{DOMAIN}
-        kubectl create secret generic mooncake-master-tls --from-file=pki/ca.crt \\
-            --from-file=pki/master-{{1,4,3}}.{{crt,key}} --dry-run=client -o yaml | kubectl replace -f -""")
+    old = cluster.pods()[name]
+    survivors = set(cluster.ready("master")) - {old}
     chart.upgrade("master.bootstrap=false,master.ids={1,4,3}")
     run("kubectl", "delete", f"pvc/data-{name}", f"pod/{name}", "--wait=false")
     cluster.until(
         "the new master",
         lambda: (
-            (pod := cluster.pods.get(name))
-            and pod.probe("livenessProbe")
-            and f"{pod.host.ip} {host}" in cluster.sandbox.records.read_text()
+            (pod := cluster.pods().get(name)) not in (None, old)
+            and f"{pod.ip} {host}" in cluster.sandbox.records.read_text()
+            and status(f"https://{pod.ip}:9003/livez") == 200
         ),
     )
     chart.ctl("cluster", "replace", "2", f"{host}:50051")
     chart.wait()
     assert survivors < set(cluster.ready("master"))
-    chart.distribute("after-replacement")
+    distribute(chart, "after-replacement")
+
+
+def second_release(chart: Installation) -> None:
+    """It gets a driver of its own, and leaves the first one's Pins alone."""
+    values = "--set=master.nodeSelector.none=x,client.nodeSelector.none=x"
+    command = ("helm", "upgrade", "--install", "second", CHART, values)
+    drivers = {re.search(r"the driver (\S+)\.\n", run(*command))[1] for _ in range(2)}
+    (driver,) = drivers - {DRIVER}
+    apply(pin(NAMESPACE, "first", source="file:///models/first"))
+    apply(pin(NAMESPACE, "second", source="file:///models/first", driver=driver))
+    wait = ("kubectl", "wait", "--timeout=100s")
+    run(*wait, "--for=condition=Ready", "pin/first")
+    run(
+        *wait, "--for=jsonpath={.status.conditions[0].reason}=Unavailable", "pin/second"
+    )
+    assert list(chart.pins()) == ["models.first"]
+
+
+def test_own_certificates(sandbox: Sandbox, release: Path) -> None:
+    """Secrets as cert-manager writes them, created after the installation and then renewed."""
+    secrets = {"masterTls": "master", "nodeTls": "node"}
+    chart = Installation(Cluster(sandbox), {"client": CLIENT, "secrets": secrets})
+    masters = " ".join(
+        f"--master={n + 1}=mooncake-master-{n}.mooncake-master.{DOMAIN}"
+        for n in range(3)
+    )
+
+    def issue(verb: str, lifetime: str) -> None:
+        script = f"""mooncakectl certs {verb} pki {masters} '--node=*' --valid-for={lifetime}
+            for name in master-1 master-2 master-3 node; do
+                kubectl create secret generic $name --type=kubernetes.io/tls --dry-run=client -o yaml \\
+                    --from-file=pki/ca.crt,tls.crt=pki/$name.crt,tls.key=pki/$name.key | kubectl apply -f -
+            done"""
+        chart.sh(script, release)
+
+    def expiries() -> list[float]:
+        ports = [(pod, 9003) for pod in chart.cluster.of("master")] + [
+            (pod, 9300) for pod in chart.cluster.of("client")
+        ]
+        pages = (
+            run("curl", "-fsSk", f"https://{pod.ip}:{port}/metrics")
+            for pod, port in ports
+        )
+        return [
+            float(re.search(r"(?m)^\w+_expiry_timestamp_seconds (.+)", page)[1])
+            for page in pages
+        ]
+
+    issue("init", "1d")
+    chart.wait()
+    chart.cluster.until(
+        "the controller", lambda: "kubernetes.io/os" in chart.nodes()["gpu-a"]["labels"]
+    )
+    assert re.findall(r"generated-(\S+)", run("kubectl", "get", "secrets")) == [
+        "admin-token"
+    ]
+    before = max(expiries())
+    issue("issue", "9d")
+    chart.cluster.until("the new certificates", lambda: min(expiries()) > before)

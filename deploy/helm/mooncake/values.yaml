@@ -9,14 +9,58 @@ image:
 clusterId: mooncake_cluster
 clusterDomain: cluster.local
 
-# Names of existing Secrets. The chart creates none; `helm install` prints commands that do.
+# Your own Secrets. The controller generates the certificates unless nodeTls is set or exists, and likewise the token.
 secrets:
-  # Keys: ca.crt, and master-ID.crt and master-ID.key for each id. Default: RELEASE-master-tls.
+  # NAME-ID for each master id, with ca.crt, tls.crt and tls.key; or NAME, with ca.crt and each master-ID.crt and
+  # master-ID.key. Default: RELEASE-master-tls.
   masterTls: ""
-  # Keys: ca.crt, node.crt, node.key. Default: RELEASE-node-tls.
+  # Keys: ca.crt, and tls.crt and tls.key or node.crt and node.key. Default: RELEASE-node-tls.
   nodeTls: ""
   # Key: token. Default: RELEASE-admin-token.
   adminToken: ""
+
+# What Pins and volumes name, and the prefix of Node labels. Default: mooncake.distribution, unless another release has it.
+driverName: ""
+
+# Carries out Pins, follows Nodes and generates Secrets. Without it, every master's pod mounts all masters' keys.
+controller:
+  enabled: true
+  # What the Pins of other namespaces may use, within client.allowSource. A namespace may end with *. For example:
+  #   - {namespaces: [team-a, "research-*"], allow: ["hf://org/", "s3://bucket/models/"]}
+  sources: []
+  # The Node label that becomes a node's rack. Nodes prefer peers of their own rack.
+  rackLabel: topology.kubernetes.io/zone
+  replicas: 2
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+  # Of the container that fetches a master's key.
+  keyResources:
+    requests: {cpu: 5m, memory: 16Mi}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  podLabels: {}
+  podAnnotations: {}
+
+# The volume driver: a privileged container beside each client. It needs Kubernetes 1.29 and Linux 5.6.
+csi:
+  enabled: true
+  # The kubelet's --root-dir.
+  kubeletDir: /var/lib/kubelet
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
+
+# For masters, clients and controllers without a priorityClassName. Engines need them, so they are preempted last.
+priorityClass:
+  create: true
+  # Kubernetes cannot change it later.
+  value: 1000000
+
+# PodMonitors and a PrometheusRule with the alerts. They need the Prometheus Operator.
+monitoring:
+  enabled: false
+  # What your Prometheus selects them by, e.g. {release: kube-prometheus-stack}.
+  labels: {}
 
 master:
   # The Raft id of each pod, in order. A pod that loses its volume needs an id that was never used.
@@ -29,6 +73,8 @@ master:
   storage: 10Gi
   storageClassName: ""
   serviceType: ClusterIP
+  # More names or addresses for the generated certificates, such as a load balancer's.
+  extraHosts: []
   # More keys for the configuration file, e.g. {require_checksums: true}.
   config: {}
   resources:
@@ -36,6 +82,7 @@ master:
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
+  podLabels: {}
   podAnnotations: {}
 
 client:
@@ -47,8 +94,8 @@ client:
   allowSource: ["hf://"]
   # More keys for the configuration file, e.g. {max_store_size: 2TB, evict: true, label: {pool: a}}.
   config:
-    # Disk space that models leave free: a percentage, a size or 0. Keep it at or above the kubelet's eviction thresholds.
-    min_free: 15%
+    # Disk space that models leave free: a percentage, a size or 0. Keep it above the kubelet's eviction thresholds.
+    min_free: 20%
   # Source credentials, e.g. envFrom: [{secretRef: {name: hf-token}}].
   env: []
   envFrom: []
@@ -56,12 +103,14 @@ client:
   extraVolumeMounts: []
   serviceAccountName: ""
   maxUnavailable: 10%
+  # The memory request is also the client's memory budget, unless config.memory_budget is set.
   resources:
     requests: {cpu: 250m, memory: 512Mi}
   nodeSelector: {}
   tolerations:
     - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
   priorityClassName: ""
+  podLabels: {}
   podAnnotations: {}
 
 # Puts the clients on the host network and lets them lock memory. TLS does not cover RDMA payloads.
@@ -78,9 +127,11 @@ hub:
 # An optional Deployment of your inference engine. It starts once its node has the model, and finds it at /model/current.
 engine:
   enabled: false
-  # A model or pin, as for `mooncakectl wait`.
+  # A Pin in the release's namespace.
+  pin: ""
+  # Instead of pin: any model or pin, as for `mooncakectl wait`. The pod then also mounts client.hostPath.
   model: ""
-  # After this time the init container fails and is restarted.
+  # Without the volume driver, an init container waits for the model. After this time it fails and is restarted.
   deadline: 1h
   replicas: 1
   # A container spec, e.g. {image: vllm/vllm-openai, command: [vllm, serve, /model/current]}.
@@ -91,4 +142,5 @@ engine:
   tolerations:
     - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
   priorityClassName: ""
+  podLabels: {}
   podAnnotations: {}

@@ -40,13 +40,34 @@ image: "{{ .Values.image.repository }}:{{ kindIs "string" $tag | ternary $tag (i
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- end }}
 
+{{- define "mooncake.podLabels" -}}
+{{ merge (include "mooncake.selector" . | fromYaml) ((get (first .).Values (last .)).podLabels | default dict) | toJson }}
+{{- end }}
+
+{{/* Takes $. Empty unless the chart creates one. Its name includes the namespace, because it has none. */}}
+{{- define "mooncake.priorityClass" -}}
+{{ if (.Values.priorityClass).create }}{{ .Release.Name }}.{{ .Release.Namespace }}{{ end }}
+{{- end }}
+
+{{/* Takes a Kubernetes quantity. Empty for a form that memory is not written in, such as 100m. */}}
+{{- define "mooncake.bytes" -}}
+{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $text := toString . }}
+{{- $unit := regexFind "[A-Za-z]*$" $text }}
+{{- with get $units $unit }}{{ mulf (trimSuffix $unit $text | float64) . | int64 }}{{ end }}
+{{- end }}
+
 {{- define "mooncake.pod" -}}
 {{- $values := (first .).Values -}}
+{{- $pod := pick (get $values (last .)) "nodeSelector" "tolerations" "priorityClassName" "serviceAccountName" -}}
+{{- if and (not $pod.priorityClassName) (ne (last .) "engine") -}}
+{{- $_ := set $pod "priorityClassName" (include "mooncake.priorityClass" (first .)) -}}
+{{- end -}}
 # Service links such as MOONCAKE_MASTER_RPC_PORT=tcp://... would be read as settings.
 enableServiceLinks: false
 automountServiceAccountToken: false
 imagePullSecrets: {{ toJson $values.image.pullSecrets }}
-{{- range $key, $value := pick (get $values (last .)) "nodeSelector" "tolerations" "priorityClassName" "serviceAccountName" }}
+{{- range $key, $value := $pod }}
 {{- if $value }}
 {{ $key }}: {{ toJson $value }}
 {{- end }}
@@ -86,12 +107,78 @@ readinessProbe:
   hostPath: {path: {{ quote .Values.client.hostPath }}, type: DirectoryOrCreate}
 {{- end }}
 
-{{/* (list CHART_SETTINGS USER_SETTINGS): a configuration file */}}
+{{/* (list CHART_SETTINGS DEFAULTS USER_SETTINGS): a configuration file */}}
 {{- define "mooncake.config" -}}
+{{- $defaults := deepCopy (index . 1) }}
 {{- range $key, $_ := last . }}
+{{- $_ := unset $defaults (replace "-" "_" $key) }}
 {{- if hasKey (first $) (replace "-" "_" $key) }}
 {{- fail (printf "config.%s is set by the chart. Remove it, and see values.yaml for the matching value" $key) }}
 {{- end }}
 {{- end }}
-{{- toYaml (merge (dict) (first .) (last .)) }}
+{{- toYaml (merge (dict) (first .) (last .) $defaults) }}
+{{- end }}
+
+{{/* (list $ API_VERSION KIND NAME): not empty if that cluster-wide object exists and is not this release's. */}}
+{{- define "mooncake.isForeign" -}}
+{{- $release := (first .).Release }}
+{{- with lookup (index . 1) (index . 2) "" (last .) }}
+{{- $owner := .metadata.annotations | default dict }}
+{{- if or (ne (get $owner "meta.helm.sh/release-name") $release.Name) (ne (get $owner "meta.helm.sh/release-namespace") $release.Namespace) }}true{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* Takes $. A release gets a name of its own, and keeps it, if another one has the default. */}}
+{{- define "mooncake.driver" -}}
+{{- $default := "mooncake.distribution" }}
+{{- $own := printf "%.30s-%.6s.%s" .Release.Name (print .Release.Name "/" .Release.Namespace | sha256sum) $default }}
+{{- if .Values.driverName }}
+{{- .Values.driverName }}
+{{- else if or (lookup "storage.k8s.io/v1" "CSIDriver" "" $own) (include "mooncake.isForeign" (list . "storage.k8s.io/v1" "CSIDriver" $default)) }}
+{{- $own }}
+{{- else }}
+{{- $default }}
+{{- end }}
+{{- end }}
+
+{{/* Takes $. Not empty if the clients have the volume driver. Older kubelets cannot register it. */}}
+{{- define "mooncake.csi" -}}
+{{ if and (.Values.csi).enabled (semverCompare ">=1.29.0-0" .Capabilities.KubeVersion.Version) }}true{{ end }}
+{{- end }}
+
+{{/* (list $ KEY), where KEY is adminToken or nodeTls: not empty if the controller generates the token, or all certificates. */}}
+{{- define "mooncake.generates" -}}
+{{- $root := first . }}
+{{- if and ($root.Values.controller).enabled (not (get $root.Values.secrets (last .))) }}
+{{- if not (lookup "v1" "Secret" $root.Release.Namespace (include "mooncake.secret" .)) }}true{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* Takes $. Where a master's key may be, best first, with ID standing for its id. */}}
+{{- define "mooncake.masterSecrets" -}}
+{{- $name := include "mooncake.secret" (list . "masterTls") -}}
+{{ $name }}-ID {{ $name }}{{ if include "mooncake.generates" (list . "nodeTls") }} {{ .Release.Name }}-generated-master-ID{{ end }}
+{{- end }}
+
+{{/* (list $ KEY GENERATED_SUFFIX): sources of a projected volume. A Secret that the user creates later overrides the generated one. */}}
+{{- define "mooncake.secretSources" -}}
+{{- $generates := include "mooncake.generates" (slice . 0 2) }}
+{{- if $generates -}}
+- secret: {name: {{ (first .).Release.Name }}-generated-{{ last . }}}
+{{ end -}}
+- secret: {name: {{ include "mooncake.secret" (slice . 0 2) | quote }}, optional: {{ not (empty $generates) }}}
+{{- end }}
+
+{{/* Access to the Kubernetes API, for single containers of a pod. */}}
+{{- define "mooncake.apiVolume" -}}
+- name: kubernetes-api
+  projected:
+    sources:
+      - serviceAccountToken: {path: token}
+      - configMap: {name: kube-root-ca.crt}
+      - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
+{{- end }}
+
+{{- define "mooncake.apiMount" -}}
+{name: kubernetes-api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
 {{- end }}

@@ -1,6 +1,8 @@
 {{- $self := list . "client" }}
 {{- $client := .Values.client }}
 {{- $rdma := .Values.rdma.enabled }}
+{{- $csi := include "mooncake.csi" . }}
+{{- $kubeletDir := (.Values.csi).kubeletDir | default "/var/lib/kubelet" | clean }}
 {{- $masters := list }}
 {{- range $ordinal, $_ := .Values.master.ids }}
 {{- $masters = append $masters (printf "%s:50051" (include "mooncake.masterHost" (list $ $ordinal))) }}
@@ -20,7 +22,26 @@
 {{- if .Values.hub.enabled }}
 {{- $_ := set $settings "hub_address" (printf "0.0.0.0:%d" (int .Values.hub.port)) }}
 {{- end }}
-{{- $config := include "mooncake.config" (list $settings $client.config) }}
+{{- $defaults := dict }}
+{{- with (($client.resources).requests).memory | default "none" | include "mooncake.bytes" }}
+{{- /* The client needs 128 MiB. */}}
+{{- $_ := set $defaults "memory_budget" (max . 134217728) }}
+{{- end }}
+{{- $userConfig := deepCopy ($client.config | default dict) }}
+{{- if hasKey $userConfig "min-free" }}
+{{- $_ := unset $userConfig "min_free" }}
+{{- end }}
+{{- if (.Values.controller).enabled }}
+{{- /* Lets the controller remove a node whose Node it never saw. */}}
+{{- $marker := "mooncake.distribution/kubernetes" }}
+{{- $labels := $userConfig.label | default dict }}
+{{- if kindIs "map" $labels }}
+{{- $_ := set $userConfig "label" (set $labels $marker "true") }}
+{{- else }}
+{{- $_ := set $userConfig "label" (append (toStrings $labels) (print $marker "=true")) }}
+{{- end }}
+{{- end }}
+{{- $config := include "mooncake.config" (list $settings $defaults $userConfig) }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "mooncake.metadata" $self | nindent 2 }}
@@ -37,8 +58,8 @@ spec:
     rollingUpdate: {maxUnavailable: {{ $client.maxUnavailable }}}
   template:
     metadata:
-      labels: {{- include "mooncake.selector" $self | nindent 8 }}
-      annotations: {{ merge (dict "checksum/config" (sha256sum $config)) $client.podAnnotations | toJson }}
+      labels: {{ include "mooncake.podLabels" $self }}
+      annotations: {{ merge (dict "checksum/config" (sha256sum $config) "kubectl.kubernetes.io/default-container" "client") $client.podAnnotations | toJson }}
     spec:
       {{- include "mooncake.pod" $self | nindent 6 }}
       securityContext: {fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
@@ -96,12 +117,45 @@ spec:
             {{- range $client.extraVolumeMounts }}
             - {{ toJson . }}
             {{- end }}
+        {{- if $csi }}
+        - name: volumes
+          {{- include "mooncake.image" . | nindent 10 }}
+          command: [mooncake_kubernetes, volumes]
+          args:
+            - --driver={{ include "mooncake.driver" . }}
+            - {{ print "--root=" $client.hostPath | quote }}
+            - {{ print "--kubelet-dir=" $kubeletDir | quote }}
+          env:
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          # Only a privileged container may propagate its mounts to the node.
+          securityContext: {privileged: true, runAsUser: 0, readOnlyRootFilesystem: true}
+          resources: {{ toJson (.Values.csi.resources | default dict) }}
+          volumeMounts:
+            - {name: models, mountPath: {{ quote $client.hostPath }}}
+            - {name: kubelet-pods, mountPath: {{ print $kubeletDir "/pods" | quote }}, mountPropagation: Bidirectional}
+            - {name: kubelet-plugins, mountPath: {{ print $kubeletDir "/plugins_registry" | quote }}}
+            - {{ include "mooncake.apiMount" . }}
+        {{- end }}
       volumes:
         {{- include "mooncake.storeVolume" . | nindent 8 }}
         - name: config
           configMap: {name: {{ .Release.Name }}-client}
         - name: tls
-          secret: {secretName: {{ include "mooncake.secret" (list . "nodeTls") | quote }}, defaultMode: 0440}
+          projected:
+            defaultMode: 0440
+            sources: {{- include "mooncake.secretSources" (list . "nodeTls" "node") | nindent 14 }}
+              # The names that cert-manager uses.
+              - secret:
+                  name: {{ include "mooncake.secret" (list . "nodeTls") | quote }}
+                  optional: true
+                  items: [{key: tls.crt, path: node.crt}, {key: tls.key, path: node.key}]
+        {{- if $csi }}
+        - name: kubelet-pods
+          hostPath: {path: {{ print $kubeletDir "/pods" | quote }}, type: Directory}
+        - name: kubelet-plugins
+          hostPath: {path: {{ print $kubeletDir "/plugins_registry" | quote }}, type: Directory}
+        {{- include "mooncake.apiVolume" . | nindent 8 }}
+        {{- end }}
         {{- range $client.extraVolumes }}
         - {{ toJson . }}
         {{- end }}

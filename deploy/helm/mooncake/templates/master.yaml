@@ -1,8 +1,26 @@
+{{- define "mooncake.keyContainer" -}}
+{{ include "mooncake.image" . }}
+args:
+  - --id-file=/etc/mooncake/config/$(POD_NAME).id
+  - --dir=/etc/mooncake/tls
+  {{- range include "mooncake.masterSecrets" . | splitList " " }}
+  - --secret={{ . }}
+  {{- end }}
+env:
+  - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+{{ include "mooncake.securityContext" list }}
+resources: {{ toJson (.Values.controller.keyResources | default dict) }}
+volumeMounts:
+  - {name: config, mountPath: /etc/mooncake/config, readOnly: true}
+  - {name: tls, mountPath: /etc/mooncake/tls}
+  - {{ include "mooncake.apiMount" . }}
+{{- end }}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,44}$" .Release.Name) }}
 {{- fail "the release name is part of host names: use at most 45 lowercase letters, digits and hyphens, starting with a letter" }}
 {{- end }}
 {{- $self := list . "master" }}
 {{- $master := .Values.master }}
+{{- $ownKeyOnly := (.Values.controller).enabled }}
 {{- $members := list }}
 {{- range $ordinal, $id := $master.ids }}
 {{- $host := include "mooncake.masterHost" (list $ $ordinal) }}
@@ -31,7 +49,8 @@ data:
   {{- $_ := set $settings "initial_cluster" $members }}
   {{- end }}
   {{ $.Release.Name }}-master-{{ $ordinal }}.yaml: |
-    {{- include "mooncake.config" (list $settings $master.config) | nindent 4 }}
+    {{- include "mooncake.config" (list $settings (dict "audit_log" "/dev/stdout") $master.config) | nindent 4 }}
+  {{ $.Release.Name }}-master-{{ $ordinal }}.id: {{ int $id | quote }}
   {{- end }}
 ---
 apiVersion: apps/v1
@@ -46,9 +65,9 @@ spec:
     matchLabels: {{- include "mooncake.selector" $self | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "mooncake.selector" $self | nindent 8 }}
+      labels: {{ include "mooncake.podLabels" $self }}
       {{- /* The checksum omits ids and bootstrap: replacing one master must not restart the other two. */}}
-      annotations: {{ merge (dict "checksum/config" (toJson $master.config | sha256sum)) $master.podAnnotations | toJson }}
+      annotations: {{ merge (dict "checksum/config" (toJson $master.config | sha256sum) "kubectl.kubernetes.io/default-container" "master") $master.podAnnotations | toJson }}
     spec:
       {{- include "mooncake.pod" $self | nindent 6 }}
       securityContext: {fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
@@ -60,6 +79,13 @@ spec:
           {{- else }}
           preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ toJson $term }}}]
           {{- end }}
+      {{- if $ownKeyOnly }}
+      serviceAccountName: {{ .Release.Name }}-master
+      initContainers:
+        - name: first-key
+          command: [mooncake_kubernetes, master-key, --once]
+          {{- include "mooncake.keyContainer" . | nindent 10 }}
+      {{- end }}
       containers:
         - name: master
           {{- include "mooncake.image" . | nindent 10 }}
@@ -81,13 +107,26 @@ spec:
             - {name: config, mountPath: /etc/mooncake/config, readOnly: true}
             - {name: tls, mountPath: /etc/mooncake/tls, readOnly: true}
             - {name: admin, mountPath: /etc/mooncake/admin, readOnly: true}
+        {{- if $ownKeyOnly }}
+        - name: key
+          command: [mooncake_kubernetes, master-key]
+          {{- include "mooncake.keyContainer" . | nindent 10 }}
+        {{- end }}
       volumes:
         - name: config
           configMap: {name: {{ .Release.Name }}-master}
+        - name: admin
+          projected:
+            defaultMode: 0440
+            sources: {{- include "mooncake.secretSources" (list . "adminToken" "admin-token") | nindent 14 }}
+        {{- if $ownKeyOnly }}
+        - name: tls
+          emptyDir: {medium: Memory, sizeLimit: 8Mi}
+        {{- include "mooncake.apiVolume" . | nindent 8 }}
+        {{- else }}
         - name: tls
           secret: {secretName: {{ include "mooncake.secret" (list . "masterTls") | quote }}, defaultMode: 0440}
-        - name: admin
-          secret: {secretName: {{ include "mooncake.secret" (list . "adminToken") | quote }}, defaultMode: 0440}
+        {{- end }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -1,0 +1,175 @@
+# Prometheus alert rules. They assume one scrape job for the masters of each cluster; see docs/monitoring.md.
+groups:
+  - name: mooncake
+    rules:
+      - alert: MooncakeMastersAbsent
+        expr: >-
+          absent(master_raft_term)
+          or (group by (job) (last_over_time(master_raft_term[1d])) unless group by (job) (master_raft_term))
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: No master can be scraped
+          description: Start the masters, or fix the scrape configuration.
+
+      - alert: MooncakeNoQuorum
+        expr: max by (job) (master_has_quorum) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The masters have no quorum
+          description: Nothing can be changed until a majority is back. Run mooncakectl doctor.
+
+      - alert: MooncakeMasterDown
+        expr: count by (job) (master_raft_term) < max by (job) (master_raft_voters)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A master is down
+          description: Another failure may cost the quorum. mooncakectl doctor names the master.
+
+      - alert: MooncakeMasterNotReady
+        expr: master_service_ready == 0 and on (job) max by (job) (master_has_quorum) == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: Master {{ $labels.instance }} is not ready
+          description: It lags or cannot reach the leader. Read its /readyz and its log.
+
+      - alert: MooncakeFrequentElections
+        expr: max by (job) (increase(master_leader_changes_total[10m])) > 4
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: The leader keeps changing
+          description: Check disk and network latency, CPU steal and the election timers.
+
+      - alert: MooncakeMasterStalling
+        expr: increase(master_stalls_total[10m]) > 2
+        labels: { severity: warning }
+        annotations:
+          summary: Master {{ $labels.instance }} keeps pausing for over a second
+          description: Check memory pressure, CPU limits and its disk.
+
+      - alert: MooncakeClockSkew
+        expr: abs(master_clock_offset_seconds) > 30
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The clock of master {{ $labels.instance }} differs from cluster time by over 30 s
+          description: Enable NTP there. If every master reports this, run `mooncakectl doctor`.
+
+      - alert: MooncakeForwardingFails
+        expr: rate(master_forward_failures_total[2m]) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Master {{ $labels.instance }} cannot forward requests
+          description: Check the leader's advertised HTTP address and the firewall.
+
+      - alert: MooncakeApiErrors
+        expr: >-
+          sum by (job) (rate(master_http_requests_total{path=~"/api/.*",status=~"429|5.."}[5m]))
+          / sum by (job) (rate(master_http_requests_total{path=~"/api/.*"}[5m])) > 0.05
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Over 5% of API requests fail
+          description: For 429, reduce polling. For 5xx, read the masters' logs.
+
+      - alert: MooncakeNodesDown
+        expr: min by (job) (mooncake_nodes{status="down"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Nodes are down
+          description: Start them, or remove retired ones with mooncakectl nodes remove.
+
+      - alert: MooncakeJobsFailing
+        expr: min by (job) (mooncake_jobs{status="failed"} - mooncake_jobs{status="failed"} offset 15m) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: A job failed in the last 15 minutes
+          description: Run mooncakectl jobs list --status failed.
+
+      - alert: MooncakeModelsLost
+        expr: min by (job) (mooncake_lost_models) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} protected model versions have no intact copy left"
+          description: Run mooncakectl models list. Distribute them again, or delete them.
+
+      - alert: MooncakeNodeDisconnected
+        expr: mooncake_client_session_registered == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Node {{ $labels.instance }} has no session with the leader
+          description: Read its /readyz, and check its --masters, secret and certificate.
+
+      - alert: MooncakeStoreReadOnly
+        expr: mooncake_client_store_writable == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Node {{ $labels.instance }} cannot write to its store
+          description: Check the permissions of its --root, and the kernel log for disk errors.
+
+      - alert: MooncakeStoreAlmostFull
+        expr: >-
+          mooncake_client_store_available_bytes
+          <= 0.05 * (mooncake_client_store_available_bytes + mooncake_client_store_used_bytes)
+          unless mooncake_client_store_evicts == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The store of node {{ $labels.instance }} is 95% full
+          description: Delete models, start the node with --evict, or add space.
+
+      - alert: MooncakeDiskNearLimit
+        expr: >-
+          mooncake_client_store_available_bytes < 0.05 * mooncake_client_disk_capacity_bytes
+          and mooncake_client_disk_free_bytes < 0.25 * mooncake_client_disk_capacity_bytes
+          unless mooncake_client_store_evicts == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: New models may take less than 5% more of the disk of node {{ $labels.instance }}
+          description: Free other files or delete models, before transfers fail or a kubelet evicts pods.
+
+      - alert: MooncakeStoreOverLimit
+        expr: mooncake_client_store_deficit_bytes > 0 and mooncake_client_store_evicts == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Node {{ $labels.instance }} cannot evict enough to stay within --min-free or --max-store-size
+          description: Free other files on its disk, or delete models. mooncakectl models get says what keeps each one.
+
+      - alert: MooncakeFilesDamaged
+        expr: increase(mooncake_client_damaged_files_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: Node {{ $labels.instance }} found damaged model files
+          description: They are repaired automatically. Check its disk, and what else writes there.
+
+      - alert: MooncakeCertificateExpiring
+        expr: >-
+          (master_tls_certificate_expiry_timestamp_seconds or mooncake_client_tls_certificate_expiry_timestamp_seconds)
+          - time() < 14 * 86400
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The certificate of {{ $labels.instance }} expires within 14 days
+          description: Renew it with mooncakectl certs issue. No restart is needed.
+
+      - alert: MooncakeCertificateExpiryImminent
+        expr: >-
+          (master_tls_certificate_expiry_timestamp_seconds or mooncake_client_tls_certificate_expiry_timestamp_seconds)
+          - time() < 86400
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The certificate of {{ $labels.instance }} expires within a day
+          description: New connections will fail. Renew it with mooncakectl certs issue.
