@@ -227,7 +227,7 @@ def real_model_in_a_restricted_namespace(platform: Platform) -> Path:
 def update(platform: Platform, first: Path) -> Path:
     second, source = platform.model("v2")
     apply(engine(TEAM, "early", "gpu-a", {"pin": "chat", "source": source}))
-    platform.wait_event("early", "not the one that the volume names")
+    platform.wait_event("early", "but file:///models/team/v1 is in effect")
     platform.pin("chat", source, nodeSelector={"pool": "h100"}, keep=1)
     platform.wait_pin("chat")
     apply(engine(TEAM, "new", "gpu-a", {"pin": "chat"}))
@@ -298,6 +298,7 @@ def foreign_pins(platform: Platform) -> None:
     before = platform.pins()["team.manual"]
     platform.pin("manual", "file:///models/team/v2")
     platform.wait_pin("manual", "NameTaken")
+    # This pod stays, so that the kubelet later restarts while it waits.
     apply(engine(TEAM, "squatter", "gpu-a", {"pin": "manual"}))
     platform.wait_event("squatter", "NameTaken")
     run("kubectl", "delete", "-n", TEAM, "pin/manual")

@@ -33,15 +33,17 @@ pub struct Args {
 }
 
 pub async fn run(client: Client, args: Args) -> anyhow::Result<()> {
-    let id = fs::read_to_string(&args.id_file).with_context(|| format!("cannot read {:?}", args.id_file))?;
-    let id: u64 = id.trim().parse().context("--id-file holds no master id")?;
-    let names = Vec::from_iter(
-        args.secrets
-            .iter()
-            .map(|name| name.replace("ID", &id.to_string())),
-    );
-    let wanted = format!("ca.crt with tls.crt and tls.key, or with master-{id}.crt and master-{id}.key,");
     let copy = async || {
+        // Read each time, because a master that restarts reads its id again too.
+        let id =
+            fs::read_to_string(&args.id_file).with_context(|| format!("cannot read {:?}", args.id_file))?;
+        let id: u64 = id.trim().parse().context("--id-file holds no master id")?;
+        let names = Vec::from_iter(
+            args.secrets
+                .iter()
+                .map(|name| name.replace("ID", &id.to_string())),
+        );
+        let wanted = format!("ca.crt with tls.crt and tls.key, or with master-{id}.crt and master-{id}.key,");
         let read = secrets::first(&client, &names, &wanted, |secret| files(secret, id));
         for (name, content) in timeout(REQUEST_TIMEOUT, read).await?? {
             write(&args.dir, &name, &content).with_context(|| format!("cannot write {name}"))?;

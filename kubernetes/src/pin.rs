@@ -77,6 +77,9 @@ pub struct Applied {
     pub generation: i64,
     pub source: String,
     pub model: String,
+    /// The hub commit that `source` meant.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub commit: Option<String>,
     /// While `model` is pending: the source of the version that pods still get.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current_source: Option<String>,
@@ -87,6 +90,11 @@ pub struct Applied {
 }
 
 impl Status {
+    /// `applied`, unless the masters no longer have the pin.
+    pub fn in_effect(&self) -> Option<&Applied> {
+        self.applied.as_ref().filter(|_| self.current_model.is_some())
+    }
+
     pub fn condition(&self, kind: &str) -> Option<&Condition> {
         self.conditions.iter().find(|condition| condition.type_ == kind)
     }

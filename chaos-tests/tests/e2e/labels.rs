@@ -1,6 +1,9 @@
 //! What a controller relies on: node labels, pin owners and the fleet summary.
 
-use crate::{bed::eventually, fleet::Fleet};
+use crate::{
+    bed::eventually,
+    fleet::{EVICTS, Fleet},
+};
 use anyhow::Result;
 use serde_json::{Value, json};
 
@@ -125,4 +128,30 @@ async fn a_dry_run_says_what_a_removal_would_lose() -> Result<()> {
     let (_, outcome) = send(&fleet, "DELETE", path, Value::Null).await?;
     assert_eq!(outcome["only_copies"][0]["model_id"], "m");
     fleet.until("nodes/n0:1", "/status", "down").await
+}
+
+#[tokio::test]
+async fn the_versions_of_a_pin_that_its_owner_deleted_can_be_evicted() -> Result<()> {
+    for keep_last_copy in [false, true] {
+        let mut fleet = Fleet::start(&[EVICTS]).await?;
+        let source = format!("file://{}", fleet.version("m@r1")?.folder.display());
+        let request = json!({
+            "name": "chat", "source": source, "settings": {"selector": {}}, "owner": "o", "keep_last_copy": keep_last_copy,
+        });
+        send(&fleet, "POST", "pins", request).await?;
+        fleet.until("pins/chat", "/status", "ready").await?;
+        for (query, status) in [("&if_generation=0", 409), ("", 200)] {
+            let path = format!("pins/chat?owner=o{query}");
+            assert_eq!(send(&fleet, "DELETE", &path, Value::Null).await?.0, status);
+        }
+        eventually("the link is gone", async || {
+            Ok((!fleet.link(0).exists()).then_some(()))
+        })
+        .await?;
+        match keep_last_copy {
+            true => fleet.assert_full(0).await?,
+            false => drop(fleet.stage("next@r1", &[0]).await?),
+        }
+    }
+    Ok(())
 }

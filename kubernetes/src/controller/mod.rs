@@ -90,18 +90,12 @@ fn parse_master(text: &str) -> Result<(u64, String), String> {
 struct Context {
     client: Client,
     args: Arc<Args>,
-    events: Recorder,
 }
 
 pub async fn run(client: Client, args: Args, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
     let lease = format!("{}-controller", args.release);
     let mut election = Election::new(client.clone(), lease, args.identity.clone());
-    let reporter = Reporter {
-        controller: format!("{}/controller", args.driver),
-        instance: Some(args.identity.clone()),
-    };
     let ctx = Context {
-        events: Recorder::new(client.clone(), reporter),
         args: Arc::new(args),
         client,
     };
@@ -233,7 +227,13 @@ impl Context {
             action: "Reconcile".into(),
             secondary: None,
         };
-        if let Err(error) = self.events.publish(&event, about).await {
+        let reporter = Reporter {
+            controller: format!("{}/controller", self.args.driver),
+            instance: Some(self.args.identity.clone()),
+        };
+        // A shared recorder would merge events of one reason, and keep only the first one's text.
+        let recorder = Recorder::new(self.client.clone(), reporter);
+        if let Err(error) = recorder.publish(&event, about).await {
             tracing::warn!(about = about.name, reason, "cannot record an event: {error}");
         }
     }

@@ -4,8 +4,12 @@ use super::{message, nodes::node_id, sources};
 use crate::pin::{self, Applied, Pin, READY, Spec, Status, digest};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
+use mooncake_files::Weights;
 use mooncake_program::units;
-use mooncake_proto::api::{JobPolicy, PinDetails, PinSpec, PinStatus, PinVersionView};
+use mooncake_proto::{
+    api::{JobPolicy, PinDetails, PinSpec, PinStatus, PinVersionView},
+    catalog::is_commit,
+};
 use serde_json::{Value, json};
 use std::fmt;
 
@@ -57,7 +61,11 @@ pub fn owner(pin: &Pin) -> String {
     format!("{}/{}/{}", pin::driver(pin), pin::namespace(pin), pin.name_any())
 }
 
-pub fn applied(pin: &Pin) -> Option<&Applied> {
+pub fn in_effect(pin: &Pin) -> Option<&Applied> {
+    pin.status.as_ref()?.in_effect()
+}
+
+fn applied(pin: &Pin) -> Option<&Applied> {
     pin.status.as_ref()?.applied.as_ref()
 }
 
@@ -86,7 +94,7 @@ impl Policy<'_> {
 
     /// Whether the masters must drop the pin: it is being deleted, or its namespace has lost the source in effect.
     pub fn is_withdrawn(self, pin: &Pin) -> bool {
-        let mut sources = applied(pin)
+        let mut sources = in_effect(pin)
             .into_iter()
             .flat_map(|applied| applied.current_source.iter().chain([&applied.source]));
         pin.metadata.deletion_timestamp.is_some()
@@ -97,7 +105,16 @@ impl Policy<'_> {
     pub fn plan(self, pin: &Pin, actual: Option<&PinDetails>) -> Result<Option<Request>, Refusal> {
         let spec: Spec =
             serde_json::from_value(pin.spec.clone()).map_err(|why| Refusal::new(INVALID, why))?;
+        if !spec.source.starts_with('/') && !spec.source.contains("://") {
+            return Err(Refusal::new(
+                INVALID,
+                "source is not a URL or an absolute path. Write it like hf://org/name@v2",
+            ));
+        }
         self.check_source(pin, &spec.source)?;
+        if let Some(Err(why)) = spec.weights.as_deref().map(str::parse::<Weights>) {
+            return Err(Refusal::new(INVALID, format!("weights: {why}")));
+        }
         let namespace = pin::namespace(pin);
         // Versions of one name are shared, and without checksums only a derived revision tells two sources apart.
         let is_own_id = spec
@@ -156,6 +173,12 @@ impl Policy<'_> {
             }
             None => content.into_iter().for_each(|(field, value)| body[field] = value),
         }
+        // The masters have lost the version. That must not move the Pin to whatever its branch means now.
+        let lost =
+            applied(pin).filter(|applied| applied.source_digest == source_digest && same_version.is_none());
+        if let Some(source) = lost.and_then(|lost| at_commit(&spec.source, lost.commit.as_deref()?)) {
+            body["source"] = source.into();
+        }
         Ok(Some(Request {
             body,
             base: spec.base.filter(|_| same_version.is_none()),
@@ -165,7 +188,34 @@ impl Policy<'_> {
     }
 }
 
+/// `hf://ORG/NAME[@REVISION][/PATH]` with the commit as its revision. Other sources have none.
+fn at_commit(source: &str, commit: &str) -> Option<String> {
+    let mut parts = source.strip_prefix("hf://")?.split('/');
+    let (org, repository) = (parts.next()?, parts.next()?);
+    let (name, revision) = repository.split_once('@').unwrap_or((repository, ""));
+    let path = Vec::from_iter(parts);
+    let path = match (revision, &path[..]) {
+        ("refs", ["pr" | "convert", _, path @ ..]) | (_, path) => path,
+    };
+    Some(
+        [&[&*format!("hf://{org}/{name}@{commit}")], path]
+            .concat()
+            .join("/"),
+    )
+}
+
 fn settings(spec: &Spec) -> Result<PinSpec, Refusal> {
+    if let Some(id) = spec
+        .nodes
+        .iter()
+        .chain(&spec.seed)
+        .find(|name| name.contains(':'))
+    {
+        return Err(Refusal::new(
+            INVALID,
+            format!("{id:?} is not the name of a Node. Leave out the port"),
+        ));
+    }
     let by_name = !spec.nodes.is_empty();
     if by_name && (spec.count.is_some() || !spec.node_selector.is_empty()) {
         return Err(Refusal::new(
@@ -191,8 +241,24 @@ fn settings(spec: &Spec) -> Result<PinSpec, Refusal> {
 }
 
 impl Request {
-    /// Records in the object that the masters accepted this request, with `actual` as the result.
-    pub fn record(self, pin: &mut Pin, actual: &PinDetails) {
+    /// Records in the object that the masters accepted this request, with `actual` as the result. Returns a
+    /// warning if the version has changed although the spec has not.
+    pub fn record(self, pin: &mut Pin, actual: &PinDetails) -> Option<String> {
+        let model = &wanted(actual).model_ref;
+        let moved = applied(pin)
+            .filter(|old| old.source_digest == self.source_digest && old.model != model.to_string());
+        let warning = moved.map(|old| {
+            format!(
+                "the masters had lost {}, and the source now holds {model}",
+                old.model
+            )
+        });
+        // A subset of a commit has the revision COMMIT-DIGEST.
+        let commit = model
+            .revision
+            .split('-')
+            .next()
+            .filter(|commit| is_commit(commit) && pin.spec["revision"].is_null());
         let current = actual.pin.current.model_ref.to_string();
         let current_source = applied(pin).and_then(|earlier| match earlier.model == current {
             true => Some(earlier.source.clone()),
@@ -202,10 +268,12 @@ impl Request {
             current_source,
             generation: generation(pin),
             source: self.source,
-            model: wanted(actual).model_ref.to_string(),
+            model: model.to_string(),
+            commit: commit.map(str::to_owned),
             source_digest: self.source_digest,
             settings_digest: settings_digest(actual),
         });
+        warning
     }
 }
 
@@ -221,8 +289,10 @@ pub fn status(pin: &Pin, actual: Option<&PinDetails>, refusal: Option<&Refusal>,
         current_model: actual.map(|actual| actual.pin.current.model_ref.to_string()),
         nodes: actual.map_or(0, |actual| actual.pin.nodes),
         staged_nodes: actual.map_or(0, |actual| wanted(actual).staged_nodes),
-        applied: actual.zip(applied(pin)).map(|(actual, applied)| Applied {
-            current_source: actual.pin.pending.as_ref().and(applied.current_source.clone()),
+        applied: applied(pin).map(|applied| Applied {
+            current_source: actual
+                .and_then(|actual| actual.pin.pending.as_ref())
+                .and(applied.current_source.clone()),
             ..applied.clone()
         }),
         ..with_conditions(pin, reason, &text, now)
@@ -231,17 +301,33 @@ pub fn status(pin: &Pin, actual: Option<&PinDetails>, refusal: Option<&Refusal>,
 
 fn progress(actual: &PinDetails) -> (&'static str, String) {
     let (pin, version) = (&actual.pin, wanted(actual));
-    let staged = format!(
-        "{} is on {} of {} nodes",
-        version.model_ref, version.staged_nodes, pin.nodes
+    let (settings, mut staged) = (
+        &pin.settings,
+        format!(
+            "{} is on {} of {} nodes",
+            version.model_ref, version.staged_nodes, pin.nodes
+        ),
     );
+    let named = settings
+        .target_nodes
+        .as_ref()
+        .map_or(0, |nodes| nodes.len() as u64);
+    if let missing @ 1.. = named.saturating_sub(pin.nodes + pin.unavailable_nodes) {
+        staged += &format!(". {missing} of the named Nodes do not exist or run no client");
+    }
     match (pin.status, version.failures.first()) {
         (PinStatus::Ready, _) => ("Staged", staged),
         (PinStatus::WaitingForNodes, _) => (
             "WaitingForNodes",
             format!(
-                "{} nodes in service match, and {} more are down or draining. Nodes that join get the model",
-                pin.nodes, pin.unavailable_nodes
+                "{} nodes in service match {}, and {} more are down or draining. It needs {}. Nodes that join get the model",
+                pin.nodes,
+                settings
+                    .selector
+                    .as_ref()
+                    .map_or("the names".into(), |selector| json!(selector).to_string()),
+                pin.unavailable_nodes,
+                settings.count.unwrap_or(1)
             ),
         ),
         (_, Some(failure)) => (

@@ -83,7 +83,7 @@ impl Work {
                 Ok(None) => None,
                 Err(refusal) => Some(refusal),
                 // The masters have lost it. Say so first, because listing the source again can take minutes.
-                Ok(Some(_)) if actual.is_none() && pin_plan::applied(pin).is_some() => None,
+                Ok(Some(_)) if actual.is_none() && pin_plan::in_effect(pin).is_some() => None,
                 Ok(Some(request)) => {
                     let input = (pin.uid(), pin.metadata.generation, has_node);
                     let work = || apply(ctx.clone(), masters.clone(), Pin::clone(pin), request);
@@ -176,8 +176,11 @@ async fn apply(
     if !pin.finalizers().contains(&finalizer(&pin)) {
         pin = set_finalizers(&ctx, &pin, [pin.finalizers(), &[finalizer(&pin)]].concat()).await?;
     }
+    let mut ignored_base = None;
     let send = async {
-        request.body["base"] = json!(mooncake_ctl::find_base(&masters, request.base.as_deref()).await?);
+        let base = mooncake_ctl::find_base(&masters, request.base.as_deref()).await?;
+        ignored_base = request.base.take_if(|_| base.is_none());
+        request.body["base"] = json!(base);
         masters
             .post_slow::<PinApplied>(&["api", "v1", "pins"], &request.body, LISTING_TIME)
             .await
@@ -197,9 +200,15 @@ async fn apply(
     {
         notify(&ctx, &pin, EventType::Warning, "SourceWarning", &warning.detail).await;
     }
+    if let Some(base) = ignored_base {
+        let text = format!("the base {base:?} is ignored: there is no such model");
+        notify(&ctx, &pin, EventType::Warning, "SourceWarning", &text).await;
+    }
     let mut actual = PinDetails::new(applied.pin, request.body["keep_last_copy"] == true);
     actual.owner = Some(owner(&pin));
-    request.record(&mut pin, &actual);
+    if let Some(change) = request.record(&mut pin, &actual) {
+        notify(&ctx, &pin, EventType::Warning, "VersionChanged", &change).await;
+    }
     let status = pin_plan::status(&pin, Some(&actual), None, &now());
     report(ctx, pin, status).await
 }

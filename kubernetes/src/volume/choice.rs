@@ -57,7 +57,7 @@ impl Wanted {
             )),
             (None, Some(model)) if namespace == own_namespace && source.is_none() => Ok(Self::Model(model)),
             _ => Err(format!(
-                "set volumeAttributes.pin to a Pin in namespace {namespace}, without model"
+                "set volumeAttributes.pin to the name of a Pin in namespace {namespace}"
             )),
         }
     }
@@ -114,16 +114,15 @@ impl PinVolume {
             return waiting("the controller has not handled it yet");
         };
         let state = format!("{}: {}", ready.reason, ready.message);
-        let Some(applied) = &status.applied else {
+        let Some(applied) = status.in_effect() else {
             return waiting(&state);
         };
-        if self
-            .source
-            .as_ref()
-            .is_some_and(|source| *source != applied.source)
-        {
+        if let Some(source) = self.source.as_ref().filter(|source| **source != applied.source) {
+            // A query may hold a signature.
+            let [wanted, actual] =
+                [source, &applied.source].map(|url| cut(url.split('?').next().unwrap_or_default()));
             return waiting(&format!(
-                "the source in effect is not the one that the volume names. {state}"
+                "the volume names the source {wanted}, but {actual} is in effect. {state}"
             ));
         }
         let is_expected = |version: &&Entry| {

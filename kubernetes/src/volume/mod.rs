@@ -34,7 +34,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tokio_stream::wrappers::UnixListenerStream;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 /// A volume's first call fails this soon, so that the pod gets an event that says what it waits for.
 const FIRST_WAIT: Duration = Duration::from_secs(3);
@@ -219,22 +219,28 @@ impl csi::node_server::Node for Driver {
             .mounts
             .target(&request.target_path)
             .map_err(Status::invalid_argument)?;
-        // A restarted kubelet publishes its volumes again. They stay as they are, even if their Pin has gone.
         let probe = target.clone();
-        if self.with_mounts(move |_| probe.is_mounted()).await? {
+        let (is_new, is_mounted) = self
+            .with_mounts(move |_| Ok((probe.create()?, probe.is_mounted()?)))
+            .await?;
+        // A restarted kubelet publishes its volumes again. They stay as they are, even if their Pin has gone.
+        if is_mounted {
             return Ok(Response::new(Empty {}));
         }
+        // After a final error the kubelet deletes the mount point and its record, and the pod can be deleted without a
+        // delay. But if an earlier call was cut off, a restarted kubelet needs that record to ever finish with the pod.
+        let fail =
+            |code, reason: &str| Status::new(if is_new { code } else { Code::Unavailable }, escape(reason));
         let wanted = Wanted::parse(request.volume_context, self.client.default_namespace());
-        let wanted = wanted.map_err(Status::invalid_argument)?;
+        let wanted = wanted.map_err(|why| fail(Code::InvalidArgument, &why))?;
         if !request.readonly {
-            return Err(Status::invalid_argument(
-                "models are read-only. Set readOnly: true in the volume's csi section",
-            ));
+            let reason = "models are read-only. Set readOnly: true in the volume's csi section";
+            return Err(fail(Code::InvalidArgument, reason));
         }
         let earlier_call = self.waiters.lock().insert(target.lease.clone(), Instant::now());
         let patience = earlier_call.map_or(FIRST_WAIT, |_| LONG_WAIT);
         let result = self.mount_when_ready(&target, &wanted, patience).await;
-        result.map_err(|reason| Status::failed_precondition(escape(&reason)))?;
+        result.map_err(|reason| fail(Code::FailedPrecondition, &reason))?;
         self.waiters.lock().remove(&target.lease);
         Ok(Response::new(Empty {}))
     }

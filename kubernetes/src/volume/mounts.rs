@@ -74,7 +74,6 @@ impl Mounts {
                 let tree = open_tree(&directory, "", flags)?;
                 restrict(&tree)?;
                 let path = target.dir.join(MOUNT_DIR);
-                ignore(ErrorKind::AlreadyExists, fs::create_dir(&path))?;
                 Ok(move_mount(
                     &tree,
                     "",
@@ -85,7 +84,7 @@ impl Mounts {
             });
         if mounted.is_err() {
             // The kubelet may never call again. What this misses, `release_unmounted` finds.
-            let _ = self.unmount(target);
+            let _ = Leases::of(&self.root).release(&target.lease);
         }
         mounted
     }
@@ -118,6 +117,14 @@ impl Mounts {
 }
 
 impl Target {
+    /// Creates the mount point. Returns false if it exists.
+    pub fn create(&self) -> io::Result<bool> {
+        match fs::create_dir(self.dir.join(MOUNT_DIR)) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+            other => other.map(|()| true),
+        }
+    }
+
     /// Unlike a comparison of device numbers, this also detects a bind mount within one file system.
     pub fn is_mounted(&self) -> io::Result<bool> {
         let dir = match File::open(&self.dir) {

@@ -109,6 +109,9 @@ fn origin(state: &State, model: &ModelRef, pins: &[(&String, &Pin)]) -> String {
         (_, Some(Provenance::Superseded(pin))) if state.keeps_last_copy(pin) => {
             format!("old version of pin {pin}, which has --keep-last-copy")
         }
+        (_, Some(Provenance::Superseded(pin))) if state.pin(pin).is_none() => {
+            format!("old version of pin {pin}, which was deleted")
+        }
         (_, Some(Provenance::Superseded(pin))) => format!("old version of pin {pin}, beyond --keep"),
         (_, Some(Provenance::Adopted(node))) => {
             format!("unknown to the masters until node {node} reported the model")

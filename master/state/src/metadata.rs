@@ -35,7 +35,7 @@ pub enum MetadataChange {
         change: PlacementChange,
         naming: Option<Naming>,
     },
-    /// [`crate::PolicyChange::DeletePin`] for a pin that has this owner and generation.
+    /// [`crate::PolicyChange::DeletePin`] for a pin that has this owner and generation. Its versions count as old ones.
     DeleteOwnedPin {
         owner: String,
         name: String,

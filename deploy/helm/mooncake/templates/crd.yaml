@@ -22,6 +22,7 @@ spec:
         - {name: Nodes, type: integer, jsonPath: .status.nodes}
         - {name: Source, type: string, jsonPath: .spec.source}
         - {name: Current, type: string, jsonPath: .status.currentModel, priority: 1}
+        - {name: Driver, type: string, jsonPath: .spec.driver, priority: 1}
         - {name: Message, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].message', priority: 1}
         - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
       schema:
@@ -52,6 +53,7 @@ spec:
                 nodes:
                   description: Names of Nodes, instead of nodeSelector and count.
                   type: array
+                  minItems: 1
                   maxItems: 1024
                   items: {type: string, maxLength: 253}
                 keep: {description: "Versions to keep staged, including the current one. Default: 2.", type: integer, minimum: 1, maximum: 10}
@@ -97,6 +99,7 @@ spec:
                     generation: {type: integer, format: int64}
                     source: {type: string}
                     model: {type: string}
+                    commit: {type: string}
                     currentSource: {type: string}
                     sourceDigest: {type: string}
                     settingsDigest: {type: string}

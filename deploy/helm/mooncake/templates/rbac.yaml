@@ -23,7 +23,7 @@ subjects:
 - {apiGroups: [mooncake.distribution], resources: [pins], verbs: [list, watch, patch]}
 - {apiGroups: [mooncake.distribution], resources: [pins/status], verbs: [update]}
 - {apiGroups: [""], resources: [nodes], verbs: [list, watch, patch]}
-- {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
+- {apiGroups: [events.k8s.io], resources: [events], verbs: [create]}
 {{- end }}
 
 {{- define "mooncake.controllerRules" -}}

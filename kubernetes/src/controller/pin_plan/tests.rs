@@ -87,6 +87,9 @@ fn a_refused_edit_leaves_the_version_in_effect() {
         ("source", json!("hf://other/m"), NOT_ALLOWED),
         ("modelId", json!("meta/llama"), INVALID),
         ("revision", json!("v1"), INVALID),
+        ("source", json!("org/m"), INVALID),
+        ("weights", json!("safetensor"), INVALID),
+        ("nodes", json!(["a:50052"]), INVALID),
         ("deadline", json!("soon"), INVALID),
         ("count", json!(-1), INVALID),
         ("unknown", json!(1), INVALID),
@@ -114,10 +117,7 @@ fn another_owners_pin_is_neither_changed_nor_shown() {
         actual.owner = owner;
         let refusal = plan(&pin, Some(&actual)).unwrap_err();
         let status = status(&pin, Some(&actual), Some(&refusal), &at(2));
-        assert_eq!(
-            (refusal.reason, status.current_model, status.applied),
-            ("NameTaken", None, None)
-        );
+        assert_eq!((refusal.reason, status.in_effect()), ("NameTaken", None));
     }
 }
 
@@ -145,5 +145,28 @@ fn the_source_of_the_current_version_counts_until_an_update_switches() {
     for (actual, is_withdrawn) in [(actual, true), (on_masters("2"), false)] {
         pin.status = Some(status(&pin, Some(&actual), None, &at(2)));
         assert_eq!(Policy { sources, namespace }.is_withdrawn(&pin), is_withdrawn);
+    }
+}
+
+#[test]
+fn a_lost_pin_returns_with_its_commit() {
+    let commit = "c".repeat(40);
+    for (source, path) in [
+        ("hf://org/m", ""),
+        ("hf://org/m@main/onnx/a@b", "/onnx/a@b"),
+        ("hf://org/m@refs/pr/1/onnx", "/onnx"),
+    ] {
+        let (mut pin, actual) = (
+            object(json!({"source": source})),
+            on_masters(&format!("{commit}-subset")),
+        );
+        assert_eq!(plan(&pin, None).unwrap().unwrap().record(&mut pin, &actual), None);
+        pin.status = Some(status(&pin, None, None, &at(2)));
+        assert_eq!(in_effect(&pin), None);
+        let request = plan(&pin, None).unwrap().unwrap();
+        assert_eq!(request.body["source"], format!("hf://org/m@{commit}{path}"));
+        assert!(request.record(&mut pin.clone(), &on_masters("moved")).is_some());
+        let request = plan(&edited(pin, "refresh", json!("1")), None).unwrap().unwrap();
+        assert_eq!(request.body["source"], source);
     }
 }

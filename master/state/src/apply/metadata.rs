@@ -1,7 +1,7 @@
 //! Applies [`MetadataChange`]s.
 
 use super::Apply;
-use crate::{MetadataChange, NameChange, PlacementChange, PolicyChange, Reply, bytes::Shared};
+use crate::{MetadataChange, NameChange, PlacementChange, PolicyChange, Provenance, Reply, bytes::Shared};
 use mooncake_proto::{api::Labels, ids::NodeId};
 use std::collections::BTreeMap;
 
@@ -42,8 +42,16 @@ impl Apply<'_> {
             } => {
                 self.check_owner(name, owner)?;
                 self.state.pin(name).ok_or(Reply::NotFound)?;
-                self.state.pin_at(name, *generation)?;
-                self.policy_change(&PolicyChange::DeletePin { name: name.clone() })
+                let versions = self.state.pin_at(name, *generation)?.versions();
+                let models = Vec::from_iter(versions.map(|version| version.content.model.clone()));
+                self.policy_change(&PolicyChange::DeletePin { name: name.clone() })?;
+                // The owner's users cannot delete models, so theirs would fill the disks. `keep_last_copy` prevents this.
+                for model in models {
+                    if self.state.provenance(&model) == Some(&Provenance::Pinned) {
+                        self.set_provenance(&model, Some(Provenance::Superseded(name.clone())));
+                    }
+                }
+                Ok(())
             }
         }
     }
