@@ -178,6 +178,8 @@ def test_chart(sandbox: Sandbox) -> None:
     rolling_upgrade_to_rdma(chart)
     replace_master(chart)
     second_release(chart)
+    engine_with_a_pin(chart)
+    replace_authority(chart)
 
 
 def engine_and_hub(chart: Installation) -> None:
@@ -305,6 +307,25 @@ def second_release(chart: Installation) -> None:
         *wait, "--for=jsonpath={.status.conditions[0].reason}=Unavailable", "pin/second"
     )
     assert list(chart.pins()) == ["models.first"]
+
+
+def engine_with_a_pin(chart: Installation) -> None:
+    chart.upgrade("engine.model=,engine.pin=first")
+    run("kubectl", "rollout", "status", "deployment/mooncake-engine")
+    (engine,) = chart.cluster.ready("engine")
+    assert not any("hostPath" in item for item in engine.manifest["spec"]["volumes"])
+    engine.exec("test", "-s", "/model/current/model.safetensors")
+
+
+def replace_authority(chart: Installation) -> None:
+    pods = chart.cluster.of("master") + chart.cluster.of("client")
+    old = chart.secret("mooncake-generated-ca", "ca.crt")
+    run("kubectl", "delete", "secret", "mooncake-generated-ca")
+    chart.cluster.until(
+        "the new authority",
+        lambda: all(pod.exec("cat", "/etc/mooncake/tls/ca.crt") != old for pod in pods),
+    )
+    distribute(chart, "after-rotation")
 
 
 def test_own_certificates(sandbox: Sandbox, release: Path) -> None:

@@ -114,6 +114,12 @@ class Platform(Installation):
         revision = self.get("models", "get", name)["model_ref"]["revision"]
         self.ctl("models", "delete", f"{name}@{revision}", scope, "--yes")
 
+    def driver_log(self) -> str:
+        """On gpu-a. Read from the disk, because the kubelet may be down."""
+        pod = next(pod for pod in self.cluster.of("client") if pod.node == "gpu-a")
+        logs = self.cluster.nodes["gpu-a"].dir.glob(f"log/pods/*{pod.uid}/volumes/*")
+        return "".join(log.read_text() for log in logs)
+
     def labeled(self, name: str) -> list[str]:
         nodes = self.cluster.api(
             f"/api/v1/nodes?labelSelector={DRIVER}/{TEAM}.{name}=ready"
@@ -325,12 +331,15 @@ def mounts_outlast_everything(platform: Platform, first: Path, second: Path) -> 
         "--set-json=controller.sources=[]",
     )
     run("kubectl", "delete", "pods", "--all", "--wait=false")
-    cluster.nodes["gpu-a"].restart_kubelet()
     platform.until("new pods", lambda: old.isdisjoint(cluster.pods().values()))
     platform.wait()
     platform.wait_pin("chat", "SourceNotAllowed")
     platform.until("the pin to go", lambda: not platform.pins())
     platform.delete("pin/chat")
+    # A kubelet that is killed while it starts a container counts that as a crash.
+    run("kubectl", "rollout", "status", "deployment/mooncake-controller")
+    cluster.nodes["gpu-a"].restart_kubelet()
+    platform.until("the kubelet", lambda: platform.driver_log().count("registered") > 1)
     for name in "v1", "v2":
         platform.delete_model(name, "--all")
     platform.until(
@@ -558,8 +567,7 @@ def test_500_nodes(
     for n in range(10):
         apply(engine(TEAM, f"warm-{n}", "gpu-a", {"pin": "chat"}))
         platform.assert_reads(f"warm-{n}", model)
-    client = next(pod for pod in cluster.of("client") if pod.node == "gpu-a")
-    log = run("kubectl", "logs", client.name, "--container=volumes")
+    log = platform.driver_log()
     record_property(
         "seconds per warm mount",
         summary([int(ms) / 1000 for ms in re.findall(r"elapsed_ms=(\d+)", log)]),
