@@ -69,6 +69,11 @@ class Pod:
         namespace = self.manifest["metadata"]["namespace"]
         return run("kubectl", "exec", "-n", namespace, self.name, "--", *command)
 
+    def accepts_exec(self) -> bool:
+        with suppress(AssertionError):
+            return self.exec("true") == ""
+        return False
+
 
 class Node:
     def __init__(self, sandbox: Sandbox, name: str, number: int) -> None:

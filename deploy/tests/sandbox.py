@@ -195,17 +195,19 @@ class Container:
     # Source, target, read-only.
     mounts: list[tuple[Arg, str, bool]] = field(default_factory=list)
     user: str = IMAGE["User"]
+    capabilities: Iterable[str] = ()
 
     def argv(self, *command: str) -> list[Arg]:
         argv = isolate(self.host, WORK / "image")
         for source, target, read_only in self.mounts:
             argv += ["--ro-bind" if read_only else "--bind", source, target]
         uid, gid = self.user.split(":")
+        allowed = "".join(f",+{name.lower()}" for name in self.capabilities)
         return [
             *argv,
             *("--remount-ro", "/", "--chdir", IMAGE["WorkingDir"], "--cap-add", "ALL"),
             *("setpriv", f"--reuid={uid}", f"--regid={gid}", "--clear-groups"),
-            *("--no-new-privs", "--inh-caps=-all", "--bounding-set=-all"),
+            *("--no-new-privs", "--inh-caps=-all", f"--bounding-set=-all{allowed}"),
             *("env", "-i", *IMAGE["Env"], *map("=".join, self.env.items())),
             *command,
         ]

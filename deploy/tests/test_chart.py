@@ -318,7 +318,7 @@ def engine_with_a_pin(chart: Installation) -> None:
 
 
 def replace_authority(chart: Installation) -> None:
-    pods = chart.cluster.of("master") + chart.cluster.of("client")
+    pods = chart.cluster.ready("master") + chart.cluster.ready("client")
     old = chart.secret("mooncake-generated-ca", "ca.crt")
     run("kubectl", "delete", "secret", "mooncake-generated-ca")
     chart.cluster.until(

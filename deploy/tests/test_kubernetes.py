@@ -338,8 +338,14 @@ def mounts_outlast_everything(platform: Platform, first: Path, second: Path) -> 
     platform.delete("pin/chat")
     # A kubelet that is killed while it starts a container counts that as a crash.
     run("kubectl", "rollout", "status", "deployment/mooncake-controller")
+    running = cluster.of("master") + [cluster.pods(TEAM)[n] for n in ("old", "new")]
     cluster.nodes["gpu-a"].restart_kubelet()
     platform.until("the kubelet", lambda: platform.driver_log().count("registered") > 1)
+    platform.until(
+        "it to know its pods again",
+        lambda: all(pod.accepts_exec() for pod in running),
+    )
+    platform.wait()
     for name in "v1", "v2":
         platform.delete_model(name, "--all")
     platform.until(
