@@ -9,7 +9,7 @@ use std::{
 };
 use tokio::{
     sync::Semaphore,
-    task::JoinHandle,
+    task::{JoinHandle, unconstrained},
     time::{Instant, timeout},
 };
 
@@ -87,7 +87,8 @@ impl Tasks {
         let task = self.tasks.get_mut(subject)?;
         task.is_wanted = true;
         if let Some(finished) = task.running.take_if(|handle| handle.is_finished()) {
-            task.error = finished
+            // Tokio would report a finished task as pending once this round has used up its budget of polls.
+            task.error = unconstrained(finished)
                 .now_or_never()?
                 .unwrap_or_else(|panic| Err(panic.into()))
                 .err();
@@ -168,5 +169,19 @@ mod tests {
                 .await
                 .is_empty()
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_result_is_lost_when_a_whole_fleet_finishes_in_one_round() {
+        let mut tasks = Tasks::new("test", LIMITS);
+        for expected in [0, 1000] {
+            let fail = |node: &u32| {
+                tasks
+                    .want(&node.to_string(), 0, || async { anyhow::bail!("refused") })
+                    .is_some()
+            };
+            assert_eq!((0..1000).filter(fail).count(), expected);
+            sleep(Duration::from_secs(1)).await;
+        }
     }
 }
