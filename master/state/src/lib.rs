@@ -32,6 +32,7 @@ mod names;
 mod placement;
 mod policy;
 pub mod rules;
+mod snapshot;
 mod state;
 pub mod types;
 pub mod views;
@@ -46,10 +47,11 @@ pub use policy::{
     MAX_PINS, MAX_TOKENS, POLICY_CLUSTER_VERSION, Pin, PinContent, PinJob, PinSettings, PinVersion,
     PolicyChange, Role, Token,
 };
-pub use state::{
+pub use snapshot::{
     SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SNAPSHOT_VERSION_3, SNAPSHOT_VERSION_4, SNAPSHOT_VERSION_5,
-    SNAPSHOT_VERSION_6, SUPPORTED_CLUSTER_VERSION, State,
+    SNAPSHOT_VERSION_6,
 };
+pub use state::{SUPPORTED_CLUSTER_VERSION, State};
 pub use types::*;
 pub use views::{Live, LiveProgress, NodeTransports, Transfers};
 

@@ -1,19 +1,17 @@
-//! The state, its derived indexes, its encoding.
+//! The state and its derived indexes.
 
 use crate::{
-    PRIORITY_CLUSTER_VERSION,
     bytes::{Shared, map},
-    lifecycle::{LIFECYCLE_CLUSTER_VERSION, Lifecycle},
+    lifecycle::Lifecycle,
     metadata::{METADATA_CLUSTER_VERSION, Metadata},
     names::Names,
-    placement::{PLACEMENT_CLUSTER_VERSION, Planning},
-    policy::{POLICY_CLUSTER_VERSION, Policy},
+    placement::Planning,
+    policy::Policy,
     types::*,
 };
 use imbl::{OrdMap, OrdSet};
 use mooncake_proto::{
     api::{JobStatus, NodeStatus, PlacementState},
-    codec::{self, CodecError},
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
     manifest::{Manifest, Sources},
@@ -21,18 +19,6 @@ use mooncake_proto::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Version byte of [`State::encode_snapshot`] below [`PRIORITY_CLUSTER_VERSION`]. Frozen: it is on the masters' disks.
-pub const SNAPSHOT_VERSION_1: u8 = 1;
-/// From then on: as version 1, and then the priorities that are not 0, by job. Frozen like it.
-pub const SNAPSHOT_VERSION_2: u8 = 2;
-/// From [`LIFECYCLE_CLUSTER_VERSION`] on: version 2 followed by the lifecycle tables. Frozen.
-pub const SNAPSHOT_VERSION_3: u8 = 3;
-/// From [`POLICY_CLUSTER_VERSION`] on: version 3 followed by the tokens and pins. Frozen.
-pub const SNAPSHOT_VERSION_4: u8 = 4;
-/// From [`PLACEMENT_CLUSTER_VERSION`] on: version 4 followed by the placement planner's tables and the names. Frozen.
-pub const SNAPSHOT_VERSION_5: u8 = 5;
-/// From [`METADATA_CLUSTER_VERSION`] on: version 5 followed by node labels and pin owners. Frozen.
-pub const SNAPSHOT_VERSION_6: u8 = 6;
 /// The newest cluster version that this build can run under.
 pub const SUPPORTED_CLUSTER_VERSION: u32 = METADATA_CLUSTER_VERSION;
 
@@ -327,7 +313,7 @@ impl State {
         })
     }
 
-    fn of(data: Data) -> Self {
+    pub(crate) fn of(data: Data) -> Self {
         let index = Index::of(&data);
         Self {
             data,
@@ -335,98 +321,6 @@ impl State {
             #[cfg(any(test, feature = "sabotage"))]
             break_fence: false,
         }
-    }
-
-    /// The canonical encoding: two states are equal if and only if these bytes are. Until every master can read the
-    /// second version (which the cluster version says) it is the first, byte by byte: masters of before install it, and
-    /// compare its digest.
-    pub fn encode_snapshot(&self) -> Vec<u8> {
-        if self.data.cluster_version < PRIORITY_CLUSTER_VERSION {
-            return codec::encode(SNAPSHOT_VERSION_1, &self.data);
-        }
-        let priorities: BTreeMap<&JobId, i8> = self
-            .jobs()
-            .filter(|(_, job)| job.priority != 0)
-            .map(|(id, job)| (id, job.priority))
-            .collect();
-        let data = &self.data;
-        let version_5 = (
-            data,
-            &priorities,
-            &data.lifecycle,
-            &data.policy,
-            &data.planning,
-            &data.names,
-        );
-        match data.cluster_version {
-            METADATA_CLUSTER_VERSION.. => codec::encode(SNAPSHOT_VERSION_6, &(version_5, &data.metadata)),
-            PLACEMENT_CLUSTER_VERSION => codec::encode(SNAPSHOT_VERSION_5, &version_5),
-            POLICY_CLUSTER_VERSION => codec::encode(
-                SNAPSHOT_VERSION_4,
-                &(data, priorities, &data.lifecycle, &data.policy),
-            ),
-            LIFECYCLE_CLUSTER_VERSION => {
-                codec::encode(SNAPSHOT_VERSION_3, &(data, priorities, &data.lifecycle))
-            }
-            _ => codec::encode(SNAPSHOT_VERSION_2, &(data, priorities)),
-        }
-    }
-
-    /// Reads [`State::encode_snapshot`]'s bytes. The caller has checked their integrity (snapshot files carry a
-    /// SHA-256); this checks the version and the form.
-    pub fn decode_snapshot(bytes: &[u8]) -> Result<Self, CodecError> {
-        if bytes.first() == Some(&SNAPSHOT_VERSION_1) {
-            return Ok(Self::of(codec::decode(SNAPSHOT_VERSION_1, bytes)?));
-        }
-        let (mut data, priorities): (Data, BTreeMap<JobId, i8>) = match bytes.first() {
-            Some(&SNAPSHOT_VERSION_2) => codec::decode(SNAPSHOT_VERSION_2, bytes)?,
-            Some(&SNAPSHOT_VERSION_3) => {
-                let (data, priorities, lifecycle) = codec::decode(SNAPSHOT_VERSION_3, bytes)?;
-                (Data { lifecycle, ..data }, priorities)
-            }
-            Some(&SNAPSHOT_VERSION_4) => {
-                let (data, priorities, lifecycle, policy) = codec::decode(SNAPSHOT_VERSION_4, bytes)?;
-                (
-                    Data {
-                        lifecycle,
-                        policy,
-                        ..data
-                    },
-                    priorities,
-                )
-            }
-            version => {
-                let ((data, priorities, lifecycle, policy, planning, names), metadata) = match version {
-                    Some(&SNAPSHOT_VERSION_5) => {
-                        (codec::decode(SNAPSHOT_VERSION_5, bytes)?, Metadata::default())
-                    }
-                    _ => codec::decode(SNAPSHOT_VERSION_6, bytes)?,
-                };
-                (
-                    Data {
-                        lifecycle,
-                        policy,
-                        planning,
-                        names,
-                        metadata,
-                        ..data
-                    },
-                    priorities,
-                )
-            }
-        };
-        for (id, priority) in priorities {
-            let job = data.jobs.get_mut(&id);
-            let job = job
-                .ok_or_else(|| CodecError::Damaged(format!("a priority of job {id}, which is not there")))?;
-            job.make_mut().priority = priority;
-        }
-        Ok(Self::of(data))
-    }
-
-    /// SHA-256 of the canonical encoding. Linear in the state: for status pages and tests, not for every command.
-    pub fn digest(&self) -> Digest {
-        Digest::sha256(&self.encode_snapshot())
     }
 
     /// The highest time of any applied command.
