@@ -9,7 +9,7 @@ use std::{
 };
 
 /// The file gets exactly `mode`. Without one, the umask decides.
-pub(crate) fn write(path: &Path, text: &str, mode: Option<u32>) -> Result<(), Failure> {
+pub fn write(path: &Path, text: &str, mode: Option<u32>) -> Result<(), Failure> {
     let dir = path.file_name().and(path.parent());
     let dir = dir.ok_or_else(|| Failure::usage(format!("{} is no file name", path.display())))?;
     let write = || -> io::Result<()> {

@@ -22,7 +22,7 @@ use std::{path::Path, time::Duration};
 use targets::Targets;
 
 /// The master responds only after a node has listed the source.
-pub(crate) const LISTING_TIME: Duration = Duration::from_secs(120);
+pub const LISTING_TIME: Duration = Duration::from_secs(120);
 
 /// A SOURCE argument, and the options that select its files and name it.
 pub(crate) struct Input<'a> {

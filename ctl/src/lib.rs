@@ -9,7 +9,7 @@
 //! on: ask for it by its id.
 
 pub mod api;
-mod atomic_file;
+pub mod atomic_file;
 pub mod authority;
 mod certs;
 pub mod cli;
@@ -31,4 +31,6 @@ mod tokens;
 mod wait;
 pub mod watch;
 
+pub use distribute::LISTING_TIME;
 pub use models::find_base;
+pub use pins::wanted;

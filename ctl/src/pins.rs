@@ -5,6 +5,7 @@ mod file;
 mod output;
 
 pub use args::Command;
+pub use output::wanted;
 
 use crate::{
     api::Api,

@@ -4,9 +4,9 @@ use crate::secrets::{self, text};
 use anyhow::Context;
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
+use mooncake_ctl::atomic_file;
 use std::{
     fs,
-    io::Write,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -46,7 +46,7 @@ pub async fn run(client: Client, args: Args) -> anyhow::Result<()> {
         let wanted = format!("ca.crt with tls.crt and tls.key, or with master-{id}.crt and master-{id}.key,");
         let read = secrets::first(&client, &names, &wanted, |secret| files(secret, id));
         for (name, content) in timeout(REQUEST_TIMEOUT, read).await?? {
-            write(&args.dir, &name, &content).with_context(|| format!("cannot write {name}"))?;
+            write(&args.dir, &name, &content)?;
         }
         anyhow::Ok(())
     };
@@ -84,9 +84,7 @@ fn write(dir: &Path, name: &str, content: &str) -> anyhow::Result<()> {
     if fs::read_to_string(dir.join(name)).is_ok_and(|old| old == content) {
         return Ok(());
     }
-    let mut file = tempfile::NamedTempFile::new_in(dir)?;
-    file.write_all(content.as_bytes())?;
-    file.persist(dir.join(name))?;
+    atomic_file::write(&dir.join(name), content, Some(0o600))?;
     tracing::info!(file = name, "copied from the Secret");
     Ok(())
 }

@@ -11,6 +11,10 @@ use serde::{Deserialize, Serialize};
 /// The API group, and the default name of the driver.
 pub const GROUP: &str = "mooncake.distribution";
 pub const READY: &str = "Ready";
+/// The reasons of [`READY`] that are no fault.
+pub const STAGED: &str = "Staged";
+pub const STAGING: &str = "Staging";
+pub const WAITING_FOR_NODES: &str = "WaitingForNodes";
 /// Of a pin's name, and of the name part of a label key.
 const MAX_NAME_BYTES: usize = 63;
 const HASH_DIGITS: usize = 24;
@@ -117,6 +121,11 @@ pub fn cluster_name(pin: &Pin) -> String {
         ..=MAX_NAME_BYTES => name,
         _ => format!("{name:.0$}_{1}", MAX_NAME_BYTES - HASH_DIGITS - 1, digest(&name)),
     }
+}
+
+/// The key of the label that Nodes with its current version get.
+pub fn node_label(pin: &Pin) -> String {
+    format!("{}/{}", driver(pin), cluster_name(pin))
 }
 
 /// A short digest that is the same in every release.

@@ -198,7 +198,7 @@ async fn poll(ctx: &Context, connection: Option<Arc<Masters>>) -> anyhow::Result
     Ok((masters, fleet))
 }
 
-async fn connect(Context { client, args, .. }: &Context) -> anyhow::Result<Masters> {
+async fn connect(Context { client, args }: &Context) -> anyhow::Result<Masters> {
     let read = async |names: &[String], key: &str| {
         secrets::first(client, names, key, |secret| {
             secrets::text(secret, key).map(str::to_owned)

@@ -1,13 +1,14 @@
 //! Decides what a Pin needs, and what its status says.
 
 use super::{message, nodes::node_id, sources};
-use crate::pin::{self, Applied, Pin, READY, Spec, Status, digest};
+use crate::pin::{self, Applied, Pin, READY, STAGED, STAGING, Spec, Status, WAITING_FOR_NODES, digest};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
+use mooncake_ctl::wanted;
 use mooncake_files::Weights;
 use mooncake_program::units;
 use mooncake_proto::{
-    api::{JobPolicy, PinDetails, PinSpec, PinStatus, PinVersionView},
+    api::{JobPolicy, PinDetails, PinSpec, PinStatus},
     catalog::is_commit,
 };
 use serde_json::{Value, json};
@@ -71,11 +72,6 @@ fn applied(pin: &Pin) -> Option<&Applied> {
 
 fn generation(pin: &Pin) -> i64 {
     pin.metadata.generation.unwrap_or_default()
-}
-
-/// The version that the pin has or is moving to.
-fn wanted(actual: &PinDetails) -> &PinVersionView {
-    actual.pin.pending.as_ref().unwrap_or(&actual.pin.current)
 }
 
 fn settings_digest(actual: &PinDetails) -> String {
@@ -162,7 +158,8 @@ impl Policy<'_> {
         ];
         let source_digest = digest(&(&content, &spec.refresh));
         let same_version = applied(pin).zip(actual).filter(|(applied, actual)| {
-            applied.source_digest == source_digest && applied.model == wanted(actual).model_ref.to_string()
+            applied.source_digest == source_digest
+                && applied.model == wanted(&actual.pin).model_ref.to_string()
         });
         match same_version {
             Some((applied, actual)) => {
@@ -244,7 +241,7 @@ impl Request {
     /// Records in the object that the masters accepted this request, with `actual` as the result. Returns a
     /// warning if the version has changed although the spec has not.
     pub fn record(self, pin: &mut Pin, actual: &PinDetails) -> Option<String> {
-        let model = &wanted(actual).model_ref;
+        let model = &wanted(&actual.pin).model_ref;
         let moved = applied(pin)
             .filter(|old| old.source_digest == self.source_digest && old.model != model.to_string());
         let warning = moved.map(|old| {
@@ -288,7 +285,7 @@ pub fn status(pin: &Pin, actual: Option<&PinDetails>, refusal: Option<&Refusal>,
     Status {
         current_model: actual.map(|actual| actual.pin.current.model_ref.to_string()),
         nodes: actual.map_or(0, |actual| actual.pin.nodes),
-        staged_nodes: actual.map_or(0, |actual| wanted(actual).staged_nodes),
+        staged_nodes: actual.map_or(0, |actual| wanted(&actual.pin).staged_nodes),
         applied: applied(pin).map(|applied| Applied {
             current_source: actual
                 .and_then(|actual| actual.pin.pending.as_ref())
@@ -300,13 +297,11 @@ pub fn status(pin: &Pin, actual: Option<&PinDetails>, refusal: Option<&Refusal>,
 }
 
 fn progress(actual: &PinDetails) -> (&'static str, String) {
-    let (pin, version) = (&actual.pin, wanted(actual));
-    let (settings, mut staged) = (
-        &pin.settings,
-        format!(
-            "{} is on {} of {} nodes",
-            version.model_ref, version.staged_nodes, pin.nodes
-        ),
+    let (pin, version) = (&actual.pin, wanted(&actual.pin));
+    let settings = &pin.settings;
+    let mut staged = format!(
+        "{} is on {} of {} nodes",
+        version.model_ref, version.staged_nodes, pin.nodes
     );
     let named = settings
         .target_nodes
@@ -316,9 +311,9 @@ fn progress(actual: &PinDetails) -> (&'static str, String) {
         staged += &format!(". {missing} of the named Nodes do not exist or run no client");
     }
     match (pin.status, version.failures.first()) {
-        (PinStatus::Ready, _) => ("Staged", staged),
+        (PinStatus::Ready, _) => (STAGED, staged),
         (PinStatus::WaitingForNodes, _) => (
-            "WaitingForNodes",
+            WAITING_FOR_NODES,
             format!(
                 "{} nodes in service match {}, and {} more are down or draining. It needs {}. Nodes that join get the model",
                 pin.nodes,
@@ -334,16 +329,16 @@ fn progress(actual: &PinDetails) -> (&'static str, String) {
             "Failing",
             format!("{staged}. Retrying on {}: {}", failure.node_id, failure.error),
         ),
-        (_, None) => ("Staging", staged),
+        (_, None) => (STAGING, staged),
     }
 }
 
 /// The Pin's status with new conditions. `Reconciling` and `Stalled` are what GitOps tools wait on.
 pub fn with_conditions(pin: &Pin, reason: &str, text: &str, now: &Time) -> Status {
     let old = pin.status.clone().unwrap_or_default();
-    let (is_ready, is_stalled) = (reason == "Staged", [INVALID, NOT_ALLOWED].contains(&reason));
+    let (is_ready, is_stalled) = (reason == STAGED, [INVALID, NOT_ALLOWED].contains(&reason));
     // A pool that is scaled to zero needs its pods to be created before it gets a node.
-    let is_busy = !is_ready && !is_stalled && reason != "WaitingForNodes";
+    let is_busy = !is_ready && !is_stalled && reason != WAITING_FOR_NODES;
     let conditions = [
         (READY, is_ready),
         ("Reconciling", is_busy),
@@ -365,12 +360,11 @@ pub fn with_conditions(pin: &Pin, reason: &str, text: &str, now: &Time) -> Statu
             last_transition_time: unchanged.map_or(now, |old| &old.last_transition_time).clone(),
         }
     });
-    let name = pin::cluster_name(pin);
     Status {
         observed_generation: generation(pin),
         conditions: conditions.into(),
-        node_label: format!("{}/{name}", pin::driver(pin)),
-        pin: name,
+        node_label: pin::node_label(pin),
+        pin: pin::cluster_name(pin),
         ..old
     }
 }

@@ -5,14 +5,14 @@ use super::{
     pin_plan::{self, Policy, Refusal, Request, UNAVAILABLE, owner},
     tasks::{Limits, Tasks},
 };
-use crate::pin::{self, Pin, READY, Status};
+use crate::pin::{self, Pin, READY, STAGED, STAGING, Status, WAITING_FOR_NODES};
 use k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp};
 use kube::{
     Resource, ResourceExt,
     api::{Patch, PatchParams, PostParams},
     runtime::events::EventType,
 };
-use mooncake_ctl::error::Failure;
+use mooncake_ctl::{LISTING_TIME, error::Failure};
 use mooncake_proto::api::{Fleet, NodeStatus, PinApplied, PinDetails, ProblemCode};
 use serde_json::json;
 use std::{
@@ -21,8 +21,6 @@ use std::{
     time::Duration,
 };
 
-/// A node may take this long to list a source.
-const LISTING_TIME: Duration = Duration::from_secs(120);
 const WRITES: Limits = Limits {
     concurrency: 8,
     timeout: Duration::from_secs(60),
@@ -111,9 +109,7 @@ impl Work {
                 self.deletions.want(&pin.name, pin.generation, work);
             }
         }
-        for tasks in [&mut self.applies, &mut self.reports, &mut self.deletions] {
-            tasks.sweep();
-        }
+        self.sweep();
     }
 
     /// Tells new and edited Pins why nothing happens. The others keep their status, because their volumes still work.
@@ -123,6 +119,10 @@ impl Work {
                 self.report(pin, pin_plan::with_conditions(pin, UNAVAILABLE, error, &now()));
             }
         }
+        self.sweep();
+    }
+
+    fn sweep(&mut self) {
         for tasks in [&mut self.applies, &mut self.reports, &mut self.deletions] {
             tasks.sweep();
         }
@@ -139,7 +139,7 @@ impl Work {
     /// Lets the object go once its pin and its Node labels have gone.
     fn finalize(&mut self, pin: &Pin, actual: Option<&PinDetails>, nodes: &[Arc<NodeMeta>]) {
         let name = pin::cluster_name(pin);
-        let label = format!("{}/{name}", pin::driver(pin));
+        let label = pin::node_label(pin);
         let is_gone = match actual {
             Some(actual) => actual.owner != Some(owner(pin)),
             None => !nodes.iter().any(|node| node.labels().contains_key(&label)),
@@ -222,7 +222,7 @@ async fn report(ctx: Context, mut pin: Pin, status: Status) -> anyhow::Result<()
         })
     {
         let kind = match &*ready.reason {
-            "Staged" | "Staging" | "WaitingForNodes" => EventType::Normal,
+            STAGED | STAGING | WAITING_FOR_NODES => EventType::Normal,
             _ => EventType::Warning,
         };
         notify(&ctx, &pin, kind, &ready.reason, &ready.message).await;

@@ -1,6 +1,6 @@
 //! Decides which version a volume gets.
 
-use crate::pin::{self, Pin, READY};
+use crate::pin::{self, Pin, READY, STAGED, WAITING_FOR_NODES};
 use mooncake_proto::{
     names::{Entry, NodeCatalog},
     text::cut,
@@ -131,7 +131,7 @@ impl PinVolume {
         };
         match catalog.pin(&pin::cluster_name(pin)).filter(is_expected) {
             Some(version) => intact(version),
-            None if ["Staged", "WaitingForNodes"].contains(&&*ready.reason) => waiting(&format!(
+            None if [STAGED, WAITING_FOR_NODES].contains(&&*ready.reason) => waiting(&format!(
                 "this node does not have it. Check that the Pin selects the node, and that it is not draining. {state}"
             )),
             None => waiting(&state),
