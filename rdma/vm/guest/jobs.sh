@@ -183,22 +183,20 @@ pool_bound() {
         for ((i = 1; i <= models; i++)); do post_prepared "copy$n-$i"; done
     done
     thaw "${followers[@]}"
-    for ((try = 1; try <= 3 && most < near; try++)); do
-        for n in "${followers[@]}"; do poll moving "$n" rdma $((try * 2 * BLOCK)); done
+    # The followers run for a second at a time. Asking them for their progress instead can take as long as the transfers.
+    for n in "${followers[@]}"; do poll grep -q 'fetching by RDMA' "$dir/$n.node.log"; done
+    for ((try = 1; try <= 12 && most < near; try++)); do
+        sleep 1
         freeze "${followers[@]}"
-        # Longer, and their grants would be overdue.
-        until=$((SECONDS + 6))
-        while [ "$most" -lt $near ] && [ $SECONDS -lt $until ]; do
-            sleep 0.1
-            look
-        done
-        # And if it goes on, it is seen to.
-        for ((i = 0; i < 10; i++)); do
+        # Time to fill the pool and to exceed its bound, but not for the grants to become overdue.
+        until=$((SECONDS + 4))
+        while [ $SECONDS -lt $until ]; do
             sleep 0.1
             look
         done
         thaw "${followers[@]}"
     done
+    echo "measured: the pool was full at stop $((try - 1))"
     for n in "${followers[@]}"; do
         for ((i = 1; i <= models; i++)); do
             until=$((SECONDS + WAIT_S))
