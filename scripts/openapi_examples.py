@@ -69,6 +69,7 @@ def failing_node() -> None:
     request = {"job_id": "slow", "source": SOURCE, "model": MODEL, "seed_node_id": NODE, "target_nodes": [node]}
     call("post", JOBS, body=request)
     call("post", JOBS + "/{job_id}/cancel", path_parameters=ids)
+    call("post", API + "/nodes/{node_id}/labels", path_parameters=ids, body={"assigned": {"pool": "a"}})
     call("post", API + "/nodes/{node_id}/drain", path_parameters=ids)
     call("post", API + "/nodes/{node_id}/undrain", path_parameters=ids)
     client.kill()
