@@ -54,6 +54,8 @@ pub struct Request {
     pub body: Value,
     /// To be resolved and added to `body`.
     pub base: Option<String>,
+    /// The version that the masters have lost, and the source to send if the spec's no longer means that version.
+    pub lost: Option<(String, String)>,
     source: String,
     source_digest: String,
 }
@@ -173,11 +175,13 @@ impl Policy<'_> {
         // The masters have lost the version. That must not move the Pin to whatever its branch means now.
         let lost =
             applied(pin).filter(|applied| applied.source_digest == source_digest && same_version.is_none());
-        if let Some(source) = lost.and_then(|lost| at_commit(&spec.source, lost.commit.as_deref()?)) {
-            body["source"] = source.into();
-        }
+        let lost = lost.and_then(|lost| {
+            let source = at_commit(&spec.source, lost.commit.as_deref()?)?;
+            Some((lost.model.clone(), source))
+        });
         Ok(Some(Request {
             body,
+            lost,
             base: spec.base.filter(|_| same_version.is_none()),
             source: spec.source,
             source_digest,

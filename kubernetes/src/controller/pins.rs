@@ -12,7 +12,7 @@ use kube::{
     api::{Patch, PatchParams, PostParams},
     runtime::events::EventType,
 };
-use mooncake_ctl::{LISTING_TIME, error::Failure};
+use mooncake_ctl::{LISTING_TIME, error::Failure, wanted};
 use mooncake_proto::api::{Fleet, NodeStatus, PinApplied, PinDetails, ProblemCode};
 use serde_json::json;
 use std::{
@@ -181,9 +181,21 @@ async fn apply(
         let base = mooncake_ctl::find_base(&masters, request.base.as_deref()).await?;
         ignored_base = request.base.take_if(|_| base.is_none());
         request.body["base"] = json!(base);
-        masters
-            .post_slow::<PinApplied>(&["api", "v1", "pins"], &request.body, LISTING_TIME)
-            .await
+        let post = async |body: &serde_json::Value| -> Result<PinApplied, Failure> {
+            masters
+                .post_slow(&["api", "v1", "pins"], body, LISTING_TIME)
+                .await
+        };
+        // A request by commit would leave the masters without the name of the branch or tag.
+        if let Some((model, at_commit)) = request.lost.take() {
+            let mut trial = request.body.clone();
+            trial["dry_run"] = true.into();
+            let is_same = |trial: PinApplied| wanted(&trial.pin).model_ref.to_string() == model;
+            if !post(&trial).await.is_ok_and(is_same) {
+                request.body["source"] = at_commit.into();
+            }
+        }
+        post(&request.body).await
     };
     let applied = send.await.map_err(|failure| match failure {
         // The pin changed after this round read it.
@@ -216,22 +228,27 @@ async fn apply(
 /// Fails if the object has changed since it was read.
 async fn report(ctx: Context, mut pin: Pin, status: Status) -> anyhow::Result<()> {
     let earlier = pin.status.as_ref().and_then(|earlier| earlier.condition(READY));
-    if let Some(ready) = status.condition(READY)
-        && earlier.is_none_or(|old| {
+    let change = status.condition(READY).cloned().filter(|ready| {
+        earlier.is_none_or(|old| {
             (&old.reason, old.observed_generation) != (&ready.reason, ready.observed_generation)
         })
-    {
-        let kind = match &*ready.reason {
-            STAGED | STAGING | WAITING_FOR_NODES => EventType::Normal,
-            _ => EventType::Warning,
-        };
-        notify(&ctx, &pin, kind, &ready.reason, &ready.message).await;
-    }
+    });
     pin.status = Some(status);
-    let api = pin::api(&ctx.client, pin::namespace(&pin));
-    api.replace_status(&pin.name_any(), &PostParams::default(), &pin)
-        .await?;
-    Ok(())
+    let write = async move {
+        let api = pin::api(&ctx.client, pin::namespace(&pin));
+        api.replace_status(&pin.name_any(), &PostParams::default(), &pin)
+            .await?;
+        if let Some(ready) = change {
+            let kind = match &*ready.reason {
+                STAGED | STAGING | WAITING_FOR_NODES => EventType::Normal,
+                _ => EventType::Warning,
+            };
+            notify(&ctx, &pin, kind, &ready.reason, &ready.message).await;
+        }
+        anyhow::Ok(())
+    };
+    // The round that sees the new status cancels this function, which must not lose the event.
+    tokio::spawn(tokio::time::timeout(WRITES.timeout, write)).await??
 }
 
 async fn notify(ctx: &Context, pin: &Pin, kind: EventType, reason: &str, text: &str) {

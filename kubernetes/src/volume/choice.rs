@@ -121,6 +121,11 @@ impl PinVolume {
             // A query may hold a signature.
             let [wanted, actual] =
                 [source, &applied.source].map(|url| cut(url.split('?').next().unwrap_or_default()));
+            let actual = if wanted == actual {
+                "another query".into()
+            } else {
+                actual
+            };
             return waiting(&format!(
                 "the volume names the source {wanted}, but {actual} is in effect. {state}"
             ));

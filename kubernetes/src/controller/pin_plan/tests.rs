@@ -164,9 +164,10 @@ fn a_lost_pin_returns_with_its_commit() {
         pin.status = Some(status(&pin, None, None, &at(2)));
         assert_eq!(in_effect(&pin), None);
         let request = plan(&pin, None).unwrap().unwrap();
-        assert_eq!(request.body["source"], format!("hf://org/m@{commit}{path}"));
+        let model = actual.pin.current.model_ref.to_string();
+        assert_eq!(request.lost, Some((model, format!("hf://org/m@{commit}{path}"))));
         assert!(request.record(&mut pin.clone(), &on_masters("moved")).is_some());
         let request = plan(&edited(pin, "refresh", json!("1")), None).unwrap().unwrap();
-        assert_eq!(request.body["source"], source);
+        assert_eq!((&request.body["source"], request.lost), (&json!(source), None));
     }
 }
