@@ -168,7 +168,10 @@ impl TestCluster {
             });
             dirs.push(dir);
         }
-        let client = Client::builder(TokioExecutor::new()).build_http();
+        // Without a pool: a request after a restart could take a connection that the old server has just closed.
+        let client = Client::builder(TokioExecutor::new())
+            .pool_max_idle_per_host(0)
+            .build_http();
         let cluster = Self {
             masters,
             client,
