@@ -45,7 +45,7 @@ impl ObjectIds {
         }
     }
 
-    fn detect(ids: &[String]) -> Option<Self> {
+    pub(super) fn detect(ids: &[String]) -> Option<Self> {
         let first_id = ids.first()?;
         let end = first_id.rfind(|c: char| c.is_ascii_digit())? + 1;
         let start = first_id[..end]

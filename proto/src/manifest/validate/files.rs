@@ -321,14 +321,22 @@ impl Validator {
             let detail = format!("{len} ids are given for {count} chunks");
             self.fault(pointer.clone(), "object_count_mismatch", detail);
         }
-        let mut seen = HashSet::with_capacity(ids.len());
-        for (n, id) in ids.iter().enumerate() {
-            let inside = prefix.is_none_or(|prefix| {
+        let is_inside = |id: &str| {
+            prefix.is_none_or(|prefix| {
                 let rest = id.strip_prefix(prefix);
                 rest.is_some_and(|rest| rest.len() > 1 && rest.starts_with('/'))
-            });
-            let new = seen.insert(id.as_str());
-            let well_formed = id.len() <= MAX_OBJECT_ID_BYTES && !id.chars().any(char::is_control);
+            })
+        };
+        let is_well_formed = |id: &str| id.len() <= MAX_OBJECT_ID_BYTES && !id.chars().any(char::is_control);
+        // The ids of a pattern differ only in a rising number, so all are valid if the first and last are.
+        let pattern = ObjectIds::detect(&ids);
+        let mut ends = ids.first().into_iter().chain(ids.last());
+        if pattern.is_some() && ends.all(|id| is_inside(id) && is_well_formed(id)) {
+            return pattern.filter(|_| Some(len) == count);
+        }
+        let mut seen = HashSet::with_capacity(ids.len());
+        for (n, id) in ids.iter().enumerate() {
+            let (inside, new, well_formed) = (is_inside(id), seen.insert(id.as_str()), is_well_formed(id));
             if inside && new && well_formed {
                 continue;
             }
@@ -357,7 +365,7 @@ impl Validator {
             }
         }
         drop(seen);
-        (Some(len) == count).then(|| ObjectIds::from_list(ids))
+        (Some(len) == count).then(|| pattern.unwrap_or(ObjectIds::List(ids)))
     }
 
     /// Across files; within a file duplicates were already found.
