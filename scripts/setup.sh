@@ -32,7 +32,7 @@ if [ ${#packages[@]} -gt 0 ]; then
     # Nor at the next boot: what we installed, we run by hand.
     for package in "${packages[@]}"; do
         case $package in
-        haproxy) unit=haproxy ;;
+        docker-registry | haproxy) unit=$package ;;
         nginx*) unit=nginx ;;
         *) continue ;;
         esac

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs what the source tests compare against, and prints its path.
-# Usage: scripts/test-sources.sh seaweedfs                   the S3 server (needs micromamba)
+# Usage: scripts/test-sources.sh seaweedfs | oras | rclone    the S3 server, or a client (needs micromamba)
+#        scripts/test-sources.sh model-signing               the OpenSSF signing tool
 #        scripts/test-sources.sh snapshot REPO [PATTERN...]  the result of huggingface_hub's snapshot_download
 #        scripts/test-sources.sh transformers                a Python with transformers, without torch
 set -euo pipefail
@@ -8,35 +9,46 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/mooncake-distribution
 mkdir -p "$cache"
 exec 9>"$cache/test-sources.lock"
 flock 9
+hub_client=huggingface_hub==2.8.0
 
 # Creates the environment NAME with the given packages, and sets venv.
 python_environment() {
     venv=$cache/$1
     if [ ! -f "$venv/.complete" ]; then
         python3 -m venv --clear "$venv" >&2
-        "$venv/bin/pip" install --quiet --retries 10 --no-compile huggingface_hub==2.8.0 "${@:2}" >&2
+        "$venv/bin/pip" install --quiet --retries 10 --no-compile "${@:2}" >&2
         touch "$venv/.complete"
     fi
 }
 
-case ${1:-} in
-seaweedfs)
-    if [ ! -x "$cache/seaweedfs/bin/weed" ]; then
+# Installs PACKAGE at VERSION from conda-forge, and prints the path of its PROGRAM.
+conda_program() {
+    if [ ! -x "$cache/$1/bin/$3" ]; then
         command -v micromamba >/dev/null || {
-            echo "the S3 test installs SeaweedFS from conda-forge: install micromamba first" >&2
+            echo "the source tests install $1 from conda-forge: install micromamba first" >&2
             exit 1
         }
-        rm -rf "$cache/seaweedfs"
-        micromamba create --quiet --yes --prefix "$cache/seaweedfs" --channel conda-forge seaweedfs=4.18 >&2
+        rm -rf "${cache:?}/$1"
+        micromamba create --quiet --yes --prefix "$cache/$1" --channel conda-forge "$1=$2" >&2
     fi
-    echo "$cache/seaweedfs/bin/weed"
+    echo "$cache/$1/bin/$3"
+}
+
+case ${1:-} in
+seaweedfs) conda_program seaweedfs 4.18 weed ;;
+oras) conda_program oras 1.2.3 oras ;;
+rclone) conda_program rclone 1.73.3 rclone ;;
+model-signing)
+    # It imports these two without requiring them.
+    python_environment model-signing model-signing==1.1.1 certifi pyopenssl
+    echo "$venv/bin/model_signing"
     ;;
 transformers)
-    python_environment transformers transformers==5.27.1
+    python_environment transformers "$hub_client" transformers==5.27.1
     echo "$venv/bin/python"
     ;;
 snapshot)
-    python_environment hub-client
+    python_environment hub-client "$hub_client"
     snapshot=$("$venv/bin/python" -c 'import sys, huggingface_hub as hub
 print(hub.snapshot_download(sys.argv[2], allow_patterns=sys.argv[3:] or None, cache_dir=sys.argv[1], token=False))' \
         "$venv/models" "${@:2}")
@@ -45,7 +57,7 @@ print(hub.snapshot_download(sys.argv[2], allow_patterns=sys.argv[3:] or None, ca
     echo "$snapshot.files"
     ;;
 *)
-    echo "usage: $0 seaweedfs | transformers | snapshot REPO [PATTERN...]" >&2
+    echo "usage: $0 seaweedfs | oras | rclone | model-signing | transformers | snapshot REPO [PATTERN...]" >&2
     exit 2
     ;;
 esac

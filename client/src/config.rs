@@ -219,9 +219,27 @@ pub struct Flags {
 
     #[command(flatten)]
     pub args: Args,
+
+    /// Stage only models that this public key has signed (PEM, P-256 or P-384); repeatable. With a prefix such as
+    /// s3://team-a/, the key counts only for those sources
+    #[arg(long, value_name = "[PREFIX=]FILE", display_order = 13)]
+    trusted_key: Vec<String>,
+
+    /// OCI registry to read without TLS; repeatable. Not needed on loopback
+    #[arg(long, value_name = "HOST[:PORT]", display_order = 13)]
+    plain_http_registry: Vec<String>,
 }
 
 impl Flags {
+    /// [`Args::check`] with all of the program's flags.
+    pub fn check(self) -> Result<Settings, String> {
+        let mut settings = self.args.check()?;
+        settings.allow = settings
+            .allow
+            .with_rules(&self.plain_http_registry, &self.trusted_key)?;
+        Ok(settings)
+    }
+
     /// [`Args::read`] with all of the program's flags.
     pub fn read(command_line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Self, clap::Error> {
         let mut loaded = config::load::<Self>(command_line.into_iter().map(Into::into), ENV_PREFIX)?;

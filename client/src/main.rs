@@ -20,7 +20,8 @@ fn main() -> ExitCode {
     // FAILPOINTS in the environment, for tests of whole processes.
     #[cfg(feature = "failpoints")]
     let _failpoints = fail::FailScenario::setup();
-    let Flags { args, options, .. } = Flags::read(std::env::args_os()).unwrap_or_else(|e| e.exit());
+    let flags = Flags::read(std::env::args_os()).unwrap_or_else(|e| e.exit());
+    let (args, options) = (&flags.args, flags.options);
     if let Err(why) = logging::init(args.log_format, &args.log_level, "info") {
         return usage(&why);
     }
@@ -32,7 +33,7 @@ fn main() -> ExitCode {
             return failed(&anyhow::anyhow!(why));
         }
     }
-    let settings = match args.check() {
+    let settings = match flags.check() {
         Ok(settings) => settings,
         Err(why) => return usage(&why),
     };

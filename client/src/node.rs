@@ -121,6 +121,11 @@ impl Transfer for Mover {
         Box::pin(source::access::check(source, self.allow.clone()))
     }
 
+    fn read_signature(&self, source: String, size_bytes: u64) -> Boxed<Result<bytes::Bytes, TaskFailure>> {
+        let (allow, config) = (self.allow.clone(), self.source_config.clone());
+        Box::pin(async move { source::read_signature(&source, size_bytes, &allow, &config).await })
+    }
+
     fn list_source(&self, request: ListSource) -> Boxed<Result<SourceListing, TaskFailure>> {
         let (allow, config) = (self.allow.clone(), self.source_config.clone());
         Box::pin(async move { source::list_source(request, &allow, &config).await })
@@ -302,6 +307,10 @@ impl Node {
         }
 
         let allowed_sources = settings.allow.len();
+        let trust = settings.allow.trust().clone();
+        for key in trust.keys() {
+            tracing::info!(%key, "staging only models that a trusted key has signed");
+        }
         let reports = Arc::new(Reports::default());
         let mover = Arc::new(Mover {
             swarm: swarm.clone(),
@@ -311,7 +320,9 @@ impl Node {
                 ..SourceConfig::default()
             },
         });
-        let executor = Executor::new(store.clone(), mover, reports.clone()).with_publisher(publisher.clone());
+        let executor = Executor::new(store.clone(), mover, reports.clone())
+            .with_publisher(publisher.clone())
+            .with_trust(trust.clone());
 
         let free_bytes = Arc::new(AtomicU64::new(0));
         let register = pb::Register {
@@ -323,6 +334,7 @@ impl Node {
             max_transfers: settings.max_transfers.unwrap_or(0),
             process_id: uuid::Uuid::new_v4().to_string(),
             serves_requests: true,
+            requires_signatures: trust.is_required(),
             compresses: options.compression != crate::swarm::Compression::Off,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             ..Default::default()

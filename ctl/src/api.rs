@@ -7,7 +7,8 @@
 
 use crate::{credentials::Credentials, error::Failure};
 use mooncake_proto::{
-    api::{Problem, ProblemCode},
+    LISTING_TIMEOUT,
+    api::{Problem, ProblemCode, STILL_LISTING},
     text::{chain, escape},
 };
 use reqwest::{Client, Method, StatusCode};
@@ -171,15 +172,25 @@ impl Api {
         self.call(Method::POST, path, &[], body, self.timeout).await
     }
 
-    /// POSTs a request that may take `extra` longer than others.
+    /// POSTs a request that may take `extra` longer than others, and again for as long as its source is being listed.
     pub async fn post_slow<T: DeserializeOwned>(
         &self,
         path: &[&str],
         body: &impl Serialize,
         extra: Duration,
     ) -> Result<T, Failure> {
-        self.call(Method::POST, path, &[], Some(body), self.timeout + extra)
-            .await
+        let began = Instant::now();
+        loop {
+            match self
+                .call(Method::POST, path, &[], Some(body), self.timeout + extra)
+                .await
+            {
+                // The leader gives up first, unless it changes.
+                Err(Failure::Refused(problem))
+                    if is_still_listing(&problem) && began.elapsed() < 2 * LISTING_TIMEOUT => {}
+                other => return other,
+            }
+        }
     }
 
     /// DELETEs `path`.
@@ -414,6 +425,7 @@ fn judge<T: DeserializeOwned>(status: StatusCode, body: &[u8], after: Option<Dur
         || status == StatusCode::TOO_MANY_REQUESTS
         || status == StatusCode::REQUEST_TIMEOUT;
     match problem {
+        Some(problem) if is_still_listing(&problem) => Tried::Refused(Failure::Refused(Box::new(problem))),
         // What the outcome was is settled by repeating it.
         _ if elsewhere || code == Some(ProblemCode::OutcomeUnknown) => {
             let detail = problem.map_or_else(String::new, |p| format!(": {}", p.detail));
@@ -429,6 +441,10 @@ fn judge<T: DeserializeOwned>(status: StatusCode, body: &[u8], after: Option<Dur
             ),
         },
     }
+}
+
+fn is_still_listing(problem: &Problem) -> bool {
+    problem.errors.iter().any(|error| error.code == STILL_LISTING)
 }
 
 /// The explanation in a problem document, whatever else is in it.

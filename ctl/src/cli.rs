@@ -130,6 +130,8 @@ pub enum Command {
     #[command(flatten)]
     Wait(crate::wait::Command),
     #[command(flatten)]
+    Signature(crate::signature::Command),
+    #[command(flatten)]
     Tokens(crate::tokens::Command),
     #[command(flatten)]
     Doctor(crate::doctor::Command),
@@ -270,12 +272,15 @@ pub struct WithWeights<A: Args> {
     /// Send only the differences from this staged model, such as a fine-tune's parent [default: another version of the model]
     #[arg(long, value_name = "MODEL")]
     pub(crate) base: Option<String>,
+    /// Detached OpenSSF signature of the source, staged as model.sig
+    #[arg(long, value_name = "PATH", value_parser = mooncake_program::input::path())]
+    pub(crate) signature: Option<PathBuf>,
 }
 
 /// `distribute …`.
 #[derive(Debug, Args)]
 pub struct DistributeArgs {
-    /// An hf://, s3://, gs://, az://, http(s):// or file:// URL, a local directory or model file, or a JSON
+    /// An hf://, oci://, s3://, gs://, az://, http(s):// or file:// URL, a local directory or model file, or a JSON
     /// manifest or create request
     #[arg(value_name = "SOURCE")]
     pub what: PathBuf,

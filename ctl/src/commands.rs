@@ -37,13 +37,19 @@ pub async fn run(cli: Cli) -> Result<(), Failure> {
             }
             Ok(())
         }
-        Command::Distribute(args) => distribute::run(&api()?, args, (None, None), format(&args.output)).await,
+        Command::Distribute(args) => {
+            distribute::run(&api()?, args, (None, None, None), format(&args.output)).await
+        }
         Command::DistributeWeights(command) => {
             let format = format(&command.args.output);
             distribute::run(
                 &api()?,
                 &command.args,
-                (command.weights.as_ref(), command.base.as_deref()),
+                (
+                    command.weights.as_ref(),
+                    command.base.as_deref(),
+                    command.signature.as_deref(),
+                ),
                 format,
             )
             .await
@@ -121,6 +127,7 @@ pub async fn run(cli: Cli) -> Result<(), Failure> {
         }
         Command::Pins(command) => crate::pins::run(&cli, command).await,
         Command::Wait(command) => crate::wait::run(&cli, command).await,
+        Command::Signature(command) => crate::signature::run(&cli, command),
         Command::Tokens(command) => crate::tokens::run(&cli, command).await,
         Command::Doctor(command) => crate::doctor::run(&cli, command).await,
         Command::Dev(command) => crate::dev::run(&cli, command).await,

@@ -7,16 +7,18 @@ use crate::{
     api::{Api, JOBS},
     cli::{DistributeArgs, FilterArgs, Format, ModelArgs},
     error::Failure,
-    manifest, models, output, watch,
+    manifest, models, output,
+    signature::{self, Detached},
+    watch,
 };
-use mooncake_files::{METADATA_SKIPPED, Tree, Weights};
+use mooncake_files::{Filter, METADATA_SKIPPED, Tree, Weights, derive_revision};
 use mooncake_proto::{
     api::{
         ChosenBy, CreateJobRequest, JobPolicy, JobPreview, ManifestSpec, ProblemCode, SourceJobRequest,
         Warning,
     },
     ids::{JobId, ModelRef, NodeId},
-    manifest::{ValidateOptions, validate},
+    manifest::{SIGNATURE_FILE, ValidateOptions, validate},
 };
 use std::{path::Path, time::Duration};
 use targets::Targets;
@@ -30,6 +32,7 @@ pub(crate) struct Input<'a> {
     pub model: &'a ModelArgs,
     pub filter: &'a FilterArgs,
     pub weights: Option<&'a Weights>,
+    pub signature: Option<&'a Detached>,
 }
 
 impl Input<'_> {
@@ -53,6 +56,10 @@ impl Input<'_> {
         Ok(Some(source))
     }
 
+    fn filter(&self, patterns: &FilterArgs) -> Result<Filter, Failure> {
+        Ok(manifest::filter(patterns)?.with_weights(self.weights.cloned()))
+    }
+
     /// The manifest of a local path and the warnings about its files, or the manifest in a JSON document.
     pub async fn manifest(&self, api: &Api) -> Result<(Option<ManifestSpec>, Vec<Warning>), Failure> {
         if !document::is_document(self.what)? {
@@ -60,25 +67,27 @@ impl Input<'_> {
             return Ok((Some(manifest), warnings));
         }
         reject_local_options(self)?;
-        Ok((document::read(self)?.manifest, Vec::new()))
+        Ok((document::read(api, self).await?.manifest, Vec::new()))
     }
 }
 
 pub async fn run(
     api: &Api,
     args: &DistributeArgs,
-    (weights, base): (Option<&Weights>, Option<&str>),
+    (weights, base, signature): (Option<&Weights>, Option<&str>, Option<&Path>),
     format: Format,
 ) -> Result<(), Failure> {
+    let signature = signature.map(Detached::read).transpose()?;
     let base = models::find_base(api, base).await?;
     let input = Input {
         what: &args.what,
         model: &args.model,
         filter: &args.filter,
         weights,
+        signature: signature.as_ref(),
     };
     match input.url()? {
-        Some(url) => from_source(api, args, url, (weights, base), format).await,
+        Some(url) => from_source(api, args, url, (&input, base), format).await,
         None => from_path(api, args, &input, base, format).await,
     }
 }
@@ -87,7 +96,7 @@ async fn from_source(
     api: &Api,
     args: &DistributeArgs,
     source: &str,
-    (weights, base): (Option<&Weights>, Option<ModelRef>),
+    (input, base): (&Input<'_>, Option<ModelRef>),
     format: Format,
 ) -> Result<(), Failure> {
     let selector = targets::selector(args)?;
@@ -115,7 +124,10 @@ async fn from_source(
     };
     let mut request = serde_json::json!(request);
     // Older masters refuse these fields.
-    if let Some(weights) = weights {
+    if let Some(signature) = input.signature {
+        request["signature"] = signature.text.as_str().into();
+    }
+    if let Some(weights) = input.weights {
         request["weights"] = weights.to_string().into();
     }
     if let Some(base) = base {
@@ -147,7 +159,7 @@ async fn from_path(
     let mut request = CreateJobRequest::default();
     if is_document {
         reject_local_options(input)?;
-        request = document::read(input)?;
+        request = document::read(api, input).await?;
     }
     let id = args.job_id.clone().or_else(|| request.job_id.take().map(JobId));
     // Hashing can take hours, so find the nodes first.
@@ -219,9 +231,20 @@ pub(crate) fn policy(
 }
 
 async fn hash_local(api: &Api, args: &Input<'_>) -> Result<(ManifestSpec, Vec<Warning>), Failure> {
-    let mut tree = manifest::list(args.what, args.filter, args.weights, args.model)?;
+    let is_signed = args.signature.is_none()
+        && args.what.join(SIGNATURE_FILE).is_file()
+        && signature::is_wanted(api).await?;
+    let mut tree = manifest::list(
+        args.what,
+        args.filter(args.filter)?.with_signature(is_signed),
+        args.model,
+    )?;
     let mut existing = None;
-    if let Some(at) = tree.warnings.iter().position(|w| w.code == METADATA_SKIPPED) {
+    if let Some(detached) = args.signature {
+        detached.select(&mut tree)?;
+    } else if is_signed {
+        signature::drop_ignored(&mut tree);
+    } else if let Some(at) = tree.warnings.iter().position(|w| w.code == METADATA_SKIPPED) {
         existing = existing_with_metadata(api, args, &tree).await?;
         if existing.is_some() {
             tree.warnings[at].detail =
@@ -231,7 +254,18 @@ async fn hash_local(api: &Api, args: &Input<'_>) -> Result<(ManifestSpec, Vec<Wa
         }
     }
     output::warn(&tree.warnings);
-    let manifest = existing.map_or_else(|| manifest::hash_tree(&tree, args.model), Ok)?;
+    let mut manifest = existing.map_or_else(|| manifest::hash_tree(&tree, args.model), Ok)?;
+    if let Some(detached) = args.signature {
+        detached.attach(&mut manifest)?;
+        // The version without the signature has other files, so it cannot share the name.
+        if let Some(derived) = manifest
+            .revision
+            .as_mut()
+            .filter(|_| args.model.revision.is_none())
+        {
+            *derived = derive_revision([(derived.as_str(), &detached.text)]);
+        }
+    }
     Ok((manifest, tree.warnings))
 }
 
@@ -245,7 +279,7 @@ async fn existing_with_metadata(
         keep_metadata: true,
         ..args.filter.clone()
     };
-    let Ok(whole) = manifest::list(args.what, &filter, args.weights, args.model) else {
+    let Ok(whole) = manifest::list(args.what, args.filter(&filter)?, args.model) else {
         return Ok(None);
     };
     let shape = (

@@ -27,6 +27,7 @@ mod models;
 mod nodes;
 pub mod output;
 mod pins;
+mod signature;
 mod tokens;
 mod wait;
 pub mod watch;

@@ -7,7 +7,7 @@ use crate::{
     error::Failure,
     output,
 };
-use mooncake_files::{Entry, Filter, LocalFile, Tree, Weights, derive_revision};
+use mooncake_files::{Entry, Filter, LocalFile, Tree, derive_revision};
 use mooncake_proto::{
     api::{CreateJobRequest, ManifestSpec, ModelSpec},
     digest::{Algorithm, Digest},
@@ -31,7 +31,7 @@ pub fn create(folder: &Path, args: &ModelArgs) -> Result<ManifestSpec, Failure> 
 
 /// Like [`create`], for the files that `filter` selects.
 pub fn create_filtered(path: &Path, args: &ModelArgs, filter: &FilterArgs) -> Result<ManifestSpec, Failure> {
-    let tree = list(path, filter, None, args)?;
+    let tree = list(path, self::filter(filter)?, args)?;
     output::warn(&tree.warnings);
     hash_tree(&tree, args)
 }
@@ -40,18 +40,14 @@ pub(crate) fn filter(args: &FilterArgs) -> Result<Filter, Failure> {
     Ok(Filter::new(&args.include, &args.exclude, args.keep_metadata)?)
 }
 
-pub(crate) fn list(
-    path: &Path,
-    patterns: &FilterArgs,
-    weights: Option<&Weights>,
-    args: &ModelArgs,
-) -> Result<Tree, Failure> {
-    let mut tree = mooncake_files::walk(path, filter(patterns)?.with_weights(weights.cloned()), |_| true)?;
+pub(crate) fn list(path: &Path, filter: Filter, args: &ModelArgs) -> Result<Tree, Failure> {
+    let mut tree = mooncake_files::walk(path, filter, |_| true)?;
     tree.warnings.extend(tree.hub_cache_warning(&args.name()));
     Ok(tree)
 }
 
-pub(crate) fn hash_tree(tree: &Tree, args: &ModelArgs) -> Result<ManifestSpec, Failure> {
+/// Each file and its SHA-256, sorted by path.
+pub(crate) fn hash_files(tree: &Tree) -> Result<Vec<(&LocalFile, Digest)>, Failure> {
     let bar = output::bytes_bar(tree.files.iter().map(|f| f.size_bytes).sum(), "hashing");
     // Largest first, so that no thread starts a large file when the others are done.
     let mut files: Vec<&LocalFile> = tree.files.iter().collect();
@@ -64,6 +60,11 @@ pub(crate) fn hash_tree(tree: &Tree, args: &ModelArgs) -> Result<ManifestSpec, F
     bar.finish_and_clear();
     let mut hashed = hashed?;
     hashed.sort_by_key(|(file, _)| &file.path);
+    Ok(hashed)
+}
+
+pub(crate) fn hash_tree(tree: &Tree, args: &ModelArgs) -> Result<ManifestSpec, Failure> {
+    let hashed = hash_files(tree)?;
     let derived = ModelSpec {
         model_id: Some(tree.name.clone()),
         revision: Some(derive_revision(

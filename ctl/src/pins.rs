@@ -14,6 +14,7 @@ use crate::{
     error::Failure,
     models,
     output::{names, note, print, warn},
+    signature::Detached,
 };
 use args::{ChangeArgs, PinArgs, PinCommand};
 use mooncake_files::{describe_filters, is_incomplete};
@@ -129,6 +130,8 @@ struct Request {
     #[serde(skip_serializing_if = "Option::is_none")]
     weights: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    signature: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     base: Option<mooncake_proto::ids::ModelRef>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     filters: Vec<String>,
@@ -151,7 +154,8 @@ async fn request(
     source: Option<&Path>,
     args: &PinArgs,
 ) -> Result<(Request, Option<PinView>), Failure> {
-    let (pin, warnings) = content(api, name, source, args).await?;
+    let signature = args.signature.as_deref().map(Detached::read).transpose()?;
+    let (pin, warnings) = content(api, name, source, args, signature.as_ref()).await?;
     let existing = match get(api, name).await {
         Err(error) if error.is(ProblemCode::PinNotFound) => None,
         other => Some(other?),
@@ -186,6 +190,9 @@ async fn request(
     let request = Request {
         base: crate::models::find_base(api, args.base.as_deref()).await?,
         weights: weights.filter(|_| pin.source.is_some()),
+        signature: signature
+            .map(|detached| detached.text)
+            .filter(|_| pin.source.is_some()),
         filters: if pin.manifest.is_some() {
             filters
         } else {
@@ -205,6 +212,7 @@ async fn content(
     name: &str,
     source: Option<&Path>,
     args: &PinArgs,
+    signature: Option<&Detached>,
 ) -> Result<(ApplyPin, Vec<Warning>), Failure> {
     let PinArgs { model, filter, .. } = args;
     let bare = ApplyPin {
@@ -224,9 +232,10 @@ async fn content(
             || model.chunk_size.is_some()
             || args.weights.is_some()
             || args.base.is_some()
+            || signature.is_some()
         {
             return Err(Failure::usage(
-                "options that select files, name the model or name its base apply to a SOURCE. Pass the source again",
+                "options that select files, or give the model's name, base or signature, apply to a SOURCE. Pass the source again",
             ));
         }
         return Ok((bare, Vec::new()));
@@ -236,6 +245,7 @@ async fn content(
         model,
         filter,
         weights: args.weights.as_ref(),
+        signature,
     };
     if let Some(url) = input.url()? {
         let source = Some(url.to_owned());

@@ -93,6 +93,28 @@ def test_space_and_memory(setting: str, lines: set[str]) -> None:
     assert set(re.findall(r"(?:min.free|memory.budget): .*", text)) == lines
 
 
+def test_trusted_keys() -> None:
+    pem = "-----BEGIN PUBLIC KEY-----\nAAAA\n-----END PUBLIC KEY-----\n"
+    keys = [
+        {"name": "release", "pem": pem},
+        {"name": "team", "pem": pem, "prefix": "s3://team/"},
+    ]
+    text = run(
+        "helm", "template", CHART, f"--set-json=client.trustedKeys={json.dumps(keys)}"
+    )
+    (files,) = (
+        item["data"]
+        for item in yaml.safe_load_all(text)
+        if item and "team.pub" in item.get("data", {})
+    )
+    assert files.pop("release.pub") == files.pop("team.pub") == pem
+    (config,) = files.values()
+    assert yaml.safe_load(config)["trusted_key"] == [
+        "/etc/mooncake/config/release.pub",
+        "s3://team/=/etc/mooncake/config/team.pub",
+    ]
+
+
 def test_null_values() -> None:
     values = "client.config=null,master.config=null,controller=null,csi=null,priorityClass=null"
     text = run("helm", "template", CHART, "--set", values)

@@ -2,7 +2,11 @@
 
 use crate::{Error, Sample, Weights, weights};
 use glob::Pattern;
-use mooncake_proto::{api::Warning, manifest::MAX_FILES, text::cut};
+use mooncake_proto::{
+    api::Warning,
+    manifest::{MAX_FILES, SIGNATURE_FILE},
+    text::cut,
+};
 use std::collections::BTreeSet;
 
 /// Code of the warning that `.git` or `.cache/huggingface` was skipped.
@@ -24,6 +28,7 @@ pub struct Filter {
     weights: Option<Weights>,
     duplicates: Option<Warning>,
     keep_metadata: bool,
+    keep_signature: bool,
     skipped: BTreeSet<&'static str>,
     rejected: Sample,
     accepted: usize,
@@ -43,6 +48,19 @@ impl Filter {
     /// Also keeps only one format of weights, in [`Filter::choose_weights`].
     pub fn with_weights(self, weights: Option<Weights>) -> Self {
         Self { weights, ..self }
+    }
+
+    /// Also selects `model.sig`, whatever the patterns. It does not count as a selected file.
+    pub fn with_signature(self, keep_signature: bool) -> Self {
+        Self {
+            keep_signature,
+            ..self
+        }
+    }
+
+    /// Whether this is the signature, and [`Filter::with_signature`] selects it.
+    pub fn is_signature(&self, path: &str) -> bool {
+        self.keep_signature && path == SIGNATURE_FILE
     }
 
     /// Removes the other formats from the accepted files, each given as its path and size. If no format was asked
@@ -72,7 +90,7 @@ impl Filter {
         }
         if !self.matches(path) {
             self.rejected.add(path);
-            return Ok(false);
+            return Ok(self.is_signature(path));
         }
         for (pattern, used) in &mut self.include {
             *used = *used || pattern.matches(path);

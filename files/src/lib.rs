@@ -3,12 +3,13 @@
 //! For a remote source, pass each path to [`Filter::accept`], then call [`Filter::choose_weights`], [`Filter::finish`] and [`check_model`].
 //! For a local path, [`walk`] does all three. [`manifest`] builds the result.
 //!
-//! [`lease`] keeps a published model on its node.
+//! [`lease`] keeps a published model on its node. [`signature`] verifies who made it.
 
 mod check;
 mod filter;
 pub mod lease;
 mod local;
+pub mod signature;
 mod spec;
 mod weights;
 

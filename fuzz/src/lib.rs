@@ -5,12 +5,13 @@ use mooncake_client::{
     transport::frame::Header,
 };
 use mooncake_codec::{BaseIndex, Decoder, Encoder, Location as BaseLocation, Tensors};
+use mooncake_files::signature::{Key, Signature, detached};
 use mooncake_program::units;
 use mooncake_proto::{
     backup,
     hello::{self, HelloConfig, Purpose, Secret},
     ids::{JobId, NodeId},
-    manifest::{Checksum, Manifest, ValidateOptions, validate},
+    manifest::{Checksum, INLINE_SOURCE, Manifest, ValidateOptions, validate},
     text::escape,
 };
 use mooncake_state::{Command, State};
@@ -28,6 +29,8 @@ pub fn target(name: &str) -> Option<fn(&[u8])> {
         "weights" => weights,
         "journal" => mooncake_client::fuzzing::journal,
         "hub" => mooncake_client::fuzzing::hub_requests,
+        "oci" => mooncake_client::fuzzing::oci_manifest,
+        "signature" => signature,
         _ => return None,
     })
 }
@@ -116,6 +119,34 @@ fn text(data: &[u8]) {
         let _ = filter.accept(rest);
     }
     mooncake_files::check_model([(first, 1)], |_| Some(rest.into()));
+}
+
+/// A public key, a signature bundle, or the statement in one.
+fn signature(data: &[u8]) {
+    let keys = Key::from_pem(Path::new("key"), &String::from_utf8_lossy(data)).unwrap_or_default();
+    // Mutations rarely survive base64.
+    let wrapped = serde_json::json!({
+        "mediaType": "application/vnd.dev.sigstore.bundle.v0.3+json",
+        "dsseEnvelope": {
+            "payload": detached(data).url.strip_prefix(INLINE_SOURCE),
+            "payloadType": "application/vnd.in-toto+json",
+            "signatures": [{"sig": ""}],
+        },
+    });
+    for bundle in [data, wrapped.to_string().as_bytes()] {
+        let error = match Signature::parse(bundle) {
+            Ok(signature) => {
+                assert!(signature.files().keys().all(|path| !signature.ignores(path)));
+                let files = signature.files().iter();
+                signature
+                    .check(files.map(|(path, digest)| (&**path, Some(*digest))))
+                    .unwrap();
+                signature.signer(&Vec::from_iter(&keys)).unwrap_err()
+            }
+            Err(error) => error,
+        };
+        assert!(!error.to_string().contains(char::is_control));
+    }
 }
 
 fn read_from(bytes: &[u8], offset: u64, to: &mut [u8]) -> bool {

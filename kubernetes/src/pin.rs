@@ -55,6 +55,7 @@ pub struct Spec {
     pub include: Vec<String>,
     pub exclude: Vec<String>,
     pub weights: Option<String>,
+    pub signature: Option<String>,
     pub base: Option<String>,
     pub keep_metadata: bool,
 }
@@ -81,7 +82,7 @@ pub struct Applied {
     pub generation: i64,
     pub source: String,
     pub model: String,
-    /// The hub commit that `source` meant.
+    /// The hub commit or OCI digest that `source` meant.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub commit: Option<String>,
     /// While `model` is pending: the source of the version that pods still get.

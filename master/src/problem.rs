@@ -17,7 +17,7 @@ pub(crate) struct Elsewhere {
 }
 
 /// An error answer.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ApiError {
     pub problem: Box<Problem>,
     pub elsewhere: Option<Elsewhere>,

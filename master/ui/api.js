@@ -3,10 +3,12 @@
 export const JOBS = "model-distribution/jobs";
 
 const READ_TIMEOUT_MS = 8000;
-/** Listing a source may take 60 s. */
+/** A request waits up to 50 s for the listing of its source. */
 const WRITE_TIMEOUT_MS = 70_000;
 const PROBE_TIMEOUT_MS = 2000;
 const WRITE_ATTEMPTS = 6;
+/** The leader gives up on a listing earlier, unless it changes. */
+const LISTING_TIMEOUT_MS = 3_600_000;
 const TOKEN_KEY = "mooncake-token";
 
 const home = new URL("..", location.href);
@@ -23,6 +25,7 @@ export class ApiError extends Error {
     super(errors?.map((error) => `${error.pointer}: ${error.detail}`).join("\n") || detail || `HTTP ${status}`);
     this.status = status;
     this.code = code;
+    this.stillListing = errors?.some((error) => error.code === "still_listing") ?? false;
     this.transient = status === 0 || status === 429 || status >= 502;
   }
 }
@@ -96,11 +99,13 @@ export const get = (path, query) => request(`${path}?${new URLSearchParams(query
  * @param {object} body
  */
 export async function post(path, body) {
-  for (let attempt = 1; ; attempt++) {
+  const deadline = Date.now() + LISTING_TIMEOUT_MS;
+  for (let attempt = 0; ;) {
     try {
       return await request(path, body);
     } catch (error) {
-      if (!asApiError(error).transient || attempt === WRITE_ATTEMPTS) throw error;
+      if (asApiError(error).stillListing && Date.now() < deadline) continue;
+      if (!asApiError(error).transient || ++attempt === WRITE_ATTEMPTS) throw error;
     }
     await new Promise((resolve) => setTimeout(resolve, 500 * attempt));
     await failOver();

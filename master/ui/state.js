@@ -6,6 +6,7 @@ import { JOBS, asApiError, failOver, get, getToken, setMembers, setToken } from 
 
 export const MODELS_PER_PAGE = 20;
 const RATE_SAMPLES = 40;
+const SIGNERS_MS = 15_000;
 
 export const state = {
   /** @type {Data | null} */
@@ -21,7 +22,7 @@ export const state = {
   nodeOrder: "Status",
   /** @type {Subject} */
   selected: null,
-  /** @type {{job?: Job, model?: Model, error?: string}} */
+  /** @type {{job?: Job, model?: Model, signers?: string[], signersAt?: number, error?: string}} */
   details: {},
 };
 
@@ -59,10 +60,21 @@ async function loadDetails(consistency) {
   try {
     if ("jobId" in selected) return { job: await get(JOBS, { job_id: selected.jobId, consistency }) };
     const [model] = (await get("models", { ...selected.model, consistency })).models;
-    return model ? { model } : { error: "This model has been deleted." };
+    return model ? { model, ...(await loadSigners(model)) } : { error: "This model has been deleted." };
   } catch (error) {
     return { ...state.details, error: asApiError(error).message };
   }
+}
+
+/**
+ * The leader asks every node that has the model, so this is repeated less often than the rest.
+ * @param {Model} model
+ */
+async function loadSigners(model) {
+  const { signers, signersAt = 0 } = state.details;
+  if (Date.now() < signersAt + SIGNERS_MS) return { signers, signersAt };
+  const copies = await get("models/copies", { ...model.model_ref }).catch(() => ({ signers }));
+  return { signers: copies.signers, signersAt: Date.now() };
 }
 
 /** @param {"linearizable" | "stale"} consistency */

@@ -5,7 +5,7 @@ type ModelRef = { model_id: string; revision: string; format: string; provider: 
 interface Problem {
   code?: string;
   detail?: string;
-  errors?: { pointer: string; detail: string }[];
+  errors?: { pointer: string; code: string; detail: string }[];
 }
 
 interface Member {

@@ -54,7 +54,11 @@ pub mod transport {
 pub const MAX_NODE_REQUESTS: usize = 128;
 /// Most pull-through requests that a node has open with the leader.
 pub const MAX_PULLS: usize = 32;
+/// Longest time that a node spends on one listing.
+pub const LISTING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1800);
 /// Failure code: a copy that was staged is damaged or absent.
 pub const COPY_LOST: &str = "copy_lost";
+/// Failure code: the node has trusted keys, and none of them has signed the model as it is.
+pub const SIGNATURE_REFUSED: &str = "signature_refused";
 /// The versions that a node offers its peers as the base of deltas.
 pub const MAX_BASES: usize = 4;

@@ -2,7 +2,7 @@
 
 mod cache;
 mod pulls;
-mod upstream;
+pub(crate) mod upstream;
 
 use crate::{bed::eventually, fleet::Fleet, sources::serve};
 use anyhow::{Result, ensure};

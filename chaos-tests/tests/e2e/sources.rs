@@ -1,10 +1,18 @@
 //! Jobs that name a source, and sources that change.
 
+mod buckets;
 mod hub;
+mod registry;
+mod signatures;
 mod stores;
 
 use crate::{JOB, bed::Bed};
 use anyhow::{Context, Result, ensure};
+use axum::{
+    extract::Request,
+    http::StatusCode,
+    response::{IntoResponse, Response},
+};
 use mooncake_chaos::{Cluster, ClusterOptions, Model, source::Behaviour};
 use serde_json::{Value, json};
 use std::path::Path;
@@ -27,9 +35,16 @@ async fn cluster_of(clients: usize, allow: &[&str], environment: &[(&str, &str)]
     })
     .await?;
     let inherited = std::env::vars().map(|(name, _)| name).filter(|name| {
-        ["AWS_", "AZURE_", "GOOGLE_", "SERVICE_ACCOUNT", "HF_TOKEN"]
-            .iter()
-            .any(|prefix| name.starts_with(prefix))
+        [
+            "AWS_",
+            "AZURE_",
+            "DOCKER_",
+            "GOOGLE_",
+            "SERVICE_ACCOUNT",
+            "HF_TOKEN",
+        ]
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
             && environment.iter().all(|(given, _)| given != name)
     });
     let mut wrapper: Vec<_> = inherited.map(|name| format!("--unset={name}")).collect();
@@ -71,10 +86,27 @@ pub(crate) async fn serve(router: axum::Router) -> Result<(String, AbortOnDropHa
     ))
 }
 
+/// The part of `data` that the request asks for.
+pub(crate) fn ranged(request: &Request, data: &[u8]) -> Response {
+    let Some(range) = request.headers().get("range") else {
+        return data.to_vec().into_response();
+    };
+    let (first, last) = range.to_str().unwrap()["bytes=".len()..].split_once('-').unwrap();
+    let (first, last) = (first.parse().unwrap(), last.parse().unwrap_or(data.len() - 1));
+    let range = [("content-range", format!("bytes {first}-{last}/{}", data.len()))];
+    (StatusCode::PARTIAL_CONTENT, range, data[first..=last].to_vec()).into_response()
+}
+
 /// Runs `scripts/test-sources.sh` and returns the path that it prints.
 pub(crate) async fn install(args: &[&str]) -> Result<String> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/test-sources.sh");
-    let output = tokio::process::Command::new(script).args(args).output().await?;
+    run(script, args, Path::new(".")).await
+}
+
+/// Runs a program in `dir` and returns what it prints.
+async fn run(program: &str, args: &[&str], dir: &Path) -> Result<String> {
+    let mut command = tokio::process::Command::new(program);
+    let output = command.args(args).current_dir(dir).output().await?;
     ensure!(
         output.status.success(),
         "{}",
@@ -112,6 +144,44 @@ async fn refused(cluster: &Cluster, source: &str, why: &str) -> Result<()> {
         "{source}: {status} {text}"
     );
     Ok(())
+}
+
+/// The request is refused or its job fails, and the response says `why`.
+async fn fails(cluster: &mut Cluster, body: &Value, why: &str) -> Result<()> {
+    let (_, mut response) = cluster.post_job(body).await?;
+    if let Some(id) = response["job_id"].as_str().map(str::to_owned) {
+        response = cluster.wait_ended(&id, JOB).await?;
+        assert_eq!(response["status"], "failed", "{why}: {response:#}");
+    }
+    assert!(response.to_string().contains(why), "{why}: {response:#}");
+    Ok(())
+}
+
+/// Waits until the node has the pin, and compares its files with `expected`.
+async fn assert_pinned(cluster: &Cluster, node: usize, pin: &str, expected: &Path) -> Result<()> {
+    let root = format!("--root={}", cluster.roots[node].display());
+    let (_, path, errors) = cluster.ctl(&[], &["wait", pin, &root, "--deadline=2m"]).await?;
+    Model::existing(expected, "expected")
+        .assert_equal(path.trim())
+        .context(errors)
+}
+
+/// A directory with these files.
+fn directory(files: &[(&str, &[u8])]) -> Result<tempfile::TempDir> {
+    let dir = tempfile::tempdir()?;
+    for (path, data) in files {
+        let file = dir.path().join(path);
+        std::fs::create_dir_all(file.parent().context("a parent")?)?;
+        std::fs::write(file, data)?;
+    }
+    Ok(dir)
+}
+
+/// Random bytes with an odd period, so that no two blocks are equal.
+fn noise(size: usize) -> Vec<u8> {
+    let mut data = rand::random::<[u8; 251]>().repeat(size.div_ceil(251));
+    data.truncate(size);
+    data
 }
 
 /// Searches every log, data directory and store, and a fresh backup.

@@ -17,6 +17,7 @@ mod reports;
 mod requests;
 mod run;
 mod share;
+mod signatures;
 mod slot;
 #[cfg(test)]
 mod tests;
@@ -49,6 +50,7 @@ pub const BLOCKING_CALLS: usize = MAX_BEGINS
     + MAX_REMOVALS
     + MAX_LOCAL_COPIES
     + 4 * MAX_CHECKS
+    + signatures::MAX_READERS
     + 1;
 
 /// Artifacts whose last task is remembered. Idle ones beyond it are forgotten, oldest first, since each keeps
@@ -101,6 +103,7 @@ impl Executor {
             check_progress: Default::default(),
             reclaimer: Default::default(),
             publisher: Default::default(),
+            verifier: Default::default(),
         };
         Self {
             shared: Arc::new(shared),
@@ -114,6 +117,16 @@ impl Executor {
     /// Makes deletions remove a model's links first, and eviction leave linked models alone.
     pub(crate) fn with_publisher(self, publisher: Arc<Publisher>) -> Self {
         self.shared.publisher.get_or_init(|| publisher);
+        self
+    }
+
+    /// Makes tasks stage only signed models, if there are keys.
+    pub(crate) fn with_trust(self, trust: Arc<crate::source::Trust>) -> Self {
+        if trust.is_required() {
+            self.shared
+                .verifier
+                .get_or_init(|| signatures::Verifier::new(trust));
+        }
         self
     }
 

@@ -32,6 +32,8 @@ pub(crate) struct Extras {
     pub(crate) share: Option<super::Share>,
     /// The versions to accept deltas against, the best first.
     pub(crate) bases: Vec<ModelRef>,
+    /// The source of one file, which selects the trusted keys.
+    pub(crate) origin: String,
 }
 
 /// What an order says.
@@ -257,6 +259,7 @@ mod tests {
         let wire = |body| pb::Order {
             share: None,
             bases: Vec::new(),
+            origin: String::new(),
             model: Some(model().into()),
             generation: 7,
             fence: Some(pb::Fence {

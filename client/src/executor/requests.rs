@@ -3,6 +3,7 @@
 use super::{
     Executor, Order, What,
     run::{blocking, undecodable},
+    signatures::Unchecked,
     store_failure,
 };
 use crate::{
@@ -22,6 +23,8 @@ use tokio::sync::watch;
 pub(super) const MAX_CHECKS: usize = 4;
 /// A request fails if the disk makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// The leader waits two seconds for an inspection, and needs the rest of it more than the signer.
+const SIGNER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a deletion waits for the model's task to stop, and how often it looks.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const STOP_POLL: Duration = Duration::from_millis(10);
@@ -52,9 +55,10 @@ impl Executor {
         let shared = self.shared.clone();
         let mut progress = shared.check_progress.subscribe();
         let (caller, _waiting) = watch::channel(());
+        let (origin, for_job) = (check.origin.clone(), check.for_job);
         let work = async {
             let slot = Arc::clone(slots).acquire_owned().await;
-            blocking(move || {
+            let artifact = blocking(move || {
                 let _slot = slot;
                 let pace = |_| {
                     shared.check_progress.send_replace(());
@@ -78,9 +82,17 @@ impl Executor {
                 if check.for_job {
                     artifact.note_use();
                 }
-                Ok(())
+                Ok(artifact)
             })
-            .await?
+            .await??;
+            if let Some(verifier) = self.shared.verifier.get().filter(|_| for_job) {
+                let shared = self.shared.clone();
+                let progress = Arc::new(move |_| shared.check_progress.send_replace(()));
+                verifier
+                    .verify(&artifact, Some(&origin), Unchecked::Undeclared, progress)
+                    .await?;
+            }
+            Ok(())
         };
         let stalled = async {
             while tokio::time::timeout(STALL_TIMEOUT, progress.changed())
@@ -96,18 +108,26 @@ impl Executor {
 
     async fn inspect(&self, inspect: pb::Inspect) -> Result<pb::CopyInfo, TaskFailure> {
         let shared = self.shared.clone();
+        let artifact = shared.store.find(&inspect.model.unwrap_or_default().into());
+        let artifact = artifact.filter(|artifact| artifact.is_published());
+        let artifact =
+            artifact.ok_or_else(|| TaskFailure::retryable(COPY_LOST, "the copy is no longer on the disk"))?;
+        let signer = match shared.verifier.get().filter(|_| !inspect.with_manifest) {
+            Some(verifier) => tokio::time::timeout(SIGNER_TIMEOUT, verifier.signer(&artifact))
+                .await
+                .ok()
+                .flatten(),
+            None => None,
+        };
         let slot = shared.inspections.clone().acquire_owned().await;
         blocking(move || {
             let _slot = slot;
-            let artifact = shared.store.find(&inspect.model.unwrap_or_default().into());
-            let artifact = artifact.filter(|artifact| artifact.is_published());
-            let artifact = artifact
-                .ok_or_else(|| TaskFailure::retryable(COPY_LOST, "the copy is no longer on the disk"))?;
             let manifest = inspect.with_manifest.then(|| artifact.manifest().encode());
             Ok(pb::CopyInfo {
                 manifest: manifest.unwrap_or_default().into(),
                 seal: artifact.published_seal().map(Into::into),
                 holds: shared.holds(&artifact).map(Into::into).collect(),
+                signer: signer.unwrap_or_default(),
             })
         })
         .await?

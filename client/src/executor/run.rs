@@ -13,6 +13,7 @@ use super::{
     reclaim::Reclaimer,
     reports::{Live, Outcome, Reports},
     share::Share,
+    signatures::{self, Unchecked, Verifier},
     transfer::{AcquireJob, FetchJob, Transfer},
 };
 use crate::{
@@ -26,7 +27,7 @@ use crate::{
 use mooncake_proto::{
     api::{ListRequest, ListSource},
     ids::ModelRef,
-    manifest::{Manifest, Seal, Sources},
+    manifest::{INLINE_SOURCE, Manifest, Seal, Sources},
 };
 use std::{
     path::PathBuf,
@@ -81,6 +82,8 @@ pub struct Shared {
     pub(super) check_progress: watch::Sender<()>,
     pub(super) reclaimer: Reclaimer,
     pub(super) publisher: OnceLock<Arc<Publisher>>,
+    /// Set if the node has trusted keys.
+    pub(super) verifier: OnceLock<Verifier>,
 }
 
 /// One task.
@@ -94,6 +97,9 @@ pub(super) struct Task {
     pub(super) seal: watch::Receiver<Option<Seal>>,
     pub(super) cancel: CancellationToken,
     pub(super) share: Option<Share>,
+    pub(super) origin: String,
+    /// The node had published the model before, and only restores what it had.
+    pub(super) is_repair: bool,
 }
 
 /// The order's payload.
@@ -111,9 +117,19 @@ impl Work {
     }
 }
 
+/// Whether a file's source names somewhere to read it from.
+fn is_place(source: &str) -> bool {
+    !source.is_empty() && !source.starts_with(INLINE_SOURCE)
+}
+
 impl Task {
     /// To the end: the seal and the final folder.
     pub(super) async fn run(mut self, work: Work) -> Result<(Seal, PathBuf), TaskFailure> {
+        self.is_repair = self
+            .shared
+            .store
+            .find(&self.model)
+            .is_some_and(|copy| copy.damage().is_some());
         let ending = match work {
             Work::Acquire(order) => self.acquire(order).await,
             Work::Replicate(order) => self.replicate(order).await,
@@ -134,6 +150,10 @@ impl Task {
             let decoded =
                 blocking(move || Sources::decode(&sources).map_err(|_| undecodable("source list"))).await??;
             drop(turn);
+            // The masters may name the source of an earlier download.
+            if let Some(own) = decoded.0.iter().find(|url| is_place(url)) {
+                self.origin.clone_from(own);
+            }
             let artifact = self
                 .begin(order.layout, order.require_checksums, &decoded.0)
                 .await?;
@@ -149,7 +169,7 @@ impl Task {
                 return Err(TaskFailure::permanent("source_invalid", message));
             }
             if let Some(share) = self.share.take() {
-                self.collect_shares(&artifact, share).await;
+                self.collect_shares(&artifact, share, &decoded).await;
             }
             let job = AcquireJob {
                 artifact: artifact.clone(),
@@ -158,6 +178,11 @@ impl Task {
                 live: self.live.clone(),
             };
             let own = shared.transfer.acquire(job, self.cancel.clone()).await?;
+            // A download has verified the declared checksums, unless a seal spared it that.
+            let unchecked = order
+                .expected_seal
+                .map_or(Unchecked::Undeclared, |_| Unchecked::All);
+            self.check_signature(&artifact, unchecked).await?;
             (artifact, own)
         };
         let committed = match order.expected_seal {
@@ -189,6 +214,27 @@ impl Task {
 
     async fn replicate(&mut self, order: ReplicateOrder) -> Result<(Seal, PathBuf), TaskFailure> {
         let artifact = self.begin(order.layout, false, &[]).await?;
+        let (shared, origin) = (self.shared.clone(), self.origin.clone());
+        let Some(verifier) = shared
+            .verifier
+            .get()
+            .filter(|_| self.verifier(&artifact).is_some())
+        else {
+            return self.fetch_and_publish(artifact).await;
+        };
+        self.cancel = self.cancel.child_token();
+        let stop = self.cancel.clone();
+        let mut work = std::pin::pin!(self.fetch_and_publish(artifact.clone()));
+        tokio::select! {
+            result = &mut work => result,
+            refusal = verifier.early_refusal(&artifact, &origin) => {
+                stop.cancel();
+                work.await.map_err(|_| refusal)
+            }
+        }
+    }
+
+    async fn fetch_and_publish(&mut self, artifact: Arc<Artifact>) -> Result<(Seal, PathBuf), TaskFailure> {
         let mut last = None;
         for _ in 0..=MAX_REPAIRS {
             let staged = matches!(artifact.state(), ArtifactState::Staged { .. });
@@ -212,6 +258,17 @@ impl Task {
                 }
             }
             let committed = self.committed_seal().await?;
+            if self.verifier(&artifact).is_some() {
+                // Any other copy is not published, and its wrong blocks are fetched again.
+                let copy = artifact.clone();
+                let turn = self.turn(&self.shared.publishes).await?;
+                let is_sealed = blocking(move || copy.seal_if_whole()).await? == Some(committed);
+                drop(turn);
+                if !is_sealed {
+                    continue;
+                }
+                self.check_signature(&artifact, Unchecked::All).await?;
+            }
             match self.publish(artifact.clone(), committed).await? {
                 Ok(path) => return Ok((committed, path)),
                 // The fetch knows the seal by now, and finds out which blocks are wrong.
@@ -224,7 +281,80 @@ impl Task {
                 Err(e) => return Err(publish_failure(&e)),
             }
         }
-        Err(last.as_ref().map_or_else(TaskFailure::canceled, publish_failure))
+        let unsealed = || {
+            let message = "the copy does not reproduce the seal; another attempt fetches what differs";
+            TaskFailure::retryable("root_mismatch", message)
+        };
+        Err(last.as_ref().map_or_else(unsealed, publish_failure))
+    }
+
+    fn verifier(&self, artifact: &Artifact) -> Option<&Verifier> {
+        self.shared
+            .verifier
+            .get()
+            .filter(|_| !(self.is_repair && artifact.is_published()))
+    }
+
+    /// Refuses a model before it takes any space: if it has no signature, or a download can read a bad one.
+    async fn check_source_signature(
+        &self,
+        manifest: &Arc<Manifest>,
+        sources: &[String],
+    ) -> Result<(), TaskFailure> {
+        let Some(verifier) = self.shared.verifier.get().filter(|_| !self.is_repair) else {
+            return Ok(());
+        };
+        let index = signatures::find(manifest)?;
+        let Some(source) = sources.get(index) else {
+            return Ok(());
+        };
+        let check = async {
+            // The download reports a source that cannot be read, and may not need it.
+            let read = self
+                .shared
+                .transfer
+                .read_signature(source.clone(), manifest.files[index].size_bytes);
+            let Ok(bundle) = read.await else { return Ok(()) };
+            verifier
+                .check_bundle(bundle.into(), manifest.clone(), Some(&self.origin))
+                .await
+                .map(drop)
+        };
+        self.cancel
+            .run_until_cancelled(check)
+            .await
+            .ok_or_else(TaskFailure::canceled)?
+    }
+
+    async fn check_signature(
+        &self,
+        artifact: &Arc<Artifact>,
+        unchecked: Unchecked,
+    ) -> Result<(), TaskFailure> {
+        let Some(verifier) = self.verifier(artifact) else {
+            return Ok(());
+        };
+        let counters = self.live.counters.clone();
+        let progress = Arc::new(move |bytes| counters.add_checked(bytes));
+        let verify = verifier.verify(artifact, Some(&self.origin), unchecked, progress);
+        match self
+            .cancel
+            .run_until_cancelled(verify)
+            .await
+            .ok_or_else(TaskFailure::canceled)?
+        {
+            Ok(signer) => tracing::info!(model = %self.model, signer, "signature verified"),
+            Err(failure) => {
+                if failure.code == "checksum_mismatch" && !artifact.is_published() {
+                    // A retry must not resume these bytes. Should that fail, it refuses them again.
+                    let artifact = artifact.clone();
+                    let _ = blocking(move || artifact.forget(&Vec::from_iter(0..artifact.blocks().len())))
+                        .await?;
+                }
+                return Err(failure);
+            }
+        }
+        Ok(())
     }
 
     /// A turn at something that is limited.
@@ -264,9 +394,10 @@ impl Task {
         })
         .await??;
         drop(turn);
+        self.check_source_signature(&new.manifest, sources).await?;
         // A download never reads an empty file, and a bucket lists an empty object as a directory.
         let mut files = new.manifest.files.iter().zip(sources);
-        let source = files.find_map(|(file, url)| (file.size_bytes > 0 && !url.is_empty()).then_some(url));
+        let source = files.find_map(|(file, url)| (file.size_bytes > 0 && is_place(url)).then_some(url));
         let artifact = self.allocate(new, source).await?;
         let _ = self.live.artifact.set(artifact.clone());
         let turn = self.turn(&self.shared.local_copies).await?;

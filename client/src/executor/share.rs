@@ -52,7 +52,14 @@ impl Task {
     }
 
     /// The main seed: downloads its share and collects the others', waiting at most as long again as its own took.
-    pub(super) async fn collect_shares(&self, artifact: &Arc<Artifact>, share: Share) {
+    pub(super) async fn collect_shares(&self, artifact: &Arc<Artifact>, share: Share, sources: &Sources) {
+        let files = artifact.manifest().files.iter().zip(&sources.0).enumerate();
+        let files = Vec::from_iter(files.filter(|(_, (file, source))| file.checksum.can_share(source)));
+        let blocks = |index: usize| artifact.blocks().of_file(index);
+        // No checksum will prove these. Only those that the seeds deliver now are taken for the source's.
+        let objects = files.iter().filter(|(_, (file, _))| !file.checksum.is_digest());
+        let objects = objects.flat_map(|(index, _)| blocks(*index));
+        let awaited = Vec::from_iter(objects.filter(|block| !artifact.has(*block)));
         let stop = self.cancel.child_token();
         let (_peers, peers) = watch::channel(
             share
@@ -72,14 +79,9 @@ impl Task {
         let download = async {
             let (_stop, began) = (stop.drop_guard_ref(), Instant::now());
             self.download_share(artifact, &share, &stop).await;
-            let files = artifact.manifest().files.iter().enumerate();
-            let shared: Vec<_> = files
-                .filter(|(_, file)| file.checksum.is_digest())
-                .map(|(index, _)| artifact.blocks().of_file(index))
-                .collect();
             let mut progress = artifact.progress();
             let arrival = async {
-                for block in shared.into_iter().flatten() {
+                for block in files.iter().flat_map(|(index, _)| blocks(*index)) {
                     while !artifact.has(block) {
                         timeout(STALL, progress.changed()).await.ok()?.ok()?;
                     }
@@ -90,6 +92,7 @@ impl Task {
                 .await;
         };
         let _ = tokio::join!(self.shared.transfer.fetch(fetch, stop.clone()), download);
+        artifact.take_as_own(&awaited);
     }
 
     async fn download_share(&self, artifact: &Arc<Artifact>, share: &Share, stop: &CancellationToken) {

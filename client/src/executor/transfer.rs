@@ -58,6 +58,10 @@ pub trait Transfer: Send + Sync + 'static {
     fn check_access(&self, _source: String) -> Boxed<Result<(), TaskFailure>> {
         no_sources()
     }
+    /// Reads a model's signature from its source.
+    fn read_signature(&self, _source: String, _size_bytes: u64) -> Boxed<Result<bytes::Bytes, TaskFailure>> {
+        no_sources()
+    }
     /// Lists a source's files.
     fn list(&self, _request: ListRequest) -> Boxed<Result<Listing, TaskFailure>> {
         no_sources()

@@ -148,7 +148,9 @@ fn refusal(failure: &TaskFailure, repo: &str, revision: &str) -> Reply {
         "source_not_found" | "invalid_request" | "source_invalid" => {
             Reply::not_found("RepoNotFound", message)
         }
-        "source_forbidden" | "source_not_allowed" => Reply::denied(StatusCode::FORBIDDEN, message),
+        "source_forbidden" | "source_not_allowed" | mooncake_proto::SIGNATURE_REFUSED => {
+            Reply::denied(StatusCode::FORBIDDEN, message)
+        }
         "unavailable" | "overloaded" => Reply::unavailable(message),
         // Not a 5xx: the job has used up its attempts, and each retry by the client would start another.
         _ => Reply::error(StatusCode::FAILED_DEPENDENCY, message),

@@ -287,12 +287,13 @@ fn take_order(fixed: &Fixed, blobs: &mut Blobs, mut order: pb::Order) -> Result<
         let sources = blobs.get(&share.sources_digest)?;
         Share::new(share, sources)
     });
+    let origin = std::mem::take(&mut order.origin);
     let bases = order.bases.drain(..).map(Into::into).collect();
     match Order::from_wire(order, |digest| blobs.get(digest)) {
         Ok(order) => {
             fixed
                 .executor
-                .submit_with(order, crate::executor::Extras { share, bases });
+                .submit_with(order, crate::executor::Extras { share, bases, origin });
             Ok(())
         }
         Err(e @ OrderError::MissingBlob) => {

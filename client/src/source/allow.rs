@@ -12,11 +12,15 @@ use super::{
     backend::{self, SourceError},
     bucket::Object,
     hub::{self, HubPath},
+    oci::{self, Reference},
+    trust::Trust,
 };
 use crate::task::TaskFailure;
+use mooncake_proto::manifest::SIGNATURE_FILE;
 use std::{
     fmt,
     path::{Component, Path, PathBuf},
+    sync::Arc,
 };
 use url::Url;
 
@@ -27,13 +31,16 @@ pub const ALLOW_FLAG: &str = "--allow-source";
 #[derive(Clone, Debug, Default)]
 pub struct AllowList {
     entries: Vec<Entry>,
+    /// Registries that are read without TLS.
+    plain_http: Vec<String>,
+    trust: Arc<Trust>,
 }
 
 #[derive(Clone, Debug)]
 enum Entry {
     Folder(PathBuf),
     Prefix(Url),
-    /// A hub or object store: the leading components of `org/name` or `bucket/key`.
+    /// A hub, registry or object store: the leading components of `org/name`, `host/repository` or `bucket/key`.
     Store {
         scheme: String,
         prefix: Vec<String>,
@@ -45,7 +52,7 @@ enum Entry {
 pub enum Location {
     /// An absolute path, as given (not yet resolved).
     Path(PathBuf),
-    /// `http`, `https`, `hf`, `s3`, `gs` or `az`.
+    /// `http`, `https`, `hf`, `oci`, `s3`, `gs` or `az`; or `data`, for a detached signature.
     Url(Url),
 }
 
@@ -54,6 +61,7 @@ impl fmt::Display for Location {
         match self {
             Self::Path(path) if path.to_string_lossy().contains(char::is_control) => write!(f, "{path:?}"),
             Self::Path(path) => write!(f, "{}", path.display()),
+            Self::Url(url) if url.scheme() == "data" => f.write_str("data:…"),
             Self::Url(url) => f.write_str(&redact(url)),
         }
     }
@@ -79,7 +87,7 @@ impl Location {
     /// Reads `file://…`, an absolute path or a remote URL. The error never repeats the text: it may be signed.
     pub fn parse(text: &str) -> Result<Self, TaskFailure> {
         let invalid = |why: String| {
-            let forms = "use file:///absolute/path, /absolute/path, http(s)://…, hf://ORG/NAME, s3://…, gs://… or az://…";
+            let forms = "use file:///absolute/path, /absolute/path, http(s)://…, hf://ORG/NAME, oci://…, s3://…, gs://… or az://…";
             TaskFailure::permanent(
                 "source_invalid",
                 format!("the source cannot be used: {why}; {forms}"),
@@ -99,7 +107,7 @@ impl Location {
         }
         match url.scheme() {
             "http" | "https" => Ok(Self::Url(url)),
-            "hf" | "s3" | "gs" | "az" => {
+            "hf" | "oci" | "s3" | "gs" | "az" | "data" => {
                 let location = Self::Url(url);
                 backend::open(&location)?;
                 Ok(location)
@@ -121,7 +129,41 @@ impl AllowList {
             .iter()
             .map(|p| Entry::parse(p.as_ref()))
             .collect::<Result<_, _>>()?;
-        Ok(Self { entries })
+        Ok(Self {
+            entries,
+            ..Self::default()
+        })
+    }
+
+    /// Adds the values of `--plain-http-registry` and `--trusted-key`.
+    pub(crate) fn with_rules(self, plain_http: &[String], trusted_keys: &[String]) -> Result<Self, String> {
+        let host = |text: &String| {
+            oci::registry(text)
+                .ok_or_else(|| format!("--plain-http-registry '{text}': write HOST or HOST:PORT"))
+        };
+        Ok(Self {
+            plain_http: plain_http.iter().map(host).collect::<Result<_, _>>()?,
+            trust: Arc::new(Trust::parse(trusted_keys)?),
+            ..self
+        })
+    }
+
+    pub(super) fn is_plain_http(&self, registry: &str) -> bool {
+        self.plain_http.iter().any(|host| host == registry)
+    }
+
+    pub(crate) fn trust(&self) -> &Arc<Trust> {
+        &self.trust
+    }
+
+    /// Fails if the source of the file at `path` is a URL that is not on the list. Paths are compared when they are
+    /// opened, once they are resolved.
+    pub(super) fn check(&self, path: &str, location: &Location) -> Result<(), TaskFailure> {
+        match location {
+            Location::Url(url) if url.scheme() == "data" && path == SIGNATURE_FILE => Ok(()),
+            Location::Url(url) if !self.allows_url(url) => Err(self.refusal(path, location)),
+            _ => Ok(()),
+        }
     }
 
     /// The number of prefixes.
@@ -220,13 +262,17 @@ impl Entry {
         }
         match url.scheme() {
             "http" | "https" => Ok(Self::Prefix(url)),
-            scheme @ ("hf" | "s3" | "gs" | "az") => {
+            scheme @ ("hf" | "oci" | "s3" | "gs" | "az") => {
                 let rest = url[url::Position::BeforeHost..].to_ascii_lowercase();
                 let mut prefix: Vec<_> = rest.split_terminator('/').map(str::to_owned).collect();
                 if text.contains('*') {
                     return Err(wrong(
                         "wildcards are not supported; a prefix covers everything below it",
                     ));
+                } else if scheme == "oci" {
+                    prefix = oci::prefix(&url[url::Position::BeforeHost..]).ok_or_else(|| {
+                        wrong("use oci://, oci://REGISTRY/ or oci://REGISTRY/REPOSITORY, without a tag")
+                    })?;
                 } else if scheme != "hf" && !prefix.is_empty() {
                     prefix = components(&url).map_err(|e| wrong(&e.to_string()))?;
                 } else if prefix.len() > 2 || !prefix.iter().all(|name| hub::is_name(name)) {
@@ -242,7 +288,7 @@ impl Entry {
                 .map(Self::Folder)
                 .map_err(|()| wrong("a file:// URL names no host")),
             other => Err(wrong(&format!(
-                "'{other}:' is not supported; use a folder, http(s)://, hf://, s3://, gs:// or az://"
+                "'{other}:' is not supported; use a folder, http(s)://, hf://, oci://, s3://, gs:// or az://"
             ))),
         }
     }
@@ -263,6 +309,9 @@ fn components(url: &Url) -> Result<Vec<String>, SourceError> {
     if url.scheme() == "hf" {
         let HubPath { org, name, .. } = HubPath::parse(url)?;
         return Ok(vec![org.to_ascii_lowercase(), name.to_ascii_lowercase()]);
+    }
+    if url.scheme() == "oci" {
+        return Ok(Reference::parse(url)?.components());
     }
     let key = Object::parse(url)?.key;
     Ok(url

@@ -6,10 +6,13 @@ use super::{
     context::{Context, SourceFile},
     http::{Fetcher, Web},
     hub::HubPath,
+    inline::Inline,
     local::Local,
+    oci::Reference,
 };
 use crate::task::TaskFailure;
 use async_trait::async_trait;
+use bytes::Bytes;
 use mooncake_files::{Entry, Filter};
 use mooncake_proto::api::{CommitTree, ModelSpec, Warning};
 use std::sync::Arc;
@@ -19,6 +22,9 @@ use std::sync::Arc;
 pub(super) trait Source: Send + Sync {
     /// Lists the files that `filter` selects, with their versions.
     async fn list(&self, lister: &Lister<'_>, filter: Filter) -> Result<Tree, SourceError>;
+
+    /// Reads a small file into memory. The lister's subject has its size.
+    async fn read(&self, lister: &Lister<'_>) -> Result<Bytes, SourceError>;
 
     /// Downloads the missing blocks of `file`, which this source names.
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError>;
@@ -31,6 +37,8 @@ pub(super) fn open(location: &Location) -> Result<Box<dyn Source>, SourceError> 
         Location::Url(url) => match url.scheme() {
             "http" | "https" => Box::new(Web(url.clone())),
             "hf" => Box::new(HubPath::parse(url)?),
+            "oci" => Box::new(Reference::parse(url)?),
+            "data" => Box::new(Inline::parse(url)?),
             _ => Box::new(Object::parse(url)?),
         },
     })
@@ -51,8 +59,8 @@ pub(super) struct Lister<'a> {
 pub(super) struct Tree {
     pub(super) provider: &'static str,
     pub(super) model_id: String,
-    /// Default: derived from the entries.
-    pub(super) revision: Option<String>,
+    /// The id of a commit or an artifact, and how many files it has. Without one, the entries give the revision.
+    pub(super) whole: Option<(String, usize)>,
     pub(super) entries: Vec<Entry>,
     pub(super) warnings: Vec<Warning>,
     /// The commit of a hub source, and the branch or tag that named it.
@@ -77,6 +85,8 @@ pub(super) enum SourceError {
         super::limits::MAX_PAGES
     )]
     TooManyPages,
+    #[error("cannot use this artifact: {0}")]
+    Artifact(String),
     #[error(transparent)]
     Files(#[from] mooncake_files::Error),
     #[error(transparent)]
@@ -99,7 +109,10 @@ impl From<SourceError> for TaskFailure {
                 ErrorKind::Other => "source_invalid",
                 _ => return Self::retryable("source_unavailable", message),
             },
-            SourceError::Invalid(_) | SourceError::TooManyPages | SourceError::Files(_) => "source_invalid",
+            SourceError::Invalid(_)
+            | SourceError::Artifact(_)
+            | SourceError::TooManyPages
+            | SourceError::Files(_) => "source_invalid",
         };
         Self::permanent(code, message)
     }

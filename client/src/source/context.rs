@@ -67,8 +67,7 @@ impl SourceFile {
 
     /// Whether this is an object whose ETag is compared with the manifest on every read.
     pub(super) fn is_pinned_object(&self) -> bool {
-        self.checksum.source_version().is_some()
-            && matches!(&self.location, Location::Url(url) if matches!(url.scheme(), "s3" | "gs" | "az"))
+        matches!(&self.location, Location::Url(url) if self.checksum.pins_object(url.as_str()))
     }
 
     /// The size of the source is not the manifest's.

@@ -5,19 +5,21 @@ use super::{
     backend::{self, Lister, SourceError},
     context::SourceFile,
     http::Fetcher,
-    hub, provenance,
+    hub, provenance, signed,
 };
 use crate::task::TaskFailure;
-use mooncake_files::{Entry, Filter, fingerprint};
+use mooncake_files::{Entry, Filter, fingerprint, hub_revision};
 use mooncake_proto::{
+    LISTING_TIMEOUT,
     api::{ListRequest, ListSource, Listing, ModelSpec, SourceListing, Warning},
     manifest::Checksum,
 };
 use std::{path::Path, time::Duration};
 
-const TIMEOUT: Duration = Duration::from_secs(600);
 /// Per request. Fewer than for a download, because a caller is waiting.
 const RETRIES: u32 = 3;
+/// A rate limit that lasts longer is reported immediately.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Lists a source. The manifest pins the listed version and depends only on the request and the source.
 ///
@@ -38,45 +40,58 @@ pub async fn list(
 
 /// [`list`], with a choice of weights and the names of a hub source.
 pub(crate) async fn list_source(
-    ListSource { request, weights, .. }: ListSource,
+    ListSource {
+        request,
+        weights,
+        signature,
+        wants_signature,
+        ..
+    }: ListSource,
     allow: &AllowList,
     config: &SourceConfig,
 ) -> Result<SourceListing, TaskFailure> {
     let format = weights.as_deref().map(str::parse).transpose();
     let format = format.map_err(|why: String| TaskFailure::permanent("source_invalid", why))?;
     let filter = Filter::new(&request.include, &request.exclude, request.keep_metadata);
-    let filter = filter.map_err(SourceError::from)?.with_weights(format);
+    let is_signed = wants_signature || signature.is_some() || allow.trust().is_required();
+    let filter = filter
+        .map_err(SourceError::from)?
+        .with_weights(format)
+        .with_signature(is_signed);
     let location = hub::recognize(Location::parse(request.source.trim())?, allow, true);
     let name = request.model.model_id.as_deref().unwrap_or("model");
     if matches!(&location, Location::Url(url) if !allow.allows_url(url)) {
         return Err(allow.refusal(name, &location));
     }
-    let lister = Lister {
-        subject: SourceFile::named(name, location.clone()),
-        given: &request.model,
+    let lister = Lister::new(
+        SourceFile::named(name, location.clone()),
+        &request.model,
         allow,
-        config: SourceConfig {
-            retries: config.retries.min(RETRIES),
-            ..config.clone()
-        },
-        fetcher: Fetcher::new(allow.clone(), config)?,
-    };
+        config,
+    )?;
     let source = backend::open(&location)?;
-    let tree = tokio::time::timeout(TIMEOUT, source.list(&lister, filter))
-        .await
-        .map_err(|_| {
-            let message =
-                format!("cannot list {location}: timed out after {TIMEOUT:?}. Check the server or mount");
-            TaskFailure::retryable("source_unavailable", message)
-        })??;
+    let list = async {
+        let mut tree = source.list(&lister, filter).await?;
+        if is_signed {
+            signed::select(&lister, &mut tree, signature.as_deref()).await?;
+        }
+        Ok::<_, TaskFailure>(tree)
+    };
+    let tree = tokio::time::timeout(LISTING_TIMEOUT, list).await.map_err(|_| {
+        let message =
+            format!("cannot list {location}: timed out after {LISTING_TIMEOUT:?}. Check the server or mount");
+        TaskFailure::retryable("source_unavailable", message)
+    })??;
     // ETags and timestamps identify content only within one location.
     let scope = provenance::identity(&location).to_string();
     let derived = ModelSpec {
         model_id: Some(tree.model_id),
-        revision: Some(
-            tree.revision
-                .unwrap_or_else(|| fingerprint(&scope, &tree.entries)),
-        ),
+        revision: Some(match &tree.whole {
+            None => fingerprint(&scope, &tree.entries),
+            // With a detached signature the files are never exactly the commit's.
+            Some((id, _)) if signature.is_some() => hub_revision(id, 0, &tree.entries),
+            Some((id, files)) => hub_revision(id, *files, &tree.entries),
+        }),
         format: None,
         provider: Some(tree.provider.into()),
     };
@@ -95,6 +110,28 @@ pub(crate) async fn list_source(
         (listing.tree, listing.name) = (Some(commit), name);
     }
     Ok(listing)
+}
+
+impl<'a> Lister<'a> {
+    pub(super) fn new(
+        subject: SourceFile,
+        given: &'a ModelSpec,
+        allow: &'a AllowList,
+        config: &SourceConfig,
+    ) -> Result<Self, TaskFailure> {
+        let config = SourceConfig {
+            retries: config.retries.min(RETRIES),
+            retry_after_max: config.retry_after_max.min(MAX_PAUSE),
+            ..config.clone()
+        };
+        Ok(Self {
+            subject,
+            given,
+            allow,
+            fetcher: Fetcher::new(allow.clone(), &config)?,
+            config,
+        })
+    }
 }
 
 /// The manifest checksum that pins a file to an ETag or modification time.

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::task::TaskFailure;
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_files::{Entry, Filter};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
@@ -33,14 +34,15 @@ use tokio_util::sync::CancellationToken;
 /// Blocks of one file between disk and disk at once: one is read while the other is hashed and written.
 const BLOCKS_AT_ONCE: usize = 2;
 
+static LISTINGS: Semaphore = Semaphore::const_new(limits::LOCAL_LISTINGS);
+
 /// A file or directory on this node.
 pub(super) struct Local(pub(super) PathBuf);
 
 #[async_trait]
 impl backend::Source for Local {
     async fn list(&self, lister: &Lister<'_>, filter: Filter) -> Result<Tree, SourceError> {
-        static SLOTS: Semaphore = Semaphore::const_new(limits::LOCAL_LISTINGS);
-        let slot = SLOTS.acquire().await.expect("never closed");
+        let slot = LISTINGS.acquire().await.expect("never closed");
         let (path, allow, subject) = (self.0.clone(), lister.allow.clone(), lister.subject.clone());
         let cancel = CancellationToken::new();
         let _stop_walking = cancel.clone().drop_guard();
@@ -63,11 +65,21 @@ impl backend::Source for Local {
         Ok(Tree {
             provider: "local",
             model_id: tree.name,
-            revision: None,
+            whole: None,
             entries: entries.collect(),
             warnings: tree.warnings,
             commit: None,
         })
+    }
+
+    async fn read(&self, lister: &Lister<'_>) -> Result<Bytes, SourceError> {
+        let slot = LISTINGS.acquire().await.expect("never closed");
+        let (allow, file) = (lister.allow.clone(), lister.subject.clone());
+        let work = tokio::task::spawn_blocking(move || {
+            let (_slot, (source, _), mut bytes) = (slot, open(&allow, &file)?, Vec::new());
+            read(&source, &file, 0, file.size_bytes as usize, &mut bytes).map(|()| bytes.into())
+        });
+        Ok(super::context::finished(work.await)?)
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError> {

@@ -12,6 +12,7 @@
 //! - Blocks that came from peers are not taken for the source's: with a declared SHA-256 they are kept as far
 //!   as it holds (else the file is read anew, at once), without one they are given up and read again. A copy
 //!   that reproduces the expected seal is proven as a whole, and needs no source.
+//!   Of a pinned object, the main seed also keeps what the job's other seeds delivered.
 //! - Without a checksum or seal, only blocks of the same version of the same source are resumed (`provenance`).
 //!   With an expected seal, all held blocks are kept and the seal decides.
 //! - A file whose checksum, size or version turned out wrong is forgotten as a whole, also if another file
@@ -41,19 +42,28 @@ mod context;
 mod hash;
 pub mod http;
 mod hub;
+mod inline;
 pub mod limits;
 mod listing;
 mod local;
+mod oci;
 mod provenance;
 pub(crate) mod share;
+mod signed;
 #[cfg(test)]
 mod tests;
+mod trust;
 
 pub use allow::{AllowList, Location, redact};
 pub use connections::set_max_connections;
 pub use limits::SourceConfig;
 pub use listing::list;
-pub(crate) use listing::list_source;
+pub(crate) use {
+    listing::list_source,
+    oci::fuzz_manifest,
+    signed::read_signature,
+    trust::{Trust, refusal},
+};
 
 use crate::{
     store::{Artifact, ArtifactState},
@@ -63,7 +73,7 @@ use context::{Context, SourceFile, disk_failure};
 use futures_util::FutureExt;
 use mooncake_proto::{
     digest::Digest,
-    manifest::{Checksum, Seal, Sources},
+    manifest::{Checksum, SIGNATURE_FILE, Seal, Sources},
 };
 use std::{collections::HashSet, panic::AssertUnwindSafe, sync::Arc};
 use tokio::task::JoinSet;
@@ -226,13 +236,15 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
             writes: TaskTracker::new(),
         });
     }
-    files.retain(|file| context.share.is_none() || file.checksum.is_digest());
+    files.retain(|file| context.share.is_none() || file.checksum.is_digest() || file.is_pinned_object());
+    // Targets with trusted keys check the signature as soon as they have it.
+    files.sort_by_key(|file| file.path != SIGNATURE_FILE);
     provenance::load(context).await?;
     let mut unusable = Vec::new();
     for file in &files {
         let blocks = provenance::unusable(context, file);
         if context.needs_source(file) || !blocks.is_empty() {
-            allowed(context, &file.path, &file.location)?;
+            context.allow.check(&file.path, &file.location)?;
         }
         unusable.extend(blocks);
     }
@@ -269,20 +281,12 @@ fn no_bytes(path: &str, checksum: &Checksum) -> Result<(), TaskFailure> {
     }
 }
 
-/// A URL must be on the list. Paths are compared when they are opened, once they are resolved.
-fn allowed(context: &Context, path: &str, location: &Location) -> Result<(), TaskFailure> {
-    match location {
-        Location::Url(url) if !context.allow.allows_url(url) => Err(context.allow.refusal(path, location)),
-        _ => Ok(()),
-    }
-}
-
 /// Transfers one file; once more, from its start, if what was there before it began proves wrong.
 async fn one_file(context: Arc<Context>, file: Arc<SourceFile>) -> Result<(), TaskFailure> {
     match one_pass(&context, &file).await {
         Err(failure) if file.carried_over && failure.code == "checksum_mismatch" => {
             tracing::warn!(model = %context.artifact.model(), "{}", failure.message);
-            allowed(&context, &file.path, &file.location)?;
+            context.allow.check(&file.path, &file.location)?;
             let anew = SourceFile {
                 carried_over: false,
                 writes: TaskTracker::new(),
@@ -300,7 +304,7 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
     let fetch = async {
         // Blocks may have been lost since the plan found the file complete.
         if context.needs_source(file) {
-            allowed(context, &file.path, &file.location)?;
+            context.allow.check(&file.path, &file.location)?;
         }
         backend::open(&file.location)?.fetch(context, file).await?;
         fetched.cancel();

@@ -67,7 +67,8 @@ pub(super) async fn load(context: &Arc<Context>) -> Result<(), TaskFailure> {
 
 /// The blocks that cannot be resumed, whichever version the source has now.
 pub(super) fn unusable(context: &Context, file: &SourceFile) -> Vec<u32> {
-    if context.can_verify(file) {
+    // An extra seed also replicates, and compares its copy with the seal.
+    if context.can_verify(file) || context.share.is_some() {
         return Vec::new();
     }
     let record = context.provenance.lock().get(&file.blocks.start).copied();

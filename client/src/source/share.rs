@@ -1,7 +1,7 @@
 //! Downloads one seed's share of a model that several seeds download together.
 //!
-//! Only files with a declared digest are shared. The job's main seed verifies that digest over the blocks from all
-//! seeds, so seeds that read different versions of the source cannot produce a mixture.
+//! Seeds that read different versions of the source must not produce a mixture. So a file is shared only if it has a
+//! digest, which the main seed verifies over the blocks from all seeds, or is an object whose ETag every read checks.
 
 use super::{AcquireTask, SourceConfig, context::Context, finish, run};
 use crate::task::TaskFailure;

@@ -95,6 +95,25 @@ impl Artifact {
             .is_some_and(|adoption| adoption.survey.stamps[index] != Stamp::Missing)
     }
 
+    /// Anything in an adopted directory that is neither a directory nor one of the model's files. Blocking.
+    pub(crate) fn foreign_file(&self) -> Option<std::path::PathBuf> {
+        self.adoption.as_ref()?;
+        let own = std::collections::HashSet::<_>::from_iter(
+            self.manifest.files.iter().map(|file| Path::new(&file.path)),
+        );
+        walkdir::WalkDir::new(&self.final_path)
+            .into_iter()
+            .find_map(|entry| {
+                let path = match &entry {
+                    Ok(entry) if entry.file_type().is_dir() => return None,
+                    Ok(entry) => entry.path(),
+                    Err(error) => error.path().unwrap_or(&self.final_path),
+                };
+                let path = path.strip_prefix(&self.final_path).unwrap_or(path);
+                (!own.contains(path)).then(|| path.to_owned())
+            })
+    }
+
     /// The data folder in staging and the files that belong there.
     pub(super) fn staging_tree(&self) -> (&File, &Manifest) {
         match &self.adoption {

@@ -56,6 +56,8 @@ pub struct Artifact {
     pub(crate) dir: File,
     /// Set if `dir` was found at the final path, without a record.
     pub(super) adoption: Option<Adoption>,
+    /// This process has found that every file has the digest that the model's signature gives it.
+    pub(crate) matches_signature: std::sync::atomic::AtomicBool,
     /// First object of each file in `State::missing`.
     pub(crate) first_object: Vec<usize>,
     /// Held across the I/O of a flush, a forget, a rescan's end and a publish, which so exclude each other:
@@ -247,6 +249,7 @@ impl Artifact {
             final_path: parts.final_path,
             dir: parts.dir,
             adoption: None,
+            matches_signature: false.into(),
             first_object,
             journal: Mutex::new(journal),
             state: Mutex::new(state),
@@ -340,6 +343,15 @@ impl Artifact {
     pub fn unproven(&self, blocks: std::ops::Range<u32>) -> Vec<u32> {
         let state = self.state.lock();
         blocks.filter(|&b| state.has(b) && !state.is_own(b)).collect()
+    }
+
+    /// Counts those of these blocks that are held as read from the source. A restart may undo that.
+    pub(crate) fn take_as_own(&self, blocks: &[u32]) {
+        let mut state = self.state.lock();
+        for &block in blocks {
+            let is_held = state.has(block);
+            state.own[block as usize / 64] |= u64::from(is_held) << (block % 64);
+        }
     }
 
     /// Number of verified blocks.

@@ -372,7 +372,7 @@ impl Artifact {
     }
 
     /// Reads a block of a published file into `bytes`, and returns whether it is intact. Not a use of the model.
-    pub(super) fn read_published(&self, block: u32, bytes: &mut Vec<u8>) -> Result<bool, StoreError> {
+    pub(crate) fn read_published(&self, block: u32, bytes: &mut Vec<u8>) -> Result<bool, StoreError> {
         let range = self.blocks.locate(block).expect("a block of this model");
         self.with_own_file(range.file, |file| self.read_ahead_sealed(file, block, bytes))?
             .unwrap_or(Ok(false))

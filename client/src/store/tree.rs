@@ -149,7 +149,13 @@ fn create_file(dir: &File, path: &str, size: u64, sparse: bool) -> io::Result<u6
     if sparse || super::crash::broken("begin::cannot_allocate") {
         return resize(size);
     }
-    match rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, size) {
+    let allocated = match super::crash::broken("begin::allocate_nothing") {
+        true => Ok(()),
+        false => rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, size),
+    };
+    match allocated {
+        // ZFS reports success and reserves nothing.
+        Ok(()) if file.metadata()?.blocks() * STAT_BLOCK_BYTES < size => resize(size),
         // It extends the file, but does not shorten it.
         Ok(()) if meta.len() < size => Ok(0),
         Ok(()) => resize(0),

@@ -542,10 +542,19 @@ fn after_a_failed_sync_only_the_journal_is_believed() {
 
 #[test]
 fn where_space_cannot_be_allocated_it_is_booked() {
+    space_is_booked("begin::cannot_allocate");
+}
+
+#[test]
+fn where_allocation_succeeds_and_reserves_nothing_space_is_booked() {
+    space_is_booked("begin::allocate_nothing");
+}
+
+fn space_is_booked(failpoint: &'static str) {
     let _alone = alone();
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let _broken = Broken::new("begin::cannot_allocate");
+    let _broken = Broken::new(failpoint);
     let size = store.free_bytes().unwrap() / 100 * 60;
     let sized = |id: &str| {
         let mut manifest = manifest();

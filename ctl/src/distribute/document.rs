@@ -2,12 +2,15 @@
 
 use super::Input;
 use crate::{
+    api::Api,
     cli::ModelArgs,
     error::Failure,
     output::{self, note},
+    signature,
 };
 use mooncake_files::Filter;
 use mooncake_program::input;
+use mooncake_proto::manifest::SIGNATURE_FILE;
 use mooncake_proto::{
     api::{CreateJobRequest, FileSpec, ManifestSpec},
     text::cut,
@@ -61,7 +64,7 @@ pub fn is_document(path: &Path) -> Result<bool, Failure> {
 }
 
 /// The request in the file, with the name and filter options applied.
-pub fn read(args: &Input<'_>) -> Result<CreateJobRequest, Failure> {
+pub async fn read(api: &Api, args: &Input<'_>) -> Result<CreateJobRequest, Failure> {
     #[derive(Deserialize)]
     #[serde(expecting = "a JSON object")]
     struct Shape {
@@ -91,7 +94,12 @@ pub fn read(args: &Input<'_>) -> Result<CreateJobRequest, Failure> {
     let mut request = request.map_err(|e| invalid(&e))?;
     rename(&mut request, args.model);
     if let Some(manifest) = &mut request.manifest {
-        select_files(manifest, args)?;
+        let mut paths = manifest.files.iter().flatten().flat_map(|file| &file.path);
+        let keep_signature = paths.any(|path| path == SIGNATURE_FILE) && signature::is_wanted(api).await?;
+        select_files(manifest, args, keep_signature)?;
+        if let Some(detached) = args.signature {
+            detached.attach(manifest)?;
+        }
         let files = manifest
             .files
             .iter()
@@ -151,12 +159,13 @@ fn rename(request: &mut CreateJobRequest, name: &ModelArgs) {
 }
 
 /// Metadata that a manifest lists explicitly is kept.
-fn select_files(manifest: &mut ManifestSpec, args: &Input<'_>) -> Result<(), Failure> {
+fn select_files(manifest: &mut ManifestSpec, args: &Input<'_>, keep_signature: bool) -> Result<(), Failure> {
     if args.filter.include.is_empty() && args.filter.exclude.is_empty() && args.weights.is_none() {
         return Ok(());
     }
-    let mut filter =
-        Filter::new(&args.filter.include, &args.filter.exclude, true)?.with_weights(args.weights.cloned());
+    let mut filter = Filter::new(&args.filter.include, &args.filter.exclude, true)?
+        .with_weights(args.weights.cloned())
+        .with_signature(keep_signature);
     let all = manifest.files.take().unwrap_or_default();
     let count = all.len();
     let size = |files: &[FileSpec]| {

@@ -37,11 +37,19 @@ pub(crate) fn model_details(details: &ModelDetails) -> String {
         let holds = if holds.is_empty() { "nothing" } else { &holds };
         copies.add_row(vec![cell(&copy.node_id), cell(&copy.reason), cell(holds)]);
     }
-    format!("{}\n\n{}", model(&details.model), render(copies))
+    format!(
+        "{}\n\n{}",
+        signed_model(&details.model, &details.signers),
+        render(copies)
+    )
 }
 
 /// A model version and the state of each copy.
 pub fn model(model: &ModelView) -> String {
+    signed_model(model, &[])
+}
+
+fn signed_model(model: &ModelView, signers: &[String]) -> String {
     let mut copies = table(&["NODE", "STATE", "PATH", "ERROR"]);
     for p in &model.placements {
         copies.add_row(vec![
@@ -57,6 +65,7 @@ pub fn model(model: &ModelView) -> String {
             "files",
             format!("{} ({})", model.files, bytes(model.total_size_bytes)),
         ),
+        signers.iter().map(|signer| line("signer", signer)).collect(),
         line("seal", shown(model.root.as_deref())) + "\n",
         render(copies),
     ]

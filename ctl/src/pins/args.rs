@@ -169,6 +169,9 @@ pub struct PinArgs {
     /// Send only the differences from this staged model, such as a fine-tune's parent [default: the current version]
     #[arg(long, value_name = "MODEL")]
     pub(crate) base: Option<String>,
+    /// Detached OpenSSF signature of the source, staged as model.sig
+    #[arg(long, value_name = "PATH", value_parser = mooncake_program::input::path())]
+    pub(crate) signature: Option<PathBuf>,
 }
 
 impl PinArgs {

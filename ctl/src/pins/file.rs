@@ -57,6 +57,7 @@ struct Fields {
     exclude: Vec<String>,
     weights: Option<String>,
     base: Option<String>,
+    signature: Option<String>,
     keep_metadata: bool,
 }
 
@@ -155,6 +156,10 @@ impl Fields {
             },
             weights: optional("weights", self.weights, str::parse)?,
             base: self.base,
+            signature: optional("signature", self.signature, |path| {
+                input::expand_home(path.trim().into())
+            })?
+            .map(|path| directory.join(path)),
             filter: FilterArgs {
                 include: self.include,
                 exclude: self.exclude,

@@ -92,6 +92,9 @@ client:
   chownHostPath: true
   hostNetwork: false
   allowSource: ["hf://"]
+  # Stage only models that these keys have signed, e.g. [{name: release, pem: "-----BEGIN PUBLIC KEY-----\n..."}].
+  # With `prefix`, a key counts only for those sources.
+  trustedKeys: []
   # More keys for the configuration file, e.g. {max_store_size: 2TB, evict: true, label: {pool: a}}.
   config:
     # Disk space that models leave free: a percentage, a size or 0. Keep it above the kubelet's eviction thresholds.

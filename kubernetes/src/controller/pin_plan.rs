@@ -158,6 +158,8 @@ impl Policy<'_> {
                 json!({"model_id": spec.model_id, "revision": spec.revision, "format": spec.format, "provider": spec.provider}),
             ),
         ];
+        let signature = spec.signature.iter().map(|text| ("signature", json!(text)));
+        let content = Vec::from_iter(content.into_iter().chain(signature));
         let source_digest = digest(&(&content, &spec.refresh));
         let same_version = applied(pin).zip(actual).filter(|(applied, actual)| {
             applied.source_digest == source_digest
@@ -189,8 +191,14 @@ impl Policy<'_> {
     }
 }
 
-/// `hf://ORG/NAME[@REVISION][/PATH]` with the commit as its revision. Other sources have none.
+/// An `hf://` source at this commit, or an `oci://` source at this digest. Other sources have neither.
 fn at_commit(source: &str, commit: &str) -> Option<String> {
+    if source.starts_with("oci://") {
+        return Some(format!(
+            "{}@sha256:{commit}",
+            source.trim_end_matches('/').split('@').next()?
+        ));
+    }
     let mut parts = source.strip_prefix("hf://")?.split('/');
     let (org, repository) = (parts.next()?, parts.next()?);
     let (name, revision) = repository.split_once('@').unwrap_or((repository, ""));
@@ -255,11 +263,10 @@ impl Request {
             )
         });
         // A subset of a commit has the revision COMMIT-DIGEST.
-        let commit = model
-            .revision
-            .split('-')
-            .next()
-            .filter(|commit| is_commit(commit) && pin.spec["revision"].is_null());
+        let commit = model.revision.split('-').next().filter(|commit| {
+            (is_commit(commit) || commit.parse::<mooncake_proto::digest::Digest>().is_ok())
+                && pin.spec["revision"].is_null()
+        });
         let current = actual.pin.current.model_ref.to_string();
         let current_source = applied(pin).and_then(|earlier| match earlier.model == current {
             true => Some(earlier.source.clone()),

@@ -29,7 +29,9 @@ const WRITES: Limits = Limits {
 };
 /// Each retry asks the source again.
 const APPLIES: Limits = Limits {
-    timeout: LISTING_TIME.saturating_add(REQUEST_TIMEOUT.saturating_mul(6)),
+    // The leader runs 8 listings at a time, and has other callers.
+    concurrency: 6,
+    timeout: mooncake_proto::LISTING_TIMEOUT.saturating_add(REQUEST_TIMEOUT.saturating_mul(6)),
     max_retry: Duration::from_secs(300),
     ..WRITES
 };

@@ -40,13 +40,18 @@ impl Rule {
         }
     }
 
-    /// Matches whole components. Only on the hub does `@` end one; elsewhere it would turn a host into a user name.
+    /// Matches whole components. Only after a repository does `@` or `:` end one; after a host they would change it.
     fn covers(&self, source: &str) -> bool {
         let ends_component = |rest: &str| {
             self.prefix.ends_with('/')
                 || rest.is_empty()
                 || rest.starts_with('/')
                 || (rest.starts_with('@') && self.prefix.starts_with("hf://"))
+                || (rest.starts_with(['@', ':'])
+                    && self
+                        .prefix
+                        .strip_prefix("oci://")
+                        .is_some_and(|name| name.contains('/')))
         };
         self.prefix == "*"
             || (is_literal(source) && source.strip_prefix(&self.prefix).is_some_and(ends_component))
@@ -93,6 +98,8 @@ mod tests {
             "a=hf://org/name",
             "a=https://host",
             "a=/srv/a/",
+            "a=oci://reg/team/m",
+            "a=oci://own",
             "team-*=s3://b/x",
             "*=hf://open/",
             "ops=*",
@@ -107,6 +114,9 @@ mod tests {
             ("a", "https://host@evil/m", false),
             ("a", "https://host.evil/m", false),
             ("a", "https://host:8443/m", false),
+            ("a", "oci://reg/team/m:v1", true),
+            ("a", "oci://reg/team/m2:v1", false),
+            ("a", "oci://own:5000/m", false),
             ("a", "file:///srv/a/m", true),
             ("a", "/srv/a/m", true),
             ("a", "/srv/a/../b", false),

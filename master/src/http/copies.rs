@@ -9,8 +9,9 @@ use futures_util::future::join_all;
 use mooncake_proto::{
     api::{ModelDetails, Role},
     ids::{ModelRef, NodeId},
+    text::cut,
 };
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::Semaphore, time::timeout};
 use utoipa_axum::routes;
 
@@ -23,7 +24,7 @@ pub(super) fn register(api: &mut Routes) {
     api.leader(Role::Read, Kind::Read, routes!(copies));
 }
 
-/// Get a model version, why each copy exists, and what keeps it from eviction.
+/// Get a model version, its signer, why each copy exists, and what keeps it from eviction.
 #[utoipa::path(
     get, path = "/api/v1/models/copies", operation_id = "get_model_copies",
     params(
@@ -60,7 +61,7 @@ async fn copies(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Respo
             .await
             .ok()?
             .ok()?;
-        Some((node, info.holds().collect()))
+        Some(((node, info.holds().collect()), info.signer))
     };
     let local = join_all(
         view.placements
@@ -68,6 +69,9 @@ async fn copies(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Respo
             .map(|placement| ask(placement.node_id.clone())),
     )
     .await;
-    let copies = explain::copies(&state, model, &local.into_iter().flatten().collect());
-    Ok(json_at(state.applied_index, &ModelDetails::new(view, copies)))
+    let (holds, signers): (_, BTreeSet<_>) = local.into_iter().flatten().unzip();
+    let mut details = ModelDetails::new(view, explain::copies(&state, model, &holds));
+    let signers = signers.iter().filter(|signer| !signer.is_empty());
+    details.signers = signers.map(|signer| cut(signer).into_owned()).collect();
+    Ok(json_at(state.applied_index, &details))
 }

@@ -282,7 +282,7 @@ async fn dispatch(
                 Err(why) => last = why.to_string(),
             },
             Decision::Forward(address) => {
-                let listing = (kind == Kind::Create).then_some(crate::intake::LIST_TIMEOUT);
+                let listing = (kind == Kind::Create).then_some(crate::intake::REQUEST_WAIT);
                 let deadline = ANSWER_TIMEOUT + left.or(listing).unwrap_or_default();
                 let began = Instant::now();
                 asked = true;

@@ -55,6 +55,10 @@ impl Document {
                     "type": ["string", "null"],
                     "description": "Keep one format of weights: `auto`, a format such as `safetensors`, or `gguf:Q4_K_M`.",
                 });
+                schema["properties"]["signature"] = json!({
+                    "type": ["string", "null"],
+                    "description": "The text of a detached OpenSSF signature, at most 256 KiB. It is staged as `model.sig`.",
+                });
                 schema["properties"]["base"] = json!({
                     "oneOf": [{"type": "null"}, {"$ref": "#/components/schemas/ModelRef"}],
                     "description": "The version to send deltas against. Default: another version of the model",

@@ -76,6 +76,7 @@ async fn fleet(State(ctx): Context, uri: Uri) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     at_most(&LISTS, "fleet summary", move || {
         let mut fleet = Fleet::default();
+        fleet.requires_signatures = ctx.sessions.requires_signatures(state.nodes().map(|(id, _)| id));
         fleet
             .pins
             .extend(state.pins().map(|(name, pin)| details(&state, name, pin)));

@@ -16,26 +16,28 @@ use crate::{
     session::CallError,
     work::at_most,
 };
+use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_proto::{
+    SIGNATURE_REFUSED,
     api::{
         CreateJobRequest, ListSource, ManifestSpec, ModelSpec, NodeStatus, ProblemCode, SourceListing,
         Warning,
     },
     ids::{ModelRef, NodeId},
-    manifest::ValidateOptions,
+    manifest::{INLINE_SOURCE, ValidateOptions},
     pb::session::request::Body,
 };
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::{sleep, timeout},
 };
 
-/// Limit for finding a node and listing the source; below the read timeout of the shipped load balancers.
-pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Concurrent listings; each can be as large as a request body.
-static LISTINGS: Semaphore = Semaphore::const_new(8);
+/// Limit for finding a node and listing the source while an engine waits.
+const PULL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Concurrent listings for pulls, which must not queue behind slow buckets. Each can be as large as a request body.
+static PULL_LISTINGS: Semaphore = Semaphore::const_new(8);
 /// Pause before nodes that are reconnecting to this leader are asked again.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// While no node responds, the number of nodes that are asked doubles at this interval, up to the limit.
@@ -74,42 +76,84 @@ impl From<ListError> for ApiError {
     }
 }
 
-/// Whether a new listing has to wait for others.
+/// Whether a new listing for a pull has to wait for others.
 pub(super) fn is_busy() -> bool {
-    LISTINGS.available_permits() == 0
+    PULL_LISTINGS.available_permits() == 0
 }
 
 /// The listing; the node that made it, followed by spare seeds; and a permit that accounts for the listing's memory.
-pub(crate) async fn list(
+pub(crate) type Listed = (SourceListing, Vec<NodeId>, Arc<SemaphorePermit<'static>>);
+/// [`Listed`] before it is parsed.
+pub(super) type Answer = (Bytes, Vec<NodeId>, Arc<SemaphorePermit<'static>>);
+
+/// Lists a source for a pull.
+pub(super) async fn list(
     ctx: &MasterContext,
     request: &ListSource,
     seeding: &Seeding<'_>,
-) -> Result<(SourceListing, Vec<NodeId>, SemaphorePermit<'static>), ListError> {
-    let listed = timeout(LIST_TIMEOUT, async {
-        let permit = LISTINGS.acquire().await.expect("never closed");
-        let (json, seeds) = ask_until_settled(ctx, request, seeding).await?;
-        let listing = at_most(&PARSE_LARGE, "listing parser", move || {
-            serde_json::from_slice(&json)
-        })
-        .await?;
-        let mut listing: SourceListing =
-            listing.map_err(|_| unavailable(format!("node {} sent an unreadable listing", seeds[0])))?;
-        if listing.weights != request.weights {
-            let why = format!(
-                "the client on node {} is too old to select weights. Upgrade it, or use patterns",
-                seeds[0]
-            );
-            return Err(unavailable(why).into());
-        }
-        name::complete(&mut listing, &request.request.source);
-        Ok((listing, seeds, permit))
+) -> Result<Listed, ListError> {
+    Ok(parse(
+        answer(ctx, request, seeding, &PULL_LISTINGS, PULL_TIMEOUT).await?,
+        request,
+    )
+    .await?)
+}
+
+pub(super) async fn answer(
+    ctx: &MasterContext,
+    request: &ListSource,
+    seeding: &Seeding<'_>,
+    slots: &'static Semaphore,
+    limit: Duration,
+) -> Result<Answer, ListError> {
+    let listed = timeout(limit, async {
+        let permit = slots.acquire().await.expect("never closed");
+        let mut request = request.clone();
+        request.wants_signature = match seeding.targets {
+            // A pin for a pool that is scaled to zero: its nodes are probably like the others.
+            [] => ctx
+                .sessions
+                .requires_signatures(ctx.consensus.state().nodes().map(|(id, _)| id)),
+            targets => ctx.sessions.requires_signatures(targets),
+        };
+        let (json, seeds) = ask_until_settled(ctx, &request, seeding).await?;
+        Ok((json.into(), seeds, Arc::new(permit)))
     });
     listed.await.map_err(|_| {
         unavailable(format!(
             "no listing arrived within {} s. Check that the nodes can reach the source, or send a manifest",
-            LIST_TIMEOUT.as_secs()
+            limit.as_secs()
         ))
     })?
+}
+
+pub(super) async fn parse((json, seeds, permit): Answer, request: &ListSource) -> Result<Listed, ApiError> {
+    let listing = at_most(&PARSE_LARGE, "listing parser", move || {
+        serde_json::from_slice(&json)
+    })
+    .await?;
+    let mut listing: SourceListing =
+        listing.map_err(|_| unavailable(format!("node {} sent an unreadable listing", seeds[0])))?;
+    let too_old = |to: &str| {
+        Err(unavailable(format!(
+            "the client on node {} is too old to {to}",
+            seeds[0]
+        )))
+    };
+    if listing.weights != request.weights {
+        return too_old("select weights. Upgrade it, or use patterns");
+    }
+    let mut sources = listing
+        .manifest
+        .files
+        .iter()
+        .flatten()
+        .flat_map(|file| &file.download_url);
+    if request.signature.is_some() && !sources.any(|source| source.starts_with(INLINE_SOURCE)) {
+        return too_old("take a detached signature. Upgrade it");
+    }
+    name::complete(&mut listing, &request.request.source);
+    Ok((listing, seeds, permit))
 }
 
 async fn ask_until_settled(
@@ -160,6 +204,8 @@ async fn ask_until_settled(
         }
         // A disconnected node either reconnects or stops being a candidate.
         if errors.iter().all(|(_, error)| *error != CallError::Disconnected) {
+            // A node that got as far as the signature has more to say than one without credentials.
+            errors.sort_by_key(|error| code(error) == SIGNATURE_REFUSED);
             return Err(match errors.pop() {
                 Some((node, error)) => ListError::Node(node, error),
                 None => unavailable("no node that could be the seed is in service".into()).into(),
@@ -188,17 +234,25 @@ async fn draining_seed(
         .next()
 }
 
-/// If many nodes cannot reach the source, it is probably down, and each takes seconds to find that out.
+/// If many nodes cannot reach the source, it is probably down, and each takes seconds to find that out. A rate limit
+/// only lasts longer if every node tries, and nodes mostly have the same trusted keys.
 fn is_worth_more_nodes(errors: &[(NodeId, CallError)]) -> bool {
-    let is_unreachable = |(_, error): &&(NodeId, CallError)| matches!(error, CallError::Failed { code, .. } if code == "source_unavailable");
+    let count = |codes: &[&str]| errors.iter().filter(|error| codes.contains(&code(error))).count();
     errors.len() < MAX_LISTERS
-        && errors.iter().filter(is_unreachable).count() < MAX_SEED_CANDIDATES / 2
+        && count(&["source_unavailable", "source_rate_limited", SIGNATURE_REFUSED]) < MAX_SEED_CANDIDATES / 2
         && !errors.iter().any(is_final)
 }
 
 /// Whether every other node would fail in the same way.
-fn is_final((_, error): &(NodeId, CallError)) -> bool {
-    matches!(error, CallError::Failed { code, .. } if code == "source_invalid" || code == "limit_exceeded")
+fn is_final(error: &(NodeId, CallError)) -> bool {
+    matches!(code(error), "source_invalid" | "limit_exceeded")
+}
+
+fn code((_, error): &(NodeId, CallError)) -> &str {
+    match error {
+        CallError::Failed { code, .. } => code,
+        _ => "",
+    }
 }
 
 /// The first listing that one of the nodes delivers.
@@ -309,6 +363,7 @@ mod tests {
         };
         assert_eq!(nodes_tried("source_invalid"), Some(1));
         assert_eq!(nodes_tried("source_unavailable"), Some(16));
+        assert_eq!(nodes_tried("source_rate_limited"), Some(16));
         assert_eq!(nodes_tried("source_forbidden"), Some(256));
     }
 }

@@ -5,9 +5,11 @@ mod listing;
 mod name;
 mod nodes;
 pub(crate) mod pull;
+mod slow_listings;
 
-pub(crate) use listing::{LIST_TIMEOUT, Seeding, list, model_of, parse_listing, parse_manifest};
+pub(crate) use listing::{Seeding, model_of, parse_listing, parse_manifest};
 pub(crate) use nodes::{choose_targets, find_seeds, matching_nodes};
+pub(crate) use slow_listings::{Caller, REQUEST_WAIT, SlowListings, list_or_join};
 
 use crate::{
     consensus::ProposeError,
@@ -21,7 +23,7 @@ use mooncake_proto::{
     api::{CreateJobRequest, ProblemCode, Warning},
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
-    manifest::{Examined, Faults, Manifest, ValidJob, ValidateOptions, block_size_for, examine},
+    manifest::{Examined, Faults, Manifest, Sources, ValidJob, ValidateOptions, block_size_for, examine},
 };
 use mooncake_state::{
     BlobRef, Command, CreateJob, JobIntent, JobOptions, NameChange, PRIORITY_CLUSTER_VERSION,
@@ -55,8 +57,8 @@ pub(crate) struct Parsed {
     pub requested_base: Option<ModelRef>,
     /// The source of one file, to ask nodes whether they may read it.
     first_source: Option<String>,
-    /// Every file declares a digest.
-    has_digests: bool,
+    /// Several seeds can share every file.
+    can_share: bool,
 }
 
 pub(crate) struct Blob {
@@ -179,8 +181,8 @@ impl Parsed {
                 usable + 1
             ));
         }
-        if extra_seeds > 0 && !self.has_digests {
-            warn("one seed downloads the files that have no checksum".into());
+        if extra_seeds > 0 && !self.can_share {
+            warn("one seed downloads the files that have no checksum and are not in a bucket".into());
         }
         self.options = JobOptions {
             spare_seeds,
@@ -214,15 +216,10 @@ pub(crate) fn validate(
     let request_digest = valid.request_digest();
     let manifest = Blob::new(valid.manifest.encode());
     let sources = Blob::new(valid.sources.encode());
-    let has_digests = valid
-        .manifest
-        .files
-        .iter()
-        .all(|file| file.size_bytes == 0 || file.checksum.is_digest());
-    valid.manifest.files = Vec::new();
-    let first_source = std::mem::take(&mut valid.sources.0)
-        .into_iter()
-        .find(|url| !url.is_empty());
+    let mut files = valid.manifest.files.iter().zip(&valid.sources.0);
+    let can_share = files.all(|(file, source)| file.size_bytes == 0 || file.checksum.can_share(source));
+    let first_source = Sources::first(&sources.bytes).map(str::to_owned);
+    (valid.manifest.files, valid.sources.0) = Default::default();
     Ok(Parsed {
         valid,
         request_digest,
@@ -234,7 +231,7 @@ pub(crate) fn validate(
         name: Some(name::Name::default()),
         requested_base: None,
         first_source,
-        has_digests,
+        can_share,
     })
 }
 

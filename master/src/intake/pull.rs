@@ -118,6 +118,10 @@ impl Pull {
             }
             known => self.ask_hub(known).await?,
         };
+        let found = match self.ctx.sessions.requires_signatures([&self.node]) {
+            true => found.signed_only(),
+            false => found,
+        };
         match kind {
             PullKind::Whole => self.stage(&found.spelled(&self.request.repo), None).await,
             PullKind::File => {
@@ -172,7 +176,9 @@ impl Pull {
         let list = async || {
             let is_queued = listing::is_busy();
             match timeout(PROBE_TIMEOUT, listing::list(&self.ctx, &request, &self.seeding())).await {
-                Ok(Err(ListError::Node(_, CallError::Failed { .. }))) => false,
+                Ok(Err(ListError::Node(_, CallError::Failed { code, .. }))) => {
+                    code == mooncake_proto::SIGNATURE_REFUSED
+                }
                 Ok(_) => true,
                 // Other listings may have held it up, which says nothing about the hub.
                 Err(_) => is_queued,

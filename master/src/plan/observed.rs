@@ -90,6 +90,8 @@ pub struct Session {
     pub reclaims_space: bool,
     /// The node can send deltas.
     pub(crate) compresses: bool,
+    /// The node has trusted keys.
+    pub(crate) requires_signatures: bool,
     /// Changes whenever a method updates `holdings` or `sent`. Unique across sessions, and never 0.
     pub revision: u64,
     /// The models of the latest revisions, oldest first. It is complete from `recent_since` on.
@@ -233,6 +235,7 @@ impl Observed {
             damaged: BTreeMap::new(),
             reclaims_space: false,
             compresses: false,
+            requires_signatures: false,
             revision,
             recent: VecDeque::new(),
             recent_since: revision,

@@ -167,6 +167,7 @@ impl Order {
         };
         pb::Order {
             bases: Vec::new(),
+            origin: String::new(),
             model: Some(self.model.clone().into()),
             generation: self.generation,
             fence: Some(self.fence.into()),

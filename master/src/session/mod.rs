@@ -56,6 +56,7 @@ pub struct Sessions {
     /// Wakes one node's session when only its names may have changed.
     renamed: parking_lot::Mutex<BTreeMap<NodeId, std::sync::Weak<Notify>>>,
     pub(crate) listings: Listings,
+    pub(crate) slow_listings: crate::intake::SlowListings,
     names: tokio::sync::Mutex<names::RecentNames>,
     /// Wakes the placement planner.
     pub(crate) replan: Notify,
@@ -104,6 +105,15 @@ impl Sessions {
         }
         seeds.truncate(MAX_SEED_CANDIDATES);
         (seeds, errors)
+    }
+
+    /// Whether any of these nodes is connected and has trusted keys.
+    pub(crate) fn requires_signatures<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
+        let facts = self.facts();
+        let mut sessions = nodes
+            .into_iter()
+            .filter_map(|node| facts.observed.sessions.get(node));
+        sessions.any(|session| session.requires_signatures)
     }
 
     /// Asks a node about its published copy.

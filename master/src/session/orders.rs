@@ -52,11 +52,21 @@ impl OrderSender {
             let frame = Body::Order(pb::Order {
                 share,
                 bases: self.bases(&order),
+                origin: self.origin(&order),
                 ..order.to_wire(self.term, self.ctx.options.require_checksums)
             });
             if self.frames.send(frame).await.is_err() {
                 return;
             }
+        }
+    }
+
+    fn origin(&self, order: &Order) -> String {
+        match order.body {
+            OrderBody::Acquire(_) | OrderBody::Replicate { .. } => {
+                self.ctx.consensus.state().origin_for_trust(&order.model)
+            }
+            _ => String::new(),
         }
     }
 

@@ -301,6 +301,7 @@ impl Opening {
         if let Some(session) = facts.observed.sessions.get_mut(node) {
             session.reclaims_space = register.serves_requests;
             session.compresses = register.compresses;
+            session.requires_signatures = register.requires_signatures;
         }
         let heard = (Instant::now(), self.ctx.now_ms());
         let named = facts.holdings(node, number, register.holdings.clone(), false, heard);

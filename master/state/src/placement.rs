@@ -196,12 +196,26 @@ impl State {
 
     /// The source of one file in a stored source list, to ask nodes whether they may read it.
     pub fn first_source(&self, sources: &Digest) -> Option<String> {
-        self.sources(sources)?.0.into_iter().find(|url| !url.is_empty())
+        mooncake_proto::manifest::Sources::first(self.blob(sources)?).map(str::to_owned)
     }
 
     /// [`State::first_source`] of the sources that the model was downloaded from.
     pub fn origin_source(&self, model: &ModelRef) -> Option<String> {
         self.first_source(&self.data.lifecycle.origins.get(model)?.sources)
+    }
+
+    /// Where the model came from, as far as any node may know: without a query, which may hold a signature. Empty if
+    /// neither its first job nor a running one names a source.
+    pub fn origin_for_trust(&self, model: &ModelRef) -> String {
+        let running = || {
+            self.live_jobs_of(model)
+                .find_map(|(_, job)| self.first_source(&job.sources))
+        };
+        let mut source = self.origin_source(model).or_else(running).unwrap_or_default();
+        if !source.starts_with('/') {
+            source.truncate(source.find(['?', '#']).unwrap_or(source.len()));
+        }
+        source
     }
 
     /// See [`Provenance`].

@@ -51,6 +51,9 @@ pub struct Fleet {
     pub nodes: Vec<FleetNode>,
     /// Sorted by name.
     pub pins: Vec<PinDetails>,
+    /// A connected node has trusted keys.
+    #[serde(default)]
+    pub requires_signatures: bool,
 }
 
 /// A node in a [`Fleet`].

@@ -53,6 +53,11 @@ pub struct ListSource {
     pub request: ListRequest,
     /// The one format of weights to select.
     pub weights: Option<String>,
+    /// A detached signature, to be staged as `model.sig`.
+    pub signature: Option<String>,
+    /// A target has trusted keys, so a signed source is listed as that node would list it.
+    #[serde(default)]
+    pub wants_signature: bool,
 }
 
 /// A node's response to [`ListSource`]. It extends [`super::Listing`].
@@ -88,6 +93,9 @@ pub struct CommitTree {
     pub is_partial: bool,
     /// Sorted by path.
     pub files: Vec<TreeFile>,
+    /// The files that the commit's signature leaves out on purpose, if the listing read it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unsigned: Vec<String>,
 }
 
 impl CommitTree {

@@ -101,12 +101,19 @@ pub struct ModelDetails {
     pub model: ModelView,
     /// One entry for each of `placements`, in the same order.
     pub copies: Vec<CopyDetails>,
+    /// The trusted keys with which nodes that are up have verified their copies.
+    #[serde(default)]
+    pub signers: Vec<String>,
 }
 
 impl ModelDetails {
     /// From its fields.
     pub fn new(model: ModelView, copies: Vec<CopyDetails>) -> Self {
-        Self { model, copies }
+        Self {
+            model,
+            copies,
+            signers: Vec::new(),
+        }
     }
 }
 

@@ -6,13 +6,16 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
+/// The code in a problem's `errors` when the source is still being listed. The same request joins that listing.
+pub const STILL_LISTING: &str = "still_listing";
+
 /// `POST /api/v1/model-distribution/jobs` with `source` and without `manifest`. A node lists the source.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct SourceJobRequest {
     /// Makes the request safe to retry. Default: a new UUID.
     pub job_id: Option<String>,
-    /// `hf://`, `s3://`, `gs://`, `az://`, an HTTP URL, or a file or directory on the seed.
+    /// `hf://`, `oci://`, `s3://`, `gs://`, `az://`, an HTTP URL, or a file or directory on the seed.
     #[schema(required = true)]
     pub source: String,
     /// Glob patterns of files to distribute. Default: all files.

@@ -55,6 +55,16 @@ impl Checksum {
         self.after(Self::SOURCE_VERSION_PREFIX)
     }
 
+    /// Whether `source` is an object in a bucket, and this is the version that every read of it is compared with.
+    pub fn pins_object(&self, source: &str) -> bool {
+        self.source_version().is_some() && matches!(source.split_once("://"), Some(("s3" | "gs" | "az", _)))
+    }
+
+    /// Whether several seeds can each read a part of the file without mixing two versions of it.
+    pub fn can_share(&self, source: &str) -> bool {
+        self.is_digest() || self.pins_object(source)
+    }
+
     /// Whether this is a digest that an empty file cannot have.
     pub fn excludes_empty_file(&self) -> bool {
         const EMPTY_BLOB: &str = "e69de29bb2d1d6434b8b29ae775ad8c2e48c5391";

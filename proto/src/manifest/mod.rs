@@ -53,6 +53,12 @@ pub const MAX_PATH_COMPONENT_BYTES: usize = 255;
 pub const MAX_OBJECT_ID_BYTES: usize = 1024;
 /// Longest source URL, in bytes.
 pub const MAX_URL_BYTES: usize = 8192;
+/// The path of a model's OpenSSF signature.
+pub const SIGNATURE_FILE: &str = "model.sig";
+/// Starts the source of a detached signature. The signature follows in base64.
+pub const INLINE_SOURCE: &str = "data:application/json;base64,";
+/// Largest detached signature, in bytes: about 1,000 files.
+pub const MAX_DETACHED_SIGNATURE_BYTES: usize = 256 << 10;
 /// Largest HTTP request body, in bytes.
 pub const MAX_BODY_BYTES: usize = 64 << 20;
 /// Smallest and largest block, in bytes.
@@ -150,6 +156,20 @@ impl Sources {
     /// Reads [`Sources::encode`]'s bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         codec::decode(SOURCES_VERSION, bytes)
+    }
+
+    /// The first source in an encoded list that names a place outside the cluster. The rest is not decoded.
+    pub fn first(encoded: &[u8]) -> Option<&str> {
+        let (count, mut rest) =
+            postcard::take_from_bytes::<usize>(encoded.strip_prefix(&[SOURCES_VERSION])?).ok()?;
+        for _ in 0..count {
+            let source: &str;
+            (source, rest) = postcard::take_from_bytes(rest).ok()?;
+            if !source.is_empty() && !source.starts_with(INLINE_SOURCE) {
+                return Some(source);
+            }
+        }
+        None
     }
 }
 

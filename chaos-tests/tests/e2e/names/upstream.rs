@@ -2,6 +2,7 @@
 
 use axum::{
     Json,
+    body::HttpBody,
     extract::{Request, State},
     http::StatusCode,
     response::{IntoResponse, Redirect, Response},
@@ -11,30 +12,40 @@ use parking_lot::Mutex;
 use serde_json::json;
 use std::{collections::BTreeMap, sync::Arc};
 
-pub(super) const REPO: &str = "Org/m";
+pub(crate) const REPO: &str = "Org/m";
 
 type Files = BTreeMap<String, Vec<u8>>;
 
 #[derive(Default)]
-pub(super) struct Upstream {
+pub(crate) struct Upstream {
     /// The commit and its files, by branch, tag and commit.
     revisions: BTreeMap<String, (String, Files)>,
-    pub(super) is_down: bool,
+    pub(crate) is_down: bool,
     /// `Org/other` is a former name, rather than a repository of its own with the same revisions.
-    pub(super) redirects_other: bool,
+    pub(crate) redirects_other: bool,
     /// Bytes sent of each file, without the probes of a listing.
-    pub(super) sent: BTreeMap<String, usize>,
+    pub(crate) sent: BTreeMap<String, usize>,
 }
 
 impl Upstream {
     /// Adds a commit with new content: 2 MiB for weights, and a few bytes for other files.
-    pub(super) fn push(&mut self, name: &str, paths: &str) -> String {
-        let commit = Digest::new(rand::random()).to_string()[..40].to_owned();
+    pub(crate) fn push(&mut self, name: &str, paths: &str) -> String {
+        let text = Digest::new(rand::random()).to_string()[..40].to_owned();
         let content = |path: &str| match !path.ends_with(".json") {
             true => rand::random::<[u8; 32]>().repeat(1 << 16),
-            false => commit.clone().into_bytes(),
+            false => text.clone().into_bytes(),
         };
-        let files = Files::from_iter(paths.split(' ').map(|path| (path.to_owned(), content(path))));
+        self.push_files(
+            name,
+            paths
+                .split(' ')
+                .map(|path| (path.to_owned(), content(path)))
+                .collect(),
+        )
+    }
+
+    pub(crate) fn push_files(&mut self, name: &str, files: Files) -> String {
+        let commit = Digest::new(rand::random()).to_string()[..40].to_owned();
         for name in [name, &commit] {
             self.revisions
                 .insert(name.into(), (commit.clone(), files.clone()));
@@ -42,12 +53,12 @@ impl Upstream {
         commit
     }
 
-    pub(super) fn file(&self, revision: &str, path: &str) -> Vec<u8> {
+    pub(crate) fn file(&self, revision: &str, path: &str) -> Vec<u8> {
         self.revisions[revision].1[path].clone()
     }
 }
 
-pub(super) async fn respond(State(upstream): State<Arc<Mutex<Upstream>>>, request: Request) -> Response {
+pub(crate) async fn respond(State(upstream): State<Arc<Mutex<Upstream>>>, request: Request) -> Response {
     let (mut upstream, uri) = (upstream.lock(), request.uri().to_string());
     let missing = |code| (StatusCode::NOT_FOUND, [("x-error-code", code)]).into_response();
     if upstream.is_down {
@@ -85,17 +96,12 @@ pub(super) async fn respond(State(upstream): State<Arc<Mutex<Upstream>>>, reques
             Json(Vec::from_iter(files.iter().map(entry))).into_response()
         }
         _ => {
-            let (data, range) = (
-                &files[parts[2]],
-                &request.headers()["range"].to_str().unwrap()["bytes=".len()..],
-            );
-            let (first, last) = range.split_once('-').unwrap();
-            let body = data[first.parse().unwrap()..=last.parse().unwrap()].to_vec();
-            let range = [("content-range", format!("bytes {range}/{}", data.len()))];
-            if body.len() > 1 {
-                *upstream.sent.entry(parts[2].into()).or_default() += body.len();
+            let response = crate::sources::ranged(&request, &files[parts[2]]);
+            let size = response.size_hint().lower() as usize;
+            if size > 1 && request.method() == "GET" {
+                *upstream.sent.entry(parts[2].into()).or_default() += size;
             }
-            (StatusCode::PARTIAL_CONTENT, range, body).into_response()
+            response
         }
     }
 }

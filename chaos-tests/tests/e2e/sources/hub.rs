@@ -4,13 +4,7 @@ mod pull_through;
 
 use super::*;
 use crate::bed::eventually;
-use axum::{
-    Json, Router,
-    body::HttpBody,
-    extract::{Request, State},
-    http::StatusCode,
-    response::{IntoResponse, Redirect, Response},
-};
+use axum::{Json, Router, body::HttpBody, extract::State, response::Redirect};
 use mooncake_proto::digest::Digest;
 use parking_lot::Mutex;
 use std::{
@@ -49,15 +43,7 @@ type Shared = Arc<Mutex<Mock>>;
 
 fn range(request: &Request, mut data: Vec<u8>, corrupt: bool) -> Response {
     data[0] ^= u8::from(corrupt);
-    let range = &request.headers()["range"].to_str().unwrap()["bytes=".len()..];
-    let (first, last) = range.split_once('-').unwrap();
-    let body = data[first.parse().unwrap()..=last.parse().unwrap()].to_vec();
-    (
-        StatusCode::PARTIAL_CONTENT,
-        [("content-range", format!("bytes {range}/{}", data.len()))],
-        body,
-    )
-        .into_response()
+    ranged(request, &data)
 }
 
 async fn hub(State(mock): State<Shared>, request: Request) -> Response {
@@ -93,6 +79,11 @@ async fn hub(State(mock): State<Shared>, request: Request) -> Response {
         return error(StatusCode::UNAUTHORIZED, "RepoNotFound");
     }
     match request.uri().path().split('/').skip(1).collect::<Vec<_>>()[..] {
+        ["api", "models", "org", "busy", ..] => (
+            StatusCode::TOO_MANY_REQUESTS,
+            [("ratelimit", "\"api\";r=0;t=200")],
+        )
+            .into_response(),
         ["api", "models", "org", _, "revision", "main"] => {
             Json(json!({"sha": format!("{:040}", mock.main)})).into_response()
         }
@@ -119,6 +110,15 @@ async fn hub(State(mock): State<Shared>, request: Request) -> Response {
         ["org", _, "resolve", _, "config.json"] => Redirect::temporary("/api/resolve-cache").into_response(),
         ["api", "resolve-cache"] => range(&request, CONFIG.into(), mock.corrupt == "config"),
         ["org", _, "resolve", commit, "sub", "w%20%231.bin"] => {
+            // The link would be valid only for that range.
+            let whole = format!("bytes=0-{}", weights(0).len() - 1);
+            if request
+                .headers()
+                .get("range")
+                .is_some_and(|range| *range != whole)
+            {
+                mock.violations.push("a link was requested for a range");
+            }
             mock.signed.push(false);
             Redirect::temporary(&format!(
                 "{}/{commit}/{}?Signature={SECRET}",
@@ -132,7 +132,10 @@ async fn hub(State(mock): State<Shared>, request: Request) -> Response {
 }
 
 async fn cdn(State(mock): State<Shared>, request: Request) -> Response {
-    let probe = request.headers()["range"] == "bytes=0-0";
+    let probe = request
+        .headers()
+        .get("range")
+        .is_some_and(|range| range == "bytes=0-0");
     while !probe && mock.lock().stalled {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -238,6 +241,7 @@ async fn tokens_redirects_paging_rate_limits_and_expiry() -> Result<()> {
         body["include"] = json!([include]);
         distribute(&mut cluster, &body, expected.path()).await?;
     }
+    refused(&cluster, "hf://org/busy", "rate limit").await?;
     refused(&cluster, "hf://org/gated", "Accept its terms").await?;
     refused(&cluster, "hf://org/m@typo", "no such branch").await?;
     refused(&cluster, "hf://other/m", "--allow-source").await?;

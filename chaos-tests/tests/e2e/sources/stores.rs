@@ -2,12 +2,7 @@
 
 use super::*;
 use crate::bed::{eventually, staged_bytes};
-use axum::{
-    Router,
-    extract::Request,
-    http::StatusCode,
-    response::{IntoResponse, Response},
-};
+use axum::Router;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_chaos::{
     cluster::{http_client, loopback},
@@ -85,9 +80,7 @@ impl Server {
     async fn upload(&self, prefix: &str, files: &[(&str, u64)]) -> Result<tempfile::TempDir> {
         let dir = tempfile::tempdir()?;
         let put = async |path: &str, size: u64| {
-            // An odd period, so that no two blocks are equal.
-            let mut data = rand::random::<[u8; 251]>().repeat(size.div_ceil(251) as usize);
-            data.truncate(size as usize);
+            let data = noise(size as usize);
             let file = dir.path().join(path);
             std::fs::create_dir_all(file.parent().context("a parent")?)?;
             std::fs::write(file, &data)?;

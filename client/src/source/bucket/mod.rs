@@ -1,6 +1,10 @@
 //! Object stores: `s3://`, `gs://` and `az://`. Endpoints and credentials come from the node's environment only.
 
+mod failure;
+mod store;
 mod transport;
+
+pub(super) use store::Stores;
 
 use super::{
     allow::{append, decode},
@@ -11,30 +15,21 @@ use super::{
 };
 use crate::task::TaskFailure;
 use async_trait::async_trait;
-use futures_util::TryStreamExt;
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_files::{Entry, Filter};
-use object_store::{
-    GetOptions, ObjectMeta, ObjectStore, RetryConfig,
-    aws::AmazonS3Builder,
-    azure::MicrosoftAzureBuilder,
-    gcp::GoogleCloudStorageBuilder,
-    list::{PaginatedListOptions, PaginatedListStore},
-    path::Path,
-};
-use parking_lot::Mutex;
+use object_store::{GetOptions, ObjectMeta, list::PaginatedListOptions, path::Path};
 use reqwest::{
     Response, StatusCode,
     header::{CONTENT_RANGE, ETAG},
 };
-use std::{collections::HashMap, ops::Range, sync::Arc};
-use transport::Transport;
+use std::{collections::HashSet, ops::Range, sync::Arc};
 use url::Url;
 
-pub(super) trait Store: ObjectStore + PaginatedListStore {}
-impl<T: ObjectStore + PaginatedListStore> Store for T {}
-
-/// The clients of one download or listing, by bucket. Each caches its temporary credentials.
-pub(super) type Stores = Mutex<HashMap<Url, Arc<dyn Store>>>;
+/// The size that gateways to a filesystem report for a directory.
+const DIRECTORY_BYTES: u64 = 4096;
+/// Concurrent requests that tell directories from files.
+const MAX_PROBES: usize = 32;
 
 /// An object, or the prefix of several.
 pub(super) struct Object {
@@ -81,52 +76,6 @@ impl Object {
         self.bucket.host_str().expect("checked by parse")
     }
 
-    fn store(&self, fetcher: &Fetcher) -> Result<Arc<dyn Store>, TaskFailure> {
-        fn shared(store: impl Store) -> Arc<dyn Store> {
-            Arc::new(store)
-        }
-        let mut stores = fetcher.stores.lock();
-        if let Some(store) = stores.get(&self.bucket) {
-            return Ok(store.clone());
-        }
-        let transport = Transport {
-            client: fetcher.client.clone(),
-            timeout: fetcher.head_timeout,
-        };
-        // The caller retries, so that throttling reduces the number of connections.
-        let retry = RetryConfig {
-            max_retries: 0,
-            ..RetryConfig::default()
-        };
-        let store = match self.scheme {
-            "s3" => AmazonS3Builder::from_env()
-                .with_bucket_name(self.name())
-                .with_http_connector(transport)
-                .with_retry(retry)
-                .build()
-                .map(shared),
-            "gs" => GoogleCloudStorageBuilder::from_env()
-                .with_bucket_name(self.name())
-                .with_http_connector(transport)
-                .with_retry(retry)
-                .build()
-                .map(shared),
-            _ => MicrosoftAzureBuilder::from_env()
-                .with_container_name(self.name())
-                .with_http_connector(transport)
-                .with_retry(retry)
-                .build()
-                .map(shared),
-        };
-        let store = store.map_err(|e| SourceError::Config {
-            scheme: self.scheme,
-            variables: self.variables,
-            cause: transport::cause(&e),
-        })?;
-        stores.insert(self.bucket.clone(), store.clone());
-        Ok(store)
-    }
-
     /// Reads a range, or the whole object. The result is an HTTP response, so that all remote sources share one
     /// downloader.
     pub(super) async fn get(
@@ -145,12 +94,14 @@ impl Object {
             version: self.version.clone(),
             ..GetOptions::default()
         };
-        let result = self.store(fetcher)?.get_opts(&self.key, options).await;
-        let result = result.map_err(|e| transport::trouble(file, self.variables, &e))?;
+        let get = |store: store::Client| {
+            let options = options.clone();
+            async move { store.get_opts(&self.key, options).await }
+        };
+        let result = self.call(fetcher, file, get).await?;
         let etag = result.meta.e_tag.clone().unwrap_or_default();
-        file.check_listed_version(etag.trim_matches('"'))?;
         let (range, size) = (result.range.clone(), result.meta.size);
-        let body = result.into_stream().map_err(|e| transport::cause(&e));
+        let body = result.into_stream().map_err(|e| failure::cause(&e));
         axum::http::Response::builder()
             .status(status)
             .header(ETAG, etag)
@@ -164,18 +115,15 @@ impl Object {
     }
 
     async fn head(&self, lister: &Lister<'_>, key: &Path) -> Result<ObjectMeta, TaskFailure> {
-        retrying(lister, || async {
+        let head = |store: store::Client| async move {
             let options = GetOptions {
                 head: true,
                 version: self.version.clone(),
                 ..GetOptions::default()
             };
-            let result = self.store(&lister.fetcher)?.get_opts(key, options).await;
-            result
-                .map(|result| result.meta)
-                .map_err(|e| transport::trouble(&lister.subject, self.variables, &e))
-        })
-        .await
+            Ok(store.get_opts(key, options).await?.meta)
+        };
+        retrying(lister, || self.call(&lister.fetcher, &lister.subject, head)).await
     }
 
     fn entry(&self, path: &str, object: &ObjectMeta) -> Entry {
@@ -200,7 +148,6 @@ impl Object {
             return Ok(None);
         }
         match self.head(lister, &self.key).await {
-            // Some stores report a directory as an empty object.
             Ok(object) => Ok(Some(object).filter(|object| object.size > 0)),
             Err(failure) if is_absent(&failure) => Ok(None),
             Err(failure) => Err(failure),
@@ -209,86 +156,117 @@ impl Object {
 
     async fn entries(&self, lister: &Lister<'_>, filter: &mut Filter) -> Result<Vec<Entry>, SourceError> {
         let prefix = self.key.filename().map(|_| format!("{}/", self.key));
-        let (mut entries, mut page_token) = (Vec::new(), None);
+        let (mut objects, mut page_token) = (Vec::new(), None);
         for _ in 0..limits::MAX_PAGES {
-            let page = retrying(lister, || async {
-                let options = PaginatedListOptions {
-                    page_token: page_token.clone(),
-                    ..Default::default()
-                };
-                let page = self
-                    .store(&lister.fetcher)?
-                    .list_paginated(prefix.as_deref(), options)
-                    .await;
-                page.map_err(|e| transport::trouble(&lister.subject, self.variables, &e))
-            })
-            .await?;
+            let options = PaginatedListOptions {
+                page_token: page_token.take(),
+                ..Default::default()
+            };
+            let list = |store: store::Client| {
+                let (prefix, options) = (prefix.as_deref(), options.clone());
+                async move { store.list_paginated(prefix, options).await }
+            };
+            let page = retrying(lister, || self.call(&lister.fetcher, &lister.subject, list)).await?;
             for object in page.result.objects {
                 let path = object
                     .location
                     .as_ref()
                     .strip_prefix(prefix.as_deref().unwrap_or_default());
-                let Some(path) = path.filter(|path| !path.is_empty()) else {
-                    continue;
-                };
-                if !filter.accept(path)? {
-                    continue;
-                }
-                // object_store drops the trailing slash of a directory marker, which then looks like an empty file.
-                if object.size == 0
-                    && let Err(failure) = self.head(lister, &object.location).await
+                if let Some(path) = path.filter(|path| !path.is_empty())
+                    && filter.accept(path)?
                 {
-                    if is_absent(&failure) {
-                        continue;
-                    }
-                    return Err(failure.into());
+                    objects.push((self.entry(path, &object), object.location));
                 }
-                entries.push(self.entry(path, &object));
             }
             page_token = page.page_token.filter(|token| !token.is_empty());
             if page_token.is_none() {
-                return Ok(without_directories(entries));
+                return Ok(self.without_directories(lister, objects).await?);
             }
         }
         Err(SourceError::TooManyPages)
     }
+
+    /// `object_store` drops the trailing slash of a directory's key, which then looks like a file.
+    async fn without_directories(
+        &self,
+        lister: &Lister<'_>,
+        objects: Vec<(Entry, Path)>,
+    ) -> Result<Vec<Entry>, TaskFailure> {
+        let paths = objects.iter().map(|(entry, _)| &entry.path);
+        let parents = paths.flat_map(|path| path.match_indices('/').map(|(at, _)| path[..at].to_owned()));
+        let parents = &HashSet::<_>::from_iter(parents);
+        let keep = |(entry, key): (Entry, Path)| async move {
+            let is_suspect = match (parents.contains(&entry.path), entry.size_bytes) {
+                (true, 0) => return Ok(None),
+                (true, _) | (_, 0) => true,
+                (_, size) => size == DIRECTORY_BYTES && key.extension().is_none(),
+            };
+            match is_suspect {
+                true => match self.head(lister, &key).await {
+                    Ok(_) => Ok(Some(entry)),
+                    // A file with content that may not be read must fail the job, not go missing.
+                    Err(failure) if failure.code == "source_forbidden" && entry.size_bytes > 0 => {
+                        Ok(Some(entry))
+                    }
+                    // That may also be an expired token, so it does not make a file a directory.
+                    Err(failure) if failure.code == "source_refused" && !parents.contains(&entry.path) => {
+                        Err(failure)
+                    }
+                    Err(failure) if is_absent(&failure) => Ok(None),
+                    Err(failure) => Err(failure),
+                },
+                false => Ok(Some(entry)),
+            }
+        };
+        let kept = stream::iter(objects).map(keep).buffer_unordered(MAX_PROBES);
+        let kept: Vec<_> = kept.try_collect().await?;
+        Ok(kept.into_iter().flatten().collect())
+    }
 }
 
-/// S3 responds with 403 for a missing key if the credentials may list only a prefix.
+/// Whether a HEAD request found no file. S3 responds with 403 if the credentials may list only a prefix, and stores with
+/// real directories respond with 400, 405 or 409, or without the headers of an object.
 fn is_absent(failure: &TaskFailure) -> bool {
-    matches!(failure.code.as_str(), "source_not_found" | "source_forbidden")
-}
-
-/// Drops empty objects that stand for the directory of other objects.
-fn without_directories(mut entries: Vec<Entry>) -> Vec<Entry> {
-    // Descending by component, a directory directly follows its contents.
-    entries.sort_by(|a, b| b.path.split('/').cmp(a.path.split('/')));
-    entries.dedup_by(|entry, kept| {
-        entry.size_bytes == 0 && std::path::Path::new(&kept.path).starts_with(&entry.path)
-    });
-    entries
+    matches!(
+        failure.code.as_str(),
+        "source_not_found" | "source_forbidden" | "source_refused" | "source_protocol"
+    )
 }
 
 #[async_trait]
 impl Source for Object {
     async fn list(&self, lister: &Lister<'_>, mut filter: Filter) -> Result<Tree, SourceError> {
         let name = self.key.filename().unwrap_or(self.name());
-        let (model_id, mut entries) = match self.single(lister).await? {
-            Some(object) => {
-                filter.accept(name)?;
-                (listing::stem(name), vec![self.entry(name, &object)])
+        let single = self.single(lister).await?;
+        let mut entries = match &single {
+            None => self.entries(lister, &mut filter).await?,
+            Some(object) if object.size == DIRECTORY_BYTES && self.version.is_none() => {
+                match self.entries(lister, &mut filter).await {
+                    Err(SourceError::Transfer(failure)) if is_absent(&failure) => Vec::new(),
+                    other => other?,
+                }
             }
-            None => (name.into(), self.entries(lister, &mut filter).await?),
+            Some(_) => Vec::new(),
         };
+        let mut model_id = name.to_owned();
+        if let Some(object) = single.filter(|_| entries.is_empty()) {
+            filter.accept(name)?;
+            (model_id, entries) = (listing::stem(name), vec![self.entry(name, &object)]);
+        }
         let warnings = listing::warnings(filter, &mut entries)?;
         Ok(Tree {
             provider: self.scheme,
             model_id,
-            revision: None,
+            whole: None,
             entries,
             warnings,
             commit: None,
         })
+    }
+
+    async fn read(&self, lister: &Lister<'_>) -> Result<Bytes, SourceError> {
+        let file = &lister.subject;
+        Ok(http::read_body(lister, file.size_bytes, || self.get(&lister.fetcher, file, None)).await?)
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError> {

@@ -1,15 +1,9 @@
-//! The HTTP transport under `object_store`, and the meaning of its errors.
+//! The HTTP transport under `object_store`.
 //!
 //! Error bodies never reach `object_store`, which would quote them: S3 echoes key ids and session tokens there.
 
-use crate::{
-    source::{
-        context::SourceFile,
-        http::{self, Trouble},
-        limits,
-    },
-    task::TaskFailure,
-};
+use super::failure::Failure;
+use crate::source::{http, limits};
 use async_trait::async_trait;
 use http_body_util::BodyExt;
 use mooncake_proto::text::chain;
@@ -21,10 +15,10 @@ use object_store::{
     },
 };
 use reqwest::{
-    Response, StatusCode,
+    Method, StatusCode,
     header::{HeaderMap, RANGE},
 };
-use std::{error::Error, time::Duration};
+use std::time::Duration;
 
 const MAX_ERROR_BYTES: usize = 64 << 10;
 /// Request headers of the instance metadata services of AWS, Google Cloud and Azure.
@@ -35,26 +29,27 @@ const METADATA_HEADERS: [&str; 4] = [
     "metadata",
 ];
 /// Outside a cloud, nothing responds to these requests.
-const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
+const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
+/// Inside one, the service may not be ready when a pod starts.
+const METADATA_PAUSES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(1)];
+const DIRECTORY_TYPES: [&str; 3] = [
+    "application/x-directory",
+    "application/directory",
+    "httpd/unix-directory",
+];
+/// Content codings, and the extensions of files that are compressed in that way.
+const COMPRESSIONS: [(&str, &[&str]); 5] = [
+    ("gzip", &[".gz", ".tgz"]),
+    ("br", &[".br"]),
+    ("zstd", &[".zst"]),
+    ("deflate", &[]),
+    ("compress", &[".Z"]),
+];
 
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
     pub(super) client: reqwest::Client,
     pub(super) timeout: Duration,
-}
-
-#[derive(Debug, thiserror::Error)]
-enum Failure {
-    #[error("{status}")]
-    Refused {
-        status: StatusCode,
-        headers: Box<HeaderMap>,
-        code: Option<String>,
-    },
-    #[error("{0}")]
-    Network(String),
-    #[error("no credentials")]
-    NoCredentials,
 }
 
 impl From<Failure> for HttpError {
@@ -76,21 +71,33 @@ impl HttpConnector for Transport {
 #[async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        if METADATA_HEADERS
+        if !METADATA_HEADERS
             .iter()
             .any(|name| request.headers().contains_key(*name))
         {
-            return self
-                .send(request, METADATA_TIMEOUT)
-                .await
-                .map_err(|_| Failure::NoCredentials.into());
+            return Ok(self.send(request, self.timeout).await?);
         }
-        Ok(self.send(request, self.timeout).await?)
+        let mut pauses = METADATA_PAUSES.into_iter();
+        loop {
+            match (self.send(request.clone(), METADATA_TIMEOUT).await, pauses.next()) {
+                (Ok(response), _) => return Ok(response),
+                (Err(Failure::Refused { status, .. }), _)
+                    if status.is_server_error() || status.as_u16() == 429 =>
+                {
+                    return Err(
+                        Failure::Network(format!("the instance metadata service answered {status}")).into(),
+                    );
+                }
+                (Err(_), Some(pause)) => tokio::time::sleep(pause).await,
+                (Err(_), None) => return Err(Failure::NoCredentials.into()),
+            }
+        }
     }
 }
 
 impl Transport {
     async fn send(&self, request: HttpRequest, timeout: Duration) -> Result<HttpResponse, Failure> {
+        let is_head = request.method() == Method::HEAD;
         let download = request.headers().contains_key(RANGE);
         // Only uploads have bodies in several pieces.
         let request = request.map(|body| body.as_bytes().cloned().unwrap_or_default());
@@ -101,12 +108,31 @@ impl Transport {
                 .map_err(network)?;
         let (status, headers) = (response.status(), response.headers().clone());
         if !status.is_success() {
-            let code = error_code(response, timeout).await;
+            let body = http::read_all(response, MAX_ERROR_BYTES, timeout)
+                .await
+                .unwrap_or_default();
+            let body = String::from_utf8_lossy(&body);
+            let word = |name| Some(header(&headers, name).to_owned()).filter(|text| is_word(text));
             return Err(Failure::Refused {
                 status,
+                code: element(&body, "Code").or_else(|| word("x-ms-error-code")),
+                region: word("x-amz-bucket-region").or_else(|| element(&body, "Region")),
                 headers: Box::new(headers),
-                code,
             });
+        }
+        if is_head && is_directory(&headers) {
+            return Err(Failure::Refused {
+                status: StatusCode::NOT_FOUND,
+                code: None,
+                region: None,
+                headers: Box::new(headers),
+            });
+        }
+        if let Some(coding) = (download || is_head)
+            .then(|| compression(response.url().path(), &headers))
+            .flatten()
+        {
+            return Err(Failure::Compressed(coding));
         }
         let mut response = HttpResponse::new(if download {
             HttpResponseBody::new(reqwest::Body::from(response).map_err(|e| network(e).into()))
@@ -121,73 +147,71 @@ impl Transport {
     }
 }
 
-/// The `<Code>` of an XML error body, such as `NoSuchBucket`.
-async fn error_code(response: Response, timeout: Duration) -> Option<String> {
-    let body = String::from_utf8(
-        http::read_all(response, MAX_ERROR_BYTES, timeout)
-            .await
-            .ok()?
-            .into(),
-    )
-    .ok()?;
-    let code = body.split_once("<Code>")?.1.split_once('<')?.0;
-    (code.len() <= 64 && code.bytes().all(|b| b.is_ascii_alphanumeric())).then(|| code.into())
+/// The text of an element of an XML error body, such as the `Code` `NoSuchBucket`, if it is a plain word.
+fn element(body: &str, name: &str) -> Option<String> {
+    let text = body.split_once(&format!("<{name}>"))?.1.split_once('<')?.0;
+    Some(text.to_owned()).filter(|text| is_word(text))
 }
 
-fn root<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
-    error.source().map_or(error, root)
+fn is_word(text: &str) -> bool {
+    (1..=64).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
 }
 
-/// The innermost cause. The outer ones quote URLs and configuration values.
-pub(super) fn cause(error: &object_store::Error) -> String {
-    root(error).to_string()
+fn header<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
 }
 
-/// Classifies a failed request. `variables` names the store's environment variables.
-pub(super) fn trouble(file: &SourceFile, variables: &str, error: &object_store::Error) -> Trouble {
-    let message = |what: String| format!("cannot read {}: {what}", file.location);
-    let (status, headers, code) = match root(error).downcast_ref() {
-        Some(Failure::Refused {
-            status,
-            headers,
-            code,
-        }) => (*status, headers, code),
-        Some(Failure::Network(why)) => return Trouble::transient(why),
-        Some(Failure::NoCredentials) => {
-            let what = format!(
-                "this node has no credentials, and no instance metadata service provided any. Set its {variables} environment variables"
-            );
-            return TaskFailure::retryable("source_config", message(what)).into();
-        }
-        None if matches!(error, object_store::Error::InvalidPath { .. }) => {
-            let what = format!(
-                "an object's key is not a valid file path: {:?}. Rename or remove it",
-                error.to_string()
-            );
-            return TaskFailure::permanent("source_invalid", message(what)).into();
-        }
-        None => return http::protocol(file, format!("failed with {:?}", cause(error))).into(),
+fn is_directory(headers: &HeaderMap) -> bool {
+    let kind = header(headers, "content-type")
+        .split(';')
+        .next()
+        .unwrap_or_default();
+    DIRECTORY_TYPES.contains(&kind)
+        || header(headers, "x-ms-resource-type") == "directory"
+        || header(headers, "x-ms-meta-hdi_isfolder").eq_ignore_ascii_case("true")
+}
+
+/// The compression that keeps a download of this key from being the file that was uploaded.
+fn compression(key: &str, headers: &HeaderMap) -> Option<&'static str> {
+    let has = |name, coding: &str| {
+        let mut codings = header(headers, name)
+            .split(',')
+            .map(|word| word.trim().to_ascii_lowercase());
+        codings.any(|word| word.trim_start_matches("x-") == coding)
     };
-    if let Some(trouble) = Trouble::of_status(status, headers) {
-        return trouble;
+    let is_in_the_way = |(coding, extensions): &(&str, &[&str])| match has("content-encoding", coding) {
+        // Some tools label a compressed file in this way. It arrives as it was uploaded.
+        true => !extensions.iter().any(|extension| key.ends_with(extension)),
+        // GCS then decompresses it, and serves neither ranges nor the listed size.
+        false => has("x-goog-stored-content-encoding", coding),
+    };
+    COMPRESSIONS
+        .into_iter()
+        .find(is_in_the_way)
+        .map(|(coding, _)| coding)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_compression_that_changes_the_file_counts() {
+        for (key, name, value, expected) in [
+            ("a.json", "content-encoding", "gzip", Some("gzip")),
+            ("a.json", "content-encoding", "aws-chunked, X-GZIP", Some("gzip")),
+            ("a.gz", "content-encoding", "br", Some("br")),
+            ("a.gz", "x-goog-stored-content-encoding", "gzip", Some("gzip")),
+            ("a.gz", "content-encoding", "gzip", None),
+            ("a.json", "content-encoding", "aws-chunked", None),
+            ("a.json", "content-encoding", "UTF-8", None),
+            ("a.json", "x-goog-stored-content-encoding", "identity", None),
+        ] {
+            let headers = HeaderMap::from_iter([(name.parse().unwrap(), value.parse().unwrap())]);
+            assert_eq!(compression(key, &headers), expected, "{key} {value}");
+        }
     }
-    let (kind, advice) = match (status.as_u16(), headers.get("x-amz-bucket-region")) {
-        (412, _) => return file.changed("the object was replaced").into(),
-        (416, _) => return file.size_mismatch("fewer bytes").into(),
-        (301 | 307 | 400, Some(region)) => (
-            "source_config",
-            format!("The bucket is in {region:?}; check AWS_REGION and the credentials on this node"),
-        ),
-        (404, _) => ("source_not_found", "Check the bucket and the key".into()),
-        (401 | 403, _) => (
-            "source_forbidden",
-            format!("Check that this node's credentials ({variables}) may list and read it"),
-        ),
-        _ => (
-            "source_refused",
-            format!("Check this node's {variables} environment variables"),
-        ),
-    };
-    let code = code.as_ref().map(|code| format!(" ({code})")).unwrap_or_default();
-    TaskFailure::permanent(kind, message(format!("{status}{code}. {advice}"))).into()
 }

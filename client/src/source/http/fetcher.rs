@@ -3,18 +3,19 @@
 use super::{
     head::{rate_limit_reset, retry_after},
     scope::{Resolver, Scope, ScopeRefused},
+    target::{Service, Target},
 };
 use crate::{
     source::{
-        AllowList, SourceConfig, bucket::Stores, connections, context::SourceFile, hub, limits, redact,
+        AllowList, SourceConfig, bucket::Stores, connections, context::SourceFile, hub, limits, oci, redact,
     },
     task::TaskFailure,
 };
 use mooncake_proto::text::chain;
 use parking_lot::Mutex;
 use reqwest::{
-    Client, Response, StatusCode,
-    header::{ACCEPT_ENCODING, AUTHORIZATION, HeaderMap, HeaderValue, LOCATION},
+    Client, Method, Response, StatusCode,
+    header::{ACCEPT_ENCODING, HeaderMap, HeaderValue, LOCATION, RANGE},
 };
 use std::{
     sync::Arc,
@@ -35,8 +36,8 @@ pub(in crate::source) enum Trouble {
     Transient {
         why: String,
         retry_after: Option<Duration>,
-        /// The server asks for fewer requests.
-        throttled: bool,
+        /// Set if the server responded.
+        status: Option<StatusCode>,
     },
 }
 
@@ -46,7 +47,7 @@ impl Trouble {
         matches!(status.as_u16(), 408 | 425 | 429 | 500 | 502..=504 | 506..=599).then(|| Self::Transient {
             why: format!("it answered {status}"),
             retry_after: retry_after(headers, SystemTime::now()).or_else(|| rate_limit_reset(headers)),
-            throttled: matches!(status.as_u16(), 429 | 503),
+            status: Some(status),
         })
     }
 
@@ -54,7 +55,7 @@ impl Trouble {
         Self::Transient {
             why: why.into(),
             retry_after: None,
-            throttled: false,
+            status: None,
         }
     }
 }
@@ -65,50 +66,17 @@ impl From<TaskFailure> for Trouble {
     }
 }
 
-/// The URL of one file, and where it last led.
-pub(in crate::source) struct Target {
-    origin: Url,
-    hub: bool,
-    /// Sent only to the scheme, host and port of `origin`.
-    token: Option<HeaderValue>,
-    /// Where the redirects ended, so that a signed URL is asked for once and not for every range. Dropped
-    /// when it is refused (it expires). A leaf lock.
-    resolved: Mutex<Option<Url>>,
-}
-
-impl Target {
-    pub(in crate::source) fn hub(origin: Url, token: Option<HeaderValue>) -> Self {
-        Self {
-            hub: true,
-            token,
-            ..Self::new(origin)
-        }
-    }
-
-    fn same_origin(&self, url: &Url) -> bool {
-        self.origin.origin() == url.origin()
-    }
-
-    pub(super) fn new(origin: Url) -> Self {
-        Self {
-            origin,
-            hub: false,
-            token: None,
-            resolved: Mutex::default(),
-        }
-    }
-}
-
 /// Makes the requests of one acquisition.
 ///
-/// It sends no cookies and no referrer, and a hub's token only to the hub. A redirect to a URL that holds
+/// It sends no cookies and no referrer, and credentials only to the origin that they are for. A redirect to a URL that holds
 /// credentials is refused. Proxies (`HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY`, `NO_PROXY`)
 /// are honoured; where one is used it resolves names, and its own rules decide where they may lead.
 pub(in crate::source) struct Fetcher {
     pub(in crate::source) client: Client,
     pub(in crate::source) stores: Stores,
+    pub(in crate::source) registries: oci::Sessions,
     resolver: Resolver,
-    allow: AllowList,
+    pub(in crate::source) allow: AllowList,
     /// For the head of an answer.
     pub(in crate::source) head_timeout: Duration,
     retry_after_max: Duration,
@@ -146,6 +114,7 @@ impl Fetcher {
         Ok(Self {
             client,
             stores: Stores::default(),
+            registries: oci::Sessions::default(),
             resolver,
             allow,
             head_timeout: config.connect_timeout + config.no_progress_timeout,
@@ -172,43 +141,78 @@ impl Fetcher {
     /// Every request of this acquisition waits for `pause`. Too long a pause ends it.
     pub(super) fn pause(&self, file: &SourceFile, pause: Duration) -> Result<(), TaskFailure> {
         if pause > self.retry_after_max {
-            let message = format!(
-                "{} (the source of '{}') asks to come back in {} s: its rate limit is used up. What was verified is \
-                 kept; try again later",
-                file.location,
-                file.path,
-                pause.as_secs()
-            );
-            return Err(TaskFailure::retryable("source_rate_limited", message));
+            let what = format!("asks to come back in {} s", pause.as_secs());
+            return Err(rate_limited(file, what));
         }
         let mut not_before = self.not_before.lock();
         *not_before = (*not_before).max(Instant::now() + pause);
         Ok(())
     }
 
-    /// GETs the file. Answers of status 200, 206, 412 and 416 come back; everything else is [`Trouble`].
+    /// GETs the file. Responses with status 200, 206, 412 and 416 are returned, and so are a registry's own refusals.
+    /// Everything else is [`Trouble`].
     pub(in crate::source) async fn get(
         &self,
         file: &SourceFile,
         target: &Target,
         headers: &HeaderMap,
     ) -> Result<Response, Trouble> {
-        let cached = target.resolved.lock().clone();
-        if let Some(url) = cached {
-            match self.follow(file, target, url, headers).await {
-                // The signed URL may have expired: ask the origin for another one.
-                Err(Trouble::Final(failure)) if REFUSALS.contains(&failure.code.as_str()) => {
-                    *target.resolved.lock() = None;
+        let whole = format!("bytes=0-{}", file.size_bytes.wrapping_sub(1));
+        // The hub's link may be valid only for the Range that it was requested with.
+        let needs_link =
+            target.service == Service::Hub && headers.get(RANGE).is_some_and(|range| *range != whole);
+        let link = match needs_link {
+            true => Some(self.resolve(file, target).await?),
+            false => target.link(),
+        };
+        if let Some(link) = link {
+            match self.follow(file, target, link.clone(), headers).await {
+                // A link on the registry's own host can expire too.
+                Ok(response) if !is_content(response.status()) => target.forget(&link),
+                Ok(response) => {
+                    target.remember(response.url());
+                    return Ok(response);
                 }
                 Err(trouble) => {
-                    // Whatever is wrong there, the next try begins at the origin.
-                    *target.resolved.lock() = None;
-                    return Err(trouble);
+                    target.forget(&link);
+                    // A signed link may have expired, which the origin can mend.
+                    let is_refusal =
+                        matches!(&trouble, Trouble::Final(failure) if REFUSALS.contains(&&*failure.code));
+                    if !is_refusal {
+                        return Err(trouble);
+                    }
                 }
-                answer => return answer,
             }
         }
-        self.follow(file, target, target.origin.clone(), headers).await
+        let response = self.follow(file, target, target.origin.clone(), headers).await?;
+        if !needs_link && is_content(response.status()) {
+            target.remember(response.url());
+        }
+        Ok(response)
+    }
+
+    /// Asks the hub for a link that serves any range. Concurrent requests share one.
+    async fn resolve(&self, file: &SourceFile, target: &Target) -> Result<Url, Trouble> {
+        let _alone = target.resolving.lock().await;
+        if let Some(link) = target.link() {
+            return Ok(link);
+        }
+        let (mut url, mut method) = (target.origin.clone(), Method::HEAD);
+        for _ in 0..=limits::MAX_REDIRECTS {
+            let response = self
+                .send(file, target, method.clone(), &url, &HeaderMap::new())
+                .await?;
+            if method == Method::HEAD && matches!(response.status().as_u16(), 405 | 501) {
+                method = Method::GET;
+                continue;
+            }
+            match self.redirect(file, target, &response).await? {
+                Some(next) if target.is_origin(&next) => url = next,
+                Some(next) => return Ok(target.remember(&next)),
+                None => return judge(file, target, response).map(|_| target.remember(&url)),
+            }
+        }
+        Err(too_many_redirects(file).into())
     }
 
     async fn follow(
@@ -218,72 +222,80 @@ impl Fetcher {
         mut url: Url,
         headers: &HeaderMap,
     ) -> Result<Response, Trouble> {
-        let mut origin_scope = None;
         for _ in 0..=limits::MAX_REDIRECTS {
-            let mut headers = headers.clone();
-            if let Some(token) = target.token.as_ref().filter(|_| target.same_origin(&url)) {
-                headers.insert(AUTHORIZATION, token.clone());
+            let response = self.send(file, target, Method::GET, &url, headers).await?;
+            match self.redirect(file, target, &response).await? {
+                Some(next) => url = next,
+                None => return judge(file, target, response),
             }
-            let request = self
-                .client
-                .get(url.clone())
-                .headers(headers)
-                .header(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-            let answer = match tokio::time::timeout(self.head_timeout, request.send()).await {
-                Ok(Ok(answer)) => answer,
-                Ok(Err(e)) => return Err(broken(file, e)),
-                Err(_) => {
-                    return Err(Trouble::transient(format!(
-                        "no answer within {:?}",
-                        self.head_timeout
-                    )));
-                }
-            };
-            let location = match answer.status().as_u16() {
-                301 | 302 | 303 | 307 | 308 => answer.headers().get(LOCATION),
-                _ => {
-                    if url != target.origin {
-                        *target.resolved.lock() = Some(url.clone());
-                    }
-                    return judge(file, target, answer);
-                }
-            };
-            let next = location
-                .and_then(|l| l.to_str().ok())
-                .and_then(|l| url.join(l).ok());
-            let Some(mut next) = next else {
-                return Err(protocol(file, "redirects without saying where to").into());
-            };
-            next.set_fragment(None);
-            tracing::debug!(file = %file.path, from = %redact(&url), to = %redact(&next), "redirected");
-            // A URL with credentials is never on the list.
-            if !(matches!(next.scheme(), "http" | "https") && self.allow.allows_url(&next)) {
-                if origin_scope.is_none() {
-                    let host = target.origin.host_str().unwrap_or_default();
-                    let port = target.origin.port_or_known_default().unwrap_or_default();
-                    origin_scope = Some(Scope::of_host(host, port).await);
-                }
-                self.check_redirect(&url, &next, origin_scope.unwrap_or(Scope::Public)).map_err(|why| {
-                    let message = format!(
-                        "{} (the source of '{}') redirects to {}, which is refused: {why}. Allow that place with {} \
-                         if it is right",
-                        file.location,
-                        file.path,
-                        redact(&next),
-                        crate::source::allow::ALLOW_FLAG
-                    );
-                    TaskFailure::permanent("redirect_refused", message)
-                })?;
-            }
-            url = next;
         }
-        let message = format!(
-            "{} (the source of '{}') redirects more than {} times: probably in a circle",
-            file.location,
-            file.path,
-            limits::MAX_REDIRECTS
-        );
-        Err(TaskFailure::permanent("too_many_redirects", message).into())
+        Err(too_many_redirects(file).into())
+    }
+
+    async fn send(
+        &self,
+        file: &SourceFile,
+        target: &Target,
+        method: Method,
+        url: &Url,
+        headers: &HeaderMap,
+    ) -> Result<Response, Trouble> {
+        let request = target.request(&self.client, method, url, headers.clone());
+        let request = request.header(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        match tokio::time::timeout(self.head_timeout, request.send()).await {
+            Ok(response) => response.map_err(|e| broken(file, target, e)),
+            Err(_) => Err(Trouble::transient(format!(
+                "no answer within {:?}",
+                self.head_timeout
+            ))),
+        }
+    }
+
+    /// Where the response redirects to, if it is a redirect.
+    async fn redirect(
+        &self,
+        file: &SourceFile,
+        target: &Target,
+        response: &Response,
+    ) -> Result<Option<Url>, TaskFailure> {
+        if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
+            return Ok(None);
+        }
+        let (from, location) = (response.url(), response.headers().get(LOCATION));
+        let next = location.and_then(|location| from.join(location.to_str().ok()?).ok());
+        let mut next = next.ok_or_else(|| protocol(file, "redirects without saying where to"))?;
+        next.set_fragment(None);
+        tracing::debug!(file = %file.path, from = %redact(from), to = %redact(&next), "redirected");
+        self.may_lead(file, &target.origin, from, &next, "redirects to")
+            .await?;
+        Ok(Some(next))
+    }
+
+    /// Fails unless a request that began at `origin` may go on from `from` to `to`. `how` says what leads there.
+    pub(in crate::source) async fn may_lead(
+        &self,
+        file: &SourceFile,
+        origin: &Url,
+        from: &Url,
+        to: &Url,
+        how: &str,
+    ) -> Result<(), TaskFailure> {
+        // A URL with credentials is never on the list.
+        if matches!(to.scheme(), "http" | "https") && self.allow.allows_url(to) {
+            return Ok(());
+        }
+        let host = origin.host_str().unwrap_or_default();
+        let scope = Scope::of_host(host, origin.port_or_known_default().unwrap_or_default()).await;
+        self.check_redirect(from, to, scope).map_err(|why| {
+            let message = format!(
+                "{} (the source of '{}') {how} {}, which is refused: {why}. Allow that place with {} if it is right",
+                file.location,
+                file.path,
+                redact(to),
+                crate::source::allow::ALLOW_FLAG
+            );
+            TaskFailure::permanent("redirect_refused", message)
+        })
     }
 
     /// The rules for a redirect to a place that the allow list does not name. Signed URLs of other hosts are
@@ -313,6 +325,29 @@ impl Fetcher {
 /// Codes with which a signed URL that has expired may be refused. GCS responds with 400.
 const REFUSALS: [&str; 3] = ["source_refused", "source_forbidden", "source_not_found"];
 
+/// Whether the response is about the file's content, rather than a refusal.
+fn is_content(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 200 | 206 | 412 | 416)
+}
+
+fn too_many_redirects(file: &SourceFile) -> TaskFailure {
+    let message = format!(
+        "{} (the source of '{}') redirects more than {} times: probably in a circle",
+        file.location,
+        file.path,
+        limits::MAX_REDIRECTS
+    );
+    TaskFailure::permanent("too_many_redirects", message)
+}
+
+pub(super) fn rate_limited(file: &SourceFile, what: String) -> TaskFailure {
+    let message = format!(
+        "{} (the source of '{}') {what}: its rate limit is used up. What was verified is kept; try again later",
+        file.location, file.path
+    );
+    TaskFailure::retryable("source_rate_limited", message)
+}
+
 /// The server does not speak HTTP as it should.
 pub(in crate::source) fn protocol(file: &SourceFile, what: impl std::fmt::Display) -> TaskFailure {
     let message = format!(
@@ -335,14 +370,18 @@ fn judge(file: &SourceFile, target: &Target, answer: Response) -> Result<Respons
     if let Some(trouble) = Trouble::of_status(status, answer.headers()) {
         return Err(trouble);
     }
-    if target.hub
-        && target.same_origin(answer.url())
-        && let Some((code, advice)) = hub::explain(&answer, target.token.is_some())
-    {
-        return refused(code, advice);
+    match target.service {
+        _ if !target.is_origin(answer.url()) => {}
+        Service::Registry if status.is_client_error() => return Ok(answer),
+        Service::Hub => {
+            if let Some((code, advice)) = hub::explain(&answer, target.has_token()) {
+                return refused(code, advice);
+            }
+        }
+        _ => {}
     }
     match status.as_u16() {
-        200 | 206 | 412 | 416 => Ok(answer),
+        _ if is_content(status) => Ok(answer),
         401 | 403 => refused(
             "source_forbidden",
             "the URL is not valid (any more), or needs credentials; make a new signed URL, or one that needs none",
@@ -362,7 +401,7 @@ fn judge(file: &SourceFile, target: &Target, answer: Response) -> Result<Respons
 }
 
 /// What a connection that failed means.
-fn broken(file: &SourceFile, error: reqwest::Error) -> Trouble {
+fn broken(file: &SourceFile, target: &Target, error: reqwest::Error) -> Trouble {
     let error = error.without_url();
     let why = chain(&error);
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
@@ -374,6 +413,16 @@ fn broken(file: &SourceFile, error: reqwest::Error) -> Trouble {
                 file.location, file.path
             );
             return Trouble::Final(TaskFailure::permanent("source_untrusted", message));
+        }
+        if let (Some(rustls::Error::InvalidMessage(_)), Service::Registry) =
+            (e.downcast_ref(), target.service)
+        {
+            let message = format!(
+                "cannot read {}: the server does not use TLS ({why}). If that is intended, start the client with \
+                 --plain-http-registry",
+                file.location
+            );
+            return Trouble::Final(TaskFailure::permanent("source_config", message));
         }
         if e.is::<ScopeRefused>() {
             let message = format!(

@@ -18,13 +18,14 @@ mod fetcher;
 mod head;
 mod retry;
 mod scope;
+mod target;
 mod web;
 
 use super::{
     bucket::Object,
     connections::{self, Slot},
     context::{Context, SourceFile, Writing},
-    limits, provenance,
+    limits, oci, provenance,
 };
 use crate::task::TaskFailure;
 use body::Body;
@@ -40,8 +41,9 @@ use std::{collections::VecDeque, ops::Range, sync::Arc};
 use tokio::sync::watch;
 pub(super) use {
     body::read_all,
-    fetcher::{Fetcher, Target, Trouble, protocol},
-    retry::retrying,
+    fetcher::{Fetcher, Trouble, protocol},
+    retry::{read_body, retrying},
+    target::Target,
     web::Web,
 };
 
@@ -52,6 +54,7 @@ const MAX_REQUESTS_PER_BLOCK: usize = 1024;
 pub(super) enum Endpoint<'a> {
     Web(&'a Target),
     Object(&'a Object),
+    Blob(&'a oci::Blob),
 }
 
 /// Fetches what is missing of one file.
@@ -129,6 +132,14 @@ enum Opened {
     Refused(Option<Response>),
 }
 
+/// The size of the file, from the response to a request for a range.
+pub(super) fn size_of(response: &Response) -> Option<u64> {
+    match response.status() {
+        StatusCode::OK => content_length(response.headers()),
+        _ => ContentRange::of(response.headers()).and_then(|range| range.total),
+    }
+}
+
 pub(super) fn range_header(first: u64, last: u64) -> HeaderMap {
     let range = HeaderValue::from_str(&format!("bytes={first}-{last}")).expect("digits");
     HeaderMap::from_iter([(RANGE, range)])
@@ -148,28 +159,34 @@ impl Transfer<'_> {
 
     /// Requests a range, or the whole file.
     async fn get(&self, range: Option<Range<u64>>) -> Result<Response, Trouble> {
-        let target = match self.endpoint {
-            Endpoint::Object(object) => return object.get(self.fetcher, self.file, range).await,
-            Endpoint::Web(target) => target,
-        };
+        let (fetcher, file) = (self.fetcher, &**self.file);
         let mut headers = HeaderMap::new();
-        if let Some(range) = range {
+        if let Some(range) = &range {
             headers = range_header(range.start, range.end - 1);
-            if !self.context.can_verify(self.file) {
-                headers.extend(
-                    self.version
-                        .lock()
-                        .as_ref()
-                        .and_then(|(version, _)| version.condition()),
-                );
+            if !self.context.can_verify(file) {
+                let version = self.version.lock();
+                headers.extend(version.as_ref().and_then(|(version, _)| version.condition()));
             }
         }
-        self.fetcher.get(self.file, target, &headers).await
+        match self.endpoint {
+            Endpoint::Web(target) => fetcher.get(file, target, &headers).await,
+            Endpoint::Blob(blob) => blob.get(fetcher, file, headers).await,
+            Endpoint::Object(object) => {
+                let response = object.get(fetcher, file, range).await?;
+                // A seal judges the bytes, which stay the same when an object is copied onto itself.
+                if !self.context.sealed {
+                    let etag = Version::of(response.headers()).strong_validator();
+                    file.check_listed_version(&etag.unwrap_or_default())?;
+                }
+                Ok(response)
+            }
+        }
     }
 
     async fn back_off(&self, retry: &mut Retry<'_>, trouble: Trouble) -> Result<(), TaskFailure> {
-        if let Trouble::Transient { throttled, .. } = trouble {
-            self.context.connections.failed(throttled);
+        if let Trouble::Transient { status, .. } = trouble {
+            let is_throttled = status.is_some_and(|status| matches!(status.as_u16(), 429 | 503));
+            self.context.connections.failed(is_throttled);
         }
         retry.after(trouble, self.fetcher).await
     }

@@ -1,11 +1,13 @@
 //! When to try again, and when to give up.
 
-use super::{Fetcher, Trouble};
+use super::{Fetcher, Trouble, fetcher::rate_limited, protocol, read_all};
 use crate::{
     source::{SourceConfig, backend::Lister, context::SourceFile},
     task::TaskFailure,
 };
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
+use bytes::Bytes;
+use reqwest::{Response, StatusCode};
 use std::time::Duration;
 
 /// The retries of one request, until something was verified.
@@ -36,11 +38,15 @@ impl<'a> Retry<'a> {
     pub(super) async fn after(&mut self, trouble: Trouble, fetcher: &Fetcher) -> Result<(), TaskFailure> {
         match trouble {
             Trouble::Final(failure) => Err(failure),
-            Trouble::Transient { why, retry_after, .. } => {
+            Trouble::Transient {
+                why,
+                retry_after,
+                status,
+            } => {
                 if let Some(pause) = retry_after {
                     fetcher.pause(self.file, pause)?;
                 }
-                tokio::time::sleep(self.failed(&why)?).await;
+                tokio::time::sleep(self.failed(&why, status)?).await;
                 fetcher.turn().await;
                 Ok(())
             }
@@ -48,11 +54,14 @@ impl<'a> Retry<'a> {
     }
 
     /// How long to wait before the next try, or the end.
-    fn failed(&mut self, why: &str) -> Result<Duration, TaskFailure> {
+    fn failed(&mut self, why: &str, status: Option<StatusCode>) -> Result<Duration, TaskFailure> {
         self.failures += 1;
         let delay = self.delays.next();
         tracing::debug!(file = %self.file.path, source = %self.file.location, failures = self.failures, "source failed: {why}");
         delay.ok_or_else(|| {
+            if status == Some(StatusCode::TOO_MANY_REQUESTS) {
+                return rate_limited(self.file, format!("answered 429 to {} tries", self.failures));
+            }
             let message = format!(
                 "{} (the source of '{}') cannot be read: {why}; given up after {} tries without progress. What was \
                  verified is kept: try again when the server and the network to it are well",
@@ -75,6 +84,27 @@ pub(in crate::source) async fn retrying<T, F: Future<Output = Result<T, Trouble>
             Err(trouble) => retry.after(trouble, &lister.fetcher).await?,
         }
     }
+}
+
+/// Makes one request of a listing and reads its body, with retries.
+pub(in crate::source) async fn read_body<F: Future<Output = Result<Response, Trouble>>>(
+    lister: &Lister<'_>,
+    max_bytes: u64,
+    request: impl Fn() -> F,
+) -> Result<Bytes, TaskFailure> {
+    retrying(lister, || async {
+        let response = request().await?;
+        if let Some(length) = response.content_length().filter(|length| *length > max_bytes) {
+            return Err(protocol(
+                &lister.subject,
+                format!("has {length} bytes, more than {max_bytes}"),
+            )
+            .into());
+        }
+        let body = read_all(response, max_bytes as usize, lister.config.no_progress_timeout);
+        body.await.map_err(Trouble::transient)
+    })
+    .await
 }
 
 fn delays(config: &SourceConfig) -> ExponentialBackoff {

@@ -1,10 +1,6 @@
 //! A single file at an HTTP URL.
 
-use super::{
-    Endpoint, Target,
-    head::{ContentRange, Version, content_length},
-    protocol, range_header, retrying,
-};
+use super::{Endpoint, Target, head::Version, protocol, range_header, read_body, retrying};
 use crate::source::{
     allow::decode,
     backend::{Lister, Source, SourceError, Tree},
@@ -12,9 +8,10 @@ use crate::source::{
     listing,
 };
 use async_trait::async_trait;
+use bytes::Bytes;
 use mooncake_files::{Entry, Filter};
 use mooncake_proto::api::Warning;
-use reqwest::{StatusCode, header::CONTENT_TYPE};
+use reqwest::header::{CONTENT_TYPE, HeaderMap};
 use std::sync::Arc;
 use url::Url;
 
@@ -42,10 +39,7 @@ impl Source for Web {
         if is_html && response.url().path().ends_with('/') {
             return Err(SourceError::Invalid(DIRECTORY));
         }
-        let size = match response.status() {
-            StatusCode::OK => content_length(headers),
-            _ => ContentRange::of(headers).and_then(|range| range.total),
-        };
+        let size = super::size_of(&response);
         let version = Version::of(headers).strong_validator();
         filter.accept(name)?;
         let mut entries = vec![Entry {
@@ -79,10 +73,18 @@ impl Source for Web {
             commit: None,
             provider: "http",
             model_id: listing::stem(name),
-            revision: None,
+            whole: None,
             entries,
             warnings,
         })
+    }
+
+    async fn read(&self, lister: &Lister<'_>) -> Result<Bytes, SourceError> {
+        let (target, headers, file) = (Target::new(self.0.clone()), HeaderMap::new(), &lister.subject);
+        Ok(read_body(lister, file.size_bytes, || {
+            lister.fetcher.get(file, &target, &headers)
+        })
+        .await?)
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError> {

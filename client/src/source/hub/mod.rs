@@ -10,13 +10,14 @@ use super::{
     backend::{Lister, Source, SourceError, Tree},
     context::{Context, SourceFile},
     http::{self, Endpoint, Target, Trouble, protocol, retrying},
-    limits, listing,
+    limits, listing, signed,
 };
 use async_trait::async_trait;
-use mooncake_files::{Entry, Filter, hub_revision};
+use bytes::Bytes;
+use mooncake_files::{Entry, Filter, signature::Signature};
 use mooncake_proto::{
     api::{CommitTree, HUB_PROVIDER, NO_ORGANIZATION, TreeFile},
-    manifest::Checksum,
+    manifest::{Checksum, SIGNATURE_FILE},
     names::{abbreviates, short_ref},
 };
 use reqwest::{
@@ -203,8 +204,10 @@ impl HubPath {
                     Some(lfs) => format!("sha256:{}", lfs.oid),
                     None => format!("{}{}", Checksum::GIT_BLOB_PREFIX, file.oid),
                 };
-                let is_selected =
-                    std::path::Path::new(&file.path).starts_with(&self.path) && filter.accept(&file.path)?;
+                let is_selected = match std::path::Path::new(&file.path).starts_with(&self.path) {
+                    true => filter.accept(&file.path)?,
+                    false => filter.is_signature(&file.path),
+                };
                 if is_selected {
                     entries.push(Entry {
                         url: self.file(&tree.commit, &file.path).url().into(),
@@ -254,6 +257,15 @@ impl Source for HubPath {
         (tree.pipeline_tag, tree.library_name) = (text(described.pipeline_tag), text(described.library_name));
         let (mut entries, commit_files) = self.entries(lister, &mut tree, &mut filter).await?;
         tree.files.sort_by(|a, b| a.path.cmp(&b.path));
+        // The masters keep a commit's first listing, which must also do for a node with trusted keys.
+        let bundle = tree.files.iter().find(|file| file.path == SIGNATURE_FILE);
+        if let Some(file) = bundle.filter(|_| !filter.is_signature(SIGNATURE_FILE)) {
+            let url = self.file(&sha, SIGNATURE_FILE).url();
+            let read = signed::read_signature(url.as_str(), file.size_bytes, lister.allow, &lister.config);
+            if let Some(signature) = read.await.ok().and_then(|bytes| Signature::parse(&bytes).ok()) {
+                signed::note_ignored(&mut tree, &signature);
+            }
+        }
         let warnings = listing::warnings(filter, &mut entries)?;
         // Anyone can list a gated repository. Fail now if this node cannot download from it.
         if let Some(largest) = entries.iter().max_by_key(|entry| entry.size_bytes) {
@@ -267,11 +279,19 @@ impl Source for HubPath {
         Ok(Tree {
             provider: HUB_PROVIDER,
             model_id: given_id,
-            revision: Some(hub_revision(&sha, commit_files, &entries)),
+            whole: Some((sha.clone(), commit_files)),
             entries,
             warnings,
             commit: Some((tree, name.map(str::to_owned))),
         })
+    }
+
+    async fn read(&self, lister: &Lister<'_>) -> Result<Bytes, SourceError> {
+        let (target, headers, file) = (self.download().await?, HeaderMap::new(), &lister.subject);
+        Ok(http::read_body(lister, file.size_bytes, || {
+            lister.fetcher.get(file, &target, &headers)
+        })
+        .await?)
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError> {

@@ -96,7 +96,7 @@ impl Decoding {
     }
 }
 
-/// The blocks without which a relay cannot encode the rest of their files.
+/// The blocks without which a relay cannot encode the rest of their files, and the signature, which may refuse them all.
 pub(super) fn header_blocks(artifact: &Artifact) -> impl Iterator<Item = u32> {
     artifact
         .manifest()
@@ -106,6 +106,7 @@ pub(super) fn header_blocks(artifact: &Artifact) -> impl Iterator<Item = u32> {
         .flat_map(|(at, file)| {
             let bytes = match Format::of(&file.path) {
                 Some(Format::Gguf) => GGUF_HEADER_BYTES,
+                None if file.path == mooncake_proto::manifest::SIGNATURE_FILE => file.size_bytes,
                 other => u64::from(other.is_some()),
             };
             artifact.blocks().overlapping(at, 0..bytes.min(file.size_bytes))

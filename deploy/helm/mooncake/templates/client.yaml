@@ -22,6 +22,16 @@
 {{- if .Values.hub.enabled }}
 {{- $_ := set $settings "hub_address" (printf "0.0.0.0:%d" (int .Values.hub.port)) }}
 {{- end }}
+{{- $keys := dict }}
+{{- range $client.trustedKeys }}
+{{- $file := print .name ".pub" }}
+{{- if ne (get $keys $file | default .pem) .pem }}
+{{- fail (print "client.trustedKeys: two different keys are called " .name) }}
+{{- end }}
+{{- $_ := set $keys $file .pem }}
+{{- $value := print (ternary "" (print .prefix "=") (empty .prefix)) "/etc/mooncake/config/" $file }}
+{{- $_ := set $settings "trusted_key" (append ($settings.trusted_key | default list) $value) }}
+{{- end }}
 {{- $defaults := dict }}
 {{- with (($client.resources).requests).memory | default "none" | include "mooncake.bytes" }}
 {{- /* The client needs 128 MiB. */}}
@@ -47,6 +57,9 @@ kind: ConfigMap
 metadata: {{- include "mooncake.metadata" $self | nindent 2 }}
 data:
   client.yaml: | {{- $config | nindent 4 }}
+  {{- range $file, $pem := $keys }}
+  {{ $file }}: {{ toJson $pem }}
+  {{- end }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -59,7 +72,7 @@ spec:
   template:
     metadata:
       labels: {{ include "mooncake.podLabels" $self }}
-      annotations: {{ merge (dict "checksum/config" (sha256sum $config) "kubectl.kubernetes.io/default-container" "client") $client.podAnnotations | toJson }}
+      annotations: {{ merge (dict "checksum/config" (sha256sum (print $config (values $keys | sortAlpha | join ""))) "kubectl.kubernetes.io/default-container" "client") $client.podAnnotations | toJson }}
     spec:
       {{- include "mooncake.pod" $self | nindent 6 }}
       securityContext: {fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}

@@ -66,6 +66,7 @@ spec:
                   items: {type: string, maxLength: 1024}
                 exclude: *patterns
                 weights: {description: "Keep one format of weights: auto, safetensors, pytorch, onnx, gguf:Q4_K_M and others.", type: string, maxLength: 256}
+                signature: {description: "The text of a detached model.sig.", type: string, maxLength: 262144}
                 keepMetadata: {description: Keep the source's .git and .cache/huggingface., type: boolean}
                 base: {description: "A staged model to send differences from. Default: the current version.", type: string, maxLength: 1024}
                 modelId: {description: "Overrides the model's id. It must have the form NAMESPACE/NAME.", type: string, maxLength: 256}

@@ -149,6 +149,17 @@ fn the_source_of_the_current_version_counts_until_an_update_switches() {
 }
 
 #[test]
+fn an_oci_source_is_pinned_by_its_digest() {
+    for source in [
+        "oci://reg:5000/m:v1",
+        "oci://reg:5000/m:v1/",
+        "oci://reg:5000/m:v1@sha256:a",
+    ] {
+        assert_eq!(at_commit(source, "b").unwrap(), "oci://reg:5000/m:v1@sha256:b");
+    }
+}
+
+#[test]
 fn a_lost_pin_returns_with_its_commit() {
     let commit = "c".repeat(40);
     for (source, path) in [

@@ -4,7 +4,7 @@ use super::{MAX_SEEDS, parsers, read_json, source};
 use crate::{
     context::MasterContext,
     http::error::ApiError,
-    intake::{self, Inline, Parsed, Seeding, put_blobs},
+    intake::{self, Caller, Inline, Parsed, Seeding, put_blobs},
     work::at_most,
 };
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use mooncake_proto::{
     text::cut,
 };
 use mooncake_state::{Naming, PinContent, PinSettings, State};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 const DEFAULT_KEEP: u32 = 2;
 const MAX_KEEP: u32 = 10;
@@ -52,6 +52,8 @@ pub(in crate::http) struct PinRequest {
     exclude: Vec<String>,
     /// Keep one format of the source's weights: `auto`, a format such as `safetensors`, or `gguf:Q4_K_M`.
     weights: Option<String>,
+    /// The text of a detached OpenSSF signature of the source, at most 256 KiB. It is staged as `model.sig`.
+    signature: Option<String>,
     /// The version to send deltas against. Default: the pin's current version.
     base: Option<ModelRef>,
     /// The options that selected the files of `manifest`, such as `--weights auto`. An update warns if it drops them.
@@ -93,7 +95,7 @@ pub(in crate::http) struct ResolvedPin {
 }
 
 impl ResolvedPin {
-    pub async fn new(ctx: &MasterContext, body: Bytes) -> Result<Self, ApiError> {
+    pub async fn new(ctx: &Arc<MasterContext>, body: Bytes) -> Result<Self, ApiError> {
         let body_bytes = body.len();
         let request: PinRequest =
             at_most(parsers(body_bytes), "pin parser", move || read_json(&body)).await??;
@@ -117,6 +119,7 @@ impl ResolvedPin {
             ..Default::default()
         };
         let weights = source::check_weights(request.weights)?;
+        source::check_signature(request.signature.as_deref())?;
         let filters = match request.source {
             Some(_) => {
                 mooncake_files::describe_filters(&options.include, &options.exclude, weights.as_deref())
@@ -126,8 +129,12 @@ impl ResolvedPin {
         let invalid = |detail: &str| Err(ApiError::invalid("/source", detail));
         match (request.source, request.manifest) {
             (Some(_), Some(_)) => return invalid("give either a source or a manifest"),
-            (None, _) if options != ListRequest::default() || weights.is_some() => {
-                return invalid("include, exclude, weights, keep_metadata and model require a source");
+            (None, _)
+                if options != ListRequest::default() || weights.is_some() || request.signature.is_some() =>
+            {
+                return invalid(
+                    "include, exclude, weights, signature, keep_metadata and model require a source",
+                );
             }
             (Some(_), None) if body_bytes > source::MAX_REQUEST_BYTES => {
                 return invalid(&format!(
@@ -148,7 +155,10 @@ impl ResolvedPin {
                 };
                 let mut list = ListSource::default();
                 (list.request, list.weights) = (ListRequest { source, ..options }, weights);
-                let (listing, seeds, _permit) = intake::list(ctx, &list, &seeding).await?;
+                list.signature = request.signature;
+                drop(state);
+                let (listing, seeds, _permit) =
+                    intake::list_or_join(ctx, Caller::Pin(&pin.name), list, seeding).await?;
                 pin.warnings
                     .extend(pin.lost_weights(ctx, &listing.manifest).await?);
                 let parsed = intake::parse_listing(ctx, listing, placeholder()).await?;

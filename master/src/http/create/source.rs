@@ -7,19 +7,20 @@ use super::{answer, existing_job, job_id, read_json};
 use crate::{
     context::MasterContext,
     http::{error::ApiError, json_at},
-    intake::{self, Seeding},
+    intake::{self, Caller, Seeding},
     placement::is_path,
 };
 use axum::response::Response;
-use mooncake_files::Weights;
+use mooncake_files::{Weights, signature::Signature};
 use mooncake_proto::{
     api::{CreateJobRequest, JobPreview, ListRequest, ListSource, SourceJobRequest},
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
-    manifest::MAX_URL_BYTES,
+    manifest::{MAX_DETACHED_SIGNATURE_BYTES, MAX_URL_BYTES},
     text::cut,
 };
 use mooncake_state::{JobIntent, State};
+use std::sync::Arc;
 
 /// Largest source request.
 pub(super) const MAX_REQUEST_BYTES: usize = 512 << 10;
@@ -31,17 +32,34 @@ pub(super) const TARGETS_ADVICE: &str =
 struct Added {
     weights: Option<String>,
     base: Option<ModelRef>,
+    signature: Option<String>,
 }
 
 fn read(body: &[u8]) -> Result<(SourceJobRequest, Added), ApiError> {
-    let Added { weights, base } = read_json(body)?;
+    let mut added: Added = read_json(body)?;
     let mut fields: serde_json::Map<_, _> = read_json(body)?;
-    let request = match [fields.remove("weights"), fields.remove("base")] {
-        [None, None] => read_json(body)?,
+    let request = match ["weights", "base", "signature"].map(|name| fields.remove(name)) {
+        [None, None, None] => read_json(body)?,
         _ => read_json(&serde_json::to_vec(&fields).expect("plain data"))?,
     };
-    let weights = check_weights(weights)?;
-    Ok((request, Added { weights, base }))
+    added.weights = check_weights(added.weights)?;
+    check_signature(added.signature.as_deref())?;
+    Ok((request, added))
+}
+
+pub(super) fn check_signature(text: Option<&str>) -> Result<(), ApiError> {
+    let why = match text {
+        None => return Ok(()),
+        Some(text) if text.len() > MAX_DETACHED_SIGNATURE_BYTES => format!(
+            "it has {} bytes, and the limit is {MAX_DETACHED_SIGNATURE_BYTES}. Store it in the source as model.sig",
+            text.len()
+        ),
+        Some(text) => match Signature::parse(text.as_bytes()) {
+            Ok(_) => return Ok(()),
+            Err(why) => format!("the model fails the signature check: {why}"),
+        },
+    };
+    Err(ApiError::invalid("/signature", why))
 }
 
 /// The usual spelling of a format.
@@ -52,15 +70,23 @@ pub(super) fn check_weights(weights: Option<String>) -> Result<Option<String>, A
 }
 
 pub(super) async fn create(
-    ctx: &MasterContext,
+    ctx: &Arc<MasterContext>,
     body: &[u8],
     generated_id: &JobId,
 ) -> Result<Response, ApiError> {
-    let (mut request, Added { weights, base }) = read(body)?;
-    let job = job_id(request.job_id.take().as_deref(), generated_id)?;
+    let (
+        mut request,
+        Added {
+            weights,
+            base,
+            signature,
+        },
+    ) = read(body)?;
+    let given_id = request.job_id.take();
+    let job = job_id(given_id.as_deref(), generated_id)?;
     check_source(&request.source)?;
     let extra_seeds = super::extra_seeds(request.seeds)?;
-    let request_digest = digest(&request, weights.as_deref());
+    let request_digest = digest(&request, weights.as_deref(), signature.as_deref());
     if !request.dry_run
         && let Some(response) = existing_job(ctx, &job, request_digest)
     {
@@ -82,7 +108,7 @@ pub(super) async fn create(
         targets: &matching,
     };
     let mut list = ListSource::default();
-    list.weights = weights;
+    (list.weights, list.signature) = (weights, signature);
     list.request = ListRequest {
         source: request.source.clone(),
         include: request.include.clone(),
@@ -90,7 +116,8 @@ pub(super) async fn create(
         keep_metadata: request.keep_metadata,
         model: request.model.clone(),
     };
-    let (listing, mut seeds, _permit) = intake::list(ctx, &list, &seeding).await?;
+    let caller = given_id.map_or(Caller::Unnamed(request_digest), |_| Caller::Job(&job));
+    let (listing, mut seeds, _permit) = intake::list_or_join(ctx, caller, list, seeding).await?;
     let seed = seeds.remove(0);
     intent.preferred_seed = intent.any_seed.then(|| seed.clone());
     let files = listing
@@ -153,10 +180,11 @@ pub(super) fn check_source(source: &str) -> Result<(), ApiError> {
 
 /// Identifies the request rather than its listing, so a retry finds its job even if the source has changed. Fields
 /// with default values are omitted, so adding a field keeps stored digests valid.
-fn digest(request: &SourceJobRequest, weights: Option<&str>) -> Digest {
+fn digest(request: &SourceJobRequest, weights: Option<&str>, signature: Option<&str>) -> Digest {
     let defaults = serde_json::json!(SourceJobRequest::default());
     let mut fields = serde_json::json!(request);
     fields["weights"] = weights.into();
+    fields["signature"] = signature.into();
     fields
         .as_object_mut()
         .expect("a struct")

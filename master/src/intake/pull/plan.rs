@@ -2,12 +2,14 @@
 
 use super::failure;
 use crate::intake::model_of;
-use mooncake_files::{Entry, hub_revision, is_small, may_be_weights, pull_set, weight_set};
+use mooncake_files::{
+    Entry, hub_revision, is_small, may_be_weights, pull_set, signature::is_git_path, weight_set,
+};
 use mooncake_proto::{
     api::{CommitTree, HUB_PROVIDER, ManifestSpec, ModelSpec, NO_ORGANIZATION, TreeFile},
     catalog::{Version, is_commit},
     ids::{MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
-    manifest::Checksum,
+    manifest::{Checksum, SIGNATURE_FILE},
     names::{self, NodeCatalog, abbreviates, hub_commit, short_ref},
     pb::session as pb,
 };
@@ -30,6 +32,8 @@ pub(super) struct Found {
     /// Its listing is not recorded, so it can only be staged whole.
     pub is_too_large: bool,
     versions: Vec<(ModelRef, BTreeMap<String, u64>)>,
+    /// For a node with trusted keys: how many of the commit's files are hidden from it.
+    hidden_files: Option<usize>,
 }
 
 /// Where a pull gets its files.
@@ -148,6 +152,7 @@ impl Found {
             is_from_hub,
             is_too_large: false,
             versions,
+            hidden_files: None,
             state,
         })
     }
@@ -160,6 +165,7 @@ impl Found {
             is_from_hub: true,
             is_too_large: true,
             versions: Vec::new(),
+            hidden_files: None,
         }
     }
 
@@ -167,6 +173,20 @@ impl Found {
     pub fn spelled(mut self, repo: &str) -> Self {
         self.versions.retain(|(model, _)| model.model_id == repo);
         Arc::make_mut(&mut self.tree).repo = repo.to_owned();
+        self
+    }
+
+    /// For a node with trusted keys: without the files that signatures leave out, and the versions that it would refuse.
+    pub fn signed_only(mut self) -> Self {
+        let tree = Arc::make_mut(&mut self.tree);
+        let (unsigned, all) = (BTreeSet::from_iter(&tree.unsigned), tree.files.len());
+        let is_unsigned = |path: &String| is_git_path(path) || unsigned.contains(path);
+        tree.files.retain(|file| !is_unsigned(&file.path));
+        // Without the hub there is no other supply, and the node's refusal says more than a missing file.
+        self.versions.retain(|(_, has)| {
+            !self.is_from_hub || (has.contains_key(SIGNATURE_FILE) && !has.keys().any(is_unsigned))
+        });
+        self.hidden_files = Some(all - tree.files.len());
         self
     }
 
@@ -183,15 +203,23 @@ impl Found {
             Some(path) => pull_set(&sizes, path),
             None => vec![true; sizes.len()],
         };
-        let files = self.tree.files.iter().zip(wanted).filter(|(_, wanted)| *wanted);
+        let is_signature = |file: &TreeFile| self.hidden_files.is_some() && file.path == SIGNATURE_FILE;
+        let files = self
+            .tree
+            .files
+            .iter()
+            .zip(wanted)
+            .filter(|(file, wanted)| *wanted || is_signature(file));
         let files = Vec::from_iter(files.map(|(file, _)| file));
         let is_supplied = |model| {
             let artifact = self.state.artifact(model);
             artifact.is_some_and(|artifact| self.state.is_available(artifact) || artifact.acquiring.is_some())
         };
         let candidates = self.versions.iter().filter(|(model, has)| {
-            path.map_or(has.len() == sizes.len(), |path| has.contains_key(path))
-                && (is_supplied(model) || !self.is_from_hub || self.tree.is_partial)
+            path.map_or_else(
+                || sizes.iter().all(|(path, _)| has.contains_key(*path)),
+                |path| has.contains_key(path),
+            ) && (is_supplied(model) || !self.is_from_hub || self.tree.is_partial)
         });
         let smallest = candidates.min_by_key(|(_, has)| has.values().sum::<u64>());
         let mut supplies = Vec::from_iter(smallest.map(|(model, _)| Supply::Cluster(model)));
@@ -265,7 +293,11 @@ impl Found {
         let entries = Vec::from_iter(files.iter().map(entry));
         let name = ModelSpec {
             model_id: Some(tree.repo.clone()),
-            revision: Some(hub_revision(&tree.commit, tree.files.len(), &entries)),
+            revision: Some(hub_revision(
+                &tree.commit,
+                tree.files.len() + self.hidden_files.unwrap_or(0),
+                &entries,
+            )),
             format: None,
             provider: Some(HUB_PROVIDER.into()),
         };

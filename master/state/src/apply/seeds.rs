@@ -1,8 +1,11 @@
 //! Moves a job to a spare seed when its seed goes down or cannot download.
 
 use super::Apply;
-use crate::{Failure, View};
-use mooncake_proto::ids::{JobId, NodeId};
+use crate::{Failure, METADATA_CLUSTER_VERSION, View};
+use mooncake_proto::{
+    SIGNATURE_REFUSED,
+    ids::{JobId, NodeId},
+};
 
 const SEED_REPLACED: &str = "seed_replaced";
 /// Seeds that a job replaces because of failures that may be an outage of the source. Each uses all its attempts.
@@ -44,7 +47,11 @@ impl Apply<'_> {
     pub(super) fn replace_failed_seed(&mut self, id: &JobId, failure: &Failure) -> bool {
         let job = &self.state.data.jobs[id];
         let replaced = job.warnings.iter().filter(|w| w.code == SEED_REPLACED).count();
-        let worthwhile = self.state.has_placement() && is_worth_another_seed(&failure.code, replaced);
+        // The next seed may have other trusted keys, or none.
+        let is_untrusted =
+            failure.code == SIGNATURE_REFUSED && self.state.cluster_version() >= METADATA_CLUSTER_VERSION;
+        let worthwhile =
+            is_untrusted || (self.state.has_placement() && is_worth_another_seed(&failure.code, replaced));
         let Some(seed) = self.spare_seed(id).filter(|_| worthwhile) else {
             return false;
         };

@@ -163,7 +163,11 @@ impl Validator {
         let path = spec.path.unwrap_or_default();
         let checksum = self.checksum(spec.checksum, &base, size);
         if size != Some(0) || spec.download_url.as_deref().is_some_and(|u| !u.is_empty()) {
-            self.source(spec.download_url.as_deref(), format!("{base}/download_url"));
+            self.source(
+                &path,
+                spec.download_url.as_deref(),
+                format!("{base}/download_url"),
+            );
         }
         let artifact = spec.artifact.unwrap_or_default();
         let artifact_key = self.text(artifact.artifact_key, format!("{base}/artifact/artifact_key"));
@@ -258,11 +262,11 @@ impl Validator {
         checksum
     }
 
-    fn source(&mut self, url: Option<&str>, pointer: String) {
+    fn source(&mut self, path: &str, url: Option<&str>, pointer: String) {
         let Some(url) = self.required(url, pointer.clone()) else {
             return;
         };
-        if let Err((code, detail)) = check_source(url) {
+        if let Err((code, detail)) = check_source(path, url) {
             self.fault(pointer, code, detail);
         }
     }

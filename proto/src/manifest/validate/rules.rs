@@ -1,6 +1,9 @@
 //! The rules of one path and of one source.
 
-use super::super::{MAX_PATH_BYTES, MAX_PATH_COMPONENT_BYTES, MAX_URL_BYTES};
+use super::super::{
+    INLINE_SOURCE, MAX_DETACHED_SIGNATURE_BYTES, MAX_PATH_BYTES, MAX_PATH_COMPONENT_BYTES, MAX_URL_BYTES,
+    SIGNATURE_FILE,
+};
 use crate::text::cut;
 
 /// Deepest path: bounds the work of comparing every folder of every path with every file.
@@ -69,17 +72,22 @@ pub(super) fn check_path(path: &str) -> Result<(), (&'static str, String)> {
 }
 
 /// A source this version can read, without credentials in it. Never repeats the URL: it may be signed.
-pub(super) fn check_source(text: &str) -> Result<(), (&'static str, String)> {
-    if text.len() > MAX_URL_BYTES {
+pub(super) fn check_source(path: &str, text: &str) -> Result<(), (&'static str, String)> {
+    let is_inline = path == SIGNATURE_FILE && text.starts_with(INLINE_SOURCE);
+    let limit = match is_inline {
+        true => INLINE_SOURCE.len() + MAX_DETACHED_SIGNATURE_BYTES.div_ceil(3) * 4,
+        false => MAX_URL_BYTES,
+    };
+    if text.len() > limit {
         return Err((
             "limit_exceeded",
-            format!("{} bytes, the limit is {MAX_URL_BYTES}", text.len()),
+            format!("{} bytes, the limit is {limit}", text.len()),
         ));
     }
-    if text.starts_with('/') {
+    if is_inline || text.starts_with('/') {
         return Ok(());
     }
-    let forms = "use file:///absolute/path, /absolute/path, http(s)://, hf://, s3://, gs:// or az://";
+    let forms = "use file:///absolute/path, /absolute/path, http(s)://, hf://, oci://, s3://, gs:// or az://";
     let url = url::Url::parse(text).map_err(|e| ("invalid_url", format!("not a URL ({e}): {forms}")))?;
     if !url.username().is_empty() || url.password().is_some() {
         return Err((
@@ -102,6 +110,11 @@ pub(super) fn check_source(text: &str) -> Result<(), (&'static str, String)> {
         "hf" | "s3" | "gs" | "az" => Err((
             "invalid_url",
             "names no file: write hf://ORG/NAME@REVISION/PATH or SCHEME://BUCKET/KEY".into(),
+        )),
+        "oci" if url.path().contains("/@blobs/sha256:") && url.query().is_none() => Ok(()),
+        "oci" => Err((
+            "invalid_url",
+            "names no layer: write oci://REGISTRY/REPOSITORY/@blobs/sha256:HEX".into(),
         )),
         other => Err((
             "unsupported_scheme",

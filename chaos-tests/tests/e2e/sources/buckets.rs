@@ -1,0 +1,273 @@
+//! What real buckets do and the S3 server of these tests does not, from a mock.
+
+use super::*;
+use crate::bed::eventually;
+use axum::{
+    Router,
+    body::HttpBody,
+    extract::{Query, State},
+};
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+#[derive(Default)]
+pub(super) struct Mock {
+    /// Of every bucket. A bucket's name selects how it behaves.
+    pub objects: BTreeMap<String, Vec<u8>>,
+    /// Every object's ETag.
+    version: u32,
+    /// Bytes sent, by key.
+    pub sent: BTreeMap<String, usize>,
+    /// The access keys that have downloaded something.
+    readers: BTreeMap<String, usize>,
+    holds_node_0: bool,
+    credential_requests: usize,
+    pages: usize,
+}
+
+pub(super) type Shared = Arc<Mutex<Mock>>;
+
+const PAGE_OBJECTS: usize = 1000;
+const SLOW_OBJECTS: usize = 100_000;
+/// Makes the slow listing last longer than a minute.
+const SLOW_PAGE: Duration = Duration::from_millis(620);
+
+fn page(objects: impl Iterator<Item = (String, usize)>, version: u32, next: Option<usize>) -> Response {
+    let contents = String::from_iter(objects.map(|(key, size)| {
+        format!(
+            "<Contents><Key>{key}</Key><Size>{size}</Size><ETag>\"{version}\"</ETag>\
+             <LastModified>1994-11-06T08:49:37Z</LastModified></Contents>"
+        )
+    }));
+    let next = next.map(|next| format!("<NextContinuationToken>{next}</NextContinuationToken>"));
+    format!(
+        "<ListBucketResult>{contents}{}</ListBucketResult>",
+        next.unwrap_or_default()
+    )
+    .into_response()
+}
+
+async fn s3(
+    State(mock): State<Shared>,
+    Query(query): Query<HashMap<String, String>>,
+    request: Request,
+) -> Response {
+    let path = &request.uri().path()[1..];
+    let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
+    if (bucket, key) == ("slow", "") {
+        tokio::time::sleep(SLOW_PAGE).await;
+        mock.lock().pages += 1;
+        let first = query
+            .get("continuation-token")
+            .map_or(0, |token| token.parse().unwrap());
+        let next = first + PAGE_OBJECTS;
+        let objects = (first..next).map(|n| (format!("m/{n:06}.bin"), 1));
+        return page(objects, 0, Some(next).filter(|next| *next < SLOW_OBJECTS));
+    }
+    while request.headers().contains_key("range")
+        && format!("{request:?}").contains("=node0/")
+        && mock.lock().holds_node_0
+    {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let mock = &mut *mock.lock();
+    let signature = request
+        .headers()
+        .get("authorization")
+        .map_or("", |value| value.to_str().unwrap());
+    let error = |status, code| (status, format!("<Error><Code>{code}</Code></Error>")).into_response();
+    match bucket {
+        "credentials" => {
+            mock.credential_requests += 1;
+            let keys = json!({"AccessKeyId": key, "SecretAccessKey": SECRET, "Token": SECRET, "Expiration": "2099-01-01T00:00:00Z"});
+            return match mock.credential_requests {
+                1 => StatusCode::SERVICE_UNAVAILABLE.into_response(),
+                _ => keys.to_string().into_response(),
+            };
+        }
+        "far" if !signature.contains("/eu-west-1/s3/") => {
+            return (
+                StatusCode::MOVED_PERMANENTLY,
+                [("x-amz-bucket-region", "eu-west-1")],
+            )
+                .into_response();
+        }
+        "skewed" => return error(StatusCode::FORBIDDEN, "RequestTimeTooSkewed"),
+        "denied" => return error(StatusCode::FORBIDDEN, "AccessDenied"),
+        "cold" if request.headers().contains_key("range") => {
+            return error(StatusCode::FORBIDDEN, "InvalidObjectState");
+        }
+        _ => {}
+    }
+    if key.is_empty() {
+        let prefix = query.get("prefix").map_or("", String::as_str);
+        let objects = mock.objects.iter().filter(|(key, _)| key.starts_with(prefix));
+        return page(
+            objects.map(|(key, data)| (key.clone(), data.len())),
+            mock.version,
+            None,
+        );
+    }
+    let Some(data) = mock.objects.get(key) else {
+        return error(StatusCode::NOT_FOUND, "NoSuchKey");
+    };
+    let is_directory = mock
+        .objects
+        .keys()
+        .any(|other| other.starts_with(&format!("{key}/")));
+    let response = ranged(&request, data);
+    if request.method() == "GET" {
+        let size = response.size_hint().lower() as usize;
+        *mock.sent.entry(key.into()).or_default() += size;
+        *mock
+            .readers
+            .entry(signature.split('/').next().unwrap().into())
+            .or_default() += size;
+    }
+    let headers = [
+        ("etag", format!("\"{}\"", mock.version)),
+        ("last-modified", "Sun, 06 Nov 1994 08:49:37 GMT".into()),
+        match bucket {
+            "gzip" if !is_directory => ("content-encoding", "gzip".into()),
+            "transcoded" if !is_directory => ("x-goog-stored-content-encoding", "gzip".into()),
+            _ => ("x-ms-meta-hdi_isfolder", is_directory.to_string()),
+        },
+    ];
+    (headers, response).into_response()
+}
+
+/// The mock, and three nodes that get their keys from a credential service.
+pub(super) async fn start(allow: &[&str]) -> Result<(Shared, Cluster, impl Sized + use<>)> {
+    let mock = Shared::default();
+    let (url, server) = serve(Router::new().fallback(s3).with_state(mock.clone())).await?;
+    let token = directory(&[("token", SECRET.as_bytes())])?;
+    let mut cluster = cluster_of(3, &[&["s3://"], allow].concat(), &[]).await?;
+    for node in 0..3 {
+        let environment = [
+            ("AWS_ENDPOINT_URL", &*url),
+            ("AWS_METADATA_ENDPOINT", &url),
+            (
+                "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+                &format!("{url}/credentials/node{node}"),
+            ),
+            (
+                "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+                &format!("{}/token", token.path().display()),
+            ),
+            ("AWS_SHARED_CREDENTIALS_FILE", "credentials"),
+        ];
+        restart(&mut cluster, node, &environment).await?;
+    }
+    Ok((mock, cluster, (server, token)))
+}
+
+impl Mock {
+    /// Uploads a directory.
+    pub fn put(&mut self, prefix: &str, dir: &Path) -> Result<()> {
+        self.objects
+            .retain(|key, _| !key.starts_with(&format!("{prefix}/")));
+        for path in mooncake_chaos::model::tree(dir)?.into_keys() {
+            self.objects
+                .insert(format!("{prefix}/{path}"), std::fs::read(dir.join(&path))?);
+        }
+        self.version += 1;
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn regions_directories_encodings_new_etags_and_several_seeds() -> Result<()> {
+    let (mock, mut cluster, _server) = start(&[]).await?;
+    let model = directory(&[("sub/w.bin", &noise(1 << 20)), ("config.json", b"{}")])?;
+    mock.lock().put("m", model.path())?;
+    // A hierarchical namespace lists its directories as objects.
+    mock.lock()
+        .objects
+        .extend(["m", "m/sub"].map(|key| (key.into(), vec![0; 4096])));
+    let mut first = request("s3://near/m");
+    first["seed_node_id"] = json!(cluster.nodes[0]);
+    distribute(&mut cluster, &first, model.path()).await?;
+    first["source"] = json!("s3://far/m/");
+    distribute(&mut cluster, &first, model.path()).await?;
+    for (bucket, why) in [
+        ("gzip", "Content-Encoding: gzip"),
+        ("transcoded", "Content-Encoding: gzip"),
+        ("cold", "The object is archived"),
+        ("skewed", "clock differs"),
+        ("denied", "~/.aws are ignored"),
+    ] {
+        fails(&mut cluster, &request(&format!("s3://{bucket}/m")), why).await?;
+    }
+
+    let large = directory(&[("w.bin", &noise(24 << 20))])?;
+    mock.lock().put("large", large.path())?;
+    mock.lock().readers.clear();
+    mock.lock().holds_node_0 = true;
+    let shared = json!({"job_id": "shared", "source": "s3://near/large", "selector": {}, "seeds": 3, "seed_node_id": cluster.nodes[0]});
+    cluster.create(&shared).await?;
+    // An extra seed restarts when it has more than its own third, in blocks of 256 KiB.
+    eventually("the extra seeds exchange blocks", async || {
+        Ok((mooncake_chaos::model::journaled_blocks(&cluster.roots[2])?.len() > 48).then_some(()))
+    })
+    .await?;
+    cluster.clients[2].kill();
+    cluster.clients[2].start()?;
+    mock.lock().holds_node_0 = false;
+    distribute(&mut cluster, &shared, large.path()).await?;
+    let readers = Vec::from_iter(mock.lock().readers.values().copied());
+    assert!(
+        readers.len() == 3 && readers.iter().all(|bytes| *bytes < 12 << 20),
+        "{readers:?}"
+    );
+
+    // The only copy of a pin is lost after the object was uploaded again.
+    let pinned = directory(&[("w.bin", &noise(1 << 20))])?;
+    mock.lock().put("pinned", pinned.path())?;
+    let node = cluster.nodes[0].clone();
+    let (code, _, errors) = cluster
+        .ctl(
+            &[0],
+            &["pin", "create", "p", "s3://near/pinned", "--to", &node, "--watch"],
+        )
+        .await?;
+    assert_eq!(code, 0, "{errors}");
+    mock.lock().version += 1;
+    cluster.renew_client(0, false)?;
+    cluster.clients[0].start()?;
+    assert_pinned(&cluster, 0, "p", pinned.path()).await?;
+    assert_no_secret(cluster).await
+}
+
+#[tokio::test]
+async fn a_retry_joins_a_listing_that_outlasts_its_request() -> Result<()> {
+    let (mock, cluster, _server) = start(&[]).await?;
+    let url = format!("{}/api/v1/model-distribution/jobs", cluster.endpoints[0]);
+    let node = &*cluster.nodes[0];
+    let body =
+        json!({"job_id": "slow", "source": "s3://slow/m/", "target_nodes": [node], "seed_node_id": node});
+    let post = || cluster.http.post(&url).json(&body);
+    let hung_up = post().timeout(Duration::from_secs(2)).send().await;
+    assert!(hung_up.is_err_and(|e| e.is_timeout()));
+    let response = post().send().await?;
+    assert_eq!(response.status(), 429);
+    assert!(response.text().await?.contains("still_listing"));
+    let args = [
+        "distribute",
+        "s3://slow/m/",
+        "--job-id=slow",
+        "--to",
+        node,
+        "--seed",
+        node,
+    ];
+    let (code, _, errors) = cluster.ctl(&[1], &args).await?;
+    assert_eq!(code, 0, "{errors}");
+    assert_eq!(mock.lock().pages, SLOW_OBJECTS / PAGE_OBJECTS);
+    let (_, models, _) = cluster.ctl(&[0], &["models", "list", "--json"]).await?;
+    assert!(models.contains(&format!("\"files\": {SLOW_OBJECTS}")), "{models}");
+    Ok(())
+}

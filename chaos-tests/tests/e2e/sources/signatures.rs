@@ -1,0 +1,263 @@
+//! Nodes with trusted keys, and models that the real `model_signing` has signed.
+
+use super::*;
+use crate::{
+    hub::{enable_hubs, engine},
+    names::upstream::{REPO, Upstream, respond},
+};
+use mooncake_chaos::{cluster::run_to_end, model::final_folders};
+use std::fs;
+use tempfile::TempDir;
+
+/// Key pairs: `release` (P-256), `team` (P-384) and `stranger`.
+struct Signer {
+    tool: String,
+    keys: TempDir,
+}
+
+impl Signer {
+    async fn new() -> Result<Self> {
+        let keys = tempfile::tempdir()?;
+        for (name, curve) in [
+            ("release", "prime256v1"),
+            ("team", "secp384r1"),
+            ("stranger", "prime256v1"),
+        ] {
+            let script = format!(
+                "openssl ecparam -genkey -noout -name {curve} -out {name}.key && \
+                 openssl ec -in {name}.key -pubout -out {name}.pub"
+            );
+            run("sh", &["-c", &script], keys.path()).await?;
+        }
+        let tool = install(&["model-signing"]).await?;
+        Ok(Self { tool, keys })
+    }
+
+    fn public(&self, key: &str) -> String {
+        format!("{}/{key}.pub", self.keys.path().display())
+    }
+
+    /// Makes a signed model in `parent`.
+    async fn model(&self, parent: &Path, name: &str, key: &str) -> Result<String> {
+        let dir = parent.join(name);
+        let files = directory(&[
+            ("sub/w.bin", &noise(3 << 20)),
+            ("config.json", name.as_bytes()),
+            ("empty", b""),
+        ])?;
+        copy(files.path(), &dir).await?;
+        let (dir, key) = (dir.display().to_string(), format!("--private_key={key}.key"));
+        let signature = format!("--signature={dir}/model.sig");
+        run(
+            &self.tool,
+            &["sign", "key", &dir, &key, &signature],
+            self.keys.path(),
+        )
+        .await?;
+        Ok(dir)
+    }
+
+    async fn verify(&self, dir: &str, key: &str) -> Result<(i32, String, String)> {
+        let args = ["verify-signature", dir, "--key", &self.public(key)];
+        run_to_end("mooncakectl", &args.map(str::to_owned)).await
+    }
+}
+
+async fn copy(from: impl AsRef<Path>, to: &Path) -> Result<String> {
+    let to = to.display().to_string();
+    run("cp", &["-r", ".", &to], from.as_ref()).await?;
+    Ok(to)
+}
+
+async fn trust(cluster: &mut Cluster, node: usize, keys: &[String]) -> Result<()> {
+    let flags = keys.iter().map(|key| format!("--trusted-key={key}"));
+    cluster.clients[node].args_mut().extend(flags);
+    restart(cluster, node, &[]).await
+}
+
+type Damage = fn(&Path) -> std::io::Result<()>;
+
+#[tokio::test]
+async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> {
+    let (signer, models) = (Signer::new().await?, tempfile::tempdir()?);
+    let (good, team, stranger) = tokio::try_join!(
+        signer.model(models.path(), "good", "release"),
+        signer.model(models.path(), "team", "team"),
+        signer.model(models.path(), "stranger", "stranger"),
+    )?;
+    let (mock, mut cluster, _server) = buckets::start(&[&models.path().display().to_string()]).await?;
+    // Node 0 has no keys, and stages anything.
+    let keys = [
+        signer.public("release"),
+        format!("s3://b/team/={}", signer.public("team")),
+    ];
+    for node in [1, 2] {
+        trust(&mut cluster, node, &keys).await?;
+    }
+    let (nodes, roots) = (cluster.nodes.clone(), cluster.roots.clone());
+
+    let mut bad = vec![(stranger, "not a trusted key")];
+    let damages: [(&str, Damage, &str); 5] = [
+        (
+            "changed",
+            |dir| fs::write(dir.join("sub/w.bin"), noise(3 << 20)),
+            "expected sha256:",
+        ),
+        (
+            "added",
+            |dir| fs::write(dir.join("run.py"), "x"),
+            "does not cover",
+        ),
+        (
+            "renamed",
+            |dir| fs::rename(dir.join("config.json"), dir.join("other.json")),
+            "does not cover",
+        ),
+        (
+            "unsigned",
+            |dir| fs::remove_file(dir.join("model.sig")),
+            "has no model.sig",
+        ),
+        (
+            "malformed",
+            |dir| fs::write(dir.join("model.sig"), "{\"mediaType\""),
+            "is malformed",
+        ),
+    ];
+    for (name, damage, why) in damages {
+        let dir = copy(&good, &models.path().join(name)).await?;
+        damage(dir.as_ref())?;
+        bad.push((dir, why));
+    }
+    for (dir, why) in &bad {
+        let (code, _, errors) = signer.verify(dir, "release").await?;
+        assert!(code == 1 && errors.contains(why), "{dir}: {code} {errors}");
+
+        mock.lock().put("bad", dir.as_ref())?;
+        mock.lock().sent.clear();
+        fails(
+            &mut cluster,
+            &json!({"source": "s3://b/bad", "target_nodes": [nodes[1]], "seed_node_id": nodes[1]}),
+            why,
+        )
+        .await?;
+        assert_eq!(
+            mock.lock().sent.contains_key("bad/sub/w.bin"),
+            dir.ends_with("changed"),
+            "{dir}"
+        );
+
+        // From a manifest with true checksums: as the seed, and from a peer that has the model.
+        let name = dir.rsplit('/').next().context("a name")?;
+        for seed in [1, 0] {
+            let (job, model) = (format!("{name}-{seed}"), Model::existing(dir.as_ref(), name));
+            fails(
+                &mut cluster,
+                &model.request(&job, dir, &nodes[seed], &[&nodes[seed], &nodes[2]])?,
+                why,
+            )
+            .await?;
+        }
+    }
+    // Only hashing tells that a peer's copy without checksums has changed.
+    let mut body = Model::existing(bad[1].0.as_ref(), "bare").request(
+        "bare",
+        &bad[1].0,
+        &nodes[0],
+        &[&nodes[0], &nodes[2]],
+    )?;
+    for file in body["manifest"]["files"].as_array_mut().context("files")? {
+        file["checksum"] = Value::Null;
+    }
+    fails(&mut cluster, &body, "has changed since it was signed").await?;
+    let (code, _, errors) = cluster
+        .ctl(
+            &[0],
+            &["pin", "create", "p", &bad[2].0, "--to", &nodes[1], "--watch"],
+        )
+        .await?;
+    assert!(code != 0 && errors.contains("does not cover"), "{code} {errors}");
+    mock.lock().put("elsewhere", team.as_ref())?;
+    fails(
+        &mut cluster,
+        &json!({"source": "s3://b/elsewhere", "target_nodes": [nodes[1]]}),
+        "is not trusted for",
+    )
+    .await?;
+    assert!(roots[1..].iter().all(|root| final_folders(root).is_empty()));
+
+    for (dir, prefix, key) in [(&good, "good", "release"), (&team, "team/m", "team")] {
+        let (code, output, errors) = signer.verify(dir, key).await?;
+        assert!(code == 0 && output.contains("3 of 3"), "{output} {errors}");
+        mock.lock().put(prefix, dir.as_ref())?;
+        let mut body = request(&format!("s3://b/{prefix}"));
+        body["seed_node_id"] = json!(nodes[0]);
+        let job = distribute(&mut cluster, &body, dir.as_ref()).await?;
+        assert!(!job.to_string().contains("checksum_not_checked"), "{job:#}");
+        let name = ["model_id", "revision"].map(|part| job["model_ref"][part].as_str().unwrap_or_default());
+        let (_, shown, _) = cluster.ctl(&[0], &["models", "get", &name.join("@")]).await?;
+        assert!(shown.contains(&format!("{key} (sha256:")), "{shown}");
+    }
+
+    let subset = copy(&good, &models.path().join("subset")).await?;
+    fs::remove_dir_all(format!("{subset}/sub"))?;
+    let mut body = request("s3://b/good");
+    body["exclude"] = json!(["*.bin"]);
+    distribute(&mut cluster, &body, subset.as_ref()).await?;
+
+    // The same subset for a pool without nodes, listed by the node without keys.
+    let pin = format!(
+        "pin create later s3://b/good --include=config.json --include=empty --selector=pool=later --seed={}",
+        nodes[0]
+    );
+    cluster.operate(&Vec::from_iter(pin.split(' '))).await?;
+    cluster
+        .operate(&["nodes", "label", &nodes[2], "pool=later"])
+        .await?;
+    assert_pinned(&cluster, 2, "later", subset.as_ref()).await?;
+
+    let (unsigned, detached) = (&bad[4].0, format!("{good}/model.sig"));
+    mock.lock().put("detached", unsigned.as_ref())?;
+    for (pin, source) in [("bucket", "s3://b/detached"), ("local", unsigned)] {
+        let args = [
+            "pin",
+            "create",
+            pin,
+            source,
+            "--all",
+            "--signature",
+            &detached,
+            "--watch",
+        ];
+        let (code, _, errors) = cluster.ctl(&[0], &args).await?;
+        assert_eq!(code, 0, "{errors}");
+        assert_pinned(&cluster, 2, pin, good.as_ref()).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn pull_through_serves_only_signed_repositories() -> Result<()> {
+    let (signer, models) = (Signer::new().await?, tempfile::tempdir()?);
+    let good = signer.model(models.path(), "good", "release").await?;
+    let upstream = std::sync::Arc::<parking_lot::Mutex<Upstream>>::default();
+    upstream.lock().push("unsigned", "config.json model.safetensors");
+    let paths = mooncake_chaos::model::tree(good.as_ref())?.into_keys();
+    let files = paths.map(|path| (path.clone(), fs::read(format!("{good}/{path}")).unwrap()));
+    // The hub adds this file, and the signature leaves it out.
+    upstream.lock().push_files(
+        "main",
+        files.chain([(".gitattributes".into(), vec![b'*'])]).collect(),
+    );
+    let (url, _server) = serve(axum::Router::new().fallback(respond).with_state(upstream.clone())).await?;
+    let mut cluster = cluster_of(1, &["hf://"], &[("HF_ENDPOINT", &url)]).await?;
+    let key = format!("--trusted-key=hf://Org/={}", signer.public("release"));
+    let hubs = enable_hubs(&mut cluster, &["--hub-pull-through", &key]).await?;
+
+    let url = format!("{}/{REPO}/resolve/unsigned/model.safetensors", hubs[0]);
+    let response = cluster.http.get(url).send().await?;
+    assert_eq!(response.status(), 403);
+    assert!(response.text().await?.contains("has no model.sig"));
+    assert!(upstream.lock().sent.is_empty());
+    engine(&[("HF_ENDPOINT", &hubs[0])], "download", REPO, good.as_ref()).await
+}

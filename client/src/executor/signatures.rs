@@ -1,0 +1,260 @@
+//! Enforces `--trusted-key`.
+//!
+//! Guaranteed: a node with keys publishes a model only if its own copy of `model.sig` verifies and covers every other
+//! file, and the node itself has computed each file's SHA-256. It relies on neither the seed nor the masters for that.
+//! The checks that precede a transfer only save work.
+//!
+//! Not guaranteed: anything about copies that were published before the node had its keys. They are still served and
+//! repaired. A job counts one only if its signature holds, taking the manifest's SHA-256 checksums as they are.
+
+use super::run::blocking;
+use crate::{
+    checksum::Hasher,
+    source::{
+        Trust,
+        limits::{HASH_PIECE_BYTES, HASH_STEP_BYTES},
+        refusal,
+    },
+    store::Artifact,
+    task::TaskFailure,
+};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use mooncake_files::signature::{self, Error, Signature, known_digest};
+use mooncake_proto::{
+    digest::Digest,
+    manifest::{Manifest, ManifestFile, SIGNATURE_FILE},
+    text::cut,
+};
+use std::{
+    ops::Range,
+    sync::{Arc, atomic::Ordering},
+};
+use tokio::sync::Semaphore;
+
+/// Most files that are read concurrently, in the whole process.
+pub(super) const MAX_READERS: usize = 16;
+/// Most bytes that are hashed only to name the signer of a copy.
+const MAX_INSPECTED_BYTES: u64 = 64 << 20;
+
+pub(super) struct Verifier {
+    trust: Arc<Trust>,
+    readers: Arc<Semaphore>,
+}
+
+/// Which files still have to be hashed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unchecked {
+    All,
+    /// The manifest's SHA-256 checksums are known to hold.
+    Undeclared,
+}
+
+/// Is told the size of each block that was read.
+pub(super) type Progress = Arc<dyn Fn(u64) + Send + Sync>;
+
+/// The index of `model.sig`.
+pub(super) fn find(manifest: &Manifest) -> Result<usize, TaskFailure> {
+    match manifest.files.iter().position(|file| file.path == SIGNATURE_FILE) {
+        Some(index) if manifest.files[index].size_bytes <= signature::MAX_BYTES => Ok(index),
+        Some(_) => Err(refusal(Error::TooLarge)),
+        None => Err(refusal(Error::Missing)),
+    }
+}
+
+fn declared(file: &ManifestFile) -> Option<Digest> {
+    known_digest(&file.checksum, file.size_bytes)
+}
+
+fn unchecked_files(artifact: &Artifact, unchecked: Unchecked) -> Vec<usize> {
+    if artifact.matches_signature.load(Ordering::Relaxed) && artifact.is_published() {
+        return Vec::new();
+    }
+    let files = artifact.manifest().files.iter().enumerate();
+    let is_unchecked = |file: &ManifestFile| unchecked == Unchecked::All || declared(file).is_none();
+    let files = files.filter(|(_, file)| file.path != SIGNATURE_FILE && is_unchecked(file));
+    files.map(|(index, _)| index).collect()
+}
+
+impl Verifier {
+    pub(super) fn new(trust: Arc<Trust>) -> Self {
+        let readers = Arc::new(Semaphore::new(crate::budget::cores().clamp(2, MAX_READERS)));
+        Self { trust, readers }
+    }
+
+    /// Checks all that can be checked without the other files' content. `origin` selects the keys; `None` means all.
+    pub(super) async fn check_bundle(
+        &self,
+        bundle: Vec<u8>,
+        manifest: Arc<Manifest>,
+        origin: Option<&str>,
+    ) -> Result<(Signature, String), TaskFailure> {
+        let (trust, origin) = (self.trust.clone(), origin.map(str::to_owned));
+        self.read(move || {
+            let signature = Signature::parse(&bundle).map_err(refusal)?;
+            let signer = match origin {
+                Some(origin) => trust.signer(&signature, &origin)?,
+                None => signature.signer(&trust.keys()).map_err(refusal)?,
+            };
+            let files = manifest.files.iter().map(|file| (&*file.path, declared(file)));
+            signature.check(files).map_err(refusal)?;
+            Ok((signature, signer.to_string()))
+        })
+        .await
+    }
+
+    /// Ends only if the bundle that peers deliver is refused, which is long before the weights are complete.
+    pub(super) async fn early_refusal(&self, artifact: &Arc<Artifact>, origin: &str) -> TaskFailure {
+        let check = async {
+            let index = find(artifact.manifest()).ok()?;
+            let mut progress = artifact.progress();
+            while !artifact.blocks().of_file(index).all(|block| artifact.has(block)) {
+                progress.changed().await.ok()?;
+            }
+            let (bundle, file) = (
+                self.bundle(artifact).await.ok()?,
+                &artifact.manifest().files[index],
+            );
+            // A peer sent corrupt blocks, which the seal will show.
+            if let Some((mut hasher, _, expected)) =
+                crate::checksum::declared(&file.checksum, file.size_bytes)
+            {
+                hasher.update(&bundle);
+                (crate::checksum::hex(hasher) == expected).then_some(())?;
+            }
+            self.check_bundle(bundle, artifact.manifest().clone(), Some(origin))
+                .await
+                .err()
+        };
+        match check.await {
+            Some(failure) => failure,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Checks a whole copy, and returns its signer. Dropping the future stops the hashing.
+    pub(super) async fn verify(
+        &self,
+        artifact: &Arc<Artifact>,
+        origin: Option<&str>,
+        unchecked: Unchecked,
+        progress: Progress,
+    ) -> Result<String, TaskFailure> {
+        let bundle = self.bundle(artifact).await?;
+        let (signature, signer) = self
+            .check_bundle(bundle, artifact.manifest().clone(), origin)
+            .await?;
+        let shared = artifact.clone();
+        if let Some(path) = self.read(move || Ok(shared.foreign_file())).await? {
+            let path = format!(
+                "{:?}, which is in the model's directory",
+                cut(&path.to_string_lossy())
+            );
+            return Err(refusal(Error::Unsigned(path)));
+        }
+        let (signature, progress) = (&signature, &progress);
+        let check = |index: usize| async move {
+            let found = self.hash(artifact, index, progress).await?;
+            let result = signature.check([(&*artifact.manifest().files[index].path, Some(found))]);
+            // Another seed would find the same, after another whole download.
+            result.map_err(|error| TaskFailure {
+                code: "checksum_mismatch".into(),
+                ..refusal(error)
+            })
+        };
+        let checks = stream::iter(unchecked_files(artifact, unchecked)).map(check);
+        checks.buffer_unordered(MAX_READERS).try_collect::<()>().await?;
+        artifact.matches_signature.store(true, Ordering::Relaxed);
+        Ok(signer)
+    }
+
+    /// Works in short steps, so that a large file does not keep other models from the readers.
+    async fn hash(
+        &self,
+        artifact: &Arc<Artifact>,
+        index: usize,
+        progress: &Progress,
+    ) -> Result<Digest, TaskFailure> {
+        let (blocks, mut hasher) = (
+            artifact.blocks().of_file(index),
+            Hasher::new(&ring::digest::SHA256),
+        );
+        let step = (HASH_STEP_BYTES / u64::from(artifact.blocks().block_size())).max(1) as u32;
+        for first in blocks.clone().step_by(step as usize) {
+            let (artifact, progress, part) = (
+                artifact.clone(),
+                progress.clone(),
+                first..blocks.end.min(first + step),
+            );
+            let work = move || {
+                let update = |bytes: &[u8]| {
+                    hasher.update(bytes);
+                    progress(bytes.len() as u64);
+                };
+                read_blocks(&artifact, index, part, update).map(|()| hasher)
+            };
+            hasher = self.read(work).await?;
+        }
+        Ok(Digest::new(
+            hasher.finish().as_ref().try_into().expect("32 bytes"),
+        ))
+    }
+
+    /// The signer of a published copy, unless proving that would take long.
+    pub(super) async fn signer(&self, artifact: &Arc<Artifact>) -> Option<String> {
+        let files = unchecked_files(artifact, Unchecked::Undeclared).into_iter();
+        let bytes: u64 = files
+            .map(|index| artifact.manifest().files[index].size_bytes)
+            .sum();
+        (bytes <= MAX_INSPECTED_BYTES).then_some(())?;
+        self.verify(artifact, None, Unchecked::Undeclared, Arc::new(drop))
+            .await
+            .ok()
+    }
+
+    async fn bundle(&self, artifact: &Arc<Artifact>) -> Result<Vec<u8>, TaskFailure> {
+        let (index, artifact, mut bundle) = (find(artifact.manifest())?, artifact.clone(), Vec::new());
+        self.read(move || {
+            let append = |bytes: &[u8]| bundle.extend_from_slice(bytes);
+            read_blocks(&artifact, index, artifact.blocks().of_file(index), append).map(|()| bundle)
+        })
+        .await
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, TaskFailure> + Send + 'static,
+    ) -> Result<T, TaskFailure> {
+        let slot = self.readers.clone().acquire_owned().await;
+        blocking(move || {
+            let _slot = slot;
+            work()
+        })
+        .await?
+    }
+}
+
+/// Passes blocks of a file to `consume` in pieces. Reading a published file is not a use of it.
+fn read_blocks(
+    artifact: &Artifact,
+    index: usize,
+    blocks: Range<u32>,
+    mut consume: impl FnMut(&[u8]),
+) -> Result<(), TaskFailure> {
+    let mut buffer = vec![0; HASH_PIECE_BYTES];
+    for block in blocks {
+        let is_read = match artifact.is_published() {
+            true => {
+                let is_read = artifact.read_published(block, &mut buffer).unwrap_or(false);
+                is_read.then(|| consume(&buffer)).is_some()
+            }
+            false => artifact.read_pieces(block, &mut buffer, &mut consume).is_ok(),
+        };
+        if !is_read {
+            artifact.suspect(block);
+            let path = &artifact.manifest().files[index].path;
+            let message = format!("cannot read {path:?} to check its signature. Check the disk");
+            return Err(TaskFailure::retryable("disk_error", message));
+        }
+    }
+    Ok(())
+}

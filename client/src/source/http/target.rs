@@ -1,0 +1,109 @@
+//! The URL of one file, its credentials, and where it last led.
+
+use parking_lot::Mutex;
+use reqwest::{
+    Client, Method, RequestBuilder,
+    header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue},
+};
+use url::Url;
+
+/// What kind of server the origin is, which decides what its responses mean.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Service {
+    Web,
+    Hub,
+    /// Or its token service.
+    Registry,
+}
+
+pub(in crate::source) struct Target {
+    pub(super) origin: Url,
+    pub(super) service: Service,
+    token: Option<HeaderValue>,
+    /// Posted to `origin`, and never to where that redirects.
+    form: Option<String>,
+    /// Where the redirects ended, so that a signed URL is requested once and not for every range. A leaf lock.
+    link: Mutex<Option<Url>>,
+    /// Held while the hub is asked for a link.
+    pub(super) resolving: tokio::sync::Mutex<()>,
+}
+
+impl Target {
+    pub(super) fn new(origin: Url) -> Self {
+        Self {
+            origin,
+            service: Service::Web,
+            token: None,
+            form: None,
+            link: Mutex::default(),
+            resolving: Default::default(),
+        }
+    }
+
+    pub(in crate::source) fn hub(origin: Url, token: Option<HeaderValue>) -> Self {
+        Self {
+            service: Service::Hub,
+            token,
+            ..Self::new(origin)
+        }
+    }
+
+    pub(in crate::source) fn registry(origin: Url, form: Option<String>) -> Self {
+        Self {
+            service: Service::Registry,
+            form,
+            ..Self::new(origin)
+        }
+    }
+
+    pub(super) fn has_token(&self) -> bool {
+        self.token.is_some()
+    }
+
+    /// Whether `url` has the origin's scheme, host and port.
+    pub(super) fn is_origin(&self, url: &Url) -> bool {
+        self.origin.origin() == url.origin()
+    }
+
+    /// A request that has credentials, its own or those in `headers`, only if it goes to the origin.
+    pub(super) fn request(
+        &self,
+        client: &Client,
+        method: Method,
+        url: &Url,
+        mut headers: HeaderMap,
+    ) -> RequestBuilder {
+        let token = headers.remove(AUTHORIZATION).or(self.token.clone());
+        headers.extend(
+            token
+                .filter(|_| self.is_origin(url))
+                .map(|token| (AUTHORIZATION, token)),
+        );
+        match self.form.clone().filter(|_| *url == self.origin) {
+            Some(form) => client
+                .post(url.clone())
+                .headers(headers)
+                .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
+                .body(form),
+            None => client.request(method, url.clone()).headers(headers),
+        }
+    }
+
+    pub(super) fn link(&self) -> Option<Url> {
+        self.link.lock().clone()
+    }
+
+    /// Returns the link.
+    pub(super) fn remember(&self, link: &Url) -> Url {
+        // Only the hub is spared a request by knowing that it serves the file itself.
+        if *link != self.origin || self.service == Service::Hub {
+            *self.link.lock() = Some(link.clone());
+        }
+        link.clone()
+    }
+
+    /// Does nothing if another request has replaced the link already.
+    pub(super) fn forget(&self, link: &Url) {
+        self.link.lock().take_if(|known| known == link);
+    }
+}

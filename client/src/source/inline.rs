@@ -1,0 +1,53 @@
+//! A detached signature, whose source contains its bytes.
+
+use super::{
+    backend::{Lister, Source, SourceError, Tree},
+    context::{Context, SourceFile, disk_failure},
+};
+use async_trait::async_trait;
+use bytes::Bytes;
+use mooncake_files::{Filter, signature::inline_bytes};
+use std::sync::Arc;
+use url::Url;
+
+const FORM: SourceError = SourceError::Invalid("only model.sig can have a data: URL, in base64");
+
+pub(super) struct Inline(Bytes);
+
+impl Inline {
+    pub(super) fn parse(url: &Url) -> Result<Self, SourceError> {
+        Ok(Self(inline_bytes(url.as_str()).ok_or(FORM)?.into()))
+    }
+}
+
+#[async_trait]
+impl Source for Inline {
+    async fn list(&self, _: &Lister<'_>, _: Filter) -> Result<Tree, SourceError> {
+        Err(FORM)
+    }
+
+    async fn read(&self, _: &Lister<'_>) -> Result<Bytes, SourceError> {
+        Ok(self.0.clone())
+    }
+
+    async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError> {
+        if self.0.len() as u64 != file.size_bytes {
+            return Err(file.size_mismatch(format!("{} bytes", self.0.len())).into());
+        }
+        let pieces = self.0.chunks(context.artifact.blocks().block_size() as usize);
+        for (block, piece) in file
+            .blocks
+            .clone()
+            .zip(pieces)
+            .filter(|(block, _)| context.wants(*block))
+        {
+            let (artifact, piece) = (context.artifact.clone(), self.0.slice_ref(piece));
+            let write = move || {
+                let written = artifact.write_own_block(block, &piece);
+                written.map(drop).map_err(|e| disk_failure(e.code(), &e))
+            };
+            context.spawn_write(write).done().await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,138 @@
+//! A registry's credentials, from Docker's `config.json`. They are read each time, so that they can be rotated.
+
+use super::reference::DOCKER_HUB;
+use crate::source::{backend::SourceError, http::Trouble};
+use docker_credential::{CredentialRetrievalError as Error, DockerCredential};
+use mooncake_proto::text::cut;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, io::ErrorKind, path::PathBuf, process::Stdio, time::Duration};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    process::Command,
+};
+
+const HELPER_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_HELPER_BYTES: u64 = 1 << 20;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Config {
+    auths: Value,
+    cred_helpers: Option<BTreeMap<String, String>>,
+    creds_store: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct HelperOutput {
+    username: String,
+    secret: String,
+}
+
+fn misconfigured(cause: String) -> Trouble {
+    let error = SourceError::Config {
+        scheme: "oci",
+        variables: "DOCKER_CONFIG and PATH",
+        cause,
+    };
+    Trouble::Final(error.into())
+}
+
+fn config_path() -> Option<PathBuf> {
+    let variable = |name| {
+        std::env::var_os(name)
+            .filter(|value| !value.is_empty())
+            .map(PathBuf::from)
+    };
+    let directory = variable("DOCKER_CONFIG").or_else(|| Some(variable("HOME")?.join(".docker")));
+    Some(directory?.join("config.json"))
+}
+
+pub(super) async fn find(registry: &str) -> Result<Option<DockerCredential>, Trouble> {
+    let Some(path) = config_path() else {
+        return Ok(None);
+    };
+    let bytes = match tokio::fs::read(&path).await {
+        Ok(bytes) => bytes,
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(e) => return Err(misconfigured(format!("cannot read {}: {e}", path.display()))),
+    };
+    if bytes.trim_ascii().is_empty() {
+        return Ok(None);
+    }
+    // The parser's own message could quote a password.
+    let config: Config = serde_json::from_slice(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes))
+        .map_err(|e| misconfigured(format!("{} is invalid at line {}", path.display(), e.line())))?;
+    let server = if registry == DOCKER_HUB {
+        "https://index.docker.io/v1/"
+    } else {
+        registry
+    };
+    let helpers = config.cred_helpers.unwrap_or_default();
+    let helper = helpers
+        .get(server)
+        .or(helpers.get(registry))
+        .or(config.creds_store.as_ref());
+    // The library would run helpers too, but without a time limit.
+    if let Some(name) = helper.filter(|name| !name.is_empty())
+        && let Some(credential) = ask_helper(&format!("docker-credential-{name}"), server).await?
+    {
+        return Ok(Some(credential));
+    }
+    let auths = json!({"auths": config.auths}).to_string();
+    match docker_credential::get_credential_from_reader(auths.as_bytes(), registry) {
+        Ok(credential) => Ok(Some(credential)),
+        Err(Error::NoCredentialConfigured) => Ok(None),
+        Err(_) => Err(misconfigured(format!(
+            "`auths` in {} has an invalid entry. Log in to {registry} again",
+            path.display()
+        ))),
+    }
+}
+
+async fn ask_helper(program: &str, server: &str) -> Result<Option<DockerCredential>, Trouble> {
+    let name = format!("the credential helper {:?}", cut(program));
+    let mut command = Command::new(program);
+    command
+        .arg("get")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
+    let child = command.kill_on_drop(true).spawn();
+    let mut child = child.map_err(|e| misconfigured(format!("cannot run {name}: {e}")))?;
+    let run = async {
+        // A helper need not read its input.
+        let _ = child
+            .stdin
+            .take()
+            .expect("piped")
+            .write_all(server.as_bytes())
+            .await;
+        let (mut stdout, mut output) = (
+            child.stdout.take().expect("piped").take(MAX_HELPER_BYTES),
+            Vec::new(),
+        );
+        stdout.read_to_end(&mut output).await?;
+        drop(stdout);
+        std::io::Result::Ok((child.wait().await?, output))
+    };
+    // Helpers call cloud services, so their failures may pass. Their output is never shown.
+    let failed = |how: String| Trouble::transient(format!("{name} {how} (run it by hand to see why)"));
+    let finished = tokio::time::timeout(HELPER_TIMEOUT, run).await;
+    let finished = finished.map_err(|_| failed(format!("took longer than {HELPER_TIMEOUT:?}")))?;
+    let (status, output) = finished.map_err(|e| failed(format!("failed: {e}")))?;
+    if !status.success() {
+        return match String::from_utf8_lossy(&output).contains("credentials not found") {
+            true => Ok(None),
+            false => Err(failed(format!("failed with {status}"))),
+        };
+    }
+    let HelperOutput { username, secret } = serde_json::from_slice(&output)
+        .map_err(|_| misconfigured(format!("{name} did not print `Username` and `Secret` as JSON")))?;
+    Ok(match username.as_str() {
+        _ if secret.is_empty() => None,
+        "<token>" => Some(DockerCredential::IdentityToken(secret)),
+        _ => Some(DockerCredential::UsernamePassword(username, secret)),
+    })
+}

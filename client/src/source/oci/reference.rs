@@ -1,0 +1,201 @@
+//! Names of artifacts and blobs in a registry.
+
+use crate::source::backend::SourceError;
+use mooncake_proto::digest::Digest;
+use std::fmt;
+use url::{Position, Url};
+
+const FORM: SourceError = SourceError::Invalid(
+    "expected oci://REGISTRY/REPOSITORY[:TAG|@sha256:HEX], with a repository in lowercase",
+);
+pub(super) const DOCKER_HUB: &str = "docker.io";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::source) struct Reference {
+    /// `host[:port]`, in lowercase.
+    pub(super) registry: String,
+    pub(super) repository: String,
+    pub(super) object: Object,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Object {
+    Tag(String),
+    Manifest(Digest),
+    /// `/@blobs/sha256:HEX`: the source of one file.
+    Blob(Digest),
+}
+
+pub(super) fn parse_digest(text: &str) -> Option<Digest> {
+    text.strip_prefix("sha256:")?.parse().ok()
+}
+
+/// The usual spelling of `HOST[:PORT]`.
+pub(in crate::source) fn registry(text: &str) -> Option<String> {
+    // A scheme with a default port would drop it.
+    let url = Url::parse(&format!("oci://{text}")).ok()?;
+    let host = url::Host::parse(url.host_str()?).ok()?.to_string();
+    let is_bare =
+        url[Position::BeforeHost..Position::AfterPort].len() == url[Position::BeforeUsername..].len();
+    is_bare.then(|| match (host.as_str(), url.port()) {
+        ("index.docker.io" | "registry-1.docker.io", None) => DOCKER_HUB.into(),
+        (_, None) => host,
+        (_, Some(port)) => format!("{host}:{port}"),
+    })
+}
+
+/// The components of `[REGISTRY[/REPOSITORY]]`, for the allow list.
+pub(in crate::source) fn prefix(text: &str) -> Option<Vec<String>> {
+    let mut parts = text.split_terminator('/');
+    let Some(host) = parts.next() else {
+        return Some(Vec::new());
+    };
+    let names = parts.map(|part| is_component(part).then(|| part.to_owned()));
+    [registry(host)].into_iter().chain(names).collect()
+}
+
+fn is_component(text: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    text.starts_with(is_plain) && text.chars().all(|c| is_plain(c) || "._-".contains(c))
+}
+
+fn is_tag(text: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    text.len() <= 128 && text.starts_with(is_plain) && text.chars().all(|c| is_plain(c) || ".-".contains(c))
+}
+
+impl Reference {
+    pub(in crate::source) fn parse(url: &Url) -> Result<Self, SourceError> {
+        let (host, path) = url[Position::BeforeHost..].split_once('/').ok_or(FORM)?;
+        let path = path.strip_suffix('/').unwrap_or(path);
+        let (name, object) = match (path.split_once("/@blobs/"), path.split_once('@')) {
+            (Some((name, digest)), _) => (name, Some(Object::Blob(parse_digest(digest).ok_or(FORM)?))),
+            (_, Some((name, digest))) => (name, Some(Object::Manifest(parse_digest(digest).ok_or(FORM)?))),
+            _ => (path, None),
+        };
+        // A digest overrides a tag.
+        let (repository, tag) = name.split_once(':').unwrap_or((name, "latest"));
+        if !is_tag(tag) || !repository.split('/').all(is_component) {
+            return Err(FORM);
+        }
+        let registry = registry(host).ok_or(FORM)?;
+        let is_official = registry == DOCKER_HUB && !repository.contains('/');
+        Ok(Self {
+            registry,
+            repository: format!("{}{repository}", if is_official { "library/" } else { "" }),
+            object: object.unwrap_or(Object::Tag(tag.into())),
+        })
+    }
+
+    /// What an entry of the allow list is compared with.
+    pub(in crate::source) fn components(&self) -> Vec<String> {
+        let names = [&*self.registry].into_iter().chain(self.repository.split('/'));
+        names.map(str::to_owned).collect()
+    }
+
+    pub(super) fn with(&self, object: Object) -> Self {
+        Self {
+            object,
+            ..self.clone()
+        }
+    }
+
+    /// The path of the object in the registry's API.
+    pub(super) fn api_path(&self) -> String {
+        let repository = &self.repository;
+        match &self.object {
+            Object::Tag(tag) => format!("/v2/{repository}/manifests/{tag}"),
+            Object::Manifest(digest) => format!("/v2/{repository}/manifests/sha256:{digest}"),
+            Object::Blob(digest) => format!("/v2/{repository}/blobs/sha256:{digest}"),
+        }
+    }
+}
+
+impl fmt::Display for Reference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "oci://{}/{}", self.registry, self.repository)?;
+        match &self.object {
+            Object::Tag(tag) => write!(f, ":{tag}"),
+            Object::Manifest(digest) => write!(f, "@sha256:{digest}"),
+            Object::Blob(digest) => write!(f, "/@blobs/sha256:{digest}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::source::AllowList;
+
+    use super::*;
+
+    #[test]
+    fn references_have_one_spelling_and_stay_below_their_prefix() {
+        let url = |text: &str| Url::parse(&text.replace("HEX", &"a".repeat(64))).unwrap();
+        let prefixes = [
+            "oci://Reg:5000/team/",
+            "oci://index.docker.io/library",
+            "oci://[::1]:80",
+        ];
+        let allow = AllowList::parse(&prefixes).unwrap();
+        for (text, usual, is_allowed) in [
+            ("oci://REG:5000/team/m", "oci://reg:5000/team/m:latest", true),
+            (
+                "oci://reg:5000/team/m:v1@sha256:HEX",
+                "oci://reg:5000/team/m@sha256:HEX",
+                true,
+            ),
+            (
+                "oci://reg:5000/team/@blobs/sha256:HEX",
+                "oci://reg:5000/team/@blobs/sha256:HEX",
+                true,
+            ),
+            (
+                "oci://reg:5000/team2/m:V_1.0/",
+                "oci://reg:5000/team2/m:V_1.0",
+                false,
+            ),
+            (
+                "oci://reg:5000/team/../other",
+                "oci://reg:5000/other:latest",
+                false,
+            ),
+            ("oci://reg/team/m", "oci://reg/team/m:latest", false),
+            ("oci://docker.io/m:1", "oci://docker.io/library/m:1", true),
+            ("oci://[::1]:80/m", "oci://[::1]:80/m:latest", true),
+        ] {
+            assert_eq!(
+                Reference::parse(&url(text)).unwrap().to_string(),
+                url(usual).as_str()
+            );
+            assert_eq!(allow.allows_url(&url(text)), is_allowed, "{text}");
+        }
+        for path in [
+            "",
+            "/",
+            "/M",
+            "/a//b",
+            "/a%2f..",
+            "/m:",
+            "/m:../x",
+            "/m@v1",
+            "/m@sha512:HEX",
+            "/m?x",
+            "/m#x",
+        ] {
+            assert!(
+                Reference::parse(&url(&format!("oci://reg{path}"))).is_err(),
+                "{path}"
+            );
+        }
+        assert!(AllowList::parse(&["oci://reg/m:v1"]).is_err());
+        assert!(
+            AllowList::parse(&["oci://"])
+                .unwrap()
+                .allows_url(&url("oci://reg/m"))
+        );
+        assert_eq!(
+            ["http://reg", "reg/x", "u@reg", ""].map(registry),
+            [const { None }; 4]
+        );
+    }
+}

@@ -1,0 +1,96 @@
+//! Reads a source's signature before its weights.
+
+use super::{
+    AllowList, Location, SourceConfig,
+    backend::{self, Lister, Tree},
+    context::SourceFile,
+    hub,
+    trust::refusal,
+};
+use crate::task::TaskFailure;
+use bytes::Bytes;
+use mooncake_files::signature::{self, Error, Signature};
+use mooncake_proto::{
+    api::{CommitTree, ModelSpec},
+    digest::Digest,
+    manifest::{Checksum, SIGNATURE_FILE},
+};
+
+/// Reads the `model.sig` at `source` into memory.
+pub(crate) async fn read_signature(
+    source: &str,
+    size_bytes: u64,
+    allow: &AllowList,
+    config: &SourceConfig,
+) -> Result<Bytes, TaskFailure> {
+    match size_bytes {
+        0 => return Ok(Bytes::new()),
+        1..=signature::MAX_BYTES => {}
+        _ => return Err(refusal(Error::TooLarge)),
+    }
+    let location = hub::recognize(Location::parse(source)?, allow, false);
+    allow.check(SIGNATURE_FILE, &location)?;
+    let source = backend::open(&location)?;
+    let subject = SourceFile {
+        size_bytes,
+        ..SourceFile::named(SIGNATURE_FILE, location)
+    };
+    let given = ModelSpec::default();
+    Ok(source.read(&Lister::new(subject, &given, allow, config)?).await?)
+}
+
+/// Reduces a listing to what its signature covers, with the signed digests as checksums.
+///
+/// A node without keys only prepares the listing for targets that have some. It leaves a source's bad or missing
+/// signature for them to refuse, because the other targets may take the model.
+pub(super) async fn select(
+    lister: &Lister<'_>,
+    tree: &mut Tree,
+    detached: Option<&str>,
+) -> Result<(), TaskFailure> {
+    if let Some(text) = detached {
+        tree.entries.retain(|entry| entry.path != SIGNATURE_FILE);
+        tree.entries.push(signature::detached(text.as_bytes()));
+    }
+    match apply(lister, tree, detached.is_some()).await {
+        Err(failure) if failure.code == mooncake_proto::SIGNATURE_REFUSED => {
+            match lister.allow.trust().is_required() || detached.is_some() {
+                true => Err(failure),
+                false => Ok(()),
+            }
+        }
+        other => other,
+    }
+}
+
+pub(super) fn note_ignored(commit: &mut CommitTree, signature: &Signature) {
+    let paths = commit.files.iter().map(|file| &file.path);
+    commit.unsigned = paths.filter(|path| signature.ignores(path)).cloned().collect();
+}
+
+async fn apply(lister: &Lister<'_>, tree: &mut Tree, is_detached: bool) -> Result<(), TaskFailure> {
+    let entry = tree.entries.iter_mut().find(|entry| entry.path == SIGNATURE_FILE);
+    let entry = entry.ok_or_else(|| refusal(Error::Missing))?;
+    let bytes = read_signature(&entry.url, entry.size_bytes, lister.allow, &lister.config).await?;
+    let signature = Signature::parse(&bytes).map_err(refusal)?;
+    if !Checksum::parse(entry.checksum.as_deref().unwrap_or_default()).is_digest() {
+        entry.checksum = Some(format!("sha256:{}", Digest::sha256(&bytes)));
+    }
+    tree.warnings
+        .extend(signature.drop_ignored(&mut tree.entries, |entry| &entry.path));
+    let file = tree.entries.iter().find(|entry| entry.path != SIGNATURE_FILE);
+    let file = file.ok_or_else(|| {
+        TaskFailure::permanent(
+            "source_invalid",
+            "the model's signature ignores every selected file. Select others",
+        )
+    })?;
+    let trust = lister.allow.trust();
+    if trust.is_required() {
+        trust.signer(&signature, &file.url)?;
+    }
+    if let Some((commit, _)) = tree.commit.as_mut().filter(|_| !is_detached) {
+        note_ignored(commit, &signature);
+    }
+    signature.apply(&mut tree.entries).map_err(refusal)
+}

@@ -1,0 +1,186 @@
+use super::*;
+use ring::{
+    rand::SystemRandom,
+    signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair},
+};
+use serde_json::{Value, json};
+
+fn key_pair(name: &str) -> (EcdsaKeyPair, Key) {
+    let (algorithm, random) = (&ECDSA_P256_SHA256_ASN1_SIGNING, SystemRandom::new());
+    let document = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
+    let pair = EcdsaKeyPair::from_pkcs8(algorithm, document.as_ref(), &random).unwrap();
+    let text = key::pem(&[key::CURVES[0].0, pair.public_key().as_ref()].concat());
+    let key = Key::from_pem(Path::new(name), &text.replace('\n', "\r\n  ")).unwrap();
+    assert_eq!(key[0].id(), Digest::sha256(text.as_bytes()));
+    (pair, key[0].clone())
+}
+
+/// Each file contains its own name.
+fn statement(names: &[&str]) -> Value {
+    let digest = |name: &str| Digest::sha256(name.as_bytes());
+    let root = Vec::from_iter(names.iter().flat_map(|name| *digest(name).as_bytes()));
+    let resource =
+        |name: &&str| json!({"name": name, "algorithm": "sha256", "digest": digest(name).to_string()});
+    json!({
+        "_type": "https://in-toto.io/Statement/v1",
+        "predicateType": "https://model_signing/signature/v1.0",
+        "subject": [{"name": "m.gguf", "digest": {"sha256": Digest::sha256(&root).to_string()}}],
+        "predicate": {
+            "serialization": {"method": "files", "ignore_paths": ["docs", "model.sig", ""]},
+            "resources": Vec::from_iter(names.iter().map(resource)),
+        },
+    })
+}
+
+fn sign((pair, key): &(EcdsaKeyPair, Key), statement: &Value) -> Value {
+    let payload = statement.to_string();
+    let signature = pair.sign(&SystemRandom::new(), &bundle::message(payload.as_bytes()));
+    json!({
+        "mediaType": "application/vnd.dev.sigstore.bundle.v0.3+json",
+        "verificationMaterial": {"publicKey": {"hint": key.id().to_string()}},
+        "dsseEnvelope": {
+            "payload": BASE64_STANDARD.encode(payload),
+            "payloadType": bundle::PAYLOAD_TYPE,
+            "signatures": [{"sig": BASE64_STANDARD.encode(signature.unwrap())}],
+        },
+    })
+}
+
+fn parse(bundle: &Value) -> Result<Signature, Error> {
+    Signature::parse(bundle.to_string().as_bytes())
+}
+
+#[test]
+fn only_the_signing_key_verifies_and_the_hint_decides_nothing() {
+    let (own, other) = (key_pair("own.pub"), key_pair("other.pub"));
+    let mut bundle = sign(&own, &statement(&["a"]));
+    let signer = |bundle: &Value, keys: &[&Key]| parse(bundle).unwrap().signer(keys).map(Key::to_string);
+    assert!(
+        signer(&bundle, &[&other.1, &own.1])
+            .unwrap()
+            .starts_with("own (sha256:")
+    );
+    assert!(matches!(
+        signer(&bundle, &[&other.1]),
+        Err(Error::Untrusted { .. })
+    ));
+    bundle["verificationMaterial"]["publicKey"]["hint"] = other.1.id().to_string().into();
+    assert!(matches!(signer(&bundle, &[&other.1]), Err(Error::Modified(_))));
+    bundle["verificationMaterial"] = json!({"publicKey": {}});
+    assert!(signer(&bundle, &[&own.1]).is_ok());
+    bundle["dsseEnvelope"]["payload"] = BASE64_STANDARD.encode(statement(&["b"]).to_string()).into();
+    assert!(signer(&bundle, &[&own.1]).is_err());
+}
+
+#[test]
+fn a_listing_loses_ignored_files_and_gains_checksums() {
+    let signature = parse(&sign(&key_pair("k"), &statement(&["a", "b", "c", "docs/signed"]))).unwrap();
+    let entry = |(path, checksum): (&str, &str)| Entry {
+        path: path.into(),
+        size_bytes: 1,
+        checksum: Some(checksum.into()),
+        url: String::new(),
+    };
+    let blob = format!("git-blob-sha1:{}", "1".repeat(40));
+    let listed = [
+        ("a", "source-version:1"),
+        ("b", &blob),
+        ("docs/signed", ""),
+        ("model.sig", ""),
+    ];
+    let ignored = [(".gitattributes", ""), (".github/x", ""), ("docs/x", "")];
+    let mut entries = Vec::from_iter(listed.into_iter().chain(ignored).map(entry));
+    assert!(
+        signature
+            .drop_ignored(&mut entries, |entry| &entry.path)
+            .is_some()
+    );
+    signature.apply(&mut entries).unwrap();
+    let [a, signed] = ["a", "docs/signed"].map(|name| format!("sha256:{}", Digest::sha256(name.as_bytes())));
+    let expected = [
+        ("a", &*a),
+        ("b", &blob),
+        ("docs/signed", &signed),
+        ("model.sig", ""),
+    ];
+    assert_eq!(entries, expected.map(entry));
+
+    for path in ["A", "docs2", "sub/.gitignore", "sub/model.sig"] {
+        assert!(!signature.ignores(path), "{path}");
+        assert!(matches!(
+            signature.apply(&mut [entry((path, ""))]),
+            Err(Error::Unsigned(_))
+        ));
+    }
+    let emptied = Entry {
+        size_bytes: 0,
+        ..entry(("b", ""))
+    };
+    for changed in [entry(("b", &a)), emptied] {
+        assert!(matches!(
+            signature.apply(&mut [changed]),
+            Err(Error::Changed { .. })
+        ));
+    }
+    let single = parse(&sign(&key_pair("k"), &statement(&["."]))).unwrap();
+    assert_eq!(Vec::from_iter(single.files().keys()), ["m.gguf"]);
+}
+
+#[test]
+fn other_modes_and_damage_are_named() {
+    let key = key_pair("k");
+    for (pointer, value, cause) in [
+        (
+            "/verificationMaterial",
+            json!({"certificate": {}}),
+            "keyless mode, which is unsupported",
+        ),
+        (
+            "/verificationMaterial",
+            json!({"x509CertificateChain": {}}),
+            "certificate mode, which is unsupported",
+        ),
+        ("/mediaType", json!("text/plain"), "media type"),
+        ("/dsseEnvelope", Value::Null, "no `dsseEnvelope`"),
+        ("/dsseEnvelope/payload", json!("*"), "not base64"),
+        ("/dsseEnvelope/payloadType", json!("x"), "payload type"),
+        ("/dsseEnvelope/signatures", json!([]), "0 signatures"),
+        (
+            "/predicateType",
+            json!("https://model_signing/Digests/v0.1"),
+            "predicate type",
+        ),
+        (
+            "/predicate/serialization/method",
+            json!("shards"),
+            "\"shards\", which is unsupported",
+        ),
+        (
+            "/predicate/resources/0/algorithm",
+            json!("blake3"),
+            "\"blake3\", which is unsupported",
+        ),
+        ("/predicate/resources/0/digest", json!("00"), "invalid digest"),
+        ("/predicate/resources/0/name", json!("b"), "listed twice"),
+        ("/subject/0/digest", json!({}), "subject's digest"),
+    ] {
+        let mut statement = statement(&["a", "b"]);
+        let replace =
+            |document: &mut Value| document.pointer_mut(pointer).map(|field| *field = value.clone());
+        replace(&mut statement);
+        let mut bundle = sign(&key, &statement);
+        replace(&mut bundle);
+        let error = parse(&bundle).unwrap_err().to_string();
+        assert!(error.contains(cause), "{pointer}: {error}");
+    }
+    for (text, cause) in [
+        ("-----BEGIN EC PRIVATE KEY-----", "private key"),
+        ("ssh-ed25519 AAAA", "no PEM section"),
+        (&key::pem(key::CURVES[1].0), "unsupported"),
+    ] {
+        assert!(
+            Key::from_pem(Path::new("k"), text).unwrap_err().contains(cause),
+            "{text}"
+        );
+    }
+}

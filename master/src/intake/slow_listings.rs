@@ -1,0 +1,141 @@
+//! Lets a listing outlive the HTTP request that started it, so that a retry can join it.
+//!
+//! Nothing here is replicated. After a change of leader, the retry starts a new listing.
+
+use super::listing::{self, Answer, Listed, Seeding};
+use crate::{context::MasterContext, problem::ApiError};
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, Shared},
+};
+use mooncake_proto::{
+    LISTING_TIMEOUT,
+    api::{ListSource, ProblemCode, STILL_LISTING},
+    digest::Digest,
+    ids::JobId,
+    manifest::Faults,
+};
+use parking_lot::Mutex;
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+use tokio::{sync::Semaphore, time::timeout};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+
+/// How long one request waits; below the read timeout of the shipped load balancers.
+pub(crate) const REQUEST_WAIT: Duration = Duration::from_secs(50);
+/// How long a listing waits for the next request.
+const RETRY_WAIT: Duration = Duration::from_secs(120);
+const MAX_LISTINGS: usize = 1024;
+/// Listings that run concurrently. Each can be as large as a request body.
+static SLOTS: Semaphore = Semaphore::const_new(8);
+
+/// Who asks, which decides whose listing a request may join.
+#[derive(Clone, Copy)]
+pub(crate) enum Caller<'a> {
+    Job(&'a JobId),
+    /// A request without a job id, by its digest.
+    Unnamed(Digest),
+    Pin(&'a str),
+}
+
+#[derive(Default)]
+pub(crate) struct SlowListings(Mutex<HashMap<Digest, Weak<Running>>>);
+
+/// The listing stops when the last reference goes.
+struct Running {
+    answer: Shared<BoxFuture<'static, Result<Answer, ApiError>>>,
+    delivered: CancellationToken,
+}
+
+/// Keeps the listing for a retry when it is dropped.
+struct KeepForRetry(Arc<Running>);
+
+impl Drop for KeepForRetry {
+    fn drop(&mut self) {
+        let running = self.0.clone();
+        if let (false, Ok(runtime)) = (
+            running.delivered.is_cancelled(),
+            tokio::runtime::Handle::try_current(),
+        ) {
+            runtime.spawn(async move { timeout(RETRY_WAIT, running.delivered.cancelled()).await });
+        }
+    }
+}
+
+/// [`listing::list`] for an HTTP request. If that takes long, the error tells the caller to send the request again.
+pub(crate) async fn list_or_join(
+    ctx: &Arc<MasterContext>,
+    caller: Caller<'_>,
+    request: ListSource,
+    seeding: Seeding<'_>,
+) -> Result<Listed, ApiError> {
+    let running = join(ctx, caller, &request, seeding)?;
+    // Without a job id, a caller who hangs up and comes back may have changed the source in between.
+    let _keep = matches!(caller, Caller::Job(_)).then(|| KeepForRetry(running.clone()));
+    let Ok(answer) = timeout(REQUEST_WAIT, running.answer.clone()).await else {
+        drop(KeepForRetry(running));
+        let detail = "the source is still being listed. Send the same request again to join that listing";
+        let mut faults = Faults::default();
+        faults.push("/source", STILL_LISTING, detail);
+        return Err(ApiError::new(ProblemCode::Overloaded, detail).with_errors(faults.into_vec()));
+    };
+    running.delivered.cancel();
+    listing::parse(answer?, &request).await
+}
+
+fn join(
+    ctx: &Arc<MasterContext>,
+    caller: Caller<'_>,
+    request: &ListSource,
+    seeding: Seeding<'_>,
+) -> Result<Arc<Running>, ApiError> {
+    let caller = match caller {
+        Caller::Job(id) => format!("job {id}"),
+        Caller::Unnamed(digest) => format!("request {digest}"),
+        Caller::Pin(name) => format!("pin {name}"),
+    };
+    let key = Digest::sha256(&serde_json::to_vec(&(caller, &seeding.named, request)).expect("plain data"));
+    let mut all = ctx.sessions.slow_listings.0.lock();
+    all.retain(|_, running| {
+        running
+            .upgrade()
+            .is_some_and(|running| !running.delivered.is_cancelled())
+    });
+    if let Some(running) = all.get(&key).and_then(Weak::upgrade) {
+        return Ok(running);
+    }
+    if all.len() >= MAX_LISTINGS {
+        let detail = format!("{MAX_LISTINGS} listings are waiting. Try again later");
+        return Err(ApiError::new(ProblemCode::Overloaded, detail));
+    }
+    let (context, request, targets) = (ctx.clone(), request.clone(), seeding.targets.to_vec());
+    let Seeding { named, preferred, .. } = seeding;
+    let task = AbortOnDropHandle::new(tokio::spawn(async move {
+        let seeding = Seeding {
+            named,
+            preferred,
+            targets: &targets,
+        };
+        let answer = listing::answer(&context, &request, &seeding, &SLOTS, LISTING_TIMEOUT);
+        let answer = context.stopping.run_until_cancelled(answer).await;
+        Ok(answer.ok_or_else(ApiError::not_leader)??)
+    }));
+    let failed = |_| {
+        Err(ApiError::new(
+            ProblemCode::Internal,
+            "the listing ended unexpectedly",
+        ))
+    };
+    let running = Arc::new(Running {
+        answer: task
+            .map(move |result| result.unwrap_or_else(failed))
+            .boxed()
+            .shared(),
+        delivered: CancellationToken::new(),
+    });
+    all.insert(key, Arc::downgrade(&running));
+    Ok(running)
+}
