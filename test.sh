@@ -24,7 +24,8 @@ done
 
 # python3-venv: the real model is loaded with the safetensors package; e2fsprogs, mount: disks that fail; iproute2,
 # nftables: hosts and what happens between them; haproxy, nginx-light: deploy/; libfaketime: wall clocks that jump.
-scripts/setup.sh python3-venv e2fsprogs mount iproute2 nftables haproxy nginx-light libfaketime shellcheck curl openssl
+scripts/setup.sh python3-venv e2fsprogs mount iproute2 nftables haproxy nginx-light libfaketime shellcheck curl openssl \
+    docker-registry
 . scripts/env.sh
 logs=$CARGO_TARGET_DIR/test-logs
 mkdir -p "$logs"
@@ -61,7 +62,7 @@ built() {
 step fmt cargo fmt --check
 step clippy cargo clippy --quiet --workspace --all-targets -- -D warnings
 step shellcheck shellcheck -x scripts/test-{deploy,engines,monitoring,openapi,readme,sources,ui,upgrade}.sh \
-    scripts/{bench-hub,fuzz,lint,release-bin}.sh fuzz/instrument.sh deploy/{package.sh,compose/init.sh,tests/node.sh,debian/p*}
+    scripts/{bench-hub,bench-sources,fuzz,lint,release-bin}.sh fuzz/instrument.sh deploy/{package.sh,compose/init.sh,tests/node.sh,debian/p*}
 step lint scripts/lint.sh
 # First, because they build the product with failpoints and with switches that break it on purpose, which the binaries
 # under test must not have.
