@@ -11,7 +11,7 @@ weed=$(tool seaweedfs) rclone=$(tool rclone) oras=$(tool oras) signer=$(tool mod
 dir=$(mktemp -d) memory=$(mktemp -d -p /dev/shm)
 trap 'jobs -p | xargs -r kill; wait; rm -rf "$dir" "$memory"' EXIT
 await() { curl --disable --noproxy '*' --silent --fail --retry 60 --retry-delay 1 --retry-all-errors "$1" >/dev/null; }
-ctl() { "$bin/mooncakectl" --endpoint "$api" "$@" >/dev/null; }
+ctl() { "$bin/mooncakectl" --endpoint "$api" "$@" >ctl.log 2>&1 || { cat ctl.log >&2 && false; }; }
 
 cd "$dir"
 mkdir model weed

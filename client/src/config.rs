@@ -222,11 +222,11 @@ pub struct Flags {
 
     /// Stage only models that this public key has signed (PEM, P-256 or P-384); repeatable. With a prefix such as
     /// s3://team-a/, the key counts only for those sources
-    #[arg(long, value_name = "[PREFIX=]FILE", display_order = 13)]
+    #[arg(long, value_name = "[PREFIX=]FILE", display_order = 13, help_heading = None::<&str>)]
     trusted_key: Vec<String>,
 
     /// OCI registry to read without TLS; repeatable. Not needed on loopback
-    #[arg(long, value_name = "HOST[:PORT]", display_order = 13)]
+    #[arg(long, value_name = "HOST[:PORT]", display_order = 13, help_heading = None::<&str>)]
     plain_http_registry: Vec<String>,
 }
 

@@ -40,7 +40,7 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
                     .unwrap_or_default();
                 return Err(Failure::Job(format!(
                     "cannot replicate the only copies on {node}{}. Check that it is up and that another node in \
-                     service has space, or delete those models",
+                     service has space and accepts them, or delete those models",
                     escape(&why)
                 )));
             }

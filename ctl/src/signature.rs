@@ -125,7 +125,12 @@ impl Detached {
         let text = read(path, MAX_DETACHED_SIGNATURE_BYTES as u64)?;
         Ok(Self {
             path: path.into(),
-            signature: Signature::parse(text.as_bytes()).map_err(refused)?,
+            signature: Signature::parse(text.as_bytes()).map_err(|why| {
+                let path = path.display();
+                Failure::usage(format!(
+                    "--signature {path} is not a model.sig that can be used: {why}"
+                ))
+            })?,
             text,
         })
     }

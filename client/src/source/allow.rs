@@ -271,7 +271,7 @@ impl Entry {
                     ));
                 } else if scheme == "oci" {
                     prefix = oci::prefix(&url[url::Position::BeforeHost..]).ok_or_else(|| {
-                        wrong("use oci://, oci://REGISTRY/ or oci://REGISTRY/REPOSITORY, without a tag")
+                        wrong("use oci://, oci://REGISTRY/ or oci://REGISTRY/REPOSITORY, in lowercase and without a tag")
                     })?;
                 } else if scheme != "hf" && !prefix.is_empty() {
                     prefix = components(&url).map_err(|e| wrong(&e.to_string()))?;

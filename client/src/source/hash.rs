@@ -122,7 +122,7 @@ fn mismatch(file: &SourceFile, prefix: &str, expected: &str, actual: &str) -> Ta
         TaskFailure::retryable("checksum_mismatch", message)
     } else {
         let message =
-            format!("{what}. Correct the checksum in the manifest, or bring back the file it was made from");
+            format!("{what}. Restore the file, or correct the manifest or model.sig that has the checksum");
         TaskFailure::permanent("checksum_mismatch", message)
     }
 }

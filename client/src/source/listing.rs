@@ -5,7 +5,7 @@ use super::{
     backend::{self, Lister, SourceError},
     context::SourceFile,
     http::Fetcher,
-    hub, provenance, signed,
+    hub, oci, provenance, signed,
 };
 use crate::task::TaskFailure;
 use mooncake_files::{Entry, Filter, fingerprint, hub_revision};
@@ -98,6 +98,9 @@ pub(crate) async fn list_source(
     let mut listing = SourceListing::default();
     listing.manifest = mooncake_files::manifest(&request.model, derived, tree.entries, None);
     (listing.warnings, listing.weights) = (tree.warnings, weights);
+    if let Location::Url(url) = &location {
+        listing.name = oci::tag(url);
+    }
     if let Some((mut commit, name)) = tree.commit {
         // Under an id of the caller's choice it is a repository of its own, which the hub cannot complete.
         if let Some(id) = request

@@ -11,7 +11,7 @@ use crate::task::TaskFailure;
 use bytes::Bytes;
 use mooncake_files::signature::{self, Error, Signature};
 use mooncake_proto::{
-    api::{CommitTree, ModelSpec},
+    api::{CommitTree, ModelSpec, Warning},
     digest::Digest,
     manifest::{Checksum, SIGNATURE_FILE},
 };
@@ -56,7 +56,14 @@ pub(super) async fn select(
         Err(failure) if failure.code == mooncake_proto::SIGNATURE_REFUSED => {
             match lister.allow.trust().is_required() || detached.is_some() {
                 true => Err(failure),
-                false => Ok(()),
+                false => {
+                    tree.warnings.push(Warning {
+                        code: failure.code,
+                        pointer: None,
+                        detail: format!("on nodes with trusted keys, {}", failure.message),
+                    });
+                    Ok(())
+                }
             }
         }
         other => other,

@@ -271,6 +271,7 @@ impl FakeSession {
     pub async fn order(&self, model: &ModelRef, attempt: u64, body: OrderBody) {
         let order = pb::Order {
             bases: Vec::new(),
+            origin: String::new(),
             share: None,
             model: Some(model.clone().into()),
             generation: 1,

@@ -38,7 +38,7 @@ const FIELDS: &str = "job_id model manifest seed_node_id target_nodes replica_po
 pub fn is_document(path: &Path) -> Result<bool, Failure> {
     let unreadable = |e| {
         Failure::usage(format!(
-            "cannot read {}: {e}. Pass a directory, a model file, a URL such as hf://org/name, or the output of `mooncakectl manifest create`",
+            "cannot read {}: {e}. Pass a directory, a model file, a URL such as hf://org/name or oci://registry/name:tag, or the output of `mooncakectl manifest create`",
             path.display()
         ))
     };

@@ -34,7 +34,7 @@ const GIT_PATHS: [&str; 4] = [".git", ".gitattributes", ".github", ".gitignore"]
 #[allow(missing_docs)]
 pub enum Error {
     #[error(
-        "it has no model.sig. Sign it with `model_signing sign key`, or pass a signature with --signature"
+        "it has no model.sig at its top level. Sign it with `model_signing sign key`, or pass a signature with --signature"
     )]
     Missing,
     #[error("its signature is larger than the limit of {MAX_BYTES} bytes. Sign fewer files")]
@@ -45,7 +45,9 @@ pub enum Error {
         "its signature uses {0}, which is unsupported. Sign it with `model_signing sign key` and a P-256 or P-384 key"
     )]
     Unsupported(String),
-    #[error("it was signed with {signer}, which is not a trusted key (trusted: {trusted})")]
+    #[error(
+        "it was signed with {signer}, which is not a trusted key (trusted: {trusted}). Sign it with one of those, or trust this key"
+    )]
     Untrusted { signer: String, trusted: String },
     #[error("its signature names the key {0}, but does not verify with it: the signature was modified")]
     Modified(String),

@@ -180,7 +180,7 @@ async fn ask_until_settled(
             let (mut seeds, denied) = ctx.sessions.with_access(rest, &request.request.source).await;
             let listers: Vec<_> = seeds.iter().filter(|node| may_list(node)).cloned().collect();
             without_access.extend(denied.into_iter().filter(|(node, _)| may_list(node)));
-            if let Some((lister, json)) = ask(ctx, request, &listers, &mut errors).await {
+            if let Some((lister, json)) = ask(ctx, request, &listers, seeding.targets, &mut errors).await {
                 seeds.retain(|node| *node != lister && errors.iter().all(|(failed, _)| failed != node));
                 seeds.insert(0, lister);
                 return Ok((json, candidates.arrange(seeds)));
@@ -243,6 +243,13 @@ fn is_worth_more_nodes(errors: &[(NodeId, CallError)]) -> bool {
         && !errors.iter().any(is_final)
 }
 
+/// A signature that a target has refused is worth listing only for another target.
+fn may_follow(errors: &[(NodeId, CallError)], node: &NodeId, targets: &[NodeId]) -> bool {
+    let is_verdict =
+        |error: &(NodeId, CallError)| code(error) == SIGNATURE_REFUSED && targets.contains(&error.0);
+    targets.contains(node) || !errors.iter().any(is_verdict)
+}
+
 /// Whether every other node would fail in the same way.
 fn is_final(error: &(NodeId, CallError)) -> bool {
     matches!(code(error), "source_invalid" | "limit_exceeded")
@@ -260,6 +267,7 @@ async fn ask(
     ctx: &MasterContext,
     request: &ListSource,
     nodes: &[NodeId],
+    targets: &[NodeId],
     errors: &mut Vec<(NodeId, CallError)>,
 ) -> Option<(NodeId, Vec<u8>)> {
     let body = Body::List(serde_json::json!(request).to_string().into());
@@ -270,13 +278,14 @@ async fn ask(
     let (mut waiting, mut calls, mut width) = (nodes.iter(), FuturesUnordered::new(), 1);
     loop {
         while calls.len() < width
-            && let Some(node) = waiting.next()
+            && let Some(node) = waiting.find(|node| may_follow(errors, node, targets))
         {
             calls.push(call(node.clone()));
         }
         if let Ok(response) = timeout(HEDGE_INTERVAL, calls.next()).await {
             match response? {
-                (Ok(json), node) => return Some((node, json)),
+                (Ok(json), node) if may_follow(errors, &node, targets) => return Some((node, json)),
+                (Ok(_), _) => {}
                 (Err(error), node) => {
                     errors.push((node, error));
                     if errors.last().is_some_and(is_final) {
@@ -365,5 +374,31 @@ mod tests {
         assert_eq!(nodes_tried("source_unavailable"), Some(16));
         assert_eq!(nodes_tried("source_rate_limited"), Some(16));
         assert_eq!(nodes_tried("source_forbidden"), Some(256));
+    }
+
+    #[test]
+    fn only_targets_list_what_a_target_has_refused() {
+        let [target, other, outsider] = ["a:1", "b:1", "c:1"].map(|id| NodeId(id.into()));
+        let targets = [target.clone(), other.clone()];
+        let failed = |node: &NodeId, code: &str| {
+            let (code, message) = (code.into(), String::new());
+            [(node.clone(), CallError::Failed { code, message })]
+        };
+        assert!(may_follow(&failed(&target, SIGNATURE_REFUSED), &other, &targets));
+        assert!(!may_follow(
+            &failed(&target, SIGNATURE_REFUSED),
+            &outsider,
+            &targets
+        ));
+        assert!(may_follow(
+            &failed(&target, "source_forbidden"),
+            &outsider,
+            &targets
+        ));
+        assert!(may_follow(
+            &failed(&outsider, SIGNATURE_REFUSED),
+            &outsider,
+            &targets
+        ));
     }
 }

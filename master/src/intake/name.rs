@@ -52,7 +52,15 @@ impl Name {
     /// `None` if an older node listed a hub's web URL, and so did not say which name it resolved.
     pub(super) fn of(listing: &SourceListing) -> Option<Self> {
         let Some(tree) = &listing.tree else {
-            return (listing.manifest.provider.as_deref() != Some(HUB_PROVIDER)).then(Self::default);
+            let mut name = Self::default();
+            if let Some(tag) = listing
+                .name
+                .as_ref()
+                .filter(|tag| tag.len() <= MAX_MODEL_COMPONENT_BYTES)
+            {
+                name.naming.name = RefName::Named(tag.clone());
+            }
+            return (listing.manifest.provider.as_deref() != Some(HUB_PROVIDER)).then_some(name);
         };
         let mut name = Self::of_commit(listing.name.as_deref(), tree);
         // Stored under another revision, the files are no longer that commit.

@@ -187,7 +187,7 @@ impl Driver {
             seal: artifact.seal.map(Into::into),
             reread: check.reread,
             for_job: !check.reread && !check.jobs.is_empty(),
-            origin: state.origin_for_trust(model),
+            origin: state.origin_for_trust(model, node),
         });
         // A reread can take hours, during which an old state would keep its memory.
         drop(state);

@@ -63,9 +63,11 @@ impl OrderSender {
 
     fn origin(&self, order: &Order) -> String {
         match order.body {
-            OrderBody::Acquire(_) | OrderBody::Replicate { .. } => {
-                self.ctx.consensus.state().origin_for_trust(&order.model)
-            }
+            OrderBody::Acquire(_) | OrderBody::Replicate { .. } => self
+                .ctx
+                .consensus
+                .state()
+                .origin_for_trust(&order.model, &self.node),
             _ => String::new(),
         }
     }

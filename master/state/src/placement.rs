@@ -204,14 +204,12 @@ impl State {
         self.first_source(&self.data.lifecycle.origins.get(model)?.sources)
     }
 
-    /// Where the model came from, as far as any node may know: without a query, which may hold a signature. Empty if
-    /// neither its first job nor a running one names a source.
-    pub fn origin_for_trust(&self, model: &ModelRef) -> String {
-        let running = || {
-            self.live_jobs_of(model)
-                .find_map(|(_, job)| self.first_source(&job.sources))
-        };
-        let mut source = self.origin_source(model).or_else(running).unwrap_or_default();
+    /// The source that selects the node's trusted keys: that of its job, or else of the model's download. It has no
+    /// query, which may hold a signature, and is empty if there is none.
+    pub fn origin_for_trust(&self, model: &ModelRef, node: &NodeId) -> String {
+        let mut jobs = self.live_jobs_of(model).filter(|(_, job)| job.is_open(node));
+        let of_job = jobs.find_map(|(_, job)| self.first_source(&job.sources));
+        let mut source = of_job.or_else(|| self.origin_source(model)).unwrap_or_default();
         if !source.starts_with('/') {
             source.truncate(source.find(['?', '#']).unwrap_or(source.len()));
         }

@@ -22,7 +22,8 @@ async fn a_real_model_equals_oras_pull_while_its_tag_moves_and_tokens_expire() -
     let digest = registry.oras("resolve /team/mini:v1", pulled.path()).await?;
     let mut cluster = registry.cluster().await?;
     // The download then lasts for more than two tokens.
-    cluster.clients[0].args_mut().push("--download-limit=7MiB".into());
+    let flags = ["--download-limit=7MiB", "--source-connections=1"];
+    cluster.clients[0].args_mut().extend(flags.map(String::from));
     restart(&mut cluster, 0, &[]).await?;
     registry.behaviour.lock().hides_lifetime = true;
 
@@ -111,6 +112,13 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
     registry.behaviour.lock().storage_requests = 0;
     distribute(&mut cluster, &redirected("team/a:v2"), model.path()).await?;
     assert_eq!(registry.behaviour.lock().storage_requests, 1);
+    // A tag is a name, and `latest` is the default one.
+    assert_pinned(&cluster, 1, "team/a@v2", model.path()).await?;
+    let latest = directory(&[
+        ("sub/w.bin", &std::fs::read(model.path().join("sub/w.bin"))?),
+        ("config.json", b"team/a"),
+    ])?;
+    assert_pinned(&cluster, 1, "team/a", latest.path()).await?;
 
     registry
         .oras("push /team/packed:latest sub config.json", model.path())
@@ -201,7 +209,7 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
     )
     .await?;
 
-    let (data, links) = (Arc::new(noise(24 << 20)), Arc::default());
+    let (data, links) = (Arc::new(noise(33 << 20)), Arc::default());
     let (url, _server) = serve(
         axum::Router::new()
             .fallback(odd)

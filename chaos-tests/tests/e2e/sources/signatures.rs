@@ -129,6 +129,23 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
         damage(dir.as_ref())?;
         bad.push((dir, why));
     }
+    // The node without keys does not step in for targets that have refused.
+    mock.lock().put("bad", bad[0].0.as_ref())?;
+    for source in ["s3://b/bad", &bad[0].0] {
+        let args = ["distribute", source, "--to", &nodes[1..].join(","), "--watch"];
+        let (code, _, errors) = cluster.ctl(&[0], &args).await?;
+        assert!(code != 0 && errors.contains(bad[0].1), "{code} {errors}");
+        assert!(final_folders(&roots[0]).is_empty());
+    }
+    mock.lock().put("bad", bad[4].0.as_ref())?;
+    let (code, _, errors) = cluster
+        .ctl(&[0], &["distribute", "s3://b/bad", "--all", "--dry-run"])
+        .await?;
+    assert!(
+        code == 0 && errors.contains("on nodes with trusted keys"),
+        "{code} {errors}"
+    );
+
     for (dir, why) in &bad {
         let (code, _, errors) = signer.verify(dir, "release").await?;
         assert!(code == 1 && errors.contains(why), "{dir}: {code} {errors}");
@@ -198,6 +215,15 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
         let (_, shown, _) = cluster.ctl(&[0], &["models", "get", &name.join("@")]).await?;
         assert!(shown.contains(&format!("{key} (sha256:")), "{shown}");
     }
+
+    // A job's own source selects the key, even if the content has come from another.
+    let mut promoted =
+        json!({"source": "s3://b/elsewhere", "target_nodes": [nodes[0]], "seed_node_id": nodes[0]});
+    promoted["model"] = json!({"model_id": "promoted", "revision": "1"});
+    promoted["signature"] = json!(fs::read_to_string(format!("{team}/model.sig"))?);
+    cluster.complete(&promoted, JOB).await?;
+    (promoted["source"], promoted["target_nodes"]) = (json!("s3://b/team/m"), json!([nodes[1]]));
+    cluster.complete(&promoted, JOB).await?;
 
     let subset = copy(&good, &models.path().join("subset")).await?;
     fs::remove_dir_all(format!("{subset}/sub"))?;

@@ -77,7 +77,7 @@ pub(super) async fn fetch(
     if file.carried_over && context.needs_provenance(file) {
         transfer.revalidate().await?;
     }
-    let mut queue = parts(context, file);
+    let mut queue = parts(context, file, &transfer.endpoint);
     let Some(first) = queue.pop_front() else {
         return Ok(());
     };
@@ -90,9 +90,13 @@ pub(super) async fn fetch(
 }
 
 /// The runs of missing blocks, cut into requests.
-fn parts(context: &Context, file: &SourceFile) -> VecDeque<Range<u32>> {
-    // Several parts per connection, so that all of them stay busy until the end.
-    let share = context.artifact.manifest().total_size_bytes / (4 * connections::max() as u64);
+fn parts(context: &Context, file: &SourceFile, endpoint: &Endpoint<'_>) -> VecDeque<Range<u32>> {
+    let share = match endpoint {
+        // A registry authorizes each request and reads megabytes ahead for it.
+        Endpoint::Blob(_) => u64::MAX,
+        // Several parts per connection, so that all of them stay busy until the end.
+        _ => context.artifact.manifest().total_size_bytes / (4 * connections::max() as u64),
+    };
     let part_bytes = share.max(limits::MIN_PART_BYTES).min(context.config.part_bytes);
     let longest = (part_bytes / u64::from(context.artifact.blocks().block_size())).max(1) as u32;
     let mut parts: VecDeque<Range<u32>> = VecDeque::new();

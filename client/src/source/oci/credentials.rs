@@ -62,7 +62,7 @@ pub(super) async fn find(registry: &str) -> Result<Option<DockerCredential>, Tro
         return Ok(None);
     }
     // The parser's own message could quote a password.
-    let config: Config = serde_json::from_slice(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes))
+    let mut config: Config = serde_json::from_slice(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes))
         .map_err(|e| misconfigured(format!("{} is invalid at line {}", path.display(), e.line())))?;
     let server = if registry == DOCKER_HUB {
         "https://index.docker.io/v1/"
@@ -79,6 +79,11 @@ pub(super) async fn find(registry: &str) -> Result<Option<DockerCredential>, Tro
         && let Some(credential) = ask_helper(&format!("docker-credential-{name}"), server).await?
     {
         return Ok(Some(credential));
+    }
+    // Docker takes an empty field for an absent one.
+    let entries = config.auths.as_object_mut().into_iter().flatten();
+    for entry in entries.filter_map(|(_, entry)| entry.as_object_mut()) {
+        entry.retain(|_, value| value != "");
     }
     let auths = json!({"auths": config.auths}).to_string();
     match docker_credential::get_credential_from_reader(auths.as_bytes(), registry) {

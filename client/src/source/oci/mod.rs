@@ -5,7 +5,7 @@ mod manifest;
 mod reference;
 mod session;
 
-pub(super) use reference::{Reference, prefix, registry};
+pub(super) use reference::{Reference, prefix, registry, tag};
 pub(super) use session::Sessions;
 
 use super::{

@@ -54,6 +54,12 @@ pub(in crate::source) fn prefix(text: &str) -> Option<Vec<String>> {
     [registry(host)].into_iter().chain(names).collect()
 }
 
+/// The tag by which an `oci://` source asks for its model, even if it also has a digest. `latest` is the default name.
+pub(in crate::source) fn tag(url: &Url) -> Option<String> {
+    let (_, tag) = url.path().split('@').next()?.split_once(':')?;
+    Some(tag.trim_end_matches('/').to_owned()).filter(|tag| url.scheme() == "oci" && tag != "latest")
+}
+
 fn is_component(text: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     text.starts_with(is_plain) && text.chars().all(|c| is_plain(c) || "._-".contains(c))

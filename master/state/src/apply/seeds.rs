@@ -36,7 +36,7 @@ impl Apply<'_> {
     pub(super) fn replace_seed(&mut self, down: &NodeId) {
         let jobs = self.state.live_jobs_on(down).filter(|(_, job)| job.seed == *down);
         for id in Vec::from_iter(jobs.map(|(id, _)| id.clone())) {
-            if let Some(seed) = self.spare_seed(&id) {
+            if let Some(seed) = self.spare_seed(&id, |_| true) {
                 let detail = format!("seed {down} went down and was replaced by {seed}");
                 self.set_seed(&id, seed, detail);
             }
@@ -52,7 +52,9 @@ impl Apply<'_> {
             failure.code == SIGNATURE_REFUSED && self.state.cluster_version() >= METADATA_CLUSTER_VERSION;
         let worthwhile =
             is_untrusted || (self.state.has_placement() && is_worth_another_seed(&failure.code, replaced));
-        let Some(seed) = self.spare_seed(id).filter(|_| worthwhile) else {
+        // What a target refuses is worth downloading only for another target.
+        let is_wanted = |node: &NodeId| !is_untrusted || !job.is_target(&job.seed) || job.is_target(node);
+        let Some(seed) = self.spare_seed(id, is_wanted).filter(|_| worthwhile) else {
             return false;
         };
         let failed = job.seed.clone();
@@ -71,12 +73,13 @@ impl Apply<'_> {
         true
     }
 
-    fn spare_seed(&self, id: &JobId) -> Option<NodeId> {
+    fn spare_seed(&self, id: &JobId, is_wanted: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
         let (state, job) = (&*self.state, &self.state.data.jobs[id]);
         let usable = |node: &&NodeId| {
             **node != job.seed && state.is_in_service(node) && (job.is_open(node) || !job.is_target(node))
         };
-        state.job_options(id)?.spare_seeds.iter().find(usable).cloned()
+        let spares = &state.job_options(id)?.spare_seeds;
+        spares.iter().filter(usable).find(|node| is_wanted(node)).cloned()
     }
 
     fn set_seed(&mut self, id: &JobId, seed: NodeId, why: String) {

@@ -235,7 +235,7 @@ impl Registry {
 
     /// Three nodes that trust this registry, and have the password of `node`.
     pub async fn cluster(&self) -> Result<Cluster> {
-        let login = json!({"auth": auth("node", SECRET)});
+        let login = json!({"auth": auth("node", SECRET), "identitytoken": ""});
         self.configure(&json!({"auths": {&self.host: login, &self.redirecting: login}}))?;
         let (dir, ca) = (self.path(""), self.path("ca.pem"));
         let programs = format!("{dir}:{}", std::env::var("PATH")?);
