@@ -2,7 +2,9 @@
 
 import axe from "axe-core";
 import assert from "node:assert/strict";
-import { existsSync, readFileSync } from "node:fs";
+import { execFileSync } from "node:child_process";
+import { generateKeyPairSync } from "node:crypto";
+import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { chromium } from "playwright-core";
 import { Cluster, DEADLINE_MS, binary, eventually } from "./cluster.js";
@@ -179,6 +181,23 @@ test("a cluster with TLS and tokens", async (t) => {
     assert.doesNotMatch(await page.content(), /gpu-1/);
     assert.equal(await page.evaluate(() => Object.values(sessionStorage).join("")), "");
   });
+});
+
+test("a model's details name its signer", async (t) => {
+  const cluster = await new Cluster().start(t, { masters: 1 });
+  const [source, key] = [cluster.source("signed", 1), `${cluster.dir}/release`];
+  const pair = generateKeyPairSync("ec", { namedCurve: "P-256" });
+  writeFileSync(`${key}.key`, pair.privateKey.export({ type: "sec1", format: "pem" }));
+  writeFileSync(`${key}.pub`, pair.publicKey.export({ type: "spki", format: "pem" }));
+  const tool = execFileSync("scripts/test-sources.sh", ["model-signing"], { encoding: "utf8" }).trim();
+  execFileSync(tool, ["sign", "key", source, `--private_key=${key}.key`, `--signature=${source}/model.sig`]);
+  await cluster.addNode(`--trusted-key=${key}.pub`);
+  await cluster.ctl("distribute", source, "--all", "--watch");
+  const { page, faults, region, dialog } = await open(t, cluster, await cluster.leader());
+  await region("Models").getByRole("button", { name: "signed" }).click();
+  await see(dialog, "signed by release (sha256:");
+  await inspect(page, "signer");
+  assert.deepEqual(faults, []);
 });
 
 test("1,000 nodes, without tokens", async (t) => {

@@ -3,7 +3,7 @@
 use crate::{api::Api, cli::Cli, error::Failure, manifest, output};
 use mooncake_files::{
     Filter, LocalFile, Tree,
-    signature::{self, Error, Key, Signature},
+    signature::{self, Error, Key, REFUSAL, Signature},
 };
 use mooncake_program::input;
 use mooncake_proto::{
@@ -110,7 +110,7 @@ fn drop_signatures(tree: &mut Tree, path: &Path) {
 }
 
 fn refused(why: Error) -> Failure {
-    Failure::usage(format!("the model fails the signature check: {why}"))
+    Failure::usage(format!("{REFUSAL}: {why}"))
 }
 
 /// The value of `--signature`.

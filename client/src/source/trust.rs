@@ -2,7 +2,7 @@
 
 use super::{AllowList, Location, allow::ALLOW_FLAG, hub};
 use crate::task::TaskFailure;
-use mooncake_files::signature::{Key, Signature};
+use mooncake_files::signature::{Key, REFUSAL, Signature};
 use mooncake_program::input;
 use mooncake_proto::SIGNATURE_REFUSED;
 use std::{fmt::Display, path::Path};
@@ -15,7 +15,7 @@ pub(crate) struct Trust(Vec<(Key, Option<AllowList>)>);
 
 /// Why this node does not stage a model.
 pub(crate) fn refusal(why: impl Display) -> TaskFailure {
-    let message = format!("the model fails the signature check: {why}");
+    let message = format!("{REFUSAL}: {why}");
     TaskFailure::permanent(SIGNATURE_REFUSED, message)
 }
 

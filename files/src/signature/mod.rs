@@ -25,6 +25,8 @@ use std::{
 
 /// Largest signature that is read: about 150,000 files.
 pub const MAX_BYTES: u64 = 32 << 20;
+/// Starts the message of a refusal, which is all that a job keeps of it.
+pub const REFUSAL: &str = "the model fails the signature check";
 /// What the tool leaves out by default. Its first releases did not record that.
 const GIT_PATHS: [&str; 4] = [".git", ".gitattributes", ".github", ".gitignore"];
 

@@ -216,9 +216,11 @@ impl Pull {
             Some(found) if !found.tree.is_partial => return Ok(found),
             partial => partial,
         };
+        // What a node with trusted keys refuses, another may take.
+        let key = format!("{} {source}", self.ctx.sessions.requires_signatures([&self.node]));
         let listing = self
             .listing
-            .insert(self.ctx.sessions.listings.share(&source))
+            .insert(self.ctx.sessions.listings.share(&key))
             .clone();
         let listed = listing.get_or_init(|| self.list(source, known.is_none())).await;
         let tree = match (listed.clone(), known) {

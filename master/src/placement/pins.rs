@@ -7,6 +7,7 @@ use super::{
     pin_status::{Progress, failures, progress, selected},
     rank::{Candidates, Download, is_path},
 };
+use mooncake_files::signature;
 use mooncake_proto::{
     api::{NodeStatus, PIN_JOB_PREFIX},
     ids::{MAX_NODE_ID_BYTES, NodeId},
@@ -233,13 +234,13 @@ impl<'a> Round<'a> {
             options.generation = state.artifact(&content.model).map(|artifact| artifact.generation);
         } else if named.is_none() || settings.extra_seeds > 0 {
             options.extra_seeds = settings.extra_seeds;
-            let failed = targets
-                .iter()
-                .map(|node| match progress(state, pin, version, node) {
-                    Progress::Failed { failures, .. } => failures,
-                    _ => 0,
-                });
-            let failed_jobs = failed.max().unwrap_or(0);
+            let (mut failed_jobs, mut is_refused) = (0, false);
+            for node in &targets {
+                if let Progress::Failed { failures, error, .. } = progress(state, pin, version, node) {
+                    failed_jobs = failed_jobs.max(failures);
+                    is_refused |= error.contains(signature::REFUSAL);
+                }
+            }
             // Only a seed that has the base can send deltas. After a failure, access to the source matters more.
             let with_base = (failed_jobs == 0).then(|| self.seed_with_base(content, &targets));
             let mut preferred =
@@ -252,6 +253,10 @@ impl<'a> Round<'a> {
                 preferred: &preferred,
                 failed_jobs,
             });
+            // Another seed would only stage what the targets refuse.
+            if is_refused {
+                candidates.nodes.retain(|node| targets.contains(node));
+            }
             if let Some(seed) = named.or(candidates.nodes.first()) {
                 self.ranking.assign(seed, 0, 1);
             }

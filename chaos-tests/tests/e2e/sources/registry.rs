@@ -133,6 +133,23 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
     )
     .await?;
 
+    // Without `latest`, pull-through takes the pinned tag, not the newest.
+    let hubs = crate::hub::enable_hubs(&mut cluster, &["--hub-pull-through"]).await?;
+    cluster.wait_ready().await?;
+    for (tag, command) in [("v1", "pin create t"), ("canary", "distribute")] {
+        let dir = directory(&[("config.json", tag.as_bytes())])?;
+        registry
+            .oras(&format!("push /team/t:{tag} config.json"), dir.path())
+            .await?;
+        let command = format!("{command} {}:{tag} --all --watch", source("team/t"));
+        let (code, _, errors) = cluster.ctl(&[0], &Vec::from_iter(command.split(' '))).await?;
+        assert_eq!(code, 0, "{errors}");
+    }
+    for (revision, content) in [("main", "v1"), ("canary", "canary")] {
+        let url = format!("{}/team/t/resolve/{revision}/config.json", hubs[0]);
+        assert_eq!(cluster.http.get(url).send().await?.text().await?, content);
+    }
+
     // Other tools' layers, each behind an index.
     let blob = directory(&[("blob", b"GGUF")])?;
     registry.oras("push /team/formats:blob blob", blob.path()).await?;

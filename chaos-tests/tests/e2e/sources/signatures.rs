@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::{
+    bed::eventually,
     hub::{enable_hubs, engine},
     names::upstream::{REPO, Upstream, respond},
 };
@@ -137,6 +138,15 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
         assert!(code != 0 && errors.contains(bad[0].1), "{code} {errors}");
         assert!(final_folders(&roots[0]).is_empty());
     }
+    cluster
+        .operate(&["pin", "create", "p", &bad[2].0, "--to", &nodes[1]])
+        .await?;
+    eventually("the pin is refused again", async || {
+        let (_, pin, _) = cluster.ctl(&[0], &["pin", "get", "p"]).await?;
+        Ok((pin.contains("does not cover") && !pin.contains("failure 1")).then_some(()))
+    })
+    .await?;
+    assert!(final_folders(&roots[0]).is_empty());
     mock.lock().put("bad", bad[4].0.as_ref())?;
     let (code, _, errors) = cluster
         .ctl(&[0], &["distribute", "s3://b/bad", "--all", "--dry-run"])
@@ -187,13 +197,6 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
         file["checksum"] = Value::Null;
     }
     fails(&mut cluster, &body, "has changed since it was signed").await?;
-    let (code, _, errors) = cluster
-        .ctl(
-            &[0],
-            &["pin", "create", "p", &bad[2].0, "--to", &nodes[1], "--watch"],
-        )
-        .await?;
-    assert!(code != 0 && errors.contains("does not cover"), "{code} {errors}");
     mock.lock().put("elsewhere", team.as_ref())?;
     fails(
         &mut cluster,

@@ -11,7 +11,10 @@ use crate::{
     placement::is_path,
 };
 use axum::response::Response;
-use mooncake_files::{Weights, signature::Signature};
+use mooncake_files::{
+    Weights,
+    signature::{REFUSAL, Signature},
+};
 use mooncake_proto::{
     api::{CreateJobRequest, JobPreview, ListRequest, ListSource, SourceJobRequest},
     digest::Digest,
@@ -56,7 +59,7 @@ pub(super) fn check_signature(text: Option<&str>) -> Result<(), ApiError> {
         ),
         Some(text) => match Signature::parse(text.as_bytes()) {
             Ok(_) => return Ok(()),
-            Err(why) => format!("the model fails the signature check: {why}"),
+            Err(why) => format!("{REFUSAL}: {why}"),
         },
     };
     Err(ApiError::invalid("/signature", why))

@@ -57,12 +57,16 @@ fn catalog(state: &State, repo: &str) -> NodeCatalog {
         let Some(seal) = artifact.seal else { continue };
         // Of a hub's version, only the records say that it is `main`.
         let pulled_as = Vec::from_iter((model.provider == HUB_PROVIDER).then(|| model.revision.clone()));
+        // Without a request for `main`, as with OCI tags, a pinned version stands in for it.
+        let pins = state
+            .pins()
+            .filter(|(_, pin)| pulled_as.is_empty() && pin.current.content.model == *model);
         let version = Version {
             model: model.clone(),
             path: Default::default(),
             intact: true,
             commit: names::version_id(model, &seal.root),
-            pins: Vec::new(),
+            pins: pins.map(|(name, _)| name.clone()).collect(),
             pulled_as,
         };
         catalog.versions.push(names::Entry::new(version, false));

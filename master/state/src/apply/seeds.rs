@@ -36,7 +36,7 @@ impl Apply<'_> {
     pub(super) fn replace_seed(&mut self, down: &NodeId) {
         let jobs = self.state.live_jobs_on(down).filter(|(_, job)| job.seed == *down);
         for id in Vec::from_iter(jobs.map(|(id, _)| id.clone())) {
-            if let Some(seed) = self.spare_seed(&id, |_| true) {
+            if let Some(seed) = self.spare_seed(&id) {
                 let detail = format!("seed {down} went down and was replaced by {seed}");
                 self.set_seed(&id, seed, detail);
             }
@@ -45,7 +45,7 @@ impl Apply<'_> {
 
     /// The job's seed has used its last attempt. Returns whether a spare seed takes over.
     pub(super) fn replace_failed_seed(&mut self, id: &JobId, failure: &Failure) -> bool {
-        let job = &self.state.data.jobs[id];
+        let job = self.state.data.jobs[id].clone();
         let replaced = job.warnings.iter().filter(|w| w.code == SEED_REPLACED).count();
         // The next seed may have other trusted keys, or none.
         let is_untrusted =
@@ -53,8 +53,13 @@ impl Apply<'_> {
         let worthwhile =
             is_untrusted || (self.state.has_placement() && is_worth_another_seed(&failure.code, replaced));
         // What a target refuses is worth downloading only for another target.
-        let is_wanted = |node: &NodeId| !is_untrusted || !job.is_target(&job.seed) || job.is_target(node);
-        let Some(seed) = self.spare_seed(id, is_wanted).filter(|_| worthwhile) else {
+        if is_untrusted
+            && job.is_target(&job.seed)
+            && let Some(options) = self.state.data.lifecycle.options.get_mut(id)
+        {
+            options.spare_seeds.retain(|spare| job.is_target(spare));
+        }
+        let Some(seed) = self.spare_seed(id).filter(|_| worthwhile) else {
             return false;
         };
         let failed = job.seed.clone();
@@ -73,13 +78,12 @@ impl Apply<'_> {
         true
     }
 
-    fn spare_seed(&self, id: &JobId, is_wanted: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
+    fn spare_seed(&self, id: &JobId) -> Option<NodeId> {
         let (state, job) = (&*self.state, &self.state.data.jobs[id]);
         let usable = |node: &&NodeId| {
             **node != job.seed && state.is_in_service(node) && (job.is_open(node) || !job.is_target(node))
         };
-        let spares = &state.job_options(id)?.spare_seeds;
-        spares.iter().filter(usable).find(|node| is_wanted(node)).cloned()
+        state.job_options(id)?.spare_seeds.iter().find(usable).cloned()
     }
 
     fn set_seed(&mut self, id: &JobId, seed: NodeId, why: String) {
