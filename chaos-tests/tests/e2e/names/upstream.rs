@@ -30,27 +30,20 @@ pub(crate) struct Upstream {
 impl Upstream {
     /// Adds a commit with new content: 2 MiB for weights, and a few bytes for other files.
     pub(crate) fn push(&mut self, name: &str, paths: &str) -> String {
-        let text = Digest::new(rand::random()).to_string()[..40].to_owned();
+        let commit = Digest::new(rand::random()).to_string()[..40].to_owned();
         let content = |path: &str| match !path.ends_with(".json") {
             true => rand::random::<[u8; 32]>().repeat(1 << 16),
-            false => text.clone().into_bytes(),
+            false => commit.clone().into_bytes(),
         };
-        self.push_files(
-            name,
-            paths
-                .split(' ')
-                .map(|path| (path.to_owned(), content(path)))
-                .collect(),
-        )
+        let files = Files::from_iter(paths.split(' ').map(|path| (path.to_owned(), content(path))));
+        self.push_files(name, &commit, files);
+        commit
     }
 
-    pub(crate) fn push_files(&mut self, name: &str, files: Files) -> String {
-        let commit = Digest::new(rand::random()).to_string()[..40].to_owned();
-        for name in [name, &commit] {
-            self.revisions
-                .insert(name.into(), (commit.clone(), files.clone()));
+    pub(crate) fn push_files(&mut self, name: &str, commit: &str, files: Files) {
+        for name in [name, commit] {
+            self.revisions.insert(name.into(), (commit.into(), files.clone()));
         }
-        commit
     }
 
     pub(crate) fn file(&self, revision: &str, path: &str) -> Vec<u8> {

@@ -31,6 +31,8 @@ struct Mock {
     rate_limited_until: Option<Instant>,
     /// Whether each CDN URL was used. It expires then.
     signed: Vec<bool>,
+    /// The range that each CDN URL was requested with. It is then valid for no other.
+    ranges: Vec<Option<axum::http::HeaderValue>>,
     expired: usize,
     /// Delays downloads from the CDN, but not the probes of a listing.
     stalled: bool,
@@ -110,15 +112,7 @@ async fn hub(State(mock): State<Shared>, request: Request) -> Response {
         ["org", _, "resolve", _, "config.json"] => Redirect::temporary("/api/resolve-cache").into_response(),
         ["api", "resolve-cache"] => range(&request, CONFIG.into(), mock.corrupt == "config"),
         ["org", _, "resolve", commit, "sub", "w%20%231.bin"] => {
-            // The link would be valid only for that range.
-            let whole = format!("bytes=0-{}", weights(0).len() - 1);
-            if request
-                .headers()
-                .get("range")
-                .is_some_and(|range| *range != whole)
-            {
-                mock.violations.push("a link was requested for a range");
-            }
+            mock.ranges.push(request.headers().get("range").cloned());
             mock.signed.push(false);
             Redirect::temporary(&format!(
                 "{}/{commit}/{}?Signature={SECRET}",
@@ -144,7 +138,11 @@ async fn cdn(State(mock): State<Shared>, request: Request) -> Response {
         mock.violations.push("the token left the hub");
     }
     let (commit, number) = request.uri().path()[1..].split_once('/').unwrap();
-    if std::mem::replace(&mut mock.signed[number.parse::<usize>().unwrap()], true) {
+    let number = number.parse::<usize>().unwrap();
+    if mock.ranges[number].is_some() && mock.ranges[number].as_ref() != request.headers().get("range") {
+        mock.violations.push("a link was used for another range");
+    }
+    if std::mem::replace(&mut mock.signed[number], true) {
         mock.expired += 1;
         return StatusCode::BAD_REQUEST.into_response();
     }

@@ -276,6 +276,7 @@ async fn pull_through_serves_only_signed_repositories() -> Result<()> {
     // The hub adds this file, and the signature leaves it out.
     upstream.lock().push_files(
         "main",
+        &"a".repeat(40),
         files.chain([(".gitattributes".into(), vec![b'*'])]).collect(),
     );
     let (url, _server) = serve(axum::Router::new().fallback(respond).with_state(upstream.clone())).await?;
