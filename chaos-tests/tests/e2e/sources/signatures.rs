@@ -148,12 +148,12 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
     .await?;
     assert!(final_folders(&roots[0]).is_empty());
     mock.lock().put("bad", bad[4].0.as_ref())?;
-    let (code, _, errors) = cluster
-        .ctl(&[0], &["distribute", "s3://b/bad", "--all", "--dry-run"])
+    let preview = cluster
+        .operate(&["distribute", "s3://b/bad", "--all", "--dry-run"])
         .await?;
     assert!(
-        code == 0 && errors.contains("on nodes with trusted keys"),
-        "{code} {errors}"
+        preview.to_string().contains("on nodes with trusted keys"),
+        "{preview:#}"
     );
 
     for (dir, why) in &bad {

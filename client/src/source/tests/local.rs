@@ -208,7 +208,7 @@ async fn a_wrong_checksum_discards_the_file() {
         node.acquire(&[&path], &[&root]).await,
         "checksum_mismatch",
         false,
-        &["Correct the checksum"],
+        &["correct the manifest"],
     );
     assert_eq!(node.held(), [0; 0]);
 }
