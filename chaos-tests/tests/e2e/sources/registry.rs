@@ -5,6 +5,7 @@ mod server;
 use super::*;
 use crate::bed::{eventually, staged_bytes};
 use axum::{extract::State, response::Redirect};
+use mooncake_chaos::model::final_folders;
 use mooncake_proto::digest::Digest;
 use server::{Registry, auth};
 use std::{os::unix::fs::PermissionsExt, sync::Arc};
@@ -97,7 +98,7 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
     let model = push("team/a").await?;
     registry.behaviour.lock().corrupts = true;
     fails(&mut cluster, &redirected("team/a"), "expected sha256:").await?;
-    assert!(cluster.roots.iter().all(|root| !root.join("oci/team/a").exists()));
+    assert!(cluster.roots.iter().all(|root| final_folders(root).is_empty()));
     registry.behaviour.lock().corrupts = false;
     distribute(&mut cluster, &redirected("team/a"), model.path()).await?;
     registry.behaviour.lock().ignores_ranges = true;

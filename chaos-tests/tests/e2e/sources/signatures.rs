@@ -213,7 +213,9 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
         let mut body = request(&format!("s3://b/{prefix}"));
         body["seed_node_id"] = json!(nodes[0]);
         let job = distribute(&mut cluster, &body, dir.as_ref()).await?;
-        assert!(!job.to_string().contains("checksum_not_checked"), "{job:#}");
+        for warning in ["checksum_not_checked", "source_has_no_checksums"] {
+            assert!(!job.to_string().contains(warning), "{job:#}");
+        }
         let name = ["model_id", "revision"].map(|part| job["model_ref"][part].as_str().unwrap_or_default());
         let (_, shown, _) = cluster.ctl(&[0], &["models", "get", &name.join("@")]).await?;
         assert!(shown.contains(&format!("{key} (sha256:")), "{shown}");
