@@ -5,7 +5,7 @@
 //! The checks that precede a transfer only save work.
 //!
 //! Not guaranteed: anything about copies that were published before the node had its keys. They are still served and
-//! repaired. A job counts one only if its signature holds, taking the manifest's SHA-256 checksums as they are.
+//! repaired. A job counts an intact one only if its signature holds, taking the manifest's SHA-256 checksums as they are.
 
 use super::run::blocking;
 use crate::{

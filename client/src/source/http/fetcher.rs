@@ -326,7 +326,7 @@ impl Fetcher {
 const REFUSALS: [&str; 3] = ["source_refused", "source_forbidden", "source_not_found"];
 
 /// Whether the response is about the file's content, rather than a refusal.
-fn is_content(status: StatusCode) -> bool {
+pub(in crate::source) fn is_content(status: StatusCode) -> bool {
     matches!(status.as_u16(), 200 | 206 | 412 | 416)
 }
 

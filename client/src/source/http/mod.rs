@@ -41,7 +41,7 @@ use std::{collections::VecDeque, ops::Range, sync::Arc};
 use tokio::sync::watch;
 pub(super) use {
     body::read_all,
-    fetcher::{Fetcher, Trouble, protocol},
+    fetcher::{Fetcher, Trouble, is_content, protocol},
     retry::{read_body, retrying},
     target::Target,
     web::Web,

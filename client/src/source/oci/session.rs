@@ -7,7 +7,7 @@ use super::{
 use crate::{
     source::{
         context::SourceFile,
-        http::{Fetcher, Target, Trouble, protocol, read_all},
+        http::{Fetcher, Target, Trouble, is_content, protocol, read_all},
     },
     task::TaskFailure,
 };
@@ -193,7 +193,7 @@ impl Session {
             );
             let response = fetcher.get(file, target, &headers).await?;
             match (response.status().as_u16(), Challenge::of(response.headers())) {
-                (200 | 206 | 412 | 416, _) => return Ok(response),
+                _ if is_content(response.status()) => return Ok(response),
                 (401, Some(challenge)) if !is_new => {
                     refused = Some((challenge, grant.map(|grant| grant.renew_at)))
                 }
