@@ -290,7 +290,10 @@ impl Node {
             Ok(())
         });
 
-        let (leader, publisher) = start_catalog(&store, &settings.serving, &stop, &mut vital).await?;
+        let trust = settings.allow.trust().clone();
+        let verifier = executor::Verifier::new(trust.clone());
+        let (leader, publisher) =
+            start_catalog(&store, &settings.serving, verifier, &stop, &mut vital).await?;
         vital.spawn(until(
             stop.clone(),
             swarm.clone().follow_rack(leader.policy.clone()),
@@ -307,7 +310,6 @@ impl Node {
         }
 
         let allowed_sources = settings.allow.len();
-        let trust = settings.allow.trust().clone();
         for key in trust.keys() {
             tracing::info!(%key, "staging only models that a trusted key has signed");
         }
@@ -320,9 +322,7 @@ impl Node {
                 ..SourceConfig::default()
             },
         });
-        let executor = Executor::new(store.clone(), mover, reports.clone())
-            .with_publisher(publisher.clone())
-            .with_trust(trust.clone());
+        let executor = Executor::new(store.clone(), mover, reports.clone()).with_publisher(publisher.clone());
 
         let free_bytes = Arc::new(AtomicU64::new(0));
         let register = pb::Register {
@@ -507,13 +507,17 @@ impl Node {
 async fn start_catalog(
     store: &Store,
     serving: &ServingArgs,
+    verifier: Option<Arc<executor::Verifier>>,
     stop: &CancellationToken,
     vital: &mut JoinSet<anyhow::Result<()>>,
 ) -> anyhow::Result<(Leader, Arc<Publisher>)> {
     let (root, store, serving) = (store.root().to_owned(), store.clone(), serving.clone());
     let (policy, publisher) = tokio::task::spawn_blocking(move || {
         let policy = Policy::load(store.root(), serving.require_token);
-        (policy.clone(), Publisher::open(store, policy, serving.hub_cache))
+        (
+            policy.clone(),
+            Publisher::open(store, policy, serving.hub_cache, verifier),
+        )
     })
     .await?;
     vital.spawn(until(stop.clone(), policy.persist(root)));

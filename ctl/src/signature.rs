@@ -13,8 +13,6 @@ use mooncake_proto::{
 };
 use std::path::{Path, PathBuf};
 
-const MAX_KEY_FILE_BYTES: u64 = 64 << 10;
-
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Check a local model against its OpenSSF signature, offline
@@ -43,7 +41,7 @@ fn read(path: &Path, max_bytes: u64) -> Result<String, Failure> {
 pub fn run(cli: &Cli, Command::VerifySignature { dir, key, signature }: &Command) -> Result<(), Failure> {
     let mut keys = Vec::new();
     for file in key {
-        let found = Key::from_pem(file, &read(file, MAX_KEY_FILE_BYTES)?);
+        let found = Key::from_pem(file, &read(file, signature::MAX_KEY_FILE_BYTES)?);
         keys.extend(
             found.map_err(|why| Failure::usage(format!("cannot use the key {}: {why}", file.display())))?,
         );

@@ -6,12 +6,14 @@
 mod hub_cache;
 mod links;
 mod pins;
+mod signed_links;
 mod trees;
 
 pub(crate) use pins::is_reserved;
 pub(crate) use trees::Trees;
 
 use crate::{
+    executor::Verifier,
     policy::Policy,
     store::{
         Artifact, Depth, Sampler, Store,
@@ -26,8 +28,13 @@ use mooncake_proto::{
     pb::session as pb,
 };
 use parking_lot::Mutex;
+use signed_links::SignedLinks;
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
-use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tokio::{
+    sync::{Notify, watch},
+    task::spawn_blocking,
+    time::sleep,
+};
 
 /// One update and one check of the pinned copies.
 pub(crate) const BLOCKING_CALLS: usize = 2;
@@ -54,6 +61,8 @@ pub(crate) struct Publisher {
     catalog: watch::Sender<Arc<NodeCatalog>>,
     sampler: Sampler,
     pub(crate) trees: Trees,
+    signed_links: Option<SignedLinks>,
+    may_link: Arc<Notify>,
     /// Held for the whole of an update.
     state: Mutex<State>,
 }
@@ -74,7 +83,12 @@ struct State {
 
 impl Publisher {
     /// Blocking.
-    pub(crate) fn open(store: Store, policy: Policy, hub_cache: bool) -> Arc<Self> {
+    pub(crate) fn open(
+        store: Store,
+        policy: Policy,
+        hub_cache: bool,
+        verifier: Option<Arc<Verifier>>,
+    ) -> Arc<Self> {
         let read = || -> anyhow::Result<_> {
             let bytes = durable::read(&store.root().join(PULLS_FILE), PULLS)?;
             Ok(serde_json::from_slice(bytes.as_deref().unwrap_or(b"[]"))?)
@@ -83,7 +97,10 @@ impl Publisher {
             tracing::warn!(%error, "cannot read the names of pulled branches and tags; they will be resolved again");
             Vec::new()
         });
+        let may_link = Arc::<Notify>::default();
         let publisher = Self {
+            signed_links: verifier.map(|verifier| SignedLinks::new(verifier, may_link.clone())),
+            may_link,
             trees: Trees::new(store.root()),
             store,
             policy,
@@ -103,6 +120,11 @@ impl Publisher {
         self.catalog.subscribe()
     }
 
+    /// Set if the node has trusted keys.
+    pub(crate) fn verifier(&self) -> Option<&Arc<Verifier>> {
+        self.signed_links.as_ref().map(|links| &links.verifier)
+    }
+
     pub(crate) async fn run(self: Arc<Self>) {
         let (mut holdings, mut policy) = (self.store.changed(), self.policy.subscribe());
         let updates = async {
@@ -113,6 +135,7 @@ impl Publisher {
                 tokio::select! {
                     _ = holdings.changed() => {}
                     _ = policy.changed() => {}
+                    () = self.may_link.notified() => {}
                     () = sleep(REFRESH_INTERVAL) => {}
                 }
             }
@@ -227,7 +250,12 @@ impl Publisher {
             .policy
             .as_ref()
             .map_or(Vec::new(), |policy| policy.repositories.clone());
-        let mut errors = pins::update(&self.store, state.policy.as_deref(), &mut catalog.versions);
+        let mut errors = pins::update(
+            &self.store,
+            state.policy.as_deref(),
+            self.signed_links.as_ref(),
+            &mut catalog.versions,
+        );
         catalog.versions.sort_by_key(|version| version.pins.is_empty());
         catalog.order_for_older_readers();
         errors.extend(

@@ -1,10 +1,10 @@
 //! The links `ROOT/pins/NAME/current`. They are relative, so they work wherever the root is mounted.
 
-use super::links;
-use crate::store::Store;
+use super::{links, signed_links::SignedLinks};
+use crate::store::{Artifact, Store};
 use anyhow::Context;
 use mooncake_proto::{ids::ModelRef, names::Entry, pb::session as pb};
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 
 const DIR: &str = "pins";
 const LINK: &str = "current";
@@ -19,6 +19,7 @@ pub(crate) fn is_reserved(model: &ModelRef) -> bool {
 pub(super) fn update(
     store: &Store,
     policy: Option<&pb::Policy>,
+    signed: Option<&SignedLinks>,
     versions: &mut [Entry],
 ) -> Vec<anyhow::Error> {
     let dir = store.root().join(DIR);
@@ -26,12 +27,20 @@ pub(super) fn update(
     let names: BTreeSet<_> = links::names(&dir)
         .chain(pins.iter().map(|pin| pin.name.clone()))
         .collect();
+    if let Some(signed) = signed {
+        signed.retain(pins);
+    }
     let mut errors = Vec::new();
     for name in names.into_iter().filter(|name| links::is_plain(name)) {
         let path = dir.join(&name).join(LINK);
         let pin = pins.iter().find(|pin| pin.name == name);
         let deleted = policy.is_some() && pin.is_none();
-        let result = match pin.and_then(|pin| staged(store, pin, versions)) {
+        let wanted = pin.and_then(|pin| {
+            let (copy, version) = staged(store, pin, versions)?;
+            let is_linked = target(&path, versions).is_some_and(|at| versions[at].path == version.path);
+            (is_linked || signed.is_none_or(|signed| signed.allows(pin, &copy))).then_some(version)
+        });
+        let result = match wanted {
             Some(version) => links::link(&path, &Path::new(TO_ROOT).join(&version.path)),
             None if path.is_symlink() && (deleted || target(&path, versions).is_none()) => {
                 links::remove(&path, &dir)
@@ -46,13 +55,14 @@ pub(super) fn update(
     errors
 }
 
-fn staged<'a>(store: &Store, pin: &pb::PinLink, versions: &'a [Entry]) -> Option<&'a Entry> {
+fn staged<'a>(store: &Store, pin: &pb::PinLink, versions: &'a [Entry]) -> Option<(Arc<Artifact>, &'a Entry)> {
     let artifact = store.find(&pin.model.clone()?.into())?;
     let usable =
         artifact.manifest_digest().as_bytes()[..] == pin.manifest_digest[..] && artifact.final_path.is_dir();
-    versions
+    let version = versions
         .iter()
-        .find(|v| usable && v.intact && v.model == *artifact.model())
+        .find(|v| usable && v.intact && v.model == *artifact.model())?;
+    Some((artifact, version))
 }
 
 fn target(link: &Path, versions: &[Entry]) -> Option<usize> {

@@ -30,6 +30,7 @@ pub(crate) use reports::wire_failure;
 pub use reports::{Cursor, Live, MAX_BAD_SOURCES, MAX_OUTCOMES, Moved, Outcome, Reports, Totals};
 pub use run::{MAX_BEGINS, MAX_PUBLISHES, MAX_REHASHES, publish_failure, store_failure};
 pub(crate) use share::Share;
+pub(crate) use signatures::Verifier;
 pub use transfer::{AcquireJob, Boxed, FetchJob, Transfer};
 
 use crate::{catalog::Publisher, store::Store};
@@ -114,19 +115,13 @@ impl Executor {
         }
     }
 
-    /// Makes deletions remove a model's links first, and eviction leave linked models alone.
+    /// Makes deletions remove a model's links first, and eviction leave linked models alone. If the publisher has
+    /// trusted keys, tasks stage only signed models.
     pub(crate) fn with_publisher(self, publisher: Arc<Publisher>) -> Self {
-        self.shared.publisher.get_or_init(|| publisher);
-        self
-    }
-
-    /// Makes tasks stage only signed models, if there are keys.
-    pub(crate) fn with_trust(self, trust: Arc<crate::source::Trust>) -> Self {
-        if trust.is_required() {
-            self.shared
-                .verifier
-                .get_or_init(|| signatures::Verifier::new(trust));
+        if let Some(verifier) = publisher.verifier() {
+            self.shared.verifier.get_or_init(|| verifier.clone());
         }
+        self.shared.publisher.get_or_init(|| publisher);
         self
     }
 

@@ -27,7 +27,7 @@ use crate::{
 use mooncake_proto::{
     api::{ListRequest, ListSource},
     ids::ModelRef,
-    manifest::{INLINE_SOURCE, Manifest, Seal, Sources},
+    manifest::{Manifest, Seal, Sources},
 };
 use std::{
     path::PathBuf,
@@ -83,7 +83,7 @@ pub struct Shared {
     pub(super) reclaimer: Reclaimer,
     pub(super) publisher: OnceLock<Arc<Publisher>>,
     /// Set if the node has trusted keys.
-    pub(super) verifier: OnceLock<Verifier>,
+    pub(super) verifier: OnceLock<Arc<Verifier>>,
 }
 
 /// One task.
@@ -117,11 +117,6 @@ impl Work {
     }
 }
 
-/// Whether a file's source names somewhere to read it from.
-fn is_place(source: &str) -> bool {
-    !source.is_empty() && !source.starts_with(INLINE_SOURCE)
-}
-
 impl Task {
     /// To the end: the seal and the final folder.
     pub(super) async fn run(mut self, work: Work) -> Result<(Seal, PathBuf), TaskFailure> {
@@ -137,7 +132,22 @@ impl Task {
         if let Some(artifact) = self.live.artifact.get().filter(|a| a.damage().is_some()).cloned() {
             blocking(move || artifact.abandon_repair()).await?;
         }
-        ending
+        let staged = ending?;
+        self.check_repaired().await?;
+        Ok(staged)
+    }
+
+    /// A copy from before the node's keys is restored for the engines that use it, but no job may count it unsigned.
+    async fn check_repaired(&mut self) -> Result<(), TaskFailure> {
+        let was_repair = std::mem::take(&mut self.is_repair);
+        let Some(artifact) = self.live.artifact.get().filter(|_| was_repair) else {
+            return Ok(());
+        };
+        let checked = self.check_signature(artifact, Unchecked::Undeclared).await;
+        checked.map_err(|mut failure| {
+            failure.message += ". The node has repaired the copy that it already had";
+            failure
+        })
     }
 
     async fn acquire(&mut self, order: AcquireOrder) -> Result<(Seal, PathBuf), TaskFailure> {
@@ -151,7 +161,7 @@ impl Task {
                 blocking(move || Sources::decode(&sources).map_err(|_| undecodable("source list"))).await??;
             drop(turn);
             // The masters may name the source of an earlier download.
-            if let Some(own) = decoded.0.iter().find(|url| is_place(url)) {
+            if let Some(own) = decoded.0.iter().find(|url| Sources::is_place(url)) {
                 self.origin.clone_from(own);
             }
             let artifact = self
@@ -293,6 +303,7 @@ impl Task {
             .verifier
             .get()
             .filter(|_| !(self.is_repair && artifact.is_published()))
+            .map(Arc::as_ref)
     }
 
     /// Refuses a model before it takes any space: if it has no signature, or a download can read a bad one.
@@ -397,7 +408,8 @@ impl Task {
         self.check_source_signature(&new.manifest, sources).await?;
         // A download never reads an empty file, and a bucket lists an empty object as a directory.
         let mut files = new.manifest.files.iter().zip(sources);
-        let source = files.find_map(|(file, url)| (file.size_bytes > 0 && is_place(url)).then_some(url));
+        let source =
+            files.find_map(|(file, url)| (file.size_bytes > 0 && Sources::is_place(url)).then_some(url));
         let artifact = self.allocate(new, source).await?;
         let _ = self.live.artifact.set(artifact.clone());
         let turn = self.turn(&self.shared.local_copies).await?;

@@ -5,7 +5,8 @@
 //! The checks that precede a transfer only save work.
 //!
 //! Not guaranteed: anything about copies that were published before the node had its keys. They are still served and
-//! repaired. A job counts an intact one only if its signature holds, taking the manifest's SHA-256 checksums as they are.
+//! repaired, and keep their links. A job counts one, and a link moves to it, only if its signature holds, taking the
+//! manifest's SHA-256 checksums as they are.
 
 use super::run::blocking;
 use crate::{
@@ -36,7 +37,7 @@ pub(super) const MAX_READERS: usize = 16;
 /// Most bytes that are hashed only to name the signer of a copy.
 const MAX_INSPECTED_BYTES: u64 = 64 << 20;
 
-pub(super) struct Verifier {
+pub(crate) struct Verifier {
     trust: Arc<Trust>,
     readers: Arc<Semaphore>,
 }
@@ -76,9 +77,16 @@ fn unchecked_files(artifact: &Artifact, unchecked: Unchecked) -> Vec<usize> {
 }
 
 impl Verifier {
-    pub(super) fn new(trust: Arc<Trust>) -> Self {
+    /// `None` if there are no keys.
+    pub(crate) fn new(trust: Arc<Trust>) -> Option<Arc<Self>> {
         let readers = Arc::new(Semaphore::new(crate::budget::cores().clamp(2, MAX_READERS)));
-        Self { trust, readers }
+        trust.is_required().then(|| Arc::new(Self { trust, readers }))
+    }
+
+    /// Checks a published copy.
+    pub(crate) async fn accepts(&self, artifact: &Arc<Artifact>, origin: &str) -> Result<(), TaskFailure> {
+        let verified = self.verify(artifact, Some(origin), Unchecked::Undeclared, Arc::new(drop));
+        verified.await.map(drop)
     }
 
     /// Checks all that can be checked without the other files' content. `origin` selects the keys; `None` means all.

@@ -20,7 +20,8 @@ use axum::http::{Method, Request, StatusCode};
 use bytes::Bytes;
 use listing::{Listing, Part};
 use mooncake_proto::{
-    api::TreeFile,
+    api::{CommitTree, TreeFile},
+    manifest::SIGNATURE_FILE,
     names::Entry,
     pb::session::{PullKind, Role},
 };
@@ -138,7 +139,7 @@ impl Hub {
                     .is_some_and(|commit| !commit.is_fallback)
             };
             match self.pull(pull, is_staged).await {
-                Ok(Some(tree)) => {
+                Ok(Some(tree)) if !is_here || self.would_stage(&tree).await => {
                     offer = Offer {
                         may_pull: true,
                         ..Offer::default()
@@ -175,6 +176,19 @@ impl Hub {
             code,
             format!("{subject}. Distribute or pin it first"),
         ))
+    }
+
+    /// Whether the node's trusted keys accept the commit's signature. A node without keys can move a name to a commit
+    /// that they refuse, and the version that is already here must then go on being served.
+    async fn would_stage(self: &Arc<Self>, tree: &CommitTree) -> bool {
+        if self.publisher.verifier().is_none() {
+            return true;
+        }
+        let Some(signature) = tree.file(SIGNATURE_FILE) else {
+            return false;
+        };
+        let pull = Pull::new(&tree.repo, &tree.commit, PullKind::File, Some(signature));
+        self.is_promising(&pull) && self.pull(pull, || false).await.is_ok()
     }
 
     /// Looks for the revision among the versions that the node has now.

@@ -2,12 +2,10 @@
 
 use super::{AllowList, Location, allow::ALLOW_FLAG, hub};
 use crate::task::TaskFailure;
-use mooncake_files::signature::{Key, REFUSAL, Signature};
+use mooncake_files::signature::{Key, MAX_KEY_FILE_BYTES, REFUSAL, Signature};
 use mooncake_program::input;
 use mooncake_proto::SIGNATURE_REFUSED;
 use std::{fmt::Display, path::Path};
-
-const MAX_KEY_FILE_BYTES: u64 = 64 << 10;
 
 /// Each key, and the sources that it is limited to.
 #[derive(Debug, Default)]

@@ -27,6 +27,8 @@ use std::{
 pub const MAX_BYTES: u64 = 32 << 20;
 /// Starts the message of a refusal, which is all that a job keeps of it.
 pub const REFUSAL: &str = "the model fails the signature check";
+/// Largest PEM file of public keys.
+pub const MAX_KEY_FILE_BYTES: u64 = 64 << 10;
 /// What the tool leaves out by default. Its first releases did not record that.
 const GIT_PATHS: [&str; 4] = [".git", ".gitattributes", ".github", ".gitignore"];
 

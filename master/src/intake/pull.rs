@@ -390,10 +390,12 @@ async fn wait(ctx: &MasterContext, node: &NodeId, id: &JobId) -> Result<(), pb::
             return Ok(());
         }
         if view.is_finished() || !job.is_live() {
-            return Err(failure(
-                "job_failed",
-                format!("job {id}: {}", view.last_error.as_deref().unwrap_or_default()),
-            ));
+            let error = view.last_error.as_deref().unwrap_or_default();
+            let code = match crate::placement::is_refusal(error) {
+                true => mooncake_proto::SIGNATURE_REFUSED,
+                false => "job_failed",
+            };
+            return Err(failure(code, format!("job {id}: {error}")));
         }
     }
 }

@@ -25,7 +25,7 @@ mod updates;
 mod upkeep;
 
 pub(crate) use departures::{Departure, Inquiry};
-pub(crate) use pin_status::{ready_pins, view as pin_view};
+pub(crate) use pin_status::{is_refusal, ready_pins, view as pin_view};
 pub(crate) use pins::Fallbacks;
 pub(crate) use rank::{Download, MAX_SEED_CANDIDATES, Ranking, is_path};
 pub(crate) use reports::{NodeReport, Reports, SpaceRequest};

@@ -1,6 +1,7 @@
 //! Derives the progress of a pin from the replicated state, so every master reports the same.
 
 use super::backoff_ms;
+use mooncake_files::signature;
 use mooncake_proto::{
     api::{JobPolicy, NodeStatus, PinFailure, PinSpec, PinStatus, PinVersionView, PinView, PlacementState},
     ids::{JobId, NodeId},
@@ -51,7 +52,13 @@ pub(super) fn progress<'a>(
     if job.is_some_and(|(job, view)| job.is_live() && !view.is_finished()) {
         return Progress::Running(&last.id);
     }
-    if state.is_staged(&version.content.model, node) {
+    let error = job.and_then(|(_, view)| {
+        view.last_error
+            .as_deref()
+            .filter(|_| view.state != PlacementState::Staged)
+    });
+    // A node can have a copy from before its keys.
+    if state.is_staged(&version.content.model, node) && !error.is_some_and(is_refusal) {
         return Progress::Staged;
     }
     let Some((job, view)) = job.filter(|(_, view)| view.state != PlacementState::Staged) else {
@@ -75,6 +82,11 @@ pub(super) fn progress<'a>(
     }
 }
 
+/// Whether a node's trusted keys refused the model. A job keeps only the text of its errors.
+pub(crate) fn is_refusal(error: &str) -> bool {
+    error.contains(signature::REFUSAL)
+}
+
 /// The consecutive jobs that have failed to bring the version to the node, also while the next one runs.
 pub(super) fn failures(progress: &Progress<'_>, pin: &Pin, version: &PinVersion, node: &NodeId) -> u32 {
     match progress {
@@ -95,7 +107,8 @@ pub(crate) fn ready_pins(state: &State, id: &NodeId, node: &Node) -> Vec<String>
         return Vec::new();
     }
     let pins = state.pins().filter(|(_, pin)| {
-        pin.selects(id, &node.about.labels) && state.is_staged(&pin.current.content.model, id)
+        pin.selects(id, &node.about.labels)
+            && matches!(progress(state, pin, &pin.current, id), Progress::Staged)
     });
     pins.map(|(name, _)| name.clone()).collect()
 }

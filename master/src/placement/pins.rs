@@ -4,10 +4,9 @@ use super::{
     Round,
     action::{Action, Lane, NewJob, Owner},
     is_available,
-    pin_status::{Progress, failures, progress, selected},
+    pin_status::{Progress, failures, is_refusal, progress, selected},
     rank::{Candidates, Download, is_path},
 };
-use mooncake_files::signature;
 use mooncake_proto::{
     api::{NodeStatus, PIN_JOB_PREFIX},
     ids::{MAX_NODE_ID_BYTES, NodeId},
@@ -238,7 +237,7 @@ impl<'a> Round<'a> {
             for node in &targets {
                 if let Progress::Failed { failures, error, .. } = progress(state, pin, version, node) {
                     failed_jobs = failed_jobs.max(failures);
-                    is_refused |= error.contains(signature::REFUSAL);
+                    is_refused |= is_refusal(error);
                 }
             }
             // Only a seed that has the base can send deltas. After a failure, access to the source matters more.
@@ -365,10 +364,12 @@ struct Standing<'a> {
 impl<'a> Standing<'a> {
     fn of(state: &'a State, pin: &Pin, version: &'a PinVersion, node: &NodeId, available: bool) -> Self {
         let progress = progress(state, pin, version, node);
+        let failures = failures(&progress, pin, version, node);
         Self {
-            failures: failures(&progress, pin, version, node),
+            // A staged copy has failures only if the node's keys refuse it, or while it is checked again.
+            on_disk: failures == 0 && state.is_staged(&version.content.model, node),
+            failures,
             progress,
-            on_disk: state.is_staged(&version.content.model, node),
             available,
         }
     }

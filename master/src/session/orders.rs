@@ -63,11 +63,14 @@ impl OrderSender {
 
     fn origin(&self, order: &Order) -> String {
         match order.body {
-            OrderBody::Acquire(_) | OrderBody::Replicate { .. } => self
-                .ctx
-                .consensus
-                .state()
-                .origin_for_trust(&order.model, &self.node),
+            OrderBody::Acquire(_) | OrderBody::Replicate { .. }
+                if self.ctx.sessions.requires_signatures([&self.node]) =>
+            {
+                self.ctx
+                    .consensus
+                    .state()
+                    .origin_for_trust(&order.model, &self.node)
+            }
             _ => String::new(),
         }
     }

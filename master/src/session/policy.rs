@@ -67,6 +67,7 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
         sessions.retain(|_, waker| waker.strong_count() > 0);
         sessions.insert(node.clone(), Arc::downgrade(&renamed));
     }
+    let has_keys = ctx.sessions.requires_signatures([&node]);
     let resync = Duration::from_secs(RESYNC_S + hash_id(node.as_str()) % RESYNC_S);
     loop {
         let admin_tokens = changes.borrow_and_update().clone();
@@ -83,7 +84,7 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
             return;
         };
         let cpu_before = thread_time();
-        let mut policy = policy(&state, &node, &admin_tokens, &fallbacks);
+        let mut policy = policy(&state, &node, &admin_tokens, &fallbacks, has_keys);
         let digests = (Algorithm::Blake3.digest(&policy.encode_to_vec()), names.digest);
         let is_new = sent.replace(digests) != Some(digests);
         let (mut next_build, sent_tokens) = (Instant::now(), policy.tokens.clone());
@@ -134,6 +135,7 @@ fn policy(
     node: &NodeId,
     admin_tokens: &[Digest],
     fallbacks: &BTreeMap<String, PinContent>,
+    has_keys: bool,
 ) -> pb::Policy {
     let labels = state.node(node).map(|node| &node.about.labels);
     let pins = state
@@ -155,6 +157,10 @@ fn policy(
                     name: name.clone(),
                     model: Some(content.model.clone().into()),
                     manifest_digest: content.manifest.as_bytes().to_vec().into(),
+                    origin: match has_keys {
+                        true => state.pin_origin_for_trust(content),
+                        false => String::new(),
+                    },
                 }
             })
             .collect(),

@@ -209,11 +209,19 @@ impl State {
     pub fn origin_for_trust(&self, model: &ModelRef, node: &NodeId) -> String {
         let mut jobs = self.live_jobs_of(model).filter(|(_, job)| job.is_open(node));
         let of_job = jobs.find_map(|(_, job)| self.first_source(&job.sources));
-        let mut source = of_job.or_else(|| self.origin_source(model)).unwrap_or_default();
-        if !source.starts_with('/') {
-            source.truncate(source.find(['?', '#']).unwrap_or(source.len()));
+        without_query(of_job.or_else(|| self.origin_source(model)))
+    }
+
+    /// [`State::origin_for_trust`] for the jobs of a pin's version. A long one loses its last components, so that those
+    /// of all pins fit into one session frame.
+    pub fn pin_origin_for_trust(&self, content: &PinContent) -> String {
+        const MAX_BYTES: usize = 512;
+        let source = self.first_source(&content.sources);
+        let mut origin = without_query(source.or_else(|| self.origin_source(&content.model)));
+        while origin.len() > MAX_BYTES {
+            origin.truncate(origin.rfind('/').unwrap_or(0));
         }
-        source
+        origin
     }
 
     /// See [`Provenance`].
@@ -302,4 +310,12 @@ impl State {
             && self.pins_of(model).next().is_none()
             && !self.tombstones().any(|(_, other, _)| other == model)
     }
+}
+
+fn without_query(source: Option<String>) -> String {
+    let mut source = source.unwrap_or_default();
+    if !source.starts_with('/') {
+        source.truncate(source.find(['?', '#']).unwrap_or(source.len()));
+    }
+    source
 }

@@ -158,14 +158,19 @@ impl Sources {
         codec::decode(SOURCES_VERSION, bytes)
     }
 
-    /// The first source in an encoded list that names a place outside the cluster. The rest is not decoded.
+    /// Whether a file's source names a place outside the cluster.
+    pub fn is_place(source: &str) -> bool {
+        !source.is_empty() && !source.starts_with(INLINE_SOURCE)
+    }
+
+    /// The first source in an encoded list that [names a place](Self::is_place). The rest is not decoded.
     pub fn first(encoded: &[u8]) -> Option<&str> {
         let (count, mut rest) =
             postcard::take_from_bytes::<usize>(encoded.strip_prefix(&[SOURCES_VERSION])?).ok()?;
         for _ in 0..count {
             let source: &str;
             (source, rest) = postcard::take_from_bytes(rest).ok()?;
-            if !source.is_empty() && !source.starts_with(INLINE_SOURCE) {
+            if Self::is_place(source) {
                 return Some(source);
             }
         }

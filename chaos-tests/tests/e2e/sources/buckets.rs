@@ -26,6 +26,7 @@ pub(super) struct Mock {
     readers: BTreeMap<String, usize>,
     holds_node_0: bool,
     credential_requests: usize,
+    metadata_requests: usize,
     pages: usize,
 }
 
@@ -81,7 +82,17 @@ async fn s3(
         .map_or("", |value| value.to_str().unwrap());
     let error = |status, code| (status, format!("<Error><Code>{code}</Code></Error>")).into_response();
     match bucket {
-        "credentials" => {
+        // The instance metadata service. The first request for its token is refused, and the second fails.
+        "latest" if key == "api/token" => {
+            mock.metadata_requests += 1;
+            let statuses = [StatusCode::NOT_FOUND, StatusCode::SERVICE_UNAVAILABLE];
+            let status = statuses
+                .get(mock.metadata_requests - 1)
+                .unwrap_or(&StatusCode::OK);
+            return (*status, "token").into_response();
+        }
+        "latest" if key.ends_with('/') => return "role".into_response(),
+        "credentials" | "latest" => {
             mock.credential_requests += 1;
             let keys = json!({"AccessKeyId": key, "SecretAccessKey": SECRET, "Token": SECRET, "Expiration": "2099-01-01T00:00:00Z"});
             return match mock.credential_requests {
@@ -270,4 +281,28 @@ async fn a_retry_joins_a_listing_that_outlasts_its_request() -> Result<()> {
     let (_, models, _) = cluster.ctl(&[0], &["models", "list", "--json"]).await?;
     assert!(models.contains(&format!("\"files\": {SLOW_OBJECTS}")), "{models}");
     Ok(())
+}
+
+#[tokio::test]
+async fn the_metadata_service_is_retried_and_an_unsupported_credentials_file_is_named() -> Result<()> {
+    let (mock, model) = (Shared::default(), directory(&[("w.bin", b"weights")])?);
+    mock.lock().put("m", model.path())?;
+    let (url, _server) = serve(Router::new().fallback(s3).with_state(mock.clone())).await?;
+    let file = json!({"type": "external_account", "client_secret": SECRET}).to_string();
+    let dir = directory(&[("google.json", file.as_bytes())])?;
+    let environment = [
+        ("AWS_ENDPOINT_URL", &*url),
+        ("AWS_METADATA_ENDPOINT", &url),
+        ("GCE_METADATA_HOST", &url["http://".len()..]),
+        ("GOOGLE_BASE_URL", &url),
+        (
+            "GOOGLE_APPLICATION_CREDENTIALS",
+            &format!("{}/google.json", dir.path().display()),
+        ),
+    ];
+    let mut cluster = cluster_of(1, &["s3://", "gs://"], &environment).await?;
+    cluster.complete(&request("s3://near/m"), JOB).await?;
+    assert!(mock.lock().metadata_requests >= 3);
+    refused(&cluster, "gs://near/m", "external_account").await?;
+    assert_no_secret(cluster).await
 }

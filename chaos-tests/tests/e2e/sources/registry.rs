@@ -248,5 +248,19 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
         expected.path(),
     )
     .await?;
+
+    // This address reaches the same server, and does not count as loopback.
+    let remote = other.replace("127.0.0.1", "0.0.0.0");
+    let blob = format!("{remote}/m/@blobs/sha256:{digest}");
+    cluster.clients[0]
+        .args_mut()
+        .push(format!("--allow-source={remote}"));
+    restart(&mut cluster, 0, &[("NO_PROXY", "*"), ("no_proxy", "*")]).await?;
+    refused(&cluster, &blob, "--plain-http-registry").await?;
+    let flag = remote.replace("oci://", "--plain-http-registry=");
+    let links = remote.replace("oci://", "--allow-source=http://");
+    cluster.clients[0].args_mut().extend([flag, links]);
+    restart(&mut cluster, 0, &[]).await?;
+    distribute(&mut cluster, &request(&blob), expected.path()).await?;
     assert_no_secret(cluster).await
 }

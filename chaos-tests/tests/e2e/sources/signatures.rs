@@ -273,23 +273,109 @@ async fn pull_through_serves_only_signed_repositories() -> Result<()> {
     let good = signer.model(models.path(), "good", "release").await?;
     let upstream = std::sync::Arc::<parking_lot::Mutex<Upstream>>::default();
     upstream.lock().push("unsigned", "config.json model.safetensors");
-    let paths = mooncake_chaos::model::tree(good.as_ref())?.into_keys();
-    let files = paths.map(|path| (path.clone(), fs::read(format!("{good}/{path}")).unwrap()));
-    // The hub adds this file, and the signature leaves it out.
-    upstream.lock().push_files(
-        "main",
-        &"a".repeat(40),
-        files.chain([(".gitattributes".into(), vec![b'*'])]).collect(),
-    );
+    let push = |dir: &str, digit: &str| {
+        let paths = mooncake_chaos::model::tree(dir.as_ref())?.into_keys();
+        let files = paths.map(|path| (path.clone(), fs::read(format!("{dir}/{path}")).unwrap()));
+        // The hub adds this file, and the signature leaves it out.
+        let files = files.chain([(".gitattributes".into(), vec![b'*'])]).collect();
+        upstream.lock().push_files("main", &digit.repeat(40), files);
+        anyhow::Ok(())
+    };
+    push(&good, "a")?;
     let (url, _server) = serve(axum::Router::new().fallback(respond).with_state(upstream.clone())).await?;
-    let mut cluster = cluster_of(1, &["hf://"], &[("HF_ENDPOINT", &url)]).await?;
-    let key = format!("--trusted-key=hf://Org/={}", signer.public("release"));
-    let hubs = enable_hubs(&mut cluster, &["--hub-pull-through", &key]).await?;
+    let mut cluster = cluster_of(2, &["hf://"], &[("HF_ENDPOINT", &url)]).await?;
+    trust(
+        &mut cluster,
+        0,
+        &[format!("hf://Org/={}", signer.public("release"))],
+    )
+    .await?;
+    let hubs = enable_hubs(&mut cluster, &["--hub-pull-through"]).await?;
 
     let url = format!("{}/{REPO}/resolve/unsigned/model.safetensors", hubs[0]);
     let response = cluster.http.get(url).send().await?;
     assert_eq!(response.status(), 403);
     assert!(response.text().await?.contains("has no model.sig"));
     assert!(upstream.lock().sent.is_empty());
-    engine(&[("HF_ENDPOINT", &hubs[0])], "download", REPO, good.as_ref()).await
+    let download =
+        async |dir: &str| engine(&[("HF_ENDPOINT", &hubs[0])], "download", REPO, dir.as_ref()).await;
+    download(&good).await?;
+
+    // The node without keys moves `main`. The other follows it only to a commit that its key has signed.
+    let unsigned = directory(&[("config.json", b"{}"), ("model.safetensors", b"x")])?;
+    let (stranger, next) = tokio::try_join!(
+        signer.model(models.path(), "stranger", "stranger"),
+        signer.model(models.path(), "next", "release"),
+    )?;
+    let unsigned = unsigned.path().display().to_string();
+    for (digit, pushed, served) in [
+        ("b", &unsigned, &good),
+        ("c", &stranger, &good),
+        ("d", &next, &next),
+    ] {
+        push(pushed, digit)?;
+        let node = &cluster.nodes[1];
+        let body = json!({"source": format!("hf://{REPO}"), "target_nodes": [node], "seed_node_id": node});
+        cluster.complete(&body, JOB).await?;
+        eventually("the name has moved", async || {
+            let catalog = fs::read_to_string(cluster.roots[0].join(mooncake_proto::catalog::FILE))?;
+            Ok(catalog.contains(&digit.repeat(40)).then_some(()))
+        })
+        .await?;
+        download(served).await.context(digit)?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_job_or_link_takes_an_unsigned_copy_from_before_the_key() -> Result<()> {
+    let (signer, models) = (Signer::new().await?, tempfile::tempdir()?);
+    let good = signer.model(models.path(), "good", "release").await?;
+    let files = directory(&[("w.bin", &noise(1 << 20))])?;
+    let unsigned = copy(files.path(), &models.path().join("unsigned")).await?;
+    let mut cluster = cluster(&[&models.path().display().to_string()], &[]).await?;
+    let (node, pins) = (cluster.nodes[0].clone(), cluster.roots[0].join("pins"));
+    distribute(&mut cluster, &request(&good), good.as_ref()).await?;
+    let job = distribute(&mut cluster, &request(&unsigned), files.path()).await?;
+    let staged = cluster.placement(&job, 0)["local_path"]
+        .as_str()
+        .context("a path")?
+        .to_owned();
+    cluster
+        .operate(&["pin", "create", "old", &unsigned, "--to", &node])
+        .await?;
+    assert_pinned(&cluster, 0, "old", files.path()).await?;
+    trust(&mut cluster, 0, &[format!("{good}={}", signer.public("release"))]).await?;
+
+    cluster
+        .operate(&["pin", "create", "updated", &good, "--to", &node])
+        .await?;
+    assert_pinned(&cluster, 0, "updated", good.as_ref()).await?;
+    cluster.operate(&["pin", "update", "updated", &unsigned]).await?;
+    cluster
+        .operate(&["pin", "create", "new", &unsigned, "--to", &node])
+        .await?;
+    for pin in ["updated", "new"] {
+        eventually("the pin is refused twice", async || {
+            let (_, shown, _) = cluster.ctl(&[0], &["pin", "get", pin]).await?;
+            Ok((shown.contains("has no model.sig") && !shown.contains("failure 1")).then_some(()))
+        })
+        .await?;
+    }
+    assert!(!pins.join("new/current").is_symlink());
+    assert_pinned(&cluster, 0, "updated", good.as_ref()).await?;
+    let fleet = cluster.get("/api/v1/fleet").await?;
+    let mut nodes = fleet["nodes"].as_array().context("nodes")?.iter();
+    let ready = nodes.find(|other| other["node_id"] == node).context("the node")?;
+    assert_eq!(ready["ready_pins"], json!(["old", "updated"]), "{fleet:#}");
+
+    // Without pins, nothing but the next job notices the damage.
+    assert_pinned(&cluster, 0, "old", files.path()).await?;
+    for pin in ["old", "new", "updated"] {
+        cluster.operate(&["pin", "delete", pin]).await?;
+    }
+    fs::remove_file(format!("{staged}/w.bin"))?;
+    let body = json!({"source": unsigned, "target_nodes": [node], "seed_node_id": cluster.nodes[1]});
+    fails(&mut cluster, &body, "has no model.sig").await?;
+    Model::existing(files.path(), "expected").assert_equal(&staged)
 }
