@@ -56,7 +56,7 @@ List them with: curl http://127.0.0.1:9300/api/v1/holdings";
 
 /// Mooncake distribution node: stages models on the local disk and serves them to other nodes.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "mooncake_client", version, after_help = EXAMPLES, max_term_width = 110, args_override_self = true)]
+#[command(name = "mooncake_client", version = mooncake_program::VERSION, after_help = EXAMPLES, max_term_width = 110, args_override_self = true)]
 pub struct Args {
     /// TOML or YAML configuration file; its keys are the flag names
     #[arg(long, value_name = "FILE", value_parser = input::path())]
@@ -228,6 +228,10 @@ pub struct Flags {
     /// OCI registry to read without TLS; repeatable. Not needed on loopback
     #[arg(long, value_name = "HOST[:PORT]", display_order = 13, help_heading = None::<&str>)]
     plain_http_registry: Vec<String>,
+
+    /// Append a JSON line to this file for each download from the hub endpoint or the HTTP port [default: off]
+    #[arg(long, value_name = "FILE", value_parser = mooncake_program::input::path(), help_heading = None::<&str>)]
+    pub access_log: Option<PathBuf>,
 }
 
 impl Flags {

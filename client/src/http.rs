@@ -6,24 +6,25 @@
 //! goes what it held here ([`mooncake_proto::http`]).
 
 use crate::{
+    access_log::{AccessLog, Download},
     metrics::{self, state_name},
-    policy::Policy,
+    policy::{Caller, Policy},
     session::Status,
     store::{Artifact, ArtifactState, Store},
 };
 use axum::{
-    Json, Router,
+    Extension, Json, Router,
     body::Body,
     extract::{Query, Request, State},
     http::{HeaderValue, StatusCode, header},
     middleware::{self, Next},
     response::{IntoResponse, Response},
-    routing::get,
+    routing::{MethodRouter, get},
 };
 use bytes::Bytes;
 use mooncake_proto::{
     api::{Problem, ProblemCode},
-    http::Limits as PortLimits,
+    http::{Limits as PortLimits, RemoteAddress},
     ids::ModelRef,
     names::NodeCatalog,
 };
@@ -78,6 +79,7 @@ pub struct Http {
     pub(crate) policy: Policy,
     pub(crate) catalog: watch::Receiver<Arc<NodeCatalog>>,
     pub(crate) allowed_sources: usize,
+    pub(crate) access_log: AccessLog,
 }
 
 struct Limits {
@@ -104,6 +106,7 @@ impl Http {
             policy: Policy::default(),
             catalog: watch::channel(Arc::default()).1,
             allowed_sources: 0,
+            access_log: AccessLog::default(),
         }
     }
 
@@ -133,18 +136,33 @@ impl Http {
 
     /// The routes.
     pub fn router(self) -> Router {
-        Router::new()
-            .route("/api/v1/catalog", get(catalog))
-            .route("/api/v1/holdings", get(holdings))
-            .route("/api/v1/object", get(object))
-            .route_layer(middleware::from_fn_with_state(self.policy.clone(), authenticate))
-            .route("/livez", get(async || "ok\n"))
-            .route("/readyz", get(readyz))
-            .route("/metrics", get(show_metrics))
-            .fallback(async || {
-                problem(ProblemCode::NotFound, "the client serves /livez, /readyz, /metrics, /api/v1/catalog, /api/v1/holdings and /api/v1/object; jobs are at the masters")
+        // Each of these applies the caller's scope.
+        let guarded: [(_, MethodRouter<Self>); _] = [
+            ("/api/v1/catalog", get(catalog)),
+            ("/api/v1/holdings", get(holdings)),
+            ("/api/v1/object", get(object)),
+            ("/api/v1/transfers", get(transfers)),
+        ];
+        let open = [
+            ("/livez", get(async || "ok\n")),
+            ("/readyz", get(readyz)),
+            ("/metrics", get(show_metrics)),
+        ];
+        let paths = Vec::from_iter(open.iter().chain(&guarded).map(|(path, _)| *path)).join(", ");
+        let add = |router: Router<Self>, (path, handler)| router.route(path, handler);
+        let guard = middleware::from_fn_with_state(self.policy.clone(), authenticate);
+        let router = guarded.into_iter().fold(Router::new(), add).route_layer(guard);
+        open.into_iter()
+            .fold(router, add)
+            .fallback(async move || {
+                problem(
+                    ProblemCode::NotFound,
+                    format!("the client serves {paths}; jobs are at the masters"),
+                )
             })
-            .method_not_allowed_fallback(async || problem(ProblemCode::MethodNotAllowed, "only GET is served here"))
+            .method_not_allowed_fallback(async || {
+                problem(ProblemCode::MethodNotAllowed, "only GET is served here")
+            })
             .with_state(self)
     }
 }
@@ -160,9 +178,12 @@ fn problem(code: ProblemCode, detail: impl Into<String>) -> Response {
     response
 }
 
-async fn authenticate(State(policy): State<Policy>, request: Request, next: Next) -> Response {
+async fn authenticate(State(policy): State<Policy>, mut request: Request, next: Next) -> Response {
     match policy.authenticate(request.headers()) {
-        Ok(_) => next.run(request).await,
+        Ok(caller) => {
+            request.extensions_mut().insert(caller);
+            next.run(request).await
+        }
         Err(cause) => (
             [(header::WWW_AUTHENTICATE, "Bearer")],
             problem(ProblemCode::Unauthenticated, cause),
@@ -171,9 +192,28 @@ async fn authenticate(State(policy): State<Policy>, request: Request, next: Next
     }
 }
 
-async fn catalog(State(http): State<Http>) -> Response {
-    let catalog = http.catalog.borrow().clone();
+async fn catalog(State(http): State<Http>, Extension(caller): Extension<Caller>) -> Response {
+    let mut catalog = http.catalog.borrow().clone();
+    if caller.scope.is_some() {
+        let catalog = Arc::make_mut(&mut catalog);
+        catalog
+            .versions
+            .retain(|version| caller.sees(&version.model.model_id));
+        catalog
+            .repositories
+            .retain(|repository| caller.sees(&repository.id));
+        for repository in &mut catalog.repositories {
+            repository.former_ids.retain(|id| caller.sees(id));
+        }
+    }
     Json(&*catalog).into_response()
+}
+
+async fn transfers(State(http): State<Http>, Extension(caller): Extension<Caller>) -> Response {
+    let mut all = crate::catalog::transfers::current(&http.metrics.reports, &http.policy);
+    all.transfers
+        .retain(|transfer| caller.sees(&transfer.model_ref.model_id));
+    Json(all).into_response()
 }
 
 async fn readyz(State(http): State<Http>) -> Response {
@@ -248,12 +288,13 @@ async fn show_metrics(State(http): State<Http>) -> Response {
     }
 }
 
-async fn holdings(State(http): State<Http>) -> Response {
+async fn holdings(State(http): State<Http>, Extension(caller): Extension<Caller>) -> Response {
     let store = http.store.clone();
     let read = look(&http.limits.looks, move || {
         let holdings: Vec<_> = store
             .holdings()
             .into_iter()
+            .filter(|h| caller.sees(&h.model.model_id))
             .map(|h| {
                 let local_path = match &h.state {
                     ArtifactState::Staged { local_path } => Some(local_path.to_string_lossy().into_owned()),
@@ -300,6 +341,8 @@ struct ObjectQuery {
 
 async fn object(
     State(http): State<Http>,
+    Extension(caller): Extension<Caller>,
+    peer: Option<Extension<RemoteAddress>>,
     query: Result<Query<ObjectQuery>, axum::extract::rejection::QueryRejection>,
 ) -> Response {
     let query = match query {
@@ -319,6 +362,12 @@ async fn object(
         format: query.format,
         provider: query.provider,
     };
+    if !caller.sees(&model.model_id) {
+        return problem(
+            ProblemCode::ModelNotFound,
+            "this model's id is outside the token's scope",
+        );
+    }
     let Some(artifact) = http.store.find(&model) else {
         return problem(
             ProblemCode::ModelNotFound,
@@ -348,6 +397,14 @@ async fn object(
             .insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         return busy;
     };
+    let download = Download {
+        port: "http",
+        model: &model,
+        name: &key,
+        range: object.range.clone(),
+    };
+    http.access_log
+        .record(&caller, peer.map(|Extension(RemoteAddress(peer))| peer), download);
     let len = object.range.end - object.range.start;
     let reader = Reader {
         artifact,

@@ -1,5 +1,7 @@
 //! The node process of Mooncake distribution: sources, chunk store, swarm, transports, task executor.
 
+mod access_log;
+mod activity;
 pub mod budget;
 mod catalog;
 mod checksum;

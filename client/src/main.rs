@@ -33,6 +33,7 @@ fn main() -> ExitCode {
             return failed(&anyhow::anyhow!(why));
         }
     }
+    let access_log = flags.access_log.clone();
     let settings = match flags.check() {
         Ok(settings) => settings,
         Err(why) => return usage(&why),
@@ -49,7 +50,7 @@ fn main() -> ExitCode {
     };
     let ended: anyhow::Result<Infallible> = runtime.block_on(async {
         let mut signals = Signals::new().context("cannot wait for signals")?;
-        let mut node = Node::start_with(settings, options).await?;
+        let mut node = Node::start_logging(settings, options, access_log.as_deref()).await?;
         let fault = tokio::select! {
             _ = signals.next() => None,
             fault = node.failed() => Some(fault),

@@ -84,10 +84,11 @@ struct Mover {
 
 impl Mover {
     fn task(&self, job: AcquireJob) -> AcquireTask {
+        let _ = job.live.limit.set(self.source_config.download.clone());
         AcquireTask {
             artifact: job.artifact,
             sources: job.sources,
-            allow: self.allow.clone(),
+            allow: self.allow.clone().within(job.live.scope.get().cloned()),
             expected_seal: job.expected_seal,
             counters: job.live.counters.clone(),
         }
@@ -134,6 +135,7 @@ impl Transfer for Mover {
     fn fetch(&self, job: FetchJob, cancel: CancellationToken) -> Boxed<Result<(), TaskFailure>> {
         let swarm = self.swarm.clone();
         let live = job.live.clone();
+        let _ = live.limit.set(self.source_config.download.clone());
         let bad: BadSources = Arc::new(move |b: BadSource| live.bad_source(b.node_id, b.reason));
         Box::pin(async move {
             swarm
@@ -204,6 +206,16 @@ impl Node {
 
     /// [`Node::start`] with the flags that later releases added.
     pub async fn start_with(settings: Settings, options: Options) -> anyhow::Result<Self> {
+        Self::start_logging(settings, options, None).await
+    }
+
+    /// [`Node::start_with`] and `--access-log`.
+    pub async fn start_logging(
+        settings: Settings,
+        options: Options,
+        access_log: Option<&std::path::Path>,
+    ) -> anyhow::Result<Self> {
+        let access_log = crate::access_log::AccessLog::open(access_log).map_err(anyhow::Error::msg)?;
         // Ports first: a second client on the same ports must not touch the folder.
         let data = bind("--data-address", settings.data_listen).await?;
         let http_listener = bind("--http-address", settings.http_listen).await?;
@@ -305,6 +317,7 @@ impl Node {
                 publisher.clone(),
                 leader.clone(),
                 settings.serving.hub_pull_through,
+                access_log.clone(),
             );
             vital.spawn(until(stop.clone(), hub.serve(listener, tls.clone())));
         }
@@ -336,7 +349,9 @@ impl Node {
             serves_requests: true,
             requires_signatures: trust.is_required(),
             compresses: options.compression != crate::swarm::Compression::Off,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: mooncake_program::VERSION.to_owned(),
+            obeys_scopes: true,
+            upload_limit: settings.upload_limit.map_or(0, |limit| limit.0),
             ..Default::default()
         };
         let session = Session::start_with(
@@ -365,6 +380,13 @@ impl Node {
             rdma,
         };
         let mut http = Http::new(node_id.clone(), store.clone(), metrics).with_tls(tls);
+        let transfers = catalog::transfers::publish(
+            store.root().to_owned(),
+            executor.reports().clone(),
+            leader.policy.clone(),
+        );
+        tokio::spawn(stop.clone().run_until_cancelled_owned(transfers));
+        http.access_log = access_log;
         http.policy = leader.policy;
         http.catalog = publisher.catalog();
         http.allowed_sources = allowed_sources;

@@ -5,14 +5,14 @@ use crate::store::{
     durable::{self, ANY_POINTS, Kind},
 };
 use axum::http::{HeaderMap, header::AUTHORIZATION};
-use mooncake_proto::{api::bearer_hash, names, pb::session as pb};
+use mooncake_proto::{api::bearer_hash, digest::Digest, names, pb::session as pb, scope::Scope};
 use prost::Message;
 use std::{
     fs::{DirBuilder, File},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 use tokio::sync::watch;
 
@@ -25,6 +25,21 @@ const KIND: Kind = Kind {
 const PRIVATE_DIR: &str = ".mooncake/private";
 const FILE: &str = "policy";
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Who sent a request to one of the node's ports.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Caller {
+    /// The token's name and hash, unless the cluster has no tokens.
+    pub(crate) token: Option<(String, Digest)>,
+    pub(crate) may_operate: bool,
+    pub(crate) scope: Option<Scope>,
+}
+
+impl Caller {
+    pub(crate) fn sees(&self, model_id: &str) -> bool {
+        self.scope.as_ref().is_none_or(|scope| scope.has_model(model_id))
+    }
+}
 
 #[derive(Clone, Default)]
 pub(crate) struct Policy {
@@ -72,8 +87,8 @@ impl Policy {
         }
     }
 
-    /// The caller's role, or why the request is refused.
-    pub(crate) fn authenticate(&self, headers: &HeaderMap) -> Result<pb::Role, &'static str> {
+    /// The caller, or why the request is refused.
+    pub(crate) fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, &'static str> {
         let policy = match self.current() {
             Some(policy) if policy.tokens_required => policy,
             Some(_) if self.require_token => {
@@ -84,21 +99,32 @@ impl Policy {
             None if self.require_token || self.unreadable => {
                 return Err("this node has not received the tokens yet. Check its connection to the masters");
             }
-            _ => return Ok(pb::Role::Admin),
+            _ => {
+                return Ok(Caller {
+                    may_operate: true,
+                    ..Caller::default()
+                });
+            }
         };
         let hash = headers
             .get(AUTHORIZATION)
             .and_then(|value| bearer_hash(value.to_str().ok()?))
             .ok_or("a token is required. Send it as 'Authorization: Bearer TOKEN'")?;
         // Only hashes are compared, so the timing does not reveal a token.
-        let grants = policy
-            .tokens
-            .iter()
-            .filter(|grant| grant.sha256[..] == hash.as_bytes()[..]);
-        grants
-            .map(pb::TokenGrant::role)
-            .find(|role| *role >= pb::Role::Read)
-            .ok_or("the token is unknown or was revoked. Create one with `mooncakectl token create`")
+        let mut grants = policy.tokens.iter().chain(&policy.limited_tokens);
+        let grant = grants
+            .find(|grant| grant.sha256[..] == hash.as_bytes()[..] && grant.role() >= pb::Role::Read)
+            .ok_or("the token is unknown or was revoked. Create one with `mooncakectl token create`")?;
+        if grant.expires_ms != 0
+            && UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() >= grant.expires_ms.into()
+        {
+            return Err("the token has expired. Create another with `mooncakectl token create`");
+        }
+        Ok(Caller {
+            token: Some((grant.name.clone(), hash)),
+            may_operate: grant.role() >= pb::Role::Operate,
+            scope: grant.scope.clone().map(Scope::from),
+        })
     }
 
     /// Stores every policy that arrives after this call.

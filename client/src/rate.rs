@@ -18,6 +18,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::{Duration, Instant},
 };
 use tokio::sync::Mutex;
 
@@ -72,6 +73,8 @@ struct Bucket {
     limiter: RateLimiter<NotKeyed, InMemoryState, MonotonicClock>,
     /// What has passed and was not waited for by those who ended.
     owed_units: AtomicU64,
+    /// When somebody last had to wait. A leaf lock.
+    delayed_at: parking_lot::Mutex<Option<Instant>>,
 }
 
 impl Bucket {
@@ -82,6 +85,7 @@ impl Bucket {
             return 0;
         };
         while let Err(early) = self.limiter.check_n(part).expect("a turn is less than a burst") {
+            *self.delayed_at.lock() = Some(Instant::now());
             tokio::time::sleep(early.wait_time_from(MonotonicClock.now())).await;
         }
         part.get().into()
@@ -108,6 +112,7 @@ impl Rate {
                 turn: Mutex::new(()),
                 limiter: RateLimiter::direct_with_clock(quota, MonotonicClock),
                 owed_units: AtomicU64::new(0),
+                delayed_at: Default::default(),
             }
         });
         Self { bucket }
@@ -116,6 +121,12 @@ impl Rate {
     /// Whether there is a limit at all.
     pub fn is_limited(&self) -> bool {
         self.bucket.is_some()
+    }
+
+    /// Whether the limit has delayed anything in the last second.
+    pub(crate) fn is_reached(&self) -> bool {
+        let delayed_at = self.bucket.as_ref().and_then(|bucket| *bucket.delayed_at.lock());
+        delayed_at.is_some_and(|at| at.elapsed() < Duration::from_secs(1))
     }
 
     /// Waits until `bytes` more may pass.

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 
 /// Connects Mooncake distribution to Kubernetes. The Helm chart runs it
 #[derive(Parser)]
-#[command(version, name = "mooncake_kubernetes")]
+#[command(version = mooncake_program::VERSION, name = "mooncake_kubernetes")]
 struct Cli {
     #[command(subcommand)]
     command: Command,

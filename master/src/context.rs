@@ -3,9 +3,10 @@
 pub use crate::serving::Serving;
 
 use crate::{
-    audit_log::AuditLog, clock::wall_ms, consensus::Handle, manifests::ManifestCache, metrics::Metrics,
-    plan::PlanConfig, session::Sessions, waiters::JobWaiters,
+    clock::wall_ms, consensus::Handle, manifests::ManifestCache, metrics::Metrics, plan::PlanConfig,
+    session::Sessions, waiters::JobWaiters,
 };
+use mooncake_program::audit_log::AuditLog;
 use mooncake_proto::digest::Algorithm;
 use mooncake_state::Limits;
 use mooncake_tls::Tls;

@@ -1,7 +1,8 @@
 //! The master: Raft, HTTP API, node sessions, reconciler.
 
-mod audit_log;
+mod audit;
 pub(crate) mod backup;
+mod caller;
 pub(crate) mod clock;
 pub mod config;
 pub mod consensus;

@@ -3,7 +3,7 @@
 
 use crate::{consensus::supported_version, context::MasterContext};
 use axum::http::Method;
-use mooncake_proto::api::{JobStatus, NodeStatus};
+use mooncake_proto::api::{JobStatus, NodeStatus, WaitReason};
 use prometheus_client::{
     encoding::{EncodeLabelSet, text},
     metrics::{
@@ -31,6 +31,11 @@ struct ProposalLabels {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ReasonLabels {
+    reason: &'static str,
+}
+
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct StatusLabels {
     status: &'static str,
 }
@@ -72,6 +77,8 @@ pub struct Metrics {
     nodes: Family<StatusLabels, Gauge>,
     models: Gauge,
     lost_models: Gauge,
+    waiting: Family<ReasonLabels, Gauge>,
+    expiring_tokens: Gauge,
     /// Other masters came to lead.
     pub leader_changes: Counter,
     /// Requests answered by the leader for this master.
@@ -196,6 +203,16 @@ impl Metrics {
                 "Protected model versions with no intact copy left",
                 Gauge::default()
             ),
+            waiting: metric!(
+                "mooncake_waiting_placements",
+                "Unfinished placements by what they wait for; 0 on a follower",
+                Family::default()
+            ),
+            expiring_tokens: metric!(
+                "mooncake_expiring_tokens",
+                "Tokens with less than a quarter of their lifetime left, and less than 7 days",
+                Gauge::default()
+            ),
             leader_changes: metric!("master_leader_changes", "Leaders seen", Counter::default()),
             forwarded: metric!(
                 "master_forwarded_requests",
@@ -315,6 +332,21 @@ impl Metrics {
         text
     }
 
+    fn refresh_waiting(&self, ctx: &MasterContext) {
+        let is_leader = ctx.consensus.leadership().borrow().is_serving;
+        let facts = is_leader.then(|| ctx.sessions.facts());
+        let counts =
+            crate::session::Waits::new(&ctx.consensus.state(), facts.as_deref(), ctx.now_ms()).count();
+        for reason in WaitReason::ALL {
+            let labels = ReasonLabels {
+                reason: reason.as_str(),
+            };
+            self.waiting
+                .get_or_create(&labels)
+                .set(counts.get(reason).copied().unwrap_or(0));
+        }
+    }
+
     fn refresh(&self, ctx: &MasterContext) {
         let cluster = ctx.consensus.cluster();
         self.term.set(cluster.term as i64);
@@ -332,10 +364,18 @@ impl Metrics {
         self.sessions.set(ctx.sessions.count() as i64);
         let polls = crate::context::MAX_LONG_POLLS - ctx.long_polls.available_permits();
         self.long_polls.set(polls as i64);
+        self.refresh_waiting(ctx);
         let (jobs, nodes, models) = {
             let state = ctx.consensus.state();
             self.cluster_version.set(state.cluster_version().into());
             self.lost_models.set(state.lost_models().count() as i64);
+            let now_ms = ctx.now_ms();
+            let expiring = state.tokens().filter(|(name, token)| {
+                state
+                    .restriction(name)
+                    .is_some_and(|restriction| restriction.expires_soon(token.created_ms, now_ms))
+            });
+            self.expiring_tokens.set(expiring.count() as i64);
             let mut nodes = [0i64; 3];
             for (_, node) in state.nodes() {
                 nodes[node.status as usize] += 1;

@@ -215,6 +215,7 @@ async fn hand_out(ctx: &MasterContext, intents: Vec<Intent>, now_ms: u64) -> Vec
     let mut kept_back: BTreeSet<(NodeId, ModelRef)> = BTreeSet::new();
     for intent in intents {
         match intent {
+            Intent::Propose(Command::Tick { now_ms }) => commands.push(expire(ctx, now_ms)),
             Intent::Propose(command) => commands.push(command),
             Intent::Send { node, order } => {
                 let about = (node, order.model.clone());
@@ -233,6 +234,24 @@ async fn hand_out(ctx: &MasterContext, intents: Vec<Intent>, now_ms: u64) -> Vec
         }
     }
     commands
+}
+
+/// Fails the overdue jobs, each with what it was waiting for.
+fn expire(ctx: &MasterContext, now_ms: u64) -> Command {
+    /// Their causes must fit into one log entry.
+    const MAX_EXPLAINED: usize = 64;
+    let facts = ctx.sessions.facts();
+    let state = ctx.consensus.state();
+    if !state.has_access() {
+        return Command::Tick { now_ms };
+    }
+    let mut waits = crate::session::Waits::new(&state, Some(&facts), now_ms);
+    let causes = state.overdue_jobs(now_ms).take(MAX_EXPLAINED).filter_map(|id| {
+        let wait = waits.main(state.job(id)?)?;
+        Some((id.clone(), format!("node {}: {}", wait.node_id, wait.detail)))
+    });
+    let causes = causes.collect();
+    Command::Expire { causes, now_ms }
 }
 
 struct Outcome {
@@ -283,6 +302,7 @@ async fn propose_chain(ctx: &MasterContext, chain: Vec<Command>) -> Outcome {
                 ctx.metrics.proposal(name, "applied");
                 outcome.effective += 1;
                 log_applied(ctx, &command);
+                crate::audit::applied(ctx, &command);
             }
             Err(error @ ProposeError::TooLarge { .. }) => {
                 ctx.metrics.proposal(name, "too_large");

@@ -17,7 +17,8 @@ use mooncake_tls::Identity;
 use crate::config::{Config, Listen, MemberAddress};
 use crate::consensus::{BootstrapError, Consensus, Handle, Options, StartError, TransferError};
 use crate::context::{self, MasterContext, Serving};
-use crate::{audit_log::AuditLog, http::admin_file::AdminFile};
+use crate::http::admin_file::AdminFile;
+use mooncake_program::audit_log::AuditLog;
 
 /// Attempts to hand leadership over at a stop; after that the others elect by themselves.
 const TRANSFER_ATTEMPTS: u32 = 3;
@@ -93,7 +94,10 @@ async fn start(config: Config) -> Result<Running, RunError> {
     }
     let admin_file = config.admin_token_file.as_deref().map(AdminFile::read);
     let admin_file = admin_file.transpose().map_err(RunError::Setup)?;
-    let audit_log = config.audit_log.as_deref().map(AuditLog::open);
+    let audit_log = config
+        .audit_log
+        .as_deref()
+        .map(|path| AuditLog::open("--audit-log", path));
     let audit_log = audit_log.transpose().map_err(RunError::Setup)?;
     let (rpc_listener, rpc_address) =
         listen("RPC", "rpc", &config.rpc, secret.as_ref()).map_err(RunError::Setup)?;
@@ -117,7 +121,7 @@ async fn start(config: Config) -> Result<Running, RunError> {
     tracing::info!(
         node_id = config.node_id, cluster_id = config.cluster_id, rpc = %rpc_address, http = %http_address,
         data_dir = %config.data_dir.display(), secret = config.cluster_secret_file.is_some(), tls = tls.is_some(),
-        "mooncake_master {} starts", env!("CARGO_PKG_VERSION")
+        "mooncake_master {} starts", mooncake_program::VERSION
     );
     let options = Options {
         cluster_id: config.cluster_id.clone(),

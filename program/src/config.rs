@@ -3,7 +3,7 @@
 //! A program declares its settings once, as clap flags that all take a value, including `--config`. Values from the
 //! environment and the file go through the same parsers.
 
-use crate::input;
+use crate::{input, yaml};
 use clap::{Arg, ArgAction, Command, Parser, error::ErrorKind, parser::ValueSource};
 use mooncake_proto::text::{cut, escape, escape_lines};
 use serde_json::{Map, Value};
@@ -12,6 +12,7 @@ use std::{
     ffi::OsString,
     path::{Path, PathBuf},
 };
+use toml::de::{DeTable, DeValue};
 
 /// Longest cluster id. It is part of every handshake, whose size is bounded.
 pub const MAX_CLUSTER_ID_BYTES: usize = 256;
@@ -184,14 +185,50 @@ fn read_file(path: &Path) -> Result<Map<String, Value>, String> {
     let text = input::read_text(path, MAX_FILE_BYTES)?;
     let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
     let value = match extension.to_str() {
-        Some("yaml" | "yml") => serde_yaml_ng::from_str(&text).map_err(|e| format!("not YAML: {e}"))?,
-        _ => toml::from_str(&text).map_err(|e| format!("not TOML (YAML files end in .yaml or .yml): {e}"))?,
+        Some("yaml" | "yml") => match &yaml::documents(&text)?[..] {
+            [] => Value::Null,
+            [document] => document.to_json(),
+            [_, second, ..] => {
+                let line = second.line;
+                return Err(format!(
+                    "a second document starts at line {line}. Remove the `---` before it"
+                ));
+            }
+        },
+        _ => read_toml(&text)?,
     };
     match value {
         Value::Object(settings) => Ok(settings),
         Value::Null => Ok(Map::new()),
         _ => Err("expected `name: value` lines".into()),
     }
+}
+
+fn read_toml(text: &str) -> Result<Value, String> {
+    let invalid = |error: toml::de::Error| {
+        // The message quotes a line, which may be the whole file.
+        let error = error.to_string();
+        let lines = Vec::from_iter(error.lines().map(cut));
+        format!("not TOML (YAML files end in .yaml or .yml): {}", lines.join("\n"))
+    };
+    // The parser limits brackets and dotted keys separately, and their product can overflow the stack.
+    let table = DeTable::parse(text).map_err(invalid)?;
+    let mut level = Vec::from_iter(table.get_ref().values());
+    for _ in 0..yaml::MAX_DEPTH {
+        let children = level.into_iter().flat_map(|value| match value.get_ref() {
+            DeValue::Table(table) => Vec::from_iter(table.values()),
+            DeValue::Array(items) => Vec::from_iter(items.iter()),
+            _ => Vec::new(),
+        });
+        level = children.collect();
+    }
+    if !level.is_empty() {
+        return Err(format!(
+            "lists and tables are nested deeper than the limit of {} levels",
+            yaml::MAX_DEPTH
+        ));
+    }
+    toml::from_str(text).map_err(invalid)
 }
 
 /// A table is a list of `KEY=VALUE`. A list repeats the flag, or is joined if the flag's value name ends in `,...`.

@@ -22,10 +22,12 @@ pub mod hello;
 #[cfg(feature = "net")]
 pub mod http;
 pub mod ids;
+pub mod labels;
 pub mod manifest;
 pub mod mesh;
 pub mod names;
 pub mod pb;
+pub mod scope;
 pub mod text;
 pub mod time;
 

@@ -233,6 +233,66 @@ impl Bed {
         Ok(())
     }
 
+    fn create_scoped_token(&self, binaries: &Path) -> Result<()> {
+        let sources = format!("--sources={}", self.folder.display());
+        let args = [
+            "token",
+            "create",
+            "team",
+            "--role=operate",
+            "--models=team-*",
+            &sources,
+        ];
+        Ok(fs::write(self.token_file("team"), self.ctl(binaries, &args)?)?)
+    }
+
+    /// Only client 0 is upgraded. The others refuse the token, and neither seed its models nor take files from others.
+    async fn check_scoped_token(&mut self, binaries: &Path) -> Result<()> {
+        let token = fs::read_to_string(self.token_file("team"))?;
+        for (node, expected) in [(0, 200), (1, 401)] {
+            let url = format!("{}/api/v1/holdings", self.cluster.client_endpoints[node]);
+            wait_for("the node's response to a scoped token", async || {
+                let response = self
+                    .cluster
+                    .http
+                    .get(&url)
+                    .bearer_auth(token.trim())
+                    .send()
+                    .await?;
+                Ok(response.status() == expected)
+            })
+            .await?;
+        }
+        let base = self.folder.display().to_string();
+        let foreign = self.request("", "staged", &base, 0)?["manifest"]["files"][0]["checksum"].take();
+        for (id, seed, checksum, expected) in [
+            ("team-new", 0, None, "\"completed\""),
+            ("team-old", 1, None, "too old to download"),
+            ("team-theft", 0, Some(foreign), "declared checksum"),
+        ] {
+            let mut request = self.request(id, id, &base, seed)?;
+            if let Some(checksum) = checksum {
+                request["manifest"]["files"][0]["checksum"] = checksum;
+            }
+            let url = format!("{}/api/v1/model-distribution/jobs", self.cluster.endpoints[0]);
+            let post = self
+                .cluster
+                .http
+                .post(url)
+                .bearer_auth(token.trim())
+                .json(&request);
+            post.send().await?.error_for_status()?;
+            let job = self.cluster.wait_ended(id, DEADLINE).await?;
+            ensure!(job.to_string().contains(expected), "{id}: {job:#}");
+        }
+        let stolen = self.ctl(binaries, &["models", "get", "team-theft@r1", "--json"])?;
+        ensure!(
+            !stolen.contains(&self.cluster.nodes[1]),
+            "an old node got a task: {stolen}"
+        );
+        Ok(())
+    }
+
     async fn cluster_version(&mut self) -> Result<Option<u64>> {
         Ok(self.cluster.get("/api/v1/cluster").await?["cluster_version"].as_u64())
     }
@@ -311,6 +371,12 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
                 bed.pin(binaries, pinned, 3).await?;
                 bed.check_tokens(binaries)?;
             }
+        }
+        if policy && index == 2 && program == MASTER && order[0] == MASTER {
+            bed.create_scoped_token(&new)?;
+        }
+        if policy && index == 0 && program == CLIENT && order[0] == MASTER {
+            bed.check_scoped_token(&new).await?;
         }
         println!("upgraded {name}");
     }

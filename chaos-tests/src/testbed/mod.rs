@@ -33,6 +33,8 @@ pub use namespace::{Namespace, command};
 pub use network::{Host, Network, Rule, Traffic, parse_rate};
 pub use wire::{Wire, WireFault};
 
+pub use slow_sync::SlowSyncs;
+
 use crate::{
     cluster::{Cluster, ClusterOptions, Layout, READY_DEADLINE, Seat},
     disk::Disk,

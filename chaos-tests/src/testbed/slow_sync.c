@@ -1,4 +1,4 @@
-/* Preloaded into masters. Delays each sync by the milliseconds in the file $SYNC_DELAY_PREFIX<pid>, if it exists. */
+/* Delays each sync by the milliseconds in the file $SYNC_DELAY_PREFIX<pid>, if it exists. */
 #include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>

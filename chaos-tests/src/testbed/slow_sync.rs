@@ -1,37 +1,58 @@
-//! Slow disks for masters, simulated by a preloaded library that delays `fsync` and `fdatasync`.
+//! Slow disks, simulated by a preloaded library that delays `fsync` and `fdatasync`.
 
 use super::{Testbed, command};
+use crate::process::Process;
 use anyhow::{Context, Result, ensure};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 const LIBRARY: &str = "slow_sync.so";
 const DELAY_PREFIX: &str = "sync-delay-";
 
-impl Testbed {
-    /// Enables [`Nemesis::SlowDisk`](crate::Nemesis::SlowDisk). Call it before starting the masters. Needs `cc`.
-    pub fn allow_slow_disks(&mut self) -> Result<()> {
-        let [library, prefix] =
-            [LIBRARY, DELAY_PREFIX].map(|name| self.dir().join(name).display().to_string());
+/// The directory that has the library and the delays.
+pub struct SlowSyncs(PathBuf);
+
+impl SlowSyncs {
+    /// Needs `cc`.
+    pub fn build(dir: &Path) -> Result<Self> {
+        let library = dir.join(LIBRARY).display().to_string();
         command(
             "cc",
             &["-shared", "-fPIC", "-xc", "-", "-o", &library],
             include_str!("slow_sync.c"),
         )?;
-        for master in &mut self.cluster.masters {
-            master.preload(&library);
-            master.set_env("SYNC_DELAY_PREFIX", &prefix);
-        }
+        Ok(Self(dir.into()))
+    }
+
+    /// Call it before starting the process.
+    pub fn preload(&self, process: &mut Process) {
+        let [library, prefix] = [LIBRARY, DELAY_PREFIX].map(|name| self.0.join(name).display().to_string());
+        process.preload(&library);
+        process.set_env("SYNC_DELAY_PREFIX", prefix);
+    }
+
+    /// Delays the process's syncs until it exits or the returned file is removed.
+    pub fn delay(&self, process: &Process, ms: u64) -> Result<PathBuf> {
+        ensure!(self.0.join(LIBRARY).exists(), "call allow_slow_disks first");
+        let pid = process.pid().context("the process is not running")?;
+        let file = self.0.join(format!("{DELAY_PREFIX}{pid}"));
+        std::fs::write(&file, ms.to_string())?;
+        Ok(file)
+    }
+}
+
+impl Testbed {
+    /// Enables [`Nemesis::SlowDisk`](crate::Nemesis::SlowDisk). Call it before starting the masters. Needs `cc`.
+    pub fn allow_slow_disks(&mut self) -> Result<()> {
+        let slow = SlowSyncs::build(self.dir())?;
+        self.cluster
+            .masters
+            .iter_mut()
+            .for_each(|master| slow.preload(master));
         Ok(())
     }
 
-    /// Delays a master's syncs until it exits or the returned file is removed.
+    /// [`SlowSyncs::delay`] for a master.
     pub fn delay_syncs(&self, master: usize, ms: u64) -> Result<PathBuf> {
-        ensure!(self.dir().join(LIBRARY).exists(), "call allow_slow_disks first");
-        let pid = self.cluster.masters[master]
-            .pid()
-            .context("the master is not running")?;
-        let file = self.dir().join(format!("{DELAY_PREFIX}{pid}"));
-        std::fs::write(&file, ms.to_string())?;
-        Ok(file)
+        SlowSyncs(self.dir().into()).delay(&self.cluster.masters[master], ms)
     }
 }

@@ -26,6 +26,7 @@ mod reuse;
 mod rfc_example;
 mod rollouts;
 mod scale;
+mod scopes;
 mod secrets;
 mod seeds;
 mod sources;
@@ -34,6 +35,7 @@ mod tls;
 mod tokens;
 mod unknown_copies;
 mod upgrade;
+mod waiting;
 
 use std::time::Duration;
 

@@ -49,6 +49,7 @@ const ACCESS: [(&str, &[&str]); 4] = [
             "GET /api/v1/overview",
             "GET /api/v1/pins",
             "GET /api/v1/pins/{name}",
+            "GET /api/v1/pins/{name}/history",
             "GET /api/v1/whoami",
         ],
     ),

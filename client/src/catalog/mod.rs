@@ -7,6 +7,7 @@ mod hub_cache;
 mod links;
 mod pins;
 mod signed_links;
+pub(crate) mod transfers;
 mod trees;
 
 pub(crate) use pins::is_reserved;
@@ -36,8 +37,8 @@ use tokio::{
     time::sleep,
 };
 
-/// One update and one check of the pinned copies.
-pub(crate) const BLOCKING_CALLS: usize = 2;
+/// One update, one check of the pinned copies, and one write of the transfers.
+pub(crate) const BLOCKING_CALLS: usize = 3;
 /// Changes within this time are handled together.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// Retries failed updates and restores links that someone removed.

@@ -14,8 +14,9 @@ use std::{
 use tokio::{runtime::Handle, sync::Notify, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-/// A refusal can pass: a disk error, or a stray file in the model's directory.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// A refusal can pass, as when a stray file is removed. The delay doubles, because a check may hash the whole model.
+const FIRST_RECHECK: Duration = Duration::from_secs(10);
+const MAX_RECHECK: Duration = Duration::from_secs(3600);
 
 pub(super) struct SignedLinks {
     pub(super) verifier: Arc<Verifier>,
@@ -30,7 +31,16 @@ struct Check {
     link: pb::PinLink,
     copy: Weak<Artifact>,
     has_passed: Arc<AtomicBool>,
+    was_refused: Arc<AtomicBool>,
     _task: AbortOnDropHandle<()>,
+}
+
+impl Drop for Check {
+    fn drop(&mut self) {
+        if let Some(copy) = self.copy.upgrade() {
+            copy.change_refused_pins(|pins| pins.remove(&self.link.name));
+        }
+    }
 }
 
 impl SignedLinks {
@@ -47,9 +57,14 @@ impl SignedLinks {
     pub(super) fn allows(&self, link: &pb::PinLink, copy: &Arc<Artifact>) -> bool {
         let mut checks = self.checks.lock();
         let is_same = |check: &&Check| check.link == *link && check.copy.as_ptr() == Arc::as_ptr(copy);
-        if let Some(check) = checks.get(&link.name).filter(is_same) {
+        // A job that has accepted the copy since its refusal has cleared that.
+        let is_current = |check: &&Check| {
+            !check.was_refused.load(Ordering::Relaxed) || copy.refused_pins().contains(&link.name)
+        };
+        if let Some(check) = checks.get(&link.name).filter(is_same).filter(is_current) {
             return check.has_passed.load(Ordering::Relaxed);
         }
+        checks.remove(&link.name);
         checks.insert(link.name.clone(), self.start(link, copy));
         false
     }
@@ -60,24 +75,32 @@ impl SignedLinks {
     }
 
     fn start(&self, link: &pb::PinLink, copy: &Arc<Artifact>) -> Check {
-        let has_passed = Arc::<AtomicBool>::default();
+        let (has_passed, was_refused) = <(Arc<AtomicBool>, Arc<AtomicBool>)>::default();
+        let refused = was_refused.clone();
         let (verifier, passed, result) = (self.verifier.clone(), self.passed.clone(), has_passed.clone());
         let (pin, origin, weak) = (link.name.clone(), link.origin.clone(), Arc::downgrade(copy));
         let task = self.runtime.spawn(async move {
+            let mut delay = FIRST_RECHECK;
             while let Some(copy) = weak.upgrade() {
                 let Err(failure) = verifier.accepts(&copy, &origin).await else {
+                    refused.store(false, Ordering::Relaxed);
                     result.store(true, Ordering::Relaxed);
                     return passed.notify_one();
                 };
                 tracing::warn!(pin, model = %copy.model(), %failure, "not linking the pin's version");
+                // The leader then starts a job, whose failure tells the pin's owner.
+                copy.change_refused_pins(|pins| !failure.retryable && pins.insert(pin.clone()));
+                refused.store(!failure.retryable, Ordering::Relaxed);
                 drop(copy);
-                sleep(RECHECK_INTERVAL).await;
+                sleep(delay).await;
+                delay = MAX_RECHECK.min(delay * 2);
             }
         });
         Check {
             link: link.clone(),
             copy: Arc::downgrade(copy),
             has_passed,
+            was_refused,
             _task: AbortOnDropHandle::new(task),
         }
     }

@@ -34,6 +34,8 @@ pub(crate) struct Extras {
     pub(crate) bases: Vec<ModelRef>,
     /// The source of one file, which selects the trusted keys.
     pub(crate) origin: String,
+    /// Of the token that asked for the model, until it is sealed.
+    pub(crate) scope: Option<mooncake_proto::scope::Scope>,
 }
 
 /// What an order says.
@@ -260,6 +262,7 @@ mod tests {
             share: None,
             bases: Vec::new(),
             origin: String::new(),
+            scope: None,
             model: Some(model().into()),
             generation: 7,
             fence: Some(pb::Fence {

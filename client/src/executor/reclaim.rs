@@ -110,11 +110,11 @@ impl Shared {
                 .map(|model| ModelRef::from(model).to_string()),
         );
         let advice = match names.is_empty() {
-            true => "See `mooncakectl models get`".into(),
-            false => format!("Delete or move last copies, such as {}", names.join(", ")),
+            true => ". See `mooncakectl models get`".into(),
+            false => format!("{}{}", mooncake_proto::scope::LAST_COPIES, names.join(", ")),
         };
         format!(
-            ". Eviction cannot free enough: it keeps last copies and models that are pinned or in use. {advice}"
+            ". Eviction cannot free enough: it keeps last copies and models that are pinned or in use{advice}"
         )
     }
 

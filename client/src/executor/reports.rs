@@ -8,10 +8,18 @@
 
 use super::decide::{Current, Phase, TaskKind};
 use crate::{
+    activity::{self, Progress},
+    rate::Rate,
     store::{Artifact, Fence},
     task::{TaskFailure, TransferCounters},
 };
-use mooncake_proto::{ids::ModelRef, manifest::Seal, pb::session as pb};
+use mooncake_proto::{
+    api::{NodeTransfer, NodeTransfers, WaitReason},
+    ids::ModelRef,
+    manifest::Seal,
+    pb::session as pb,
+    scope::Scope,
+};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -36,6 +44,10 @@ pub struct Live {
     /// Of this attempt.
     pub counters: Arc<TransferCounters>,
     pub(crate) savings: Arc<crate::swarm::coding::Savings>,
+    /// The limit that its transfer shares with the others.
+    pub(crate) limit: OnceLock<Arc<Rate>>,
+    /// See [`super::Extras::scope`].
+    pub(crate) scope: OnceLock<Arc<Scope>>,
     /// Peers that were left, newest last. Held for a push or a copy only.
     bad_sources: Mutex<VecDeque<pb::BadSource>>,
 }
@@ -96,6 +108,20 @@ struct Entry {
 }
 
 impl Entry {
+    /// `None` once the task has ended.
+    fn wait(&self) -> Option<pb::Wait> {
+        let live = self.live.as_ref().filter(|_| !self.outcome.is_end())?;
+        let Some(artifact) = live.artifact.get() else {
+            return Some(activity::wait(WaitReason::Starting, "preparing the files"));
+        };
+        Some(artifact.activity.wait(Progress {
+            from_source: self.kind == TaskKind::Acquire,
+            fetched_bytes: live.counters.load().0,
+            is_verifying: artifact.have_count() == artifact.blocks().len() || !artifact.rehashed(),
+            is_limited: live.limit.get().is_some_and(|limit| limit.is_reached()),
+        }))
+    }
+
     fn report(&self, model: &ModelRef) -> pb::TaskReport {
         if let Some(frozen) = &self.frozen {
             return (**frozen).clone();
@@ -111,6 +137,7 @@ impl Entry {
                 TaskKind::Replicate => pb::TaskKind::Replicate,
             } as i32,
             outcome: pb::TaskOutcome::Running as i32,
+            wait: self.wait(),
             fetched_bytes,
             refetched_bytes,
             checked_bytes: live.map_or(0, |l| l.counters.checked()),
@@ -390,6 +417,21 @@ impl Reports {
     /// The outcome of an artifact's task.
     pub fn outcome(&self, model: &ModelRef) -> Option<Outcome> {
         self.inner.lock().entries.get(model).map(|e| e.outcome.clone())
+    }
+
+    /// The tasks that have not ended, without their pins.
+    pub(crate) fn transfers(&self) -> NodeTransfers {
+        let mut all = NodeTransfers::default();
+        all.transfers
+            .extend(self.inner.lock().entries.iter().filter_map(|(model, entry)| {
+                let wait = entry.wait()?;
+                Some(NodeTransfer::new(
+                    model.clone(),
+                    WaitReason::named(&wait.reason),
+                    wait.detail,
+                ))
+            }));
+        all
     }
 
     /// For metrics.

@@ -411,10 +411,13 @@ impl Task {
         let source =
             files.find_map(|(file, url)| (file.size_bytes > 0 && Sources::is_place(url)).then_some(url));
         let artifact = self.allocate(new, source).await?;
+        artifact.activity.reset();
         let _ = self.live.artifact.set(artifact.clone());
         let turn = self.turn(&self.shared.local_copies).await?;
         let (store, target, cancel) = (self.shared.store.clone(), artifact.clone(), self.cancel.clone());
-        blocking(move || store.copy_known_files(&target, &|_| !cancel.is_cancelled())).await?;
+        let scope = self.live.scope.get().cloned();
+        blocking(move || store.copy_known_files(&target, scope.as_deref(), &|_| !cancel.is_cancelled()))
+            .await?;
         drop(turn);
         artifact.check_open().map_err(|e| store_failure(&e))?;
         if self.cancel.is_cancelled() {

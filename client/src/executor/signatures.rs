@@ -22,8 +22,9 @@ use crate::{
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_files::signature::{self, Error, Signature, known_digest};
 use mooncake_proto::{
+    api::{CommitTree, TreeFile},
     digest::Digest,
-    manifest::{Manifest, ManifestFile, SIGNATURE_FILE},
+    manifest::{Checksum, Manifest, ManifestFile, SIGNATURE_FILE},
     text::cut,
 };
 use std::{
@@ -87,6 +88,21 @@ impl Verifier {
     pub(crate) async fn accepts(&self, artifact: &Arc<Artifact>, origin: &str) -> Result<(), TaskFailure> {
         let verified = self.verify(artifact, Some(origin), Unchecked::Undeclared, Arc::new(drop));
         verified.await.map(drop)
+    }
+
+    /// Whether the signature in a verified subset of a commit covers all of the commit's files, as the hub lists them.
+    pub(crate) async fn covers(&self, subset: &Arc<Artifact>, tree: Arc<CommitTree>) -> bool {
+        let Ok(bundle) = self.bundle(subset).await else {
+            return false;
+        };
+        let check = move || {
+            let known = |file: &TreeFile| known_digest(&Checksum::parse(&file.checksum), file.size_bytes);
+            let files = tree.files.iter().map(|file| (&*file.path, known(file)));
+            Signature::parse(&bundle)
+                .and_then(|signature| signature.check(files))
+                .map_err(refusal)
+        };
+        self.read(check).await.is_ok()
     }
 
     /// Checks all that can be checked without the other files' content. `origin` selects the keys; `None` means all.
@@ -172,6 +188,9 @@ impl Verifier {
         let checks = stream::iter(unchecked_files(artifact, unchecked)).map(check);
         checks.buffer_unordered(MAX_READERS).try_collect::<()>().await?;
         artifact.matches_signature.store(true, Ordering::Relaxed);
+        if origin.is_some() {
+            artifact.change_refused_pins(|pins| !std::mem::take(pins).is_empty());
+        }
         Ok(signer)
     }
 

@@ -41,7 +41,11 @@ pub(super) struct Inbox {
 
 impl Inbox {
     pub(super) fn push(&self, order: Order, extras: Extras) {
-        if extras.share.is_some() || !extras.bases.is_empty() || !extras.origin.is_empty() {
+        if extras.share.is_some()
+            || !extras.bases.is_empty()
+            || !extras.origin.is_empty()
+            || extras.scope.is_some()
+        {
             self.waiting.lock().extras = Some((order.fence, extras));
         }
         let late = enqueue(&mut self.waiting.lock().orders, order);
@@ -285,9 +289,17 @@ impl Slot {
         let (peers, seal) = (watch::Sender::new(peers), watch::Sender::new(seal));
         let cancel = self.stop.child_token();
         let extras = self.inbox.waiting.lock().extras.take_if(|(of, _)| *of == fence);
-        let Extras { share, bases, origin } = extras.map(|(_, extras)| extras).unwrap_or_default();
+        let Extras {
+            share,
+            bases,
+            origin,
+            scope,
+        } = extras.map(|(_, extras)| extras).unwrap_or_default();
         let live = self.shared.reports.begin(&self.model, generation, fence, kind);
         let _ = live.savings.candidates.set(bases);
+        if let Some(scope) = scope {
+            let _ = live.scope.set(Arc::new(scope));
+        }
         let task = Task {
             share,
             origin,

@@ -164,12 +164,14 @@ impl Hub {
         idle: Arc<Idle>,
     ) -> io::Result<()> {
         socket.set_nodelay(true)?;
+        let peer = socket.peer_addr()?;
         let mut stream = idle.during(mooncake_proto::http::secure(socket, tls)).await?;
         let mut buffer = BytesMut::new();
         let mut close = false;
         while !close {
             let (reply, head_only) = match idle.during(read(&mut stream, &mut buffer)).await? {
-                Ok(request) => {
+                Ok(mut request) => {
+                    request.extensions_mut().insert(peer);
                     close = request.version() == Version::HTTP_10
                         || request
                             .headers()

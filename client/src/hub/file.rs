@@ -123,6 +123,15 @@ pub(super) fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
 }
 
 impl FileRange {
+    pub(super) fn download(&self) -> crate::access_log::Download<'_> {
+        crate::access_log::Download {
+            port: "hub",
+            model: self.artifact.model(),
+            name: &self.artifact.manifest().files[self.index].path,
+            range: self.range.clone(),
+        }
+    }
+
     pub(super) fn remaining(&self) -> u64 {
         self.range.end - self.range.start
     }

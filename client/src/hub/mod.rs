@@ -15,7 +15,7 @@ mod route;
 pub(crate) use connection::fuzz as fuzz_requests;
 pub(crate) use listing::etag;
 
-use crate::{catalog::Publisher, session::Leader, store::Store};
+use crate::{access_log::AccessLog, catalog::Publisher, policy::Caller, session::Leader, store::Store};
 use axum::http::{Method, Request, StatusCode};
 use bytes::Bytes;
 use listing::{Listing, Part};
@@ -23,7 +23,7 @@ use mooncake_proto::{
     api::{CommitTree, TreeFile},
     manifest::SIGNATURE_FILE,
     names::Entry,
-    pb::session::{PullKind, Role},
+    pb::session::PullKind,
 };
 use offer::{Missing, Offer};
 use parking_lot::Mutex;
@@ -47,6 +47,7 @@ pub(crate) struct Hub {
     publisher: Arc<Publisher>,
     leader: Leader,
     pull_through: bool,
+    access_log: AccessLog,
     pulls: Mutex<pull::Pulls>,
     threads: Arc<Semaphore>,
 }
@@ -57,41 +58,67 @@ impl Hub {
         publisher: Arc<Publisher>,
         leader: Leader,
         pull_through: bool,
+        access_log: AccessLog,
     ) -> Arc<Self> {
         Arc::new(Self {
             store,
             publisher,
             leader,
             pull_through,
+            access_log,
             pulls: Mutex::default(),
             threads: Arc::new(Semaphore::new(BLOCKING_CALLS)),
         })
     }
 
     async fn handle(self: &Arc<Self>, request: &Request<Bytes>) -> Result<Reply, Reply> {
-        let role = self.authenticate(request)?;
+        let caller = self.authenticate(request)?;
         let route = Route::parse(request)?;
+        if matches!(route.resource, Resource::WhoAmI) {
+            let token = json!({"displayName": "mooncake", "role": "read"});
+            let auth = json!({"type": "access_token", "accessToken": token});
+            return Ok(Reply::json(
+                &json!({"type": "user", "name": "mooncake", "orgs": [], "auth": auth}),
+            ));
+        }
+        self.check_scope(&caller, &route.repo)?;
         let reply = match &route.resource {
-            Resource::WhoAmI => {
-                let token = json!({"displayName": "mooncake", "role": "read"});
-                let auth = json!({"type": "access_token", "accessToken": token});
-                return Ok(Reply::json(
-                    &json!({"type": "user", "name": "mooncake", "orgs": [], "auth": auth}),
-                ));
+            Resource::Refs | Resource::AuthCheck => self.repository(&route, &caller).await?,
+            Resource::File(path) => {
+                self.file(self.offer(&route, &caller).await?, path, request)
+                    .await?
             }
-            Resource::Refs | Resource::AuthCheck => self.repository(&route, role).await?,
-            Resource::File(path) => self.file(self.offer(&route, role).await?, path, request).await?,
             _ => {
-                self.list(self.offer(&route, role).await?, route.resource, request)
+                self.list(self.offer(&route, &caller).await?, route.resource, request)
                     .await?
             }
         };
-        // The token may have been revoked during a pull.
-        self.authenticate(request)?;
+        // The token may have been revoked during a pull, and the repository renamed.
+        self.check_scope(&self.authenticate(request)?, &route.repo)?;
+        if let (reply::Body::File(file), &Method::GET) = (&reply.body, request.method()) {
+            self.access_log
+                .record(&caller, request.extensions().get().copied(), file.download());
+        }
         Ok(reply)
     }
 
-    fn authenticate(&self, request: &Request<Bytes>) -> Result<Role, Reply> {
+    /// The response is the same whether or not the node has the repository.
+    fn check_scope(&self, caller: &Caller, repo: &str) -> Result<(), Reply> {
+        let catalog = self.publisher.catalog().borrow().clone();
+        let is_visible = || {
+            let mut known = catalog.repositories.iter().filter(|known| known.is_called(repo));
+            caller.sees(repo) && known.all(|known| caller.sees(&known.id))
+        };
+        match caller.scope.is_none() || is_visible() {
+            true => Ok(()),
+            false => Err(Reply::not_found(
+                "RepoNotFound",
+                "this repository is outside the token's scope. Use another token",
+            )),
+        }
+    }
+
+    fn authenticate(&self, request: &Request<Bytes>) -> Result<Caller, Reply> {
         self.leader
             .policy
             .authenticate(request.headers())
@@ -102,8 +129,8 @@ impl Hub {
     }
 
     /// The routes that name no revision. They work for a repository that has no `main` here.
-    async fn repository(self: &Arc<Self>, route: &Route, role: Role) -> Result<Reply, Reply> {
-        let main = self.offer(route, role).await;
+    async fn repository(self: &Arc<Self>, route: &Route, caller: &Caller) -> Result<Reply, Reply> {
+        let main = self.offer(route, caller).await;
         let catalog = self.publisher.catalog().borrow().clone();
         let names = catalog.names(&route.repo);
         let main = match main {
@@ -117,31 +144,34 @@ impl Hub {
     }
 
     /// Resolves the route's revision: on this node if it has what the name means, and otherwise through the leader.
-    async fn offer(self: &Arc<Self>, route: &Route, role: Role) -> Result<Offer, Reply> {
+    async fn offer(self: &Arc<Self>, route: &Route, caller: &Caller) -> Result<Offer, Reply> {
         let (repo, revision) = (route.repo.as_str(), route.revision.as_str());
         let mut offer = Offer {
             repo: repo.into(),
-            may_pull: self.pull_through && role >= Role::Operate,
+            may_pull: self.pull_through && caller.may_operate,
+            caller: caller.clone(),
             ..Offer::default()
         };
         self.refresh(&mut offer, revision).await?;
         let (pull, is_here) = (
-            Pull::new(repo, revision, PullKind::Tree, None),
+            Pull::new(caller, repo, revision, PullKind::Tree, None),
             !offer.versions.is_empty(),
         );
         if offer.may_pull && (!is_here || (offer.is_fallback && self.is_promising(&pull))) {
             let catalog = self.publisher.catalog();
+            let has_keys = self.publisher.verifier().is_some();
             let is_staged = || {
                 catalog
                     .borrow()
                     .names(repo)
                     .resolve(revision)
-                    .is_some_and(|commit| !commit.is_fallback)
+                    .is_some_and(|commit| !(commit.is_fallback || (has_keys && commit.lacks_weights())))
             };
             match self.pull(pull, is_staged).await {
-                Ok(Some(tree)) if !is_here || self.would_stage(&tree).await => {
+                Ok(Some(tree)) if !is_here || self.would_stage(caller, &tree).await => {
                     offer = Offer {
                         may_pull: true,
+                        caller: caller.clone(),
                         ..Offer::default()
                     };
                     offer.set_tree(tree.clone());
@@ -180,15 +210,31 @@ impl Hub {
 
     /// Whether the node's trusted keys accept the commit's signature. A node without keys can move a name to a commit
     /// that they refuse, and the version that is already here must then go on being served.
-    async fn would_stage(self: &Arc<Self>, tree: &CommitTree) -> bool {
-        if self.publisher.verifier().is_none() {
+    async fn would_stage(self: &Arc<Self>, caller: &Caller, tree: &Arc<CommitTree>) -> bool {
+        let (Some(verifier), signature) = (self.publisher.verifier(), tree.file(SIGNATURE_FILE)) else {
             return true;
-        }
-        let Some(signature) = tree.file(SIGNATURE_FILE) else {
-            return false;
         };
-        let pull = Pull::new(&tree.repo, &tree.commit, PullKind::File, Some(signature));
-        self.is_promising(&pull) && self.pull(pull, || false).await.is_ok()
+        let subset = || {
+            let catalog = self.publisher.catalog().borrow().clone();
+            let versions = catalog.names(&tree.repo).resolve(&tree.commit)?.versions;
+            let mut copies = versions.iter().filter_map(|entry| self.store.find(&entry.model));
+            copies.find(|copy| {
+                copy.manifest()
+                    .files
+                    .iter()
+                    .any(|file| file.path == SIGNATURE_FILE)
+            })
+        };
+        let pull = Pull::new(caller, &tree.repo, &tree.commit, PullKind::File, signature);
+        if signature.is_some() && subset().is_none() && self.is_promising(&pull) {
+            let _ = timeout(OPTIONAL_WAIT, self.pull(pull, || subset().is_some())).await;
+            let publisher = self.publisher.clone();
+            let _ = self.blocking(move || publisher.catch_up()).await;
+        }
+        match subset() {
+            Some(subset) => verifier.covers(&subset, tree.clone()).await,
+            None => false,
+        }
     }
 
     /// Looks for the revision among the versions that the node has now.
@@ -200,8 +246,9 @@ impl Hub {
         let catalog = self.publisher.catalog().borrow().clone();
         let names = catalog.names(&offer.repo);
         (offer.versions, offer.is_whole) = (Vec::new(), false);
-        // An earlier commit that is complete is better than one whose weights cannot be pulled now.
-        let can_pull = offer.may_pull && self.leader.pulls.is_connected();
+        // An earlier commit that is complete is better than one whose weights cannot be pulled now, or may be refused.
+        let can_pull =
+            offer.may_pull && self.leader.pulls.is_connected() && self.publisher.verifier().is_none();
         let found = names.resolve(revision);
         let earlier = found
             .as_ref()
@@ -232,7 +279,7 @@ impl Hub {
         } else {
             PullKind::StoredTree
         };
-        let pull = Pull::new(&offer.repo, &offer.commit, kind, None);
+        let pull = Pull::new(&offer.caller, &offer.repo, &offer.commit, kind, None);
         let has_names = self
             .leader
             .policy
@@ -270,7 +317,13 @@ impl Hub {
         request: &Request<Bytes>,
     ) -> Result<Reply, Reply> {
         self.add_tree(&mut offer).await?;
-        let pull = Pull::new(&offer.repo, &offer.commit, PullKind::OutageTree, None);
+        let pull = Pull::new(
+            &offer.caller,
+            &offer.repo,
+            &offer.commit,
+            PullKind::OutageTree,
+            None,
+        );
         if offer.may_pull
             && offer.listed_tree().is_some_and(|tree| !tree.is_partial)
             && self.is_promising(&pull)
@@ -330,8 +383,11 @@ impl Hub {
                 // The cluster does not repair the only copy of what it may evict.
                 Some(entry) if offer.may_pull && entry.is_pulled() => {
                     let file = TreeFile::new(path.into(), u64::MAX, String::new());
-                    self.pull(Pull::new(&repo, &commit, PullKind::File, Some(&file)), is_staged)
-                        .await?;
+                    self.pull(
+                        Pull::new(&offer.caller, &repo, &commit, PullKind::File, Some(&file)),
+                        is_staged,
+                    )
+                    .await?;
                 }
                 Some(_) => {
                     let mut changes = catalog.clone();
@@ -400,7 +456,13 @@ impl Hub {
                 {
                     return Ok(Some(reply.header("x-repo-commit", &offer.commit)));
                 }
-                let pull = Pull::new(&offer.repo, &offer.commit, PullKind::File, Some(file));
+                let pull = Pull::new(
+                    &offer.caller,
+                    &offer.repo,
+                    &offer.commit,
+                    PullKind::File,
+                    Some(file),
+                );
                 if !is_listed && !self.is_promising(&pull) {
                     return Err(not_staged());
                 }

@@ -18,6 +18,7 @@ pub(super) struct Offer {
     pub(super) description: Revision,
     pub(super) tree: Option<Arc<CommitTree>>,
     pub(super) may_pull: bool,
+    pub(super) caller: crate::policy::Caller,
 }
 
 /// What to do about a file that no version on this node has.

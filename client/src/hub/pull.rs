@@ -1,12 +1,13 @@
 //! Pull-through. Requests for the same files share one pull, which continues if they disconnect.
 
 use super::{Hub, reply::Reply};
-use crate::task::TaskFailure;
+use crate::{policy::Caller, task::TaskFailure};
 use axum::http::StatusCode;
 use mooncake_proto::{
     MAX_PULLS,
     api::{CommitTree, TreeFile},
     catalog::MAIN,
+    digest::Digest,
     ids::MAX_MODEL_COMPONENT_BYTES,
     pb::session::{self as pb, PullKind},
 };
@@ -20,16 +21,19 @@ use tokio::sync::watch;
 const MAX_PULL_TIME: Duration = Duration::from_secs(24 * 3600);
 /// After a failure, requests that can do without a pull do not try it again for this long.
 const FAILURE_TTL: Duration = Duration::from_secs(30);
+/// The same after a refused signature, which stays refused.
+const REFUSAL_TTL: Duration = Duration::from_secs(3600);
 const MAX_FAILURES: usize = 1024;
 
-/// The repository, the revision, the kind and the set of files.
-type Key = (String, String, PullKind, String);
+/// The repository, the revision, the kind, the set of files, and the token if it is scoped.
+type Key = (String, String, PullKind, String, Option<Digest>);
 /// Set when the pull ends. An older leader stages the whole repository instead of sending a listing.
 type Outcome = watch::Receiver<Option<Result<Option<Arc<CommitTree>>, TaskFailure>>>;
 
 #[derive(Default)]
 pub(super) struct Pulls {
     open: HashMap<Key, Outcome>,
+    /// Until when each counts as failed.
     failed: HashMap<Key, Instant>,
 }
 
@@ -37,17 +41,36 @@ pub(super) struct Pulls {
 pub(super) struct Pull(pb::Pull, Key);
 
 impl Pull {
-    pub(super) fn new(repo: &str, revision: &str, kind: PullKind, file: Option<&TreeFile>) -> Self {
+    pub(super) fn new(
+        caller: &Caller,
+        repo: &str,
+        revision: &str,
+        kind: PullKind,
+        file: Option<&TreeFile>,
+    ) -> Self {
         let large = file.filter(|file| !mooncake_files::is_small(&file.path, file.size_bytes));
         let set = large.map_or(String::new(), |file| mooncake_files::weight_set(&file.path));
+        let token = caller.token.as_ref().map(|(_, sha256)| *sha256);
         let request = pb::Pull {
+            token_sha256: token
+                .map(|sha256| sha256.as_bytes().to_vec().into())
+                .unwrap_or_default(),
             id: 0,
             repo: repo.into(),
             revision: revision.into(),
             kind: kind.into(),
             path: file.map_or(String::new(), |file| file.path.clone()),
         };
-        Self(request, (repo.to_ascii_lowercase(), revision.into(), kind, set))
+        Self(
+            request,
+            (
+                repo.to_ascii_lowercase(),
+                revision.into(),
+                kind,
+                set,
+                token.filter(|_| caller.scope.is_some()),
+            ),
+        )
     }
 }
 
@@ -55,7 +78,7 @@ impl Hub {
     /// Whether a pull that a request can do without is likely to succeed soon.
     pub(super) fn is_promising(&self, Pull(_, key): &Pull) -> bool {
         let failed = self.pulls.lock().failed.get(key).copied();
-        self.leader.pulls.is_connected() && failed.is_none_or(|at| at.elapsed() > FAILURE_TTL)
+        self.leader.pulls.is_connected() && failed.is_none_or(|until| until < Instant::now())
     }
 
     /// Returns when the pull has ended or `is_done`: the masters may go down after this node has staged the files.
@@ -114,11 +137,17 @@ impl Hub {
             pulls.open.remove(&key);
             pulls
                 .failed
-                .retain(|other, at| *other != key && at.elapsed() <= FAILURE_TTL);
+                .retain(|other, until| *other != key && *until >= Instant::now());
             if let Err(failure) = &result {
                 tracing::warn!(?repo, ?revision, ?path, %failure, "the pull failed");
                 if pulls.failed.len() < MAX_FAILURES {
-                    pulls.failed.insert(key, Instant::now());
+                    // A branch can move to a commit with another signature.
+                    let is_final =
+                        failure.code == mooncake_proto::SIGNATURE_REFUSED && request.kind() == PullKind::File;
+                    pulls.failed.insert(
+                        key,
+                        Instant::now() + if is_final { REFUSAL_TTL } else { FAILURE_TTL },
+                    );
                 }
             }
             done.send_replace(Some(result));

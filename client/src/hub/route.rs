@@ -8,6 +8,17 @@ use percent_encoding::percent_decode_str;
 use std::collections::BTreeSet;
 use url::form_urlencoded;
 
+/// One for each [`Resource`], in its order.
+const ROUTES: [&str; 7] = [
+    "GET /api/whoami-v2",
+    "GET /api/models/REPO/auth-check",
+    "GET /api/models/REPO/refs",
+    "GET /api/models/REPO/revision/REVISION",
+    "GET /api/models/REPO/tree/REVISION",
+    "POST /api/models/REPO/paths-info/REVISION",
+    "GET /REPO/resolve/REVISION/FILE",
+];
+
 pub(super) struct Route {
     pub(super) repo: String,
     pub(super) revision: String,
@@ -78,7 +89,11 @@ impl Route {
             })
         });
         let route = route.ok_or_else(|| {
-            Reply::error(StatusCode::NOT_FOUND, "this Mooncake node serves only model downloads: /api/models/REPO and /REPO/resolve/REVISION/FILE")
+            let routes = ROUTES.join(", ");
+            Reply::error(
+                StatusCode::NOT_FOUND,
+                format!("this Mooncake node serves only model downloads: {routes}"),
+            )
         })?;
         let (allowed, methods) = match route.resource {
             Resource::Paths(_) => (request.method() == Method::POST, "POST"),
@@ -122,4 +137,32 @@ fn paths(body: &[u8]) -> BTreeSet<String> {
         paths: BTreeSet<String>,
     }
     serde_json::from_slice::<Json>(body).map_or_else(|_| values(body, "paths").collect(), |json| json.paths)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The test of token scopes takes its routes from the list.
+    #[test]
+    fn the_list_has_every_resource() {
+        for (at, line) in ROUTES.iter().enumerate() {
+            let (method, path) = line.split_once(' ').unwrap();
+            let request = Request::builder()
+                .method(method)
+                .uri(path)
+                .body(Bytes::new())
+                .unwrap();
+            let index = match Route::parse(&request).ok().expect(line).resource {
+                Resource::WhoAmI => 0,
+                Resource::AuthCheck => 1,
+                Resource::Refs => 2,
+                Resource::Info => 3,
+                Resource::Tree { .. } => 4,
+                Resource::Paths(_) => 5,
+                Resource::File(_) => 6,
+            };
+            assert_eq!(index, at, "{line}");
+        }
+    }
 }

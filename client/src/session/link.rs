@@ -288,12 +288,19 @@ fn take_order(fixed: &Fixed, blobs: &mut Blobs, mut order: pb::Order) -> Result<
         Share::new(share, sources)
     });
     let origin = std::mem::take(&mut order.origin);
+    let scope = order.scope.take().map(Into::into);
     let bases = order.bases.drain(..).map(Into::into).collect();
     match Order::from_wire(order, |digest| blobs.get(digest)) {
         Ok(order) => {
-            fixed
-                .executor
-                .submit_with(order, crate::executor::Extras { share, bases, origin });
+            fixed.executor.submit_with(
+                order,
+                crate::executor::Extras {
+                    share,
+                    bases,
+                    origin,
+                    scope,
+                },
+            );
             Ok(())
         }
         Err(e @ OrderError::MissingBlob) => {

@@ -176,14 +176,16 @@ async fn send_holdings(
 
 fn inventory(store: &Store) -> Vec<pb::Holding> {
     let lines = store.holdings().into_iter().map(|holding| {
-        let artifact = store
-            .find(&holding.model)
+        let artifact = store.find(&holding.model);
+        let damaged = artifact
+            .as_ref()
             .filter(|_| holding.state == ArtifactState::Partial);
-        let damage = artifact
+        let damage = damaged
             .and_then(|artifact| artifact.damage())
             .map(|(reason, id)| pb::Damage { reason, id });
         pb::Holding {
             damage,
+            refused_pins: artifact.map_or(Vec::new(), |artifact| artifact.refused_pins()),
             ..wire_holding(holding)
         }
     });
@@ -207,6 +209,7 @@ fn difference(said: &mut BTreeMap<ModelRef, pb::Holding>, now: Vec<pb::Holding>)
             local_path: String::new(),
             rehashing: false,
             damage: None,
+            refused_pins: Vec::new(),
             ..line.clone()
         });
     let mut out: Vec<_> = gone.collect();
@@ -241,6 +244,7 @@ pub fn wire_holding(h: Holding) -> pb::Holding {
         fence: Some(h.fence.into()),
         rehashing: h.rehashing,
         damage: None,
+        refused_pins: Vec::new(),
     }
 }
 

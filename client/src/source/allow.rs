@@ -16,7 +16,7 @@ use super::{
     trust::Trust,
 };
 use crate::task::TaskFailure;
-use mooncake_proto::manifest::SIGNATURE_FILE;
+use mooncake_proto::{manifest::SIGNATURE_FILE, scope::Scope};
 use std::{
     fmt,
     path::{Component, Path, PathBuf},
@@ -34,6 +34,8 @@ pub struct AllowList {
     /// Registries that are read without TLS.
     plain_http: Vec<String>,
     trust: Arc<Trust>,
+    /// Of the token that asked for the download.
+    scope: Option<Arc<Scope>>,
 }
 
 #[derive(Clone, Debug)]
@@ -148,6 +150,23 @@ impl AllowList {
         })
     }
 
+    /// For one download. The masters have compared its sources with the scope, but only as they are written.
+    pub(crate) fn within(self, scope: Option<Arc<Scope>>) -> Self {
+        Self { scope, ..self }
+    }
+
+    /// Fails if a link or a redirect has led the file at `path` to a `target` that is outside the download's scope.
+    pub(super) fn check_scope(&self, path: &str, target: &str) -> Result<(), TaskFailure> {
+        if self.scope.as_ref().is_none_or(|scope| scope.has_source(target)) {
+            return Ok(());
+        }
+        let message = format!(
+            "the source of '{path}' leads outside the sources of the token that asked for it. Replace the link or \
+             redirect with the file"
+        );
+        Err(TaskFailure::permanent("source_not_allowed", message))
+    }
+
     pub(super) fn is_plain_http(&self, registry: &str) -> bool {
         self.plain_http.iter().any(|host| host == registry)
     }
@@ -223,18 +242,18 @@ impl AllowList {
     /// The refusal of `location`.
     pub fn refusal(&self, file: &str, location: &Location) -> TaskFailure {
         let allowed = match self.entries.as_slice() {
-            [] => "nothing is allowed now".to_owned(),
+            [] => " (nothing is allowed now)".to_owned(),
             entries => {
                 let list: Vec<_> = entries.iter().take(8).map(Entry::to_string).collect();
                 let more = if entries.len() > 8 { ", …" } else { "" };
-                format!("allowed now: {}{more}", list.join(", "))
+                format!("{}{}{more})", mooncake_proto::scope::ALLOWED_NOW, list.join(", "))
             }
         };
         TaskFailure::permanent(
             "source_not_allowed",
             format!(
                 "this node may not read {location} (the source of '{file}'): start its client with {ALLOW_FLAG} \
-                 and a folder or URL prefix that covers it ({allowed}), or name a source it may read"
+                 and a folder or URL prefix that covers it{allowed}, or name a source it may read"
             ),
         )
     }

@@ -199,7 +199,11 @@ impl Context {
 
     pub(super) fn fetcher(&self) -> Result<&Fetcher, TaskFailure> {
         self.fetcher
-            .get_or_init(|| Fetcher::new(self.allow.clone(), &self.config))
+            .get_or_init(|| {
+                let mut fetcher = Fetcher::new(self.allow.clone(), &self.config)?;
+                fetcher.activity = self.artifact.activity.clone();
+                Ok(fetcher)
+            })
             .as_ref()
             .map_err(TaskFailure::clone)
     }

@@ -124,6 +124,7 @@ fn resolve(allow: &AllowList, file: &SourceFile, path: &Path) -> Result<PathBuf,
     if !allow.allows_resolved(path, &resolved) {
         return Err(allow.refusal(&file.path, &file.location));
     }
+    allow.check_scope(&file.path, &resolved.to_string_lossy())?;
     Ok(resolved)
 }
 

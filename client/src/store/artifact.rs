@@ -58,6 +58,9 @@ pub struct Artifact {
     pub(super) adoption: Option<Adoption>,
     /// This process has found that every file has the digest that the model's signature gives it.
     pub(crate) matches_signature: std::sync::atomic::AtomicBool,
+    /// See `Holding.refused_pins`. A leaf lock.
+    refused_pins: Mutex<std::collections::BTreeSet<String>>,
+    pub(crate) activity: Arc<crate::activity::Activity>,
     /// First object of each file in `State::missing`.
     pub(crate) first_object: Vec<usize>,
     /// Held across the I/O of a flush, a forget, a rescan's end and a publish, which so exclude each other:
@@ -250,6 +253,8 @@ impl Artifact {
             dir: parts.dir,
             adoption: None,
             matches_signature: false.into(),
+            refused_pins: Mutex::default(),
+            activity: Arc::default(),
             first_object,
             journal: Mutex::new(journal),
             state: Mutex::new(state),
@@ -436,6 +441,20 @@ impl Artifact {
         Ok(digest)
     }
 
+    pub(crate) fn refused_pins(&self) -> Vec<String> {
+        self.refused_pins.lock().iter().cloned().collect()
+    }
+
+    /// `change` returns whether it has changed anything.
+    pub(crate) fn change_refused_pins(
+        &self,
+        change: impl FnOnce(&mut std::collections::BTreeSet<String>) -> bool,
+    ) {
+        if change(&mut self.refused_pins.lock()) {
+            self.plumbing.bump();
+        }
+    }
+
     fn check_length(&self, block: u32, bytes: &[u8]) -> Result<BlockRange, WriteError> {
         let count = self.blocks.len();
         let range = self
@@ -459,6 +478,7 @@ impl Artifact {
         recorded: Recorded,
         bytes: &[u8],
     ) -> Result<(), WriteError> {
+        let _writing = self.activity.writing();
         let damaged = self.state.lock().damage.is_some();
         if damaged {
             return self.patch(block, range, recorded.digest, bytes);

@@ -3,7 +3,7 @@
 //! Copied blocks have the same standing as blocks from a peer: the file's checksum or the seal still has to prove them.
 
 use super::{Artifact, Store, check::Pace};
-use mooncake_proto::{codec, manifest::ManifestFile};
+use mooncake_proto::{codec, manifest::ManifestFile, scope::Scope};
 use std::{collections::HashMap, sync::Arc};
 
 fn content_key(file: &ManifestFile) -> Option<Vec<u8>> {
@@ -14,8 +14,8 @@ fn content_key(file: &ManifestFile) -> Option<Vec<u8>> {
 
 impl Store {
     /// Fills missing blocks from an adopted directory and from published models. Best effort: the rest is transferred
-    /// as usual. Blocking.
-    pub(crate) fn copy_known_files(&self, artifact: &Arc<Artifact>, pace: Pace<'_>) {
+    /// as usual. Knowing a digest must not give access to a file, so only models in `scope` are used. Blocking.
+    pub(crate) fn copy_known_files(&self, artifact: &Arc<Artifact>, scope: Option<&Scope>, pace: Pace<'_>) {
         let mut wanted: HashMap<_, Vec<usize>> = HashMap::new();
         let resumed = artifact.resumed_blocks();
         let on_disk = |block| artifact.has(block) || resumed.binary_search(&block).is_ok();
@@ -38,6 +38,7 @@ impl Store {
             .artifacts()
             .iter()
             .filter(|other| other.id != artifact.id && other.is_published())
+            .filter(|other| scope.is_none_or(|scope| scope.has_model(&other.model.model_id)))
         {
             for (from, file) in donor.manifest.files.iter().enumerate() {
                 if let Some(indexes) = content_key(file).and_then(|key| wanted.get_mut(&key)) {

@@ -26,7 +26,7 @@ use crate::{
 };
 use contacts::Listed;
 use futures_util::future::BoxFuture;
-use mooncake_proto::{digest::Digest, manifest::Seal};
+use mooncake_proto::{api::WaitReason, digest::Digest, manifest::Seal};
 use std::{
     collections::{BTreeMap, HashMap},
     io,
@@ -462,7 +462,8 @@ impl Fetch {
                 if let Some(session) = self.sessions.get(&peer) {
                     tracing::info!(model = %self.artifact.model(), node = %session.node_id, %why, "lost a peer; dialling it again");
                     if let Some(listed) = self.listed.get_mut(&session.node_id) {
-                        listed.last_error = Some(why);
+                        let error = format!("lost the connection to {}: {why}", session.node_id);
+                        listed.last_error = Some((WaitReason::PeerConnection, error));
                     }
                     self.leave(peer, false);
                 }
@@ -607,6 +608,7 @@ impl Fetch {
             );
             return Err(TaskFailure::retryable("staging_closed", message));
         }
+        self.note_obstacle();
         self.renew();
         self.dial_due();
         self.list_overdue();
@@ -617,7 +619,7 @@ impl Fetch {
             let errors: Vec<_> = self
                 .listed
                 .iter()
-                .filter_map(|(node, l)| Some(format!("{node}: {}", l.last_error.as_ref()?)))
+                .filter_map(|(node, l)| Some(format!("{node}: {}", l.last_error.as_ref()?.1)))
                 .take(8)
                 .collect();
             tracing::warn!(

@@ -272,6 +272,7 @@ impl FakeSession {
         let order = pb::Order {
             bases: Vec::new(),
             origin: String::new(),
+            scope: None,
             share: None,
             model: Some(model.clone().into()),
             generation: 1,

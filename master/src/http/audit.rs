@@ -4,30 +4,29 @@
 //! gets no response. No request header can suppress it. Only the fields in [`TARGET_FIELDS`] are copied from a
 //! body, and error details are omitted, because both can contain signed URLs.
 
-use super::{
-    auth::{Caller, identify},
-    forward::forwarded_for,
+use super::forward::forwarded_for;
+use crate::{
+    caller::{Access, Caller},
+    context::MasterContext,
 };
-use crate::audit_log::AuditLog;
-use crate::context::MasterContext;
 use axum::{
     http::{header, request::Parts},
     response::Response,
 };
 use bytes::Bytes;
+use mooncake_program::audit_log::AuditLog;
 use mooncake_proto::{
     api::{HEADER_SERVED_BY, ProblemCode, Role, looks_like_token},
     digest::Digest,
     http::RemoteAddress,
     ids::JobId,
     text::cut,
-    time::rfc3339,
 };
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value, json};
 use std::{
     sync::{Arc, OnceLock},
-    time::{Duration, UNIX_EPOCH},
+    time::Duration,
 };
 use tokio::sync::oneshot;
 
@@ -37,12 +36,14 @@ const TARGET_FIELDS: &[&str] = &[
     "assigned",
     "count",
     "dry_run",
+    "expires_in_s",
     "from",
     "generation",
     "http_address",
     "id",
     "job_id",
     "model",
+    "models",
     "name",
     "nodes",
     "owner",
@@ -80,10 +81,11 @@ pub(super) struct Entry<'a> {
     /// Null once the entry is finished.
     fields: Value,
     body: BodySlot,
+    access: Access,
 }
 
 impl<'a> Entry<'a> {
-    pub fn begin(ctx: &'a MasterContext, required: Role, parts: &mut Parts) -> Option<Self> {
+    pub fn begin(ctx: &'a MasterContext, required: Role, access: Access, parts: &mut Parts) -> Option<Self> {
         let log = ctx.audit.get().filter(|_| required > Role::Read)?;
         let caller = parts.extensions.get::<Caller>();
         let segments = parts.uri.path().split('/');
@@ -112,6 +114,7 @@ impl<'a> Entry<'a> {
             log,
             fields,
             body,
+            access,
         })
     }
 
@@ -129,7 +132,6 @@ impl<'a> Entry<'a> {
     fn write(&mut self, response: Option<&Response>) -> oneshot::Receiver<()> {
         let mut fields = self.fields.take();
         let status = response.map(|response| response.status().as_u16());
-        fields["time"] = rfc3339(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64).into();
         fields["status"] = status.into();
         fields["code"] = json!(response.and_then(|response| response.extensions().get::<ProblemCode>()));
         fields["result"] = json!(match status {
@@ -157,6 +159,7 @@ impl<'a> Entry<'a> {
             target.extend(settings);
         }
         target.retain(|name, value| TARGET_FIELDS.contains(&name.as_str()) && !value.is_null());
+        target.extend(self.access.subject().map(|model| ("model".into(), json!(model))));
         if let Some(id) = response.and_then(created_job)
             && let Some(job) = self.ctx.consensus.state().job(&id)
         {
@@ -204,7 +207,8 @@ fn summarize(ctx: &MasterContext, value: &Value) -> Value {
 
 /// Hides a token or URL that was pasted where a name belongs.
 fn redact(ctx: &MasterContext, text: &str) -> String {
-    let is_token = looks_like_token(text) || identify(ctx, Digest::sha256(text.trim().as_bytes())).is_some();
+    let is_token =
+        looks_like_token(text) || Caller::identify(ctx, Digest::sha256(text.trim().as_bytes())).is_some();
     match is_token || text.contains("://") || text.contains('?') {
         true => "[redacted]".into(),
         false => cut(text).into(),

@@ -4,6 +4,7 @@
 //! - The leader checks it again after a quorum has confirmed its state, so a revocation applies to every later
 //!   write and linearizable read. A master that has not applied a revocation can only show state from before it.
 //! - A master catches up with the leader before it rejects an unknown token, which may have just been created.
+//! - A route refuses scoped tokens unless its rule says that the handler applies their scope.
 //! - Only hashes are compared, so the time a comparison takes does not help to guess a token.
 
 use super::{
@@ -13,8 +14,12 @@ use super::{
     forward::{Forwarding, catch_up},
     ui::is_member_origin,
 };
-use crate::context::MasterContext;
+use crate::{
+    caller::{Access, Caller},
+    context::MasterContext,
+};
 use axum::{
+    body::to_bytes,
     extract::{Request, State},
     http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts},
     middleware::Next,
@@ -22,36 +27,57 @@ use axum::{
 };
 use mooncake_proto::{
     api::{ProblemCode, Role, bearer_hash},
-    digest::Digest,
+    scope,
     text::cut,
 };
+use serde_json::Value;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use url::{Host, Url};
 
-/// The caller's name for tokens in `--admin-token-file`. No stored token can have it.
-const ADMIN_FILE: &str = "(admin-token-file)";
-
 /// Requests with unknown tokens that may wait for the leader. They must not use up all request slots.
 static CATCHING_UP: Semaphore = Semaphore::const_new(128);
 
-/// A request extension: the owner of the request's token. Absent if tokens are disabled.
-#[derive(Clone)]
-pub(super) struct Caller {
-    pub name: String,
+/// Who may call a route.
+#[derive(Clone, Copy)]
+pub(super) struct Rule {
     pub role: Role,
-    sha256: Digest,
+    /// Scoped tokens may call it, because its handler applies the request's [`Access`].
+    pub takes_scoped: bool,
 }
 
-/// The middleware of every route that requires a role.
+impl From<Role> for Rule {
+    fn from(role: Role) -> Self {
+        Self {
+            role,
+            takes_scoped: false,
+        }
+    }
+}
+
+/// See [`Rule::takes_scoped`].
+pub(super) fn scoped(role: Role) -> Rule {
+    Rule {
+        role,
+        takes_scoped: true,
+    }
+}
+
+/// The middleware of every route that requires a role. It adds an [`Access`], and with tokens a [`Caller`].
 pub(super) async fn guard(
-    State((forwarding, required)): State<(Arc<Forwarding>, Role)>,
+    State((forwarding, rule)): State<(Arc<Forwarding>, Rule)>,
     request: Request,
     next: Next,
 ) -> Response {
     let (mut parts, body) = request.into_parts();
-    let admitted = admit(&forwarding, required, &mut parts).await;
-    let entry = Entry::begin(&forwarding.ctx, required, &mut parts);
+    let admitted = admit(&forwarding, rule, &mut parts).await;
+    let access = parts
+        .extensions
+        .get::<Caller>()
+        .map(Access::from)
+        .unwrap_or_default();
+    parts.extensions.insert(access.clone());
+    let entry = Entry::begin(&forwarding.ctx, rule.role, access.clone(), &mut parts);
     let (mut response, unread) = match admitted {
         Ok(()) => (next.run(Request::from_parts(parts, body)).await, None),
         Err(error) => (error.into_response(), Some((parts.headers, body))),
@@ -66,11 +92,37 @@ pub(super) async fn guard(
     if let Some((headers, body)) = unread {
         body::refuse(&headers, body).await;
     }
+    match access.scope() {
+        Some(_) => without_foreign_details(response).await,
+        None => response,
+    }
+}
+
+/// Nodes' errors appear in many responses, and can name what else is on the node.
+async fn without_foreign_details(response: Response) -> Response {
+    fn shorten(value: &mut Value) {
+        match value {
+            Value::String(text) => text.truncate(scope::without_foreign_details(text).len()),
+            Value::Array(items) => items.iter_mut().for_each(shorten),
+            Value::Object(fields) => fields.values_mut().for_each(shorten),
+            _ => {}
+        }
+    }
+    let (parts, body) = response.into_parts();
+    // No route for scoped tokens streams its response.
+    let mut bytes = to_bytes(body, usize::MAX).await.unwrap_or_default();
+    if str::from_utf8(&bytes).is_ok_and(|text| scope::without_foreign_details(text).len() < text.len()) {
+        let mut value = serde_json::from_slice(&bytes).unwrap_or_default();
+        shorten(&mut value);
+        bytes = value.to_string().into();
+    }
+    let mut response = Response::from_parts(parts, bytes.into());
+    response.headers_mut().remove(header::CONTENT_LENGTH);
     response
 }
 
-async fn admit(forwarding: &Arc<Forwarding>, required: Role, parts: &mut Parts) -> Result<(), ApiError> {
-    let ctx = &forwarding.ctx;
+async fn admit(forwarding: &Arc<Forwarding>, rule: Rule, parts: &mut Parts) -> Result<(), ApiError> {
+    let (ctx, required) = (&forwarding.ctx, rule.role);
     // Forwarding replaces `Host`, so only this master can judge the origin.
     let origin = parts.headers.remove(header::ORIGIN);
     if ctx.sessions.admin_tokens().is_empty() {
@@ -81,10 +133,16 @@ async fn admit(forwarding: &Arc<Forwarding>, required: Role, parts: &mut Parts) 
     }
     let caller = authenticate(forwarding, &parts.headers).await?;
     parts.extensions.insert(caller.clone());
+    caller.check_expiry(ctx.now_ms())?;
     if caller.role < required {
         let Caller { name, role, .. } = caller;
         let detail = format!("token '{name}' has the role {role}, but this request requires {required}");
         return Err(ApiError::new(ProblemCode::Forbidden, detail));
+    }
+    if caller.restriction.scope.is_some() && !rule.takes_scoped {
+        let what =
+            "is limited to some models, and this request affects the whole cluster. Use an unscoped token";
+        return Err(Access::from(&caller).denied(what));
     }
     Ok(())
 }
@@ -98,7 +156,7 @@ async fn authenticate(forwarding: &Arc<Forwarding>, headers: &HeaderMap) -> Resu
             let detail = "the request has no 'Authorization: Bearer TOKEN' header";
             ApiError::new(ProblemCode::Unauthenticated, detail)
         })?;
-    if let Some(caller) = identify(ctx, sha256) {
+    if let Some(caller) = Caller::identify(ctx, sha256) {
         return Ok(caller);
     }
     let _slot = CATCHING_UP.try_acquire().map_err(|_| {
@@ -110,28 +168,19 @@ async fn authenticate(forwarding: &Arc<Forwarding>, headers: &HeaderMap) -> Resu
                       then retry";
         return Err(ApiError::new(ProblemCode::NotCaughtUp, detail));
     }
-    identify(ctx, sha256).ok_or_else(unknown_token)
+    Caller::identify(ctx, sha256).ok_or_else(unknown_token)
 }
 
-/// Looks a token up in the admin file and in this master's state.
-pub(super) fn identify(ctx: &MasterContext, sha256: Digest) -> Option<Caller> {
-    let (name, role) = if ctx.sessions.admin_tokens().contains(&sha256) {
-        (ADMIN_FILE.to_owned(), Role::Admin)
-    } else {
-        let state = ctx.consensus.state();
-        let (name, token) = state.token_by_hash(&sha256)?;
-        (name.clone(), token.role)
-    };
-    Some(Caller { name, role, sha256 })
-}
-
-/// Fails if the token was revoked while the request waited for its body or for a leader.
+/// Fails if the token was revoked or has expired while the request waited for its body or for a leader.
 pub(super) fn recheck(ctx: &MasterContext, parts: &Parts) -> Result<(), ApiError> {
-    match parts.extensions.get::<Caller>() {
-        Some(caller) if identify(ctx, caller.sha256).is_none_or(|now| now.role < caller.role) => {
-            Err(unknown_token())
+    let Some(caller) = parts.extensions.get::<Caller>() else {
+        return Ok(());
+    };
+    match Caller::identify(ctx, caller.sha256) {
+        Some(now) if now.role >= caller.role && now.restriction.scope == caller.restriction.scope => {
+            now.check_expiry(ctx.now_ms())
         }
-        _ => Ok(()),
+        _ => Err(unknown_token()),
     }
 }
 

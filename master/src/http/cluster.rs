@@ -2,6 +2,7 @@
 
 use super::{
     ReadAt,
+    auth::scoped,
     body::check_content_type,
     error::ApiError,
     forward::{Kind, Prepared},
@@ -57,8 +58,8 @@ const PIECE_PATIENCE: Duration = Duration::from_secs(60);
 const DOWNLOAD_GRACE: Duration = Duration::from_secs(60);
 
 pub(super) fn register(api: &mut Routes) {
-    api.local(Role::Read, routes!(cluster));
-    api.leader(Role::Read, Kind::Read, routes!(members));
+    api.local(scoped(Role::Read), routes!(cluster));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(members));
     api.leader(Role::Admin, Kind::Membership, routes!(add));
     api.leader(Role::Admin, Kind::Membership, routes!(promote));
     api.leader(Role::Admin, Kind::Membership, routes!(remove));

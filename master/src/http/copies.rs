@@ -1,10 +1,11 @@
 //! The route that explains a model's copies.
 
 use super::{
-    error::ApiError, forward::Kind, json_at, lifecycle::model_not_found, params::Params, routes::Routes,
+    auth::scoped, error::ApiError, forward::Kind, json_at, lifecycle::model_not_found, params::Params,
+    routes::Routes,
 };
-use crate::{context::MasterContext, placement::explain};
-use axum::{extract::State, http::Uri, response::Response};
+use crate::{caller::Access, context::MasterContext, placement::explain};
+use axum::{Extension, extract::State, http::Uri, response::Response};
 use futures_util::future::join_all;
 use mooncake_proto::{
     api::{ModelDetails, Role},
@@ -21,7 +22,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 static REQUESTS: Semaphore = Semaphore::const_new(2);
 
 pub(super) fn register(api: &mut Routes) {
-    api.leader(Role::Read, Kind::Read, routes!(copies));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(copies));
 }
 
 /// Get a model version, its signer, why each copy exists, and what keeps it from eviction.
@@ -35,7 +36,11 @@ pub(super) fn register(api: &mut Routes) {
     ),
     responses((status = 200, description = "The model version and its copies", body = ModelDetails))
 )]
-async fn copies(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
+async fn copies(
+    State(ctx): State<Arc<MasterContext>>,
+    Extension(access): Extension<Access>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     let params = Params::parse(uri.query())?;
     params.only(&["model_id", "revision", "format", "provider"])?;
     let part = |name| {
@@ -54,7 +59,10 @@ async fn copies(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Respo
     };
     let _permit = REQUESTS.acquire().await;
     let state = ctx.consensus.state();
-    let view = state.model_view(&model).ok_or_else(|| model_not_found(&model))?;
+    let view = state
+        .model_view(&model)
+        .filter(|_| access.sees(&model))
+        .ok_or_else(|| model_not_found(&access, &model))?;
     let (sessions, model) = (&ctx.sessions, &model);
     let ask = |node: NodeId| async move {
         let info = timeout(NODE_TIMEOUT, sessions.inspect(&node, model, false))

@@ -12,6 +12,7 @@ pub(super) use json::read_json;
 pub(super) use pin::{PinRequest, ResolvedPin};
 
 use super::{
+    auth::scoped,
     body::HeldBody,
     error::ApiError,
     forward::{Kind, Prepared},
@@ -20,6 +21,7 @@ use super::{
     routes::Routes,
 };
 use crate::{
+    caller::Access,
     context::MasterContext,
     intake::{self, PARSE_LARGE, Parsed, Refused, unknown_nodes},
     work::at_most,
@@ -63,7 +65,7 @@ enum ParseError {
 }
 
 pub(super) fn register(api: &mut Routes) {
-    api.leader(Role::Operate, Kind::Create, routes!(create));
+    api.leader(scoped(Role::Operate), Kind::Create, routes!(create));
 }
 
 /// Create a job from a source or a manifest.
@@ -77,6 +79,7 @@ pub(super) fn register(api: &mut Routes) {
 )]
 async fn create(
     State(ctx): State<Arc<MasterContext>>,
+    Extension(access): Extension<Access>,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
     let Prepared {
@@ -87,7 +90,7 @@ async fn create(
         require_checksums: ctx.options.require_checksums,
     };
     if names_source(&body.bytes) {
-        return source::create(&ctx, &body.bytes, &generated_job_id).await;
+        return source::create(&ctx, &access, &body.bytes, &generated_job_id).await;
     }
     let parsed = parse_somewhere(body.bytes.clone(), options).await?;
     drop(body);
@@ -108,13 +111,14 @@ async fn create(
         }
     };
     let job = parsed.valid.job_id.clone().unwrap_or(generated_job_id);
+    parsed.authorize(&ctx, &access).await?;
     let base = parsed.requested_base.take();
-    parsed.set_base(&ctx.consensus.state(), base);
+    parsed.set_base(&ctx.consensus.state(), &access, base);
     if parsed.intent.any_seed {
         parsed.choose_seed(&ctx).await;
     }
-    let created = intake::submit(&ctx, &job, parsed).await?;
-    answer(&ctx, &job, created)
+    let created = intake::submit(&ctx, &access, &job, parsed).await?;
+    answer(&ctx, &access, &job, created)
 }
 
 /// Whether the body has a `source` and no `manifest`. With a manifest, `source` remains an unknown field.
@@ -248,17 +252,23 @@ fn peek(bytes: &[u8]) -> Option<String> {
 /// The response to a request whose job id is already known.
 pub(super) fn existing_job(
     ctx: &MasterContext,
+    access: &Access,
     job: &JobId,
     request_digest: Digest,
 ) -> Option<Result<Response, ApiError>> {
     match intake::exists(&ctx.consensus.state(), job, request_digest) {
-        Ok(exists) => exists.then(|| answer(ctx, job, false)),
+        Ok(exists) => exists.then(|| answer(ctx, access, job, false)),
         Err(error) => Some(Err(error)),
     }
 }
 
-pub(super) fn answer(ctx: &MasterContext, job: &JobId, created: bool) -> Result<Response, ApiError> {
-    let mut response = snapshot_of(ctx, job, true)?;
+pub(super) fn answer(
+    ctx: &MasterContext,
+    access: &Access,
+    job: &JobId,
+    created: bool,
+) -> Result<Response, ApiError> {
+    let mut response = snapshot_of(ctx, access, job, true)?;
     if created {
         *response.status_mut() = StatusCode::CREATED;
     }

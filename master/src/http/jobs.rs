@@ -1,22 +1,23 @@
 //! Reading, listing, waiting for and canceling jobs.
 
 use super::{
+    auth::scoped,
     error::ApiError,
     forward::Kind,
     json_at,
     openapi::JobOrList,
     params::{Consistency, Params, Segment, job_token},
-    read::with_live,
+    read::with_waits,
     routes::Routes,
 };
-use crate::context::MasterContext;
+use crate::{caller::Access, context::MasterContext, session::Waits};
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
-    api::{JobDetails, JobList, JobStatus, ProblemCode, Role},
+    api::{JobDetails, JobEntry, JobPage, JobStatus, ProblemCode, Role, Wait},
     ids::JobId,
     text::cut,
 };
-use mooncake_state::{Command, Live, Reply};
+use mooncake_state::{Command, Live, Reply, State as Replicated};
 use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use utoipa_axum::routes;
@@ -25,9 +26,9 @@ use utoipa_axum::routes;
 const MAX_SCAN: usize = 20_000;
 
 pub(super) fn register(api: &mut Routes) {
-    api.leader(Role::Read, Kind::Read, routes!(get_or_list));
-    api.leader(Role::Read, Kind::Read, routes!(get));
-    api.leader(Role::Operate, Kind::Cancel, routes!(cancel));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(get_or_list));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(get));
+    api.leader(scoped(Role::Operate), Kind::Cancel, routes!(cancel));
 }
 
 /// List jobs, or get one by `job_id`.
@@ -40,6 +41,7 @@ pub(super) fn register(api: &mut Routes) {
         ("status" = Option<JobStatus>, Query, description = "Filter by status"),
         ("model_id" = Option<String>, Query, description = "Filter by model"),
         ("node" = Option<String>, Query, description = "Filter by node"),
+        ("id_prefix" = Option<String>, Query, description = "Filter by the start of the job id"),
         ("limit" = Option<u32>, Query, description = "Page size; default 100", minimum = 1, maximum = 1000),
         ("page_token" = Option<String>, Query, description = "The previous `next_page_token`"),
     ),
@@ -48,15 +50,24 @@ pub(super) fn register(api: &mut Routes) {
 async fn get_or_list(
     State(ctx): State<Arc<MasterContext>>,
     Extension(consistency): Extension<Consistency>,
+    Extension(access): Extension<Access>,
     uri: Uri,
 ) -> Result<Response, ApiError> {
     let params = Params::parse(uri.query())?;
     if let Some(id) = params.get("job_id") {
         params.only(&["job_id", "wait", "since"])?;
-        return one(&ctx, id, &params, consistency).await;
+        return one(&ctx, &access, id, &params, consistency).await;
     }
-    params.only(&["job_id", "status", "model_id", "node", "limit", "page_token"])?;
-    list(&ctx, &params, consistency)
+    params.only(&[
+        "job_id",
+        "status",
+        "model_id",
+        "node",
+        "id_prefix",
+        "limit",
+        "page_token",
+    ])?;
+    list(&ctx, &access, &params, consistency)
 }
 
 /// Get or wait for the status of a job.
@@ -72,16 +83,18 @@ async fn get_or_list(
 async fn get(
     State(ctx): State<Arc<MasterContext>>,
     Extension(consistency): Extension<Consistency>,
+    Extension(access): Extension<Access>,
     Segment(id): Segment,
     uri: Uri,
 ) -> Result<Response, ApiError> {
     let params = Params::parse(uri.query())?;
     params.only(&["wait", "since"])?;
-    one(&ctx, &id, &params, consistency).await
+    one(&ctx, &access, &id, &params, consistency).await
 }
 
 async fn one(
     ctx: &MasterContext,
+    access: &Access,
     id: &str,
     params: &Params,
     consistency: Consistency,
@@ -91,9 +104,9 @@ async fn one(
     let since = params.since()?;
     let linearizable = consistency == Consistency::Linearizable;
     if wait.is_zero() {
-        snapshot_of(ctx, &id, linearizable)
+        snapshot_of(ctx, access, &id, linearizable)
     } else {
-        long_poll(ctx, &id, wait, since, linearizable).await
+        long_poll(ctx, access, &id, wait, since, linearizable).await
     }
 }
 
@@ -101,6 +114,7 @@ async fn one(
 /// is over.
 async fn long_poll(
     ctx: &MasterContext,
+    access: &Access,
     id: &JobId,
     wait: Duration,
     since: Option<u64>,
@@ -115,12 +129,15 @@ async fn long_poll(
         notified.as_mut().enable();
         let (version, ended) = {
             let state = ctx.consensus.state();
-            let job = state.job(id).ok_or_else(|| not_found(id))?;
+            let job = state
+                .job(id)
+                .filter(|job| access.sees(&job.model))
+                .ok_or_else(|| not_found(id))?;
             (job.version, job.status.is_terminal())
         };
         let since = *since.get_or_insert(version);
         if version > since || ended {
-            return snapshot_of(ctx, id, linearizable);
+            return snapshot_of(ctx, access, id, linearizable);
         }
         tokio::select! {
             () = notified => {}
@@ -134,36 +151,68 @@ async fn long_poll(
     if linearizable && ctx.consensus.read_index().await.is_err() {
         return Err(ApiError::not_leader());
     }
-    snapshot_of(ctx, id, linearizable)
+    snapshot_of(ctx, access, id, linearizable)
 }
 
 /// The snapshot as applied here, with live progress where this master leads.
-pub(super) fn snapshot_of(ctx: &MasterContext, id: &JobId, live: bool) -> Result<Response, ApiError> {
+pub(super) fn snapshot_of(
+    ctx: &MasterContext,
+    access: &Access,
+    id: &JobId,
+    live: bool,
+) -> Result<Response, ApiError> {
     let consistency = if live {
         Consistency::Linearizable
     } else {
         Consistency::Stale { min_index: 0 }
     };
-    with_live(ctx, consistency, |state, live| {
-        match state.job_snapshot(id, live) {
-            Some(job) => {
-                // A copy that this job only checked has the figures of an earlier one.
-                let views = state
-                    .job(id)
-                    .into_iter()
-                    .flat_map(|job| job.nodes().zip(&job.views));
-                let transfers = views
-                    .filter(|(_, view)| view.kind.is_some())
-                    .filter_map(|(node, view)| live.transfer(&job.model_ref, node, view.attempt));
-                let transfer = transfers.reduce(|mut sum, other| {
-                    sum.add(other);
-                    sum
-                });
-                Ok(json_at(state.applied_index, &JobDetails::new(job, transfer)))
-            }
-            None => Err(not_found(id).at(state.applied_index)),
+    with_waits(ctx, consistency, |state, live, waits| {
+        let job = state.job(id).filter(|job| access.sees(&job.model));
+        let found = job.and_then(|job| Some((job, state.job_snapshot(id, live)?)));
+        let (job, snapshot) = found.ok_or_else(|| not_found(id).at(state.applied_index))?;
+        // A copy that this job only checked has the figures of an earlier one.
+        let views = job
+            .nodes()
+            .zip(&job.views)
+            .filter(|(_, view)| view.kind.is_some());
+        let transfers = views.filter_map(|(node, view)| live.transfer(&job.model, node, view.attempt));
+        let mut transfer = transfers.reduce(|mut sum, other| {
+            sum.add(other);
+            sum
+        });
+        if let Some(transfer) = &mut transfer {
+            transfer.bases.retain(|base| access.sees(base));
         }
+        let mut details = JobDetails::new(snapshot, transfer);
+        details.origin = state.job_origin(id);
+        details.waiting = waits.all(job).map(|wait| visible(state, access, wait)).collect();
+        Ok(json_at(state.applied_index, &details))
     })
+}
+
+/// One job in a list.
+pub(super) fn entry(
+    state: &Replicated,
+    live: &dyn Live,
+    waits: &mut Waits<'_>,
+    access: &Access,
+    id: &JobId,
+) -> Option<JobEntry> {
+    let wait = waits
+        .main(state.job(id)?)
+        .map(|wait| visible(state, access, wait));
+    Some(JobEntry::new(
+        state.job_summary(id, live)?,
+        state.job_origin(id),
+        wait,
+    ))
+}
+
+/// A job's id can contain the name of its model.
+fn visible(state: &Replicated, access: &Access, mut wait: Wait) -> Wait {
+    wait.behind_job
+        .take_if(|id| state.job(id).is_none_or(|job| !access.sees(&job.model)));
+    wait
 }
 
 pub(super) fn not_found(id: &JobId) -> ApiError {
@@ -171,36 +220,39 @@ pub(super) fn not_found(id: &JobId) -> ApiError {
     ApiError::new(ProblemCode::JobNotFound, detail).with_job(id.as_str())
 }
 
-fn list(ctx: &MasterContext, params: &Params, consistency: Consistency) -> Result<Response, ApiError> {
+fn list(
+    ctx: &MasterContext,
+    access: &Access,
+    params: &Params,
+    consistency: Consistency,
+) -> Result<Response, ApiError> {
     let limit = params.limit()?;
     let status = params.status()?;
     let node = params.node()?;
     let model_id = params.get("model_id");
     let after = params.job_token()?;
-    Ok(with_live(ctx, consistency, |state, live| {
-        let mut jobs = Vec::new();
-        let mut next_page_token = None;
-        let mut last = None;
-        for (scanned, (id, job)) in state.jobs_newest_first(after).enumerate() {
-            if jobs.len() == limit || scanned == MAX_SCAN {
-                next_page_token = last;
+    let prefix = params.get("id_prefix").unwrap_or_default();
+    Ok(with_waits(ctx, consistency, |state, live, waits| {
+        let (mut page, mut last) = (JobPage::default(), None);
+        // A page token contains a job's id, so it must be one that the caller sees.
+        let jobs = state
+            .jobs_newest_first(after)
+            .filter(|(_, job)| access.sees(&job.model));
+        for (scanned, (id, job)) in jobs.enumerate() {
+            if page.jobs.len() == limit || scanned == MAX_SCAN {
+                page.next_page_token = last;
                 break;
             }
             last = Some(job_token(job.created_ms(), id));
             let wanted = status.is_none_or(|s| s == job.status)
+                && id.as_str().starts_with(prefix)
                 && model_id.is_none_or(|m| m == job.model.model_id)
                 && node.as_ref().is_none_or(|n| job.position(n).is_some());
             if wanted {
-                jobs.extend(state.job_summary(id, live));
+                page.jobs.extend(entry(state, live, waits, access, id));
             }
         }
-        json_at(
-            state.applied_index,
-            &JobList {
-                jobs,
-                next_page_token,
-            },
-        )
+        json_at(state.applied_index, &page)
     }))
 }
 
@@ -210,17 +262,24 @@ fn list(ctx: &MasterContext, params: &Params, consistency: Consistency) -> Resul
     params(("job_id" = String, Path)),
     responses((status = 200, description = "The job status", body = JobDetails))
 )]
-async fn cancel(State(ctx): State<Arc<MasterContext>>, Segment(id): Segment) -> Result<Response, ApiError> {
+async fn cancel(
+    State(ctx): State<Arc<MasterContext>>,
+    Extension(access): Extension<Access>,
+    Segment(id): Segment,
+) -> Result<Response, ApiError> {
     let id = JobId::parse(&id).map_err(|why| ApiError::parameter(format!("job_id: {}", cut(&why))))?;
     let progress = {
         let facts = ctx.sessions.facts();
         let state = ctx.consensus.state();
-        let job = state.job(&id).ok_or_else(|| not_found(&id))?;
+        let job = state
+            .job(&id)
+            .filter(|job| access.acts_on(&job.model))
+            .ok_or_else(|| not_found(&id))?;
         match job.status {
             JobStatus::Canceled => {
                 drop(state);
                 drop(facts);
-                return snapshot_of(&ctx, &id, true);
+                return snapshot_of(&ctx, &access, &id, true);
             }
             status if status.is_terminal() => return Err(terminal(&id, status)),
             _ => job
@@ -249,7 +308,7 @@ async fn cancel(State(ctx): State<Arc<MasterContext>>, Segment(id): Segment) -> 
         // Also where another cancel came between the look and the command.
         Reply::Done => {
             tracing::info!(job = %id, "job canceled");
-            snapshot_of(&ctx, &id, true)
+            snapshot_of(&ctx, &access, &id, true)
         }
         other => Err(ApiError::new(
             ProblemCode::Internal,

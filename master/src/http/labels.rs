@@ -1,6 +1,7 @@
 //! Routes for node labels.
 
 use super::{
+    auth::scoped,
     error::ApiError,
     forward::{Kind, Prepared},
     json_at,
@@ -33,7 +34,7 @@ const MAX_TEXT_BYTES: usize = 320;
 const MAX_BODY_BYTES: usize = 256 << 10;
 
 pub(super) fn register(api: &mut Routes) {
-    api.leader(Role::Read, Kind::Read, routes!(get));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(get));
     api.leader(Role::Operate, Kind::Lifecycle, routes!(change));
 }
 

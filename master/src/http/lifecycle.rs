@@ -1,6 +1,7 @@
 //! Routes that verify and delete models, and retry jobs.
 
 use super::{
+    auth::scoped,
     body::check_content_type,
     create::{answer, existing_job, job_id, read_json},
     error::ApiError,
@@ -10,7 +11,7 @@ use super::{
     params::{Params, Segment},
     routes::Routes,
 };
-use crate::{context::MasterContext, intake, placement::Download};
+use crate::{caller::Access, context::MasterContext, intake, placement::Download};
 use axum::{
     Extension,
     extract::State,
@@ -36,10 +37,10 @@ use utoipa_axum::routes;
 type Context = State<Arc<MasterContext>>;
 
 pub(super) fn register(api: &mut Routes) {
-    api.leader(Role::Operate, Kind::DerivedJob, routes!(verify));
-    api.leader(Role::Operate, Kind::DerivedJob, routes!(retry));
-    api.leader(Role::Operate, Kind::Lifecycle, routes!(delete));
-    api.leader(Role::Read, Kind::Read, routes!(deletions));
+    api.leader(scoped(Role::Operate), Kind::DerivedJob, routes!(verify));
+    api.leader(scoped(Role::Operate), Kind::DerivedJob, routes!(retry));
+    api.leader(scoped(Role::Operate), Kind::Lifecycle, routes!(delete));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(deletions));
 }
 
 /// Reread and repair the copies of a model.
@@ -54,6 +55,7 @@ pub(super) fn register(api: &mut Routes) {
 async fn verify(
     State(ctx): Context,
     headers: HeaderMap,
+    Extension(access): Extension<Access>,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
     let VerifyModel {
@@ -64,11 +66,14 @@ async fn verify(
     let id = job_id(id.as_deref(), &prepared.generated_job_id)?;
     let mut nodes = BTreeSet::from_iter(nodes);
     let digest = Digest::sha256(&codec::encode(1, &("verify", &model, &nodes)));
-    if let Some(response) = existing_job(&ctx, &id, digest) {
+    if let Some(response) = existing_job(&ctx, &access, &id, digest) {
         return response;
     }
     let state = ctx.consensus.state();
-    let artifact = state.artifact(&model).ok_or_else(|| model_not_found(&model))?;
+    let artifact = state
+        .artifact(&model)
+        .filter(|_| access.acts_on(&model))
+        .ok_or_else(|| model_not_found(&access, &model))?;
     let has_copy =
         |node: &NodeId| state.is_staged(&model, node) || ctx.sessions.facts().lists_as_damaged(&model, node);
     if let Some(node) = nodes.iter().find(|node| !has_copy(node)) {
@@ -100,7 +105,7 @@ async fn verify(
         nodes.into_iter().collect(),
         ctx.now_ms(),
     );
-    let (create, options) = derived.ok_or_else(|| model_not_found(&model))?;
+    let (create, options) = derived.ok_or_else(|| model_not_found(&access, &model))?;
     let options = JobOptions {
         reread: true,
         existing_copies: true,
@@ -110,6 +115,7 @@ async fn verify(
     };
     start_job(
         &ctx,
+        &access,
         &id,
         state.create_command(create, 0, options, JobIntent::default()),
     )
@@ -130,6 +136,7 @@ async fn retry(
     State(ctx): Context,
     Segment(old): Segment,
     headers: HeaderMap,
+    Extension(access): Extension<Access>,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
     let old = JobId::parse(&old).map_err(|why| ApiError::parameter(format!("job_id: {}", cut(&why))))?;
@@ -139,11 +146,14 @@ async fn retry(
     };
     let id = job_id(request.job_id.as_deref(), &prepared.generated_job_id)?;
     let digest = Digest::sha256(&codec::encode(1, &("retry", &old)));
-    if let Some(response) = existing_job(&ctx, &id, digest) {
+    if let Some(response) = existing_job(&ctx, &access, &id, digest) {
         return response;
     }
     let state = ctx.consensus.state();
-    let job = state.job(&old).ok_or_else(|| not_found(&old))?;
+    let job = state
+        .job(&old)
+        .filter(|job| access.acts_on(&job.model))
+        .ok_or_else(|| not_found(&old))?;
     let refuse = |why: &str| {
         ApiError::new(
             ProblemCode::NotRetryable,
@@ -209,6 +219,7 @@ async fn retry(
     }
     start_job(
         &ctx,
+        &access,
         &id,
         state.create_command(create, job.priority, options, intent),
     )
@@ -247,6 +258,7 @@ async fn seeds(ctx: &MasterContext, create: &CreateJob, preferred: &[NodeId]) ->
 async fn delete(
     State(ctx): Context,
     headers: HeaderMap,
+    Extension(access): Extension<Access>,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
     let DeleteModel {
@@ -268,7 +280,10 @@ async fn delete(
         }
     };
     let state = ctx.consensus.state();
-    let artifact = state.artifact(&model).ok_or_else(|| model_not_found(&model))?;
+    let artifact = state
+        .artifact(&model)
+        .filter(|_| access.acts_on(&model))
+        .ok_or_else(|| model_not_found(&access, &model))?;
     let generation = generation.unwrap_or(artifact.generation);
     let deletion = state
         .plan_deletion(&model, generation, &scope)
@@ -313,15 +328,22 @@ async fn delete(
     get, path = "/api/v1/models/deletions", operation_id = "list_deletions",
     responses((status = 200, description = "Pending deletions", body = DeletionList))
 )]
-async fn deletions(State(ctx): Context, uri: Uri) -> Result<Response, ApiError> {
+async fn deletions(
+    State(ctx): Context,
+    Extension(access): Extension<Access>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     Params::parse(uri.query())?.only(&[])?;
     let state = ctx.consensus.state();
-    let pending = state.tombstones().map(|(node, model, _)| PendingDeletion {
-        model_ref: model.clone(),
-        node_id: node.clone(),
-        node_status: state.node(node).map_or(NodeStatus::Down, |n| n.status),
-        last_error: ctx.sessions.facts().deletion_error(model, node).cloned(),
-    });
+    let pending = state
+        .tombstones()
+        .filter(|(_, model, _)| access.sees(model))
+        .map(|(node, model, _)| PendingDeletion {
+            model_ref: model.clone(),
+            node_id: node.clone(),
+            node_status: state.node(node).map_or(NodeStatus::Down, |n| n.status),
+            last_error: ctx.sessions.facts().deletion_error(model, node).cloned(),
+        });
     Ok(json_at(
         state.applied_index,
         &DeletionList {
@@ -330,7 +352,13 @@ async fn deletions(State(ctx): Context, uri: Uri) -> Result<Response, ApiError> 
     ))
 }
 
-async fn start_job(ctx: &MasterContext, id: &JobId, command: Command) -> Result<Response, ApiError> {
+async fn start_job(
+    ctx: &MasterContext,
+    access: &Access,
+    id: &JobId,
+    command: Command,
+) -> Result<Response, ApiError> {
+    let command = access.sign(&ctx.consensus.state(), command);
     let reply = commit(ctx, command)
         .await
         .map_err(|error| error.with_job(id.as_str()))?;
@@ -339,7 +367,7 @@ async fn start_job(ctx: &MasterContext, id: &JobId, command: Command) -> Result<
         tracing::info!(job = %id, "job created");
         ctx.metrics.jobs_created.inc();
     }
-    answer(ctx, id, created)
+    answer(ctx, access, id, created)
 }
 
 /// Like [`propose`], but a refusal is an error.
@@ -375,7 +403,11 @@ fn check_count(nodes: usize) -> Result<(), ApiError> {
     }
 }
 
-pub(super) fn model_not_found(model: &ModelRef) -> ApiError {
+pub(super) fn model_not_found(access: &Access, model: &ModelRef) -> ApiError {
+    if !access.sees(model) {
+        let detail = "this model's id is outside the token's scope. GET /api/v1/whoami shows the scope";
+        return ApiError::new(ProblemCode::ModelNotFound, detail);
+    }
     let detail = format!(
         "there is no model {}. GET /api/v1/models lists the known ones",
         cut(&model.to_string())

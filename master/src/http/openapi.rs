@@ -1,6 +1,7 @@
 //! Assembles `/openapi.json` from the handlers' annotations, and adds what the middleware contributes to every
 //! route: authentication, error responses and read consistency.
 
+use super::auth::Rule;
 use crate::context::MasterContext;
 use axum::{
     http::header,
@@ -8,8 +9,7 @@ use axum::{
 };
 use bytes::Bytes;
 use mooncake_proto::api::{
-    ChosenBy, CreateJobRequest, JobDetails, JobList, JobPreview, PROBLEM_JSON, Problem, Role,
-    SourceJobRequest,
+    ChosenBy, CreateJobRequest, JobDetails, JobPage, JobPreview, PROBLEM_JSON, Problem, SourceJobRequest,
 };
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -37,7 +37,8 @@ impl Document {
             "type": "http",
             "scheme": "bearer",
             "description": "Required if the master runs with --admin-token-file. Each operation lists the lowest \
-                            role that may call it: read, operate or admin.",
+                            role that may call it: read, operate or admin. Scoped tokens may call those with \
+                            `x-scoped-tokens: true`.",
         });
         document["components"]["responses"]["Problem"] = json!({
             "description": "An error; `code` identifies the cause",
@@ -68,11 +69,15 @@ impl Document {
         }
     }
 
-    pub fn add_path(&mut self, path: &str, item: &PathItem, role: Option<Role>) {
+    pub fn add_path(&mut self, path: &str, item: &PathItem, rule: Option<Rule>) {
+        let role = rule.map(|rule| rule.role);
         for (method, operation) in json!(item).as_object_mut().into_iter().flatten() {
             // The segment after /api/v1/.
             operation["tags"] = json!([path.split('/').nth(3).unwrap_or("probes")]);
             operation["security"] = role.iter().map(|role| json!({"token": [role]})).collect();
+            if let Some(rule) = rule {
+                operation["x-scoped-tokens"] = rule.takes_scoped.into();
+            }
             for status in ["4XX", "5XX"] {
                 operation["responses"][status] = json!({"$ref": "#/components/responses/Problem"});
             }
@@ -122,7 +127,7 @@ macro_rules! either {
 
 either!(JobRequest: SourceJobRequest | ManifestJobRequest);
 either!(JobOrPreview: JobDetails | JobPreview);
-either!(JobOrList: JobDetails | JobList);
+either!(JobOrList: JobDetails | JobPage);
 
 /// A job whose request lists the files.
 #[derive(serde::Serialize, ToSchema)]

@@ -1,17 +1,19 @@
 //! A compact view of the fleet for dashboards: one character per placement instead of one object.
 
 use super::{
+    auth::scoped,
     error::ApiError,
     forward::Kind,
+    jobs::entry,
     json_at,
     params::{Consistency, Params},
-    read::with_live,
+    read::with_waits,
     routes::Routes,
 };
-use crate::{context::MasterContext, work::at_most};
+use crate::{caller::Access, context::MasterContext, session::Waits, work::at_most};
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
-    api::{JobSummary, NodeStatus, NodeView, PlacementState, Role},
+    api::{JobEntry, NodeStatus, NodeView, PlacementState, Role},
     ids::{ModelRef, NodeId},
 };
 use mooncake_state::{Artifact, Live, LiveProgress, State as Replicated};
@@ -31,7 +33,7 @@ const MAX_FINISHED_JOBS: usize = 50;
 static OVERVIEWS: Semaphore = Semaphore::const_new(1);
 
 pub(super) fn register(api: &mut Routes) {
-    api.leader(Role::Read, Kind::Read, routes!(overview));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(overview));
 }
 
 /// The nodes, a page of models, and the current jobs.
@@ -44,7 +46,7 @@ struct Overview {
     /// The number of models that match `search`.
     matching_models: usize,
     /// The newest 100 unfinished jobs, then the newest 50 finished ones.
-    jobs: Vec<JobSummary>,
+    jobs: Vec<JobEntry>,
     /// The number of unfinished jobs.
     active_jobs: usize,
 }
@@ -87,6 +89,7 @@ type Transfers = HashMap<ModelRef, HashMap<NodeId, LiveProgress>>;
 async fn overview(
     State(ctx): State<Arc<MasterContext>>,
     Extension(consistency): Extension<Consistency>,
+    Extension(access): Extension<Access>,
     uri: Uri,
 ) -> Result<Response, ApiError> {
     let params = Params::parse(uri.query())?;
@@ -97,20 +100,22 @@ async fn overview(
     let limit = params.limit()?;
     at_most(&OVERVIEWS, "overview", move || {
         // Only the live values are read under the lock that the node sessions need.
-        let (index, state, transfers, list, jobs) = with_live(&ctx, consistency, |state, live| {
-            (
-                state.applied_index,
-                state.state.clone(),
-                transfers(state, live),
-                state.node_list(live),
-                jobs(state, live),
-            )
-        });
+        let (index, state, transfers, list, (jobs, active_jobs)) =
+            with_waits(&ctx, consistency, |state, live, waits| {
+                (
+                    state.applied_index,
+                    state.state.clone(),
+                    transfers(state, live),
+                    state.node_list(live),
+                    jobs(state, live, waits, &access),
+                )
+            });
         let matches = |model: &ModelRef| {
-            model
-                .components()
-                .iter()
-                .any(|(_, part)| part.to_lowercase().contains(&search))
+            access.sees(model)
+                && model
+                    .components()
+                    .iter()
+                    .any(|(_, part)| part.to_lowercase().contains(&search))
         };
         let matching: Vec<_> = state.artifacts().filter(|(model, _)| matches(model)).collect();
         let page = matching.iter().skip(offset).take(limit);
@@ -125,7 +130,7 @@ async fn overview(
                 .map(|node| activity(&state, node, &transfers))
                 .collect(),
             jobs,
-            active_jobs: state.live_job_count(),
+            active_jobs,
         };
         json_at(index, &overview)
     })
@@ -156,16 +161,28 @@ fn transfers(state: &Replicated, live: &dyn Live) -> Transfers {
         .collect()
 }
 
-fn jobs(state: &Replicated, live: &dyn Live) -> Vec<JobSummary> {
-    let mut active: Vec<_> = state
-        .wanted_models()
-        .flat_map(|model| state.live_jobs_of(model))
-        .collect();
+/// The listed jobs, and the number of unfinished ones.
+fn jobs(
+    state: &Replicated,
+    live: &dyn Live,
+    waits: &mut Waits<'_>,
+    access: &Access,
+) -> (Vec<JobEntry>, usize) {
+    let models = state.wanted_models().filter(|model| access.sees(model));
+    let mut active = Vec::from_iter(models.flat_map(|model| state.live_jobs_of(model)));
     active.sort_by_key(|(_, job)| Reverse(job.created_ms()));
+    let count = active.len();
     active.truncate(MAX_ACTIVE_JOBS);
-    let finished = state.jobs_newest_first(None).filter(|(_, job)| !job.is_live());
+    let finished = state
+        .jobs_newest_first(None)
+        .filter(|(_, job)| !job.is_live() && access.sees(&job.model));
     let listed = active.into_iter().chain(finished.take(MAX_FINISHED_JOBS));
-    listed.filter_map(|(id, _)| state.job_summary(id, live)).collect()
+    (
+        listed
+            .filter_map(|(id, _)| entry(state, live, waits, access, id))
+            .collect(),
+        count,
+    )
 }
 
 fn activity(state: &Replicated, node: NodeView, transfers: &Transfers) -> NodeActivity {

@@ -1,15 +1,17 @@
 //! Routes for pins.
 
 use super::{
+    auth::scoped,
     create::{PinRequest, ResolvedPin},
     error::ApiError,
     forward::{Kind, Prepared},
     json_at,
-    lifecycle::{body, propose},
+    lifecycle::{body, model_not_found, propose},
     params::{Params, Segment},
     routes::Routes,
 };
 use crate::{
+    caller::Access,
     context::MasterContext,
     placement::{pin_view as view, ready_pins},
     work::at_most,
@@ -22,8 +24,8 @@ use axum::{
 };
 use mooncake_proto::{
     api::{
-        Fleet, FleetNode, PinApplied, PinDetails, PinList, PinOutcome, PinView, ProblemCode, Role,
-        RollbackPin,
+        Fleet, FleetNode, PinApplied, PinDetails, PinHistory, PinList, PinOutcome, PinView, ProblemCode,
+        Role, RollbackPin,
     },
     text::cut,
 };
@@ -43,12 +45,13 @@ const MAX_TRIES: usize = 3;
 static LISTS: Semaphore = Semaphore::const_new(2);
 
 pub(super) fn register(api: &mut Routes) {
-    api.leader(Role::Read, Kind::Read, routes!(list));
-    api.leader(Role::Read, Kind::Read, routes!(get));
-    api.leader(Role::Read, Kind::Read, routes!(fleet));
-    api.leader(Role::Operate, Kind::Create, routes!(apply));
-    api.leader(Role::Operate, Kind::Lifecycle, routes!(rollback));
-    api.leader(Role::Operate, Kind::Lifecycle, routes!(delete));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(list));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(get));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(history));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(fleet));
+    api.leader(scoped(Role::Operate), Kind::Create, routes!(apply));
+    api.leader(scoped(Role::Operate), Kind::Lifecycle, routes!(rollback));
+    api.leader(scoped(Role::Operate), Kind::Lifecycle, routes!(delete));
 }
 
 /// List the pins.
@@ -56,11 +59,19 @@ pub(super) fn register(api: &mut Routes) {
     get, path = "/api/v1/pins", operation_id = "list_pins",
     responses((status = 200, description = "All pins", body = PinList))
 )]
-async fn list(State(ctx): Context, uri: Uri) -> Result<Response, ApiError> {
+async fn list(
+    State(ctx): Context,
+    Extension(access): Extension<Access>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     Params::parse(uri.query())?.only(&[])?;
     let state = ctx.consensus.state();
     at_most(&LISTS, "pin list", move || {
-        let pins = state.pins().map(|(name, pin)| view(&state, name, pin)).collect();
+        let pins = state
+            .pins()
+            .filter(|(_, pin)| access.sees_pin(pin))
+            .map(|(name, pin)| view(&state, name, pin))
+            .collect();
         json_at(state.applied_index, &PinList { pins })
     })
     .await
@@ -71,22 +82,26 @@ async fn list(State(ctx): Context, uri: Uri) -> Result<Response, ApiError> {
     get, path = "/api/v1/fleet", operation_id = "get_fleet",
     responses((status = 200, description = "The nodes and pins at one instant", body = Fleet))
 )]
-async fn fleet(State(ctx): Context, uri: Uri) -> Result<Response, ApiError> {
+async fn fleet(
+    State(ctx): Context,
+    Extension(access): Extension<Access>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     Params::parse(uri.query())?.only(&[])?;
     let state = ctx.consensus.state();
     at_most(&LISTS, "fleet summary", move || {
         let mut fleet = Fleet::default();
         fleet.requires_signatures = ctx.sessions.requires_signatures(state.nodes().map(|(id, _)| id));
-        fleet
-            .pins
-            .extend(state.pins().map(|(name, pin)| details(&state, name, pin)));
+        fleet.pins.extend(
+            state
+                .pins()
+                .filter(|(_, pin)| access.sees_pin(pin))
+                .map(|(name, pin)| details(&state, name, pin)),
+        );
         fleet.nodes.extend(state.nodes().map(|(id, node)| {
-            FleetNode::new(
-                id.clone(),
-                node.status,
-                state.labels_version(id),
-                ready_pins(&state, id, node),
-            )
+            let mut ready = ready_pins(&state, id, node);
+            ready.retain(|name| access.scope().is_none() || find(&state, &access, name).is_ok());
+            FleetNode::new(id.clone(), node.status, state.labels_version(id), ready)
         }));
         json_at(state.applied_index, &fleet)
     })
@@ -98,9 +113,36 @@ async fn fleet(State(ctx): Context, uri: Uri) -> Result<Response, ApiError> {
     get, path = "/api/v1/pins/{name}", operation_id = "get_pin", params(("name" = String, Path)),
     responses((status = 200, description = "The pin", body = PinDetails))
 )]
-async fn get(State(ctx): Context, Segment(name): Segment, uri: Uri) -> Result<Response, ApiError> {
+async fn get(
+    State(ctx): Context,
+    Extension(access): Extension<Access>,
+    Segment(name): Segment,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     Params::parse(uri.query())?.only(&[])?;
-    show(&ctx, &name)
+    show(&ctx, &access, &name)
+}
+
+/// List who deployed which version of a pin, and when.
+#[utoipa::path(
+    get, path = "/api/v1/pins/{name}/history", operation_id = "get_pin_history", params(("name" = String, Path)),
+    responses((status = 200, description = "The pin's changes", body = PinHistory))
+)]
+async fn history(
+    State(ctx): Context,
+    Extension(access): Extension<Access>,
+    Segment(name): Segment,
+    uri: Uri,
+) -> Result<Response, ApiError> {
+    Params::parse(uri.query())?.only(&[])?;
+    let (state, mut history) = (ctx.consensus.state(), PinHistory::default());
+    find(&state, &access, &name).map_err(|error| error.at(state.applied_index))?;
+    history.events.extend(
+        state
+            .pin_history(&name)
+            .filter(|event| access.sees(&event.model_ref)),
+    );
+    Ok(json_at(state.applied_index, &history))
 }
 
 /// Create or update a pin.
@@ -111,15 +153,19 @@ async fn get(State(ctx): Context, Segment(name): Segment, uri: Uri) -> Result<Re
         (status = 200, description = "The pin was updated or unchanged, or this was a dry run", body = PinApplied),
     )
 )]
-async fn apply(State(ctx): Context, Extension(prepared): Extension<Prepared>) -> Result<Response, ApiError> {
+async fn apply(
+    State(ctx): Context,
+    Extension(access): Extension<Access>,
+    Extension(prepared): Extension<Prepared>,
+) -> Result<Response, ApiError> {
     // Checked before the source is listed and its manifest stored.
     if ctx.consensus.state().cluster_version() < POLICY_CLUSTER_VERSION {
         return Err(ApiError::refused(Reply::Gated {
             required: POLICY_CLUSTER_VERSION,
         }));
     }
-    let request = ResolvedPin::new(&ctx, prepared.body.bytes.clone()).await?;
-    let (outcome, pin) = put(&ctx, &request).await?;
+    let request = ResolvedPin::new(&ctx, &access, prepared.body.bytes.clone()).await?;
+    let (outcome, pin) = put(&ctx, &access, &request).await?;
     let state = ctx.consensus.state();
     let applied = PinApplied {
         outcome,
@@ -134,7 +180,11 @@ async fn apply(State(ctx): Context, Extension(prepared): Extension<Prepared>) ->
     Ok(response)
 }
 
-async fn put(ctx: &MasterContext, request: &ResolvedPin) -> Result<(PinOutcome, Pin), ApiError> {
+async fn put(
+    ctx: &MasterContext,
+    access: &Access,
+    request: &ResolvedPin,
+) -> Result<(PinOutcome, Pin), ApiError> {
     let ResolvedPin {
         name,
         settings,
@@ -143,6 +193,7 @@ async fn put(ctx: &MasterContext, request: &ResolvedPin) -> Result<(PinOutcome, 
     } = request;
     for _ in 0..MAX_TRIES {
         let state = ctx.consensus.state();
+        request.check_access(&state, access)?;
         check_owner(&state, name, request.owner.as_deref())?;
         let keep_last_copy = request
             .keep_last_copy
@@ -207,10 +258,15 @@ async fn put(ctx: &MasterContext, request: &ResolvedPin) -> Result<(PinOutcome, 
                 .at(ctx.now_ms())
             }
         };
-        if commit(ctx, name, command).await? {
+        if commit(ctx, access, name, command).await? {
             return Ok((
                 outcome,
-                ctx.consensus.state().pin(name).cloned().unwrap_or(preview),
+                ctx.consensus
+                    .state()
+                    .pin(name)
+                    .filter(|pin| access.sees_pin(pin))
+                    .cloned()
+                    .unwrap_or(preview),
             ));
         }
     }
@@ -225,6 +281,7 @@ async fn put(ctx: &MasterContext, request: &ResolvedPin) -> Result<(PinOutcome, 
 )]
 async fn rollback(
     State(ctx): Context,
+    Extension(access): Extension<Access>,
     Segment(name): Segment,
     headers: HeaderMap,
     Extension(prepared): Extension<Prepared>,
@@ -232,11 +289,14 @@ async fn rollback(
     let RollbackPin { to, if_generation } = body(&headers, &prepared)?;
     for _ in 0..MAX_TRIES {
         let state = ctx.consensus.state();
-        let pin = find(&state, &name)?;
+        let pin = find(&state, &access, &name)?;
+        if !access.acts_on(&to) {
+            return Err(model_not_found(&access, &to));
+        }
         check_owner(&state, &name, None)?;
         let is_current = pin.current.content.model == to;
         if is_current && pin.pending.is_none() {
-            return show(&ctx, &name);
+            return show(&ctx, &access, &name);
         }
         if !is_current && pin.rollback_versions().all(|version| version.content.model != to) {
             let detail = format!(
@@ -251,8 +311,8 @@ async fn rollback(
             generation: pin.generation,
             model: to.clone(),
         };
-        if commit(&ctx, &name, change.at(ctx.now_ms())).await? {
-            return show(&ctx, &name);
+        if commit(&ctx, &access, &name, change.at(ctx.now_ms())).await? {
+            return show(&ctx, &access, &name);
         }
     }
     Err(changed(&name))
@@ -265,14 +325,24 @@ async fn rollback(
         ("if_generation" = Option<u64>, Query, description = "With `owner`: only if it has this generation")),
     responses((status = 200, description = "The pin as it was", body = PinView))
 )]
-async fn delete(State(ctx): Context, Segment(name): Segment, uri: Uri) -> Result<Response, ApiError> {
+async fn delete(
+    State(ctx): Context,
+    Extension(access): Extension<Access>,
+    Segment(name): Segment,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     let params = Params::parse(uri.query())?;
     match params.get("owner") {
         Some(_) => params.only(&["owner", "if_generation"])?,
         None => params.none()?,
     }
     let state = ctx.consensus.state();
-    let deleted = view(&state, &name, find(&state, &name)?);
+    let pin = find(&state, &access, &name)?;
+    access.acts_on(&pin.current.content.model);
+    if access.scope().is_some() && state.pin_owner(&name).is_some() {
+        return Err(access.denied("is scoped, and cannot delete a pin that has an owner. Delete it there"));
+    }
+    let deleted = view(&state, &name, pin);
     let command = match params.get("owner") {
         Some(owner) => {
             check_owner(&state, &name, Some(owner))?;
@@ -287,15 +357,15 @@ async fn delete(State(ctx): Context, Segment(name): Segment, uri: Uri) -> Result
         }
         None => PolicyChange::DeletePin { name: name.clone() }.at(ctx.now_ms()),
     };
-    if !commit(&ctx, &name, command).await? {
+    if !commit(&ctx, &access, &name, command).await? {
         return Err(changed(&name));
     }
     Ok(json_at(ctx.consensus.state().applied_index, &deleted))
 }
 
-fn show(ctx: &MasterContext, name: &str) -> Result<Response, ApiError> {
+fn show(ctx: &MasterContext, access: &Access, name: &str) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
-    let pin = find(&state, name).map_err(|error| error.at(state.applied_index))?;
+    let pin = find(&state, access, name).map_err(|error| error.at(state.applied_index))?;
     Ok(json_at(state.applied_index, &details(&state, name, pin)))
 }
 
@@ -306,6 +376,7 @@ fn details(state: &Replicated, name: &str, pin: &Pin) -> PinDetails {
         .pinned_as(name, latest)
         .map_or(Vec::new(), |(_, filters)| filters.to_vec());
     details.owner = state.pin_owner(name).map(str::to_owned);
+    details.versions = state.version_origins(name, pin);
     details
 }
 
@@ -316,8 +387,11 @@ fn check_owner(state: &Replicated, name: &str, owner: Option<&str>) -> Result<()
     })
 }
 
-fn find<'a>(state: &'a Replicated, name: &str) -> Result<&'a Pin, ApiError> {
-    state.pin(name).ok_or_else(|| refused(name, Reply::NotFound))
+fn find<'a>(state: &'a Replicated, access: &Access, name: &str) -> Result<&'a Pin, ApiError> {
+    state
+        .pin(name)
+        .filter(|pin| access.sees_pin(pin))
+        .ok_or_else(|| refused(name, Reply::NotFound))
 }
 
 fn check_generation(name: &str, expected: Option<u64>, actual: u64) -> Result<(), ApiError> {
@@ -332,7 +406,13 @@ fn check_generation(name: &str, expected: Option<u64>, actual: u64) -> Result<()
 }
 
 /// Returns false if the state moved on after the change was prepared.
-async fn commit(ctx: &MasterContext, name: &str, command: Command) -> Result<bool, ApiError> {
+async fn commit(
+    ctx: &MasterContext,
+    access: &Access,
+    name: &str,
+    command: Command,
+) -> Result<bool, ApiError> {
+    let command = access.sign(&ctx.consensus.state(), command);
     let change = command.name();
     match propose(ctx, command).await? {
         Reply::Done => {

@@ -1,13 +1,14 @@
 //! Nodes, models and objects.
 
 use super::{
+    auth::scoped,
     error::ApiError,
     forward::Kind,
     json_at,
     params::{Consistency, Params, Segment, model_token},
     routes::Routes,
 };
-use crate::{consensus::StateAt, context::MasterContext, work::at_most};
+use crate::{caller::Access, consensus::StateAt, context::MasterContext, session::Waits, work::at_most};
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{ModelList, NodeList, NodeView, ObjectLookup, ObjectView, ProblemCode, Role},
@@ -27,10 +28,10 @@ static LOOK_UPS: Semaphore = Semaphore::const_new(2);
 const MAX_LOOKS: usize = 16;
 
 pub(super) fn register(api: &mut Routes) {
-    api.leader(Role::Read, Kind::Read, routes!(nodes));
-    api.leader(Role::Read, Kind::Read, routes!(node));
-    api.leader(Role::Read, Kind::Read, routes!(models));
-    api.leader(Role::Read, Kind::Read, routes!(objects));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(nodes));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(node));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(models));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(objects));
 }
 
 /// List the nodes.
@@ -81,13 +82,19 @@ pub(super) fn with_live<T>(
     consistency: Consistency,
     read: impl FnOnce(&StateAt, &dyn Live) -> T,
 ) -> T {
-    match consistency {
-        Consistency::Linearizable => {
-            let facts = ctx.sessions.facts();
-            read(&ctx.consensus.state(), &*facts)
-        }
-        Consistency::Stale { .. } => read(&ctx.consensus.state(), &()),
-    }
+    with_waits(ctx, consistency, |state, live, _| read(state, live))
+}
+
+/// [`with_live`], and the reasons of unfinished placements.
+pub(super) fn with_waits<T>(
+    ctx: &MasterContext,
+    consistency: Consistency,
+    read: impl FnOnce(&StateAt, &dyn Live, &mut Waits<'_>) -> T,
+) -> T {
+    let facts = (consistency == Consistency::Linearizable).then(|| ctx.sessions.facts());
+    let (state, facts) = (ctx.consensus.state(), facts.as_deref());
+    let live = facts.map_or(&() as &dyn Live, |facts| facts);
+    read(&state, live, &mut Waits::new(&state, facts, ctx.now_ms()))
 }
 
 /// List model versions and their copies.
@@ -98,29 +105,42 @@ pub(super) fn with_live<T>(
         ("revision" = Option<String>, Query, description = "Filter by revision"),
         ("format" = Option<String>, Query, description = "Filter by format"),
         ("provider" = Option<String>, Query, description = "Filter by provider"),
+        ("node" = Option<String>, Query, description = "Only versions with a placement on this node"),
         ("limit" = Option<u32>, Query, description = "Page size; default 100", minimum = 1, maximum = 1000),
         ("page_token" = Option<String>, Query, description = "The previous `next_page_token`"),
     ),
     responses((status = 200, description = "A page of model versions", body = ModelList))
 )]
-async fn models(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
+async fn models(
+    State(ctx): State<Arc<MasterContext>>,
+    Extension(access): Extension<Access>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     let params = Params::parse(uri.query())?;
     params.only(&[
         "model_id",
         "revision",
         "format",
         "provider",
+        "node",
         "limit",
         "page_token",
     ])?;
     let limit = params.limit()?;
     let after = params.model_token()?;
     let state = ctx.consensus.state();
+    let node = params.node()?;
     let wanted = |model: &&ModelRef| {
-        model
-            .components()
-            .iter()
-            .all(|(name, is)| params.get(name).is_none_or(|w| w == *is))
+        access.sees(model)
+            && node.as_ref().is_none_or(|node| {
+                state
+                    .artifact(model)
+                    .is_some_and(|artifact| artifact.placements.contains_key(node))
+            })
+            && model
+                .components()
+                .iter()
+                .all(|(name, is)| params.get(name).is_none_or(|w| w == *is))
     };
     let mut names = state.models_after(after.as_ref()).filter(wanted);
     let page: Vec<_> = names.by_ref().take(limit).collect();
@@ -141,7 +161,11 @@ async fn models(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Respo
     params(("key" = String, Query, description = "The object id", min_length = 1)),
     responses((status = 200, description = "The matches in all model versions", body = ObjectLookup))
 )]
-async fn objects(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
+async fn objects(
+    State(ctx): State<Arc<MasterContext>>,
+    Extension(access): Extension<Access>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     let params = Params::parse(uri.query())?;
     params.only(&["key"])?;
     let key = params
@@ -149,7 +173,8 @@ async fn objects(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Resp
         .filter(|k| !k.is_empty() && k.len() <= MAX_OBJECT_ID_BYTES);
     let detail = format!("key: give the object's id, 1 to {MAX_OBJECT_ID_BYTES} bytes");
     let key = key.ok_or_else(|| ApiError::parameter(detail))?.to_owned();
-    let (index, found) = at_most(&LOOK_UPS, "object lookup", move || look_up(&ctx, key)).await??;
+    let (index, mut found) = at_most(&LOOK_UPS, "object lookup", move || look_up(&ctx, key)).await??;
+    found.objects.retain(|object| access.sees(&object.model_ref));
     if found.objects.is_empty() {
         let detail = format!("no model version has an object '{}'", found.key);
         return Err(ApiError::new(ProblemCode::ObjectNotFound, detail).at(index));

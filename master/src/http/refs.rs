@@ -1,8 +1,8 @@
 //! The route that lists branches and tags.
 
-use super::{error::ApiError, forward::Kind, json_at, params::Params, routes::Routes};
-use crate::context::MasterContext;
-use axum::{extract::State, http::Uri, response::Response};
+use super::{auth::scoped, error::ApiError, forward::Kind, json_at, params::Params, routes::Routes};
+use crate::{caller::Access, context::MasterContext};
+use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{ModelRefs, RefList, RefView, Role},
     names::{Repository, commit_id},
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use utoipa_axum::routes;
 
 pub(super) fn register(api: &mut Routes) {
-    api.leader(Role::Read, Kind::Read, routes!(refs));
+    api.leader(scoped(Role::Read), Kind::Read, routes!(refs));
 }
 
 /// List the branches and tags of models, and the commits that they refer to.
@@ -25,16 +25,21 @@ pub(super) fn register(api: &mut Routes) {
     ),
     responses((status = 200, description = "The models that have names", body = RefList))
 )]
-async fn refs(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
+async fn refs(
+    State(ctx): State<Arc<MasterContext>>,
+    Extension(access): Extension<Access>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     let params = Params::parse(uri.query())?;
     params.only(&["model_id", "limit", "page_token"])?;
     let (state, limit, mut list) = (ctx.consensus.state(), params.limit()?, RefList::default());
     let after = params.get("page_token").unwrap_or_default();
     let mut ids = match params.get("model_id") {
-        Some(id) => vec![id],
+        Some(id) => Vec::from_iter(access.has_name(&state, id).then_some(id)),
         None => Vec::from_iter(
             state
                 .repositories_after(after)
+                .filter(|id| access.has_name(&state, id))
                 .take(limit + 1)
                 .map(String::as_str),
         ),
@@ -44,11 +49,13 @@ async fn refs(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Respons
         list.next_page_token = ids.last().map(|id| id.to_string());
     }
     let repositories = ids.into_iter().filter_map(|id| state.repository(id));
-    list.models = repositories.map(|repository| view(&state, repository)).collect();
+    list.models = repositories
+        .map(|repository| view(&state, &access, repository))
+        .collect();
     Ok(json_at(state.applied_index, &list))
 }
 
-fn view(state: &Replicated, repository: Repository) -> ModelRefs {
+fn view(state: &Replicated, access: &Access, repository: Repository) -> ModelRefs {
     let mut model = ModelRefs::default();
     for name in repository.names() {
         let Some(revision) = repository.named(name, |_| false) else {
@@ -59,11 +66,13 @@ fn view(state: &Replicated, repository: Repository) -> ModelRefs {
         for version in state.versions_of_commit(&repository.id, &revision.target) {
             if let Some(seal) = state.artifact(version).and_then(|artifact| artifact.seal) {
                 view.commit = commit_id(version, &seal.root);
-                view.versions.push(version.clone());
+                view.versions
+                    .extend(access.sees(version).then(|| version.clone()));
             }
         }
         model.refs.push(view);
     }
     (model.model_id, model.former_ids) = (repository.id, repository.former_ids);
+    model.former_ids.retain(|id| access.has_name(state, id));
     model
 }

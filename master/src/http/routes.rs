@@ -1,13 +1,12 @@
 //! The route table. One declaration gives a route its access rule, its forwarding and its OpenAPI entry.
 
 use super::{
-    auth::guard,
+    auth::{Rule, guard},
     forward::{Forwarding, Kind, to_leader},
     openapi::Document,
 };
 use crate::context::MasterContext;
 use axum::{Router, middleware::from_fn_with_state, routing::MethodRouter};
-use mooncake_proto::api::Role;
 use std::sync::Arc;
 use utoipa_axum::router::{UtoipaMethodRouter, UtoipaMethodRouterExt};
 
@@ -32,16 +31,17 @@ impl Routes {
         }
     }
 
-    /// Adds a route that requires `role` and is forwarded to the leader.
-    pub fn leader(&mut self, role: Role, kind: Kind, route: Route) {
+    /// Adds a route that requires a token and is forwarded to the leader.
+    pub fn leader(&mut self, rule: impl Into<Rule>, kind: Kind, route: Route) {
         let forward = from_fn_with_state((self.forwarding.clone(), kind), to_leader);
-        self.local(role, route.map(|handler| handler.route_layer(forward)));
+        self.local(rule, route.map(|handler| handler.route_layer(forward)));
     }
 
-    /// Adds a route that requires `role` and is served by the master that receives it.
-    pub fn local(&mut self, role: Role, route: Route) {
-        let guard = from_fn_with_state((self.forwarding.clone(), role), guard);
-        self.add(Some(role), route.map(|handler| handler.route_layer(guard)));
+    /// Adds a route that requires a token and is served by the master that receives it.
+    pub fn local(&mut self, rule: impl Into<Rule>, route: Route) {
+        let rule = rule.into();
+        let guard = from_fn_with_state((self.forwarding.clone(), rule), guard);
+        self.add(Some(rule), route.map(|handler| handler.route_layer(guard)));
     }
 
     /// Adds a route that needs no token.
@@ -60,10 +60,10 @@ impl Routes {
         self.router
     }
 
-    fn add(&mut self, role: Option<Role>, (schemas, paths, handler): Route) {
+    fn add(&mut self, rule: Option<Rule>, (schemas, paths, handler): Route) {
         self.document.add_schemas(schemas);
         for (path, item) in paths.paths {
-            self.document.add_path(&path, &item, role);
+            self.document.add_path(&path, &item, rule);
             self.mount(&path, handler.clone());
             if path == JOBS {
                 self.mount(&format!("{JOBS}/"), handler.clone());

@@ -1,7 +1,7 @@
 //! Routes that create, list and revoke tokens. Errors do not quote an unknown name, which may be a pasted secret.
 
 use super::{
-    auth::{Caller, identify},
+    auth::scoped,
     error::ApiError,
     forward::{Kind, Prepared},
     json_at,
@@ -9,7 +9,7 @@ use super::{
     params::{Params, Segment},
     routes::Routes,
 };
-use crate::context::MasterContext;
+use crate::{caller::Caller, context::MasterContext};
 use axum::{
     Extension, Json,
     extract::State,
@@ -17,52 +17,69 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use mooncake_proto::{
-    api::{CreateToken, ProblemCode, Role, TokenCreated, TokenList, TokenView, WhoAmI, generate_token},
+    api::{
+        CallerDetails, NewToken, ProblemCode, Role, TokenDetails, TokenLimits, TokenRequest, TokenView,
+        Tokens, WhoAmI, generate_token,
+    },
     digest::Digest,
+    scope::Scope,
     time::rfc3339,
 };
-use mooncake_state::{MAX_TOKENS, PolicyChange, Reply, Token};
+use mooncake_state::{AccessChange, MAX_TOKENS, PolicyChange, Reply, Restriction};
 use std::sync::Arc;
 use utoipa_axum::routes;
 
 const MAX_NAME_BYTES: usize = 64;
+const MAX_LIFETIME_S: u64 = 100 * 365 * 24 * 3600;
 
 pub(super) fn register(api: &mut Routes) {
-    api.local(Role::Read, routes!(whoami));
+    api.local(scoped(Role::Read), routes!(whoami));
     api.leader(Role::Admin, Kind::Read, routes!(list_tokens));
     api.leader(Role::Admin, Kind::Token, routes!(create_token));
     api.leader(Role::Admin, Kind::Token, routes!(revoke_token));
 }
 
-/// Get the name and role of the caller's token.
-#[utoipa::path(get, path = "/api/v1/whoami", responses((status = 200, description = "The caller", body = WhoAmI)))]
-async fn whoami(caller: Option<Extension<Caller>>, uri: Uri) -> Result<Json<WhoAmI>, ApiError> {
+/// Get the name, role and limits of the caller's token.
+#[utoipa::path(get, path = "/api/v1/whoami", responses((status = 200, description = "The caller", body = CallerDetails)))]
+async fn whoami(
+    State(ctx): State<Arc<MasterContext>>,
+    caller: Option<Extension<Caller>>,
+    uri: Uri,
+) -> Result<Json<CallerDetails>, ApiError> {
     let params = Params::parse(uri.query())?;
     params.only(&[])?;
     params.consistency()?;
-    Ok(Json(WhoAmI {
+    let limits = caller
+        .as_ref()
+        .map(|caller| limits(&caller.restriction, caller.created_ms, ctx.now_ms()));
+    let who = WhoAmI {
         tokens_enabled: caller.is_some(),
         role: caller.as_ref().map_or(Role::Admin, |caller| caller.role),
         name: caller.map(|Extension(caller)| caller.name),
-    }))
+    };
+    Ok(Json(CallerDetails::new(who, limits.unwrap_or_default())))
 }
 
 /// List the tokens, without their secrets.
-#[utoipa::path(get, path = "/api/v1/tokens", responses((status = 200, description = "All tokens", body = TokenList)))]
+#[utoipa::path(get, path = "/api/v1/tokens", responses((status = 200, description = "All tokens", body = Tokens)))]
 async fn list_tokens(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
     Params::parse(uri.query())?.only(&[])?;
-    let state = ctx.consensus.state();
-    let tokens = state.tokens().map(|(name, token)| view(name, token)).collect();
-    Ok(json_at(state.applied_index, &TokenList { tokens }))
+    let (state, now_ms, mut list) = (ctx.consensus.state(), ctx.now_ms(), Tokens::default());
+    list.tokens.extend(
+        state
+            .tokens()
+            .filter_map(|(name, _)| details(&state, name, now_ms)),
+    );
+    Ok(json_at(state.applied_index, &list))
 }
 
 /// Create a token.
 #[utoipa::path(
     post, path = "/api/v1/tokens",
-    request_body = CreateToken,
+    request_body = TokenRequest,
     responses(
-        (status = 201, description = "The token was created", body = TokenCreated),
-        (status = 200, description = "A token with this name, role and hash exists", body = TokenCreated),
+        (status = 201, description = "The token was created", body = NewToken),
+        (status = 200, description = "A token with this name, role, scope and hash exists", body = NewToken),
     )
 )]
 async fn create_token(
@@ -70,7 +87,11 @@ async fn create_token(
     headers: HeaderMap,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
-    let CreateToken { name, role, sha256 } = body(&headers, &prepared)?;
+    let request = body(&headers, &prepared)?;
+    let restriction = restriction(&request, ctx.now_ms())?;
+    let TokenRequest {
+        name, role, sha256, ..
+    } = request;
     check_name(&ctx, &name)?;
     let (sha256, token) = match sha256.map(|hex| hex.parse()) {
         Some(Ok(sha256)) => (sha256, None),
@@ -85,7 +106,7 @@ async fn create_token(
             (Digest::sha256(token.as_bytes()), Some(token))
         }
     };
-    let status = match store(&ctx, &name, role, sha256).await? {
+    let status = match store(&ctx, &name, role, sha256, restriction).await? {
         true => StatusCode::CREATED,
         false => StatusCode::OK,
     };
@@ -93,17 +114,55 @@ async fn create_token(
     Ok((
         status,
         [(header::CACHE_CONTROL, "no-store")],
-        Json(TokenCreated { view, token }),
+        Json(NewToken::new(view, token)),
     )
         .into_response())
 }
 
+fn restriction(request: &TokenRequest, now_ms: u64) -> Result<Restriction, ApiError> {
+    let mut restriction = Restriction::default();
+    if request.models.is_some() || request.sources.is_some() {
+        if request.role == Role::Admin {
+            let detail =
+                "an admin can create any token, so it cannot have models or sources. Use the operate role";
+            return Err(ApiError::invalid("/role", detail));
+        }
+        let models = request.models.clone().unwrap_or_else(|| vec!["*".into()]);
+        let scope = Scope::new(models, request.sources.clone().unwrap_or_default());
+        scope
+            .check()
+            .map_err(|(field, why)| ApiError::invalid(&format!("/{field}"), why))?;
+        restriction.scope = Some(scope);
+    }
+    match request.expires_in_s {
+        None => {}
+        Some(seconds @ 1..=MAX_LIFETIME_S) => restriction.expires_ms = Some(now_ms + seconds * 1000),
+        Some(seconds) => {
+            let detail = format!(
+                "{seconds} s is not between 1 s and 100 years. Omit it for a token that does not expire"
+            );
+            return Err(ApiError::invalid("/expires_in_s", detail));
+        }
+    }
+    Ok(restriction)
+}
+
 /// Returns false if exactly this token is stored already.
-async fn store(ctx: &MasterContext, name: &str, role: Role, sha256: Digest) -> Result<bool, ApiError> {
+async fn store(
+    ctx: &MasterContext,
+    name: &str,
+    role: Role,
+    sha256: Digest,
+    restriction: Restriction,
+) -> Result<bool, ApiError> {
     let conflict = |detail| Err(ApiError::new(ProblemCode::TokenConflict, detail));
     let state = ctx.consensus.state();
+    let known = state.restriction(name).cloned().unwrap_or_default();
+    // A retry comes later, and so would expire later.
+    let has_same_limits =
+        known.scope == restriction.scope && known.expires_ms.is_some() == restriction.expires_ms.is_some();
     match state.token(name) {
-        Some(token) if (token.role, token.sha256) == (role, sha256) => return Ok(false),
+        Some(token) if (token.role, token.sha256) == (role, sha256) && has_same_limits => return Ok(false),
         Some(_) => {
             return conflict(format!(
                 "token '{name}' exists. Choose another name, or revoke it first"
@@ -111,7 +170,7 @@ async fn store(ctx: &MasterContext, name: &str, role: Role, sha256: Digest) -> R
         }
         None => {}
     }
-    if let Some(other) = identify(ctx, sha256).filter(|other| other.name != name) {
+    if let Some(other) = Caller::identify(ctx, sha256).filter(|other| other.name != name) {
         return conflict(format!(
             "token '{}' has the same secret. Generate a new one",
             other.name
@@ -121,12 +180,18 @@ async fn store(ctx: &MasterContext, name: &str, role: Role, sha256: Digest) -> R
         let detail = format!("the cluster has the maximum of {MAX_TOKENS} tokens. Revoke unused ones");
         return Err(ApiError::new(ProblemCode::LimitReached, detail));
     }
-    let change = PolicyChange::CreateToken {
-        name: name.to_owned(),
-        role,
-        sha256,
+    let name = name.to_owned();
+    let command = match restriction == Restriction::default() {
+        true => PolicyChange::CreateToken { name, role, sha256 }.at(ctx.now_ms()),
+        false => AccessChange::CreateToken {
+            name,
+            role,
+            sha256,
+            restriction,
+        }
+        .at(ctx.now_ms()),
     };
-    match propose(ctx, change.at(ctx.now_ms())).await? {
+    match propose(ctx, command).await? {
         Reply::Done => Ok(true),
         Reply::Conflict { detail } => conflict(detail),
         other => Err(ApiError::refused(other)),
@@ -137,13 +202,13 @@ async fn store(ctx: &MasterContext, name: &str, role: Role, sha256: Digest) -> R
 #[utoipa::path(
     delete, path = "/api/v1/tokens/{name}",
     params(("name" = String, Path)),
-    responses((status = 200, description = "The revoked token", body = TokenView))
+    responses((status = 200, description = "The revoked token", body = TokenDetails))
 )]
 async fn revoke_token(
     State(ctx): State<Arc<MasterContext>>,
     Segment(name): Segment,
     uri: Uri,
-) -> Result<Json<TokenView>, ApiError> {
+) -> Result<Json<TokenDetails>, ApiError> {
     Params::parse(uri.query())?.none()?;
     let view = find(&ctx, &name)?;
     match propose(&ctx, PolicyChange::RevokeToken { name }.at(ctx.now_ms())).await? {
@@ -153,7 +218,7 @@ async fn revoke_token(
 }
 
 fn check_name(ctx: &MasterContext, name: &str) -> Result<(), ApiError> {
-    if identify(ctx, Digest::sha256(name.as_bytes())).is_some() {
+    if Caller::identify(ctx, Digest::sha256(name.as_bytes())).is_some() {
         return Err(ApiError::invalid(
             "/name",
             "this is a token's secret. Give a name, such as 'ci'",
@@ -172,8 +237,8 @@ fn check_name(ctx: &MasterContext, name: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn find(ctx: &MasterContext, name: &str) -> Result<TokenView, ApiError> {
-    let found = ctx.consensus.state().token(name).map(|token| view(name, token));
+fn find(ctx: &MasterContext, name: &str) -> Result<TokenDetails, ApiError> {
+    let found = details(&ctx.consensus.state(), name, ctx.now_ms());
     found.ok_or_else(|| {
         ApiError::new(
             ProblemCode::TokenNotFound,
@@ -182,10 +247,23 @@ fn find(ctx: &MasterContext, name: &str) -> Result<TokenView, ApiError> {
     })
 }
 
-fn view(name: &str, token: &Token) -> TokenView {
-    TokenView {
+fn details(state: &mooncake_state::State, name: &str, now_ms: u64) -> Option<TokenDetails> {
+    let token = state.token(name)?;
+    let view = TokenView {
         name: name.to_owned(),
         role: token.role,
         created_at: rfc3339(token.created_ms),
-    }
+    };
+    let limits = state
+        .restriction(name)
+        .map(|restriction| limits(restriction, token.created_ms, now_ms));
+    Some(TokenDetails::new(view, limits.unwrap_or_default()))
+}
+
+fn limits(restriction: &Restriction, created_ms: u64, now_ms: u64) -> TokenLimits {
+    let mut limits = TokenLimits::default();
+    (limits.scope, limits.expires_at) = (restriction.scope.clone(), restriction.expires_ms.map(rfc3339));
+    limits.expires_soon = restriction.expires_soon(created_ms, now_ms);
+    limits.expired = restriction.is_expired(now_ms);
+    limits
 }

@@ -153,6 +153,7 @@ pub(super) async fn parse((json, seeds, permit): Answer, request: &ListSource) -
         return too_old("take a detached signature. Upgrade it");
     }
     name::complete(&mut listing, &request.request.source);
+    name::check_revision(&listing, &request.request)?;
     Ok((listing, seeds, permit))
 }
 

@@ -8,10 +8,11 @@ pub(crate) mod pull;
 mod slow_listings;
 
 pub(crate) use listing::{Seeding, model_of, parse_listing, parse_manifest};
-pub(crate) use nodes::{choose_targets, find_seeds, matching_nodes};
+pub(crate) use nodes::{choose_targets, find_seeds, label_advice, matching_nodes};
 pub(crate) use slow_listings::{Caller, REQUEST_WAIT, SlowListings, list_or_join};
 
 use crate::{
+    caller::Access,
     consensus::ProposeError,
     context::MasterContext,
     placement::{Download, is_available},
@@ -88,6 +89,34 @@ pub(crate) struct Refused {
 }
 
 impl Parsed {
+    /// Fails unless the caller may store this model from these sources.
+    pub async fn authorize(&mut self, ctx: &MasterContext, access: &Access) -> Result<(), ApiError> {
+        let state = ctx.consensus.state().state;
+        access.check_model(&state, &self.valid.manifest.model)?;
+        let Some(scope) = access.scope() else {
+            return Ok(());
+        };
+        // The model would share its branches and tags with the repository that it came from.
+        if let Some(name) = &mut self.name
+            && let Some(hub) = &name.naming.hub
+            && !hub.repo.is_empty()
+            && !access.has_name(&state, &hub.repo)
+        {
+            (name.naming.hub, name.tree) = (None, None);
+        }
+        let (encoded, is_allowed) = (self.sources.bytes.clone(), scope.source_test());
+        let check = move || {
+            let sources = Sources::decode(&encoded);
+            sources.is_ok_and(|Sources(all)| all.iter().all(|one| !Sources::is_place(one) || is_allowed(one)))
+        };
+        match self.sources.is_inline() {
+            true => check(),
+            false => at_most(&PARSE_LARGE, "source check", check).await?,
+        }
+        .then_some(())
+        .ok_or_else(|| access.source_denied())
+    }
+
     /// Replaces the request's seed if it may not read the source, and adds spare seeds.
     pub async fn choose_seed(&mut self, ctx: &MasterContext) {
         let state = ctx.consensus.state();
@@ -114,19 +143,24 @@ impl Parsed {
     }
 
     /// A base is only a hint, so one that cannot be used gives a warning.
-    pub fn set_base(&mut self, state: &Replicated, base: Option<ModelRef>) {
+    pub fn set_base(&mut self, state: &Replicated, access: &Access, base: Option<ModelRef>) {
         let Some(base) = base else { return };
         let why = match &mut self.name {
+            _ if !access.sees(&base) => "its id is outside the token's scope",
             _ if state.artifact(&base).is_none() => "the cluster does not have it",
             Some(name) if state.has_placement() => return name.naming.base = Some(base),
             _ => "the masters and the seed must be upgraded first",
+        };
+        let name = match access.sees(&base) {
+            true => base.to_string(),
+            false => "this model".into(),
         };
         self.valid.warnings.push(Warning {
             code: "base_ignored".into(),
             pointer: Some("/base".into()),
             detail: format!(
                 "{} is not used as the base: {why}",
-                mooncake_proto::text::cut(&base.to_string())
+                mooncake_proto::text::cut(&name)
             ),
         });
     }
@@ -271,7 +305,12 @@ pub(crate) fn exists(state: &Replicated, job: &JobId, request_digest: Digest) ->
 }
 
 /// Commits the job. Returns false if it already existed.
-pub(crate) async fn submit(ctx: &MasterContext, job: &JobId, parsed: Parsed) -> Result<bool, ApiError> {
+pub(crate) async fn submit(
+    ctx: &MasterContext,
+    access: &Access,
+    job: &JobId,
+    parsed: Parsed,
+) -> Result<bool, ApiError> {
     if exists(&ctx.consensus.state(), job, parsed.request_digest)? {
         return Ok(false);
     }
@@ -299,7 +338,9 @@ pub(crate) async fn submit(ctx: &MasterContext, job: &JobId, parsed: Parsed) -> 
         .map_err(|e| e.with_job(job.as_str()))?;
     let mut put_again = false;
     loop {
-        let reply = match ctx.consensus.propose(&command(ctx, job, &parsed, inline)).await {
+        let command = command(ctx, job, &parsed, inline);
+        let command = access.sign(&ctx.consensus.state(), command);
+        let reply = match ctx.consensus.propose(&command).await {
             Ok(committed) => committed.reply,
             // Two blobs that are small each, and many targets: without the blobs it fits.
             Err(ProposeError::TooLarge { .. }) if inline == Inline::Small => {
@@ -324,6 +365,9 @@ pub(crate) async fn submit(ctx: &MasterContext, job: &JobId, parsed: Parsed) -> 
                     tracing::info!(job = %job, model = %parsed.valid.manifest.model, seed = %parsed.valid.seed,
                         targets = parsed.valid.targets.len(), "job created");
                     ctx.metrics.jobs_created.inc();
+                    if parsed.intent.purpose == mooncake_state::Purpose::Pull {
+                        crate::audit::applied(ctx, &command);
+                    }
                 }
                 Ok(created)
             }

@@ -1,8 +1,9 @@
 //! The branch or tag by which a job, a pin or a pull asked for its model.
 
 use super::Blob;
+use crate::problem::ApiError;
 use mooncake_proto::{
-    api::{CommitTree, HUB_PROVIDER, SourceListing},
+    api::{CommitTree, HUB_PROVIDER, ListRequest, SourceListing},
     catalog::{MAIN, is_commit},
     ids::MAX_MODEL_COMPONENT_BYTES,
     names::{abbreviates, short_ref},
@@ -46,6 +47,25 @@ pub(super) fn complete(listing: &mut SourceListing, source: &str) {
     listing.name =
         Some(short_ref(&revision).to_owned()).filter(|name| !is_commit(name) && !abbreviates(name, stored));
     listing.tree = Some(tree);
+}
+
+/// Refuses to store a hub's default branch under the caller's revision, which was probably meant to select the commit.
+pub(super) fn check_revision(listing: &SourceListing, request: &ListRequest) -> Result<(), ApiError> {
+    let (Some(tree), Some(revision)) = (&listing.tree, &request.model.revision) else {
+        return Ok(());
+    };
+    let names_one = ["@", "/tree/", "/blob/", "/resolve/"]
+        .iter()
+        .any(|mark| request.source.contains(mark));
+    if names_one || (!tree.commit.is_empty() && revision.starts_with(&tree.commit)) {
+        return Ok(());
+    }
+    let detail = format!(
+        "this would store the files of main under the name {:?}. To download that revision, write the source as \
+         hf://ORG/NAME@REVISION and omit this field. To rename main, write hf://ORG/NAME@main",
+        mooncake_proto::text::cut(revision)
+    );
+    Err(ApiError::invalid("/model/revision", detail))
 }
 
 impl Name {

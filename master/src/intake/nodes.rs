@@ -8,9 +8,11 @@ use crate::{
 use mooncake_proto::{
     api::ProblemCode,
     ids::{ModelRef, NodeId},
+    labels,
     text::cut,
 };
-use mooncake_state::JobIntent;
+use mooncake_state::{JobIntent, State};
+use std::collections::BTreeMap;
 
 pub(super) fn ranked<T>(ctx: &MasterContext, rank: impl FnOnce(&Ranking<'_>) -> T) -> T {
     let state = ctx.consensus.state();
@@ -31,13 +33,25 @@ pub(crate) fn matching_nodes(ctx: &MasterContext, intent: &JobIntent) -> Result<
     let needed = intent.count.unwrap_or(1) as usize;
     if matching.len() < needed {
         let detail = format!(
-            "{} nodes in service match the selector {}, but the job needs {needed}. Check the nodes' status and labels",
+            "{} nodes in service match the selector {}, but the job needs {needed}. Check the nodes' status and labels{}",
             matching.len(),
-            cut(&format!("{selector:?}"))
+            cut(&format!("{selector:?}")),
+            label_advice(&ctx.consensus.state(), &selector)
         );
         return Err(ApiError::new(ProblemCode::NoMatchingNodes, detail));
     }
     Ok(matching)
+}
+
+/// A sentence to append to a message about a selector that too few nodes match. Empty for an empty selector.
+pub(crate) fn label_advice(state: &State, selector: &BTreeMap<String, String>) -> String {
+    match selector.is_empty() {
+        true => String::new(),
+        false => format!(
+            ". {}",
+            labels::describe(selector, state.nodes().map(|(_, node)| &node.about.labels))
+        ),
+    }
 }
 
 /// Keeps the best `count` of `nodes`.

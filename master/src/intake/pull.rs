@@ -11,10 +11,16 @@ use super::{
     name::Name,
     put_blob, submit,
 };
-use crate::{context::MasterContext, problem::ApiError, session::CallError, work::at_most};
+use crate::{
+    caller::{Access, Caller},
+    context::MasterContext,
+    problem::ApiError,
+    session::CallError,
+    work::at_most,
+};
 use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
-    api::{CommitTree, CreateJobRequest, ListSource, ManifestSpec, PlacementState, ProblemCode},
+    api::{CommitTree, CreateJobRequest, ListSource, ManifestSpec, PlacementState, ProblemCode, Role},
     digest::Digest,
     ids::{JobId, MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
     names::{abbreviates, short_ref},
@@ -71,6 +77,7 @@ struct Pull {
     ctx: Arc<MasterContext>,
     node: NodeId,
     request: pb::Pull,
+    access: Access,
     frames: mpsc::Sender<master_frame::Body>,
     /// Kept until the end, so that pulls which overlap agree on the commit even where names cannot be recorded.
     listing: Option<Arc<SharedListing>>,
@@ -90,10 +97,14 @@ pub(crate) async fn serve(
         ctx,
         node,
         request,
+        access: Access::default(),
         frames,
         listing: None,
     };
-    let result = pull.run().await;
+    let mut result = pull.run().await;
+    if let (Err(failure), Some(_)) = (&mut result, pull.access.scope()) {
+        failure.message = mooncake_proto::scope::without_foreign_details(&failure.message).into();
+    }
     let response = pb::Pulled {
         finished: true,
         failure: result.as_ref().err().cloned(),
@@ -106,6 +117,7 @@ pub(crate) async fn serve(
 impl Pull {
     /// Returns the version that it staged, as [`Pull::stage`] does.
     async fn run(&mut self) -> Result<Option<ModelRef>, pb::Failure> {
+        self.authenticate()?;
         let has_names = self.ctx.consensus.state().has_placement();
         let kind = Some(self.request.kind())
             .filter(|_| has_names)
@@ -118,6 +130,7 @@ impl Pull {
             }
             known => self.ask_hub(known).await?,
         };
+        self.check_name(&found.tree.repo)?;
         let found = match self.ctx.sessions.requires_signatures([&self.node]) {
             true => found.signed_only(),
             false => found,
@@ -145,6 +158,32 @@ impl Pull {
                 }
                 Ok(None)
             }
+        }
+    }
+
+    /// The node has checked the token, but against a copy of the tokens that may be older.
+    fn authenticate(&mut self) -> Result<(), pb::Failure> {
+        let Ok(sha256) = self.request.token_sha256[..].try_into() else {
+            return Ok(());
+        };
+        let (ctx, is_read) = (&self.ctx, self.request.kind() == PullKind::StoredTree);
+        let caller = Caller::identify(ctx, Digest::new(sha256)).filter(|caller| {
+            !caller.restriction.is_expired(ctx.now_ms()) && (is_read || caller.role >= Role::Operate)
+        });
+        self.access = Access::from(&caller.ok_or(failure(
+            "source_forbidden",
+            "the token was revoked or has expired",
+        ))?);
+        self.check_name(&self.request.repo)
+    }
+
+    fn check_name(&self, repo: &str) -> Result<(), pb::Failure> {
+        match self.access.has_name(&self.ctx.consensus.state(), repo) {
+            true => Ok(()),
+            false => Err(failure(
+                "source_forbidden",
+                "the hub has renamed it to an id outside the token's scope",
+            )),
         }
     }
 
@@ -209,6 +248,10 @@ impl Pull {
             None => (&self.request.repo, &self.request.revision),
         };
         let source = plan::source(repo, short_ref(revision))?;
+        // What the cluster has needs no source, and a job for anything else is checked again.
+        if known.is_none() {
+            self.access.check_sources([&*source].into_iter())?;
+        }
         // Otherwise a caller could use the source policy and credentials of any other node.
         let access = request::Body::Access(source.clone());
         self.ctx.sessions.call(&self.node, access).await?;
@@ -217,7 +260,8 @@ impl Pull {
             partial => partial,
         };
         // What a node with trusted keys refuses, another may take.
-        let key = format!("{} {source}", self.ctx.sessions.requires_signatures([&self.node]));
+        let has_keys = self.ctx.sessions.requires_signatures([&self.node]);
+        let key = format!("{has_keys} {:?} {source}", self.access.scope());
         let listing = self
             .listing
             .insert(self.ctx.sessions.listings.share(&key))
@@ -247,6 +291,9 @@ impl Pull {
                 ListError::Other(error) => error.into(),
             })?;
         let current_id = listing.tree.as_ref().map(|tree| tree.repo.clone());
+        if let Some(id) = current_id.as_deref().filter(|id| !id.is_empty()) {
+            self.check_name(id)?;
+        }
         let tree = listing.tree.filter(|tree| !tree.is_partial);
         let tree = tree.unwrap_or_else(|| plan::tree_of(listing.manifest));
         if ctx.consensus.state().has_placement() {
@@ -339,8 +386,12 @@ impl Pull {
         {
             create.seed = self.node.clone();
         }
-        self.commit(state.create_command(create, 0, options, Purpose::Pull.into()))
-            .await?;
+        let command = self.access.sign(
+            &state,
+            state.create_command(create, 0, options, Purpose::Pull.into()),
+        );
+        self.commit(command.clone()).await?;
+        crate::audit::applied(&self.ctx, &command);
         self.ctx.metrics.jobs_created.inc();
         Ok(id)
     }
@@ -357,10 +408,11 @@ impl Pull {
         };
         let mut parsed = listing::parse_manifest(ctx, manifest, Vec::new(), request).await?;
         (parsed.name, parsed.intent) = (None, JobIntent::from(Purpose::Pull));
+        parsed.authorize(ctx, &self.access).await?;
         parsed.intent.any_seed = true;
         parsed.choose_seed(ctx).await;
         let id = job_id();
-        submit(ctx, &id, parsed).await?;
+        submit(ctx, &self.access, &id, parsed).await?;
         Ok(id)
     }
 
@@ -423,6 +475,7 @@ impl From<ApiError> for pb::Failure {
         let code = match problem.code {
             ProblemCode::InvalidRequest => "invalid_request",
             ProblemCode::Overloaded => "overloaded",
+            ProblemCode::Forbidden => "source_forbidden",
             ProblemCode::ArtifactConflict | ProblemCode::NodeDraining | ProblemCode::ModelNotFound => {
                 "job_failed"
             }

@@ -2,7 +2,7 @@
 
 use super::job_on;
 use mooncake_proto::{
-    api::{CopyDetails, Hold, HoldKind, NodeStatus, PIN_JOB_PREFIX},
+    api::{CopyDetails, Hold, HoldKind, JobKind, NodeStatus},
     ids::{ModelRef, NodeId},
     pb::session::LocalHold,
 };
@@ -87,7 +87,7 @@ fn causes<'a>(state: &'a State, model: &ModelRef) -> BTreeMap<&'a NodeId, String
             .is_some_and(|options| options.existing_copies);
         // If no caller's job asked for the model, this one is a pull or the retry of a pin's job.
         let is_retry = purpose != Some(Purpose::Drain) && state.provenance(model).is_some();
-        if only_checks || is_retry || id.as_str().starts_with(PIN_JOB_PREFIX) {
+        if only_checks || is_retry || state.job_kind(id) == JobKind::Pin {
             continue;
         }
         for (at, node) in job.nodes().enumerate() {

@@ -52,19 +52,25 @@ pub(super) fn progress<'a>(
     if job.is_some_and(|(job, view)| job.is_live() && !view.is_finished()) {
         return Progress::Running(&last.id);
     }
-    let error = job.and_then(|(_, view)| {
-        view.last_error
-            .as_deref()
-            .filter(|_| view.state != PlacementState::Staged)
-    });
-    // A node can have a copy from before its keys.
-    if state.is_staged(&version.content.model, node) && !error.is_some_and(is_refusal) {
-        return Progress::Staged;
-    }
+    let model = &version.content.model;
     let Some((job, view)) = job.filter(|(_, view)| view.state != PlacementState::Staged) else {
-        return Progress::Missing;
+        return if state.is_staged(model, node) {
+            Progress::Staged
+        } else {
+            Progress::Missing
+        };
     };
     let failed_ms = view.finished_ms.or(job.finished_ms()).unwrap_or_default();
+    // A copy that was there before the failure may be from before the node's keys, and needs another check.
+    let placement = state
+        .artifact(model)
+        .and_then(|artifact| artifact.placements.get(node));
+    if state.is_staged(model, node)
+        && placement.is_some_and(|placement| placement.authorised_ms >= failed_ms)
+        && !view.last_error.as_deref().is_some_and(is_refusal)
+    {
+        return Progress::Staged;
+    }
     // A change of the pin or a restart of the node may have removed the cause.
     if last.generation != pin.generation || state.node(node).is_some_and(|node| node.since_ms > failed_ms) {
         return Progress::Missing;

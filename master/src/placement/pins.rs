@@ -8,7 +8,7 @@ use super::{
     rank::{Candidates, Download, is_path},
 };
 use mooncake_proto::{
-    api::{NodeStatus, PIN_JOB_PREFIX},
+    api::{JobKind, NodeStatus, PIN_JOB_PREFIX},
     ids::{MAX_NODE_ID_BYTES, NodeId},
     manifest::{MAX_TARGETS_BYTES, PRIORITY_RANGE, block_size_for},
 };
@@ -69,10 +69,13 @@ impl<'a> Round<'a> {
         let mut pins = Vec::from_iter(state.pins());
         pins.sort_by_key(|(_, pin)| (Reverse(pin.settings.priority), pin.generation));
         let mut recent_targets = self.recent_targets();
+        let reports = self.reports.nodes.values();
+        let refused = BTreeSet::from_iter(reports.flat_map(|report| report.refused_pins.values().flatten()));
         for (name, pin) in pins {
             let rest = earlier.names.get(name).copied().filter(|rest| {
                 (*rest == Rest::Complete || !has_capacity(state, recent_targets))
                     && earlier.still_holds(state, name, pin)
+                    && !refused.contains(name)
             });
             let rest = rest.or_else(|| self.pin(name, pin, &mut recent_targets));
             names.extend(rest.map(|rest| (name.clone(), rest)));
@@ -90,7 +93,7 @@ impl<'a> Round<'a> {
         let state = self.state;
         let mut targets = self.memory.running.values().map(|started| started.targets).sum();
         let jobs = state.wanted_models().flat_map(|model| state.live_jobs_of(model));
-        for (_, job) in jobs.filter(|(id, _)| id.as_str().starts_with(PIN_JOB_PREFIX)) {
+        for (_, job) in jobs.filter(|(id, _)| state.job_kind(id) == JobKind::Pin) {
             if !self.has_passed(job.created_ms() + RECENT_MS) {
                 targets += job.views.iter().filter(|view| !view.is_finished()).count();
             }
@@ -142,7 +145,17 @@ impl<'a> Round<'a> {
             let standing = versions
                 .iter()
                 .map(|&(version, available)| Standing::of(state, pin, version, node, available));
-            let standing: Vec<_> = standing.collect();
+            let mut standing: Vec<_> = standing.collect();
+            // The copy passed its check under other keys. Another check records the refusal.
+            let report = self.reports.nodes.get(node);
+            for ((version, _), standing) in versions.iter().zip(&mut standing) {
+                let refused = report.and_then(|report| report.refused_pins.get(&version.content.model));
+                if matches!(standing.progress, Progress::Staged)
+                    && refused.is_some_and(|pins| pins.iter().any(|pin| pin == name))
+                {
+                    standing.progress = Progress::Missing;
+                }
+            }
             let is_held = pin.pending.is_some()
                 && !standing[1].on_disk
                 && !matches!(standing[1].progress, Progress::Running(_))

@@ -33,6 +33,8 @@ pub(crate) struct NodeReport {
     pub damaged: BTreeMap<ModelRef, Damage>,
     /// The inventory's entries for damaged copies, and for published ones that are not recorded as staged.
     pub unsettled: BTreeMap<ModelRef, Held>,
+    /// By copy: the pins whose link its trusted keys keep from moving there.
+    pub refused_pins: BTreeMap<ModelRef, Vec<String>>,
     /// Pending deletions that the node cannot carry out.
     pub failed_deletions: BTreeSet<ModelRef>,
     pub space: Option<Arc<SpaceRequest>>,
@@ -61,6 +63,7 @@ impl NodeReport {
             compresses: session.compresses,
             free_bytes: session.space.map_or(0, |space| space.free_bytes),
             damaged: session.damaged.clone(),
+            refused_pins: session.refused_pins.clone(),
             unsettled: unsettled.filter_map(held).collect(),
             ..Self::default()
         }

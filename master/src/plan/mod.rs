@@ -25,6 +25,7 @@ pub use observed::{
 pub use order::{Intent, Order, OrderBody, Peer};
 pub use peers::MAX_PEERS;
 pub(crate) use peers::{holds_other_content, holds_sealed};
+pub(crate) use standstill::ReportedWait;
 pub use standstill::{Reported, Standstill};
 
 use mooncake_proto::ids::{ModelRef, NodeId};

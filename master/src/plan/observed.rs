@@ -5,7 +5,7 @@
 
 use super::{
     order::{Order, OrderBody, Peer},
-    standstill::{Reported, Standstill},
+    standstill::{Reported, ReportedWait, Standstill},
 };
 use mooncake_proto::{
     digest::Digest,
@@ -92,6 +92,12 @@ pub struct Session {
     pub(crate) compresses: bool,
     /// The node has trusted keys.
     pub(crate) requires_signatures: bool,
+    /// By copy: the pins whose link its trusted keys keep from moving there.
+    pub(crate) refused_pins: BTreeMap<ModelRef, Vec<String>>,
+    /// The node keeps a task within the scope of its order.
+    pub(crate) obeys_scopes: bool,
+    /// Bytes per second; 0: none.
+    pub(crate) upload_limit: u64,
     /// Changes whenever a method updates `holdings` or `sent`. Unique across sessions, and never 0.
     pub revision: u64,
     /// The models of the latest revisions, oldest first. It is complete from `recent_since` on.
@@ -236,6 +242,9 @@ impl Observed {
             reclaims_space: false,
             compresses: false,
             requires_signatures: false,
+            refused_pins: BTreeMap::new(),
+            obeys_scopes: false,
+            upload_limit: 0,
             revision,
             recent: VecDeque::new(),
             recent_since: revision,
@@ -416,6 +425,13 @@ impl Session {
     pub fn moved(&mut self, model: &ModelRef, fence: Fence, reported: Reported, now_ms: u64) {
         if let Some(sent) = self.sent_mut(model, fence) {
             sent.standstill.reported(reported, now_ms);
+        }
+    }
+
+    /// The node said what the running attempt waits for.
+    pub(crate) fn set_wait(&mut self, model: &ModelRef, fence: Fence, wait: Option<ReportedWait>) {
+        if let Some(sent) = self.sent_mut(model, fence) {
+            sent.standstill.wait = wait;
         }
     }
 

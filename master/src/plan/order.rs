@@ -168,6 +168,7 @@ impl Order {
         pb::Order {
             bases: Vec::new(),
             origin: String::new(),
+            scope: None,
             model: Some(self.model.clone().into()),
             generation: self.generation,
             fence: Some(self.fence.into()),

@@ -21,7 +21,10 @@ use super::{
     observed::Sent,
     order::{Intent, Peer},
 };
-use mooncake_proto::{api::PlacementState, ids::NodeId};
+use mooncake_proto::{
+    api::{PlacementState, WaitReason},
+    ids::NodeId,
+};
 use mooncake_state::{Command, Failure, ReportId, TaskKind};
 
 /// How often the verified bytes of one attempt may fall: each file can prove wrong once in a download, a few at a
@@ -40,6 +43,16 @@ pub struct Standstill {
     checked_bytes: u64,
     falls: u32,
     fresh_peers: u32,
+    /// `None` for an older client.
+    pub(crate) wait: Option<ReportedWait>,
+}
+
+/// What a node says that an attempt waits for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ReportedWait {
+    pub reason: WaitReason,
+    pub detail: String,
+    pub peer: Option<NodeId>,
 }
 
 /// What a node reports of a running attempt.
@@ -59,6 +72,7 @@ impl Standstill {
             checked_bytes: 0,
             falls: 0,
             fresh_peers: 0,
+            wait: None,
         }
     }
 
@@ -101,6 +115,11 @@ impl Standstill {
         if self.verified_bytes == 0 {
             self.since_ms = now_ms;
         }
+    }
+
+    /// When something last happened.
+    pub(crate) fn since_ms(&self) -> u64 {
+        self.since_ms
     }
 
     /// As last reported, or the mark that it fell from too often.
@@ -193,6 +212,14 @@ fn message(id: &NodeId, kind: TaskKind, sent: &Sent, bytes: u64, total_bytes: u6
         "node {id} is connected, but has stood still at {bytes} of {total_bytes} bytes for {} s",
         limit_ms / 1000
     );
+    if let Some(wait) = sent
+        .standstill
+        .wait
+        .as_ref()
+        .filter(|wait| wait.reason.is_blocked() || wait.reason == WaitReason::Disk)
+    {
+        return format!("{stands}: {}", wait.detail);
+    }
     if kind == TaskKind::Acquire {
         return format!("{stands}: look at its source, its disk and its log");
     }

@@ -210,6 +210,10 @@ impl<'a> Plan<'a> {
             let Some((_, session)) = self.ready(id).filter(|_| idle && acquirer != Some(*id)) else {
                 return false;
             };
+            // An older client would copy files from any model and pass them on, so it waits for the seal.
+            if !session.obeys_scopes && self.state.download_scope(model).is_some() {
+                return false;
+            }
             // What is staged `compare_holdings` reports: there is nothing to copy.
             session
                 .holdings

@@ -133,6 +133,14 @@ pub(super) fn register(register: &pb::Register) -> Result<(NodeId, NodeAbout), S
     Ok((node, about))
 }
 
+pub(super) fn wait(wait: pb::Wait) -> crate::plan::ReportedWait {
+    crate::plan::ReportedWait {
+        reason: mooncake_proto::api::WaitReason::named(&wait.reason),
+        detail: bounded(wait.detail),
+        peer: mooncake_proto::ids::NodeId::parse(&wait.peer).ok(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

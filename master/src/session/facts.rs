@@ -3,6 +3,9 @@
 //! Nothing here is worth saving. It belongs to one term: a new one begins with nothing and hears it all again.
 
 mod planning;
+mod waits;
+
+pub(crate) use waits::Waits;
 
 use super::{calls::Calls, convert, meter::Meter};
 use crate::{
@@ -428,7 +431,7 @@ impl Facts {
             return Ok(());
         };
         for mut holding in holdings {
-            let damage = holding.damage.take();
+            let (damage, mut pins) = (holding.damage.take(), std::mem::take(&mut holding.refused_pins));
             let (model, held) = convert::holding(holding).map_err(Violation)?;
             if let Some(held) = held.as_ref().filter(|h| h.state == HeldState::Partial)
                 && let Some(task) = self.tasks.get_mut(node).and_then(|tasks| tasks.get_mut(&model))
@@ -450,6 +453,11 @@ impl Facts {
                     },
                 ),
                 None => session.damaged.remove(&model),
+            };
+            pins.truncate(mooncake_state::MAX_PINS);
+            match pins.is_empty() {
+                true => session.refused_pins.remove(&model),
+                false => session.refused_pins.insert(model.clone(), pins),
             };
             session.hold(model, held);
         }
@@ -542,6 +550,7 @@ impl Facts {
             checked_bytes: report.checked_bytes,
         };
         session.moved(&model, fence, reported, now_ms);
+        session.set_wait(&model, fence, report.wait.map(convert::wait));
 
         if kind == pb::TaskKind::Acquire {
             session.read_from_source(&model, fence);

@@ -18,6 +18,8 @@ pub(crate) use calls::CallError;
 pub(crate) use policy::announce_policy;
 pub use stream::serve;
 
+pub(crate) use facts::Waits;
+
 use crate::{
     intake::pull::Listings,
     placement::{Departure, Fallbacks, Inquiry, MAX_SEED_CANDIDATES},

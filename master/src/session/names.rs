@@ -20,6 +20,8 @@ pub(super) struct NodeNames {
     models: Vec<ModelRef>,
     pub(super) repositories: Vec<Repository>,
     pub(super) digest: Digest,
+    /// What they add to a policy.
+    pub(super) size_bytes: usize,
 }
 
 /// What was built from one state's names, the latest first.
@@ -58,6 +60,7 @@ impl NodeNames {
         });
         Self {
             models: state.models_on(node).cloned().collect(),
+            size_bytes: bytes.len() + repositories.len(),
             repositories,
             digest: Algorithm::Blake3.digest(&bytes),
         }

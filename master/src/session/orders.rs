@@ -10,6 +10,7 @@ use mooncake_proto::{
     ids::NodeId,
     pb::session::{self as pb, master_frame::Body},
 };
+use mooncake_state::{Command, Failure};
 use std::{collections::HashSet, sync::Arc};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +33,9 @@ impl OrderSender {
     pub(super) async fn run(self, mut orders: mpsc::Receiver<Order>) {
         let mut sent = HashSet::new();
         while let Some(order) = orders.recv().await {
+            let Some(scope) = self.scope(&order) else {
+                continue;
+            };
             let (sources, share) = self.share(&order).unzip();
             for digest in order.blobs().into_iter().chain(sources) {
                 if sent.contains(&digest) {
@@ -51,6 +55,7 @@ impl OrderSender {
             self.ctx.metrics.orders.inc();
             let frame = Body::Order(pb::Order {
                 share,
+                scope,
                 bases: self.bases(&order),
                 origin: self.origin(&order),
                 ..order.to_wire(self.term, self.ctx.options.require_checksums)
@@ -59,6 +64,52 @@ impl OrderSender {
                 return;
             }
         }
+    }
+
+    /// The scope to send with the order. `None` if the order must not be sent.
+    fn scope(&self, order: &Order) -> Option<Option<pb::Scope>> {
+        if !matches!(order.body, OrderBody::Acquire(_) | OrderBody::Replicate { .. }) {
+            return Some(None);
+        }
+        let state = self.ctx.consensus.state().state;
+        // The scope went with the model.
+        state
+            .artifact(&order.model)
+            .filter(|artifact| artifact.generation == order.generation)?;
+        let Some(scope) = state.download_scope(&order.model) else {
+            return Some(None);
+        };
+        let obeys = self
+            .ctx
+            .sessions
+            .facts()
+            .observed
+            .sessions
+            .get(&self.node)?
+            .obeys_scopes;
+        if obeys {
+            return Some(Some(scope.clone().into()));
+        }
+        let mut report = state.report_id(&order.model, &self.node)?;
+        report.fence = order.fence;
+        let failure = Failure {
+            code: "source_not_allowed".into(),
+            message: format!(
+                "the client on node {} is too old to download for a scoped token. Upgrade it",
+                self.node
+            ),
+            retryable: matches!(order.body, OrderBody::Replicate { .. }),
+        };
+        let (verified_bytes, now_ms) = (0, self.ctx.now_ms());
+        let command = Command::ReportFailed {
+            report,
+            failure,
+            verified_bytes,
+            now_ms,
+        };
+        self.ctx.sessions.facts_mut().put_back(vec![command]);
+        self.ctx.wake.notify_one();
+        None
     }
 
     fn origin(&self, order: &Order) -> String {

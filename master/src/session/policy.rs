@@ -3,6 +3,7 @@
 use super::names::NodeNames;
 use crate::{context::MasterContext, reconciler::thread_time};
 use mooncake_proto::{
+    MAX_SESSION_FRAME_BYTES,
     digest::{Algorithm, Digest},
     ids::NodeId,
     mesh::hash_id,
@@ -31,6 +32,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(20);
 /// A session checks its policy after one to two times this, even if nothing woke it. [`announce_policy`] compares
 /// samples of the state, and so misses a change that is undone between two of them.
 const RESYNC_S: u64 = 60;
+const FRAME_OVERHEAD_BYTES: usize = 64;
 
 /// Wakes the sessions whose policy may have changed, so that they need not watch every log entry. Runs for one term of
 /// leadership.
@@ -84,12 +86,20 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
             return;
         };
         let cpu_before = thread_time();
-        let mut policy = policy(&state, &node, &admin_tokens, &fallbacks, has_keys);
+        let mut policy = policy(&state, &node, &fallbacks, has_keys);
+        policy.tokens_required = !admin_tokens.is_empty();
+        (policy.tokens, policy.limited_tokens) = grants(&state, &admin_tokens, ctx.now_ms());
         let digests = (Algorithm::Blake3.digest(&policy.encode_to_vec()), names.digest);
         let is_new = sent.replace(digests) != Some(digests);
-        let (mut next_build, sent_tokens) = (Instant::now(), policy.tokens.clone());
+        let (mut next_build, sent_tokens) = (
+            Instant::now(),
+            (policy.tokens.clone(), policy.limited_tokens.clone()),
+        );
         if is_new {
-            policy.repositories.clone_from(&names.repositories);
+            // Tokens and pins come first. Without its names, the node goes by its own order.
+            if policy.encoded_len() + names.size_bytes < MAX_SESSION_FRAME_BYTES - FRAME_OVERHEAD_BYTES {
+                policy.repositories.clone_from(&names.repositories);
+            }
             next_build += backoff(thread_time().saturating_sub(cpu_before), state.node_count());
         }
         drop((state, names));
@@ -109,7 +119,8 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
         drop(state);
         let delay_us = hash_id(node.as_str()) % (window_us.min(MAX_SPREAD_US) as u64 + 1);
         tokio::time::sleep(Duration::from_micros(delay_us)).await;
-        let has_same_tokens = || grants(&ctx.consensus.state(), &ctx.sessions.admin_tokens()) == sent_tokens;
+        let has_same_tokens =
+            || grants(&ctx.consensus.state(), &ctx.sessions.admin_tokens(), ctx.now_ms()) == sent_tokens;
         back_off(next_build, has_same_tokens).await;
     }
 }
@@ -129,11 +140,10 @@ fn backoff(cpu: Duration, nodes: usize) -> Duration {
         .min(MAX_BACKOFF)
 }
 
-/// Without its names.
+/// Without its tokens and names.
 fn policy(
     state: &State,
     node: &NodeId,
-    admin_tokens: &[Digest],
     fallbacks: &BTreeMap<String, PinContent>,
     has_keys: bool,
 ) -> pb::Policy {
@@ -147,9 +157,6 @@ fn policy(
             .cloned()
             .unwrap_or_default(),
         has_names: state.has_placement(),
-        repositories: Vec::new(),
-        tokens_required: !admin_tokens.is_empty(),
-        tokens: grants(state, admin_tokens),
         pins: pins
             .map(|(name, pin)| {
                 let content = fallbacks.get(name).unwrap_or(&pin.current.content);
@@ -164,16 +171,39 @@ fn policy(
                 }
             })
             .collect(),
+        ..pb::Policy::default()
     }
 }
 
-fn grants(state: &State, admin_tokens: &[Digest]) -> Vec<pb::TokenGrant> {
-    let stored = state.tokens().map(|(_, token)| grant(token.sha256, token.role));
-    let admins = admin_tokens.iter().map(|&sha256| grant(sha256, Role::Admin));
-    stored.chain(admins).collect()
+/// The tokens without limits, and those with limits.
+fn grants(state: &State, admin_tokens: &[Digest], now_ms: u64) -> (Vec<pb::TokenGrant>, Vec<pb::TokenGrant>) {
+    let (mut plain, mut limited) = (Vec::new(), Vec::new());
+    for (name, token) in state.tokens() {
+        let mut grant = grant(name, token.sha256, token.role);
+        let Some(restriction) = state.restriction(name) else {
+            plain.push(grant);
+            continue;
+        };
+        grant.scope = restriction.scope.as_ref().map(|scope| pb::Scope {
+            models: scope.models.clone(),
+            sources: Vec::new(),
+        });
+        grant.expires_ms = match restriction.is_expired(now_ms) {
+            // Also on a node whose clock is behind.
+            true => 1,
+            false => restriction.expires_ms.unwrap_or(0),
+        };
+        limited.push(grant);
+    }
+    plain.extend(
+        admin_tokens
+            .iter()
+            .map(|&sha256| grant(crate::caller::ADMIN_FILE, sha256, Role::Admin)),
+    );
+    (plain, limited)
 }
 
-fn grant(sha256: Digest, role: Role) -> pb::TokenGrant {
+fn grant(name: &str, sha256: Digest, role: Role) -> pb::TokenGrant {
     let role = match role {
         Role::Read => pb::Role::Read,
         Role::Operate => pb::Role::Operate,
@@ -182,6 +212,8 @@ fn grant(sha256: Digest, role: Role) -> pb::TokenGrant {
     pb::TokenGrant {
         sha256: sha256.as_bytes().to_vec().into(),
         role: role.into(),
+        name: name.into(),
+        ..pb::TokenGrant::default()
     }
 }
 

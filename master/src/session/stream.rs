@@ -302,6 +302,7 @@ impl Opening {
             session.reclaims_space = register.serves_requests;
             session.compresses = register.compresses;
             session.requires_signatures = register.requires_signatures;
+            (session.obeys_scopes, session.upload_limit) = (register.obeys_scopes, register.upload_limit);
         }
         let heard = (Instant::now(), self.ctx.now_ms());
         let named = facts.holdings(node, number, register.holdings.clone(), false, heard);

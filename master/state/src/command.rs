@@ -5,6 +5,7 @@
 //! variant. `tests/golden/` holds the encoding of each, byte by byte.
 
 use crate::{
+    access::{ACCESS_CLUSTER_VERSION, AccessChange},
     bytes::Bytes,
     lifecycle::{LIFECYCLE_CLUSTER_VERSION, Operation},
     metadata::{METADATA_CLUSTER_VERSION, MetadataChange},
@@ -177,6 +178,13 @@ pub enum Command {
         change: Box<MetadataChange>,
         now_ms: u64,
     },
+    /// #24, since cluster version 7.
+    Access { change: Box<AccessChange>, now_ms: u64 },
+    /// #25, since cluster version 7: [`Command::Tick`], with what each overdue job was waiting for.
+    Expire {
+        causes: Vec<(JobId, String)>,
+        now_ms: u64,
+    },
 }
 
 /// [`Command::CreateJob`].
@@ -285,6 +293,10 @@ impl Command {
                 } => Some(create),
                 _ => None,
             },
+            Self::Access { change, .. } => match &**change {
+                AccessChange::By { command, .. } => command.created(),
+                _ => None,
+            },
             _ => None,
         }
     }
@@ -330,6 +342,7 @@ impl Command {
             Self::Policy { .. } => POLICY_CLUSTER_VERSION,
             Self::Placement { .. } | Self::Names { .. } => PLACEMENT_CLUSTER_VERSION,
             Self::Metadata { .. } => METADATA_CLUSTER_VERSION,
+            Self::Access { .. } | Self::Expire { .. } => ACCESS_CLUSTER_VERSION,
         }
     }
 
@@ -358,6 +371,8 @@ impl Command {
             | Self::Placement { now_ms, .. }
             | Self::Names { now_ms, .. }
             | Self::Metadata { now_ms, .. }
+            | Self::Access { now_ms, .. }
+            | Self::Expire { now_ms, .. }
             | Self::SetLimits { now_ms, .. } => *now_ms,
         }
     }
@@ -378,7 +393,7 @@ impl Command {
             Self::ReportFailed { .. } => "report_failed",
             Self::ReportHeld { .. } => "report_held",
             Self::ReportLost { .. } => "report_lost",
-            Self::Tick { .. } => "tick",
+            Self::Tick { .. } | Self::Expire { .. } => "tick",
             Self::Prune { .. } => "prune",
             Self::RaiseRecoveryEpoch { .. } => "raise_recovery_epoch",
             Self::SetClusterVersion { .. } => "set_cluster_version",
@@ -389,6 +404,7 @@ impl Command {
             Self::Placement { change, .. } => change.name(),
             Self::Names { change, .. } => change.name(),
             Self::Metadata { change, .. } => change.name(),
+            Self::Access { change, .. } => change.name(),
         }
     }
 }

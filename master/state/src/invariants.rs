@@ -38,6 +38,7 @@ pub fn check(state: &State) -> Check {
     planner_tables_have_subjects(state)?;
     names_have_subjects(state)?;
     metadata_has_subjects(state)?;
+    access_has_subjects(state)?;
     blobs_are_right(state)
 }
 
@@ -335,6 +336,26 @@ fn names_have_subjects(state: &State) -> Check {
             .keys()
             .all(|(pin, model)| state.pin(pin).is_some_and(|pin| pin.version(model).is_some()));
     ensure(holds, || format!("a name has no subject: {names:?}"))
+}
+
+/// Limits, creators and histories go with their tokens, jobs and pins, and a download's scope with its seal.
+fn access_has_subjects(state: &State) -> Check {
+    let access = &state.data.access;
+    let is_unsealed = |model| {
+        state
+            .artifact(model)
+            .is_some_and(|artifact| artifact.seal.is_none())
+    };
+    let has_version =
+        |(pin, model): &(String, _)| state.pin(pin).is_some_and(|pin| pin.version(model).is_some());
+    let holds = access.restrictions.keys().all(|name| state.token(name).is_some())
+        && access.jobs.keys().all(|id| state.job(id).is_some())
+        && access.downloads.keys().all(is_unsealed)
+        && access.versions.keys().all(has_version)
+        && access.history.keys().all(|pin| state.pin(pin).is_some());
+    ensure(holds, || {
+        format!("a limit, creator or history is out of date: {access:?}")
+    })
 }
 
 /// Labels and owners belong to nodes and pins that exist, and each node has the labels that its layers give.

@@ -21,6 +21,7 @@
 #[cfg(all(feature = "sabotage", not(debug_assertions)))]
 compile_error!("the feature `sabotage` breaks the product on purpose: it exists in debug builds only");
 
+mod access;
 mod apply;
 mod bases;
 mod bytes;
@@ -37,6 +38,7 @@ mod state;
 pub mod types;
 pub mod views;
 
+pub use access::{ACCESS_CLUSTER_VERSION, AccessChange, Author, Restriction};
 pub use bytes::Bytes;
 pub use command::*;
 pub use lifecycle::{DeleteScope, Deletion, JobOptions, LIFECYCLE_CLUSTER_VERSION, Operation, Tombstone};
@@ -49,7 +51,7 @@ pub use policy::{
 };
 pub use snapshot::{
     SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SNAPSHOT_VERSION_3, SNAPSHOT_VERSION_4, SNAPSHOT_VERSION_5,
-    SNAPSHOT_VERSION_6,
+    SNAPSHOT_VERSION_6, SNAPSHOT_VERSION_7,
 };
 pub use state::{SUPPORTED_CLUSTER_VERSION, State};
 pub use types::*;

@@ -1,8 +1,9 @@
 //! The encodings of the state, one for each cluster version.
 
 use crate::{
-    LIFECYCLE_CLUSTER_VERSION, METADATA_CLUSTER_VERSION, PLACEMENT_CLUSTER_VERSION, POLICY_CLUSTER_VERSION,
-    PRIORITY_CLUSTER_VERSION,
+    ACCESS_CLUSTER_VERSION, LIFECYCLE_CLUSTER_VERSION, METADATA_CLUSTER_VERSION, PLACEMENT_CLUSTER_VERSION,
+    POLICY_CLUSTER_VERSION, PRIORITY_CLUSTER_VERSION,
+    access::Access,
     metadata::Metadata,
     state::{Data, State},
 };
@@ -25,6 +26,8 @@ pub const SNAPSHOT_VERSION_4: u8 = 4;
 pub const SNAPSHOT_VERSION_5: u8 = 5;
 /// From [`METADATA_CLUSTER_VERSION`] on: version 5 followed by node labels and pin owners. Frozen.
 pub const SNAPSHOT_VERSION_6: u8 = 6;
+/// From [`ACCESS_CLUSTER_VERSION`] on: version 6 followed by token limits, creators and pin histories. Frozen.
+pub const SNAPSHOT_VERSION_7: u8 = 7;
 
 impl State {
     /// The canonical encoding: two states are equal if and only if these bytes are. Until every master can read the
@@ -49,7 +52,10 @@ impl State {
             &data.names,
         );
         match data.cluster_version {
-            METADATA_CLUSTER_VERSION.. => codec::encode(SNAPSHOT_VERSION_6, &(version_5, &data.metadata)),
+            ACCESS_CLUSTER_VERSION.. => {
+                codec::encode(SNAPSHOT_VERSION_7, &((version_5, &data.metadata), &data.access))
+            }
+            METADATA_CLUSTER_VERSION => codec::encode(SNAPSHOT_VERSION_6, &(version_5, &data.metadata)),
             PLACEMENT_CLUSTER_VERSION => codec::encode(SNAPSHOT_VERSION_5, &version_5),
             POLICY_CLUSTER_VERSION => codec::encode(
                 SNAPSHOT_VERSION_4,
@@ -86,12 +92,17 @@ impl State {
                 )
             }
             version => {
-                let ((data, priorities, lifecycle, policy, planning, names), metadata) = match version {
-                    Some(&SNAPSHOT_VERSION_5) => {
-                        (codec::decode(SNAPSHOT_VERSION_5, bytes)?, Metadata::default())
+                let ((version_5, metadata), access) = match version {
+                    Some(&SNAPSHOT_VERSION_5) => (
+                        (codec::decode(SNAPSHOT_VERSION_5, bytes)?, Metadata::default()),
+                        Access::default(),
+                    ),
+                    Some(&SNAPSHOT_VERSION_6) => {
+                        (codec::decode(SNAPSHOT_VERSION_6, bytes)?, Access::default())
                     }
-                    _ => codec::decode(SNAPSHOT_VERSION_6, bytes)?,
+                    _ => codec::decode(SNAPSHOT_VERSION_7, bytes)?,
                 };
+                let (data, priorities, lifecycle, policy, planning, names) = version_5;
                 (
                     Data {
                         lifecycle,
@@ -99,6 +110,7 @@ impl State {
                         planning,
                         names,
                         metadata,
+                        access,
                         ..data
                     },
                     priorities,

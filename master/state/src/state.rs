@@ -1,9 +1,10 @@
 //! The state and its derived indexes.
 
 use crate::{
+    access::{ACCESS_CLUSTER_VERSION, Access},
     bytes::{Shared, map},
     lifecycle::Lifecycle,
-    metadata::{METADATA_CLUSTER_VERSION, Metadata},
+    metadata::Metadata,
     names::Names,
     placement::Planning,
     policy::Policy,
@@ -20,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = METADATA_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = ACCESS_CLUSTER_VERSION;
 
 /// The replicated state. Its maps are persistent ones: cloning it takes the same short time however large it is, and what
 /// is changed while a clone lives is copied then, a few records at a time (of a model version all its placements). So neither
@@ -73,6 +74,9 @@ pub(crate) struct Data {
     /// Encoded separately, from snapshot version 6 on.
     #[serde(skip)]
     pub(crate) metadata: Metadata,
+    /// Encoded separately, from snapshot version 7 on.
+    #[serde(skip)]
+    pub(crate) access: Access,
 }
 
 /// Derived from [`Data`]; rebuilt when a snapshot is read, never encoded.
@@ -310,6 +314,7 @@ impl State {
             planning: Planning::default(),
             names: Names::default(),
             metadata: Metadata::default(),
+            access: Access::default(),
         })
     }
 

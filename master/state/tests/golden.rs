@@ -2,6 +2,7 @@
 //! is a broken upgrade, not a file to regenerate; new commands get new files:
 //! `MOONCAKE_WRITE_GOLDEN=1 cargo test -p mooncake-state --test golden` writes those that are missing.
 
+mod access;
 mod metadata;
 mod placement;
 mod policy;
@@ -22,6 +23,7 @@ const SNAPSHOT_3: &str = "snapshot_v3.hex";
 const SNAPSHOT_4: &str = "snapshot_v4.hex";
 const SNAPSHOT_5: &str = "snapshot_v5.hex";
 const SNAPSHOT_6: &str = "snapshot_v6.hex";
+const SNAPSHOT_7: &str = "snapshot_v7.hex";
 
 fn model() -> ModelRef {
     ModelRef {
@@ -94,6 +96,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         .chain(placement::commands())
         .chain(placement::name_commands())
         .chain(metadata::commands())
+        .chain(access::commands())
         .collect()
 }
 
@@ -446,7 +449,7 @@ fn every_command_has_a_golden_file() {
     let mut names: BTreeSet<_> = commands.iter().map(|(n, _)| format!("{n}.hex")).collect();
     names.extend(
         [
-            SNAPSHOT, SNAPSHOT_2, SNAPSHOT_3, SNAPSHOT_4, SNAPSHOT_5, SNAPSHOT_6,
+            SNAPSHOT, SNAPSHOT_2, SNAPSHOT_3, SNAPSHOT_4, SNAPSHOT_5, SNAPSHOT_6, SNAPSHOT_7,
         ]
         .map(str::to_owned),
     );

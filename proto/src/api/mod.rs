@@ -1,5 +1,6 @@
 //! The HTTP JSON types. Field names and lower-case states are the RFC's; what it does not name stands beside.
 
+mod access;
 mod cluster;
 mod fleet;
 mod lifecycle;
@@ -12,7 +13,9 @@ mod source;
 mod tokens;
 mod transfer;
 mod views;
+mod waiting;
 
+pub use access::*;
 pub use cluster::*;
 pub use fleet::*;
 pub use lifecycle::*;
@@ -27,6 +30,7 @@ pub use source::*;
 pub use tokens::*;
 pub use transfer::*;
 pub use views::*;
+pub use waiting::*;
 
 /// Header on every answer: the master (its Raft id) that served it.
 pub const HEADER_SERVED_BY: &str = "x-mooncake-served-by";

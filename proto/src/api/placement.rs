@@ -1,6 +1,6 @@
 //! Why copies exist, what a drain still needs, and how a job's nodes were chosen.
 
-use super::{DrainStatus, ModelView, NodeStatus, PinView};
+use super::{DrainStatus, ModelView, NodeStatus, PinView, VersionOrigin};
 use crate::ids::{ModelRef, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -78,6 +78,9 @@ pub struct PinDetails {
     /// The program that manages the pin. Only it can update the pin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
+    /// Who added the current, pending and previous versions, in this order.
+    #[serde(default)]
+    pub versions: Vec<VersionOrigin>,
 }
 
 impl PinDetails {
@@ -88,6 +91,7 @@ impl PinDetails {
             keep_last_copy,
             filters: Vec::new(),
             owner: None,
+            versions: Vec::new(),
         }
     }
 }

@@ -308,9 +308,13 @@ async fn pull_through_serves_only_signed_repositories() -> Result<()> {
         signer.model(models.path(), "next", "release"),
     )?;
     let unsigned = unsigned.path().display().to_string();
+    // New weights under the old signature.
+    let stale = copy(&good, &models.path().join("stale")).await?;
+    fs::write(format!("{stale}/sub/w.bin"), noise(3 << 20))?;
     for (digit, pushed, served) in [
         ("b", &unsigned, &good),
         ("c", &stranger, &good),
+        ("e", &stale, &good),
         ("d", &next, &next),
     ] {
         push(pushed, digit)?;
@@ -345,6 +349,19 @@ async fn no_job_or_link_takes_an_unsigned_copy_from_before_the_key() -> Result<(
         .operate(&["pin", "create", "old", &unsigned, "--to", &node])
         .await?;
     assert_pinned(&cluster, 0, "old", files.path()).await?;
+    cluster
+        .operate(&["pin", "create", "back", &unsigned, "--to", &node])
+        .await?;
+    assert_pinned(&cluster, 0, "back", files.path()).await?;
+    let (code, _, errors) = cluster
+        .ctl(&[0], &["pin", "update", "back", &good, "--watch"])
+        .await?;
+    assert_eq!(code, 0, "{errors}");
+    let link = pins.join("back/current");
+    eventually("the link has moved", async || {
+        Ok(link.join("model.sig").exists().then_some(()))
+    })
+    .await?;
     trust(&mut cluster, 0, &[format!("{good}={}", signer.public("release"))]).await?;
 
     cluster
@@ -355,14 +372,15 @@ async fn no_job_or_link_takes_an_unsigned_copy_from_before_the_key() -> Result<(
     cluster
         .operate(&["pin", "create", "new", &unsigned, "--to", &node])
         .await?;
-    for pin in ["updated", "new"] {
+    cluster.operate(&["pin", "rollback", "back"]).await?;
+    for pin in ["updated", "new", "back"] {
         eventually("the pin is refused twice", async || {
             let (_, shown, _) = cluster.ctl(&[0], &["pin", "get", pin]).await?;
             Ok((shown.contains("has no model.sig") && !shown.contains("failure 1")).then_some(()))
         })
         .await?;
     }
-    assert!(!pins.join("new/current").is_symlink());
+    assert!(!pins.join("new/current").is_symlink() && link.join("model.sig").exists());
     assert_pinned(&cluster, 0, "updated", good.as_ref()).await?;
     let fleet = cluster.get("/api/v1/fleet").await?;
     let mut nodes = fleet["nodes"].as_array().context("nodes")?.iter();
@@ -371,7 +389,7 @@ async fn no_job_or_link_takes_an_unsigned_copy_from_before_the_key() -> Result<(
 
     // Without pins, nothing but the next job notices the damage.
     assert_pinned(&cluster, 0, "old", files.path()).await?;
-    for pin in ["old", "new", "updated"] {
+    for pin in ["old", "new", "updated", "back"] {
         cluster.operate(&["pin", "delete", pin]).await?;
     }
     fs::remove_file(format!("{staged}/w.bin"))?;

@@ -77,6 +77,8 @@ pub(in crate::source) struct Fetcher {
     pub(in crate::source) registries: oci::Sessions,
     resolver: Resolver,
     pub(in crate::source) allow: AllowList,
+    /// Of the download. Nobody reads that of a listing.
+    pub(in crate::source) activity: std::sync::Arc<crate::activity::Activity>,
     /// For the head of an answer.
     pub(in crate::source) head_timeout: Duration,
     retry_after_max: Duration,
@@ -117,6 +119,7 @@ impl Fetcher {
             registries: oci::Sessions::default(),
             resolver,
             allow,
+            activity: Default::default(),
             head_timeout: config.connect_timeout + config.no_progress_timeout,
             retry_after_max: config.retry_after_max,
             not_before: Mutex::new(Instant::now()),
@@ -266,6 +269,10 @@ impl Fetcher {
         let mut next = next.ok_or_else(|| protocol(file, "redirects without saying where to"))?;
         next.set_fragment(None);
         tracing::debug!(file = %file.path, from = %redact(from), to = %redact(&next), "redirected");
+        // What the node may read by name can belong to any team. Other places follow the rules below.
+        if target.service == Service::Web && self.allow.allows_url(&next) {
+            self.allow.check_scope(&file.path, next.as_str())?;
+        }
         self.may_lead(file, &target.origin, from, &next, "redirects to")
             .await?;
         Ok(Some(next))

@@ -2,11 +2,13 @@
 
 use super::{Fetcher, Trouble, fetcher::rate_limited, protocol, read_all};
 use crate::{
+    activity,
     source::{SourceConfig, backend::Lister, context::SourceFile},
     task::TaskFailure,
 };
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use bytes::Bytes;
+use mooncake_proto::api::WaitReason;
 use reqwest::{Response, StatusCode};
 use std::time::Duration;
 
@@ -46,7 +48,17 @@ impl<'a> Retry<'a> {
                 if let Some(pause) = retry_after {
                     fetcher.pause(self.file, pause)?;
                 }
-                tokio::time::sleep(self.failed(&why, status)?).await;
+                let delay = self.failed(&why, status)?;
+                let next = match retry_after {
+                    Some(pause) => format!("it asked for a pause of {} s", pause.as_secs()),
+                    None => "trying again".into(),
+                };
+                let detail = format!("cannot read {}: {why}; {next}", self.file.location);
+                let obstacle = activity::wait(WaitReason::SourceBackoff, &detail);
+                fetcher
+                    .activity
+                    .obstructed(obstacle, delay.max(retry_after.unwrap_or_default()));
+                tokio::time::sleep(delay).await;
                 fetcher.turn().await;
                 Ok(())
             }

@@ -24,7 +24,7 @@ fn own_reads_are_not_a_use() {
     artifact.suspect(0);
     assert!(!artifact.check_suspects().unwrap());
     let copy = store.begin(new(&with_checksums("copy", &plain))).unwrap();
-    store.copy_known_files(&copy, &probe);
+    store.copy_known_files(&copy, None, &probe);
     assert_eq!(copy.state(), ArtifactState::Whole);
     assert_eq!(artifact.last_use(), Some(long_ago));
 

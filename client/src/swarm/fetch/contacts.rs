@@ -2,6 +2,7 @@
 
 use super::{BadSource, Done, Fetch, Session};
 use crate::{
+    activity,
     swarm::{
         chooser::{PeerTraits, hash_id},
         link::Link,
@@ -9,6 +10,7 @@ use crate::{
     },
     transport::{ConnectError, PeerAddress},
 };
+use mooncake_proto::{api::WaitReason, hello::HelloError};
 use std::{
     collections::{BTreeMap, HashMap},
     sync::Arc,
@@ -49,7 +51,8 @@ pub(super) struct Listed {
     excused: bool,
     /// Blocks that were verified since it was last forgiven something.
     verified: u32,
-    pub(super) last_error: Option<String>,
+    /// Why it is not connected.
+    pub(super) last_error: Option<(WaitReason, String)>,
 }
 
 impl Listed {
@@ -175,16 +178,19 @@ impl Fetch {
             Ok(link) => {
                 match link.subscribe(&self.artifact, &self.decoding.offers, peer, self.events.clone()) {
                     Ok(subscription) => Ok((link, subscription)),
-                    Err(_) => Err("the connection closed at once".to_owned()),
+                    Err(_) => Err((
+                        WaitReason::PeerConnection,
+                        format!("{} closed the connection immediately", address.node_id),
+                    )),
                 }
             }
-            Err(e) => Err(e.to_string()),
+            Err(e) => Err((reason(&e), e.to_string())),
         };
         let (link, subscription) = match subscribed {
             Ok(ok) => ok,
             Err(error) => {
                 if listed.last_error.as_ref() != Some(&error) {
-                    tracing::info!(model = %self.artifact.model(), node = %address.node_id, %error, "a peer is out of reach; trying on");
+                    tracing::info!(model = %self.artifact.model(), node = %address.node_id, error = %error.1, "a peer is out of reach; trying on");
                 }
                 listed.last_error = Some(error);
                 listed.failures += 1;
@@ -307,8 +313,56 @@ impl Fetch {
         };
         let node_id = session.node_id.clone();
         tracing::warn!(model = %self.artifact.model(), node = %node_id, %reason, "leaving a bad peer");
+        if let Some(listed) = self.listed.get_mut(&node_id) {
+            listed.last_error = Some((
+                WaitReason::PeerRefused,
+                format!("disconnected from {node_id}: {reason}"),
+            ));
+        }
         (self.bad_sources)(BadSource { node_id, reason });
         self.leave(peer, true);
+    }
+
+    /// Records the peer that is the likeliest cause, should no block arrive.
+    pub(super) fn note_obstacle(&self) {
+        let absent = self
+            .listed
+            .values()
+            .filter(|listed| listed.contact == Contact::Dialling || listed.last_error.is_some());
+        let Some(listed) = absent.min_by_key(|listed| (!listed.address.seed, listed.last_error.is_none()))
+        else {
+            return self.artifact.activity.peers_reached();
+        };
+        let PeerAddress {
+            node_id,
+            data_address,
+            ..
+        } = &listed.address;
+        let mut obstacle = match &listed.last_error {
+            Some((reason, error)) => activity::wait(*reason, error),
+            None => activity::wait(
+                WaitReason::PeerConnection,
+                &format!("no response from {node_id} at {data_address} yet"),
+            ),
+        };
+        obstacle.peer.clone_from(node_id);
+        self.artifact.activity.obstructed(obstacle, Duration::ZERO);
+    }
+}
+
+fn reason(error: &ConnectError) -> WaitReason {
+    match error {
+        ConnectError::Hello {
+            source: HelloError::Refused { code, .. },
+            ..
+        } if ["bad_certificate", "tls_required", "wrong_identity"].contains(&code.as_str()) => {
+            WaitReason::PeerCertificate
+        }
+        ConnectError::Hello {
+            source: HelloError::Refused { .. },
+            ..
+        } => WaitReason::PeerRefused,
+        _ => WaitReason::PeerConnection,
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::{MAX_SEEDS, parsers, read_json, source};
 use crate::{
+    caller::Access,
     context::MasterContext,
     http::error::ApiError,
     intake::{self, Caller, Inline, Parsed, Seeding, put_blobs},
@@ -95,7 +96,7 @@ pub(in crate::http) struct ResolvedPin {
 }
 
 impl ResolvedPin {
-    pub async fn new(ctx: &Arc<MasterContext>, body: Bytes) -> Result<Self, ApiError> {
+    pub async fn new(ctx: &Arc<MasterContext>, access: &Access, body: Bytes) -> Result<Self, ApiError> {
         let body_bytes = body.len();
         let request: PinRequest =
             at_most(parsers(body_bytes), "pin parser", move || read_json(&body)).await??;
@@ -110,6 +111,7 @@ impl ResolvedPin {
             warnings: Vec::new(),
             parsed: None,
         };
+        pin.check_access(&ctx.consensus.state(), access)?;
         let matching = pin.check_nodes(ctx)?;
         let options = ListRequest {
             include: request.include,
@@ -143,7 +145,7 @@ impl ResolvedPin {
                 ));
             }
             (Some(source), None) => {
-                source::check_source(&source)?;
+                source::check_source(access, &source)?;
                 let state = ctx.consensus.state();
                 let versions = state.pin(&pin.name).into_iter().flat_map(|pin| pin.versions());
                 let seeding = Seeding {
@@ -161,8 +163,10 @@ impl ResolvedPin {
                     intake::list_or_join(ctx, Caller::Pin(&pin.name), list, seeding).await?;
                 pin.warnings
                     .extend(pin.lost_weights(ctx, &listing.manifest).await?);
-                let parsed = intake::parse_listing(ctx, listing, placeholder()).await?;
-                pin.set_content(ctx, parsed, seeds.into_iter().next(), filters, request.base);
+                let mut parsed = intake::parse_listing(ctx, listing, placeholder()).await?;
+                parsed.authorize(ctx, access).await?;
+                parsed.set_base(&ctx.consensus.state(), access, request.base);
+                pin.set_content(ctx, parsed, seeds.into_iter().next(), filters);
             }
             (None, Some(manifest)) => {
                 let check = move || {
@@ -174,16 +178,36 @@ impl ResolvedPin {
                 };
                 let (manifest, warnings) = at_most(parsers(body_bytes), "pin parser", check).await?;
                 pin.warnings.extend(pin.lost_weights(ctx, &manifest).await?);
-                let parsed = intake::parse_manifest(ctx, manifest, warnings, placeholder()).await?;
-                pin.set_content(ctx, parsed, None, filters, request.base);
+                let mut parsed = intake::parse_manifest(ctx, manifest, warnings, placeholder()).await?;
+                parsed.authorize(ctx, access).await?;
+                parsed.set_base(&ctx.consensus.state(), access, request.base);
+                pin.set_content(ctx, parsed, None, filters);
             }
             (None, None) if request.base.is_some() => return invalid("base requires a source or a manifest"),
             (None, None) => {}
         }
+        // The warnings describe the pin as it is now, and it may have been created during the listing.
+        pin.check_access(&ctx.consensus.state(), access)?;
         if !request.allow_incomplete {
             pin.check_complete(ctx)?;
         }
         Ok(pin)
+    }
+
+    /// Fails if the name belongs to a pin that the caller may not change.
+    pub fn check_access(&self, state: &State, access: &Access) -> Result<(), ApiError> {
+        let pin = state.pin(&self.name);
+        if let Some(content) = self.content.as_ref().or(pin.map(|pin| &pin.latest().content)) {
+            access.acts_on(&content.model);
+        }
+        if pin.is_some_and(|pin| !access.sees_pin(pin)) {
+            return Err(access
+                .denied("cannot use this pin name: a pin outside its scope has it. Choose another name"));
+        }
+        match self.owner.is_some() && access.scope().is_some() {
+            true => Err(access.denied("is scoped, and cannot act for a pin's owner. Omit `owner`")),
+            false => Ok(()),
+        }
     }
 
     /// Refuses a version that no engine could load, unless the pin already has it.
@@ -231,8 +255,9 @@ impl ResolvedPin {
         let detail = match settings.nodes.iter().find(|id| state.node(id).is_none()) {
             Some(id) => format!("node {id} is not registered. It gets the model if it joins"),
             None if matching.len() < settings.count.unwrap_or(1) as usize => format!(
-                "{} nodes in service match. Nodes that join later get the model",
-                matching.len()
+                "{} nodes in service match. Nodes that join later get the model{}",
+                matching.len(),
+                intake::label_advice(&state, &settings.selector)
             ),
             None => return Ok(matching),
         };
@@ -286,7 +311,6 @@ impl ResolvedPin {
         mut parsed: Parsed,
         listed_by: Option<NodeId>,
         filters: Vec<String>,
-        base: Option<ModelRef>,
     ) {
         let filters = Vec::from_iter(
             filters
@@ -295,7 +319,6 @@ impl ResolvedPin {
                 .map(|filter| cut(filter).into_owned()),
         );
         let state = ctx.consensus.state();
-        parsed.set_base(&state, base);
         let model = &parsed.valid.manifest.model;
         self.warnings
             .extend(dropped_filters(&state, &self.name, model, &filters));

@@ -5,6 +5,7 @@
 
 use super::{answer, existing_job, job_id, read_json};
 use crate::{
+    caller::Access,
     context::MasterContext,
     http::{error::ApiError, json_at},
     intake::{self, Caller, Seeding},
@@ -74,6 +75,7 @@ pub(super) fn check_weights(weights: Option<String>) -> Result<Option<String>, A
 
 pub(super) async fn create(
     ctx: &Arc<MasterContext>,
+    access: &Access,
     body: &[u8],
     generated_id: &JobId,
 ) -> Result<Response, ApiError> {
@@ -87,11 +89,11 @@ pub(super) async fn create(
     ) = read(body)?;
     let given_id = request.job_id.take();
     let job = job_id(given_id.as_deref(), generated_id)?;
-    check_source(&request.source)?;
+    check_source(access, &request.source)?;
     let extra_seeds = super::extra_seeds(request.seeds)?;
     let request_digest = digest(&request, weights.as_deref(), signature.as_deref());
     if !request.dry_run
-        && let Some(response) = existing_job(ctx, &job, request_digest)
+        && let Some(response) = existing_job(ctx, access, &job, request_digest)
     {
         return response;
     }
@@ -150,8 +152,9 @@ pub(super) async fn create(
         ..CreateJobRequest::default()
     };
     let mut parsed = intake::parse_listing(ctx, listing, create).await?;
+    parsed.authorize(ctx, access).await?;
     parsed.set_seeds(seeds, extra_seeds);
-    parsed.set_base(&ctx.consensus.state(), base);
+    parsed.set_base(&ctx.consensus.state(), access, base);
     if intent.any_seed && !is_path(&request.source) {
         parsed.prefer_seed_with_base(ctx);
     }
@@ -169,16 +172,16 @@ pub(super) async fn create(
     }
     parsed.request_digest = request_digest;
     parsed.intent = intent;
-    let created = intake::submit(ctx, &job, parsed).await?;
-    answer(ctx, &job, created)
+    let created = intake::submit(ctx, access, &job, parsed).await?;
+    answer(ctx, access, &job, created)
 }
 
-pub(super) fn check_source(source: &str) -> Result<(), ApiError> {
+pub(super) fn check_source(access: &Access, source: &str) -> Result<(), ApiError> {
     if source.trim().is_empty() || source.len() > MAX_URL_BYTES {
         let detail = format!("give a source of at most {MAX_URL_BYTES} bytes, such as hf://org/name");
         return Err(ApiError::invalid("/source", detail));
     }
-    Ok(())
+    access.check_sources([source.trim()].into_iter())
 }
 
 /// Identifies the request rather than its listing, so a retry finds its job even if the source has changed. Fields

@@ -98,6 +98,7 @@ impl Apply<'_> {
             self.break_promises(&create.model);
         }
         self.insert_job(create, priority, &manifest, manifest_digest, sources);
+        self.record_job(&create.job, &create.model, options.generation.is_some());
         if *options != JobOptions::default() {
             self.state
                 .data
@@ -219,6 +220,7 @@ impl Apply<'_> {
             }
             self.release(&old.manifest);
             self.set_origin(model, None);
+            self.state.data.access.downloads.remove(model);
         }
         self.recall_version(digest);
         self.refer(digest, &bytes);
@@ -536,14 +538,17 @@ impl Apply<'_> {
     }
 
     /// Deadlines.
-    pub(super) fn tick(&mut self) -> Reply {
+    pub(super) fn tick(&mut self, causes: &[(JobId, String)]) -> Reply {
         while let Some((at, id)) = self.state.index.deadlines.get_min().cloned() {
             if at > self.now {
                 break;
             }
             let job = &self.state.data.jobs[&id];
             let after_s = at.saturating_sub(job.created_ms()) / 1000;
-            let error = format!("the deadline of {after_s} s passed before every placement was staged");
+            let mut error = format!("the deadline of {after_s} s passed before every placement was staged");
+            if let Some((_, cause)) = causes.iter().find(|(job, _)| *job == id) {
+                error = format!("{error}; {cause}");
+            }
             self.fail_job(&id, &error);
         }
         Reply::Done

@@ -1,5 +1,6 @@
 //! Commands change the state here and nowhere else.
 
+mod access;
 mod blobs;
 mod jobs;
 mod lifecycle;
@@ -14,7 +15,7 @@ mod seeds;
 mod tasks;
 
 use crate::{
-    JobOptions, PLACEMENT_CLUSTER_VERSION,
+    Author, JobOptions, PLACEMENT_CLUSTER_VERSION,
     command::{Applied, Command, Reply},
     state::State,
 };
@@ -28,6 +29,8 @@ pub(crate) struct Apply<'a> {
     pub(crate) index: u64,
     /// Its time, never before that of an earlier command.
     pub(crate) now: u64,
+    /// The caller on whose behalf it acts.
+    author: Option<Author>,
     /// Jobs that changed visibly.
     touched: BTreeSet<JobId>,
     /// Artifacts whose jobs must be evaluated once the facts are in.
@@ -51,6 +54,7 @@ impl State {
             state: self,
             index,
             now,
+            author: None,
             touched: BTreeSet::new(),
             dirty: BTreeSet::new(),
         };
@@ -173,7 +177,9 @@ impl Apply<'_> {
                 now_ms: _,
             } => self.report_held(report, seal, local_path),
             Command::ReportLost { report, now_ms: _ } => self.report_lost(report),
-            Command::Tick { now_ms: _ } => self.tick(),
+            Command::Tick { now_ms: _ } => self.tick(&[]),
+            Command::Expire { causes, now_ms: _ } => self.tick(causes),
+            Command::Access { change, now_ms: _ } => self.access_change(change),
             Command::Prune { now_ms: _ } => self.prune(),
             Command::RaiseRecoveryEpoch { epoch, now_ms: _ } => self.raise_recovery_epoch(*epoch),
             Command::SetClusterVersion { version, now_ms: _ } => {

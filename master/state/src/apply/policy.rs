@@ -3,7 +3,7 @@
 use super::{Apply, stale};
 use crate::{
     CreateJob, MAX_PINS, MAX_TOKENS, Pin, PinContent, PinJob, PinSettings, PinVersion, PolicyChange,
-    Provenance, Reply, State, Token, bytes::Shared,
+    Provenance, Reply, Restriction, State, Token, bytes::Shared,
 };
 use imbl::OrdMap;
 use mooncake_proto::{api::PlacementState, ids::ModelRef};
@@ -18,7 +18,7 @@ impl Apply<'_> {
                     sha256: *sha256,
                     created_ms: self.now,
                 };
-                self.create_token(name, token)?;
+                self.create_token(name, token, &Restriction::default())?;
             }
             PolicyChange::RevokeToken { name } => {
                 self.state
@@ -27,6 +27,7 @@ impl Apply<'_> {
                     .tokens
                     .remove(name)
                     .ok_or(Reply::NotFound)?;
+                self.state.data.access.restrictions.remove(name);
                 self.state.data.policy.revision += 1;
             }
             PolicyChange::PutPin {
@@ -46,11 +47,11 @@ impl Apply<'_> {
                 let mut pin = self.state.pin_at(name, *generation)?.clone();
                 pin.switch(model)?;
                 self.state.trim(&mut pin);
-                self.replace_pin(name, Some(pin));
+                self.replace_pin(name, Some(pin), true);
             }
             PolicyChange::DeletePin { name } => {
                 self.state.pin(name).ok_or(Reply::NotFound)?;
-                self.replace_pin(name, None);
+                self.replace_pin(name, None, false);
                 self.forget_retention(name);
                 self.state.data.metadata.owners.remove(name);
             }
@@ -80,8 +81,13 @@ impl Apply<'_> {
                     }
                     _ => Some(Provenance::Pinned),
                 };
+                let record = self.state.version_record(name, &create.model);
+                self.author = record.and_then(|record| record.author.clone());
                 match self.create_job(create, *priority, options) {
                     Reply::Job { created: true } => {
+                        if let Some(record) = self.state.data.access.jobs.get_mut(&create.job) {
+                            record.pin = Some(name.clone());
+                        }
                         self.set_provenance(&create.model, provenance);
                         self.record_pin_job(name, *generation, version, create);
                     }
@@ -113,14 +119,22 @@ impl Apply<'_> {
             return Err(Reply::BlobMissing { digest });
         }
         self.set_keep_last_copy(name, keep_last_copy);
-        self.replace_pin(name, Some(pin));
+        self.replace_pin(name, Some(pin), false);
         Ok(())
     }
 
-    fn create_token(&mut self, name: &str, token: Token) -> Result<(), Reply> {
+    pub(super) fn create_token(
+        &mut self,
+        name: &str,
+        token: Token,
+        restriction: &Restriction,
+    ) -> Result<(), Reply> {
+        let has_same_limits = self.state.restriction(name).cloned().unwrap_or_default() == *restriction;
         let policy = &mut self.state.data.policy;
         let detail = match policy.tokens.get(name) {
-            Some(old) if (old.sha256, old.role) == (token.sha256, token.role) => return Ok(()),
+            Some(old) if (old.sha256, old.role) == (token.sha256, token.role) && has_same_limits => {
+                return Ok(());
+            }
             Some(_) => {
                 format!("token {name} already exists. Revoke it, or use another name")
             }
@@ -133,6 +147,13 @@ impl Apply<'_> {
             _ => {
                 policy.tokens.insert(name.to_owned(), token);
                 policy.revision += 1;
+                if *restriction != Restriction::default() {
+                    self.state
+                        .data
+                        .access
+                        .restrictions
+                        .insert(name.to_owned(), restriction.clone());
+                }
                 return Ok(());
             }
         };
@@ -150,7 +171,7 @@ impl Apply<'_> {
     }
 
     /// Stores the next generation of a pin, and cancels the jobs of the versions that it drops.
-    fn replace_pin(&mut self, name: &str, new: Option<Pin>) {
+    fn replace_pin(&mut self, name: &str, new: Option<Pin>, is_switch: bool) {
         let policy = &mut self.state.data.policy;
         policy.revision += 1;
         let old = match new {
@@ -165,6 +186,7 @@ impl Apply<'_> {
             }
             None => policy.pins.remove(name),
         };
+        self.record_pin(name, old.as_deref(), is_switch);
         let current = self.state.pin(name).map(|pin| pin.current.content.model.clone());
         if let Some(model) =
             current.filter(|model| old.as_ref().is_none_or(|old| old.current.content.model != *model))

@@ -66,6 +66,7 @@ impl Apply<'_> {
             state.index.created.remove(&(job.created_ms(), id.clone()));
             state.data.lifecycle.options.remove(&id);
             state.data.planning.intents.remove(&id);
+            state.data.access.jobs.remove(&id);
             state.index.past.insert((at, id.clone()));
             state.data.past_jobs.insert(
                 id,
@@ -136,6 +137,7 @@ impl Apply<'_> {
             return;
         };
         let data = &mut self.state.data;
+        data.access.downloads.remove(model);
         data.floor_attempt = data.floor_attempt.max(artifact.attempts);
         data.floor_generation = data.floor_generation.max(artifact.generation);
         for node in artifact.placements.keys() {

@@ -1,6 +1,6 @@
 //! Appends audit entries to their file on a separate thread, so that a slow disk cannot stop the API.
 
-use mooncake_proto::text::escape_json;
+use mooncake_proto::{text::escape_json, time::rfc3339};
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::{
@@ -9,7 +9,7 @@ use std::{
     os::unix::fs::OpenOptionsExt,
     path::Path,
     sync::mpsc::{SyncSender, sync_channel},
-    time::{Duration, Instant},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 use tokio::sync::oneshot;
 
@@ -18,7 +18,9 @@ const MAX_QUEUED: usize = 4096;
 const MAX_ANONYMOUS: u32 = 120;
 const WINDOW: Duration = Duration::from_secs(60);
 
-pub(crate) struct AuditLog {
+/// A file of JSON lines.
+pub struct AuditLog {
+    name: &'static str,
     queue: SyncSender<(String, oneshot::Sender<()>)>,
     throttle: Mutex<Throttle>,
 }
@@ -31,23 +33,27 @@ struct Throttle {
 }
 
 impl AuditLog {
-    pub fn open(path: &Path) -> Result<Self, String> {
+    /// `flag` is the option that named the file, for errors.
+    pub fn open(flag: &'static str, path: &Path) -> Result<Self, String> {
         let failed = |error: io::Error| {
             format!(
-                "cannot open --audit-log {}: {error}. Name a file in an existing, writable directory",
+                "cannot open {flag} {}: {error}. Name a file in an existing, writable directory",
                 path.display()
             )
         };
         open_file(path).map_err(failed)?;
         let (queue, lines) = sync_channel::<(String, oneshot::Sender<()>)>(MAX_QUEUED);
-        let path = path.to_owned();
+        let (path, name) = (
+            path.to_owned(),
+            flag.trim_start_matches('-').trim_end_matches("-log"),
+        );
         let write = move || {
             for (line, _done) in lines {
                 // Reopening lets logrotate rename the file without sending a signal.
                 let written =
                     open_file(&path).and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
                 if let Err(error) = written {
-                    tracing::error!(%error, entry = %line, "cannot write the audit log");
+                    tracing::error!(%error, entry = %line, "cannot write the {name} log");
                 }
             }
         };
@@ -60,11 +66,16 @@ impl AuditLog {
             anonymous: 0,
             suppressed: 0,
         });
-        Ok(Self { queue, throttle })
+        Ok(Self {
+            name,
+            queue,
+            throttle,
+        })
     }
 
-    /// Queues an entry. The returned channel closes when the entry has been handled.
-    pub(crate) fn append(&self, mut entry: Value, is_anonymous: bool) -> oneshot::Receiver<()> {
+    /// Adds the time to an entry, and queues it. The returned channel closes when the entry has been handled.
+    pub fn append(&self, mut entry: Value, is_anonymous: bool) -> oneshot::Receiver<()> {
+        entry["time"] = rfc3339(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64).into();
         let (done, handled) = oneshot::channel();
         match self.throttle.lock().admit(is_anonymous) {
             None => return handled,
@@ -73,7 +84,7 @@ impl AuditLog {
         }
         let line = escape_json(&entry.to_string()).into_owned();
         if let Err(error) = self.queue.try_send((line.clone(), done)) {
-            tracing::error!(%error, entry = %line, "cannot write the audit log");
+            tracing::error!(%error, entry = %line, "cannot write the {} log", self.name);
         }
         handled
     }

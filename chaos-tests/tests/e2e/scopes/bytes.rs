@@ -1,0 +1,158 @@
+//! The indirect ways to another team's bytes.
+
+use super::*;
+use crate::sources::serve;
+use axum::response::Redirect;
+
+#[tokio::test]
+async fn no_source_digest_link_redirect_or_base_leads_to_foreign_bytes() -> Result<()> {
+    let mut teams = Teams::start(1, &["", ""], &[]).await?;
+    let foreign = teams.stage(&teams.admin, "secret/m", &[0, 1]).await?;
+    teams.stage(&teams.token, "own/m", &[0, 1]).await?;
+    let (url, dir) = (
+        teams.fleet.source.url.clone(),
+        teams.fleet.sources.display().to_string(),
+    );
+    let target = format!("{url}/secret/m/w.bin");
+    let (proxy, _server) =
+        serve(axum::Router::new().fallback(async move || Redirect::temporary(&target))).await?;
+    teams.fleet.stop(0).await?;
+    teams.fleet.join(0, &format!("--allow-source={proxy}")).await?;
+    let token = teams
+        .create_token("redirected", json!({"sources": [proxy]}))
+        .await?;
+    // The foreign file's digest under a name of this team.
+    let theft = |name: &str, source: &str| {
+        let mut body = teams.request(&format!("own/{name}"), &[0, 1])?;
+        let file = &mut body["manifest"]["files"][0];
+        file["checksum"] = foreign["manifest"]["files"][0]["checksum"].clone();
+        file["download_url"] = source.into();
+        anyhow::Ok(body)
+    };
+
+    for source in [
+        format!("{url}/secret/m"),
+        format!("{url}/own/../secret/m"),
+        format!("{dir}/secret/m"),
+    ] {
+        let manifest = theft("a", &format!("{source}/w.bin"))?;
+        let listed =
+            json!({"source": source, "selector": {}, "model": {"model_id": "own/a"}, "dry_run": true});
+        let pin = json!({"name": "p", "settings": {"selector": {}}, "manifest": manifest["manifest"]});
+        for (path, body) in [(JOBS, manifest), (JOBS, listed), ("/api/v1/pins", pin)] {
+            let (status, text) = teams.send(&teams.token, &format!("POST {path}"), &body).await?;
+            assert!(
+                status == 403 && text.contains("can download only from"),
+                "{body}: {status} {text}"
+            );
+        }
+    }
+
+    let link = teams.folder("own/link");
+    std::os::unix::fs::symlink(teams.folder("secret/m"), &link)?;
+    let listed = json!({"source": link, "selector": {}, "model": {"model_id": "own/a"}, "dry_run": true});
+    assert_eq!(
+        teams
+            .send(&teams.token, &format!("POST {JOBS}"), &listed)
+            .await?
+            .0,
+        403
+    );
+    for (token, name, source, why) in [
+        (
+            &teams.token,
+            "reused",
+            format!("{url}/own/m/w.bin"),
+            "declared checksum",
+        ),
+        (
+            &teams.token,
+            "linked",
+            format!("{dir}/own/link/w.bin"),
+            "leads outside",
+        ),
+        (&token, "redirected", format!("{proxy}/w.bin"), "leads outside"),
+    ] {
+        let job = teams.run(token, &theft(name, &source)?).await?;
+        assert!(
+            job["status"] == "failed" && job.to_string().contains(why),
+            "{job:#}"
+        );
+        // An admin who retries it does not widen it.
+        let retry = teams
+            .ok(
+                &teams.admin,
+                &format!("POST {JOBS}/own-{name}/retry"),
+                &Value::Null,
+            )
+            .await?;
+        let id = retry["job_id"].as_str().context("an id")?;
+        eventually("the retry fails", async || {
+            let job = teams.get(token, &format!("{JOBS}/{id}")).await?;
+            ensure!(job["status"] != "completed", "{job:#}");
+            Ok((job["status"] == "failed").then_some(()))
+        })
+        .await?;
+    }
+    let stolen = theft("pinned", &format!("{url}/own/m/w.bin"))?;
+    let pin = json!({"name": "p", "settings": {"selector": {}}, "manifest": stolen["manifest"]});
+    teams.ok(&teams.token, "POST /api/v1/pins", &pin).await?;
+    eventually("the pin fails", async || {
+        let pin = teams.get(&teams.token, "/api/v1/pins/p").await?;
+        ensure!(pin["status"] != "ready", "{pin:#}");
+        Ok((pin["status"] == "failing").then_some(()))
+    })
+    .await?;
+
+    // Reuse still works within the scope, and for a token that has none.
+    let missing = format!("{url}/own/missing");
+    assert_eq!(
+        teams.run(&teams.admin, &theft("granted", &missing)?).await?["status"],
+        "completed"
+    );
+    let mut again = theft("again", &missing)?;
+    again["base"] = model("secret/m");
+    let job = teams.run(&teams.token, &again).await?;
+    assert!(
+        job["status"] == "completed" && job.to_string().contains("base_ignored"),
+        "{job:#}"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn errors_and_queues_do_not_name_what_else_is_on_the_node() -> Result<()> {
+    let teams = Teams::start(1, &["--max-store-size=400KiB --evict --max-transfers=1"], &[]).await?;
+    teams.fleet.source.hold_at(0);
+    teams
+        .ok(
+            &teams.admin,
+            &format!("POST {JOBS}"),
+            &teams.request("secret/m", &[0])?,
+        )
+        .await?;
+    let body = teams.request("own/m", &[0])?;
+    teams.ok(&teams.token, &format!("POST {JOBS}"), &body).await?;
+    let path = format!("{JOBS}/own-m");
+    eventually("it is queued", async || {
+        Ok((teams.get(&teams.admin, &path).await?["waiting"][0]["behind_job"] == "secret-m").then_some(()))
+    })
+    .await?;
+    assert_eq!(
+        teams.get(&teams.token, &path).await?["waiting"][0]["reason"],
+        "queued"
+    );
+    teams.get(&teams.token, JOBS).await?;
+
+    teams.fleet.source.release();
+    let job = teams.run(&teams.token, &body).await?;
+    assert!(job.to_string().contains("Eviction cannot free enough"), "{job:#}");
+    assert!(
+        teams
+            .get(&teams.admin, &path)
+            .await?
+            .to_string()
+            .contains("such as test/secret/m")
+    );
+    Ok(())
+}

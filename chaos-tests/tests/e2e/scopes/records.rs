@@ -1,0 +1,186 @@
+//! Creators, pin histories, the audit log and the access log.
+
+use super::*;
+use crate::{
+    names::upstream::{REPO, Upstream, respond},
+    sources::serve,
+};
+
+#[tokio::test]
+async fn jobs_and_pins_say_who_did_what_also_after_a_failover() -> Result<()> {
+    let mut teams = Teams::start(3, &[""], &[]).await?;
+    let second = teams.create_token("oncall", json!({})).await?;
+    // The id says nothing about the kind.
+    let mut body = teams.request("own/m", &[0])?;
+    body["job_id"] = "pin-lookalike".into();
+    teams.run(&teams.token, &body).await?;
+    teams
+        .ok(
+            &second,
+            "POST /api/v1/models/verify",
+            &json!({"model": model("own/m")}),
+        )
+        .await?;
+    teams.pin(&teams.token, "chat", "own/v1").await?;
+    teams.pin(&second, "chat", "own/v2").await?;
+    teams
+        .ok(
+            &teams.token,
+            "POST /api/v1/pins/chat/rollback",
+            &json!({"to": model("own/v1")}),
+        )
+        .await?;
+    let settings = json!({"name": "chat", "settings": {"selector": {}, "keep": 3}});
+    teams.ok(&teams.admin, "POST /api/v1/pins", &settings).await?;
+    teams
+        .ok(&teams.admin, "DELETE /api/v1/tokens/oncall", &Value::Null)
+        .await?;
+    let leader = teams.fleet.cluster.leader().await?;
+    teams.fleet.cluster.masters[leader].kill();
+    teams.fleet.cluster.masters[leader].start()?;
+    teams.fleet.cluster.wait_masters_ready().await?;
+
+    let rows = async |path: &str, list: &str, fields: &[&str]| {
+        let (found, text) = (teams.get(&teams.token, path).await?, |row: &Value, at| {
+            row.pointer(at).cloned()
+        });
+        let row = |row| {
+            Vec::from_iter(
+                fields
+                    .iter()
+                    .filter_map(|at| Some(text(row, at)?.as_str()?.to_owned())),
+            )
+            .join(" ")
+        };
+        anyhow::Ok(Vec::from_iter(
+            found[list].as_array().context("a list")?.iter().rev().map(row),
+        ))
+    };
+    assert_eq!(
+        rows(JOBS, "jobs", &["/kind", "/created_by", "/pin"]).await?,
+        ["distribute ci", "verify oncall", "pin ci chat", "pin oncall chat"]
+    );
+    assert_eq!(
+        rows(
+            "/api/v1/pins/chat/history",
+            "events",
+            &["/action", "/model_ref/model_id", "/by"]
+        )
+        .await?,
+        [
+            "created own/v1 ci",
+            "updated own/v2 oncall",
+            "deployed own/v2 oncall",
+            "rolled_back own/v1 ci",
+            "configured own/v1 (admin-token-file)",
+        ]
+    );
+    assert_eq!(
+        rows(
+            "/api/v1/pins/chat",
+            "versions",
+            &["/model_ref/model_id", "/kind", "/created_by"]
+        )
+        .await?,
+        ["own/v2 manifest oncall", "own/v1 manifest ci"]
+    );
+
+    teams
+        .ok(&teams.token, "DELETE /api/v1/pins/chat", &Value::Null)
+        .await?;
+    for (at, what, caller, id) in [
+        ("/path", "/api/v1/pins", "oncall", "own/v2"),
+        ("/path", "/api/v1/pins/chat/rollback", "ci", "own/v1"),
+        ("/path", "/api/v1/pins/chat", "ci", "own/v1"),
+        ("/event", "pin_switched", "oncall", "own/v2"),
+        ("/event", "job_created", "ci", "own/v1"),
+    ] {
+        teams
+            .logged(
+                "audit",
+                &[(at, what), ("/caller", caller), ("/target/model/model_id", id)],
+            )
+            .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn pull_through_follows_the_scope_and_is_recorded() -> Result<()> {
+    let upstream = std::sync::Arc::<parking_lot::Mutex<Upstream>>::default();
+    let commit = upstream.lock().push("main", "config.json w.safetensors");
+    let (url, _server) = serve(axum::Router::new().fallback(respond).with_state(upstream.clone())).await?;
+    let teams = Teams::start(
+        1,
+        &["--hub-pull-through --allow-source=hf://"],
+        &[("HF_ENDPOINT", &url)],
+    )
+    .await?;
+    let download = async |token: &str, repo: &str| {
+        let route = format!("GET /{repo}/resolve/main/config.json");
+        anyhow::Ok(
+            teams
+                .send_to(&teams.hubs[0], token, &route, &Value::Null)
+                .await?
+                .0,
+        )
+    };
+    let no_source = teams.create_token("no-source", json!({"models": [REPO]})).await?;
+    let former = teams
+        .create_token(
+            "former",
+            json!({"models": ["former", "own/*"], "sources": ["hf://"]}),
+        )
+        .await?;
+    let engine = teams
+        .create_token("engine", json!({"models": [REPO], "sources": ["hf://Org/"]}))
+        .await?;
+    // The hub redirects `former` to the repository.
+    let statuses = [(&teams.token, REPO), (&no_source, REPO), (&former, "former")];
+    for ((token, repo), expected) in statuses.into_iter().zip([404, 403, 403]) {
+        assert_eq!(download(token, repo).await?, expected, "{repo}");
+    }
+    assert!(upstream.lock().sent.is_empty());
+
+    assert_eq!(download(&engine, REPO).await?, 200);
+    assert_eq!(download(&no_source, REPO).await?, 200);
+    let pulled = [
+        ("/caller", "engine"),
+        ("/target/kind", "pull"),
+        ("/target/model/model_id", REPO),
+    ];
+    teams.logged("audit", &pulled).await?;
+    teams
+        .logged(
+            "access",
+            &[
+                ("/caller", "no-source"),
+                ("/file", "config.json"),
+                ("/model/model_id", REPO),
+            ],
+        )
+        .await?;
+
+    // A copy under a name of one's own does not move the original's branches.
+    upstream.lock().push("main", "config.json w.safetensors");
+    let mut body =
+        json!({"source": format!("hf://{REPO}"), "selector": {}, "model": {"model_id": "own/copy"}});
+    assert_eq!(teams.run(&former, &body).await?["status"], "completed");
+    let refs = teams
+        .get(&teams.admin, &format!("/api/v1/models/refs?model_id={REPO}"))
+        .await?;
+    assert_eq!(
+        (
+            &refs["models"][0]["refs"][0]["commit"],
+            &refs["models"][0]["former_ids"]
+        ),
+        (&json!(commit), &json!([]))
+    );
+
+    body["model"]["revision"] = "v2".into();
+    let (status, text) = teams.send(&former, &format!("POST {JOBS}"), &body).await?;
+    assert!(status == 400 && text.contains("files of main"), "{status} {text}");
+    body["source"] = format!("hf://{REPO}@main").into();
+    assert_eq!(teams.run(&former, &body).await?["model_ref"]["revision"], "v2");
+    Ok(())
+}

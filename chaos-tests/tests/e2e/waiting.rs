@@ -1,0 +1,241 @@
+//! Planted causes of waiting, and the reason that each placement gets.
+
+use crate::{
+    JOB,
+    bed::eventually,
+    fleet::{EVICTS, Fleet, Version},
+    sources::serve,
+};
+use anyhow::{Context, Result, ensure};
+use mooncake_chaos::{ClusterOptions, cluster::loopback};
+use serde_json::Value;
+use std::time::{Duration, Instant};
+
+/// The product's promise.
+const WITHIN: Duration = Duration::from_secs(10);
+
+/// Takes much longer than that at 2 MiB/s.
+fn large(fleet: &Fleet, name: &str) -> Result<Version> {
+    Version::create(&fleet.sources, name, &[("w.bin", 48 << 20)])
+}
+
+/// Creates the job `id`. The first node is its seed.
+async fn start(fleet: &Fleet, id: &str, what: &str, nodes: &[usize]) -> Result<()> {
+    let ids = Vec::from_iter(nodes.iter().map(|&node| fleet.cluster.nodes[node].as_str()));
+    let command = format!(
+        "distribute {what} --job-id={id} --seed={} --to={}",
+        ids[0],
+        ids.join(",")
+    );
+    fleet.ok(&command).await.map(drop)
+}
+
+/// Waits until the placement has the reason, with this text.
+async fn expect(fleet: &mut Fleet, id: &str, node: usize, reason: &str, text: &str) -> Result<Value> {
+    let (started, node) = (Instant::now(), fleet.cluster.nodes[node].clone());
+    loop {
+        let job = fleet.cluster.job(id).await?;
+        let mut waits = job["waiting"].as_array().into_iter().flatten();
+        let is_it = |wait: &&Value| {
+            wait["node_id"] == node && wait["reason"] == reason && wait.to_string().contains(text)
+        };
+        if let Some(wait) = waits.find(is_it) {
+            return Ok(wait.clone());
+        }
+        ensure!(
+            started.elapsed() < WITHIN,
+            "expected {reason} and {text:?} on {node}: {job:#}"
+        );
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+async fn cancel(fleet: &Fleet, id: &str) -> Result<()> {
+    fleet.ok(&format!("jobs cancel {id}")).await.map(drop)
+}
+
+#[tokio::test]
+async fn sources_seeds_and_queues() -> Result<()> {
+    let mut fleet = Fleet::start(&["--max-transfers=1", ""]).await?;
+    fleet.source.hold_at(0);
+    let [first, second] = ["a@1", "b@1"].map(|name| fleet.version(name));
+    start(&fleet, "held", &fleet.over_http(&first?), &[0, 1]).await?;
+    start(&fleet, "next", &format!("{} --deadline=8s", second?), &[0]).await?;
+    assert_eq!(
+        expect(&mut fleet, "next", 0, "queued", "--max-transfers").await?["behind_job"],
+        "held"
+    );
+    assert_eq!(
+        expect(&mut fleet, "held", 1, "seed", "n0:1").await?["peer"],
+        "n0:1"
+    );
+
+    let index = fleet
+        .cluster
+        .master_metric(0, "master_raft_last_log_index")
+        .await?;
+    let wait = expect(&mut fleet, "held", 0, "source", "sending nothing").await?;
+    assert!(wait["idle_s"].as_u64() >= Some(2), "{wait}");
+    let metrics = fleet
+        .cluster
+        .http
+        .get(format!("{}/metrics", fleet.cluster.endpoints[0]));
+    let metrics = metrics.send().await?.text().await?;
+    let list = fleet
+        .cluster
+        .get("/api/v1/model-distribution/jobs?id_prefix=he")
+        .await?;
+    let is_unchanged = fleet
+        .cluster
+        .master_metric(0, "master_raft_last_log_index")
+        .await?
+        == index;
+    // On a busy machine the deadline, which is an entry, may have passed by now.
+    assert!(is_unchanged || fleet.cluster.job("next").await?["status"] == "failed");
+    assert!(
+        metrics.contains("mooncake_waiting_placements{reason=\"seed\"} 1"),
+        "{metrics}"
+    );
+    assert_eq!(
+        (&list["jobs"][0]["wait"]["reason"], &list["jobs"][1]),
+        (&"source".into(), &Value::Null)
+    );
+
+    let ended = fleet.cluster.wait_ended("next", JOB).await?;
+    assert!(
+        ended["last_error"].to_string().contains("n0:1: queued"),
+        "{ended:#}"
+    );
+    assert_eq!(ended["waiting"], Value::Null);
+    cancel(&fleet, "held").await?;
+
+    let throttled = async || {
+        (
+            axum::http::StatusCode::TOO_MANY_REQUESTS,
+            [("retry-after", "120")],
+        )
+    };
+    let (url, _server) = serve(axum::Router::new().fallback(throttled)).await?;
+    fleet.join(2, &format!("--allow-source={url}")).await?;
+    start(
+        &fleet,
+        "throttled",
+        &format!("{} --url-prefix={url}/", fleet.version("c@1")?),
+        &[2],
+    )
+    .await?;
+    expect(&mut fleet, "throttled", 2, "source_backoff", "pause of 120 s")
+        .await
+        .map(drop)
+}
+
+#[tokio::test]
+async fn limits_and_a_slow_disk() -> Result<()> {
+    let mut fleet = Fleet::start(&["--upload-limit=2MiB", "--download-limit=2MiB", ""]).await?;
+    let version = large(&fleet, "m@1")?;
+    start(&fleet, "down", &version.to_string(), &[1]).await?;
+    expect(&mut fleet, "down", 1, "download_limit", "--download-limit").await?;
+    cancel(&fleet, "down").await?;
+
+    start(&fleet, "first", &version.to_string(), &[0]).await?;
+    fleet.cluster.wait_ended("first", JOB).await?;
+    start(&fleet, "up", &version.to_string(), &[2]).await?;
+    expect(&mut fleet, "up", 2, "upload_limit", "n0:1").await?;
+    fleet.cluster.clients[0].freeze()?;
+    expect(&mut fleet, "up", 2, "peers", "no peer is sending").await?;
+    cancel(&fleet, "up").await?;
+
+    // Writes wait once 64 MiB are not journaled.
+    let slow = mooncake_chaos::testbed::SlowSyncs::build(fleet.cluster.dir())?;
+    slow.preload(&mut fleet.cluster.clients[3]);
+    fleet.join(3, "--memory-budget=256MiB").await?;
+    let version = Version::create(&fleet.sources, "n@1", &[("w.bin", 160 << 20)])?;
+    fleet.source.hold_at(1 << 20);
+    start(&fleet, "disk", &fleet.over_http(&version), &[3]).await?;
+    fleet
+        .cluster
+        .wait_job("disk", JOB, |job| job["progress"]["bytes_staged"] != 0)
+        .await?;
+    slow.delay(&fleet.cluster.clients[3], 30_000)?;
+    fleet.source.release();
+    expect(&mut fleet, "disk", 3, "disk", "disk").await.map(drop)
+}
+
+#[tokio::test]
+async fn peers_that_refuse_and_the_final_error() -> Result<()> {
+    let mut fleet = Fleet::prepare(ClusterOptions {
+        masters: 1,
+        clients: 2,
+        master_args: vec!["--no-progress-s=6".into()],
+        ..ClusterOptions::calm()
+    })
+    .await?;
+    let closed = loopback();
+    fleet.cluster.secure()?;
+    fleet.start_masters().await?;
+    let id = fleet.cluster.nodes[0].clone();
+    fleet
+        .join(0, &format!("--node-id={id} --advertise-address={closed}"))
+        .await?;
+    fleet.join(1, "").await?;
+    let version = fleet.stage("m@1", &[0]).await?;
+    start(&fleet, "closed", &format!("{version} --max-attempts=1"), &[1]).await?;
+    assert_eq!(
+        expect(&mut fleet, "closed", 1, "peer_connection", &closed).await?["peer"],
+        id
+    );
+    eventually("the node tells `wait`", async || {
+        let file = fleet.cluster.roots[1].join(mooncake_proto::api::TRANSFERS_FILE);
+        Ok(std::fs::read_to_string(file)
+            .ok()
+            .filter(|text| text.contains("peer_connection")))
+    })
+    .await?;
+    let ended = fleet.cluster.wait_ended("closed", JOB).await?;
+    assert!(ended["last_error"].to_string().contains("refused"), "{ended:#}");
+
+    // A server with a certificate from another authority has taken the address.
+    let other = fleet.cluster.dir().join("other").display().to_string();
+    fleet.ok(&format!("certs init {other}")).await?;
+    fleet
+        .ok(&format!("certs issue --node=x:1=127.0.0.1 {other}"))
+        .await?;
+    let args = format!(
+        "--node-id=x:1 --root={other}/root --masters={} --data-address={closed} --http-address=127.0.0.1:0 \
+         --tls-cert-file={other}/node-x_1.crt --tls-key-file={other}/node-x_1.key --tls-ca-file={other}/ca.crt",
+        loopback()
+    );
+    let args = args.split_whitespace().map(String::from).collect();
+    let mut stranger = fleet.cluster.clients[0].successor(fleet.cluster.dir(), "stranger", args);
+    stranger.start()?;
+    start(&fleet, "untrusted", &version.to_string(), &[1]).await?;
+    expect(&mut fleet, "untrusted", 1, "peer_certificate", "not trusted")
+        .await
+        .map(drop)
+}
+
+#[tokio::test]
+async fn space_checks_and_nodes_that_are_away() -> Result<()> {
+    let mut fleet = Fleet::prepare(ClusterOptions {
+        masters: 1,
+        clients: 2,
+        ..ClusterOptions::calm()
+    })
+    .await?;
+    fleet.start_masters().await?;
+    fleet.join(0, EVICTS).await?;
+    fleet.join(1, "").await?;
+    let old = fleet.stage("old@1", &[0, 1]).await?;
+    // The eviction needs a check of the other copy first.
+    fleet.cluster.clients[1].freeze()?;
+    start(&fleet, "full", &fleet.version("new@1")?.to_string(), &[0]).await?;
+    expect(&mut fleet, "full", 0, "space", "evicted").await?;
+    start(&fleet, "away", &old.to_string(), &[1]).await?;
+    let job = fleet.cluster.job("away").await?;
+    let reason = job["waiting"][0]["reason"].as_str().context("a reason")?;
+    assert!(["verifying", "node_offline"].contains(&reason), "{job:#}");
+    fleet.cluster.clients[1].kill();
+    expect(&mut fleet, "away", 1, "node_offline", "not connected")
+        .await
+        .map(drop)
+}

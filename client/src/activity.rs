@@ -1,0 +1,190 @@
+//! Finds what a running task is waiting for, from what its downloader, its swarm and the store have noticed.
+
+use mooncake_proto::{api::WaitReason as Reason, pb::session as pb};
+use parking_lot::Mutex;
+use std::time::{Duration, Instant};
+
+/// A task that has received nothing for this long is idle. Until then, other connections make up for an obstacle.
+const IDLE_AFTER: Duration = Duration::from_secs(3);
+/// The disk limits a task that was writing for this share of a window.
+const DISK_SHARE: f64 = 0.8;
+const WINDOW: Duration = Duration::from_secs(2);
+const MAX_DETAIL_CHARS: usize = 1000;
+
+/// Of one model on this node. A leaf lock.
+#[derive(Debug, Default)]
+pub(crate) struct Activity(Mutex<Observations>);
+
+#[derive(Debug)]
+struct Observations {
+    /// With the time after which arriving bytes prove that it has gone.
+    obstacle: Option<(pb::Wait, Instant)>,
+    fetched_bytes: u64,
+    moved_at: Instant,
+    writers: u32,
+    /// The time in this window during which anything was being written, up to `counted_at`.
+    busy: Duration,
+    counted_at: Instant,
+    window_start: Instant,
+    is_disk_bound: bool,
+}
+
+/// How far a task is.
+#[derive(Clone, Copy)]
+pub(crate) struct Progress {
+    pub(crate) from_source: bool,
+    pub(crate) fetched_bytes: u64,
+    /// It has every block, or is checking those from before a restart.
+    pub(crate) is_verifying: bool,
+    /// `--download-limit` has just delayed a transfer on this node.
+    pub(crate) is_limited: bool,
+}
+
+/// Counts as writing until it is dropped.
+pub(crate) struct Writing<'a>(&'a Activity);
+
+pub(crate) fn wait(reason: Reason, detail: &str) -> pb::Wait {
+    pb::Wait {
+        reason: reason.as_str().into(),
+        detail: detail.chars().take(MAX_DETAIL_CHARS).collect(),
+        peer: String::new(),
+    }
+}
+
+impl Default for Observations {
+    fn default() -> Self {
+        Self::new(Instant::now())
+    }
+}
+
+impl Activity {
+    /// A task begins. Writes of an earlier one may still be running.
+    pub(crate) fn reset(&self) {
+        let mut observations = self.0.lock();
+        *observations = Observations {
+            writers: observations.writers,
+            ..Observations::default()
+        };
+    }
+
+    /// Something failed that the task will try again after `delay`.
+    pub(crate) fn obstructed(&self, obstacle: pb::Wait, delay: Duration) {
+        self.0.lock().obstacle = Some((obstacle, Instant::now() + delay));
+    }
+
+    /// The peers that failed are connected again.
+    pub(crate) fn peers_reached(&self) {
+        self.0
+            .lock()
+            .obstacle
+            .take_if(|(obstacle, _)| !obstacle.peer.is_empty());
+    }
+
+    pub(crate) fn writing(&self) -> Writing<'_> {
+        self.0.lock().count_writers(1, Instant::now());
+        Writing(self)
+    }
+
+    pub(crate) fn wait(&self, progress: Progress) -> pb::Wait {
+        self.0.lock().judge(progress, Instant::now())
+    }
+}
+
+impl Drop for Writing<'_> {
+    fn drop(&mut self) {
+        self.0.0.lock().count_writers(-1, Instant::now());
+    }
+}
+
+impl Observations {
+    fn new(now: Instant) -> Self {
+        Self {
+            obstacle: None,
+            fetched_bytes: 0,
+            moved_at: now,
+            writers: 0,
+            busy: Duration::ZERO,
+            counted_at: now,
+            window_start: now,
+            is_disk_bound: false,
+        }
+    }
+
+    fn count_writers(&mut self, change: i32, now: Instant) {
+        if self.writers > 0 {
+            self.busy += now.saturating_duration_since(self.counted_at);
+        }
+        (self.writers, self.counted_at) = (self.writers.saturating_add_signed(change), now);
+    }
+
+    fn judge(&mut self, progress: Progress, now: Instant) -> pb::Wait {
+        if std::mem::replace(&mut self.fetched_bytes, progress.fetched_bytes) != progress.fetched_bytes {
+            self.moved_at = now;
+            self.obstacle.take_if(|(_, retry_at)| *retry_at <= now);
+        }
+        self.count_writers(0, now);
+        let window = now.saturating_duration_since(self.window_start);
+        if window >= WINDOW {
+            self.is_disk_bound = std::mem::take(&mut self.busy) >= window.mul_f64(DISK_SHARE);
+            self.window_start = now;
+        }
+        let is_idle = now.saturating_duration_since(self.moved_at) >= IDLE_AFTER;
+        let (reason, detail) = match (&self.obstacle, progress.from_source) {
+            _ if progress.is_verifying => (Reason::Verifying, "verifying checksums and syncing the files"),
+            _ if self.is_disk_bound => (Reason::Disk, "limited by writes to the node's disk"),
+            (Some((obstacle, _)), _) if is_idle => return obstacle.clone(),
+            _ if progress.is_limited => (Reason::DownloadLimit, "limited by the node's --download-limit"),
+            (_, true) if is_idle => (Reason::Source, "the source is sending nothing"),
+            (_, true) => (Reason::Source, "downloading as fast as the source sends"),
+            (_, false) if is_idle => (Reason::Peers, "no peer is sending blocks"),
+            (_, false) => (Reason::Peers, "receiving as fast as the peers send"),
+        };
+        wait(reason, detail)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reason(observations: &mut Observations, fetched_bytes: u64, now: Instant) -> Reason {
+        let progress = Progress {
+            from_source: true,
+            fetched_bytes,
+            is_verifying: false,
+            is_limited: false,
+        };
+        Reason::named(&observations.judge(progress, now).reason)
+    }
+
+    #[test]
+    fn an_obstacle_counts_while_nothing_arrives_until_its_retry_brings_bytes() {
+        let start = Instant::now();
+        let (at, mut seen) = (|s| start + Duration::from_secs(s), Observations::new(start));
+        seen.obstacle = Some((wait(Reason::SourceBackoff, ""), at(10)));
+        for (second, bytes, expected) in [
+            (1, 5, Reason::Source),
+            (4, 5, Reason::SourceBackoff),
+            (60, 5, Reason::SourceBackoff),
+            (61, 6, Reason::Source),
+            (70, 6, Reason::Source),
+        ] {
+            assert_eq!(reason(&mut seen, bytes, at(second)), expected, "{second}");
+        }
+    }
+
+    #[test]
+    fn the_disk_is_the_limit_only_while_writes_fill_the_time() {
+        let start = Instant::now();
+        let (at, mut seen) = (|s| start + Duration::from_secs(s), Observations::new(start));
+        // Two writes that overlap count once.
+        [(1, 0), (1, 0), (-1, 1), (-1, 1)]
+            .into_iter()
+            .for_each(|(change, s)| seen.count_writers(change, at(s)));
+        assert_eq!(reason(&mut seen, 1, at(2)), Reason::Source);
+        seen.count_writers(1, at(2));
+        assert_eq!(reason(&mut seen, 1, at(4)), Reason::Disk);
+        seen.count_writers(-1, at(4));
+        assert_eq!(reason(&mut seen, 2, at(6)), Reason::Source);
+    }
+}

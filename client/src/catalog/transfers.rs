@@ -1,0 +1,38 @@
+//! Tells programs on this node, such as `mooncakectl wait`, what its transfers are waiting for.
+
+use super::links;
+use crate::{executor::Reports, policy::Policy};
+use mooncake_proto::{
+    api::{NodeTransfers, TRANSFERS_FILE},
+    ids::ModelRef,
+};
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) fn current(reports: &Reports, policy: &Policy) -> NodeTransfers {
+    let (mut all, policy) = (reports.transfers(), policy.current());
+    for transfer in &mut all.transfers {
+        let pins = policy.iter().flat_map(|policy| &policy.pins);
+        let pins =
+            pins.filter(|pin| pin.model.clone().map(ModelRef::from).as_ref() == Some(&transfer.model_ref));
+        transfer.pins.extend(pins.map(|pin| pin.name.clone()));
+    }
+    all
+}
+
+/// Rewrites the file whenever its content changes. Never returns.
+pub(crate) async fn publish(root: PathBuf, reports: Arc<Reports>, policy: Policy) {
+    let file = root.join(TRANSFERS_FILE);
+    // A node that has never had a slow transfer has no file.
+    let mut written = (!tokio::fs::try_exists(&file).await.unwrap_or(true)).then(NodeTransfers::default);
+    loop {
+        let transfers = current(&reports, &policy);
+        if written.as_ref() != Some(&transfers) {
+            let (file, json) = (file.clone(), serde_json::to_vec(&transfers).expect("plain data"));
+            let result = tokio::task::spawn_blocking(move || links::write(&file, &json)).await;
+            written = matches!(result, Ok(Ok(()))).then_some(transfers);
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}

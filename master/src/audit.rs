@@ -1,0 +1,67 @@
+//! Audit entries for changes that do not come through the HTTP API: pull-through, and what the leader decides itself.
+
+use crate::context::MasterContext;
+use mooncake_state::{Command, DeleteScope, Operation, PlacementChange, PolicyChange, State};
+use serde_json::{Value, json};
+
+/// Nodes listed in an entry.
+const MAX_NODES: usize = 16;
+
+/// Records a command that has taken effect, if it changes what a node stores or serves.
+pub(crate) fn applied(ctx: &MasterContext, command: &Command) {
+    let Some(log) = ctx.audit.get() else { return };
+    let state = ctx.consensus.state();
+    if let Some((event, caller, target)) = describe(&state, command) {
+        let entry = json!({
+            "master": ctx.consensus.identity().node_id,
+            "event": event,
+            "caller": caller,
+            "target": target,
+            "result": "ok",
+        });
+        drop(log.append(entry, false));
+    }
+}
+
+fn describe(state: &State, command: &Command) -> Option<(&'static str, Option<String>, Value)> {
+    if let Some(create) = command.created() {
+        let origin = state.job_origin(&create.job);
+        let nodes = Vec::from_iter(create.targets.iter().take(MAX_NODES));
+        let target = json!({
+            "job_id": create.job, "kind": origin.kind, "name": origin.pin, "model": create.model, "target_nodes": nodes,
+        });
+        return Some(("job_created", origin.created_by, target));
+    }
+    let (event, model, node) = match command {
+        Command::Lifecycle {
+            operation:
+                Operation::DeleteModel {
+                    model,
+                    scope: DeleteScope::Evict { node, .. },
+                    ..
+                },
+            ..
+        } => ("copy_evicted", model, node),
+        Command::Placement { change, .. } => match &**change {
+            PlacementChange::EvictExpendable { model, node, .. } => ("copy_evicted", model, node),
+            PlacementChange::AdoptModel { model, node, .. } => ("model_adopted", model, node),
+            PlacementChange::ForgetModel { model, .. } => {
+                return Some(("model_forgotten", None, json!({"model": model})));
+            }
+            _ => return None,
+        },
+        Command::Policy { change, .. } => {
+            let PolicyChange::SwitchPin { name, model, .. } = &**change else {
+                return None;
+            };
+            let origins = state.version_origins(name, state.pin(name)?);
+            let caller = origins
+                .into_iter()
+                .find(|origin| origin.model_ref == *model)?
+                .created_by;
+            return Some(("pin_switched", caller, json!({"name": name, "model": model})));
+        }
+        _ => return None,
+    };
+    Some((event, None, json!({"model": model, "nodes": [node]})))
+}

@@ -1,0 +1,296 @@
+//! Says why each unfinished placement is waiting. It is derived on request from the state and the nodes' reports, so it
+//! costs no log entry, and nothing while nobody asks.
+
+use super::Facts;
+use crate::plan::{Sent, Session};
+use mooncake_proto::{
+    MAX_ACQUISITIONS,
+    api::{PlacementState, Wait, WaitReason as Reason},
+    ids::{JobId, NodeId},
+};
+use mooncake_state::{Artifact, Job, Live, State, TaskKind, View};
+use std::collections::HashMap;
+
+/// A node that has this share of the seed's bytes is held up by the seed rather than by its peers.
+const CAUGHT_UP: f64 = 0.9;
+
+/// The reasons at one instant.
+pub(crate) struct Waits<'a> {
+    state: &'a State,
+    /// `None` on a follower, which knows no reasons.
+    facts: Option<&'a Facts>,
+    now_ms: u64,
+    /// Finding these takes a look at all of a node's models.
+    slots: HashMap<NodeId, Slots<'a>>,
+}
+
+#[derive(Clone, Copy)]
+struct Slots<'a> {
+    has_transfer_slot: bool,
+    has_download_slot: bool,
+    oldest_job: Option<&'a JobId>,
+}
+
+/// A [`Wait`] that has allocated nothing yet.
+#[derive(Clone, Copy)]
+struct Cause<'a> {
+    reason: Reason,
+    /// Precedes `rest`, or else the peer's id.
+    text: &'a str,
+    rest: Option<&'a str>,
+    peer: Option<&'a NodeId>,
+    behind: Option<&'a JobId>,
+}
+
+impl<'a> Cause<'a> {
+    fn new(reason: Reason, text: &'a str) -> Self {
+        Self {
+            reason,
+            text,
+            rest: None,
+            peer: None,
+            behind: None,
+        }
+    }
+
+    fn about(self, peer: &'a NodeId) -> Self {
+        Self {
+            peer: Some(peer),
+            ..self
+        }
+    }
+
+    fn seed(seed: &'a NodeId) -> Self {
+        Self::new(Reason::Seed, "waiting for the download on seed ").about(seed)
+    }
+}
+
+impl<'a> Waits<'a> {
+    pub(crate) fn new(state: &'a State, facts: Option<&'a Facts>, now_ms: u64) -> Self {
+        Self {
+            state,
+            facts,
+            now_ms,
+            slots: HashMap::new(),
+        }
+    }
+
+    /// One for each unfinished placement, the most important first.
+    pub(crate) fn all(&mut self, job: &Job) -> impl Iterator<Item = Wait> + use<> {
+        let causes = self.causes(job);
+        let mut waits = Vec::from_iter(
+            causes
+                .into_iter()
+                .map(|(at, cause)| self.describe(job, at, cause)),
+        );
+        waits.sort_by_key(|wait| wait.reason);
+        waits.into_iter()
+    }
+
+    /// The first of [`Waits::all`].
+    pub(crate) fn main(&mut self, job: &Job) -> Option<Wait> {
+        let (at, cause) = self
+            .causes(job)
+            .into_iter()
+            .min_by_key(|(_, cause)| cause.reason)?;
+        Some(self.describe(job, at, cause))
+    }
+
+    /// The number of unfinished placements for each reason.
+    pub(crate) fn count(&mut self) -> HashMap<Reason, i64> {
+        let (state, mut counts) = (self.state, HashMap::new());
+        for (_, job) in state.wanted_models().flat_map(|model| state.live_jobs_of(model)) {
+            for (_, cause) in self.causes(job) {
+                *counts.entry(cause.reason).or_default() += 1;
+            }
+        }
+        counts
+    }
+
+    fn describe(&self, job: &Job, (node, view): (&NodeId, &View), cause: Cause<'_>) -> Wait {
+        let rest = cause.rest.or(cause.peer.map(NodeId::as_str)).unwrap_or_default();
+        let mut wait = Wait::new(node.clone(), cause.reason, format!("{}{rest}", cause.text));
+        (wait.peer, wait.behind_job) = (cause.peer.cloned(), cause.behind.cloned());
+        let session = self.facts.and_then(|facts| facts.observed.sessions.get(node));
+        let sent = session.and_then(|session| session.sent.get(&job.model));
+        // The stall timer does not run while the node frees space.
+        let sent = sent.filter(|sent| sent.running.is_some() && cause.reason != Reason::Space);
+        let since_ms = sent.map_or(view.acquiring_ms.unwrap_or(view.planned_ms), |sent| {
+            sent.standstill.since_ms()
+        });
+        wait.idle_s = self.now_ms.saturating_sub(since_ms) / 1000;
+        wait
+    }
+
+    fn causes<'j>(&mut self, job: &'j Job) -> Vec<((&'j NodeId, &'j View), Cause<'j>)>
+    where
+        'a: 'j,
+    {
+        let artifact = self.state.artifact(&job.model).filter(|_| job.is_live());
+        let Some((facts, artifact)) = self.facts.zip(artifact) else {
+            return Vec::new();
+        };
+        // The node whose download the others wait for.
+        let seed =
+            (!self.state.is_available(artifact)).then(|| artifact.acquiring.as_ref().unwrap_or(&job.seed));
+        let open = job
+            .nodes()
+            .zip(&job.views)
+            .filter(|(_, view)| !view.is_finished());
+        open.map(|(node, view)| ((node, view), self.cause(facts, job, artifact, seed, node)))
+            .collect()
+    }
+
+    fn cause<'j>(
+        &mut self,
+        facts: &'a Facts,
+        job: &'j Job,
+        artifact: &'a Artifact,
+        seed: Option<&'j NodeId>,
+        node: &NodeId,
+    ) -> Cause<'j>
+    where
+        'a: 'j,
+    {
+        let (state, model) = (self.state, &job.model);
+        let Some(session) = facts
+            .observed
+            .sessions
+            .get(node)
+            .filter(|_| facts.is_connected(node))
+        else {
+            return Cause::new(Reason::NodeOffline, "the node is not connected to the leader");
+        };
+        if state.is_deleting(model, node) {
+            let mut cause = Cause::new(Reason::Deleting, "deleting the previous copy");
+            if let Some(error) = facts.deletion_error(model, node) {
+                (cause.text, cause.rest) = ("cannot delete the previous copy yet: ", Some(error.as_str()));
+            }
+            return cause;
+        }
+        let other_seed = seed.filter(|seed| *seed != node);
+        match artifact.placements.get(node) {
+            Some(placement) if placement.state == PlacementState::Staged => {
+                return Cause::new(Reason::Verifying, "checking the copy that the node already has");
+            }
+            Some(placement) if placement.state == PlacementState::Acquiring => {
+                let sent = session
+                    .sent
+                    .get(model)
+                    .filter(|sent| sent.fence == placement.fence);
+                return running(facts, job, node, (placement.kind, sent), other_seed);
+            }
+            Some(placement) if placement.not_before_ms > self.now_ms => {
+                let mut cause = Cause::new(Reason::Retry, "trying again after: ");
+                cause.rest = placement.last_error.as_deref();
+                return cause;
+            }
+            _ => {}
+        }
+        if let Some(seed) = other_seed
+            && (artifact.acquiring.is_none()
+                || (!session.obeys_scopes && state.download_scope(model).is_some()))
+        {
+            return Cause::seed(seed);
+        }
+        let slots = self.slots(facts, node);
+        let text = if !slots.has_transfer_slot && !state.is_under_way(model, node) {
+            "queued: the node has reached its --max-transfers"
+        } else if !slots.has_download_slot && seed == Some(node) {
+            "queued: the node is running as many downloads as it can"
+        } else {
+            return Cause::new(Reason::Starting, "starting");
+        };
+        Cause {
+            behind: slots.oldest_job,
+            ..Cause::new(Reason::Queued, text)
+        }
+    }
+
+    fn slots(&mut self, facts: &Facts, node: &NodeId) -> Slots<'a> {
+        let state = self.state;
+        *self.slots.entry(node.clone()).or_insert_with(|| {
+            let jobs = state
+                .live_jobs_on(node)
+                .filter(|(_, job)| state.is_under_way(&job.model, node));
+            Slots {
+                has_transfer_slot: facts
+                    .transfers(state, node)
+                    .is_none_or(|transfers| !transfers.is_full()),
+                has_download_slot: state.downloads_on(node) < MAX_ACQUISITIONS,
+                oldest_job: jobs.min_by_key(|(_, job)| job.created_ms()).map(|(id, _)| id),
+            }
+        })
+    }
+}
+
+/// The node's own reason, unless the leader can see further. `seed` is set while another node downloads the model.
+fn running<'a>(
+    facts: &'a Facts,
+    job: &Job,
+    node: &NodeId,
+    (kind, sent): (TaskKind, Option<&'a Sent>),
+    seed: Option<&'a NodeId>,
+) -> Cause<'a> {
+    let progress = |node| facts.progress(&job.model, node).unwrap_or_default();
+    let own = progress(node);
+    let reported = sent.and_then(|sent| sent.standstill.wait.as_ref());
+    let cause = match (reported, kind) {
+        (Some(wait), _) => Cause {
+            peer: wait.peer.as_ref(),
+            rest: Some(""),
+            ..Cause::new(wait.reason, &wait.detail)
+        },
+        _ if !own.running => Cause::new(Reason::Starting, "starting"),
+        (None, TaskKind::Acquire) => Cause::new(Reason::Source, "downloading from the source"),
+        (None, TaskKind::Replicate) => Cause::new(Reason::Peers, "receiving from peers"),
+    };
+    let request = facts
+        .connected
+        .get(node)
+        .and_then(|connected| connected.space.as_ref());
+    let has_begun = reported.map_or(own.verified_bytes > 0, |wait| wait.reason != Reason::Starting);
+    if request.is_some() && !has_begun {
+        return Cause::new(
+            Reason::Space,
+            "waiting for space: other models are being checked and evicted",
+        );
+    }
+    if let Some(seed) = seed {
+        let share = match cause.reason {
+            Reason::Peers => CAUGHT_UP,
+            Reason::Disk | Reason::DownloadLimit | Reason::Source | Reason::SourceBackoff => f64::INFINITY,
+            _ => 1.0,
+        };
+        if own.verified_bytes as f64 >= progress(seed).verified_bytes as f64 * share {
+            return Cause::seed(seed);
+        }
+    }
+    let sent = sent.filter(|_| cause.reason == Reason::Peers);
+    let limiter = sent.and_then(|sent| limiter(&facts.observed.sessions, job, sent, own.bytes_per_second));
+    limiter.map_or(cause, |peer| {
+        Cause::new(Reason::UploadLimit, "limited by --upload-limit on node ").about(peer)
+    })
+}
+
+/// A peer whose limit explains this rate: all peers that supply the model have limits, and the node gets at least half of
+/// an equal share of them.
+fn limiter<'a>(
+    sessions: &std::collections::BTreeMap<NodeId, Session>,
+    job: &Job,
+    sent: &'a Sent,
+    bytes_per_second: u64,
+) -> Option<&'a NodeId> {
+    let (mut supplier, mut supply, mut receivers) = (None, 0u64, 1);
+    for peer in &sent.peers {
+        let Some(session) = sessions.get(&peer.node) else {
+            continue;
+        };
+        match session.sent.get(&job.model).and_then(|sent| sent.running) {
+            Some(TaskKind::Replicate) => receivers += 1,
+            _ if session.upload_limit == 0 => return None,
+            _ => (supplier, supply) = (Some(&peer.node), supply.saturating_add(session.upload_limit)),
+        }
+    }
+    supplier.filter(|_| bytes_per_second >= supply / receivers / 2)
+}

@@ -1,0 +1,172 @@
+//! Applies [`AccessChange`]s, and records who created jobs and changed pins.
+
+use super::Apply;
+use crate::{
+    AccessChange, Author, Command, Pin, PolicyChange, Reply, Restriction, Token,
+    access::{Event, JobRecord, MAX_HISTORY, MAX_SCOPES_BYTES, VersionRecord},
+};
+use mooncake_proto::{
+    api::PinAction,
+    ids::{JobId, ModelRef},
+    scope::Scope,
+};
+
+impl Apply<'_> {
+    pub(super) fn access_change(&mut self, change: &AccessChange) -> Reply {
+        match change {
+            AccessChange::CreateToken {
+                name,
+                role,
+                sha256,
+                restriction,
+            } => {
+                let token = Token {
+                    role: *role,
+                    sha256: *sha256,
+                    created_ms: self.now,
+                };
+                let created = self.check_scope_room(name, restriction);
+                let created = created.and_then(|()| self.create_token(name, token, restriction));
+                created.err().unwrap_or(Reply::Done)
+            }
+            AccessChange::By { author, command } if self.deletes_foreign_pin(author, command) => {
+                Reply::NotFound
+            }
+            AccessChange::By { author, command } => {
+                self.author = Some(author.clone());
+                self.command(command)
+            }
+        }
+    }
+
+    /// A deletion names no generation, so the pin may have been replaced since the request was checked.
+    fn deletes_foreign_pin(&self, author: &Author, command: &Command) -> bool {
+        let (Some(scope), Command::Policy { change, .. }) = (&author.scope, command) else {
+            return false;
+        };
+        matches!(&**change, PolicyChange::DeletePin { name }
+            if self.state.pin(name).is_some_and(|pin| !pin.is_in_scope(scope)))
+    }
+
+    fn check_scope_room(&self, name: &str, new: &Restriction) -> Result<(), Reply> {
+        let restrictions = self.state.data.access.restrictions.iter();
+        let others = restrictions
+            .filter(|(other, _)| *other != name)
+            .map(|(_, other)| other);
+        let scopes = others
+            .chain([new])
+            .filter_map(|restriction| restriction.scope.as_ref());
+        match scopes.map(Scope::size_bytes).sum() {
+            ..=MAX_SCOPES_BYTES => Ok(()),
+            bytes => Err(Reply::Conflict {
+                detail: format!(
+                    "the scopes of all tokens would take {bytes} bytes, and the limit is {MAX_SCOPES_BYTES}. Revoke \
+                     unused tokens"
+                ),
+            }),
+        }
+    }
+
+    fn author_name(&self) -> Option<String> {
+        self.author.as_ref().map(|author| author.name.clone())
+    }
+
+    /// `is_derived`: the job repeats the manifest and sources of an earlier one, whose scope still applies.
+    pub(super) fn record_job(&mut self, id: &JobId, model: &ModelRef, is_derived: bool) {
+        if !self.state.has_access() {
+            return;
+        }
+        let (by, pin) = (self.author_name(), None);
+        self.state
+            .data
+            .access
+            .jobs
+            .insert(id.clone(), JobRecord { by, pin });
+        if is_derived
+            || self
+                .state
+                .artifact(model)
+                .is_some_and(|artifact| artifact.seal.is_some())
+        {
+            return;
+        }
+        let is_alone = self.state.live_jobs_of(model).all(|(other, _)| other == id);
+        let downloads = &mut self.state.data.access.downloads;
+        match self.author.as_ref().and_then(|author| author.scope.clone()) {
+            Some(scope) => drop(downloads.insert(model.clone(), scope)),
+            None if is_alone => drop(downloads.remove(model)),
+            None => {}
+        }
+    }
+
+    /// Keeps the history and the versions' records in step with a pin that has been replaced.
+    pub(super) fn record_pin(&mut self, name: &str, old: Option<&Pin>, is_switch: bool) {
+        if !self.state.has_access() {
+            return;
+        }
+        let new = self.state.pin(name).cloned();
+        let key = |model: &ModelRef| (name.to_owned(), model.clone());
+        let access = &mut self.state.data.access;
+        for model in old
+            .iter()
+            .flat_map(|old| old.versions())
+            .map(|version| &version.content.model)
+        {
+            if new.as_ref().is_none_or(|new| new.version(model).is_none()) {
+                access.versions.remove(&key(model));
+            }
+        }
+        let Some(new) = new else {
+            access.history.remove(name);
+            return;
+        };
+        let (latest, before) = (&new.latest().content, old.map(|old| &old.latest().content));
+        let is_requested = before.is_none_or(|before| {
+            (&before.model, before.manifest, before.sources)
+                != (&latest.model, latest.manifest, latest.sources)
+        });
+        if is_requested && !is_switch {
+            let (author, created_ms) = (self.author.clone(), self.now);
+            access
+                .versions
+                .insert(key(&latest.model), VersionRecord { author, created_ms });
+        }
+        for action in actions(old, &new, is_switch) {
+            let model = latest.model.clone();
+            let by = match action {
+                PinAction::Deployed => {
+                    let record = self.state.version_record(name, &model);
+                    record.and_then(|record| Some(record.author.as_ref()?.name.clone()))
+                }
+                _ => self.author_name(),
+            };
+            let events = self.state.data.access.history.entry(name.to_owned()).or_default();
+            events.drain(..events.len().saturating_sub(MAX_HISTORY - 1));
+            events.push(Event {
+                at_ms: self.now,
+                action,
+                model,
+                by,
+            });
+        }
+    }
+}
+
+/// What a change did to the pin's latest version.
+fn actions(old: Option<&Pin>, new: &Pin, is_switch: bool) -> Vec<PinAction> {
+    let Some(old) = old else {
+        return vec![PinAction::Created];
+    };
+    let is_same = old.latest().content.model == new.latest().content.model;
+    let has_moved = old.current.content.model != new.current.content.model;
+    let request = match (is_switch, is_same) {
+        (true, true) => None,
+        (true, false) => return vec![PinAction::RolledBack],
+        (false, true) => Some(PinAction::Configured),
+        (false, false) => Some(PinAction::Updated),
+    };
+    request
+        .into_iter()
+        .chain(has_moved.then_some(PinAction::Deployed))
+        .collect()
+}

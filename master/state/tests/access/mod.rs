@@ -1,0 +1,132 @@
+//! Token limits, creators and pin histories: their encodings, and the rules that a replay of the log depends on.
+
+use super::{
+    placement::{apply, upgraded},
+    policy::{put, stored},
+    *,
+};
+use mooncake_proto::{
+    api::{JobKind, PinAction},
+    scope::Scope,
+};
+
+fn scope(pattern: &str) -> Option<Scope> {
+    Some(Scope::new(vec![pattern.into()], vec!["s3://a/".into()]))
+}
+
+fn token(name: &str, pattern: &str) -> Command {
+    let mut restriction = Restriction::default();
+    (restriction.scope, restriction.expires_ms) = (scope(pattern), Some(9));
+    AccessChange::CreateToken {
+        name: name.into(),
+        role: Role::Operate,
+        sha256: Digest::sha256(name.as_bytes()),
+        restriction,
+    }
+    .at(0)
+}
+
+fn by(pattern: &str, change: PolicyChange) -> Command {
+    let mut author = Author::default();
+    (author.name, author.scope) = ("ci".into(), scope(pattern));
+    let command = Box::new(change.at(0));
+    AccessChange::By { author, command }.at(0)
+}
+
+fn delete() -> PolicyChange {
+    PolicyChange::DeletePin { name: "p".into() }
+}
+
+pub fn commands() -> [(&'static str, Command); 3] {
+    let causes = vec![(JobId("j".into()), "why".into())];
+    [
+        ("24_create_limited_token", token("t", "a/*")),
+        ("24_delete_pin_by", by("a/*", delete())),
+        ("25_tick_with_causes", Command::Expire { causes, now_ms: 5 }),
+    ]
+}
+
+/// Has the pin `p` and its job `pinned`, both from an earlier cluster version.
+fn current() -> State {
+    let (mut state, version) = (upgraded(), ACCESS_CLUSTER_VERSION);
+    for (name, command) in commands() {
+        assert_eq!(
+            apply(&mut state, command),
+            Reply::Gated { required: version },
+            "{name}"
+        );
+    }
+    apply(&mut state, Command::SetClusterVersion { version, now_ms: 0 });
+    state
+}
+
+fn configure(state: &mut State, keep: u32) {
+    let mut change = put("p", state.pin("p").unwrap().generation, stored(state, "r1"));
+    if let PolicyChange::PutPin { settings, .. } = &mut change {
+        settings.keep = keep;
+    }
+    assert_eq!(apply(state, by("*", change)), Reply::Done);
+}
+
+#[test]
+fn snapshot_7_keeps_limits_creators_and_histories() {
+    let mut state = current();
+    assert_eq!(apply(&mut state, token("t", "a/*")), Reply::Done);
+    let (id, generation) = (JobId("pin-x".into()), state.pin("p").unwrap().generation);
+    let update = by("*", put("p", generation, stored(&state, "r2")));
+    assert_eq!(apply(&mut state, update), Reply::Done);
+    let (create, _) = state
+        .derive_job(id.clone(), Digest::new([3; 32]), &model(), vec![node()], 0)
+        .unwrap();
+    let mut author = Author::default();
+    (author.name, author.scope) = ("ci".into(), scope("*"));
+    let command = state.attributed(Command::CreateJob(create), Some(&author));
+    assert_eq!(apply(&mut state, command), Reply::Job { created: true });
+
+    let read = check_snapshot(SNAPSHOT_7, &state);
+    assert_eq!(read.restriction("t").unwrap().scope, scope("a/*"));
+    assert_eq!(read.job_origin(&id).created_by.as_deref(), Some("ci"));
+    assert_eq!(read.job_kind(&id), JobKind::Distribute);
+    assert_eq!(read.pin_history("p").last().unwrap().action, PinAction::Updated);
+}
+
+#[test]
+fn a_scoped_token_deletes_only_its_own_pin() {
+    let mut state = current();
+    configure(&mut state, 7);
+    assert_eq!(apply(&mut state, by("other/*", delete())), Reply::NotFound);
+    assert_eq!(apply(&mut state, by("*", delete())), Reply::Done);
+    assert_eq!(state.pin_history("p").count(), 0);
+}
+
+#[test]
+fn histories_and_scopes_are_bounded() {
+    let mut state = current();
+    (0..150).for_each(|round| configure(&mut state, 7 + round % 2));
+    assert_eq!(state.pin_history("p").count(), 100);
+
+    let long = "a".repeat(4000);
+    let created = (0..64).take_while(|n| apply(&mut state, token(&n.to_string(), &long)) == Reply::Done);
+    assert_eq!(created.count(), 32);
+    apply(&mut state, PolicyChange::RevokeToken { name: "0".into() }.at(0));
+    assert_eq!(apply(&mut state, token("again", &long)), Reply::Done);
+}
+
+#[test]
+fn a_token_expires_soon_in_its_last_quarter_or_week() {
+    const DAY: u64 = 24 * 3_600_000;
+    for (lifetime, warning) in [(4, 1), (365, 7)] {
+        let mut restriction = Restriction::default();
+        restriction.expires_ms = Some(lifetime * DAY);
+        let times = [
+            (lifetime - warning) * DAY,
+            (lifetime - warning) * DAY + 1,
+            lifetime * DAY,
+        ];
+        assert_eq!(
+            times.map(|now| restriction.expires_soon(0, now)),
+            [false, true, false]
+        );
+        assert_eq!(times.map(|now| restriction.is_expired(now)), [false, false, true]);
+    }
+}

@@ -1,0 +1,266 @@
+//! Tokens with a scope or an expiry, and who created each job and version of a pin.
+
+use super::{CreateToken, Role, TokenView, WhoAmI};
+use crate::{ids::ModelRef, scope::Scope};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// A request to create a token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = CreateToken)]
+#[non_exhaustive]
+pub struct TokenRequest {
+    /// Identifies the token in lists and in the audit log.
+    #[schema(pattern = "^[A-Za-z0-9][A-Za-z0-9._@-]{0,63}$")]
+    pub name: String,
+    /// What the token allows.
+    pub role: Role,
+    /// Hex SHA-256 of a token that the caller generated; makes the request safe to retry.
+    /// Default: the master generates a token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = "^[0-9a-f]{64}$")]
+    pub sha256: Option<String>,
+    /// Limits the token to these model ids. A final `*` stands for any text. Not for the admin role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub models: Option<Vec<String>>,
+    /// The URL prefixes and directories that it may download from. Default: none with `models`, otherwise all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sources: Option<Vec<String>>,
+    /// Its lifetime in seconds, up to 100 years. Default: it does not expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1)]
+    pub expires_in_s: Option<u64>,
+}
+
+impl From<CreateToken> for TokenRequest {
+    fn from(CreateToken { name, role, sha256 }: CreateToken) -> Self {
+        Self {
+            name,
+            role,
+            sha256,
+            models: None,
+            sources: None,
+            expires_in_s: None,
+        }
+    }
+}
+
+/// What a token is limited to. Fields that do not apply are absent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct TokenLimits {
+    /// Its models and sources.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scope: Option<Scope>,
+    /// RFC 3339.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<String>,
+    /// Less than a quarter of its lifetime is left, and less than 7 days.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub expires_soon: bool,
+    /// It no longer works. It is listed until it is revoked.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub expired: bool,
+}
+
+/// A stored token and its limits.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct TokenDetails {
+    /// Its name, role and creation time.
+    #[serde(flatten)]
+    pub view: TokenView,
+    /// Its scope and expiry.
+    #[serde(flatten)]
+    pub limits: TokenLimits,
+}
+
+impl TokenDetails {
+    /// From its fields.
+    pub fn new(view: TokenView, limits: TokenLimits) -> Self {
+        Self { view, limits }
+    }
+}
+
+/// A newly created token and its limits.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = TokenCreated)]
+#[non_exhaustive]
+pub struct NewToken {
+    /// What is stored.
+    #[serde(flatten)]
+    pub details: TokenDetails,
+    /// The secret, which cannot be retrieved later. Null if the request had `sha256`.
+    pub token: Option<String>,
+}
+
+impl NewToken {
+    /// From its fields.
+    pub fn new(details: TokenDetails, token: Option<String>) -> Self {
+        Self { details, token }
+    }
+}
+
+/// The stored tokens. Those in `--admin-token-file` are not included.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = TokenList)]
+#[non_exhaustive]
+pub struct Tokens {
+    /// Sorted by name.
+    pub tokens: Vec<TokenDetails>,
+}
+
+/// The caller's identity and limits.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct CallerDetails {
+    /// Its name and role.
+    #[serde(flatten)]
+    pub who: WhoAmI,
+    /// Its scope and expiry.
+    #[serde(flatten)]
+    pub limits: TokenLimits,
+}
+
+impl CallerDetails {
+    /// From its fields.
+    pub fn new(who: WhoAmI, limits: TokenLimits) -> Self {
+        Self { who, limits }
+    }
+}
+
+/// Why a job exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum JobKind {
+    /// A caller asked for copies, or retried such a job.
+    Distribute,
+    /// A pin needs copies.
+    Pin,
+    /// An engine asked a node's hub endpoint.
+    Pull,
+    /// A caller asked for a reread.
+    Verify,
+    /// A copy is damaged.
+    Repair,
+    /// A draining node has the last copy.
+    Drain,
+    /// A kind from a later release.
+    #[serde(other)]
+    Other,
+}
+
+/// Why a job exists, and who asked for it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct JobOrigin {
+    /// Absent if the master is older than 0.2.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kind: Option<JobKind>,
+    /// The name of the caller's token; for a pin's job, of the one that added the version. Absent without tokens, and
+    /// for repairs and drains.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created_by: Option<String>,
+    /// The pin that the job belongs to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pin: Option<String>,
+}
+
+/// How a version of a pin was given.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum VersionKind {
+    /// As a source, which a node listed.
+    Source,
+    /// As a list of files.
+    Manifest,
+    /// A kind from a later release.
+    #[serde(other)]
+    Other,
+}
+
+/// Who added one version to a pin.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct VersionOrigin {
+    /// The version.
+    pub model_ref: ModelRef,
+    /// How it was given.
+    pub kind: VersionKind,
+    /// The name of the caller's token. Null without tokens, and for a version from before 0.2.0.
+    pub created_by: Option<String>,
+    /// RFC 3339. Null for a version from before 0.2.0.
+    pub created_at: Option<String>,
+}
+
+impl VersionOrigin {
+    /// Without a creator.
+    pub fn new(model_ref: ModelRef, kind: VersionKind) -> Self {
+        Self {
+            model_ref,
+            kind,
+            created_by: None,
+            created_at: None,
+        }
+    }
+}
+
+/// What happened to a pin.
+// The order of the variants is part of the stored format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum PinAction {
+    /// The pin was created with this version.
+    Created,
+    /// A caller asked for this version.
+    Updated,
+    /// The version became current.
+    Deployed,
+    /// A caller switched back to this version, or abandoned an update in its favor.
+    RolledBack,
+    /// Only settings or source URLs changed.
+    Configured,
+    /// An action from a later release.
+    #[serde(other)]
+    Other,
+}
+
+/// One change of a pin.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PinEvent {
+    /// RFC 3339.
+    pub time: String,
+    /// What happened.
+    pub action: PinAction,
+    /// To which version.
+    pub model_ref: ModelRef,
+    /// The name of the caller's token; for `deployed`, of the one that asked for the version. Null without tokens.
+    pub by: Option<String>,
+}
+
+impl PinEvent {
+    /// From its fields.
+    pub fn new(time: String, action: PinAction, model_ref: ModelRef, by: Option<String>) -> Self {
+        Self {
+            time,
+            action,
+            model_ref,
+            by,
+        }
+    }
+}
+
+/// The changes of a pin.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PinHistory {
+    /// The latest 100, newest first.
+    pub events: Vec<PinEvent>,
+}

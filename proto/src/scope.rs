@@ -1,0 +1,227 @@
+//! What a scoped token may see and read. Masters and nodes decide by these rules alone.
+
+use crate::text::cut;
+use serde::{Deserialize, Serialize};
+use url::Url;
+use utoipa::ToSchema;
+
+/// Most bytes of all patterns and prefixes of one token.
+pub const MAX_SCOPE_BYTES: usize = 4096;
+/// In a node's error, precedes the names of the models that fill its disk.
+pub const LAST_COPIES: &str = ". Delete or move last copies, such as ";
+/// In a node's error, precedes its `--allow-source` prefixes.
+pub const ALLOWED_NOW: &str = " (allowed now: ";
+
+/// The models that a token is limited to, and the sources that it may download them from.
+// The order of the fields is part of the stored format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Scope {
+    /// Model ids in any letter case. A final `*` stands for any text.
+    pub models: Vec<String>,
+    /// URL prefixes and absolute directories. Without any, the token downloads nothing.
+    pub sources: Vec<String>,
+}
+
+impl Scope {
+    /// From its fields, unchecked.
+    pub fn new(models: Vec<String>, sources: Vec<String>) -> Self {
+        Self { models, sources }
+    }
+
+    /// The first invalid field, and what is wrong with it.
+    pub fn check(&self) -> Result<(), (&'static str, String)> {
+        let is_pattern = |text: &&String| {
+            let start = text.strip_suffix('*').unwrap_or(text);
+            let is_odd = |c: char| c.is_control() || "*?,".contains(c);
+            !text.is_empty() && start.trim() == start && !start.contains(is_odd) && !start.contains("://")
+        };
+        if self.models.is_empty() {
+            return Err(("models", "give at least one, or '*' for every model".into()));
+        }
+        if let Some(text) = self.models.iter().find(|text| !is_pattern(text)) {
+            let why = format!(
+                "{:?} is not a model id, or the start of one followed by '*', such as 'team-a/*'",
+                cut(text)
+            );
+            return Err(("models", why));
+        }
+        let is_prefix = |text: &String| Place::of(text).is_some() && !text.contains(['*', '?', '#', '@']);
+        // The text is not quoted, because it may hold a password.
+        if let Some(at) = self.sources.iter().position(|text| !is_prefix(text)) {
+            let why = format!(
+                "entry {} is not an absolute directory or a URL prefix such as s3://team-a/. It cannot have '*', \
+                 '..', '@' or a query",
+                at + 1
+            );
+            return Err(("sources", why));
+        }
+        match self.size_bytes() {
+            ..=MAX_SCOPE_BYTES => Ok(()),
+            bytes => Err((
+                "models",
+                format!(
+                    "models and sources take {bytes} bytes, and the limit is {MAX_SCOPE_BYTES}. Use prefixes"
+                ),
+            )),
+        }
+    }
+
+    /// About the size of its encoding.
+    pub fn size_bytes(&self) -> usize {
+        let texts = self.models.iter().chain(&self.sources);
+        texts.map(|text| text.len() + 2).sum()
+    }
+
+    /// Whether a model with this id is in scope.
+    pub fn has_model(&self, id: &str) -> bool {
+        self.models.iter().any(|pattern| match pattern.strip_suffix('*') {
+            Some(start) => id
+                .get(..start.len())
+                .is_some_and(|own| own.eq_ignore_ascii_case(start)),
+            None => id.eq_ignore_ascii_case(pattern),
+        })
+    }
+
+    /// Whether the source, as it is written, is below one of the prefixes. Whole components are compared.
+    pub fn has_source(&self, source: &str) -> bool {
+        self.source_test()(source)
+    }
+
+    /// [`Scope::has_source`] for many sources.
+    pub fn source_test(&self) -> impl Fn(&str) -> bool + use<> {
+        let prefixes = Vec::from_iter(self.sources.iter().filter_map(|prefix| Place::of(prefix)));
+        move |source| {
+            let place = Place::of(source);
+            place.is_some_and(|Place(place)| prefixes.iter().any(|Place(prefix)| place.starts_with(prefix)))
+        }
+    }
+}
+
+/// A source's scheme, host and path components.
+struct Place(Vec<String>);
+
+impl Place {
+    fn of(text: &str) -> Option<Self> {
+        if text.starts_with('/') {
+            let parts = text.split('/').filter(|part| !matches!(*part, "" | "."));
+            let parts = Vec::from_iter(["file"].into_iter().chain(parts).map(str::to_owned));
+            return parts.iter().all(|part| part != "..").then_some(Self(parts));
+        }
+        let url = Url::parse(text).ok()?;
+        let scheme = url.scheme();
+        if scheme == "file" {
+            return Self::of(url.to_file_path().ok()?.to_str()?);
+        }
+        // A server that decodes a separator after it has split the path would leave the prefix.
+        let decoded = [("%2f", "/"), ("%5c", "/"), ("\\", "/"), ("%2e", ".")]
+            .into_iter()
+            .fold(url.path().to_ascii_lowercase(), |path, (from, to)| {
+                path.replace(from, to)
+            });
+        let is_plain = url.username().is_empty() && url.password().is_none();
+        let is_known = ["http", "https", "hf", "oci", "s3", "gs", "az"].contains(&scheme);
+        if !is_plain || !is_known || decoded.split('/').any(|part| part == "..") {
+            return None;
+        }
+        // What follows a revision, tag or digest is part of that repository.
+        let ends: &[char] = match scheme {
+            "hf" => &['@'],
+            "oci" => &['@', ':'],
+            _ => &[],
+        };
+        let path = url.path().split(ends).next().unwrap_or_default();
+        let path = path.strip_suffix('/').unwrap_or(path).split('/').skip(1);
+        let host = Some(url.authority()).filter(|host| !host.is_empty());
+        let parts = [scheme].into_iter().chain(host).chain(path);
+        Some(Self(parts.map(str::to_owned).collect()))
+    }
+}
+
+/// An error text up to the part that can name any team's models or sources. Released nodes write these texts too.
+pub fn without_foreign_details(text: &str) -> &str {
+    let starts = [LAST_COPIES, ALLOWED_NOW]
+        .into_iter()
+        .filter_map(|start| text.find(start));
+    &text[..starts.min().unwrap_or(text.len())]
+}
+
+impl From<Scope> for crate::pb::session::Scope {
+    fn from(Scope { models, sources }: Scope) -> Self {
+        Self { models, sources }
+    }
+}
+
+impl From<crate::pb::session::Scope> for Scope {
+    fn from(scope: crate::pb::session::Scope) -> Self {
+        Self::new(scope.models, scope.sources)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn scope(models: &str, sources: &str) -> Scope {
+        let split = |text: &str| text.split_terminator('|').map(str::to_owned).collect();
+        Scope::new(split(models), split(sources))
+    }
+
+    #[test]
+    fn a_model_matches_exactly_or_by_its_start() {
+        let scope = scope("team-a/*|gpt2", "");
+        for id in ["team-a/m", "Team-A/x/y", "GPT2"] {
+            assert!(scope.has_model(id), "{id}");
+        }
+        for id in ["team-a", "team-ab/m", "x/team-a/m", "gpt2-large", "team-aé", ""] {
+            assert!(!scope.has_model(id), "{id}");
+        }
+    }
+
+    #[test]
+    fn a_source_cannot_leave_its_prefix() {
+        let scope = scope(
+            "*",
+            "s3://a|gs://b/a/|hf://a/m|oci://r:5000/a/m|/data/a/|https://h/a/|az://",
+        );
+        assert_eq!(scope.check(), Ok(()));
+        let inside = "s3://a s3://a/m/ gs://b/a/m hf://a/m hf://a/m@v1/w.bin oci://r:5000/a/m:v1 \
+            oci://r:5000/a/m/@blobs/sha256:00 /data/a /data//a/./m file:///data/a/m https://H:443/a/w?x=1 az://any/m";
+        for source in inside.split(' ') {
+            assert!(scope.has_source(source), "{source}");
+        }
+        let outside = "s3://ab/m s3://b/a gs://b/ab gs://b/a/../c gs://b/a/%2e%2e/c gs://b/a/..%2Fc hf://a/m2 \
+            hf://a/m@v1/../../b oci://r/a/m oci://r:5000/a/m2:v1 /data/ab /data/a/../b file:///data/a/%2e%2e/b data/a \
+            http://h/a/w https://h:8443/a/w https://h/a/..%5cb https://h@other/a/w https://u@h/a/w data:,x s3:///a";
+        for source in outside.split(' ') {
+            assert!(!scope.has_source(source), "{source}");
+        }
+    }
+
+    #[test]
+    fn mistyped_scopes_are_refused() {
+        for models in [
+            "",
+            "|",
+            "a/*/b",
+            "*a",
+            "a,b",
+            " a",
+            "s3://a/*",
+            &"a".repeat(MAX_SCOPE_BYTES),
+        ] {
+            assert_eq!(scope(models, "").check().unwrap_err().0, "models", "{models}");
+        }
+        for sources in [
+            "|",
+            "team-a",
+            "s3://a/*",
+            "/a/../b",
+            "https://u:p@h/",
+            "https://h/?x",
+            "ftp://h/",
+        ] {
+            assert_eq!(scope("*", sources).check().unwrap_err().0, "sources", "{sources}");
+        }
+    }
+}
