@@ -48,6 +48,8 @@ export class Cluster {
   token = randomBytes(32).toString("hex");
   masters = [];
   nodes = [];
+  /** Added to the environment of the processes that start afterwards. */
+  env = {};
   #children = [];
   #secure;
 
@@ -93,7 +95,7 @@ export class Cluster {
 
   /** Starts a process, and prints the end of its log if it fails. */
   spawn(program, args) {
-    const child = spawn(program, args, { stdio: ["ignore", "ignore", "pipe"] });
+    const child = spawn(program, args, { env: { ...process.env, ...this.env }, stdio: ["ignore", "ignore", "pipe"] });
     let log = "";
     child.stderr.on("data", (text) => (log = (log + text).slice(-2000)));
     child.on("close", (code) => code && console.error(`${program} exited with code ${code}:\n${log}`));

@@ -8,11 +8,12 @@ import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { chromium } from "playwright-core";
 import { Cluster, DEADLINE_MS, binary, eventually } from "./cluster.js";
+import { commitOf, startHub } from "./mock-hub.js";
 
 const MARKUP = '<img src=x onerror="alert(1)">';
 
 /** Opens the page, and collects in `faults` what must never happen. */
-async function open(t, cluster, master) {
+async function open(t, cluster, master, fragment = "") {
   const browser = await chromium.launch({
     executablePath: process.env.CHROMIUM,
     args: ["--disable-gpu", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"],
@@ -28,12 +29,26 @@ async function open(t, cluster, master) {
     "request",
     (request) => cluster.masters.some(({ url }) => request.url().startsWith(url)) || faults.push(request.url()),
   );
-  await page.goto(`${master.url}/ui`);
-  page.on("framenavigated", () => faults.push("the page was reloaded"));
+  await page.goto(`${master.url}/ui${fragment}`);
+  page.on("load", () => faults.push("the page was reloaded"));
   const region = (name) => page.getByRole("region", { name, exact: true });
-  return { page, faults, region, dialog: page.getByRole("dialog").last() };
+  const signIn = async (token) => {
+    await page.getByLabel("Token").fill(token);
+    await page.keyboard.press("Enter");
+  };
+  // Each step builds on the previous one, so the first failure ends the test.
+  const step = async (name, body) => {
+    console.log(`  ${name}`);
+    await body().catch(async (error) => {
+      await page.screenshot({ path: `${process.env.SCREENSHOTS}/failure.png`, fullPage: true });
+      throw error;
+    });
+    assert.deepEqual(faults, []);
+  };
+  return { page, faults, region, signIn, step, dialog: page.getByRole("dialog").last() };
 }
 
+const link = (scope, name) => scope.getByRole("link", { name }).first();
 const button = (scope, name) => scope.getByRole("button", { name, exact: true }).first();
 const see = (scope, text) => scope.getByText(text).filter({ visible: true }).first().waitFor();
 const rowOf = (scope, hasText) => scope.getByRole("row").filter({ hasText }).first();
@@ -52,33 +67,20 @@ async function inspect(page, name) {
 test("a cluster with TLS and tokens", async (t) => {
   const cluster = await new Cluster().start(t, { masters: 3, secure: true });
   const home = await cluster.leader();
-  const { page, faults, region, dialog } = await open(t, cluster, home);
-  const signIn = async (token) => {
-    await page.getByLabel("Token").fill(token);
-    await page.keyboard.press("Enter");
-  };
+  const { page, region, signIn, step, dialog } = await open(t, cluster, home);
   const jobIs = (status) => see(dialog.getByRole("status"), status);
   const percent = async () => Number(await dialog.getByLabel("Job progress").getAttribute("aria-valuenow"));
-  // Each step builds on the previous one, so the first failure ends the test.
-  const step = async (name, body) => {
-    console.log(`  ${name}`);
-    await body().catch(async (error) => {
-      await page.screenshot({ path: `${process.env.SCREENSHOTS}/failure.png`, fullPage: true });
-      throw error;
-    });
-    assert.deepEqual(faults, []);
-  };
 
   await step("sign-in, the read role, empty states and revocation", async () => {
     await signIn("wrong");
-    await see(page, "The token is not valid");
+    await see(page, "the token is unknown");
     await inspect(page, "sign-in");
     await signIn(await cluster.ctl("token", "create", "viewer", "--role=read"));
     for (const list of ["jobs", "models", "pins", "nodes"]) await see(page, `No ${list} yet`);
-    assert.ok(await button(page, "Distribute").isDisabled());
+    assert.deepEqual(await page.getByRole("button").allTextContents(), ["Sign out"]);
     await inspect(page, "empty");
     await cluster.ctl("token", "revoke", "viewer");
-    await see(page, "has been revoked");
+    await see(page, "was revoked");
     await signIn(await cluster.ctl("token", "create", "ops", "--role=operate"));
   });
 
@@ -125,7 +127,7 @@ test("a cluster with TLS and tokens", async (t) => {
     await button(dialog, "Start job").click();
     await jobIs("completed");
     await page.keyboard.press("Escape");
-    await region("Models").getByRole("button", { name: "large" }).click();
+    await link(region("Models"), "large").click();
     await button(rowOf(dialog, "gpu-1"), "Delete").click();
     await button(dialog, "Delete").click();
     await eventually(() => !existsSync(copies[0]));
@@ -183,6 +185,194 @@ test("a cluster with TLS and tokens", async (t) => {
   });
 });
 
+test("two teams: links, pins, reasons for waiting, nodes and scoped tokens", async (t) => {
+  const cluster = await new Cluster().start(t, { masters: 1, secure: true });
+  cluster.env.HF_ENDPOINT = await startHub(t);
+  const options = ["--label=pool=a", "--allow-source=hf://", "--max-transfers=1", "--download-limit=2MiB/s"];
+  for (let i = 0; i < 2; i++) await cluster.addNode(...options);
+  const token = (name, ...args) => cluster.ctl("token", "create", name, ...args);
+  const ops = await token("ops", "--role=operate");
+  const alice = await token("alice", "--role=operate", "--models=team-a/*", "--sources=hf://team-a/", "--expires=30d");
+  const { page, region, signIn, step, dialog } = await open(t, cluster, await cluster.leader(), "#node=gpu-1:50052");
+  const visit = (fragment) => page.evaluate((hash) => (location.hash = hash), fragment);
+  const fragment = () => new URL(page.url()).hash;
+  const close = () => button(dialog, "Close").click();
+  const switchTo = async (secret) => {
+    await button(page, "Sign out").click();
+    await signIn(secret);
+  };
+  const linked = (file) => `${cluster.nodes[1].root}/pins/chat/current/${file}`;
+  const isLinked = (revision) => eventually(() => readFileSync(linked("model.bin"), "utf8") === revision);
+  const settings = async () => JSON.parse(await cluster.ctl("pin", "get", "chat", "--json")).settings;
+
+  await step("a link survives the sign-in, and a scoped token creates a pin at a revision", async () => {
+    await signIn(alice);
+    await see(dialog, "pool=a");
+    assert.deepEqual(await dialog.getByRole("button").allTextContents(), ["Close"]);
+    await page.keyboard.press("Escape");
+    await see(page, "sees only the models team-a/*");
+    await see(page, "expires in 30 d");
+    await button(page, "Create pin").click();
+    const values = { "Pin name": "chat", Source: "hf://team-a/chat@main", Revision: "v1", Exclude: "*.txt" };
+    for (const [label, value] of Object.entries(values)) await dialog.getByLabel(label).fill(value);
+    await dialog.getByLabel("Targets").fill("pool=a");
+    await button(dialog, "Create pin").click();
+    await see(dialog.getByRole("alert"), "names the revision main, but Revision is v1");
+    await dialog.getByLabel("Source").fill("hf://team-a/chat");
+    await button(dialog, "Preview").click();
+    await see(dialog, `would be created: team-a/chat@${commitOf("v1")}`);
+    await inspect(page, "pin-create");
+    await button(dialog, "Create pin").click();
+    await isLinked("v1");
+    assert.equal(fragment(), "#pin=chat");
+  });
+
+  await step(
+    "an update keeps the other settings and the filters, and refuses to undo a concurrent change",
+    async () => {
+      await see(dialog.getByRole("status"), "ready");
+      await button(dialog, "Update").click();
+      await cluster.ctl("pin", "update", "chat", "--priority=4", "--seeds=2", "--keep=3");
+      const before = await settings();
+      await button(dialog, "Update pin").click();
+      await see(dialog.getByRole("alert"), "was changed in the meantime");
+      await close();
+      await see(dialog, "Priority");
+      await button(dialog, "Update").click();
+      await dialog.getByLabel("Revision").fill("v2");
+      await button(dialog, "Update pin").click();
+      await see(dialog.getByRole("alert"), "Give the source too");
+      await dialog.getByLabel("Source").fill("hf://team-a/chat");
+      await inspect(page, "pin-update");
+      await button(dialog, "Update pin").click();
+      await isLinked("v2");
+      assert.deepEqual(await settings(), before);
+      assert.ok(!existsSync(linked("notes.txt")));
+    },
+  );
+
+  await step("Revision selects a commit in every form of a hub source, and only names other sources", async () => {
+    for (const [source, revision, expected] of [
+      ["hf://o/m/onnx", "refs/pr/1", { source: "hf://o/m@refs%2Fpr%2F1/onnx" }],
+      ["hf://o/m@refs/pr/1/onnx", "refs/pr/1", { source: "hf://o/m@refs/pr/1/onnx" }],
+      ["https://hf.co/o/m.git", "v1", { source: "https://hf.co/o/m/tree/v1" }],
+      ["https://hf.co/o/m/tree/v1/onnx", "v1", { source: "https://hf.co/o/m/tree/v1/onnx" }],
+      ["s3://o/m", "v1", { source: "s3://o/m", revision: "v1" }],
+    ]) {
+      const values = { source, revision, include: "", exclude: "" };
+      const request = await page.evaluate(async (given) => (await import("./forms.js")).parseContent(given), values);
+      assert.deepEqual([request.source, request.model.revision], [expected.source, expected.revision]);
+    }
+  });
+
+  await step("rollback and history", async () => {
+    await button(rowOf(region("Versions"), "previous"), "Roll back").click();
+    await button(dialog, "Roll back").click();
+    await isLinked("v1");
+    await see(rowOf(region("History"), "rolled back"), "alice");
+    await inspect(page, "pin");
+    await close();
+    await see(region("Jobs"), "pin by alice");
+  });
+
+  await step("a queued job says why, and another team's job stays hidden", async () => {
+    const slow = cluster.source("slow", 160);
+    await cluster.ctl("distribute", slow, "--all", "--model-id=team-b/secret", "--job-id=secret-job");
+    await eventually(async () => {
+      const { placements } = JSON.parse(await cluster.ctl("jobs", "get", "secret-job", "--json"));
+      return placements.every(({ staged_bytes }) => staged_bytes > 0);
+    });
+    await button(page, "Distribute").click();
+    await dialog.getByLabel("Source").fill("hf://team-a/embed");
+    await dialog.getByLabel("Revision").fill("v2");
+    await button(dialog, "Start job").click();
+    await see(region("Waiting"), "--max-transfers");
+    await see(dialog, `team-a/embed@${commitOf("v2")}`);
+    const queued = fragment();
+    await close();
+    await inspect(page, "scoped");
+    assert.doesNotMatch(await page.content(), /secret/);
+    await visit("#job=secret-job");
+    await see(dialog.getByRole("alert"), "secret-job");
+    assert.doesNotMatch(await page.content(), /team-b/);
+    await close();
+
+    await switchTo(ops);
+    await see(rowOf(region("Jobs"), "team-a/embed"), "behind secret-job");
+    await inspect(page, "waiting");
+    await visit(queued);
+    await see(dialog, "alice");
+    await inspect(page, "job-queued");
+    await link(region("Waiting"), "secret-job").press("Enter");
+    await see(region("Waiting"), "--download-limit");
+    await see(region("Placements"), /\d (s|min) left/);
+    assert.ok(await dialog.evaluate((element) => element.contains(document.activeElement)));
+    await inspect(page, "job-limited");
+  });
+
+  await step("drain and undrain", async () => {
+    await link(region("Placements"), "gpu-2").click();
+    await see(rowOf(region("Models on this node"), "team-a/chat"), "staged");
+    await button(dialog, "Drain").click();
+    await button(dialog, "Drain").click();
+    await see(dialog, "do not stop the node yet");
+    await see(dialog.getByRole("status"), "draining");
+    await inspect(page, "node");
+    await button(dialog, "Undrain").click();
+    await button(dialog, "Undrain").click();
+    await see(dialog.getByRole("status"), "up");
+  });
+
+  await step("back, forward, filters and broken links", async () => {
+    await page.goBack();
+    await see(dialog, "Job secret-job");
+    await page.goForward();
+    await see(dialog, "Node gpu-2:50052");
+    await close();
+    await page.getByLabel("Filter nodes").pressSequentially("gpu-2");
+    await page.getByLabel("Jobs to show").selectOption("Failed");
+    assert.equal(fragment(), "#jobs=failed&nodes=gpu-2");
+    await page.goBack();
+    await see(region("Jobs"), "secret-job");
+    await page.goBack();
+    await see(region("Nodes"), "gpu-1");
+    assert.equal(await page.getByLabel("Filter nodes").inputValue(), "");
+    await visit(await link(region("Models"), "team-a/embed").getAttribute("href"));
+    await see(dialog, "2 files");
+    for (const kind of ["job", "pin", "node", "model"]) {
+      await visit(`#${kind}=${encodeURIComponent(MARKUP)}%&sort=constructor&jobs=x`);
+      await see(dialog.getByRole("heading"), new RegExp(kind === "model" ? "^<img" : `^${kind} <img`, "i"));
+      await dialog.locator(".notice").filter({ visible: true }).first().waitFor();
+    }
+    await close();
+    assert.equal(await page.getByRole("alert").count(), 0);
+  });
+
+  await step(
+    "tokens without sources or the operate role are offered less, and an expired one is signed out",
+    async () => {
+      await switchTo(await token("no-sources", "--role=operate", "--models=team-a/*"));
+      await see(page, "cannot download");
+      assert.equal(await page.getByRole("button", { name: /Distribute|Create pin/ }).count(), 0);
+      await link(region("Pins"), "chat").click();
+      await button(dialog, "Update").click();
+      assert.equal(await dialog.getByLabel("Source").count(), 0);
+      await dialog.getByLabel("Versions to keep").fill("4");
+      await button(dialog, "Update pin").click();
+      await eventually(async () => (await settings()).keep === 4);
+      await page.locator("dialog form").waitFor({ state: "detached" });
+      await close();
+      await switchTo(await token("reader", "--role=read", "--models=team-a/*"));
+      await link(region("Pins"), "chat").click();
+      await see(region("Versions"), "previous");
+      assert.deepEqual(await dialog.getByRole("button").allTextContents(), ["Close"]);
+      await close();
+      await switchTo(await token("brief", "--role=read", "--expires=3s"));
+      await see(page.getByRole("alert"), "token 'brief' expired");
+    },
+  );
+});
+
 test("a model's details name its signer", async (t) => {
   const cluster = await new Cluster().start(t, { masters: 1 });
   const [source, key] = [cluster.source("signed", 1), `${cluster.dir}/release`];
@@ -194,7 +384,7 @@ test("a model's details name its signer", async (t) => {
   await cluster.addNode(`--trusted-key=${key}.pub`);
   await cluster.ctl("distribute", source, "--all", "--watch");
   const { page, faults, region, dialog } = await open(t, cluster, await cluster.leader());
-  await region("Models").getByRole("button", { name: "signed" }).click();
+  await link(region("Models"), "signed").click();
   await see(dialog, "signed by release (sha256:");
   await inspect(page, "signer");
   assert.deepEqual(faults, []);
@@ -204,11 +394,11 @@ test("1,000 nodes, without tokens", async (t) => {
   const cluster = await new Cluster().start(t, { masters: 1 });
   const [master] = cluster.masters;
   const size = 2 ** 30;
-  cluster.spawn(binary("examples/simulated_nodes"), [master.rpc, 1000, size]);
+  const simulator = cluster.spawn(binary("examples/simulated_nodes"), [master.rpc, 1000, size]);
   const { page, faults, region, dialog } = await open(t, cluster, master);
   await see(region("Fleet"), "1,000 nodes");
   const ids = (await (await fetch(`${master.url}/api/v1/nodes`)).json()).nodes.map(({ node_id }) => node_id);
-  for (let index = 0; index < 22; index++) {
+  const createJob = async (index, target_nodes) => {
     const model = { model_id: `model-${10 + index}`, revision: "r1", format: "bin", provider: "test" };
     const files = [
       {
@@ -218,7 +408,6 @@ test("1,000 nodes, without tokens", async (t) => {
         chunk_layout: { chunk_size_bytes: size, chunk_count: 1 },
       },
     ];
-    const target_nodes = index === 0 ? ids : ids.slice(index * 40, index * 40 + 5);
     const response = await fetch(`${master.url}/api/v1/model-distribution/jobs`, {
       method: "POST",
       headers: { "Content-Type": "application/json" },
@@ -230,8 +419,10 @@ test("1,000 nodes, without tokens", async (t) => {
       }),
     });
     assert.equal(response.status, 201, await response.text());
-    if (index === 0) await page.getByRole("img", { name: "1,000 staged" }).waitFor();
-  }
+  };
+  await createJob(0, ids);
+  await page.getByRole("img", { name: "1,000 staged" }).waitFor();
+  for (let index = 1; index < 22; index++) await createJob(index, ids.slice(index * 40, index * 40 + 5));
   await see(region("Models"), "1–20 of 22");
   await inspect(page, "1000-nodes");
   const elements = await page.locator("*").count();
@@ -252,8 +443,17 @@ test("1,000 nodes, without tokens", async (t) => {
   await button(region("Models"), "Next").click();
   await see(region("Models"), "model-31");
   await page.getByLabel("Filter models").fill("MODEL-10");
-  await region("Models").getByRole("button", { name: "model-10" }).click();
+  await link(region("Models"), "model-10").click();
   await see(dialog, "1–12 of 1,000");
+  await page.keyboard.press("Escape");
+
+  simulator.kill("SIGSTOP");
+  await createJob(22, ids);
+  await link(rowOf(region("Jobs"), "model-32"), "").click();
+  await link(region("Waiting"), /^(9\d\d|1,000) nodes/).click();
+  await see(region("Placements"), "Only nodes with the reason");
+  assert.ok((await region("Waiting").locator("tbody tr").count()) <= 3);
+  await inspect(page, "1000-waiting");
   assert.deepEqual(faults, []);
 });
 

@@ -31,7 +31,10 @@ export class ApiError extends Error {
 }
 
 /** @param {unknown} error */
-export const asApiError = (error) => (error instanceof ApiError ? error : new ApiError(500, { detail: String(error) }));
+export const asApiError = (error) =>
+  error instanceof ApiError
+    ? error
+    : new ApiError(500, { detail: error instanceof Error ? error.message : String(error) });
 
 export const getToken = () => sessionStorage.getItem(TOKEN_KEY) ?? "";
 

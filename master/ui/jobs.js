@@ -2,21 +2,27 @@
 
 import { cancelJob, retryJob } from "./actions.js";
 import { h } from "./dom.js";
-import { select, state } from "./state.js";
+import { fragmentFor, may, state } from "./state.js";
+import { waitGroups, waitLine } from "./waiting.js";
 import {
   action,
+  actionsHeading,
+  ago,
   badge,
   bar,
   byUrgency,
   bytes,
   duration,
   empty,
+  facts,
   fullName,
+  link,
+  modelLink,
   number,
   outcome,
   pagedTable,
   row,
-  shortName,
+  words,
 } from "./widgets.js";
 
 /** @param {JobBase} job */
@@ -37,23 +43,40 @@ function jobAction(job) {
     : action("Cancel job", () => cancelJob(job));
 }
 
-/** @param {Data} data */
-export function jobList({ jobs }) {
-  if (jobs.length === 0)
-    return empty(
-      state.filters.job ? "No failed jobs." : "No jobs yet. Choose Distribute to put a model on your nodes.",
-    );
-  return pagedTable("job", 5, ["Model", "Status", "Progress", "Nodes", "Started", "Actions"], jobs, (job) =>
-    row(
-      job.job_id,
-      h("button.link", { onclick: () => select({ jobId: job.job_id }) }, shortName(job.model_ref)),
-      badge(job.status),
-      job.status === "failed" ? h("p.error", {}, job.last_error) : progress(job),
-      `${number(job.progress.placements_staged)} / ${number(job.progress.placements_total)}`,
-      h("small", { title: job.created_at }, `${duration((Date.now() - Date.parse(job.created_at)) / 1000)} ago`),
-      jobAction(job),
+/**
+ * @param {"jobs" | "related"} list
+ * @param {JobEntry[]} jobs
+ */
+export const jobTable = (list, jobs) =>
+  h(
+    "div.jobs",
+    {},
+    pagedTable(list, 5, ["Job", "Model", "Status", "Progress", "Nodes", "Started", actionsHeading()], jobs, (job) =>
+      row(
+        job.job_id,
+        h(
+          "div",
+          {},
+          h("p.id", { title: job.job_id }, link({ job: job.job_id }, job.job_id)),
+          h("small", {}, [job.kind, job.created_by].filter(Boolean).join(" by ")),
+        ),
+        modelLink(job.model_ref),
+        badge(job.status),
+        job.status === "failed"
+          ? h("p.error", {}, job.last_error)
+          : h("div", {}, progress(job), job.wait && waitLine(job.wait, true)),
+        `${number(job.progress.placements_staged)} / ${number(job.progress.placements_total)}`,
+        ago(job.created_at),
+        jobAction(job),
+      ),
     ),
   );
+
+/** @param {Data} data */
+export function jobList({ jobs }) {
+  if (jobs.length > 0) return jobTable("jobs", jobs);
+  if (state.filters.jobs) return empty("No failed jobs.");
+  return empty(`No jobs yet.${may("download") ? " Choose Distribute to put a model on your nodes." : ""}`);
 }
 
 /** @param {NonNullable<Job["transfer"]>} transfer */
@@ -62,36 +85,81 @@ function transfer({ wire_bytes, content_bytes, bases }) {
   return h("small", {}, `On the wire: ${bytes(wire_bytes)} for ${bytes(content_bytes)} from peers${deltas}`);
 }
 
+/**
+ * The API has no rate for a placement, so this uses its progress over the last polls.
+ * @param {string} node
+ * @param {number} size
+ */
+function timeLeft(node, size) {
+  const samples = state.details.samples ?? [];
+  const [first, last] = [samples[0], samples[samples.length - 1]];
+  const [before, now] = [first, last].map((sample) => sample.bytes.get(node) ?? 0);
+  const seconds = (((size - now) / (now - before)) * (last.at - first.at)) / 1000;
+  return now > before && now < size && `${duration(seconds)} left`;
+}
+
 /** @param {Job} job */
-export function jobDetails(job) {
+function placementTable(job) {
   const size = job.progress.bytes_total / job.progress.placements_total || 1;
+  const waits = new Map(job.waiting?.map((wait, rank) => [wait.node_id, { ...wait, rank }]));
+  const { reason } = state.filters;
+  /** @param {Placement} placement */
+  const rank = ({ node_id, state }) => (state === "failed" ? -1 : (waits.get(node_id)?.rank ?? waits.size));
+  const shown = byUrgency(job.placements)
+    .filter(({ node_id }) => !reason || waits.get(node_id)?.reason === reason)
+    .sort((a, b) => rank(a) - rank(b));
   const placements = pagedTable(
     "details",
     12,
-    ["Node", "State", "Progress", "Path or error"],
-    byUrgency(job.placements),
-    (placement) =>
-      row(
-        placement.node_id,
-        h("span", {}, placement.node_id, placement.node_id === job.seed_node_id && h("small", {}, " seed")),
+    ["Node", "State", "Progress", "Reason, path or error"],
+    shown,
+    (placement) => {
+      const { node_id: node } = placement;
+      const wait = waits.get(node);
+      return row(
+        node,
+        h("span", {}, link({ node }, node), node === job.seed_node_id && h("small", {}, " seed")),
         badge(placement.state),
-        bar(placement.node_id, placement.staged_bytes / size, placement.state),
-        outcome(placement),
-      ),
+        h(
+          "div.row",
+          {},
+          bar(node, placement.staged_bytes / size, placement.state),
+          h("small", {}, placement.state === "acquiring" && timeLeft(node, size)),
+        ),
+        wait ? waitLine(wait, false) : outcome(placement),
+      );
+    },
   );
-  return [
-    h(
-      "div.row",
-      {},
-      h("span", { role: "status" }, badge(job.status)),
-      h("span.push", {}, fullName(job.model_ref)),
-      jobAction(job),
-    ),
-    progress(job),
-    job.transfer && transfer(job.transfer),
-    job.status === "failed" && h("p.notice", {}, job.last_error),
-    job.waiting_for && h("p.notice.warn", {}, `Waiting: ${job.waiting_for}`),
-    h("div.scroll", {}, placements),
-    ...job.warnings.map((warning) => h("small", {}, `Warning: ${warning.detail}`)),
-  ];
+  const showAll = h("a", { href: fragmentFor(state.selected) }, "Show all nodes");
+  return h(
+    "section.scroll.placements",
+    { "aria-label": "Placements" },
+    reason && h("p.muted", {}, `Only nodes with the reason “${words(reason)}”. `, showAll),
+    placements,
+  );
 }
+
+/** @param {Job} job */
+export const jobDetails = (job) => [
+  h(
+    "div.row",
+    {},
+    h("span", { role: "status" }, badge(job.status)),
+    h("span.push", {}, link({ model: job.model_ref }, fullName(job.model_ref))),
+    jobAction(job),
+  ),
+  progress(job),
+  facts({
+    Kind: job.kind,
+    Pin: job.pin && link({ pin: job.pin }, job.pin),
+    "Created by": job.created_by,
+    Started: job.transitions.planned && ago(job.transitions.planned),
+    Priority: job.priority !== 0 && String(job.priority),
+  }),
+  job.transfer && transfer(job.transfer),
+  job.status === "failed" && h("p.notice", {}, job.last_error),
+  // Masters before 0.2.0 have only the text.
+  job.waiting ? waitGroups(job.waiting) : job.waiting_for && h("p.notice.warn", {}, `Waiting: ${job.waiting_for}`),
+  placementTable(job),
+  ...job.warnings.map((warning) => h("small", {}, `Warning: ${warning.detail}`)),
+];

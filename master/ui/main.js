@@ -3,43 +3,77 @@
 import { distribute } from "./actions.js";
 import { setToken } from "./api.js";
 import { byId, h, input, update } from "./dom.js";
+import { closeForms } from "./forms.js";
 import { jobDetails, jobList } from "./jobs.js";
 import { legend, modelDetails, modelGrid } from "./models.js";
-import { nodeList } from "./nodes.js";
-import { pinList } from "./pins.js";
-import { changes, redraw, refresh, select, signOut, state } from "./state.js";
+import { nodeDetails, nodeList } from "./nodes.js";
+import { createPin } from "./pin-actions.js";
+import { pinDetails, pinList } from "./pins.js";
+import { changes, followFragment, refresh, select, setFilter, signOut, state } from "./state.js";
 import { summary } from "./summary.js";
-import { action, empty, fullName } from "./widgets.js";
+import { action, badge, duration, empty, fullName } from "./widgets.js";
+
+const FILTERED_LISTS = /** @type {const} */ (["jobs", "models", "nodes"]);
 
 const dialog = /** @type {HTMLDialogElement} */ (byId("details"));
+
+/** @param {Caller} caller */
+function expiry({ expires_at, expires_soon }) {
+  if (!expires_at) return null;
+  const text = `expires in ${duration((Date.parse(expires_at) - Date.now()) / 1000)}`;
+  return h("span", { title: expires_at }, badge(text, expires_soon ? "warn" : ""));
+}
 
 /** @param {Data} data */
 const toolbar = ({ cluster, caller }) => [
   h("span.muted.push", {}, cluster.cluster_id),
   h("small", {}, caller.name ? `${caller.name} · ${caller.role} role` : "Authentication is off"),
+  expiry(caller),
   caller.name && h("button", { onclick: () => signOut("") }, "Sign out"),
-  action("Distribute", distribute, "primary"),
+  action("Distribute", distribute, "download", "primary"),
 ];
 
+/** @param {Data} data */
+const scope = ({ caller: { scope, role } }) =>
+  scope && [
+    "Your token sees only the models ",
+    h("strong", {}, scope.models.join(", ")),
+    ", with their jobs and pins. ",
+    ...(role === "read"
+      ? []
+      : scope.sources.length > 0
+        ? ["It can download from ", h("strong", {}, scope.sources.join(", ")), "."]
+        : ["It cannot download from any source."]),
+  ];
+
+/** @param {import("./links.js").Subject} subject */
+const titleOf = ({ job, pin, node, model }) =>
+  model ? fullName(model) : job ? `Job ${job}` : pin ? `Pin ${pin}` : `Node ${node}`;
+
 function renderDetails() {
-  const {
-    selected,
-    details: { job, model, error },
-  } = state;
-  if (!selected) {
+  const { selected, data } = state;
+  if (!selected || !data) {
+    document.title = "Mooncake";
     dialog.close();
     return update(dialog);
   }
-  const title = "jobId" in selected ? `Job ${selected.jobId}` : fullName(selected.model);
+  const { job, model, pin, history, error } = state.details;
+  const title = titleOf(selected);
+  document.title = `${title} · Mooncake`;
+  const content = selected.node
+    ? nodeDetails(selected.node, data)
+    : (job && jobDetails(job)) || (model && modelDetails(model)) || (pin && pinDetails(pin, history));
+  const hadFocus = dialog.contains(document.activeElement);
   update(
     dialog,
     h("header", {}, h("h2", { id: "details-title" }, title), h("button", { onclick: () => select(null) }, "Close")),
     h("p.notice", { role: "alert" }, state.problem || error),
-    ...(job ? jobDetails(job) : []),
-    ...(model ? modelDetails(model) : []),
-    !(job || model || error) && empty("Loading…"),
+    h("p.notice.warn", { "aria-live": "polite" }, state.notes.join("\n")),
+    ...(content ?? [!error && empty("Loading…")]),
   );
   if (!dialog.open) dialog.showModal();
+  // The link or button that had the focus may be gone.
+  else if (hadFocus && !dialog.contains(document.activeElement)) dialog.querySelector("button")?.focus();
 }
 
 function render() {
@@ -48,10 +82,26 @@ function render() {
   byId("dashboard").hidden = !data;
   update(byId("banner"), state.problem);
   update(byId("sign-in-error"), state.tokenError);
-  const views = { toolbar, summary, jobs: jobList, models: modelGrid, pins: pinList, nodes: nodeList };
+  const views = {
+    toolbar,
+    scope,
+    summary,
+    jobs: jobList,
+    models: modelGrid,
+    pins: pinList,
+    nodes: nodeList,
+    "pin-actions": () => action("Create pin", createPin, "download"),
+  };
   for (const [id, view] of Object.entries(views)) update(byId(id), ...[data && view(data)].flat());
+  for (const list of FILTERED_LISTS) {
+    const filter = input(`${list}-filter`);
+    if (filter.value.trim() !== state.filters[list]) filter.value = state.filters[list];
+  }
   renderDetails();
-  if (state.needsToken) input("token").focus();
+  if (state.needsToken) {
+    closeForms();
+    input("token").focus();
+  }
 }
 
 byId("sign-in").onsubmit = (event) => {
@@ -63,16 +113,15 @@ byId("sign-in").onsubmit = (event) => {
   refresh();
 };
 
-for (const list of /** @type {const} */ (["job", "model", "node"])) {
+for (const list of FILTERED_LISTS) {
   const filter = input(`${list}-filter`);
-  filter.oninput = () => {
-    state.filters[list] = filter.value.trim();
-    state.pages[list] = 0;
-    if (list === "node") redraw();
-    else refresh();
-  };
+  filter.oninput = () => setFilter(list, filter.value.trim());
 }
 
+window.onhashchange = () => {
+  closeForms();
+  followFragment();
+};
 dialog.oncancel = () => select(null);
 document.onvisibilitychange = () => {
   if (!document.hidden && !state.needsToken) refresh();

@@ -3,21 +3,23 @@
 import { deleteModel, verifyModel } from "./actions.js";
 import { h } from "./dom.js";
 import { matchesFilter } from "./nodes.js";
-import { MODELS_PER_PAGE, refresh, select, state } from "./state.js";
+import { MODELS_PER_PAGE, refresh, state } from "./state.js";
 import {
   action,
+  actionsHeading,
   badge,
   byUrgency,
   bytes,
   count,
   empty,
   fullName,
+  link,
+  modelLink,
   number,
   outcome,
   pagedTable,
   pager,
   row,
-  shortName,
   table,
 } from "./widgets.js";
 
@@ -79,7 +81,7 @@ function gridColumns(nodes) {
     return {
       columns,
       heading:
-        count(shown.length, state.filters.node ? "matching node" : "node") + (width > 1 ? `, ${width} per cell` : ""),
+        count(shown.length, state.filters.nodes ? "matching node" : "node") + (width > 1 ? `, ${width} per cell` : ""),
     };
   }
   // Nodes that share a host are told apart by their ports.
@@ -93,12 +95,12 @@ function gridColumns(nodes) {
 
 /** @param {Data} data */
 export function modelGrid({ models, matching_models, nodes }) {
-  if (matching_models === 0) return empty(state.filters.model ? "No model matches the filter." : "No models yet.");
+  if (matching_models === 0) return empty(state.filters.models ? "No model matches the filter." : "No models yet.");
   const { columns, heading } = gridColumns(nodes);
   const rows = models.map((model) =>
     row(
       fullName(model.model_ref),
-      h("button.link", { onclick: () => select({ model: model.model_ref }) }, shortName(model.model_ref)),
+      modelLink(model.model_ref),
       bytes(model.total_size_bytes),
       number(model.states.match(/s/g)?.length ?? 0),
       h(
@@ -117,8 +119,8 @@ export function modelGrid({ models, matching_models, nodes }) {
   return h(
     "div",
     {},
-    table(["Model", "Size", "Copies", heading, "Actions"], rows),
-    pager("model", MODELS_PER_PAGE, matching_models, refresh),
+    table(["Model", "Size", "Copies", heading, actionsHeading()], rows),
+    pager("models", MODELS_PER_PAGE, matching_models, refresh),
   );
 }
 
@@ -127,12 +129,12 @@ export function modelDetails(model) {
   const copies = pagedTable(
     "details",
     12,
-    ["Node", "State", "Path or error", "Actions"],
+    ["Node", "State", "Path or error", actionsHeading()],
     byUrgency(model.placements),
     (copy) =>
       row(
         copy.node_id,
-        copy.node_id,
+        link({ node: copy.node_id }, copy.node_id),
         badge(copy.state),
         outcome(copy),
         action("Delete", () => deleteModel(model, copy.node_id)),

@@ -1,8 +1,27 @@
-// The node table.
+// The node table and the details of one node.
 
+import { deleteModel, drainNode, undrainNode } from "./actions.js";
 import { h } from "./dom.js";
-import { redraw, state } from "./state.js";
-import { badge, bar, bytes, empty, labelText, number, pagedTable, row } from "./widgets.js";
+import { jobTable } from "./jobs.js";
+import { setFilter, state } from "./state.js";
+import {
+  action,
+  actionsHeading,
+  ago,
+  badge,
+  bar,
+  byUrgency,
+  bytes,
+  empty,
+  facts,
+  labelText,
+  link,
+  modelLink,
+  number,
+  outcome,
+  pagedTable,
+  row,
+} from "./widgets.js";
 
 /** @param {NodeView} node */
 export const nodeStatus = (node) => (node.status === "up" && node.draining ? "draining" : node.status);
@@ -24,7 +43,7 @@ const ORDERS = {
 /** @param {NodeView} node */
 export function matchesFilter(node) {
   const text = `${node.node_id} ${nodeStatus(node)} ${labelText(node.labels)}`.toLowerCase();
-  return state.filters.node
+  return state.filters.nodes
     .toLowerCase()
     .split(/\s+/)
     .every((term) => text.includes(term));
@@ -44,21 +63,18 @@ export function spaceBar(free, staged) {
 export function nodeList({ nodes }) {
   if (nodes.length === 0)
     return empty("No nodes yet. Start mooncake_client with --masters set to the masters' RPC addresses.");
-  const { key, direction } = ORDERS[state.nodeOrder];
+  const order = Object.hasOwn(ORDERS, state.filters.sort) ? state.filters.sort : "Status";
+  const { key, direction } = ORDERS[order];
   const shown = nodes.filter(matchesFilter).sort((a, b) => key(a) - key(b));
   if (shown.length === 0) return empty("No node matches the filter.");
   const headings = Object.keys(ORDERS).map((name) => {
-    const onclick = () => {
-      state.nodeOrder = name;
-      state.pages.node = 0;
-      redraw();
-    };
-    return h("th", { "aria-sort": name === state.nodeOrder && direction }, h("button.link", { onclick }, name));
+    const onclick = () => setFilter("sort", name);
+    return h("th", { "aria-sort": name === order && direction }, h("button.link", { onclick }, name));
   });
-  return pagedTable("node", 25, [...headings, "Transport", "Labels"], shown, (node) =>
+  return pagedTable("nodes", 25, [...headings, "Transport", "Labels"], shown, (node) =>
     row(
       node.node_id,
-      node.node_id,
+      link({ node: node.node_id }, node.node_id),
       badge(nodeStatus(node)),
       h(
         "div.row",
@@ -72,4 +88,84 @@ export function nodeList({ nodes }) {
       h("small.wrap", {}, labelText(node.labels)),
     ),
   );
+}
+
+/**
+ * @param {string} node
+ * @param {ModelList} list
+ */
+function copyTable(node, { models, next_page_token }) {
+  const copies = models.flatMap((model) =>
+    model.placements.filter((copy) => copy.node_id === node).map((copy) => ({ ...copy, model })),
+  );
+  const headings = ["Model", "Size", "State", "Path or error", actionsHeading()];
+  return h(
+    "section.scroll",
+    { "aria-label": "Models on this node" },
+    h("h3", {}, "Models"),
+    copies.length === 0
+      ? empty("No models.")
+      : pagedTable("details", 8, headings, byUrgency(copies), ({ model, ...copy }) =>
+          row(
+            JSON.stringify(model.model_ref),
+            modelLink(model.model_ref),
+            bytes(model.total_size_bytes),
+            badge(copy.state),
+            outcome(copy),
+            action("Delete", () => deleteModel(model, node)),
+          ),
+        ),
+    next_page_token &&
+      h("small", {}, `The list is incomplete. For all models, run mooncakectl models list --node ${node}`),
+  );
+}
+
+/**
+ * @param {string} id
+ * @param {Data} data
+ */
+export function nodeDetails(id, { nodes }) {
+  const { jobs, models, error } = state.details;
+  const node = nodes.find(({ node_id }) => node_id === id);
+  if (!node) return [!error && h("p.notice", {}, "No node with this id is registered.")];
+  return [
+    h(
+      "div.row",
+      {},
+      h("span", { role: "status" }, badge(nodeStatus(node))),
+      h("span.push", {}, node.draining && node.status !== "up" && badge("draining")),
+      action(node.draining ? "Check drain" : "Drain", () => drainNode(node), "drain"),
+      node.draining && action("Undrain", () => undrainNode(node), "drain"),
+    ),
+    h(
+      "div.row",
+      {},
+      spaceBar(node.free_bytes, node.staged_bytes),
+      h("small", {}, `${bytes(node.staged_bytes)} staged · ${bytes(node.free_bytes)} free`),
+    ),
+    facts({
+      Version: node.version,
+      "Status changed": ago(node.since),
+      Receiving: node.bytes_per_second ? `${bytes(node.bytes_per_second)}/s` : "–",
+      "Concurrent transfers": node.max_transfers ? `Up to ${number(node.max_transfers)}` : null,
+      Transport: node.transports.join(", "),
+      "Data address": node.data_address,
+      "HTTP address": node.http_address,
+      Labels: labelText(node.labels),
+    }),
+    h("p.notice.warn", {}, node.transport_problems?.join("\n")),
+    jobs &&
+      h(
+        "section.scroll",
+        { "aria-label": "Jobs on this node" },
+        h("h3", {}, "Recent jobs"),
+        jobs.length > 0
+          ? jobTable(
+              "related",
+              jobs.toSorted((a, b) => Number(!!a.finished_at) - Number(!!b.finished_at)),
+            )
+          : empty("No jobs."),
+      ),
+    models && copyTable(id, models),
+  ];
 }

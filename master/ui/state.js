@@ -1,12 +1,17 @@
 // What the page shows, and the polling that keeps it current.
 
 import { JOBS, asApiError, failOver, get, getToken, setMembers, setToken } from "./api.js";
+import { parseFragment, toFragment } from "./links.js";
 
-/** @typedef {{jobId: string} | {model: ModelRef} | null} Subject */
+/** @import {Filters, Subject} from "./links.js" */
 
 export const MODELS_PER_PAGE = 20;
 const RATE_SAMPLES = 40;
 const SIGNERS_MS = 15_000;
+/** Polls over which a placement's rate is measured. */
+const PROGRESS_SAMPLES = 6;
+/** A list of models names every copy, so a node's is reloaded less often in a large fleet. */
+const MODEL_LIST_MS_PER_NODE = 15;
 
 export const state = {
   /** @type {Data | null} */
@@ -17,28 +22,72 @@ export const state = {
   tokenError: "",
   /** @type {number[]} */
   rates: Array(RATE_SAMPLES).fill(0),
-  filters: { job: "", model: "", node: "" },
-  pages: { job: 0, model: 0, node: 0, pin: 0, details: 0 },
-  nodeOrder: "Status",
-  /** @type {Subject} */
-  selected: null,
-  /** @type {{job?: Job, model?: Model, signers?: string[], signersAt?: number, error?: string}} */
+  ...parseFragment(location.hash),
+  pages: { jobs: 0, models: 0, nodes: 0, pins: 0, details: 0, related: 0 },
+  /** @type {Details} */
   details: {},
+  /**
+   * What the last action reported about the selected subject.
+   * @type {string[]}
+   */
+  notes: [],
 };
 
 export const changes = new EventTarget();
 export const redraw = () => changes.dispatchEvent(new Event("change"));
 
 /**
- * Opens the details of a job or model, or closes them.
- * @param {Subject} subject
+ * Whether the caller's token allows changes to its models, downloads from a source, or changes to nodes.
+ * @param {"change" | "download" | "drain"} what
  */
-export function select(subject) {
-  state.selected = subject;
-  state.details = {};
-  state.pages.details = 0;
+export function may(what) {
+  const { role = "read", scope } = state.data?.caller ?? {};
+  return role !== "read" && (!scope || what === "change" || (what === "download" && scope.sources.length > 0));
+}
+
+/** Shows what the URL's fragment names. */
+export function followFragment() {
+  const { selected, filters } = parseFragment(location.hash);
+  const before = state.filters;
+  const isOtherSubject = JSON.stringify(selected) !== JSON.stringify(state.selected);
+  if (isOtherSubject) Object.assign(state, { selected, details: {}, notes: [] });
+  state.filters = filters;
+  for (const list of /** @type {const} */ (["jobs", "models", "nodes"])) {
+    if (filters[list] !== before[list]) state.pages[list] = 0;
+  }
+  if (filters.sort !== before.sort) state.pages.nodes = 0;
+  state.pages.details = state.pages.related = 0;
   redraw();
-  refresh();
+  if (!state.needsToken && (isOtherSubject || filters.jobs !== before.jobs || filters.models !== before.models))
+    refresh();
+}
+
+/** @param {Subject | null} subject */
+export const fragmentFor = (subject) => toFragment(subject, { ...state.filters, reason: "" });
+
+/**
+ * Opens the details of a job, model, pin or node, or closes them.
+ * @param {Subject | null} subject
+ * @param {string[]} notes
+ */
+export function select(subject, notes = []) {
+  const fragment = fragmentFor(subject);
+  if (fragment !== (location.hash || "#")) history.pushState(null, "", fragment);
+  else refresh();
+  followFragment();
+  state.notes = notes;
+  redraw();
+}
+
+/**
+ * Consecutive edits of one filter, such as keystrokes, share an entry in the browser's history.
+ * @param {keyof Filters} name
+ * @param {string} value
+ */
+export function setFilter(name, value) {
+  const fragment = toFragment(state.selected, { ...state.filters, [name]: value });
+  history[history.state === name ? "replaceState" : "pushState"](name, "", fragment);
+  followFragment();
 }
 
 /** @param {string} reason Shown on the sign-in form. */
@@ -46,24 +95,74 @@ export function signOut(reason) {
   setToken("");
   latestRefresh++;
   clearTimeout(timer);
-  Object.assign(state, { data: null, selected: null, problem: "", needsToken: true, tokenError: reason });
+  Object.assign(state, { data: null, details: {}, notes: [], problem: "", needsToken: true, tokenError: reason });
   redraw();
 }
 
 /**
  * @param {string} consistency
- * @returns {Promise<typeof state.details>}
+ * @returns {Promise<Details>}
  */
 async function loadDetails(consistency) {
-  const { selected } = state;
-  if (!selected) return {};
+  const { job, pin, node, model } = state.selected ?? {};
   try {
-    if ("jobId" in selected) return { job: await get(JOBS, { job_id: selected.jobId, consistency }) };
-    const [model] = (await get("models", { ...selected.model, consistency })).models;
-    return model ? { model, ...(await loadSigners(model)) } : { error: "This model has been deleted." };
-  } catch (error) {
-    return { ...state.details, error: asApiError(error).message };
+    if (job) return await loadJob(job, consistency);
+    if (pin) return await loadPin(pin, consistency);
+    if (node) return await loadNode(node, consistency);
+    return model ? await loadModel(model, consistency) : {};
+  } catch (cause) {
+    const error = asApiError(cause);
+    return { ...(error.transient ? state.details : {}), error: error.message };
   }
+}
+
+/**
+ * @param {string} job_id
+ * @param {string} consistency
+ */
+async function loadJob(job_id, consistency) {
+  /** @type {Job} */
+  const job = await get(JOBS, { job_id, consistency });
+  const sample = { at: Date.now(), bytes: new Map(job.placements.map((copy) => [copy.node_id, copy.staged_bytes])) };
+  return { job, samples: [...(state.details.samples ?? []), sample].slice(-PROGRESS_SAMPLES) };
+}
+
+/**
+ * @param {string} name
+ * @param {string} consistency
+ */
+async function loadPin(name, consistency) {
+  const path = `pins/${encodeURIComponent(name)}`;
+  // Masters before 0.2.0 have no history.
+  const history = get(`${path}/history`, { consistency }).catch(() => ({ events: state.details.history }));
+  return { pin: await get(path, { consistency }), history: (await history).events };
+}
+
+/**
+ * @param {string} node
+ * @param {string} consistency
+ */
+async function loadNode(node, consistency) {
+  const { jobs } = await get(JOBS, { node, consistency, limit: "50" });
+  const { models, modelsAt = 0 } = state.details;
+  if (Date.now() < modelsAt + MODEL_LIST_MS_PER_NODE * (state.data?.nodes.length ?? 0))
+    return { jobs, models, modelsAt };
+  const list = await get("models", { node, consistency }).catch((error) => {
+    // Masters before 0.2.0 cannot filter by node.
+    if (error.status === 400) return get("models", { consistency });
+    throw error;
+  });
+  return { jobs, models: list, modelsAt: Date.now() };
+}
+
+/**
+ * @param {ModelRef} name
+ * @param {string} consistency
+ */
+async function loadModel(name, consistency) {
+  const [model] = (await get("models", { ...name, consistency })).models;
+  if (model) return { model, ...(await loadSigners(model)) };
+  return { error: `This model does not exist${state.data?.caller.scope ? ", or is outside your token's scope" : ""}.` };
 }
 
 /**
@@ -85,12 +184,12 @@ async function load(consistency) {
     get(consistency === "stale" ? "cluster" : "cluster/members"),
     get("overview", {
       consistency,
-      search: state.filters.model,
-      offset: String(state.pages.model * MODELS_PER_PAGE),
+      search: state.filters.models,
+      offset: String(state.pages.models * MODELS_PER_PAGE),
       limit: String(MODELS_PER_PAGE),
     }),
     get("pins", { consistency }),
-    state.filters.job ? get(JOBS, { consistency, status: state.filters.job }) : null,
+    state.filters.jobs ? get(JOBS, { consistency, status: state.filters.jobs }) : null,
     loadDetails(consistency),
   ]);
   /** @type {Data} */
@@ -132,7 +231,7 @@ export async function refresh() {
   const result = await loadWithFallback().catch(asApiError);
   if (id !== latestRefresh) return;
   if (result instanceof Error) {
-    if (result.status === 401) return signOut(getToken() && "The token is not valid or has been revoked.");
+    if (result.status === 401) return signOut(getToken() && `Not signed in: ${result.message}.`);
     const age = state.data ? ` Showing data from ${state.data.time.toLocaleTimeString()}.` : "";
     state.problem = `${result.transient ? "Cannot reach the cluster" : "Cannot load the data"}. ${result.message}.${age} Retrying…`;
   } else {

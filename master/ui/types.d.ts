@@ -35,6 +35,29 @@ interface NodeView {
   free_bytes: number;
   staged_models: number;
   bytes_per_second: number;
+  version: string;
+  since: string;
+  data_address: string;
+  http_address: string;
+  max_transfers?: number;
+}
+
+interface DrainProgress {
+  jobs: string[];
+  only_copies: ModelRef[];
+  blocked?: { model_ref: ModelRef; reason: string }[];
+}
+
+interface Warning {
+  detail: string;
+}
+
+interface Wait {
+  node_id: string;
+  reason: string;
+  detail: string;
+  behind_job?: string;
+  idle_s: number;
 }
 
 interface Placement {
@@ -48,6 +71,10 @@ interface JobBase {
   job_id: string;
   status: string;
   model_ref: ModelRef;
+  kind?: string;
+  created_by?: string;
+  pin?: string;
+  priority: number;
   last_error: string | null;
   progress: {
     bytes_total: number;
@@ -58,12 +85,20 @@ interface JobBase {
   };
 }
 
+interface JobEntry extends JobBase {
+  created_at: string;
+  finished_at: string | null;
+  wait?: Wait;
+}
+
 interface Job extends JobBase {
+  transitions: Record<string, string | undefined>;
+  waiting?: Wait[];
   seed_node_id: string;
   waiting_for?: string;
   transfer?: { wire_bytes: number; content_bytes: number; bases: JobBase["model_ref"][] };
   placements: (Placement & { staged_bytes: number })[];
-  warnings: { detail: string }[];
+  warnings: Warning[];
 }
 
 interface Preview {
@@ -71,7 +106,7 @@ interface Preview {
   target_nodes: string[];
   total_size_bytes: number;
   files: Record<string, number>;
-  warnings: { detail: string }[];
+  warnings: Warning[];
 }
 
 interface ModelBase {
@@ -90,14 +125,43 @@ interface Model extends ModelBase {
   placements: Placement[];
 }
 
+interface ModelList {
+  models: Model[];
+  next_page_token: string | null;
+}
+
+interface Caller {
+  name: string | null;
+  role: string;
+  scope?: { models: string[]; sources: string[] };
+  expires_at?: string;
+  expires_soon?: boolean;
+}
+
+/** What is loaded for the selected job, model, pin or node. */
+interface Details {
+  error?: string;
+  job?: Job;
+  /** The job's bytes by node in the last polls. */
+  samples?: { at: number; bytes: Map<string, number> }[];
+  model?: Model;
+  signers?: string[];
+  signersAt?: number;
+  pin?: PinDetails;
+  history?: PinEvent[];
+  jobs?: JobEntry[];
+  models?: ModelList;
+  modelsAt?: number;
+}
+
 interface Data {
   time: Date;
-  caller: { name: string | null; role: string };
+  caller: Caller;
   cluster: Cluster;
   nodes: NodeView[];
   models: GridRow[];
   matching_models: number;
-  jobs: (JobBase & { created_at: string })[];
+  jobs: JobEntry[];
   active_jobs: number;
   pins: Pin[];
 }
@@ -105,15 +169,47 @@ interface Data {
 interface PinVersion {
   model_ref: ModelRef;
   staged_nodes: number;
-  failures: { node_id: string; error: string }[];
+  total_size_bytes: number;
+  jobs: string[];
+  failures: { node_id: string; job_id: string; error: string }[];
 }
 
 interface Pin {
   name: string;
   status: string;
-  settings: { target_nodes: string[] | null; selector: Record<string, string> | null; count: number | null };
+  generation: number;
+  settings: PinSettings;
   nodes: number;
   unavailable_nodes: number;
   current: PinVersion;
   pending: PinVersion | null;
+  previous: PinVersion[];
+}
+
+interface PinSettings {
+  target_nodes?: string[] | null;
+  selector?: Record<string, string> | null;
+  count?: number | null;
+  keep?: number | null;
+  priority?: number | null;
+  seed_node_id?: string | null;
+}
+
+interface PinDetails extends Pin {
+  filters?: string[];
+  owner?: string;
+  versions?: { model_ref: ModelRef; created_by: string | null; created_at: string | null }[];
+}
+
+interface PinApplied {
+  outcome: string;
+  pin: Pin;
+  warnings: Warning[];
+}
+
+interface PinEvent {
+  time: string;
+  action: string;
+  model_ref: ModelRef;
+  by: string | null;
 }

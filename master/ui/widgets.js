@@ -1,7 +1,7 @@
 // Formatting and the elements that several views share.
 
 import { h } from "./dom.js";
-import { redraw, state } from "./state.js";
+import { fragmentFor, may, redraw, state } from "./state.js";
 
 /** @import {Child} from "./dom.js" */
 
@@ -41,6 +41,44 @@ export function duration(seconds) {
   return seconds < 48 * 3600 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86_400)} d`;
 }
 
+/** @param {string} time RFC 3339. */
+export const ago = (time) => h("small", { title: time }, `${duration((Date.now() - Date.parse(time)) / 1000)} ago`);
+
+/** @param {string} name A name from the API, such as `rolled_back`. */
+export const words = (name) => name.replaceAll("_", " ");
+
+/**
+ * The first few items, and the number of the others.
+ * @template T
+ * @param {T[]} items
+ * @param {(item: T) => Child} show
+ */
+export const some = (items, show, limit = 3) => [
+  ...items.slice(0, limit).flatMap((item, index) => [index > 0 && ", ", show(item)]),
+  items.length > limit && ` and ${number(items.length - limit)} more`,
+];
+
+/**
+ * A link to the details of a job, model, pin or node.
+ * @param {import("./links.js").Subject} subject
+ * @param {Child} text
+ */
+export const link = (subject, text) =>
+  h("a", { href: fragmentFor(subject), "data-key": JSON.stringify(subject) }, text);
+
+/** @param {ModelRef} model */
+export const modelLink = (model) => link({ model }, shortName(model));
+
+/** @param {Record<string, Child | Child[]>} entries Those without a value are omitted. */
+export const facts = (entries) =>
+  h(
+    "dl",
+    {},
+    ...Object.entries(entries).map(
+      ([name, value]) => value && h("div", { "data-key": name }, h("dt", {}, name), h("dd", {}, ...[value].flat())),
+    ),
+  );
+
 /** @param {Record<string, string>} labels */
 export const labelText = (labels) =>
   Object.entries(labels)
@@ -54,7 +92,7 @@ export const fullName = (model) => `${model.model_id}@${model.revision} (${model
  * Abbreviates a commit hash and the digest of a file selection that may follow it.
  * @param {ModelRef} model
  */
-export const shortName = (model) =>
+const shortName = (model) =>
   h(
     "span.wrap",
     { title: fullName(model) },
@@ -83,18 +121,20 @@ export const bar = (label, fill, status) =>
   });
 
 /**
- * A button that changes the cluster; disabled, with the reason, when it cannot work.
+ * A button that changes the cluster. It is absent if the token does not allow it, and disabled while the cluster cannot
+ * be changed.
  * @param {string} label
  * @param {() => void} onclick
+ * @param {Parameters<typeof may>[0]} needs
  */
-export function action(label, onclick, style = "") {
-  const obstacle = state.data?.caller.role === "read" ? "Needs a token with the operate role" : state.problem;
-  return h(
-    `button.${style}`,
-    { onclick, "data-key": label, disabled: Boolean(obstacle), title: obstacle || undefined },
-    label,
-  );
+export function action(label, onclick, needs = "change", style = "") {
+  const { problem } = state;
+  const attributes = { onclick, "data-key": label, disabled: Boolean(problem), title: problem || undefined };
+  return may(needs) && h(`button.${style}`, attributes, label);
 }
+
+/** The heading of a column of actions, which is empty for the read role. */
+export const actionsHeading = () => (may("change") ? "Actions" : h("td"));
 
 /**
  * @param {string} key

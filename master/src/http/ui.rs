@@ -20,15 +20,19 @@ const FILES: &[(&str, &str)] = embed![
     "actions.js",
     "api.js",
     "dom.js",
+    "forms.js",
     "icon.svg",
     "jobs.js",
+    "links.js",
     "main.js",
     "models.js",
     "nodes.js",
+    "pin-actions.js",
     "pins.js",
     "state.js",
     "style.css",
     "summary.js",
+    "waiting.js",
     "widgets.js"
 ];
 
