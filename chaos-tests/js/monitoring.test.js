@@ -70,8 +70,16 @@ test("monitoring", async (t) => {
     // A busy test machine really does stall its masters.
     await samples('absent(ALERTS{alertname!="MooncakeMasterStalling"})');
     const alert = (name) => samples(`ALERTS{alertname="Mooncake${name}"}`);
-    cluster.nodes[0].process.kill("SIGTERM");
-    await alert("NodesDown");
+    await cluster.ctl("token", "create", "brief", "--role=read", "--expires=28s");
+    // Its placement waits for it until the grace period ends.
+    cluster.nodes[0].process.kill("SIGKILL");
+    await cluster.ctl(
+      "distribute",
+      cluster.source("blocked", 1),
+      `--to=${cluster.nodes[0].id}`,
+      `--seed=${cluster.nodes[1].id}`,
+    );
+    await Promise.all(["PlacementsBlocked", "TokensExpiring", "NodesDown"].map(alert));
     const leader = await cluster.leader();
     const victims = [...cluster.masters.filter((master) => master !== leader), leader];
     for (const name of ["MasterDown", "NoQuorum", "MastersAbsent"]) {

@@ -200,3 +200,27 @@ tests:
       - expr: sum by (job, instance) (ALERTS{alertname="MooncakeCertificateExpiryImminent",alertstate="firing"})
         eval_time: 30m
         exp_samples: [{ labels: '{job="n",instance="a"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      # The reason and the leader change, with a gap between them.
+      - { series: 'mooncake_waiting_placements{job="m",instance="a",reason="peer_refused"}', values: 0x5 1x5 0x18 }
+      - { series: 'mooncake_waiting_placements{job="m",instance="b",reason="retry"}', values: 0x12 1x17 }
+      - { series: 'mooncake_waiting_placements{job="busy",reason="queued"}', values: 9x30 }
+      - { series: 'mooncake_waiting_placements{job="brief",reason="source_backoff"}', values: 0x9 1x5 0x14 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakePlacementsBlocked"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job) (ALERTS{alertname="MooncakePlacementsBlocked",alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="m"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'mooncake_expiring_tokens{job="m",instance="a"}', values: 0x5 1x70 }
+      - { series: 'mooncake_expiring_tokens{job="m",instance="behind"}', values: 1x76 }
+      - { series: 'mooncake_expiring_tokens{job="short-lived"}', values: 0x15 1x60 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeTokensExpiring"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job) (ALERTS{alertname="MooncakeTokensExpiring",alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{ labels: '{job="m"}', value: 1 }]

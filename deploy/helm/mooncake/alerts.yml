@@ -101,6 +101,26 @@ groups:
           summary: "{{ $value }} protected model versions have no intact copy left"
           description: Run mooncakectl models list. Distribute them again, or delete them.
 
+      # The reasons of WaitReason::is_blocked. The range bridges elections, and the start of each new attempt.
+      - alert: MooncakePlacementsBlocked
+        expr: >-
+          sum by (job) (max_over_time(mooncake_waiting_placements{
+          reason=~"peer_certificate|peer_refused|peer_connection|source_backoff|node_offline|space|retry"}[2m])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Transfers have been blocked for 10 minutes
+          description: Run mooncakectl doctor. mooncakectl jobs get shows the cause on each node.
+
+      # A token that lasts under 4 hours expires before this fires.
+      - alert: MooncakeTokensExpiring
+        expr: min by (job) (mooncake_expiring_tokens) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} API tokens expire soon"
+          description: Run mooncakectl token list. Create replacements, and revoke the old tokens.
+
       - alert: MooncakeNodeDisconnected
         expr: mooncake_client_session_registered == 0
         for: 5m
