@@ -51,6 +51,7 @@ def jobs_and_models() -> None:
     call("get", JOBS, query={"job_id": "demo"}, until=lambda job: job["status"] == "completed")
     call("get", JOBS)
     call("get", f"{API}/objects", query={"key": "demo/demo/chunk-000"})
+    call("get", f"{API}/models", query={"node": NODE}, until=lambda page: page["models"])
     call("get", f"{API}/models/copies", query=MODEL)
     call("get", f"{API}/models/refs", query={"model_id": "demo"})
     call("post", f"{API}/models/verify", body={"model": MODEL})
@@ -68,6 +69,9 @@ def failing_node() -> None:
     client.send_signal(signal.SIGSTOP)
     request = {"job_id": "slow", "source": SOURCE, "model": MODEL, "seed_node_id": NODE, "target_nodes": [node]}
     call("post", JOBS, body=request)
+    call("get", JOBS + "/{job_id}", path_parameters=ids, until=lambda job: job.get("waiting"))
+    call("get", JOBS, query={"id_prefix": "sl"}, until=lambda page: page["jobs"][0].get("wait"))
+    call("get", f"{API}/overview")
     call("post", JOBS + "/{job_id}/cancel", path_parameters=ids)
     call("post", API + "/nodes/{node_id}/labels", path_parameters=ids, body={"assigned": {"pool": "a"}})
     call("post", API + "/nodes/{node_id}/drain", path_parameters=ids)
@@ -85,6 +89,9 @@ def pins_and_tokens() -> None:
         call("delete", f"{API}/{collection}/{{name}}")
         call("post", f"{API}/{collection}", body=body)
     call("post", API + "/pins/{name}/rollback", body={"to": MODEL})
+    call("get", API + "/pins/{name}/history", until=lambda history: history["events"])
+    limits = {"models": ["team/*"], "sources": [SOURCE], "expires_in_s": 3600}
+    call("post", f"{API}/tokens", body={"name": "team", "role": "operate"} | limits)
 
 
 def membership() -> None:

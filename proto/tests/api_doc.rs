@@ -1,0 +1,43 @@
+//! The table of errors in `docs/api.md` matches [`ProblemCode`].
+
+use mooncake_proto::api::ProblemCode;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use utoipa::PartialSchema;
+
+#[test]
+fn every_error_code_is_documented_with_its_status() {
+    let schema = json!(ProblemCode::schema());
+    let with_status = |name: &Value| {
+        let code: ProblemCode = serde_json::from_value(name.clone()).unwrap();
+        (code.status(), name.as_str().unwrap().to_owned())
+    };
+    let actual: BTreeSet<_> = schema["enum"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(with_status)
+        .collect();
+
+    let mut documented = BTreeSet::new();
+    let (_, table) = include_str!("../../docs/api.md")
+        .split_once("| Status | Code |")
+        .unwrap();
+    for row in table.lines().skip(2).take_while(|line| line.starts_with('|')) {
+        let cells: Vec<_> = row.split('|').collect();
+        let status: u16 = cells[1].trim().parse().unwrap();
+        documented.extend(
+            cells[2]
+                .split('`')
+                .skip(1)
+                .step_by(2)
+                .map(|code| (status, code.to_owned())),
+        );
+    }
+
+    let different: Vec<_> = actual.symmetric_difference(&documented).collect();
+    assert!(
+        different.is_empty(),
+        "docs/api.md and ProblemCode differ in {different:?}"
+    );
+}
