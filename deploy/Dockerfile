@@ -1,4 +1,4 @@
-# deploy/package.sh && docker build -f deploy/Dockerfile -t mooncake-distribution:0.1.0 dist
+# deploy/package.sh && docker build -f deploy/Dockerfile -t mooncake-distribution:0.2.0 dist
 # BASE needs a glibc at least as new as the package requires; apt checks this.
 ARG BASE=debian:bookworm-slim
 FROM ${BASE}
@@ -12,6 +12,10 @@ RUN --mount=type=bind,target=/dist \
     && apt-get install -y --no-install-recommends -o 'Dpkg::Options::=--path-include=/usr/share/doc/mooncake*' \
         /dist/mooncake-distribution_*.deb libibverbs1 ibverbs-providers \
     && rm -rf /var/lib/apt/lists/*
+
+# The programs already contain their commit. This shows it to registries.
+ARG MOONCAKE_COMMIT=unknown
+LABEL org.opencontainers.image.title=mooncake-distribution org.opencontainers.image.revision=${MOONCAKE_COMMIT}
 
 USER 10001:10001
 WORKDIR /var/lib/mooncake

@@ -1,7 +1,10 @@
 #!/usr/bin/env bash
-# Builds the release tarball and the Debian package, and prints their paths.
-# Usage: [MOONCAKE_BIN=DIR] deploy/package.sh [OUTPUT_DIR]     (default: ./dist)
-# MOONCAKE_BIN names programs built on this machine; without it, the script makes a release build.
+# Builds the release tarball, the Debian package, their SBOM and SHA256SUMS, and prints the paths.
+# Usage: deploy/package.sh [--all] [OUTPUT_DIR]     (default: ./dist)
+#   --all            also the image archive, its SBOM and the Helm chart
+#   MOONCAKE_BIN     a directory of programs built on this machine from this checkout [default: make a release build]
+#   MOONCAKE_COMMIT  the commit that the build reports [default: ask git]
+#   MOONCAKE_BASE    the image's base [default: the one in deploy/Dockerfile]
 set -euo pipefail
 umask 022
 
@@ -10,25 +13,44 @@ die() {
     exit 1
 }
 
+all=
+if [ "${1:-}" = --all ]; then
+    all=1
+    shift
+fi
 if [[ $# -gt 1 || ${1:-} = -* ]]; then
-    sed -n '2,4s/^# //p' "$0" >&2
+    sed -n '2,7s/^# //p' "$0" >&2
     exit 2
 fi
 out=$(realpath -m -- "${1:-dist}")
 bin=${MOONCAKE_BIN:+$(realpath -m -- "$MOONCAKE_BIN")}
 cd "$(dirname "$0")/.."
-scripts/setup.sh binutils help2man jq patchelf >&2
+if [[ $all && -z $bin${MOONCAKE_COMMIT:-} ]] && ! git ls-files --error-unmatch Cargo.toml &>/dev/null; then
+    die "$PWD is not a git checkout, so the release would not name its commit. Set MOONCAKE_COMMIT"
+fi
+scripts/setup.sh binutils help2man jq patchelf ${all:+buildah} >&2
 . scripts/env.sh
+
+tools=$mooncake_cache/release-tools
+PATH=$PATH:$tools/bin
+if [ "$all" ] && ! hash helm syft 2>/dev/null; then
+    command -v micromamba >/dev/null || die "--all needs helm and syft. Install them, or micromamba, which fetches them"
+    micromamba create --quiet --yes --prefix "$tools" --channel conda-forge kubernetes-helm=4 syft=1 >&2
+fi
 
 programs=(mooncake_master mooncake_client mooncakectl mooncake_kubernetes)
 if [ -z "$bin" ]; then
     cargo build --release --locked --workspace "${programs[@]/#/--bin=}"
     bin=$CARGO_TARGET_DIR/release
 fi
+build=
 for program in "${programs[@]}"; do
     [ -x "$bin/$program" ] || die "$bin/$program is missing. MOONCAKE_BIN must contain ${programs[*]}"
+    reported=$("$bin/$program" --version | cut -d' ' -f2)
+    [ "${build:=$reported}" = "$reported" ] || die "$program is $reported, but ${programs[0]} is $build. Build them together"
 done
-version=$("$bin/mooncakectl" --version | cut -d' ' -f2)
+# File names, tags and the Debian version omit the commit: a tag cannot contain "+", and commits do not sort.
+version=${build%%+*} commit=${build#*+}
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 
 work=$(mktemp -d)
@@ -51,6 +73,8 @@ bundle_library() {
     licenses=$doc/licenses/$(jq -r '"\(.name)-\(.version)"' "$record")
     mkdir -p "$licenses"
     jq -r '"\(.name) \(.version) (conda-forge build \(.build)): \(.license)"' "$record" >>"$doc/licenses/INDEX"
+    jq --arg file "lib/mooncake/${library##*/}" --arg sha256 "$(sha256sum <"$copy" | cut -d' ' -f1)" \
+        '{name, version, build, subdir, license, $file, $sha256}' "$record" >>"$work/bundled.json"
     if [[ $(jq -r .license "$record") = *GCC-exception* ]]; then
         cp /usr/share/common-licenses/GPL-3 "$prefix/share/licenses/gcc-libs/RUNTIME.LIBRARY.EXCEPTION" "$licenses"
         jq -r '"Source code: https://ftp.gnu.org/gnu/gcc/gcc-\(.version)/"' "$record" >"$licenses/SOURCE"
@@ -64,6 +88,7 @@ bundle_library() {
 add_programs() {
     local program library
     mkdir -p "$tree/bin" "$doc/licenses"
+    : >"$work/bundled.json"
     for program in "${programs[@]}"; do
         strip --strip-debug -o "$tree/bin/$program" "$bin/$program"
         patchelf --remove-rpath "$tree/bin/$program"
@@ -82,15 +107,23 @@ add_crate_licenses() {
     cargo tree --quiet --locked --edges normal,no-proc-macro --prefix none \
         --package mooncake-master --package mooncake-client --package mooncake-ctl --package mooncake-kubernetes >"$work/crates"
     cargo metadata --quiet --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
-        jq -r --rawfile linked "$work/crates" '($linked | split("\n")) as $lines | .packages[]
-            | select(.source and ("\(.name) v\(.version)" | IN($lines[])))
-            | ["\(.name)-\(.version)", ([.license // "see its files"] + .authors | join("; ")),
-               (.manifest_path | rtrimstr("/Cargo.toml"))] | @tsv' |
+        jq --rawfile linked "$work/crates" '($linked | split("\n")) as $lines | .packages[]
+            | select(.source and ("\(.name) v\(.version)" | IN($lines[])))' >"$work/crates.json"
+    jq -r '["\(.name)-\(.version)", ([.license // "see its files"] + .authors | join("; ")),
+            (.manifest_path | rtrimstr("/Cargo.toml"))] | @tsv' "$work/crates.json" |
         while IFS=$'\t' read -r crate license directory; do
             echo "$crate (Rust crate): $license" >>"$doc/licenses/INDEX"
             (cd "$directory" && find . -maxdepth 4 -type f -iregex '.*/\(licen[cs]e\|copying\|copyright\|notice\)[^/]*' \
                 -exec install -D -m 0644 {} "$doc/licenses/$crate/{}" \;)
         done
+}
+
+# Scanners cannot see the crates inside a program, and Cargo.lock also lists those of tests and other platforms.
+add_sbom() {
+    jq --null-input --from-file deploy/sbom.jq --arg name "$name" --arg version "$build" \
+        --arg rust "$(rustc --version | cut -d' ' -f2)" \
+        --slurpfile crates "$work/crates.json" --slurpfile bundled "$work/bundled.json" >"$work/sbom.cdx.json"
+    install -D -m 0644 -t "$tree/share/mooncake" "$work/sbom.cdx.json"
 }
 
 add_manuals() {
@@ -131,8 +164,22 @@ build_deb() {
     dpkg-deb --root-owner-group -Zgzip -z6 --build "$root" "$1" >/dev/null
 }
 
+# The image's SBOM lists its Debian packages, and includes the SBOM that our package installed.
+build_image() {
+    local archive=$out/$1.tar
+    rm -f "$archive" # Buildah does not overwrite it
+    install -D -t "$work/context" "$out/$deb"
+    buildah build --quiet --file deploy/Dockerfile --tag "localhost/$name:$version" --build-arg "MOONCAKE_COMMIT=$commit" \
+        ${MOONCAKE_BASE:+--build-arg "BASE=$MOONCAKE_BASE"} "$work/context" >&2
+    buildah push --quiet "localhost/$name:$version" "docker-archive:$archive:$name:$version"
+    SYFT_CHECK_FOR_APP_UPDATE=false SYFT_FILE_METADATA_SELECTION=none syft scan --quiet "docker-archive:$archive" \
+        --override-default-catalogers dpkg-db-cataloger,sbom-cataloger --source-name "$name" --source-version "$build" \
+        --output "cyclonedx-json@1.6=$out/$1.cdx.json"
+}
+
 add_programs
 add_crate_licenses
+add_sbom
 add_manuals
 install -D -m 0644 -t "$tree/lib/systemd/system" deploy/systemd/*.{service,timer}
 install -D -m 0644 deploy/systemd/sysusers.conf "$tree/lib/sysusers.d/mooncake.conf"
@@ -144,5 +191,13 @@ mkdir -p "$out"
 deb=${name}_${version}_$(dpkg --print-architecture).deb
 tar -C "$work" --sort=name --owner=0 --group=0 --mtime="@$SOURCE_DATE_EPOCH" -czf "$out/$release.tar.gz" "$release"
 build_deb "$out/$deb"
-(cd "$out" && sha256sum "$release.tar.gz" "$deb" >SHA256SUMS)
-printf '%s\n' "$out/$release.tar.gz" "$out/$deb"
+cp "$work/sbom.cdx.json" "$out/$release.cdx.json"
+files=("$release.tar.gz" "$deb" "$release.cdx.json")
+if [ "$all" ]; then
+    image=mooncake-image-$version-linux-$(uname -m)
+    build_image "$image"
+    helm package deploy/helm/mooncake --version "$version" --app-version "$version" --destination "$out" >/dev/null
+    files+=("$image.tar" "$image.cdx.json" "mooncake-$version.tgz")
+fi
+(cd "$out" && sha256sum "${files[@]}" >SHA256SUMS)
+for file in "${files[@]}" SHA256SUMS; do echo "$out/$file"; done

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Builds the packages and the image, and tests them in private namespaces. Needs root and micromamba.
+# Builds a release, and tests it in private namespaces. Needs root and micromamba.
 # Usage: [MOONCAKE_BIN=DIR] scripts/test-deploy.sh [kubernetes] [PYTEST ARGUMENT...]
-#   kubernetes     test the Helm chart instead of the packages and the compose file
+#   kubernetes     test the Helm chart instead of the packages, the compose file and the runbook
 #   OLD_RELEASE    a directory with the programs of 493085f [default: build them, once]
 # docs/deploy.md and docs/kubernetes.md say what is real and what is simulated.
 set -euo pipefail
@@ -12,7 +12,7 @@ if [ "$(id -u)" != 0 ] || ! command -v micromamba >/dev/null; then
     exit 1
 fi
 scripts/setup.sh bubblewrap buildah containernetworking-plugins dnsmasq-base haproxy iproute2 man-db mmdebstrap \
-    openssl python3-pytest python3-yaml
+    openssl python3-pytest python3-venv python3-yaml
 . scripts/env.sh
 if [ -z "${MOONCAKE_BIN:-}" ]; then
     cargo build --quiet --workspace --bin mooncake_master --bin mooncake_client --bin mooncakectl --bin mooncake_kubernetes
@@ -27,6 +27,12 @@ if [ ! -x "$tools/containerd/usr/bin/containerd" ]; then
     # Installing the package would add a service to this machine.
     (cd "$tools" && apt-get -qq -o APT::Sandbox::User=root download containerd && dpkg -x containerd_*.deb partial && mv partial containerd)
 fi
+validator=$mooncake_cache/cyclonedx-11
+if [ ! -f "$validator/.complete" ]; then
+    python3 -m venv --clear "$validator"
+    "$validator/bin/pip" install --quiet --retries 10 'cyclonedx-python-lib[json-validation]==11.*'
+    touch "$validator/.complete"
+fi
 # A clean Debian system: the package's test hosts, and the image's base instead of one from a registry.
 base=$mooncake_cache/debian-bookworm
 if [ ! -d "$base" ]; then
@@ -38,20 +44,21 @@ fi
 work=$(mktemp -d)
 trap 'rm -rf --one-file-system "$work"' EXIT
 ln -s "$base" "$work/base"
-deploy/package.sh "$work/dist"
+ln -s "$validator" "$work/validator"
 
-buildah=(buildah --root "$work/storage" --runroot "$work/run" --storage-driver vfs)
-container=$("${buildah[@]}" from scratch)
-"${buildah[@]}" add --quiet "$container" "$base" /
-"${buildah[@]}" config --env PATH=/usr/local/bin:/usr/sbin:/usr/bin "$container"
-"${buildah[@]}" commit --quiet --rm "$container" localhost/base >/dev/null
-"${buildah[@]}" build --quiet --isolation chroot --pull-never --build-arg BASE=localhost/base \
-    --file deploy/Dockerfile --tag localhost/mooncake "$work/dist" >/dev/null
-"${buildah[@]}" inspect --type image localhost/mooncake >"$work/image.json"
-container=$("${buildah[@]}" from --pull-never localhost/mooncake)
-ln -s "$("${buildah[@]}" mount "$container")" "$work/image"
+export CONTAINERS_STORAGE_CONF=$work/storage.conf BUILDAH_ISOLATION=chroot
+printf '[storage]\ndriver = "vfs"\ngraphroot = "%s"\nrunroot = "%s"\n' "$work/storage" "$work/run" >"$CONTAINERS_STORAGE_CONF"
+container=$(buildah from scratch)
+buildah add --quiet "$container" "$base" /
+buildah config --env PATH=/usr/local/bin:/usr/sbin:/usr/bin "$container"
+buildah commit --quiet --rm "$container" localhost/base >/dev/null
+MOONCAKE_BASE=localhost/base deploy/package.sh --all "$work/dist"
+buildah tag "$(buildah pull --quiet docker-archive:"$(echo "$work"/dist/mooncake-image-*.tar)")" localhost/mooncake
+buildah inspect --type image localhost/mooncake >"$work/image.json"
+container=$(buildah from --pull-never localhost/mooncake)
+ln -s "$(buildah mount "$container")" "$work/image"
 
-tests=(deploy/tests/test_{containers,package}.py) model=
+tests=(deploy/tests/test_{release,containers,package,runbook}.py) model=
 if [ "${1:-}" = kubernetes ]; then
     shift
     tests=(deploy/tests/test_{chart,kubernetes}.py)
@@ -61,20 +68,20 @@ if [ "${1:-}" = kubernetes ]; then
     git archive 493085f deploy/helm | tar -x -C "$work/old"
 
     # For the kubelets: the image under the chart's default name, the same with the old programs, and a pause image.
-    push() { "${buildah[@]}" push --quiet --disable-compression "$1" "oci:$work/images:$2"; }
-    push localhost/mooncake docker.io/library/mooncake-distribution:0.1.0
-    old=$("${buildah[@]}" from --pull-never localhost/mooncake)
-    programs=$("${buildah[@]}" mount "$old")/usr/bin
+    push() { buildah push --quiet --disable-compression "$1" "oci:$work/images:$2"; }
+    push localhost/mooncake "docker.io/library/mooncake-distribution:$(sed -n 's/^version: //p' deploy/helm/mooncake/Chart.yaml)"
+    old=$(buildah from --pull-never localhost/mooncake)
+    programs=$(buildah mount "$old")/usr/bin
     rm "$programs/mooncake_kubernetes"
     for program in mooncake_master mooncake_client mooncakectl; do
         strip -o "$programs/$program" "$old_bin/$program"
         patchelf --set-rpath /usr/lib/mooncake "$programs/$program"
     done
-    "${buildah[@]}" commit --quiet --rm "$old" localhost/old >/dev/null
+    buildah commit --quiet --rm "$old" localhost/old >/dev/null
     push localhost/old docker.io/library/mooncake-distribution:493085f-old
-    pause=$("${buildah[@]}" from --pull-never localhost/base)
-    "${buildah[@]}" config --cmd 'sleep infinity' "$pause"
-    "${buildah[@]}" commit --quiet --rm "$pause" localhost/pause >/dev/null
+    pause=$(buildah from --pull-never localhost/base)
+    buildah config --cmd 'sleep infinity' "$pause"
+    buildah commit --quiet --rm "$pause" localhost/pause >/dev/null
     push localhost/pause localhost/pause:1
     tar -C "$work/images" -cf "$work/images.tar" .
 fi

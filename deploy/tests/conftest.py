@@ -1,19 +1,22 @@
 """Run these tests with scripts/test-deploy.sh, which builds their inputs."""
 
 import os
+import signal
+import subprocess
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from sandbox import GATEWAY, WORK, Sandbox, run
+from machine import Boot, Machine
+from sandbox import GATEWAY, WORK, Sandbox, run, stop
 
 
 @pytest.fixture(scope="session")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The unpacked tarball."""
     directory = tmp_path_factory.mktemp("a release")
-    run("sha256sum", "--check", "SHA256SUMS", cwd=WORK / "dist")
     run(
         "tar", "-xf", *WORK.glob("dist/*.tar.gz"), "--strip-components=1", cwd=directory
     )
@@ -50,6 +53,26 @@ def sandbox(network: None, tmp_path: Path) -> Iterator[Sandbox]:
     sandbox = Sandbox(tmp_path)
     yield sandbox
     sandbox.close()
+
+
+@pytest.fixture
+def boot(sandbox: Sandbox) -> Iterator[Boot]:
+    hierarchy = run("findmnt", "-nf", "-t", "cgroup2", "-o", "TARGET").strip()
+    own = Path("/proc/self/cgroup").read_text().split("0::")[-1].strip()
+    cgroup = Path(tempfile.mkdtemp(prefix="mooncake-test-", dir=hierarchy + own))
+    machines: dict[str, Machine] = {}
+
+    def start(name: str) -> Machine:
+        machines[name] = Machine(sandbox, name, cgroup / name)
+        sandbox.publish((name, machine.ip) for name, machine in machines.items())
+        return machines[name]
+
+    yield start
+    for machine in machines.values():
+        subprocess.run(machine.shell("journalctl -n 15 -u 'mooncake*'"), check=False)
+    for process in sandbox.processes:
+        stop(process, signal.SIGKILL)
+    run("find", cgroup, "-depth", "-type", "d", "-delete")
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:

@@ -5,10 +5,10 @@ import shutil
 from pathlib import Path
 
 from kube import NAMESPACE, NODES, Cluster, Pod
-from sandbox import REPO, run
+from sandbox import REPO, VERSION, run
 
 CHART = REPO / "deploy/helm/mooncake"
-IMAGE = "mooncake-distribution:0.1.0"
+IMAGE = f"mooncake-distribution:{VERSION}"
 DRIVER = "mooncake.distribution"
 STORE, SOURCE = "/var/lib/mooncake-models", "/var/lib/source"
 DOMAIN = f"{NAMESPACE}.svc.cluster.local"

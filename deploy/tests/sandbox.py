@@ -8,6 +8,7 @@ import ssl
 import subprocess
 import threading
 import time
+import tomllib
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterable
@@ -18,6 +19,9 @@ from typing import Any
 
 REPO = Path(__file__).resolve().parents[2]
 WORK = Path(os.environ["DEPLOY_TEST_DIR"])
+VERSION = tomllib.loads((REPO / "Cargo.toml").read_text())["workspace"]["package"][
+    "version"
+]
 IMAGE = json.loads((WORK / "image.json").read_text())["OCIv1"]["config"]
 GATEWAY = "10.77.0.1"
 TIMEOUT = 120

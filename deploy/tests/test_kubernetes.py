@@ -26,7 +26,7 @@ from installation import (
     pin,
 )
 from kube import NODES, Cluster
-from sandbox import GATEWAY, WORK, Sandbox, make_model, run, stop
+from sandbox import GATEWAY, VERSION, WORK, Sandbox, make_model, run, stop
 
 TEAM, OTHER = "team", "other"
 VALUES = {
@@ -645,13 +645,13 @@ def test_upgrade_from_493085f(sandbox: Sandbox, release: Path, flag: str) -> Non
         "mooncake",
         CHART,
         flag,
-        "--set=image.tag=0.1.0,client.config.min_free=0",
+        f"--set=image.tag={VERSION},client.config.min_free=0",
     )
     cluster.until("new pods", lambda: old.isdisjoint(cluster.pods().values()))
     chart.wait()
     cluster.until(
         "the cluster version",
-        lambda: chart.get("cluster", "status")["cluster_version"] >= 6,
+        lambda: chart.get("cluster", "status")["cluster_version"] >= 7,
     )
     run("kubectl", "rollout", "status", "deployment/mooncake-engine")
     (pod,) = cluster.ready("engine")

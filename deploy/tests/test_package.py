@@ -2,124 +2,10 @@
 
 import re
 import shutil
-import signal
-import subprocess
-import tempfile
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import pytest
-from sandbox import (
-    REPO,
-    WORK,
-    Host,
-    Sandbox,
-    assert_closed,
-    assert_staged,
-    isolate,
-    main_pid,
-    make_model,
-    run,
-    status,
-    stop,
-    until,
-)
-
-# Enough for systemd and the units, but not to change the clock or load modules.
-CAPABILITIES = "CHOWN DAC_OVERRIDE FOWNER KILL MKNOD SETGID SETUID SETPCAP SYS_ADMIN SYS_CHROOT SYS_NICE SYS_PTRACE"
-
-
-def documented(heading: str) -> str:
-    """The first shell example below a heading of docs/deploy.md."""
-    section = (REPO / "docs/deploy.md").read_text().split(f"# {heading}\n")[1]
-    return section.split("```sh\n")[1].split("```")[0]
-
-
-class Machine(Host):
-    """A Debian system that sees neither the checkout nor the build machine's libraries."""
-
-    def __init__(self, sandbox: Sandbox, name: str, cgroup: Path) -> None:
-        super().__init__()
-        self.root, upper, work = (
-            sandbox.dir / name / part for part in ("root", "upper", "work")
-        )
-        for directory in self.root, upper, work, cgroup:
-            directory.mkdir(parents=True)
-        run(
-            "mount",
-            "-t",
-            "overlay",
-            "overlay",
-            self.root,
-            f"-olowerdir={WORK}/base,upperdir={upper},workdir={work}",
-        )
-        self.init = sandbox.spawn(
-            name,
-            *("sh", "-ec", 'echo 0 >"$0/cgroup.procs"; exec "$@"', cgroup),
-            *isolate(self, self.root),
-            *(
-                "--hostname",
-                name,
-                "--unshare-cgroup",
-                "--bind",
-                cgroup,
-                "/sys/fs/cgroup",
-            ),
-            *("--ro-bind", WORK / "dist", "/root/dist", "--cap-drop", "ALL"),
-            *(
-                arg
-                for cap in CAPABILITIES.split()
-                for arg in ("--cap-add", f"CAP_{cap}")
-            ),
-            *("env", "container=bwrap", "/lib/systemd/systemd", "--unit=basic.target"),
-        )
-        until(
-            f"{name} to boot",
-            lambda: Path(
-                f"/proc/{main_pid(self.init)}/root/run/systemd/private"
-            ).exists(),
-        )
-
-    def shell(self, script: str) -> list[str]:
-        return [
-            "nsenter",
-            "--all",
-            f"--target={main_pid(self.init)}",
-            "env",
-            "-i",
-            "-C",
-            "/root",
-            "PATH=/usr/local/bin:/usr/sbin:/usr/bin",
-            "bash",
-            "-ec",
-            script,
-        ]
-
-    def sh(self, script: str, fails: bool = False) -> str:
-        return run(*self.shell(script), fails=fails)
-
-
-Boot = Callable[[str], Machine]
-
-
-@pytest.fixture
-def boot(sandbox: Sandbox) -> Iterator[Boot]:
-    hierarchy = run("findmnt", "-nf", "-t", "cgroup2", "-o", "TARGET").strip()
-    own = Path("/proc/self/cgroup").read_text().split("0::")[-1].strip()
-    cgroup = Path(tempfile.mkdtemp(prefix="mooncake-test-", dir=hierarchy + own))
-    machines: dict[str, Machine] = {}
-
-    def start(name: str) -> Machine:
-        machines[name] = Machine(sandbox, name, cgroup / name)
-        sandbox.publish((name, machine.ip) for name, machine in machines.items())
-        return machines[name]
-
-    yield start
-    for machine in machines.values():
-        subprocess.run(machine.shell("journalctl -n 15 -u 'mooncake*'"), check=False)
-    for process in sandbox.processes:
-        stop(process, signal.SIGKILL)
-    run("find", cgroup, "-depth", "-type", "d", "-delete")
+from machine import Boot, documented, start_cluster
+from sandbox import REPO, assert_closed, assert_staged, run, status, until
 
 
 def test_contents(release: Path) -> None:
@@ -152,27 +38,7 @@ def test_documented_cluster(boot: Boot) -> None:
     n2.sh(documented("Tarball"))
     m1.sh("systemctl is-enabled mooncake-master mooncake-client", fails=True)
 
-    m1.sh(documented("1. Create the credentials"))
-    for machine in m2, m3, n1, n2:
-        shutil.copytree(m1.root / "root/pki", machine.root / "root/pki")
-    for number, machine in enumerate([m1, m2, m3], 1):
-        machine.sh(
-            documented("2. Start the masters").replace(
-                "id=1 host=m1", f"id={number} host=m{number}"
-            )
-        )
-    model = make_model(m1.root / "srv/models/llama")
-    for number, machine in enumerate([n1, n2], 1):
-        shutil.copytree(model, machine.root / "srv/models/llama")
-        machine.sh(
-            documented("3. Start the nodes").replace("host=n1", f"host=n{number}")
-        )
-    ports = [f"{m.ip}:9003" for m in (m1, m2, m3)] + [f"{n.ip}:9300" for n in (n1, n2)]
-    until(
-        "the cluster",
-        lambda: all(status(f"https://{port}/readyz") == 200 for port in ports),
-    )
-    m1.sh(documented("4. Distribute a model"))
+    model = start_cluster(m1, [m1, m2, m3], [n1, n2])
     assert_closed(f"{m1.ip}:9003", f"{n1.ip}:9300")
     assert any("alice" in m.sh("cat /var/log/mooncake/audit.log") for m in (m1, m2, m3))
     m2.sh(
