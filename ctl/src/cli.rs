@@ -6,7 +6,9 @@ mod cluster;
 mod lifecycle;
 
 pub use cluster::*;
-pub use lifecycle::{DeleteArgs, Group, ModelName, ModelsCommand, NewJobArgs, NodesCommand, RemoveArgs};
+pub use lifecycle::{
+    DeleteArgs, Group, ModelFilter, ModelName, ModelsCommand, NewJobArgs, NodesCommand, RemoveArgs,
+};
 
 use crate::{api::Api, credentials::CredentialFlags, error::Failure};
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -37,15 +39,14 @@ Failed requests are retried at the other endpoints. Retries never create a secon
 
 /// Manages a Mooncake distribution cluster: distributes, verifies and deletes models.
 #[derive(Debug, Parser)]
-#[command(name = "mooncakectl", version, after_help = EXAMPLES, after_long_help = EXAMPLES)]
+#[command(name = "mooncakectl", version = mooncake_program::VERSION, after_help = EXAMPLES, after_long_help = EXAMPLES)]
 pub struct Cli {
-    /// HTTP address of a master or load balancer; repeatable or comma-separated
+    /// HTTP address of a master or load balancer; repeatable or comma-separated [default: http://127.0.0.1:9003]
     #[arg(
         long = "endpoint",
         env = "MOONCAKE_ENDPOINTS",
         value_name = "URL",
         value_delimiter = ',',
-        default_value = DEFAULT_ENDPOINT,
         value_parser = parse_endpoint,
         global = true, display_order = 100
     )]
@@ -53,7 +54,7 @@ pub struct Cli {
     /// Request timeout, after which the next endpoint is tried
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration, global = true, display_order = 100)]
     pub timeout: Duration,
-    /// Short for --output json
+    /// Short for --output json. Errors become JSON lines on standard error
     #[arg(long, global = true, display_order = 100)]
     pub json: bool,
     #[command(flatten)]
@@ -75,6 +76,15 @@ impl Cli {
     /// A client for other addresses, with the same token and certificate authority.
     pub fn api_at(&self, endpoints: &[Url]) -> Result<Api, Failure> {
         Api::with_credentials(endpoints, self.timeout, self.credentials.get()?)
+    }
+
+    pub(crate) fn format(&self, args: &OutputArgs) -> Format {
+        if self.json { Format::Json } else { args.output }
+    }
+
+    /// Whether the user gave an endpoint.
+    pub(crate) fn has_endpoint(&self) -> bool {
+        self.endpoints.iter().any(Option::is_some)
     }
 
     /// The endpoints in order; an empty variable or list is as good as none.
@@ -107,7 +117,7 @@ pub enum Command {
     /// List, watch, retry and cancel jobs
     #[command(subcommand)]
     Jobs(JobsCommand),
-    /// List, drain and remove nodes
+    /// List, show, label, drain and remove nodes
     #[command(name = "nodes")]
     NodesGroup(Group<NodesCommand>),
     /// `nodes list`, for programs that construct a command.
@@ -348,9 +358,9 @@ pub enum JobsCommand {
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Show a job and its state on each node
+    /// Show a job, its state on each node and what it is waiting for
     Get {
-        /// Job id
+        /// Job id, or a unique prefix
         #[arg(value_parser = JobId::parse)]
         job_id: JobId,
         #[command(flatten)]
@@ -358,7 +368,7 @@ pub enum JobsCommand {
     },
     /// Show progress until a job finishes; exits with code 1 unless it completed
     Watch {
-        /// Job id
+        /// Job id, or a unique prefix
         #[arg(value_parser = JobId::parse)]
         job_id: JobId,
         #[command(flatten)]
@@ -366,7 +376,7 @@ pub enum JobsCommand {
     },
     /// Start a new job that retries a failed or canceled one
     Retry {
-        /// Id of the job to retry
+        /// Id of the job to retry, or a unique prefix
         #[arg(value_name = "JOB_ID", value_parser = JobId::parse)]
         original: JobId,
         #[command(flatten)]
@@ -376,7 +386,7 @@ pub enum JobsCommand {
     },
     /// Cancel a job. Transfers that other jobs need continue
     Cancel {
-        /// Job id
+        /// Job id, or a unique prefix
         #[arg(value_parser = JobId::parse)]
         job_id: JobId,
         #[command(flatten)]

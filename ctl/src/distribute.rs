@@ -1,6 +1,7 @@
 //! `distribute`: creates a job from a source URL, a local path or a manifest.
 
 mod document;
+mod dry_run;
 pub(crate) mod targets;
 
 use crate::{
@@ -13,12 +14,9 @@ use crate::{
 };
 use mooncake_files::{Filter, METADATA_SKIPPED, Tree, Weights, derive_revision};
 use mooncake_proto::{
-    api::{
-        ChosenBy, CreateJobRequest, JobPolicy, JobPreview, ManifestSpec, ProblemCode, SourceJobRequest,
-        Warning,
-    },
+    api::{ChosenBy, CreateJobRequest, JobPolicy, ManifestSpec, ProblemCode, SourceJobRequest, Warning},
     ids::{JobId, ModelRef, NodeId},
-    manifest::{SIGNATURE_FILE, ValidateOptions, validate},
+    manifest::SIGNATURE_FILE,
 };
 use std::{path::Path, time::Duration};
 use targets::Targets;
@@ -137,11 +135,9 @@ async fn from_source(
         output::note("listing the source");
     }
     if args.dry_run {
-        output::print(
-            format,
-            &api.post_slow(&JOBS, &request, LISTING_TIME).await?,
-            output::preview,
-        );
+        let preview = api.post_slow(&JOBS, &request, LISTING_TIME).await?;
+        dry_run::check_conflicts(api, &preview, args.job_id.as_ref(), None).await?;
+        output::print(format, &preview, output::preview);
         return Ok(());
     }
     let response = api.post_slow(&JOBS, &request, LISTING_TIME).await;
@@ -179,12 +175,16 @@ async fn from_path(
     chosen_by.count = args.count;
     chosen_by.any_seed = args.seed.is_none() && request.seed_node_id.is_none();
     targets.apply(api, args, &mut request).await?;
-    let id = id.unwrap_or_else(JobId::generate);
+    let (given_id, id) = (id.clone(), id.unwrap_or_else(JobId::generate));
     request.job_id = Some(id.to_string());
     request.policy = policy(args.max_attempts, args.deadline, request.policy);
     request.priority = args.priority.or(request.priority);
     if args.dry_run {
-        output::print(format, &preview(request)?, output::preview);
+        output::print(
+            format,
+            &dry_run::preview(api, request, given_id.as_ref()).await?,
+            output::preview,
+        );
         return Ok(());
     }
     let first_target = request.target_nodes.iter().flatten().next().cloned();
@@ -311,22 +311,4 @@ struct ManifestRequest {
     chosen_by: Option<ChosenBy>,
     #[serde(skip_serializing_if = "Option::is_none")]
     base: Option<ModelRef>,
-}
-
-/// Validates locally: a master would ignore `dry_run` in a request with a manifest and create the job.
-fn preview(request: CreateJobRequest) -> Result<JobPreview, Failure> {
-    let job = validate(request, ValidateOptions::default()).map_err(|faults| Failure::invalid(&faults))?;
-    Ok(JobPreview {
-        files: job
-            .manifest
-            .files
-            .iter()
-            .map(|f| (f.path.clone(), f.size_bytes))
-            .collect(),
-        total_size_bytes: job.manifest.total_size_bytes,
-        model_ref: job.manifest.model,
-        seed_node_id: job.seed,
-        target_nodes: job.targets,
-        warnings: job.warnings,
-    })
 }

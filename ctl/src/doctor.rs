@@ -6,10 +6,12 @@ mod nodes;
 mod probe;
 mod report;
 mod survey;
+mod tokens;
+mod versions;
 mod work;
 
 use crate::{
-    cli::{Cli, Format, OutputArgs},
+    cli::{Cli, OutputArgs},
     error::Failure,
     output,
 };
@@ -29,7 +31,7 @@ pub enum Command {
 type Inspect = fn(&Survey, &mut Check);
 
 /// The checks that need a response from at least one master.
-const CHECKS: [(&str, Inspect); 12] = [
+const CHECKS: [(&str, Inspect); 13] = [
     ("quorum", masters::quorum),
     ("masters", masters::members),
     ("nodes", nodes::status),
@@ -37,8 +39,9 @@ const CHECKS: [(&str, Inspect); 12] = [
     ("storage", nodes::storage),
     ("sources", nodes::sources),
     ("certificates", hosts::certificates),
+    ("tokens", tokens::expiry),
     ("clocks", hosts::clocks),
-    ("versions", hosts::versions),
+    ("versions", versions::compare),
     ("jobs", work::jobs),
     ("pins", work::pins),
     ("models", work::models),
@@ -57,11 +60,7 @@ pub async fn run(cli: &Cli, Command::Doctor(args): &Command) -> Result<(), Failu
         })
     }));
     let report = Report::new(checks);
-    output::print(
-        if cli.json { Format::Json } else { args.output },
-        &report,
-        Report::text,
-    );
+    output::print(cli.format(args), &report, Report::text);
     match report.failed().as_slice() {
         [] => Ok(()),
         names => Err(Failure::Job(format!("failed checks: {}", names.join(", ")))),

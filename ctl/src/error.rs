@@ -4,8 +4,17 @@ use crate::output;
 use mooncake_proto::{
     api::{Problem, ProblemCode},
     manifest::Fault,
-    text::{escape, escape_lines},
+    text::{escape, escape_json, escape_lines},
 };
+use serde_json::json;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+static PRINTS_JSON: AtomicBool = AtomicBool::new(false);
+
+/// Makes [`Failure::print`] write each error as one line of JSON.
+pub fn print_as_json() {
+    PRINTS_JSON.store(true, Ordering::Relaxed);
+}
 
 /// Why a command did not succeed.
 #[derive(Debug, thiserror::Error)]
@@ -60,13 +69,36 @@ impl Failure {
         }
     }
 
-    /// Tells the person.
+    /// Writes the error to standard error.
     pub fn print(&self) {
-        eprintln!(
-            "{} {}",
-            output::red_on_stderr("mooncakectl:"),
-            escape_lines(&self.to_string())
-        );
+        self.print_message(&self.to_string());
+    }
+
+    /// Prints an error that concerns one of several objects.
+    pub(crate) fn print_about(&self, subject: &str) {
+        self.print_message(&format!("{subject}: {self}"));
+    }
+
+    fn print_message(&self, message: &str) {
+        if !PRINTS_JSON.load(Ordering::Relaxed) {
+            return eprintln!(
+                "{} {}",
+                output::red_on_stderr("mooncakectl:"),
+                escape_lines(message)
+            );
+        }
+        let code = match self {
+            Self::Job(_) => "failed".into(),
+            Self::Usage(_) => "usage".into(),
+            Self::Refused(problem) => output::name(problem.code),
+            Self::Unreachable(_) => "unreachable".into(),
+            Self::Interrupted(_) => "interrupted".into(),
+        };
+        let mut error = json!({"code": code, "message": message, "exit_code": self.exit_code()});
+        if let Self::Refused(problem) = self {
+            error["problem"] = json!(problem);
+        }
+        eprintln!("{}", escape_json(&json!({ "error": error }).to_string()));
     }
 }
 

@@ -20,6 +20,7 @@ mod dev;
 mod distribute;
 mod doctor;
 pub mod error;
+mod jobs;
 mod labels;
 mod man;
 pub mod manifest;

@@ -36,6 +36,13 @@ pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> 
         None | Some(ModelsCommand::List) => {
             output::print(format, &list(api, None).await?, output::model_list)
         }
+        Some(ModelsCommand::ListMatching(filter)) => {
+            let list = match &filter.node {
+                Some(node) => on_node(api, &crate::nodes::get(api, node).await?.node_id).await?,
+                None => list(api, None).await?,
+            };
+            output::print(format, &list, output::model_list)
+        }
         Some(ModelsCommand::Get(name)) => {
             let view = resolve(api, name).await?;
             let query = view
@@ -76,13 +83,31 @@ pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> 
 
 /// Every version of `model_id`, or of all models.
 pub async fn list(api: &Api, model_id: Option<&str>) -> Result<ModelList, Failure> {
+    pages(api, model_id.map(|id| ("model_id", id))).await
+}
+
+/// The versions with a placement on `node`.
+pub async fn on_node(api: &Api, node: &NodeId) -> Result<ModelList, Failure> {
+    match pages(api, Some(("node", node.as_str()))).await {
+        // Older masters lack the filter.
+        Err(error) if error.is(ProblemCode::InvalidParameter) => {
+            let mut all = list(api, None).await?;
+            all.models
+                .retain(|model| model.placements.iter().any(|p| p.node_id == *node));
+            Ok(all)
+        }
+        other => other,
+    }
+}
+
+async fn pages(api: &Api, filter: Option<(&str, &str)>) -> Result<ModelList, Failure> {
     let mut all = ModelList {
         models: Vec::new(),
         next_page_token: None,
     };
     loop {
         let mut query = vec![("limit", crate::api::PAGE.to_string())];
-        query.extend(model_id.map(|id| ("model_id", id.to_owned())));
+        query.extend(filter.map(|(name, value)| (name, value.to_owned())));
         query.extend(all.next_page_token.take().map(|t| ("page_token", t)));
         let page: ModelList = api.get(&["api", "v1", "models"], &query).await?;
         all.models.extend(page.models);

@@ -23,6 +23,14 @@ const MAX_FAILED_ROUNDS: u32 = 3;
 pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> Result<(), Failure> {
     match command {
         None | Some(NodesCommand::List) => output::print(format, &list(api).await?, output::node_list),
+        Some(NodesCommand::Get { node }) => {
+            let details = output::NodeDetails {
+                node: get(api, node).await?,
+                models: crate::models::on_node(api, node).await?.models,
+                jobs: crate::jobs::unfinished(api, Some(node.as_str())).await?,
+            };
+            output::print(format, &details, output::node_details);
+        }
         Some(NodesCommand::Drain {
             node,
             wait,
@@ -71,6 +79,10 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
 
 pub async fn list(api: &Api) -> Result<NodeList, Failure> {
     api.get(&["api", "v1", "nodes"], &[]).await
+}
+
+pub async fn get(api: &Api, node: &NodeId) -> Result<NodeView, Failure> {
+    api.get(&["api", "v1", "nodes", node.as_str()], &[]).await
 }
 
 async fn post(api: &Api, node: &NodeId, action: &str) -> Result<DrainProgress, Failure> {

@@ -2,18 +2,21 @@
 //! honoured.
 
 mod lifecycle;
+mod node;
 pub(crate) mod table;
+pub(crate) mod waiting;
 
 pub(crate) use lifecycle::model_details;
 pub(crate) use lifecycle::refs;
 pub use lifecycle::{deleted, deletions, drain, model, preview};
+pub(crate) use node::{NodeDetails, node_details};
 
 use crate::{cli::Format, error::Failure};
 use comfy_table::{Cell, Color};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mooncake_proto::api::{
-    ClusterHealth, ClusterStatus, JobList, JobSnapshot, JobStatus, MembershipAnswer, ModelList, NodeList,
-    NodeStatus, PlacementState, Transfer, Warning,
+    ClusterHealth, ClusterStatus, JobDetails, JobEntry, JobList, JobOrigin, JobPage, JobSnapshot, JobStatus,
+    MembershipAnswer, ModelList, NodeList, NodeStatus, PlacementState, Transfer, Warning,
 };
 use mooncake_proto::{
     backup::BackupInfo,
@@ -59,7 +62,7 @@ pub fn is_live() -> bool {
 /// A bar over bytes; hidden where nobody looks.
 pub fn bytes_bar(total: u64, what: &'static str) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
-    let style = "{msg} {bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta}";
+    let style = "{msg} {bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta} left";
     bar.set_style(ProgressStyle::with_template(style).expect("a valid template"));
     bar.set_message(what);
     bar
@@ -184,12 +187,34 @@ fn shown(text: Option<&str>) -> &str {
     text.unwrap_or("-")
 }
 
-/// `jobs list`.
+/// `jobs list`, without kinds, creators and reasons.
 pub fn job_list(list: &JobList) -> String {
+    let mut page = JobPage::default();
+    page.jobs.extend(
+        list.jobs
+            .iter()
+            .map(|job| JobEntry::new(job.clone(), JobOrigin::default(), None)),
+    );
+    page.next_page_token.clone_from(&list.next_page_token);
+    job_page(&page)
+}
+
+pub(crate) fn job_page(page: &JobPage) -> String {
+    match page.next_page_token {
+        None if page.jobs.is_empty() => "no jobs".into(),
+        None => job_table(&page.jobs),
+        Some(_) => job_table(&page.jobs) + "(there are more: raise --limit)\n",
+    }
+}
+
+fn job_table(jobs: &[JobEntry]) -> String {
     let mut t = table(&[
-        "JOB", "STATUS", "PRIORITY", "MODEL", "STAGED", "BYTES", "CREATED", "ERROR",
+        "JOB", "STATUS", "PRIORITY", "MODEL", "STAGED", "BYTES", "CREATED", "KIND", "BY", "WAITING", "ERROR",
     ]);
-    for job in &list.jobs {
+    for JobEntry {
+        job, origin, wait, ..
+    } in jobs
+    {
         let p = &job.progress;
         t.add_row(vec![
             cell(&job.job_id),
@@ -199,22 +224,18 @@ pub fn job_list(list: &JobList) -> String {
             cell(format!("{}/{}", p.placements_staged, p.placements_total)),
             cell(format!("{}%", percent(p.bytes_staged, p.bytes_total))),
             cell(&job.created_at),
+            cell(shown(origin.kind.map(name).as_deref())),
+            cell(shown(origin.created_by.as_deref())),
+            cell(shown(wait.as_ref().map(waiting::describe).as_deref())),
             cell(shown(job.last_error.as_deref())),
         ]);
     }
-    let more = list
-        .next_page_token
-        .is_some()
-        .then_some("(there are more: raise --limit)\n");
-    if list.jobs.is_empty() && more.is_none() {
-        return "no jobs".into();
-    }
-    render(t) + more.unwrap_or_default()
+    render(t)
 }
 
-/// `jobs get`, and the end of a watch.
+/// A job that was just created.
 pub fn job(job: &JobSnapshot) -> String {
-    job_details(job, None, true)
+    job_details(&JobDetails::new(job.clone(), None), true)
 }
 
 /// The bytes on the wire, if compression has saved any.
@@ -225,10 +246,13 @@ pub(crate) fn wire(transfer: &Transfer) -> Option<String> {
         .then(|| format!("{} for {} ({share:.1}%)", bytes(wire_bytes), bytes(content_bytes)))
 }
 
-pub(crate) fn job_details(job: &JobSnapshot, transfer: Option<&Transfer>, with_error: bool) -> String {
+pub(crate) fn job_details(details: &JobDetails, with_error: bool) -> String {
+    let (job, transfer, origin) = (&details.job, details.transfer.as_ref(), &details.origin);
     let p = &job.progress;
+    let left = waiting::time_left(p).filter(|_| !job.status.is_terminal());
+    let left = left.map_or(String::new(), |left| format!(", {left}"));
     let mut text = format!(
-        "job     {}\nstatus  {}\nmodel   {}\nseed    {}\nbytes   {} of {} ({}%), {}/s\n",
+        "job     {}\nstatus  {}\nmodel   {}\nseed    {}\nbytes   {} of {} ({}%), {}/s{left}\n",
         escape(job.job_id.as_str()),
         name(job.status),
         escape(&job.model_ref.to_string()),
@@ -247,15 +271,25 @@ pub(crate) fn job_details(job: &JobSnapshot, transfer: Option<&Transfer>, with_e
     for (status, at) in &job.transitions {
         text += &line("", format!("{at} {}", name(status)));
     }
+    for (label, value) in [
+        ("kind", &origin.kind.map(name)),
+        ("pin", &origin.pin),
+        ("by", &origin.created_by),
+    ] {
+        text.extend(value.iter().map(|value| line(label, value)));
+    }
     if job.priority != 0 {
         text.push_str(&format!("priority {}\n", job.priority));
     }
     if with_error && let Some(error) = &job.last_error {
         text += &line("error", error);
     }
-    if let Some(what) = &job.waiting_for {
-        text += &line("waits", what);
-    }
+    let reasons = waiting::lines(&details.waiting);
+    // Older masters give only `waiting_for`.
+    let reasons = reasons
+        .iter()
+        .chain(job.waiting_for.iter().filter(|_| details.waiting.is_empty()));
+    text.extend(reasons.map(|reason| line("waits", reason)));
     text += &warning_lines(&job.warnings);
     let is_job_error = |error: &str| {
         let cause = error.trim_start_matches("seed failed: ");

@@ -1,8 +1,10 @@
 //! `pin …` and `apply`.
 
+mod apply;
 mod args;
 mod file;
 mod output;
+mod values;
 
 pub use args::Command;
 pub use output::wanted;
@@ -13,7 +15,7 @@ use crate::{
     distribute::{Input, LISTING_TIME},
     error::Failure,
     models,
-    output::{names, note, print, warn},
+    output::{names, note, print, waiting::Reported, warn},
     signature::Detached,
 };
 use args::{ChangeArgs, PinArgs, PinCommand};
@@ -21,31 +23,55 @@ use mooncake_files::{describe_filters, is_incomplete};
 use mooncake_proto::{
     api::{
         ApplyPin, PinApplied, PinDetails, PinOutcome, PinSpec, PinStatus, PinView, ProblemCode, RollbackPin,
-        Warning,
+        Wait, Warning,
     },
     ids::ModelRef,
     text::escape,
 };
-use std::{path::Path, time::Duration};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
 const PINS: [&str; 3] = ["api", "v1", "pins"];
 /// Shorter than the first retry delay, so that `--watch` sees a failure.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Between two looks at the jobs of a watched pin.
+const REASONS_INTERVAL: Duration = Duration::from_secs(2);
+/// Jobs of one pin whose reasons are read.
+const MAX_JOBS: usize = 16;
 
 pub async fn run(cli: &Cli, command: &Command) -> Result<(), Failure> {
     let api = &cli.api()?;
     let (Command::Pin { output, .. } | Command::Apply { output, .. }) = command;
-    let format = if cli.json { Format::Json } else { output.output };
+    let format = cli.format(output);
     match command {
         Command::Pin { command, .. } => pin(api, command.as_ref().unwrap_or(&PinCommand::List), format).await,
-        Command::Apply { file, change, .. } => apply(api, file, *change, format).await,
+        Command::Apply {
+            file, prune, change, ..
+        } => apply::run(api, file, *prune, *change, format).await,
     }
 }
 
 async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Failure> {
     match command {
         PinCommand::List => print(format, &api.get(&PINS, &[]).await?, output::list),
-        PinCommand::Get { name } => print(format, &get(api, name).await?, output::get),
+        PinCommand::Get { name } => {
+            let details = get(api, name).await?;
+            let waiting = reasons(api, &details.pin).await;
+            print(format, &output::Status { details, waiting }, output::get);
+        }
+        PinCommand::History { name } => {
+            let history = match api.get(&["api", "v1", "pins", name, "history"], &[]).await {
+                Err(error) if error.is(ProblemCode::NotFound) => {
+                    return Err(Failure::usage(
+                        "the masters keep no history of pins. Upgrade them to 0.2.0 or later",
+                    ));
+                }
+                other => other?,
+            };
+            print(format, &history, output::history);
+        }
         PinCommand::Create {
             name,
             source,
@@ -100,12 +126,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             print(format, &pin, output::details);
         }
         PinCommand::Delete { name } => {
-            let before = get(api, name).await?.pin;
-            let pin = match api.delete(&["api", "v1", "pins", name], &[]).await {
-                // A try whose response was lost has deleted it.
-                Err(e) if e.is(ProblemCode::PinNotFound) => before,
-                other => other?,
-            };
+            let pin = delete(api, get(api, name).await?.pin).await?;
             print(format, &pin, |_| {
                 format!("pin {name} deleted. Its models stay staged: see `mooncakectl models`")
             });
@@ -116,6 +137,30 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
 
 async fn get(api: &Api, name: &str) -> Result<PinDetails, Failure> {
     api.get(&["api", "v1", "pins", name], &[]).await
+}
+
+async fn delete(api: &Api, pin: PinView) -> Result<PinView, Failure> {
+    match api.delete(&["api", "v1", "pins", &pin.name], &[]).await {
+        // A try whose response was lost has deleted it.
+        Err(e) if e.is(ProblemCode::PinNotFound) => Ok(pin),
+        other => other,
+    }
+}
+
+/// What the pin's jobs are waiting for. It is advisory, so a job that cannot be read is skipped.
+async fn reasons(api: &Api, pin: &PinView) -> Vec<Wait> {
+    let mut waits = Vec::new();
+    for id in output::versions(pin)
+        .flat_map(|(_, version)| &version.jobs)
+        .take(MAX_JOBS)
+    {
+        match crate::watch::details(api, id).await {
+            Ok(job) => waits.extend(job.waiting),
+            Err(Failure::Unreachable(_)) => break,
+            Err(_) => {}
+        }
+    }
+    waits
 }
 
 /// Older masters refuse the added fields, so they are sent only if they matter.
@@ -288,38 +333,6 @@ async fn submit(api: &Api, request: Request, change: ChangeArgs, format: Format)
     Ok(())
 }
 
-/// A pin whose source or settings are refused does not hold up the others.
-async fn apply(api: &Api, path: &Path, change: ChangeArgs, format: Format) -> Result<(), Failure> {
-    let (mut results, mut refused) = (Vec::new(), Vec::new());
-    for entry in file::read(path)? {
-        let sent = async {
-            let settings = entry.args.settings(PinSpec::default())?;
-            let (mut request, _) = request(api, &entry.name, Some(&entry.source), &entry.args).await?;
-            request.pin.settings = settings;
-            send(api, request, change).await
-        };
-        match sent.await {
-            Ok(applied) => results.push(applied),
-            Err(error @ Failure::Unreachable(_)) => return Err(error),
-            Err(error) => {
-                Failure::Usage(format!("pin {}: {error}", entry.name)).print();
-                refused.push(entry.name);
-            }
-        }
-    }
-    let (results, changes): (Vec<_>, Vec<_>) = results.into_iter().unzip();
-    print(format, &results, |results| {
-        results.iter().map(output::outcome).collect()
-    });
-    if !refused.is_empty() {
-        return Err(Failure::Usage(format!("not applied: {}", names(refused))));
-    }
-    for (applied, did) in results.into_iter().zip(changes).filter(|_| change.watch) {
-        wait(api, applied.pin, did).await?;
-    }
-    Ok(())
-}
-
 /// During an update, the default is the version that is still current.
 async fn rollback_target(api: &Api, pin: &PinView, revision: Option<&str>) -> Result<ModelRef, Failure> {
     let kept: Vec<_> = [&pin.current]
@@ -368,7 +381,7 @@ async fn wait(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failur
         Some(_) if change != Change::Targets => Some(1),
         _ => (change != Change::None && pin.settings.count.is_none()).then_some(pin.nodes),
     };
-    let mut shown = String::new();
+    let (mut shown, mut reported, mut asked) = (String::new(), Reported::default(), Instant::now());
     loop {
         let pin = get(api, name).await?.pin;
         let wanted = output::wanted(&pin);
@@ -389,6 +402,12 @@ async fn wait(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failur
         if progress != shown {
             note(format!("pin {name}: {progress}"));
             shown = progress;
+        }
+        if asked.elapsed() >= REASONS_INTERVAL {
+            for line in reported.news(&reasons(api, &pin).await) {
+                note(format!("pin {name}: {line}"));
+            }
+            asked = Instant::now();
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

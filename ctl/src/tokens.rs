@@ -2,7 +2,7 @@
 
 use crate::{
     api::Api,
-    cli::{Cli, Format, OutputArgs},
+    cli::{Cli, OutputArgs},
     error::Failure,
     output::{
         self, note,
@@ -12,12 +12,13 @@ use crate::{
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use mooncake_proto::{
     api::{
-        CreateToken, ProblemCode, Role, TokenCreated, TokenList, TokenView, WhoAmI, generate_token,
-        hub_spelling,
+        CallerDetails, CreateToken, NewToken, ProblemCode, Role, TokenDetails, TokenLimits, TokenRequest,
+        Tokens, generate_token, hub_spelling,
     },
     digest::Digest,
     text::escape,
 };
+use std::time::Duration;
 
 const TOKENS: [&str; 3] = ["api", "v1", "tokens"];
 
@@ -47,73 +48,112 @@ pub enum TokenCommand {
         /// of mct_
         #[arg(long)]
         hf: bool,
+        /// Limit the token to these model ids; a final * matches any text, as in 'team-a/*'. Repeatable or comma-separated
+        #[arg(long, value_name = "PATTERN,...", value_delimiter = ',')]
+        models: Option<Vec<String>>,
+        /// URL prefixes and directories that it may download from, such as s3://team-a/. Repeatable or comma-separated
+        /// [default: none with --models, otherwise all]
+        #[arg(long, value_name = "PREFIX,...", value_delimiter = ',')]
+        sources: Option<Vec<String>>,
+        /// Lifetime, e.g. 30d [default: it does not expire]
+        #[arg(long, value_name = "DURATION", value_parser = mooncake_program::units::positive_duration)]
+        expires: Option<Duration>,
     },
-    /// List the names and roles of all tokens
+    /// List the names, roles, scopes and expiry of all tokens
     List,
     /// Revoke a token
     Revoke {
         /// The token's name
         name: String,
     },
-    /// Show the name and role of the token in use
+    /// Show the name, role, scope and expiry of the token in use
     Whoami,
 }
 
 pub async fn run(cli: &Cli, Command::Token { command, output }: &Command) -> Result<(), Failure> {
     let api = cli.api()?;
-    let format = if cli.json { Format::Json } else { output.output };
+    let format = cli.format(output);
     match command {
-        TokenCommand::Create { name, role, hf } => {
-            let mut created = create(&api, name, *role).await?;
-            if *hf {
-                created.token = created.token.as_deref().map(hub_spelling);
-            }
-            output::print(format, &created, |created| {
-                created.token.clone().unwrap_or_default()
+        TokenCommand::Create {
+            name,
+            role,
+            hf,
+            models,
+            sources,
+            expires,
+        } => {
+            // The secret is generated here, so that a lost response cannot lose it.
+            let secret = generate_token();
+            let mut request = TokenRequest::from(CreateToken {
+                name: name.clone(),
+                role: *role,
+                sha256: Some(Digest::sha256(secret.as_bytes()).to_string()),
             });
-            if whoami(&api).await.is_ok_and(|caller| !caller.tokens_enabled) {
+            let trimmed = |texts: &Vec<String>| texts.iter().map(|text| text.trim().to_owned()).collect();
+            (request.models, request.sources) = (models.as_ref().map(trimmed), sources.as_ref().map(trimmed));
+            request.expires_in_s = expires.map(|lifetime| lifetime.as_secs().max(1));
+            let details = create(&api, &request).await?;
+            let secret = if *hf { hub_spelling(&secret) } else { secret };
+            let created = NewToken::new(details, Some(secret.clone()));
+            output::print(format, &created, |_| secret);
+            if let Some(time) = &created.details.limits.expires_at {
+                note(format!("the token expires at {time}"));
+            }
+            if *role == Role::Operate && models.is_some() && sources.is_none() {
+                note("warning: without --sources, the token cannot download from any source");
+            }
+            if whoami(&api).await.is_ok_and(|caller| !caller.who.tokens_enabled) {
                 note("tokens are not enforced until the masters run with --admin-token-file");
             }
         }
         TokenCommand::List => output::print(format, &api.get(&TOKENS, &[]).await?, token_table),
         TokenCommand::Revoke { name } => {
             output::print(format, &revoke(&api, name).await?, |token| {
-                format!("revoked {}", escape(&token.name))
+                format!("revoked {}", escape(&token.view.name))
             });
         }
-        TokenCommand::Whoami => output::print(format, &whoami(&api).await?, |caller| match &caller.name {
-            Some(name) => format!("{}: {}", escape(name), caller.role),
-            None => "tokens are disabled: every caller is an admin".into(),
-        }),
+        TokenCommand::Whoami => output::print(format, &whoami(&api).await?, caller_text),
     }
     Ok(())
 }
 
-async fn whoami(api: &Api) -> Result<WhoAmI, Failure> {
+pub(crate) async fn whoami(api: &Api) -> Result<CallerDetails, Failure> {
     api.get(&["api", "v1", "whoami"], &[]).await
 }
 
-/// Generates the secret locally, so that a lost response cannot lose it.
-async fn create(api: &Api, name: &str, role: Role) -> Result<TokenCreated, Failure> {
-    let token = generate_token();
-    let request = CreateToken {
-        name: name.to_owned(),
-        role,
-        sha256: Some(Digest::sha256(token.as_bytes()).to_string()),
+async fn create(api: &Api, request: &TokenRequest) -> Result<TokenDetails, Failure> {
+    let too_old = |outcome: &str| {
+        Failure::usage(format!(
+            "the masters do not support --models, --sources or --expires. Upgrade every master to 0.2.0 or later. {outcome}"
+        ))
     };
-    let view = api.post(&TOKENS, Some(&request)).await?;
-    Ok(TokenCreated {
-        view,
-        token: Some(token),
-    })
+    let token: TokenDetails = match api.post(&TOKENS, Some(request)).await {
+        Err(Failure::Refused(problem))
+            if problem.errors.iter().any(|fault| fault.code == "unknown_member") =>
+        {
+            return Err(too_old("No token was created"));
+        }
+        other => other?,
+    };
+    // Released masters refuse unknown fields. Should one be dropped nevertheless, nobody gets to see the secret.
+    let is_scoped = request.models.is_some() || request.sources.is_some();
+    if (is_scoped && token.limits.scope.is_none())
+        || (request.expires_in_s.is_some() && token.limits.expires_at.is_none())
+    {
+        return Err(too_old(match revoke(api, &request.name).await {
+            Ok(_) => "They stored the token without its limits, so it was revoked",
+            Err(_) => "They stored the token without its limits, and its secret was discarded. Revoke it",
+        }));
+    }
+    Ok(token)
 }
 
-async fn revoke(api: &Api, name: &str) -> Result<TokenView, Failure> {
-    let TokenList { tokens } = api.get(&TOKENS, &[]).await?;
+async fn revoke(api: &Api, name: &str) -> Result<TokenDetails, Failure> {
+    let Tokens { tokens, .. } = api.get(&TOKENS, &[]).await?;
     // The argument is neither sent nor echoed until it is known to be a name and not a secret.
     let token = tokens
         .into_iter()
-        .find(|token| token.name == name)
+        .find(|token| token.view.name == name)
         .ok_or_else(|| Failure::usage("no token has this name. 'mooncakectl token list' shows the names"))?;
     match api.delete(&["api", "v1", "tokens", name], &[]).await {
         // An attempt whose response was lost has revoked it.
@@ -122,13 +162,49 @@ async fn revoke(api: &Api, name: &str) -> Result<TokenView, Failure> {
     }
 }
 
-fn token_table(list: &TokenList) -> String {
+/// Its models, sources and expiry.
+fn limits(limits: &TokenLimits) -> [String; 3] {
+    let (models, sources) = match &limits.scope {
+        None => ("all".into(), "all".into()),
+        Some(scope) if scope.sources.is_empty() => (scope.models.join(","), "none".into()),
+        Some(scope) => (scope.models.join(","), scope.sources.join(",")),
+    };
+    let expiry = match &limits.expires_at {
+        None => "never".into(),
+        Some(time) if limits.expired => format!("{time} (expired)"),
+        Some(time) if limits.expires_soon => format!("{time} (soon)"),
+        Some(time) => time.clone(),
+    };
+    [models, sources, expiry]
+}
+
+fn caller_text(caller: &CallerDetails) -> String {
+    let Some(name) = &caller.who.name else {
+        return "tokens are disabled: every caller is an admin".into();
+    };
+    let mut text = format!("{}: {}\n", escape(name), caller.who.role);
+    if caller.limits != TokenLimits::default() {
+        let lines = ["models", "sources", "expires"]
+            .into_iter()
+            .zip(limits(&caller.limits));
+        text.extend(lines.map(|(label, value)| output::line(label, value)));
+    }
+    text
+}
+
+fn token_table(list: &Tokens) -> String {
     if list.tokens.is_empty() {
         return "no tokens".into();
     }
-    let mut rows = table(&["NAME", "ROLE", "CREATED"]);
+    let mut rows = table(&["NAME", "ROLE", "CREATED", "MODELS", "SOURCES", "EXPIRES"]);
     for token in &list.tokens {
-        rows.add_row(vec![cell(&token.name), cell(token.role), cell(&token.created_at)]);
+        let mut row = vec![
+            cell(&token.view.name),
+            cell(token.view.role),
+            cell(&token.view.created_at),
+        ];
+        row.extend(limits(&token.limits).map(cell));
+        rows.add_row(row);
     }
     render(rows)
 }

@@ -1,13 +1,18 @@
 //! `wait`: blocks until a node has a model, and prints its directory.
 
+mod reason;
+
 use crate::{
     api::{Api, BAD_CERTIFICATE},
     cli::{Cli, ModelName},
     error::Failure,
+    output::waiting::without_digits,
 };
 use mooncake_program::{input, units};
-use mooncake_proto::{catalog, names::NodeCatalog, text::escape};
+use mooncake_proto::{catalog, ids::ModelRef, names::NodeCatalog, text::escape};
 use std::{
+    cell::RefCell,
+    collections::HashSet,
     io::ErrorKind,
     path::{Path, PathBuf},
     time::Duration,
@@ -56,8 +61,12 @@ enum Source {
     Node(Url, Api),
 }
 
-/// The directory, or the reason to keep waiting.
-type Lookup = Result<PathBuf, String>;
+enum Lookup {
+    Found(PathBuf),
+    /// The node works, and a transfer may explain the delay. Has the reason to give otherwise.
+    Missing(String),
+    Failed(String),
+}
 
 pub async fn run(cli: &Cli, Command::Wait(args): &Command) -> Result<(), Failure> {
     let source = match (&args.root, args.node.clone()) {
@@ -67,30 +76,42 @@ pub async fn run(cli: &Cli, Command::Wait(args): &Command) -> Result<(), Failure
             Source::Node(url.clone(), cli.api_at(&[url])?)
         }
     };
+    let reason = RefCell::new(None);
+    let path = tokio::select! {
+        biased;
+        never = reason::track(cli, &source, &args.name, &reason) => match never {},
+        path = poll(&source, args, &reason) => path?,
+    };
+    match cli.json {
+        true => println!("{}", serde_json::json!({ "path": path.to_string_lossy() })),
+        false => println!("{}", path.display()),
+    }
+    Ok(())
+}
+
+async fn poll(
+    source: &Source,
+    args: &WaitArgs,
+    transfer: &RefCell<Option<String>>,
+) -> Result<PathBuf, Failure> {
     let (name, start, deadline) = (&args.name, Instant::now(), args.deadline.unwrap_or(Duration::MAX));
-    let mut last_reason = String::new();
+    let mut printed = HashSet::new();
     loop {
-        let lookup = match &source {
+        let lookup = match source {
             Source::Root(root) => read(root, name)?,
             Source::Node(url, api) => ask(url, api, name, deadline.saturating_sub(start.elapsed())).await?,
         };
         let reason = match lookup {
-            Ok(path) if cli.json => {
-                println!("{}", serde_json::json!({ "path": path.to_string_lossy() }));
-                return Ok(());
-            }
-            Ok(path) => {
-                println!("{}", path.display());
-                return Ok(());
-            }
-            Err(reason) => format!("waiting for {:?}: {}", name.model, escape(&reason)),
+            Lookup::Found(path) => return Ok(path),
+            Lookup::Missing(reason) => transfer.borrow().clone().unwrap_or(reason),
+            Lookup::Failed(reason) => reason,
         };
+        let reason = format!("waiting for {:?}: {}", name.model, escape(&reason));
         if start.elapsed() >= deadline {
             return Err(Failure::Job(format!("timed out {reason}")));
         }
-        if reason != last_reason {
+        if printed.insert(without_digits(&reason)) {
             eprintln!("{reason}");
-            last_reason = reason;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -110,14 +131,12 @@ fn read(root: &Path, name: &ModelName) -> Result<Lookup, Failure> {
             )));
         }
     };
-    Ok(catalog.and_then(|catalog| {
-        let path = root.join(locate(catalog, name)?);
-        if path.is_dir() {
-            Ok(path)
-        } else {
-            Err(format!("{path:?} was removed"))
-        }
-    }))
+    Ok(
+        match catalog.map_or_else(Lookup::Failed, |catalog| locate(catalog, root, name)) {
+            Lookup::Found(path) if !path.is_dir() => Lookup::Missing(format!("{path:?} was removed")),
+            other => other,
+        },
+    )
 }
 
 async fn ask(url: &Url, api: &Api, name: &ModelName, limit: Duration) -> Result<Lookup, Failure> {
@@ -125,7 +144,7 @@ async fn ask(url: &Url, api: &Api, name: &ModelName, limit: Duration) -> Result<
     let cause = match tokio::time::timeout(limit.max(MIN_REQUEST_TIME), request).await {
         Ok(Ok(catalog)) => {
             let root = PathBuf::from(&catalog.root);
-            return Ok(locate(catalog, name).map(|path| root.join(path)));
+            return Ok(locate(catalog, &root, name));
         }
         // The second line has the address and the cause; the others are about masters.
         Ok(Err(Failure::Unreachable(text))) => text.lines().nth(1).unwrap_or(&text).trim().to_owned(),
@@ -135,20 +154,22 @@ async fn ask(url: &Url, api: &Api, name: &ModelName, limit: Duration) -> Result<
     if cause.contains(BAD_CERTIFICATE) {
         return Err(Failure::Unreachable(format!("cannot trust the node at {cause}")));
     }
-    Ok(Err(format!(
+    Ok(Lookup::Failed(format!(
         "cannot reach the node at {cause}. Check --node, or use --root"
     )))
 }
 
-fn locate(mut catalog: NodeCatalog, name: &ModelName) -> Lookup {
+fn fits(name: &ModelName, model: &ModelRef) -> bool {
     let fits = |wanted: &Option<String>, value: &str| wanted.as_deref().is_none_or(|wanted| value == wanted);
-    catalog
-        .versions
-        .retain(|v| fits(&name.format, &v.model.format) && fits(&name.provider, &v.model.provider));
+    fits(&name.format, &model.format) && fits(&name.provider, &model.provider)
+}
+
+fn locate(mut catalog: NodeCatalog, root: &Path, name: &ModelName) -> Lookup {
+    catalog.versions.retain(|version| fits(name, &version.model));
     match catalog.locate(&name.model) {
-        Some(version) if version.intact => Ok(version.path.clone()),
-        Some(version) => Err(format!("the copy of {} needs repair", version.model)),
-        None => Err(
+        Some(version) if version.intact => Lookup::Found(root.join(&version.path)),
+        Some(version) => Lookup::Missing(format!("the copy of {} needs repair", version.model)),
+        None => Lookup::Missing(
             "it is not staged on this node. See `mooncakectl jobs list` and `mooncakectl pin list`".into(),
         ),
     }

@@ -4,7 +4,10 @@ use crate::{
     api::Api,
     cli::Format,
     error::Failure,
-    output::{self, bytes, name, percent},
+    output::{
+        self, bytes, name, percent,
+        waiting::{self, Reported},
+    },
 };
 use indicatif::{ProgressBar, ProgressStyle};
 use mooncake_proto::{
@@ -18,11 +21,12 @@ use std::time::{Duration, Instant};
 /// byte counts, long where only changes are printed.
 const WAIT_BAR: Duration = Duration::from_secs(1);
 const WAIT_LINES: Duration = Duration::from_secs(5);
-const WAIT_QUIET: Duration = Duration::from_secs(20);
 /// How long unreachable masters are waited for: transfers go on without them.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// A line of progress is worth it after so many per cent.
 const LINE_EVERY_PERCENT: u64 = 10;
+/// Lines of reasons below the bar.
+const BAR_REASONS: usize = 4;
 
 /// One look at a job.
 pub async fn get(api: &Api, id: &JobId) -> Result<JobSnapshot, Failure> {
@@ -55,7 +59,8 @@ pub(crate) async fn created(
             output::names(&job.target_nodes)
         ));
         output::warn(&job.warnings);
-        return finish(&until_finished(api, id, format).await?, &job.warnings, format);
+        let last = until_finished(api, details(api, id).await?, format).await?;
+        return finish(&last, &job.warnings, format);
     }
     if job.status == JobStatus::Failed {
         return finish(&JobDetails::new(job, None), &[], format);
@@ -67,24 +72,32 @@ pub(crate) async fn created(
 /// Prints a finished job without the warnings already `shown`. Its error goes to standard error only.
 fn finish(details: &JobDetails, shown: &[Warning], format: Format) -> Result<(), Failure> {
     output::print(format, details, |details| {
-        let mut job = details.job.clone();
-        job.warnings.retain(|warning| !shown.contains(warning));
-        output::job_details(&job, details.transfer.as_ref(), false)
+        let mut details = details.clone();
+        details.job.warnings.retain(|warning| !shown.contains(warning));
+        output::job_details(&details, false)
     });
     outcome(&details.job)
 }
 
 /// Follows `id`; the last snapshot is printed in `format`. Fails if the job did not complete.
 pub async fn follow(api: &Api, id: &JobId, format: Format) -> Result<(), Failure> {
-    finish(&until_finished(api, id, format).await?, &[], format)
+    follow_from(api, details(api, id).await?, format).await
 }
 
-async fn until_finished(api: &Api, id: &JobId, format: Format) -> Result<JobDetails, Failure> {
-    let mut view = View::new(format);
-    let mut latest = details(api, id).await?;
+pub(crate) async fn follow_from(api: &Api, job: JobDetails, format: Format) -> Result<(), Failure> {
+    finish(&until_finished(api, job, format).await?, &[], format)
+}
+
+async fn until_finished(api: &Api, mut latest: JobDetails, format: Format) -> Result<JobDetails, Failure> {
+    let (id, mut view, mut reported) = (latest.job.job_id.clone(), View::new(format), Reported::default());
     let mut silent_since: Option<Instant> = None;
     loop {
         view.show(&latest);
+        if !matches!(view, View::Bar(_)) {
+            for line in reported.news(&latest.waiting) {
+                eprintln!("{}", escape(&format!("{id}: {line}")));
+            }
+        }
         let job = &latest.job;
         if job.status.is_terminal() {
             break;
@@ -136,7 +149,7 @@ pub fn outcome(job: &JobSnapshot) -> Result<(), Failure> {
     }
 }
 
-/// A bar on a terminal, lines elsewhere, nothing beside JSON.
+/// A bar on a terminal, lines elsewhere, no progress with JSON.
 enum View {
     Bar(ProgressBar),
     Lines { last: String, percent: u64 },
@@ -149,7 +162,7 @@ impl View {
             Format::Json => Self::Quiet,
             Format::Table if output::is_live() => {
                 let bar = output::bytes_bar(0, "");
-                let style = "{bar:30} {bytes}/{total_bytes} {wide_msg}";
+                let style = "{bar:30} {bytes}/{total_bytes} {wide_msg}\n{prefix}";
                 bar.set_style(ProgressStyle::with_template(style).expect("a valid template"));
                 Self::Bar(bar)
             }
@@ -163,13 +176,21 @@ impl View {
     const fn wait(&self) -> Duration {
         match self {
             Self::Bar(_) => WAIT_BAR,
-            Self::Lines { .. } => WAIT_LINES,
-            Self::Quiet => WAIT_QUIET,
+            Self::Lines { .. } | Self::Quiet => WAIT_LINES,
         }
     }
 
-    fn show(&mut self, JobDetails { job, transfer, .. }: &JobDetails) {
+    fn show(
+        &mut self,
+        JobDetails {
+            job,
+            transfer,
+            waiting,
+            ..
+        }: &JobDetails,
+    ) {
         let p = &job.progress;
+        let left = waiting::time_left(p).filter(|_| !job.status.is_terminal());
         let wire = transfer.as_ref().and_then(output::wire);
         let wire = wire.map_or(String::new(), |wire| format!(", wire {wire}"));
         match self {
@@ -181,8 +202,12 @@ impl View {
                 });
                 bar.set_length(p.bytes_total);
                 bar.set_position(p.bytes_staged);
+                let reasons = waiting::lines(waiting);
+                let reasons = reasons.iter().take(BAR_REASONS).map(|line| escape(line));
+                bar.set_prefix(Vec::from_iter(reasons).join("\n"));
+                let left = left.map_or(String::new(), |left| left + ", ");
                 bar.set_message(format!(
-                    "{}/s {} {}/{} staged{wire}{base}",
+                    "{left}{}/s {} {}/{} staged{wire}{base}",
                     bytes(p.bytes_per_second),
                     name(job.status),
                     p.placements_staged,
@@ -209,8 +234,9 @@ impl View {
                 let done = percent(p.bytes_staged, p.bytes_total);
                 if state != *last || done >= *shown + LINE_EVERY_PERCENT {
                     let (staged, total) = (bytes(p.bytes_staged), bytes(p.bytes_total));
+                    let left = left.map_or(String::new(), |left| format!(", {left}"));
                     eprintln!(
-                        "{}: {state}, {staged} of {total} ({done}%), {}/s{wire}",
+                        "{}: {state}, {staged} of {total} ({done}%), {}/s{wire}{left}",
                         escape(job.job_id.as_str()),
                         bytes(p.bytes_per_second)
                     );

@@ -328,6 +328,24 @@ mod tests {
     }
 
     #[test]
+    fn deep_files_are_refused() {
+        assert!(
+            read(format!("label: {}", "[".repeat(400_000)), &[], "")
+                .unwrap_err()
+                .contains("32 levels")
+        );
+        let level = format!("{}b = {{", "a.".repeat(78));
+        let error = read_toml(&(level.repeat(78) + &"}".repeat(78))).unwrap_err();
+        assert!(error.contains("32 levels"), "{error}");
+        assert!(
+            read_toml(&format!("a = {}", "[".repeat(400_000)))
+                .unwrap_err()
+                .len()
+                < 1000
+        );
+    }
+
+    #[test]
     fn mistakes_name_the_key() {
         for (text, says) in [
             ("rpcPort: 1", "Did you mean 'rpc_port'?"),

@@ -17,8 +17,12 @@ pub struct Group<C: Subcommand> {
 
 #[derive(Debug, Subcommand)]
 pub enum ModelsCommand {
-    /// List model versions and the nodes that have them (the default)
+    /// Lists every version. The command line is parsed into [`Self::ListMatching`]
+    #[command(skip)]
     List,
+    /// List model versions and the nodes that have them (the default)
+    #[command(name = "list")]
+    ListMatching(ModelFilter),
     /// Show why each copy of a model version exists and what keeps it from eviction
     Get(ModelName),
     /// Reread every byte of a model's copies and repair any damage
@@ -40,6 +44,13 @@ pub enum ModelsCommand {
         /// Model id [default: all models]
         model: Option<String>,
     },
+}
+
+#[derive(Debug, Args)]
+pub struct ModelFilter {
+    /// Only versions that this node has or is receiving
+    #[arg(long, value_parser = super::parse_node)]
+    pub(crate) node: Option<NodeId>,
 }
 
 #[derive(Debug, Args)]
@@ -91,6 +102,12 @@ pub struct DeleteArgs {
 pub enum NodesCommand {
     /// List the nodes (the default)
     List,
+    /// Show a node, its models and its unfinished jobs
+    Get {
+        /// Node id, as HOST:PORT
+        #[arg(value_parser = super::parse_node)]
+        node: NodeId,
+    },
     /// Keep new jobs off a node, and make sure that its models have intact copies elsewhere
     Drain {
         /// Node id, as HOST:PORT

@@ -1,17 +1,15 @@
-//! Checks that apply to both masters and nodes: certificates, clocks and versions.
+//! Checks that apply to both masters and nodes: certificates and clocks.
 
 use super::{
     probe::{ProbeError, Scrape},
     report::Check,
     survey::{Host, Survey},
 };
-use crate::output::names;
 use jiff::Timestamp;
-use mooncake_proto::api::{MAX_CLOCK_SKEW, NodeStatus};
+use mooncake_proto::api::MAX_CLOCK_SKEW;
 use rustls::CertificateError::{
     self, Expired, ExpiredContext, NotValidForName, NotValidForNameContext, NotValidYet, NotValidYetContext,
 };
-use std::collections::BTreeMap;
 
 /// The `MooncakeCertificateExpiring` alert has the same threshold.
 const RENEW_DAYS: i64 = 14;
@@ -19,7 +17,7 @@ const RENEW_DAYS: i64 = 14;
 const MAX_SKEW_S: i64 = MAX_CLOCK_SKEW.as_secs() as i64;
 const RENEW: &str = "Renew it with `mooncakectl certs issue` and replace the files; no restart is needed";
 
-fn scrape<'a>(check: &mut Check, host: &'a Host) -> Option<&'a Scrape> {
+pub(super) fn scrape<'a>(check: &mut Check, host: &'a Host) -> Option<&'a Scrape> {
     check.require(
         &format!("{} (HTTP address {})", host.name, host.address),
         &host.scrape,
@@ -147,44 +145,4 @@ fn cluster_time_offset_s(survey: &Survey) -> Option<i64> {
             .clock_offset_s?
             .saturating_sub(scrape.gauge("master_clock_offset_seconds")?),
     )
-}
-
-pub(super) fn versions(survey: &Survey, check: &mut Check) {
-    let mut releases = BTreeMap::<String, Vec<&str>>::new();
-    let mut formats = releases.clone();
-    for host in survey.masters.iter().map(|master| &master.host) {
-        let Some(scrape) = scrape(check, host) else {
-            continue;
-        };
-        releases
-            .entry(scrape.version().unwrap_or("unknown").into())
-            .or_default()
-            .push(&host.name);
-        let supported = scrape.gauge("master_supported_cluster_version");
-        formats
-            .entry(supported.map_or("3 or lower".into(), |version| version.to_string()))
-            .or_default()
-            .push(&host.name);
-    }
-    let nodes = check
-        .require("the node list", &survey.nodes)
-        .into_iter()
-        .flatten();
-    for node in nodes.filter(|node| node.view.status == NodeStatus::Up) {
-        releases
-            .entry(node.view.version.clone())
-            .or_default()
-            .push(&node.host.name);
-    }
-    check.summary = names(releases.keys());
-    for (what, groups) in [("releases", releases), ("supported cluster versions", formats)] {
-        if groups.len() > 1 {
-            let groups: Vec<_> = groups
-                .iter()
-                .map(|(version, hosts)| format!("{version} on {}", names(hosts)))
-                .collect();
-            check.warn("mixed_versions", format!("the {what} differ: {}", groups.join("; ")),
-                "Finish the upgrade, one master at a time. New features stay off until every master supports them");
-        }
-    }
 }

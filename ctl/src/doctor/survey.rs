@@ -1,8 +1,11 @@
 //! Collects what the checks look at.
 
 use super::probe::{ProbeError, Scrape, Target};
-use crate::{api::Api, cli::Cli, error::Failure};
-use mooncake_proto::api::{ClusterStatus, JobList, MemberView, NodeList, NodeStatus, NodeView, PinList};
+use crate::{api::Api, cli::Cli, error::Failure, jobs::UNFINISHED, output::name};
+use mooncake_proto::api::{
+    CallerDetails, ClusterStatus, JobEntry, JobPage, MemberView, NodeList, NodeStatus, NodeView, PinList,
+    Role, TokenLimits, Tokens,
+};
 use serde::Deserialize;
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 use tokio::{net::TcpStream, sync::Semaphore, time::timeout};
@@ -52,7 +55,12 @@ pub(super) struct Survey {
     pub(super) confirmed: Result<ClusterStatus, ProbeError>,
     pub(super) masters: Vec<Master>,
     pub(super) nodes: Result<Vec<Node>, ProbeError>,
-    pub(super) jobs: Result<JobList, ProbeError>,
+    /// The newest.
+    pub(super) jobs: Result<JobPage, ProbeError>,
+    /// Empty without a leader, because only it knows why they wait.
+    pub(super) unfinished_jobs: Result<Vec<JobEntry>, ProbeError>,
+    /// The caller's, or all of them for an admin.
+    pub(super) tokens: Result<Vec<(String, TokenLimits)>, ProbeError>,
     pub(super) pins: Result<PinList, ProbeError>,
 }
 
@@ -90,7 +98,13 @@ impl Survey {
             Ok(list) => Ok(visit(cli, scheme, list.nodes, |node| &node.http_address, probe_node).await?),
             Err(error) => Err(error),
         };
+        let unfinished_jobs = match confirmed {
+            Ok(_) => unfinished_jobs(api, target).await,
+            Err(_) => Ok(Vec::new()),
+        };
         Ok(Some(Self {
+            unfinished_jobs,
+            tokens: tokens(api, target, query).await,
             uses_tls: scheme == "https",
             confirmed,
             masters,
@@ -111,6 +125,37 @@ impl Survey {
             .map(|master| &master.host)
             .chain(nodes.map(|node| &node.host))
     }
+}
+
+async fn unfinished_jobs(api: &Api, target: &Target) -> Result<Vec<JobEntry>, ProbeError> {
+    let mut jobs = Vec::new();
+    for status in UNFINISHED.map(name) {
+        let mut page = JobPage::default();
+        loop {
+            let mut query = url::form_urlencoded::Serializer::new(String::new());
+            query.extend_pairs([("status", &*status), ("limit", "1000")]);
+            query.extend_pairs(page.next_page_token.map(|token| ("page_token", token)));
+            let path = format!("model-distribution/jobs?{}", query.finish());
+            page = target.read(api, &path).await?;
+            jobs.append(&mut page.jobs);
+            if page.next_page_token.is_none() {
+                break;
+            }
+        }
+    }
+    Ok(jobs)
+}
+
+async fn tokens(api: &Api, target: &Target, query: &str) -> Result<Vec<(String, TokenLimits)>, ProbeError> {
+    let CallerDetails { who, limits, .. } = target.read(api, "whoami").await?;
+    if !who.tokens_enabled || who.role != Role::Admin {
+        return Ok(Vec::from_iter(who.name.map(|name| (name, limits))));
+    }
+    let Tokens { tokens, .. } = target.read(api, &format!("tokens{query}")).await?;
+    Ok(tokens
+        .into_iter()
+        .map(|token| (token.view.name, token.limits))
+        .collect())
 }
 
 type Resolved = Result<Arc<Target>, ProbeError>;

@@ -1,12 +1,52 @@
 //! Checks of recent jobs, pins and models.
 
 use super::{hosts::gauge, report::Check, survey::Survey};
+use crate::output::waiting;
 use jiff::{SignedDuration, Timestamp};
-use mooncake_proto::api::{JobStatus, PIN_JOB_PREFIX, PinStatus};
+use mooncake_proto::api::{JobEntry, JobKind, JobStatus, PIN_JOB_PREFIX, PinStatus, Wait, WaitReason};
 use std::collections::BTreeSet;
 
+/// Seconds without progress after which a job counts as stalled, if something is in its way.
+const BLOCKED_S: u64 = 5;
+/// The same if nothing is known to be.
+const IDLE_S: u64 = 60;
+
+fn is_stalled(wait: &Wait) -> bool {
+    match wait.reason {
+        // These wait for other work, or make no measured progress.
+        WaitReason::Queued | WaitReason::Seed | WaitReason::Verifying => false,
+        reason if reason.is_blocked() => wait.idle_s >= BLOCKED_S,
+        _ => wait.idle_s >= IDLE_S,
+    }
+}
+
+fn is_of_pin(entry: &JobEntry) -> bool {
+    match entry.origin.kind {
+        Some(kind) => kind == JobKind::Pin,
+        // Masters before 0.2.0 record no kind.
+        None => entry.job.job_id.as_str().starts_with(PIN_JOB_PREFIX),
+    }
+}
+
 pub(super) fn jobs(survey: &Survey, check: &mut Check) {
-    check.summary = "no unresolved failure in the last hour".into();
+    check.summary = "none is stalled, and no unresolved failure in the last hour".into();
+    for entry in check
+        .require("the unfinished jobs", &survey.unfinished_jobs)
+        .into_iter()
+        .flatten()
+    {
+        if let Some(wait) = entry.wait.as_ref().filter(|wait| is_stalled(wait)) {
+            let (id, idle) = (&entry.job.job_id, waiting::duration(wait.idle_s));
+            check.warn(
+                "job_stalled",
+                format!(
+                    "job {id} has made no progress for {idle} on {}",
+                    waiting::describe(wait)
+                ),
+                "Fix the cause and the job continues. `mooncakectl jobs get JOB` shows every node's reason",
+            );
+        }
+    }
     let Some(list) = check.require("the job list", &survey.jobs) else {
         return;
     };
@@ -17,7 +57,8 @@ pub(super) fn jobs(survey: &Survey, check: &mut Check) {
         .jobs
         .iter()
         // Pins retry their own jobs, and have their own check.
-        .filter(|job| !job.job_id.as_str().starts_with(PIN_JOB_PREFIX))
+        .filter(|entry| !is_of_pin(entry))
+        .map(|entry| &entry.job)
         .filter(|job| models.insert(job.model_ref.clone()))
     {
         let finished = job
@@ -49,10 +90,27 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
             check.warn("pin_failing", format!("pin {} fails on node {}: {}", pin.name, failure.node_id, failure.error),
                 "Fix the cause and the pin retries by itself, or undo an update with `mooncakectl pin rollback`");
         } else if pin.status == PinStatus::WaitingForNodes {
+            let selector = pin
+                .settings
+                .selector
+                .as_ref()
+                .filter(|selector| !selector.is_empty());
+            let labels =
+                selector
+                    .zip(survey.nodes.as_ref().ok())
+                    .map_or(String::new(), |(selector, nodes)| {
+                        format!(
+                            ". {}",
+                            mooncake_proto::labels::describe(
+                                selector,
+                                nodes.iter().map(|node| &node.view.labels)
+                            )
+                        )
+                    });
             check.warn(
                 "pin_without_nodes",
                 format!(
-                    "pin {} matches {} nodes in service, which is too few",
+                    "pin {} matches {} nodes in service, which is too few{labels}",
                     pin.name, pin.nodes
                 ),
                 "Compare its targets with the labels in `mooncakectl nodes`, or start more nodes",

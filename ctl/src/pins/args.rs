@@ -41,11 +41,14 @@ Example file:
       source: hf://org/name@v1
       selector: {pool: a}
 
-The other keys are the options of `pin create`, with underscores. Pins that the file does not list are left alone.")]
+The other keys are the options of `pin create`, with underscores. Pins that the file does not list are left alone, \
+unless you pass --prune.")]
     Apply {
         /// The file, or - for standard input
         #[arg(short, long)]
         file: PathBuf,
+        #[command(flatten)]
+        prune: PruneArgs,
         #[command(flatten)]
         change: ChangeArgs,
         #[command(flatten)]
@@ -57,8 +60,14 @@ The other keys are the options of `pin create`, with underscores. Pins that the 
 pub enum PinCommand {
     /// List pins (the default)
     List,
-    /// Show a pin's versions, jobs and failures
+    /// Show a pin's versions, jobs and failures, and what its nodes are waiting for
     Get {
+        /// Pin name
+        #[arg(value_parser = parse_pin_name)]
+        name: String,
+    },
+    /// Show who deployed which version of a pin, and when
+    History {
         /// Pin name
         #[arg(value_parser = parse_pin_name)]
         name: String,
@@ -111,6 +120,16 @@ Target and job options that you omit keep their values. Options that select file
 }
 
 #[derive(Clone, Copy, Debug, Args)]
+pub struct PruneArgs {
+    /// Delete the pins that the file does not list, except those with an owner. Their models stay staged
+    #[arg(long)]
+    pub prune: bool,
+    /// Prune even if the file lists none of the existing pins
+    #[arg(long, short, requires = "prune")]
+    pub yes: bool,
+}
+
+#[derive(Clone, Copy, Debug, Args)]
 pub struct ChangeArgs {
     /// Show the outcome without changing anything
     #[arg(long)]
@@ -120,7 +139,7 @@ pub struct ChangeArgs {
     pub watch: bool,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct PinArgs {
     /// Keep the model on these nodes, comma-separated
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = parse_node)]

@@ -1,64 +1,34 @@
 //! Reads the file of `apply`. Its keys are the options of `pin create`.
 
-use super::args::PinArgs;
+use super::{args::PinArgs, values};
 use crate::{
-    cli::{FilterArgs, ModelArgs, parse_label, parse_node, parse_prefix},
+    cli::{parse_node, parse_prefix},
     error::Failure,
 };
-use mooncake_program::{input, units};
+use mooncake_program::{
+    input, units,
+    yaml::{self, Kind, Node},
+};
 use mooncake_proto::{
     api::{PinSpec, parse_pin_name},
     text::cut,
 };
-use serde::Deserialize;
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     path::{Path, PathBuf},
 };
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
+const KEYS: &str = "name source to all selector count keep keep_last_copy allow_incomplete seed seeds max_attempts \
+    priority deadline model_id revision format provider url_prefix chunk_size include exclude weights base signature \
+    keep_metadata";
+const EXAMPLE: &str = "`mooncakectl apply --help` has an example";
 
+#[derive(Default)]
 pub struct Entry {
     pub name: String,
     pub source: PathBuf,
     pub args: PinArgs,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields, expecting = "`pins:` followed by a list")]
-struct Document {
-    pins: Vec<Fields>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields, expecting = "a pin with `name` and `source`")]
-struct Fields {
-    name: Option<String>,
-    source: Option<String>,
-    to: Vec<String>,
-    all: bool,
-    selector: BTreeMap<String, String>,
-    count: Option<u32>,
-    keep: Option<u32>,
-    keep_last_copy: bool,
-    allow_incomplete: bool,
-    seed: Option<String>,
-    seeds: Option<u32>,
-    max_attempts: Option<u32>,
-    priority: Option<i64>,
-    deadline: Option<String>,
-    model_id: Option<String>,
-    revision: Option<String>,
-    format: Option<String>,
-    provider: Option<String>,
-    url_prefix: Option<String>,
-    chunk_size: Option<String>,
-    include: Vec<String>,
-    exclude: Vec<String>,
-    weights: Option<String>,
-    base: Option<String>,
-    signature: Option<String>,
-    keep_metadata: bool,
 }
 
 /// Every pin in the file, or the first error.
@@ -74,99 +44,153 @@ pub fn read(path: &Path) -> Result<Vec<Entry>, Failure> {
 }
 
 fn parse(text: &str, directory: &Path) -> Result<Vec<Entry>, String> {
-    let documents = || serde_yaml_ng::Deserializer::from_str(text);
     let (mut entries, mut names) = (Vec::new(), BTreeSet::new());
-    // The untyped pass finds duplicate keys. The typed pass keeps a revision such as 1.10 as written.
-    for (untyped, typed) in documents().zip(documents()) {
-        if serde_yaml_ng::Value::deserialize(untyped)
-            .map_err(|e| e.to_string())?
-            .is_null()
-        {
-            continue;
-        }
-        for fields in Document::deserialize(typed).map_err(|e| e.to_string())?.pins {
-            let label = fields
-                .name
-                .as_deref()
-                .map_or_else(|| format!("number {}", entries.len() + 1).into(), cut)
-                .into_owned();
-            let entry = fields
-                .check(directory)
-                .map_err(|why| format!("pin {label}: {why}"))?;
+    for document in yaml::documents(text)? {
+        for pin in pins(&document)? {
+            let entry = entry(pin, directory, entries.len() + 1)?;
             if !names.insert(entry.name.clone()) {
-                return Err(format!("pin {label} is listed twice"));
+                return Err(format!("pin {} is listed twice", entry.name));
             }
             entries.push(entry);
         }
     }
     if entries.is_empty() {
-        return Err("it lists no pins. `mooncakectl apply --help` has an example".into());
+        return Err(format!("it lists no pins. {EXAMPLE}"));
     }
     Ok(entries)
 }
 
-fn optional<T>(
-    key: &str,
-    text: Option<String>,
-    parse: fn(&str) -> Result<T, String>,
-) -> Result<Option<T>, String> {
-    text.map(|text| parse(&text).map_err(|why| format!("{key}: {why}")))
-        .transpose()
+fn pins(document: &Node) -> Result<&[Node], String> {
+    let expected = |node: &Node| {
+        format!(
+            "line {}: expected `pins:` followed by a list. {EXAMPLE}",
+            node.line
+        )
+    };
+    let fields = values::entries(document)?.unwrap_or_default();
+    if let Some((key, value)) = fields.iter().find(|(key, _)| *key != "pins") {
+        return Err(format!("unknown field `{}`: {}", cut(key), expected(value)));
+    }
+    let (_, list) = fields.first().ok_or_else(|| expected(document))?;
+    match &list.kind {
+        Kind::List(pins) => Ok(pins),
+        _ if list.is_null() => Ok(&[]),
+        _ => Err(expected(list)),
+    }
 }
 
-impl Fields {
-    fn check(self, directory: &Path) -> Result<Entry, String> {
-        let name = parse_pin_name(self.name.ok_or("`name` is missing")?.trim())?;
-        let source = match self.source.as_deref().map(str::trim) {
-            None | Some("") => return Err("`source` is missing".into()),
-            Some(url) if url.contains("://") => url.into(),
-            Some(path) => directory.join(input::expand_home(path.into())?),
+/// The key that `given` spells, in any case and with or without separators.
+fn known_key(given: &str) -> Result<&'static str, String> {
+    let letters = |key: &'_ str| key.replace(['_', '-', ' '], "");
+    let wanted = letters(given);
+    let known = KEYS.split(' ').find(|key| *key == given);
+    let known = known.or_else(|| {
+        KEYS.split(' ')
+            .find(|key| letters(key).eq_ignore_ascii_case(&wanted))
+    });
+    known.ok_or_else(|| {
+        let advice = match input::closest(given, KEYS.split(' ')) {
+            Some(key) => format!("Did you mean `{key}`?"),
+            None => format!("The fields are: {KEYS}"),
         };
-        if self.to.is_empty() && self.selector.is_empty() && self.count.is_none() && !self.all {
+        format!("unknown field `{}`. {advice}", cut(given))
+    })
+}
+
+fn entry(pin: &Node, directory: &Path, number: usize) -> Result<Entry, String> {
+    let fields = values::entries(pin)?.ok_or_else(|| {
+        format!(
+            "line {}: expected a pin with `name` and `source`. {EXAMPLE}",
+            pin.line
+        )
+    })?;
+    let name = fields
+        .iter()
+        .find(|(key, _)| *key == "name")
+        .and_then(|(_, name)| values::text(name).ok());
+    let label = name.map_or_else(|| format!("number {number}").into(), cut);
+    let at = |node: &Node, why: String| format!("pin {label}, line {}: {why}", node.line);
+    let (mut entry, mut keys, mut blank_selector) = (Entry::default(), BTreeSet::new(), None);
+    entry.args.keep_last_copy = Some(false);
+    for &(key, value) in &fields {
+        let key = known_key(key).map_err(|why| at(value, why))?;
+        if !keys.insert(key) {
+            return Err(at(value, format!("duplicate key `{key}`")));
+        }
+        if !value.is_null() {
+            entry
+                .set(key, value, directory)
+                .map_err(|why| at(value, format!("{key}: {why}")))?;
+        }
+        // `{}` means every node, as in the API. Other empty values come from unset variables or deleted lines.
+        if key == "selector" && entry.args.selector.is_empty() && !matches!(value.kind, Kind::Map(_)) {
+            blank_selector = Some(value);
+        }
+    }
+    if let Some(selector) = blank_selector.filter(|_| entry.args.to.is_empty()) {
+        let why = "`selector` is empty. Give labels, such as pool=a. To choose among all nodes, remove it and set `all: true` or `count`";
+        return Err(at(selector, why.into()));
+    }
+    entry.check().map_err(|why| at(pin, why))?;
+    Ok(entry)
+}
+
+impl Entry {
+    fn set(&mut self, key: &str, value: &Node, directory: &Path) -> Result<(), String> {
+        let args = &mut self.args;
+        let text = || values::text(value);
+        let owned = || text().map(|text| Some(text.to_owned()));
+        let path = |text: &str| input::expand_home(text.trim().into()).map(|path| directory.join(path));
+        match key {
+            "name" => self.name = parse_pin_name(text()?.trim())?,
+            "source" => {
+                self.source = match text()?.trim() {
+                    url if url.is_empty() || url.contains("://") => url.into(),
+                    local => path(local)?,
+                }
+            }
+            "to" => args.to = values::list(value, parse_node)?,
+            "all" => args.all = values::boolean(value)?,
+            "selector" => args.selector = values::labels(value)?,
+            "count" => args.count = Some(values::number(value)?),
+            "keep" => args.keep = Some(values::number(value)?),
+            "keep_last_copy" => args.keep_last_copy = Some(values::boolean(value)?),
+            "allow_incomplete" => args.allow_incomplete = values::boolean(value)?,
+            "seed" => args.seed = Some(parse_node(text()?)?),
+            "seeds" => args.seeds = Some(values::number(value)?),
+            "max_attempts" => args.max_attempts = Some(values::number(value)?),
+            "priority" => args.priority = Some(values::number(value)?),
+            "deadline" => args.deadline = Some(units::positive_duration(text()?)?),
+            "model_id" => args.model.model_id = owned()?,
+            "revision" => args.model.revision = owned()?,
+            "format" => args.model.format = owned()?,
+            "provider" => args.model.provider = owned()?,
+            "url_prefix" => args.model.url_prefix = Some(parse_prefix(text()?)?),
+            "chunk_size" => args.model.chunk_size = Some(units::positive_size(text()?)?),
+            "include" => args.filter.include = values::patterns(value)?,
+            "exclude" => args.filter.exclude = values::patterns(value)?,
+            "keep_metadata" => args.filter.keep_metadata = values::boolean(value)?,
+            "weights" => args.weights = Some(text()?.parse()?),
+            "base" => args.base = owned()?,
+            "signature" => args.signature = Some(path(text()?)?),
+            _ => unreachable!("{key} is in KEYS"),
+        }
+        Ok(())
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let args = &self.args;
+        if self.name.is_empty() {
+            return Err("`name` is missing".into());
+        }
+        if self.source.as_os_str().is_empty() {
+            return Err("`source` is missing".into());
+        }
+        if args.to.is_empty() && args.selector.is_empty() && args.count.is_none() && !args.all {
             return Err("no target nodes. Set `selector`, `to`, `count` or `all: true`".into());
         }
-        let label = |(key, value)| {
-            parse_label(&format!("{key}={value}"))
-                .map_err(|_| format!("selector: {key:?} needs a plain key and a value"))
-        };
-        let args = PinArgs {
-            to: self
-                .to
-                .iter()
-                .map(|node| parse_node(node))
-                .collect::<Result<_, _>>()?,
-            all: self.all,
-            selector: self.selector.iter().map(label).collect::<Result<_, _>>()?,
-            count: self.count,
-            keep: self.keep,
-            keep_last_copy: Some(self.keep_last_copy),
-            allow_incomplete: self.allow_incomplete,
-            seed: optional("seed", self.seed, parse_node)?,
-            seeds: self.seeds,
-            max_attempts: self.max_attempts,
-            priority: self.priority,
-            deadline: optional("deadline", self.deadline, units::positive_duration)?,
-            model: ModelArgs {
-                model_id: self.model_id,
-                revision: self.revision,
-                format: self.format,
-                provider: self.provider,
-                url_prefix: optional("url_prefix", self.url_prefix, parse_prefix)?,
-                chunk_size: optional("chunk_size", self.chunk_size, units::positive_size)?,
-            },
-            weights: optional("weights", self.weights, str::parse)?,
-            base: self.base,
-            signature: optional("signature", self.signature, |path| {
-                input::expand_home(path.trim().into())
-            })?
-            .map(|path| directory.join(path)),
-            filter: FilterArgs {
-                include: self.include,
-                exclude: self.exclude,
-                keep_metadata: self.keep_metadata,
-            },
-        };
-        args.settings(PinSpec::default()).map_err(|e| e.to_string())?;
-        Ok(Entry { name, source, args })
+        args.settings(PinSpec::default())
+            .map(drop)
+            .map_err(|e| e.to_string())
     }
 }

@@ -3,8 +3,20 @@
 use crate::output::{
     bytes, line, name, names,
     table::{cell, render, table},
+    waiting,
 };
-use mooncake_proto::api::{PinApplied, PinDetails, PinList, PinSpec, PinVersionView, PinView};
+use mooncake_proto::api::{
+    PinApplied, PinDetails, PinHistory, PinList, PinSpec, PinVersionView, PinView, Wait,
+};
+
+/// The result of `pin get`.
+#[derive(serde::Serialize)]
+pub struct Status {
+    #[serde(flatten)]
+    pub details: PinDetails,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub waiting: Vec<Wait>,
+}
 
 /// The version that the pin has or is moving to.
 pub fn wanted(pin: &PinView) -> &PinVersionView {
@@ -25,12 +37,29 @@ pub fn progress(pin: &PinView) -> String {
 }
 
 pub fn outcome(applied: &PinApplied) -> String {
-    let suffix = if applied.dry_run { " (dry run)" } else { "" };
-    format!(
-        "pin {} {}{suffix}\n",
-        names([&applied.pin.name]),
-        name(applied.outcome)
-    )
+    change(&applied.pin, &name(applied.outcome), applied.dry_run)
+}
+
+pub fn change(pin: &PinView, outcome: &str, dry_run: bool) -> String {
+    let suffix = if dry_run { " (dry run)" } else { "" };
+    format!("pin {} {outcome}{suffix}\n", names([&pin.name]))
+}
+
+pub fn history(history: &PinHistory) -> String {
+    if history.events.is_empty() {
+        return "no recorded changes".into();
+    }
+    let mut rows = table(&["TIME", "ACTION", "BY", "MODEL"]);
+    for event in &history.events {
+        let by = event.by.as_deref().unwrap_or("-");
+        rows.add_row(vec![
+            cell(&event.time),
+            cell(name(event.action)),
+            cell(by),
+            cell(&event.model_ref),
+        ]);
+    }
+    render(rows)
 }
 
 pub fn list(list: &PinList) -> String {
@@ -57,8 +86,30 @@ pub fn list(list: &PinList) -> String {
     render(rows)
 }
 
-pub fn get(pin: &PinDetails) -> String {
+pub fn get(
+    Status {
+        details: pin,
+        waiting,
+    }: &Status,
+) -> String {
     let mut text = details(&pin.pin);
+    text.extend(waiting::lines(waiting).iter().map(|reason| line("waits", reason)));
+    for (role, version) in versions(&pin.pin) {
+        let origin = pin
+            .versions
+            .iter()
+            .find(|origin| origin.model_ref == version.model_ref);
+        if let Some((origin, time)) = origin.and_then(|origin| Some((origin, origin.created_at.as_ref()?))) {
+            let by = origin
+                .created_by
+                .as_ref()
+                .map_or(String::new(), |by| format!(" by {by}"));
+            text += &line(
+                "added",
+                format!("{role} version{by} at {time}, from a {}", name(origin.kind)),
+            );
+        }
+    }
     if !pin.filters.is_empty() {
         text += &line("filters", pin.filters.join(" "));
     }

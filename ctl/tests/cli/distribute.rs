@@ -253,6 +253,7 @@ async fn a_url_becomes_a_source_job() {
             json!({"model_ref": model(), "seed_node_id": "n:1", "target_nodes": ["n:1"],
             "total_size_bytes": 5, "files": {"w.gguf": 5}, "warnings": []}),
         ),
+        _ if r.path == "/api/v1/models" => model_page(r, vec![]),
         _ => friendly(r),
     })
     .await;
@@ -313,6 +314,11 @@ async fn a_url_becomes_a_source_job() {
 #[tokio::test]
 async fn selectors_choose_nodes_in_service() {
     let fake = Fake::start(|r| {
+        if r.path == "/api/v1/models" {
+            let mut unsealed = model_view(model());
+            unsealed.sealed = false;
+            return model_page(r, vec![unsealed]);
+        }
         if r.path != "/api/v1/nodes" {
             return friendly(r);
         }

@@ -2,10 +2,14 @@
 
 mod cluster;
 mod distribute;
+mod doctor;
 mod fake;
 mod input;
 mod lifecycle;
+mod older_masters;
+mod pin_files;
 mod terminal;
+mod waiting;
 
 use fake::{Fake, Request, nobody, ok, problem, refuse};
 use mooncake_proto::{
@@ -318,7 +322,11 @@ async fn refusals_and_bad_usage_are_two() {
         2,
         &["418", "from the future"],
     );
-    assert_eq!(fake.lines().len(), 3, "a refusal is final");
+    assert_eq!(
+        fake.lines().len(),
+        4,
+        "a refusal is final; one request looks for the job by prefix"
+    );
     for (args, says) in [
         (&["distribute", &m][..], "--to"),
         (

@@ -95,3 +95,14 @@ async fn bash_completes_subcommands() {
         _mooncakectl mooncakectl ver models; echo "<${COMPREPLY[*]}>""#;
     prints(&bash(&Fake::start(friendly).await, script).await, "<verify>");
 }
+
+#[tokio::test]
+async fn errors_are_json_on_request() {
+    let fake = Fake::start(friendly).await;
+    for (args, code) in [("pin get p --json", "not_found"), ("nodes get -o json", "usage")] {
+        let output = run(&fake, args).await;
+        exits(&output, 2, &[]);
+        let line: serde_json::Value = serde_json::from_slice(&output.stderr).unwrap();
+        assert_eq!((&line["error"]["code"], &*stdout(&output)), (&json!(code), ""));
+    }
+}

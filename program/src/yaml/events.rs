@@ -1,7 +1,7 @@
 //! A safe interface to the events of libyaml, the parser that `serde_yaml_ng` uses but does not export.
 
 use mooncake_proto::text::cut;
-use std::{ffi::CStr, marker::PhantomData, mem::MaybeUninit};
+use std::{ffi::CStr, mem::MaybeUninit};
 
 pub(super) enum Event {
     /// `is_plain`: it may stand for null, a number or a boolean.
@@ -19,7 +19,7 @@ pub(super) enum Event {
 pub(super) struct Events<'a> {
     /// Initialized. It points to itself, so it must not move.
     parser: *mut unsafe_libyaml::yaml_parser_t,
-    text: PhantomData<&'a str>,
+    text: &'a str,
 }
 
 impl<'a> Events<'a> {
@@ -31,10 +31,7 @@ impl<'a> Events<'a> {
             unsafe_libyaml::yaml_parser_set_encoding(parser, unsafe_libyaml::YAML_UTF8_ENCODING);
             unsafe_libyaml::yaml_parser_set_input_string(parser, text.as_ptr(), text.len() as u64);
         }
-        Self {
-            parser,
-            text: PhantomData,
-        }
+        Self { parser, text }
     }
 
     /// The next event, the anchor that it defines, and its line. The bounds of documents are skipped.
@@ -71,15 +68,29 @@ impl<'a> Events<'a> {
             unsafe_libyaml::YAML_READER_ERROR => format!("byte {}", parser.problem_offset),
             _ => format!("line {} column {}", mark.line + 1, mark.column + 1),
         };
-        let context = context.map_or(String::new(), |context| {
-            let advice = if context.ends_with("an alias") {
-                ". Quote text that starts with *"
-            } else {
-                ""
-            };
-            format!(", {context} at line {}{advice}", parser.context_mark.line + 1)
+        let context = context.unwrap_or_default();
+        let mut lines = self
+            .text
+            .lines()
+            .take(mark.line as usize + 1)
+            .skip(mark.line.saturating_sub(1) as usize);
+        let advice = lines.find_map(|line| match line.trim_start_matches(' ') {
+            line if line.starts_with('\t') => Some(". Indent with spaces, not tabs"),
+            line if line.starts_with("```") => Some(". Remove the Markdown fence"),
+            line if line.contains('\u{a0}') => Some(". Replace the no-break spaces with ordinary ones"),
+            _ => None,
         });
-        format!("not YAML: {problem} at {position}{context}")
+        let advice = advice.or(context
+            .ends_with("an alias")
+            .then_some(". Quote text that starts with *"));
+        let context = match context.is_empty() {
+            true => context,
+            false => format!(", {context} at line {}", parser.context_mark.line + 1),
+        };
+        format!(
+            "not YAML: {problem} at {position}{context}{}",
+            advice.unwrap_or_default()
+        )
     }
 }
 

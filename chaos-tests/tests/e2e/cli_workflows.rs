@@ -1,0 +1,126 @@
+//! `mooncakectl` features that depend on what real masters do: pruning, dry runs, id prefixes, scopes and stalls.
+
+use crate::{
+    bed::eventually,
+    fleet::{Fleet, NO_ACCESS},
+};
+use anyhow::Result;
+use mooncake_chaos::cluster::loopback;
+use std::fs;
+
+#[tokio::test]
+async fn prune_deletes_only_unlisted_pins_without_an_owner() -> Result<()> {
+    let fleet = Fleet::start(&[""]).await?;
+    let (version, other) = (fleet.version("m@r1")?, fleet.version("m@r2")?);
+    let file = fleet.sources.join("pins.yaml");
+    let apply = |names: &[&str], options: &str| {
+        let pin = |name| {
+            format!(
+                "- {{name: {name}, source: {}, all: yes}}\n",
+                version.folder.display()
+            )
+        };
+        fs::write(
+            &file,
+            "pins:\n".to_owned() + &names.iter().map(pin).collect::<String>(),
+        )
+        .unwrap();
+        format!("apply -f {} {options}", file.display())
+    };
+    fleet.ok(&apply(&["a", "b"], "--prune --watch")).await?;
+    let owned =
+        serde_json::json!({"name": "c", "owner": "k8s", "source": version.folder, "settings": {"count": 1}});
+    let url = format!("{}/api/v1/pins", fleet.cluster.endpoints[0]);
+    fleet
+        .cluster
+        .http
+        .post(url)
+        .json(&owned)
+        .send()
+        .await?
+        .error_for_status()?;
+
+    fleet
+        .fails(&apply(&["x"], "--prune"), 2, "all of these: a, b.")
+        .await?;
+    fleet
+        .fails(&apply(&["a", "x, keep: 0"], "--prune"), 2, "Nothing was pruned")
+        .await?;
+    let planned = fleet.ok(&apply(&["a"], "--prune --dry-run")).await?;
+    assert_eq!(planned, "pin a unchanged (dry run)\npin b deleted (dry run)\n");
+    assert_eq!(
+        fleet.json(&apply(&["a"], "--prune")).await?[1]["outcome"],
+        "deleted"
+    );
+    fleet.fails("pin get b", 2, "no pin").await?;
+    fleet.fails("pin get c", 0, "k8s").await?;
+    fleet.fails("pin history a", 0, "created").await?;
+
+    let pin = |name, folder| {
+        format!("- {{name: {name}, source: {folder:?}, all: yes, model_id: n, revision: r}}\n")
+    };
+    fs::write(
+        &file,
+        format!("pins:\n{}{}", pin("d", &version.folder), pin("e", &other.folder)),
+    )?;
+    for option in ["--dry-run", ""] {
+        let command = format!("apply -f {} {option}", file.display());
+        fleet.fails(&command, 2, "pin d keeps local/n@r").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn jobs_are_found_by_prefix_and_dry_runs_see_conflicts() -> Result<()> {
+    let fleet = Fleet::start(&["--label=pool=a", ""]).await?;
+    let (version, other) = (fleet.version("m@r1")?, fleet.version("m@r2")?);
+    for id in ["run", "run-1a", "run-2"] {
+        fleet
+            .ok(&format!("distribute {version} --to=n0:1 --job-id={id} --watch"))
+            .await?;
+    }
+    assert_eq!(fleet.json("jobs get run").await?["job_id"], "run");
+    assert_eq!(fleet.json("jobs watch run-1").await?["job_id"], "run-1a");
+    fleet.fails("jobs cancel run-", 2, "run-2, run-1a").await?;
+    fleet.fails("nodes get n0:1", 0, "test/m@r1").await?;
+    fleet.fails("models list --node n1:1", 0, "no models").await?;
+
+    let renamed = other.to_string().replace("--revision=r2", "--revision=r1");
+    for (arguments, says) in [
+        (format!("{renamed} --all"), "other content"),
+        (format!("{other} --all --job-id=run"), "job"),
+        (format!("{other} --selector=pool=b"), "labels: pool=a"),
+    ] {
+        for option in ["--dry-run", ""] {
+            fleet
+                .fails(&format!("distribute {arguments} {option}"), 2, says)
+                .await?;
+        }
+    }
+
+    let create = "token create t --role=operate --models=a/*,b --models=c --sources=s3://a/ --expires=30d";
+    assert!(fleet.json(create).await?["expires_at"].is_string());
+    fleet.fails("token list", 0, "a/*,b,c  s3://a/").await
+}
+
+#[tokio::test]
+async fn a_stalled_pin_is_explained() -> Result<()> {
+    let closed = loopback();
+    let fleet = Fleet::start(&[&format!("--advertise-address={closed}"), NO_ACCESS]).await?;
+    let version = fleet.stage("m@r1", &[0]).await?;
+    fleet.ok(&format!("pin create p {version} --all")).await?;
+    let wait = format!("wait p --deadline=0 --root={}", fleet.cluster.roots[1].display());
+    for (command, marker) in [
+        ("pin get p", "waits"),
+        (&wait, "timed out"),
+        ("doctor", "no progress"),
+    ] {
+        eventually(command, async || {
+            let (_, out, err) = fleet.ctl(command).await?;
+            let is_reason = |line: &str| line.contains(marker) && line.contains(&closed);
+            Ok((out + &err).lines().any(is_reason).then_some(()))
+        })
+        .await?;
+    }
+    Ok(())
+}

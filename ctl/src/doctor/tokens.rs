@@ -1,0 +1,20 @@
+//! The check of token expiry.
+
+use super::{report::Check, survey::Survey};
+
+pub(super) fn expiry(survey: &Survey, check: &mut Check) {
+    let Some(tokens) = check.require("the tokens", &survey.tokens) else {
+        return;
+    };
+    check.summary = format!("none of {} checked expires soon", tokens.len());
+    for (name, limits) in tokens
+        .iter()
+        .filter(|(_, limits)| limits.expires_soon && !limits.expired)
+    {
+        check.warn(
+            "token_expiring",
+            format!("token {name} expires at {}", limits.expires_at.as_deref().unwrap_or_default()),
+            "Have an admin create its replacement with `mooncakectl token create`, and revoke it once it is unused",
+        );
+    }
+}

@@ -1,0 +1,160 @@
+//! `apply`: makes the cluster's pins match a file.
+
+use super::{
+    Change, PINS,
+    args::{ChangeArgs, PruneArgs},
+    delete,
+    file::{self, Entry},
+    get, output, request, send, wait,
+};
+use crate::{
+    api::Api,
+    cli::Format,
+    error::Failure,
+    manifest,
+    output::{names, print},
+};
+use mooncake_proto::{
+    api::{PinApplied, PinList, PinSpec, PinView, ProblemCode},
+    digest::Digest,
+    ids::ModelRef,
+};
+use serde_json::json;
+use std::{collections::BTreeMap, path::Path};
+
+/// What a dry run would have pinned: for each version its pin, size and, if it is known here, its manifest.
+type Planned = BTreeMap<ModelRef, (String, u64, Option<Digest>)>;
+
+/// A pin whose source or settings are refused does not hold up the others, but nothing is pruned then.
+pub async fn run(
+    api: &Api,
+    path: &Path,
+    prune: PruneArgs,
+    change: ChangeArgs,
+    format: Format,
+) -> Result<(), Failure> {
+    let entries = file::read(path)?;
+    let unlisted = match prune.prune {
+        true => unlisted(api, &entries, prune.yes).await?,
+        false => Vec::new(),
+    };
+    let (mut results, mut refused, mut planned) = (Vec::new(), Vec::new(), Planned::new());
+    for entry in entries {
+        match apply(api, &entry, change, &mut planned).await {
+            Ok(applied) => results.push(applied),
+            Err(error @ Failure::Unreachable(_)) => return Err(error),
+            Err(error) => {
+                error.print_about(&format!("pin {}", entry.name));
+                refused.push(entry.name);
+            }
+        }
+    }
+    let mut deleted = Vec::new();
+    let outcome = match refused.is_empty() {
+        true => delete_all(api, &unlisted, change.dry_run, &mut deleted).await,
+        false => {
+            let pruning = if unlisted.is_empty() {
+                ""
+            } else {
+                ". Nothing was pruned"
+            };
+            Err(Failure::Usage(format!(
+                "not applied: {}{pruning}",
+                names(refused)
+            )))
+        }
+    };
+    show(&results, &deleted, change.dry_run, format);
+    outcome?;
+    for (applied, did) in results.into_iter().filter(|_| change.watch) {
+        wait(api, applied.pin, did).await?;
+    }
+    Ok(())
+}
+
+async fn apply(
+    api: &Api,
+    entry: &Entry,
+    change: ChangeArgs,
+    planned: &mut Planned,
+) -> Result<(PinApplied, Change), Failure> {
+    let settings = entry.args.settings(PinSpec::default())?;
+    let (mut request, _) = request(api, &entry.name, Some(&entry.source), &entry.args).await?;
+    request.pin.settings = settings;
+    let spec = request.pin.manifest.as_ref().filter(|_| change.dry_run);
+    let digest = spec.and_then(|spec| manifest::check(spec).ok());
+    let (applied, did) = send(api, request, change).await?;
+    // The masters do not remember a dry run, so they cannot see that two of its pins conflict.
+    if change.dry_run {
+        let version = output::wanted(&applied.pin);
+        let (model, size) = (&version.model_ref, version.total_size_bytes);
+        let (other, other_size, other_digest) =
+            planned
+                .entry(model.clone())
+                .or_insert((entry.name.clone(), size, digest));
+        if size != *other_size || digest.zip(*other_digest).is_some_and(|(a, b)| a != b) {
+            return Err(Failure::usage(format!(
+                "pin {other} keeps {model} with other content. Use another revision"
+            )));
+        }
+    }
+    Ok((applied, did))
+}
+
+/// The pin, unless it is gone or has an owner.
+async fn prunable(api: &Api, name: &str) -> Result<Option<PinView>, Failure> {
+    match get(api, name).await {
+        Err(error) if error.is(ProblemCode::PinNotFound) => Ok(None),
+        other => other.map(|details| details.owner.is_none().then_some(details.pin)),
+    }
+}
+
+/// The pins to prune. A scoped token sees only those in its scope.
+async fn unlisted(api: &Api, entries: &[Entry], is_confirmed: bool) -> Result<Vec<String>, Failure> {
+    let PinList { pins } = api.get(&PINS, &[]).await?;
+    let is_listed = |pin: &PinView| entries.iter().any(|entry| entry.name == pin.name);
+    let mut unlisted = Vec::new();
+    for pin in pins.iter().filter(|pin| !is_listed(pin)) {
+        unlisted.extend(prunable(api, &pin.name).await?.map(|pin| pin.name));
+    }
+    if !is_confirmed && !unlisted.is_empty() && !pins.iter().any(is_listed) {
+        return Err(Failure::usage(format!(
+            "the file lists none of the existing pins, so --prune would delete all of these: {}. Nothing was changed. \
+             Check the file and the endpoint, or pass --yes",
+            names(unlisted)
+        )));
+    }
+    Ok(unlisted)
+}
+
+async fn delete_all(
+    api: &Api,
+    names: &[String],
+    dry_run: bool,
+    deleted: &mut Vec<PinView>,
+) -> Result<(), Failure> {
+    for name in names {
+        // Hashing can take hours, and the pin may have been replaced meanwhile.
+        if let Some(pin) = prunable(api, name).await? {
+            deleted.push(if dry_run { pin } else { delete(api, pin).await? });
+        }
+    }
+    Ok(())
+}
+
+fn show(results: &[(PinApplied, Change)], deleted: &[PinView], dry_run: bool, format: Format) {
+    #[derive(serde::Serialize)]
+    #[serde(untagged)]
+    enum Row<'a> {
+        Applied(&'a PinApplied),
+        Deleted(serde_json::Value),
+    }
+    let applied = results.iter().map(|(applied, _)| applied);
+    let row =
+        |pin| Row::Deleted(json!({"outcome": "deleted", "dry_run": dry_run, "pin": pin, "warnings": []}));
+    let rows = Vec::from_iter(applied.clone().map(Row::Applied).chain(deleted.iter().map(row)));
+    print(format, &rows, |_| {
+        let deleted = deleted.iter().map(|pin| output::change(pin, "deleted", dry_run));
+        applied.map(output::outcome).chain(deleted).collect()
+    });
+}

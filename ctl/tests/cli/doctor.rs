@@ -1,0 +1,45 @@
+//! Findings of `doctor` that a real cluster of one build cannot produce quickly.
+
+use crate::*;
+
+#[tokio::test]
+async fn odd_nodes_and_expiring_tokens_are_named() {
+    let closed = nobody().await.to_string();
+    let node = |(id, version): (&str, &str)| NodeView {
+        version: version.into(),
+        data_address: closed.clone(),
+        http_address: closed.clone(),
+        ..node_view(id, NodeStatus::Up)
+    };
+    let nodes = [
+        ("a:1", "0.10.0+aa"),
+        ("b:1", "0.10.0+aa"),
+        ("c:1", "0.10.0+bb"),
+        ("d:1", "0.9.0"),
+    ]
+    .map(node);
+    for (role, expiring) in [("read", "own"), ("admin", "ci")] {
+        let nodes = nodes.clone();
+        let token = move |name| json!({"name": name, "role": role, "tokens_enabled": true, "created_at": "", "expires_soon": true});
+        let fake = Fake::start(move |r| match r.path.trim_start_matches("/api/v1/") {
+            "cluster" | "cluster/members" => ok(json!({
+                "cluster_id": "c", "served_by": 1, "term": 1, "applied_index": 1, "last_log_index": 1,
+                "last_log_term": 1, "cluster_version": 7, "recovery_epoch": 0, "members": [],
+            })),
+            "nodes" => ok(json!({"nodes": nodes})),
+            "whoami" => ok(token("own")),
+            "tokens" => ok(json!({"tokens": [token("ci")]})),
+            other => problem(ProblemCode::NotFound, other),
+        })
+        .await;
+        let report = stdout(&run(&fake, "doctor").await);
+        for part in [
+            "node c:1 runs 0.10.0+bb, whereas others run 0.10.0+aa",
+            "node d:1 runs 0.9.0, which is older than 0.10.0",
+            &format!("token {expiring} expires"),
+        ] {
+            assert!(report.contains(part), "{part}: {report}");
+        }
+        assert!(!report.contains("a:1 runs"), "{report}");
+    }
+}
