@@ -2,14 +2,24 @@
 
 use mooncake_proto::{api::WaitReason as Reason, pb::session as pb};
 use parking_lot::Mutex;
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 /// A task that has received nothing for this long is idle. Until then, other connections make up for an obstacle.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
 /// The disk limits a task that was writing for this share of a window.
 const DISK_SHARE: f64 = 0.8;
+/// At the lowest limit, a block can take this long if others share the limit.
+const LIMITED_FOR: Duration = Duration::from_secs(6);
 const WINDOW: Duration = Duration::from_secs(2);
 const MAX_DETAIL_CHARS: usize = 1000;
+
+tokio::task_local! {
+    /// Takes the failures of the requests that a task makes before it has its files.
+    pub(crate) static BEFORE_FILES: Arc<Activity>;
+}
 
 /// Of one model on this node. A leaf lock.
 #[derive(Debug, Default)]
@@ -17,8 +27,9 @@ pub(crate) struct Activity(Mutex<Observations>);
 
 #[derive(Debug)]
 struct Observations {
-    /// With the time after which arriving bytes prove that it has gone.
+    /// The source's, with the time after which arriving bytes prove that it has gone.
     obstacle: Option<(pb::Wait, Instant)>,
+    peer_obstacle: Option<pb::Wait>,
     fetched_bytes: u64,
     moved_at: Instant,
     writers: u32,
@@ -34,7 +45,7 @@ struct Observations {
 pub(crate) struct Progress {
     pub(crate) from_source: bool,
     pub(crate) fetched_bytes: u64,
-    /// It has every block, or is checking those from before a restart.
+    /// It has every block, or is taking blocks from before a restart or from other models.
     pub(crate) is_verifying: bool,
     /// `--download-limit` has just delayed a transfer on this node.
     pub(crate) is_limited: bool,
@@ -67,17 +78,22 @@ impl Activity {
         };
     }
 
-    /// Something failed that the task will try again after `delay`.
+    /// A request to the source failed, and the task will try again after `delay`.
     pub(crate) fn obstructed(&self, obstacle: pb::Wait, delay: Duration) {
         self.0.lock().obstacle = Some((obstacle, Instant::now() + delay));
     }
 
-    /// The peers that failed are connected again.
-    pub(crate) fn peers_reached(&self) {
+    /// The source's latest failure.
+    pub(crate) fn obstacle(&self) -> Option<pb::Wait> {
         self.0
             .lock()
             .obstacle
-            .take_if(|(obstacle, _)| !obstacle.peer.is_empty());
+            .as_ref()
+            .map(|(obstacle, _)| obstacle.clone())
+    }
+
+    pub(crate) fn set_peer_obstacle(&self, obstacle: Option<pb::Wait>) {
+        self.0.lock().peer_obstacle = obstacle;
     }
 
     pub(crate) fn writing(&self) -> Writing<'_> {
@@ -100,6 +116,7 @@ impl Observations {
     fn new(now: Instant) -> Self {
         Self {
             obstacle: None,
+            peer_obstacle: None,
             fetched_bytes: 0,
             moved_at: now,
             writers: 0,
@@ -128,12 +145,21 @@ impl Observations {
             self.is_disk_bound = std::mem::take(&mut self.busy) >= window.mul_f64(DISK_SHARE);
             self.window_start = now;
         }
-        let is_idle = now.saturating_duration_since(self.moved_at) >= IDLE_AFTER;
-        let (reason, detail) = match (&self.obstacle, progress.from_source) {
-            _ if progress.is_verifying => (Reason::Verifying, "verifying checksums and syncing the files"),
+        let idle = now.saturating_duration_since(self.moved_at);
+        let (is_idle, of_source) = (
+            idle >= IDLE_AFTER,
+            self.obstacle.as_ref().map(|(obstacle, _)| obstacle),
+        );
+        let (reason, detail) = match (of_source.or(self.peer_obstacle.as_ref()), progress.from_source) {
+            _ if progress.is_verifying => (
+                Reason::Verifying,
+                "verifying and syncing the files that the node has",
+            ),
             _ if self.is_disk_bound => (Reason::Disk, "limited by writes to the node's disk"),
-            (Some((obstacle, _)), _) if is_idle => return obstacle.clone(),
-            _ if progress.is_limited => (Reason::DownloadLimit, "limited by the node's --download-limit"),
+            (Some(obstacle), _) if is_idle => return obstacle.clone(),
+            _ if progress.is_limited && idle < LIMITED_FOR => {
+                (Reason::DownloadLimit, "limited by the node's --download-limit")
+            }
             (_, true) if is_idle => (Reason::Source, "the source is sending nothing"),
             (_, true) => (Reason::Source, "downloading as fast as the source sends"),
             (_, false) if is_idle => (Reason::Peers, "no peer is sending blocks"),

@@ -203,7 +203,13 @@ async fn catalog(State(http): State<Http>, Extension(caller): Extension<Caller>)
             .repositories
             .retain(|repository| caller.sees(&repository.id));
         for repository in &mut catalog.repositories {
-            repository.former_ids.retain(|id| caller.sees(id));
+            // The target of a version that is no hub commit contains its id.
+            let foreign = Vec::from_iter(repository.former_ids.extract_if(.., |id| !caller.sees(id)));
+            let foreign = Vec::from_iter(foreign.iter().map(|id| format!("/{}@", id.to_ascii_lowercase())));
+            repository.revisions.retain(|revision| {
+                let target = revision.target.to_ascii_lowercase();
+                !foreign.iter().any(|id| target.contains(id))
+            });
         }
     }
     Json(&*catalog).into_response()
@@ -248,7 +254,8 @@ async fn look<T: Send + 'static>(
 }
 
 async fn show_metrics(State(http): State<Http>) -> Response {
-    let sources = http.metrics.clone();
+    // This route needs no token.
+    let (sources, names_models) = (http.metrics.clone(), !http.policy.has_scopes());
     let mut gauges = vec![(
         "allowed_sources",
         "Number of --allow-source prefixes",
@@ -263,7 +270,7 @@ async fn show_metrics(State(http): State<Http>) -> Response {
         )
     }));
     match look(&http.limits.looks, move || {
-        metrics::render_with(&sources, &gauges)
+        metrics::render_with(&sources, &gauges, names_models)
     })
     .await
     {
@@ -380,7 +387,8 @@ async fn object(
             format!("{model} has no object '{key}'"),
         );
     };
-    if !object.held {
+    // Until the seal, the bytes may be from somewhere that the token must not read.
+    if !object.held || (caller.scope.is_some() && !artifact.is_published()) {
         return problem(
             ProblemCode::ObjectNotFound,
             format!(

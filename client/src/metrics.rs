@@ -67,16 +67,20 @@ struct StateLabel {
 
 /// The OpenMetrics text. Blocking: it asks the disk for its free space.
 pub fn render(sources: &Sources) -> Result<String, fmt::Error> {
-    render_with(sources, &[])
+    render_with(sources, &[], true)
 }
 
-/// [`render`] with further gauges, each as name, help and value.
-pub(crate) fn render_with(sources: &Sources, gauges: &[(&str, &str, u64)]) -> Result<String, fmt::Error> {
+/// [`render`] with further gauges, each as name, help and value. `names_models`: labels may have models' names.
+pub(crate) fn render_with(
+    sources: &Sources,
+    gauges: &[(&str, &str, u64)],
+    names_models: bool,
+) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix("mooncake_client");
     registry.register(
         "build",
         "The running program",
-        Info::new(vec![("version", env!("CARGO_PKG_VERSION").to_owned())]),
+        Info::new(vec![("version", mooncake_program::VERSION.to_owned())]),
     );
     let Totals {
         moved,
@@ -134,7 +138,7 @@ pub(crate) fn render_with(sources: &Sources, gauges: &[(&str, &str, u64)]) -> Re
         }
         registry.register_with_unit(name, help, Unit::Bytes, family);
     }
-    compression(&mut registry, sources.swarm.coding());
+    compression(&mut registry, sources.swarm.coding(), names_models);
     if let Some(fabric) = &sources.rdma {
         rdma(&mut registry, fabric);
     }
@@ -262,7 +266,7 @@ pub(crate) fn render_with(sources: &Sources, gauges: &[(&str, &str, u64)]) -> Re
     Ok(text)
 }
 
-fn compression(registry: &mut Registry, coding: &crate::swarm::coding::Coding) {
+fn compression(registry: &mut Registry, coding: &crate::swarm::coding::Coding, names_models: bool) {
     let saved = Family::<[(&str, &str); 1], Counter>::default();
     for (direction, bytes) in [
         ("sent", &coding.sent_saved_bytes),
@@ -279,7 +283,7 @@ fn compression(registry: &mut Registry, coding: &crate::swarm::coding::Coding) {
     let help = "Compressed blocks that did not decode to their digest, and were requested again";
     registry.register("decode_failures", help, failures);
     let bases = Family::<[(&str, String); 2], Gauge>::default();
-    for (model, base) in &*coding.recent_bases.lock() {
+    for (model, base) in coding.recent_bases.lock().iter().filter(|_| names_models) {
         bases
             .get_or_create(&[("model", model.to_string()), ("base", base.to_string())])
             .set(1);

@@ -129,6 +129,7 @@ impl Transfer for Mover {
 
     fn list_source(&self, request: ListSource) -> Boxed<Result<SourceListing, TaskFailure>> {
         let (allow, config) = (self.allow.clone(), self.source_config.clone());
+        let allow = allow.within(request.scope.clone().map(Arc::new));
         Box::pin(async move { source::list_source(request, &allow, &config).await })
     }
 

@@ -87,6 +87,12 @@ impl Policy {
         }
     }
 
+    /// Whether some token may see only some models.
+    pub(crate) fn has_scopes(&self) -> bool {
+        let policy = self.current();
+        policy.is_some_and(|policy| policy.limited_tokens.iter().any(|grant| grant.scope.is_some()))
+    }
+
     /// The caller, or why the request is refused.
     pub(crate) fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, &'static str> {
         let policy = match self.current() {

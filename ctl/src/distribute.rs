@@ -136,7 +136,6 @@ async fn from_source(
     }
     if args.dry_run {
         let preview = api.post_slow(&JOBS, &request, LISTING_TIME).await?;
-        dry_run::check_conflicts(api, &preview, args.job_id.as_ref(), None).await?;
         output::print(format, &preview, output::preview);
         return Ok(());
     }
@@ -175,37 +174,26 @@ async fn from_path(
     chosen_by.count = args.count;
     chosen_by.any_seed = args.seed.is_none() && request.seed_node_id.is_none();
     targets.apply(api, args, &mut request).await?;
-    let (given_id, id) = (id.clone(), id.unwrap_or_else(JobId::generate));
+    let id = id.unwrap_or_else(JobId::generate);
     request.job_id = Some(id.to_string());
     request.policy = policy(args.max_attempts, args.deadline, request.policy);
     request.priority = args.priority.or(request.priority);
-    if args.dry_run {
-        output::print(
-            format,
-            &dry_run::preview(api, request, given_id.as_ref()).await?,
-            output::preview,
-        );
+    if args.dry_run && !dry_run::is_supported(api).await? {
+        output::print(format, &dry_run::preview_locally(request)?, output::preview);
         return Ok(());
     }
-    let first_target = request.target_nodes.iter().flatten().next().cloned();
-    let may_be_replaced = chosen_by.any_seed && request.seed_node_id != first_target;
-    let mut body = ManifestRequest {
+    let body = ManifestRequest {
         request,
         chosen_by: Some(chosen_by).filter(|chosen_by| *chosen_by != ChosenBy::default()),
         seeds: args.seeds,
         base,
+        dry_run: args.dry_run,
     };
-    let mut response = api.post(&JOBS, Some(&body)).await;
-    // A rerun names the existing job's seed. If the cluster chose that one, the original request named the first target.
-    if may_be_replaced
-        && response
-            .as_ref()
-            .is_err_and(|error| error.is(ProblemCode::JobConflict))
-    {
-        body.request.seed_node_id = first_target;
-        response = api.post(&JOBS, Some(&body)).await;
+    if args.dry_run {
+        output::print(format, &body.post(api).await?, output::preview);
+        return Ok(());
     }
-    watch::created(api, &id, response, args.watch, format).await
+    watch::created(api, &id, body.post(api).await, args.watch, format).await
 }
 
 fn reject_local_options(args: &Input<'_>) -> Result<(), Failure> {
@@ -311,4 +299,25 @@ struct ManifestRequest {
     chosen_by: Option<ChosenBy>,
     #[serde(skip_serializing_if = "Option::is_none")]
     base: Option<ModelRef>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    dry_run: bool,
+}
+
+impl ManifestRequest {
+    async fn post<T: serde::de::DeserializeOwned>(mut self, api: &Api) -> Result<T, Failure> {
+        let first_target = self.request.target_nodes.iter().flatten().next().cloned();
+        let is_any_seed = self
+            .chosen_by
+            .as_ref()
+            .is_some_and(|chosen_by| chosen_by.any_seed);
+        let may_be_replaced = is_any_seed && self.request.seed_node_id != first_target;
+        match api.post(&JOBS, Some(&self)).await {
+            // A rerun names the existing job's seed. If the cluster chose that one, the original request named the first target.
+            Err(error) if may_be_replaced && error.is(ProblemCode::JobConflict) => {
+                self.request.seed_node_id = first_target;
+                api.post(&JOBS, Some(&self)).await
+            }
+            response => response,
+        }
+    }
 }

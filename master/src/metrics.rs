@@ -108,7 +108,7 @@ impl Metrics {
     pub fn new() -> Self {
         let mut registry = Registry::default();
         let build = Info::new(vec![
-            ("version", env!("CARGO_PKG_VERSION")),
+            ("version", mooncake_program::VERSION),
             ("component", "master"),
         ]);
         registry.register("mooncake_build", "The software", build);
@@ -333,10 +333,25 @@ impl Metrics {
     }
 
     fn refresh_waiting(&self, ctx: &MasterContext) {
+        /// Placements that are looked at before the node sessions get their lock back.
+        const BATCH: usize = 4096;
+        let (state, mut counts) = (ctx.consensus.state(), std::collections::HashMap::<_, i64>::new());
         let is_leader = ctx.consensus.leadership().borrow().is_serving;
-        let facts = is_leader.then(|| ctx.sessions.facts());
-        let counts =
-            crate::session::Waits::new(&ctx.consensus.state(), facts.as_deref(), ctx.now_ms()).count();
+        let mut jobs = state
+            .wanted_models()
+            .flat_map(|model| state.live_jobs_of(model))
+            .peekable();
+        while is_leader && jobs.peek().is_some() {
+            let (facts, mut placements) = (ctx.sessions.facts(), 0);
+            let mut waits = crate::session::Waits::new(&state, Some(&facts), ctx.now_ms());
+            while let Some((_, job)) = jobs.next_if(|_| placements < BATCH) {
+                placements += job.views.len();
+                waits
+                    .reasons(job)
+                    .into_iter()
+                    .for_each(|reason| *counts.entry(reason).or_default() += 1);
+            }
+        }
         for reason in WaitReason::ALL {
             let labels = ReasonLabels {
                 reason: reason.as_str(),

@@ -239,7 +239,8 @@ async fn hand_out(ctx: &MasterContext, intents: Vec<Intent>, now_ms: u64) -> Vec
 /// Fails the overdue jobs, each with what it was waiting for.
 fn expire(ctx: &MasterContext, now_ms: u64) -> Command {
     /// Their causes must fit into one log entry.
-    const MAX_EXPLAINED: usize = 64;
+    const MAX_EXPLAINED: usize = 512;
+    const MAX_CAUSE_BYTES: usize = 600;
     let facts = ctx.sessions.facts();
     let state = ctx.consensus.state();
     if !state.has_access() {
@@ -248,7 +249,11 @@ fn expire(ctx: &MasterContext, now_ms: u64) -> Command {
     let mut waits = crate::session::Waits::new(&state, Some(&facts), now_ms);
     let causes = state.overdue_jobs(now_ms).take(MAX_EXPLAINED).filter_map(|id| {
         let wait = waits.main(state.job(id)?)?;
-        Some((id.clone(), format!("node {}: {}", wait.node_id, wait.detail)))
+        let mut cause = format!("node {}: {}", wait.node_id, wait.detail);
+        while cause.len() > MAX_CAUSE_BYTES {
+            cause.pop();
+        }
+        Some((id.clone(), cause))
     });
     let causes = causes.collect();
     Command::Expire { causes, now_ms }

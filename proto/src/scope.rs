@@ -134,7 +134,15 @@ impl Place {
         let path = path.strip_suffix('/').unwrap_or(path).split('/').skip(1);
         let host = Some(url.authority()).filter(|host| !host.is_empty());
         let parts = [scheme].into_iter().chain(host).chain(path);
-        Some(Self(parts.map(str::to_owned).collect()))
+        let mut parts = Vec::from_iter(parts.map(str::to_owned));
+        if scheme == "hf" {
+            // The hub ignores letter case in a repository's id.
+            parts
+                .iter_mut()
+                .take(3)
+                .for_each(|part| part.make_ascii_lowercase());
+        }
+        Some(Self(parts))
     }
 }
 
@@ -185,7 +193,7 @@ mod tests {
             "s3://a|gs://b/a/|hf://a/m|oci://r:5000/a/m|/data/a/|https://h/a/|az://",
         );
         assert_eq!(scope.check(), Ok(()));
-        let inside = "s3://a s3://a/m/ gs://b/a/m hf://a/m hf://a/m@v1/w.bin oci://r:5000/a/m:v1 \
+        let inside = "s3://a s3://a/m/ gs://b/a/m hf://A/m hf://a/m@v1/w.bin oci://r:5000/a/m:v1 \
             oci://r:5000/a/m/@blobs/sha256:00 /data/a /data//a/./m file:///data/a/m https://H:443/a/w?x=1 az://any/m";
         for source in inside.split(' ') {
             assert!(scope.has_source(source), "{source}");

@@ -1,6 +1,6 @@
-//! The table of errors in `docs/api.md` matches [`ProblemCode`].
+//! Documents that list the API's codes match the code.
 
-use mooncake_proto::api::ProblemCode;
+use mooncake_proto::api::{ProblemCode, WaitReason};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use utoipa::PartialSchema;
@@ -40,4 +40,15 @@ fn every_error_code_is_documented_with_its_status() {
         different.is_empty(),
         "docs/api.md and ProblemCode differ in {different:?}"
     );
+}
+
+#[test]
+fn the_alert_covers_exactly_the_blocked_reasons() {
+    let blocked = WaitReason::ALL.iter().filter(|reason| reason.is_blocked());
+    let matcher = format!(
+        "reason=~\"{}\"",
+        Vec::from_iter(blocked.map(|reason| reason.as_str())).join("|")
+    );
+    let rules = include_str!("../../deploy/monitoring/alerts.yml");
+    assert!(rules.contains(&matcher), "alerts.yml lacks {matcher}");
 }

@@ -85,10 +85,37 @@ async fn jobs_are_found_by_prefix_and_dry_runs_see_conflicts() -> Result<()> {
     fleet.fails("nodes get n0:1", 0, "test/m@r1").await?;
     fleet.fails("models list --node n1:1", 0, "no models").await?;
 
+    for arguments in [
+        format!("{other} --all"),
+        format!("{version} --to=n0:1 --job-id=run"),
+    ] {
+        fleet.ok(&format!("distribute {arguments} --dry-run")).await?;
+    }
+    assert_eq!(
+        fleet.json("jobs list").await?["jobs"].as_array().unwrap().len(),
+        3
+    );
+    // No node matches, so only the pin knows this version.
+    let pinned = version.to_string().replace("--revision=r1", "--revision=pinned");
+    fleet
+        .ok(&format!("pin create p {pinned} --selector=pool=none"))
+        .await?;
+
     let renamed = other.to_string().replace("--revision=r2", "--revision=r1");
     for (arguments, says) in [
         (format!("{renamed} --all"), "other content"),
         (format!("{other} --all --job-id=run"), "job"),
+        (
+            format!("{version} --to=n0:1 --job-id=run --max-attempts=9"),
+            "job",
+        ),
+        (
+            format!(
+                "{} --all",
+                other.to_string().replace("--revision=r2", "--revision=pinned")
+            ),
+            "content",
+        ),
         (format!("{other} --selector=pool=b"), "labels: pool=a"),
     ] {
         for option in ["--dry-run", ""] {

@@ -38,8 +38,17 @@ pub(super) fn write(path: &Path, content: &[u8]) -> io::Result<()> {
 }
 
 fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+    replace_via(TEMPORARY, path, create)
+}
+
+/// Concurrent writers in one directory each need their own `temporary` name.
+pub(super) fn replace_via(
+    temporary: &str,
+    path: &Path,
+    create: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let temporary = path.with_file_name(TEMPORARY);
+    let temporary = path.with_file_name(temporary);
     let _ = fs::remove_file(&temporary);
     create(&temporary)?;
     fs::rename(temporary, path)

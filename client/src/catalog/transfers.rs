@@ -30,7 +30,10 @@ pub(crate) async fn publish(root: PathBuf, reports: Arc<Reports>, policy: Policy
         let transfers = current(&reports, &policy);
         if written.as_ref() != Some(&transfers) {
             let (file, json) = (file.clone(), serde_json::to_vec(&transfers).expect("plain data"));
-            let result = tokio::task::spawn_blocking(move || links::write(&file, &json)).await;
+            let result = tokio::task::spawn_blocking(move || {
+                links::replace_via(".transfers-new", &file, |new| std::fs::write(new, json))
+            })
+            .await;
             written = matches!(result, Ok(Ok(()))).then_some(transfers);
         }
         tokio::time::sleep(INTERVAL).await;

@@ -3,7 +3,7 @@
 
 use super::links;
 use crate::store::durable::{self, ANY_POINTS, Kind};
-use mooncake_proto::{api::CommitTree, catalog::is_commit, names::NodeCatalog};
+use mooncake_proto::{api::CommitTree, catalog::is_commit, digest::Digest, names::NodeCatalog};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeSet,
@@ -40,11 +40,13 @@ impl Trees {
     }
 
     /// Blocking.
-    pub(crate) fn get(&self, commit: &str) -> Option<Arc<CommitTree>> {
-        if let Some(tree) = self.decoded.lock().iter().find(|tree| tree.commit == commit) {
+    pub(crate) fn get(&self, repo: &str, commit: &str) -> Option<Arc<CommitTree>> {
+        let is_meant =
+            |tree: &&Arc<CommitTree>| tree.commit == commit && tree.repo.eq_ignore_ascii_case(repo);
+        if let Some(tree) = self.decoded.lock().iter().find(is_meant) {
             return Some(tree.clone());
         }
-        let json = durable::read(&self.dir.join(commit), KIND).ok()??;
+        let json = durable::read(&self.path(repo, commit), KIND).ok()??;
         let tree = Arc::<CommitTree>::new(serde_json::from_slice(&json).ok()?);
         self.remember(&tree);
         Some(tree)
@@ -52,8 +54,10 @@ impl Trees {
 
     /// Blocking.
     pub(crate) fn put(&self, tree: &Arc<CommitTree>) {
-        let path = self.dir.join(&tree.commit);
-        if tree.is_partial || !is_commit(&tree.commit) || (path.exists() && self.get(&tree.commit).is_some())
+        let path = self.path(&tree.repo, &tree.commit);
+        if tree.is_partial
+            || !is_commit(&tree.commit)
+            || (path.exists() && self.get(&tree.repo, &tree.commit).is_some())
         {
             return;
         }
@@ -62,6 +66,12 @@ impl Trees {
         if let Err(error) = durable::write(&path, KIND, &serde_json::to_vec(&**tree).expect("plain data")) {
             tracing::warn!(%error, "cannot store the listing of a commit. After a restart it takes a master to list it");
         }
+    }
+
+    /// Anyone can store a model under a commit id, so the id alone does not identify a listing.
+    fn path(&self, repo: &str, commit: &str) -> PathBuf {
+        let repo = Digest::sha256(repo.to_ascii_lowercase().as_bytes());
+        self.dir.join(format!("{commit}-{repo}"))
     }
 
     fn remember(&self, tree: &Arc<CommitTree>) {
@@ -75,7 +85,10 @@ impl Trees {
     /// Removes old listings of commits that have no version in the catalog. Blocking.
     pub(super) fn retain(&self, catalog: &NodeCatalog) {
         let used = BTreeSet::from_iter(catalog.versions.iter().map(|entry| entry.commit_id()));
-        let unused = links::names(&self.dir).filter(|name| !used.contains(name.as_str()));
+        let unused = links::names(&self.dir).filter(|name| {
+            name.split_once('-')
+                .is_none_or(|(commit, _)| !used.contains(commit))
+        });
         let aged = unused.map(|name| self.dir.join(name)).filter_map(|path| {
             Some((
                 path.metadata()

@@ -34,7 +34,7 @@ pub(crate) struct Extras {
     pub(crate) bases: Vec<ModelRef>,
     /// The source of one file, which selects the trusted keys.
     pub(crate) origin: String,
-    /// Of the token that asked for the model, until it is sealed.
+    /// Of the token that asked for the model.
     pub(crate) scope: Option<mooncake_proto::scope::Scope>,
 }
 

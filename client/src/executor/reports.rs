@@ -24,7 +24,10 @@ use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     path::PathBuf,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 use tokio::sync::watch;
 
@@ -44,6 +47,10 @@ pub struct Live {
     /// Of this attempt.
     pub counters: Arc<TransferCounters>,
     pub(crate) savings: Arc<crate::swarm::coding::Savings>,
+    /// See [`activity::BEFORE_FILES`].
+    pub(crate) before_files: Arc<activity::Activity>,
+    /// It is taking files from other models on this node.
+    pub(crate) is_copying: AtomicBool,
     /// The limit that its transfer shares with the others.
     pub(crate) limit: OnceLock<Arc<Rate>>,
     /// See [`super::Extras::scope`].
@@ -112,12 +119,15 @@ impl Entry {
     fn wait(&self) -> Option<pb::Wait> {
         let live = self.live.as_ref().filter(|_| !self.outcome.is_end())?;
         let Some(artifact) = live.artifact.get() else {
-            return Some(activity::wait(WaitReason::Starting, "preparing the files"));
+            let starting = || activity::wait(WaitReason::Starting, "preparing the files");
+            return Some(live.before_files.obstacle().unwrap_or_else(starting));
         };
         Some(artifact.activity.wait(Progress {
             from_source: self.kind == TaskKind::Acquire,
             fetched_bytes: live.counters.load().0,
-            is_verifying: artifact.have_count() == artifact.blocks().len() || !artifact.rehashed(),
+            is_verifying: artifact.have_count() == artifact.blocks().len()
+                || !artifact.rehashed()
+                || live.is_copying.load(Ordering::Relaxed),
             is_limited: live.limit.get().is_some_and(|limit| limit.is_reached()),
         }))
     }

@@ -31,7 +31,7 @@ use mooncake_proto::{
 };
 use std::{
     path::PathBuf,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::Ordering},
 };
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -368,6 +368,15 @@ impl Task {
         Ok(())
     }
 
+    /// Reports the source's failures for as long as `requests` runs.
+    async fn observed<T>(&self, requests: impl Future<Output = T>) -> T {
+        let result = crate::activity::BEFORE_FILES
+            .scope(self.live.before_files.clone(), requests)
+            .await;
+        self.live.before_files.reset();
+        result
+    }
+
     /// A turn at something that is limited.
     async fn turn<'a>(&self, what: &'a Semaphore) -> Result<tokio::sync::SemaphorePermit<'a>, TaskFailure> {
         tokio::select! {
@@ -405,13 +414,15 @@ impl Task {
         })
         .await??;
         drop(turn);
-        self.check_source_signature(&new.manifest, sources).await?;
+        self.observed(self.check_source_signature(&new.manifest, sources))
+            .await?;
         // A download never reads an empty file, and a bucket lists an empty object as a directory.
         let mut files = new.manifest.files.iter().zip(sources);
         let source =
             files.find_map(|(file, url)| (file.size_bytes > 0 && Sources::is_place(url)).then_some(url));
         let artifact = self.allocate(new, source).await?;
         artifact.activity.reset();
+        self.live.is_copying.store(true, Ordering::Relaxed);
         let _ = self.live.artifact.set(artifact.clone());
         let turn = self.turn(&self.shared.local_copies).await?;
         let (store, target, cancel) = (self.shared.store.clone(), artifact.clone(), self.cancel.clone());
@@ -419,6 +430,8 @@ impl Task {
         blocking(move || store.copy_known_files(&target, scope.as_deref(), &|_| !cancel.is_cancelled()))
             .await?;
         drop(turn);
+        self.live.is_copying.store(false, Ordering::Relaxed);
+        artifact.activity.reset();
         artifact.check_open().map_err(|e| store_failure(&e))?;
         if self.cancel.is_cancelled() {
             return Err(TaskFailure::canceled());
@@ -480,7 +493,7 @@ impl Task {
             let step = async {
                 if reclaiming.is_none() {
                     if let Some(source) = source {
-                        self.probe(source).await?;
+                        self.observed(self.probe(source)).await?;
                     }
                     // Eviction takes what was used least recently, which should not be this task's base.
                     let base = self.live.savings.candidates.get().and_then(|bases| bases.first());

@@ -90,17 +90,18 @@ impl Verifier {
         verified.await.map(drop)
     }
 
-    /// Whether the signature in a verified subset of a commit covers all of the commit's files, as the hub lists them.
+    /// Whether the signature in a subset of a commit is trusted, and covers all of the commit's files as the hub lists them.
     pub(crate) async fn covers(&self, subset: &Arc<Artifact>, tree: Arc<CommitTree>) -> bool {
         let Ok(bundle) = self.bundle(subset).await else {
             return false;
         };
+        let trust = self.trust.clone();
         let check = move || {
             let known = |file: &TreeFile| known_digest(&Checksum::parse(&file.checksum), file.size_bytes);
             let files = tree.files.iter().map(|file| (&*file.path, known(file)));
-            Signature::parse(&bundle)
-                .and_then(|signature| signature.check(files))
-                .map_err(refusal)
+            let signature = Signature::parse(&bundle).map_err(refusal)?;
+            signature.signer(&trust.keys()).map_err(refusal)?;
+            signature.check(files).map_err(refusal)
         };
         self.read(check).await.is_ok()
     }

@@ -25,8 +25,9 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug, Default)]
 struct Waiting {
     orders: VecDeque<Order>,
-    /// For the task with this fence.
-    extras: Option<(Fence, Extras)>,
+    /// Of the orders that wait, and of the one that the worker has taken.
+    extras: Vec<(Fence, Extras)>,
+    taken: Fence,
     /// The worker has no task and handles no order: the slot can be dropped.
     idle: bool,
 }
@@ -41,14 +42,17 @@ pub(super) struct Inbox {
 
 impl Inbox {
     pub(super) fn push(&self, order: Order, extras: Extras) {
-        if extras.share.is_some()
-            || !extras.bases.is_empty()
-            || !extras.origin.is_empty()
-            || extras.scope.is_some()
-        {
-            self.waiting.lock().extras = Some((order.fence, extras));
+        let mut guard = self.waiting.lock();
+        let waiting = &mut *guard;
+        if matches!(order.what, What::Acquire(_) | What::Replicate(_)) {
+            waiting.extras.retain(|(fence, _)| *fence != order.fence);
+            waiting.extras.push((order.fence, extras));
         }
-        let late = enqueue(&mut self.waiting.lock().orders, order);
+        let late = enqueue(&mut waiting.orders, order);
+        let is_due =
+            |fence| fence == waiting.taken || waiting.orders.iter().any(|order| order.fence == fence);
+        waiting.extras.retain(|(fence, _)| is_due(*fence));
+        drop(guard);
         match late {
             Some(order) => log_stale(&order),
             None => self.pushed.notify_one(),
@@ -68,7 +72,7 @@ impl Inbox {
             {
                 let mut waiting = self.waiting.lock();
                 if let Some(order) = waiting.orders.pop_front() {
-                    waiting.idle = false;
+                    (waiting.idle, waiting.taken) = (false, order.fence);
                     return order;
                 }
                 // Most slots never see another order: what the queue allocated is not kept for them.
@@ -288,7 +292,13 @@ impl Slot {
         };
         let (peers, seal) = (watch::Sender::new(peers), watch::Sender::new(seal));
         let cancel = self.stop.child_token();
-        let extras = self.inbox.waiting.lock().extras.take_if(|(of, _)| *of == fence);
+        let extras = self
+            .inbox
+            .waiting
+            .lock()
+            .extras
+            .extract_if(.., |(of, _)| *of == fence)
+            .next();
         let Extras {
             share,
             bases,

@@ -106,8 +106,10 @@ impl Hub {
     fn check_scope(&self, caller: &Caller, repo: &str) -> Result<(), Reply> {
         let catalog = self.publisher.catalog().borrow().clone();
         let is_visible = || {
-            let mut known = catalog.repositories.iter().filter(|known| known.is_called(repo));
-            caller.sees(repo) && known.all(|known| caller.sees(&known.id))
+            let names = catalog.names(repo);
+            caller.sees(repo)
+                && names.repository.is_none_or(|known| caller.sees(&known.id))
+                && names.versions().all(|entry| caller.sees(&entry.model.model_id))
         };
         match caller.scope.is_none() || is_visible() {
             true => Ok(()),
@@ -269,9 +271,9 @@ impl Hub {
         if offer.is_whole || offer.tree.is_some() {
             return Ok(());
         }
-        let (publisher, commit) = (self.publisher.clone(), offer.commit.clone());
+        let (publisher, repo, commit) = (self.publisher.clone(), offer.repo.clone(), offer.commit.clone());
         offer.tree = self
-            .blocking(move || publisher.trees.get(&commit))
+            .blocking(move || publisher.trees.get(&repo, &commit))
             .await
             .map_err(Reply::unavailable)?;
         let kind = if offer.may_pull {

@@ -49,7 +49,11 @@ impl backend::Source for Local {
         let walk = tokio::task::spawn_blocking(move || {
             let _slot = slot;
             resolve(&allow, &subject, &path)?;
-            let allowed = |real: &Path| !cancel.is_cancelled() && allow.allows_resolved(&path, real);
+            let allowed = |real: &Path| {
+                !cancel.is_cancelled()
+                    && allow.allows_resolved(&path, real)
+                    && allow.check_scope("", &real.to_string_lossy()).is_ok()
+            };
             mooncake_files::walk(&path, filter, allowed).map_err(|e| SourceError::from(e).into())
         });
         let mut tree = super::context::finished(walk.await)?;

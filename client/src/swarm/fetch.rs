@@ -635,6 +635,7 @@ impl Fetch {
 
 impl Drop for Fetch {
     fn drop(&mut self) {
+        self.artifact.activity.set_peer_obstacle(None);
         for session in self.sessions.values() {
             session.link.unsubscribe(session.subscription);
         }

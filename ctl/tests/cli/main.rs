@@ -198,6 +198,7 @@ fn friendly(request: &Request) -> axum::response::Response {
             ],
         }),
         "GET /api/v1/models" => model_page(request, vec![model_view(model())]),
+        "GET /api/v1/cluster" => ok(serde_json::json!({"cluster_version": 4})),
         _ if request.body["job_id"].is_string() => {
             let id = request.body["job_id"].as_str().unwrap();
             ok(snapshot(id, JobStatus::Planned, 0, 1))

@@ -17,6 +17,7 @@ use super::{
     error::ApiError,
     forward::{Kind, Prepared},
     jobs::snapshot_of,
+    json_at,
     openapi::{JobOrPreview, JobRequest},
     routes::Routes,
 };
@@ -117,8 +118,25 @@ async fn create(
     if parsed.intent.any_seed {
         parsed.choose_seed(&ctx).await;
     }
-    let created = intake::submit(&ctx, &access, &job, parsed).await?;
-    answer(&ctx, &access, &job, created)
+    submit(&ctx, &access, &job, parsed).await
+}
+
+/// Creates the job, or previews it in a dry run.
+async fn submit(
+    ctx: &MasterContext,
+    access: &Access,
+    job: &JobId,
+    parsed: Parsed,
+) -> Result<Response, ApiError> {
+    let preview = match parsed.dry_run {
+        true => Some(parsed.preview().await?),
+        false => None,
+    };
+    let created = intake::submit(ctx, access, job, parsed).await?;
+    match preview {
+        Some(preview) => Ok(json_at(ctx.consensus.state().applied_index, &preview)),
+        None => answer(ctx, access, job, created),
+    }
 }
 
 /// Whether the body has a `source` and no `manifest`. With a manifest, `source` remains an unknown field.
@@ -180,16 +198,12 @@ fn parse(bytes: &[u8], options: ValidateOptions) -> Result<Parsed, ParseError> {
     unknown.retain(|warning| {
         !matches!(
             warning.pointer.as_deref(),
-            Some("/seeds" | "/chosen_by" | "/base")
+            Some("/seeds" | "/chosen_by" | "/base" | "/dry_run")
         )
     });
-    if dry_run == Some(true) {
-        let detail = "only requests with a source support a dry run. For a manifest, use mooncakectl distribute --dry-run";
-        return Err(ParseError::Json(ApiError::invalid("/dry_run", detail)));
-    }
     let extra = extra_seeds(seeds).map_err(ParseError::Json)?;
     let mut parsed = intake::validate(request, unknown, options).map_err(ParseError::Refused)?;
-    parsed.requested_base = base;
+    (parsed.requested_base, parsed.dry_run) = (base, dry_run == Some(true));
     if let Some(chosen_by) = chosen_by {
         if chosen_by.count == Some(0) {
             return Err(ParseError::Json(ApiError::invalid(

@@ -140,4 +140,6 @@ pub(super) struct ManifestJobRequest {
     chosen_by: Option<ChosenBy>,
     /// The version to send deltas against. Default: another version of the model.
     base: Option<mooncake_proto::ids::ModelRef>,
+    /// Check the request and describe the job, but do not create it.
+    dry_run: Option<bool>,
 }

@@ -290,7 +290,8 @@ async fn rollback(
     for _ in 0..MAX_TRIES {
         let state = ctx.consensus.state();
         let pin = find(&state, &access, &name)?;
-        if !access.acts_on(&to) {
+        access.acts_on(&pin.version(&to).unwrap_or(&pin.current).content.model);
+        if !access.sees(&to) {
             return Err(model_not_found(&access, &to));
         }
         check_owner(&state, &name, None)?;

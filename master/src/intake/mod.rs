@@ -1,6 +1,7 @@
 //! Turns a request into a committed job, for the HTTP API and for nodes that pull a model.
 
 mod difference;
+mod dry_run;
 mod listing;
 mod name;
 mod nodes;
@@ -56,6 +57,8 @@ pub(crate) struct Parsed {
     pub name: Option<name::Name>,
     /// The `base` of a request with a manifest, until [`Parsed::set_base`] has checked it.
     pub requested_base: Option<ModelRef>,
+    /// [`submit`] gives the same answer, and commits nothing.
+    pub dry_run: bool,
     /// The source of one file, to ask nodes whether they may read it.
     first_source: Option<String>,
     /// Several seeds can share every file.
@@ -96,6 +99,11 @@ impl Parsed {
         let Some(scope) = access.scope() else {
             return Ok(());
         };
+        let hub = self.name.as_ref().and_then(|name| name.naming.hub.as_ref());
+        // The hub may have redirected the source to another repository.
+        if let Some(hub) = hub.filter(|hub| hub.repo.contains('/')) {
+            access.check_sources([&*format!("hf://{}", hub.repo)].into_iter())?;
+        }
         // The model would share its branches and tags with the repository that it came from.
         if let Some(name) = &mut self.name
             && let Some(hub) = &name.naming.hub
@@ -264,6 +272,7 @@ pub(crate) fn validate(
         intent: JobIntent::default(),
         name: Some(name::Name::default()),
         requested_base: None,
+        dry_run: false,
         first_source,
         can_share,
     })
@@ -332,6 +341,12 @@ pub(crate) async fn submit(
             return Err(ApiError::faults(faults));
         }
     }
+    if parsed.dry_run {
+        return match dry_run::apply_to_copy(ctx, access, job, &parsed).await? {
+            Reply::Job { created } => Ok(created),
+            other => Err(refusal(ctx, job, parsed, other).await?),
+        };
+    }
     let mut inline = Inline::Small;
     put_blobs(ctx, &parsed, inline, false)
         .await
@@ -371,37 +386,6 @@ pub(crate) async fn submit(
                 }
                 Ok(created)
             }
-            Reply::JobConflict => Err(conflict(job)),
-            Reply::JobForgotten => Err(forgotten(job)),
-            Reply::ArtifactConflict { detail } => {
-                let state = ctx.consensus.state();
-                let compare = move || {
-                    let known = state.manifest(&state.artifact(&parsed.valid.manifest.model)?.manifest)?;
-                    Some(difference::describe(
-                        &known,
-                        &Manifest::decode(&parsed.manifest.bytes).ok()?,
-                    ))
-                };
-                let detail = match at_most(&PARSE_LARGE, "manifest comparison", compare).await? {
-                    Some(files) => format!("{detail}. {files}"),
-                    None => detail,
-                };
-
-                Err(ApiError::new(ProblemCode::ArtifactConflict, detail).with_job(job.as_str()))
-            }
-            Reply::UnknownNodes(nodes) => {
-                let state = Replicated::new();
-                let named = |node: &NodeId| nodes.contains(node).then(|| node.clone());
-                let seed = named(&parsed.valid.seed);
-                let mut faults = Faults::default();
-                unknown_nodes(
-                    &state,
-                    seed.as_ref(),
-                    parsed.valid.targets.iter().map(named),
-                    &mut faults,
-                );
-                Err(ApiError::faults(faults))
-            }
             // Put long ago, and pruned between the look and the command.
             Reply::BlobMissing { .. } if !put_again => {
                 put_again = true;
@@ -410,10 +394,52 @@ pub(crate) async fn submit(
                     .map_err(|e| e.with_job(job.as_str()))?;
                 continue;
             }
-            Reply::Overloaded { detail } => Err(ApiError::new(ProblemCode::Overloaded, detail)),
-            other => Err(ApiError::refused(other).with_job(job.as_str())),
+            other => Err(refusal(ctx, job, parsed, other).await?),
         };
     }
+}
+
+/// The error for a reply that refuses the job.
+async fn refusal(
+    ctx: &MasterContext,
+    job: &JobId,
+    parsed: Parsed,
+    reply: Reply,
+) -> Result<ApiError, ApiError> {
+    Ok(match reply {
+        Reply::JobConflict => conflict(job),
+        Reply::JobForgotten => forgotten(job),
+        Reply::ArtifactConflict { detail } => {
+            let state = ctx.consensus.state();
+            let compare = move || {
+                let known = state.manifest(&state.artifact(&parsed.valid.manifest.model)?.manifest)?;
+                Some(difference::describe(
+                    &known,
+                    &Manifest::decode(&parsed.manifest.bytes).ok()?,
+                ))
+            };
+            let detail = match at_most(&PARSE_LARGE, "manifest comparison", compare).await? {
+                Some(files) => format!("{detail}. {files}"),
+                None => detail,
+            };
+            ApiError::new(ProblemCode::ArtifactConflict, detail).with_job(job.as_str())
+        }
+        Reply::UnknownNodes(nodes) => {
+            let state = Replicated::new();
+            let named = |node: &NodeId| nodes.contains(node).then(|| node.clone());
+            let seed = named(&parsed.valid.seed);
+            let mut faults = Faults::default();
+            unknown_nodes(
+                &state,
+                seed.as_ref(),
+                parsed.valid.targets.iter().map(named),
+                &mut faults,
+            );
+            ApiError::faults(faults)
+        }
+        Reply::Overloaded { detail } => ApiError::new(ProblemCode::Overloaded, detail),
+        other => ApiError::refused(other).with_job(job.as_str()),
+    })
 }
 
 /// Which blobs go into the command itself.

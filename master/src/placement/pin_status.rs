@@ -61,12 +61,12 @@ pub(super) fn progress<'a>(
         };
     };
     let failed_ms = view.finished_ms.or(job.finished_ms()).unwrap_or_default();
-    // A copy that was there before the failure may be from before the node's keys, and needs another check.
+    // A copy that the failed job only checked may be from before the node's keys, and needs another check.
     let placement = state
         .artifact(model)
         .and_then(|artifact| artifact.placements.get(node));
     if state.is_staged(model, node)
-        && placement.is_some_and(|placement| placement.authorised_ms >= failed_ms)
+        && (view.kind.is_some() || placement.is_some_and(|placement| placement.authorised_ms >= failed_ms))
         && !view.last_error.as_deref().is_some_and(is_refusal)
     {
         return Progress::Staged;

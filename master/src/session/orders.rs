@@ -76,19 +76,22 @@ impl OrderSender {
         state
             .artifact(&order.model)
             .filter(|artifact| artifact.generation == order.generation)?;
-        let Some(scope) = state.download_scope(&order.model) else {
+        let shared = || {
+            self.share(order)
+                .and_then(|(sources, _)| state.source_scope(&order.model, &sources))
+        };
+        let scope = match &order.body {
+            OrderBody::Acquire(download) => state.source_scope(&order.model, &download.sources),
+            _ => shared().or(state.download_scope(&order.model)),
+        };
+        let Some(scope) = scope else {
             return Some(None);
         };
-        let obeys = self
-            .ctx
-            .sessions
-            .facts()
-            .observed
-            .sessions
-            .get(&self.node)?
-            .obeys_scopes;
-        if obeys {
+        if self.obeys_scopes() {
             return Some(Some(scope.clone().into()));
+        }
+        if matches!(order.body, OrderBody::Replicate { .. }) && state.download_scope(&order.model).is_none() {
+            return Some(None);
         }
         let mut report = state.report_id(&order.model, &self.node)?;
         report.fence = order.fence;
@@ -110,6 +113,15 @@ impl OrderSender {
         self.ctx.sessions.facts_mut().put_back(vec![command]);
         self.ctx.wake.notify_one();
         None
+    }
+
+    fn obeys_scopes(&self) -> bool {
+        let facts = self.ctx.sessions.facts();
+        facts
+            .observed
+            .sessions
+            .get(&self.node)
+            .is_some_and(|session| session.obeys_scopes)
     }
 
     fn origin(&self, order: &Order) -> String {
@@ -151,6 +163,9 @@ impl OrderSender {
         let download = artifact.placements.get(main)?;
         let (id, sources) = download.job.as_ref().zip(download.sources)?;
         let (job, options) = state.job(id).zip(state.job_options(id))?;
+        if state.source_scope(&order.model, &sources).is_some() && !self.obeys_scopes() {
+            return None;
+        }
         let extra = options
             .spare_seeds
             .iter()

@@ -12,6 +12,7 @@ use mooncake_proto::{
     time::rfc3339,
 };
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The cluster version that introduces [`AccessChange`] and [`Command::Expire`].
 pub const ACCESS_CLUSTER_VERSION: u32 = 7;
@@ -87,9 +88,9 @@ pub(crate) struct Access {
     /// Every job that was created at this cluster version.
     #[serde(with = "map")]
     pub(crate) jobs: OrdMap<JobId, JobRecord>,
-    /// See [`State::download_scope`].
+    /// By model and source list. See [`State::source_scope`].
     #[serde(with = "map")]
-    pub(crate) downloads: OrdMap<ModelRef, Scope>,
+    pub(crate) downloads: OrdMap<ModelRef, BTreeMap<Digest, Scope>>,
     /// By pin and version.
     #[serde(with = "map")]
     pub(crate) versions: OrdMap<(String, ModelRef), VersionRecord>,
@@ -151,15 +152,31 @@ impl State {
         self.data.access.restrictions.get(token)
     }
 
-    /// The scope of the token that asked for a model that is not sealed yet. Until a source has supplied its bytes,
-    /// nodes must not take them from outside that scope.
-    pub fn download_scope(&self, model: &ModelRef) -> Option<&Scope> {
-        self.data.access.downloads.get(model)
+    /// The scope of the token that named these sources for the model. It applies to every download from them, whichever
+    /// job starts it.
+    pub fn source_scope(&self, model: &ModelRef, sources: &Digest) -> Option<&Scope> {
+        self.data.access.downloads.get(model)?.get(sources)
     }
 
-    /// Whether a model id is in scope, and so is the repository that the hub has renamed it to.
+    /// The scope of a token that asked for a model that is not sealed yet. Until a source has supplied its bytes, nodes
+    /// must not take them from models outside that scope.
+    pub fn download_scope(&self, model: &ModelRef) -> Option<&Scope> {
+        let scopes = self.data.access.downloads.get(model)?;
+        self.artifact(model).filter(|artifact| artifact.seal.is_none())?;
+        scopes.values().next()
+    }
+
+    /// Whether a model id is in scope. After a rename on the hub, so must be the current id and all versions.
     pub fn is_name_in_scope(&self, scope: &Scope, model_id: &str) -> bool {
-        scope.has_model(model_id) && scope.has_model(&self.data.names.repository(model_id))
+        let repository = self.data.names.repository(model_id);
+        let mut versions = self
+            .data
+            .names
+            .of(&repository)
+            .flat_map(|(_, record)| &record.versions);
+        scope.has_model(model_id)
+            && scope.has_model(&repository)
+            && versions.all(|version| scope.has_model(&version.model_id))
     }
 
     /// Why the job exists.

@@ -338,19 +338,17 @@ fn names_have_subjects(state: &State) -> Check {
     ensure(holds, || format!("a name has no subject: {names:?}"))
 }
 
-/// Limits, creators and histories go with their tokens, jobs and pins, and a download's scope with its seal.
+/// Limits, creators and histories go with their tokens, jobs and pins, and a download's scope with its model.
 fn access_has_subjects(state: &State) -> Check {
     let access = &state.data.access;
-    let is_unsealed = |model| {
-        state
-            .artifact(model)
-            .is_some_and(|artifact| artifact.seal.is_none())
-    };
     let has_version =
         |(pin, model): &(String, _)| state.pin(pin).is_some_and(|pin| pin.version(model).is_some());
     let holds = access.restrictions.keys().all(|name| state.token(name).is_some())
         && access.jobs.keys().all(|id| state.job(id).is_some())
-        && access.downloads.keys().all(is_unsealed)
+        && access
+            .downloads
+            .keys()
+            .all(|model| state.artifact(model).is_some())
         && access.versions.keys().all(has_version)
         && access.history.keys().all(|pin| state.pin(pin).is_some());
     ensure(holds, || {

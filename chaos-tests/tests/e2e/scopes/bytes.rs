@@ -51,13 +51,8 @@ async fn no_source_digest_link_redirect_or_base_leads_to_foreign_bytes() -> Resu
     let link = teams.folder("own/link");
     std::os::unix::fs::symlink(teams.folder("secret/m"), &link)?;
     let listed = json!({"source": link, "selector": {}, "model": {"model_id": "own/a"}, "dry_run": true});
-    assert_eq!(
-        teams
-            .send(&teams.token, &format!("POST {JOBS}"), &listed)
-            .await?
-            .0,
-        403
-    );
+    let (status, text) = teams.send(&teams.token, &format!("POST {JOBS}"), &listed).await?;
+    assert!(status == 422 && text.contains("leads outside"), "{status} {text}");
     for (token, name, source, why) in [
         (
             &teams.token,
@@ -154,5 +149,41 @@ async fn errors_and_queues_do_not_name_what_else_is_on_the_node() -> Result<()> 
             .to_string()
             .contains("such as test/secret/m")
     );
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_scope_still_applies_when_a_sealed_model_is_downloaded_again() -> Result<()> {
+    let teams = Teams::start(1, &[""], &[]).await?;
+    teams.request("secret/m", &[0])?;
+    let (file, mut body) = (teams.folder("own/m/w.bin"), teams.request("own/m", &[0])?);
+    body["manifest"]["files"][0]["download_url"] = json!(file);
+    body["manifest"]["files"][0]["checksum"] = Value::Null;
+    let job = teams.run(&teams.token, &body).await?;
+    fs::remove_file(&file)?;
+    std::os::unix::fs::symlink(teams.folder("secret/m/w.bin"), &file)?;
+    let copy = job["placements"][0]["local_path"].as_str().context("a path")?;
+    fs::remove_file(format!("{copy}/w.bin"))?;
+    let verify = json!({"model": model("own/m"), "job_id": "repair"});
+    teams
+        .ok(&teams.admin, "POST /api/v1/models/verify", &verify)
+        .await?;
+    eventually("the repair is refused", async || {
+        let job = teams.get(&teams.token, &format!("{JOBS}/repair")).await?;
+        ensure!(
+            job["status"] != "failed" || job.to_string().contains("leads outside"),
+            "{job:#}"
+        );
+        Ok((job["status"] == "failed").then_some(()))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_pin_cannot_shadow_a_foreign_model() -> Result<()> {
+    let teams = Teams::start(1, &[""], &[]).await?;
+    teams.stage(&teams.admin, "base", &[0]).await?;
+    let pin = teams.pin_request("base", "own/m")?;
+    assert_eq!(teams.send(&teams.token, "POST /api/v1/pins", &pin).await?.0, 403);
     Ok(())
 }

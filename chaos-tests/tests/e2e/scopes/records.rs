@@ -140,6 +140,20 @@ async fn pull_through_follows_the_scope_and_is_recorded() -> Result<()> {
     for ((token, repo), expected) in statuses.into_iter().zip([404, 403, 403]) {
         assert_eq!(download(token, repo).await?, expected, "{repo}");
     }
+    // Nor does that rename open a repository that the token's sources lack.
+    let moved = teams
+        .create_token("moved", json!({"sources": ["hf://-/former"]}))
+        .await?;
+    let listed = json!({"source": "hf://-/former", "selector": {}, "model": {"model_id": "own/a"}});
+    let (status, text) = teams.send(&moved, &format!("POST {JOBS}"), &listed).await?;
+    assert!(
+        status >= 400 && (text.contains("leads outside") || text.contains("somewhere else")),
+        "{status} {text}"
+    );
+    let mut manifest = teams.request("own/a", &[0])?;
+    manifest["manifest"]["files"][0]["download_url"] = format!("hf://-/former@{commit}/w.safetensors").into();
+    let job = teams.run(&moved, &manifest).await?;
+    assert!(job.to_string().contains("leads outside"), "{job:#}");
     assert!(upstream.lock().sent.is_empty());
 
     assert_eq!(download(&engine, REPO).await?, 200);

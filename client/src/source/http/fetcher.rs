@@ -77,7 +77,7 @@ pub(in crate::source) struct Fetcher {
     pub(in crate::source) registries: oci::Sessions,
     resolver: Resolver,
     pub(in crate::source) allow: AllowList,
-    /// Of the download. Nobody reads that of a listing.
+    /// Of the task that it works for, if any.
     pub(in crate::source) activity: std::sync::Arc<crate::activity::Activity>,
     /// For the head of an answer.
     pub(in crate::source) head_timeout: Duration,
@@ -119,7 +119,9 @@ impl Fetcher {
             registries: oci::Sessions::default(),
             resolver,
             allow,
-            activity: Default::default(),
+            activity: crate::activity::BEFORE_FILES
+                .try_with(Clone::clone)
+                .unwrap_or_default(),
             head_timeout: config.connect_timeout + config.no_progress_timeout,
             retry_after_max: config.retry_after_max,
             not_before: Mutex::new(Instant::now()),
@@ -272,6 +274,21 @@ impl Fetcher {
         // What the node may read by name can belong to any team. Other places follow the rules below.
         if target.service == Service::Web && self.allow.allows_url(&next) {
             self.allow.check_scope(&file.path, next.as_str())?;
+        }
+        // The hub redirects a repository that has moved, and the node's token may open the new one too.
+        if target.service == Service::Hub
+            && target.is_origin(&next)
+            && let Some((start, _)) = next.path().split_once("/resolve/")
+        {
+            let mut parts = start.rsplit('/').filter(|part| !part.is_empty());
+            let (name, org) = (
+                parts.next().unwrap_or_default(),
+                parts.next().unwrap_or(mooncake_proto::api::NO_ORGANIZATION),
+            );
+            if !from.path().starts_with(&format!("{start}/resolve/")) {
+                self.allow
+                    .check_scope(&file.path, &format!("hf://{org}/{name}"))?;
+            }
         }
         self.may_lead(file, &target.origin, from, &next, "redirects to")
             .await?;

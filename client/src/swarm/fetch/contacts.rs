@@ -329,9 +329,13 @@ impl Fetch {
             .listed
             .values()
             .filter(|listed| listed.contact == Contact::Dialling || listed.last_error.is_some());
-        let Some(listed) = absent.min_by_key(|listed| (!listed.address.seed, listed.last_error.is_none()))
+        let absent = absent.min_by_key(|listed| (!listed.address.seed, listed.last_error.is_none()));
+        // While a connected peer owes blocks, the absent ones are not the cause.
+        let is_owed = self.sessions.values().any(|session| !session.requests.is_empty());
+        let Some(listed) = absent
+            .filter(|_| !is_owed && !self.swarm.config.download.is_reached() || self.sessions.is_empty())
         else {
-            return self.artifact.activity.peers_reached();
+            return self.artifact.activity.set_peer_obstacle(None);
         };
         let PeerAddress {
             node_id,
@@ -346,7 +350,7 @@ impl Fetch {
             ),
         };
         obstacle.peer.clone_from(node_id);
-        self.artifact.activity.obstructed(obstacle, Duration::ZERO);
+        self.artifact.activity.set_peer_obstacle(Some(obstacle));
     }
 }
 

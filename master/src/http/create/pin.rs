@@ -157,7 +157,7 @@ impl ResolvedPin {
                 };
                 let mut list = ListSource::default();
                 (list.request, list.weights) = (ListRequest { source, ..options }, weights);
-                list.signature = request.signature;
+                (list.signature, list.scope) = (request.signature, access.scope().cloned());
                 drop(state);
                 let (listing, seeds, _permit) =
                     intake::list_or_join(ctx, Caller::Pin(&pin.name), list, seeding).await?;
@@ -203,6 +203,14 @@ impl ResolvedPin {
         if pin.is_some_and(|pin| !access.sees_pin(pin)) {
             return Err(access
                 .denied("cannot use this pin name: a pin outside its scope has it. Choose another name"));
+        }
+        // Where a name can mean either, as in `wait`, a pin goes before a model.
+        let is_shadowed = |(model, _): (&ModelRef, _)| {
+            model.model_id.eq_ignore_ascii_case(&self.name) && !access.sees(model)
+        };
+        if pin.is_none() && access.scope().is_some() && state.artifacts().any(is_shadowed) {
+            return Err(access
+                .denied("cannot use this pin name: it is in use outside its scope. Choose another name"));
         }
         match self.owner.is_some() && access.scope().is_some() {
             true => Err(access.denied("is scoped, and cannot act for a pin's owner. Omit `owner`")),

@@ -3,11 +3,11 @@
 //! Nothing is stored or acknowledged until the listing is complete. If the node dies, another one is asked. If the
 //! leader dies, the request is forwarded or retried like any other.
 
-use super::{answer, existing_job, job_id, read_json};
+use super::{existing_job, job_id, read_json, submit};
 use crate::{
     caller::Access,
     context::MasterContext,
-    http::{error::ApiError, json_at},
+    http::error::ApiError,
     intake::{self, Caller, Seeding},
     placement::is_path,
 };
@@ -17,7 +17,7 @@ use mooncake_files::{
     signature::{REFUSAL, Signature},
 };
 use mooncake_proto::{
-    api::{CreateJobRequest, JobPreview, ListRequest, ListSource, SourceJobRequest},
+    api::{CreateJobRequest, ListRequest, ListSource, SourceJobRequest},
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
     manifest::{MAX_DETACHED_SIGNATURE_BYTES, MAX_URL_BYTES},
@@ -87,14 +87,13 @@ pub(super) async fn create(
             signature,
         },
     ) = read(body)?;
-    let given_id = request.job_id.take();
+    // Neither is part of the request's digest.
+    let (given_id, dry_run) = (request.job_id.take(), std::mem::take(&mut request.dry_run));
     let job = job_id(given_id.as_deref(), generated_id)?;
     check_source(access, &request.source)?;
     let extra_seeds = super::extra_seeds(request.seeds)?;
     let request_digest = digest(&request, weights.as_deref(), signature.as_deref());
-    if !request.dry_run
-        && let Some(response) = existing_job(ctx, access, &job, request_digest)
-    {
+    if !dry_run && let Some(response) = existing_job(ctx, access, &job, request_digest) {
         return response;
     }
     let mut intent = JobIntent::default();
@@ -113,7 +112,7 @@ pub(super) async fn create(
         targets: &matching,
     };
     let mut list = ListSource::default();
-    (list.weights, list.signature) = (weights, signature);
+    (list.weights, list.signature, list.scope) = (weights, signature, access.scope().cloned());
     list.request = ListRequest {
         source: request.source.clone(),
         include: request.include.clone(),
@@ -125,15 +124,6 @@ pub(super) async fn create(
     let (listing, mut seeds, _permit) = intake::list_or_join(ctx, caller, list, seeding).await?;
     let seed = seeds.remove(0);
     intent.preferred_seed = intent.any_seed.then(|| seed.clone());
-    let files = listing
-        .manifest
-        .files
-        .iter()
-        .flatten()
-        .filter(|_| request.dry_run);
-    let files = files
-        .filter_map(|file| file.path.clone().zip(file.size_bytes))
-        .collect();
     let spec = &listing.manifest;
     let model = intake::model_of(spec);
     // Nodes may have come or gone during the listing.
@@ -158,22 +148,8 @@ pub(super) async fn create(
     if intent.any_seed && !is_path(&request.source) {
         parsed.prefer_seed_with_base(ctx);
     }
-    if request.dry_run {
-        let valid = parsed.valid;
-        let preview = JobPreview {
-            model_ref: valid.manifest.model,
-            seed_node_id: valid.seed,
-            target_nodes: valid.targets,
-            total_size_bytes: valid.manifest.total_size_bytes,
-            files,
-            warnings: valid.warnings,
-        };
-        return Ok(json_at(ctx.consensus.state().applied_index, &preview));
-    }
-    parsed.request_digest = request_digest;
-    parsed.intent = intent;
-    let created = intake::submit(ctx, access, &job, parsed).await?;
-    answer(ctx, access, &job, created)
+    (parsed.request_digest, parsed.intent, parsed.dry_run) = (request_digest, intent, dry_run);
+    submit(ctx, access, &job, parsed).await
 }
 
 pub(super) fn check_source(access: &Access, source: &str) -> Result<(), ApiError> {

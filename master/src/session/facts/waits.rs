@@ -96,15 +96,9 @@ impl<'a> Waits<'a> {
         Some(self.describe(job, at, cause))
     }
 
-    /// The number of unfinished placements for each reason.
-    pub(crate) fn count(&mut self) -> HashMap<Reason, i64> {
-        let (state, mut counts) = (self.state, HashMap::new());
-        for (_, job) in state.wanted_models().flat_map(|model| state.live_jobs_of(model)) {
-            for (_, cause) in self.causes(job) {
-                *counts.entry(cause.reason).or_default() += 1;
-            }
-        }
-        counts
+    /// The reason of each unfinished placement.
+    pub(crate) fn reasons(&mut self, job: &Job) -> Vec<Reason> {
+        self.causes(job).iter().map(|(_, cause)| cause.reason).collect()
     }
 
     fn describe(&self, job: &Job, (node, view): (&NodeId, &View), cause: Cause<'_>) -> Wait {
@@ -114,11 +108,11 @@ impl<'a> Waits<'a> {
         let session = self.facts.and_then(|facts| facts.observed.sessions.get(node));
         let sent = session.and_then(|session| session.sent.get(&job.model));
         // The stall timer does not run while the node frees space.
-        let sent = sent.filter(|sent| sent.running.is_some() && cause.reason != Reason::Space);
+        let sent = sent.filter(|_| cause.reason != Reason::Space);
         let since_ms = sent.map_or(view.acquiring_ms.unwrap_or(view.planned_ms), |sent| {
             sent.standstill.since_ms()
         });
-        wait.idle_s = self.now_ms.saturating_sub(since_ms) / 1000;
+        wait.idle_s = self.now_ms.saturating_sub(since_ms.max(view.planned_ms)) / 1000;
         wait
     }
 
@@ -209,6 +203,9 @@ impl<'a> Waits<'a> {
 
     fn slots(&mut self, facts: &Facts, node: &NodeId) -> Slots<'a> {
         let state = self.state;
+        if let Some(slots) = self.slots.get(node) {
+            return *slots;
+        }
         *self.slots.entry(node.clone()).or_insert_with(|| {
             let jobs = state
                 .live_jobs_on(node)
@@ -263,7 +260,18 @@ fn running<'a>(
             _ => 1.0,
         };
         if own.verified_bytes as f64 >= progress(seed).verified_bytes as f64 * share {
-            return Cause::seed(seed);
+            // The seed of another job has no entry in this one.
+            let session = facts
+                .observed
+                .sessions
+                .get(seed)
+                .filter(|_| job.position(seed).is_none());
+            let wait = session.and_then(|session| session.sent.get(&job.model)?.standstill.wait.as_ref());
+            return wait.map_or(Cause::seed(seed), |wait| Cause {
+                text: "waiting for the seed of another job: ",
+                rest: Some(&wait.detail),
+                ..Cause::seed(seed)
+            });
         }
     }
     let sent = sent.filter(|_| cause.reason == Reason::Peers);

@@ -71,8 +71,8 @@ impl Apply<'_> {
         self.author.as_ref().map(|author| author.name.clone())
     }
 
-    /// `is_derived`: the job repeats the manifest and sources of an earlier one, whose scope still applies.
-    pub(super) fn record_job(&mut self, id: &JobId, model: &ModelRef, is_derived: bool) {
+    /// `is_derived`: the job repeats sources that someone has named before.
+    pub(super) fn record_job(&mut self, id: &JobId, is_derived: bool) {
         if !self.state.has_access() {
             return;
         }
@@ -82,20 +82,27 @@ impl Apply<'_> {
             .access
             .jobs
             .insert(id.clone(), JobRecord { by, pin });
-        if is_derived
-            || self
-                .state
-                .artifact(model)
-                .is_some_and(|artifact| artifact.seal.is_some())
-        {
-            return;
-        }
-        let is_alone = self.state.live_jobs_of(model).all(|(other, _)| other == id);
-        let downloads = &mut self.state.data.access.downloads;
+        let job = &self.state.data.jobs[id];
+        let (model, sources) = (job.model.clone(), job.sources);
+        let mut scopes = self
+            .state
+            .data
+            .access
+            .downloads
+            .remove(&model)
+            .unwrap_or_default();
+        scopes.retain(|sources, _| self.state.blob(sources).is_some());
+        let origin = self.state.data.lifecycle.origins.get(&model);
+        let is_origin = origin.is_some_and(|origin| origin.sources == sources);
         match self.author.as_ref().and_then(|author| author.scope.clone()) {
-            Some(scope) => drop(downloads.insert(model.clone(), scope)),
-            None if is_alone => drop(downloads.remove(model)),
-            None => {}
+            Some(scope) if !is_derived => drop(scopes.insert(sources, scope)),
+            // The scope of a list that was pruned and stored again is gone, unlike that of the model's origin.
+            Some(scope) if !is_origin => drop(scopes.entry(sources).or_insert(scope)),
+            None if !is_derived => drop(scopes.remove(&sources)),
+            _ => {}
+        }
+        if !scopes.is_empty() {
+            self.state.data.access.downloads.insert(model, scopes);
         }
     }
 

@@ -98,7 +98,7 @@ impl Apply<'_> {
             self.break_promises(&create.model);
         }
         self.insert_job(create, priority, &manifest, manifest_digest, sources);
-        self.record_job(&create.job, &create.model, options.generation.is_some());
+        self.record_job(&create.job, options.generation.is_some());
         if *options != JobOptions::default() {
             self.state
                 .data
@@ -545,11 +545,12 @@ impl Apply<'_> {
             }
             let job = &self.state.data.jobs[&id];
             let after_s = at.saturating_sub(job.created_ms()) / 1000;
-            let mut error = format!("the deadline of {after_s} s passed before every placement was staged");
-            if let Some((_, cause)) = causes.iter().find(|(job, _)| *job == id) {
-                error = format!("{error}; {cause}");
-            }
+            let error = format!("the deadline of {after_s} s passed before every placement was staged");
             self.fail_job(&id, &error);
+            // Not on the placements: it is about one of them.
+            if let Some((_, cause)) = causes.iter().find(|(job, _)| *job == id) {
+                self.job_mut(&id).last_error = Some(format!("{error}; {cause}"));
+            }
         }
         Reply::Done
     }

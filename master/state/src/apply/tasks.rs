@@ -284,7 +284,6 @@ impl Apply<'_> {
             return Reply::Done;
         }
         self.downloaded(model, node);
-        self.state.data.access.downloads.remove(model);
         let artifact = self.artifact_mut(model);
         artifact.seal = Some(*seal);
         artifact.acquiring = None;
