@@ -28,6 +28,9 @@ cd "$(dirname "$0")/.."
 if [[ $all && -z $bin${MOONCAKE_COMMIT:-} ]] && ! git ls-files --error-unmatch Cargo.toml &>/dev/null; then
     die "$PWD is not a git checkout, so the release would not name its commit. Set MOONCAKE_COMMIT"
 fi
+if [[ $all && -z $bin${MOONCAKE_COMMIT:-} ]] && ! git diff --quiet HEAD; then
+    die "the checkout has uncommitted changes, so the release would name the wrong commit. Commit them, or set MOONCAKE_COMMIT"
+fi
 scripts/setup.sh binutils help2man jq patchelf ${all:+buildah} >&2
 . scripts/env.sh
 
@@ -51,6 +54,7 @@ for program in "${programs[@]}"; do
 done
 # File names, tags and the Debian version omit the commit: a tag cannot contain "+", and commits do not sort.
 version=${build%%+*} commit=${build#*+}
+[[ ! $all || $commit != unknown ]] || die "the programs name no commit. Build them in a git checkout, or with MOONCAKE_COMMIT"
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 
 work=$(mktemp -d)

@@ -162,7 +162,7 @@ impl Observations {
             }
             (_, true) if is_idle => (Reason::Source, "the source is sending nothing"),
             (_, true) => (Reason::Source, "downloading as fast as the source sends"),
-            (_, false) if is_idle => (Reason::Peers, "no peer is sending blocks"),
+            (_, false) if is_idle => (Reason::Peers, mooncake_proto::api::NO_PEER_SENDS),
             (_, false) => (Reason::Peers, "receiving as fast as the peers send"),
         };
         wait(reason, detail)

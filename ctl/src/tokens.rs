@@ -56,7 +56,7 @@ pub enum TokenCommand {
         #[arg(long, value_name = "PREFIX,...", value_delimiter = ',')]
         sources: Option<Vec<String>>,
         /// Lifetime, e.g. 30d [default: it does not expire]
-        #[arg(long, value_name = "DURATION", value_parser = mooncake_program::units::positive_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = lifetime)]
         expires: Option<Duration>,
     },
     /// List the names, roles, scopes and expiry of all tokens
@@ -68,6 +68,15 @@ pub enum TokenCommand {
     },
     /// Show the name, role, scope and expiry of the token in use
     Whoami,
+}
+
+/// Other durations take `6M` for minutes and `30` for seconds, but here people mean months and days.
+fn lifetime(text: &str) -> Result<Duration, String> {
+    let text = text.trim();
+    match text.ends_with(|c: char| c == 'M' || c.is_ascii_digit()) {
+        true => Err("give a unit of s, min, h, d or w, such as 180d".into()),
+        false => mooncake_program::units::positive_duration(text),
+    }
 }
 
 pub async fn run(cli: &Cli, Command::Token { command, output }: &Command) -> Result<(), Failure> {
@@ -101,6 +110,9 @@ pub async fn run(cli: &Cli, Command::Token { command, output }: &Command) -> Res
             }
             if *role == Role::Operate && models.is_some() && sources.is_none() {
                 note("warning: without --sources, the token cannot download from any source");
+            }
+            if models.is_none() && sources.is_some() {
+                note("warning: without --models, the token has every team's models");
             }
             if whoami(&api).await.is_ok_and(|caller| !caller.who.tokens_enabled) {
                 note("tokens are not enforced until the masters run with --admin-token-file");

@@ -1,6 +1,7 @@
 //! Audit entries for changes that do not come through the HTTP API: pull-through, and what the leader decides itself.
 
 use crate::context::MasterContext;
+use mooncake_proto::{ids::NodeId, text::cut};
 use mooncake_state::{Command, DeleteScope, Operation, PlacementChange, PolicyChange, State};
 use serde_json::{Value, json};
 
@@ -21,6 +22,19 @@ pub(crate) fn applied(ctx: &MasterContext, command: &Command) {
         });
         drop(log.append(entry, false));
     }
+}
+
+/// Records a pull that a token or a node's sources did not allow. Engines retry, so these entries are rate-limited.
+pub(crate) fn pull_denied(ctx: &MasterContext, caller: Option<&str>, model_id: &str, node: &NodeId) {
+    let Some(log) = ctx.audit.get() else { return };
+    let entry = json!({
+        "master": ctx.consensus.identity().node_id,
+        "event": "pull_denied",
+        "caller": caller,
+        "target": {"model": {"model_id": cut(model_id)}, "nodes": [node]},
+        "result": "denied",
+    });
+    drop(log.append(entry, true));
 }
 
 fn describe(state: &State, command: &Command) -> Option<(&'static str, Option<String>, Value)> {

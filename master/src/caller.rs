@@ -2,7 +2,7 @@
 
 use crate::{context::MasterContext, problem::ApiError};
 use mooncake_proto::{
-    api::{ProblemCode, Role},
+    api::{PinTeam, ProblemCode, Role},
     digest::Digest,
     ids::ModelRef,
     scope::Scope,
@@ -11,7 +11,10 @@ use mooncake_proto::{
 };
 use mooncake_state::{Author, Command, Pin, Restriction, State};
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 /// The caller's name for tokens in `--admin-token-file`. No stored token can have it.
 pub(crate) const ADMIN_FILE: &str = "(admin-token-file)";
@@ -64,6 +67,8 @@ pub(crate) struct Access {
     author: Option<Arc<Author>>,
     /// The model that the request acts on, for its audit entry.
     subject: Arc<Mutex<Option<ModelRef>>>,
+    /// Also for the audit entry, which cannot parse a large body again.
+    is_dry_run: Arc<AtomicBool>,
 }
 
 impl From<&Caller> for Access {
@@ -95,6 +100,16 @@ impl Access {
         self.scope().is_none_or(|scope| pin.is_in_scope(scope))
     }
 
+    /// Fails if the caller sees the pin only because it shares a model with another team.
+    pub fn check_pin_team(&self, state: &State, name: &str) -> Result<(), ApiError> {
+        match self.scope().map(|scope| state.pin_team(name, scope)) {
+            Some(PinTeam::Other) => Err(self.denied(&format!(
+                "cannot change pin {name}: a token with other models has set it. Use another pin, or ask an admin"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Whether the caller may read and move the branches and tags of a model id.
     pub fn has_name(&self, state: &State, model_id: &str) -> bool {
         self.scope()
@@ -109,6 +124,14 @@ impl Access {
 
     pub fn subject(&self) -> Option<ModelRef> {
         self.subject.lock().clone()
+    }
+
+    pub fn set_dry_run(&self, is_dry_run: bool) {
+        self.is_dry_run.store(is_dry_run, Relaxed);
+    }
+
+    pub fn is_dry_run(&self) -> bool {
+        self.is_dry_run.load(Relaxed)
     }
 
     /// Fails unless the caller may store content under this name.
@@ -141,7 +164,7 @@ impl Access {
         self.denied(&match prefixes.is_empty() {
             true => "has no sources to download from. Ask an admin for a token with --sources".into(),
             false => format!(
-                "can download only from {prefixes}, and the source is, or leads, somewhere else. Move the files there"
+                "can download only from {prefixes}, and the source is, or leads, somewhere else. Move the files there, or ask an admin for a token with more --sources"
             ),
         })
     }

@@ -34,7 +34,11 @@ impl Scope {
         let is_pattern = |text: &&String| {
             let start = text.strip_suffix('*').unwrap_or(text);
             let is_odd = |c: char| c.is_control() || "*?,".contains(c);
-            !text.is_empty() && start.trim() == start && !start.contains(is_odd) && !start.contains("://")
+            !text.is_empty()
+                && !text.ends_with('/')
+                && start.trim() == start
+                && !start.contains(is_odd)
+                && !start.contains("://")
         };
         if self.models.is_empty() {
             return Err(("models", "give at least one, or '*' for every model".into()));
@@ -81,6 +85,12 @@ impl Scope {
                 .is_some_and(|own| own.eq_ignore_ascii_case(start)),
             None => id.eq_ignore_ascii_case(pattern),
         })
+    }
+
+    /// Whether every model in the other scope is in this one.
+    pub fn covers_models(&self, other: &Self) -> bool {
+        // A pattern has a `*` only at its end, so an exact id never matches another pattern's text.
+        other.models.iter().all(|pattern| self.has_model(pattern))
     }
 
     /// Whether the source, as it is written, is below one of the prefixes. Whole components are compared.
@@ -187,6 +197,21 @@ mod tests {
     }
 
     #[test]
+    fn a_scope_covers_narrower_ones() {
+        let own = scope("a/*|public/*|gpt2", "");
+        for (other, expected) in [
+            ("A/*|gpt2", true),
+            ("a/x*", true),
+            ("b/*|public/*", false),
+            ("gpt2*", false),
+            ("a*", false),
+            ("*", false),
+        ] {
+            assert_eq!(own.covers_models(&scope(other, "")), expected, "{other}");
+        }
+    }
+
+    #[test]
     fn a_source_cannot_leave_its_prefix() {
         let scope = scope(
             "*",
@@ -213,6 +238,7 @@ mod tests {
             "|",
             "a/*/b",
             "*a",
+            "a/",
             "a,b",
             " a",
             "s3://a/*",

@@ -127,6 +127,12 @@ async fn jobs_are_found_by_prefix_and_dry_runs_see_conflicts() -> Result<()> {
 
     let create = "token create t --role=operate --models=a/*,b --models=c --sources=s3://a/ --expires=30d";
     assert!(fleet.json(create).await?["expires_at"].is_string());
+    fleet
+        .fails("token create u --role=read --expires=6M", 2, "180d")
+        .await?;
+    fleet
+        .fails("token create u --role=read --sources=s3://a/", 0, "every team")
+        .await?;
     fleet.fails("token list", 0, "a/*,b,c  s3://a/").await
 }
 
@@ -146,6 +152,29 @@ async fn a_stalled_pin_is_explained() -> Result<()> {
             let (_, out, err) = fleet.ctl(command).await?;
             let is_reason = |line: &str| line.contains(marker) && line.contains(&closed);
             Ok((out + &err).lines().any(is_reason).then_some(()))
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_held_up_seed_is_named_on_other_nodes_and_after_the_deadline() -> Result<()> {
+    let fleet = Fleet::start(&["", ""]).await?;
+    fleet.source.hold_at(0);
+    let version = fleet.over_http(&fleet.version("m@r1")?);
+    fleet
+        .ok(&format!(
+            "pin create p {version} --all --seed=n0:1 --deadline=12s"
+        ))
+        .await?;
+    let wait = format!("wait p --deadline=5 --node={}", fleet.cluster.client_endpoints[1]);
+    for (command, marker) in [(&*wait, "seed n0:1"), ("pin get p", "the deadline of")] {
+        eventually(command, async || {
+            let (_, out, err) = fleet.ctl(command).await?;
+            let has_cause =
+                |line: &str| line.contains(marker) && line.contains("the source is sending nothing");
+            Ok((out + &err).lines().any(has_cause).then_some(()))
         })
         .await?;
     }

@@ -46,8 +46,16 @@ impl Trees {
         if let Some(tree) = self.decoded.lock().iter().find(is_meant) {
             return Some(tree.clone());
         }
-        let json = durable::read(&self.path(repo, commit), KIND).ok()??;
-        let tree = Arc::<CommitTree>::new(serde_json::from_slice(&json).ok()?);
+        let read = |path: PathBuf| {
+            serde_json::from_slice(&durable::read(&path, KIND).ok()??)
+                .ok()
+                .map(Arc::new)
+        };
+        // Earlier releases named the file after the commit alone.
+        let earlier = || is_commit(commit).then(|| self.dir.join(commit)).and_then(read);
+        let tree = read(self.path(repo, commit))
+            .or_else(earlier)
+            .filter(|tree| is_meant(&tree))?;
         self.remember(&tree);
         Some(tree)
     }
@@ -85,10 +93,8 @@ impl Trees {
     /// Removes old listings of commits that have no version in the catalog. Blocking.
     pub(super) fn retain(&self, catalog: &NodeCatalog) {
         let used = BTreeSet::from_iter(catalog.versions.iter().map(|entry| entry.commit_id()));
-        let unused = links::names(&self.dir).filter(|name| {
-            name.split_once('-')
-                .is_none_or(|(commit, _)| !used.contains(commit))
-        });
+        let unused =
+            links::names(&self.dir).filter(|name| !used.contains(name.split('-').next().unwrap_or_default()));
         let aged = unused.map(|name| self.dir.join(name)).filter_map(|path| {
             Some((
                 path.metadata()
@@ -105,5 +111,26 @@ impl Trees {
                 let _ = fs::remove_file(path);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listing_under_its_earlier_name_is_found_for_its_repository_alone() {
+        let (root, mut tree) = (tempfile::tempdir().unwrap(), CommitTree::default());
+        (tree.repo, tree.commit) = ("Org/m".into(), "a".repeat(40));
+        let trees = Trees::new(root.path());
+        fs::create_dir_all(&trees.dir).unwrap();
+        durable::write(
+            &trees.dir.join(&tree.commit),
+            KIND,
+            &serde_json::to_vec(&tree).unwrap(),
+        )
+        .unwrap();
+        assert!(trees.get("other/m", &tree.commit).is_none());
+        assert!(trees.get("org/m", &tree.commit).is_some());
     }
 }

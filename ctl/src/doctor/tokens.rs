@@ -7,6 +7,10 @@ pub(super) fn expiry(survey: &Survey, check: &mut Check) {
         return;
     };
     check.summary = format!("none of {} checked expires soon", tokens.len());
+    let expired = tokens.iter().filter(|(_, limits)| limits.expired).count();
+    if expired > 0 {
+        check.summary += &format!("; {expired} expired, see `mooncakectl token list`");
+    }
     for (name, limits) in tokens
         .iter()
         .filter(|(_, limits)| limits.expires_soon && !limits.expired)

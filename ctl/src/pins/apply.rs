@@ -101,11 +101,17 @@ async fn apply(
     Ok((applied, did))
 }
 
-/// The pin, unless it is gone or has an owner.
+/// The pin, unless it is gone, has an owner, or is not of the scoped token's team.
 async fn prunable(api: &Api, name: &str) -> Result<Option<PinView>, Failure> {
     match get(api, name).await {
         Err(error) if error.is(ProblemCode::PinNotFound) => Ok(None),
-        other => other.map(|details| details.owner.is_none().then_some(details.pin)),
+        other => other.map(|details| {
+            let is_own = details.owner.is_none()
+                && details
+                    .team
+                    .is_none_or(|team| team == mooncake_proto::api::PinTeam::Own);
+            is_own.then_some(details.pin)
+        }),
     }
 }
 

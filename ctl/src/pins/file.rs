@@ -19,6 +19,7 @@ use std::{
 };
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
+const MAX_PINS: usize = 512;
 const KEYS: &str = "name source to all selector count keep keep_last_copy allow_incomplete seed seeds max_attempts \
     priority deadline model_id revision format provider url_prefix chunk_size include exclude weights base signature \
     keep_metadata";
@@ -47,6 +48,11 @@ fn parse(text: &str, directory: &Path) -> Result<Vec<Entry>, String> {
     let (mut entries, mut names) = (Vec::new(), BTreeSet::new());
     for document in yaml::documents(text)? {
         for pin in pins(&document)? {
+            if entries.len() == MAX_PINS {
+                return Err(format!(
+                    "it lists more than {MAX_PINS} pins, which is a cluster's limit"
+                ));
+            }
             let entry = entry(pin, directory, entries.len() + 1)?;
             if !names.insert(entry.name.clone()) {
                 return Err(format!("pin {} is listed twice", entry.name));
@@ -192,5 +198,27 @@ impl Entry {
         args.settings(PinSpec::default())
             .map(drop)
             .map_err(|e| e.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_cannot_expand_beyond_what_a_cluster_takes() {
+        let error = |pins: usize, nodes: usize| {
+            let pin = |n| {
+                format!(
+                    "- {{name: p{n}, source: 'hf://a/b', to: '{}'}}\n",
+                    "a:1,".repeat(nodes)
+                )
+            };
+            let text = "pins:\n".to_owned() + &String::from_iter((0..pins).map(pin));
+            parse(&text, Path::new("/")).err().unwrap_or_default()
+        };
+        assert_eq!(error(512, 1) + &error(1, 1024), "");
+        assert!(error(513, 1).contains("more than 512 pins"));
+        assert!(error(1, 1025).contains("more than 1024 items"));
     }
 }

@@ -6,6 +6,9 @@ use mooncake_program::yaml::{Kind, Node};
 use mooncake_proto::text::cut;
 use std::collections::BTreeSet;
 
+/// The masters accept no more nodes or labels. YAML's own limits count comma-separated text as one value.
+const MAX_ITEMS: usize = 1024;
+
 /// The entries of a mapping, or `None` for another kind of value.
 pub fn entries(node: &Node) -> Result<Option<Vec<(&str, &Node)>>, String> {
     let Kind::Map(entries) = &node.kind else {
@@ -53,18 +56,21 @@ fn items(node: &Node) -> &[Node] {
     }
 }
 
-fn split<T>(node: &Node, parse: fn(&str) -> Result<T, String>) -> Result<Vec<T>, String> {
-    let parts = text(node)?.trim().split_terminator([',', '\n']);
-    parts
-        .map(|part| parse(part).map_err(|why| format!("{:?}: {}", cut(part), cut(&why))))
-        .collect()
+fn split<T>(node: &Node, parse: fn(&str) -> Result<T, String>, all: &mut Vec<T>) -> Result<(), String> {
+    for part in text(node)?.trim().split_terminator([',', '\n']) {
+        if all.len() >= MAX_ITEMS {
+            return Err(format!("it has more than {MAX_ITEMS} items"));
+        }
+        all.push(parse(part).map_err(|why| format!("{:?}: {}", cut(part), cut(&why)))?);
+    }
+    Ok(())
 }
 
 /// A list, or comma-separated text.
 pub fn list<T>(node: &Node, parse: fn(&str) -> Result<T, String>) -> Result<Vec<T>, String> {
     let mut all = Vec::new();
     for item in items(node) {
-        all.extend(split(item, parse)?);
+        split(item, parse, &mut all)?;
     }
     Ok(all)
 }
@@ -83,7 +89,7 @@ pub fn labels(node: &Node) -> Result<Vec<(String, String)>, String> {
     let mut labels = Vec::new();
     for item in items(node) {
         let Some(entries) = entries(item)? else {
-            labels.extend(split(item, parse_label)?);
+            split(item, parse_label, &mut labels)?;
             continue;
         };
         for (key, value) in entries {

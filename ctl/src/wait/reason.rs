@@ -9,7 +9,7 @@ use crate::{
     watch,
 };
 use mooncake_proto::{
-    api::{NodeTransfers, TRANSFERS_FILE},
+    api::{NO_PEER_SENDS, NodeTransfer, NodeTransfers, TRANSFERS_FILE, WaitReason},
     ids::ModelRef,
     names::Reading,
 };
@@ -33,7 +33,8 @@ pub(super) async fn track(
     let (mut masters, mut from_masters) = (None, None);
     loop {
         let own = from_node(source, name).await;
-        if own.is_some() {
+        // A node that gets nothing from its peers cannot see that they all wait for the seed.
+        if own.as_ref().is_some_and(|own| own.detail != NO_PEER_SENDS) {
             from_masters = None;
         } else if cli.has_endpoint() && Instant::now() >= ask_at {
             masters = masters.or_else(|| cli.api().ok());
@@ -45,7 +46,8 @@ pub(super) async fn track(
             }
             ask_at = Instant::now() + MASTER_INTERVAL;
         }
-        reason.replace(own.or(from_masters.clone()));
+        let own = own.map(|own| format!("{}: {}", own.model_ref, own.detail));
+        reason.replace(from_masters.clone().or(own));
         sleep(NODE_INTERVAL).await;
     }
 }
@@ -57,16 +59,15 @@ fn is_meant(name: &ModelName, model: &ModelRef, pins: &[String]) -> bool {
     super::fits(name, model) && (pins.contains(&name.model) || Reading::all(&name.model).iter().any(has_id))
 }
 
-async fn from_node(source: &Source, name: &ModelName) -> Option<String> {
+async fn from_node(source: &Source, name: &ModelName) -> Option<NodeTransfer> {
     let NodeTransfers { transfers, .. } = match source {
         Source::Root(root) => serde_json::from_slice(&std::fs::read(root.join(TRANSFERS_FILE)).ok()?).ok()?,
         Source::Node(_, api) => api.get(&["api", "v1", "transfers"], &[]).await.ok()?,
     };
     let transfers = transfers
-        .iter()
+        .into_iter()
         .filter(|transfer| is_meant(name, &transfer.model_ref, &transfer.pins));
-    let transfer = transfers.min_by_key(|transfer| transfer.reason)?;
-    Some(format!("{}: {}", transfer.model_ref, transfer.detail))
+    transfers.min_by_key(|transfer| transfer.reason)
 }
 
 async fn ask_masters(api: &Api, source: &Source, name: &ModelName) -> Option<String> {
@@ -75,15 +76,23 @@ async fn ask_masters(api: &Api, source: &Source, name: &ModelName) -> Option<Str
         if !is_meant(name, &entry.job.model_ref, entry.origin.pin.as_slice()) {
             continue;
         }
-        let (id, mut wait) = (&entry.job.job_id, entry.wait);
+        let (id, mut waits) = (&entry.job.job_id, Vec::from_iter(entry.wait));
         if let Some(node) = &node
-            && wait.as_ref().is_some_and(|wait| wait.node_id.as_str() != node)
+            && waits.iter().any(|wait| wait.node_id.as_str() != node)
         {
             let all = watch::details(api, id).await.ok()?.waiting;
-            wait = all.into_iter().find(|wait| wait.node_id.as_str() == node);
+            let own = all.iter().find(|wait| wait.node_id.as_str() == node);
+            let seed = own
+                .filter(|own| own.reason == WaitReason::Seed)
+                .and_then(|own| own.peer.as_ref());
+            let of_seed = all.iter().find(|wait| Some(&wait.node_id) == seed);
+            waits = own.into_iter().chain(of_seed).cloned().collect();
         }
-        if let Some(wait) = wait {
-            return Some(format!("job {id} on {}", waiting::describe(&wait)));
+        if !waits.is_empty() {
+            return Some(format!(
+                "job {id} on {}",
+                Vec::from_iter(waits.iter().map(waiting::describe)).join("; ")
+            ));
         }
     }
     None

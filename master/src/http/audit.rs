@@ -160,6 +160,7 @@ impl<'a> Entry<'a> {
         }
         target.retain(|name, value| TARGET_FIELDS.contains(&name.as_str()) && !value.is_null());
         target.extend(self.access.subject().map(|model| ("model".into(), json!(model))));
+        target.extend(self.access.is_dry_run().then(|| ("dry_run".into(), true.into())));
         if let Some(id) = response.and_then(created_job)
             && let Some(job) = self.ctx.consensus.state().job(&id)
         {

@@ -112,6 +112,7 @@ async fn create(
         }
     };
     let job = parsed.valid.job_id.clone().unwrap_or(generated_job_id);
+    access.set_dry_run(parsed.dry_run);
     parsed.authorize(&ctx, &access).await?;
     let base = parsed.requested_base.take();
     parsed.set_base(&ctx.consensus.state(), &access, base);

@@ -96,7 +96,7 @@ async fn fleet(
             state
                 .pins()
                 .filter(|(_, pin)| access.sees_pin(pin))
-                .map(|(name, pin)| details(&state, name, pin)),
+                .map(|(name, pin)| details(&state, &access, name, pin)),
         );
         fleet.nodes.extend(state.nodes().map(|(id, node)| {
             let mut ready = ready_pins(&state, id, node);
@@ -294,6 +294,7 @@ async fn rollback(
         if !access.sees(&to) {
             return Err(model_not_found(&access, &to));
         }
+        access.check_pin_team(&state, &name)?;
         check_owner(&state, &name, None)?;
         let is_current = pin.current.content.model == to;
         if is_current && pin.pending.is_none() {
@@ -340,6 +341,7 @@ async fn delete(
     let state = ctx.consensus.state();
     let pin = find(&state, &access, &name)?;
     access.acts_on(&pin.current.content.model);
+    access.check_pin_team(&state, &name)?;
     if access.scope().is_some() && state.pin_owner(&name).is_some() {
         return Err(access.denied("is scoped, and cannot delete a pin that has an owner. Delete it there"));
     }
@@ -367,10 +369,10 @@ async fn delete(
 fn show(ctx: &MasterContext, access: &Access, name: &str) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     let pin = find(&state, access, name).map_err(|error| error.at(state.applied_index))?;
-    Ok(json_at(state.applied_index, &details(&state, name, pin)))
+    Ok(json_at(state.applied_index, &details(&state, access, name, pin)))
 }
 
-fn details(state: &Replicated, name: &str, pin: &Pin) -> PinDetails {
+fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin) -> PinDetails {
     let mut details = PinDetails::new(view(state, name, pin), state.keeps_last_copy(name));
     let latest = &pin.latest().content.model;
     details.filters = state
@@ -378,6 +380,7 @@ fn details(state: &Replicated, name: &str, pin: &Pin) -> PinDetails {
         .map_or(Vec::new(), |(_, filters)| filters.to_vec());
     details.owner = state.pin_owner(name).map(str::to_owned);
     details.versions = state.version_origins(name, pin);
+    details.team = access.scope().map(|scope| state.pin_team(name, scope));
     details
 }
 

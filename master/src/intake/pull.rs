@@ -105,6 +105,12 @@ pub(crate) async fn serve(
     if let (Err(failure), Some(_)) = (&mut result, pull.access.scope()) {
         failure.message = mooncake_proto::scope::without_foreign_details(&failure.message).into();
     }
+    if result
+        .as_ref()
+        .is_err_and(|failure| failure.code == "source_forbidden")
+    {
+        crate::audit::pull_denied(&pull.ctx, pull.access.name(), &pull.request.repo, &pull.node);
+    }
     let response = pb::Pulled {
         finished: true,
         failure: result.as_ref().err().cloned(),

@@ -78,11 +78,11 @@ pub(super) fn progress<'a>(
     let failures = last.failures.saturating_add(1);
     Progress::Failed {
         job: &last.id,
-        error: view
-            .last_error
-            .as_deref()
-            .or(job.last_error.as_deref())
-            .unwrap_or_default(),
+        error: match (view.last_error.as_deref(), job.last_error.as_deref()) {
+            // After a deadline, only the job's error goes on to the cause.
+            (Some(own), Some(longer)) if longer.starts_with(own) => longer,
+            (own, of_job) => own.or(of_job).unwrap_or_default(),
+        },
         failures,
         retry_ms: failed_ms.saturating_add(backoff_ms(failures, FIRST_RETRY_MS, MAX_RETRY_MS)),
     }

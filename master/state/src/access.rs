@@ -5,7 +5,7 @@
 use crate::{Command, Pin, Purpose, Role, State, bytes::map};
 use imbl::OrdMap;
 use mooncake_proto::{
-    api::{JobKind, JobOrigin, PIN_JOB_PREFIX, PinAction, PinEvent, VersionKind, VersionOrigin},
+    api::{JobKind, JobOrigin, PIN_JOB_PREFIX, PinAction, PinEvent, PinTeam, VersionKind, VersionOrigin},
     digest::Digest,
     ids::{JobId, ModelRef},
     scope::Scope,
@@ -163,7 +163,17 @@ impl State {
     pub fn download_scope(&self, model: &ModelRef) -> Option<&Scope> {
         let scopes = self.data.access.downloads.get(model)?;
         self.artifact(model).filter(|artifact| artifact.seal.is_none())?;
-        scopes.values().next()
+        let origin = self
+            .data
+            .lifecycle
+            .origins
+            .get(model)
+            .map(|origin| &origin.sources);
+        let mut in_use = self
+            .live_jobs_of(model)
+            .map(|(_, job)| &job.sources)
+            .chain(origin);
+        in_use.find_map(|sources| scopes.get(sources))
     }
 
     /// Whether a model id is in scope. After a rename on the hub, so must be the current id and all versions.
@@ -224,6 +234,26 @@ impl State {
             origin
         });
         origins.collect()
+    }
+
+    /// The scoped tokens that added the pin's versions.
+    pub fn pin_scopes<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, &'a Scope)> {
+        let versions = self.pin(name).into_iter().flat_map(Pin::versions);
+        let authors = versions
+            .filter_map(move |version| self.version_record(name, &version.content.model)?.author.as_ref());
+        authors.filter_map(|author| Some((author.name.as_str(), author.scope.as_ref()?)))
+    }
+
+    /// Tells teams apart where their scopes overlap. Scopes are compared, because a token's name changes when it is rotated.
+    pub fn pin_team(&self, name: &str, scope: &Scope) -> PinTeam {
+        let mut scopes = self.pin_scopes(name).peekable();
+        if scopes.peek().is_none() {
+            PinTeam::None
+        } else if scopes.all(|(_, other)| scope.covers_models(other)) {
+            PinTeam::Own
+        } else {
+            PinTeam::Other
+        }
     }
 
     /// The pin's changes, newest first.

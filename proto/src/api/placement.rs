@@ -81,6 +81,23 @@ pub struct PinDetails {
     /// Who added the current, pending and previous versions, in this order.
     #[serde(default)]
     pub versions: Vec<VersionOrigin>,
+    /// Only for a caller with a scoped token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub team: Option<PinTeam>,
+}
+
+/// Whose pin it is, from the point of view of a scoped token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum PinTeam {
+    /// The scoped tokens that added its versions have no models that the caller lacks.
+    Own,
+    /// No scoped token added any of its versions.
+    None,
+    /// The caller can read it, but not change it.
+    #[serde(other)]
+    Other,
 }
 
 impl PinDetails {
@@ -92,6 +109,7 @@ impl PinDetails {
             filters: Vec::new(),
             owner: None,
             versions: Vec::new(),
+            team: None,
         }
     }
 }

@@ -110,6 +110,9 @@ impl WaitReason {
     }
 }
 
+/// The detail of [`WaitReason::Peers`] while nothing arrives.
+pub const NO_PEER_SENDS: &str = "no peer is sending blocks";
+
 /// Why one placement is not finished. Advisory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]

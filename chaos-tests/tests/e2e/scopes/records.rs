@@ -140,6 +140,12 @@ async fn pull_through_follows_the_scope_and_is_recorded() -> Result<()> {
     for ((token, repo), expected) in statuses.into_iter().zip([404, 403, 403]) {
         assert_eq!(download(token, repo).await?, expected, "{repo}");
     }
+    let denied = [
+        ("/event", "pull_denied"),
+        ("/caller", "no-source"),
+        ("/target/model/model_id", REPO),
+    ];
+    teams.logged("audit", &denied).await?;
     // Nor does that rename open a repository that the token's sources lack.
     let moved = teams
         .create_token("moved", json!({"sources": ["hf://-/former"]}))
@@ -196,5 +202,70 @@ async fn pull_through_follows_the_scope_and_is_recorded() -> Result<()> {
     assert!(status == 400 && text.contains("files of main"), "{status} {text}");
     body["source"] = format!("hf://{REPO}@main").into();
     assert_eq!(teams.run(&former, &body).await?["model_ref"]["revision"], "v2");
+    Ok(())
+}
+
+#[tokio::test]
+async fn teams_that_share_a_model_keep_their_own_pins() -> Result<()> {
+    let teams = Teams::start(1, &[""], &[]).await?;
+    let token = async |name, models| teams.create_token(name, json!({ "models": models })).await;
+    let (a, rotated) = (
+        token("a", ["own/*", "a/*"]).await?,
+        token("a2", ["a/*", "own/*"]).await?,
+    );
+    let b = token("b", ["own/*", "b/*"]).await?;
+    for (token, pin) in [
+        (&a, "of-a"),
+        (&b, "of-b"),
+        (&b, "unlisted"),
+        (&teams.admin, "of-admin"),
+    ] {
+        teams.pin(token, pin, "own/base").await?;
+    }
+    let update = teams.pin_request("of-a", "own/next")?;
+    for (route, body) in [
+        ("POST /api/v1/pins", &update),
+        (
+            "POST /api/v1/pins/of-a/rollback",
+            &json!({"to": super::model("own/base")}),
+        ),
+        ("DELETE /api/v1/pins/of-a", &Value::Null),
+    ] {
+        assert_eq!(teams.send(&b, route, body).await?.0, 403, "{route}");
+    }
+    teams.ok(&rotated, "POST /api/v1/pins", &update).await?;
+
+    let (file, token_file) = (teams.folder("pins.yaml"), teams.folder("b.token"));
+    let source = teams.folder("own/base");
+    std::fs::write(
+        &file,
+        format!("pins: [{{name: of-b, source: {source:?}, model_id: own/b, all: yes}}]"),
+    )?;
+    std::fs::write(&token_file, &b)?;
+    let cluster = &teams.fleet.cluster;
+    let prune = format!(
+        "apply -f {} --prune --token-file={} --ca-file={} --endpoint={}",
+        file.display(),
+        token_file.display(),
+        cluster.security().unwrap().ca_file().display(),
+        cluster.endpoints[0]
+    );
+    let prune = Vec::from_iter(prune.split(' ').map(String::from));
+    let (_, out, err) = mooncake_chaos::cluster::run_to_end("mooncakectl", &prune).await?;
+    assert_eq!(out, "pin of-b updated\npin unlisted deleted\n", "{err}");
+
+    // Its body is too large for the audit log to parse.
+    let mut outside = teams.pin_request("of-a", "c/m")?;
+    super::merge(
+        &mut outside,
+        json!({"dry_run": true, "filters": ["x".repeat(600_000)]}),
+    );
+    let applied = teams.ok(&teams.admin, "POST /api/v1/pins", &outside).await?;
+    assert!(
+        applied["warnings"].to_string().contains("pin_leaves_scope"),
+        "{applied}"
+    );
+    let log = std::fs::read_to_string(teams.fleet.cluster.dir().join("audit.jsonl"))?;
+    assert!(log.contains(r#""dry_run":true"#), "{log}");
     Ok(())
 }

@@ -100,6 +100,7 @@ impl ResolvedPin {
         let body_bytes = body.len();
         let request: PinRequest =
             at_most(parsers(body_bytes), "pin parser", move || read_json(&body)).await??;
+        access.set_dry_run(request.dry_run);
         let mut pin = Self {
             name: parse_pin_name(&request.name).map_err(|why| ApiError::invalid("/name", why))?,
             if_generation: request.if_generation,
@@ -197,21 +198,22 @@ impl ResolvedPin {
     /// Fails if the name belongs to a pin that the caller may not change.
     pub fn check_access(&self, state: &State, access: &Access) -> Result<(), ApiError> {
         let pin = state.pin(&self.name);
-        if let Some(content) = self.content.as_ref().or(pin.map(|pin| &pin.latest().content)) {
-            access.acts_on(&content.model);
-        }
-        if pin.is_some_and(|pin| !access.sees_pin(pin)) {
-            return Err(access
-                .denied("cannot use this pin name: a pin outside its scope has it. Choose another name"));
-        }
         // Where a name can mean either, as in `wait`, a pin goes before a model.
         let is_shadowed = |(model, _): (&ModelRef, _)| {
             model.model_id.eq_ignore_ascii_case(&self.name) && !access.sees(model)
         };
-        if pin.is_none() && access.scope().is_some() && state.artifacts().any(is_shadowed) {
+        let is_taken = match pin {
+            Some(pin) => !access.sees_pin(pin),
+            None => access.scope().is_some() && state.artifacts().any(is_shadowed),
+        };
+        if is_taken {
             return Err(access
                 .denied("cannot use this pin name: it is in use outside its scope. Choose another name"));
         }
+        if let Some(content) = self.content.as_ref().or(pin.map(|pin| &pin.latest().content)) {
+            access.acts_on(&content.model);
+        }
+        access.check_pin_team(state, &self.name)?;
         match self.owner.is_some() && access.scope().is_some() {
             true => Err(access.denied("is scoped, and cannot act for a pin's owner. Omit `owner`")),
             false => Ok(()),
@@ -330,6 +332,7 @@ impl ResolvedPin {
         let model = &parsed.valid.manifest.model;
         self.warnings
             .extend(dropped_filters(&state, &self.name, model, &filters));
+        self.warnings.extend(leaves_scope(&state, &self.name, model));
         if let Some(name) = &mut parsed.name {
             name.naming.filters = filters;
         }
@@ -378,6 +381,22 @@ fn dropped_filters(state: &State, name: &str, model: &ModelRef, filters: &[Strin
         pointer: None,
         detail: format!(
             "pin {name}: this update drops the filters of the version before it ({dropped}), and may stage more files. Repeat them with each source"
+        ),
+    })
+}
+
+/// Warns if the version would hide the pin from the team that set it.
+fn leaves_scope(state: &State, name: &str, model: &ModelRef) -> Option<Warning> {
+    let (token, _) = state
+        .pin_scopes(name)
+        .find(|(_, scope)| !scope.has_model(&model.model_id))?;
+    Some(Warning {
+        code: "pin_leaves_scope".into(),
+        pointer: None,
+        detail: format!(
+            "pin {name}: {} is outside the scope of token '{token}', which loses the pin while it keeps this version. To undo \
+             that, roll back and set --keep 1",
+            cut(&model.model_id)
         ),
     })
 }

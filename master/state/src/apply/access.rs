@@ -6,7 +6,7 @@ use crate::{
     access::{Event, JobRecord, MAX_HISTORY, MAX_SCOPES_BYTES, VersionRecord},
 };
 use mooncake_proto::{
-    api::PinAction,
+    api::{PinAction, PinTeam},
     ids::{JobId, ModelRef},
     scope::Scope,
 };
@@ -45,7 +45,7 @@ impl Apply<'_> {
             return false;
         };
         matches!(&**change, PolicyChange::DeletePin { name }
-            if self.state.pin(name).is_some_and(|pin| !pin.is_in_scope(scope)))
+            if self.state.pin(name).is_some_and(|pin| !pin.is_in_scope(scope) || self.state.pin_team(name, scope) == PinTeam::Other))
     }
 
     fn check_scope_room(&self, name: &str, new: &Restriction) -> Result<(), Reply> {
