@@ -142,7 +142,8 @@ impl Place {
         };
         let path = url.path().split(ends).next().unwrap_or_default();
         let path = path.strip_suffix('/').unwrap_or(path).split('/').skip(1);
-        let host = Some(url.authority()).filter(|host| !host.is_empty());
+        // A bare scheme stands for every host. An empty host before a path must not shift the components.
+        let host = Some(url.authority()).filter(|host| !host.is_empty() || !url.path().is_empty());
         let parts = [scheme].into_iter().chain(host).chain(path);
         let mut parts = Vec::from_iter(parts.map(str::to_owned));
         if scheme == "hf" {
