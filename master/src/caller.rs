@@ -104,7 +104,7 @@ impl Access {
     pub fn check_pin_team(&self, state: &State, name: &str) -> Result<(), ApiError> {
         match self.scope().map(|scope| state.pin_team(name, scope)) {
             Some(PinTeam::Other) => Err(self.denied(&format!(
-                "cannot change pin {name}: a token with other models has set it. Use another pin, or ask an admin"
+                "cannot change pin {name}: a token with other models created it. Use another pin, or ask an admin"
             ))),
             _ => Ok(()),
         }

@@ -65,7 +65,7 @@ async fn prune_deletes_only_unlisted_pins_without_an_owner() -> Result<()> {
     )?;
     for option in ["--dry-run", ""] {
         let command = format!("apply -f {} {option}", file.display());
-        fleet.fails(&command, 2, "pin d keeps local/n@r").await?;
+        fleet.fails(&command, 2, "other content").await?;
     }
     Ok(())
 }

@@ -107,7 +107,7 @@ pub(crate) async fn serve(
     }
     if result
         .as_ref()
-        .is_err_and(|failure| failure.code == "source_forbidden")
+        .is_err_and(|failure| matches!(&*failure.code, "source_forbidden" | "source_not_allowed"))
     {
         crate::audit::pull_denied(&pull.ctx, pull.access.name(), &pull.request.repo, &pull.node);
     }

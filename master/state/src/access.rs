@@ -97,6 +97,9 @@ pub(crate) struct Access {
     /// By pin, oldest first.
     #[serde(with = "map")]
     pub(crate) history: OrdMap<String, Vec<Event>>,
+    /// By pin: the name and scope of the token that created it, if that was scoped.
+    #[serde(with = "map")]
+    pub(crate) teams: OrdMap<String, (String, Scope)>,
 }
 
 impl AccessChange {
@@ -236,23 +239,17 @@ impl State {
         origins.collect()
     }
 
-    /// The scoped tokens that added the pin's versions.
-    pub fn pin_scopes<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, &'a Scope)> {
-        let versions = self.pin(name).into_iter().flat_map(Pin::versions);
-        let authors = versions
-            .filter_map(move |version| self.version_record(name, &version.content.model)?.author.as_ref());
-        authors.filter_map(|author| Some((author.name.as_str(), author.scope.as_ref()?)))
+    /// The name and scope of the token that created the pin, if it was scoped.
+    pub fn pin_creator(&self, name: &str) -> Option<&(String, Scope)> {
+        self.data.access.teams.get(name)
     }
 
     /// Tells teams apart where their scopes overlap. Scopes are compared, because a token's name changes when it is rotated.
     pub fn pin_team(&self, name: &str, scope: &Scope) -> PinTeam {
-        let mut scopes = self.pin_scopes(name).peekable();
-        if scopes.peek().is_none() {
-            PinTeam::None
-        } else if scopes.all(|(_, other)| scope.covers_models(other)) {
-            PinTeam::Own
-        } else {
-            PinTeam::Other
+        match self.pin_creator(name) {
+            Some((_, creator)) if !scope.covers_models(creator) => PinTeam::Other,
+            Some((_, creator)) if creator.covers_models(scope) => PinTeam::Own,
+            _ => PinTeam::Shared,
         }
     }
 

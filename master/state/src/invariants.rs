@@ -350,7 +350,11 @@ fn access_has_subjects(state: &State) -> Check {
             .keys()
             .all(|model| state.artifact(model).is_some())
         && access.versions.keys().all(has_version)
-        && access.history.keys().all(|pin| state.pin(pin).is_some());
+        && access
+            .history
+            .keys()
+            .chain(access.teams.keys())
+            .all(|pin| state.pin(pin).is_some());
     ensure(holds, || {
         format!("a limit, creator or history is out of date: {access:?}")
     })

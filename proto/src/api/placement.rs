@@ -91,10 +91,10 @@ pub struct PinDetails {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum PinTeam {
-    /// The scoped tokens that added its versions have no models that the caller lacks.
+    /// A token with the same models created it.
     Own,
-    /// No scoped token added any of its versions.
-    None,
+    /// An unscoped token created it, or one with only some of the caller's models. The caller can change it.
+    Shared,
     /// The caller can read it, but not change it.
     #[serde(other)]
     Other,

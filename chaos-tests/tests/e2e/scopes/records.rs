@@ -218,9 +218,17 @@ async fn teams_that_share_a_model_keep_their_own_pins() -> Result<()> {
         (&a, "of-a"),
         (&b, "of-b"),
         (&b, "unlisted"),
+        (&teams.token, "of-narrower"),
         (&teams.admin, "of-admin"),
     ] {
         teams.pin(token, pin, "own/base").await?;
+    }
+    // An update does not change whose pin it is.
+    for (token, pin) in [(&teams.admin, "of-a"), (&b, "of-admin")] {
+        let mut update = teams.pin_request(pin, "own/other")?;
+        update["settings"]["keep"] = 1.into();
+        teams.ok(token, "POST /api/v1/pins", &update).await?;
+        teams.pin(token, pin, "own/other").await?;
     }
     let update = teams.pin_request("of-a", "own/next")?;
     for (route, body) in [

@@ -125,8 +125,17 @@ impl Apply<'_> {
         }
         let Some(new) = new else {
             access.history.remove(name);
+            access.teams.remove(name);
             return;
         };
+        if old.is_none()
+            && let Some(author) = &self.author
+            && let Some(scope) = &author.scope
+        {
+            access
+                .teams
+                .insert(name.to_owned(), (author.name.clone(), scope.clone()));
+        }
         let (latest, before) = (&new.latest().content, old.map(|old| &old.latest().content));
         let is_requested = before.is_none_or(|before| {
             (&before.model, before.manifest, before.sources)

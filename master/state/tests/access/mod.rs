@@ -72,6 +72,9 @@ fn configure(state: &mut State, keep: u32) {
 fn snapshot_7_keeps_limits_creators_and_histories() {
     let mut state = current();
     assert_eq!(apply(&mut state, token("t", "a/*")), Reply::Done);
+    let created = by("a/*", put("q", 0, stored(&state, "r1")));
+    assert_eq!(apply(&mut state, created), Reply::Done);
+    assert!(state.pin_creator("q").is_some() && state.pin_creator("p").is_none());
     let (id, generation) = (JobId("pin-x".into()), state.pin("p").unwrap().generation);
     let update = by("*", put("p", generation, stored(&state, "r2")));
     assert_eq!(apply(&mut state, update), Reply::Done);
