@@ -129,7 +129,7 @@ pub async fn run(cli: &Cli, Command::Token { command, output }: &Command) -> Res
     Ok(())
 }
 
-pub(crate) async fn whoami(api: &Api) -> Result<CallerDetails, Failure> {
+async fn whoami(api: &Api) -> Result<CallerDetails, Failure> {
     api.get(&["api", "v1", "whoami"], &[]).await
 }
 

@@ -6,8 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 const MAX_KEYS: usize = 8;
 const MAX_VALUES: usize = 6;
 
-/// A sentence that lists the nodes' labels, the selector's keys first.
-pub fn describe<'a>(selector: &Labels, nodes: impl Iterator<Item = &'a Labels>) -> String {
+/// A sentence to append to a message about a selector that too few nodes match. Empty for an empty selector.
+pub fn advice<'a>(selector: &Labels, nodes: impl Iterator<Item = &'a Labels>) -> String {
+    match selector.is_empty() {
+        true => String::new(),
+        false => format!(". {}", describe(selector, nodes)),
+    }
+}
+
+/// Lists the nodes' labels, the selector's keys first.
+fn describe<'a>(selector: &Labels, nodes: impl Iterator<Item = &'a Labels>) -> String {
     let mut values = BTreeMap::<_, BTreeSet<_>>::new();
     for (key, value) in nodes.flatten() {
         values

@@ -104,7 +104,6 @@ impl Executor {
             check_progress: Default::default(),
             reclaimer: Default::default(),
             publisher: Default::default(),
-            verifier: Default::default(),
         };
         Self {
             shared: Arc::new(shared),
@@ -118,9 +117,6 @@ impl Executor {
     /// Makes deletions remove a model's links first, and eviction leave linked models alone. If the publisher has
     /// trusted keys, tasks stage only signed models.
     pub(crate) fn with_publisher(self, publisher: Arc<Publisher>) -> Self {
-        if let Some(verifier) = publisher.verifier() {
-            self.shared.verifier.get_or_init(|| verifier.clone());
-        }
         self.shared.publisher.get_or_init(|| publisher);
         self
     }

@@ -85,7 +85,7 @@ impl Executor {
                 Ok(artifact)
             })
             .await??;
-            if let Some(verifier) = self.shared.verifier.get().filter(|_| for_job) {
+            if let Some(verifier) = self.shared.verifier().filter(|_| for_job) {
                 let shared = self.shared.clone();
                 let progress = Arc::new(move |_| shared.check_progress.send_replace(()));
                 verifier
@@ -112,7 +112,7 @@ impl Executor {
         let artifact = artifact.filter(|artifact| artifact.is_published());
         let artifact =
             artifact.ok_or_else(|| TaskFailure::retryable(COPY_LOST, "the copy is no longer on the disk"))?;
-        let signer = match shared.verifier.get().filter(|_| !inspect.with_manifest) {
+        let signer = match shared.verifier().filter(|_| !inspect.with_manifest) {
             Some(verifier) => tokio::time::timeout(SIGNER_TIMEOUT, verifier.signer(&artifact))
                 .await
                 .ok()

@@ -82,8 +82,13 @@ pub struct Shared {
     pub(super) check_progress: watch::Sender<()>,
     pub(super) reclaimer: Reclaimer,
     pub(super) publisher: OnceLock<Arc<Publisher>>,
+}
+
+impl Shared {
     /// Set if the node has trusted keys.
-    pub(super) verifier: OnceLock<Arc<Verifier>>,
+    pub(super) fn verifier(&self) -> Option<&Arc<Verifier>> {
+        self.publisher.get()?.verifier()
+    }
 }
 
 /// One task.
@@ -225,11 +230,7 @@ impl Task {
     async fn replicate(&mut self, order: ReplicateOrder) -> Result<(Seal, PathBuf), TaskFailure> {
         let artifact = self.begin(order.layout, false, &[]).await?;
         let (shared, origin) = (self.shared.clone(), self.origin.clone());
-        let Some(verifier) = shared
-            .verifier
-            .get()
-            .filter(|_| self.verifier(&artifact).is_some())
-        else {
+        let Some(verifier) = shared.verifier().filter(|_| self.verifier(&artifact).is_some()) else {
             return self.fetch_and_publish(artifact).await;
         };
         self.cancel = self.cancel.child_token();
@@ -300,8 +301,7 @@ impl Task {
 
     fn verifier(&self, artifact: &Artifact) -> Option<&Verifier> {
         self.shared
-            .verifier
-            .get()
+            .verifier()
             .filter(|_| !(self.is_repair && artifact.is_published()))
             .map(Arc::as_ref)
     }
@@ -312,7 +312,7 @@ impl Task {
         manifest: &Arc<Manifest>,
         sources: &[String],
     ) -> Result<(), TaskFailure> {
-        let Some(verifier) = self.shared.verifier.get().filter(|_| !self.is_repair) else {
+        let Some(verifier) = self.shared.verifier().filter(|_| !self.is_repair) else {
             return Ok(());
         };
         let index = signatures::find(manifest)?;

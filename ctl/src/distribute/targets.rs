@@ -154,13 +154,7 @@ impl Targets {
 async fn candidates(api: &Api, labels: &Labels, count: Option<u32>) -> Result<Vec<NodeView>, Failure> {
     let mut nodes = nodes::list(api).await?.nodes;
     let total = nodes.len();
-    let known = match labels.is_empty() {
-        true => String::new(),
-        false => format!(
-            ". {}",
-            mooncake_proto::labels::describe(labels, nodes.iter().map(|node| &node.labels))
-        ),
-    };
+    let known = mooncake_proto::labels::advice(labels, nodes.iter().map(|node| &node.labels));
     nodes.retain(|n| labels.iter().all(|(key, value)| n.labels.get(key) == Some(value)));
     let matching = nodes.len();
     nodes.retain(|n| n.status == NodeStatus::Up && !n.draining);

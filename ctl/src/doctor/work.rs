@@ -90,23 +90,12 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
             check.warn("pin_failing", format!("pin {} fails on node {}: {}", pin.name, failure.node_id, failure.error),
                 "Fix the cause and the pin retries by itself, or undo an update with `mooncakectl pin rollback`");
         } else if pin.status == PinStatus::WaitingForNodes {
-            let selector = pin
-                .settings
-                .selector
-                .as_ref()
-                .filter(|selector| !selector.is_empty());
-            let labels =
-                selector
-                    .zip(survey.nodes.as_ref().ok())
-                    .map_or(String::new(), |(selector, nodes)| {
-                        format!(
-                            ". {}",
-                            mooncake_proto::labels::describe(
-                                selector,
-                                nodes.iter().map(|node| &node.view.labels)
-                            )
-                        )
-                    });
+            let labels = match (&pin.settings.selector, &survey.nodes) {
+                (Some(selector), Ok(nodes)) => {
+                    mooncake_proto::labels::advice(selector, nodes.iter().map(|node| &node.view.labels))
+                }
+                _ => String::new(),
+            };
             check.warn(
                 "pin_without_nodes",
                 format!(

@@ -100,7 +100,7 @@ async fn fleet(
         );
         fleet.nodes.extend(state.nodes().map(|(id, node)| {
             let mut ready = ready_pins(&state, id, node);
-            ready.retain(|name| access.scope().is_none() || find(&state, &access, name).is_ok());
+            ready.retain(|name| state.pin(name).is_some_and(|pin| access.sees_pin(pin)));
             FleetNode::new(id.clone(), node.status, state.labels_version(id), ready)
         }));
         json_at(state.applied_index, &fleet)

@@ -344,7 +344,7 @@ pub(crate) async fn submit(
     if parsed.dry_run {
         return match dry_run::apply_to_copy(ctx, access, job, &parsed).await? {
             Reply::Job { created } => Ok(created),
-            other => Err(refusal(ctx, job, parsed, other).await?),
+            other => Err(refusal(ctx, job, parsed, other).await),
         };
     }
     let mut inline = Inline::Small;
@@ -394,19 +394,14 @@ pub(crate) async fn submit(
                     .map_err(|e| e.with_job(job.as_str()))?;
                 continue;
             }
-            other => Err(refusal(ctx, job, parsed, other).await?),
+            other => Err(refusal(ctx, job, parsed, other).await),
         };
     }
 }
 
 /// The error for a reply that refuses the job.
-async fn refusal(
-    ctx: &MasterContext,
-    job: &JobId,
-    parsed: Parsed,
-    reply: Reply,
-) -> Result<ApiError, ApiError> {
-    Ok(match reply {
+async fn refusal(ctx: &MasterContext, job: &JobId, parsed: Parsed, reply: Reply) -> ApiError {
+    match reply {
         Reply::JobConflict => conflict(job),
         Reply::JobForgotten => forgotten(job),
         Reply::ArtifactConflict { detail } => {
@@ -418,9 +413,10 @@ async fn refusal(
                     &Manifest::decode(&parsed.manifest.bytes).ok()?,
                 ))
             };
-            let detail = match at_most(&PARSE_LARGE, "manifest comparison", compare).await? {
-                Some(files) => format!("{detail}. {files}"),
-                None => detail,
+            let detail = match at_most(&PARSE_LARGE, "manifest comparison", compare).await {
+                Ok(Some(files)) => format!("{detail}. {files}"),
+                Ok(None) => detail,
+                Err(error) => return error,
             };
             ApiError::new(ProblemCode::ArtifactConflict, detail).with_job(job.as_str())
         }
@@ -439,7 +435,7 @@ async fn refusal(
         }
         Reply::Overloaded { detail } => ApiError::new(ProblemCode::Overloaded, detail),
         other => ApiError::refused(other).with_job(job.as_str()),
-    })
+    }
 }
 
 /// Which blobs go into the command itself.

@@ -43,15 +43,9 @@ pub(crate) fn matching_nodes(ctx: &MasterContext, intent: &JobIntent) -> Result<
     Ok(matching)
 }
 
-/// A sentence to append to a message about a selector that too few nodes match. Empty for an empty selector.
+/// [`labels::advice`] about the registered nodes.
 pub(crate) fn label_advice(state: &State, selector: &BTreeMap<String, String>) -> String {
-    match selector.is_empty() {
-        true => String::new(),
-        false => format!(
-            ". {}",
-            labels::describe(selector, state.nodes().map(|(_, node)| &node.about.labels))
-        ),
-    }
+    labels::advice(selector, state.nodes().map(|(_, node)| &node.about.labels))
 }
 
 /// Keeps the best `count` of `nodes`.

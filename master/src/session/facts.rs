@@ -3,24 +3,22 @@
 //! Nothing here is worth saving. It belongs to one term: a new one begins with nothing and hears it all again.
 
 mod planning;
+mod reports;
 mod waits;
 
 pub(crate) use waits::Waits;
 
 use super::{calls::Calls, convert, meter::Meter};
 use crate::{
-    metrics::{self, Metrics},
     placement::{Fallbacks, Inquiry, SpaceRequest},
-    plan::{Carried, Damage, HeldState, Observed, Order, PlanConfig, Reported, Space, StagedReport},
+    plan::{Carried, HeldState, Observed, Order, PlanConfig, Space},
 };
 use mooncake_proto::{
     api::NodeStatus,
     ids::{ModelRef, NodeId},
     pb::session as pb,
 };
-use mooncake_state::{
-    Command, Failure, Fence, Live, LiveProgress, NodeTransports, ReportId, State, Transfers,
-};
+use mooncake_state::{Command, Fence, Live, LiveProgress, NodeTransports, State, Transfers};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     num::NonZeroU32,
@@ -29,16 +27,6 @@ use std::{
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-
-/// Reports that wait for the log, over all nodes: each is a task's end, so this is the number of tasks that may
-/// end at one moment. A session that would exceed it is closed and reports again.
-const MAX_PENDING_REPORTS: usize = 65_536;
-/// Model versions one node may name.
-const MAX_HOLDINGS: usize = 100_000;
-/// Tasks of one node that have not ended: more than live jobs could want of it.
-const MAX_TASKS: usize = 100_000;
-/// Bad sources of one report that are logged.
-const MAX_BAD_SOURCES: usize = 16;
 
 /// See the module docs.
 pub(crate) struct Facts {
@@ -412,228 +400,6 @@ impl Facts {
         if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
             connected.transports = Some(transports);
         }
-        Ok(())
-    }
-
-    /// What the node holds.
-    pub(super) fn holdings(
-        &mut self,
-        node: &NodeId,
-        number: u64,
-        holdings: Vec<pb::Holding>,
-        complete: bool,
-        (now, now_ms): (Instant, u64),
-    ) -> Result<(), Violation> {
-        if !self.is_current(node, number) {
-            return Ok(());
-        }
-        let Some(session) = self.observed.sessions.get_mut(node) else {
-            return Ok(());
-        };
-        for mut holding in holdings {
-            let (damage, mut pins) = (holding.damage.take(), std::mem::take(&mut holding.refused_pins));
-            let (model, held) = convert::holding(holding).map_err(Violation)?;
-            if let Some(held) = held.as_ref().filter(|h| h.state == HeldState::Partial)
-                && let Some(task) = self.tasks.get_mut(node).and_then(|tasks| tasks.get_mut(&model))
-            {
-                task.verified_bytes = held.verified_bytes;
-                task.meter.add(now, held.verified_bytes);
-                let reported = Reported {
-                    verified_bytes: held.verified_bytes,
-                    ..Reported::default()
-                };
-                session.moved(&model, task.fence, reported, now_ms);
-            }
-            match damage.filter(|_| held.is_some()) {
-                Some(pb::Damage { reason, id }) => session.damaged.insert(
-                    model.clone(),
-                    Damage {
-                        reason: convert::bounded(reason),
-                        id,
-                    },
-                ),
-                None => session.damaged.remove(&model),
-            };
-            pins.truncate(mooncake_state::MAX_PINS);
-            match pins.is_empty() {
-                true => session.refused_pins.remove(&model),
-                false => session.refused_pins.insert(model.clone(), pins),
-            };
-            session.hold(model, held);
-        }
-        if session.holdings.len() + session.absent.len() > MAX_HOLDINGS {
-            return Err(Violation(format!(
-                "it names more than {MAX_HOLDINGS} model versions"
-            )));
-        }
-        session.inventory_complete |= complete;
-        Ok(())
-    }
-
-    /// A task's progress, or its end: the end waits for the log.
-    pub(super) fn report(
-        &mut self,
-        state: &State,
-        metrics: &Metrics,
-        node: &NodeId,
-        number: u64,
-        report: pb::TaskReport,
-        (now, now_ms): (Instant, u64),
-    ) -> Result<(), Violation> {
-        if !self.is_current(node, number) {
-            return Ok(());
-        }
-        let Some(session) = self.observed.sessions.get_mut(node) else {
-            return Ok(());
-        };
-        let (outcome, kind) = (report.outcome(), report.kind());
-        let model = report
-            .model
-            .ok_or_else(|| Violation("a report without a model".into()))?;
-        let model = convert::model(model).map_err(Violation)?;
-        let fence: Fence = report
-            .fence
-            .ok_or_else(|| Violation("a report without a fence".into()))?
-            .into();
-        let seal = report.seal.map(convert::seal).transpose().map_err(Violation)?;
-        let id = ReportId {
-            model: model.clone(),
-            generation: report.generation,
-            node: node.clone(),
-            incarnation: session.incarnation,
-            fence,
-        };
-        for bad in report.bad_sources.iter().take(MAX_BAD_SOURCES) {
-            metrics.bad_sources.inc();
-            tracing::warn!(%node, %model, source = bad.source, reason = bad.reason, "a node reports a bad source");
-        }
-
-        let artifact = state
-            .artifact(&model)
-            .filter(|a| a.generation == report.generation);
-        // More than there is is no progress of anything.
-        let total_bytes = artifact.map_or(u64::MAX, |a| a.total_size_bytes);
-        let verified_bytes = report.verified_bytes.min(total_bytes);
-        let tasks = self.tasks.entry(node.clone()).or_default();
-        if tasks.len() >= MAX_TASKS && !tasks.contains_key(&model) {
-            return Err(Violation(format!(
-                "it reports more than {MAX_TASKS} tasks at once"
-            )));
-        }
-        let task = tasks.entry(model.clone()).or_default();
-        // The refusal of an order that a later one has overtaken says nothing of the task that runs.
-        let is_overtaken = fence < task.fence;
-        if fence > task.fence {
-            *task = Task {
-                fence,
-                ..Task::default()
-            };
-        }
-        let from = if kind == pb::TaskKind::Acquire {
-            metrics::From::Source
-        } else {
-            metrics::From::Peer
-        };
-        if !is_overtaken {
-            metrics.fetched(from, report.fetched_bytes.saturating_sub(task.fetched_bytes));
-            metrics
-                .refetched_bytes
-                .inc_by(report.refetched_bytes.saturating_sub(task.refetched_bytes));
-            task.fetched_bytes = task.fetched_bytes.max(report.fetched_bytes);
-            task.refetched_bytes = task.refetched_bytes.max(report.refetched_bytes);
-            task.verified_bytes = verified_bytes;
-            task.objects_done = report.objects_done;
-            task.meter.add(now, verified_bytes);
-        }
-        let reported = Reported {
-            verified_bytes,
-            checked_bytes: report.checked_bytes,
-        };
-        session.moved(&model, fence, reported, now_ms);
-        session.set_wait(&model, fence, report.wait.map(convert::wait));
-
-        if kind == pb::TaskKind::Acquire {
-            session.read_from_source(&model, fence);
-        } else if kind == pb::TaskKind::Replicate && artifact.is_some() {
-            let carried = Carried {
-                fence,
-                bytes: report.fetched_bytes,
-                rdma_bytes: report.rdma_bytes,
-            };
-            session.carried(&model, carried);
-            if session.carried[&model].fence == fence {
-                match report.saved_bytes {
-                    0 => session.savings.remove(&model),
-                    bytes => {
-                        let base = report
-                            .base
-                            .map(ModelRef::from)
-                            .filter(|base| state.artifact(base).is_some());
-                        session.savings.insert(model.clone(), (bytes, base))
-                    }
-                };
-            }
-        }
-
-        let missing = |what: &str| Violation(format!("a report of {outcome:?} without {what}"));
-        let command = match outcome {
-            pb::TaskOutcome::Running => return Ok(()),
-            pb::TaskOutcome::Unspecified => return Err(Violation("a report without an outcome".into())),
-            pb::TaskOutcome::Acquired => {
-                let seal = seal.ok_or_else(|| missing("a seal"))?;
-                session.acquired(&model, seal);
-                Command::Seal {
-                    report: id,
-                    seal,
-                    now_ms,
-                }
-            }
-            pb::TaskOutcome::Staged => {
-                let seal = seal.ok_or_else(|| missing("a seal"))?;
-                let local_path = convert::bounded(report.local_path);
-                let staged = artifact.map(|a| StagedReport {
-                    generation: a.generation,
-                    manifest: a.manifest,
-                    total_size_bytes: a.total_size_bytes,
-                    seal,
-                    local_path: local_path.clone(),
-                });
-                session.task_ended(&model, fence, staged);
-                if !is_overtaken {
-                    tasks.remove(&model);
-                }
-                let checksum_verified = report.checksum_verified;
-                Command::ReportStaged {
-                    report: id,
-                    seal,
-                    local_path,
-                    checksum_verified,
-                    now_ms,
-                }
-            }
-            pb::TaskOutcome::Failed => {
-                let failure = report.failure.ok_or_else(|| missing("a reason"))?;
-                session.task_ended(&model, fence, None);
-                if !is_overtaken {
-                    tasks.remove(&model);
-                }
-                let failure = Failure {
-                    code: convert::bounded(failure.code),
-                    message: convert::bounded(failure.message),
-                    retryable: failure.retryable,
-                };
-                Command::ReportFailed {
-                    report: id,
-                    failure,
-                    verified_bytes,
-                    now_ms,
-                }
-            }
-        };
-        if self.pending.len() >= MAX_PENDING_REPORTS {
-            return Err(Violation("too many reports wait for the log".into()));
-        }
-        self.pending.push_back(command);
         Ok(())
     }
 }

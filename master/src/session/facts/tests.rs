@@ -1,4 +1,8 @@
-use super::*;
+use super::{
+    reports::{MAX_HOLDINGS, MAX_TASKS},
+    *,
+};
+use crate::metrics::Metrics;
 
 fn node() -> NodeId {
     NodeId::parse("127.0.0.1:25001").unwrap()
