@@ -134,20 +134,16 @@ async fn a_receiver_that_takes_a_block_too_slowly_loses_its_slot() {
     };
     let source = file(&vec![1; LEN as usize]);
     let trickle = async {
-        // It makes progress all the time.
-        let mut few = [0; 4096];
-        while slow.read(&mut few).await.is_ok_and(|n| n > 0) {
-            tokio::task::yield_now().await;
+        // It makes progress all the time, but can never keep the socket's buffers from filling up.
+        while slow.read_u8().await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    let sending = async {
-        let sent = sender
-            .send_block(1, Box::new(Part(source, 0, LEN)), Room::default())
-            .await;
-        assert_eq!(sent.expect_err("too slow").kind(), io::ErrorKind::TimedOut);
-        drop(sender);
+    let sent = tokio::select! {
+        sent = sender.send_block(1, Box::new(Part(source, 0, LEN)), Room::default()) => sent,
+        () = trickle => panic!("the connection ended without an error"),
     };
-    tokio::join!(sending, trickle);
+    assert_eq!(sent.expect_err("too slow").kind(), io::ErrorKind::TimedOut);
     assert_eq!(block_time(4 << 20), Duration::from_secs(19));
 }
 
