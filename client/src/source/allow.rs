@@ -86,6 +86,14 @@ pub fn redact(url: &Url) -> String {
 }
 
 impl Location {
+    /// For messages. `path` is the file that comes from here, or empty during a listing.
+    pub(super) fn describe(&self, path: &str) -> String {
+        match path {
+            "" => self.to_string(),
+            path => format!("{self} (the source of '{path}')"),
+        }
+    }
+
     /// Reads `file://…`, an absolute path or a remote URL. The error never repeats the text: it may be signed.
     pub fn parse(text: &str) -> Result<Self, TaskFailure> {
         let invalid = |why: String| {
@@ -160,8 +168,12 @@ impl AllowList {
         if self.scope.as_ref().is_none_or(|scope| scope.has_source(target)) {
             return Ok(());
         }
+        let of = match path {
+            "" => String::new(),
+            path => format!(" of '{path}'"),
+        };
         let message = format!(
-            "the source of '{path}' leads outside the sources of the token that asked for it. Replace the link or \
+            "the source{of} leads outside the sources of the token that asked for it. Replace the link or \
              redirect with the file"
         );
         Err(TaskFailure::permanent("source_not_allowed", message))
@@ -252,8 +264,9 @@ impl AllowList {
         TaskFailure::permanent(
             "source_not_allowed",
             format!(
-                "this node may not read {location} (the source of '{file}'): start its client with {ALLOW_FLAG} \
-                 and a folder or URL prefix that covers it{allowed}, or name a source it may read"
+                "this node may not read {}: start its client with {ALLOW_FLAG} and a folder or URL prefix that covers \
+                 it{allowed}, or name a source it may read",
+                location.describe(file)
             ),
         )
     }

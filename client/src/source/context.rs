@@ -26,7 +26,7 @@ use tokio_util::task::TaskTracker;
 /// One file to read.
 #[derive(Clone, Debug)]
 pub(super) struct SourceFile {
-    /// In the manifest; for messages.
+    /// In the manifest; for messages. Empty for a source that is being listed.
     pub(super) path: String,
     pub(super) size_bytes: u64,
     pub(super) checksum: Checksum,
@@ -38,8 +38,14 @@ pub(super) struct SourceFile {
     pub(super) writes: TaskTracker,
 }
 
+impl Display for SourceFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.location.describe(&self.path))
+    }
+}
+
 impl SourceFile {
-    /// Stands for a source in the error messages of a listing.
+    /// Stands for a source in error messages, where there is no manifest.
     pub(super) fn named(name: &str, location: Location) -> Self {
         Self {
             path: name.into(),
@@ -49,6 +55,14 @@ impl SourceFile {
             blocks: 0..0,
             carried_over: false,
             writes: TaskTracker::new(),
+        }
+    }
+
+    /// The remedy for a failure that passes.
+    pub(super) fn retry_advice(&self) -> &'static str {
+        match self.blocks.is_empty() {
+            true => "Try again",
+            false => "What was verified is kept. Try again",
         }
     }
 
@@ -75,8 +89,8 @@ impl SourceFile {
         TaskFailure::permanent(
             "size_mismatch",
             format!(
-                "{} (the source of '{}') has {found}, but the manifest says {} bytes: correct the manifest or the source",
-                self.location, self.path, self.size_bytes
+                "{self} has {found}, but the manifest says {} bytes: correct the manifest or the source",
+                self.size_bytes
             ),
         )
     }
@@ -86,18 +100,16 @@ impl SourceFile {
         TaskFailure::retryable(
             "source_unavailable",
             format!(
-                "{} (the source of '{}') was not read: none of the {what} that sources on this machine share came back \
-                 for {limit:?}, so that reads of it or of others hang: check the network shares and the disk",
-                self.location, self.path
+                "{self} was not read: none of the {what} that sources on this machine share came back \
+                 for {limit:?}, so that reads of it or of others hang: check the network shares and the disk"
             ),
         )
     }
 
     fn differs_from_seal(&self) -> TaskFailure {
         let message = format!(
-            "{} (the source of '{}') no longer has the sealed content. Restore the original file, or distribute \
-             the new content under another revision",
-            self.location, self.path
+            "{self} no longer has the sealed content. Restore the original file, or distribute \
+             the new content under another revision"
         );
         TaskFailure::permanent("source_changed", message)
     }
@@ -107,9 +119,8 @@ impl SourceFile {
         TaskFailure::retryable(
             "source_changed",
             format!(
-                "{} (the source of '{}') changed while it was read ({how}): what was read of it is discarded; \
-                 make sure that nobody writes it, then try again",
-                self.location, self.path
+                "{self} changed while it was read ({how}): what was read of it is discarded; \
+                 make sure that nobody writes it, then try again"
             ),
         )
     }
@@ -227,10 +238,7 @@ impl Context {
             Ok(result) => finished(result),
             Err(_) => Err(TaskFailure::retryable(
                 "source_unavailable",
-                format!(
-                    "{} (the source of '{}') gave nothing for {limit:?}: check the disk or the network share",
-                    file.location, file.path
-                ),
+                format!("{file} gave nothing for {limit:?}: check the disk or the network share"),
             )),
         }
     }

@@ -59,12 +59,11 @@ pub(crate) async fn list_source(
         .with_weights(format)
         .with_signature(is_signed);
     let location = hub::recognize(Location::parse(request.source.trim())?, allow, true);
-    let name = request.model.model_id.as_deref().unwrap_or("model");
     if matches!(&location, Location::Url(url) if !allow.allows_url(url)) {
-        return Err(allow.refusal(name, &location));
+        return Err(allow.refusal("", &location));
     }
     let lister = Lister::new(
-        SourceFile::named(name, location.clone()),
+        SourceFile::named("", location.clone()),
         &request.model,
         allow,
         config,

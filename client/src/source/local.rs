@@ -146,10 +146,7 @@ pub(super) fn open(allow: &AllowList, file: &SourceFile) -> Result<(File, Versio
         } else {
             "not a regular file"
         };
-        let message = format!(
-            "{} (the source of '{}') is {kind}: name a regular file",
-            file.location, file.path
-        );
+        let message = format!("{file} is {kind}: name a regular file");
         return Err(TaskFailure::permanent("source_not_a_file", message));
     }
     if meta.size() != file.size_bytes {
@@ -174,10 +171,7 @@ fn open_resolved(path: &Path) -> io::Result<File> {
 }
 
 fn cannot_read(file: &SourceFile, error: &io::Error) -> TaskFailure {
-    let what = format!(
-        "cannot read {} (the source of '{}'): {error}",
-        file.location, file.path
-    );
+    let what = format!("cannot read {file}: {error}");
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => TaskFailure::permanent(
             "source_not_found",

@@ -239,10 +239,10 @@ async fn tokens_redirects_paging_rate_limits_and_expiry() -> Result<()> {
         body["include"] = json!([include]);
         distribute(&mut cluster, &body, expected.path()).await?;
     }
-    refused(&cluster, "hf://org/busy", "rate limit").await?;
+    refused(&cluster, "hf://org/busy", "rate limit is used up. Try again").await?;
     refused(&cluster, "hf://org/gated", "Accept its terms").await?;
     refused(&cluster, "hf://org/m@typo", "no such branch").await?;
-    refused(&cluster, "hf://other/m", "--allow-source").await?;
+    refused(&cluster, "hf://other/m", "hf://other/m: start its client").await?;
     restart(&mut cluster, 0, &[("HF_TOKEN", "")]).await?;
     refused(&cluster, "hf://org/m", "HF_TOKEN").await?;
     assert!(mock.lock().expired > 0);

@@ -312,9 +312,7 @@ impl Fetcher {
         let scope = Scope::of_host(host, origin.port_or_known_default().unwrap_or_default()).await;
         self.check_redirect(from, to, scope).map_err(|why| {
             let message = format!(
-                "{} (the source of '{}') {how} {}, which is refused: {why}. Allow that place with {} if it is right",
-                file.location,
-                file.path,
+                "{file} {how} {}, which is refused: {why}. Allow that place with {} if it is right",
                 redact(to),
                 crate::source::allow::ALLOW_FLAG
             );
@@ -356,9 +354,7 @@ pub(in crate::source) fn is_content(status: StatusCode) -> bool {
 
 fn too_many_redirects(file: &SourceFile) -> TaskFailure {
     let message = format!(
-        "{} (the source of '{}') redirects more than {} times: probably in a circle",
-        file.location,
-        file.path,
+        "{file} redirects more than {} times: probably in a circle",
         limits::MAX_REDIRECTS
     );
     TaskFailure::permanent("too_many_redirects", message)
@@ -366,18 +362,15 @@ fn too_many_redirects(file: &SourceFile) -> TaskFailure {
 
 pub(super) fn rate_limited(file: &SourceFile, what: String) -> TaskFailure {
     let message = format!(
-        "{} (the source of '{}') {what}: its rate limit is used up. What was verified is kept; try again later",
-        file.location, file.path
+        "{file} {what}: its rate limit is used up. {} later",
+        file.retry_advice()
     );
     TaskFailure::retryable("source_rate_limited", message)
 }
 
 /// The server does not speak HTTP as it should.
 pub(in crate::source) fn protocol(file: &SourceFile, what: impl std::fmt::Display) -> TaskFailure {
-    let message = format!(
-        "{} (the source of '{}') {what}: it cannot be read from this server or through this proxy",
-        file.location, file.path
-    );
+    let message = format!("{file} {what}: it cannot be read from this server or through this proxy");
     TaskFailure::permanent("source_protocol", message)
 }
 
@@ -385,10 +378,7 @@ pub(in crate::source) fn protocol(file: &SourceFile, what: impl std::fmt::Displa
 fn judge(file: &SourceFile, target: &Target, answer: Response) -> Result<Response, Trouble> {
     let status = answer.status();
     let refused = |code: &str, advice: &str| {
-        let message = format!(
-            "{} (the source of '{}') answered {status}: {advice}",
-            file.location, file.path
-        );
+        let message = format!("{file} answered {status}: {advice}");
         Err(Trouble::Final(TaskFailure::permanent(code, message)))
     };
     if let Some(trouble) = Trouble::of_status(status, answer.headers()) {
@@ -432,9 +422,8 @@ fn broken(file: &SourceFile, target: &Target, error: reqwest::Error) -> Trouble 
     while let Some(e) = cause {
         if let Some(rustls::Error::InvalidCertificate(_)) = e.downcast_ref() {
             let message = format!(
-                "{} (the source of '{}') has a certificate that this machine does not trust: {why}; add its CA to the \
-                 system's certificates (or SSL_CERT_FILE)",
-                file.location, file.path
+                "{file} has a certificate that this machine does not trust: {why}; add its CA to the \
+                 system's certificates (or SSL_CERT_FILE)"
             );
             return Trouble::Final(TaskFailure::permanent("source_untrusted", message));
         }
@@ -449,10 +438,7 @@ fn broken(file: &SourceFile, target: &Target, error: reqwest::Error) -> Trouble 
             return Trouble::Final(TaskFailure::permanent("source_config", message));
         }
         if e.is::<ScopeRefused>() {
-            let message = format!(
-                "a redirect of {} (the source of '{}') is refused: {why}",
-                file.location, file.path
-            );
+            let message = format!("a redirect of {file} is refused: {why}");
             return Trouble::Final(TaskFailure::permanent("redirect_refused", message));
         }
         // `source` of an io::Error passes over the error that it was made from.

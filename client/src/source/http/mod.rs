@@ -387,10 +387,10 @@ impl Transfer<'_> {
                 return Err(TaskFailure::permanent(
                     "source_interrupted",
                     format!(
-                        "{} (the source of '{}') was cut off {in_vain} times in a row without getting any further \
+                        "{} was cut off {in_vain} times in a row without getting any further \
                          ({why}), and the server does not honour ranges or sends no ETag, so that every try begins \
                          at the start: use a server that does both, or copy the file to a folder of the seed node first",
-                        self.file.location, self.file.path
+                        self.file
                     ),
                 ));
             }

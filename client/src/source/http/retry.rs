@@ -75,9 +75,11 @@ impl<'a> Retry<'a> {
                 return rate_limited(self.file, format!("answered 429 to {} tries", self.failures));
             }
             let message = format!(
-                "{} (the source of '{}') cannot be read: {why}; given up after {} tries without progress. What was \
-                 verified is kept: try again when the server and the network to it are well",
-                self.file.location, self.file.path, self.failures
+                "{} cannot be read: {why}; given up after {} tries without progress. {} when the server \
+                 and the network have recovered",
+                self.file,
+                self.failures,
+                self.file.retry_advice()
             );
             TaskFailure::retryable("source_unavailable", message)
         })
