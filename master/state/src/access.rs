@@ -244,6 +244,18 @@ impl State {
         self.data.access.teams.get(name)
     }
 
+    /// The scoped tokens that created the pin or added one of its versions.
+    pub fn pin_scopes<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, &'a Scope)> {
+        let versions = self.pin(name).into_iter().flat_map(Pin::versions);
+        let authors = versions
+            .filter_map(move |version| self.version_record(name, &version.content.model)?.author.as_ref())
+            .filter_map(|author| Some((author.name.as_str(), author.scope.as_ref()?)));
+        let creator = self
+            .pin_creator(name)
+            .map(|(token, scope)| (token.as_str(), scope));
+        creator.into_iter().chain(authors)
+    }
+
     /// Tells teams apart where their scopes overlap. Scopes are compared, because a token's name changes when it is rotated.
     pub fn pin_team(&self, name: &str, scope: &Scope) -> PinTeam {
         match self.pin_creator(name) {

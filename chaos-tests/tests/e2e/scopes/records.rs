@@ -262,6 +262,10 @@ async fn teams_that_share_a_model_keep_their_own_pins() -> Result<()> {
     let (_, out, err) = mooncake_chaos::cluster::run_to_end("mooncakectl", &prune).await?;
     assert_eq!(out, "pin of-b updated\npin unlisted deleted\n", "{err}");
 
+    let outside = teams.pin_request("of-admin", "c/m")?;
+    let applied = teams.ok(&teams.admin, "POST /api/v1/pins", &outside).await?;
+    assert!(applied.to_string().contains("scope of token 'b'"), "{applied}");
+
     // Its body is too large for the audit log to parse.
     let mut outside = teams.pin_request("of-a", "c/m")?;
     super::merge(

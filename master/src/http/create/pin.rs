@@ -385,11 +385,11 @@ fn dropped_filters(state: &State, name: &str, model: &ModelRef, filters: &[Strin
     })
 }
 
-/// Warns if the version would hide the pin from the team that created it.
+/// Warns if the version would hide the pin from a team that created or updated it.
 fn leaves_scope(state: &State, name: &str, model: &ModelRef) -> Option<Warning> {
     let (token, _) = state
-        .pin_creator(name)
-        .filter(|(_, scope)| !scope.has_model(&model.model_id))?;
+        .pin_scopes(name)
+        .find(|(_, scope)| !scope.has_model(&model.model_id))?;
     Some(Warning {
         code: "pin_leaves_scope".into(),
         pointer: None,
