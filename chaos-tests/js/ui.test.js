@@ -251,12 +251,15 @@ test("two teams: links, pins, reasons for waiting, nodes and scoped tokens", asy
     },
   );
 
-  await step("Revision selects a commit in every form of a hub source, and only names other sources", async () => {
+  await step("Revision selects a commit in every form of a hub or registry source", async () => {
     for (const [source, revision, expected] of [
       ["hf://o/m/onnx", "refs/pr/1", { source: "hf://o/m@refs%2Fpr%2F1/onnx" }],
       ["hf://o/m@refs/pr/1/onnx", "refs/pr/1", { source: "hf://o/m@refs/pr/1/onnx" }],
       ["https://hf.co/o/m.git", "v1", { source: "https://hf.co/o/m/tree/v1" }],
       ["https://hf.co/o/m/tree/v1/onnx", "v1", { source: "https://hf.co/o/m/tree/v1/onnx" }],
+      ["oci://r:5000/o/m/", "v1", { source: "oci://r:5000/o/m:v1" }],
+      ["oci://r:5000/o/m:v1", "v1", { source: "oci://r:5000/o/m:v1" }],
+      ["oci://r/m", "sha256:0a", { source: "oci://r/m@sha256:0a" }],
       ["s3://o/m", "v1", { source: "s3://o/m", revision: "v1" }],
     ]) {
       const values = { source, revision, include: "", exclude: "" };
@@ -362,6 +365,11 @@ test("two teams: links, pins, reasons for waiting, nodes and scoped tokens", asy
       await eventually(async () => (await settings()).keep === 4);
       await page.locator("dialog form").waitFor({ state: "detached" });
       await close();
+      await switchTo(await token("bob", "--role=operate", "--models=team-b/*,team-a/chat"));
+      await link(region("Pins"), "chat").click();
+      await see(dialog, "Another team created this pin");
+      assert.deepEqual(await dialog.getByRole("button").allTextContents(), ["Close"]);
+      await close();
       await switchTo(await token("reader", "--role=read", "--models=team-a/*"));
       await link(region("Pins"), "chat").click();
       await see(region("Versions"), "previous");
@@ -371,6 +379,29 @@ test("two teams: links, pins, reasons for waiting, nodes and scoped tokens", asy
       await see(page.getByRole("alert"), "token 'brief' expired");
     },
   );
+});
+
+test("a pin with an owner has no actions, and a blocked drain names the model", async (t) => {
+  const cluster = await new Cluster().start(t, { masters: 1 });
+  await cluster.addNode();
+  const master = await cluster.leader();
+  const response = await fetch(`${master.url}/api/v1/pins`, {
+    method: "POST",
+    headers: { "Content-Type": "application/json" },
+    body: JSON.stringify({ name: "chat", owner: "k8s", source: cluster.source("only", 1), settings: { count: 1 } }),
+  });
+  assert.ok(response.ok, await response.text());
+  const { page, faults, dialog } = await open(t, cluster, master, "#pin=chat");
+  await see(dialog.getByRole("status"), "ready");
+  await see(dialog, "Managed by k8s");
+  assert.deepEqual(await dialog.getByRole("button").allTextContents(), ["Close"]);
+  await page.evaluate(() => (location.hash = "#node=gpu-1:50052"));
+  await button(dialog, "Drain").click();
+  await button(dialog, "Drain").click();
+  await see(dialog, "do not stop the node yet");
+  await see(dialog, /Blocked by only@/);
+  await inspect(page, "drain-blocked");
+  assert.deepEqual(faults, []);
 });
 
 test("a model's details name its signer", async (t) => {

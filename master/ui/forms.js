@@ -101,7 +101,7 @@ export const targetsField = (value = "") =>
 export const contentFields = ({ include = "", exclude = "", weights = "" } = {}) => [
   pair(
     field("Model name", "model_id", "Taken from the source"),
-    field("Revision", "revision", "Hub branch, tag or commit; or a name"),
+    field("Revision", "revision", "Branch, tag or commit; or a name"),
   ),
   pair(
     field("Include", "include", "All files; or *.safetensors *.json", { value: include }),
@@ -132,24 +132,26 @@ const parsePatterns = (text) =>
   [...text.matchAll(/"((?:[^"\\]|\\.)*)"|\S+/g)].map(([word, quoted]) => quoted?.replace(/\\(.)/g, "$1") ?? word);
 
 /** Each pattern captures a repository, the revision that the source already names, and the rest. */
-const HUB_SOURCES = [
+const VERSIONED_SOURCES = [
   { pattern: /^(hf:\/\/[^/]+\/[^/@]+)(?:@(refs\/(?:pr|convert)\/[^/]+|[^/]*))?(.*)$/i, separator: "@" },
   {
     pattern:
       /^(https?:\/\/(?:(?:www\.)?huggingface|hf)\.co\/[^/]+\/[^/?#]+?)(?:\.git)?(?:\/(?:tree|blob|resolve|commit)\/([^/?#]+)|\/?(?=[?#]|$))(.*)$/i,
     separator: "/tree/",
   },
+  { pattern: /^(oci:\/\/[^/]+\/[^:@]+?)(?:[:@]([^/]+))?\/?()$/i, separator: ":" },
 ];
 
 /**
- * A hub's source that selects `revision`, or null for other sources, whose revision is only a name.
+ * A hub's or registry's source that selects `revision`, or null for other sources, whose revision is only a name.
  * @param {string} source
  * @param {string} revision
  */
-function atHubRevision(source, revision) {
-  for (const { pattern, separator } of HUB_SOURCES) {
+function atRevision(source, revision) {
+  for (const { pattern, separator } of VERSIONED_SOURCES) {
     const [, repository, named, rest] = source.match(pattern) ?? [];
     if (!repository) continue;
+    if (!named && separator === ":" && revision.startsWith("sha256:")) return `${repository}@${revision}`;
     if (!named) return repository + separator + encodeURIComponent(revision) + rest;
     if ([revision, encodeURIComponent(revision)].includes(named)) return source;
     throw new Error(`The source names the revision ${named}, but Revision is ${revision}. Remove one of them`);
@@ -162,12 +164,12 @@ function atHubRevision(source, revision) {
  * @param {Values} values
  */
 export function parseContent({ source, include, exclude, weights, model_id, revision }) {
-  const hubSource = revision ? atHubRevision(source, revision) : null;
+  const selected = revision ? atRevision(source, revision) : null;
   return {
-    source: hubSource ?? source,
+    source: selected ?? source,
     include: parsePatterns(include),
     exclude: parsePatterns(exclude),
     weights: weights || undefined,
-    model: { model_id: model_id || undefined, revision: (!hubSource && revision) || undefined },
+    model: { model_id: model_id || undefined, revision: (!selected && revision) || undefined },
   };
 }

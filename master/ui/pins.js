@@ -60,6 +60,15 @@ export function pinList({ pins }) {
   });
 }
 
+/**
+ * Why the caller cannot change the pin, if it cannot.
+ * @param {PinDetails} pin
+ */
+function readOnlyReason({ owner, team }) {
+  if (owner) return `Managed by ${owner}. Change it there.`;
+  return team === "other" ? "Another team created this pin, so your token cannot change it." : null;
+}
+
 /** @param {PinDetails} pin */
 function versionTable(pin) {
   const { current, pending, previous } = pin;
@@ -68,7 +77,7 @@ function versionTable(pin) {
     const origin = pin.versions?.find(({ model_ref }) => JSON.stringify(model_ref) === key);
     const [role, tone] =
       version === pending ? ["pending", "busy"] : version === current ? ["current", "good"] : ["previous", ""];
-    const canRollBack = !pin.owner && (role === "previous" || (role === "current" && pending));
+    const canRollBack = !readOnlyReason(pin) && (role === "previous" || (role === "current" && pending));
     return row(
       key,
       h(
@@ -113,12 +122,13 @@ const historyTable = (events) =>
  */
 export function pinDetails(pin, history = []) {
   const { target_nodes, keep, priority, seed_node_id } = pin.settings;
+  const readOnly = readOnlyReason(pin);
   return [
     h(
       "div.row",
       {},
       h("span.push", { role: "status" }, statusBadge(pin)),
-      pin.owner ? h("small", {}, `Managed by ${pin.owner}. Change it there.`) : action("Update", () => updatePin(pin)),
+      readOnly ? h("small", {}, readOnly) : action("Update", () => updatePin(pin)),
     ),
     facts({
       Targets: target_nodes ? some(target_nodes, (node) => link({ node }, node)) : targets(pin.settings),

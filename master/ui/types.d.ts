@@ -198,6 +198,7 @@ interface PinSettings {
 interface PinDetails extends Pin {
   filters?: string[];
   owner?: string;
+  team?: "own" | "shared" | "other";
   versions?: { model_ref: ModelRef; created_by: string | null; created_at: string | null }[];
 }
 

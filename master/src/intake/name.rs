@@ -49,9 +49,24 @@ pub(super) fn complete(listing: &mut SourceListing, source: &str) {
     listing.tree = Some(tree);
 }
 
-/// Refuses to store a hub's default branch under the caller's revision, which was probably meant to select the commit.
+/// Refuses to store a hub's default branch or a registry's default tag under the caller's revision, which was probably
+/// meant to select the content.
 pub(super) fn check_revision(listing: &SourceListing, request: &ListRequest) -> Result<(), ApiError> {
-    let (Some(tree), Some(revision)) = (&listing.tree, &request.model.revision) else {
+    let Some(revision) = &request.model.revision else {
+        return Ok(());
+    };
+    let refuse = |default: &str, form: &str| {
+        let detail = format!(
+            "this would store the files of {default} under the name {:?}. To download that revision, write the source \
+             as {form}REVISION and omit this field. To rename {default}, write {form}{default}",
+            mooncake_proto::text::cut(revision)
+        );
+        Err(ApiError::invalid("/model/revision", detail))
+    };
+    if is_untagged(&request.source) {
+        return refuse("latest", "oci://REGISTRY/REPO:");
+    }
+    let Some(tree) = &listing.tree else {
         return Ok(());
     };
     let names_one = ["@", "/tree/", "/blob/", "/resolve/"]
@@ -60,12 +75,16 @@ pub(super) fn check_revision(listing: &SourceListing, request: &ListRequest) -> 
     if names_one || (!tree.commit.is_empty() && revision.starts_with(&tree.commit)) {
         return Ok(());
     }
-    let detail = format!(
-        "this would store the files of main under the name {:?}. To download that revision, write the source as \
-         hf://ORG/NAME@REVISION and omit this field. To rename main, write hf://ORG/NAME@main",
-        mooncake_proto::text::cut(revision)
-    );
-    Err(ApiError::invalid("/model/revision", detail))
+    refuse("main", "hf://ORG/NAME@")
+}
+
+/// Whether `source` is a registry's repository without a tag or digest.
+fn is_untagged(source: &str) -> bool {
+    let source = source.trim().to_ascii_lowercase();
+    let reference = source
+        .strip_prefix("oci://")
+        .and_then(|rest| rest.split_once('/'));
+    reference.is_some_and(|(_, repository)| !repository.contains([':', '@']))
 }
 
 impl Name {

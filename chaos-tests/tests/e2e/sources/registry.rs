@@ -96,6 +96,9 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
     let source = |name: &str| format!("oci://{}/{name}", registry.host);
 
     let model = push("team/a").await?;
+    let mut renamed = request(&source("team/a"));
+    renamed["model"] = json!({"revision": "v1"});
+    fails(&mut cluster, &renamed, "files of latest").await?;
     registry.behaviour.lock().corrupts = true;
     fails(&mut cluster, &redirected("team/a"), "expected sha256:").await?;
     assert!(cluster.roots.iter().all(|root| final_folders(root).is_empty()));
