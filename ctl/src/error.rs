@@ -11,6 +11,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 static PRINTS_JSON: AtomicBool = AtomicBool::new(false);
 
+/// The routes that the masters' errors recommend, and the commands that call them.
+const COMMANDS: [(&str, &str); 5] = [
+    ("model-distribution/jobs", "jobs list"),
+    ("models", "models"),
+    ("nodes", "nodes"),
+    ("tokens", "token list"),
+    ("whoami", "token whoami"),
+];
+
 /// Makes [`Failure::print`] write each error as one line of JSON.
 pub fn print_as_json() {
     PRINTS_JSON.store(true, Ordering::Relaxed);
@@ -120,12 +129,18 @@ fn problem_text(problem: &Problem) -> String {
         ),
         _ => format!(" {}", escape(&problem.detail)),
     };
-    format!(
+    let text = format!(
         "{} ({}):{detail}{}",
         escape(&problem.title),
         problem.status,
         fault_lines(&problem.errors)
-    )
+    );
+    COMMANDS.iter().fold(text, |text, (path, command)| {
+        text.replace(
+            &format!("GET /api/v1/{path}"),
+            &format!("`mooncakectl {command}`"),
+        )
+    })
 }
 
 fn fault_lines(faults: &[Fault]) -> String {

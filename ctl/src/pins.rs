@@ -22,8 +22,8 @@ use args::{ChangeArgs, PinArgs, PinCommand};
 use mooncake_files::{describe_filters, is_incomplete};
 use mooncake_proto::{
     api::{
-        ApplyPin, PinApplied, PinDetails, PinOutcome, PinSpec, PinStatus, PinView, ProblemCode, RollbackPin,
-        Wait, Warning,
+        ApplyPin, PinApplied, PinDetails, PinList, PinOutcome, PinSpec, PinStatus, PinView, ProblemCode,
+        RollbackPin, Wait, Warning,
     },
     ids::ModelRef,
     text::escape,
@@ -55,7 +55,16 @@ pub async fn run(cli: &Cli, command: &Command) -> Result<(), Failure> {
 
 async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Failure> {
     match command {
-        PinCommand::List => print(format, &api.get(&PINS, &[]).await?, output::list),
+        PinCommand::List => {
+            let list: PinList = api.get(&PINS, &[]).await?;
+            let has_jobs = |pin| output::versions(pin).any(|(_, version)| !version.jobs.is_empty());
+            // The reasons are advisory, and only the table has them.
+            let jobs = match format == Format::Table && list.pins.iter().any(has_jobs) {
+                true => crate::jobs::unfinished(api, None).await.unwrap_or_default(),
+                false => Vec::new(),
+            };
+            print(format, &list, |list| output::list(list, &jobs));
+        }
         PinCommand::Get { name } => {
             let details = get(api, name).await?;
             let waiting = reasons(api, &details.pin).await;

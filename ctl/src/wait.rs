@@ -11,7 +11,6 @@ use crate::{
 use mooncake_program::{input, units};
 use mooncake_proto::{catalog, ids::ModelRef, names::NodeCatalog, text::escape};
 use std::{
-    cell::RefCell,
     collections::HashSet,
     io::ErrorKind,
     path::{Path, PathBuf},
@@ -76,7 +75,7 @@ pub async fn run(cli: &Cli, Command::Wait(args): &Command) -> Result<(), Failure
             Source::Node(url.clone(), cli.api_at(&[url])?)
         }
     };
-    let reason = RefCell::new(None);
+    let reason = reason::Reason::default();
     let path = tokio::select! {
         biased;
         never = reason::track(cli, &source, &args.name, &reason) => match never {},
@@ -89,11 +88,7 @@ pub async fn run(cli: &Cli, Command::Wait(args): &Command) -> Result<(), Failure
     Ok(())
 }
 
-async fn poll(
-    source: &Source,
-    args: &WaitArgs,
-    transfer: &RefCell<Option<String>>,
-) -> Result<PathBuf, Failure> {
+async fn poll(source: &Source, args: &WaitArgs, transfer: &reason::Reason) -> Result<PathBuf, Failure> {
     let (name, start, deadline) = (&args.name, Instant::now(), args.deadline.unwrap_or(Duration::MAX));
     let mut printed = HashSet::new();
     loop {
@@ -103,7 +98,7 @@ async fn poll(
         };
         let reason = match lookup {
             Lookup::Found(path) => return Ok(path),
-            Lookup::Missing(reason) => transfer.borrow().clone().unwrap_or(reason),
+            Lookup::Missing(reason) => transfer.get().unwrap_or(reason),
             Lookup::Failed(reason) => reason,
         };
         let reason = format!("waiting for {:?}: {}", name.model, escape(&reason));

@@ -71,6 +71,28 @@ async fn prune_deletes_only_unlisted_pins_without_an_owner() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_dry_run_counts_its_own_pins_against_the_limit() -> Result<()> {
+    let fleet = Fleet::start(&[""]).await?;
+    let version = fleet.version("m@r1")?;
+    fleet
+        .ok(&format!("pin create first {version} --selector=pool=none"))
+        .await?;
+    let (source, file) = (fleet.sources.join("tiny"), fleet.sources.join("pins.yaml"));
+    fs::create_dir(&source)?;
+    fs::write(source.join("model.bin"), "x")?;
+    let pin = |i| format!("- {{name: p{i}, source: {source:?}, selector: pool=none}}\n");
+    fs::write(&file, format!("pins:\n{}", String::from_iter((1..=512).map(pin))))?;
+    let (code, _, errors) = fleet
+        .ctl(&format!("apply -f {} --dry-run", file.display()))
+        .await?;
+    assert!(
+        code == 2 && errors.contains("512 pins") && errors.ends_with("not applied: p512\n"),
+        "{errors}"
+    );
+    Ok(())
+}
+
+#[tokio::test]
 async fn jobs_are_found_by_prefix_and_dry_runs_see_conflicts() -> Result<()> {
     let fleet = Fleet::start(&["--label=pool=a", ""]).await?;
     let (version, other) = (fleet.version("m@r1")?, fleet.version("m@r2")?);
@@ -82,6 +104,8 @@ async fn jobs_are_found_by_prefix_and_dry_runs_see_conflicts() -> Result<()> {
     assert_eq!(fleet.json("jobs get run").await?["job_id"], "run");
     assert_eq!(fleet.json("jobs watch run-1").await?["job_id"], "run-1a");
     fleet.fails("jobs cancel run-", 2, "run-2, run-1a").await?;
+    fleet.fails("jobs get none", 2, "`mooncakectl jobs list`").await?;
+    fleet.fails("nodes get none:1", 2, "`mooncakectl nodes`").await?;
     fleet.fails("nodes get n0:1", 0, "test/m@r1").await?;
     fleet.fails("models list --node n1:1", 0, "no models").await?;
 
@@ -145,6 +169,7 @@ async fn a_stalled_pin_is_explained() -> Result<()> {
     let wait = format!("wait p --deadline=0 --root={}", fleet.cluster.roots[1].display());
     for (command, marker) in [
         ("pin get p", "waits"),
+        ("pin list", "staging"),
         (&wait, "timed out"),
         ("doctor", "no progress"),
     ] {
@@ -168,7 +193,10 @@ async fn a_held_up_seed_is_named_on_other_nodes_and_after_the_deadline() -> Resu
             "pin create p {version} --all --seed=n0:1 --deadline=12s"
         ))
         .await?;
-    let wait = format!("wait p --deadline=5 --node={}", fleet.cluster.client_endpoints[1]);
+    let wait = format!(
+        "wait p --deadline=800ms --node={}",
+        fleet.cluster.client_endpoints[1]
+    );
     for (command, marker) in [(&*wait, "seed n0:1"), ("pin get p", "the deadline of")] {
         eventually(command, async || {
             let (_, out, err) = fleet.ctl(command).await?;

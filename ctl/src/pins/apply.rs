@@ -4,7 +4,7 @@ use super::{
     Change, PINS,
     args::{ChangeArgs, PruneArgs},
     delete,
-    file::{self, Entry},
+    file::{self, Entry, MAX_PINS},
     get, output, request, send, wait,
 };
 use crate::{
@@ -15,15 +15,21 @@ use crate::{
     output::{names, print},
 };
 use mooncake_proto::{
-    api::{PinApplied, PinList, PinSpec, PinView, ProblemCode},
+    api::{PinApplied, PinList, PinOutcome, PinSpec, PinView, ProblemCode},
     digest::Digest,
     ids::ModelRef,
 };
 use serde_json::json;
 use std::{collections::BTreeMap, path::Path};
 
-/// What a dry run would have pinned: for each version its pin, size and, if it is known here, its manifest.
-type Planned = BTreeMap<ModelRef, (String, u64, Option<Digest>)>;
+/// What a dry run would have changed so far. The masters do not remember it.
+#[derive(Default)]
+struct Planned {
+    /// For each version its pin, size and, if it is known here, its manifest.
+    versions: BTreeMap<ModelRef, (String, u64, Option<Digest>)>,
+    /// The pins that the caller can see, and those that it would have created.
+    pins: usize,
+}
 
 /// A pin whose source or settings are refused does not hold up the others, but nothing is pruned then.
 pub async fn run(
@@ -38,7 +44,10 @@ pub async fn run(
         true => unlisted(api, &entries, prune.yes).await?,
         false => Vec::new(),
     };
-    let (mut results, mut refused, mut planned) = (Vec::new(), Vec::new(), Planned::new());
+    let (mut results, mut refused, mut planned) = (Vec::new(), Vec::new(), Planned::default());
+    if change.dry_run {
+        planned.pins = api.get::<PinList>(&PINS, &[]).await?.pins.len();
+    }
     for entry in entries {
         match apply(api, &entry, change, &mut planned).await {
             Ok(applied) => results.push(applied),
@@ -84,12 +93,18 @@ async fn apply(
     let spec = request.pin.manifest.as_ref().filter(|_| change.dry_run);
     let digest = spec.and_then(|spec| manifest::check(spec).ok());
     let (applied, did) = send(api, request, change).await?;
-    // The masters do not remember a dry run, so they cannot see that two of its pins conflict.
     if change.dry_run {
+        let is_new = applied.outcome == PinOutcome::Created;
+        if is_new && planned.pins >= MAX_PINS {
+            return Err(Failure::usage(format!(
+                "the cluster would have {MAX_PINS} pins, which is the limit. Delete unused ones"
+            )));
+        }
         let version = output::wanted(&applied.pin);
         let (model, size) = (&version.model_ref, version.total_size_bytes);
         let (other, other_size, other_digest) =
             planned
+                .versions
                 .entry(model.clone())
                 .or_insert((entry.name.clone(), size, digest));
         if size != *other_size || digest.zip(*other_digest).is_some_and(|(a, b)| a != b) {
@@ -97,6 +112,7 @@ async fn apply(
                 "pin {other} keeps {model} with other content. Use another revision"
             )));
         }
+        planned.pins += usize::from(is_new);
     }
     Ok((applied, did))
 }

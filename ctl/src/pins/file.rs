@@ -19,7 +19,7 @@ use std::{
 };
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
-const MAX_PINS: usize = 512;
+pub(super) const MAX_PINS: usize = 512;
 const KEYS: &str = "name source to all selector count keep keep_last_copy allow_incomplete seed seeds max_attempts \
     priority deadline model_id revision format provider url_prefix chunk_size include exclude weights base signature \
     keep_metadata";

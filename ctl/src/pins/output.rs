@@ -6,7 +6,7 @@ use crate::output::{
     waiting,
 };
 use mooncake_proto::api::{
-    PinApplied, PinDetails, PinHistory, PinList, PinSpec, PinVersionView, PinView, Wait,
+    JobEntry, PinApplied, PinDetails, PinHistory, PinList, PinSpec, PinVersionView, PinView, Wait,
 };
 
 /// The result of `pin get`.
@@ -62,15 +62,21 @@ pub fn history(history: &PinHistory) -> String {
     render(rows)
 }
 
-pub fn list(list: &PinList) -> String {
+pub fn list(list: &PinList, unfinished: &[JobEntry]) -> String {
     if list.pins.is_empty() {
         return "no pins".into();
     }
     let mut rows = table(&[
-        "NAME", "STATUS", "STAGED", "TARGETS", "CURRENT", "PENDING", "ERROR",
+        "NAME", "STATUS", "STAGED", "TARGETS", "CURRENT", "PENDING", "ERROR", "WAITING",
     ]);
     for pin in &list.pins {
         let failure = versions(pin).find_map(|(_, version)| version.failures.first());
+        let jobs = unfinished
+            .iter()
+            .filter(|job| job.origin.pin.as_ref() == Some(&pin.name));
+        let wait = jobs
+            .filter_map(|job| job.wait.as_ref())
+            .min_by_key(|wait| wait.reason);
         rows.add_row(vec![
             cell(&pin.name),
             cell(name(pin.status)),
@@ -81,6 +87,7 @@ pub fn list(list: &PinList) -> String {
                 .as_ref()
                 .map_or(cell("-"), |version| cell(&version.model_ref)),
             failure.map_or(cell("-"), |f| cell(format!("{}: {}", f.node_id, f.error))),
+            wait.map_or(cell("-"), |wait| cell(waiting::describe(wait))),
         ]);
     }
     render(rows)

@@ -14,25 +14,41 @@ use mooncake_proto::{
     names::Reading,
 };
 use std::{cell::RefCell, convert::Infallible, time::Duration};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
 
 const NODE_INTERVAL: Duration = Duration::from_secs(1);
 /// A whole fleet may be waiting.
 const MASTER_INTERVAL: Duration = Duration::from_secs(5);
 const MASTER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// What the loop that looks for the model shares with [`track`].
+#[derive(Default)]
+pub(super) struct Reason {
+    text: RefCell<Option<String>>,
+    wanted: Notify,
+}
+
+impl Reason {
+    pub(super) fn get(&self) -> Option<String> {
+        self.wanted.notify_one();
+        self.text.borrow().clone()
+    }
+}
+
 /// Keeps `reason` up to date.
-pub(super) async fn track(
-    cli: &Cli,
-    source: &Source,
-    name: &ModelName,
-    reason: &RefCell<Option<String>>,
-) -> Infallible {
-    // A model that is already staged costs the masters no request.
-    let mut ask_at = Instant::now() + NODE_INTERVAL;
-    let (mut masters, mut from_masters) = (None, None);
+pub(super) async fn track(cli: &Cli, source: &Source, name: &ModelName, reason: &Reason) -> Infallible {
+    let describe = |own: &NodeTransfer| format!("{}: {}", own.model_ref, own.detail);
+    let (mut masters, mut from_masters, mut ask_at) = (None, None, Instant::now());
     loop {
         let own = from_node(source, name).await;
+        reason
+            .text
+            .replace(from_masters.clone().or(own.as_ref().map(describe)));
+        // A model that is already staged costs the masters no request.
+        reason.wanted.notified().await;
         // A node that gets nothing from its peers cannot see that they all wait for the seed.
         if own.as_ref().is_some_and(|own| own.detail != NO_PEER_SENDS) {
             from_masters = None;
@@ -46,8 +62,9 @@ pub(super) async fn track(
             }
             ask_at = Instant::now() + MASTER_INTERVAL;
         }
-        let own = own.map(|own| format!("{}: {}", own.model_ref, own.detail));
-        reason.replace(from_masters.clone().or(own));
+        reason
+            .text
+            .replace(from_masters.clone().or(own.as_ref().map(describe)));
         sleep(NODE_INTERVAL).await;
     }
 }
