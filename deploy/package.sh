@@ -43,6 +43,8 @@ fi
 
 programs=(mooncake_master mooncake_client mooncakectl mooncake_kubernetes)
 if [ -z "$bin" ]; then
+    # Checkouts share the target directory, and cargo would take another one's newer output for this one's.
+    [ ! "$all" ] || cargo clean --quiet --release --workspace
     cargo build --release --locked --workspace "${programs[@]/#/--bin=}"
     bin=$CARGO_TARGET_DIR/release
 fi
