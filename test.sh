@@ -9,7 +9,7 @@ set -euo pipefail
 cd "$(dirname "$0")"
 
 default=(fmt clippy shellcheck lint crash sabotage tests quickstart readme rdma)
-long=(year engines ui monitoring openapi deploy kubernetes upgrade fuzz)
+long=(engines ui monitoring openapi deploy kubernetes upgrade fuzz year)
 case "$*" in
 "") only=("${default[@]}") ;;
 long) only=("${long[@]}") ;;
@@ -32,11 +32,13 @@ mkdir -p "$logs"
 
 passed=0 failed=0 skipped=0 table=()
 
+is_selected() { [[ " ${only[*]} " == *" $1 "* ]]; }
+
 # step NAME COMMAND...: runs it, shows it live, counts the test runner's results.
 step() {
     local name=$1 log=$logs/$1.log started=$SECONDS ok=ok
     shift
-    if [[ " ${only[*]} " != *" $name "* ]]; then return; fi
+    is_selected "$name" || return 0
     printf '\n==== %s: %s\n' "$name" "$*"
     if ! "$@" 2>&1 | tee "$log"; then ok=FAILED; fi
     local p f s
@@ -74,7 +76,16 @@ step quickstart built scripts/test-quickstart.sh
 step readme built scripts/test-readme.sh "$bin"
 # In virtual machines; where this host cannot run any it says so, loudly.
 step rdma rdma/vm/test.sh
-step year env MOONCAKE_YEAR=full cargo test --quiet --workspace --lib a_fleet_runs_for_a_year -- --nocapture
+# The year takes one core for an hour, so it runs beside the other long steps and is collected after them.
+year=(cargo test --quiet --workspace --lib a_fleet_runs_for_a_year)
+if is_selected year; then
+    "${year[@]}" --no-run || true # the run reports a failed build
+    set -m                        # in its own process group, so that the trap reaches the test
+    MOONCAKE_YEAR=full nice "${year[@]}" -- --nocapture </dev/null >"$logs/year.out" 2>&1 &
+    year_pid=$!
+    set +m
+    trap 'kill -- "-$year_pid" 2>/dev/null || true' EXIT
+fi
 step engines built scripts/test-engines.sh "$bin"
 step ui built scripts/test-ui.sh
 step monitoring built scripts/test-monitoring.sh
@@ -83,6 +94,14 @@ step deploy built scripts/test-deploy.sh
 step kubernetes built scripts/test-deploy.sh kubernetes
 step upgrade scripts/test-upgrade.sh
 step fuzz scripts/fuzz.sh
+year_status=0
+if is_selected year; then
+    printf '\n==== waiting for the year\n'
+    wait "$year_pid" || year_status=$?
+    trap - EXIT
+fi
+year_result() { cat "$logs/year.out" && return "$year_status"; }
+step year year_result
 
 printf '\n==== summary\n'
 printf '%s\n' "${table[@]}"
