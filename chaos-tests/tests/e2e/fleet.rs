@@ -88,11 +88,15 @@ impl Fleet {
     }
 
     pub(crate) async fn start_with(masters: usize, nodes: &[&str]) -> Result<Self> {
+        Self::launch(masters, "--node-grace-s=2", nodes).await
+    }
+
+    pub(crate) async fn launch(masters: usize, master_flags: &str, nodes: &[&str]) -> Result<Self> {
         let clients = nodes.len() + SPARE_NODES;
         let mut fleet = Self::prepare(ClusterOptions {
             masters,
             clients,
-            master_args: split("--node-grace-s=2"),
+            master_args: split(master_flags),
             node_ids: (0..clients).map(|node| format!("n{node}:1")).collect(),
             ..ClusterOptions::calm()
         })

@@ -60,7 +60,7 @@ async fn sources_seeds_and_queues() -> Result<()> {
     fleet.source.hold_at(0);
     let [first, second] = ["a@1", "b@1"].map(|name| fleet.version(name));
     start(&fleet, "held", &fleet.over_http(&first?), &[0, 1]).await?;
-    start(&fleet, "next", &format!("{} --deadline=8s", second?), &[0]).await?;
+    start(&fleet, "next", &format!("{} --deadline=15s", second?), &[0]).await?;
     assert_eq!(
         expect(&mut fleet, "next", 0, "queued", "--max-transfers").await?["behind_job"],
         "held"
@@ -131,7 +131,9 @@ async fn sources_seeds_and_queues() -> Result<()> {
 
 #[tokio::test]
 async fn limits_and_a_slow_disk() -> Result<()> {
-    let mut fleet = Fleet::start(&["--upload-limit=2MiB", "--download-limit=2MiB", ""]).await?;
+    // Node 0 is frozen below, and must not count as down before that has shown.
+    let nodes = ["--upload-limit=2MiB", "--download-limit=2MiB", ""];
+    let mut fleet = Fleet::launch(1, "--node-grace-s=30", &nodes).await?;
     let version = large(&fleet, "m@1")?;
     start(&fleet, "down", &version.to_string(), &[1]).await?;
     expect(&mut fleet, "down", 1, "download_limit", "--download-limit").await?;

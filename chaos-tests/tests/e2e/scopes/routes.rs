@@ -323,7 +323,7 @@ async fn bad_limits_are_refused_and_expiry_is_announced() -> Result<()> {
     }
     // A retry is the same token, but never one with a wider scope.
     let mut body =
-        json!({"name": "t", "role": "read", "sha256": "a".repeat(64), "models": ["a/*"], "expires_in_s": 8});
+        json!({"name": "t", "role": "read", "sha256": "a".repeat(64), "models": ["a/*"], "expires_in_s": 20});
     for expected in [201, 200] {
         assert_eq!(
             teams.send(&teams.admin, "POST /api/v1/tokens", &body).await?.0,

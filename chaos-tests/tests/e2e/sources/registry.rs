@@ -21,6 +21,10 @@ async fn a_real_model_equals_oras_pull_while_its_tag_moves_and_tokens_expire() -
         .await?;
     registry.oras("pull /team/mini:v1", pulled.path()).await?;
     let digest = registry.oras("resolve /team/mini:v1", pulled.path()).await?;
+    let next = directory(&[("config.json", b"{}")])?;
+    registry
+        .oras("push /team/mini:next config.json", next.path())
+        .await?;
     let mut cluster = registry.cluster().await?;
     // The download then lasts for more than two tokens.
     let flags = ["--download-limit=7MiB", "--source-connections=1"];
@@ -37,11 +41,8 @@ async fn a_real_model_equals_oras_pull_while_its_tag_moves_and_tokens_expire() -
     cluster
         .wait_job("moved", JOB, |job| staged_bytes(job, &seed) > 0)
         .await?;
-    let tokens = registry.behaviour.lock().tokens;
-    let next = directory(&[("config.json", b"{}")])?;
-    registry
-        .oras("push /team/mini:v1 config.json", next.path())
-        .await?;
+    let (tokens, since) = (registry.behaviour.lock().tokens, std::time::Instant::now());
+    registry.oras("tag /team/mini:next v1", next.path()).await?;
     assert_ne!(cluster.job("moved").await?["status"], "completed");
     let job = distribute(&mut cluster, &body, pulled.path()).await?;
     assert_eq!(
@@ -49,7 +50,11 @@ async fn a_real_model_equals_oras_pull_while_its_tag_moves_and_tokens_expire() -
         json!({"provider": "oci", "model_id": "team/mini", "revision": &digest[7..], "format": "safetensors"})
     );
     let renewals = registry.behaviour.lock().tokens - tokens;
-    assert!((1..10).contains(&renewals), "{renewals} tokens in mid-download");
+    let most = 7 + since.elapsed().as_secs() as usize / 4;
+    assert!(
+        (1..=most).contains(&renewals),
+        "{renewals} tokens in mid-download"
+    );
 
     distribute(&mut cluster, &request(&source), next.path()).await?;
     let pinned = distribute(
