@@ -10,7 +10,7 @@ static PATH_PROBE: Semaphore = Semaphore::const_new(1);
 /// Succeeds if `allow` covers the source and, for a path, it exists on this node.
 pub(crate) async fn check(source: String, allow: AllowList) -> Result<(), TaskFailure> {
     let location = hub::recognize(Location::parse(source.trim())?, &allow, true);
-    let refusal = allow.refusal("model", &location);
+    let refusal = allow.refusal("", &location);
     let path = match location {
         Location::Url(url) => return allow.allows_url(&url).then_some(()).ok_or(refusal),
         Location::Path(path) => path,
