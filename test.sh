@@ -51,7 +51,7 @@ step() {
         f=1 # it did not get as far as a result line: a build failed or a test program died
     fi
     passed=$((passed + p)) failed=$((failed + f)) skipped=$((skipped + s))
-    table+=("$(printf '%-10s %-7s %4d passed %3d failed %3d skipped  %4d s' "$name" "$ok" "$p" "$f" "$s" $((SECONDS - started)))")
+    table+=("$(printf '%-10s %-7s %4d passed %3d failed %3d skipped  %4d s' "$name" "$ok" "$p" "$f" "$s" "${took:-$((SECONDS - started))}")")
 }
 
 # built COMMAND...: runs it with the programs that the tests use. Any other selection of targets has other features,
@@ -82,7 +82,7 @@ if is_selected year; then
     "${year[@]}" --no-run || true # the run reports a failed build
     set -m                        # in its own process group, so that the trap reaches the test
     MOONCAKE_YEAR=full nice "${year[@]}" -- --nocapture </dev/null >"$logs/year.out" 2>&1 &
-    year_pid=$!
+    year_pid=$! year_began=$(date +%s)
     set +m
     trap 'kill -- "-$year_pid" 2>/dev/null || true' EXIT
 fi
@@ -94,14 +94,14 @@ step deploy built scripts/test-deploy.sh
 step kubernetes built scripts/test-deploy.sh kubernetes
 step upgrade scripts/test-upgrade.sh
 step fuzz scripts/fuzz.sh
-year_status=0
+year_result() { cat "$logs/year.out" && return "$year_status"; }
 if is_selected year; then
     printf '\n==== waiting for the year\n'
+    year_status=0
     wait "$year_pid" || year_status=$?
     trap - EXIT
+    took=$(($(stat -c %Y "$logs/year.out") - year_began)) step year year_result
 fi
-year_result() { cat "$logs/year.out" && return "$year_status"; }
-step year year_result
 
 printf '\n==== summary\n'
 printf '%s\n' "${table[@]}"
