@@ -10,6 +10,8 @@ RUSTC_WORKSPACE_WRAPPER=$PWD/fuzz/instrument.sh cargo build --quiet --workspace 
 
 corpus=$CARGO_TARGET_DIR/fuzz
 mkdir -p "$corpus"/{request,wire,stored,text,config,block,weights,journal,hub,oci,signature}
+# Any other build of the workspace would replace it with one that has no coverage counters.
+cp --remove-destination "$CARGO_TARGET_DIR/debug/fuzz" "$corpus/fuzz"
 cp proto/tests/data/rfc_example.json "$corpus/request"
 printf '\0\0\0\x37\x0a\x08MOONCAKE\x10\x01\x18\x01\x2a\x01c\x30\x01\x42\x20%032d\x48\x01\0\0\0\0' 0 >"$corpus/wire/client"
 printf '\0\0\0\x05\x08\x01\x1a\x01c\0\0\0\0' >"$corpus/wire/server"
@@ -48,6 +50,6 @@ openssl ecparam -name prime256v1 -genkey | openssl ec -pubout -out "$corpus/sign
 if [ $# = 0 ]; then set -- request wire stored text config block weights journal hub oci signature; fi
 for target; do
     echo "==== $target"
-    FUZZ_TARGET=$target "$CARGO_TARGET_DIR/debug/fuzz" "$corpus/$target" -artifact_prefix="$corpus/$target-" \
+    FUZZ_TARGET=$target "$corpus/fuzz" "$corpus/$target" -artifact_prefix="$corpus/$target-" \
         -max_total_time="${FUZZ_SECONDS:-120}" -timeout=20 -verbosity=0 -print_funcs=0 -print_final_stats=1
 done
