@@ -32,9 +32,11 @@ class Machine(Host):
 
     def __init__(self, sandbox: Sandbox, name: str, cgroup: Path) -> None:
         super().__init__()
-        self.root, upper, work = (
-            sandbox.dir / name / part for part in ("root", "upper", "work")
-        )
+        # Its own disk, because the packaged --min-free would refuse models on a build machine that is nearly full.
+        disk = sandbox.dir / name
+        disk.mkdir(parents=True, exist_ok=True)
+        run("mount", "-t", "tmpfs", "tmpfs", disk, "-osize=2G,mode=755")
+        self.root, upper, work = (disk / part for part in ("root", "upper", "work"))
         for directory in self.root, upper, work, cgroup:
             directory.mkdir(parents=True)
         run(
