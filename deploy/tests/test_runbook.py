@@ -5,7 +5,7 @@ import re
 import shutil
 
 from machine import Boot, Machine, documented, start_cluster, wait_until_ready
-from sandbox import REPO, Sandbox, until
+from sandbox import REPO, Sandbox, status, until
 
 # Commands that the text mentions outside its examples. The test runs all others.
 NOT_RUN = {
@@ -65,11 +65,17 @@ def test_runbook(boot: Boot, sandbox: Sandbox) -> None:
     def copy(path: str, machine: Machine) -> None:
         shutil.copytree(desk.root / path, machine.root / path, dirs_exist_ok=True)
 
+    def wait_until_listening(machine: Machine) -> None:
+        """`systemctl` returns before that, and the test changes machines faster than a person."""
+        url = f"https://{machine.ip}:9003/livez"
+        until(url, lambda: status(url) == 200)
+
     def start_master(machine: Machine, number: int) -> None:
         identity = {"id": str(number), "host": f"m{number}"}
         book.run("Add a master", desk, None, None, **identity)
         copy("root/pki", machine)
         book.run("Add a master", None, machine, None, **identity)
+        wait_until_listening(machine)
 
     book.run("Diagnose", desk)
     assert book.mentioned >= NOT_RUN.keys()
@@ -86,7 +92,9 @@ def test_runbook(boot: Boot, sandbox: Sandbox) -> None:
 
     book.run("Change addresses", desk, None, None)
     copy("root/pki", m2)
-    book.run("Change addresses", None, m2, desk)
+    book.run("Change addresses", None, m2, None)
+    wait_until_listening(m2)
+    book.run("Change addresses", None, None, desk)
     assert voters()[2] == "m2.example:50051"
     desk.sh(book.environment + "mooncakectl --endpoint https://m2.example:9003 nodes")
 
