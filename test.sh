@@ -76,7 +76,7 @@ step quickstart built scripts/test-quickstart.sh
 step readme built scripts/test-readme.sh "$bin"
 # In virtual machines; where this host cannot run any it says so, loudly.
 step rdma rdma/vm/test.sh
-# The year takes one core for an hour, so it runs beside the other long steps and is collected after them.
+# The year keeps one core busy for a long time, so it runs beside the other long steps and is collected after them.
 year=(cargo test --quiet --workspace --lib a_fleet_runs_for_a_year)
 if is_selected year; then
     "${year[@]}" --no-run || true # the run reports a failed build
