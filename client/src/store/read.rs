@@ -67,16 +67,20 @@ impl Artifact {
 
     /// Where to read a verified block: the open file, offset and length. For `sendfile` and the like.
     pub fn block_file(&self, block: u32) -> io::Result<(Arc<File>, u64, u32)> {
-        let range = self.blocks.locate(block).filter(|_| self.has(block));
+        // Under one lock: if a repair is abandoned in between, the block would be read from the damaged file.
+        let (held, patched) = {
+            let state = self.state.lock();
+            (state.has(block), state.is_patched(block))
+        };
+        let range = self.blocks.locate(block).filter(|_| held);
         let range = range.ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::NotFound,
                 format!("block {block} of {} is not held here", self.model),
             )
         })?;
-        let patched = self.state.lock().is_patched(block);
         let file = if patched {
-            self.replacement(range.file)
+            self.patched_file(range.file, block)
         } else {
             self.file(range.file)
         };

@@ -38,6 +38,8 @@ pub(crate) struct Damage {
     /// Blocks that are held in a replacement file.
     patched: BTreeSet<u32>,
     in_place: bool,
+    /// The replacement that is being moved into place, and its index. It can no longer be opened by name.
+    moving: Option<(usize, Arc<File>)>,
 }
 
 impl Damage {
@@ -48,6 +50,7 @@ impl Damage {
             files: BTreeSet::new(),
             patched: BTreeSet::new(),
             in_place: false,
+            moving: None,
         }
     }
 }
@@ -117,6 +120,21 @@ impl Artifact {
         self.plumbing
             .files
             .get(self.id, self.manifest.files.len() + index, open)
+    }
+
+    /// The open file that has a block which was patched a moment ago. Its repair may have gone on since.
+    pub(super) fn patched_file(&self, index: usize, block: u32) -> io::Result<Arc<File>> {
+        self.replacement(index).or_else(|error| {
+            let state = self.state.lock();
+            if state.has(block) && !state.is_patched(block) {
+                drop(state);
+                return self.file(index);
+            }
+            match state.damage.as_ref().and_then(|damage| damage.moving.as_ref()) {
+                Some((moving, file)) if *moving == index && state.has(block) => Ok(file.clone()),
+                _ => Err(error),
+            }
+        })
     }
 
     fn create_replacement(&self, index: usize) -> io::Result<Arc<File>> {
@@ -219,6 +237,7 @@ impl Artifact {
             state.stamps[index] = stamp;
             let damage = state.damage.as_mut().expect("a file is damaged");
             damage.files.remove(&index);
+            damage.moving = None;
             damage
                 .patched
                 .retain(|block| !self.blocks.of_file(index).contains(block));
@@ -266,7 +285,10 @@ impl Artifact {
         Ok(bad)
     }
 
-    fn replace(&self, index: usize, file: &File) -> io::Result<()> {
+    pub(super) fn replace(&self, index: usize, file: &Arc<File>) -> io::Result<()> {
+        if let Some(damage) = &mut self.state.lock().damage {
+            damage.moving = Some((index, file.clone()));
+        }
         let new = file.metadata()?;
         rustix::fs::fchmod(file, Mode::from_raw_mode(new.mode() & 0o444))?;
         step("repair::before_sync");
@@ -320,17 +342,18 @@ impl Artifact {
     pub(crate) fn abandon_repair(&self) {
         let _journal = self.journal.lock();
         let mut state = self.state.lock();
-        let patched = state
-            .damage
-            .as_mut()
-            .map(|damage| std::mem::take(&mut damage.patched));
+        let patched = state.damage.as_mut().map(|damage| {
+            damage.moving = None;
+            std::mem::take(&mut damage.patched)
+        });
         for block in patched.unwrap_or_default() {
             self.unmark(&mut state, block);
         }
         drop(state);
-        self.plumbing.files.close(self.id);
         if let Err(error) = remove::tree(&self.replacements()) {
             tracing::warn!(model = %self.model, %error, "cannot remove an unfinished repair until the next start");
         }
+        // After the removal, or a reader could reopen a replacement and the next repair would write to that deleted file.
+        self.plumbing.files.close(self.id);
     }
 }

@@ -3,6 +3,7 @@
 mod adopt;
 mod folder;
 mod history;
+mod repair;
 mod usage;
 
 use super::*;

@@ -1,0 +1,47 @@
+//! Reading a copy while it is being repaired.
+
+use super::*;
+
+#[test]
+fn a_repaired_block_is_readable_while_its_file_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let artifact = publish(&store, &usual());
+    let (index, expected) = (artifact.blocks.locate(0).unwrap().file, bytes(&artifact, 0, 0));
+    flip(&artifact.file_path(index), 0);
+    store.check(artifact.model(), Depth::Full, &|_| true).unwrap();
+    assert!(artifact.read_block(0).is_err());
+    artifact.write_own_block(0, &expected).unwrap();
+
+    artifact
+        .replace(index, &artifact.replacement(index).unwrap())
+        .unwrap();
+    artifact.plumbing.files.close(artifact.id);
+    assert_eq!(artifact.read_block(0).unwrap(), expected);
+
+    artifact.abandon_repair();
+    assert!(artifact.read_block(0).is_err());
+}
+
+#[test]
+fn a_reader_during_an_abandoned_repair_does_not_spoil_the_next() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let artifact = publish(&store, &usual());
+    let seal = artifact.seal_if_whole().unwrap();
+    let (index, block) = (artifact.blocks.locate(0).unwrap().file, bytes(&artifact, 0, 0));
+    for _ in 0..20 {
+        flip(&artifact.file_path(index), 0);
+        store.check(artifact.model(), Depth::Full, &|_| true).unwrap();
+        artifact.write_own_block(0, &block).unwrap();
+        std::thread::scope(|scope| {
+            let abandon = scope.spawn(|| artifact.abandon_repair());
+            // What a reader does that has just found the block patched.
+            while !abandon.is_finished() {
+                let _ = artifact.patched_file(index, 0);
+            }
+        });
+        artifact.write_own_block(0, &block).unwrap();
+        check_folder(&artifact.publish(&seal).unwrap(), &artifact);
+    }
+}
