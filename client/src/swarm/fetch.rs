@@ -77,6 +77,8 @@ pub(super) struct Session {
     coding: decoding::PeerCoding,
     /// The root over the peer's own list, once it is whole.
     pub(super) own_root: Option<Digest>,
+    /// When the peer first declined a block that it had announced.
+    declined_at: Option<Instant>,
 }
 
 /// A request that has no response yet.
@@ -450,6 +452,7 @@ impl Fetch {
                         self.owed = self.owed.saturating_sub(self.block_len(block).into());
                     }
                     if why == Decline::NotHeld {
+                        self.note_declined(peer);
                         let change = self.words.retract(peer, block);
                         self.apply(block, change);
                     }
@@ -543,7 +546,7 @@ impl Fetch {
             Done::Written(outcome) => self.written(outcome)?,
             Done::BatchWritten(outcomes) => self.batch_written(outcomes)?,
             Done::Undecodable(failure) => self.decoding_failed(failure),
-            Done::OwnRoot(seal) => self.list.own_root(seal),
+            Done::OwnRoot(seal) => self.own_root(seal),
             Done::Forgot { blocks, result } => self.forgot(blocks, result)?,
             Done::ListChecked { peer, list, root } => self.list_checked(peer, list, root),
         }
@@ -609,6 +612,7 @@ impl Fetch {
             return Err(TaskFailure::retryable("staging_closed", message));
         }
         self.note_obstacle();
+        self.resubscribe();
         self.renew();
         self.dial_due();
         self.list_overdue();

@@ -56,11 +56,6 @@ pub(super) struct ListState {
 }
 
 impl ListState {
-    pub(super) fn own_root(&mut self, seal: Option<Seal>) {
-        self.computing = false;
-        self.own = seal;
-    }
-
     /// The peer is gone: its list will not come.
     pub(super) fn left(&mut self, peer: PeerIndex) {
         self.silent.remove(&peer);
@@ -123,6 +118,16 @@ impl Fetch {
             self.start_list(&seal);
         }
         Ok(false)
+    }
+
+    /// Takes the root over this node's blocks. There is none if a check has discarded some, so those are fetched again.
+    pub(super) fn own_root(&mut self, seal: Option<Seal>) {
+        (self.list.computing, self.list.own) = (false, seal);
+        if seal.is_none() {
+            for block in (0..self.artifact.blocks().len()).filter(|&block| !self.artifact.has(block)) {
+                self.chooser.lost(block);
+            }
+        }
     }
 
     /// Runs a step of the proof where it may block, in turn.

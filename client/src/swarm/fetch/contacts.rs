@@ -28,6 +28,9 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 const FORGIVEN_AFTER: u32 = 256;
 /// Longest penalty of a peer that sent bad bytes.
 const PENALTY_MAX: Duration = Duration::from_secs(3600);
+/// Shortest and longest wait before a peer that declined a block is asked again what it has.
+const RESUBSCRIBE_MIN: Duration = Duration::from_secs(1);
+const RESUBSCRIBE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Contact {
@@ -218,6 +221,7 @@ impl Fetch {
             requests: HashMap::new(),
             coding: Default::default(),
             own_root: None,
+            declined_at: None,
         };
         self.sessions.insert(peer, session);
     }
@@ -291,6 +295,41 @@ impl Fetch {
         }
     }
 
+    /// The peer has lost a block that it announced, or could not read it.
+    pub(super) fn note_declined(&mut self, peer: PeerIndex) {
+        let Some(session) = self.sessions.get_mut(&peer).filter(|s| s.declined_at.is_none()) else {
+            return;
+        };
+        session.declined_at = Some(Instant::now());
+        if let Some(listed) = self.listed.get_mut(&session.node_id) {
+            let error = format!("{} has lost part of its copy, or cannot read it", session.node_id);
+            listed.last_error = Some((WaitReason::PeerRefused, error));
+        }
+    }
+
+    /// A peer announces a block once, so after a passing read error it would never be asked for that block again. When the
+    /// fetch has nothing else to request, this leaves such peers. They are dialled again and announce what they have now.
+    pub(super) fn resubscribe(&mut self) {
+        if self.chooser.missing() == 0 || self.writing > 0 || self.is_owed() {
+            return;
+        }
+        let idle = self.last_progress.elapsed();
+        let due = |session: &Session| {
+            session
+                .declined_at
+                .is_some_and(|at| should_resubscribe(at.elapsed(), idle))
+        };
+        let peers = self.sessions.iter().filter(|(_, session)| due(session));
+        for peer in Vec::from_iter(peers.map(|(&peer, _)| peer)) {
+            self.leave(peer, false);
+        }
+    }
+
+    /// Whether a request has no response yet.
+    fn is_owed(&self) -> bool {
+        self.sessions.values().any(|session| !session.requests.is_empty())
+    }
+
     /// A block of this peer was verified.
     pub(in crate::swarm) fn credit(&mut self, peer: PeerIndex) {
         let node = self.sessions.get(&peer).map(|s| &s.node_id);
@@ -328,10 +367,12 @@ impl Fetch {
         let absent = self
             .listed
             .values()
-            .filter(|listed| listed.contact == Contact::Dialling || listed.last_error.is_some());
+            .filter(|listed| listed.contact == Contact::Dialling || listed.last_error.is_some())
+            // What a connected peer declined no longer matters once every block is here.
+            .filter(|listed| self.chooser.missing() > 0 || !matches!(listed.contact, Contact::Connected(_)));
         let absent = absent.min_by_key(|listed| (!listed.address.seed, listed.last_error.is_none()));
         // While a connected peer owes blocks, the absent ones are not the cause.
-        let is_owed = self.sessions.values().any(|session| !session.requests.is_empty());
+        let is_owed = self.is_owed();
         let Some(listed) = absent
             .filter(|_| !is_owed && !self.swarm.config.download.is_reached() || self.sessions.is_empty())
         else {
@@ -376,6 +417,11 @@ fn is_but_for_seed(known: &PeerAddress, now: &PeerAddress) -> bool {
     *known == PeerAddress { seed, ..now.clone() }
 }
 
+/// Waiting for half of the time without progress doubles the interval while a peer keeps declining.
+fn should_resubscribe(since_declined: Duration, idle: Duration) -> bool {
+    since_declined.min(idle) >= (idle / 2).clamp(RESUBSCRIBE_MIN, RESUBSCRIBE_MAX)
+}
+
 /// Exponential, with a jitter of half the wait, so that nodes do not dial in step.
 fn retry_after(failures: u32, noise: u64) -> Duration {
     let whole = (RETRY_MIN * 2u32.saturating_pow(failures.saturating_sub(1).min(16))).min(RETRY_MAX);
@@ -385,6 +431,16 @@ fn retry_after(failures: u32, noise: u64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_peer_that_keeps_declining_is_asked_less_often() {
+        let due =
+            |declined, idle| should_resubscribe(Duration::from_secs(declined), Duration::from_secs(idle));
+        assert!(!due(60, 0), "blocks are still arriving");
+        assert!(!due(0, 1) && due(1, 1));
+        assert!(!due(9, 20) && due(10, 20));
+        assert!(!due(29, 3600) && due(30, 3600));
+    }
 
     #[test]
     fn who_sent_nothing_but_wrong_bytes_has_to_be_needed() {

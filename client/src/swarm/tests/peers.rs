@@ -108,6 +108,30 @@ async fn a_peer_that_comes_back_is_dialled_again() {
     assert_eq!(b.counters.load(), (m.total_size_bytes, 0));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_holder_is_asked_again_for_a_block_that_it_could_not_read() {
+    let m = manifest(&[("config.json", 53), ("model.bin", 3 * BLOCK as usize)]);
+    let bytes = model_bytes(&m, 1);
+    let (a, b) = (Node::start("a", &m).await, Node::start("b", &m).await);
+    a.fill(&bytes, a.all());
+    // A flush that missed the file would close the artifact.
+    a.artifact.flush().unwrap();
+    let (_seal, seal) = sealed(a.artifact.seal_if_whole());
+    let (path, away) = (a.staging_file("config.json"), a.dir.path().join("away"));
+    std::fs::rename(&path, &away).unwrap();
+    a.artifact.plumbing.files.close(a.artifact.id);
+
+    let (_list, peers) = watch::channel(vec![a.peer(true)]);
+    let (fetch, _) = b.fetch(&peers, &seal);
+    tokio::time::timeout(PATIENCE, a.store.suspected()).await.unwrap();
+    assert!(!b.artifact.has(0));
+    std::fs::rename(&away, &path).unwrap();
+    finish(fetch).await.unwrap();
+    b.assert_equals(&bytes);
+    assert_eq!(b.counters.load(), (m.total_size_bytes, 0));
+    assert!(b.bad.lock().is_empty());
+}
+
 /// How many blocks of 60 come from `a`, the seed of the first ten, if then the list changes to what `next` makes of it and
 /// of another one, which is slow, has all, and says so before `a` says it of the last fifty.
 async fn from_the_first_seed(next: impl Fn(PeerAddress, PeerAddress) -> Vec<PeerAddress>) -> u64 {

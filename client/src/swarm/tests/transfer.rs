@@ -224,3 +224,19 @@ async fn a_fetch_during_a_rehash_requests_only_missing_and_damaged_blocks() {
     b.assert_equals(&bytes);
     assert_eq!(b.counters.load().0, 4 * u64::from(BLOCK));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_block_that_a_check_discards_during_the_fetch_is_fetched_again() {
+    let (m, bytes, seal) = model_of(4);
+    let (a, b) = (Node::start("a", &m).await, Node::start("b", &m).await);
+    a.fill(&bytes, 0..2);
+    b.fill(&bytes, [0]);
+    let (_list, peers) = watch::channel(vec![a.peer(true)]);
+    let (_seal, seal) = sealed(Some(seal));
+    let (fetch, _) = b.fetch(&peers, &seal);
+    b.wait_for("the second block", |x| x.has(1)).await;
+    b.artifact.forget(&[0]).unwrap();
+    a.fill(&bytes, 2..4);
+    finish(fetch).await.unwrap();
+    b.assert_equals(&bytes);
+}
