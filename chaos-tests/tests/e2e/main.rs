@@ -1,6 +1,7 @@
 //! End to end, with real processes: the list of the RFC's "End-to-End Validation" and what must hold.
 
 mod bed;
+mod checkouts;
 mod cli_workflows;
 mod compression;
 mod doctor;
