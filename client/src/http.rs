@@ -216,7 +216,7 @@ async fn catalog(State(http): State<Http>, Extension(caller): Extension<Caller>)
 }
 
 async fn transfers(State(http): State<Http>, Extension(caller): Extension<Caller>) -> Response {
-    let mut all = crate::catalog::transfers::current(&http.metrics.reports, &http.policy);
+    let mut all = crate::transfers::current(&http.metrics.reports, &http.policy);
     all.transfers
         .retain(|transfer| caller.sees(&transfer.model_ref.model_id));
     Json(all).into_response()

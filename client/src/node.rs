@@ -12,10 +12,12 @@ use crate::{
     rate::Rate,
     scrub::{self, Scrubber},
     session::{Facts, Leader, Session, SessionConfig, Status},
+    signatures::Verifier,
     source::{self, AcquireTask, AllowList, SourceConfig},
     store::{SpacePolicy, Store, StoreConfig},
     swarm::{BadSource, BadSources, Swarm, SwarmConfig},
     task::TaskFailure,
+    transfers,
     transport::{rdma::Fabric, told::Told},
 };
 use anyhow::Context;
@@ -304,7 +306,7 @@ impl Node {
         });
 
         let trust = settings.allow.trust().clone();
-        let verifier = executor::Verifier::new(trust.clone());
+        let verifier = Verifier::new(trust.clone());
         let (leader, publisher) =
             start_catalog(&store, &settings.serving, verifier, &stop, &mut vital).await?;
         vital.spawn(until(
@@ -381,7 +383,7 @@ impl Node {
             rdma,
         };
         let mut http = Http::new(node_id.clone(), store.clone(), metrics).with_tls(tls);
-        let transfers = catalog::transfers::publish(
+        let transfers = transfers::publish(
             store.root().to_owned(),
             executor.reports().clone(),
             leader.policy.clone(),
@@ -530,7 +532,7 @@ impl Node {
 async fn start_catalog(
     store: &Store,
     serving: &ServingArgs,
-    verifier: Option<Arc<executor::Verifier>>,
+    verifier: Option<Arc<Verifier>>,
     stop: &CancellationToken,
     vital: &mut JoinSet<anyhow::Result<()>>,
 ) -> anyhow::Result<(Leader, Arc<Publisher>)> {

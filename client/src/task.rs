@@ -71,6 +71,24 @@ impl TaskFailure {
 /// [`TaskFailure::code`] of a canceled task.
 pub const CODE_CANCELED: &str = "canceled";
 
+/// Runs what blocks away from the runtime's workers. A panic in it becomes a failure of the task.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, TaskFailure> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|e| internal(&e.to_string()))
+}
+
+pub(crate) fn internal(what: &str) -> TaskFailure {
+    TaskFailure::retryable(
+        "internal_error",
+        format!(
+            "a fault in mooncake_client ended the task ({what}); its log has the details, please report it"
+        ),
+    )
+}
+
 /// What a task moved, for reports and metrics. Only counts up.
 #[derive(Debug, Default)]
 pub struct TransferCounters {

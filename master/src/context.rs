@@ -3,8 +3,8 @@
 pub use crate::serving::Serving;
 
 use crate::{
-    clock::wall_ms, consensus::Handle, manifests::ManifestCache, metrics::Metrics, plan::PlanConfig,
-    session::Sessions, waiters::JobWaiters,
+    clock::wall_ms, consensus::Handle, leader::Sessions, manifests::ManifestCache, metrics::Metrics,
+    plan::PlanConfig, waiters::JobWaiters,
 };
 use mooncake_program::audit_log::AuditLog;
 use mooncake_proto::digest::Algorithm;

@@ -343,7 +343,7 @@ impl Metrics {
             .peekable();
         while is_leader && jobs.peek().is_some() {
             let (facts, mut placements) = (ctx.sessions.facts(), 0);
-            let mut waits = crate::session::Waits::new(&state, Some(&facts), ctx.now_ms());
+            let mut waits = crate::leader::Waits::new(&state, Some(&facts), ctx.now_ms());
             while let Some((_, job)) = jobs.next_if(|_| placements < BATCH) {
                 placements += job.views.len();
                 waits

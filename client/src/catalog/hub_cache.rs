@@ -12,7 +12,7 @@
 
 use super::links::{self, is_plain};
 use crate::{
-    hub::etag,
+    checksum::etag,
     store::{Artifact, Store},
 };
 use anyhow::Context;

@@ -42,7 +42,7 @@ fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Res
 }
 
 /// Concurrent writers in one directory each need their own `temporary` name.
-pub(super) fn replace_via(
+pub(crate) fn replace_via(
     temporary: &str,
     path: &Path,
     create: impl FnOnce(&Path) -> io::Result<()>,

@@ -7,15 +7,15 @@ mod hub_cache;
 mod links;
 mod pins;
 mod signed_links;
-pub(crate) mod transfers;
 mod trees;
 
+pub(crate) use links::replace_via;
 pub(crate) use pins::is_reserved;
 pub(crate) use trees::Trees;
 
 use crate::{
-    executor::Verifier,
     policy::Policy,
+    signatures::Verifier,
     store::{
         Artifact, Depth, Sampler, Store,
         durable::{self, ANY_POINTS, Kind},

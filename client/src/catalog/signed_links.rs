@@ -1,6 +1,6 @@
 //! Keeps a pin's link from moving to a copy that the node's trusted keys refuse, such as one from before it had them.
 
-use crate::{executor::Verifier, store::Artifact};
+use crate::{signatures::Verifier, store::Artifact};
 use mooncake_proto::pb::session as pb;
 use parking_lot::Mutex;
 use std::{

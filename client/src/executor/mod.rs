@@ -17,7 +17,6 @@ mod reports;
 mod requests;
 mod run;
 mod share;
-mod signatures;
 mod slot;
 #[cfg(test)]
 mod tests;
@@ -30,10 +29,9 @@ pub(crate) use reports::wire_failure;
 pub use reports::{Cursor, Live, MAX_BAD_SOURCES, MAX_OUTCOMES, Moved, Outcome, Reports, Totals};
 pub use run::{MAX_BEGINS, MAX_PUBLISHES, MAX_REHASHES, publish_failure, store_failure};
 pub(crate) use share::Share;
-pub(crate) use signatures::Verifier;
 pub use transfer::{AcquireJob, Boxed, FetchJob, Transfer};
 
-use crate::{catalog::Publisher, store::Store};
+use crate::{catalog::Publisher, signatures, store::Store};
 use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
 use requests::MAX_CHECKS;

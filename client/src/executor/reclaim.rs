@@ -1,11 +1,10 @@
 //! Frees space for a task: first quarantine, then staging that no job needs, then (with `--evict`) unused models.
 
-use super::{
-    Executor, Outcome,
-    run::{Shared, blocking},
-    store_failure,
+use super::{Executor, Outcome, run::Shared, store_failure};
+use crate::{
+    store::Artifact,
+    task::{TaskFailure, blocking},
 };
-use crate::{store::Artifact, task::TaskFailure};
 use mooncake_proto::{MAX_SESSION_FRAME_BYTES, ids::ModelRef, pb::session as pb};
 use prost::Message;
 use std::{sync::Arc, time::Duration};

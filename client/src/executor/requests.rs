@@ -1,14 +1,10 @@
 //! Handles the leader's requests: check, describe or delete a copy, list a source.
 
-use super::{
-    Executor, Order, What,
-    run::{blocking, undecodable},
-    signatures::Unchecked,
-    store_failure,
-};
+use super::{Executor, Order, What, run::undecodable, store_failure};
 use crate::{
+    signatures::Unchecked,
     store::{Depth, Fence, StoreError},
-    task::TaskFailure,
+    task::{TaskFailure, blocking},
 };
 use mooncake_proto::{
     COPY_LOST,

@@ -13,15 +13,15 @@ use super::{
     reclaim::Reclaimer,
     reports::{Live, Outcome, Reports},
     share::Share,
-    signatures::{self, Unchecked, Verifier},
     transfer::{AcquireJob, FetchJob, Transfer},
 };
 use crate::{
     catalog::Publisher,
+    signatures::{self, Unchecked, Verifier},
     store::{
         Artifact, ArtifactState, Fence, NewArtifact, PublishError, Rehash, Store, StoreError, crash::broken,
     },
-    task::TaskFailure,
+    task::{TaskFailure, blocking},
     transport::PeerAddress,
 };
 use mooncake_proto::{
@@ -565,24 +565,6 @@ impl Task {
             }
         }
     }
-}
-
-/// Runs what blocks away from the runtime's workers. A panic in it becomes a failure of the task.
-pub(super) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, TaskFailure> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|e| internal(&e.to_string()))
-}
-
-pub(super) fn internal(what: &str) -> TaskFailure {
-    TaskFailure::retryable(
-        "internal_error",
-        format!(
-            "a fault in mooncake_client ended the task ({what}); its log has the details, please report it"
-        ),
-    )
 }
 
 pub(super) fn undecodable(what: &str) -> TaskFailure {

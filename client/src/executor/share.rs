@@ -4,9 +4,13 @@
 
 use super::{
     AcquireJob, FetchJob,
-    run::{Task, blocking, undecodable},
+    run::{Task, undecodable},
 };
-use crate::{store::Artifact, task::TaskFailure, transport::PeerAddress};
+use crate::{
+    store::Artifact,
+    task::{TaskFailure, blocking},
+    transport::PeerAddress,
+};
 use bytes::Bytes;
 use mooncake_proto::{manifest::Sources, pb::session as pb};
 use std::{sync::Arc, time::Duration};

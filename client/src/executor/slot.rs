@@ -5,11 +5,11 @@ use super::{
     order::Extras,
     order::{Order, What, enqueue},
     reports::Outcome,
-    run::{Shared, Task, Work, blocking, internal},
+    run::{Shared, Task, Work},
 };
 use crate::{
     store::{Fence, FenceError},
-    task::TaskFailure,
+    task::{TaskFailure, blocking, internal},
     transport::PeerAddress,
 };
 use mooncake_proto::{ids::ModelRef, manifest::Seal};

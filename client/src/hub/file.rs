@@ -5,10 +5,13 @@
 use super::{
     Hub,
     connection::{TIMEOUT, write},
-    listing::{Part, etag},
+    listing::Part,
     reply::{Body, Reply},
 };
-use crate::store::{Artifact, Store};
+use crate::{
+    checksum::etag,
+    store::{Artifact, Store},
+};
 use axum::http::{HeaderMap, StatusCode, header};
 use mooncake_proto::{api::TreeFile, manifest::Checksum};
 use mooncake_tls::Stream;

@@ -1,7 +1,10 @@
 //! A commit in the hub's JSON formats.
 
 use super::{offer::Offer, reply::Reply};
-use crate::{checksum, store::Artifact};
+use crate::{
+    checksum::{self, derived_id, etag},
+    store::Artifact,
+};
 use mooncake_proto::{
     catalog::MAIN,
     digest::Digest,
@@ -51,19 +54,6 @@ struct Entry<'a> {
     last_commit: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     xet_hash: Option<&'static str>,
-}
-
-/// Clients name cached files by this. For a hub model it equals the hub's own.
-pub(crate) fn etag(checksum: &Checksum, path: &str, root: &str) -> String {
-    let digest = checksum.sha256().map(|digest| digest.to_string());
-    digest
-        .or(checksum.git_blob_id().map(str::to_owned))
-        .unwrap_or_else(|| derived_id(root, path))
-}
-
-/// Equal on all nodes, and different for different content.
-fn derived_id(root: &str, path: &str) -> String {
-    Digest::sha256(format!("{root}/{path}").as_bytes()).to_string()[..40].to_owned()
 }
 
 /// The git blob id and the size of the pointer that stands for a large file.

@@ -13,7 +13,6 @@ mod reply;
 mod route;
 
 pub(crate) use connection::fuzz as fuzz_requests;
-pub(crate) use listing::etag;
 
 use crate::{access_log::AccessLog, catalog::Publisher, policy::Caller, session::Leader, store::Store};
 use axum::http::{Method, Request, StatusCode};

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     caller::Access,
     context::MasterContext,
-    intake::{self, PARSE_LARGE, Parsed, Refused, unknown_nodes},
+    intake::{self, PARSE_LARGE, Parsed, Refused, SlowListings, unknown_nodes},
     work::at_most,
 };
 use axum::{
@@ -81,6 +81,7 @@ pub(super) fn register(api: &mut Routes) {
 async fn create(
     State(ctx): State<Arc<MasterContext>>,
     Extension(access): Extension<Access>,
+    Extension(listings): Extension<Arc<SlowListings>>,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
     let Prepared {
@@ -91,7 +92,7 @@ async fn create(
         require_checksums: ctx.options.require_checksums,
     };
     if names_source(&body.bytes) {
-        return source::create(&ctx, &access, &body.bytes, &generated_job_id).await;
+        return source::create(&ctx, &listings, &access, &body.bytes, &generated_job_id).await;
     }
     let parsed = parse_somewhere(body.bytes.clone(), options).await?;
     drop(body);

@@ -10,7 +10,7 @@ use super::{
     read::with_waits,
     routes::Routes,
 };
-use crate::{caller::Access, context::MasterContext, session::Waits};
+use crate::{caller::Access, context::MasterContext, leader::Waits};
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{JobDetails, JobEntry, JobPage, JobStatus, ProblemCode, Role, Wait},

@@ -32,9 +32,9 @@ mod ui;
 
 pub use listener::serve;
 
-use crate::context::MasterContext;
+use crate::{context::MasterContext, intake::SlowListings};
 use axum::{
-    Router,
+    Extension, Router,
     extract::{DefaultBodyLimit, MatchedPath, Request, State},
     http::{HeaderName, HeaderValue, Method},
     middleware::{Next, from_fn_with_state},
@@ -71,7 +71,7 @@ fn routes(ctx: &Arc<MasterContext>) -> Router<Arc<MasterContext>> {
     read::register(&mut api);
     tokens::register(&mut api);
     ui::register(&mut api);
-    api.into_router()
+    api.into_router().layer(Extension(Arc::<SlowListings>::default()))
 }
 
 /// What every route has around it.

@@ -8,7 +8,7 @@ use super::{
     params::{Params, Segment},
     routes::Routes,
 };
-use crate::{context::MasterContext, placement::Departure};
+use crate::{context::MasterContext, leader::Departure};
 use axum::{extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{BlockedModel, DrainProgress, DrainStatus, ProblemCode, Role, STILL_CHECKING},

@@ -10,7 +10,7 @@ use super::{
     read::with_waits,
     routes::Routes,
 };
-use crate::{caller::Access, context::MasterContext, session::Waits, work::at_most};
+use crate::{caller::Access, context::MasterContext, leader::Waits, work::at_most};
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{JobEntry, NodeStatus, NodeView, PlacementState, Role},

@@ -13,6 +13,7 @@ use super::{
 use crate::{
     caller::Access,
     context::MasterContext,
+    intake::SlowListings,
     placement::{pin_view as view, ready_pins},
     work::at_most,
 };
@@ -155,6 +156,7 @@ async fn history(
 )]
 async fn apply(
     State(ctx): Context,
+    Extension(listings): Extension<Arc<SlowListings>>,
     Extension(access): Extension<Access>,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
@@ -164,7 +166,7 @@ async fn apply(
             required: POLICY_CLUSTER_VERSION,
         }));
     }
-    let request = ResolvedPin::new(&ctx, &access, prepared.body.bytes.clone()).await?;
+    let request = ResolvedPin::new(&ctx, &listings, &access, prepared.body.bytes.clone()).await?;
     let (outcome, pin) = put(&ctx, &access, &request).await?;
     let state = ctx.consensus.state();
     let applied = PinApplied {

@@ -8,7 +8,7 @@ use super::{
     params::{Consistency, Params, Segment, model_token},
     routes::Routes,
 };
-use crate::{caller::Access, consensus::StateAt, context::MasterContext, session::Waits, work::at_most};
+use crate::{caller::Access, consensus::StateAt, context::MasterContext, leader::Waits, work::at_most};
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{ModelList, NodeList, NodeView, ObjectLookup, ObjectView, ProblemCode, Role},

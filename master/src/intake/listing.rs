@@ -11,9 +11,9 @@ use super::{
 };
 use crate::{
     context::MasterContext,
-    placement::{Download, MAX_SEED_CANDIDATES},
+    leader::{CallError, MAX_SEED_CANDIDATES},
+    placement::Download,
     problem::ApiError,
-    session::CallError,
     work::at_most,
 };
 use bytes::Bytes;

@@ -18,9 +18,9 @@ use crate::{
     context::MasterContext,
     placement::{Download, is_available},
     problem::ApiError,
+    proposals::put_blob,
     work::at_most,
 };
-use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_proto::{
     api::{CreateJobRequest, ProblemCode, Warning},
     digest::Digest,
@@ -29,15 +29,13 @@ use mooncake_proto::{
 };
 use mooncake_state::{
     BlobRef, Command, CreateJob, JobIntent, JobOptions, NameChange, PRIORITY_CLUSTER_VERSION,
-    PlacementChange, Reply, State as Replicated, blob_parts,
+    PlacementChange, Reply, State as Replicated,
 };
 use std::cmp::Reverse;
 use tokio::sync::Semaphore;
 
 /// Blobs up to this size travel inside the create command; with both of them and every target there is room.
 const INLINE_BLOB_BYTES: usize = 64 << 10;
-/// Parts of a blob proposed at once: keeps the log's pipeline busy without filling it.
-const PARTS_AT_ONCE: usize = 4;
 
 /// Large bodies and listings are parsed one at a time.
 pub(crate) static PARSE_LARGE: Semaphore = Semaphore::const_new(1);
@@ -533,24 +531,6 @@ pub(crate) async fn put_blobs(
         }
     }
     Ok(())
-}
-
-/// Stores a manifest or source list, in as many log entries as it takes.
-pub(crate) async fn put_blob(ctx: &MasterContext, bytes: &[u8]) -> Result<(), ApiError> {
-    stream::iter(blob_parts(bytes, ctx.now_ms()))
-        .map(|part| async move {
-            match ctx.consensus.propose(&part).await?.reply {
-                Reply::Done => Ok(()),
-                Reply::Overloaded { detail } => Err(ApiError::new(ProblemCode::Overloaded, detail)),
-                other => {
-                    let detail = format!("the state machine answered {other:?} to a part of the manifest");
-                    Err(ApiError::new(ProblemCode::Internal, detail))
-                }
-            }
-        })
-        .buffer_unordered(PARTS_AT_ONCE)
-        .try_collect()
-        .await
 }
 
 fn conflict(job: &JobId) -> ApiError {

@@ -9,13 +9,14 @@ use super::{
     PARSE_LARGE,
     listing::{self, ListError, Seeding},
     name::Name,
-    put_blob, submit,
+    submit,
 };
 use crate::{
     caller::{Access, Caller},
     context::MasterContext,
+    leader::CallError,
     problem::ApiError,
-    session::CallError,
+    proposals::put_blob,
     work::at_most,
 };
 use mooncake_proto::{
@@ -75,6 +76,7 @@ impl Listings {
 /// One request of a node.
 struct Pull {
     ctx: Arc<MasterContext>,
+    listings: Arc<Listings>,
     node: NodeId,
     request: pb::Pull,
     access: Access,
@@ -86,6 +88,7 @@ struct Pull {
 /// Sends the responses to one request.
 pub(crate) async fn serve(
     ctx: Arc<MasterContext>,
+    listings: Arc<Listings>,
     node: NodeId,
     mut request: pb::Pull,
     frames: mpsc::Sender<master_frame::Body>,
@@ -95,6 +98,7 @@ pub(crate) async fn serve(
     }
     let mut pull = Pull {
         ctx,
+        listings,
         node,
         request,
         access: Access::default(),
@@ -217,7 +221,7 @@ impl Pull {
     async fn is_hub_up(&self, found: &Found) -> bool {
         let mut request = ListSource::default();
         request.request.source = found.probe().unwrap_or_default();
-        let probe = self.ctx.sessions.listings.share_probe(&request.request.source);
+        let probe = self.listings.share_probe(&request.request.source);
         let list = async || {
             let is_queued = listing::is_busy();
             match timeout(PROBE_TIMEOUT, listing::list(&self.ctx, &request, &self.seeding())).await {
@@ -268,10 +272,7 @@ impl Pull {
         // What a node with trusted keys refuses, another may take.
         let has_keys = self.ctx.sessions.requires_signatures([&self.node]);
         let key = format!("{has_keys} {:?} {source}", self.access.scope());
-        let listing = self
-            .listing
-            .insert(self.ctx.sessions.listings.share(&key))
-            .clone();
+        let listing = self.listing.insert(self.listings.share(&key)).clone();
         let listed = listing.get_or_init(|| self.list(source, known.is_none())).await;
         let tree = match (listed.clone(), known) {
             (Ok(tree), _) => tree,

@@ -68,11 +68,12 @@ impl Drop for KeepForRetry {
 /// [`listing::list`] for an HTTP request. If that takes long, the error tells the caller to send the request again.
 pub(crate) async fn list_or_join(
     ctx: &Arc<MasterContext>,
+    listings: &SlowListings,
     caller: Caller<'_>,
     request: ListSource,
     seeding: Seeding<'_>,
 ) -> Result<Listed, ApiError> {
-    let running = join(ctx, caller, &request, seeding)?;
+    let running = join(ctx, listings, caller, &request, seeding)?;
     // Without a job id, a caller who hangs up and comes back may have changed the source in between.
     let _keep = matches!(caller, Caller::Job(_)).then(|| KeepForRetry(running.clone()));
     let Ok(answer) = timeout(REQUEST_WAIT, running.answer.clone()).await else {
@@ -88,6 +89,7 @@ pub(crate) async fn list_or_join(
 
 fn join(
     ctx: &Arc<MasterContext>,
+    listings: &SlowListings,
     caller: Caller<'_>,
     request: &ListSource,
     seeding: Seeding<'_>,
@@ -98,7 +100,7 @@ fn join(
         Caller::Pin(name) => format!("pin {name}"),
     };
     let key = Digest::sha256(&serde_json::to_vec(&(caller, &seeding.named, request)).expect("plain data"));
-    let mut all = ctx.sessions.slow_listings.0.lock();
+    let mut all = listings.0.lock();
     all.retain(|_, running| {
         running
             .upgrade()

@@ -1,7 +1,7 @@
 //! What the planner asks of the driver, and the commands that follow from each result.
 
 use super::rank::Candidates;
-use crate::session::CallError;
+use crate::leader::CallError;
 use mooncake_proto::{
     COPY_LOST,
     ids::{JobId, ModelRef, NodeId},

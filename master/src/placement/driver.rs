@@ -4,7 +4,11 @@ use super::{
     Config, Planner,
     action::{Action, Check, NewJob, Outcome, Purge},
 };
-use crate::{context::MasterContext, intake::put_blob, reconciler::propose, session::CallError};
+use crate::{
+    context::MasterContext,
+    leader::CallError,
+    proposals::{propose, put_blob},
+};
 use mooncake_proto::{
     digest::Digest,
     ids::{ModelRef, NodeId},

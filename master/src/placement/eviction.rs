@@ -1,12 +1,12 @@
 //! Requests for space: decides what a node may remove, and responds once it is gone or nothing can go.
 
 use super::{
-    Round, SpaceRequest,
+    Round,
     action::{Action, Lane},
     job_on,
     keepers::{CHECK_VALID_MS, Cover, Recency},
 };
-use crate::plan::holds_other_content;
+use crate::{leader::SpaceRequest, plan::holds_other_content};
 use mooncake_proto::ids::{ModelRef, NodeId};
 use mooncake_state::{Command, DeleteScope, Operation, PlacementChange};
 use std::collections::BTreeMap;

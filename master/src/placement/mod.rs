@@ -18,18 +18,15 @@ mod keepers;
 mod pin_status;
 mod pins;
 mod rank;
-mod reports;
 #[cfg(test)]
 mod tests;
 mod updates;
 mod upkeep;
 
-pub(crate) use departures::{Departure, Inquiry};
 pub(crate) use pin_status::{is_refusal, ready_pins, view as pin_view};
-pub(crate) use pins::Fallbacks;
-pub(crate) use rank::{Download, MAX_SEED_CANDIDATES, Ranking, is_path};
-pub(crate) use reports::{NodeReport, Reports, SpaceRequest};
+pub(crate) use rank::{Download, Ranking, is_path};
 
+use crate::leader::{Departure, Fallbacks, Reports};
 use action::{Action, Call, Lane, Outcome};
 use mooncake_proto::{
     MAX_NODE_REQUESTS,

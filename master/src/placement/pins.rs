@@ -30,9 +30,6 @@ const MAX_JOB_TARGETS: usize = MAX_TARGETS_BYTES / MAX_NODE_ID_BYTES;
 /// A node falls back to an earlier version once this many consecutive jobs for the current one have failed on it.
 const FALLBACK_AFTER_FAILURES: u32 = 2;
 
-/// By node and pin name: the earlier version to link, on a node that cannot get the current one.
-pub(crate) type Fallbacks = BTreeMap<NodeId, BTreeMap<String, PinContent>>;
-
 /// The pins that needed nothing in the last round, so that an idle or queued pin costs no look at its nodes.
 #[derive(Default)]
 pub(super) struct Settled {

@@ -12,8 +12,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-/// Nodes with access that are found for one download: the seed and its spares.
-pub(crate) const MAX_SEED_CANDIDATES: usize = 32;
 /// Targets beyond these rank behind other nodes as seeds, so that a large pool cannot crowd out a gateway.
 const MAX_TARGET_SEEDS: usize = 24;
 /// Fewer than the seeds that a job tries when each fails slowly, so that a retry also reaches a new node.

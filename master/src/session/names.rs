@@ -10,6 +10,7 @@ use mooncake_proto::{
 use mooncake_state::State;
 use prost::Message;
 use std::{collections::VecDeque, sync::Arc};
+use tokio::sync::Mutex;
 
 /// The names of one node take at most this much of a frame. Beyond it, the node goes by its own order.
 const MAX_BYTES: usize = MAX_SESSION_FRAME_BYTES / 2;
@@ -33,8 +34,12 @@ pub(super) struct RecentNames {
 
 impl NodeNames {
     /// The current state, and the node's names in it. `None` if the runtime is shutting down.
-    pub(super) async fn of(ctx: &MasterContext, node: &NodeId) -> Option<(State, Arc<Self>)> {
-        let mut recent = ctx.sessions.names.lock().await;
+    pub(super) async fn of(
+        ctx: &MasterContext,
+        recent: &Mutex<RecentNames>,
+        node: &NodeId,
+    ) -> Option<(State, Arc<Self>)> {
+        let mut recent = recent.lock().await;
         let state = ctx.consensus.state().state;
         let earlier = recent.state.replace(state.clone());
         if !earlier.is_some_and(|earlier| earlier.has_same_names(&state)) {

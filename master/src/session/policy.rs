@@ -1,7 +1,7 @@
 //! Sends each node the tokens, and the pins and names that apply to it.
 
-use super::names::NodeNames;
-use crate::{context::MasterContext, reconciler::thread_time};
+use super::names::{NodeNames, RecentNames};
+use crate::{context::MasterContext, threads::thread_time};
 use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
     digest::{Algorithm, Digest},
@@ -13,7 +13,7 @@ use mooncake_state::{PinContent, Role, State};
 use prost::Message;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
-    sync::{Notify, mpsc},
+    sync::{Mutex, Notify, mpsc},
     time::Instant,
 };
 
@@ -61,7 +61,12 @@ pub(crate) async fn announce_policy(ctx: &MasterContext) {
 }
 
 /// Runs for one session.
-pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Sender<Body>) {
+pub(super) async fn push(
+    ctx: Arc<MasterContext>,
+    recent: Arc<Mutex<RecentNames>>,
+    node: NodeId,
+    frames: mpsc::Sender<Body>,
+) {
     let mut changes = ctx.sessions.policy.subscribe();
     let (renamed, mut sent) = (Arc::new(Notify::new()), None);
     {
@@ -82,7 +87,7 @@ pub(super) async fn push(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Se
             .cloned()
             .unwrap_or_default();
         drop(turn);
-        let Some((state, names)) = NodeNames::of(&ctx, &node).await else {
+        let Some((state, names)) = NodeNames::of(&ctx, &recent, &node).await else {
             return;
         };
         let cpu_before = thread_time();

@@ -1,16 +1,11 @@
 //! One session, from its first frame to its last.
 
-use super::{
-    calls::Calls,
-    convert,
-    facts::{Claim, Violation},
-    orders::OrderSender,
-    policy,
-};
+use super::{names::RecentNames, orders::OrderSender, policy};
 use crate::{
     consensus::{Leadership, ProposeError},
     context::MasterContext,
-    intake::pull,
+    intake::pull::{self, Listings},
+    leader::{Calls, Claim, Violation, convert},
     plan::{Order, Space},
 };
 use futures_util::{
@@ -34,7 +29,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::{
-    sync::{Semaphore, mpsc},
+    sync::{Mutex, Semaphore, mpsc},
     task::JoinSet,
     time::MissedTickBehavior,
 };
@@ -76,6 +71,8 @@ where
         ctx,
         cancel: cancel.clone(),
         room: Arc::new(Semaphore::new(MAX_SESSIONS)),
+        listings: Arc::default(),
+        names: Arc::default(),
     };
     let service = server::NodeSessionServer::new(service)
         .max_decoding_message_size(MAX_SESSION_FRAME_BYTES)
@@ -90,6 +87,8 @@ struct Service {
     ctx: Arc<MasterContext>,
     cancel: CancellationToken,
     room: Arc<Semaphore>,
+    listings: Arc<Listings>,
+    names: Arc<Mutex<RecentNames>>,
 }
 
 type Frames = Pin<Box<dyn Stream<Item = Result<pb::MasterFrame, Status>> + Send>>;
@@ -121,6 +120,8 @@ impl server::NodeSession for Service {
             // A child: the end of one session does not end the others.
             cancel: self.cancel.child_token(),
             pulls: JoinSet::new(),
+            listings: self.listings.clone(),
+            names: self.names.clone(),
         };
         tokio::spawn(async move {
             opening.run().await;
@@ -147,6 +148,8 @@ struct Opening {
     heartbeats: mpsc::Sender<Body>,
     cancel: CancellationToken,
     pulls: JoinSet<()>,
+    listings: Arc<Listings>,
+    names: Arc<Mutex<RecentNames>>,
 }
 
 /// Why a client does not get a session.
@@ -425,7 +428,12 @@ impl Opening {
             cancel: self.cancel.clone(),
         };
         let orders = tokio::spawn(sender.run(order_queue));
-        let policies = tokio::spawn(policy::push(self.ctx.clone(), node.clone(), self.frames.clone()));
+        let policies = tokio::spawn(policy::push(
+            self.ctx.clone(),
+            self.names.clone(),
+            node.clone(),
+            self.frames.clone(),
+        ));
         let why = self.listen(&session).await;
         policies.abort();
         beats.abort();
@@ -529,6 +537,7 @@ impl Opening {
         if self.pulls.len() < MAX_PULLS {
             self.pulls.spawn(pull::serve(
                 self.ctx.clone(),
+                self.listings.clone(),
                 node.clone(),
                 request,
                 self.frames.clone(),

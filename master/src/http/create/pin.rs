@@ -5,7 +5,7 @@ use crate::{
     caller::Access,
     context::MasterContext,
     http::error::ApiError,
-    intake::{self, Caller, Inline, Parsed, Seeding, put_blobs},
+    intake::{self, Caller, Inline, Parsed, Seeding, SlowListings, put_blobs},
     work::at_most,
 };
 use bytes::Bytes;
@@ -96,7 +96,12 @@ pub(in crate::http) struct ResolvedPin {
 }
 
 impl ResolvedPin {
-    pub async fn new(ctx: &Arc<MasterContext>, access: &Access, body: Bytes) -> Result<Self, ApiError> {
+    pub async fn new(
+        ctx: &Arc<MasterContext>,
+        listings: &SlowListings,
+        access: &Access,
+        body: Bytes,
+    ) -> Result<Self, ApiError> {
         let body_bytes = body.len();
         let request: PinRequest =
             at_most(parsers(body_bytes), "pin parser", move || read_json(&body)).await??;
@@ -161,7 +166,7 @@ impl ResolvedPin {
                 (list.signature, list.scope) = (request.signature, access.scope().cloned());
                 drop(state);
                 let (listing, seeds, _permit) =
-                    intake::list_or_join(ctx, Caller::Pin(&pin.name), list, seeding).await?;
+                    intake::list_or_join(ctx, listings, Caller::Pin(&pin.name), list, seeding).await?;
                 pin.warnings
                     .extend(pin.lost_weights(ctx, &listing.manifest).await?);
                 let mut parsed = intake::parse_listing(ctx, listing, placeholder()).await?;

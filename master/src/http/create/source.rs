@@ -8,7 +8,7 @@ use crate::{
     caller::Access,
     context::MasterContext,
     http::error::ApiError,
-    intake::{self, Caller, Seeding},
+    intake::{self, Caller, Seeding, SlowListings},
     placement::is_path,
 };
 use axum::response::Response;
@@ -75,6 +75,7 @@ pub(super) fn check_weights(weights: Option<String>) -> Result<Option<String>, A
 
 pub(super) async fn create(
     ctx: &Arc<MasterContext>,
+    listings: &SlowListings,
     access: &Access,
     body: &[u8],
     generated_id: &JobId,
@@ -121,7 +122,7 @@ pub(super) async fn create(
         model: request.model.clone(),
     };
     let caller = given_id.map_or(Caller::Unnamed(request_digest), |_| Caller::Job(&job));
-    let (listing, mut seeds, _permit) = intake::list_or_join(ctx, caller, list, seeding).await?;
+    let (listing, mut seeds, _permit) = intake::list_or_join(ctx, listings, caller, list, seeding).await?;
     let seed = seeds.remove(0);
     intent.preferred_seed = intent.any_seed.then(|| seed.clone());
     let spec = &listing.manifest;

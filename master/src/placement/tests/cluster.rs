@@ -3,8 +3,9 @@
 
 use super::node::{Access, Node};
 use crate::{
+    leader::{Departure, Fallbacks, Inquiry, MAX_SEED_CANDIDATES, NodeReport, Reports},
     placement::{
-        Config, Departure, Fallbacks, Inquiry, MAX_SEED_CANDIDATES, NodeReport, Planner, Reports,
+        Config, Planner,
         action::{Action, Lane, NewJob, Outcome, Owner},
     },
     plan::{self, Intent, Observed, PlanConfig},

@@ -2,9 +2,9 @@
 
 use super::cluster::{MODEL_BYTES, Sim, seal};
 use crate::{
-    placement::{SpaceRequest, action::Check},
+    leader::{CallError, SpaceRequest},
+    placement::action::Check,
     plan::{Damage, Held, HeldState, Order, OrderBody, Space, StagedReport},
-    session::CallError,
 };
 use mooncake_proto::{
     COPY_LOST,

@@ -1,7 +1,6 @@
 //! Tells programs on this node, such as `mooncakectl wait`, what its transfers are waiting for.
 
-use super::links;
-use crate::{executor::Reports, policy::Policy};
+use crate::{catalog::replace_via, executor::Reports, policy::Policy};
 use mooncake_proto::{
     api::{NodeTransfers, TRANSFERS_FILE},
     ids::ModelRef,
@@ -31,7 +30,7 @@ pub(crate) async fn publish(root: PathBuf, reports: Arc<Reports>, policy: Policy
         if written.as_ref() != Some(&transfers) {
             let (file, json) = (file.clone(), serde_json::to_vec(&transfers).expect("plain data"));
             let result = tokio::task::spawn_blocking(move || {
-                links::replace_via(".transfers-new", &file, |new| std::fs::write(new, json))
+                replace_via(".transfers-new", &file, |new| std::fs::write(new, json))
             })
             .await;
             written = matches!(result, Ok(Ok(()))).then_some(transfers);

@@ -24,12 +24,12 @@ pub(crate) enum CallError {
 pub(crate) type CallResult = Result<Vec<u8>, CallError>;
 
 /// The calls of one session.
-pub(super) struct Calls {
+pub(crate) struct Calls {
     /// Weak, so that a call does not keep the stream open.
     frames: mpsc::WeakSender<Body>,
     supported: bool,
     /// Canceled when the session ends.
-    pub(super) closed: CancellationToken,
+    pub(crate) closed: CancellationToken,
     pending: Mutex<Pending>,
 }
 
@@ -56,7 +56,7 @@ impl Drop for CancelOnDrop<'_> {
 }
 
 impl Calls {
-    pub(super) fn new(frames: &mpsc::Sender<Body>, supported: bool) -> Self {
+    pub(crate) fn new(frames: &mpsc::Sender<Body>, supported: bool) -> Self {
         Self {
             frames: frames.downgrade(),
             supported,
@@ -65,7 +65,7 @@ impl Calls {
         }
     }
 
-    pub(super) async fn call(&self, body: pb::request::Body) -> CallResult {
+    pub(crate) async fn call(&self, body: pb::request::Body) -> CallResult {
         if !self.supported {
             return Err(CallError::Unsupported);
         }
@@ -87,13 +87,13 @@ impl Calls {
     }
 
     /// Sends a frame that has no response, unless the session has ended.
-    pub(super) async fn send(&self, body: Body) {
+    pub(crate) async fn send(&self, body: Body) {
         if let Some(frames) = self.frames.upgrade() {
             self.closed.run_until_cancelled(frames.send(body)).await;
         }
     }
 
-    pub(super) fn receive(&self, response: pb::Response) {
+    pub(crate) fn receive(&self, response: pb::Response) {
         let calls = &mut self.pending.lock().calls;
         let Some((mut data, caller)) = calls.remove(&response.id) else {
             return;

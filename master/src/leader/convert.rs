@@ -100,7 +100,7 @@ pub(super) fn transports(told: pb::Transports) -> Result<NodeTransports, String>
 }
 
 /// Checks what a node says of itself.
-pub(super) fn register(register: &pb::Register) -> Result<(NodeId, NodeAbout), String> {
+pub(crate) fn register(register: &pb::Register) -> Result<(NodeId, NodeAbout), String> {
     let node = NodeId::parse(&register.node_id).map_err(|e| format!("node id: {e}"))?;
     if register.store_id.is_empty() || register.store_id.len() > 128 {
         return Err("the store id has 1 to 128 characters".into());

@@ -24,7 +24,7 @@ const MAX_BAD_SOURCES: usize = 16;
 
 impl Facts {
     /// What the node holds.
-    pub(in crate::session) fn holdings(
+    pub(crate) fn holdings(
         &mut self,
         node: &NodeId,
         number: u64,
@@ -79,7 +79,7 @@ impl Facts {
     }
 
     /// A task's progress, or its end: the end waits for the log.
-    pub(in crate::session) fn report(
+    pub(crate) fn report(
         &mut self,
         state: &State,
         metrics: &Metrics,

@@ -1,7 +1,7 @@
 //! The part of the leader's facts that the placement planner reads and writes.
 
 use super::{Facts, Violation, convert};
-use crate::placement::{NodeReport, Reports, SpaceRequest};
+use crate::leader::{NodeReport, Reports, SpaceRequest};
 use mooncake_proto::{
     ids::{ModelRef, NodeId},
     pb::session as pb,
@@ -51,7 +51,7 @@ impl Facts {
     }
 
     /// Records a request for space, or its withdrawal.
-    pub(in crate::session) fn request_space(
+    pub(crate) fn request_space(
         &mut self,
         node: &NodeId,
         number: u64,
@@ -78,7 +78,7 @@ impl Facts {
         Ok(())
     }
 
-    pub(in crate::session) fn close_space_request(&mut self, node: &NodeId, id: u64) {
+    pub(crate) fn close_space_request(&mut self, node: &NodeId, id: u64) {
         if let Some(connected) = self.connected.get_mut(node) {
             connected.space.take_if(|request| request.id == id);
         }

@@ -8,7 +8,6 @@
 //! repaired, and keep their links. A job counts one, and a link moves to it, only if its signature holds, taking the
 //! manifest's SHA-256 checksums as they are.
 
-use super::run::blocking;
 use crate::{
     checksum::Hasher,
     source::{
@@ -17,7 +16,7 @@ use crate::{
         refusal,
     },
     store::Artifact,
-    task::TaskFailure,
+    task::{TaskFailure, blocking},
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_files::signature::{self, Error, Signature, known_digest};
@@ -34,7 +33,7 @@ use std::{
 use tokio::sync::Semaphore;
 
 /// Most files that are read concurrently, in the whole process.
-pub(super) const MAX_READERS: usize = 16;
+pub(crate) const MAX_READERS: usize = 16;
 /// Most bytes that are hashed only to name the signer of a copy.
 const MAX_INSPECTED_BYTES: u64 = 64 << 20;
 
@@ -45,17 +44,17 @@ pub(crate) struct Verifier {
 
 /// Which files still have to be hashed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unchecked {
+pub(crate) enum Unchecked {
     All,
     /// The manifest's SHA-256 checksums are known to hold.
     Undeclared,
 }
 
 /// Is told the size of each block that was read.
-pub(super) type Progress = Arc<dyn Fn(u64) + Send + Sync>;
+pub(crate) type Progress = Arc<dyn Fn(u64) + Send + Sync>;
 
 /// The index of `model.sig`.
-pub(super) fn find(manifest: &Manifest) -> Result<usize, TaskFailure> {
+pub(crate) fn find(manifest: &Manifest) -> Result<usize, TaskFailure> {
     match manifest.files.iter().position(|file| file.path == SIGNATURE_FILE) {
         Some(index) if manifest.files[index].size_bytes <= signature::MAX_BYTES => Ok(index),
         Some(_) => Err(refusal(Error::TooLarge)),
@@ -107,7 +106,7 @@ impl Verifier {
     }
 
     /// Checks all that can be checked without the other files' content. `origin` selects the keys; `None` means all.
-    pub(super) async fn check_bundle(
+    pub(crate) async fn check_bundle(
         &self,
         bundle: Vec<u8>,
         manifest: Arc<Manifest>,
@@ -128,7 +127,7 @@ impl Verifier {
     }
 
     /// Ends only if the bundle that peers deliver is refused, which is long before the weights are complete.
-    pub(super) async fn early_refusal(&self, artifact: &Arc<Artifact>, origin: &str) -> TaskFailure {
+    pub(crate) async fn early_refusal(&self, artifact: &Arc<Artifact>, origin: &str) -> TaskFailure {
         let check = async {
             let index = find(artifact.manifest()).ok()?;
             let mut progress = artifact.progress();
@@ -157,7 +156,7 @@ impl Verifier {
     }
 
     /// Checks a whole copy, and returns its signer. Dropping the future stops the hashing.
-    pub(super) async fn verify(
+    pub(crate) async fn verify(
         &self,
         artifact: &Arc<Artifact>,
         origin: Option<&str>,
@@ -228,7 +227,7 @@ impl Verifier {
     }
 
     /// The signer of a published copy, unless proving that would take long.
-    pub(super) async fn signer(&self, artifact: &Arc<Artifact>) -> Option<String> {
+    pub(crate) async fn signer(&self, artifact: &Arc<Artifact>) -> Option<String> {
         let files = unchecked_files(artifact, Unchecked::Undeclared).into_iter();
         let bytes: u64 = files
             .map(|index| artifact.manifest().files[index].size_bytes)

@@ -8,11 +8,8 @@ mod waits;
 
 pub(crate) use waits::Waits;
 
-use super::{calls::Calls, convert, meter::Meter};
-use crate::{
-    placement::{Fallbacks, Inquiry, SpaceRequest},
-    plan::{Carried, HeldState, Observed, Order, PlanConfig, Space},
-};
+use super::{Fallbacks, Inquiry, SpaceRequest, calls::Calls, convert, meter::Meter};
+use crate::plan::{Carried, HeldState, Observed, Order, PlanConfig, Space};
 use mooncake_proto::{
     api::NodeStatus,
     ids::{ModelRef, NodeId},
@@ -45,8 +42,8 @@ pub(crate) struct Facts {
     /// Published copies that the state does not record as staged.
     unrecorded: BTreeMap<NodeId, BTreeSet<ModelRef>>,
     /// The nodes for which callers have asked whether they can leave.
-    pub(super) departures: BTreeMap<NodeId, Inquiry>,
-    pub(super) fallbacks: Fallbacks,
+    pub(crate) departures: BTreeMap<NodeId, Inquiry>,
+    pub(crate) fallbacks: Fallbacks,
 }
 
 /// A client under a node id: from its claim on, even if its registration is not committed yet.
@@ -85,7 +82,7 @@ struct Task {
 
 /// What became of a claim to a node id.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Claim {
+pub(crate) enum Claim {
     /// It is the only client under this id now.
     Granted { number: u64 },
     /// Another live client has it.
@@ -96,7 +93,7 @@ pub(super) enum Claim {
 
 /// Why a session must end.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Violation(pub String);
+pub(crate) struct Violation(pub String);
 
 impl Default for Facts {
     fn default() -> Self {
@@ -156,7 +153,7 @@ impl Facts {
         self.connected.values().filter(|c| c.lost.is_none()).count()
     }
 
-    pub(super) fn claim(
+    pub(crate) fn claim(
         &mut self,
         term: u64,
         node: &NodeId,
@@ -199,7 +196,7 @@ impl Facts {
     }
 
     /// Gives a claim up whose registration was not committed.
-    pub(super) fn release(&mut self, node: &NodeId, number: u64) {
+    pub(crate) fn release(&mut self, node: &NodeId, number: u64) {
         if self.is_current(node, number) {
             self.forget(node);
         }
@@ -207,7 +204,7 @@ impl Facts {
 
     /// Whether the node said goodbye and has not registered since: the verdict on it may still be on its way into the
     /// log, and only a registration after it, in the log too, makes it void.
-    pub(super) fn has_left(&self, node: &NodeId) -> bool {
+    pub(crate) fn has_left(&self, node: &NodeId) -> bool {
         self.left.contains(node)
     }
 
@@ -216,7 +213,7 @@ impl Facts {
     }
 
     /// The node's registration is committed. `false`: the session was replaced meanwhile.
-    pub(super) fn open(
+    pub(crate) fn open(
         &mut self,
         node: &NodeId,
         number: u64,
@@ -238,19 +235,19 @@ impl Facts {
     }
 
     /// The node wants to fetch only so many model versions at once; none: as many as there are.
-    pub(super) fn limit_transfers(&mut self, node: &NodeId, most: Option<NonZeroU32>) {
+    pub(crate) fn limit_transfers(&mut self, node: &NodeId, most: Option<NonZeroU32>) {
         if let Some(session) = self.observed.sessions.get_mut(node) {
             session.max_transfers = most;
         }
     }
 
-    pub(super) fn accept_calls(&mut self, node: &NodeId, number: u64, calls: Arc<Calls>) {
+    pub(crate) fn accept_calls(&mut self, node: &NodeId, number: u64, calls: Arc<Calls>) {
         if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
             connected.calls = Some(calls);
         }
     }
 
-    pub(super) fn calls(&self, node: &NodeId) -> Option<Arc<Calls>> {
+    pub(crate) fn calls(&self, node: &NodeId) -> Option<Arc<Calls>> {
         self.connected
             .get(node)
             .filter(|c| c.lost.is_none())?
@@ -298,7 +295,7 @@ impl Facts {
     }
 
     /// The stream ended.
-    pub(super) fn lost(&mut self, node: &NodeId, number: u64, now: Instant) {
+    pub(crate) fn lost(&mut self, node: &NodeId, number: u64, now: Instant) {
         if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
             connected.lost = Some(now);
         }
@@ -306,7 +303,7 @@ impl Facts {
 
     /// The node said goodbye. It is down at once if nobody would notice; else it is only suspected: it may be back
     /// after a moment, as after a crash, and goes on within the grace.
-    pub(super) fn goodbye(&mut self, state: &State, node: &NodeId, number: u64, reason: &str, now_ms: u64) {
+    pub(crate) fn goodbye(&mut self, state: &State, node: &NodeId, number: u64, reason: &str, now_ms: u64) {
         if !self.is_current(node, number) {
             return;
         }
@@ -372,7 +369,7 @@ impl Facts {
             .for_each(|c| self.pending.push_front(c));
     }
 
-    pub(super) fn heartbeat(&mut self, node: &NodeId, number: u64, free_bytes: u64, now_ms: u64) {
+    pub(crate) fn heartbeat(&mut self, node: &NodeId, number: u64, free_bytes: u64, now_ms: u64) {
         let connected = self.connected.get(node).filter(|c| c.number == number);
         let Some((connected, session)) = connected.zip(self.observed.sessions.get_mut(node)) else {
             return;
@@ -390,7 +387,7 @@ impl Facts {
     }
 
     /// How blocks can go to and from the node by now.
-    pub(super) fn transports_changed(
+    pub(crate) fn transports_changed(
         &mut self,
         node: &NodeId,
         number: u64,

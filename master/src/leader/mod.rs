@@ -1,0 +1,211 @@
+//! What the leader knows beyond the replicated state: which nodes are connected, what they report, and how to call them.
+//!
+//! Node sessions write it. The planners, intake and the HTTP API read it, and so need not know the sessions or each other.
+
+mod calls;
+pub(crate) mod convert;
+mod facts;
+mod inquiry;
+mod meter;
+mod reports;
+
+pub(crate) use calls::{CallError, Calls};
+pub(crate) use facts::{Claim, Violation, Waits};
+pub(crate) use inquiry::{Departure, Inquiry};
+pub(crate) use reports::{NodeReport, Reports, SpaceRequest};
+
+use facts::Facts;
+use futures_util::future::join_all;
+use mooncake_proto::{
+    digest::Digest,
+    ids::{ModelRef, NodeId},
+    pb::session::{self as pb, master_frame, request},
+};
+use mooncake_state::{PinContent, State};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use prost::Message;
+use std::{collections::BTreeMap, time::Duration};
+use tokio::{
+    sync::{Notify, watch},
+    time::timeout,
+};
+
+/// Nodes with access that are found for one download: the seed and its spares.
+pub(crate) const MAX_SEED_CANDIDATES: usize = 32;
+/// Nodes that are asked concurrently whether they have access, and how long each may take.
+const PROBE_BATCH: usize = 32;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// By node and pin name: the earlier version to link, on a node that cannot get the current one.
+pub(crate) type Fallbacks = BTreeMap<NodeId, BTreeMap<String, PinContent>>;
+
+/// The sessions of this master.
+#[derive(Default)]
+pub struct Sessions {
+    /// Written by every session for each frame and by the reconciler, read by requests and the planner; each time
+    /// for a moment, never across an await.
+    facts: RwLock<Facts>,
+    /// The reconciler holds this exclusively while it plans from `facts`, which can take long. Sessions wait here instead
+    /// of on that lock, so that their threads stay free for heartbeats.
+    pub(crate) planning: tokio::sync::RwLock<()>,
+    /// Holds the hashes of the admin tokens, and is notified of every change of the nodes' policy.
+    pub(crate) policy: watch::Sender<Vec<Digest>>,
+    /// Wakes one node's session when only its names may have changed.
+    pub(crate) renamed: parking_lot::Mutex<BTreeMap<NodeId, std::sync::Weak<Notify>>>,
+    /// Wakes the placement planner.
+    pub(crate) replan: Notify,
+    /// The planner's latest results for departing nodes.
+    departures: watch::Sender<BTreeMap<NodeId, Departure>>,
+}
+
+impl Sessions {
+    pub(crate) fn facts(&self) -> RwLockReadGuard<'_, Facts> {
+        self.facts.read()
+    }
+
+    pub(crate) fn facts_mut(&self) -> RwLockWriteGuard<'_, Facts> {
+        self.facts.write()
+    }
+
+    /// Sends a request to a node and waits until it responds or its session ends.
+    pub(crate) async fn call(&self, node: &NodeId, request: request::Body) -> calls::CallResult {
+        let calls = self.facts().calls(node).ok_or(CallError::Disconnected)?;
+        calls.call(request).await
+    }
+
+    /// The first candidates that may read the source, and why the others that were asked may not.
+    pub(crate) async fn with_access(
+        &self,
+        candidates: &[NodeId],
+        source: &str,
+    ) -> (Vec<NodeId>, Vec<(NodeId, CallError)>) {
+        let (mut seeds, mut errors) = (Vec::new(), Vec::new());
+        for batch in candidates.chunks(PROBE_BATCH) {
+            let probe = |node| {
+                timeout(
+                    PROBE_TIMEOUT,
+                    self.call(node, request::Body::Access(source.to_owned())),
+                )
+            };
+            for (node, result) in batch.iter().zip(join_all(batch.iter().map(probe)).await) {
+                match result.unwrap_or(Err(CallError::Disconnected)) {
+                    Ok(_) => seeds.push(node.clone()),
+                    Err(error) => errors.push((node.clone(), error)),
+                }
+            }
+            if seeds.len() >= MAX_SEED_CANDIDATES {
+                break;
+            }
+        }
+        seeds.truncate(MAX_SEED_CANDIDATES);
+        (seeds, errors)
+    }
+
+    /// Whether any of these nodes is connected and has trusted keys.
+    pub(crate) fn requires_signatures<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
+        let facts = self.facts();
+        let mut sessions = nodes
+            .into_iter()
+            .filter_map(|node| facts.observed.sessions.get(node));
+        sessions.any(|session| session.requires_signatures)
+    }
+
+    /// Asks a node about its published copy.
+    pub(crate) async fn inspect(
+        &self,
+        node: &NodeId,
+        model: &ModelRef,
+        with_manifest: bool,
+    ) -> Result<pb::CopyInfo, CallError> {
+        let model = Some(model.clone().into());
+        let data = self
+            .call(node, request::Body::Inspect(pb::Inspect { model, with_manifest }))
+            .await?;
+        pb::CopyInfo::decode(&*data).map_err(|_| CallError::Unsupported)
+    }
+
+    /// Responds to the node's request for space.
+    pub(crate) async fn respond(&self, node: &NodeId, response: pb::Reclaimed) {
+        self.facts_mut().close_space_request(node, response.id);
+        let calls = self.facts().calls(node);
+        if let Some(calls) = calls {
+            calls.send(master_frame::Body::Reclaimed(response)).await;
+        }
+    }
+
+    /// Has the planner check again whether the node can leave, and waits until it has, but no longer than `patience`.
+    /// `None` if it has not even begun.
+    pub(crate) async fn check_departure(
+        &self,
+        node: &NodeId,
+        now_ms: u64,
+        patience: Duration,
+    ) -> Option<Departure> {
+        let deadline = tokio::time::Instant::now() + patience;
+        {
+            let inquiries = &mut self.facts_mut().departures;
+            inquiries.insert(node.clone(), Inquiry::poll(inquiries.get(node).copied(), now_ms));
+        }
+        loop {
+            let since_ms = self.facts().departures.get(node)?.since_ms;
+            let mut results = self.departures.subscribe();
+            self.replan.notify_one();
+            let current =
+                |all: &BTreeMap<NodeId, Departure>| all.get(node).filter(|d| d.since_ms >= since_ms).cloned();
+            // A result that predates this poll may miss a copy that was staged or lost since.
+            let checked = async {
+                results.changed().await?;
+                results
+                    .wait_for(|all| current(all).is_some_and(|d| d.checking.is_empty()))
+                    .await
+                    .map(drop)
+            };
+            let _ = tokio::time::timeout_at(deadline, checked).await;
+            let departure = current(&self.departures.borrow())?;
+            if self.facts_mut().departures.get_mut(node)?.accept(&departure) {
+                return Some(departure);
+            }
+        }
+    }
+
+    /// The node is back in service, or gone.
+    pub(crate) fn forget_departure(&self, node: &NodeId) {
+        self.facts_mut().departures.remove(node);
+    }
+
+    /// Takes the results of a plan.
+    pub(crate) fn publish(
+        &self,
+        state: &State,
+        departures: BTreeMap<NodeId, Departure>,
+        fallbacks: Fallbacks,
+        now_ms: u64,
+    ) {
+        let mut facts = self.facts_mut();
+        facts
+            .departures
+            .retain(|node, inquiry| state.is_draining(node) || !inquiry.has_ended(now_ms));
+        let links_changed = facts.fallbacks != fallbacks;
+        facts.fallbacks = fallbacks;
+        drop(facts);
+        if links_changed {
+            self.policy.send_modify(|_| {});
+        }
+        self.departures.send_replace(departures);
+    }
+
+    /// Hashes of the tokens in `--admin-token-file`. Empty if tokens are disabled.
+    pub(crate) fn admin_tokens(&self) -> watch::Ref<'_, Vec<Digest>> {
+        self.policy.borrow()
+    }
+
+    /// Sets the SHA-256 of each admin token. With at least one, nodes require tokens.
+    pub fn set_admin_tokens(&self, hashes: Vec<Digest>) {
+        self.policy.send_replace(hashes);
+    }
+
+    /// Nodes connected now.
+    pub fn count(&self) -> usize {
+        self.facts.read().count()
+    }
+}

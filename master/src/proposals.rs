@@ -1,0 +1,356 @@
+//! Proposes the leader's own commands, and logs and counts their results.
+
+use crate::{consensus::ProposeError, context::MasterContext, problem::ApiError};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use mooncake_proto::api::{NodeStatus, ProblemCode};
+use mooncake_state::{
+    Command, DeleteScope, Failure, Operation, PlacementChange, PolicyChange, Reply, blob_parts,
+};
+use std::collections::BTreeMap;
+
+/// Chains of proposals under way at once: below what consensus takes, so that callers find room beside it.
+const CHAINS_AT_ONCE: usize = 64;
+/// Parts of a blob proposed at once: keeps the log's pipeline busy without filling it.
+const PARTS_AT_ONCE: usize = 4;
+
+pub(crate) struct Outcome {
+    /// Committed and not refused.
+    pub effective: usize,
+    /// Of which nothing is known, or which found no room.
+    pub unsettled: Vec<Command>,
+}
+
+/// Proposes chains side by side, each one in order.
+pub(crate) async fn propose_all(ctx: &MasterContext, commands: Vec<Command>) -> Outcome {
+    let chains = stream::iter(chains(commands).into_values());
+    let outcomes: Vec<Outcome> = chains
+        .map(|chain| propose_chain(ctx, chain))
+        .buffered(CHAINS_AT_ONCE)
+        .collect()
+        .await;
+    let mut all = Outcome {
+        effective: 0,
+        unsettled: Vec::new(),
+    };
+    for outcome in outcomes {
+        all.effective += outcome.effective;
+        all.unsettled.extend(outcome.unsettled);
+    }
+    all
+}
+
+/// Proposes one command. Returns whether it took effect.
+pub(crate) async fn propose(ctx: &MasterContext, command: Command) -> bool {
+    propose_chain(ctx, vec![command]).await.effective > 0
+}
+
+/// Stores a manifest or source list, in as many log entries as it takes.
+pub(crate) async fn put_blob(ctx: &MasterContext, bytes: &[u8]) -> Result<(), ApiError> {
+    stream::iter(blob_parts(bytes, ctx.now_ms()))
+        .map(|part| async move {
+            match ctx.consensus.propose(&part).await?.reply {
+                Reply::Done => Ok(()),
+                Reply::Overloaded { detail } => Err(ApiError::new(ProblemCode::Overloaded, detail)),
+                other => {
+                    let detail = format!("the state machine answered {other:?} to a part of the manifest");
+                    Err(ApiError::new(ProblemCode::Internal, detail))
+                }
+            }
+        })
+        .buffer_unordered(PARTS_AT_ONCE)
+        .try_collect()
+        .await
+}
+
+pub(crate) async fn propose_chain(ctx: &MasterContext, chain: Vec<Command>) -> Outcome {
+    let mut outcome = Outcome {
+        effective: 0,
+        unsettled: Vec::new(),
+    };
+    let mut chain = chain.into_iter();
+    while let Some(command) = chain.next() {
+        let name = command.name();
+        match ctx.consensus.propose(&command).await {
+            Ok(proposed) if proposed.reply.is_refusal() => {
+                ctx.metrics.proposal(name, "refused");
+                log_refusal(&command, &proposed.reply);
+            }
+            Ok(_) => {
+                ctx.metrics.proposal(name, "applied");
+                outcome.effective += 1;
+                log_applied(ctx, &command);
+                crate::audit::applied(ctx, &command);
+            }
+            Err(error @ ProposeError::TooLarge { .. }) => {
+                ctx.metrics.proposal(name, "too_large");
+                tracing::error!(command = name, %error, "a command of this program does not fit into the log");
+                // A task's end must not get lost: its job would wait for ever.
+                if let Some(failed) = too_large(&command, &error.to_string()) {
+                    chain = std::iter::once(failed)
+                        .chain(chain)
+                        .collect::<Vec<_>>()
+                        .into_iter();
+                }
+            }
+            Err(error) => {
+                ctx.metrics.proposal(name, "unsettled");
+                tracing::debug!(command = name, %error, "a command was not settled");
+                outcome.unsettled.push(command);
+                // Those after it must not overtake it.
+                outcome.unsettled.extend(chain);
+                return outcome;
+            }
+        }
+    }
+    outcome
+}
+
+/// What is reported of an attempt whose own report does not fit into the log. `None`: it was no such report, or it is
+/// this one already.
+fn too_large(command: &Command, error: &str) -> Option<Command> {
+    let report = match command {
+        Command::Seal { report, .. } | Command::ReportStaged { report, .. } => report,
+        Command::ReportFailed { report, failure, .. } if failure.code != REPORT_TOO_LARGE => report,
+        _ => return None,
+    };
+    Some(Command::ReportFailed {
+        failure: Failure {
+            code: REPORT_TOO_LARGE.into(),
+            message: format!(
+                "node {} reported an end that does not fit into the log ({error}); is it of another version?",
+                report.node
+            ),
+            retryable: false,
+        },
+        report: report.clone(),
+        verified_bytes: 0,
+        now_ms: command.now_ms(),
+    })
+}
+
+/// [`Failure::code`].
+const REPORT_TOO_LARGE: &str = "report_too_large";
+
+fn log_refusal(command: &Command, reply: &Reply) {
+    match reply {
+        Reply::ModelNotFound => tracing::debug!(command = command.name(), "the model was deleted"),
+        Reply::NodeDraining(node) => tracing::debug!(command = command.name(), %node, "the node is draining"),
+        Reply::Stale { detail } | Reply::ModelInUse { detail } => {
+            tracing::debug!(command = command.name(), detail, "the state had moved on")
+        }
+        Reply::UnknownNodes(_) => tracing::debug!(command = command.name(), "a node was removed"),
+        // The planner and the sessions only propose what the state allows.
+        other => {
+            tracing::error!(command = command.name(), reply = ?other, "the state machine refused a command")
+        }
+    }
+}
+
+fn log_applied(ctx: &MasterContext, command: &Command) {
+    if let Some(create) = command.created() {
+        tracing::info!(job = %create.job, model = %create.model, seed = %create.seed, targets = create.targets.len(), "job created");
+    }
+    match command {
+        // A node that says goodbye is only suspected if a job has come to need it meanwhile.
+        Command::SetNodeStatus { node, reason, .. } => {
+            match ctx.consensus.state().node(node).map(|n| n.status) {
+                Some(NodeStatus::Suspected) => tracing::info!(%node, reason, "node suspected"),
+                Some(NodeStatus::Down) => tracing::warn!(%node, reason, "node down"),
+                Some(NodeStatus::Up) | None => {}
+            }
+        }
+        Command::AuthoriseAcquire {
+            model,
+            node,
+            attempt,
+            job,
+            ..
+        } => {
+            tracing::info!(%model, %node, attempt, %job, "download authorised");
+        }
+        Command::AuthoriseReplicate {
+            model,
+            first_attempt,
+            nodes,
+            ..
+        } => {
+            tracing::info!(%model, first_attempt, nodes = nodes.len(), "copies authorised");
+        }
+        Command::Seal { report, .. } => {
+            tracing::info!(model = %report.model, node = %report.node, "artifact sealed")
+        }
+        Command::ReportStaged {
+            report, local_path, ..
+        } => {
+            tracing::info!(model = %report.model, node = %report.node, local_path, "model staged");
+        }
+        Command::ReportFailed { report, failure, .. } => {
+            tracing::warn!(model = %report.model, node = %report.node, code = failure.code, reason = failure.message,
+                retryable = failure.retryable, "task failed");
+        }
+        Command::Lifecycle {
+            operation: Operation::ReportDamage { report, reason },
+            ..
+        } => {
+            tracing::warn!(model = %report.model, node = %report.node, reason, "a staged model is damaged");
+        }
+        Command::Lifecycle {
+            operation:
+                Operation::DeleteModel {
+                    model,
+                    scope: DeleteScope::Evict { node, keeper },
+                    ..
+                },
+            ..
+        } => tracing::info!(%model, %node, %keeper, "evicting the least recently used model"),
+        Command::Policy { change, .. } => {
+            if let PolicyChange::SwitchPin { name, model, .. } = &**change {
+                tracing::info!(pin = name, %model, "switched a pin to its update");
+            }
+        }
+        Command::Placement { change, .. } => match &**change {
+            PlacementChange::EvictExpendable { model, node, .. } => {
+                tracing::info!(%model, %node, "evicting an old version of a pin")
+            }
+            PlacementChange::AdoptModel { model, node, .. } => {
+                tracing::info!(%model, %node, "recorded a model that the masters did not know")
+            }
+            PlacementChange::ForgetModel { model, .. } => {
+                tracing::info!(%model, "forgot a model that no node has")
+            }
+            _ => {}
+        },
+        Command::ReportLost { report, .. } => {
+            tracing::warn!(model = %report.model, node = %report.node, "a staged model is gone from its node");
+        }
+        _ => {}
+    }
+}
+
+/// What must stay in order among itself: the commands of one artifact, those of one node, the rest.
+fn chains(commands: Vec<Command>) -> BTreeMap<String, Vec<Command>> {
+    let mut chains: BTreeMap<String, Vec<Command>> = BTreeMap::new();
+    for command in commands {
+        let key = match &command {
+            Command::AuthoriseAcquire { model, .. } | Command::AuthoriseReplicate { model, .. } => {
+                format!("m {model}")
+            }
+            // It follows a committed seal, and nothing else depends on its place in the log.
+            Command::ReportStaged { report, .. } => format!("s {} {}", report.model, report.node),
+            Command::Seal { report, .. }
+            | Command::ReportFailed { report, .. }
+            | Command::ReportHeld { report, .. }
+            | Command::Lifecycle {
+                operation: Operation::ReportDamage { report, .. },
+                ..
+            }
+            | Command::ReportLost { report, .. } => format!("m {}", report.model),
+            Command::RegisterNode { node, .. }
+            | Command::SetNodeStatus { node, .. }
+            | Command::SetNodeFree { node, .. } => format!("n {node}"),
+            _ => "upkeep".to_owned(),
+        };
+        chains.entry(key).or_default().push(command);
+    }
+    chains
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mooncake_proto::ids::{ModelRef, NodeId};
+    use mooncake_state::{Failure, Fence, ReportId};
+
+    #[test]
+    fn an_end_that_does_not_fit_is_still_an_end() {
+        let report = ReportId {
+            model: ModelRef {
+                model_id: "m".into(),
+                revision: "r".into(),
+                format: "f".into(),
+                provider: "p".into(),
+            },
+            generation: 1,
+            node: NodeId::parse("a:1").unwrap(),
+            incarnation: 1,
+            fence: Fence::default(),
+        };
+        let huge = Command::ReportFailed {
+            report: report.clone(),
+            failure: Failure {
+                code: "x".into(),
+                message: "m".repeat(mooncake_proto::MAX_COMMAND_BYTES),
+                retryable: true,
+            },
+            verified_bytes: 1,
+            now_ms: 7,
+        };
+        let error = huge.encode().unwrap_err().to_string();
+        let instead = too_large(&huge, &error).unwrap();
+        assert!(instead.encode().is_ok());
+        let Command::ReportFailed {
+            report: about,
+            failure,
+            ..
+        } = &instead
+        else {
+            panic!("{instead:?}")
+        };
+        assert_eq!((about, failure.code.as_str()), (&report, REPORT_TOO_LARGE));
+        assert_eq!(too_large(&instead, &error), None, "once is enough");
+        assert_eq!(too_large(&Command::Tick { now_ms: 0 }, &error), None);
+    }
+
+    #[test]
+    fn commands_of_one_artifact_stay_in_order() {
+        let model = |id: &str| ModelRef {
+            model_id: id.into(),
+            revision: "r".into(),
+            format: "f".into(),
+            provider: "p".into(),
+        };
+        let node = NodeId::parse("a:1").unwrap();
+        let failed = |id: &str, attempt: u64| Command::ReportFailed {
+            report: ReportId {
+                model: model(id),
+                generation: 1,
+                node: node.clone(),
+                incarnation: 1,
+                fence: Fence {
+                    recovery_epoch: 0,
+                    attempt,
+                },
+            },
+            failure: Failure {
+                code: "x".into(),
+                message: String::new(),
+                retryable: true,
+            },
+            verified_bytes: 0,
+            now_ms: 0,
+        };
+        let replicate = Command::AuthoriseReplicate {
+            model: model("a"),
+            generation: 1,
+            first_attempt: 3,
+            nodes: Vec::new(),
+            now_ms: 0,
+        };
+        let commands = vec![
+            failed("a", 1),
+            Command::Tick { now_ms: 0 },
+            failed("b", 1),
+            failed("a", 2),
+            replicate.clone(),
+        ];
+        let chains: Vec<_> = chains(commands).into_values().collect();
+        assert_eq!(
+            chains,
+            [
+                vec![failed("a", 1), failed("a", 2), replicate],
+                vec![failed("b", 1)],
+                vec![Command::Tick { now_ms: 0 }]
+            ]
+        );
+    }
+}
