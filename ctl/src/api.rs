@@ -6,6 +6,7 @@
 //! fulfilled changes nothing.
 
 use crate::{credentials::Credentials, error::Failure};
+use mooncake_program::backoff;
 use mooncake_proto::{
     LISTING_TIMEOUT,
     api::{Problem, ProblemCode, STILL_LISTING},
@@ -228,7 +229,7 @@ impl Api {
                 }
             }
             if round + 1 < ROUNDS {
-                tokio::time::sleep(ROUND_PAUSE * 2u32.pow(round)).await;
+                tokio::time::sleep(backoff::delay(round + 1, ROUND_PAUSE, PAUSE_MAX)).await;
             }
         }
         Err(last)
@@ -247,7 +248,7 @@ impl Api {
         let begin = Instant::now();
         for round in 0..ROUNDS {
             let first = self.preferred.load(Ordering::Relaxed);
-            let mut pause = ROUND_PAUSE * 2u32.pow(round);
+            let mut pause = backoff::delay(round + 1, ROUND_PAUSE, PAUSE_MAX);
             for n in 0..self.endpoints.len() {
                 let index = (first + n) % self.endpoints.len();
                 let tried = self.endpoints[index]

@@ -1,6 +1,7 @@
 //! Configuration, units, logging and signals, shared by all programs.
 
 pub mod audit_log;
+pub mod backoff;
 pub mod config;
 pub mod input;
 pub mod listen;

@@ -1,6 +1,7 @@
 //! Keeps a pin's link from moving to a copy that the node's trusted keys refuse, such as one from before it had them.
 
 use crate::{signatures::Verifier, store::Artifact};
+use mooncake_program::backoff;
 use mooncake_proto::pb::session as pb;
 use parking_lot::Mutex;
 use std::{
@@ -80,7 +81,7 @@ impl SignedLinks {
         let (verifier, passed, result) = (self.verifier.clone(), self.passed.clone(), has_passed.clone());
         let (pin, origin, weak) = (link.name.clone(), link.origin.clone(), Arc::downgrade(copy));
         let task = self.runtime.spawn(async move {
-            let mut delay = FIRST_RECHECK;
+            let mut failures = 0;
             while let Some(copy) = weak.upgrade() {
                 let Err(failure) = verifier.accepts(&copy, &origin).await else {
                     refused.store(false, Ordering::Relaxed);
@@ -92,8 +93,8 @@ impl SignedLinks {
                 copy.change_refused_pins(|pins| !failure.retryable && pins.insert(pin.clone()));
                 refused.store(!failure.retryable, Ordering::Relaxed);
                 drop(copy);
-                sleep(delay).await;
-                delay = MAX_RECHECK.min(delay * 2);
+                failures += 1;
+                sleep(backoff::delay(failures, FIRST_RECHECK, MAX_RECHECK)).await;
             }
         });
         Check {

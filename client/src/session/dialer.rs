@@ -5,6 +5,7 @@
 //! node is followed by a pause that grows, with jitter so that a thousand nodes do not come back in step. So is a
 //! session that was lost at once.
 
+use mooncake_program::backoff;
 use std::time::Duration;
 
 /// The first pause.
@@ -229,7 +230,7 @@ impl Dialer {
 }
 
 fn grown(rounds: u32, longest: Duration) -> Duration {
-    FIRST_PAUSE.saturating_mul(1 << rounds.min(10)).min(longest)
+    backoff::delay(rounds.saturating_add(1), FIRST_PAUSE, longest)
 }
 
 #[cfg(test)]

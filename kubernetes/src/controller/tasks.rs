@@ -1,6 +1,7 @@
 //! Background work that each round of the controller asks for again, for as long as it is needed.
 
 use futures_util::FutureExt;
+use mooncake_program::backoff;
 use std::{
     collections::HashMap,
     hash::{DefaultHasher, Hash, Hasher},
@@ -95,7 +96,7 @@ impl Tasks {
             task.failures = task.error.as_ref().map_or(0, |_| task.failures.saturating_add(1));
             let mut pause = limits.rest;
             if let Some(error) = &task.error {
-                pause = (FIRST_RETRY * (1 << (task.failures - 1).min(16))).min(limits.max_retry);
+                pause = backoff::delay(task.failures, FIRST_RETRY, limits.max_retry);
                 tracing::warn!(subject, retry_in = ?pause, "cannot {}: {error:#}", self.action);
             }
             task.next_start = now + pause;

@@ -28,13 +28,17 @@ pub(crate) use rank::{Download, Ranking, is_path};
 
 use crate::leader::{Departure, Fallbacks, Reports};
 use action::{Action, Call, Lane, Outcome};
+use mooncake_program::backoff;
 use mooncake_proto::{
     MAX_NODE_REQUESTS,
     digest::Algorithm,
     ids::{JobId, ModelRef, NodeId},
 };
 use mooncake_state::State;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 /// Concurrent calls of one kind per node. Long rereads therefore never delay the checks that new jobs wait for.
 const MAX_CALLS_PER_KIND: usize = MAX_NODE_REQUESTS / 8;
@@ -236,6 +240,6 @@ fn job_on<'a>(state: &'a State, model: &'a ModelRef, node: &NodeId) -> Option<&'
 
 /// The delay after `failures` consecutive failures, doubling from `first_ms` up to `max_ms`.
 fn backoff_ms(failures: u32, first_ms: u64, max_ms: u64) -> u64 {
-    let factor = 2u64.saturating_pow(failures.saturating_sub(1));
-    first_ms.saturating_mul(factor).min(max_ms)
+    let [first, max] = [first_ms, max_ms].map(Duration::from_millis);
+    backoff::delay(failures, first, max).as_millis() as u64
 }

@@ -10,6 +10,7 @@ use crate::{
     },
     transport::{ConnectError, PeerAddress},
 };
+use mooncake_program::backoff;
 use mooncake_proto::{api::WaitReason, hello::HelloError};
 use std::{
     collections::{BTreeMap, HashMap},
@@ -424,7 +425,7 @@ fn should_resubscribe(since_declined: Duration, idle: Duration) -> bool {
 
 /// Exponential, with a jitter of half the wait, so that nodes do not dial in step.
 fn retry_after(failures: u32, noise: u64) -> Duration {
-    let whole = (RETRY_MIN * 2u32.saturating_pow(failures.saturating_sub(1).min(16))).min(RETRY_MAX);
+    let whole = backoff::delay(failures, RETRY_MIN, RETRY_MAX);
     whole / 2 + (whole / 2).mul_f64((noise % 1024) as f64 / 1024.0)
 }
 

@@ -1,5 +1,6 @@
 //! Which peers RDMA is not tried with for a while, because it failed there. Pure.
 
+use mooncake_program::backoff;
 use std::{
     collections::HashMap,
     time::{Duration, Instant},
@@ -39,7 +40,7 @@ impl Rests {
             0
         };
         let failures = before.saturating_add(1);
-        let rest = FIRST.saturating_mul(1 << (failures - 1).min(16)).min(LONGEST);
+        let rest = backoff::delay(failures, FIRST, LONGEST);
         let until = now + rest;
         let why = why.to_owned();
         self.peers.insert(peer.to_owned(), Rest { failures, until, why });
