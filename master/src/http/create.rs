@@ -4,12 +4,10 @@
 //! nodes → the log. So a repeat of an accepted request is answered from the job, whatever has become of the cluster
 //! and of its settings since.
 
-mod json;
 mod pin;
 mod source;
 
-pub(super) use json::read_json;
-pub(super) use pin::{PinRequest, ResolvedPin};
+pub(super) use pin::ResolvedPin;
 
 use super::{
     auth::scoped,
@@ -18,13 +16,14 @@ use super::{
     forward::{Kind, Prepared},
     jobs::snapshot_of,
     json_at,
-    openapi::{JobOrPreview, JobRequest},
+    openapi::JobOrPreview,
     routes::Routes,
 };
 use crate::{
     caller::Access,
     context::MasterContext,
     intake::{self, PARSE_LARGE, Parsed, Refused, SlowListings, unknown_nodes},
+    request::{JobRequest, ManifestJob, SourceJob},
     work::at_most,
 };
 use axum::{
@@ -34,15 +33,13 @@ use axum::{
     response::Response,
 };
 use bytes::Bytes;
-use json::parse_json;
 use mooncake_proto::{
-    api::{ChosenBy, JobDetails, Role},
+    api::{JobDetails, Role, Warning},
     digest::Digest,
     ids::{JobId, NodeId},
     manifest::ValidateOptions,
     text::cut,
 };
-use serde::de::IgnoredAny;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use utoipa_axum::routes;
@@ -59,6 +56,12 @@ const PARSE_AT_ONCE: usize = 4;
 const MAX_SEEDS: u32 = 16;
 
 static PARSE_SMALL: Semaphore = Semaphore::const_new(PARSE_AT_ONCE);
+
+/// A request, validated as far as that is possible without the cluster.
+enum Body {
+    Source(Box<SourceJob>),
+    Manifest(Box<Parsed>),
+}
 
 enum ParseError {
     Json(ApiError),
@@ -91,13 +94,14 @@ async fn create(
     let options = ValidateOptions {
         require_checksums: ctx.options.require_checksums,
     };
-    if names_source(&body.bytes) {
-        return source::create(&ctx, &listings, &access, &body.bytes, &generated_job_id).await;
-    }
     let parsed = parse_somewhere(body.bytes.clone(), options).await?;
-    drop(body);
+    // A source request stays in memory during its listing, and so keeps its share of the limit on bodies.
+    let _held = matches!(parsed, Ok(Body::Source(_))).then_some(body);
     let mut parsed = match parsed {
-        Ok(parsed) => parsed,
+        Ok(Body::Manifest(parsed)) => *parsed,
+        Ok(Body::Source(request)) => {
+            return source::create(&ctx, &listings, &access, *request, &generated_job_id).await;
+        }
         Err(ParseError::Json(error)) => return Err(error),
         Err(ParseError::Refused(refused)) => {
             let state = ctx.consensus.state();
@@ -141,18 +145,6 @@ async fn submit(
     }
 }
 
-/// Whether the body has a `source` and no `manifest`. With a manifest, `source` remains an unknown field.
-fn names_source(bytes: &[u8]) -> bool {
-    #[derive(serde::Deserialize)]
-    struct Form {
-        source: Option<IgnoredAny>,
-        manifest: Option<IgnoredAny>,
-    }
-    bytes.len() <= source::MAX_REQUEST_BYTES
-        && serde_json::from_slice(bytes)
-            .is_ok_and(|form: Form| form.source.is_some() && form.manifest.is_none())
-}
-
 pub(super) fn job_id(given: Option<&str>, generated: &JobId) -> Result<JobId, ApiError> {
     given
         .map_or_else(|| Ok(generated.clone()), JobId::parse)
@@ -162,7 +154,7 @@ pub(super) fn job_id(given: Option<&str>, generated: &JobId) -> Result<JobId, Ap
 async fn parse_somewhere(
     bytes: Bytes,
     options: ValidateOptions,
-) -> Result<Result<Parsed, ParseError>, ApiError> {
+) -> Result<Result<Body, ParseError>, ApiError> {
     if bytes.len() <= PARSE_INLINE_BYTES {
         return Ok(parse(&bytes, options));
     }
@@ -178,34 +170,22 @@ fn parsers(bytes: usize) -> &'static Semaphore {
     }
 }
 
-fn parse(bytes: &[u8], options: ValidateOptions) -> Result<Parsed, ParseError> {
-    #[derive(Default, serde::Deserialize)]
-    struct Extras {
-        seeds: Option<u32>,
-        dry_run: Option<bool>,
-        chosen_by: Option<ChosenBy>,
-        base: Option<mooncake_proto::ids::ModelRef>,
-    }
-    let (request, mut unknown) = parse_json(bytes).map_err(ParseError::Json)?;
-    // Read separately: a new field in `CreateJobRequest` would break the programs that construct one.
-    let Extras {
-        seeds,
-        dry_run,
-        chosen_by,
-        base,
-    } = match unknown.is_empty() {
-        true => Extras::default(),
-        false => read_json(bytes).map_err(ParseError::Json)?,
-    };
-    unknown.retain(|warning| {
-        !matches!(
-            warning.pointer.as_deref(),
-            Some("/seeds" | "/chosen_by" | "/base" | "/dry_run")
-        )
-    });
-    let extra = extra_seeds(seeds).map_err(ParseError::Json)?;
-    let mut parsed = intake::validate(request, unknown, options).map_err(ParseError::Refused)?;
-    (parsed.requested_base, parsed.dry_run) = (base, dry_run == Some(true));
+fn parse(bytes: &[u8], options: ValidateOptions) -> Result<Body, ParseError> {
+    Ok(match JobRequest::parse(bytes).map_err(ParseError::Json)? {
+        (JobRequest::Source(job), _) => Body::Source(job),
+        (JobRequest::Manifest(job), unknown) => Body::Manifest(validate(*job, unknown, options)?.into()),
+    })
+}
+
+fn validate(
+    mut job: ManifestJob,
+    unknown: Vec<Warning>,
+    options: ValidateOptions,
+) -> Result<Parsed, ParseError> {
+    let extra = extra_seeds(job.seeds).map_err(ParseError::Json)?;
+    let (base, chosen_by, dry_run) = (job.base.take(), job.chosen_by.take(), job.dry_run == Some(true));
+    let mut parsed = intake::validate(job.into(), unknown, options).map_err(ParseError::Refused)?;
+    (parsed.requested_base, parsed.dry_run) = (base, dry_run);
     if let Some(chosen_by) = chosen_by {
         if chosen_by.count == Some(0) {
             return Err(ParseError::Json(ApiError::invalid(

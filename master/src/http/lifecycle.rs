@@ -3,7 +3,7 @@
 use super::{
     auth::scoped,
     body::check_content_type,
-    create::{answer, existing_job, job_id, read_json},
+    create::{answer, existing_job, job_id},
     error::ApiError,
     forward::{Kind, Prepared},
     jobs::not_found,
@@ -11,7 +11,7 @@ use super::{
     params::{Params, Segment},
     routes::Routes,
 };
-use crate::{caller::Access, context::MasterContext, intake, placement::Download};
+use crate::{caller::Access, context::MasterContext, intake, placement::Download, request::json::read_json};
 use axum::{
     Extension,
     extract::State,

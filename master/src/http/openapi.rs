@@ -8,9 +8,7 @@ use axum::{
     routing::{MethodRouter, get},
 };
 use bytes::Bytes;
-use mooncake_proto::api::{
-    ChosenBy, CreateJobRequest, JobDetails, JobPage, JobPreview, PROBLEM_JSON, Problem, SourceJobRequest,
-};
+use mooncake_proto::api::{CreateJobRequest, JobDetails, JobPage, JobPreview, PROBLEM_JSON, Problem};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use utoipa::{
@@ -24,7 +22,8 @@ use utoipa::{
         title = "Mooncake distribution",
         description = "Distributes model checkpoints to a fleet of nodes. Any master accepts any request."
     ),
-    components(schemas(Problem))
+    // No route refers to `CreateJobRequest`, but generated clients have a type of that name.
+    components(schemas(Problem, CreateJobRequest))
 )]
 struct Base;
 
@@ -49,23 +48,7 @@ impl Document {
 
     pub fn add_schemas(&mut self, schemas: Vec<(String, RefOr<Schema>)>) {
         for (name, schema) in schemas {
-            let mut schema = json!(schema);
-            // The released type cannot gain the fields, and it allows no others beside them.
-            if name == "SourceJobRequest" {
-                schema["properties"]["weights"] = json!({
-                    "type": ["string", "null"],
-                    "description": "Keep one format of weights: `auto`, a format such as `safetensors`, or `gguf:Q4_K_M`.",
-                });
-                schema["properties"]["signature"] = json!({
-                    "type": ["string", "null"],
-                    "description": "The text of a detached OpenSSF signature, at most 256 KiB. It is staged as `model.sig`.",
-                });
-                schema["properties"]["base"] = json!({
-                    "oneOf": [{"type": "null"}, {"$ref": "#/components/schemas/ModelRef"}],
-                    "description": "The version to send deltas against. Default: another version of the model",
-                });
-            }
-            self.0["components"]["schemas"][name] = schema;
+            self.0["components"]["schemas"][name] = json!(schema);
         }
     }
 
@@ -125,21 +108,5 @@ macro_rules! either {
     };
 }
 
-either!(JobRequest: SourceJobRequest | ManifestJobRequest);
 either!(JobOrPreview: JobDetails | JobPreview);
 either!(JobOrList: JobDetails | JobPage);
-
-/// A job whose request lists the files.
-#[derive(serde::Serialize, ToSchema)]
-pub(super) struct ManifestJobRequest {
-    #[serde(flatten)]
-    request: CreateJobRequest,
-    /// Nodes that each download a share of the source. Default: 1.
-    #[schema(minimum = 1, maximum = 16)]
-    seeds: Option<u32>,
-    chosen_by: Option<ChosenBy>,
-    /// The version to send deltas against. Default: another version of the model.
-    base: Option<mooncake_proto::ids::ModelRef>,
-    /// Check the request and describe the job, but do not create it.
-    dry_run: Option<bool>,
-}

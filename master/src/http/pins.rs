@@ -2,7 +2,7 @@
 
 use super::{
     auth::scoped,
-    create::{PinRequest, ResolvedPin},
+    create::ResolvedPin,
     error::ApiError,
     forward::{Kind, Prepared},
     json_at,
@@ -15,6 +15,7 @@ use crate::{
     context::MasterContext,
     intake::SlowListings,
     placement::{pin_view as view, ready_pins},
+    request::PinRequest,
     work::at_most,
 };
 use axum::{

@@ -14,6 +14,7 @@ pub(crate) use slow_listings::{Caller, REQUEST_WAIT, SlowListings, list_or_join}
 
 use crate::{
     caller::Access,
+    compat::kept_priority,
     consensus::ProposeError,
     context::MasterContext,
     placement::{Download, is_available},
@@ -28,8 +29,8 @@ use mooncake_proto::{
     manifest::{Examined, Faults, Manifest, Sources, ValidJob, ValidateOptions, block_size_for, examine},
 };
 use mooncake_state::{
-    BlobRef, Command, CreateJob, JobIntent, JobOptions, NameChange, PRIORITY_CLUSTER_VERSION,
-    PlacementChange, Reply, State as Replicated,
+    BlobRef, Command, CreateJob, JobIntent, JobOptions, NameChange, PlacementChange, Reply,
+    State as Replicated,
 };
 use std::cmp::Reverse;
 use tokio::sync::Semaphore;
@@ -493,24 +494,6 @@ fn command(ctx: &MasterContext, job: &JobId, parsed: &Parsed, inline: Inline) ->
         options.unwrap_or_default(),
         parsed.intent.clone(),
     )
-}
-
-/// What the cluster can keep of a priority, and what the caller is told if that is not all. As long as a master runs a
-/// version that knows no priorities, none of them may be given a job that has one; a master of that version would say that
-/// it ignores the member.
-pub(crate) fn kept_priority(cluster_version: u32, priority: i8) -> (i8, Option<Warning>) {
-    if priority == 0 || cluster_version >= PRIORITY_CLUSTER_VERSION {
-        return (priority, None);
-    }
-    let warning = Warning {
-        code: "priority_ignored".into(),
-        pointer: Some("/priority".into()),
-        detail: format!(
-            "the cluster is at version {cluster_version}: jobs have priorities from version {PRIORITY_CLUSTER_VERSION} on, \
-             which it reaches by itself when every master runs a program that supports it"
-        ),
-    };
-    (0, Some(warning))
 }
 
 /// Puts what does not fit into the command; what the state has already is put only if `again`.

@@ -139,17 +139,6 @@ impl State {
         self.cluster_version() >= ACCESS_CLUSTER_VERSION
     }
 
-    /// The command with its author, if there is one and the cluster version can record it.
-    pub fn attributed(&self, command: Command, author: Option<&Author>) -> Command {
-        match author.filter(|_| self.has_access()).cloned() {
-            Some(author) => {
-                let (now_ms, command) = (command.now_ms(), Box::new(command));
-                AccessChange::By { author, command }.at(now_ms)
-            }
-            None => command,
-        }
-    }
-
     /// The limits of the token with this name, if it has any.
     pub fn restriction(&self, token: &str) -> Option<&Restriction> {
         self.data.access.restrictions.get(token)

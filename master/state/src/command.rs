@@ -269,38 +269,6 @@ pub enum CommandError {
 }
 
 impl Command {
-    /// The job that it creates.
-    pub fn created(&self) -> Option<&CreateJob> {
-        match self {
-            Self::CreateJob(create)
-            | Self::CreateJobWithPriority { create, .. }
-            | Self::Lifecycle {
-                operation: Operation::CreateJob { create, .. },
-                ..
-            } => Some(create),
-            Self::Policy { change, .. } => match &**change {
-                PolicyChange::StartPinJob { create, .. } => Some(create),
-                _ => None,
-            },
-            Self::Placement { change, .. } => match &**change {
-                PlacementChange::CreateJob { create, .. } => Some(create),
-                _ => None,
-            },
-            Self::Names { change, .. } => match &**change {
-                NameChange::Request {
-                    change: PlacementChange::CreateJob { create, .. },
-                    ..
-                } => Some(create),
-                _ => None,
-            },
-            Self::Access { change, .. } => match &**change {
-                AccessChange::By { command, .. } => command.created(),
-                _ => None,
-            },
-            _ => None,
-        }
-    }
-
     /// The bytes of the log entry.
     pub fn encode(&self) -> Result<Vec<u8>, CommandError> {
         let bytes = codec::encode(COMMAND_VERSION, self);

@@ -26,6 +26,7 @@ mod apply;
 mod bases;
 mod bytes;
 mod command;
+mod compat;
 pub mod invariants;
 mod lifecycle;
 mod metadata;

@@ -158,37 +158,6 @@ impl State {
         self.cluster_version() >= PLACEMENT_CLUSTER_VERSION
     }
 
-    /// The command that creates the job and keeps as much about it as the cluster version allows.
-    pub fn create_command(
-        &self,
-        create: Box<CreateJob>,
-        priority: i8,
-        options: JobOptions,
-        intent: JobIntent,
-    ) -> Command {
-        let now_ms = create.now_ms;
-        if self.has_placement() && intent != JobIntent::default() {
-            let change = PlacementChange::CreateJob {
-                create,
-                priority,
-                options,
-                intent,
-            };
-            change.at(now_ms)
-        } else if options != JobOptions::default() {
-            let operation = crate::Operation::CreateJob {
-                create,
-                priority,
-                options,
-            };
-            operation.at(now_ms)
-        } else if priority != 0 {
-            Command::CreateJobWithPriority { create, priority }
-        } else {
-            Command::CreateJob(create)
-        }
-    }
-
     /// The job's intent, if it was created with one.
     pub fn job_intent(&self, id: &JobId) -> Option<&JobIntent> {
         self.data.planning.intents.get(id)

@@ -56,7 +56,7 @@ pub struct Fleet {
     pub requires_signatures: bool,
 }
 
-/// A node in a [`Fleet`].
+/// A node in the fleet.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct FleetNode {

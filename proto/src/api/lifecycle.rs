@@ -48,7 +48,7 @@ pub struct DeleteModel {
     pub dry_run: bool,
 }
 
-/// The response to [`DeleteModel`]. Nodes remove their files asynchronously: see [`DeletionList`].
+/// The response to a deletion. Nodes remove their files asynchronously, and the deletion is listed until they have.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ModelDeleted {
     /// The model version.

@@ -23,6 +23,8 @@ pub use names::*;
 pub use pins::*;
 pub use placement::*;
 pub use problem::{Problem, ProblemCode};
+#[doc(hidden)]
+pub use request::at_most;
 pub use request::{
     ArtifactSpec, ChunkLayout, CreateJobRequest, FileSpec, JobPolicy, ManifestSpec, ModelSpec, ReplicaPolicy,
 };

@@ -183,7 +183,7 @@ impl Hold {
     }
 }
 
-/// The kind of a [`Hold`].
+/// What keeps a copy from eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

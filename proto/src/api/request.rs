@@ -10,7 +10,8 @@ use utoipa::ToSchema;
 
 /// Reads a list, and keeps one entry more than its limit: enough to see that it is over, and no memory for what is
 /// refused anyway (`{},` are three bytes, an entry is hundreds).
-fn at_most<'de, const LIMIT: usize, T, D>(deserializer: D) -> Result<Option<Vec<T>>, D::Error>
+#[doc(hidden)]
+pub fn at_most<'de, const LIMIT: usize, T, D>(deserializer: D) -> Result<Option<Vec<T>>, D::Error>
 where
     T: Deserialize<'de>,
     D: Deserializer<'de>,
@@ -55,7 +56,7 @@ where
 /// `POST /api/v1/model-distribution/jobs`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct CreateJobRequest {
-    /// Left out: the server makes a UUIDv7 (and the request is not idempotent).
+    /// Makes the request safe to retry. Default: a new UUID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job_id: Option<String>,
     /// The model version; must agree with the manifest.
@@ -64,10 +65,10 @@ pub struct CreateJobRequest {
     /// What is distributed.
     #[schema(required = true, nullable = false)]
     pub manifest: Option<ManifestSpec>,
-    /// Who acquires it from outside.
+    /// The node that downloads from the source.
     #[schema(required = true, nullable = false)]
     pub seed_node_id: Option<String>,
-    /// Who shall have it. Of more than [`MAX_TARGETS`] one more than these is read.
+    /// Target node ids, at most 4,096.
     #[serde(default, deserialize_with = "at_most::<MAX_TARGETS, _, _>")]
     #[schema(required = true, nullable = false)]
     pub target_nodes: Option<Vec<String>>,
@@ -77,8 +78,7 @@ pub struct CreateJobRequest {
     /// Attempts and deadline.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<JobPolicy>,
-    /// Who goes first where not all can at once, [`PRIORITY_RANGE`](crate::manifest::PRIORITY_RANGE); default 0. The
-    /// higher, the sooner.
+    /// -10 to 10. When transfers are queued, higher values start first. Default: 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority: Option<i64>,
 }
@@ -96,7 +96,7 @@ pub struct ModelSpec {
     pub provider: Option<String>,
 }
 
-/// The RFC's manifest.
+/// A model version and its files.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ManifestSpec {
     /// E.g. `org/name`.
@@ -117,7 +117,7 @@ pub struct ManifestSpec {
     /// Kept as given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_manifest_version: Option<String>,
-    /// At least one. Of more than [`MAX_FILES`] one more than these is read.
+    /// 1 to 262,144 files.
     #[serde(default, deserialize_with = "at_most::<MAX_FILES, _, _>")]
     #[schema(required = true, nullable = false)]
     pub files: Option<Vec<FileSpec>>,
@@ -152,7 +152,7 @@ pub struct ArtifactSpec {
     /// Kept as given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub artifact_key: Option<String>,
-    /// One per chunk; left out: derived from the prefix. Of more than [`MAX_CHUNKS`] one more than these is read.
+    /// One per chunk, at most 1,048,576 in a model. Default: derived from `object_prefix`.
     #[serde(
         default,
         deserialize_with = "at_most::<{ MAX_CHUNKS as usize }, _, _>",
@@ -173,7 +173,7 @@ pub struct ChunkLayout {
     pub object_prefix: Option<String>,
 }
 
-/// The RFC's replica policy.
+/// The number of copies that the caller expects.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ReplicaPolicy {
     /// Refused above the number of distinct nodes named; a warning below it.

@@ -56,7 +56,7 @@ pub enum NodeStatus {
     Down,
 }
 
-/// The job snapshot. The RFC's fields first.
+/// A job's status.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct JobSnapshot {
     /// Its id.
@@ -85,7 +85,7 @@ pub struct JobSnapshot {
     pub transitions: BTreeMap<JobStatus, String>,
     /// What the caller should know although nothing failed.
     pub warnings: Vec<Warning>,
-    /// The RFC's tasks.
+    /// The download and copy tasks.
     pub tasks: Vec<TaskView>,
     /// Log index of the last recorded change of this job: pass it as `since` of a long poll. Live figures (byte
     /// counts, rates, objects done, `running`, `waiting_for`) change without it.
@@ -150,7 +150,7 @@ pub struct Warning {
     pub detail: String,
 }
 
-/// The kind of a task, by the RFC's names.
+/// The kind of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub enum TaskType {
     /// Initial acquisition.

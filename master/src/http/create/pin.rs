@@ -1,18 +1,17 @@
 //! Validates a pin request, and resolves its source or manifest in the same way as a job's.
 
-use super::{MAX_SEEDS, parsers, read_json, source};
+use super::{MAX_SEEDS, parsers, source};
 use crate::{
     caller::Access,
     context::MasterContext,
     http::error::ApiError,
     intake::{self, Caller, Inline, Parsed, Seeding, SlowListings, put_blobs},
+    request::{MAX_SOURCE_REQUEST_BYTES, PinRequest, json::read_json},
     work::at_most,
 };
 use bytes::Bytes;
 use mooncake_proto::{
-    api::{
-        CreateJobRequest, ListRequest, ListSource, ManifestSpec, ModelSpec, PinSpec, Warning, parse_pin_name,
-    },
+    api::{CreateJobRequest, ListRequest, ListSource, ManifestSpec, PinSpec, Warning, parse_pin_name},
     ids::{ModelRef, NodeId},
     manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
     names::is_subset,
@@ -31,56 +30,6 @@ const MAX_SELECTOR_BYTES: usize = 4096;
 const MAX_FILTERS: usize = 32;
 /// Job validation requires a seed and a target, but a pin's nodes are chosen later.
 const PLACEHOLDER_NODE: &str = "pin:1";
-
-/// Creates or updates a pin. With neither `source` nor `manifest`, only the settings of an existing pin change.
-// The released `ApplyPin` cannot gain fields, and flattening it would lose the position of errors.
-#[derive(serde::Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(as = ApplyPin)]
-pub(in crate::http) struct PinRequest {
-    /// 1 to 63 of `a-z 0-9 . _ -`, starting with a letter or digit.
-    #[schema(pattern = "^[a-z0-9][a-z0-9._-]{0,62}$")]
-    name: String,
-    /// Replaces all of the pin's settings.
-    settings: PinSpec,
-    /// A source as in a job. It is listed once, during this request.
-    source: Option<String>,
-    /// Glob patterns of the source's files to pin. Default: all files.
-    #[serde(default)]
-    include: Vec<String>,
-    /// Glob patterns of the source's files to skip.
-    #[serde(default)]
-    exclude: Vec<String>,
-    /// Keep one format of the source's weights: `auto`, a format such as `safetensors`, or `gguf:Q4_K_M`.
-    weights: Option<String>,
-    /// The text of a detached OpenSSF signature of the source, at most 256 KiB. It is staged as `model.sig`.
-    signature: Option<String>,
-    /// The version to send deltas against. Default: the pin's current version.
-    base: Option<ModelRef>,
-    /// The options that selected the files of `manifest`, such as `--weights auto`. An update warns if it drops them.
-    #[serde(default)]
-    filters: Vec<String>,
-    /// Keep the source's `.git` and `.cache/huggingface`.
-    #[serde(default)]
-    keep_metadata: bool,
-    /// Overrides parts of the name that is derived from the source.
-    #[serde(default)]
-    model: ModelSpec,
-    /// The files, instead of a source.
-    manifest: Option<ManifestSpec>,
-    /// Refuse a change unless the pin has this generation. 0 means that it must not exist.
-    if_generation: Option<u64>,
-    /// Report the outcome, and change nothing.
-    #[serde(default)]
-    dry_run: bool,
-    /// Accept a version with missing shards or Git LFS pointers.
-    #[serde(default)]
-    allow_incomplete: bool,
-    /// Never evict the last copy of a version that fell out of `keep`. Default: unchanged, or false for a new pin.
-    keep_last_copy: Option<bool>,
-    /// The program that manages the pin. It is set at creation, and every update must repeat it.
-    owner: Option<String>,
-}
 
 /// A valid request.
 pub(in crate::http) struct ResolvedPin {
@@ -144,10 +93,10 @@ impl ResolvedPin {
                     "include, exclude, weights, signature, keep_metadata and model require a source",
                 );
             }
-            (Some(_), None) if body_bytes > source::MAX_REQUEST_BYTES => {
+            (Some(_), None) if body_bytes > MAX_SOURCE_REQUEST_BYTES => {
                 return invalid(&format!(
                     "a request with a source has at most {} bytes",
-                    source::MAX_REQUEST_BYTES
+                    MAX_SOURCE_REQUEST_BYTES
                 ));
             }
             (Some(source), None) => {

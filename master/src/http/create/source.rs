@@ -3,13 +3,14 @@
 //! Nothing is stored or acknowledged until the listing is complete. If the node dies, another one is asked. If the
 //! leader dies, the request is forwarded or retried like any other.
 
-use super::{existing_job, job_id, read_json, submit};
+use super::{existing_job, job_id, submit};
 use crate::{
     caller::Access,
     context::MasterContext,
     http::error::ApiError,
     intake::{self, Caller, Seeding, SlowListings},
     placement::is_path,
+    request::SourceJob,
 };
 use axum::response::Response;
 use mooncake_files::{
@@ -17,39 +18,16 @@ use mooncake_files::{
     signature::{REFUSAL, Signature},
 };
 use mooncake_proto::{
-    api::{CreateJobRequest, ListRequest, ListSource, SourceJobRequest},
-    digest::Digest,
-    ids::{JobId, ModelRef, NodeId},
+    api::{CreateJobRequest, ListRequest, ListSource},
+    ids::{JobId, NodeId},
     manifest::{MAX_DETACHED_SIGNATURE_BYTES, MAX_URL_BYTES},
     text::cut,
 };
 use mooncake_state::{JobIntent, State};
 use std::sync::Arc;
 
-/// Largest source request.
-pub(super) const MAX_REQUEST_BYTES: usize = 512 << 10;
 pub(super) const TARGETS_ADVICE: &str =
     "give either target_nodes, or selector and/or count (\"selector\": {} matches every node)";
-
-/// The fields that the released [`SourceJobRequest`] cannot gain.
-#[derive(serde::Deserialize)]
-struct Added {
-    weights: Option<String>,
-    base: Option<ModelRef>,
-    signature: Option<String>,
-}
-
-fn read(body: &[u8]) -> Result<(SourceJobRequest, Added), ApiError> {
-    let mut added: Added = read_json(body)?;
-    let mut fields: serde_json::Map<_, _> = read_json(body)?;
-    let request = match ["weights", "base", "signature"].map(|name| fields.remove(name)) {
-        [None, None, None] => read_json(body)?,
-        _ => read_json(&serde_json::to_vec(&fields).expect("plain data"))?,
-    };
-    added.weights = check_weights(added.weights)?;
-    check_signature(added.signature.as_deref())?;
-    Ok((request, added))
-}
 
 pub(super) fn check_signature(text: Option<&str>) -> Result<(), ApiError> {
     let why = match text {
@@ -77,23 +55,16 @@ pub(super) async fn create(
     ctx: &Arc<MasterContext>,
     listings: &SlowListings,
     access: &Access,
-    body: &[u8],
+    mut request: SourceJob,
     generated_id: &JobId,
 ) -> Result<Response, ApiError> {
-    let (
-        mut request,
-        Added {
-            weights,
-            base,
-            signature,
-        },
-    ) = read(body)?;
-    // Neither is part of the request's digest.
-    let (given_id, dry_run) = (request.job_id.take(), std::mem::take(&mut request.dry_run));
+    request.weights = check_weights(request.weights)?;
+    check_signature(request.signature.as_deref())?;
+    let (given_id, dry_run) = (request.job_id.take(), request.dry_run);
     let job = job_id(given_id.as_deref(), generated_id)?;
     check_source(access, &request.source)?;
     let extra_seeds = super::extra_seeds(request.seeds)?;
-    let request_digest = digest(&request, weights.as_deref(), signature.as_deref());
+    let request_digest = request.digest();
     if !dry_run && let Some(response) = existing_job(ctx, access, &job, request_digest) {
         return response;
     }
@@ -113,7 +84,11 @@ pub(super) async fn create(
         targets: &matching,
     };
     let mut list = ListSource::default();
-    (list.weights, list.signature, list.scope) = (weights, signature, access.scope().cloned());
+    (list.weights, list.signature, list.scope) = (
+        request.weights.take(),
+        request.signature.take(),
+        access.scope().cloned(),
+    );
     list.request = ListRequest {
         source: request.source.clone(),
         include: request.include.clone(),
@@ -145,7 +120,7 @@ pub(super) async fn create(
     let mut parsed = intake::parse_listing(ctx, listing, create).await?;
     parsed.authorize(ctx, access).await?;
     parsed.set_seeds(seeds, extra_seeds);
-    parsed.set_base(&ctx.consensus.state(), access, base);
+    parsed.set_base(&ctx.consensus.state(), access, request.base);
     if intent.any_seed && !is_path(&request.source) {
         parsed.prefer_seed_with_base(ctx);
     }
@@ -161,25 +136,10 @@ pub(super) fn check_source(access: &Access, source: &str) -> Result<(), ApiError
     access.check_sources([source.trim()].into_iter())
 }
 
-/// Identifies the request rather than its listing, so a retry finds its job even if the source has changed. Fields
-/// with default values are omitted, so adding a field keeps stored digests valid.
-fn digest(request: &SourceJobRequest, weights: Option<&str>, signature: Option<&str>) -> Digest {
-    let defaults = serde_json::json!(SourceJobRequest::default());
-    let mut fields = serde_json::json!(request);
-    fields["weights"] = weights.into();
-    fields["signature"] = signature.into();
-    fields
-        .as_object_mut()
-        .expect("a struct")
-        .retain(|name, value| defaults[name] != *value);
-    fields.sort_all_objects();
-    Digest::sha256(fields.to_string().as_bytes())
-}
-
 /// The nodes that the request allows as targets.
 fn matching_nodes(
     ctx: &MasterContext,
-    request: &SourceJobRequest,
+    request: &SourceJob,
     intent: &JobIntent,
 ) -> Result<Vec<NodeId>, ApiError> {
     if request.target_nodes.is_some() == intent.selector.is_some() {

@@ -1,11 +1,11 @@
 //! Bodies of requests: what is refused, and how it is said.
 
-use super::{json::MAX_UNKNOWN_MEMBERS, *};
-use crate::intake::kept_priority;
+use super::*;
+use crate::{compat::kept_priority, request::json::MAX_UNKNOWN_MEMBERS};
 use mooncake_proto::api::ProblemCode;
 
 fn json_error(body: &[u8]) -> String {
-    let error = parse_json(body).unwrap_err();
+    let error = JobRequest::parse(body).unwrap_err();
     assert_eq!(error.problem().code, ProblemCode::InvalidJson);
     error.problem().detail.clone()
 }
@@ -29,7 +29,13 @@ fn errors_name_place_and_position() {
         assert!(detail.contains(words), "{detail}");
     }
     // Syntax has no pointer of its own; a wrong type has, escaped, and what it repeats is bounded.
-    assert!(parse_json(b"{} x").unwrap_err().problem().errors.is_empty());
+    assert!(
+        JobRequest::parse(b"{} x")
+            .unwrap_err()
+            .problem()
+            .errors
+            .is_empty()
+    );
     let long = "x".repeat(1 << 20);
     for (body, pointer, code) in [
         (
@@ -51,7 +57,7 @@ fn errors_name_place_and_position() {
         (r#"[]"#, "", "wrong_type"),
         (r#"{"job_id": "a", "job_id": "b"}"#, "/job_id", "duplicate_member"),
     ] {
-        let error = parse_json(body.as_bytes()).unwrap_err();
+        let error = JobRequest::parse(body.as_bytes()).unwrap_err();
         let problem = error.problem();
         let [fault] = &problem.errors[..] else {
             panic!("{problem:?}")
@@ -67,9 +73,10 @@ fn errors_name_place_and_position() {
 
 #[test]
 fn unknown_members_are_warnings_with_pointers() {
-    let (_, warnings) =
-        parse_json(br#"{"extra/a": 1, "manifest": {"files": [{"x~y": null}]}, "policy": {"retries": 2}}"#)
-            .unwrap();
+    let (_, warnings) = JobRequest::parse(
+        br#"{"extra/a": 1, "manifest": {"files": [{"x~y": null}]}, "policy": {"retries": 2}}"#,
+    )
+    .unwrap();
     let pointers: Vec<_> = warnings.iter().map(|w| w.pointer.as_deref().unwrap()).collect();
     assert_eq!(
         pointers,
@@ -82,12 +89,12 @@ fn unknown_members_are_warnings_with_pointers() {
             .collect::<Vec<_>>()
             .join(",")
     );
-    let (_, warnings) = parse_json(many.as_bytes()).unwrap();
+    let (_, warnings) = JobRequest::parse(many.as_bytes()).unwrap();
     assert_eq!(warnings.len(), MAX_UNKNOWN_MEMBERS + 1);
     assert!(warnings.last().unwrap().detail.starts_with("30 more"));
     // They are kept in the log and in every snapshot: their size is bounded too.
     let long = format!("{{\"{}\": 1}}", "~".repeat(1 << 20));
-    let (_, warnings) = parse_json(long.as_bytes()).unwrap();
+    let (_, warnings) = JobRequest::parse(long.as_bytes()).unwrap();
     let pointer = warnings[0].pointer.as_deref().unwrap();
     assert!(
         pointer.chars().count() <= 201 && pointer.ends_with('…'),
@@ -100,8 +107,8 @@ fn unknown_members_are_warnings_with_pointers() {
 fn a_policy_is_no_part_of_what_a_request_means() {
     let body = include_bytes!("../../../../proto/tests/data/rfc_example.json");
     let parsed = |require_checksums| match parse(body, ValidateOptions { require_checksums }) {
-        Ok(parsed) => parsed,
-        Err(_) => panic!("it has no fault of its own"),
+        Ok(Body::Manifest(parsed)) => parsed,
+        _ => panic!("it has no fault of its own"),
     };
     let (lenient, strict) = (parsed(false), parsed(true));
     assert!(lenient.policy_faults.is_empty());

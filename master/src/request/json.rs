@@ -1,8 +1,8 @@
 //! Reads JSON bodies, with errors and warnings that point at the field.
 
-use crate::http::error::ApiError;
+use crate::problem::ApiError;
 use mooncake_proto::{
-    api::{CreateJobRequest, ProblemCode, Warning},
+    api::{ProblemCode, Warning},
     manifest::Fault,
     text::cut,
 };
@@ -10,10 +10,10 @@ use serde::de::DeserializeOwned;
 use std::fmt::Write;
 
 /// Unknown members named in warnings; the rest is counted.
-pub(super) const MAX_UNKNOWN_MEMBERS: usize = 20;
+pub(crate) const MAX_UNKNOWN_MEMBERS: usize = 20;
 
 /// Reads a small body. Errors name the field.
-pub(in crate::http) fn read_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
+pub(crate) fn read_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let mut json = serde_json::Deserializer::from_slice(bytes);
     let value = serde_path_to_error::deserialize(&mut json)
         .map_err(|error| invalid_json(error.inner(), &error_pointer(error.path())))?;
@@ -22,7 +22,7 @@ pub(in crate::http) fn read_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T,
 }
 
 /// Reads JSON; members that nobody knows become warnings.
-pub(super) fn parse_json(bytes: &[u8]) -> Result<(CreateJobRequest, Vec<Warning>), ApiError> {
+pub(super) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Vec<Warning>), ApiError> {
     let mut json = serde_json::Deserializer::from_slice(bytes);
     let mut track = serde_path_to_error::Track::new();
     let mut unknown = Vec::new();
@@ -43,7 +43,7 @@ pub(super) fn parse_json(bytes: &[u8]) -> Result<(CreateJobRequest, Vec<Warning>
             }
         },
     );
-    let parsed = parsed.and_then(|request: CreateJobRequest| json.end().map(|()| request));
+    let parsed = parsed.and_then(|request: T| json.end().map(|()| request));
     let request = parsed.map_err(|error| invalid_json(&error, &error_pointer(&track.path())))?;
     if more > 0 {
         let detail = format!("{more} more members are not known and were ignored");
