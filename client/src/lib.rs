@@ -5,6 +5,7 @@ mod activity;
 pub mod budget;
 mod catalog;
 mod checksum;
+mod compat;
 pub mod config;
 pub mod executor;
 #[doc(hidden)]

@@ -124,6 +124,10 @@ impl Transfer for Mover {
         Box::pin(source::access::check(source, self.allow.clone()))
     }
 
+    fn allowed_sources(&self) -> String {
+        self.allow.summary()
+    }
+
     fn read_signature(&self, source: String, size_bytes: u64) -> Boxed<Result<bytes::Bytes, TaskFailure>> {
         let (allow, config) = (self.allow.clone(), self.source_config.clone());
         Box::pin(async move { source::read_signature(&source, size_bytes, &allow, &config).await })

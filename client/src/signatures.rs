@@ -23,6 +23,7 @@ use mooncake_files::signature::{self, Error, Signature, known_digest};
 use mooncake_proto::{
     api::{CommitTree, TreeFile},
     digest::Digest,
+    failure::Code,
     manifest::{Checksum, Manifest, ManifestFile, SIGNATURE_FILE},
     text::cut,
 };
@@ -181,7 +182,7 @@ impl Verifier {
             let result = signature.check([(&*artifact.manifest().files[index].path, Some(found))]);
             // Another seed would find the same, after another whole download.
             result.map_err(|error| TaskFailure {
-                code: "checksum_mismatch".into(),
+                code: Code::ChecksumMismatch.name().into(),
                 ..refusal(error)
             })
         };
@@ -280,7 +281,7 @@ fn read_blocks(
             artifact.suspect(block);
             let path = &artifact.manifest().files[index].path;
             let message = format!("cannot read {path:?} to check its signature. Check the disk");
-            return Err(TaskFailure::retryable("disk_error", message));
+            return Err(TaskFailure::transient(Code::DiskError, message));
         }
     }
     Ok(())

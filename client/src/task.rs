@@ -1,6 +1,7 @@
 //! What every task of this node has in common, whatever moves its bytes: how it fails and what it counts.
 
 use crate::store::Artifact;
+use mooncake_proto::failure::Code;
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
@@ -23,7 +24,7 @@ pub async fn quiet(tracker: &TaskTracker, artifact: &Artifact, within: Duration)
 
 /// Why a task ended without success. Reported to the master and shown to a person, so that the message says
 /// what failed, where, why and what to do next; it never holds a secret (URLs are redacted before they get
-/// here).
+/// here). It names no other model or source either, because scoped tokens see it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message} [{code}]")]
 pub struct TaskFailure {
@@ -54,6 +55,24 @@ impl TaskFailure {
         }
     }
 
+    /// [`TaskFailure::retryable`] with a typed code.
+    pub(crate) fn transient(code: Code, message: impl Into<String>) -> Self {
+        Self::retryable(code.name(), message)
+    }
+
+    /// [`TaskFailure::permanent`] with a typed code.
+    pub(crate) fn fatal(code: Code, message: impl Into<String>) -> Self {
+        Self::permanent(code.name(), message)
+    }
+
+    pub(crate) fn is(&self, code: Code) -> bool {
+        self.code == code.name()
+    }
+
+    pub(crate) fn is_any(&self, codes: &[Code]) -> bool {
+        codes.iter().any(|code| self.is(*code))
+    }
+
     /// The task was told to stop: not a fault of anybody. What was verified stays on the disk.
     pub fn canceled() -> Self {
         Self::permanent(
@@ -69,7 +88,7 @@ impl TaskFailure {
 }
 
 /// [`TaskFailure::code`] of a canceled task.
-pub const CODE_CANCELED: &str = "canceled";
+pub const CODE_CANCELED: &str = Code::Canceled.name();
 
 /// Runs what blocks away from the runtime's workers. A panic in it becomes a failure of the task.
 pub(crate) async fn blocking<T: Send + 'static>(
@@ -81,8 +100,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 pub(crate) fn internal(what: &str) -> TaskFailure {
-    TaskFailure::retryable(
-        "internal_error",
+    TaskFailure::transient(
+        Code::InternalError,
         format!(
             "a fault in mooncake_client ended the task ({what}); its log has the details, please report it"
         ),

@@ -15,15 +15,15 @@ use mooncake_proto::{
 use reqwest::{Client, Method, StatusCode};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
-    sync::atomic::{AtomicUsize, Ordering},
+    error::Error,
+    io,
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
     time::{Duration, Instant},
 };
 use url::Url;
 
 /// Path of the job collection.
 pub(crate) const JOBS: [&str; 4] = ["api", "v1", "model-distribution", "jobs"];
-/// Part of the error text for every certificate that rustls rejects.
-pub(crate) const BAD_CERTIFICATE: &str = "invalid peer certificate";
 /// Entries requested per page.
 pub(crate) const PAGE: u32 = 100;
 /// Times the list of endpoints is gone through: enough to outlast an election.
@@ -50,6 +50,8 @@ struct Endpoint {
     client: Client,
     /// The token, if any.
     headers: reqwest::header::HeaderMap,
+    /// The last request failed on its certificate.
+    is_untrusted: AtomicBool,
 }
 
 /// What one endpoint made of a request.
@@ -118,6 +120,7 @@ impl Api {
                     base: base.clone(),
                     client: client.clone(),
                     headers: credentials.headers.clone(),
+                    is_untrusted: AtomicBool::new(false),
                 }
             })
             .collect();
@@ -133,6 +136,13 @@ impl Api {
         self.endpoints
             .iter()
             .map(|endpoint| (&endpoint.base, &endpoint.client))
+    }
+
+    /// Whether the last request to each endpoint failed on its certificate.
+    pub(crate) fn is_untrusted(&self) -> bool {
+        self.endpoints
+            .iter()
+            .all(|endpoint| endpoint.is_untrusted.load(Ordering::Relaxed))
     }
 
     /// Adds the token to a request.
@@ -316,7 +326,13 @@ impl Endpoint {
                 .header("content-type", "application/json")
                 .body(body.to_vec());
         }
-        let mut answer = match request.send().await {
+        let sent = request.send().await;
+        let error = sent.as_ref().err().and_then(|error| tls_error(error));
+        self.is_untrusted.store(
+            matches!(error, Some(rustls::Error::InvalidCertificate(_))),
+            Ordering::Relaxed,
+        );
+        let mut answer = match sent {
             Ok(answer) => answer,
             Err(e) => return Tried::Next(describe(e), None),
         };
@@ -395,19 +411,27 @@ impl Endpoint {
 
 /// Why a request failed, with the remedy for common TLS mistakes.
 fn describe(error: reqwest::Error) -> String {
-    // reqwest exposes the rustls error only as text.
-    const REMEDIES: [(&str, &str); 4] = [
-        (
-            "not valid for name",
-            ". Use a listed name, or add this one with `mooncakectl certs issue`",
-        ),
-        ("certificate expired", ". Renew it with `mooncakectl certs issue`"),
-        (BAD_CERTIFICATE, ". Pass the cluster's ca.crt with --ca-file"),
-        ("InvalidContentType", ". This port does not use TLS; use http://"),
-    ];
-    let cause = chain(&error.without_url());
-    let remedy = REMEDIES.iter().find(|(text, _)| cause.contains(text));
-    cause + remedy.map_or("", |(_, remedy)| remedy)
+    use rustls::{CertificateError::*, Error::*, InvalidMessage::InvalidContentType};
+    let remedy = match tls_error(&error) {
+        Some(InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => {
+            ". Use a listed name, or add this one with `mooncakectl certs issue`"
+        }
+        Some(InvalidCertificate(Expired | ExpiredContext { .. })) => {
+            ". Renew it with `mooncakectl certs issue`"
+        }
+        Some(InvalidCertificate(_)) => ". Pass the cluster's ca.crt with --ca-file",
+        Some(InvalidMessage(InvalidContentType)) => ". This port does not use TLS; use http://",
+        _ => "",
+    };
+    chain(&error.without_url()) + remedy
+}
+
+fn tls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
+    match error.downcast_ref::<io::Error>() {
+        // Its `source` skips the error that it wraps.
+        Some(wrapper) => tls_error(wrapper.get_ref()?),
+        None => error.downcast_ref().or_else(|| tls_error(error.source()?)),
+    }
 }
 
 fn judge<T: DeserializeOwned>(status: StatusCode, body: &[u8], after: Option<Duration>) -> Tried<T> {

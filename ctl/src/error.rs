@@ -122,11 +122,6 @@ fn problem_text(problem: &Problem) -> String {
             " {}. Pass a valid token with --token-file FILE, or set MOONCAKE_TOKEN_FILE or MOONCAKE_TOKEN",
             escape(&problem.detail)
         ),
-        // Refusals for other reasons than the role bring their own remedy.
-        ProblemCode::Forbidden if problem.detail.contains("has the role") => format!(
-            " {}. An admin can issue another token with 'mooncakectl token create NAME --role ROLE'",
-            escape(&problem.detail)
-        ),
         _ => format!(" {}", escape(&problem.detail)),
     };
     let text = format!(

@@ -3,7 +3,7 @@
 mod reason;
 
 use crate::{
-    api::{Api, BAD_CERTIFICATE},
+    api::Api,
     cli::{Cli, ModelName},
     error::Failure,
     output::waiting::without_digits,
@@ -142,13 +142,16 @@ async fn ask(url: &Url, api: &Api, name: &ModelName, limit: Duration) -> Result<
             return Ok(locate(catalog, &root, name));
         }
         // The second line has the address and the cause; the others are about masters.
-        Ok(Err(Failure::Unreachable(text))) => text.lines().nth(1).unwrap_or(&text).trim().to_owned(),
+        Ok(Err(Failure::Unreachable(text))) => {
+            let cause = text.lines().nth(1).unwrap_or(&text).trim();
+            if api.is_untrusted() {
+                return Err(Failure::Unreachable(format!("cannot trust the node at {cause}")));
+            }
+            cause.to_owned()
+        }
         Ok(Err(failure)) => return Err(failure),
         Err(_) => format!("{url}: no response"),
     };
-    if cause.contains(BAD_CERTIFICATE) {
-        return Err(Failure::Unreachable(format!("cannot trust the node at {cause}")));
-    }
     Ok(Lookup::Failed(format!(
         "cannot reach the node at {cause}. Check --node, or use --root"
     )))

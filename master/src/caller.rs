@@ -9,7 +9,7 @@ use mooncake_proto::{
     text::cut,
     time::rfc3339,
 };
-use mooncake_state::{Author, Command, Pin, Restriction, State};
+use mooncake_state::{Author, Cause, Command, Pin, Restriction, State};
 use parking_lot::Mutex;
 use std::sync::{
     Arc,
@@ -94,6 +94,19 @@ impl Access {
     /// Whatever the caller does not see must look as if it did not exist.
     pub fn sees(&self, model: &ModelRef) -> bool {
         self.scope().is_none_or(|scope| scope.has_model(&model.model_id))
+    }
+
+    /// Adds an error's private detail to its message, unless the caller has a scope. No detail reaches a caller otherwise.
+    pub fn disclose(&self, message: &mut String, cause: Option<&Cause>) {
+        if let (Some(cause), None) = (cause, self.scope()) {
+            *message += &cause.private_detail;
+        }
+    }
+
+    /// [`Access::disclose`] for a refused request.
+    pub fn explain(&self, mut error: ApiError) -> ApiError {
+        self.disclose(&mut error.problem.detail, error.cause.take().as_deref());
+        error
     }
 
     pub fn sees_pin(&self, pin: &Pin) -> bool {

@@ -6,7 +6,7 @@ use mooncake_proto::{
     manifest::{Fault, Faults},
     text::cut,
 };
-use mooncake_state::Reply;
+use mooncake_state::{Cause, Reply};
 
 /// Marks a response (as an extension) that another master may answer better: this one lost the leadership
 /// while it served the request.
@@ -23,6 +23,8 @@ pub(crate) struct ApiError {
     pub elsewhere: Option<Elsewhere>,
     /// The applied index of the state that refused it.
     pub read_at: Option<u64>,
+    /// Set if a node's failure is behind it.
+    pub cause: Option<Box<Cause>>,
 }
 
 impl ApiError {
@@ -31,6 +33,7 @@ impl ApiError {
             problem: Box::new(Problem::new(code, detail)),
             elsewhere: None,
             read_at: None,
+            cause: None,
         }
     }
 

@@ -108,7 +108,7 @@ pub(crate) async fn propose_chain(ctx: &MasterContext, chain: Vec<Command>) -> O
 /// What is reported of an attempt whose own report does not fit into the log. `None`: it was no such report, or it is
 /// this one already.
 fn too_large(command: &Command, error: &str) -> Option<Command> {
-    let report = match command {
+    let report = match command.inner() {
         Command::Seal { report, .. } | Command::ReportStaged { report, .. } => report,
         Command::ReportFailed { report, failure, .. } if failure.code != REPORT_TOO_LARGE => report,
         _ => return None,
@@ -150,7 +150,7 @@ fn log_applied(ctx: &MasterContext, command: &Command) {
     if let Some(create) = command.created() {
         tracing::info!(job = %create.job, model = %create.model, seed = %create.seed, targets = create.targets.len(), "job created");
     }
-    match command {
+    match command.inner() {
         // A node that says goodbye is only suspected if a job has come to need it meanwhile.
         Command::SetNodeStatus { node, reason, .. } => {
             match ctx.consensus.state().node(node).map(|n| n.status) {
@@ -231,7 +231,7 @@ fn log_applied(ctx: &MasterContext, command: &Command) {
 fn chains(commands: Vec<Command>) -> BTreeMap<String, Vec<Command>> {
     let mut chains: BTreeMap<String, Vec<Command>> = BTreeMap::new();
     for command in commands {
-        let key = match &command {
+        let key = match command.inner() {
             Command::AuthoriseAcquire { model, .. } | Command::AuthoriseReplicate { model, .. } => {
                 format!("m {model}")
             }

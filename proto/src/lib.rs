@@ -17,6 +17,7 @@ pub mod backup;
 pub mod catalog;
 pub mod codec;
 pub mod digest;
+pub mod failure;
 #[cfg(feature = "net")]
 pub mod hello;
 #[cfg(feature = "net")]
@@ -30,6 +31,8 @@ pub mod pb;
 pub mod scope;
 pub mod text;
 pub mod time;
+#[doc(hidden)]
+pub mod wire;
 
 /// The protocol version that this build speaks; it also speaks [`PROTOCOL_VERSION_MIN`].
 pub const PROTOCOL_VERSION: u32 = 1;
@@ -59,8 +62,8 @@ pub const MAX_PULLS: usize = 32;
 /// Longest time that a node spends on one listing.
 pub const LISTING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1800);
 /// Failure code: a copy that was staged is damaged or absent.
-pub const COPY_LOST: &str = "copy_lost";
+pub const COPY_LOST: &str = failure::Code::CopyLost.name();
 /// Failure code: the node has trusted keys, and none of them has signed the model as it is.
-pub const SIGNATURE_REFUSED: &str = "signature_refused";
+pub const SIGNATURE_REFUSED: &str = failure::Code::SignatureRefused.name();
 /// The versions that a node offers its peers as the base of deltas.
 pub const MAX_BASES: usize = 4;

@@ -157,7 +157,8 @@ impl Place {
     }
 }
 
-/// An error text up to the part that can name any team's models or sources. Released nodes write these texts too.
+/// The error of a node up to release 0.2.0, without the part that can name any team's models or sources. Later nodes
+/// report that part separately.
 pub fn without_foreign_details(text: &str) -> &str {
     let starts = [LAST_COPIES, ALLOWED_NOW]
         .into_iter()

@@ -279,7 +279,7 @@ fn deleted_by(command: &Command) -> Option<&ModelRef> {
 
 /// The report in a command, if it is one of a running attempt.
 fn report_of(command: &Command) -> Option<&ReportId> {
-    match command {
+    match command.inner() {
         Command::Seal { report, .. }
         | Command::ReportStaged { report, .. }
         | Command::ReportFailed { report, .. }

@@ -97,10 +97,13 @@ impl Shared {
         Ok(progress)
     }
 
-    /// The remedy to append to an error, after [`Shared::reclaim`] has freed too little.
-    pub(super) fn space_advice(&self) -> String {
+    /// The remedy to append to an error, after [`Shared::reclaim`] has freed too little, and its private detail.
+    pub(super) fn space_advice(&self) -> (String, String) {
         if !self.store.evicts() {
-            return ". To delete unused models automatically, enable --evict".into();
+            return (
+                ". To delete unused models automatically, enable --evict".into(),
+                String::new(),
+            );
         }
         let last_copies = self.reclaimer.response.borrow().last_copies.clone();
         let names = Vec::from_iter(
@@ -108,13 +111,14 @@ impl Shared {
                 .into_iter()
                 .map(|model| ModelRef::from(model).to_string()),
         );
-        let advice = match names.is_empty() {
-            true => ". See `mooncakectl models get`".into(),
-            false => format!("{}{}", mooncake_proto::scope::LAST_COPIES, names.join(", ")),
-        };
-        format!(
-            ". Eviction cannot free enough: it keeps last copies and models that are pinned or in use{advice}"
-        )
+        let why = ". Eviction cannot free enough: it keeps last copies and models that are pinned or in use";
+        match names.is_empty() {
+            true => (format!("{why}. See `mooncakectl models get`"), String::new()),
+            false => (
+                why.into(),
+                format!("{}{}", mooncake_proto::scope::LAST_COPIES, names.join(", ")),
+            ),
+        }
     }
 
     /// What keeps a published copy from eviction, as far as this node knows. Blocking.

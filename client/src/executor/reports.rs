@@ -19,6 +19,7 @@ use mooncake_proto::{
     manifest::Seal,
     pb::session as pb,
     scope::Scope,
+    wire::session as wire,
 };
 use parking_lot::Mutex;
 use std::{
@@ -55,6 +56,8 @@ pub struct Live {
     pub(crate) limit: OnceLock<Arc<Rate>>,
     /// See [`super::Extras::scope`].
     pub(crate) scope: OnceLock<Arc<Scope>>,
+    /// The part of its failure that can name other teams' models or sources.
+    pub(crate) private_detail: OnceLock<String>,
     /// Peers that were left, newest last. Held for a push or a copy only.
     bad_sources: Mutex<VecDeque<pb::BadSource>>,
 }
@@ -109,7 +112,7 @@ struct Entry {
     /// While it has not ended: an artifact must not be kept open by a report.
     live: Option<Arc<Live>>,
     /// The last numbers, once `live` is gone.
-    frozen: Option<Box<pb::TaskReport>>,
+    frozen: Option<Box<wire::TaskReport>>,
     /// Of the last change of outcome; see [`Cursor`].
     version: u64,
 }
@@ -132,13 +135,13 @@ impl Entry {
         }))
     }
 
-    fn report(&self, model: &ModelRef) -> pb::TaskReport {
+    fn report(&self, model: &ModelRef) -> wire::TaskReport {
         if let Some(frozen) = &self.frozen {
             return (**frozen).clone();
         }
         let live = self.live.as_deref();
         let (fetched_bytes, refetched_bytes) = live.map_or((0, 0), |l| l.counters.load());
-        let mut report = pb::TaskReport {
+        let mut report = wire::TaskReport {
             model: Some(model.clone().into()),
             generation: self.generation,
             fence: Some(self.fence.into()),
@@ -177,7 +180,11 @@ impl Entry {
                 pb::TaskOutcome::Staged
             }
             Outcome::Failed(failure) => {
-                report.failure = Some(wire_failure(failure));
+                let detail = live.and_then(|live| live.private_detail.get());
+                report.failure = Some(wire::Failure {
+                    private_detail: detail.cloned().unwrap_or_default(),
+                    ..wire_failure(failure)
+                });
                 pb::TaskOutcome::Failed
             }
         };
@@ -189,7 +196,7 @@ impl Entry {
 /// Longest message of a failure, in bytes: a report must fit a frame with many others.
 const MAX_FAILURE_MESSAGE_BYTES: usize = 4096;
 
-pub(crate) fn wire_failure(failure: &TaskFailure) -> pb::Failure {
+pub(crate) fn wire_failure(failure: &TaskFailure) -> wire::Failure {
     let mut message = failure.message.clone();
     if message.len() > MAX_FAILURE_MESSAGE_BYTES {
         let end = (0..=MAX_FAILURE_MESSAGE_BYTES)
@@ -199,17 +206,18 @@ pub(crate) fn wire_failure(failure: &TaskFailure) -> pb::Failure {
         message.truncate(end);
         message.push('…');
     }
-    pb::Failure {
+    wire::Failure {
         code: failure.code.clone(),
         message,
         retryable: failure.retryable,
+        private_detail: String::new(),
     }
 }
 
 #[derive(Debug, Default)]
 struct Inner {
     entries: BTreeMap<ModelRef, Entry>,
-    refusals: VecDeque<pb::TaskReport>,
+    refusals: VecDeque<wire::TaskReport>,
     /// Attempts that an order stopped, oldest first by version: they must not start again.
     revoked: HashMap<ModelRef, (u64, Current)>,
     version: u64,
@@ -280,7 +288,7 @@ impl Default for Reports {
 #[derive(Debug, Default)]
 pub struct Cursor {
     version: u64,
-    said: HashMap<ModelRef, pb::TaskReport>,
+    said: HashMap<ModelRef, wire::TaskReport>,
 }
 
 impl Reports {
@@ -463,7 +471,7 @@ impl Reports {
 
     /// What is due since `cursor`: outcomes that changed, and progress that differs from what was said last.
     /// The second value: whether any task is live, so that it pays to ask again soon.
-    pub fn due(&self, cursor: &mut Cursor) -> (Vec<pb::TaskReport>, bool) {
+    pub(crate) fn take_due(&self, cursor: &mut Cursor) -> (Vec<wire::TaskReport>, bool) {
         let mut inner = self.inner.lock();
         let mut out: Vec<_> = inner.refusals.drain(..).collect();
         let mut any_live = false;

@@ -7,7 +7,7 @@ use crate::{
     task::{TaskFailure, blocking},
 };
 use mooncake_proto::{
-    COPY_LOST,
+    failure::Code,
     ids::ModelRef,
     pb::session::{self as pb, request::Body},
 };
@@ -43,6 +43,11 @@ impl Executor {
         Ok(Vec::new())
     }
 
+    /// What callers without a scope are told beyond the failure's message.
+    pub(crate) fn private_detail(&self, failure: &TaskFailure) -> Option<String> {
+        self.shared.private_detail(failure)
+    }
+
     async fn check(&self, check: pb::Check) -> Result<(), TaskFailure> {
         let (depth, slots) = match check.reread {
             true => (Depth::Full, &self.shared.rereads),
@@ -67,7 +72,7 @@ impl Executor {
                     Err(StoreError::Closed { .. }) => None,
                     other => other.map_err(|error| store_failure(&error))?,
                 };
-                let lost = |reason: &str| TaskFailure::retryable(COPY_LOST, reason);
+                let lost = |reason: &str| TaskFailure::transient(Code::CopyLost, reason);
                 let artifact = artifact.ok_or_else(|| lost("the copy is no longer on the disk"))?;
                 if let Some((reason, _)) = artifact.damage() {
                     return Err(lost(&reason));
@@ -106,8 +111,8 @@ impl Executor {
         let shared = self.shared.clone();
         let artifact = shared.store.find(&inspect.model.unwrap_or_default().into());
         let artifact = artifact.filter(|artifact| artifact.is_published());
-        let artifact =
-            artifact.ok_or_else(|| TaskFailure::retryable(COPY_LOST, "the copy is no longer on the disk"))?;
+        let artifact = artifact
+            .ok_or_else(|| TaskFailure::transient(Code::CopyLost, "the copy is no longer on the disk"))?;
         let signer = match shared.verifier().filter(|_| !inspect.with_manifest) {
             Some(verifier) => tokio::time::timeout(SIGNER_TIMEOUT, verifier.signer(&artifact))
                 .await
@@ -162,11 +167,11 @@ impl Executor {
                     tracing::info!(%model, "not evicting a model that is in use");
                     return Ok(());
                 }
-                let _exclusion = exclusion.map_err(|why| TaskFailure::retryable("delete_failed", why))?;
+                let _exclusion = exclusion.map_err(|why| TaskFailure::transient(Code::DeleteFailed, why))?;
                 let delete = || store.delete(&model, fence);
                 publisher
                     .map_or_else(delete, |publisher| publisher.unlinked(&model, delete))
-                    .map_err(|error| TaskFailure::retryable("delete_failed", error.to_string()))?;
+                    .map_err(|error| TaskFailure::transient(Code::DeleteFailed, error.to_string()))?;
                 tracing::info!(%model, evicted = purge.unless_in_use, "model deleted");
                 Ok(())
             })
@@ -183,5 +188,5 @@ fn stall() -> TaskFailure {
         "no progress for {} s. Check for a hung disk or mount",
         STALL_TIMEOUT.as_secs()
     );
-    TaskFailure::retryable("disk_error", message)
+    TaskFailure::transient(Code::DiskError, message)
 }

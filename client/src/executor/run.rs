@@ -26,6 +26,7 @@ use crate::{
 };
 use mooncake_proto::{
     api::{ListRequest, ListSource},
+    failure::Code,
     ids::ModelRef,
     manifest::{Manifest, Seal, Sources},
 };
@@ -85,6 +86,12 @@ pub struct Shared {
 }
 
 impl Shared {
+    pub(super) fn private_detail(&self, failure: &TaskFailure) -> Option<String> {
+        failure
+            .is(Code::SourceNotAllowed)
+            .then(|| self.transfer.allowed_sources())
+    }
+
     /// Set if the node has trusted keys.
     pub(super) fn verifier(&self) -> Option<&Arc<Verifier>> {
         self.publisher.get()?.verifier()
@@ -137,6 +144,11 @@ impl Task {
         if let Some(artifact) = self.live.artifact.get().filter(|a| a.damage().is_some()).cloned() {
             blocking(move || artifact.abandon_repair()).await?;
         }
+        if let Err(failure) = &ending
+            && let Some(detail) = self.shared.private_detail(failure)
+        {
+            let _ = self.live.private_detail.set(detail);
+        }
         let staged = ending?;
         self.check_repaired().await?;
         Ok(staged)
@@ -181,7 +193,7 @@ impl Task {
                     "no node has an intact copy of {}, and its source is not recorded. Distribute it again",
                     self.model
                 );
-                return Err(TaskFailure::permanent("source_invalid", message));
+                return Err(TaskFailure::fatal(Code::SourceInvalid, message));
             }
             if let Some(share) = self.share.take() {
                 self.collect_shares(&artifact, share, &decoded).await;
@@ -212,8 +224,8 @@ impl Task {
             }
         };
         if own != committed {
-            return Err(TaskFailure::permanent(
-                "source_changed",
+            return Err(TaskFailure::fatal(
+                Code::SourceChanged,
                 format!(
                     "{} was sealed with root {} but this copy, read from its source, has root {}: the source changed \
                      between two downloads; distribute the new content under another revision",
@@ -294,7 +306,7 @@ impl Task {
         }
         let unsealed = || {
             let message = "the copy does not reproduce the seal; another attempt fetches what differs";
-            TaskFailure::retryable("root_mismatch", message)
+            TaskFailure::transient(Code::RootMismatch, message)
         };
         Err(last.as_ref().map_or_else(unsealed, publish_failure))
     }
@@ -356,7 +368,7 @@ impl Task {
         {
             Ok(signer) => tracing::info!(model = %self.model, signer, "signature verified"),
             Err(failure) => {
-                if failure.code == "checksum_mismatch" && !artifact.is_published() {
+                if failure.is(Code::ChecksumMismatch) && !artifact.is_published() {
                     // A retry must not resume these bytes. Should that fail, it refuses them again.
                     let artifact = artifact.clone();
                     let _ = blocking(move || artifact.forget(&Vec::from_iter(0..artifact.blocks().len())))
@@ -399,8 +411,7 @@ impl Task {
             let manifest = Manifest::decode(&layout.manifest).map_err(|_| undecodable("manifest"))?;
             let without = manifest.files.iter().find(|f| require_checksums && !f.checksum.is_digest());
             if let Some(file) = without {
-                return Err(TaskFailure::permanent(
-                    "checksum_required",
+                return Err(TaskFailure::fatal(Code::ChecksumRequired,
                     format!("'{}' of {model} has no SHA-256 checksum, and the masters run with --require-checksums", file.path),
                 ));
             }
@@ -448,15 +459,15 @@ impl Task {
             ..ListRequest::default()
         };
         let unreadable = [
-            "source_not_found",
-            "source_forbidden",
-            "source_refused",
-            "source_untrusted",
-            "source_config",
-            "source_unavailable",
+            Code::SourceNotFound,
+            Code::SourceForbidden,
+            Code::SourceRefused,
+            Code::SourceUntrusted,
+            Code::SourceConfig,
+            Code::SourceUnavailable,
         ];
         match self.shared.transfer.list_source(request).await {
-            Err(failure) if unreadable.contains(&&*failure.code) => Err(failure),
+            Err(failure) if failure.is_any(&unreadable) => Err(failure),
             _ => Ok(()),
         }
     }
@@ -473,7 +484,7 @@ impl Task {
                 "the directory of {} is reserved for a pin's link. Choose another provider or revision",
                 new.model
             );
-            return Err(TaskFailure::permanent("reserved_name", message));
+            return Err(TaskFailure::fatal(Code::ReservedName, message));
         }
         let (mut reclaiming, mut rounds, mut idle_rounds) = (None, 0, 0);
         loop {
@@ -487,7 +498,9 @@ impl Task {
             let shortage = error.shortage_bytes().ok_or_else(|| store_failure(&error))?;
             if rounds == MAX_RECLAIMS || idle_rounds == MAX_IDLE_RECLAIMS {
                 let mut failure = store_failure(&error);
-                failure.message += &self.shared.space_advice();
+                let (advice, last_copies) = self.shared.space_advice();
+                failure.message += &advice;
+                let _ = self.live.private_detail.set(last_copies);
                 return Err(failure);
             }
             let step = async {
@@ -568,8 +581,8 @@ impl Task {
 }
 
 pub(super) fn undecodable(what: &str) -> TaskFailure {
-    TaskFailure::permanent(
-        "order_unreadable",
+    TaskFailure::fatal(
+        Code::OrderUnreadable,
         format!(
             "this node cannot read the order's {what}: is it an older version than the masters? Upgrade mooncake_client"
         ),

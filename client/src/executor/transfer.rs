@@ -5,6 +5,7 @@ use super::reports::Live;
 use crate::{store::Artifact, task::TaskFailure, transport::PeerAddress};
 use mooncake_proto::{
     api::{ListRequest, ListSource, Listing, SourceListing},
+    failure::Code,
     manifest::{Seal, Sources},
 };
 use std::{future::Future, ops::Range, pin::Pin, sync::Arc};
@@ -58,6 +59,11 @@ pub trait Transfer: Send + Sync + 'static {
     fn check_access(&self, _source: String) -> Boxed<Result<(), TaskFailure>> {
         no_sources()
     }
+    /// Continues the refusal of a source with what the node may read.
+    #[doc(hidden)]
+    fn allowed_sources(&self) -> String {
+        String::new()
+    }
     /// Reads a model's signature from its source.
     fn read_signature(&self, _source: String, _size_bytes: u64) -> Boxed<Result<bytes::Bytes, TaskFailure>> {
         no_sources()
@@ -79,8 +85,8 @@ pub trait Transfer: Send + Sync + 'static {
 
 fn no_sources<T>() -> Boxed<Result<T, TaskFailure>> {
     Box::pin(async {
-        Err(TaskFailure::permanent(
-            "source_not_allowed",
+        Err(TaskFailure::fatal(
+            Code::SourceNotAllowed,
             "this node reads no sources",
         ))
     })

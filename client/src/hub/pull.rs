@@ -8,6 +8,7 @@ use mooncake_proto::{
     api::{CommitTree, TreeFile},
     catalog::MAIN,
     digest::Digest,
+    failure::Code,
     ids::MAX_MODEL_COMPONENT_BYTES,
     pb::session::{self as pb, PullKind},
 };
@@ -126,8 +127,8 @@ impl Hub {
                 tracing::info!(?repo, ?revision, ?path, "pulling for the hub endpoint");
             }
             let late = |_| {
-                Err(TaskFailure::retryable(
-                    "unavailable",
+                Err(TaskFailure::transient(
+                    Code::Unavailable,
                     "the job is still running. See `mooncakectl jobs list`",
                 ))
             };
@@ -142,8 +143,7 @@ impl Hub {
                 tracing::warn!(?repo, ?revision, ?path, %failure, "the pull failed");
                 if pulls.failed.len() < MAX_FAILURES {
                     // A branch can move to a commit with another signature.
-                    let is_final =
-                        failure.code == mooncake_proto::SIGNATURE_REFUSED && request.kind() == PullKind::File;
+                    let is_final = failure.is(Code::SignatureRefused) && request.kind() == PullKind::File;
                     pulls.failed.insert(
                         key,
                         Instant::now() + if is_final { REFUSAL_TTL } else { FAILURE_TTL },
@@ -172,15 +172,15 @@ impl Hub {
 
 fn refusal(failure: &TaskFailure, repo: &str, revision: &str) -> Reply {
     let message = format!("cannot pull {repo:?} at {revision:?}: {failure}");
-    match failure.code.as_str() {
-        "source_not_found" if revision != MAIN => Reply::not_found("RevisionNotFound", message),
-        "source_not_found" | "invalid_request" | "source_invalid" => {
+    match Code::parse(&failure.code) {
+        Some(Code::SourceNotFound) if revision != MAIN => Reply::not_found("RevisionNotFound", message),
+        Some(Code::SourceNotFound | Code::InvalidRequest | Code::SourceInvalid) => {
             Reply::not_found("RepoNotFound", message)
         }
-        "source_forbidden" | "source_not_allowed" | mooncake_proto::SIGNATURE_REFUSED => {
+        Some(Code::SourceForbidden | Code::SourceNotAllowed | Code::SignatureRefused) => {
             Reply::denied(StatusCode::FORBIDDEN, message)
         }
-        "unavailable" | "overloaded" => Reply::unavailable(message),
+        Some(Code::Unavailable | Code::Overloaded) => Reply::unavailable(message),
         // Not a 5xx: the job has used up its attempts, and each retry by the client would start another.
         _ => Reply::error(StatusCode::FAILED_DEPENDENCY, message),
     }

@@ -14,8 +14,9 @@ use futures_util::Stream;
 use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
     hello::{self, HelloConfig, HelloError, Purpose},
-    pb::session::{
-        self as pb, master_frame::Body as MasterBody, node_frame::Body as NodeBody,
+    pb::session as pb,
+    wire::session::{
+        self as wire, master_frame::Body as MasterBody, node_frame::Body as NodeBody,
         node_session_client::NodeSessionClient,
     },
 };
@@ -378,7 +379,7 @@ fn describe(status: &tonic::Status) -> String {
 }
 
 async fn heart(
-    beats: mpsc::Sender<pb::NodeFrame>,
+    beats: mpsc::Sender<wire::NodeFrame>,
     interval: Duration,
     free_bytes: Arc<AtomicU64>,
     round_trips: super::RoundTrips,
@@ -402,7 +403,7 @@ async fn heart(
     }
 }
 
-async fn goodbye(data: mpsc::Sender<pb::NodeFrame>, inbound: &mut tonic::Streaming<pb::MasterFrame>) {
+async fn goodbye(data: mpsc::Sender<wire::NodeFrame>, inbound: &mut tonic::Streaming<wire::MasterFrame>) {
     let farewell = async {
         let bye = pb::Goodbye {
             reason: "the process stops".into(),
@@ -415,8 +416,8 @@ async fn goodbye(data: mpsc::Sender<pb::NodeFrame>, inbound: &mut tonic::Streami
     let _ = tokio::time::timeout(GOODBYE_TIMEOUT, farewell).await;
 }
 
-fn node_frame(body: NodeBody) -> pb::NodeFrame {
-    pb::NodeFrame { body: Some(body) }
+fn node_frame(body: NodeBody) -> wire::NodeFrame {
+    wire::NodeFrame { body: Some(body) }
 }
 
 impl Fixed {
@@ -477,14 +478,14 @@ impl Drop for AbortOnDrop {
 
 /// Heartbeats first, then everything else. Ends with the data; heartbeats alone do not keep it open.
 struct Outbound {
-    beats: mpsc::Receiver<pb::NodeFrame>,
-    data: mpsc::Receiver<pb::NodeFrame>,
+    beats: mpsc::Receiver<wire::NodeFrame>,
+    data: mpsc::Receiver<wire::NodeFrame>,
     beats_end: bool,
 }
 
 impl Stream for Outbound {
-    type Item = pb::NodeFrame;
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<pb::NodeFrame>> {
+    type Item = wire::NodeFrame;
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<wire::NodeFrame>> {
         if !self.beats_end {
             match self.beats.poll_recv(cx) {
                 Poll::Ready(Some(beat)) => return Poll::Ready(Some(beat)),

@@ -3,8 +3,10 @@
 use crate::task::TaskFailure;
 use mooncake_proto::{
     MAX_PULLS,
+    failure::Code,
     ids::ModelRef,
-    pb::session::{self as pb, node_frame::Body},
+    pb::session as pb,
+    wire::session::{self as wire, node_frame::Body},
 };
 use std::time::Duration;
 use tokio::sync::{broadcast, mpsc, watch};
@@ -18,7 +20,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 pub(crate) struct Pulls {
     /// The latest session whose leader supports pulls. It is closed when that session ends.
     session: watch::Sender<Option<mpsc::Sender<Body>>>,
-    responses: broadcast::Sender<pb::Pulled>,
+    responses: broadcast::Sender<wire::Pulled>,
 }
 
 impl Default for Pulls {
@@ -35,7 +37,7 @@ impl Pulls {
         self.session.send_replace(Some(session));
     }
 
-    pub(super) fn deliver(&self, response: pb::Pulled) {
+    pub(super) fn deliver(&self, response: wire::Pulled) {
         let _ = self.responses.send(response);
     }
 
@@ -51,8 +53,8 @@ impl Pulls {
         request: &pb::Pull,
         resolved: impl Fn(ModelRef) -> F,
     ) -> Result<Vec<u8>, TaskFailure> {
-        let mut last = TaskFailure::retryable(
-            "unavailable",
+        let mut last = TaskFailure::transient(
+            Code::Unavailable,
             "no leader that supports pull-through is reachable. Check the masters",
         );
         for _ in 0..MAX_ATTEMPTS {
@@ -78,8 +80,8 @@ impl Pulls {
                 }
                 if let Some(failure) = response.failure {
                     last = TaskFailure::retryable(&failure.code, failure.message);
-                    match last.code.as_str() {
-                        "unavailable" | "overloaded" => break,
+                    match Code::parse(&last.code) {
+                        Some(Code::Unavailable | Code::Overloaded) => break,
                         _ => return Err(last),
                     }
                 }

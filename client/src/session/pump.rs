@@ -10,9 +10,10 @@ use crate::{
     transport::told::Told,
 };
 use mooncake_proto::{
-    COPY_LOST,
+    failure::Code,
     ids::ModelRef,
-    pb::session::{self as pb, node_frame::Body},
+    pb::session as pb,
+    wire::session::{self as wire, node_frame::Body},
 };
 use prost::Message;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -37,7 +38,7 @@ pub struct Facts {
 }
 
 /// Sends until the session ends (`out` closes). A frame from `responses` follows the inventory changes before it.
-pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::Sender<pb::NodeFrame>) {
+pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::Sender<wire::NodeFrame>) {
     let mut holdings_changed = facts.store.changed();
     let mut reports_changed = facts.reports.changed();
     let mut said = BTreeMap::new();
@@ -50,7 +51,7 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
     loop {
         let now = transports.now();
         if told.as_ref() != Some(&now) {
-            let frame = pb::NodeFrame {
+            let frame = wire::NodeFrame {
                 body: Some(Body::Transports(now.clone())),
             };
             if out.send(frame).await.is_err() {
@@ -72,7 +73,7 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
             complete = true;
         }
         reports_changed.borrow_and_update();
-        let (mut due, live) = facts.reports.due(&mut cursor);
+        let (mut due, live) = facts.reports.take_due(&mut cursor);
         for report in due.iter_mut().filter(|r| r.outcome() == pb::TaskOutcome::Staged) {
             let model = ModelRef::from(report.model.clone().unwrap_or_default());
             let state = facts.store.find(&model).map(|artifact| artifact.state());
@@ -87,16 +88,16 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
             } else {
                 // Outcomes are repeated to each new leader, possibly long after the task.
                 report.set_outcome(pb::TaskOutcome::Failed);
-                report.failure = Some(wire_failure(&TaskFailure::retryable(
-                    COPY_LOST,
+                report.failure = Some(wire_failure(&TaskFailure::transient(
+                    Code::CopyLost,
                     "the copy was damaged or removed after it was staged",
                 )));
             }
         }
         for reports in batches(due, BATCH_BYTES) {
-            let batch = pb::ReportBatch { reports };
+            let batch = wire::ReportBatch { reports };
             if out
-                .send(pb::NodeFrame {
+                .send(wire::NodeFrame {
                     body: Some(Body::Reports(batch)),
                 })
                 .await
@@ -106,7 +107,7 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
             }
         }
         if let Some(body) = response.take()
-            && out.send(pb::NodeFrame { body: Some(body) }).await.is_err()
+            && out.send(wire::NodeFrame { body: Some(body) }).await.is_err()
         {
             return;
         }
@@ -144,7 +145,7 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
 }
 
 async fn send_holdings(
-    out: &mpsc::Sender<pb::NodeFrame>,
+    out: &mpsc::Sender<wire::NodeFrame>,
     changed: Vec<pb::Holding>,
     inventory: bool,
 ) -> bool {
@@ -162,7 +163,7 @@ async fn send_holdings(
             inventory_complete: inventory && n == last,
         };
         if out
-            .send(pb::NodeFrame {
+            .send(wire::NodeFrame {
                 body: Some(Body::Holdings(frame)),
             })
             .await

@@ -4,7 +4,9 @@ use crate::{executor::Executor, task::TaskFailure};
 use bytes::Bytes;
 use mooncake_proto::{
     MAX_NODE_REQUESTS, MAX_SESSION_FRAME_BYTES,
-    pb::session::{self as pb, node_frame::Body},
+    failure::Code,
+    pb::session as pb,
+    wire::session::{self as wire, node_frame::Body},
 };
 use std::collections::HashMap;
 use tokio::{runtime::Handle, sync::mpsc};
@@ -47,20 +49,21 @@ impl Requests {
             return;
         }
         if self.running.len() >= MAX_NODE_REQUESTS {
-            let busy = TaskFailure::retryable("overloaded", "too many requests are running. Try again later");
-            let _ = self.out.try_send(failed(id, &busy));
+            let busy =
+                TaskFailure::transient(Code::Overloaded, "too many requests are running. Try again later");
+            let _ = self.out.try_send(failed(&self.executor, id, &busy));
             return;
         }
         let (executor, out) = (self.executor.clone(), self.out.clone());
         let task = self.runtime.spawn(async move {
             let mut rest = match executor.handle(body).await {
                 Ok(data) => Bytes::from(data),
-                Err(failure) => return drop(out.send(failed(id, &failure)).await),
+                Err(failure) => return drop(out.send(failed(&executor, id, &failure)).await),
             };
             loop {
                 let data = rest.split_to(rest.len().min(MAX_SESSION_FRAME_BYTES / 4));
                 let more = !rest.is_empty();
-                let response = pb::Response {
+                let response = wire::Response {
                     id,
                     failure: None,
                     data,
@@ -75,10 +78,13 @@ impl Requests {
     }
 }
 
-fn failed(id: u64, failure: &TaskFailure) -> Body {
-    Body::Response(pb::Response {
+fn failed(executor: &Executor, id: u64, failure: &TaskFailure) -> Body {
+    Body::Response(wire::Response {
         id,
-        failure: Some(crate::executor::wire_failure(failure)),
+        failure: Some(wire::Failure {
+            private_detail: executor.private_detail(failure).unwrap_or_default(),
+            ..crate::executor::wire_failure(failure)
+        }),
         ..Default::default()
     })
 }

@@ -2,6 +2,7 @@
 
 use super::{AllowList, Location, hub};
 use crate::task::TaskFailure;
+use mooncake_proto::failure::Code;
 use tokio::sync::Semaphore;
 
 /// One path at a time, so that a hung mount occupies one thread.
@@ -10,7 +11,7 @@ static PATH_PROBE: Semaphore = Semaphore::const_new(1);
 /// Succeeds if `allow` covers the source and, for a path, it exists on this node.
 pub(crate) async fn check(source: String, allow: AllowList) -> Result<(), TaskFailure> {
     let location = hub::recognize(Location::parse(source.trim())?, &allow, true);
-    let refusal = allow.refusal("", &location);
+    let refusal = allow.deny("", &location);
     let path = match location {
         Location::Url(url) => return allow.allows_url(&url).then_some(()).ok_or(refusal),
         Location::Path(path) => path,
@@ -22,7 +23,7 @@ pub(crate) async fn check(source: String, allow: AllowList) -> Result<(), TaskFa
             Ok(resolved) if allow.allows_resolved(&path, &resolved) => Ok(()),
             Err(error) if allow.allows_as_written(&path) => {
                 let message = format!("cannot read {path:?}: {error}. The path must exist on a node");
-                Err(TaskFailure::permanent("source_not_found", message))
+                Err(TaskFailure::fatal(Code::SourceNotFound, message))
             }
             _ => Err(refusal),
         }

@@ -16,7 +16,7 @@ use super::{
     trust::Trust,
 };
 use crate::task::TaskFailure;
-use mooncake_proto::{manifest::SIGNATURE_FILE, scope::Scope};
+use mooncake_proto::{failure::Code, manifest::SIGNATURE_FILE, scope::Scope};
 use std::{
     fmt,
     path::{Component, Path, PathBuf},
@@ -98,8 +98,8 @@ impl Location {
     pub fn parse(text: &str) -> Result<Self, TaskFailure> {
         let invalid = |why: String| {
             let forms = "use file:///absolute/path, /absolute/path, http(s)://…, hf://ORG/NAME, oci://…, s3://…, gs://… or az://…";
-            TaskFailure::permanent(
-                "source_invalid",
+            TaskFailure::fatal(
+                Code::SourceInvalid,
                 format!("the source cannot be used: {why}; {forms}"),
             )
         };
@@ -176,7 +176,7 @@ impl AllowList {
             "the source{of} leads outside the sources of the token that asked for it. Replace the link or \
              redirect with the file"
         );
-        Err(TaskFailure::permanent("source_not_allowed", message))
+        Err(TaskFailure::fatal(Code::SourceNotAllowed, message))
     }
 
     pub(super) fn is_plain_http(&self, registry: &str) -> bool {
@@ -192,7 +192,7 @@ impl AllowList {
     pub(super) fn check(&self, path: &str, location: &Location) -> Result<(), TaskFailure> {
         match location {
             Location::Url(url) if url.scheme() == "data" && path == SIGNATURE_FILE => Ok(()),
-            Location::Url(url) if !self.allows_url(url) => Err(self.refusal(path, location)),
+            Location::Url(url) if !self.allows_url(url) => Err(self.deny(path, location)),
             _ => Ok(()),
         }
     }
@@ -251,21 +251,28 @@ impl AllowList {
                 .any(|e| matches!(e, Entry::Folder(folder) if path.starts_with(folder)))
     }
 
+    /// The prefixes, as the private detail of [`AllowList::deny`].
+    pub(crate) fn summary(&self) -> String {
+        if self.is_empty() {
+            return String::new();
+        }
+        let list: Vec<_> = self.entries.iter().take(8).map(Entry::to_string).collect();
+        let more = if self.len() > 8 { ", …" } else { "" };
+        format!("{}{}{more})", mooncake_proto::scope::ALLOWED_NOW, list.join(", "))
+    }
+
     /// The refusal of `location`.
-    pub fn refusal(&self, file: &str, location: &Location) -> TaskFailure {
-        let allowed = match self.entries.as_slice() {
-            [] => " (nothing is allowed now)".to_owned(),
-            entries => {
-                let list: Vec<_> = entries.iter().take(8).map(Entry::to_string).collect();
-                let more = if entries.len() > 8 { ", …" } else { "" };
-                format!("{}{}{more})", mooncake_proto::scope::ALLOWED_NOW, list.join(", "))
-            }
+    pub(crate) fn deny(&self, file: &str, location: &Location) -> TaskFailure {
+        let empty = if self.is_empty() {
+            " (nothing is allowed now)"
+        } else {
+            ""
         };
-        TaskFailure::permanent(
-            "source_not_allowed",
+        TaskFailure::fatal(
+            Code::SourceNotAllowed,
             format!(
                 "this node may not read {}: start its client with {ALLOW_FLAG} and a folder or URL prefix that covers \
-                 it{allowed}, or name a source it may read",
+                 it{empty}, or name a source it may read",
                 location.describe(file)
             ),
         )

@@ -14,7 +14,10 @@ use crate::task::TaskFailure;
 use async_trait::async_trait;
 use bytes::Bytes;
 use mooncake_files::{Entry, Filter};
-use mooncake_proto::api::{CommitTree, ModelSpec, Warning};
+use mooncake_proto::{
+    api::{CommitTree, ModelSpec, Warning},
+    failure::Code,
+};
 use std::sync::Arc;
 
 /// A file, or a tree of files, outside the cluster.
@@ -100,20 +103,20 @@ impl From<SourceError> for TaskFailure {
         let message = error.to_string();
         let code = match error {
             SourceError::Transfer(failure) => return failure,
-            SourceError::Config { .. } => "source_config",
-            SourceError::Files(Files::NotAllowed(_)) => "source_not_allowed",
-            SourceError::Files(Files::Empty) => "source_not_found",
+            SourceError::Config { .. } => Code::SourceConfig,
+            SourceError::Files(Files::NotAllowed(_)) => Code::SourceNotAllowed,
+            SourceError::Files(Files::Empty) => Code::SourceNotFound,
             SourceError::Files(Files::Io { cause, .. }) => match cause.kind() {
-                ErrorKind::NotFound | ErrorKind::NotADirectory => "source_not_found",
-                ErrorKind::PermissionDenied => "source_forbidden",
-                ErrorKind::Other => "source_invalid",
-                _ => return Self::retryable("source_unavailable", message),
+                ErrorKind::NotFound | ErrorKind::NotADirectory => Code::SourceNotFound,
+                ErrorKind::PermissionDenied => Code::SourceForbidden,
+                ErrorKind::Other => Code::SourceInvalid,
+                _ => return Self::transient(Code::SourceUnavailable, message),
             },
             SourceError::Invalid(_)
             | SourceError::Artifact(_)
             | SourceError::TooManyPages
-            | SourceError::Files(_) => "source_invalid",
+            | SourceError::Files(_) => Code::SourceInvalid,
         };
-        Self::permanent(code, message)
+        Self::fatal(code, message)
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     store::{Artifact, WriteError},
     task::{TaskFailure, TransferCounters, quiet},
 };
-use mooncake_proto::manifest::Checksum;
+use mooncake_proto::{failure::Code, manifest::Checksum};
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,
@@ -76,7 +76,7 @@ impl SourceFile {
              distribute the current content",
             self.location
         );
-        Err(TaskFailure::permanent("source_changed", message))
+        Err(TaskFailure::fatal(Code::SourceChanged, message))
     }
 
     /// Whether this is an object whose ETag is compared with the manifest on every read.
@@ -86,8 +86,8 @@ impl SourceFile {
 
     /// The size of the source is not the manifest's.
     pub(super) fn size_mismatch(&self, found: impl Display) -> TaskFailure {
-        TaskFailure::permanent(
-            "size_mismatch",
+        TaskFailure::fatal(
+            Code::SizeMismatch,
             format!(
                 "{self} has {found}, but the manifest says {} bytes: correct the manifest or the source",
                 self.size_bytes
@@ -97,8 +97,8 @@ impl SourceFile {
 
     /// It was not read: others have everything that is needed for it, and do not give it back.
     pub(super) fn no_room(&self, what: &str, limit: Duration) -> TaskFailure {
-        TaskFailure::retryable(
-            "source_unavailable",
+        TaskFailure::transient(
+            Code::SourceUnavailable,
             format!(
                 "{self} was not read: none of the {what} that sources on this machine share came back \
                  for {limit:?}, so that reads of it or of others hang: check the network shares and the disk"
@@ -111,13 +111,13 @@ impl SourceFile {
             "{self} no longer has the sealed content. Restore the original file, or distribute \
              the new content under another revision"
         );
-        TaskFailure::permanent("source_changed", message)
+        TaskFailure::fatal(Code::SourceChanged, message)
     }
 
     /// The source is not what it was when this acquisition began.
     pub(super) fn changed(&self, how: impl Display) -> TaskFailure {
-        TaskFailure::retryable(
-            "source_changed",
+        TaskFailure::transient(
+            Code::SourceChanged,
             format!(
                 "{self} changed while it was read ({how}): what was read of it is discarded; \
                  make sure that nobody writes it, then try again"
@@ -236,8 +236,8 @@ impl Context {
         });
         match tokio::time::timeout(limit, call).await {
             Ok(result) => finished(result),
-            Err(_) => Err(TaskFailure::retryable(
-                "source_unavailable",
+            Err(_) => Err(TaskFailure::transient(
+                Code::SourceUnavailable,
                 format!("{file} gave nothing for {limit:?}: check the disk or the network share"),
             )),
         }
@@ -346,7 +346,7 @@ impl Context {
                     "cannot discard blocks of {} that proved wrong: {e}",
                     artifact.model()
                 );
-                TaskFailure::retryable("disk_error", message)
+                TaskFailure::transient(Code::DiskError, message)
             })
         })
         .await

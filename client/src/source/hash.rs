@@ -8,6 +8,7 @@ use crate::{
     checksum::{Hasher, declared, hex},
     task::TaskFailure,
 };
+use mooncake_proto::failure::Code;
 use std::{ops::Range, sync::Arc};
 use tokio_util::sync::CancellationToken;
 
@@ -45,7 +46,7 @@ pub(super) async fn check(
             tokio::select! {
                 changed = progress.changed() => if changed.is_err() {
                     let message = format!("the staging of {} was closed", context.artifact.model());
-                    return Err(TaskFailure::retryable("staging_closed", message));
+                    return Err(TaskFailure::transient(Code::StagingClosed, message));
                 },
                 () = fetched.cancelled() => {}
             }
@@ -97,7 +98,7 @@ async fn step(
                         let message = format!(
                             "cannot read back block {next} of '{path}' from staging: {e}; check the disk"
                         );
-                        TaskFailure::retryable("disk_error", message)
+                        TaskFailure::transient(Code::DiskError, message)
                     })?;
                 let len = u64::from(artifact.blocks().locate(next).map_or(0, |r| r.len));
                 // Block by block: on a slow disk this is all that shows that the attempt gets on.
@@ -119,10 +120,10 @@ fn mismatch(file: &SourceFile, prefix: &str, expected: &str, actual: &str) -> Ta
     if file.carried_over {
         // That part may be of another version of the source, or of another source altogether, or a peer's.
         let message = format!("{what}. A part was there before: it is read again from the start");
-        TaskFailure::retryable("checksum_mismatch", message)
+        TaskFailure::transient(Code::ChecksumMismatch, message)
     } else {
         let message =
             format!("{what}. Restore the file, or correct the manifest or model.sig that has the checksum");
-        TaskFailure::permanent("checksum_mismatch", message)
+        TaskFailure::fatal(Code::ChecksumMismatch, message)
     }
 }

@@ -12,6 +12,7 @@ use mooncake_files::{Entry, Filter, fingerprint, hub_revision};
 use mooncake_proto::{
     LISTING_TIMEOUT,
     api::{ListRequest, ListSource, Listing, ModelSpec, SourceListing, Warning},
+    failure::Code,
     manifest::Checksum,
 };
 use std::{path::Path, time::Duration};
@@ -51,7 +52,7 @@ pub(crate) async fn list_source(
     config: &SourceConfig,
 ) -> Result<SourceListing, TaskFailure> {
     let format = weights.as_deref().map(str::parse).transpose();
-    let format = format.map_err(|why: String| TaskFailure::permanent("source_invalid", why))?;
+    let format = format.map_err(|why: String| TaskFailure::fatal(Code::SourceInvalid, why))?;
     let filter = Filter::new(&request.include, &request.exclude, request.keep_metadata);
     let is_signed = wants_signature || signature.is_some() || allow.trust().is_required();
     let filter = filter
@@ -60,7 +61,7 @@ pub(crate) async fn list_source(
         .with_signature(is_signed);
     let location = hub::recognize(Location::parse(request.source.trim())?, allow, true);
     if matches!(&location, Location::Url(url) if !allow.allows_url(url)) {
-        return Err(allow.refusal("", &location));
+        return Err(allow.deny("", &location));
     }
     let lister = Lister::new(
         SourceFile::named("", location.clone()),
@@ -79,7 +80,7 @@ pub(crate) async fn list_source(
     let tree = tokio::time::timeout(LISTING_TIMEOUT, list).await.map_err(|_| {
         let message =
             format!("cannot list {location}: timed out after {LISTING_TIMEOUT:?}. Check the server or mount");
-        TaskFailure::retryable("source_unavailable", message)
+        TaskFailure::transient(Code::SourceUnavailable, message)
     })??;
     // ETags and timestamps identify content only within one location.
     let scope = provenance::identity(&location).to_string();

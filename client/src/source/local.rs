@@ -19,6 +19,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_files::{Entry, Filter};
+use mooncake_proto::failure::Code;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use std::{
     fs::{File, Metadata},
@@ -123,10 +124,10 @@ fn resolve(allow: &AllowList, file: &SourceFile, path: &Path) -> Result<PathBuf,
         Ok(resolved) => resolved,
         // Whether a path outside exists is nobody's business.
         Err(e) if allow.allows_as_written(path) => return Err(cannot_read(file, &e)),
-        Err(_) => return Err(allow.refusal(&file.path, &file.location)),
+        Err(_) => return Err(allow.deny(&file.path, &file.location)),
     };
     if !allow.allows_resolved(path, &resolved) {
-        return Err(allow.refusal(&file.path, &file.location));
+        return Err(allow.deny(&file.path, &file.location));
     }
     allow.check_scope(&file.path, &resolved.to_string_lossy())?;
     Ok(resolved)
@@ -147,7 +148,7 @@ pub(super) fn open(allow: &AllowList, file: &SourceFile) -> Result<(File, Versio
             "not a regular file"
         };
         let message = format!("{file} is {kind}: name a regular file");
-        return Err(TaskFailure::permanent("source_not_a_file", message));
+        return Err(TaskFailure::fatal(Code::SourceNotAFile, message));
     }
     if meta.size() != file.size_bytes {
         return Err(file.size_mismatch(format!("{} bytes", meta.size())));
@@ -173,16 +174,16 @@ fn open_resolved(path: &Path) -> io::Result<File> {
 fn cannot_read(file: &SourceFile, error: &io::Error) -> TaskFailure {
     let what = format!("cannot read {file}: {error}");
     match error.kind() {
-        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => TaskFailure::permanent(
-            "source_not_found",
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => TaskFailure::fatal(
+            Code::SourceNotFound,
             format!("{what}; it must exist on the seed node, under this very path"),
         ),
-        io::ErrorKind::PermissionDenied => TaskFailure::permanent(
-            "source_forbidden",
+        io::ErrorKind::PermissionDenied => TaskFailure::fatal(
+            Code::SourceForbidden,
             format!("{what}; let the user of the client read it"),
         ),
-        _ => TaskFailure::retryable(
-            "source_unavailable",
+        _ => TaskFailure::transient(
+            Code::SourceUnavailable,
             format!("{what}; check the disk or the network share"),
         ),
     }

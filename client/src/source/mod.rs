@@ -73,6 +73,7 @@ use context::{Context, SourceFile, disk_failure};
 use futures_util::FutureExt;
 use mooncake_proto::{
     digest::Digest,
+    failure::Code,
     manifest::{Checksum, SIGNATURE_FILE, Seal, Sources},
 };
 use std::{collections::HashSet, panic::AssertUnwindSafe, sync::Arc};
@@ -212,7 +213,7 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
             manifest.files.len(),
             manifest.model
         );
-        return Err(TaskFailure::permanent("source_invalid", message));
+        return Err(TaskFailure::fatal(Code::SourceInvalid, message));
     }
     let mut files = Vec::new();
     for (index, (file, source)) in manifest.files.iter().zip(&sources.0).enumerate() {
@@ -275,7 +276,7 @@ fn no_bytes(path: &str, checksum: &Checksum) -> Result<(), TaskFailure> {
                  (sha256:{}): correct the size or the checksum in the manifest",
                 Digest::sha256(b"")
             );
-            Err(TaskFailure::permanent("checksum_mismatch", message))
+            Err(TaskFailure::fatal(Code::ChecksumMismatch, message))
         }
         _ => Ok(()),
     }
@@ -284,7 +285,7 @@ fn no_bytes(path: &str, checksum: &Checksum) -> Result<(), TaskFailure> {
 /// Transfers one file; once more, from its start, if what was there before it began proves wrong.
 async fn one_file(context: Arc<Context>, file: Arc<SourceFile>) -> Result<(), TaskFailure> {
     match one_pass(&context, &file).await {
-        Err(failure) if file.carried_over && failure.code == "checksum_mismatch" => {
+        Err(failure) if file.carried_over && failure.is(Code::ChecksumMismatch) => {
             tracing::warn!(model = %context.artifact.model(), "{}", failure.message);
             context.allow.check(&file.path, &file.location)?;
             let anew = SourceFile {
@@ -312,7 +313,7 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
     };
     let result = tokio::try_join!(fetch, hash::check(context, file, &fetched)).map(drop);
     if let Err(failure) = &result
-        && CONDEMNS_FILE.contains(&failure.code.as_str())
+        && failure.is_any(&CONDEMNS_FILE)
         && context.share.is_none()
     {
         // At the latest the end of the acquisition forgets them: this task may be stopped while it waits.
@@ -324,7 +325,7 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
 }
 
 /// Failures after which what was read of the file cannot be trusted to be one version of it.
-const CONDEMNS_FILE: [&str; 3] = ["checksum_mismatch", "source_changed", "size_mismatch"];
+const CONDEMNS_FILE: [Code; 3] = [Code::ChecksumMismatch, Code::SourceChanged, Code::SizeMismatch];
 
 /// Makes everything durable, then computes the seal.
 async fn seal(
@@ -366,13 +367,13 @@ fn blocks_lost(artifact: &Artifact) -> TaskFailure {
          read again; check the disk",
         artifact.model()
     );
-    TaskFailure::retryable("blocks_lost", message)
+    TaskFailure::transient(Code::BlocksLost, message)
 }
 
 fn compare(seal: Seal, expected: Option<Seal>) -> Result<Seal, TaskFailure> {
     match expected {
-        Some(expected) if expected != seal => Err(TaskFailure::permanent(
-            "source_changed",
+        Some(expected) if expected != seal => Err(TaskFailure::fatal(
+            Code::SourceChanged,
             format!(
                 "the sources no longer have the content that was sealed for this model version: they give root {}, \
                  the seal is {}. Bring the original files back, or distribute the new content under another revision",

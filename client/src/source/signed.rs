@@ -13,6 +13,7 @@ use mooncake_files::signature::{self, Error, Signature};
 use mooncake_proto::{
     api::{CommitTree, ModelSpec, Warning},
     digest::Digest,
+    failure::Code,
     manifest::{Checksum, SIGNATURE_FILE},
 };
 
@@ -53,7 +54,7 @@ pub(super) async fn select(
         tree.entries.push(signature::detached(text.as_bytes()));
     }
     match apply(lister, tree, detached.is_some()).await {
-        Err(failure) if failure.code == mooncake_proto::SIGNATURE_REFUSED => {
+        Err(failure) if failure.is(Code::SignatureRefused) => {
             match lister.allow.trust().is_required() || detached.is_some() {
                 true => Err(failure),
                 false => {
@@ -87,8 +88,8 @@ async fn apply(lister: &Lister<'_>, tree: &mut Tree, is_detached: bool) -> Resul
         .extend(signature.drop_ignored(&mut tree.entries, |entry| &entry.path));
     let file = tree.entries.iter().find(|entry| entry.path != SIGNATURE_FILE);
     let file = file.ok_or_else(|| {
-        TaskFailure::permanent(
-            "source_invalid",
+        TaskFailure::fatal(
+            Code::SourceInvalid,
             "the model's signature ignores every selected file. Select others",
         )
     })?;

@@ -4,7 +4,7 @@ use super::{AllowList, Location, allow::ALLOW_FLAG, hub};
 use crate::task::TaskFailure;
 use mooncake_files::signature::{Key, MAX_KEY_FILE_BYTES, REFUSAL, Signature};
 use mooncake_program::input;
-use mooncake_proto::SIGNATURE_REFUSED;
+use mooncake_proto::failure::Code;
 use std::{fmt::Display, path::Path};
 
 /// Each key, and the sources that it is limited to.
@@ -14,7 +14,7 @@ pub(crate) struct Trust(Vec<(Key, Option<AllowList>)>);
 /// Why this node does not stage a model.
 pub(crate) fn refusal(why: impl Display) -> TaskFailure {
     let message = format!("{REFUSAL}: {why}");
-    TaskFailure::permanent(SIGNATURE_REFUSED, message)
+    TaskFailure::fatal(Code::SignatureRefused, message)
 }
 
 impl Trust {

@@ -26,7 +26,7 @@ use crate::{
 };
 use contacts::Listed;
 use futures_util::future::BoxFuture;
-use mooncake_proto::{api::WaitReason, digest::Digest, manifest::Seal};
+use mooncake_proto::{api::WaitReason, digest::Digest, failure::Code, manifest::Seal};
 use std::{
     collections::{BTreeMap, HashMap},
     io,
@@ -269,7 +269,7 @@ impl Fetch {
                 },
                 Some(done) = self.tasks.join_next() => match done {
                     Ok(done) => self.done(done)?,
-                    Err(e) => return Err(TaskFailure::retryable("internal_error", format!("a task of the transfer of {} failed: {e}", self.artifact.model()))),
+                    Err(e) => return Err(TaskFailure::transient(Code::InternalError, format!("a task of the transfer of {} failed: {e}", self.artifact.model()))),
                 },
                 Some(event) = inbox.recv() => {
                     self.event(event);
@@ -609,7 +609,7 @@ impl Fetch {
                 "transfer of {}: its staging is closed: {why}",
                 self.artifact.model()
             );
-            return Err(TaskFailure::retryable("staging_closed", message));
+            return Err(TaskFailure::transient(Code::StagingClosed, message));
         }
         self.note_obstacle();
         self.resubscribe();

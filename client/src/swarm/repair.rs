@@ -13,6 +13,7 @@ use super::{
 use crate::task::TaskFailure;
 use mooncake_proto::{
     digest::Digest,
+    failure::Code,
     manifest::{Seal, root},
 };
 use std::{collections::BTreeSet, io, sync::Arc, time::Instant};
@@ -81,7 +82,7 @@ impl Fetch {
                 self.artifact.blocks().block_size(),
                 self.artifact.algorithm().name(),
             );
-            return Err(TaskFailure::permanent("seal_mismatch", message));
+            return Err(TaskFailure::fatal(Code::SealMismatch, message));
         }
         self.seal = Some(seal);
         Ok(())
@@ -283,7 +284,7 @@ impl Fetch {
                 "transfer of {}: cannot forget blocks that are wrong: {e}; check the disk",
                 self.artifact.model()
             );
-            return Err(TaskFailure::retryable("disk_error", message));
+            return Err(TaskFailure::transient(Code::DiskError, message));
         }
         for block in blocks {
             self.chooser.lost(block);

@@ -25,7 +25,7 @@ use std::{
 
 /// Largest signature that is read: about 150,000 files.
 pub const MAX_BYTES: u64 = 32 << 20;
-/// Starts the message of a refusal, which is all that a job keeps of it.
+/// Starts the message of a refusal.
 pub const REFUSAL: &str = "the model fails the signature check";
 /// Largest PEM file of public keys.
 pub const MAX_KEY_FILE_BYTES: u64 = 64 << 10;

@@ -16,10 +16,10 @@ use super::{
 };
 use crate::{
     caller::{Access, Caller},
+    compat::without_foreign_details,
     context::MasterContext,
 };
 use axum::{
-    body::to_bytes,
     extract::{Request, State},
     http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts},
     middleware::Next,
@@ -27,10 +27,8 @@ use axum::{
 };
 use mooncake_proto::{
     api::{ProblemCode, Role, bearer_hash},
-    scope,
     text::cut,
 };
-use serde_json::Value;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use url::{Host, Url};
@@ -98,29 +96,6 @@ pub(super) async fn guard(
     }
 }
 
-/// Nodes' errors appear in many responses, and can name what else is on the node.
-async fn without_foreign_details(response: Response) -> Response {
-    fn shorten(value: &mut Value) {
-        match value {
-            Value::String(text) => text.truncate(scope::without_foreign_details(text).len()),
-            Value::Array(items) => items.iter_mut().for_each(shorten),
-            Value::Object(fields) => fields.values_mut().for_each(shorten),
-            _ => {}
-        }
-    }
-    let (parts, body) = response.into_parts();
-    // No route for scoped tokens streams its response.
-    let mut bytes = to_bytes(body, usize::MAX).await.unwrap_or_default();
-    if str::from_utf8(&bytes).is_ok_and(|text| scope::without_foreign_details(text).len() < text.len()) {
-        let mut value = serde_json::from_slice(&bytes).unwrap_or_default();
-        shorten(&mut value);
-        bytes = value.to_string().into();
-    }
-    let mut response = Response::from_parts(parts, bytes.into());
-    response.headers_mut().remove(header::CONTENT_LENGTH);
-    response
-}
-
 async fn admit(forwarding: &Arc<Forwarding>, rule: Rule, parts: &mut Parts) -> Result<(), ApiError> {
     let (ctx, required) = (&forwarding.ctx, rule.role);
     // Forwarding replaces `Host`, so only this master can judge the origin.
@@ -136,7 +111,10 @@ async fn admit(forwarding: &Arc<Forwarding>, rule: Rule, parts: &mut Parts) -> R
     caller.check_expiry(ctx.now_ms())?;
     if caller.role < required {
         let Caller { name, role, .. } = caller;
-        let detail = format!("token '{name}' has the role {role}, but this request requires {required}");
+        let detail = format!(
+            "token '{name}' has the role {role}, but this request requires {required}. An admin can issue another token \
+             with 'mooncakectl token create NAME --role ROLE'"
+        );
         return Err(ApiError::new(ProblemCode::Forbidden, detail));
     }
     if caller.restriction.scope.is_some() && !rule.takes_scoped {

@@ -169,7 +169,16 @@ pub(super) fn snapshot_of(
     with_waits(ctx, consistency, |state, live, waits| {
         let job = state.job(id).filter(|job| access.sees(&job.model));
         let found = job.and_then(|job| Some((job, state.job_snapshot(id, live)?)));
-        let (job, snapshot) = found.ok_or_else(|| not_found(id).at(state.applied_index))?;
+        let (job, mut snapshot) = found.ok_or_else(|| not_found(id).at(state.applied_index))?;
+        let of_nodes = snapshot
+            .placements
+            .iter_mut()
+            .map(|view| (&mut view.last_error, Some(&view.node_id)));
+        for (error, node) in of_nodes.chain([(&mut snapshot.last_error, None)]) {
+            if let Some(error) = error {
+                access.disclose(error, state.cause(id, node));
+            }
+        }
         // A copy that this job only checked has the figures of an earlier one.
         let views = job
             .nodes()
@@ -201,11 +210,11 @@ pub(super) fn entry(
     let wait = waits
         .main(state.job(id)?)
         .map(|wait| visible(state, access, wait));
-    Some(JobEntry::new(
-        state.job_summary(id, live)?,
-        state.job_origin(id),
-        wait,
-    ))
+    let mut summary = state.job_summary(id, live)?;
+    if let Some(error) = &mut summary.last_error {
+        access.disclose(error, state.cause(id, None));
+    }
+    Some(JobEntry::new(summary, state.job_origin(id), wait))
 }
 
 /// A job's id can contain the name of its model.

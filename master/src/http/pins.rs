@@ -72,7 +72,7 @@ async fn list(
         let pins = state
             .pins()
             .filter(|(_, pin)| access.sees_pin(pin))
-            .map(|(name, pin)| view(&state, name, pin))
+            .map(|(name, pin)| view(&state, &access, name, pin))
             .collect();
         json_at(state.applied_index, &PinList { pins })
     })
@@ -173,7 +173,7 @@ async fn apply(
     let applied = PinApplied {
         outcome,
         dry_run: request.dry_run,
-        pin: view(&state, &request.name, &pin),
+        pin: view(&state, &access, &request.name, &pin),
         warnings: request.warnings,
     };
     let mut response = json_at(state.applied_index, &applied);
@@ -348,7 +348,7 @@ async fn delete(
     if access.scope().is_some() && state.pin_owner(&name).is_some() {
         return Err(access.denied("is scoped, and cannot delete a pin that has an owner. Delete it there"));
     }
-    let deleted = view(&state, &name, pin);
+    let deleted = view(&state, &access, &name, pin);
     let command = match params.get("owner") {
         Some(owner) => {
             check_owner(&state, &name, Some(owner))?;
@@ -376,7 +376,7 @@ fn show(ctx: &MasterContext, access: &Access, name: &str) -> Result<Response, Ap
 }
 
 fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin) -> PinDetails {
-    let mut details = PinDetails::new(view(state, name, pin), state.keeps_last_copy(name));
+    let mut details = PinDetails::new(view(state, access, name, pin), state.keeps_last_copy(name));
     let latest = &pin.latest().content.model;
     details.filters = state
         .pinned_as(name, latest)

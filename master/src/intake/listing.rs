@@ -19,11 +19,11 @@ use crate::{
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_proto::{
-    SIGNATURE_REFUSED,
     api::{
         CreateJobRequest, ListSource, ManifestSpec, ModelSpec, NodeStatus, ProblemCode, SourceListing,
         Warning,
     },
+    failure::Code,
     ids::{ModelRef, NodeId},
     manifest::{INLINE_SOURCE, ValidateOptions},
     pb::session::request::Body,
@@ -70,7 +70,10 @@ impl From<ApiError> for ListError {
 impl From<ListError> for ApiError {
     fn from(error: ListError) -> Self {
         match error {
-            ListError::Node(node, error) => unavailable(format!("node {node}: {error}")),
+            ListError::Node(node, error) => ApiError {
+                cause: error.cause().cloned().map(Box::new),
+                ..unavailable(format!("node {node}: {error}"))
+            },
             ListError::Other(error) => error,
         }
     }
@@ -206,7 +209,7 @@ async fn ask_until_settled(
         // A disconnected node either reconnects or stops being a candidate.
         if errors.iter().all(|(_, error)| *error != CallError::Disconnected) {
             // A node that got as far as the signature has more to say than one without credentials.
-            errors.sort_by_key(|error| code(error) == SIGNATURE_REFUSED);
+            errors.sort_by_key(|(_, error)| error.is(Code::SignatureRefused));
             return Err(match errors.pop() {
                 Some((node, error)) => ListError::Node(node, error),
                 None => unavailable("no node that could be the seed is in service".into()).into(),
@@ -238,29 +241,31 @@ async fn draining_seed(
 /// If many nodes cannot reach the source, it is probably down, and each takes seconds to find that out. A rate limit
 /// only lasts longer if every node tries, and nodes mostly have the same trusted keys.
 fn is_worth_more_nodes(errors: &[(NodeId, CallError)]) -> bool {
-    let count = |codes: &[&str]| errors.iter().filter(|error| codes.contains(&code(error))).count();
+    let count = |codes: &[Code]| {
+        errors
+            .iter()
+            .filter(|(_, error)| codes.iter().any(|code| error.is(*code)))
+            .count()
+    };
     errors.len() < MAX_LISTERS
-        && count(&["source_unavailable", "source_rate_limited", SIGNATURE_REFUSED]) < MAX_SEED_CANDIDATES / 2
+        && count(&[
+            Code::SourceUnavailable,
+            Code::SourceRateLimited,
+            Code::SignatureRefused,
+        ]) < MAX_SEED_CANDIDATES / 2
         && !errors.iter().any(is_final)
 }
 
 /// A signature that a target has refused is worth listing only for another target.
 fn may_follow(errors: &[(NodeId, CallError)], node: &NodeId, targets: &[NodeId]) -> bool {
     let is_verdict =
-        |error: &(NodeId, CallError)| code(error) == SIGNATURE_REFUSED && targets.contains(&error.0);
+        |error: &(NodeId, CallError)| error.1.is(Code::SignatureRefused) && targets.contains(&error.0);
     targets.contains(node) || !errors.iter().any(is_verdict)
 }
 
 /// Whether every other node would fail in the same way.
-fn is_final(error: &(NodeId, CallError)) -> bool {
-    matches!(code(error), "source_invalid" | "limit_exceeded")
-}
-
-fn code((_, error): &(NodeId, CallError)) -> &str {
-    match error {
-        CallError::Failed { code, .. } => code,
-        _ => "",
-    }
+fn is_final((_, error): &(NodeId, CallError)) -> bool {
+    error.is(Code::SourceInvalid) || error.is(Code::LimitExceeded)
 }
 
 /// The first listing that one of the nodes delivers.
@@ -366,38 +371,38 @@ mod tests {
 
     #[test]
     fn a_listing_gives_up_sooner_on_a_source_that_is_down_than_on_one_that_refuses() {
-        let nodes_tried = |code: &str| {
-            let (code, message) = (code.to_owned(), String::new());
-            let errors = vec![(NodeId("n".into()), CallError::Failed { code, message }); 1_000];
+        let nodes_tried = |code| {
+            let errors = vec![(NodeId("n".into()), CallError::failed(code, "")); 1_000];
             (1..errors.len()).find(|tried| !is_worth_more_nodes(&errors[..*tried]))
         };
-        assert_eq!(nodes_tried("source_invalid"), Some(1));
-        assert_eq!(nodes_tried("source_unavailable"), Some(16));
-        assert_eq!(nodes_tried("source_rate_limited"), Some(16));
-        assert_eq!(nodes_tried("source_forbidden"), Some(256));
+        assert_eq!(nodes_tried(Code::SourceInvalid), Some(1));
+        assert_eq!(nodes_tried(Code::SourceUnavailable), Some(16));
+        assert_eq!(nodes_tried(Code::SourceRateLimited), Some(16));
+        assert_eq!(nodes_tried(Code::SourceForbidden), Some(256));
     }
 
     #[test]
     fn only_targets_list_what_a_target_has_refused() {
         let [target, other, outsider] = ["a:1", "b:1", "c:1"].map(|id| NodeId(id.into()));
         let targets = [target.clone(), other.clone()];
-        let failed = |node: &NodeId, code: &str| {
-            let (code, message) = (code.into(), String::new());
-            [(node.clone(), CallError::Failed { code, message })]
-        };
-        assert!(may_follow(&failed(&target, SIGNATURE_REFUSED), &other, &targets));
+        let failed = |node: &NodeId, code| [(node.clone(), CallError::failed(code, ""))];
+        assert!(may_follow(
+            &failed(&target, Code::SignatureRefused),
+            &other,
+            &targets
+        ));
         assert!(!may_follow(
-            &failed(&target, SIGNATURE_REFUSED),
+            &failed(&target, Code::SignatureRefused),
             &outsider,
             &targets
         ));
         assert!(may_follow(
-            &failed(&target, "source_forbidden"),
+            &failed(&target, Code::SourceForbidden),
             &outsider,
             &targets
         ));
         assert!(may_follow(
-            &failed(&outsider, SIGNATURE_REFUSED),
+            &failed(&outsider, Code::SignatureRefused),
             &outsider,
             &targets
         ));

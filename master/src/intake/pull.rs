@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     caller::{Access, Caller},
+    compat::is_signature_refusal,
     context::MasterContext,
     leader::CallError,
     problem::ApiError,
@@ -23,11 +24,13 @@ use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
     api::{CommitTree, CreateJobRequest, ListSource, ManifestSpec, PlacementState, ProblemCode, Role},
     digest::Digest,
+    failure::Code,
     ids::{JobId, MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
     names::{abbreviates, short_ref},
-    pb::session::{self as pb, PullKind, master_frame, request},
+    pb::session::{self as pb, PullKind, request},
+    wire::session::{self as wire, master_frame},
 };
-use mooncake_state::{JobIntent, NameChange, Purpose, State};
+use mooncake_state::{Cause, JobIntent, NameChange, Purpose, State};
 use parking_lot::Mutex;
 use plan::Found;
 use std::{
@@ -44,7 +47,7 @@ use tokio::{
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 const PROBE_TTL: Duration = Duration::from_secs(15);
 
-type SharedListing = OnceCell<Result<Arc<CommitTree>, pb::Failure>>;
+type SharedListing = OnceCell<Result<Arc<CommitTree>, wire::Failure>>;
 
 /// Requests to the hub that pulls share, by source.
 #[derive(Default)]
@@ -106,16 +109,23 @@ pub(crate) async fn serve(
         listing: None,
     };
     let mut result = pull.run().await;
+    if let Err(failure) = &mut result {
+        let cause = Cause::new(&failure.code, std::mem::take(&mut failure.private_detail));
+        pull.access.disclose(&mut failure.message, Some(&cause));
+    }
+    // Older nodes have the private detail in their message.
     if let (Err(failure), Some(_)) = (&mut result, pull.access.scope()) {
         failure.message = mooncake_proto::scope::without_foreign_details(&failure.message).into();
     }
-    if result
-        .as_ref()
-        .is_err_and(|failure| matches!(&*failure.code, "source_forbidden" | "source_not_allowed"))
-    {
+    if result.as_ref().is_err_and(|failure| {
+        matches!(
+            Code::parse(&failure.code),
+            Some(Code::SourceForbidden | Code::SourceNotAllowed)
+        )
+    }) {
         crate::audit::pull_denied(&pull.ctx, pull.access.name(), &pull.request.repo, &pull.node);
     }
-    let response = pb::Pulled {
+    let response = wire::Pulled {
         finished: true,
         failure: result.as_ref().err().cloned(),
         model: result.ok().flatten().map(Into::into),
@@ -126,7 +136,7 @@ pub(crate) async fn serve(
 
 impl Pull {
     /// Returns the version that it staged, as [`Pull::stage`] does.
-    async fn run(&mut self) -> Result<Option<ModelRef>, pb::Failure> {
+    async fn run(&mut self) -> Result<Option<ModelRef>, wire::Failure> {
         self.authenticate()?;
         let has_names = self.ctx.consensus.state().has_placement();
         let kind = Some(self.request.kind())
@@ -136,7 +146,7 @@ impl Pull {
         let found = match known {
             Some(found) if kind == PullKind::StoredTree || !found.is_from_hub => found,
             None if kind == PullKind::StoredTree => {
-                return Err(failure("source_not_found", "the cluster lacks it"));
+                return Err(failure(Code::SourceNotFound, "the cluster lacks it"));
             }
             known => self.ask_hub(known).await?,
         };
@@ -172,7 +182,7 @@ impl Pull {
     }
 
     /// The node has checked the token, but against a copy of the tokens that may be older.
-    fn authenticate(&mut self) -> Result<(), pb::Failure> {
+    fn authenticate(&mut self) -> Result<(), wire::Failure> {
         let Ok(sha256) = self.request.token_sha256[..].try_into() else {
             return Ok(());
         };
@@ -181,17 +191,17 @@ impl Pull {
             !caller.restriction.is_expired(ctx.now_ms()) && (is_read || caller.role >= Role::Operate)
         });
         self.access = Access::from(&caller.ok_or(failure(
-            "source_forbidden",
+            Code::SourceForbidden,
             "the token was revoked or has expired",
         ))?);
         self.check_name(&self.request.repo)
     }
 
-    fn check_name(&self, repo: &str) -> Result<(), pb::Failure> {
+    fn check_name(&self, repo: &str) -> Result<(), wire::Failure> {
         match self.access.has_name(&self.ctx.consensus.state(), repo) {
             true => Ok(()),
             false => Err(failure(
-                "source_forbidden",
+                Code::SourceForbidden,
                 "the hub has renamed it to an id outside the token's scope",
             )),
         }
@@ -201,7 +211,7 @@ impl Pull {
         let json = serde_json::to_vec(tree).expect("plain data");
         for part in json.chunks(MAX_SESSION_FRAME_BYTES / 2) {
             let tree = part.to_vec().into();
-            self.send(pb::Pulled {
+            self.send(wire::Pulled {
                 tree,
                 ..Default::default()
             })
@@ -225,8 +235,8 @@ impl Pull {
         let list = async || {
             let is_queued = listing::is_busy();
             match timeout(PROBE_TIMEOUT, listing::list(&self.ctx, &request, &self.seeding())).await {
-                Ok(Err(ListError::Node(_, CallError::Failed { code, .. }))) => {
-                    code == mooncake_proto::SIGNATURE_REFUSED
+                Ok(Err(ListError::Node(_, CallError::Failed { cause, .. }))) => {
+                    cause.is(Code::SignatureRefused)
                 }
                 Ok(_) => true,
                 // Other listings may have held it up, which says nothing about the hub.
@@ -236,11 +246,11 @@ impl Pull {
         *probe.get_or_init(list).await
     }
 
-    async fn send(&self, response: pb::Pulled) {
+    async fn send(&self, response: wire::Pulled) {
         let id = self.request.id;
         let _ = self
             .frames
-            .send(master_frame::Body::Pulled(pb::Pulled { id, ..response }))
+            .send(master_frame::Body::Pulled(wire::Pulled { id, ..response }))
             .await;
     }
 
@@ -252,7 +262,7 @@ impl Pull {
     }
 
     /// Completes what the cluster knows. While the hub is down, the files that are staged somewhere have to do.
-    async fn ask_hub(&mut self, known: Option<Found>) -> Result<Found, pb::Failure> {
+    async fn ask_hub(&mut self, known: Option<Found>) -> Result<Found, wire::Failure> {
         let (repo, revision) = match &known {
             Some(found) => (&found.tree.repo, &found.tree.commit),
             None => (&self.request.repo, &self.request.revision),
@@ -288,13 +298,13 @@ impl Pull {
     }
 
     /// Lists the commit and records it, with the requested name if `is_new`.
-    async fn list(&self, source: String, is_new: bool) -> Result<Arc<CommitTree>, pb::Failure> {
+    async fn list(&self, source: String, is_new: bool) -> Result<Arc<CommitTree>, wire::Failure> {
         let (ctx, mut request) = (&self.ctx, ListSource::default());
         request.request.source = source;
         let (listing, _, _permit) = listing::list(ctx, &request, &self.seeding())
             .await
             .map_err(|error| match error {
-                ListError::Node(_, error) => pb::Failure::from(error),
+                ListError::Node(_, error) => wire::Failure::from(error),
                 ListError::Other(error) => error.into(),
             })?;
         let current_id = listing.tree.as_ref().map(|tree| tree.repo.clone());
@@ -330,8 +340,8 @@ impl Pull {
     /// Stages a version that has the file, or the whole commit. The first supply that fails gives way to the other.
     ///
     /// Returns the version, unless a caller's job was bringing it anyway: the node must not take that for a cache.
-    async fn stage(&self, found: &Found, path: Option<&str>) -> Result<Option<ModelRef>, pb::Failure> {
-        let mut last = failure("source_not_found", "the commit has no such file");
+    async fn stage(&self, found: &Found, path: Option<&str>) -> Result<Option<ModelRef>, wire::Failure> {
+        let mut last = failure(Code::SourceNotFound, "the commit has no such file");
         let mut supplies = found.supplies(path);
         if matches!(supplies[..], [plan::Supply::Hub(_), _]) && !self.is_hub_up(found).await {
             supplies.reverse();
@@ -350,7 +360,7 @@ impl Pull {
                     .job_intent(&job)
                     .map(|intent| intent.purpose);
                 let model = Some(model).filter(|_| path.is_none() || purpose == Some(Purpose::Pull));
-                let response = pb::Pulled {
+                let response = wire::Pulled {
                     model: model.clone().map(Into::into),
                     job_id: job.to_string(),
                     ..Default::default()
@@ -436,7 +446,7 @@ fn job_id() -> JobId {
 }
 
 /// Waits until the job has ended on the node. The planner fails a job that stalls.
-async fn wait(ctx: &MasterContext, node: &NodeId, id: &JobId) -> Result<(), pb::Failure> {
+async fn wait(ctx: &MasterContext, node: &NodeId, id: &JobId) -> Result<(), wire::Failure> {
     loop {
         tokio::time::sleep(ctx.options.tick).await;
         let state = ctx.consensus.state();
@@ -444,49 +454,66 @@ async fn wait(ctx: &MasterContext, node: &NodeId, id: &JobId) -> Result<(), pb::
             .job(id)
             .and_then(|job| Some((job, &job.views[job.position(node)?])));
         let (job, view) =
-            found.ok_or_else(|| failure("unavailable", format!("job {id} was pruned. Try again")))?;
+            found.ok_or_else(|| failure(Code::Unavailable, format!("job {id} was pruned. Try again")))?;
         if view.state == PlacementState::Staged {
             return Ok(());
         }
         if view.is_finished() || !job.is_live() {
             let error = view.last_error.as_deref().unwrap_or_default();
-            let code = match crate::placement::is_refusal(error) {
-                true => mooncake_proto::SIGNATURE_REFUSED,
-                false => "job_failed",
+            let cause = state.cause(id, Some(node));
+            let code = match is_signature_refusal(cause, error) {
+                true => Code::SignatureRefused,
+                false => Code::JobFailed,
             };
-            return Err(failure(code, format!("job {id}: {error}")));
+            return Err(wire::Failure {
+                private_detail: cause.map_or(String::new(), |cause| cause.private_detail.clone()),
+                ..failure(code, format!("job {id}: {error}"))
+            });
         }
     }
 }
 
-pub(crate) fn failure(code: &str, message: impl Into<String>) -> pb::Failure {
-    pb::Failure {
-        code: code.into(),
+pub(crate) fn failure(code: Code, message: impl Into<String>) -> wire::Failure {
+    wire::Failure {
+        code: code.name().into(),
+        private_detail: String::new(),
         message: message.into(),
-        retryable: matches!(code, "overloaded" | "unavailable" | "source_unavailable"),
+        retryable: is_retryable(code),
     }
 }
 
-impl From<CallError> for pb::Failure {
+fn is_retryable(code: Code) -> bool {
+    matches!(
+        code,
+        Code::Overloaded | Code::Unavailable | Code::SourceUnavailable
+    )
+}
+
+impl From<CallError> for wire::Failure {
     fn from(error: CallError) -> Self {
         match error {
-            CallError::Failed { code, message } => failure(&code, message),
-            other => failure("unavailable", other.to_string()),
+            CallError::Failed { message, cause } => Self {
+                retryable: Code::parse(&cause.code).is_some_and(is_retryable),
+                code: cause.code,
+                message,
+                private_detail: cause.private_detail,
+            },
+            other => failure(Code::Unavailable, other.to_string()),
         }
     }
 }
 
-impl From<ApiError> for pb::Failure {
+impl From<ApiError> for wire::Failure {
     fn from(error: ApiError) -> Self {
         let problem = error.problem();
         let code = match problem.code {
-            ProblemCode::InvalidRequest => "invalid_request",
-            ProblemCode::Overloaded => "overloaded",
-            ProblemCode::Forbidden => "source_forbidden",
+            ProblemCode::InvalidRequest => Code::InvalidRequest,
+            ProblemCode::Overloaded => Code::Overloaded,
+            ProblemCode::Forbidden => Code::SourceForbidden,
             ProblemCode::ArtifactConflict | ProblemCode::NodeDraining | ProblemCode::ModelNotFound => {
-                "job_failed"
+                Code::JobFailed
             }
-            _ => "unavailable",
+            _ => Code::Unavailable,
         };
         failure(code, &problem.detail)
     }

@@ -2,9 +2,12 @@
 
 use super::convert::bounded;
 use mooncake_proto::{
+    failure::Code,
     manifest::MAX_BODY_BYTES,
-    pb::session::{self as pb, master_frame::Body},
+    pb::session as pb,
+    wire::session::{self as wire, master_frame::Body},
 };
+use mooncake_state::Cause;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use tokio::sync::{mpsc, oneshot};
@@ -18,7 +21,27 @@ pub(crate) enum CallError {
     #[error("its mooncake_client is too old for this operation. Upgrade it")]
     Unsupported,
     #[error("{message}")]
-    Failed { code: String, message: String },
+    Failed { message: String, cause: Cause },
+}
+
+impl CallError {
+    pub fn failed(code: Code, message: impl Into<String>) -> Self {
+        Self::Failed {
+            message: message.into(),
+            cause: Cause::new(code.name(), ""),
+        }
+    }
+
+    pub fn cause(&self) -> Option<&Cause> {
+        match self {
+            Self::Failed { cause, .. } => Some(cause),
+            Self::Disconnected | Self::Unsupported => None,
+        }
+    }
+
+    pub fn is(&self, code: Code) -> bool {
+        self.cause().is_some_and(|cause| cause.is(code))
+    }
 }
 
 pub(crate) type CallResult = Result<Vec<u8>, CallError>;
@@ -93,7 +116,7 @@ impl Calls {
         }
     }
 
-    pub(crate) fn receive(&self, response: pb::Response) {
+    pub(crate) fn receive(&self, response: wire::Response) {
         let calls = &mut self.pending.lock().calls;
         let Some((mut data, caller)) = calls.remove(&response.id) else {
             return;
@@ -101,13 +124,13 @@ impl Calls {
         data.extend_from_slice(&response.data);
         let result = match response.failure {
             Some(failure) => Err(CallError::Failed {
-                code: bounded(failure.code),
+                cause: Cause::new(bounded(failure.code), bounded(failure.private_detail)),
                 message: bounded(failure.message),
             }),
-            None if data.len() > MAX_BODY_BYTES => Err(CallError::Failed {
-                code: "limit_exceeded".into(),
-                message: format!("the listing exceeds {MAX_BODY_BYTES} bytes. Select fewer files"),
-            }),
+            None if data.len() > MAX_BODY_BYTES => Err(CallError::failed(
+                Code::LimitExceeded,
+                format!("the listing exceeds {MAX_BODY_BYTES} bytes. Select fewer files"),
+            )),
             None if response.more => {
                 calls.insert(response.id, (data, caller));
                 return;

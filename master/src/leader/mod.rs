@@ -19,7 +19,8 @@ use futures_util::future::join_all;
 use mooncake_proto::{
     digest::Digest,
     ids::{ModelRef, NodeId},
-    pb::session::{self as pb, master_frame, request},
+    pb::session::{self as pb, request},
+    wire::session::master_frame,
 };
 use mooncake_state::{PinContent, State};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};

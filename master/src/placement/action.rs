@@ -3,7 +3,7 @@
 use super::rank::Candidates;
 use crate::leader::CallError;
 use mooncake_proto::{
-    COPY_LOST,
+    failure::Code,
     ids::{JobId, ModelRef, NodeId},
 };
 use mooncake_state::{
@@ -87,7 +87,7 @@ impl Check {
         match result {
             Ok(()) => (confirm(copy, jobs, true), Outcome::Done),
             Err(CallError::Disconnected) => (None, Outcome::Interrupted),
-            Err(CallError::Failed { code, message }) if code == COPY_LOST => {
+            Err(CallError::Failed { message, cause }) if cause.is(Code::CopyLost) => {
                 let operation = Operation::ReportDamage {
                     report: copy,
                     reason: message,

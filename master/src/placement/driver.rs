@@ -11,10 +11,11 @@ use crate::{
 };
 use mooncake_proto::{
     digest::Digest,
+    failure::Code,
     ids::{ModelRef, NodeId},
     pb::session::{self as pb, request::Body},
 };
-use mooncake_state::{Command, Operation, PlacementChange, State};
+use mooncake_state::{Cause, Command, Operation, PlacementChange, State};
 use std::{
     collections::BTreeMap,
     panic::resume_unwind,
@@ -200,19 +201,20 @@ impl Driver {
             call.await
         } else {
             timeout(KEEPER_TIMEOUT, call).await.unwrap_or_else(|_| {
-                Err(CallError::Failed {
-                    code: "timeout".into(),
-                    message: format!(
+                Err(CallError::failed(
+                    Code::Timeout,
+                    format!(
                         "no response within {} s. Check its disk",
                         KEEPER_TIMEOUT.as_secs()
                     ),
-                })
+                ))
             })
         };
         if result == Err(CallError::Unsupported) && path.is_none() {
             return Outcome::Interrupted;
         }
-        self.conclude(check.conclude(result.map(drop))).await
+        let cause = result.as_ref().err().and_then(CallError::cause).cloned();
+        self.conclude(check.conclude(result.map(drop)), cause).await
     }
 
     async fn purge(&self, recovery_epoch: u64, purge: Purge) -> Outcome {
@@ -226,6 +228,7 @@ impl Driver {
             unless_in_use: purge.tombstone.eviction,
         });
         let result = self.ctx.sessions.call(&node, request).await;
+        let cause = result.as_ref().err().and_then(CallError::cause).cloned();
         let (operation, outcome) = purge.conclude(&self.ctx.consensus.state(), result.map(drop));
         let error = match &outcome {
             Outcome::Failed(error) => Some(error.clone()),
@@ -235,7 +238,7 @@ impl Driver {
             .sessions
             .facts_mut()
             .set_deletion_error(&model, &node, error);
-        self.conclude((operation, outcome)).await
+        self.conclude((operation, outcome), cause).await
     }
 
     async fn adopt(&self, node: &NodeId, model: &ModelRef) -> Result<Outcome, String> {
@@ -274,9 +277,19 @@ impl Driver {
         self.commit(job.command(state, seeds)).await
     }
 
-    async fn conclude(&self, (operation, outcome): (Option<Operation>, Outcome)) -> Outcome {
+    async fn conclude(
+        &self,
+        (operation, outcome): (Option<Operation>, Outcome),
+        cause: Option<Cause>,
+    ) -> Outcome {
         let committed = match operation {
-            Some(operation) => self.commit(operation.at(self.ctx.now_ms())).await,
+            Some(operation) => {
+                let mut command = operation.at(self.ctx.now_ms());
+                if let (Outcome::Failed(_), Some(cause)) = (&outcome, cause) {
+                    command = self.ctx.consensus.state().with_cause(command, cause);
+                }
+                self.commit(command).await
+            }
             None => true,
         };
         if committed || outcome != Outcome::Done {

@@ -23,7 +23,7 @@ mod tests;
 mod updates;
 mod upkeep;
 
-pub(crate) use pin_status::{is_refusal, ready_pins, view as pin_view};
+pub(crate) use pin_status::{ready_pins, view as pin_view};
 pub(crate) use rank::{Download, Ranking, is_path};
 
 use crate::leader::{Departure, Fallbacks, Reports};

@@ -1,7 +1,7 @@
 //! Derives the progress of a pin from the replicated state, so every master reports the same.
 
 use super::backoff_ms;
-use mooncake_files::signature;
+use crate::{caller::Access, compat::is_signature_refusal};
 use mooncake_proto::{
     api::{JobPolicy, NodeStatus, PinFailure, PinSpec, PinStatus, PinVersionView, PinView, PlacementState},
     ids::{JobId, NodeId},
@@ -67,7 +67,10 @@ pub(super) fn progress<'a>(
         .and_then(|artifact| artifact.placements.get(node));
     if state.is_staged(model, node)
         && (view.kind.is_some() || placement.is_some_and(|placement| placement.authorised_ms >= failed_ms))
-        && !view.last_error.as_deref().is_some_and(is_refusal)
+        && !view
+            .last_error
+            .as_deref()
+            .is_some_and(|error| is_signature_refusal(state.cause(&last.id, Some(node)), error))
     {
         return Progress::Staged;
     }
@@ -86,11 +89,6 @@ pub(super) fn progress<'a>(
         failures,
         retry_ms: failed_ms.saturating_add(backoff_ms(failures, FIRST_RETRY_MS, MAX_RETRY_MS)),
     }
-}
-
-/// Whether a node's trusted keys refused the model. A job keeps only the text of its errors.
-pub(crate) fn is_refusal(error: &str) -> bool {
-    error.contains(signature::REFUSAL)
 }
 
 /// The consecutive jobs that have failed to bring the version to the node, also while the next one runs.
@@ -120,9 +118,9 @@ pub(crate) fn ready_pins(state: &State, id: &NodeId, node: &Node) -> Vec<String>
 }
 
 /// The pin as the API shows it.
-pub(crate) fn view(state: &State, name: &str, pin: &Pin) -> PinView {
+pub(crate) fn view(state: &State, access: &Access, name: &str, pin: &Pin) -> PinView {
     let (targets, unavailable) = selected(state, pin);
-    let describe = |version| version_view(state, pin, version, &targets);
+    let describe = |version| version_view(state, access, pin, version, &targets);
     let (current, pending) = (describe(&pin.current), pin.pending.as_ref().map(describe));
     let nodes = targets.len() as u64;
     let status = if pending.as_ref().unwrap_or(&current).failed_nodes > 0 {
@@ -148,7 +146,13 @@ pub(crate) fn view(state: &State, name: &str, pin: &Pin) -> PinView {
     }
 }
 
-fn version_view(state: &State, pin: &Pin, version: &PinVersion, targets: &[&NodeId]) -> PinVersionView {
+fn version_view(
+    state: &State,
+    access: &Access,
+    pin: &Pin,
+    version: &PinVersion,
+    targets: &[&NodeId],
+) -> PinVersionView {
     let mut view = PinVersionView {
         model_ref: version.content.model.clone(),
         total_size_bytes: version.content.total_size_bytes,
@@ -172,10 +176,12 @@ fn version_view(state: &State, pin: &Pin, version: &PinVersion, targets: &[&Node
             } => {
                 view.failed_nodes += 1;
                 if view.failures.len() < MAX_LISTED {
+                    let mut error = error.to_owned();
+                    access.disclose(&mut error, state.cause(job, Some(node)));
                     view.failures.push(PinFailure {
                         node_id: node.clone(),
                         job_id: job.clone(),
-                        error: error.to_owned(),
+                        error,
                         failed_jobs: failures,
                         retry_at: rfc3339(retry_ms),
                     });

@@ -4,9 +4,10 @@ use super::{
     Round,
     action::{Action, Lane, NewJob, Owner},
     is_available,
-    pin_status::{Progress, failures, is_refusal, progress, selected},
+    pin_status::{Progress, failures, progress, selected},
     rank::{Candidates, Download, is_path},
 };
+use crate::compat::is_signature_refusal;
 use mooncake_proto::{
     api::{JobKind, NodeStatus, PIN_JOB_PREFIX},
     ids::{MAX_NODE_ID_BYTES, NodeId},
@@ -245,9 +246,12 @@ impl<'a> Round<'a> {
             options.extra_seeds = settings.extra_seeds;
             let (mut failed_jobs, mut is_refused) = (0, false);
             for node in &targets {
-                if let Progress::Failed { failures, error, .. } = progress(state, pin, version, node) {
+                if let Progress::Failed {
+                    job, failures, error, ..
+                } = progress(state, pin, version, node)
+                {
                     failed_jobs = failed_jobs.max(failures);
-                    is_refused |= is_refusal(error);
+                    is_refused |= is_signature_refusal(state.cause(job, Some(node)), error);
                 }
             }
             // Only a seed that has the base can send deltas. After a failure, access to the source matters more.

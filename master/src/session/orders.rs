@@ -5,10 +5,8 @@ use crate::{
     plan::{Order, OrderBody, Peer},
 };
 use mooncake_proto::{
-    MAX_SESSION_FRAME_BYTES,
-    digest::Digest,
-    ids::NodeId,
-    pb::session::{self as pb, master_frame::Body},
+    MAX_SESSION_FRAME_BYTES, digest::Digest, failure::Code, ids::NodeId, pb::session as pb,
+    wire::session::master_frame::Body,
 };
 use mooncake_state::{Command, Failure};
 use std::{collections::HashSet, sync::Arc};
@@ -96,7 +94,7 @@ impl OrderSender {
         let mut report = state.report_id(&order.model, &self.node)?;
         report.fence = order.fence;
         let failure = Failure {
-            code: "source_not_allowed".into(),
+            code: Code::SourceNotAllowed.name().into(),
             message: format!(
                 "the client on node {} is too old to download for a scoped token. Upgrade it",
                 self.node

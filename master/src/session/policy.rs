@@ -7,7 +7,8 @@ use mooncake_proto::{
     digest::{Algorithm, Digest},
     ids::NodeId,
     mesh::hash_id,
-    pb::session::{self as pb, master_frame::Body},
+    pb::session as pb,
+    wire::session::master_frame::Body,
 };
 use mooncake_state::{PinContent, Role, State};
 use prost::Message;

@@ -15,9 +15,11 @@ use futures_util::{
 use mooncake_proto::{
     MAX_PULLS, MAX_SESSION_FRAME_BYTES,
     api::NodeStatus,
+    failure::Code,
     hello::{HelloStream, PeerInfo, Purpose},
     ids::NodeId,
-    pb::session::{self as pb, master_frame, node_frame, node_session_server as server},
+    pb::session as pb,
+    wire::session::{self as wire, master_frame, node_frame, node_session_server as server},
 };
 use mooncake_state::{Command, Fence, NodeAbout, Reply};
 use std::{
@@ -91,13 +93,13 @@ struct Service {
     names: Arc<Mutex<RecentNames>>,
 }
 
-type Frames = Pin<Box<dyn Stream<Item = Result<pb::MasterFrame, Status>> + Send>>;
+type Frames = Pin<Box<dyn Stream<Item = Result<wire::MasterFrame, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl server::NodeSession for Service {
     type OpenStream = Frames;
 
-    async fn open(&self, request: Request<Streaming<pb::NodeFrame>>) -> Result<Response<Frames>, Status> {
+    async fn open(&self, request: Request<Streaming<wire::NodeFrame>>) -> Result<Response<Frames>, Status> {
         let peer = match request.extensions().get::<PeerInfo>() {
             Some(peer) if peer.purpose == Purpose::Session => peer.clone(),
             _ => {
@@ -133,7 +135,7 @@ impl server::NodeSession for Service {
             ReceiverStream::new(frame_queue),
             |(): &mut ()| PollNext::Left,
         );
-        let frames = frames.map(|body| Ok(pb::MasterFrame { body: Some(body) }));
+        let frames = frames.map(|body| Ok(wire::MasterFrame { body: Some(body) }));
         Ok(Response::new(Box::pin(frames)))
     }
 }
@@ -143,7 +145,7 @@ type Body = master_frame::Body;
 struct Opening {
     ctx: Arc<MasterContext>,
     peer: PeerInfo,
-    inbound: Streaming<pb::NodeFrame>,
+    inbound: Streaming<wire::NodeFrame>,
     frames: mpsc::Sender<Body>,
     heartbeats: mpsc::Sender<Body>,
     cancel: CancellationToken,
@@ -166,7 +168,7 @@ impl Opening {
     async fn run(mut self) {
         let first = tokio::time::timeout(REGISTER_TIMEOUT, self.inbound.message()).await;
         let register = match first {
-            Ok(Ok(Some(pb::NodeFrame {
+            Ok(Ok(Some(wire::NodeFrame {
                 body: Some(node_frame::Body::Register(register)),
             }))) => register,
             Ok(Ok(Some(_))) => {
@@ -545,15 +547,15 @@ impl Opening {
             return;
         }
         let message = format!("this node is already pulling {MAX_PULLS} models. Try again later");
-        let _ = self.frames.try_send(Body::Pulled(pb::Pulled {
+        let _ = self.frames.try_send(Body::Pulled(wire::Pulled {
             id: request.id,
             finished: true,
-            failure: Some(pull::failure("overloaded", message)),
+            failure: Some(pull::failure(Code::Overloaded, message)),
             ..Default::default()
         }));
     }
 
-    fn take(&mut self, session: &Session, frame: pb::NodeFrame) -> Result<Option<End>, Violation> {
+    fn take(&mut self, session: &Session, frame: wire::NodeFrame) -> Result<Option<End>, Violation> {
         let Session { node, number, .. } = session;
         let (ctx, number) = (&self.ctx, *number);
         match frame.body {

@@ -2,7 +2,7 @@
 //!
 //! The order of fields and variants is frozen: these types are in the Raft log and in snapshots.
 
-use crate::{Command, Pin, Purpose, Role, State, bytes::map};
+use crate::{CAUSES_CLUSTER_VERSION, Cause, Command, Pin, Purpose, Role, State, bytes::map, command::later};
 use imbl::OrdMap;
 use mooncake_proto::{
     api::{JobKind, JobOrigin, PIN_JOB_PREFIX, PinAction, PinEvent, PinTeam, VersionKind, VersionOrigin},
@@ -37,6 +37,8 @@ pub enum AccessChange {
     },
     /// A command that creates a job or changes a pin, and the caller who asked for it.
     By { author: Author, command: Box<Command> },
+    /// Since cluster version 8: a command that fails placements, and the cause that its own fields cannot hold.
+    Because { cause: Cause, command: Box<Command> },
 }
 
 /// What a token is limited to. The default is no limit.
@@ -111,10 +113,18 @@ impl AccessChange {
         }
     }
 
+    pub(crate) const fn required_version(&self) -> u32 {
+        match self {
+            Self::CreateToken { .. } => ACCESS_CLUSTER_VERSION,
+            Self::By { command, .. } => later(ACCESS_CLUSTER_VERSION, command.required_version()),
+            Self::Because { command, .. } => later(CAUSES_CLUSTER_VERSION, command.required_version()),
+        }
+    }
+
     pub(crate) const fn name(&self) -> &'static str {
         match self {
             Self::CreateToken { .. } => "create_limited_token",
-            Self::By { command, .. } => command.name(),
+            Self::By { command, .. } | Self::Because { command, .. } => command.name(),
         }
     }
 }

@@ -1,16 +1,19 @@
 //! The commands of the log, and what the state machine answers to them.
 //!
-//! Encoding: a version byte, then postcard. The order of variants and of fields is frozen: new ones go to
-//! the end of the enum, with a [`Command::required_version`] of their own; a changed field needs a new
-//! variant. `tests/golden/` holds the encoding of each, byte by byte.
+//! Encoding: a version byte, then postcard. The order of variants and of fields is frozen, and `tests/golden/` holds
+//! the encoding of each.
+//!
+//! [`Command`] is exhaustive and released, so it gains no variant. A new command is the last variant of a non-exhaustive
+//! payload, such as [`PlacementChange`], with its own cluster version. To add a field to a command, wrap it, as
+//! [`AccessChange::Because`] does.
 
 use crate::{
     access::{ACCESS_CLUSTER_VERSION, AccessChange},
     bytes::Bytes,
     lifecycle::{LIFECYCLE_CLUSTER_VERSION, Operation},
-    metadata::{METADATA_CLUSTER_VERSION, MetadataChange},
+    metadata::MetadataChange,
     names::NameChange,
-    placement::{PLACEMENT_CLUSTER_VERSION, PlacementChange},
+    placement::PlacementChange,
     policy::{POLICY_CLUSTER_VERSION, PolicyChange},
     types::{Failure, Fence, Limits, NodeAbout},
 };
@@ -308,9 +311,11 @@ impl Command {
             Self::CreateJobWithPriority { .. } => PRIORITY_CLUSTER_VERSION,
             Self::Lifecycle { .. } => LIFECYCLE_CLUSTER_VERSION,
             Self::Policy { .. } => POLICY_CLUSTER_VERSION,
-            Self::Placement { .. } | Self::Names { .. } => PLACEMENT_CLUSTER_VERSION,
-            Self::Metadata { .. } => METADATA_CLUSTER_VERSION,
-            Self::Access { .. } | Self::Expire { .. } => ACCESS_CLUSTER_VERSION,
+            Self::Placement { change, .. } => change.required_version(),
+            Self::Names { change, .. } => change.required_version(),
+            Self::Metadata { change, .. } => change.required_version(),
+            Self::Access { change, .. } => change.required_version(),
+            Self::Expire { .. } => ACCESS_CLUSTER_VERSION,
         }
     }
 
@@ -377,6 +382,11 @@ impl Command {
     }
 }
 
+/// The later of two cluster versions. `max` is not `const`.
+pub(crate) const fn later(a: u32, b: u32) -> u32 {
+    if a > b { a } else { b }
+}
+
 /// Cuts a blob into the commands that put it into the state.
 pub fn blob_parts(bytes: &[u8], now_ms: u64) -> Vec<Command> {
     let digest = Digest::sha256(bytes);
@@ -407,7 +417,7 @@ pub struct Applied {
     pub jobs: Vec<JobId>,
 }
 
-/// The answer to a command. Serialised between masters of one version span only: new variants at the end.
+/// The answer to a command. It is exhaustive and released, so it gains no variant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// Applied, or found to be applied already.

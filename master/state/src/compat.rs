@@ -1,8 +1,8 @@
 //! Chooses among the commands that different cluster versions have for one purpose, and reads them back.
 
 use crate::{
-    AccessChange, Author, Command, CreateJob, JobIntent, JobOptions, NameChange, Operation, PlacementChange,
-    PolicyChange, State,
+    AccessChange, Author, CAUSES_CLUSTER_VERSION, Cause, Command, CreateJob, JobIntent, JobOptions,
+    NameChange, Operation, PlacementChange, PolicyChange, State,
 };
 
 impl State {
@@ -47,12 +47,32 @@ impl State {
             None => command,
         }
     }
+
+    /// The command with the cause of the failure that it reports, if the cluster version can record that.
+    pub fn with_cause(&self, command: Command, cause: Cause) -> Command {
+        if self.cluster_version() < CAUSES_CLUSTER_VERSION {
+            return command;
+        }
+        let (now_ms, command) = (command.now_ms(), Box::new(command));
+        AccessChange::Because { cause, command }.at(now_ms)
+    }
 }
 
 impl Command {
+    /// The command without any author or cause around it.
+    pub fn inner(&self) -> &Self {
+        match self {
+            Self::Access { change, .. } => match &**change {
+                AccessChange::By { command, .. } | AccessChange::Because { command, .. } => command.inner(),
+                AccessChange::CreateToken { .. } => self,
+            },
+            _ => self,
+        }
+    }
+
     /// The job that it creates.
     pub fn created(&self) -> Option<&CreateJob> {
-        match self {
+        match self.inner() {
             Self::CreateJob(create)
             | Self::CreateJobWithPriority { create, .. }
             | Self::Lifecycle {
@@ -74,10 +94,7 @@ impl Command {
                 } => Some(create),
                 _ => None,
             },
-            Self::Access { change, .. } => match &**change {
-                AccessChange::By { command, .. } => command.created(),
-                _ => None,
-            },
+
             _ => None,
         }
     }

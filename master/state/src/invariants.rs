@@ -340,6 +340,15 @@ fn names_have_subjects(state: &State) -> Check {
 
 /// Limits, creators and histories go with their tokens, jobs and pins, and a download's scope with its model.
 fn access_has_subjects(state: &State) -> Check {
+    for (id, node) in state.data.causes.0.keys() {
+        let error = state.job(id).and_then(|job| match node {
+            Some(node) => job.views[job.position(node)?].last_error.as_ref(),
+            None => job.last_error.as_ref(),
+        });
+        ensure(error.is_some(), || {
+            format!("job {id} has a cause without an error on {node:?}")
+        })?;
+    }
     let access = &state.data.access;
     let has_version =
         |(pin, model): &(String, _)| state.pin(pin).is_some_and(|pin| pin.version(model).is_some());

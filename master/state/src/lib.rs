@@ -25,6 +25,7 @@ mod access;
 mod apply;
 mod bases;
 mod bytes;
+mod causes;
 mod command;
 mod compat;
 pub mod invariants;
@@ -41,6 +42,7 @@ pub mod views;
 
 pub use access::{ACCESS_CLUSTER_VERSION, AccessChange, Author, Restriction};
 pub use bytes::Bytes;
+pub use causes::{CAUSES_CLUSTER_VERSION, Cause};
 pub use command::*;
 pub use lifecycle::{DeleteScope, Deletion, JobOptions, LIFECYCLE_CLUSTER_VERSION, Operation, Tombstone};
 pub use metadata::{METADATA_CLUSTER_VERSION, MetadataChange};
@@ -52,7 +54,7 @@ pub use policy::{
 };
 pub use snapshot::{
     SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SNAPSHOT_VERSION_3, SNAPSHOT_VERSION_4, SNAPSHOT_VERSION_5,
-    SNAPSHOT_VERSION_6, SNAPSHOT_VERSION_7,
+    SNAPSHOT_VERSION_6, SNAPSHOT_VERSION_7, SNAPSHOT_VERSION_8,
 };
 pub use state::{SUPPORTED_CLUSTER_VERSION, State};
 pub use types::*;

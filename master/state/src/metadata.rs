@@ -5,6 +5,7 @@
 use crate::{
     Command, Naming, PlacementChange, State,
     bytes::{Shared, map},
+    command::later,
 };
 use imbl::{OrdMap, ordmap::DiffItem};
 use mooncake_proto::{
@@ -70,6 +71,13 @@ impl MetadataChange {
         Command::Metadata {
             change: Box::new(self),
             now_ms,
+        }
+    }
+
+    pub(crate) const fn required_version(&self) -> u32 {
+        match self {
+            Self::PutOwnedPin { change, .. } => later(METADATA_CLUSTER_VERSION, change.required_version()),
+            Self::LabelNode { .. } | Self::DeleteOwnedPin { .. } => METADATA_CLUSTER_VERSION,
         }
     }
 

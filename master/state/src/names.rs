@@ -130,6 +130,13 @@ impl NameChange {
         }
     }
 
+    pub(crate) const fn required_version(&self) -> u32 {
+        match self {
+            Self::Request { change, .. } => change.required_version(),
+            Self::Resolve { .. } => crate::PLACEMENT_CLUSTER_VERSION,
+        }
+    }
+
     pub(crate) const fn name(&self) -> &'static str {
         match self {
             Self::Request {

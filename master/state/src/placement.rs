@@ -140,6 +140,17 @@ impl PlacementChange {
         }
     }
 
+    pub(crate) const fn required_version(&self) -> u32 {
+        match self {
+            Self::CreateJob { .. }
+            | Self::PutPin { .. }
+            | Self::EvictExpendable { .. }
+            | Self::ForgetModel { .. }
+            | Self::AdoptModel { .. }
+            | Self::RecordUnusableCopy { .. } => PLACEMENT_CLUSTER_VERSION,
+        }
+    }
+
     pub(crate) const fn name(&self) -> &'static str {
         match self {
             Self::CreateJob { .. } => "create_job_with_intent",

@@ -4,6 +4,7 @@ use crate::{
     ACCESS_CLUSTER_VERSION, LIFECYCLE_CLUSTER_VERSION, METADATA_CLUSTER_VERSION, PLACEMENT_CLUSTER_VERSION,
     POLICY_CLUSTER_VERSION, PRIORITY_CLUSTER_VERSION,
     access::Access,
+    causes::{CAUSES_CLUSTER_VERSION, Causes},
     metadata::Metadata,
     state::{Data, State},
 };
@@ -28,6 +29,8 @@ pub const SNAPSHOT_VERSION_5: u8 = 5;
 pub const SNAPSHOT_VERSION_6: u8 = 6;
 /// From [`ACCESS_CLUSTER_VERSION`] on: version 6 followed by token limits, creators and pin histories. Frozen.
 pub const SNAPSHOT_VERSION_7: u8 = 7;
+/// From [`CAUSES_CLUSTER_VERSION`] on: version 7 followed by the causes of errors. Frozen.
+pub const SNAPSHOT_VERSION_8: u8 = 8;
 
 impl State {
     /// The canonical encoding: two states are equal if and only if these bytes are. Until every master can read the
@@ -52,7 +55,11 @@ impl State {
             &data.names,
         );
         match data.cluster_version {
-            ACCESS_CLUSTER_VERSION.. => {
+            CAUSES_CLUSTER_VERSION.. => codec::encode(
+                SNAPSHOT_VERSION_8,
+                &(version_5, &data.metadata, &data.access, &data.causes),
+            ),
+            ACCESS_CLUSTER_VERSION => {
                 codec::encode(SNAPSHOT_VERSION_7, &((version_5, &data.metadata), &data.access))
             }
             METADATA_CLUSTER_VERSION => codec::encode(SNAPSHOT_VERSION_6, &(version_5, &data.metadata)),
@@ -92,16 +99,18 @@ impl State {
                 )
             }
             version => {
-                let ((version_5, metadata), access) = match version {
-                    Some(&SNAPSHOT_VERSION_5) => (
-                        (codec::decode(SNAPSHOT_VERSION_5, bytes)?, Metadata::default()),
-                        Access::default(),
-                    ),
+                let (mut metadata, mut access, mut causes) = <(Metadata, Access, Causes)>::default();
+                let version_5;
+                match version {
+                    Some(&SNAPSHOT_VERSION_5) => version_5 = codec::decode(SNAPSHOT_VERSION_5, bytes)?,
                     Some(&SNAPSHOT_VERSION_6) => {
-                        (codec::decode(SNAPSHOT_VERSION_6, bytes)?, Access::default())
+                        (version_5, metadata) = codec::decode(SNAPSHOT_VERSION_6, bytes)?
                     }
-                    _ => codec::decode(SNAPSHOT_VERSION_7, bytes)?,
-                };
+                    Some(&SNAPSHOT_VERSION_7) => {
+                        (version_5, metadata, access) = codec::decode(SNAPSHOT_VERSION_7, bytes)?
+                    }
+                    _ => (version_5, metadata, access, causes) = codec::decode(SNAPSHOT_VERSION_8, bytes)?,
+                }
                 let (data, priorities, lifecycle, policy, planning, names) = version_5;
                 (
                     Data {
@@ -111,6 +120,7 @@ impl State {
                         names,
                         metadata,
                         access,
+                        causes,
                         ..data
                     },
                     priorities,

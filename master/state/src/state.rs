@@ -1,8 +1,9 @@
 //! The state and its derived indexes.
 
 use crate::{
-    access::{ACCESS_CLUSTER_VERSION, Access},
+    access::Access,
     bytes::{Shared, map},
+    causes::{CAUSES_CLUSTER_VERSION, Causes},
     lifecycle::Lifecycle,
     metadata::Metadata,
     names::Names,
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = ACCESS_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = CAUSES_CLUSTER_VERSION;
 
 /// The replicated state. Its maps are persistent ones: cloning it takes the same short time however large it is, and what
 /// is changed while a clone lives is copied then, a few records at a time (of a model version all its placements). So neither
@@ -77,6 +78,9 @@ pub(crate) struct Data {
     /// Encoded separately, from snapshot version 7 on.
     #[serde(skip)]
     pub(crate) access: Access,
+    /// Encoded separately, from snapshot version 8 on.
+    #[serde(skip)]
+    pub(crate) causes: Causes,
 }
 
 /// Derived from [`Data`]; rebuilt when a snapshot is read, never encoded.
@@ -315,6 +319,7 @@ impl State {
             names: Names::default(),
             metadata: Metadata::default(),
             access: Access::default(),
+            causes: Causes::default(),
         })
     }
 

@@ -3,6 +3,7 @@
 //! `MOONCAKE_WRITE_GOLDEN=1 cargo test -p mooncake-state --test golden` writes those that are missing.
 
 mod access;
+mod causes;
 mod metadata;
 mod placement;
 mod policy;
@@ -24,6 +25,7 @@ const SNAPSHOT_4: &str = "snapshot_v4.hex";
 const SNAPSHOT_5: &str = "snapshot_v5.hex";
 const SNAPSHOT_6: &str = "snapshot_v6.hex";
 const SNAPSHOT_7: &str = "snapshot_v7.hex";
+const SNAPSHOT_8: &str = "snapshot_v8.hex";
 
 fn model() -> ModelRef {
     ModelRef {
@@ -97,6 +99,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         .chain(placement::name_commands())
         .chain(metadata::commands())
         .chain(access::commands())
+        .chain(causes::commands())
         .collect()
 }
 
@@ -449,7 +452,7 @@ fn every_command_has_a_golden_file() {
     let mut names: BTreeSet<_> = commands.iter().map(|(n, _)| format!("{n}.hex")).collect();
     names.extend(
         [
-            SNAPSHOT, SNAPSHOT_2, SNAPSHOT_3, SNAPSHOT_4, SNAPSHOT_5, SNAPSHOT_6, SNAPSHOT_7,
+            SNAPSHOT, SNAPSHOT_2, SNAPSHOT_3, SNAPSHOT_4, SNAPSHOT_5, SNAPSHOT_6, SNAPSHOT_7, SNAPSHOT_8,
         ]
         .map(str::to_owned),
     );

@@ -17,6 +17,7 @@ use serde_json::Value;
 use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, TcpListener},
+    sync::Arc,
     time::Duration,
 };
 use tempfile::TempDir;
@@ -29,6 +30,7 @@ pub struct TestMaster {
     pub http: String,
     pub rpc: String,
     pub handle: Handle,
+    pub context: Arc<MasterContext>,
     consensus: Option<Consensus>,
     serving: Option<Serving>,
 }
@@ -44,9 +46,13 @@ impl TestMaster {
     /// The HTTP port again, with other options, as after a restart; no sessions.
     pub async fn serve_again(&mut self, options: Options) -> Result<()> {
         self.stop_serving().await;
-        let context = MasterContext::new(self.handle.clone(), options);
+        self.context = MasterContext::new(self.handle.clone(), options);
         let http = TcpListener::bind(&self.http)?;
-        self.serving = Some(Serving::start(context, http, tokio_stream::pending())?);
+        self.serving = Some(Serving::start(
+            self.context.clone(),
+            http,
+            tokio_stream::pending(),
+        )?);
         Ok(())
     }
 
@@ -158,11 +164,12 @@ impl TestCluster {
             let (consensus, sessions) = Consensus::start(consensus_options, rpc_listener).await?;
             let handle = consensus.handle();
             let context = MasterContext::new(handle.clone(), options.clone());
-            let serving = Serving::start(context, http_listener, sessions)?;
+            let serving = Serving::start(context.clone(), http_listener, sessions)?;
             masters.push(TestMaster {
                 http,
                 rpc,
                 handle,
+                context,
                 consensus: Some(consensus),
                 serving: Some(serving),
             });

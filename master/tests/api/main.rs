@@ -7,5 +7,7 @@ mod exit;
 mod followers;
 mod jobs;
 mod node;
+mod openapi;
+mod private_details;
 mod requests;
 mod sessions;

@@ -3,8 +3,9 @@
 use anyhow::{Context as _, Result, bail};
 use mooncake_proto::{
     hello::{HelloConfig, Purpose, channel},
-    pb::session::{
-        self as pb, master_frame::Body as Down, node_frame::Body as Up,
+    pb::session as pb,
+    wire::session::{
+        self as wire, master_frame::Body as Down, node_frame::Body as Up,
         node_session_client::NodeSessionClient,
     },
 };
@@ -23,11 +24,13 @@ pub enum Manner {
     Dawdles,
     /// Downloads and listings fail for good.
     Fails,
+    /// The same, with this message and private detail.
+    FailsWith(&'static str, &'static str),
 }
 
 pub struct FakeNode {
     pub id: String,
-    frames: mpsc::Sender<pb::NodeFrame>,
+    frames: mpsc::Sender<wire::NodeFrame>,
     /// What came from the master, as names.
     pub log: watch::Receiver<Vec<String>>,
     task: tokio::task::JoinHandle<()>,
@@ -48,8 +51,8 @@ pub enum Opened {
 }
 
 pub struct Stream {
-    frames: mpsc::Sender<pb::NodeFrame>,
-    inbound: tonic::Streaming<pb::MasterFrame>,
+    frames: mpsc::Sender<wire::NodeFrame>,
+    inbound: tonic::Streaming<wire::MasterFrame>,
 }
 
 pub fn register(id: &str, store_id: &str) -> pb::Register {
@@ -78,7 +81,7 @@ pub async fn open(master: &str, hello_id: &str, register: pb::Register) -> Resul
     let mut client = NodeSessionClient::new(channel(master, Arc::new(hello), Purpose::Session));
     let (frames, queue) = mpsc::channel(64);
     frames
-        .send(pb::NodeFrame {
+        .send(wire::NodeFrame {
             body: Some(Up::Register(register)),
         })
         .await?;
@@ -118,7 +121,7 @@ impl FakeNode {
         };
         stream
             .frames
-            .send(pb::NodeFrame {
+            .send(wire::NodeFrame {
                 body: Some(Up::Holdings(complete)),
             })
             .await?;
@@ -146,7 +149,7 @@ impl FakeNode {
 
     pub async fn send(&self, body: Up) -> Result<()> {
         self.frames
-            .send(pb::NodeFrame { body: Some(body) })
+            .send(wire::NodeFrame { body: Some(body) })
             .await
             .context("the session is gone")
     }
@@ -170,10 +173,19 @@ struct Actor {
     stream: Stream,
     blobs: HashMap<Vec<u8>, Vec<u8>>,
     /// Order by model.
-    running: HashMap<String, pb::TaskReport>,
+    running: HashMap<String, wire::TaskReport>,
 }
 
 /// What a digest list of this artifact would give: any 32 bytes will do.
+fn refusal(message: &str, detail: &str) -> wire::Failure {
+    wire::Failure {
+        code: "source_not_allowed".into(),
+        message: message.into(),
+        retryable: false,
+        private_detail: detail.into(),
+    }
+}
+
 pub fn seal() -> pb::Seal {
     pb::Seal {
         block_size_bytes: 256 << 10,
@@ -217,17 +229,21 @@ impl Actor {
 
     /// Only for a node that registered with `serves_requests`. Every source is the RFC's example.
     async fn respond(&mut self, request: pb::Request) -> Result<()> {
-        let mut response = pb::Response {
+        let mut response = wire::Response {
             id: request.id,
             ..Default::default()
         };
         match (request.body, self.manner) {
             (Some(pb::request::Body::List(_)), Manner::Fails) => {
-                response.failure = Some(pb::Failure {
+                response.failure = Some(wire::Failure {
                     code: "source_forbidden".into(),
                     message: "no credentials".into(),
                     retryable: false,
+                    private_detail: String::new(),
                 })
+            }
+            (Some(pb::request::Body::List(_)), Manner::FailsWith(message, detail)) => {
+                response.failure = Some(refusal(message, detail))
             }
             (Some(pb::request::Body::List(_)), _) => {
                 let listing = serde_json::json!({"manifest": rfc_example()["manifest"], "warnings": []});
@@ -236,13 +252,13 @@ impl Actor {
             _ => {}
         }
         let body = Some(Up::Response(response));
-        Ok(self.stream.frames.send(pb::NodeFrame { body }).await?)
+        Ok(self.stream.frames.send(wire::NodeFrame { body }).await?)
     }
 
     async fn obey(&mut self, order: pb::Order) -> Result<()> {
         use pb::order::Body;
         let model = order.model.clone().context("an order without a model")?;
-        let mut report = pb::TaskReport {
+        let mut report = wire::TaskReport {
             model: order.model.clone(),
             generation: order.generation,
             fence: order.fence,
@@ -273,11 +289,16 @@ impl Actor {
                 match self.manner {
                     Manner::Works => self.report(pb::TaskOutcome::Acquired, &report).await?,
                     Manner::Dawdles => {}
+                    Manner::FailsWith(message, detail) => {
+                        report.failure = Some(refusal(message, detail));
+                        self.report(pb::TaskOutcome::Failed, &report).await?;
+                    }
                     Manner::Fails => {
-                        report.failure = Some(pb::Failure {
+                        report.failure = Some(wire::Failure {
                             code: "checksum_mismatch".into(),
                             message: "model.bin has another checksum than declared".into(),
                             retryable: false,
+                            private_detail: String::new(),
                         });
                         self.report(pb::TaskOutcome::Failed, &report).await?;
                     }
@@ -317,25 +338,25 @@ impl Actor {
         Ok(())
     }
 
-    async fn stage(&self, mut report: pb::TaskReport) -> Result<()> {
+    async fn stage(&self, mut report: wire::TaskReport) -> Result<()> {
         report.local_path = format!("/models/{}", self.id);
         report.checksum_verified = true;
         self.report(pb::TaskOutcome::Staged, &report).await
     }
 
-    async fn report(&self, outcome: pb::TaskOutcome, report: &pb::TaskReport) -> Result<()> {
+    async fn report(&self, outcome: pb::TaskOutcome, report: &wire::TaskReport) -> Result<()> {
         let proven = matches!(outcome, pb::TaskOutcome::Acquired | pb::TaskOutcome::Staged);
-        let report = pb::TaskReport {
+        let report = wire::TaskReport {
             outcome: outcome as i32,
             seal: proven.then(seal),
             ..report.clone()
         };
-        let batch = pb::ReportBatch {
+        let batch = wire::ReportBatch {
             reports: vec![report],
         };
         self.stream
             .frames
-            .send(pb::NodeFrame {
+            .send(wire::NodeFrame {
                 body: Some(Up::Reports(batch)),
             })
             .await?;

@@ -8,7 +8,7 @@ use crate::{
     },
     task::TaskFailure,
 };
-use mooncake_proto::text::cut;
+use mooncake_proto::{failure::Code, text::cut};
 use reqwest::{
     StatusCode,
     header::{DATE, HeaderMap},
@@ -125,20 +125,20 @@ pub(super) fn trouble(file: &SourceFile, object: &Object, error: &object_store::
                 "this node has no credentials, and no instance metadata service provided any. Set its {variables} environment variables{}",
                 ignored_settings(object)
             );
-            return TaskFailure::retryable("source_config", message(what)).into();
+            return TaskFailure::transient(Code::SourceConfig, message(what)).into();
         }
         Some(Failure::Compressed(coding)) => {
             let what = format!(
                 "it is stored with Content-Encoding: {coding}, so its bytes are not the file's. Upload it uncompressed"
             );
-            return TaskFailure::permanent("source_invalid", message(what)).into();
+            return TaskFailure::fatal(Code::SourceInvalid, message(what)).into();
         }
         None if matches!(error, object_store::Error::InvalidPath { .. }) => {
             let what = format!(
                 "an object's key is not a valid file path: {:?}. Rename or remove it",
                 error.to_string()
             );
-            return TaskFailure::permanent("source_invalid", message(what)).into();
+            return TaskFailure::fatal(Code::SourceInvalid, message(what)).into();
         }
         None => return http::protocol(file, format!("failed with {:?}", cause(error))).into(),
     };
@@ -148,30 +148,30 @@ pub(super) fn trouble(file: &SourceFile, object: &Object, error: &object_store::
     let (kind, advice) = match (status.as_u16(), region, skew(headers, code, SystemTime::now())) {
         _ if PASSING.contains(&code) => return Trouble::transient(format!("it answered {status} ({code})")),
         _ if ARCHIVED.contains(&code) => (
-            "source_archived",
+            Code::SourceArchived,
             "The object is archived. Restore it, or move it to a storage class that can be read immediately"
                 .into(),
         ),
         (412, ..) => return file.changed("the object was replaced").into(),
         (416, ..) => return file.size_mismatch("fewer bytes").into(),
         (400 | 401 | 403, _, Some(skew)) => (
-            "source_config",
+            Code::SourceConfig,
             format!("This node's clock differs from the server's by {skew}. Synchronize it"),
         ),
         (301 | 307, Some(region), _) => (
-            "source_config",
+            Code::SourceConfig,
             format!("The bucket is in {region}. Remove AWS_ENDPOINT_URL on this node, or point it there"),
         ),
-        (404, ..) => ("source_not_found", "Check the bucket and the key".into()),
+        (404, ..) => (Code::SourceNotFound, "Check the bucket and the key".into()),
         (401 | 403, ..) => (
-            "source_forbidden",
+            Code::SourceForbidden,
             format!(
                 "Check that this node's credentials ({variables}) may list and read it{}",
                 ignored_settings(object)
             ),
         ),
         _ => (
-            "source_refused",
+            Code::SourceRefused,
             format!("Check this node's {variables} environment variables"),
         ),
     };
@@ -180,5 +180,5 @@ pub(super) fn trouble(file: &SourceFile, object: &Object, error: &object_store::
     } else {
         format!(" ({code})")
     };
-    TaskFailure::permanent(kind, message(format!("{status}{code}. {advice}"))).into()
+    TaskFailure::fatal(kind, message(format!("{status}{code}. {advice}"))).into()
 }

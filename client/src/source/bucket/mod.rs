@@ -18,6 +18,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_files::{Entry, Filter};
+use mooncake_proto::failure::Code;
 use object_store::{GetOptions, ObjectMeta, list::PaginatedListOptions, path::Path};
 use reqwest::{
     Response, StatusCode,
@@ -205,11 +206,11 @@ impl Object {
                 true => match self.head(lister, &key).await {
                     Ok(_) => Ok(Some(entry)),
                     // A file with content that may not be read must fail the job, not go missing.
-                    Err(failure) if failure.code == "source_forbidden" && entry.size_bytes > 0 => {
+                    Err(failure) if failure.is(Code::SourceForbidden) && entry.size_bytes > 0 => {
                         Ok(Some(entry))
                     }
                     // That may also be an expired token, so it does not make a file a directory.
-                    Err(failure) if failure.code == "source_refused" && !parents.contains(&entry.path) => {
+                    Err(failure) if failure.is(Code::SourceRefused) && !parents.contains(&entry.path) => {
                         Err(failure)
                     }
                     Err(failure) if is_absent(&failure) => Ok(None),
@@ -227,10 +228,12 @@ impl Object {
 /// Whether a HEAD request found no file. S3 responds with 403 if the credentials may list only a prefix, and stores with
 /// real directories respond with 400, 405 or 409, or without the headers of an object.
 fn is_absent(failure: &TaskFailure) -> bool {
-    matches!(
-        failure.code.as_str(),
-        "source_not_found" | "source_forbidden" | "source_refused" | "source_protocol"
-    )
+    failure.is_any(&[
+        Code::SourceNotFound,
+        Code::SourceForbidden,
+        Code::SourceRefused,
+        Code::SourceProtocol,
+    ])
 }
 
 #[async_trait]

@@ -11,7 +11,7 @@ use crate::{
     },
     task::TaskFailure,
 };
-use mooncake_proto::text::chain;
+use mooncake_proto::{failure::Code, text::chain};
 use parking_lot::Mutex;
 use reqwest::{
     Client, Method, Response, StatusCode,
@@ -111,7 +111,7 @@ impl Fetcher {
                     "cannot set up HTTP: {}; are the proxy variables valid?",
                     chain(&e)
                 );
-                TaskFailure::permanent("http_setup", message)
+                TaskFailure::fatal(Code::HttpSetup, message)
             })?;
         Ok(Self {
             client,
@@ -181,8 +181,7 @@ impl Fetcher {
                 Err(trouble) => {
                     target.forget(&link);
                     // A signed link may have expired, which the origin can mend.
-                    let is_refusal =
-                        matches!(&trouble, Trouble::Final(failure) if REFUSALS.contains(&&*failure.code));
+                    let is_refusal = matches!(&trouble, Trouble::Final(failure) if failure.is_any(&REFUSALS));
                     if !is_refusal {
                         return Err(trouble);
                     }
@@ -316,7 +315,7 @@ impl Fetcher {
                 redact(to),
                 crate::source::allow::ALLOW_FLAG
             );
-            TaskFailure::permanent("redirect_refused", message)
+            TaskFailure::fatal(Code::RedirectRefused, message)
         })
     }
 
@@ -345,7 +344,7 @@ impl Fetcher {
 }
 
 /// Codes with which a signed URL that has expired may be refused. GCS responds with 400.
-const REFUSALS: [&str; 3] = ["source_refused", "source_forbidden", "source_not_found"];
+const REFUSALS: [Code; 3] = [Code::SourceRefused, Code::SourceForbidden, Code::SourceNotFound];
 
 /// Whether the response is about the file's content, rather than a refusal.
 pub(in crate::source) fn is_content(status: StatusCode) -> bool {
@@ -357,7 +356,7 @@ fn too_many_redirects(file: &SourceFile) -> TaskFailure {
         "{file} redirects more than {} times: probably in a circle",
         limits::MAX_REDIRECTS
     );
-    TaskFailure::permanent("too_many_redirects", message)
+    TaskFailure::fatal(Code::TooManyRedirects, message)
 }
 
 pub(super) fn rate_limited(file: &SourceFile, what: String) -> TaskFailure {
@@ -365,21 +364,21 @@ pub(super) fn rate_limited(file: &SourceFile, what: String) -> TaskFailure {
         "{file} {what}: its rate limit is used up. {} later",
         file.retry_advice()
     );
-    TaskFailure::retryable("source_rate_limited", message)
+    TaskFailure::transient(Code::SourceRateLimited, message)
 }
 
 /// The server does not speak HTTP as it should.
 pub(in crate::source) fn protocol(file: &SourceFile, what: impl std::fmt::Display) -> TaskFailure {
     let message = format!("{file} {what}: it cannot be read from this server or through this proxy");
-    TaskFailure::permanent("source_protocol", message)
+    TaskFailure::fatal(Code::SourceProtocol, message)
 }
 
 /// What a status means.
 fn judge(file: &SourceFile, target: &Target, answer: Response) -> Result<Response, Trouble> {
     let status = answer.status();
-    let refused = |code: &str, advice: &str| {
+    let refused = |code: Code, advice: &str| {
         let message = format!("{file} answered {status}: {advice}");
-        Err(Trouble::Final(TaskFailure::permanent(code, message)))
+        Err(Trouble::Final(TaskFailure::fatal(code, message)))
     };
     if let Some(trouble) = Trouble::of_status(status, answer.headers()) {
         return Err(trouble);
@@ -397,18 +396,18 @@ fn judge(file: &SourceFile, target: &Target, answer: Response) -> Result<Respons
     match status.as_u16() {
         _ if is_content(status) => Ok(answer),
         401 | 403 => refused(
-            "source_forbidden",
+            Code::SourceForbidden,
             "the URL is not valid (any more), or needs credentials; make a new signed URL, or one that needs none",
         ),
         404 | 410 => refused(
-            "source_not_found",
+            Code::SourceNotFound,
             "there is nothing at this URL; correct the download_url",
         ),
         _ if status.is_success() || status.is_redirection() || status == StatusCode::NOT_IMPLEMENTED => {
             Err(protocol(file, format!("answered {status} to a plain GET")).into())
         }
         _ => refused(
-            "source_refused",
+            Code::SourceRefused,
             "the server does not accept the request; look at its log",
         ),
     }
@@ -425,7 +424,7 @@ fn broken(file: &SourceFile, target: &Target, error: reqwest::Error) -> Trouble 
                 "{file} has a certificate that this machine does not trust: {why}; add its CA to the \
                  system's certificates (or SSL_CERT_FILE)"
             );
-            return Trouble::Final(TaskFailure::permanent("source_untrusted", message));
+            return Trouble::Final(TaskFailure::fatal(Code::SourceUntrusted, message));
         }
         if let (Some(rustls::Error::InvalidMessage(_)), Service::Registry) =
             (e.downcast_ref(), target.service)
@@ -435,11 +434,11 @@ fn broken(file: &SourceFile, target: &Target, error: reqwest::Error) -> Trouble 
                  --plain-http-registry",
                 file.location
             );
-            return Trouble::Final(TaskFailure::permanent("source_config", message));
+            return Trouble::Final(TaskFailure::fatal(Code::SourceConfig, message));
         }
         if e.is::<ScopeRefused>() {
             let message = format!("a redirect of {file} is refused: {why}");
-            return Trouble::Final(TaskFailure::permanent("redirect_refused", message));
+            return Trouble::Final(TaskFailure::fatal(Code::RedirectRefused, message));
         }
         // `source` of an io::Error passes over the error that it was made from.
         cause = match e

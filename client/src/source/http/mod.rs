@@ -31,6 +31,7 @@ use crate::task::TaskFailure;
 use body::Body;
 use futures_util::{TryStreamExt, stream::FuturesUnordered};
 use head::{ContentRange, Version, content_length};
+use mooncake_proto::failure::Code;
 use parking_lot::Mutex;
 use reqwest::{
     Response, StatusCode,
@@ -384,8 +385,8 @@ impl Transfer<'_> {
             if let Trouble::Transient { why, .. } = &trouble
                 && in_vain >= limits::RESTARTS_WITHOUT_PROGRESS
             {
-                return Err(TaskFailure::permanent(
-                    "source_interrupted",
+                return Err(TaskFailure::fatal(
+                    Code::SourceInterrupted,
                     format!(
                         "{} was cut off {in_vain} times in a row without getting any further \
                          ({why}), and the server does not honour ranges or sends no ETag, so that every try begins \

@@ -8,7 +8,7 @@ use crate::{
 };
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use bytes::Bytes;
-use mooncake_proto::api::WaitReason;
+use mooncake_proto::{api::WaitReason, failure::Code};
 use reqwest::{Response, StatusCode};
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ impl<'a> Retry<'a> {
                 self.failures,
                 self.file.retry_advice()
             );
-            TaskFailure::retryable("source_unavailable", message)
+            TaskFailure::transient(Code::SourceUnavailable, message)
         })
     }
 }

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use mooncake_files::{Entry, Filter, signature::Signature};
 use mooncake_proto::{
     api::{CommitTree, HUB_PROVIDER, NO_ORGANIZATION, TreeFile},
+    failure::Code,
     manifest::{Checksum, SIGNATURE_FILE},
     names::{abbreviates, short_ref},
 };
@@ -95,35 +96,35 @@ pub(super) fn recognize(location: Location, allow: &AllowList, listing: bool) ->
 }
 
 /// The error code and advice for a refusal by the hub.
-pub(super) fn explain(response: &Response, has_token: bool) -> Option<(&'static str, &'static str)> {
+pub(super) fn explain(response: &Response, has_token: bool) -> Option<(Code, &'static str)> {
     let code = response
         .headers()
         .get("x-error-code")
         .and_then(|code| code.to_str().ok());
     Some(match (response.status().as_u16(), code, has_token) {
         (401 | 403, Some("GatedRepo"), false) => (
-            "source_forbidden",
+            Code::SourceForbidden,
             "the repository is gated. Accept its terms on the hub, then set HF_TOKEN on this node",
         ),
         (401 | 403, Some("GatedRepo"), true) => (
-            "source_forbidden",
+            Code::SourceForbidden,
             "the repository is gated and this node's HF_TOKEN has no access. Accept its terms on the hub with that account",
         ),
         (404, Some("RevisionNotFound"), _) => (
-            "source_not_found",
+            Code::SourceNotFound,
             "no such branch, tag or commit. Check the revision, and write a slash in it as %2F",
         ),
         (404, Some("EntryNotFound"), _) => (
-            "source_not_found",
+            Code::SourceNotFound,
             "this revision has no such file. Check the path",
         ),
         // The hub does not tell anonymous callers whether a repository exists.
         (401, _, false) | (404, ..) => (
-            "source_not_found",
+            Code::SourceNotFound,
             "the repository does not exist or is private. Check its name, and HF_TOKEN on this node",
         ),
         (401 | 403, ..) => (
-            "source_forbidden",
+            Code::SourceForbidden,
             "access was denied. Check the repository's name, and HF_TOKEN on this node",
         ),
         _ => return None,

@@ -19,7 +19,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use manifest::{Document, Layer};
 use mooncake_files::{Entry, Filter};
-use mooncake_proto::{api::Warning, digest::Digest};
+use mooncake_proto::{api::Warning, digest::Digest, failure::Code};
 use reference::Object;
 use reqwest::{
     Response,
@@ -95,7 +95,7 @@ impl Reference {
                     "the registry sent a manifest with the digest sha256:{digest} for {}. Check the registry",
                     blob.reference
                 );
-                return Err(TaskFailure::permanent("checksum_mismatch", message).into());
+                return Err(TaskFailure::fatal(Code::ChecksumMismatch, message).into());
             }
             let first = *first.get_or_insert(digest);
             match manifest::parse(&bytes)? {

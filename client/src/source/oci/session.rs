@@ -13,6 +13,7 @@ use crate::{
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
 use docker_credential::DockerCredential;
+use mooncake_proto::failure::Code;
 use reqwest::{
     Response, StatusCode,
     header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE},
@@ -330,30 +331,30 @@ impl Session {
         let code = json["errors"][0]["code"].as_str().filter(is_code);
         let (kind, advice) = match status.as_u16() {
             401 | 403 if is_anonymous => (
-                "source_forbidden",
+                Code::SourceForbidden,
                 format!(
                     "This node has no credentials for {registry}. Check the repository's name, or add them to \
                      config.json in $DOCKER_CONFIG (default: ~/.docker)"
                 ),
             ),
             401 | 403 => (
-                "source_forbidden",
+                Code::SourceForbidden,
                 format!(
                     "Check that this node's credentials for {registry} are valid and may pull the repository"
                 ),
             ),
             404 => (
-                "source_not_found",
+                Code::SourceNotFound,
                 "Check the repository, and the tag or digest".into(),
             ),
-            _ => ("source_refused", "Check the registry's log".into()),
+            _ => (Code::SourceRefused, "Check the registry's log".into()),
         };
         let code = code.map(|code| format!(" ({code})")).unwrap_or_default();
         let message = format!(
             "cannot read {}: {who} answered {status}{code}. {advice}",
             file.location
         );
-        TaskFailure::permanent(kind, message)
+        TaskFailure::fatal(kind, message)
     }
 }
 

@@ -115,7 +115,9 @@ impl ResolvedPin {
                 (list.signature, list.scope) = (request.signature, access.scope().cloned());
                 drop(state);
                 let (listing, seeds, _permit) =
-                    intake::list_or_join(ctx, listings, Caller::Pin(&pin.name), list, seeding).await?;
+                    intake::list_or_join(ctx, listings, Caller::Pin(&pin.name), list, seeding)
+                        .await
+                        .map_err(|error| access.explain(error))?;
                 pin.warnings
                     .extend(pin.lost_weights(ctx, &listing.manifest).await?);
                 let mut parsed = intake::parse_listing(ctx, listing, placeholder()).await?;

@@ -97,7 +97,9 @@ pub(super) async fn create(
         model: request.model.clone(),
     };
     let caller = given_id.map_or(Caller::Unnamed(request_digest), |_| Caller::Job(&job));
-    let (listing, mut seeds, _permit) = intake::list_or_join(ctx, listings, caller, list, seeding).await?;
+    let (listing, mut seeds, _permit) = intake::list_or_join(ctx, listings, caller, list, seeding)
+        .await
+        .map_err(|error| access.explain(error))?;
     let seed = seeds.remove(0);
     intent.preferred_seed = intent.any_seed.then(|| seed.clone());
     let spec = &listing.manifest;

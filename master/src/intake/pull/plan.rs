@@ -8,10 +8,11 @@ use mooncake_files::{
 use mooncake_proto::{
     api::{CommitTree, HUB_PROVIDER, ManifestSpec, ModelSpec, NO_ORGANIZATION, TreeFile},
     catalog::{Version, is_commit},
+    failure::Code,
     ids::{MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
     manifest::{Checksum, SIGNATURE_FILE},
     names::{self, NodeCatalog, abbreviates, hub_commit, short_ref},
-    pb::session as pb,
+    wire::session as wire,
 };
 use mooncake_state::State;
 use std::{
@@ -331,7 +332,7 @@ pub(super) fn tree_of(manifest: ManifestSpec) -> CommitTree {
     tree
 }
 
-pub(super) fn source(repo: &str, revision: &str) -> Result<String, pb::Failure> {
+pub(super) fn source(repo: &str, revision: &str) -> Result<String, wire::Failure> {
     let is_name = |part: &str| {
         !matches!(part, "" | "." | "..") && part.chars().all(|c| c.is_alphanumeric() || "._-+".contains(c))
     };
@@ -339,7 +340,7 @@ pub(super) fn source(repo: &str, revision: &str) -> Result<String, pb::Failure> 
     let (org, name) = repo.split_once('/').unwrap_or((NO_ORGANIZATION, repo));
     if !is_valid(repo) || !is_valid(revision) || name.contains('/') {
         return Err(failure(
-            "invalid_request",
+            Code::InvalidRequest,
             "expected a repository such as org/name, and a branch, tag or commit",
         ));
     }

@@ -8,8 +8,9 @@ use crate::{
 use mooncake_proto::{
     ids::{ModelRef, NodeId},
     pb::session as pb,
+    wire::session as wire,
 };
-use mooncake_state::{Command, Failure, Fence, ReportId, State};
+use mooncake_state::{Cause, Command, Failure, Fence, ReportId, State};
 use std::time::Instant;
 
 /// Reports that wait for the log, over all nodes: each is a task's end, so this is the number of tasks that may
@@ -85,7 +86,7 @@ impl Facts {
         metrics: &Metrics,
         node: &NodeId,
         number: u64,
-        report: pb::TaskReport,
+        report: wire::TaskReport,
         (now, now_ms): (Instant, u64),
     ) -> Result<(), Violation> {
         if !self.is_current(node, number) {
@@ -225,17 +226,22 @@ impl Facts {
                 if !is_overtaken {
                     tasks.remove(&model);
                 }
+                let cause = Cause::new(
+                    convert::bounded(failure.code),
+                    convert::bounded(failure.private_detail),
+                );
                 let failure = Failure {
-                    code: convert::bounded(failure.code),
+                    code: cause.code.clone(),
                     message: convert::bounded(failure.message),
                     retryable: failure.retryable,
                 };
-                Command::ReportFailed {
+                let command = Command::ReportFailed {
                     report: id,
                     failure,
                     verified_bytes,
                     now_ms,
-                }
+                };
+                state.with_cause(command, cause)
             }
         };
         if self.pending.len() >= MAX_PENDING_REPORTS {

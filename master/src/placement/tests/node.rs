@@ -7,8 +7,8 @@ use crate::{
     plan::{Damage, Held, HeldState, Order, OrderBody, Space, StagedReport},
 };
 use mooncake_proto::{
-    COPY_LOST,
     digest::Digest,
+    failure::Code,
     ids::{ModelRef, NodeId},
 };
 use mooncake_state::{Command, Failure, Fence, ReportId};
@@ -297,10 +297,7 @@ impl Sim {
             return Ok(());
         }
         self.announce(id, model);
-        Err(CallError::Failed {
-            code: COPY_LOST.into(),
-            message: "the copy is gone or damaged".into(),
-        })
+        Err(CallError::failed(Code::CopyLost, "the copy is gone or damaged"))
     }
 
     pub fn purge(&mut self, id: &NodeId, model: &ModelRef, is_eviction: bool) {

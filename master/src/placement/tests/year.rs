@@ -146,7 +146,7 @@ impl Year {
         for (name, pin) in state.pins() {
             self.sim
                 .require(pin.current.content.model == model(name, self.day), || {
-                    let failures = pin_view(&state, name, pin)
+                    let failures = pin_view(&state, &Default::default(), name, pin)
                         .pending
                         .map(|pending| pending.failures);
                     format!("pin {name} did not switch: {failures:?}")

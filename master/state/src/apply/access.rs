@@ -32,6 +32,10 @@ impl Apply<'_> {
             AccessChange::By { author, command } if self.deletes_foreign_pin(author, command) => {
                 Reply::NotFound
             }
+            AccessChange::Because { cause, command } => {
+                self.cause = Some(cause.clone());
+                self.command(command)
+            }
             AccessChange::By { author, command } => {
                 self.author = Some(author.clone());
                 self.command(command)

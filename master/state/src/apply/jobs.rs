@@ -3,7 +3,7 @@
 use super::Apply;
 use super::blobs::Resolved;
 use crate::{
-    JobOptions, Provenance, Purpose, State,
+    Cause, JobOptions, Provenance, Purpose, State,
     bytes::Shared,
     command::{CreateJob, Reply},
     rules::{self, JobFacts},
@@ -297,9 +297,7 @@ impl Apply<'_> {
                 let reason = record.reason.clone().unwrap_or_default();
                 let message =
                     format!("node {node} is down: {reason}; bring it back, then create another job");
-                self.finish_view(id, node, PlacementState::Failed, |view| {
-                    view.last_error = Some(message)
-                });
+                self.fail_view(id, node, &message, None);
                 continue;
             }
             let artifact = &self.state.data.artifacts[&job.model];
@@ -367,7 +365,27 @@ impl Apply<'_> {
         view.state = state;
         view.finished_ms = Some(now);
         with(view);
+        if state == PlacementState::Staged {
+            self.state.set_cause(id, Some(node), None);
+        }
         self.touch(id);
+    }
+
+    /// Replaces the error of an unfinished view, together with its cause.
+    pub(super) fn set_error(&mut self, id: &JobId, node: &NodeId, error: &str, cause: Option<&Cause>) {
+        let job = &self.state.data.jobs[id];
+        if let Some(at) = job
+            .position(node)
+            .filter(|at| job.is_live() && !job.views[*at].is_finished())
+        {
+            self.job_mut(id).views[at].last_error = Some(error.to_owned());
+            self.state.set_cause(id, Some(node), cause);
+        }
+    }
+
+    pub(super) fn fail_view(&mut self, id: &JobId, node: &NodeId, error: &str, cause: Option<&Cause>) {
+        self.set_error(id, node, error, cause);
+        self.finish_view(id, node, PlacementState::Failed, |_| {});
     }
 
     /// Draws the conclusions for every live job of an artifact, after its placements or nodes changed.
@@ -396,7 +414,7 @@ impl Apply<'_> {
                     "no live node holds the model any more, and the seed {} is down: bring one of them back, then create another job",
                     job.seed
                 );
-                self.fail_job(&id, &error);
+                self.fail_job(&id, &error, None);
                 continue;
             }
             let requested: Vec<_> = job.views[..job.targets.len()].iter().map(|v| v.state).collect();
@@ -419,10 +437,11 @@ impl Apply<'_> {
                     .and_then(|at| job.views[at].last_error.clone());
                 let reason = reason.unwrap_or_default();
                 let error = format!("seed {} failed: {reason}", job.seed);
-                self.stop_views(&id, &format!("seed failed: {reason}"));
-                self.end_or_advance(&id, next, Some(error));
+                let cause = self.state.cause(&id, Some(&job.seed)).cloned();
+                self.stop_views(&id, &format!("seed failed: {reason}"), cause.as_ref());
+                self.end_or_advance(&id, next, Some((error, cause)));
             } else if next != job.status {
-                let error = (next == JobStatus::Failed).then(|| failed_placements(job));
+                let error = (next == JobStatus::Failed).then(|| failed_placements(self.state, &id, job));
                 self.end_or_advance(&id, next, error);
             }
         }
@@ -433,40 +452,33 @@ impl Apply<'_> {
     }
 
     /// Fails a live job for a reason that is not a placement's.
-    pub(super) fn fail_job(&mut self, id: &JobId, error: &str) {
+    pub(super) fn fail_job(&mut self, id: &JobId, error: &str, cause: Option<&Cause>) {
         let nodes: Vec<NodeId> = self.state.data.jobs[id].nodes().cloned().collect();
         for node in nodes {
-            self.finish_view(id, &node, PlacementState::Failed, |view| {
-                view.last_error = Some(error.to_owned())
-            });
+            self.fail_view(id, &node, error, cause);
         }
-        self.end_or_advance(id, JobStatus::Failed, Some(error.to_owned()));
+        self.end_or_advance(id, JobStatus::Failed, Some((error.to_owned(), cause.cloned())));
     }
 
     /// Placements that had begun have failed; those that had not stay `planned` and say why.
-    fn stop_views(&mut self, id: &JobId, reason: &str) {
+    fn stop_views(&mut self, id: &JobId, reason: &str, cause: Option<&Cause>) {
         let job = &self.state.data.jobs[id];
         let views: Vec<_> = job
             .nodes()
             .cloned()
             .zip(job.views.iter().map(|v| v.state))
             .collect();
-        for (at, (node, state)) in views.iter().enumerate() {
+        for (node, state) in &views {
             match state {
-                PlacementState::Acquiring => {
-                    let error = Some(reason.to_owned());
-                    self.finish_view(id, node, PlacementState::Failed, |view| view.last_error = error);
-                }
-                PlacementState::Planned => {
-                    self.job_mut(id).views[at].last_error = Some(format!("not started: {reason}"))
-                }
+                PlacementState::Acquiring => self.fail_view(id, node, reason, cause),
+                PlacementState::Planned => self.set_error(id, node, &format!("not started: {reason}"), cause),
                 PlacementState::Staged | PlacementState::Failed => {}
             }
         }
     }
 
     /// Moves a job along the RFC's diagram; a terminal status lets go of what it wanted.
-    fn end_or_advance(&mut self, id: &JobId, next: JobStatus, error: Option<String>) {
+    fn end_or_advance(&mut self, id: &JobId, next: JobStatus, error: Option<(String, Option<Cause>)>) {
         let now = self.now;
         let job = &self.state.data.jobs[id];
         let path = rules::job_path(job.status, next, job.seeded);
@@ -478,8 +490,9 @@ impl Apply<'_> {
             job.transitions.insert(status, now);
             job.status = status;
         }
-        if error.is_some() {
-            job.last_error = error;
+        if let Some((error, cause)) = error {
+            job.last_error = Some(error);
+            self.state.set_cause(id, None, cause.as_ref());
         }
         self.touch(id);
         if next.is_terminal() {
@@ -530,10 +543,10 @@ impl Apply<'_> {
                 view.staged_bytes = view.staged_bytes.max((*bytes).min(total));
             }
         }
-        for view in views.iter_mut().filter(|v| !v.is_finished()) {
-            view.last_error = Some("canceled".into());
+        for node in Vec::from_iter(self.state.data.jobs[id].nodes().cloned()) {
+            self.set_error(id, &node, "canceled", None);
         }
-        self.end_or_advance(id, JobStatus::Canceled, Some("canceled".into()));
+        self.end_or_advance(id, JobStatus::Canceled, Some(("canceled".into(), None)));
         Reply::Done
     }
 
@@ -546,7 +559,7 @@ impl Apply<'_> {
             let job = &self.state.data.jobs[&id];
             let after_s = at.saturating_sub(job.created_ms()) / 1000;
             let error = format!("the deadline of {after_s} s passed before every placement was staged");
-            self.fail_job(&id, &error);
+            self.fail_job(&id, &error, None);
             // Not on the placements: it is about one of them.
             if let Some((_, cause)) = causes.iter().find(|(job, _)| *job == id) {
                 self.job_mut(&id).last_error = Some(format!("{error}; {cause}"));
@@ -574,7 +587,7 @@ impl State {
 }
 
 /// The job's error when placements failed: the first by name, the others by number.
-fn failed_placements(job: &Job) -> String {
+fn failed_placements(state: &State, id: &JobId, job: &Job) -> (String, Option<Cause>) {
     let failed: Vec<_> = job
         .targets
         .iter()
@@ -582,18 +595,19 @@ fn failed_placements(job: &Job) -> String {
         .filter(|(_, view)| view.state == PlacementState::Failed)
         .collect();
     let Some((node, view)) = failed.first() else {
-        return "no placement could be staged".into();
+        return ("no placement could be staged".into(), None);
     };
     let reason = view.last_error.as_deref().unwrap_or("no reason was given");
     let more = match failed.len() - 1 {
         0 => String::new(),
         n => format!(" (and {n} more)"),
     };
-    format!(
+    let error = format!(
         "{} of {} placements failed: {node}: {reason}{more}",
         failed.len(),
         job.targets.len()
-    )
+    );
+    (error, state.cause(id, Some(node)).cloned())
 }
 
 impl View {

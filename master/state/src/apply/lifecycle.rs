@@ -204,9 +204,7 @@ impl Apply<'_> {
                 job.views[at].failures += 1;
                 if job.views[at].failures >= job.max_attempts {
                     let error = format!("the copy was damaged again after repair: {reason}. Check the disk");
-                    self.finish_view(&id, node, PlacementState::Failed, |view| {
-                        view.last_error = Some(error)
-                    });
+                    self.fail_view(&id, node, &error, None);
                 }
                 self.touch(&id);
             }
@@ -215,6 +213,7 @@ impl Apply<'_> {
     }
 
     fn fail_placements(&mut self, node: &NodeId, jobs: &[JobId], reason: &str) -> Reply {
+        let cause = self.cause.take();
         for id in jobs {
             let Some(job) = self.state.job(id).filter(|job| job.is_live()) else {
                 continue;
@@ -222,11 +221,9 @@ impl Apply<'_> {
             let model = job.model.clone();
             let artifact = &self.state.data.artifacts[&model];
             if job.seed == *node && artifact.acquiring.is_none() && !self.state.is_available(artifact) {
-                self.fail_job(id, &format!("seed {node} failed: {reason}"));
+                self.fail_job(id, &format!("seed {node} failed: {reason}"), cause.as_ref());
             } else {
-                self.finish_view(id, node, PlacementState::Failed, |view| {
-                    view.last_error = Some(reason.to_owned())
-                });
+                self.fail_view(id, node, reason, cause.as_ref());
                 self.release_placement(&model, node);
                 self.mark(&model);
             }

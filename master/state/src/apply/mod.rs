@@ -15,7 +15,7 @@ mod seeds;
 mod tasks;
 
 use crate::{
-    Author, JobOptions, PLACEMENT_CLUSTER_VERSION,
+    Author, Cause, JobOptions, PLACEMENT_CLUSTER_VERSION,
     command::{Applied, Command, Reply},
     state::State,
 };
@@ -31,6 +31,8 @@ pub(crate) struct Apply<'a> {
     pub(crate) now: u64,
     /// The caller on whose behalf it acts.
     author: Option<Author>,
+    /// The cause of the failure that it reports.
+    cause: Option<Cause>,
     /// Jobs that changed visibly.
     touched: BTreeSet<JobId>,
     /// Artifacts whose jobs must be evaluated once the facts are in.
@@ -55,6 +57,7 @@ impl State {
             index,
             now,
             author: None,
+            cause: None,
             touched: BTreeSet::new(),
             dirty: BTreeSet::new(),
         };

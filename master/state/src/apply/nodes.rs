@@ -6,7 +6,7 @@ use crate::{
     types::{Failure, Node, NodeAbout},
 };
 use mooncake_proto::{
-    api::{NodeStatus, PlacementState},
+    api::NodeStatus,
     ids::{ModelRef, NodeId},
 };
 
@@ -144,9 +144,7 @@ impl Apply<'_> {
         }
         let jobs: Vec<_> = self.state.live_jobs_on(id).map(|(job, _)| job.clone()).collect();
         for job in jobs {
-            self.finish_view(&job, id, PlacementState::Failed, |view| {
-                view.last_error = Some(message.clone())
-            });
+            self.fail_view(&job, id, &message, None);
         }
     }
 

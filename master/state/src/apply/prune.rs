@@ -67,6 +67,9 @@ impl Apply<'_> {
             state.data.lifecycle.options.remove(&id);
             state.data.planning.intents.remove(&id);
             state.data.access.jobs.remove(&id);
+            for node in job.nodes().map(Some).chain([None]) {
+                state.set_cause(&id, node, None);
+            }
             state.index.past.insert((at, id.clone()));
             state.data.past_jobs.insert(
                 id,

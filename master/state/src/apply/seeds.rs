@@ -3,7 +3,7 @@
 use super::Apply;
 use crate::{Failure, METADATA_CLUSTER_VERSION, View};
 use mooncake_proto::{
-    SIGNATURE_REFUSED,
+    failure::Code,
     ids::{JobId, NodeId},
 };
 
@@ -13,20 +13,24 @@ const MAX_SLOW_REPLACEMENTS: usize = 3;
 
 /// Whether another node might succeed where a seed failed like this, after `replaced` earlier seeds.
 fn is_worth_another_seed(code: &str, replaced: usize) -> bool {
-    match code {
-        "source_not_allowed"
-        | "source_forbidden"
-        | "source_refused"
-        | "source_not_found"
-        | "source_config"
-        | "source_untrusted"
-        | "redirect_refused"
-        | "http_setup"
-        | "disk_full"
-        | "not_enough_space"
-        | "disk_not_writable"
-        | "final_folder_exists" => true,
-        "source_unavailable" | "no_progress" | "disk_error" => replaced < MAX_SLOW_REPLACEMENTS,
+    match Code::parse(code) {
+        Some(
+            Code::SourceNotAllowed
+            | Code::SourceForbidden
+            | Code::SourceRefused
+            | Code::SourceNotFound
+            | Code::SourceConfig
+            | Code::SourceUntrusted
+            | Code::RedirectRefused
+            | Code::HttpSetup
+            | Code::DiskFull
+            | Code::NotEnoughSpace
+            | Code::DiskNotWritable
+            | Code::FinalFolderExists,
+        ) => true,
+        Some(Code::SourceUnavailable | Code::NoProgress | Code::DiskError) => {
+            replaced < MAX_SLOW_REPLACEMENTS
+        }
         _ => false,
     }
 }
@@ -48,8 +52,8 @@ impl Apply<'_> {
         let job = self.state.data.jobs[id].clone();
         let replaced = job.warnings.iter().filter(|w| w.code == SEED_REPLACED).count();
         // The next seed may have other trusted keys, or none.
-        let is_untrusted =
-            failure.code == SIGNATURE_REFUSED && self.state.cluster_version() >= METADATA_CLUSTER_VERSION;
+        let is_untrusted = failure.code == Code::SignatureRefused.name()
+            && self.state.cluster_version() >= METADATA_CLUSTER_VERSION;
         let worthwhile =
             is_untrusted || (self.state.has_placement() && is_worth_another_seed(&failure.code, replaced));
         // What a target refuses is worth downloading only for another target.
@@ -90,6 +94,10 @@ impl Apply<'_> {
         let now = self.now;
         self.warn(id, SEED_REPLACED, why);
         self.state.index.remove_job_nodes(id, &self.state.data.jobs[id]);
+        let job = &self.state.data.jobs[id];
+        if let Some(outsider) = Some(job.seed.clone()).filter(|seed| !job.is_target(seed)) {
+            self.state.set_cause(id, Some(&outsider), None);
+        }
         let job = self.job_mut(id);
         job.views.truncate(job.targets.len());
         if !job.targets.contains(&seed) {

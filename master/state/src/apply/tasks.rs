@@ -2,6 +2,7 @@
 
 use super::{Apply, stale};
 use crate::{
+    Cause,
     command::{ReplicateTo, Reply, ReportId},
     rules::{self, Outcome},
     types::{Artifact, Failure, Fence, Placement, TaskKind},
@@ -498,6 +499,7 @@ impl Apply<'_> {
         }
         let downloading = kind == TaskKind::Acquire && !whole;
         let available = self.state.is_available(&self.state.data.artifacts[model]);
+        let cause = self.cause.take().unwrap_or_else(|| Cause::new(&failure.code, ""));
         let mut again = false;
         for id in self.live_jobs(model) {
             let job = &self.state.data.jobs[&id];
@@ -534,16 +536,20 @@ impl Apply<'_> {
             if open {
                 let view = &mut self.job_mut(&id).views[at];
                 view.failures += u32::from(counts);
-                view.last_error = Some(failure.message.clone());
                 if !whole {
                     view.staged_bytes = verified_bytes.min(total);
                 }
+                self.set_error(&id, node, &failure.message, Some(&cause));
                 self.touch(&id);
             }
             if !failed {
                 again = true;
             } else if downloading && seeded {
-                self.fail_job(&id, &format!("seed {node} failed: {}", failure.message));
+                self.fail_job(
+                    &id,
+                    &format!("seed {node} failed: {}", failure.message),
+                    Some(&cause),
+                );
             } else {
                 self.finish_view(&id, node, PlacementState::Failed, |_| {});
             }
