@@ -48,6 +48,12 @@ fn builder() -> tonic_prost_build::Builder {
 fn without_additions(mut set: FileDescriptorSet) -> FileDescriptorSet {
     for file in &mut set.file {
         for message in &mut file.message_type {
+            let mut nested = message.nested_type.iter().flat_map(|nested| &nested.field);
+            assert!(
+                nested.all(|field| field.number() < FIRST_ADDED),
+                "a message inside {} cannot grow",
+                message.name()
+            );
             message.field.retain(|field| field.number() < FIRST_ADDED);
         }
         let nested = file

@@ -122,6 +122,11 @@ fn problem_text(problem: &Problem) -> String {
             " {}. Pass a valid token with --token-file FILE, or set MOONCAKE_TOKEN_FILE or MOONCAKE_TOKEN",
             escape(&problem.detail)
         ),
+        // The wording of masters up to 0.2.0, which give no remedy for this refusal.
+        ProblemCode::Forbidden if problem.detail.contains("has the role") => format!(
+            " {}. An admin can issue another token with 'mooncakectl token create NAME --role ROLE'",
+            escape(&problem.detail)
+        ),
         _ => format!(" {}", escape(&problem.detail)),
     };
     let text = format!(

@@ -469,6 +469,19 @@ impl Reports {
         totals
     }
 
+    /// [`Live::private_detail`] of the model's task, until its outcome is set.
+    pub(super) fn private_detail(&self, model: &ModelRef) -> Option<String> {
+        self.inner
+            .lock()
+            .entries
+            .get(model)?
+            .live
+            .as_ref()?
+            .private_detail
+            .get()
+            .cloned()
+    }
+
     /// What is due since `cursor`: outcomes that changed, and progress that differs from what was said last.
     /// The second value: whether any task is live, so that it pays to ask again soon.
     pub(crate) fn take_due(&self, cursor: &mut Cursor) -> (Vec<wire::TaskReport>, bool) {

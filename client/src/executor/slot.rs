@@ -352,7 +352,12 @@ impl Slot {
             // Only when something else of this process canceled it: say so, or the master waits for ever.
             Err(failure) if failure.is_canceled() && self.stop.is_cancelled() => {}
             Err(failure) => {
-                tracing::warn!(model = %self.model, %fence, kind, code = %failure.code, retryable = failure.retryable, "task failed: {}", failure.message);
+                let detail = self
+                    .shared
+                    .reports
+                    .private_detail(&self.model)
+                    .unwrap_or_default();
+                tracing::warn!(model = %self.model, %fence, kind, code = %failure.code, retryable = failure.retryable, "task failed: {}{detail}", failure.message);
                 self.shared
                     .reports
                     .set(&self.model, fence, Outcome::Failed(failure));

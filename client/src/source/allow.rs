@@ -258,7 +258,11 @@ impl AllowList {
         }
         let list: Vec<_> = self.entries.iter().take(8).map(Entry::to_string).collect();
         let more = if self.len() > 8 { ", …" } else { "" };
-        format!("{}{}{more})", mooncake_proto::scope::ALLOWED_NOW, list.join(", "))
+        format!(
+            "{}{}{more} on this node)",
+            mooncake_proto::scope::ALLOWED_NOW,
+            list.join(", ")
+        )
     }
 
     /// The refusal of `location`.
@@ -546,6 +550,7 @@ mod tests {
     fn refusals_name_the_flag_and_hide_the_query() {
         let list = AllowList::parse(&["/srv/models"]).unwrap();
         let location = Location::parse("https://h/m/x.bin?X-Signature=s3cret#frag").unwrap();
+        assert!(!list.deny("x.bin", &location).message.contains("/srv/models"));
         let failure = list.refusal("x.bin", &location);
         assert_eq!(failure.code, "source_not_allowed");
         for part in ["--allow-source", "https://h/m/x.bin?…", "/srv/models", "'x.bin'"] {

@@ -112,7 +112,7 @@ async fn admit(forwarding: &Arc<Forwarding>, rule: Rule, parts: &mut Parts) -> R
     if caller.role < required {
         let Caller { name, role, .. } = caller;
         let detail = format!(
-            "token '{name}' has the role {role}, but this request requires {required}. An admin can issue another token \
+            "token '{name}' has the {role} role, but this request requires {required}. An admin can issue another token \
              with 'mooncakectl token create NAME --role ROLE'"
         );
         return Err(ApiError::new(ProblemCode::Forbidden, detail));

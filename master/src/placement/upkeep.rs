@@ -9,7 +9,10 @@ use super::{
     keepers::{CHECK_VALID_MS, Cover, REREAD_VALID_MS, Recency},
     rank::Download,
 };
-use crate::plan::{Held, OTHER_CONTENT, holds_other_content, holds_sealed};
+use crate::{
+    caller::Access,
+    plan::{Held, OTHER_CONTENT, holds_other_content, holds_sealed},
+};
 use mooncake_proto::{
     api::{JobStatus, PlacementState},
     codec,
@@ -58,8 +61,11 @@ impl Retries {
     pub fn last_failure(&self, state: &State, subject: &Subject) -> Option<Failure> {
         let attempt = self.0.get(subject)?;
         let job = state.job(&attempt.job)?;
+        let mut error = format!("job {}: {}", attempt.job, job.last_error.as_ref()?);
+        // Only drains and node removals show it, and scoped tokens can call neither.
+        Access::default().disclose(&mut error, state.cause(&attempt.job, None));
         Some(Failure {
-            error: format!("job {}: {}", attempt.job, job.last_error.as_ref()?),
+            error,
             count: attempt.failures.saturating_add(1),
             tried: attempt.tried.clone(),
             at_ms: job.finished_ms()?,

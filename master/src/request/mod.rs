@@ -110,6 +110,7 @@ impl SourceJob {
 /// A job whose request lists the files.
 // Required fields are optional here, so that one response can name all that are missing.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(expecting = "an object")]
 #[schema(as = ManifestJobRequest)]
 pub(crate) struct ManifestJob {
     /// Makes the request safe to retry. Default: a new UUID.

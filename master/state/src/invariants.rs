@@ -530,7 +530,7 @@ pub fn stale_reports_change_nothing(before: &State, command: &Command, after: &S
     | Command::Lifecycle {
         operation: Operation::ConfirmCopy { report, .. } | Operation::ReportDamage { report, .. },
         ..
-    }) = command
+    }) = command.inner()
     else {
         return Ok(());
     };

@@ -18,8 +18,8 @@ use mooncake_proto::{
     names::{Entry, NodeCatalog},
 };
 use mooncake_state::{
-    BlobRef, Command, CreateJob, NameChange, Naming, NodeAbout, Operation, PLACEMENT_CLUSTER_VERSION,
-    PinContent, PinSettings, PlacementChange, PolicyChange, Purpose, Reply, State, blob_parts,
+    BlobRef, Command, CreateJob, NameChange, Naming, NodeAbout, Operation, PinContent, PinSettings,
+    PlacementChange, PolicyChange, Purpose, Reply, SUPPORTED_CLUSTER_VERSION, State, blob_parts,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::collections::{BTreeMap, BTreeSet};
@@ -150,7 +150,7 @@ impl Sim {
             leader: Leader::default(),
             counter: 0,
         };
-        let version = PLACEMENT_CLUSTER_VERSION;
+        let version = SUPPORTED_CLUSTER_VERSION;
         assert!(sim.commit(Command::SetClusterVersion { version, now_ms }));
         if fault == Some(Fault::DeadNodesNeverExpire) {
             let mut limits = *sim.state.limits();

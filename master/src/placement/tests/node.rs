@@ -11,7 +11,7 @@ use mooncake_proto::{
     failure::Code,
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Command, Failure, Fence, ReportId};
+use mooncake_state::{Cause, Command, Failure, Fence, ReportId};
 use std::{collections::BTreeMap, sync::Arc};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -356,7 +356,7 @@ impl Sim {
             .get_mut(id)
             .unwrap()
             .task_ended(model, task.fence, None);
-        self.commit(Command::ReportFailed {
+        let command = Command::ReportFailed {
             report: self.report(id, model, &task),
             failure: Failure {
                 code: code.into(),
@@ -365,7 +365,8 @@ impl Sim {
             },
             verified_bytes: 0,
             now_ms: self.now_ms,
-        });
+        };
+        self.commit(self.state.with_cause(command, Cause::new(code, "")));
     }
 
     fn report(&self, id: &NodeId, model: &ModelRef, task: &Task) -> ReportId {

@@ -340,23 +340,21 @@ impl Apply<'_> {
         self.touch(id);
     }
 
-    /// Freezes a view as staged or failed. A state passed through is recorded with the same time.
+    /// Freezes a view as staged or failed. A state passed through is recorded with the same time. Returns its
+    /// number, unless it was frozen before.
     pub(super) fn finish_view(
         &mut self,
         id: &JobId,
         node: &NodeId,
         state: PlacementState,
         with: impl FnOnce(&mut View),
-    ) {
+    ) -> Option<usize> {
         debug_assert!(matches!(state, PlacementState::Staged | PlacementState::Failed));
         let now = self.now;
         let job = &self.state.data.jobs[id];
-        let Some(at) = job
+        let at = job
             .position(node)
-            .filter(|at| job.is_live() && !job.views[*at].is_finished())
-        else {
-            return;
-        };
+            .filter(|at| job.is_live() && !job.views[*at].is_finished())?;
         let view = &mut self.job_mut(id).views[at];
         if state == PlacementState::Staged {
             view.acquiring_ms.get_or_insert(now);
@@ -369,23 +367,21 @@ impl Apply<'_> {
             self.state.set_cause(id, Some(node), None);
         }
         self.touch(id);
+        Some(at)
     }
 
-    /// Replaces the error of an unfinished view, together with its cause.
-    pub(super) fn set_error(&mut self, id: &JobId, node: &NodeId, error: &str, cause: Option<&Cause>) {
-        let job = &self.state.data.jobs[id];
-        if let Some(at) = job
-            .position(node)
-            .filter(|at| job.is_live() && !job.views[*at].is_finished())
-        {
-            self.job_mut(id).views[at].last_error = Some(error.to_owned());
-            self.state.set_cause(id, Some(node), cause);
-        }
+    /// Replaces the error of the job's view number `at`, together with its cause.
+    pub(super) fn set_error(&mut self, id: &JobId, at: usize, error: &str, cause: Option<&Cause>) {
+        let job = self.job_mut(id);
+        job.views[at].last_error = Some(error.to_owned());
+        let node = job.targets.get(at).unwrap_or(&job.seed).clone();
+        self.state.set_cause(id, Some(&node), cause);
     }
 
     pub(super) fn fail_view(&mut self, id: &JobId, node: &NodeId, error: &str, cause: Option<&Cause>) {
-        self.set_error(id, node, error, cause);
-        self.finish_view(id, node, PlacementState::Failed, |_| {});
+        if let Some(at) = self.finish_view(id, node, PlacementState::Failed, |_| {}) {
+            self.set_error(id, at, error, cause);
+        }
     }
 
     /// Draws the conclusions for every live job of an artifact, after its placements or nodes changed.
@@ -468,10 +464,10 @@ impl Apply<'_> {
             .cloned()
             .zip(job.views.iter().map(|v| v.state))
             .collect();
-        for (node, state) in &views {
+        for (at, (node, state)) in views.iter().enumerate() {
             match state {
                 PlacementState::Acquiring => self.fail_view(id, node, reason, cause),
-                PlacementState::Planned => self.set_error(id, node, &format!("not started: {reason}"), cause),
+                PlacementState::Planned => self.set_error(id, at, &format!("not started: {reason}"), cause),
                 PlacementState::Staged | PlacementState::Failed => {}
             }
         }
@@ -543,8 +539,8 @@ impl Apply<'_> {
                 view.staged_bytes = view.staged_bytes.max((*bytes).min(total));
             }
         }
-        for node in Vec::from_iter(self.state.data.jobs[id].nodes().cloned()) {
-            self.set_error(id, &node, "canceled", None);
+        for at in Vec::from_iter((0..views.len()).filter(|at| !views[*at].is_finished())) {
+            self.set_error(id, at, "canceled", None);
         }
         self.end_or_advance(id, JobStatus::Canceled, Some(("canceled".into(), None)));
         Reply::Done

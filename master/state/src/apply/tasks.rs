@@ -539,7 +539,7 @@ impl Apply<'_> {
                 if !whole {
                     view.staged_bytes = verified_bytes.min(total);
                 }
-                self.set_error(&id, node, &failure.message, Some(&cause));
+                self.set_error(&id, at, &failure.message, Some(&cause));
                 self.touch(&id);
             }
             if !failed {
