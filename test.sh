@@ -1,31 +1,37 @@
 #!/usr/bin/env bash
-# Every check of the project: format, lints, unit, property, integration and crash tests, and the end-to-end
-# tests with real processes. Installs what it needs. Ends with one summary; exits 0 only if all of it passed.
+# Runs the project's checks and ends with one summary. Exits with code 0 only if all of them passed.
 #
-# Usage: ./test.sh            the default steps
-#        ./test.sh long       the long steps
-#        ./test.sh NAME ...   only the named steps
+# Usage: ./test.sh            the tests that need only rustup, on Debian or Ubuntu
+#        ./test.sh ci         the rest of CI: lints, and the tests that need root, other servers or downloads
+#        ./test.sh long       the slow suites
+#        ./test.sh NAME ...   the named steps or tiers; `tests` stands for `core simulation e2e chaos`
 set -euo pipefail
+unset CDPATH
 cd "$(dirname "$0")"
 
-default=(fmt clippy shellcheck lint crash sabotage tests quickstart readme rdma)
-long=(engines ui monitoring openapi deploy kubernetes upgrade fuzz year)
-case "$*" in
-"") only=("${default[@]}") ;;
-long) only=("${long[@]}") ;;
-*) only=("$@") ;;
-esac
-for name in "${only[@]}"; do
-    if [[ " ${default[*]} ${long[*]} " != *" $name "* ]]; then
-        echo "test.sh: there is no step '$name'; the steps are: ${default[*]} ${long[*]}" >&2
-        exit 2
-    fi
+default=(fmt core)
+ci=(clippy shellcheck lint crash sabotage simulation tiers e2e chaos quickstart readme rdma)
+long=(engines ui monitoring openapi deploy kubernetes upgrade compat fuzz year)
+is_step() { [[ " ${default[*]} ${ci[*]} ${long[*]} " == *" $1 "* ]]; }
+only=()
+for name in "${@:-default}"; do
+    case $name in
+    default) only+=("${default[@]}") ;;
+    ci) only+=("${ci[@]}") ;;
+    long) only+=("${long[@]}") ;;
+    tests) only+=(core simulation e2e chaos) ;;
+    *)
+        only+=("$name")
+        is_step "$name" && continue
+        [[ $name == -h || $name == --help ]] && status=0 || status=2
+        [ "$status" = 0 ] || echo "test.sh: there is no step '$name'" >&2
+        printf '%s\n' "Usage: ./test.sh [TIER|STEP]..." "default: ${default[*]}" "ci: ${ci[*]}" "long: ${long[*]}" >&2
+        exit "$status"
+        ;;
+    esac
 done
 
-# python3-venv: the real model is loaded with the safetensors package; e2fsprogs, mount: disks that fail; iproute2,
-# nftables: hosts and what happens between them; haproxy, nginx-light: deploy/; libfaketime: wall clocks that jump.
-scripts/setup.sh python3-venv e2fsprogs mount iproute2 nftables haproxy nginx-light libfaketime shellcheck curl openssl \
-    docker-registry
+scripts/prerequisites.sh "${only[@]}"
 . scripts/env.sh
 logs=$CARGO_TARGET_DIR/test-logs
 mkdir -p "$logs"
@@ -38,6 +44,7 @@ is_selected() { [[ " ${only[*]} " == *" $1 "* ]]; }
 step() {
     local name=$1 log=$logs/$1.log started=$SECONDS ok=ok
     shift
+    is_step "$name" || { echo "test.sh: the step $name is in no tier" >&2 && exit 2; }
     is_selected "$name" || return 0
     printf '\n==== %s: %s\n' "$name" "$*"
     if ! "$@" 2>&1 | tee "$log"; then ok=FAILED; fi
@@ -57,27 +64,54 @@ step() {
 # built COMMAND...: runs it with the programs that the tests use. Any other selection of targets has other features,
 # and would compile the workspace again.
 bin=$CARGO_TARGET_DIR/debug
+optimized=--config=.cargo/optimized.toml
 built() {
-    cargo build --quiet --workspace --bins --examples && MOONCAKE_BIN=$bin "$@"
+    cargo build --quiet --workspace $optimized --bins --examples && MOONCAKE_BIN=$bin "$@"
 }
 
+# What each step passes to `cargo test --workspace`. These features break the product on purpose, so the steps with them
+# come before those that use `built`.
+broken="--features mooncake-client/failpoints,mooncake-master/sabotage,mooncake-chaos/sabotage"
+# These compute for minutes, which is still less than optimising their test programs takes.
+simulations=(placement::tests::year:: swarm::simulation:: tests::properties:: limits_hold_and_everything_ends_whatever_happens)
+declare -A targets=([core]="-- ${simulations[*]/#/--skip=}" [simulation]="--lib -- ${simulations[*]}"
+    [e2e]="$optimized --test e2e" [chaos]="$optimized --test chaos"
+    [crash]="$broken --test store_crash" [sabotage]="$broken --test sabotage")
+
+# cargo_test STEP THREADS: RUST_TEST_THREADS overrides the number of tests that run concurrently.
+cargo_test() {
+    # shellcheck disable=SC2086 # a list of arguments
+    RUST_TEST_THREADS=${RUST_TEST_THREADS:-$2} cargo test --workspace --no-fail-fast ${targets[$1]}
+}
+
+sabotage() {
+    # shellcheck disable=SC2086
+    cargo build --quiet --workspace --bins ${targets[sabotage]} && cargo_test sabotage 1
+}
+
+# Tests of clusters mostly wait. The limit is for the disk, which does not grow with the cores.
+cores=$(nproc)
+cores=$((cores < 4 ? cores : 4))
+
 step fmt cargo fmt --check
-step clippy cargo clippy --quiet --workspace --all-targets -- -D warnings
-step shellcheck shellcheck -x scripts/test-{deploy,engines,monitoring,openapi,readme,sources,ui,upgrade}.sh \
-    scripts/{bench-hub,bench-sources,fuzz,lint,release-bin}.sh fuzz/instrument.sh deploy/{package.sh,compose/init.sh,tests/node.sh,debian/p*}
+step core cargo_test core $((2 * cores))
+step clippy cargo clippy --quiet --workspace --lib --bins --examples --tests --test e2e --test chaos -- -D warnings
+step shellcheck shellcheck -x scripts/test-{compat,deploy,engines,monitoring,openapi,readme,sources,tiers,ui,upgrade}.sh \
+    scripts/{bench-hub,bench-sources,fuzz,lint,prerequisites,release-bin}.sh fuzz/instrument.sh \
+    deploy/{package.sh,compose/init.sh,tests/node.sh,debian/p*}
 step lint scripts/lint.sh
-# First, because they build the product with failpoints and with switches that break it on purpose, which the binaries
-# under test must not have.
-broken=mooncake-client/failpoints,mooncake-master/sabotage,mooncake-chaos/sabotage
-step crash cargo test --quiet --workspace --features $broken --test store_crash
-step sabotage bash -c "cargo build --quiet --workspace --bins --test sabotage --features $broken && cargo test --quiet --workspace --features $broken --test sabotage"
-step tests built cargo test --workspace --all-targets --no-fail-fast
+step crash cargo_test crash 1
+step sabotage sabotage
+step simulation cargo_test simulation "$cores"
+step tiers scripts/test-tiers.sh "${targets[@]}"
+step e2e built cargo_test e2e $((2 * cores))
+step chaos built cargo_test chaos "$cores"
 step quickstart built scripts/test-quickstart.sh
 step readme built scripts/test-readme.sh "$bin"
 # In virtual machines; where this host cannot run any it says so, loudly.
-step rdma rdma/vm/test.sh
+RDMA_TEST_BIN_DIR=$bin step rdma built rdma/vm/test.sh
 # The year keeps one core busy for a long time, so it runs beside the other long steps and is collected after them.
-year=(cargo test --quiet --workspace --lib a_fleet_runs_for_a_year)
+year=(cargo test --quiet --workspace "$optimized" --lib a_fleet_runs_for_a_year)
 if is_selected year; then
     "${year[@]}" --no-run || true # the run reports a failed build
     set -m                        # in its own process group, so that the trap reaches the test
@@ -93,6 +127,7 @@ step openapi built scripts/test-openapi.sh "$bin"
 step deploy built scripts/test-deploy.sh
 step kubernetes built scripts/test-deploy.sh kubernetes
 step upgrade scripts/test-upgrade.sh
+step compat scripts/test-compat.sh
 step fuzz scripts/fuzz.sh
 year_result() { cat "$logs/year.out" && return "$year_status"; }
 if is_selected year; then

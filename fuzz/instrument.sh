@@ -1,4 +1,4 @@
 #!/usr/bin/env bash
 # A RUSTC_WORKSPACE_WRAPPER that adds libFuzzer's coverage counters, so that dependencies need no rebuild.
 if [[ ${CARGO_CRATE_NAME:-build_script} == build_script* ]]; then exec "$@"; fi
-exec "$@" -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-{level=4,inline-8bit-counters,pc-table,trace-compares}
+exec "$@" -Copt-level=1 -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-{level=4,inline-8bit-counters,pc-table,trace-compares}

@@ -1,8 +1,11 @@
 //! Generates the gRPC servers that the kubelet calls.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo:rerun-if-changed=proto");
-    let descriptors = protox::compile(["proto/csi.proto", "proto/registration.proto"], ["proto"])?;
+    let files = ["proto/csi.proto", "proto/registration.proto"];
+    for file in files {
+        println!("cargo:rerun-if-changed={file}");
+    }
+    let descriptors = protox::compile(files, ["proto"])?;
     tonic_prost_build::configure()
         .build_client(false)
         .btree_map(".")

@@ -4,10 +4,26 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+want=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+if ! command -v cargo >/dev/null; then
+    echo "setup: no Rust toolchain; install Rust $want or newer with rustup (see rustup.rs), then run this again" >&2
+    exit 1
+fi
+have=$(rustc --version | sed 's/^rustc \([0-9.]*\).*/\1/')
+if [ "$(printf '%s\n' "$want" "$have" | sort -V | head -n 1)" != "$want" ]; then
+    echo "setup: Rust $have is too old, $want or newer is needed: run 'rustup update stable'" >&2
+    exit 1
+fi
+
+if ! command -v apt-get >/dev/null; then
+    echo "setup: this needs Debian or Ubuntu. Elsewhere, install a C++ compiler and libclang, and use cargo directly" >&2
+    exit 1
+fi
+
 # libclang-dev: RocksDB's bindings are generated with it; g++: RocksDB; ccache: rebuilds of it become cheap;
 # curl, procps and util-linux: the scripts wait for probes, find processes and start them.
 packages=()
-for package in libclang-dev g++ ccache curl procps util-linux "$@"; do
+for package in libclang-dev g++ ccache ca-certificates curl procps util-linux "$@"; do
     dpkg-query -W -f='${Status}' "$package" 2>/dev/null | grep -q 'ok installed' || packages+=("$package")
 done
 if [ ${#packages[@]} -gt 0 ]; then
@@ -38,17 +54,6 @@ if [ ${#packages[@]} -gt 0 ]; then
         esac
         if command -v systemctl >/dev/null; then "${sudo[@]}" systemctl disable --now "$unit" >/dev/null 2>&1 || true; fi
     done
-fi
-
-want=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-if ! command -v cargo >/dev/null; then
-    echo "setup: no Rust toolchain; install Rust $want or newer with rustup (see rustup.rs), then run this again" >&2
-    exit 1
-fi
-have=$(rustc --version | sed 's/^rustc \([0-9.]*\).*/\1/')
-if [ "$(printf '%s\n' "$want" "$have" | sort -V | head -n 1)" != "$want" ]; then
-    echo "setup: Rust $have is too old, $want or newer is needed: run 'rustup update stable'" >&2
-    exit 1
 fi
 
 # Optional: without micromamba or conda-forge, cargo compiles RocksDB from source.

@@ -11,11 +11,16 @@ from typing import Self
 BIN = Path(os.environ["MOONCAKE_BIN"])
 # The model then takes longer to arrive than any client waits in silence.
 COLD_RATE = "7MiB"
+RESERVED: list[socket.socket] = []
 
 
 def address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+    """Stays bound without listening, so the kernel assigns the port to nobody else."""
+    holder = socket.socket()
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    RESERVED.append(holder)
+    return f"127.0.0.1:{holder.getsockname()[1]}"
 
 
 class Cluster:

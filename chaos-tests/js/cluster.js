@@ -1,10 +1,10 @@
 // A cluster of real processes on loopback, for the tests that run under Node.js.
 
 import { execFile, spawn } from "node:child_process";
-import { randomBytes, randomInt } from "node:crypto";
+import { randomBytes } from "node:crypto";
 import { once } from "node:events";
 import * as fs from "node:fs";
-import { createServer } from "node:net";
+import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -27,17 +27,17 @@ export async function eventually(check, what = check) {
   }
 }
 
-/** Below the ephemeral range, so that no outgoing connection takes a port before its process starts. */
-let nextPort = randomInt(31_000, 32_500);
-
-export const freeAddress = () =>
-  eventually(async () => {
-    const port = nextPort++;
-    const server = createServer().listen(port, "127.0.0.1");
-    await once(server, "listening");
-    await once(server.close(), "close");
-    return `127.0.0.1:${port}`;
-  });
+/** An accepted connection keeps the port bound, so the kernel assigns it to nobody else. A server can still listen there. */
+export async function freeAddress() {
+  const server = createServer().listen(0, "127.0.0.1");
+  await once(server, "listening");
+  const { port } = server.address();
+  connect(port, "127.0.0.1").unref();
+  const [holder] = await once(server, "connection");
+  holder.unref();
+  server.close();
+  return `127.0.0.1:${port}`;
+}
 
 const flags = (options) => Object.entries(options).map(([name, value]) => `--${name}=${value}`);
 

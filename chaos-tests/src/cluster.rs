@@ -15,12 +15,8 @@ use anyhow::{Context, Result, bail, ensure};
 use reqwest::StatusCode;
 use serde_json::Value;
 use std::{
-    net::TcpListener,
     path::{Path, PathBuf},
-    sync::{
-        Once,
-        atomic::{AtomicU16, Ordering},
-    },
+    sync::Once,
     time::{Duration, Instant},
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -151,7 +147,7 @@ pub struct Cluster {
     _temporary: Option<tempfile::TempDir>,
     /// Whether its end prints the ends of all logs: the test runner shows them only for a test that failed.
     tells_on_drop: bool,
-    /// Held while this cluster exists; see [`ONE_AT_A_TIME`].
+    /// Held while this cluster exists; see [`RUNNING`].
     _turn: Option<SemaphorePermit<'static>>,
 }
 
@@ -163,20 +159,18 @@ impl Drop for Cluster {
     }
 }
 
-/// Tests of one program run on several threads, but one cluster at a time: on a 2-core machine two of them
-/// would only disturb each other's timers.
-static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
+/// Each cluster and testbed holds one permit, and [`Cluster::turn`] all of them. The number of test threads decides how
+/// many run concurrently.
+static RUNNING: Semaphore = Semaphore::const_new(MAX_RUNNING as usize);
+const MAX_RUNNING: u32 = 1024;
 
-/// Lets this program have so many clusters at once from now on. For programs that compare them; call it once.
-pub fn allow_side_by_side(clusters: usize) {
-    ONE_AT_A_TIME.add_permits(clusters.saturating_sub(1));
-}
+/// Does nothing: clusters always run side by side.
+pub fn allow_side_by_side(_clusters: usize) {}
 
 impl Cluster {
-    /// Starts everything and waits until every master is ready and every node is up. One cluster at a time
-    /// exists per test program: starting a second one before dropping the first waits for ever.
+    /// Starts everything and waits until every master is ready and every node is up.
     pub async fn start(options: ClusterOptions) -> Result<Self> {
-        let turn = Self::turn().await?;
+        let turn = Self::shared_turn().await?;
         let mut cluster = Self::prepare(&options)?;
         cluster._turn = Some(turn);
         cluster.tells_on_drop = true;
@@ -184,9 +178,13 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Waits until no other cluster of this program exists that was started with a turn.
+    /// Waits until no other cluster of this program exists that was started with a turn, and keeps new ones waiting.
     pub async fn turn() -> Result<SemaphorePermit<'static>> {
-        Ok(ONE_AT_A_TIME.acquire().await?)
+        Ok(RUNNING.acquire_many(MAX_RUNNING).await?)
+    }
+
+    pub(crate) async fn shared_turn() -> Result<SemaphorePermit<'static>> {
+        Ok(RUNNING.acquire().await?)
     }
 
     /// Starts every process and waits until every master is ready and every node is up.
@@ -627,18 +625,9 @@ fn strings(args: &[&str]) -> Vec<String> {
     args.iter().map(|s| (*s).to_owned()).collect()
 }
 
-/// A free loopback address below the ephemeral range, never given twice by this process.
+/// A loopback address that is reserved until this process exits.
 pub fn loopback() -> String {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    static SEED: Once = Once::new();
-    // Tests run as processes side by side: start at a place of our own.
-    SEED.call_once(|| NEXT.store((std::process::id() % 180) as u16 * 100, Ordering::Relaxed));
-    loop {
-        let port = 11_000 + NEXT.fetch_add(1, Ordering::Relaxed) % 20_000;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return format!("127.0.0.1:{port}");
-        }
-    }
+    mooncake_testing::reserve_port().to_string()
 }
 
 /// An HTTP client without proxies, for loopback.

@@ -56,7 +56,7 @@ List them with: curl http://127.0.0.1:9300/api/v1/holdings";
 
 /// Mooncake distribution node: stages models on the local disk and serves them to other nodes.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "mooncake_client", version = mooncake_program::VERSION, after_help = EXAMPLES, max_term_width = 110, args_override_self = true)]
+#[command(name = "mooncake_client", version = mooncake_program::version(), after_help = EXAMPLES, max_term_width = 110, args_override_self = true)]
 pub struct Args {
     /// TOML or YAML configuration file; its keys are the flag names
     #[arg(long, value_name = "FILE", value_parser = input::path())]

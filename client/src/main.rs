@@ -17,6 +17,7 @@ use std::{convert::Infallible, process::ExitCode};
 const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
+    mooncake_program::set_version(mooncake_program::build_version!());
     // FAILPOINTS in the environment, for tests of whole processes.
     #[cfg(feature = "failpoints")]
     let _failpoints = fail::FailScenario::setup();

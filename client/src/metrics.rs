@@ -80,7 +80,7 @@ pub(crate) fn render_with(
     registry.register(
         "build",
         "The running program",
-        Info::new(vec![("version", mooncake_program::VERSION.to_owned())]),
+        Info::new(vec![("version", mooncake_program::version().to_owned())]),
     );
     let Totals {
         moved,

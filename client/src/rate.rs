@@ -7,9 +7,7 @@
 //! within a burst (a block goes out as fast as the link takes it); that control messages count; and at tens of gibibytes
 //! per second more exactness than some per cent (the counters tick in nanoseconds).
 
-use governor::{
-    Quota, RateLimiter, clock::Clock, clock::MonotonicClock, state::InMemoryState, state::NotKeyed,
-};
+use governor::{Quota, RateLimiter, clock::Clock, state::InMemoryState, state::NotKeyed};
 use mooncake_proto::manifest::BLOCK_SIZE_RANGE;
 use std::{
     num::NonZeroU32,
@@ -66,11 +64,23 @@ impl FromStr for Limit {
     }
 }
 
+/// The clock that the limiter sleeps by. Tests pause it.
+#[derive(Clone, Debug)]
+struct RuntimeClock;
+
+impl Clock for RuntimeClock {
+    type Instant = Instant;
+
+    fn now(&self) -> Instant {
+        tokio::time::Instant::now().into_std()
+    }
+}
+
 #[derive(Debug)]
 struct Bucket {
     /// Makes a queue of those who wait.
     turn: Mutex<()>,
-    limiter: RateLimiter<NotKeyed, InMemoryState, MonotonicClock>,
+    limiter: RateLimiter<NotKeyed, InMemoryState, RuntimeClock>,
     /// What has passed and was not waited for by those who ended.
     owed_units: AtomicU64,
     /// When somebody last had to wait. A leaf lock.
@@ -86,7 +96,7 @@ impl Bucket {
         };
         while let Err(early) = self.limiter.check_n(part).expect("a turn is less than a burst") {
             *self.delayed_at.lock() = Some(Instant::now());
-            tokio::time::sleep(early.wait_time_from(MonotonicClock.now())).await;
+            tokio::time::sleep(early.wait_time_from(RuntimeClock.now())).await;
         }
         part.get().into()
     }
@@ -110,7 +120,7 @@ impl Rate {
             let quota = Quota::per_second(units(limit.0)).allow_burst(units(limit.burst_bytes()));
             Bucket {
                 turn: Mutex::new(()),
-                limiter: RateLimiter::direct_with_clock(quota, MonotonicClock),
+                limiter: RateLimiter::direct_with_clock(quota, RuntimeClock),
                 owed_units: AtomicU64::new(0),
                 delayed_at: Default::default(),
             }
@@ -192,7 +202,7 @@ impl Drop for Debt {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::{Duration, Instant};
+    use tokio::time::Instant;
 
     #[test]
     fn limits_are_read() {
@@ -204,7 +214,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn what_nobody_waited_for_the_next_one_waits_for() {
         let limit = Limit(64 << 20);
         let rate = Arc::new(Rate::new(Some(limit)));
@@ -224,11 +234,11 @@ mod tests {
         let least = Duration::from_secs_f64((16 << 20) as f64 / limit.0 as f64);
         assert!(began.elapsed() >= least.mul_f64(0.99), "{:?}", began.elapsed());
         // What was waited for is not waited for again.
-        assert!(began.elapsed() < least * 3, "{:?}", began.elapsed());
+        assert!(began.elapsed() < least.mul_f64(1.1), "{:?}", began.elapsed());
         drop(Arc::new(Rate::default()).debt(1));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn no_more_passes_than_the_rate_and_one_burst() {
         let limit = Limit(64 << 20);
         let rate = Rate::new(Some(limit));

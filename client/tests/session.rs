@@ -292,7 +292,8 @@ async fn refusals_are_shown_and_end_when_their_cause_does() {
         ),
         (hello(CLUSTER, Some(SECRET)), &[][..], "secret_required"),
     ] {
-        let mut master = FakeMaster::start_on(own_address(), master_hello, HEARTBEAT).await;
+        let mut master =
+            FakeMaster::start_on(mooncake_testing::reserve_port(), master_hello, HEARTBEAT).await;
         let node = node_with(&folder.path().join(code), &master.address, args).await;
         let mut status = node.status().unwrap();
         let refused = within(
@@ -311,7 +312,12 @@ async fn refusals_are_shown_and_end_when_their_cause_does() {
         node.shutdown().await;
     }
     // Taken ids, until the other one is gone; and the right secret.
-    let mut master = FakeMaster::start_on(own_address(), hello(CLUSTER, Some(SECRET)), HEARTBEAT).await;
+    let mut master = FakeMaster::start_on(
+        mooncake_testing::reserve_port(),
+        hello(CLUSTER, Some(SECRET)),
+        HEARTBEAT,
+    )
+    .await;
     master.answer(Answer::Refuse("node_id_taken", "another store has this node id"));
     let node = node_with(
         &folder.path().join("taken"),
@@ -349,7 +355,7 @@ fn heartbeats_need_nothing_of_the_node() {
     };
     let (masters, nodes) = (runtime(2), runtime(1));
     let mut master = masters.block_on(FakeMaster::start_on(
-        own_address(),
+        mooncake_testing::reserve_port(),
         hello(CLUSTER, None),
         QUICK_HEARTBEAT,
     ));

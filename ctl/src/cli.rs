@@ -39,7 +39,7 @@ Failed requests are retried at the other endpoints. Retries never create a secon
 
 /// Manages a Mooncake distribution cluster: distributes, verifies and deletes models.
 #[derive(Debug, Parser)]
-#[command(name = "mooncakectl", version = mooncake_program::VERSION, after_help = EXAMPLES, after_long_help = EXAMPLES)]
+#[command(name = "mooncakectl", version = mooncake_program::version(), after_help = EXAMPLES, after_long_help = EXAMPLES)]
 pub struct Cli {
     /// HTTP address of a master or load balancer; repeatable or comma-separated [default: http://127.0.0.1:9003]
     #[arg(

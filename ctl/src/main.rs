@@ -10,6 +10,7 @@ use mooncake_ctl::{
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    mooncake_program::set_version(mooncake_program::build_version!());
     output::die_on_closed_pipe();
     let json = asks_for_json();
     if json {

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 
 /// Connects Mooncake distribution to Kubernetes. The Helm chart runs it
 #[derive(Parser)]
-#[command(version = mooncake_program::VERSION, name = "mooncake_kubernetes")]
+#[command(version = mooncake_program::version(), name = "mooncake_kubernetes")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -38,6 +38,7 @@ enum Command {
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> ExitCode {
+    mooncake_program::set_version(mooncake_program::build_version!());
     let cli = Cli::parse();
     if let Err(error) = logging::init(cli.log_format, &cli.log_level, "info") {
         eprintln!("{error}");

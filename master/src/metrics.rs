@@ -108,7 +108,7 @@ impl Metrics {
     pub fn new() -> Self {
         let mut registry = Registry::default();
         let build = Info::new(vec![
-            ("version", mooncake_program::VERSION),
+            ("version", mooncake_program::version()),
             ("component", "master"),
         ]);
         registry.register("mooncake_build", "The software", build);

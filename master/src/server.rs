@@ -121,7 +121,7 @@ async fn start(config: Config) -> Result<Running, RunError> {
     tracing::info!(
         node_id = config.node_id, cluster_id = config.cluster_id, rpc = %rpc_address, http = %http_address,
         data_dir = %config.data_dir.display(), secret = config.cluster_secret_file.is_some(), tls = tls.is_some(),
-        "mooncake_master {} starts", mooncake_program::VERSION
+        "mooncake_master {} starts", mooncake_program::version()
     );
     let options = Options {
         cluster_id: config.cluster_id.clone(),

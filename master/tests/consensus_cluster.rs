@@ -211,7 +211,8 @@ async fn without_a_quorum_nothing_is_acknowledged() {
     .await;
     assert_eq!(later, None, "an old leader does not send callers back to itself");
     let silent = common::eventually("not ready", async || {
-        handle.readiness(Duration::from_millis(500)).err()
+        // A leader does not wait as long as a follower would.
+        handle.readiness(Duration::MAX).err()
     })
     .await;
     assert!(
@@ -329,7 +330,7 @@ async fn many_writers_and_readers_at_once() {
     assert_eq!(digests.len(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 64)]
 async fn too_large_and_too_much_are_refused_before_the_log() {
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 1);
@@ -342,11 +343,15 @@ async fn too_large_and_too_much_are_refused_before_the_log() {
         Err(ProposeError::TooLarge { .. })
     ));
 
-    // Far more bytes at once than may be held, all asked for before the first can be on the disk.
+    // Far more bytes at once than may be held, from so many threads that they outrun Raft's few.
     let half = register(&"x".repeat(mooncake_proto::MAX_COMMAND_BYTES / 2 - 4096));
     let before = handle.applied().index();
-    let answers =
-        futures_util::future::join_all((0..600).map(|_| handle.propose_within(&half, PATIENCE))).await;
+    let half = std::sync::Arc::new(half);
+    let proposals = (0..600).map(|_| {
+        let (handle, half) = (handle.clone(), half.clone());
+        async move { handle.propose_within(&half, PATIENCE).await }
+    });
+    let answers = tokio::task::JoinSet::from_iter(proposals).join_all().await;
     let taken = answers.iter().filter(|answer| answer.is_ok()).count();
     let refused = answers
         .iter()

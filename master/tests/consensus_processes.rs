@@ -17,9 +17,11 @@ const CHILD: &str = "MOONCAKE_CONSENSUS_TEST_CHILD";
 /// How a [`Puppet`] ends when consensus says that the process must.
 const FAILED: i32 = 7;
 
-/// Not a test by itself: the process that [`Puppet`] starts. Without its variable it does nothing.
-#[test]
-fn child_master() {
+/// The test that a child process is started with. It calls [`child_master`] first.
+const HOST: &str = "acknowledged_writes_survive_kill_9_of_the_leader";
+
+/// In a process that [`Puppet`] started, runs the master and exits.
+async fn child_master() {
     let Ok(what) = std::env::var(CHILD) else { return };
     let setup: Vec<&str> = what.split(' ').collect();
     let [id, folder, members] = setup[..] else {
@@ -35,51 +37,45 @@ fn child_master() {
         snapshot_every: 100,
         snapshot_keep: 20,
     };
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    runtime.block_on(async move {
-        let master = setup.start(id.parse().unwrap()).await;
-        let (lines_tx, mut lines) = mpsc::unbounded_channel();
-        std::thread::spawn(move || {
-            for line in std::io::stdin().lock().lines().map_while(Result::ok) {
-                let _ = lines_tx.send(line);
-            }
-        });
-        // The parent's death closes the pipe: no child stays behind.
-        loop {
-            let handle = master.handle.clone();
-            let line = tokio::select! {
-                line = lines.recv() => line,
-                _ = handle.failed() => std::process::exit(FAILED),
-            };
-            let Some(line) = line else { break };
-            let answer = match line.split_once(' ') {
-                Some(("propose", name)) => match handle.propose(&register(name)).await {
-                    Ok(written) => format!("ok {}", written.index),
-                    Err(ProposeError::OutcomeUnknown { .. }) => "unknown".to_owned(),
-                    Err(_) => "no".to_owned(),
-                },
-                Some(("has", name)) => match handle.read_index().await {
-                    Ok(_) => format!("{}", handle.state().node(&NodeId(name.to_owned())).is_some()),
-                    Err(_) => "no".to_owned(),
-                },
-                // A command of a given size.
-                Some(("fill", bytes)) => match handle
-                    .propose(&register(&"x".repeat(bytes.parse().unwrap())))
-                    .await
-                {
-                    Ok(written) => format!("ok {}", written.index),
-                    Err(_) => "no".to_owned(),
-                },
-                _ => panic!("{line}"),
-            };
-            println!("\n> {answer}");
+    let master = setup.start(id.parse().unwrap()).await;
+    let (lines_tx, mut lines) = mpsc::unbounded_channel();
+    std::thread::spawn(move || {
+        for line in std::io::stdin().lock().lines().map_while(Result::ok) {
+            let _ = lines_tx.send(line);
         }
-        // kill -9 or the end of the test: nothing to tidy up.
-        std::process::exit(0);
     });
+    // The parent's death closes the pipe: no child stays behind.
+    loop {
+        let handle = master.handle.clone();
+        let line = tokio::select! {
+            line = lines.recv() => line,
+            _ = handle.failed() => std::process::exit(FAILED),
+        };
+        let Some(line) = line else { break };
+        let answer = match line.split_once(' ') {
+            Some(("propose", name)) => match handle.propose(&register(name)).await {
+                Ok(written) => format!("ok {}", written.index),
+                Err(ProposeError::OutcomeUnknown { .. }) => "unknown".to_owned(),
+                Err(_) => "no".to_owned(),
+            },
+            Some(("has", name)) => match handle.read_index().await {
+                Ok(_) => format!("{}", handle.state().node(&NodeId(name.to_owned())).is_some()),
+                Err(_) => "no".to_owned(),
+            },
+            // A command of a given size.
+            Some(("fill", bytes)) => match handle
+                .propose(&register(&"x".repeat(bytes.parse().unwrap())))
+                .await
+            {
+                Ok(written) => format!("ok {}", written.index),
+                Err(_) => "no".to_owned(),
+            },
+            _ => panic!("{line}"),
+        };
+        println!("\n> {answer}");
+    }
+    // kill -9 or the end of the test: nothing to tidy up.
+    std::process::exit(0);
 }
 
 /// A master process that does what it is told over its pipes.
@@ -92,15 +88,14 @@ struct Puppet {
 impl Puppet {
     fn start(setup: &Setup, id: u64) -> Self {
         let mut process = Process::new(std::env::current_exe().unwrap());
-        process.args(["child_master", "--exact", "--nocapture"]);
+        process.args([HOST, "--exact", "--nocapture"]);
         Self::run(process, setup, id)
     }
 
     /// No file of it may grow beyond the limit: the disk fails in the middle of a write.
     fn start_with_failing_disk(setup: &Setup, id: u64, limit_kib: u64) -> Self {
         let mut process = Process::new("bash");
-        let script =
-            format!("trap '' XFSZ; ulimit -f {limit_kib}; exec \"$0\" child_master --exact --nocapture");
+        let script = format!("trap '' XFSZ; ulimit -f {limit_kib}; exec \"$0\" {HOST} --exact --nocapture");
         process
             .arg("-c")
             .arg(script)
@@ -258,6 +253,7 @@ async fn equal_digests(setup: &Setup, ids: &[u64], at_least: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_kill_9_of_the_leader() {
+    child_master().await;
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup {
         snapshot_every: 100,
@@ -641,7 +637,7 @@ async fn wrong_setups_end_with_the_reason() {
         assert_eq!(process.end().await.code(), Some(code), "{arguments:?}");
         process.says(why).await;
     };
-    let taken = std::net::TcpListener::bind((common::own_loopback(), 0)).unwrap();
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     failing(
         &["--data-dir", data, "--rpc-address", &address],

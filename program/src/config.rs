@@ -335,7 +335,10 @@ mod tests {
                 .contains("32 levels")
         );
         let level = format!("{}b = {{", "a.".repeat(78));
-        let error = read_toml(&(level.repeat(78) + &"}".repeat(78))).unwrap_err();
+        // Programs read their configuration on the main thread, whose stack is larger than a test's.
+        let like_main = std::thread::Builder::new().stack_size(8 << 20);
+        let reader = like_main.spawn(move || read_toml(&(level.repeat(78) + &"}".repeat(78))).unwrap_err());
+        let error = reader.unwrap().join().unwrap();
         assert!(error.contains("32 levels"), "{error}");
         assert!(
             read_toml(&format!("a = {}", "[".repeat(400_000)))

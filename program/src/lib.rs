@@ -9,7 +9,8 @@ pub mod logging;
 pub mod process;
 pub mod tls;
 pub mod units;
+mod version;
 pub mod yaml;
 
-/// The release and its commit, such as `0.2.0+1a2b3c4`.
-pub const VERSION: &str = env!("MOONCAKE_VERSION");
+pub use mooncake_version::build_version;
+pub use version::{VERSION, set_version, version};

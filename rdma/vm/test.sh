@@ -88,11 +88,11 @@ if [ -n "$bin" ]; then
 else
     # First: what comes after it in the same place is the client as it is.
     if [ -n "$wants_failpoints" ]; then
-        cargo build --quiet --workspace --bin mooncake_client --features mooncake-client/failpoints
+        cargo build --quiet --workspace --config .cargo/optimized.toml --bin mooncake_client --features mooncake-client/failpoints
         failpoints=$tmp/mooncake_client_failpoints
         cp "$CARGO_TARGET_DIR/debug/mooncake_client" "$failpoints"
     fi
-    cargo build --quiet --workspace --bins --examples
+    cargo build --quiet --workspace --config .cargo/optimized.toml --bins --examples
     bin=$CARGO_TARGET_DIR/debug
     if [ -n "$failpoints" ] && cmp -s "$failpoints" "$bin/mooncake_client"; then
         echo "rdma/vm/test.sh: the clients with and without failpoints are the same file: the build did not replace it" >&2

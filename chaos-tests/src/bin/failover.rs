@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use mooncake_chaos::{
-    cluster, failover,
+    failover,
     failover::{Counts, Etcd, Fault, HandOver, Mooncake, Plan, Report, Subject, hand_over},
     process,
     report::{exit_code, print_if_interrupted},
@@ -101,7 +101,6 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
         let report = Arc::clone(&report);
         move || print(&report.lock(), json)
     });
-    cluster::allow_side_by_side(arguments.subjects.len());
     let done = all(arguments, &plan, hand_overs, &report).await;
     let report = report.lock();
     print(&report, json);

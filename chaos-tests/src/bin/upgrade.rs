@@ -11,7 +11,7 @@ use mooncake_chaos::{
     weights::Weights,
 };
 use mooncake_state::{POLICY_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -293,6 +293,27 @@ impl Bed {
         Ok(())
     }
 
+    /// Fails a job on a source that nodes may not read. The token `team` must not learn which ones they may.
+    async fn refuse(&mut self, id: &str, seed: usize) -> Result<()> {
+        let mut request = self.request(id, "staged", "/forbidden", seed)?;
+        for part in ["model", "manifest"] {
+            request[part]["model_id"] = id.into();
+        }
+        request["manifest"]["files"][0]["checksum"] = "0".repeat(64).into();
+        self.cluster.create(&request).await?;
+        self.cluster.wait_ended(id, DEADLINE).await?;
+        let seen = self.ctl_as(
+            &binary_path("")?,
+            Some(&self.token_file("team")),
+            &["jobs", "list", "--json"],
+        )?;
+        ensure!(
+            seen.contains(id) && seen.contains("--allow-source") && !seen.contains(&self.source.url),
+            "{seen}"
+        );
+        Ok(())
+    }
+
     async fn cluster_version(&mut self) -> Result<Option<u64>> {
         Ok(self.cluster.get("/api/v1/cluster").await?["cluster_version"].as_u64())
     }
@@ -302,6 +323,12 @@ impl Bed {
 fn has_policy(binaries: &Path) -> bool {
     let ctl = binaries.join("mooncakectl");
     command(&ctl.to_string_lossy(), &["pin", "--help"], "").is_ok()
+}
+
+/// Whether the release has scoped tokens, labels and expendable versions.
+fn has_scopes(binaries: &Path) -> bool {
+    let ctl = binaries.join("mooncakectl");
+    command(&ctl.to_string_lossy(), &["pin", "history", "--help"], "").is_ok()
 }
 
 async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
@@ -318,12 +345,15 @@ async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> Result<bool>) 
 async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
     let new = binary_path("")?;
     bed.distribute("staged", "staged", 0).await?;
-    let policy = has_policy(old);
+    let (policy, scopes) = (has_policy(old), has_scopes(old));
     let (mut blocks, mut new_masters, mut pinned) = (1, 0, 1);
     if policy {
         bed.create_tokens(old).await?;
         bed.ctl(old, &["token", "revoke", "revoked"])?;
         bed.pin(old, pinned, 3).await?;
+    }
+    if scopes {
+        bed.create_scoped_token(old)?;
     }
     let partial = bed.start_partial(blocks).await?;
     let mut weights = Weights::synthetic(8 * BLOCK_BYTES as usize);
@@ -372,10 +402,15 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
                 bed.check_tokens(binaries)?;
             }
         }
-        if policy && index == 2 && program == MASTER && order[0] == MASTER {
+        if scopes {
+            for seed in [0, 2] {
+                bed.refuse(&format!("team-{name}-{seed}"), seed).await?;
+            }
+        }
+        if policy && !scopes && index == 2 && program == MASTER && order[0] == MASTER {
             bed.create_scoped_token(&new)?;
         }
-        if policy && index == 0 && program == CLIENT && order[0] == MASTER {
+        if policy && !scopes && index == 0 && program == CLIENT && order[0] == MASTER {
             bed.check_scoped_token(&new).await?;
         }
         println!("upgraded {name}");
@@ -384,8 +419,8 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
     if policy {
         let first = bed.ctl(&new, &["models", "get", &format!("{PIN}@v1")])?;
         ensure!(
-            first.contains("left by an earlier job or pin"),
-            "a version of the old release lost its protection:\n{first}"
+            first.contains("left by an earlier job or pin") != scopes,
+            "a version of the old release changed its protection:\n{first}"
         );
     } else {
         bed.pin(&new, pinned, 3).await?;
@@ -414,9 +449,15 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
 }
 
 async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
-    let policy = has_policy(old);
+    let (policy, scopes) = (has_policy(old), has_scopes(old));
     // The snapshot covers the first job and any tokens and pin. The job `partial` exists only in the log.
-    let snapshot_every = if policy { 24 } else { 11 };
+    let snapshot_every = if scopes {
+        36
+    } else if policy {
+        24
+    } else {
+        11
+    };
     let options = ClusterOptions {
         masters: 1,
         clients: 2,
@@ -444,6 +485,17 @@ async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
         bed.pin(old, 2, 1).await?;
         bed.ctl(old, &["token", "revoke", "revoked"])?;
         content.extend(["reader.token", "revoked.token"]);
+    }
+    if scopes {
+        bed.create_scoped_token(old)?;
+        bed.ctl(old, &["nodes", "label", &bed.cluster.nodes[0], "pool=a"])?;
+        bed.refuse("team-refused", 0).await?;
+        let model = Model::create(&bed.folder.join("listed"), "listed", &[("config.json", 9)])?;
+        let request =
+            json!({"job_id": "listed", "source": model.folder, "selector": {"pool": "a"}, "weights": "auto"});
+        bed.cluster.complete(&request, DEADLINE).await?;
+        fs::write(bed.cluster.dir().join("listed.json"), request.to_string())?;
+        content.extend(["team.token", "listed.json"]);
     }
     bed.start_partial(2).await?;
     let dir = bed.cluster.dir().display().to_string();

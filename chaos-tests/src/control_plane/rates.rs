@@ -106,7 +106,6 @@ pub type Rates = BTreeMap<(Kind, &'static str), Measured>;
 /// Runs it all; what is measured is in the report as each loop ends, and `progress` is called then.
 pub async fn all(plan: Plan, report: &Mutex<Report>, mut progress: impl FnMut()) -> Result<()> {
     ensure!(plan.callers > 0 && plan.rounds > 0, "nothing to ask");
-    crate::cluster::allow_side_by_side(2);
     let mut mooncake = Mooncake::start().await?;
     let mut etcd = Etcd::start(None).await?;
     mooncake.settled().await?;

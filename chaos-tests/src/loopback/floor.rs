@@ -215,9 +215,7 @@ mod tests {
         let (from, to) = (folder.path().join("from"), folder.path().join("to"));
         let bytes: Vec<u8> = (0..100_003u32).map(|i| (i % 251) as u8).collect();
         std::fs::write(&from, &bytes).unwrap();
-        let free = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = free.local_addr().unwrap().to_string().parse().unwrap();
-        drop(free);
+        let address = crate::cluster::loopback().parse().unwrap();
         let order = |receives, file: &Path| Order {
             receives,
             address,

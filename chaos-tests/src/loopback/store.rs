@@ -23,8 +23,6 @@ use tokio::{
 };
 
 const ENDS: &str = include_str!("store.py");
-/// Installs it, where it is not yet, and prints the Python that has it.
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/mooncake-store.sh");
 const MASTER_PORT: u16 = 7011;
 const METRICS_PORT: u16 = 7012;
 /// Size of an object, and how many are asked for at once: the quickest of those that were tried.
@@ -33,7 +31,13 @@ const BATCH: usize = 8;
 
 /// A Python that has it, by the repository's script, which says on stderr what it does and what it lacks.
 pub fn made() -> Result<PathBuf> {
-    made_by(Path::new(SCRIPT))
+    made_by(&script())
+}
+
+/// Installs Mooncake Store if need be, and prints the Python that has it. Without cargo, run from the repository's root.
+fn script() -> PathBuf {
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or("chaos-tests".into());
+    Path::new(&package).join("../scripts/mooncake-store.sh")
 }
 
 fn made_by(script: &Path) -> Result<PathBuf> {
@@ -141,7 +145,7 @@ mod tests {
 
     #[test]
     fn the_script_is_where_it_is_looked_for() {
-        let mode = std::fs::metadata(SCRIPT).unwrap().permissions().mode();
+        let mode = std::fs::metadata(script()).unwrap().permissions().mode();
         assert_ne!(mode & 0o111, 0, "it cannot be run");
     }
 

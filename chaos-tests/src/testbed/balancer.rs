@@ -1,10 +1,10 @@
 //! The load balancers of `deploy/`, run as they are shipped: only the lines that a user is told to edit are edited.
 
 use super::{command, namespace::Namespace, network::Host};
-use crate::{Cluster, process::Process};
+use crate::{Cluster, cluster::loopback, process::Process};
 use anyhow::{Context, Result, ensure};
 use mooncake_tls::Identity;
-use std::{net::TcpListener, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
 const HAPROXY: &str = include_str!("../../../deploy/haproxy.cfg");
 const NGINX: &str = include_str!("../../../deploy/nginx.conf");
@@ -59,14 +59,13 @@ impl Balancer {
         Ok(balancer)
     }
 
-    /// The same on loopback, on ports that are free now.
+    /// The same on loopback.
     pub fn start_local(kind: BalancerKind, dir: &Path, masters: &[String]) -> Result<Self> {
         let text = match kind {
             BalancerKind::HaProxy => HAPROXY,
             BalancerKind::Nginx => NGINX,
         };
-        let free = || anyhow::Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string());
-        Self::start_at(kind, text, dir, None, [free()?, free()?], masters)
+        Self::start_at(kind, text, dir, None, [loopback(), loopback()], masters)
     }
 
     fn start_text(

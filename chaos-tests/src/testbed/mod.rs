@@ -154,7 +154,7 @@ impl Testbed {
         Ok(bed)
     }
 
-    /// Makes hosts, disks and folders; nothing runs yet. Waits for the testbed before it to be dropped.
+    /// Makes hosts, disks and folders; nothing runs yet.
     pub async fn prepare(options: TestbedOptions) -> Result<Self> {
         ensure!(
             (1..=MAX_MASTERS).contains(&options.masters) && options.clients <= MAX_CLIENTS,
@@ -164,7 +164,7 @@ impl Testbed {
             options.client_disk_bytes.is_none() || options.client_memory_bytes.is_none(),
             "clients have disks that fail, or memory, not both"
         );
-        let turn = Cluster::turn().await?;
+        let turn = Cluster::shared_turn().await?;
         let run = Run::begin()?;
         let dir = run.dir().to_owned();
         let mut hosts = vec![("lb".to_owned(), BALANCER_HOST), ("src".to_owned(), SOURCE_HOST)];

@@ -151,8 +151,15 @@ async fn links_are_shaped_both_ways_and_losses_are_seen() -> Result<()> {
     }
     bed.network.shape("m1", None)?;
     bed.network.shape("m2", None)?;
-    let free = throughput(&mut bed, "m1", "m2", 16 << 20).await?;
-    assert!(free > 5.5e6, "without a shape: {free} bytes per second");
+    throughput(&mut bed, "m1", "m2", 16 << 20).await?;
+    for host in ["m1", "m2"] {
+        let queues = bed
+            .network
+            .host(host)?
+            .namespace
+            .run("tc", &["qdisc", "show"], "")?;
+        assert!(!queues.contains("tbf"), "{host} is still shaped: {queues}");
+    }
 
     bed.network.add_rule("m2", Rule::Lose { percent: 20 })?;
     let address = bed.network.host("m2")?.address;

@@ -18,7 +18,6 @@ fn use_name(process: &mut Process, program: &str, name: &str, dir: &Path) -> Res
 
 #[tokio::test]
 async fn names_may_resolve_late_and_change_their_address() -> Result<()> {
-    let _turn = Cluster::turn().await?;
     let mut cluster = Cluster::prepare(&ClusterOptions {
         masters: 1,
         clients: 1,

@@ -1,6 +1,6 @@
 //! What most tests start with: a model behind an HTTP source, and a cluster that may read it.
+#![allow(dead_code, reason = "two test programs each use a part")]
 
-use crate::JOB;
 use anyhow::{Context, Result, ensure};
 use mooncake_chaos::{
     Cluster, ClusterOptions, HttpSource, Model,
@@ -10,6 +10,8 @@ use mooncake_chaos::{
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
+/// Long enough for any job of these tests on a busy 2-core machine; a hang fails, it does not wait for ever.
+pub(crate) const JOB: Duration = Duration::from_secs(300);
 /// Block size of models as small as these.
 pub(crate) const BLOCK_BYTES: u64 = 256 << 10;
 

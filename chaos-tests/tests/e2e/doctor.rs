@@ -206,7 +206,6 @@ async fn faults_of_nodes() -> Result<()> {
 #[tokio::test]
 async fn faults_of_certificates_and_tokens() -> Result<()> {
     const TOKEN: &str = "an-admin-token-that-only-this-test-uses";
-    let _turn = Cluster::turn().await?;
     let mut cluster = Cluster::prepare(&options(1, 1))?;
     let dir = cluster.dir().display().to_string();
     let tls = format!("{dir}/tls");

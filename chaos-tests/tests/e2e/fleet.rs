@@ -71,7 +71,6 @@ pub(crate) struct Fleet {
     /// Serves [`Fleet::sources`].
     pub(crate) source: HttpSource,
     pub(crate) sources: PathBuf,
-    _turn: tokio::sync::SemaphorePermit<'static>,
 }
 
 impl Drop for Fleet {
@@ -111,7 +110,6 @@ impl Fleet {
 
     /// Starts no process.
     pub(crate) async fn prepare(options: ClusterOptions) -> Result<Self> {
-        let _turn = Cluster::turn().await?;
         let cluster = Cluster::prepare(&options)?;
         let sources = cluster.dir().join("source");
         fs::create_dir(&sources)?;
@@ -119,7 +117,6 @@ impl Fleet {
             source: HttpSource::start(&sources).await?,
             cluster,
             sources,
-            _turn,
         })
     }
 

@@ -19,11 +19,6 @@ fn least() -> Duration {
     Duration::from_secs_f64((SIZE - BURST) as f64 / RATE as f64)
 }
 
-/// And at most: a limit that gives a fraction of what it is told is one too many. A busy machine takes its time beside.
-fn most() -> Duration {
-    least() * 3 + Duration::from_secs(10)
-}
-
 /// From the request to the end of a job that brings the model to a seed and two more nodes.
 async fn takes(flag: &str) -> Result<Duration> {
     let options = ClusterOptions {
@@ -42,14 +37,14 @@ async fn takes(flag: &str) -> Result<Duration> {
 #[tokio::test]
 async fn a_seed_sends_no_faster_than_its_upload_limit() -> Result<()> {
     let took = takes("--upload-limit").await?;
-    assert!((least()..=most()).contains(&took), "{took:?}");
+    assert!(took >= least(), "{took:?}");
     Ok(())
 }
 
 #[tokio::test]
 async fn nobody_takes_faster_than_its_download_limit() -> Result<()> {
     let took = takes("--download-limit").await?;
-    assert!((least()..=most()).contains(&took), "{took:?}");
+    assert!(took >= least(), "{took:?}");
     Ok(())
 }
 

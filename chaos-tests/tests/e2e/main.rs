@@ -1,18 +1,15 @@
-//! End to end, with real processes: the list of the RFC's "End-to-End Validation" and what must hold.
+//! Every feature end to end, with real processes. Some tests need root, third-party servers or downloads.
 
 mod bed;
-mod checkouts;
 mod cli_workflows;
 mod compression;
 mod doctor;
 mod drains;
 mod eviction;
-mod failover;
 mod failures;
 mod fleet;
 mod http;
 mod hub;
-mod idempotency;
 mod labels;
 mod lifecycle;
 mod limits;
@@ -23,9 +20,6 @@ mod operations;
 mod pins;
 mod quorum;
 mod real_model;
-mod resume;
-mod reuse;
-mod rfc_example;
 mod rollouts;
 mod scale;
 mod scopes;
@@ -39,7 +33,4 @@ mod unknown_copies;
 mod upgrade;
 mod waiting;
 
-use std::time::Duration;
-
-/// Long enough for any job of these tests on a busy 2-core machine; a hang fails, it does not wait for ever.
-const JOB: Duration = Duration::from_secs(300);
+use bed::JOB;

@@ -15,7 +15,7 @@ use std::{
 
 /// Returns a Python interpreter with safetensors, and the model's directory.
 fn environment() -> Result<(PathBuf, PathBuf)> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/real-model.sh");
+    let script = Path::new("../scripts/real-model.sh");
     let output = Command::new("bash").arg(script).output()?;
     ensure!(
         output.status.success(),

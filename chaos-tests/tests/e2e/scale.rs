@@ -5,7 +5,6 @@ use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt, stream};
 use mooncake_chaos::{Cluster, ClusterOptions, Model};
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
 
 const PEAK_LIMIT_BYTES: u64 = 400 << 20;
 /// A round's 200 models stay on every node, and each takes about 15 KiB of its client's memory.
@@ -101,22 +100,14 @@ async fn a_manifest_of_a_million_chunks() -> Result<()> {
     })
     .await?;
     let node = cluster.nodes[0].clone();
-    // The best of three: one of them may meet a moment when the machine does something else.
-    let mut took = Vec::new();
-    for job in ["big-1", "big-2", "big-3"] {
-        let body = chunky(job, 1_000_000, &node);
-        let started = Instant::now();
-        cluster.create(&body).await?;
-        took.push(started.elapsed());
-        let (status, answer) = cluster.post_job(&body).await?;
-        assert_eq!(status, 200, "{answer:#}");
-    }
-    println!(
-        "1,000,000 chunks: {took:?}; peak memory per process: {:?}",
-        peaks(&cluster)?
-    );
-    let best = took.iter().min().context("three were posted")?;
-    assert!(*best <= Duration::from_secs(5), "accepted in {took:?}");
+    let body = chunky("big", 1_000_000, &node);
+    // A job's version is a log index. The ids alone would fill more than 40 entries, unless they are stored as a pattern.
+    let entries = cluster.create(&body).await?["version"]
+        .as_u64()
+        .context("a version")?;
+    assert!(entries < 20, "{entries} log entries");
+    let (status, answer) = cluster.post_job(&body).await?;
+    assert_eq!(status, 200, "{answer:#}");
 
     let (status, problem) = cluster.post_job(&chunky("bigger", 1_048_577, &node)).await?;
     assert_eq!(status, 400, "{problem:#}");

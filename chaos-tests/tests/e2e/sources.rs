@@ -99,7 +99,7 @@ pub(crate) fn ranged(request: &Request, data: &[u8]) -> Response {
 
 /// Runs `scripts/test-sources.sh` and returns the path that it prints.
 pub(crate) async fn install(args: &[&str]) -> Result<String> {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/test-sources.sh");
+    let script = "../scripts/test-sources.sh";
     run(script, args, Path::new(".")).await
 }
 

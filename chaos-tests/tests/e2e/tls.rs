@@ -246,7 +246,6 @@ async fn a_running_cluster_moves_to_tls_and_completes_a_job_after_every_restart(
 
 #[tokio::test]
 async fn both_ends_of_every_channel_refuse_bad_certificates() -> Result<()> {
-    let _turn = Cluster::turn().await?;
     let (mut cluster, pki) = prepare(1, 1).await?;
     let (expired, foreign) = (pki.expired(&cluster).await?, pki.foreign(&cluster).await?);
     cluster.start_all().await?;
@@ -318,7 +317,6 @@ async fn both_ends_of_every_channel_refuse_bad_certificates() -> Result<()> {
 
 #[tokio::test]
 async fn a_follower_forwards_only_to_a_valid_master_certificate() -> Result<()> {
-    let _turn = Cluster::turn().await?;
     let (mut cluster, pki) = prepare(2, 0).await?;
     let (expired, foreign) = (pki.expired(&cluster).await?, pki.foreign(&cluster).await?);
     // The masters listen elsewhere, which leaves their advertised HTTP addresses to this test.
@@ -358,7 +356,6 @@ async fn a_follower_forwards_only_to_a_valid_master_certificate() -> Result<()> 
 
 #[tokio::test]
 async fn the_authority_rotates_without_a_restart_and_bad_files_are_ignored() -> Result<()> {
-    let _turn = Cluster::turn().await?;
     let (mut cluster, pki) = prepare(1, 1).await?;
     cluster.start_all().await?;
     let (old_ca, next) = (fs::read(pki.file("ca.crt"))?, Pki::init(&cluster, "next").await?);

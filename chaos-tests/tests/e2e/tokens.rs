@@ -89,12 +89,10 @@ const ACCESS: [(&str, &[&str]); 4] = [
 struct Fixture {
     cluster: Cluster,
     admin_file: PathBuf,
-    _turn: tokio::sync::SemaphorePermit<'static>,
 }
 
 impl Fixture {
     async fn prepare(masters: usize) -> Result<Self> {
-        let _turn = Cluster::turn().await?;
         let cluster = Cluster::prepare(&ClusterOptions {
             masters,
             clients: 1,
@@ -102,11 +100,7 @@ impl Fixture {
         })?;
         let admin_file = cluster.dir().join("admin.token");
         fs::write(&admin_file, format!("\u{feff}{ADMIN} \r\n"))?;
-        Ok(Self {
-            cluster,
-            admin_file,
-            _turn,
-        })
+        Ok(Self { cluster, admin_file })
     }
 
     async fn secured(masters: usize) -> Result<Self> {

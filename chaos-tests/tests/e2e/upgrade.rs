@@ -2,6 +2,7 @@
 //!
 //! One master with a snapshot and later log entries; two nodes, each with the model `staged` and half of `partial`.
 //! Release 493085f adds two tokens, one of them revoked, and the pin `chat` with two versions on the first node.
+//! Release 200ef75 adds a scoped token, a label, a failed job and a job from a source.
 
 use crate::{
     JOB,
@@ -13,7 +14,7 @@ use anyhow::{Result, ensure};
 use mooncake_chaos::{Cluster, ClusterOptions, HttpSource, Model, testbed::command};
 use std::{fs, path::Path};
 
-const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
+const FIXTURES: &str = "tests/fixtures";
 const NODES: [&str; 2] = ["localhost:25001", "localhost:25002"];
 
 /// Runs a `mooncakectl` command that must succeed.
@@ -101,9 +102,9 @@ async fn resume_verify_and_delete(fleet: &mut Fleet) -> Result<()> {
     assert_intact("partial")
 }
 
-async fn check_pins_and_tokens(mut fleet: Fleet) -> Result<()> {
+async fn check_pins_and_tokens(fleet: &mut Fleet) -> Result<()> {
     fleet.cluster.secure()?;
-    resume_verify_and_delete(&mut fleet).await?;
+    resume_verify_and_delete(fleet).await?;
     for (name, status) in [("reader", 200), ("revoked", 401)] {
         let cluster = &fleet.cluster;
         let token = fs::read_to_string(cluster.dir().join(format!("{name}.token")))?;
@@ -117,16 +118,60 @@ async fn check_pins_and_tokens(mut fleet: Fleet) -> Result<()> {
         );
     }
 
-    let original = |revision| Model::existing(&fleet.sources.join(format!("chat-{revision}")), "chat");
-    let stored = ["v1", "v2"].map(|revision| (revision, original(revision)));
+    let stored = pinned_versions(fleet);
     let link = fleet.link(0).display().to_string();
     stored[1].1.assert_equal(&link)?;
     fleet.ok("pin rollback chat --watch").await?;
     eventually("the link leads to v1", async || {
         Ok(stored[0].1.assert_equal(&link).ok())
     })
-    .await?;
+    .await
+}
 
+fn pinned_versions(fleet: &Fleet) -> [(&'static str, Model); 2] {
+    let original = |revision| Model::existing(&fleet.sources.join(format!("chat-{revision}")), "chat");
+    ["v1", "v2"].map(|revision| (revision, original(revision)))
+}
+
+async fn check_teams_and_labels(mut fleet: Fleet) -> Result<()> {
+    check_pins_and_tokens(&mut fleet).await?;
+    let cluster = &mut fleet.cluster;
+    assert_eq!(
+        cluster.get("/api/v1/nodes").await?["nodes"][0]["labels"]["pool"],
+        "a"
+    );
+    let history = cluster.get("/api/v1/pins/chat/history").await?.to_string();
+    assert!(
+        history.contains("created") && history.contains("updated"),
+        "{history}"
+    );
+
+    // The source is gone, so only the stored digest of the request can make this a retry.
+    let request = serde_json::from_slice(&fs::read(cluster.dir().join("listed.json"))?)?;
+    let (status, job) = cluster.post_job(&request).await?;
+    assert!(status == 200 && job["status"] == "completed", "{job:#}");
+
+    assert!(
+        cluster
+            .job("team-refused")
+            .await?
+            .to_string()
+            .contains("allowed now")
+    );
+    let token = fs::read_to_string(cluster.dir().join("team.token"))?;
+    let jobs = cluster
+        .http
+        .get(format!("{}/api/v1/model-distribution/jobs", cluster.endpoints[0]));
+    let seen = jobs.bearer_auth(token.trim()).send().await?.text().await?;
+    assert!(
+        seen.contains("--allow-source") && !seen.contains("allowed now") && !seen.contains("partial"),
+        "{seen}"
+    );
+    Ok(())
+}
+
+async fn check_protected_versions(mut fleet: Fleet) -> Result<()> {
+    check_pins_and_tokens(&mut fleet).await?;
     // The pin moves on, with space for four versions. Only the old version that this release stored may be evicted.
     fleet.ok("models delete partial@r1 --all --yes").await?;
     fleet.stop(0).await?;
@@ -136,7 +181,7 @@ async fn check_pins_and_tokens(mut fleet: Fleet) -> Result<()> {
     fleet.stage("new@r1", &[0]).await?;
     assert!(!fleet.has(0, &v3));
     fleet.assert_full(0).await?;
-    for (revision, model) in stored {
+    for (revision, model) in pinned_versions(&fleet) {
         let root = fleet.cluster.roots[0].display();
         model.assert_equal(&format!("{root}/test/chat/{revision}/bin"))?;
         assert_eq!(
@@ -159,10 +204,20 @@ async fn a_backup_of_228eae4_restores() -> Result<()> {
 
 #[tokio::test]
 async fn data_directories_of_493085f_open_with_pins_and_tokens() -> Result<()> {
-    check_pins_and_tokens(unpack("493085f").await?).await
+    check_protected_versions(unpack("493085f").await?).await
 }
 
 #[tokio::test]
 async fn a_backup_of_493085f_restores_with_pins_and_tokens() -> Result<()> {
-    check_pins_and_tokens(restore("493085f").await?).await
+    check_protected_versions(restore("493085f").await?).await
+}
+
+#[tokio::test]
+async fn data_directories_of_200ef75_open_with_teams_and_labels() -> Result<()> {
+    check_teams_and_labels(unpack("200ef75").await?).await
+}
+
+#[tokio::test]
+async fn a_backup_of_200ef75_restores_with_teams_and_labels() -> Result<()> {
+    check_teams_and_labels(restore("200ef75").await?).await
 }

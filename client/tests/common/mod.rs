@@ -149,14 +149,6 @@ impl NodeSession for Service {
     }
 }
 
-/// A port on a loopback address of this process's own: connections to elsewhere come from 127.0.0.1, so none of them
-/// takes the port while no master listens there.
-pub fn own_address() -> SocketAddr {
-    let pid = std::process::id();
-    let ip = std::net::Ipv4Addr::new(127, 90, (pid >> 8) as u8, (pid as u8).clamp(1, 254));
-    (ip, 0).into()
-}
-
 pub fn hello(cluster: &str, secret: Option<&str>) -> Arc<HelloConfig> {
     Arc::new(HelloConfig {
         cluster_id: cluster.into(),
@@ -170,7 +162,7 @@ pub fn hello(cluster: &str, secret: Option<&str>) -> Arc<HelloConfig> {
 
 impl FakeMaster {
     pub async fn start() -> Self {
-        Self::start_on(own_address(), hello(CLUSTER, None), HEARTBEAT).await
+        Self::start_on(mooncake_testing::reserve_port(), hello(CLUSTER, None), HEARTBEAT).await
     }
 
     pub async fn start_on(address: SocketAddr, hello: Arc<HelloConfig>, heartbeat: Duration) -> Self {
@@ -179,8 +171,7 @@ impl FakeMaster {
             loop {
                 let socket = tokio::net::TcpSocket::new_v4().unwrap();
                 socket.set_reuseaddr(true).unwrap();
-                socket.bind(address).unwrap();
-                match socket.listen(64) {
+                match socket.bind(address).and_then(|()| socket.listen(64)) {
                     Ok(listener) => return listener,
                     Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
                 }

@@ -162,10 +162,10 @@ const ENV_BREAK: &str = "STORE_CRASH_BREAK";
 /// Set: the worker deletes the model instead of staging it.
 const ENV_DELETE: &str = "STORE_CRASH_DELETE";
 
-/// Not a test of its own: what the tests below start as a child process (they set the variables).
-#[test]
-fn worker_process() {
-    let Ok(root) = std::env::var(ENV_ROOT) else { return };
+/// The test that a child process is started with.
+const HOST: &str = "killed_at_random_instants";
+
+fn worker_process(root: String) {
     if let Ok(point) = std::env::var(ENV_KILL_AT) {
         let (name, nth) = point.split_once('#').unwrap();
         let shutdown = std::env::var(ENV_POWER).ok().map(PathBuf::from);
@@ -221,7 +221,7 @@ fn alone() -> MutexGuard<'static, ()> {
 
 fn spawn(root: &Path, env: &[(&str, &str)]) -> Child {
     Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "worker_process", "--nocapture", "--test-threads=1"])
+        .args(["--exact", HOST, "--nocapture", "--test-threads=1"])
         .env(ENV_ROOT, root)
         .envs(env.iter().copied())
         .stdout(Stdio::null())
@@ -391,6 +391,9 @@ fn killed_before_and_after_every_system_call() {
 
 #[test]
 fn killed_at_random_instants() {
+    if let Ok(root) = std::env::var(ENV_ROOT) {
+        return worker_process(root);
+    }
     let _alone = alone();
     let truth = truth();
     let seed = std::env::var("STORE_CRASH_SEED")

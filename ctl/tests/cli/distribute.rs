@@ -229,7 +229,7 @@ async fn failover_makes_one_job() {
     let draining = Fake::start(|_| problem(ProblemCode::Draining, "stopping")).await;
     let slow = Fake::start(|_| problem(ProblemCode::OutcomeUnknown, "the leader died")).await;
     let good = Fake::start(friendly).await;
-    let dead = format!("http://{}", nobody().await);
+    let dead = format!("http://{}", nobody());
     let dir = folder();
     let endpoints = [&dead, &draining.url, &slow.url, &good.url].map(String::as_str);
     let output = ctl(&endpoints, &["distribute", &at(&dir, "m"), "--to", "n1:25001"]).await;

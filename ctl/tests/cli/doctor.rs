@@ -4,7 +4,7 @@ use crate::*;
 
 #[tokio::test]
 async fn odd_nodes_and_expiring_tokens_are_named() {
-    let closed = nobody().await.to_string();
+    let closed = nobody().to_string();
     let node = |(id, version): (&str, &str)| NodeView {
         version: version.into(),
         data_address: closed.clone(),

@@ -87,12 +87,8 @@ impl Fake {
 }
 
 /// A port on which nobody listens.
-pub async fn nobody() -> SocketAddr {
-    tokio::net::TcpListener::bind("127.0.0.1:0")
-        .await
-        .unwrap()
-        .local_addr()
-        .unwrap()
+pub fn nobody() -> SocketAddr {
+    mooncake_testing::reserve_port()
 }
 
 pub fn ok(value: impl Serialize) -> Response {

@@ -256,7 +256,7 @@ async fn an_election_is_sat_out() {
 
 #[tokio::test]
 async fn unreachable_is_three() {
-    let dead = format!("http://{}", nobody().await);
+    let dead = format!("http://{}", nobody());
     let stranger = Fake::start(|_| ok("hello")).await;
     let output = ctl(&[&dead, &stranger.url], &["nodes"]).await;
     exits(

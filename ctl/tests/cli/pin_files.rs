@@ -2,7 +2,6 @@
 
 use crate::*;
 use serde_json::Value;
-use std::time::{Duration, Instant};
 
 /// Applies the text, and returns the pin requests that it caused.
 async fn apply(text: &str) -> (Output, Vec<Value>) {
@@ -12,6 +11,8 @@ async fn apply(text: &str) -> (Output, Vec<Value>) {
     let output = tokio::process::Command::new("prlimit")
         .args([
             &format!("--data={}", 256 << 20),
+            // Seconds of CPU time. Without its limits, the reader needs minutes for the files below.
+            "--cpu=20",
             env!("CARGO_BIN_EXE_mooncakectl"),
         ])
         .args(["--endpoint", &fake.url, "apply", "-f"])
@@ -117,8 +118,6 @@ async fn expansion_and_nesting_are_refused_quickly() {
         ),
         ((0..50_000).map(|n| format!("%TAG !{n}! x\n")).collect(), "%TAG"),
     ] {
-        let start = Instant::now();
         exits(&apply(&text).await.0, 2, &[says]);
-        assert!(start.elapsed() < Duration::from_secs(10), "{says}");
     }
 }

@@ -17,7 +17,7 @@ pub(super) enum DigestAlgorithm {
 #[derive(Parser, Debug)]
 #[command(
     name = "mooncake_master",
-    version = mooncake_program::VERSION,
+    version = mooncake_program::version(),
     about = "Mooncake distribution master: accepts jobs and assigns transfers to nodes.",
     long_about = "Mooncake distribution master: accepts jobs and assigns transfers to nodes. A cluster of three \
         tolerates the loss of one.\n\n\

@@ -393,7 +393,7 @@ fn unhex(text: &str) -> Vec<u8> {
 }
 
 fn folder() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
+    PathBuf::from("tests/golden")
 }
 
 #[test]

@@ -14,12 +14,7 @@ use mooncake_master::{
     context::{MasterContext, Options, Serving},
 };
 use serde_json::Value;
-use std::{
-    collections::BTreeMap,
-    net::{Ipv4Addr, TcpListener},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::TcpListener, sync::Arc, time::Duration};
 use tempfile::TempDir;
 
 /// No event that a test waits for takes this long, even on a busy machine.
@@ -87,14 +82,12 @@ pub fn options() -> Options {
     }
 }
 
-/// A port on a loopback address of this process's own: connections to elsewhere come from 127.0.0.1, so none of them
-/// takes the port of a master that is down.
 fn port() -> (TcpListener, String) {
-    let pid = std::process::id();
-    let ip = Ipv4Addr::new(127, 80, (pid >> 8) as u8, (pid as u8).clamp(1, 254));
-    let listener = TcpListener::bind((ip, 0)).expect("a port on loopback");
-    let address = listener.local_addr().expect("it is bound").to_string();
-    (listener, address)
+    let address = mooncake_testing::reserve_port();
+    (
+        TcpListener::bind(address).expect("it is reserved"),
+        address.to_string(),
+    )
 }
 
 #[derive(Debug)]

@@ -4,10 +4,9 @@
 mod exit;
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use mooncake_master::config::MemberAddress;
@@ -32,29 +31,6 @@ pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>
         assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-}
-
-/// A loopback address of this cluster's own, so that no other test or process can take its ports: all of
-/// 127.0.0.0/8 is loopback.
-pub fn own_loopback() -> Ipv4Addr {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let pid = std::process::id();
-    let n = NEXT.fetch_add(1, Ordering::Relaxed);
-    Ipv4Addr::new(
-        127,
-        100 + (n % 100) as u8,
-        (pid >> 8) as u8,
-        (pid as u8).clamp(1, 254),
-    )
-}
-
-/// Free ports that this process has not given out before: the kernel would give one that is not in use yet a second time.
-pub fn free_ports<const N: usize>(ip: Ipv4Addr) -> [u16; N] {
-    // Below those that outgoing connections get.
-    static NEXT: AtomicU32 = AtomicU32::new(20_000);
-    let ports = std::iter::from_fn(|| u16::try_from(NEXT.fetch_add(1, Ordering::Relaxed)).ok());
-    let mut free = ports.filter(|port| TcpListener::bind((ip, *port)).is_ok());
-    std::array::from_fn(|_| free.next().expect("a free port"))
 }
 
 /// For tests of anything but elections: a machine that stands still for seconds starts none. (A leader whose process
@@ -158,14 +134,12 @@ pub struct Setup {
 
 impl Setup {
     pub fn new(folder: &Path, size: u64) -> Self {
-        let ip = own_loopback();
         let members = (1..=size).map(|id| {
-            let [rpc, http] = free_ports(ip);
             (
                 id,
                 MemberAddress {
-                    rpc: format!("{ip}:{rpc}"),
-                    http: format!("{ip}:{http}"),
+                    rpc: mooncake_testing::reserve_port().to_string(),
+                    http: mooncake_testing::reserve_port().to_string(),
                 },
             )
         });

@@ -12,6 +12,8 @@ use super::*;
 
 /// How often the child is killed. Each round takes a fraction of a second.
 const ROUNDS: u64 = 40;
+/// The test that a child process is started with.
+const HOST: &str = "tests::crash::killed_in_a_write_loop_nothing_acknowledged_is_missing";
 
 /// What the child said to its standard output before it died, in order.
 #[derive(Debug, Default)]
@@ -63,11 +65,7 @@ fn say(line: std::fmt::Arguments<'_>) {
 }
 
 /// The child: opens, checks, and writes until it is killed. Every life is a new term.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn child_writes_until_killed() {
-    let Some((folder, mode)) = child_task() else {
-        return;
-    };
+async fn write_until_killed(folder: std::path::PathBuf, mode: String) {
     let store = Store::open_with(&folder, options(), mode == "drop-sync").unwrap();
     let mut log = store.take_log_store().unwrap();
     let mut machine = store.state_machine(Chain::default()).unwrap();
@@ -229,7 +227,7 @@ async fn check(store: &Store, log: &mut LogStore, heard: &Heard) -> Result<(), S
 
 /// Starts the child, lets it acknowledge a number of entries, kills it, and hears it to the end.
 fn kill_after(folder: &Path, mode: &str, acknowledgements: u64, heard: &mut Heard) {
-    let (mut process, output) = child("tests::crash::child_writes_until_killed", folder, mode);
+    let (mut process, output) = child(HOST, folder, mode);
     let mut count = 0;
     let mut killed = false;
     for line in output.lines() {
@@ -250,6 +248,9 @@ fn kill_after(folder: &Path, mode: &str, acknowledgements: u64, heard: &mut Hear
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_in_a_write_loop_nothing_acknowledged_is_missing() {
+    if let Some((folder, mode)) = child_task() {
+        return write_until_killed(folder, mode).await;
+    }
     let folder = tempfile::tempdir().unwrap();
     let mut heard = Heard::default();
     for round in 0..ROUNDS {
@@ -309,12 +310,7 @@ async fn a_failing_disk_stops_the_store_and_loses_nothing() {
     shell
         .args(["-c", "trap '' XFSZ; ulimit -f 1000; exec \"$0\" \"$@\""])
         .arg(std::env::current_exe().unwrap());
-    let (mut process, output) = spawn(
-        shell,
-        "tests::crash::child_writes_until_killed",
-        folder.path(),
-        "fill",
-    );
+    let (mut process, output) = spawn(shell, HOST, folder.path(), "fill");
     let mut heard = Heard::default();
     for line in output.lines() {
         heard.take(&line.unwrap());

@@ -20,7 +20,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage as _, RaftSnapshotBuilder as _
 
 use crate::*;
 
-/// Where a child finds its folder. Without it the children's tests have nothing to do.
+/// Where a child finds its folder. A test that finds it set acts as the child.
 const CHILD_FOLDER: &str = "MOONCAKE_RAFT_STORE_CHILD_FOLDER";
 const CHILD_MODE: &str = "MOONCAKE_RAFT_STORE_CHILD_MODE";
 

@@ -85,11 +85,7 @@ fn the_steps_come_in_the_safe_order() {
 }
 
 /// The child: replaces snapshot 5 by 9 and dies at the step that its mode names.
-#[test]
-fn child_dies_at_a_step() {
-    let Some((folder, mode)) = child_task() else {
-        return;
-    };
+fn die_at_a_step(folder: std::path::PathBuf, mode: String) {
     let snapshots = open_folder(&folder);
     let (how, step) = mode.split_once(' ').unwrap();
     let step = step.to_owned();
@@ -108,12 +104,15 @@ fn child_dies_at_a_step() {
 
 #[test]
 fn a_crash_between_any_two_steps_leaves_the_old_one_or_the_new_one() {
+    if let Some((folder, mode)) = child_task() {
+        return die_at_a_step(folder, mode);
+    }
     for (how, steps) in [("store", &STEPS[..]), ("adopt", &STEPS[2..])] {
         for step in steps {
             let folder = tempfile::tempdir().unwrap();
             open_folder(folder.path()).store(&meta(5), &state(5)).unwrap();
             let (mut child, _output) = child(
-                "tests::snapshots::child_dies_at_a_step",
+                "tests::snapshots::a_crash_between_any_two_steps_leaves_the_old_one_or_the_new_one",
                 folder.path(),
                 &format!("{how} {step:?}"),
             );

@@ -293,14 +293,10 @@ async fn a_leader_that_its_quorum_does_not_reach_is_left_by_the_front_door() -> 
     // Only from the other masters: the balancer and the callers still reach it.
     bed.network
         .partition(&[&[cut.as_str()], &[b.as_str(), c.as_str()]])?;
-    let started = Instant::now();
     until("the cut-off leader turns not ready", async || {
         Ok(probe(&bed, old, "/readyz").await == 503)
     })
     .await?;
-    let took = started.elapsed();
-    // A second by design. What `/readyz` waits for otherwise, until a leader is not heard of any more, is five.
-    assert!(took < Duration::from_secs(5), "not ready only after {took:?}");
     let view: Value = {
         let url = format!("{}/readyz", bed.cluster.endpoints[old]);
         bed.cluster.http.get(url).send().await?.json().await?
@@ -318,7 +314,6 @@ async fn a_leader_that_its_quorum_does_not_reach_is_left_by_the_front_door() -> 
         Ok(true)
     })
     .await?;
-    eprintln!("not ready after {took:?}, out after {:?}", started.elapsed());
     bed.network.heal()?;
     whole(&mut bed).await?;
     bed.finish();

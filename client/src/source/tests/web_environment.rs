@@ -8,7 +8,8 @@ use super::{
 use std::process::Output;
 use tokio_rustls::{TlsAcceptor, rustls::ServerConfig};
 
-const CHILD: &str = "source::tests::web_environment::child";
+/// The test that a child process is started with.
+const CHILD: &str = "source::tests::web_environment::proxies_are_honoured";
 const URL: &str = "MOONCAKE_TEST_SOURCE";
 
 fn data() -> Vec<u8> {
@@ -16,10 +17,8 @@ fn data() -> Vec<u8> {
 }
 
 /// The part of the tests below that runs in a process of its own: acquires [`data`] from where the parent
-/// says. Without a parent it has nothing to do.
-#[tokio::test]
-async fn child() {
-    let Ok(url) = std::env::var(URL) else { return };
+/// says.
+async fn child(url: String) {
     let node = Node::with_file(&data());
     match node.acquire_from(&url).await {
         Ok(_) => assert_eq!(node.bytes(), data()),
@@ -59,6 +58,9 @@ fn succeeded(output: &Output) {
 
 #[tokio::test]
 async fn proxies_are_honoured() {
+    if let Ok(url) = std::env::var(URL) {
+        return child(url).await;
+    }
     let proxy = Server::good(data()).await;
     // The name resolves nowhere: only the proxy can reach it.
     let output = run_child("http://model-source.invalid/f", &[("HTTP_PROXY", &proxy.url(""))]).await;

@@ -558,11 +558,7 @@ async fn redirects_that_are_not_followed() {
 async fn nobody_listens() {
     let data = noise(BLOCK, 1);
     let node = Node::with_file(&data);
-    let gone = tokio::net::TcpListener::bind("127.0.0.1:0")
-        .await
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    let gone = mooncake_testing::reserve_port();
     let failure = node.acquire_from(&format!("http://{gone}/f?sig=s3cret")).await;
     let failure = failed(
         failure,

@@ -1,0 +1,113 @@
+//! Imports between a crate's modules run one way.
+
+use std::{fs, path::Path};
+
+/// From the bottom up. A module imports only from its own line and from earlier ones.
+const MASTER: &[&str] = &[
+    "clock threads manifests waiters",
+    "config consensus",
+    "backup offline problem work",
+    "request",
+    "compat",
+    "plan",
+    "context leader metrics",
+    "audit caller",
+    "proposals",
+    "placement",
+    "intake",
+    "session",
+    "reconciler",
+    "http",
+    "serving",
+    "server",
+    "program lib main",
+];
+
+const CLIENT: &[&str] = &[
+    "activity checksum memory rate",
+    "store",
+    "policy scrub task transport",
+    "source",
+    "budget swarm",
+    "access_log config signatures",
+    "catalog",
+    "executor",
+    "session transfers",
+    "hub metrics",
+    "http",
+    "node",
+    "compat fuzzing lib main",
+];
+
+/// The top-level modules that the code names after `root`, such as `crate::`.
+fn imports<'a>(code: &'a str, root: &str) -> Vec<&'a str> {
+    let name = |path: &'a str| {
+        path.trim_start()
+            .split(|c: char| !c.is_alphanumeric() && c != '_')
+            .next()
+    };
+    let mut names = Vec::new();
+    for path in code.split(root).skip(1) {
+        names.extend(name(path));
+        let mut depth = 0;
+        for (at, c) in path.char_indices() {
+            depth += i32::from(c == '{') - i32::from(c == '}');
+            match (depth, c) {
+                (..=0, _) => break,
+                (1, '{' | ',') => names.extend(name(&path[at + 1..])),
+                _ => {}
+            }
+        }
+    }
+    names.retain(|name| !name.is_empty());
+    names
+}
+
+fn upward_imports(sources: &str, layers: &[&str]) -> Vec<String> {
+    let layer = |module: &str| {
+        layers
+            .iter()
+            .position(|line| line.split(' ').any(|name| name == module))
+    };
+    let mut found = Vec::new();
+    for entry in walkdir::WalkDir::new(sources) {
+        let file = entry.unwrap().into_path();
+        let path = file.strip_prefix(Path::new(sources)).unwrap().to_str().unwrap();
+        let Some(path) = path.strip_suffix(".rs").filter(|path| !path.contains("tests")) else {
+            continue;
+        };
+        let modules = Vec::from_iter(path.trim_end_matches("/mod").split('/'));
+        let own = layer(modules[0]).unwrap_or_else(|| panic!("add {} to a layer in {}", modules[0], file!()));
+        let text = fs::read_to_string(&file).unwrap();
+        // `pub use` keeps a released path after its item has moved.
+        let lines = text.lines().take_while(|line| *line != "mod tests {");
+        let code = String::from_iter(
+            lines.filter(|line| !line.trim_start().starts_with("//") && !line.starts_with("pub use ")),
+        );
+        for root in ["crate::", &"super::".repeat(modules.len())] {
+            let upward = imports(&code, root)
+                .into_iter()
+                .filter(|name| layer(name) > Some(own));
+            found.extend(upward.map(|name| format!("{path} imports {name}")));
+        }
+    }
+    found
+}
+
+#[test]
+fn imports_run_one_way() {
+    assert_eq!(upward_imports("../master/src", MASTER), [""; 0]);
+    assert_eq!(upward_imports("../client/src", CLIENT), [""; 0]);
+}
+
+#[test]
+fn every_form_of_an_upward_import_is_found() {
+    let sources = tempfile::tempdir().unwrap();
+    let code =
+        "use crate::{low::{x, high}, a::{y, z}, b};\nuse super::c;\n// crate::high\nfn f() { crate::d::g() }";
+    fs::write(sources.path().join("low.rs"), code).unwrap();
+    assert_eq!(
+        upward_imports(sources.path().to_str().unwrap(), &["low", "a b c d high"]),
+        ["a", "b", "d", "c"].map(|name| format!("low imports {name}"))
+    );
+}

@@ -1,0 +1,9 @@
+//! Helpers for the tests of every crate, and tests of the repository itself.
+
+#[cfg(test)]
+mod checkouts;
+#[cfg(test)]
+mod layers;
+mod ports;
+
+pub use ports::reserve_port;
