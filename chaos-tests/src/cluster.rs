@@ -15,6 +15,7 @@ use anyhow::{Context, Result, bail, ensure};
 use reqwest::StatusCode;
 use serde_json::Value;
 use std::{
+    collections::BTreeSet,
     path::{Path, PathBuf},
     sync::Once,
     time::{Duration, Instant},
@@ -198,8 +199,10 @@ impl Cluster {
     /// Lays out folders, ports and arguments on loopback without starting anything.
     pub fn prepare(options: &ClusterOptions) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("mooncake-test-").tempdir()?;
-        let seat = |folder: PathBuf| Seat {
-            address: loopback(),
+        // The masters break ties by node id, so tests rely on ids that sort as the clients do.
+        let mut addresses = BTreeSet::from_iter((0..options.masters + options.clients).map(|_| loopback()));
+        let mut seat = |folder: PathBuf| Seat {
+            address: addresses.pop_first().expect("one for each process"),
             http: loopback(),
             namespace: None,
             folder,

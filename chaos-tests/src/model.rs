@@ -213,17 +213,11 @@ fn write_noise(path: &Path, size: u64) -> Result<()> {
     static SEED: AtomicU64 = AtomicU64::new(0x9E37_79B9_7F4A_7C15);
     let mut x = SEED.fetch_add(0x9E37_79B9_7F4A_7C15, Ordering::Relaxed) | 1;
     let mut file = fs::File::create(path)?;
-    let mut piece = Vec::with_capacity(NOISE_BYTES);
+    let mut piece = vec![0; NOISE_BYTES];
     let mut left = size;
     while left > 0 {
-        piece.clear();
-        while piece.len() < NOISE_BYTES {
-            x ^= x >> 12;
-            x ^= x << 25;
-            x ^= x >> 27;
-            piece.extend_from_slice(&x.wrapping_mul(0x2545_F491_4F6C_DD1D).to_le_bytes());
-        }
         piece.truncate(left.min(NOISE_BYTES as u64) as usize);
+        mooncake_testing::data::fill_noise(&mut piece, &mut x);
         file.write_all(&piece)?;
         left -= piece.len() as u64;
     }

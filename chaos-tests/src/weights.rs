@@ -1,7 +1,7 @@
 //! Safetensors models with the statistics of real weights, and the changes that training makes to them.
 
 use anyhow::{Context, Result, ensure};
-use rand::RngExt;
+use mooncake_testing::data;
 use serde_json::{Map, Value, json};
 use std::{fs, path::Path};
 
@@ -22,15 +22,11 @@ struct Tensor {
 impl Weights {
     /// About this many bytes of normally distributed BF16 numbers.
     pub fn synthetic(bytes: usize) -> Self {
-        let (count, mut rng) = (bytes / 2 / SYNTHETIC_TENSORS, rand::rng());
-        let mut number = || {
-            let sum: f32 = rng.random::<[i16; 4]>().map(f32::from).iter().sum();
-            (((sum / 2e6).to_bits() >> 16) as u16).to_le_bytes()
-        };
+        let count = bytes / 2 / SYNTHETIC_TENSORS;
         let tensor = |at| Tensor {
             name: format!("layers.{at}.weight"),
             description: json!({"dtype": "BF16", "shape": [count]}),
-            bytes: (0..count).flat_map(|_| number()).collect(),
+            bytes: data::normal_bf16(count),
         };
         Self((0..SYNTHETIC_TENSORS).map(tensor).collect())
     }
@@ -68,16 +64,8 @@ impl Weights {
 
     /// Emulates an optimizer step: this share of the 16-bit words moves by up to `units` in the last place.
     pub fn step(mut self, share: f64, units: i16) -> Self {
-        let mut rng = rand::rng();
         for tensor in &mut self.0 {
-            for word in tensor.bytes.as_chunks_mut().0 {
-                if rng.random_bool(share) {
-                    let change = rng.random_range(1..=units) * if rng.random() { 1 } else { -1 };
-                    *word = u16::from_le_bytes(*word)
-                        .wrapping_add_signed(change)
-                        .to_le_bytes();
-                }
-            }
+            data::perturb(&mut tensor.bytes, share, units);
         }
         self
     }

@@ -2,6 +2,7 @@
 
 #[cfg(test)]
 mod checkouts;
+pub mod data;
 #[cfg(test)]
 mod layers;
 mod ports;

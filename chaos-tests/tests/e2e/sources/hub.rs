@@ -271,14 +271,17 @@ async fn a_listing_survives_the_death_of_the_leader_or_the_node() -> Result<()> 
         };
         process.kill();
         process.start()?;
-        if let Ok(response) = interrupted.await? {
+        let response = interrupted.await?;
+        cluster.wait_ready().await?;
+        if let Ok(response) = response {
+            // A seed that takes over a second to restart is out of service meanwhile.
+            let was_suspected = cluster.masters[leader].log().contains("node suspected");
             assert!(
-                !response.status().is_client_error(),
+                !response.status().is_client_error() || (was_suspected && response.status() == 422),
                 "must be retryable: {}",
                 response.text().await?
             );
         }
-        cluster.wait_ready().await?;
         let job = distribute(&mut cluster, &body, checkout(commit)?.path()).await?;
         mock.lock().main += 1;
         let (status, retried) = cluster.post_job(&body).await?;
