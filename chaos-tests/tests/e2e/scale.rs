@@ -7,8 +7,9 @@ use mooncake_chaos::{Cluster, ClusterOptions, Model};
 use serde_json::{Value, json};
 
 const PEAK_LIMIT_BYTES: u64 = 400 << 20;
-/// A round's 200 models stay on every node, and each takes about 15 KiB of its client's memory.
-const INVENTORY_BYTES: u64 = 200 * (16 << 10);
+/// For the 400 jobs after the first round, whose records stay: a quarter of what leaking one block each would take. A
+/// peak also varies by several MiB with the machine's load, so a smaller margin would measure that.
+const GROWTH_LIMIT_BYTES: u64 = 400 * (64 << 10);
 
 fn peaks(cluster: &Cluster) -> Result<Vec<u64>> {
     cluster
@@ -65,10 +66,8 @@ async fn two_hundred_jobs_at_once_three_rounds() -> Result<()> {
             *peak <= PEAK_LIMIT_BYTES,
             "process {process} used {peak} bytes: {rounds:?}"
         );
-        let is_client = process >= cluster.masters.len();
-        let second = rounds[1][process] + if is_client { INVENTORY_BYTES } else { 0 };
         assert!(
-            *peak <= second + second / 10,
+            *peak <= rounds[0][process] + GROWTH_LIMIT_BYTES,
             "process {process} grows: {rounds:?}"
         );
     }
