@@ -45,7 +45,7 @@ programs=(mooncake_master mooncake_client mooncakectl mooncake_kubernetes)
 if [ -z "$bin" ]; then
     # Checkouts share the target directory, and cargo would take another one's newer output for this one's.
     if [ "$all" ]; then
-        cargo metadata --no-deps --format-version 1 | jq -r '"--package=" + .packages[].name' | xargs cargo clean --quiet --release
+        cargo metadata --no-deps --format-version 1 | jq -r '"--package=" + .packages[].name' | xargs "$(type -P cargo)" clean --quiet --release
     fi
     cargo build --release --locked --workspace "${programs[@]/#/--bin=}"
     bin=$CARGO_TARGET_DIR/release
