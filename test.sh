@@ -73,7 +73,8 @@ built() {
 # come before those that use `built`.
 broken="--features mooncake-client/failpoints,mooncake-master/sabotage,mooncake-chaos/sabotage"
 # These compute for minutes, which is still less than optimising their test programs takes.
-simulations=(placement::tests::year:: swarm::simulation:: tests::properties:: limits_hold_and_everything_ends_whatever_happens)
+simulations=(placement::tests:: swarm::simulation:: tests::properties:: tests::history::
+    limits_hold_and_everything_ends_whatever_happens)
 declare -A targets=([core]="-- ${simulations[*]/#/--skip=}" [simulation]="--lib -- ${simulations[*]}"
     [e2e]="$optimized --test e2e" [chaos]="$optimized --test chaos"
     [crash]="$broken --test store_crash" [sabotage]="$broken --test sabotage")

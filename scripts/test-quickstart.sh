@@ -141,31 +141,6 @@ check() {
     fi
 }
 
-# An offset where every port is free, above the ports of the end-to-end tests.
-free_offset() {
-    python3 - "$@" <<'PY'
-import socket, sys
-bases = [50051, 50061, 50071, 9003, 9013, 9023, 25001, 25002, 25003, 9300, 9310, 9320]
-for offset in range(int(sys.argv[1]), 7700, 7):
-    held = []
-    try:
-        for base in bases:
-            s = socket.socket()
-            held.append(s)
-            s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            s.bind(("127.0.0.1", base + offset))
-    except OSError:
-        continue
-    finally:
-        for s in held:
-            s.close()
-    print(offset)
-    break
-else:
-    sys.exit("no free ports")
-PY
-}
-
 # cluster_tool COMMAND ...: what a test does with cluster.json.
 cluster_tool() {
     python3 - "$dir/cluster.json" "$@" <<'PY'
@@ -266,8 +241,8 @@ echo '{}' >"$model/.config.json"
 : >"$model/empty"
 : >"$tmp/forever"
 unset RUST_LOG HF_TOKEN HF_TOKEN_PATH
-offset=$(free_offset 6100)
-other=$(free_offset $((offset + 7)))
+offset=6100
+other=$((offset + 7))
 
 # ---- tests ---------------------------------------------------------------------------------------------
 

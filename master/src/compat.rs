@@ -44,6 +44,7 @@ pub(crate) fn kept_priority(cluster_version: u32, priority: i8) -> (i8, Option<W
     };
     (0, Some(warning))
 }
+
 /// Whether a node's trusted keys refused the model. Errors from before cluster version 8 have only their text.
 pub(crate) fn is_signature_refusal(cause: Option<&Cause>, error: &str) -> bool {
     cause.map_or_else(
