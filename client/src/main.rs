@@ -82,7 +82,8 @@ fn end(fault: Option<anyhow::Error>) -> ! {
             1
         }
     };
-    // SAFETY: `_exit` only ends the process; standard error, where the log goes, is not buffered.
+    logging::flush();
+    // SAFETY: `_exit` only ends the process.
     unsafe { libc::_exit(code) }
 }
 

@@ -9,7 +9,12 @@ use crate::{
 };
 use prometheus_client::{
     encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder, text::encode},
-    metrics::{counter::Counter, family::Family, gauge::Gauge, info::Info},
+    metrics::{
+        counter::{ConstCounter, Counter},
+        family::Family,
+        gauge::Gauge,
+        info::Info,
+    },
     registry::{Registry, Unit},
 };
 use std::{
@@ -81,6 +86,16 @@ pub(crate) fn render_with(
         "build",
         "The running program",
         Info::new(vec![("version", mooncake_program::version().to_owned())]),
+    );
+    registry.register(
+        "log_dropped_lines",
+        "Log lines that standard error did not accept",
+        ConstCounter::new(mooncake_program::logging::dropped_lines()),
+    );
+    registry.register(
+        "access_log_lost_entries",
+        "Entries that could not be written to the access log",
+        ConstCounter::new(mooncake_program::audit_log::lost_entries()),
     );
     let Totals {
         moved,

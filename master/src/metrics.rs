@@ -7,7 +7,7 @@ use mooncake_proto::api::{JobStatus, NodeStatus, WaitReason};
 use prometheus_client::{
     encoding::{EncodeLabelSet, text},
     metrics::{
-        counter::Counter,
+        counter::{ConstCounter, Counter},
         family::Family,
         gauge::{ConstGauge, Gauge},
         histogram::{Histogram, exponential_buckets},
@@ -328,6 +328,16 @@ impl Metrics {
                 ConstGauge::new((crate::clock::wall_ms() as i64).saturating_sub(cluster_ms as i64) / 1000),
             );
         }
+        optional.register(
+            "master_log_dropped_lines",
+            "Log lines that standard error did not accept",
+            ConstCounter::new(mooncake_program::logging::dropped_lines()),
+        );
+        optional.register(
+            "master_audit_log_lost_entries",
+            "Entries that could not be written to the audit log",
+            ConstCounter::new(mooncake_program::audit_log::lost_entries()),
+        );
         let _ = text::encode(&mut text, &optional);
         text
     }

@@ -54,8 +54,9 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
             error.exit_code()
         }
     };
+    logging::flush();
     // Everything durable was waited for. Threads of the store may still be at work, after a failure or when it was
     // stopped while it opened: `exit` would run RocksDB's destructors under them, and now and then die of a signal.
-    // SAFETY: `_exit` only ends the process; standard error, where the log goes, is not buffered.
+    // SAFETY: `_exit` only ends the process.
     unsafe { libc::_exit(code.into()) }
 }

@@ -1,4 +1,6 @@
 //! Appends audit entries to their file on a separate thread, so that a slow disk cannot stop the API.
+//!
+//! An entry that cannot be written goes to the program's log, is counted, and shows as `lost` in a later entry.
 
 use mooncake_proto::{text::escape_json, time::rfc3339};
 use parking_lot::Mutex;
@@ -8,7 +10,11 @@ use std::{
     io::{self, Write},
     os::unix::fs::OpenOptionsExt,
     path::Path,
-    sync::mpsc::{SyncSender, sync_channel},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+        mpsc::{SyncSender, sync_channel},
+    },
     time::{Duration, Instant, UNIX_EPOCH},
 };
 use tokio::sync::oneshot;
@@ -18,10 +24,46 @@ const MAX_QUEUED: usize = 4096;
 const MAX_ANONYMOUS: u32 = 120;
 const WINDOW: Duration = Duration::from_secs(60);
 
+static QUEUED: AtomicU64 = AtomicU64::new(0);
+static LOST: AtomicU64 = AtomicU64::new(0);
+
+/// Entries that this process could not write.
+pub fn lost_entries() -> u64 {
+    LOST.load(Relaxed)
+}
+
+/// Waits for the queued entries before an exit.
+pub(crate) fn flush(timeout: Duration) {
+    let deadline = Instant::now() + timeout;
+    while let entries @ 1.. = QUEUED.load(Relaxed) {
+        if Instant::now() >= deadline {
+            return tracing::error!(
+                entries,
+                "exiting with unwritten audit or access log entries. Check that file's disk"
+            );
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// The entries of one file that are lost, and that no later entry has reported yet.
+struct Gap {
+    name: &'static str,
+    entries: AtomicU64,
+}
+
+impl Gap {
+    fn add(&self, error: &dyn std::error::Error, entry: &Value) {
+        LOST.fetch_add(1, Relaxed);
+        self.entries.fetch_add(1, Relaxed);
+        tracing::error!(%error, %entry, "cannot write the {} log", self.name);
+    }
+}
+
 /// A file of JSON lines.
 pub struct AuditLog {
-    name: &'static str,
-    queue: SyncSender<(String, oneshot::Sender<()>)>,
+    gap: Arc<Gap>,
+    queue: SyncSender<(Value, oneshot::Sender<()>)>,
     throttle: Mutex<Throttle>,
 }
 
@@ -42,19 +84,29 @@ impl AuditLog {
             )
         };
         open_file(path).map_err(failed)?;
-        let (queue, lines) = sync_channel::<(String, oneshot::Sender<()>)>(MAX_QUEUED);
+        let (queue, entries) = sync_channel::<(Value, oneshot::Sender<()>)>(MAX_QUEUED);
         let (path, name) = (
             path.to_owned(),
             flag.trim_start_matches('-').trim_end_matches("-log"),
         );
+        let gap = Arc::new(Gap {
+            name,
+            entries: AtomicU64::new(0),
+        });
+        let shared_gap = gap.clone();
         let write = move || {
-            for (line, _done) in lines {
-                // Reopening lets logrotate rename the file without sending a signal.
-                let written =
-                    open_file(&path).and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
-                if let Err(error) = written {
-                    tracing::error!(%error, entry = %line, "cannot write the {name} log");
+            for (mut entry, _done) in entries {
+                let lost = gap.entries.load(Relaxed);
+                if lost > 0 {
+                    entry["lost"] = lost.into();
                 }
+                let line = format!("{}\n", escape_json(&entry.to_string()));
+                // Reopening lets logrotate rename the file without sending a signal.
+                match open_file(&path).and_then(|mut file| file.write_all(line.as_bytes())) {
+                    Ok(()) => _ = gap.entries.fetch_sub(lost, Relaxed),
+                    Err(error) => gap.add(&error, &entry),
+                }
+                QUEUED.fetch_sub(1, Relaxed);
             }
         };
         std::thread::Builder::new()
@@ -67,7 +119,7 @@ impl AuditLog {
             suppressed: 0,
         });
         Ok(Self {
-            name,
+            gap: shared_gap,
             queue,
             throttle,
         })
@@ -82,9 +134,10 @@ impl AuditLog {
             Some(0) => {}
             Some(suppressed) => entry["suppressed"] = suppressed.into(),
         }
-        let line = escape_json(&entry.to_string()).into_owned();
-        if let Err(error) = self.queue.try_send((line.clone(), done)) {
-            tracing::error!(%error, entry = %line, "cannot write the {} log", self.name);
+        QUEUED.fetch_add(1, Relaxed);
+        if let Err(error) = self.queue.try_send((entry.clone(), done)) {
+            QUEUED.fetch_sub(1, Relaxed);
+            self.gap.add(&error, &entry);
         }
         handled
     }
@@ -111,4 +164,26 @@ fn open_file(path: &Path) -> io::Result<File> {
         .create(true)
         .mode(0o640)
         .open(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn the_next_entry_says_how_many_were_lost() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit");
+        let log = AuditLog::open("--audit-log", &path).unwrap();
+        let append_two = || (0..2).for_each(|_| _ = log.append(serde_json::json!({}), false).blocking_recv());
+        fs::remove_dir_all(dir.path()).unwrap();
+        append_two();
+        fs::create_dir(dir.path()).unwrap();
+        append_two();
+        let lost = |line| serde_json::from_str::<Value>(line).unwrap()["lost"].as_u64();
+        let text = fs::read_to_string(path).unwrap();
+        assert_eq!(Vec::from_iter(text.lines().map(lost)), [Some(2), None]);
+        assert_eq!(lost_entries(), 2);
+    }
 }

@@ -1,7 +1,17 @@
 //! Logging to standard error: one line per event, with control characters escaped in every field.
+//!
+//! Logging never waits for the reader. Lines are buffered, and dropped and counted when the buffer is full.
+
+mod queue;
 
 use mooncake_proto::text::{escape, escape_json};
-use std::io::{self, IsTerminal, Write};
+use queue::Queue;
+use std::{
+    backtrace::{Backtrace, BacktraceStatus},
+    io::{self, IsTerminal, Write},
+    sync::LazyLock,
+    time::Duration,
+};
 use tracing::{Dispatch, level_filters::LevelFilter};
 use tracing_subscriber::{
     EnvFilter,
@@ -12,6 +22,11 @@ use tracing_subscriber::{
     },
     util::SubscriberInitExt,
 };
+
+/// How long an exit waits for each kind of log.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+static QUEUE: LazyLock<Queue> = LazyLock::new(Queue::default);
 
 /// Format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -28,15 +43,96 @@ pub fn init(format: LogFormat, filter: &str, default: &str) -> Result<(), String
     let parsed = EnvFilter::try_new(directives)
         .map_err(|e| format!("--log-level (--log-filter, RUST_LOG) {filter:?}: {e}"))?;
     let color = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
-    subscriber(format, parsed, color, io::stderr)
+    subscriber(format, parsed, color, || Queued)
         .try_init()
         .map_err(|e| e.to_string())?;
+    start_writer().map_err(|e| format!("cannot start the log's thread: {e}"))?;
     if suspicious {
         tracing::warn!(
             "log level {filter:?} is read as a module name. The levels are off, error, warn, info, debug and trace"
         );
     }
     Ok(())
+}
+
+/// Lines that were lost because standard error was blocked or failed.
+pub fn dropped_lines() -> u64 {
+    QUEUE.dropped()
+}
+
+/// Waits briefly for buffered lines and audit records. A normal exit does this itself, but `_exit` does not.
+pub fn flush() {
+    crate::audit_log::flush(FLUSH_TIMEOUT);
+    QUEUE.flush(FLUSH_TIMEOUT);
+}
+
+fn start_writer() -> io::Result<()> {
+    std::thread::Builder::new().name("log".into()).spawn(|| {
+        let mut reported = 0;
+        loop {
+            if QUEUE.write_next(&mut Stderr) && dropped_lines() > reported {
+                let lines = dropped_lines() - reported;
+                reported += lines;
+                tracing::warn!(
+                    lines,
+                    "dropped log lines, because standard error did not accept them"
+                );
+            }
+        }
+    })?;
+    // The default hook would block, and so keep a failed part from ending the process.
+    std::panic::set_hook(Box::new(|panic| {
+        let (thread, trace) = (std::thread::current(), Backtrace::capture());
+        let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or_default());
+        if trace.status() == BacktraceStatus::Captured {
+            text += &trace.to_string();
+        }
+        QUEUE.push(text.as_bytes());
+        QUEUE.flush(FLUSH_TIMEOUT);
+    }));
+    extern "C" fn at_exit() {
+        // On a new thread, because this one's thread-local values are gone.
+        let _ = std::thread::Builder::new()
+            .spawn(flush)
+            .map(|thread| thread.join());
+    }
+    // SAFETY: the handler is a plain function that lives as long as the process.
+    unsafe { libc::atexit(at_exit) };
+    Ok(())
+}
+
+/// Blocks even if another process has made the descriptor non-blocking.
+struct Stderr;
+
+impl Write for Stderr {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        loop {
+            match io::stderr().write(bytes) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    std::thread::sleep(Duration::from_millis(10))
+                }
+                result => return result,
+            }
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Receives one whole event per write.
+struct Queued;
+
+impl Write for Queued {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        QUEUE.push(event);
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Translates other tools' level names. Also says whether the filter consists of unknown words only, which
