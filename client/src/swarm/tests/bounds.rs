@@ -24,15 +24,18 @@ async fn many_small_models_keep_to_the_download_limit() {
     for i in 0..4 {
         nodes.push(Node::start_with(&format!("n{i}"), &m, under_limit()).await);
     }
-    rate.wait(LEAST.burst_bytes()).await;
     let began = Instant::now();
+    rate.wait(LEAST.burst_bytes()).await;
     for node in &nodes {
         finish(node.fetch(&peers, &seal_rx).0).await.unwrap();
     }
-    // The last one's block is not waited for yet.
-    let least = Duration::from_secs_f64(3.0 * f64::from(BLOCK) / LEAST.0 as f64);
-    assert!(began.elapsed() >= least.mul_f64(0.99), "{:?}", began.elapsed());
-    assert!(rate.is_owed());
+    let assert_paid = async |began: Instant, blocks: u32| {
+        // This waits for whatever is still owed.
+        rate.wait(1).await;
+        let least = Duration::from_secs_f64(f64::from(blocks * BLOCK) / LEAST.0 as f64);
+        assert!(began.elapsed() >= least.mul_f64(0.99), "{:?}", began.elapsed());
+    };
+    assert_paid(began, 4).await;
 
     // Canceled while it waits for what it has.
     let (m, bytes, seal) = model_of(12);
@@ -43,11 +46,13 @@ async fn many_small_models_keep_to_the_download_limit() {
     a.fill(&bytes, a.all());
     let (_p, peers) = watch::channel(vec![a.peer(true)]);
     let (_s, seal_rx) = sealed(Some(seal));
+    let began = Instant::now();
+    rate.wait(LEAST.burst_bytes()).await;
     let (task, cancel) = b.fetch(&peers, &seal_rx);
     b.wait_for("a block", |x| x.have_count() > 0).await;
     cancel.cancel();
     assert!(finish(task).await.unwrap_err().is_canceled());
-    assert!(rate.is_owed());
+    assert_paid(began, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
