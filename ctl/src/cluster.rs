@@ -9,8 +9,8 @@ use crate::{
 use mooncake_program::process::Signals;
 use mooncake_proto::{
     api::{
-        ALIVE_WITHIN, AddMember, ClusterHealth, ClusterStatus, MemberId, MemberView, MembershipAnswer,
-        ProblemCode, SetAddress, TransferLeadership,
+        ALIVE_WITHIN, AddMember, ClusterHealth, ClusterReport, ClusterStatus, MemberId, MemberView,
+        MembershipAnswer, ProblemCode, SetAddress, TransferLeadership,
     },
     backup::{self, BackupInfo},
 };
@@ -117,40 +117,50 @@ pub async fn run(
 }
 
 async fn print_status(api: &Api, format: Format, check: bool) -> Result<(), Failure> {
-    let health = health(api, check).await?;
-    output::print(format, &health, output::cluster_health);
-    if check && health.has_quorum != Some(true) {
-        return Err(Failure::Job(format!(
-            "master {} cannot confirm a quorum",
-            health.status.served_by
-        )));
+    let local: ClusterReport = api.get(&CLUSTER, &[]).await?;
+    let report = best_report(api, local, check).await;
+    output::print(format, &report, output::cluster_report);
+    if !check {
+        return Ok(());
     }
-    Ok(())
+    match report.problems.iter().find(|problem| problem.code.is_sickness()) {
+        Some(problem) => Err(Failure::Job(problem.cause.clone())),
+        None if report.health.has_quorum == Some(true) => Ok(()),
+        None => Err(Failure::Job(format!(
+            "master {} cannot confirm a quorum",
+            report.health.status.served_by
+        ))),
+    }
 }
 
 /// The leader's view if there is one, otherwise the endpoint's own. With `confirm`, a quorum must respond now.
-async fn health(api: &Api, confirm: bool) -> Result<ClusterHealth, Failure> {
-    let local: ClusterHealth = api.get(&CLUSTER, &[]).await?;
-    let is_best_view = local
-        .status
-        .leader_id
-        .is_none_or(|leader| leader == local.status.served_by);
-    if local.has_quorum == Some(false) || (is_best_view && !confirm) {
-        return Ok(local);
+async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> ClusterReport {
+    let ClusterHealth { status, has_quorum } = &local.health;
+    let is_best_view =
+        status.leader_id.is_none_or(|leader| leader == status.served_by) && local.problems.is_empty();
+    if *has_quorum == Some(false) || (is_best_view && !confirm) {
+        return local;
     }
     // A linearizable read proves a quorum, even on masters too old to report one.
-    Ok(match members(api).await {
-        Ok(status) => ClusterHealth {
-            status,
-            has_quorum: Some(true),
-        },
-        Err(_) if confirm => ClusterHealth {
-            has_quorum: Some(false),
-            ..local
-        },
+    match api
+        .get::<ClusterReport>(&[&CLUSTER[..], &["members"]].concat(), &[])
+        .await
+    {
+        Ok(mut report) => {
+            report.health.has_quorum = Some(true);
+            // An older leader reports none.
+            if report.problems.is_empty() {
+                report.problems = local.problems;
+            }
+            report
+        }
+        Err(_) if confirm => {
+            local.health.has_quorum = Some(false);
+            local
+        }
         // The failed read may have taken a while.
         Err(_) => api.get(&CLUSTER, &[]).await.unwrap_or(local),
-    })
+    }
 }
 
 /// As the leader knows it.

@@ -15,8 +15,9 @@ use crate::{cli::Format, error::Failure};
 use comfy_table::{Cell, Color};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mooncake_proto::api::{
-    ClusterHealth, ClusterStatus, JobDetails, JobEntry, JobList, JobOrigin, JobPage, JobSnapshot, JobStatus,
-    MembershipAnswer, ModelList, NodeList, NodeStatus, PlacementState, Transfer, Warning,
+    ClusterHealth, ClusterReport, ClusterStatus, JobDetails, JobEntry, JobList, JobOrigin, JobPage,
+    JobSnapshot, JobStatus, MembershipAnswer, ModelList, NodeList, NodeStatus, PlacementState, Transfer,
+    Warning,
 };
 use mooncake_proto::{
     backup::BackupInfo,
@@ -468,8 +469,21 @@ pub fn cluster(status: &ClusterStatus) -> String {
     text + "\n" + &render(t)
 }
 
+/// `cluster status`, followed by each problem and its remedy.
+pub(crate) fn cluster_report(report: &ClusterReport) -> String {
+    let mut text = cluster_health(&report.health).trim_end().to_owned();
+    for problem in &report.problems {
+        text += &format!(
+            "\n\nDEGRADED: {}.\n{}.",
+            escape(&problem.cause),
+            escape(&problem.remedy)
+        );
+    }
+    text
+}
+
 /// `cluster status`, headed by a warning if there is no quorum.
-pub(crate) fn cluster_health(health: &ClusterHealth) -> String {
+fn cluster_health(health: &ClusterHealth) -> String {
     let status = &health.status;
     if health.has_quorum != Some(false) {
         return cluster(status);

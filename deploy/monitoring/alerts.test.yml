@@ -224,3 +224,30 @@ tests:
       - expr: sum by (job) (ALERTS{alertname="MooncakeTokensExpiring",alertstate="firing"})
         eval_time: 70m
         exp_samples: [{ labels: '{job="m"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_member_problem{job="m",member="2",code="master_stuck"}', values: _x6 1x25 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeRedundancyLost"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeRedundancyLost",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_log_dropped_lines_total{job="m",instance="a"}', values: 0x5 1+1x25 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeLogLinesDropped"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeLogLinesDropped",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m",instance="a"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_audit_log_lost_entries_total{job="m",instance="a"}', values: 0x5 1x25 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeAuditEntriesLost"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeAuditEntriesLost",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m",instance="a"}', value: 1 }]

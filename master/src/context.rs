@@ -160,7 +160,9 @@ impl MasterContext {
 
     /// Whether this master should get requests.
     pub fn is_ready(&self) -> bool {
-        !self.is_draining() && self.consensus.readiness(LEADER_WITHIN).is_ok()
+        !self.is_draining()
+            && self.consensus.sickness().is_none()
+            && self.consensus.readiness(LEADER_WITHIN).is_ok()
     }
 
     /// From now on not ready: a load balancer takes this master out while it still answers.

@@ -338,6 +338,19 @@ impl Metrics {
             "Entries that could not be written to the audit log",
             ConstCounter::new(mooncake_program::audit_log::lost_entries()),
         );
+        let problems = Family::<[(&str, String); 2], Gauge>::default();
+        for problem in ctx.consensus.problems() {
+            let labels = [
+                ("member", problem.id.to_string()),
+                ("code", problem.code.as_str().into()),
+            ];
+            problems.get_or_create(&labels).set(1);
+        }
+        optional.register(
+            "master_member_problem",
+            "1 for each loss of redundancy that this master knows of",
+            problems,
+        );
         let _ = text::encode(&mut text, &optional);
         text
     }

@@ -66,11 +66,18 @@ pub(crate) async fn run(ctx: Arc<MasterContext>, cancel: CancellationToken) {
 async fn lead(ctx: &MasterContext) {
     let mut applied = ctx.consensus.applied();
     let tick = ctx.options.tick;
-    let mut planner = Planner::default();
+    let (mut planner, mut planned_at) = (Planner::default(), Instant::now());
     loop {
         let (began, mut accounted) = (Instant::now(), Duration::ZERO);
         let mut planned_in = Duration::ZERO;
-        let worked = cycle(ctx, &mut planner, &mut accounted, &mut planned_in).await;
+        let worked = cycle(
+            ctx,
+            &mut planner,
+            &mut accounted,
+            &mut planned_in,
+            &mut planned_at,
+        )
+        .await;
         if worked == Worked::InVain {
             // The log refused everything: the state will not be asked the same again at once.
             tokio::time::sleep(tick).await;
@@ -145,9 +152,11 @@ async fn cycle(
     planner: &mut Planner,
     accounted: &mut Duration,
     planned_in: &mut Duration,
+    planned_at: &mut Instant,
 ) -> Worked {
     awaited(accounted, set_limits(ctx)).await;
     let reports = {
+        let _busy = ctx.consensus.health().busy();
         let mut facts = ctx.sessions.facts_mut();
         for node in facts.close_lost(Instant::now(), ctx.options.suspect_after) {
             tracing::info!(%node, "the session did not come back");
@@ -161,11 +170,21 @@ async fn cycle(
             return Worked::InVain;
         }
     }
+    let busy = ctx.consensus.health().busy();
+    // Nodes leave a leader that has no quorum, and must not be blamed for it.
+    if ctx
+        .consensus
+        .health()
+        .was_in_doubt_since(std::mem::replace(planned_at, Instant::now()))
+    {
+        ctx.sessions.facts_mut().observed.begin_again(ctx.now_ms());
+    }
     let turn = awaited(accounted, ctx.sessions.planning.write()).await;
     let (now_ms, before) = (ctx.now_ms(), *accounted);
     let intents = computed(accounted, || {
         let (intents, unrecorded) = {
             let facts = ctx.sessions.facts();
+            mooncake_raft_store::sabotage::stall("scheduler");
             let intents = planner.plan(&ctx.consensus.state(), &facts.observed, now_ms);
             (intents, planner.unrecorded(&facts.observed))
         };
@@ -174,7 +193,7 @@ async fn cycle(
         }
         intents
     });
-    drop(turn);
+    drop((turn, busy));
     *planned_in = *accounted - before;
     let commands = awaited(accounted, hand_out(ctx, intents, now_ms)).await;
     if commands.is_empty() {

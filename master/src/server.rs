@@ -23,6 +23,9 @@ use mooncake_program::audit_log::AuditLog;
 /// Attempts to hand leadership over at a stop; after that the others elect by themselves.
 const TRANSFER_ATTEMPTS: u32 = 3;
 
+/// Raft never stops if its disk hangs.
+const SHUTDOWN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
+
 /// Why the process ends with an error.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
@@ -199,9 +202,10 @@ impl Running {
             hand_over(handle).await;
         }
         self.serving.stop().await;
-        self.consensus
-            .shutdown()
-            .await
+        let stalled = || "Raft did not stop. Check the disk of the data directory".to_owned();
+        let stopped = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.consensus.shutdown()).await;
+        stopped
+            .unwrap_or_else(|_| Err(stalled()))
             .map_err(|error| RunError::Failed(error.into()))?;
         tracing::info!("stopped");
         Ok(())

@@ -96,6 +96,9 @@ impl Serving {
         S: Stream<Item = io::Result<HelloStream>> + Send + 'static,
     {
         let threads = Threads::start("sessions", SESSION_THREADS)?;
+        for runtime in [tokio::runtime::Handle::current(), threads.handle().clone()] {
+            ctx.consensus.health().watch_runtime(runtime);
+        }
         http.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(http)?;
         let (http, rest) = (ctx.stopping.clone(), CancellationToken::new());

@@ -24,19 +24,21 @@ const card = (title, value, note, detail) =>
   );
 
 /** @param {Cluster} cluster */
-function masters({ members, term, has_quorum }) {
+function masters({ members, term, has_quorum, problems = [] }) {
+  const sick = problems.filter(({ code }) => !["master_unreachable", "too_few_voters"].includes(code)).map((p) => p.id);
   const alive = members.filter(
-    (member) => member.role === "leader" || (member.silent_ms ?? Infinity) < ALIVE_WITHIN_MS,
+    ({ id, role, silent_ms }) => !sick.includes(id) && (role === "leader" || (silent_ms ?? Infinity) < ALIVE_WITHIN_MS),
   );
   const badges = members.map((member) => {
     const title = member.http_address + (member.lag ? `, ${number(member.lag)} entries behind` : "");
     const [role, tone] = alive.includes(member)
       ? [member.role, member.role === "leader" ? "good" : ""]
-      : ["down", "bad"];
+      : [sick.includes(member.id) ? "sick" : "down", "bad"];
     // Only a leader knows which masters are alive.
     return h("span", { title }, state.problem ? badge(`#${member.id} unknown`) : badge(`#${member.id} ${role}`, tone));
   });
-  const detail = h("div.row", {}, ...badges);
+  const notices = problems.map(({ cause, remedy }) => h("p.notice.warn", {}, `Degraded: ${cause}. ${remedy}.`));
+  const detail = h("div", {}, h("div.row", {}, ...badges), ...notices);
   if (state.problem) return card("Masters", has_quorum ? "Unknown" : "No quorum", `term ${term}`, detail);
   return card("Masters", `${alive.length} of ${members.length}`, `in quorum · term ${term}`, detail);
 }

@@ -22,6 +22,7 @@ interface Cluster {
   term: number;
   has_quorum: boolean;
   members: Member[];
+  problems?: { id: number; code: string; cause: string; remedy: string }[];
 }
 
 interface NodeView {

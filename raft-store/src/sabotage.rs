@@ -19,3 +19,14 @@ pub fn is_broken(rule: &str) -> bool {
     let _ = rule;
     false
 }
+
+/// Blocks this thread while the file `$MOONCAKE_STALLS/PART-PID` exists.
+pub fn stall(part: &str) {
+    #[cfg(feature = "sabotage")]
+    if let Ok(dir) = std::env::var("MOONCAKE_STALLS") {
+        while std::fs::exists(format!("{dir}/{part}-{}", std::process::id())).unwrap_or(false) {
+            std::thread::sleep(std::time::Duration::from_millis(20));
+        }
+    }
+    let _ = part;
+}

@@ -232,6 +232,11 @@ impl LogEnd {
         self.tail.is_durable(leader, upto)
     }
 
+    /// When the write that is in progress started.
+    pub fn writing_since(&self) -> Option<Instant> {
+        self.tail.writing_since()
+    }
+
     /// How long the write that is in progress has taken so far; zero if there is none.
     pub fn current_write_time(&self) -> Duration {
         self.tail

@@ -13,7 +13,7 @@ pub enum ClusterCommand {
     /// Show the masters, their roles, their replication lag and whether they have a quorum
     #[command(name = "status")]
     Health {
-        /// Exit with code 1 if there is no quorum
+        /// Exit with code 1 if there is no quorum, or a master is sick
         #[arg(long)]
         check: bool,
         #[command(flatten)]

@@ -7,7 +7,7 @@ use super::{
     survey::{Endpoint, Master, Survey},
 };
 use crate::output::names;
-use mooncake_proto::api::ALIVE_WITHIN;
+use mooncake_proto::api::{ALIVE_WITHIN, MasterProblem, MasterProblemCode};
 use std::time::Duration;
 
 /// Log entries; a master that is further behind reports not ready.
@@ -68,7 +68,22 @@ const DISCONNECTED: &str = "Check the network between the masters' RPC ports, an
 pub(super) fn members(survey: &Survey, check: &mut Check) {
     check.summary = format!("{} running and caught up", survey.masters.len());
     let has_leader = survey.confirmed.is_ok();
+    for MasterProblem { code, cause, .. } in &survey.problems {
+        match code {
+            // Told apart below.
+            MasterProblemCode::MasterUnreachable => {}
+            MasterProblemCode::TooFewVoters => check.warn(code.as_str(), cause.clone(), code.remedy()),
+            _ => check.fail(code.as_str(), cause.clone(), code.remedy()),
+        }
+    }
     for Master { view, host } in &survey.masters {
+        if survey
+            .problems
+            .iter()
+            .any(|problem| problem.id == view.id && problem.code.is_sickness())
+        {
+            continue;
+        }
         let name = &host.name;
         let is_heard = view
             .silent_ms

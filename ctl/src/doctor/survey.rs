@@ -3,8 +3,8 @@
 use super::probe::{ProbeError, Scrape, Target};
 use crate::{api::Api, cli::Cli, error::Failure, jobs::UNFINISHED, output::name};
 use mooncake_proto::api::{
-    CallerDetails, ClusterStatus, JobEntry, JobPage, MemberView, NodeList, NodeStatus, NodeView, PinList,
-    Role, TokenLimits, Tokens,
+    CallerDetails, ClusterReport, ClusterStatus, JobEntry, JobPage, MasterProblem, MemberView, NodeList,
+    NodeStatus, NodeView, PinList, Role, TokenLimits, Tokens,
 };
 use serde::Deserialize;
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
@@ -17,7 +17,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// An address that the user gave, and its view of the cluster.
 pub(super) struct Endpoint {
     pub(super) target: Target,
-    pub(super) view: Result<ClusterStatus, ProbeError>,
+    pub(super) view: Result<ClusterReport, ProbeError>,
 }
 
 pub(super) async fn endpoints(cli: &Cli, api: &Api) -> Vec<Endpoint> {
@@ -53,6 +53,8 @@ pub(super) struct Survey {
     pub(super) uses_tls: bool,
     /// The leader's view, confirmed by a quorum.
     pub(super) confirmed: Result<ClusterStatus, ProbeError>,
+    /// As the leader and the endpoints report them.
+    pub(super) problems: Vec<MasterProblem>,
     pub(super) masters: Vec<Master>,
     pub(super) nodes: Result<Vec<Node>, ProbeError>,
     /// The newest.
@@ -79,13 +81,33 @@ impl Survey {
                 chosen = Some((
                     target,
                     view,
-                    target.read::<ClusterStatus>(api, "cluster/members").await,
+                    target.read::<ClusterReport>(api, "cluster/members").await,
                 ));
             }
         }
         let Some((target, local, confirmed)) = chosen else {
             return Ok(None);
         };
+        let mut problems = Vec::<MasterProblem>::new();
+        let own_views = endpoints
+            .iter()
+            .flat_map(|endpoint| &endpoint.view)
+            .filter(|view| {
+                confirmed.is_err() || view.health.status.leader_id != Some(view.health.status.served_by)
+            });
+        for problem in confirmed
+            .iter()
+            .chain(own_views)
+            .flat_map(|report| &report.problems)
+        {
+            if !problems
+                .iter()
+                .any(|known| (known.id, known.code) == (problem.id, problem.code))
+            {
+                problems.push(problem.clone());
+            }
+        }
+        let (local, confirmed) = (&local.health.status, confirmed.map(|report| report.health.status));
         let query = if confirmed.is_ok() {
             ""
         } else {
@@ -107,6 +129,7 @@ impl Survey {
             tokens: tokens(api, target, query).await,
             uses_tls: scheme == "https",
             confirmed,
+            problems,
             masters,
             nodes,
             jobs: target.read(api, &format!("model-distribution/jobs{query}")).await,

@@ -36,6 +36,32 @@ groups:
           summary: Master {{ $labels.instance }} is not ready
           description: It lags or cannot reach the leader. Read its /readyz and its log.
 
+      - alert: MooncakeRedundancyLost
+        expr: max by (job, member, code) (master_member_problem) == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: Master {{ $labels.member }} has the problem {{ $labels.code }}
+          description: Another failure may cost the quorum. mooncakectl cluster status gives the cause and the remedy.
+
+      - alert: MooncakeLogLinesDropped
+        expr: >-
+          increase(master_log_dropped_lines_total[10m]) > 0
+          or increase(mooncake_client_log_dropped_lines_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: The log of {{ $labels.instance }} is losing lines
+          description: Restart the journal or container runtime that reads its standard error, or free its disk.
+
+      - alert: MooncakeAuditEntriesLost
+        expr: >-
+          increase(master_audit_log_lost_entries_total[1h]) > 0
+          or increase(mooncake_client_access_log_lost_entries_total[1h]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: The audit or access log of {{ $labels.instance }} is losing entries
+          description: Check that file's disk and permissions. The entries went to standard error instead.
+
       - alert: MooncakeFrequentElections
         expr: max by (job) (increase(master_leader_changes_total[10m])) > 4
         for: 2m

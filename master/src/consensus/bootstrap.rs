@@ -18,7 +18,7 @@ use openraft::errors::{InitializeError, RaftError};
 
 use super::MasterRaft;
 use super::peers::{Lane, Peers, describe};
-use super::service::{Shared, TakenFor};
+use super::shared::{Shared, TakenFor};
 use crate::config::MemberAddress;
 
 /// How often the others are asked while they are not all there.

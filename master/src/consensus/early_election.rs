@@ -1,4 +1,4 @@
-//! An election that does not wait for a time-out, because the leader's process is known to be dead.
+//! An election that does not wait for a time-out, because a quorum sees that the leader is dead or unresponsive.
 //!
 //! A process that was killed is not silent: its host closes its connections at once and refuses new ones. A
 //! follower that sees both, and hears from so many voters that they see both too that they are a quorum, knows as much
@@ -16,6 +16,10 @@
 //!
 //! What is left is a leader cut off, by refusals, from a quorum in both directions: it leads no more.
 //!
+//! A frozen or partitioned leader closes nothing. A follower counts it as gone if its heartbeats stop and it then ignores
+//! a health check, although it has responded promptly to all recent ones. A distant or overloaded leader fails that last
+//! condition, and one that only waits for its disk responds to the check, so both keep their full timeout.
+//!
 //! One master stands: the one with the longest log of those who saw it, of equals the one with the lowest id; the
 //! others leave it to the time-outs if that one fails. Its vote requests carry the mark of a leadership transfer
 //! (Raft dissertation, section 4.2.3), with which voters set the lease aside. A master stands at most once per leader and
@@ -27,18 +31,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mooncake_proto::pb::raft as pb;
 use mooncake_raft_store::{LogId, Membership, NodeId, Vote};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
-use tokio::net::TcpStream;
+use tokio::{net::TcpStream, sync::watch};
 
 use super::inbound::Inbound;
 use super::peers::{Lane, Peers};
-use super::service::Shared;
-use super::{MasterRaft, wire};
+use super::shared::Shared;
+use super::{Handle, MasterRaft, Timers, health::exchange, wire};
 
 /// How long the leader's host may take to refuse a connection. A host that needs longer is not there, and that is
 /// what the time-outs are for.
@@ -54,6 +58,12 @@ const BACKOFF: [Duration; 3] = [
     Duration::from_millis(60),
     Duration::from_millis(180),
 ];
+
+/// A leader is checked after three missed heartbeats, and has the time of two more to respond.
+const SILENCE: Duration = Duration::from_millis(3 * Timers::DEFAULT.heartbeat_ms);
+const CHECK_TIMEOUT: Duration = Duration::from_millis(2 * Timers::DEFAULT.heartbeat_ms);
+/// One slow response leaves a leader to the timeouts for this long.
+const PROMPT_FOR: Duration = Duration::from_secs(60);
 
 /// What one voter knows of the leader's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,6 +103,8 @@ pub(crate) struct Watchman {
     pub(crate) inbound: Inbound,
     pub(crate) shared: Arc<Shared>,
     pub(crate) me: NodeId,
+    /// When the leader was last heard before it ignored a health check.
+    pub(crate) silent_since: watch::Sender<Option<Instant>>,
 }
 
 impl Watchman {
@@ -120,17 +132,11 @@ impl Watchman {
             .get_node(&leader)
             .map(|node| self.shared.rpc_address(leader, node))
             .ok_or("the leader's address is not known")?;
-        let mut open = self.inbound.subscribe();
-        let closed = open.wait_for(|open| !open.contains_key(&leader));
-        match tokio::time::timeout(NOTICE_TIMEOUT, closed).await {
-            Ok(Ok(_)) => {}
-            _ => return Err("has connections from the leader"),
-        }
-        match tokio::time::timeout(REFUSE_TIMEOUT, TcpStream::connect(&address)).await {
-            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {}
-            Ok(Err(_)) => return Err("cannot reach the leader's host"),
-            Ok(Ok(_)) => return Err("the leader's host accepts connections"),
-            Err(_) => return Err("the leader's host does not answer"),
+        let mut silent_since = self.silent_since.subscribe();
+        tokio::select! {
+            biased;
+            _ = silent_since.wait_for(|since| since.is_some() && *since == *self.shared.leader_heard.lock()) => {}
+            dead = self.is_dead(leader, &address) => dead?,
         }
         // What is on the disk, under the vote that is: the log of a dead leader grows no more.
         match self.raft.watch_log_progress().get() {
@@ -139,6 +145,22 @@ impl Watchman {
             }),
             _ => Err("has nothing of this leader on its disk, or follows another one by now"),
         }
+    }
+
+    async fn is_dead(&self, leader: NodeId, address: &str) -> Result<(), &'static str> {
+        let mut open = self.inbound.subscribe();
+        let closed = open.wait_for(|open| !open.contains_key(&leader));
+        match tokio::time::timeout(NOTICE_TIMEOUT, closed).await {
+            Ok(Ok(_)) => {}
+            _ => return Err("has connections from the leader"),
+        }
+        match tokio::time::timeout(REFUSE_TIMEOUT, TcpStream::connect(address)).await {
+            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {}
+            Ok(Err(_)) => return Err("cannot reach the leader's host"),
+            Ok(Ok(_)) => return Err("the leader's host accepts connections"),
+            Err(_) => return Err("the leader's host does not answer"),
+        }
+        Ok(())
     }
 
     /// Asks the other voters what they see.
@@ -186,14 +208,15 @@ impl Watchman {
         witnesses.insert(self.me, own);
         match judge(&witnesses, membership) {
             Verdict::NoQuorum => Outcome::NoQuorum,
-            Verdict::Stands(id) if id != self.me => Outcome::LeftToAnother,
+            Verdict::Stands(id) if id != self.me || self.shared.health.own_sickness(id).is_some() => {
+                Outcome::LeftToAnother
+            }
             Verdict::Stands(_) => {
                 tracing::info!(
                     term = vote.leader_id.term,
                     leader = &vote.leader_id.voted_for,
                     witnesses = witnesses.len(),
-                    "the leader's connections are closed and its host refuses new ones, as a quorum sees: standing for \
-                     election at once"
+                    "a quorum sees that the leader is dead or unresponsive: standing for election at once"
                 );
                 let stand = TransferLeaderRequest::new(*vote, self.me, own.last_log_id);
                 if let Err(error) = self.raft.handle_transfer_leader(stand).await {
@@ -278,6 +301,45 @@ pub(crate) fn spawn(watchman: Watchman, peers: Arc<Peers>) {
             }
         }
     });
+}
+
+/// Looks for a leader that has become unresponsive.
+pub(crate) async fn watch_silence(watchman: Watchman, handle: Handle) {
+    let last_heard = || *watchman.shared.leader_heard.lock();
+    let mut checked = None;
+    loop {
+        let heard = last_heard();
+        let from = heard.filter(|_| heard != checked).unwrap_or_else(Instant::now);
+        tokio::time::sleep_until((from + SILENCE).into()).await;
+        if last_heard() != heard || std::mem::replace(&mut checked, heard) == heard {
+            continue;
+        }
+        let Some((vote, membership)) = watchman.followed() else {
+            continue;
+        };
+        let (term, leader) = (vote.leader_id.term, vote.leader_id.voted_for);
+        let Some(node) = membership
+            .get_node(&leader)
+            .filter(|_| handle.health().is_prompt(term, leader, PROMPT_FOR))
+        else {
+            continue;
+        };
+        let deadline = tokio::time::Instant::now() + CHECK_TIMEOUT;
+        let check = tokio::time::timeout_at(deadline, exchange::ask(&handle, term, leader, node)).await;
+        // If the timer was late, this master has stalled itself.
+        if check.is_ok() || deadline.elapsed() > NOTICE_TIMEOUT {
+            continue;
+        }
+        watchman.silent_since.send_replace(heard);
+        for wait in BACKOFF {
+            if last_heard() != heard
+                || watchman.attempt(&handle.inner.peers, &vote, &membership).await != Outcome::NoQuorum
+            {
+                break;
+            }
+            tokio::time::sleep(wait).await;
+        }
+    }
 }
 
 #[cfg(test)]

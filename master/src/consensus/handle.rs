@@ -17,7 +17,7 @@ use super::bootstrap::knows_a_cluster;
 use super::machine::{Change, decode_reply};
 use super::peers::Peers;
 use super::read_index::Reads;
-use super::service::Shared;
+use super::shared::Shared;
 use super::{Identity, Leadership, Master, MasterRaft, StateReader};
 use crate::clock::Clock;
 
@@ -211,7 +211,7 @@ pub struct Member {
     pub disk_id: String,
     /// Votes; otherwise it only learns.
     pub is_voter: bool,
-    /// Entries behind the leader's log; only the leader knows.
+    /// Entries behind the leader's log; only the leader knows, and not of a sick master.
     pub lag: Option<u64>,
     /// Since its last answer; only the leader knows, and of itself there is none.
     pub silent: Option<Duration>,
@@ -458,6 +458,7 @@ impl Handle {
                     is_voter: voters.contains(id),
                     lag: match metrics.replication {
                         Some(_) if me => Some(0),
+                        Some(_) if self.health().is_sick(*id) => None,
                         Some(_) => Some(leader_end.saturating_sub(matched.map_or(0, index))),
                         None => None,
                     },

@@ -8,7 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::sync::watch;
 
-use super::{Master, MasterRaft, StateReader, service::Shared};
+use super::{Master, MasterRaft, StateReader, shared::Shared};
 
 /// Who leads, from where this master stands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,6 +60,7 @@ pub(crate) struct Watches {
 pub(crate) fn spawn(raft: &MasterRaft, reader: StateReader, shared: Arc<Shared>) -> Watches {
     let mut metrics = raft.metrics();
     let mut addresses = shared.addresses.subscribe();
+    let mut newest_leader = shared.newest_leader.subscribe();
     let (leadership_tx, leadership) = watch::channel(Leadership::default());
     let (stopped_tx, stopped) = watch::channel(None);
     tokio::spawn(async move {
@@ -72,6 +73,14 @@ pub(crate) fn spawn(raft: &MasterRaft, reader: StateReader, shared: Arc<Shared>)
                 let membership = Arc::clone(&metrics.membership_config);
                 (of(&metrics), metrics.running_state.clone(), acked, membership)
             };
+            let (term, id) = *newest_leader.borrow_and_update();
+            if term > now.term || (term == now.term && now.leader.is_none()) {
+                now = Leadership {
+                    term,
+                    leader: master(&membership, id),
+                    ..Leadership::default()
+                };
+            }
             if let Some(leader) = &mut now.leader
                 && let Some(node) = addresses.borrow().get(&leader.id)
             {
@@ -111,6 +120,7 @@ pub(crate) fn spawn(raft: &MasterRaft, reader: StateReader, shared: Arc<Shared>)
             let gone = tokio::select! {
                 changed = metrics.changed() => changed.is_err(),
                 _ = addresses.changed() => false,
+                _ = newest_leader.changed() => false,
             };
             if gone {
                 stopped_tx.send_if_modified(|stopped| {

@@ -83,6 +83,7 @@ impl StateMachine for Machine {
     type Image = State;
 
     fn apply(&mut self, log_id: LogId, command: &[u8]) -> Result<Vec<u8>, String> {
+        mooncake_raft_store::sabotage::stall("apply");
         let index = log_id.index();
         // The record's checksum held, so these are the bytes that were proposed.
         let command = Command::decode(command).map_err(|error| {

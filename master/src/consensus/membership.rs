@@ -242,7 +242,7 @@ impl Handle {
     }
 
     /// The log id of the membership in force here, committed or not.
-    pub(super) fn membership_at(&self) -> Option<LogId> {
+    pub(crate) fn membership_at(&self) -> Option<LogId> {
         let metrics = self.inner.raft.metrics();
         *metrics.borrow_watched().membership_config.log_id()
     }

@@ -18,6 +18,7 @@ mod bootstrap;
 mod considerate;
 mod early_election;
 mod handle;
+mod health;
 mod inbound;
 mod leadership;
 mod machine;
@@ -28,6 +29,7 @@ mod peers;
 mod read_index;
 mod removal;
 mod service;
+mod shared;
 mod transfer;
 mod upkeep;
 mod version;
@@ -118,8 +120,7 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// Measured on two shared cores: a killed or frozen leader is replaced after 360 to 470 ms (half of the cases by
-    /// 400 ms), and eight busy loops beside three masters and a compiler start no election.
+    /// Measured on two shared cores: eight busy loops beside three masters and a compiler start no election.
     pub const DEFAULT: Self = Self {
         heartbeat_ms: 40,
         election_min_ms: 120,
@@ -389,7 +390,7 @@ async fn start_on_runtime(
         http_address: address.http.clone(),
         disk_id: String::new(),
     };
-    let shared = Arc::new(service::Shared {
+    let shared = Arc::new(shared::Shared {
         identity: identity.clone(),
         address: options.address.clone(),
         initial_cluster: options.initial_cluster.iter().map(list).collect(),
@@ -400,6 +401,10 @@ async fn start_on_runtime(
         addresses: watch::Sender::default(),
         log_end: store.log_end(),
         clock: Clock::new(identity.node_id),
+        health: health::Health::default(),
+        newest_leader: watch::Sender::default(),
+        dismissed: watch::Sender::default(),
+        bootstrapped_alone: options.bootstrap && pristine && options.initial_cluster.len() == 1,
     });
     let network = network::Network {
         peers: Arc::clone(&peers),
@@ -420,6 +425,7 @@ async fn start_on_runtime(
         inbound: inbound.clone(),
         shared: Arc::clone(&shared),
         me: shared.identity.node_id,
+        silent_since: watch::Sender::default(),
     };
     let service = service::Service::new(
         raft.clone(),
@@ -437,7 +443,7 @@ async fn start_on_runtime(
         }
     })?;
 
-    early_election::spawn(watchman, Arc::clone(&peers));
+    early_election::spawn(watchman.clone(), Arc::clone(&peers));
     let watches = leadership::spawn(&raft, reader.clone(), Arc::clone(&shared));
     let handle = Handle {
         inner: Arc::new(handle::Inner {
@@ -459,6 +465,12 @@ async fn start_on_runtime(
     };
     tokio::spawn(addresses::track(handle.clone()));
     tokio::spawn(upkeep::run(handle.clone()));
+    tokio::spawn(health::watchdog::run(handle.clone(), options.data_dir.clone()));
+    tokio::spawn(health::exchange::run(handle.clone()));
+    // An operator who sets the timers has said how long a leader may be silent.
+    if options.timers == Timers::DEFAULT {
+        tokio::spawn(early_election::watch_silence(watchman, handle.clone()));
+    }
     let removed = removal::watch(handle.clone(), options.data_dir.clone(), pristine);
     let bootstrap = match (options.bootstrap, pristine) {
         (true, true) => Some(tokio::spawn(async move {
@@ -533,12 +545,14 @@ fn serve(
             }
         }
     });
-    let raft = RaftServer::new(service)
+    let service = Arc::new(service);
+    let raft = RaftServer::from_arc(service.clone())
         .max_decoding_message_size(peers::MAX_MESSAGE_BYTES)
         .max_encoding_message_size(peers::MAX_MESSAGE_BYTES);
     tokio::spawn(async move {
         let served = tonic::transport::Server::builder()
             .add_service(raft)
+            .add_service(pb::health_server::HealthServer::from_arc(service))
             .serve_with_incoming_shutdown(ReceiverStream::new(raft_rx), async move {
                 let _ = stop.wait_for(|stop| *stop).await;
             })

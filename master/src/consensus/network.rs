@@ -26,7 +26,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::peers::{Lane, Peers, describe};
-use super::service::Shared;
+use super::shared::Shared;
 use super::{PROPOSE_DEADLINE, backoff, wire};
 
 /// Most bytes of entries in one append: large enough that a round trip does not matter beside it, small enough that
@@ -48,6 +48,9 @@ const SLOW_DISK_EXTENSION: Duration = PROPOSE_DEADLINE.saturating_mul(2);
 const SLOWEST_LINK: u64 = 64 << 10;
 /// How long a snapshot may make no progress at all before it is given up.
 const SNAPSHOT_STALL: Duration = Duration::from_secs(10);
+
+/// A sick master leaves the election to the others for this many timeouts. Not for ever: it may have the longest log.
+const SICK_PATIENCE: u32 = 25;
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
@@ -219,6 +222,10 @@ impl Peer {
     }
 }
 
+fn lost_entries() -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::from_string("it has lost acknowledged entries"))
+}
+
 /// A response that does not make sense is an error of the network, not of this process.
 fn malformed(error: wire::Malformed) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::new(&error))
@@ -256,8 +263,17 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         let is_cut = cut(&mut request);
         let last = request.entries.last().map(|entry| entry.log_id());
+        let prev = request.prev_log_id;
         let timeout = append_timeout(request.entries.iter().map(wire::entry_size_bytes).sum());
         let term = request.vote.leader_id.term;
+        let health = &self.shared.health;
+        if health.has_resigned(term) {
+            return Err(RPCError::Unreachable(Unreachable::from_string(
+                "this leader has resigned",
+            )));
+        }
+        // Before the call: a probe of an entry that is stored later may conflict.
+        let acknowledged = health.acknowledged(term, self.target, &self.node.disk_id);
         let mut message = wire::append_to_pb(self.route(), request);
         message.cluster_time_ms = self.shared.clock.now_ms();
         message.quorum_silence_ms = self.shared.since_quorum().unwrap_or_default().as_millis() as u64;
@@ -274,7 +290,18 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             .clock
             .record(self.target, term, response.wall_clock_ms);
         match wire::append_response_from_pb(&response).map_err(malformed)? {
-            AppendEntriesResponse::Success if is_cut => Ok(AppendEntriesResponse::PartialSuccess(last)),
+            AppendEntriesResponse::Success => {
+                health.record_stored(term, self.target, last.or(prev));
+                Ok(match is_cut {
+                    true => AppendEntriesResponse::PartialSuccess(last),
+                    false => AppendEntriesResponse::Success,
+                })
+            }
+            // It may have forgotten votes too, so it must not be caught up or count towards a quorum.
+            AppendEntriesResponse::Conflict if prev <= acknowledged => {
+                health.record_lost(term, self.target, prev);
+                Err(lost_entries())
+            }
             response => Ok(response),
         }
     }
@@ -295,8 +322,15 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         // openraft blocks while it syncs a purge of the log, and may then see its timer before the queued heartbeats.
         let heard = *self.shared.leader_heard.lock();
-        let has_leader = heard.is_some_and(|at| at.elapsed() < self.election_min);
-        if has_leader || backoff::is_active(&self.shared.log_end) {
+        let is_sick = self
+            .shared
+            .health
+            .own_sickness(self.shared.identity.node_id)
+            .is_some();
+        let patience = self.election_min * if is_sick { SICK_PATIENCE } else { 1 };
+        let has_leader = heard.is_some_and(|at| at.elapsed() < patience);
+        if has_leader || self.shared.dismissed.borrow().is_some() || backoff::is_active(&self.shared.log_end)
+        {
             // A rejection from term 0 changes nothing, whereas openraft would log an error.
             return Ok(VoteResponse::new(Vote::new(0, self.target), None, false));
         }
@@ -328,9 +362,17 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        if self
+            .shared
+            .health
+            .has_lost_entries(vote.leader_id.term, self.target)
+        {
+            return Err(lost_entries().into());
+        }
         let size_bytes = snapshot.snapshot.size_bytes();
         let meta = &snapshot.meta;
         tracing::info!(peer = self.target, size_bytes, last = ?meta.last_log_id, "sending a snapshot to master {}", self.target);
+        let last = meta.last_log_id;
         let header = pb::SnapshotHeader {
             route: Some(self.route()),
             vote: Some(wire::vote_to_pb(&vote)),
@@ -342,14 +384,17 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let call = client.install_snapshot(frames);
         tokio::pin!(call, cancel);
         // Until the last frame is taken the limit is on standing still; then on the receiver's checking and loading.
-        let mut limit = SNAPSHOT_STALL;
+        let (mut limit, mut _installing) = (SNAPSHOT_STALL, None);
         loop {
             tokio::select! {
                 answer = &mut call => {
                     let response = answer.map_err(|status| self.failed(Lane::Snapshot, &status))?;
                     self.peers.succeeded(self.target, Lane::Snapshot);
-                    let vote = wire::vote_from_pb(response.get_ref().vote.as_ref()).map_err(malformed)?;
-                    return Ok(SnapshotResponse::new(vote));
+                    let theirs = wire::vote_from_pb(response.get_ref().vote.as_ref()).map_err(malformed)?;
+                    if theirs == vote {
+                        self.shared.health.record_stored(vote.leader_id.term, self.target, last);
+                    }
+                    return Ok(SnapshotResponse::new(theirs));
                 }
                 closed = &mut cancel => return Err(StreamingError::Closed(closed)),
                 changed = async {
@@ -360,8 +405,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                     }
                 } => {
                     let () = changed;
+                    self.shared.health.record_snapshot_frame(vote.leader_id.term, self.target);
                     if *progressed.borrow() >= size_bytes {
                         limit = option.hard_ttl().max(SNAPSHOT_STALL);
+                        _installing = Some(self.shared.health.installing(self.target));
                     }
                 }
                 () = tokio::time::sleep(limit) => {

@@ -95,6 +95,12 @@ impl Peers {
 
     /// A client on the lane's connection. Lazy: nothing is dialled before the first call.
     pub(crate) fn client(&self, target: NodeId, address: &str, lane: Lane) -> RaftClient<Channel> {
+        RaftClient::new(self.channel(target, address, lane))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    pub(crate) fn channel(&self, target: NodeId, address: &str, lane: Lane) -> Channel {
         let mut connections = self.connections.lock();
         let fresh = || {
             let hello = Arc::clone(&self.hello);
@@ -117,9 +123,7 @@ impl Peers {
             // The clock starts again: the new connection has its chance before it is replaced.
             *connection = fresh();
         }
-        RaftClient::new(connection.channel.clone())
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+        connection.channel.clone()
     }
 
     /// Asks whoever answers at an address who it is, on a connection of its own: nothing is noted about it, and it may

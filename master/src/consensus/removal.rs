@@ -55,13 +55,18 @@ fn write_note(data_dir: &Path, text: &str) -> std::io::Result<()> {
     std::fs::File::open(data_dir)?.sync_all()
 }
 
-/// Follows the membership until this master is removed; then leaves the note and says so once.
+/// Follows the membership until this master is removed or dismissed; then leaves the note and says so once.
 ///
 /// `pristine`: the folder was empty at the start, so that it cannot have been a member's.
 pub(crate) fn watch(handle: Handle, data_dir: PathBuf, pristine: bool) -> watch::Receiver<Option<Arc<str>>> {
     let (removed_tx, removed) = watch::channel(None);
     tokio::spawn(async move {
-        let Some(reason) = wait(&handle, pristine).await else {
+        let mut dismissed = handle.inner.shared.dismissed.subscribe();
+        let reason = tokio::select! {
+            reason = wait(&handle, pristine) => reason,
+            Ok(reason) = dismissed.wait_for(Option::is_some) => reason.clone(),
+        };
+        let Some(reason) = reason else {
             return;
         };
         if let Err(error) = write_note(&data_dir, &reason) {

@@ -4,29 +4,27 @@
 //! not the connection's, from or to a disk that the membership does not know under that id. So a wiped master cannot
 //! vote or acknowledge under its old id, and a foreign one cannot at all.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mooncake_proto::hello::{PeerInfo, Purpose};
 use mooncake_proto::pb::raft as pb;
 use mooncake_proto::pb::raft::raft_server;
-use mooncake_raft_store::{
-    LogEnd, Membership, Node, NodeId, Snapshot, SnapshotInbox, SnapshotReceiver, TypeConfig,
-};
+use mooncake_raft_store::{Membership, Snapshot, SnapshotInbox, SnapshotReceiver, TypeConfig};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::bootstrap::knows_a_cluster;
 use super::early_election::Watchman;
 use super::peers::Peers;
+use super::shared::{Shared, TakenFor};
 use super::{Identity, MasterRaft, PROPOSE_DEADLINE, StateReader, backoff, wire};
-use crate::clock::{Clock, wall_ms};
-use crate::config::{MAX_MEMBERS, MemberAddress};
+use crate::clock::wall_ms;
+use crate::config::MAX_MEMBERS;
 
 /// Snapshots received at once: one from the leader, one that a deposed leader has not given up yet.
 const MAX_INCOMING_SNAPSHOTS: usize = 2;
@@ -34,69 +32,6 @@ const MAX_INCOMING_SNAPSHOTS: usize = 2;
 const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a master that is asked for on another one's behalf may take to answer.
 const REACH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// What the service and the rest of the process share.
-pub(crate) struct Shared {
-    pub(crate) identity: Identity,
-    /// Where this master is reached, as its own flags say.
-    pub(crate) address: MemberAddress,
-    /// What `--initial-cluster` says, for comparison at bootstrap.
-    pub(crate) initial_cluster: Vec<pb::Node>,
-    /// Ready to be a member of a new cluster: started with `--bootstrap` on an empty disk.
-    pub(crate) bootstrapping: watch::Sender<bool>,
-    /// Who called this master, while it knew no cluster yet, by another disk than it has.
-    pub(crate) taken_for: watch::Sender<Option<TakenFor>>,
-    /// When the leader was last heard of. Held for one assignment.
-    pub(crate) leader_heard: Mutex<Option<Instant>>,
-    /// When a quorum last acknowledged a leader, as far as this master knows.
-    pub(crate) quorum_seen: Mutex<Option<Instant>>,
-    /// Where each member is currently reached; see [`super::addresses`].
-    pub(crate) addresses: watch::Sender<BTreeMap<NodeId, Node>>,
-    /// The end of this master's log.
-    pub(crate) log_end: LogEnd,
-    /// Cluster time.
-    pub(crate) clock: Clock,
-}
-
-/// A leader's word that its cluster knows this master's id with a disk that is not the one here.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct TakenFor {
-    /// The disk that it knows.
-    pub(crate) disk_id: String,
-    /// Who says so.
-    pub(crate) by: u64,
-    /// By which disk.
-    pub(crate) by_disk: String,
-}
-
-impl Shared {
-    /// The current RPC address of the member that was stored as `node`.
-    pub(crate) fn rpc_address(&self, id: NodeId, node: &Node) -> String {
-        self.addresses
-            .borrow()
-            .get(&id)
-            .unwrap_or(node)
-            .rpc_address
-            .clone()
-    }
-
-    /// Records that a quorum acknowledged a leader `ago`.
-    pub(crate) fn saw_quorum(&self, ago: Duration) {
-        let mut seen = self.quorum_seen.lock();
-        *seen = (*seen).max(Instant::now().checked_sub(ago));
-    }
-
-    /// Time since a quorum last acknowledged a leader.
-    pub(crate) fn since_quorum(&self) -> Option<Duration> {
-        self.quorum_seen.lock().map(|at| at.elapsed())
-    }
-
-    /// The leader (or, if that is this master, its quorum) was heard of at `at`.
-    pub(crate) fn heard_leader(&self, at: Instant) {
-        let mut heard = self.leader_heard.lock();
-        *heard = (*heard).max(Some(at));
-    }
-}
 
 pub(crate) struct Service {
     pub(crate) raft: MasterRaft,
@@ -106,10 +41,13 @@ pub(crate) struct Service {
     pub(crate) watchman: Watchman,
     pub(crate) peers: Arc<Peers>,
     pub(crate) incoming: Semaphore,
+    started: Instant,
     /// The last refusal that was logged, so that one stray master does not fill the log. Held for a comparison.
     pub(crate) refused: Mutex<Option<(String, Instant)>>,
 }
 
+/// A new cluster that has run for longer than this no longer yields to an older one.
+const RIVAL_WINDOW: Duration = Duration::from_secs(60);
 /// The same refusal is logged again after this time.
 const REPEAT_REFUSAL: Duration = Duration::from_secs(60);
 
@@ -131,6 +69,7 @@ impl Service {
             peers,
             incoming: Semaphore::new(MAX_INCOMING_SNAPSHOTS),
             refused: Mutex::default(),
+            started: Instant::now(),
         }
     }
 
@@ -148,13 +87,16 @@ impl Service {
 
     /// Whether the call may be made. One of a `leader` that knows this master by another disk says for certain that the
     /// disk was wiped: a quorum elected who says so. Others may be left over from an older life of the cluster.
-    fn check<T>(
+    pub(super) fn check<T>(
         &self,
         request: &Request<T>,
         route: Option<&pb::Route>,
         caller: Caller,
     ) -> Result<(), Status> {
         let peer = purpose_is_raft(request)?;
+        if let Some(reason) = &*self.shared.dismissed.borrow() {
+            return Err(Status::failed_precondition(reason));
+        }
         let route = route.ok_or_else(|| Status::invalid_argument("the call has no route"))?;
         let metrics = self.raft.metrics();
         let membership = Arc::clone(&metrics.borrow_watched().membership_config);
@@ -167,6 +109,23 @@ impl Service {
             }
             self.refuse(refusal.into_message())
         })
+    }
+
+    /// The first master of a cluster that has grown keeps its flags, so with a wiped disk it creates a rival cluster.
+    fn yield_to_older_cluster(&self, append: &pb::AppendRequest) {
+        let identity = &self.shared.identity;
+        if let Some(route) = append.route.as_ref().filter(|_| self.shared.bootstrapped_alone)
+            && route.to_id == identity.node_id
+            && route.to_disk_id != identity.disk_id
+            && Duration::from_millis(append.quorum_silence_ms) < super::QUORUM_WITHIN
+            && self.started.elapsed() < RIVAL_WINDOW
+        {
+            self.shared.dismissed.send_replace(Some(format!(
+                "--bootstrap created a new cluster, but master {} leads one that knows this master with another disk. \
+                 A wiped master must come back as a new id, without --bootstrap",
+                route.from_id
+            )));
+        }
     }
 
     /// Asks at the addresses of members who answers there.
@@ -209,9 +168,7 @@ impl Service {
         append: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, Status> {
         let log = &self.shared.log_end;
-        // A disk that is too slow for any write to succeed must not count towards the quorum.
-        let is_working = log.current_write_time() < PROPOSE_DEADLINE;
-        if append.entries.is_empty() && is_working && log.is_durable(&append.vote, append.prev_log_id) {
+        if append.entries.is_empty() && log.is_durable(&append.vote, append.prev_log_id) {
             // openraft still needs it, for the election timer and the commit index.
             let raft = self.raft.clone();
             tokio::spawn(async move { raft.append_entries(append).await });
@@ -263,7 +220,7 @@ fn purpose_is_raft<T>(request: &Request<T>) -> Result<&PeerInfo, Status> {
 
 /// What the kind of a call says about who makes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Caller {
+pub(super) enum Caller {
     /// A quorum elected it.
     Leader,
     /// Anyone.
@@ -382,19 +339,30 @@ impl raft_server::Raft for Service {
         &self,
         request: Request<pb::AppendRequest>,
     ) -> Result<Response<pb::AppendResponse>, Status> {
+        purpose_is_raft(&request)?;
+        self.yield_to_older_cluster(request.get_ref());
         self.check(&request, request.get_ref().route.as_ref(), Caller::Leader)?;
         let quorum_silence = Duration::from_millis(request.get_ref().quorum_silence_ms);
         let (received, cluster_time_ms) = (Instant::now(), request.get_ref().cluster_time_ms);
         let append = wire::append_from_pb(request.into_inner()).map_err(malformed)?;
         let term = append.vote.leader_id.term;
-        let response = self.append_entries(append).await?;
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        let leader = (term, append.vote.leader_id.voted_for);
+        self.shared
+            .newest_leader
+            .send_if_modified(|known| std::mem::replace(known, leader.max(*known)) < leader);
+        // A disk that is too slow for any write to succeed must not count towards the quorum, or queue more entries.
+        let response = match self.shared.log_end.current_write_time() < PROPOSE_DEADLINE {
+            true => Some(self.append_entries(append).await?),
+            false => None,
+        };
+        if !matches!(response, Some(AppendEntriesResponse::HigherVote(_))) {
             self.shared.saw_quorum(quorum_silence + received.elapsed());
             self.shared.heard_leader(received);
             if let Some(ms) = cluster_time_ms {
                 self.shared.clock.follow(term, ms, received);
             }
         }
+        let response = response.ok_or_else(|| Status::unavailable("its disk has stalled"))?;
         Ok(Response::new(pb::AppendResponse {
             wall_clock_ms: Some(wall_ms()),
             ..wire::append_response_to_pb(&response)
@@ -462,6 +430,7 @@ impl raft_server::Raft for Service {
             "receiving a snapshot"
         );
         let snapshot = self.receive(frames, header.size_bytes).await?;
+        let _installing = self.shared.health.installing(self.shared.identity.node_id);
         let response = self
             .raft
             .install_full_snapshot(vote, snapshot)
@@ -553,7 +522,8 @@ impl raft_server::Raft for Service {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeSet;
+    use mooncake_raft_store::Node;
+    use std::collections::{BTreeMap, BTreeSet};
 
     fn identity() -> Identity {
         Identity {

@@ -52,7 +52,11 @@ async fn complete_change(handle: &Handle) {
 }
 
 async fn raise_version(handle: &Handle) {
-    let current = handle.state().cluster_version();
+    // A stuck state machine must not take another of Raft's threads with it.
+    let reader = handle.clone();
+    let Ok(current) = tokio::task::spawn_blocking(move || reader.state().cluster_version()).await else {
+        return;
+    };
     if current >= version::supported() {
         return;
     }

@@ -27,8 +27,8 @@ use axum::{
 use bytes::Bytes;
 use mooncake_proto::{
     api::{
-        AddMember, ClusterHealth, ClusterStatus, MemberId, MemberView, MembershipAnswer, ProblemCode, Role,
-        SetAddress, TransferLeadership,
+        AddMember, ClusterHealth, ClusterReport, ClusterStatus, MemberId, MemberView, MembershipAnswer,
+        ProblemCode, Role, SetAddress, TransferLeadership,
     },
     http::LEAST_BYTES_PER_S,
     text::cut,
@@ -72,7 +72,7 @@ pub(super) fn register(api: &mut Routes) {
 #[utoipa::path(
     get, path = "/api/v1/cluster", operation_id = "get_cluster",
     params(("digest" = Option<bool>, Query, description = "Hash the whole state for `state_digest`")),
-    responses((status = 200, description = "The cluster status", body = ClusterHealth))
+    responses((status = 200, description = "The cluster status", body = ClusterReport))
 )]
 async fn cluster(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
     let params = Params::parse(uri.query())?;
@@ -80,16 +80,17 @@ async fn cluster(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Resp
     // They change nothing here, but a wrong one is still a mistake.
     params.consistency()?;
     let with_digest = params.flag("digest")?;
-    let work = move || cluster_health(&ctx, with_digest);
-    let health = at_most(&STATUSES, "cluster status", work).await?;
-    Ok(json_at(health.status.applied_index, &health))
+    let work = move || cluster_report(&ctx, with_digest);
+    let report = at_most(&STATUSES, "cluster status", work).await?;
+    Ok(json_at(report.health.status.applied_index, &report))
 }
 
-fn cluster_health(ctx: &MasterContext, with_digest: bool) -> ClusterHealth {
-    ClusterHealth {
+fn cluster_report(ctx: &MasterContext, with_digest: bool) -> ClusterReport {
+    let health = ClusterHealth {
         status: cluster_status(ctx, with_digest),
         has_quorum: Some(ctx.consensus.has_quorum()),
-    }
+    };
+    ClusterReport::new(health, ctx.consensus.problems())
 }
 
 fn cluster_status(ctx: &MasterContext, with_digest: bool) -> ClusterStatus {
@@ -128,12 +129,12 @@ fn cluster_status(ctx: &MasterContext, with_digest: bool) -> ClusterStatus {
 /// Get the leader's view of the cluster, with each master's lag.
 #[utoipa::path(
     get, path = "/api/v1/cluster/members", operation_id = "list_members",
-    responses((status = 200, description = "The cluster status", body = ClusterHealth))
+    responses((status = 200, description = "The cluster status", body = ClusterReport))
 )]
 async fn members(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
     Params::parse(uri.query())?.only(&[])?;
-    let health = cluster_health(&ctx, false);
-    Ok(json_at(health.status.applied_index, &health))
+    let report = cluster_report(&ctx, false);
+    Ok(json_at(report.health.status.applied_index, &report))
 }
 
 /// Add an empty master as a learner.

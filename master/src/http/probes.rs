@@ -39,7 +39,7 @@ async fn livez() -> &'static str {
 
 /// Check that this master can serve requests.
 ///
-/// It is caught up, is not stopping, and heard from a leader within 5 s (the leader: from a quorum within 1 s).
+/// It is caught up, is not sick or stopping, and heard from a leader within 5 s (the leader: from a quorum within 1 s).
 #[utoipa::path(
     get, path = "/readyz", operation_id = "readyz",
     responses((status = 200, description = "Ready", body = String))
@@ -53,6 +53,12 @@ fn not_ready(ctx: &MasterContext) -> Option<ApiError> {
         return Some(ApiError::new(
             ProblemCode::Draining,
             "this master is stopping; another one answers",
+        ));
+    }
+    if let Some(problem) = ctx.consensus.sickness() {
+        return Some(ApiError::new(
+            ProblemCode::NotCaughtUp,
+            format!("{}. {}", problem.cause, problem.remedy),
         ));
     }
     let why = ctx.consensus.readiness(LEADER_WITHIN).err()?;

@@ -66,6 +66,7 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
     let (mut applied, mut previous) = (ctx.consensus.applied(), ctx.consensus.state().state);
     let mut finished = None;
     loop {
+        let busy = ctx.consensus.health().busy();
         while let Some(result) = finished.take().or_else(|| tasks.try_join_next()) {
             let Some((lane, outcome)) = joined(result) else {
                 return;
@@ -91,7 +92,11 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
             }
         }
         previous = state.clone();
-        let planned = spawn_blocking(move || (planner.plan(&state, &reports, now_ms), planner));
+        let planned = spawn_blocking(move || {
+            let _busy = busy;
+            mooncake_raft_store::sabotage::stall("planner");
+            (planner.plan(&state, &reports, now_ms), planner)
+        });
         let Some((plan, returned)) = joined(planned.await) else {
             return;
         };

@@ -166,6 +166,7 @@ fn refused(code: &'static str, message: impl Into<String>) -> NoSession {
 
 impl Opening {
     async fn run(mut self) {
+        self.ctx.consensus.health().heard_node();
         let first = tokio::time::timeout(REGISTER_TIMEOUT, self.inbound.message()).await;
         let register = match first {
             Ok(Ok(Some(wire::NodeFrame {
@@ -421,7 +422,7 @@ impl Opening {
             .sessions
             .facts_mut()
             .accept_calls(node, *number, calls.clone());
-        let beats = tokio::spawn(beat(self.heartbeats.clone(), self.ctx.options.heartbeat_interval));
+        let beats = tokio::spawn(beat(self.heartbeats.clone(), self.ctx.clone()));
         let sender = OrderSender {
             ctx: self.ctx.clone(),
             node: node.clone(),
@@ -474,7 +475,8 @@ impl Opening {
         let mut closed = None;
         let mut leadership = self.ctx.consensus.leadership();
         let (timeout, term) = (ctx.options.session_timeout, session.leadership.term);
-        let mut heard = Instant::now();
+        let health = ctx.consensus.health();
+        let (mut heard, mut confirmed) = (Instant::now(), Instant::now());
         // Outside the loop, so that a frame does not register them with their wakers again.
         let cancel = self.cancel.clone();
         let mut cancelled = pin!(cancel.cancelled());
@@ -509,7 +511,8 @@ impl Opening {
                 frame = self.inbound.message(), if backlog.len() < MAX_BACKLOG && closed.is_none() => match frame {
                     Ok(Some(frame)) => {
                         heard = Instant::now();
-                        if let Some(node_frame::Body::Heartbeat(beat)) = &frame.body {
+                        health.heard_node();
+                        if let Some(node_frame::Body::Heartbeat(beat)) = &frame.body && !health.is_in_doubt() {
                             // The node measures the round trip. Where the queue is full it hears from us anyway.
                             let _ = self.heartbeats.try_send(Body::Heartbeat(pb::Heartbeat {
                                 answers: beat.sequence,
@@ -522,6 +525,11 @@ impl Opening {
                     Err(status) => closed = Some(format!("the stream broke: {}", status.message())),
                 },
                 () = &mut check => {
+                    if !health.is_in_doubt() || check.deadline().elapsed() > OWN_STALL {
+                        confirmed = Instant::now();
+                    } else if confirmed.elapsed() > timeout {
+                        return End::NotLeader;
+                    }
                     if check.deadline().elapsed() > OWN_STALL || !backlog.is_empty() {
                         heard = Instant::now();
                     }
@@ -658,13 +666,16 @@ impl Drop for LostGuard {
     }
 }
 
-/// Heartbeats, on a task of its own. Ends when the stream does.
-async fn beat(heartbeats: mpsc::Sender<Body>, interval: Duration) {
-    let mut ticks = tokio::time::interval(interval);
+/// Heartbeats while a quorum confirms this leader, on a task of its own. Ends when the stream does.
+async fn beat(heartbeats: mpsc::Sender<Body>, ctx: Arc<MasterContext>) {
+    let mut ticks = tokio::time::interval(ctx.options.heartbeat_interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut sequence = 0;
     loop {
         ticks.tick().await;
+        if ctx.consensus.health().is_in_doubt() {
+            continue;
+        }
         sequence += 1;
         let beat = Body::Heartbeat(pb::Heartbeat {
             sequence,

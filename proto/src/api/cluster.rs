@@ -39,7 +39,7 @@ pub struct ClusterStatus {
     pub state_digest: Option<String>,
 }
 
-/// The response of `GET /api/v1/cluster` and `GET /api/v1/cluster/members`.
+/// The status of the cluster, and whether it has a quorum.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterHealth {
     /// The members and the log position.
@@ -49,6 +49,117 @@ pub struct ClusterHealth {
     /// omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_quorum: Option<bool>,
+}
+
+/// The response of `GET /api/v1/cluster` and `GET /api/v1/cluster/members`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterReport {
+    /// The members and the quorum.
+    #[serde(flatten)]
+    pub health: ClusterHealth,
+    /// Losses of redundancy. The leader reports on every master, and a follower only on itself.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<MasterProblem>,
+}
+
+impl ClusterReport {
+    /// From its fields.
+    pub fn new(health: ClusterHealth, problems: Vec<MasterProblem>) -> Self {
+        Self { health, problems }
+    }
+}
+
+/// A reason why the cluster tolerates fewer failures than it should.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct MasterProblem {
+    /// The master's id; for `too_few_voters`, the leader's.
+    pub id: u64,
+    /// The kind of problem.
+    pub code: MasterProblemCode,
+    /// What was observed.
+    pub cause: String,
+    /// What to do.
+    pub remedy: String,
+}
+
+impl MasterProblem {
+    /// With the code's remedy.
+    pub fn new(id: u64, code: MasterProblemCode, cause: String) -> Self {
+        let remedy = code.remedy().into();
+        Self {
+            id,
+            code,
+            cause,
+            remedy,
+        }
+    }
+}
+
+/// The kind of a master's problem.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum MasterProblemCode {
+    /// It does not respond to the leader.
+    MasterUnreachable,
+    /// Its disk completes no write.
+    MasterDiskStalled,
+    /// It has stopped applying the log, planning or serving.
+    MasterStuck,
+    /// It lacks log entries that it had acknowledged.
+    MasterLostEntries,
+    /// It responds, but its log does not advance.
+    MasterNotReplicating,
+    /// There are two voters, and both are needed.
+    TooFewVoters,
+    /// A code from a later release.
+    #[serde(other)]
+    Other,
+}
+
+impl MasterProblemCode {
+    /// As in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::MasterUnreachable => "master_unreachable",
+            Self::MasterDiskStalled => "master_disk_stalled",
+            Self::MasterStuck => "master_stuck",
+            Self::MasterLostEntries => "master_lost_entries",
+            Self::MasterNotReplicating => "master_not_replicating",
+            Self::TooFewVoters => "too_few_voters",
+            Self::Other => "other",
+        }
+    }
+
+    /// Whether the master is known to be faulty, and not just absent.
+    pub fn is_sickness(self) -> bool {
+        !matches!(self, Self::MasterUnreachable | Self::TooFewVoters)
+    }
+
+    /// What an operator should do.
+    pub fn remedy(self) -> &'static str {
+        match self {
+            Self::MasterUnreachable => "Read its log and start it, or check the network to its RPC port",
+            Self::MasterDiskStalled => {
+                "Check the disk of its data directory. It rejoins when writes succeed again. Otherwise run \
+                 `mooncakectl cluster replace ID NEW_RPC_ADDRESS`"
+            }
+            Self::MasterStuck => {
+                "Check its CPU and memory. If they are fine, kill it, start it again and report the bug"
+            }
+            Self::MasterLostEntries => {
+                "Its disk was rolled back or loses writes. Start a master with a new id and an empty data \
+                 directory, and run `mooncakectl cluster replace ID NEW_RPC_ADDRESS`"
+            }
+            Self::MasterNotReplicating => {
+                "Read its log, and check its disk and its link to the leader, including the MTU"
+            }
+            Self::TooFewVoters => "Add a third with `mooncakectl cluster add RPC_ADDRESS --promote`",
+            Self::Other => "Run `mooncakectl cluster status`",
+        }
+    }
 }
 
 /// One master.

@@ -1,0 +1,116 @@
+//! The leader asks every master for its health, and each follower asks the leader.
+
+use crate::consensus::{
+    Handle, Timers,
+    peers::Lane,
+    service::{Caller, Service},
+    wire,
+};
+use mooncake_proto::pb::raft::{HealthReport, HealthRequest, health_client::HealthClient, health_server};
+use mooncake_raft_store::{Node, NodeId};
+use openraft::async_runtime::watch::WatchReceiver as _;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+use tokio::{task::JoinHandle, time::timeout};
+use tonic::{Code, Request, Response, Status};
+
+const INTERVAL: Duration = Duration::from_millis(250);
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// A slower response shows a distant or overloaded master.
+const PROMPT: Duration = Duration::from_millis(Timers::DEFAULT.heartbeat_ms);
+
+pub(crate) async fn run(handle: Handle) {
+    let mut checks = BTreeMap::<NodeId, JoinHandle<()>>::new();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        checks.retain(|_, check| !check.is_finished());
+        let view = handle.inner.leadership.borrow().clone();
+        let membership = handle
+            .inner
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
+        for (&id, node) in membership
+            .nodes()
+            .filter(|(id, _)| **id != handle.identity().node_id)
+        {
+            if view.is_leader || view.leader.as_ref().is_some_and(|leader| leader.id == id) {
+                checks.entry(id).or_insert_with(|| {
+                    tokio::spawn(check(
+                        handle.clone(),
+                        view.term,
+                        id,
+                        node.clone(),
+                        !view.is_leader,
+                    ))
+                });
+            }
+        }
+    }
+}
+
+async fn check(handle: Handle, term: u64, id: NodeId, node: Node, is_leader: bool) {
+    let started = Instant::now();
+    let report = timeout(TIMEOUT, ask(&handle, term, id, &node))
+        .await
+        .ok()
+        .flatten();
+    let now = Instant::now();
+    let state = &mut *handle.health().0.lock();
+    // A leader that was replaced without responding was gone, not slow.
+    if is_leader && now - started > PROMPT && (report.is_some() || state.in_term(term).is_some()) {
+        state.slow = Some(now);
+    }
+    if let (Some(state), Some(report)) = (state.in_term(term), report) {
+        state.peers.entry(id).or_default().report = Some((report, now));
+    }
+}
+
+/// An older master counts as healthy if it responds.
+pub(crate) async fn ask(handle: &Handle, term: u64, id: NodeId, node: &Node) -> Option<HealthReport> {
+    let inner = &handle.inner;
+    let lost = handle.health().with_peer(term, id, |peer| peer.lost);
+    let request = HealthRequest {
+        route: Some(inner.peers.route(id, node)),
+        lost: lost.as_ref().map(wire::log_id_to_pb),
+        term,
+    };
+    let channel = inner
+        .peers
+        .channel(id, &inner.shared.rpc_address(id, node), Lane::Control);
+    match HealthClient::new(channel).check(request).await {
+        Ok(response) => Some(response.into_inner()),
+        Err(status) => (status.code() == Code::Unimplemented).then(HealthReport::default),
+    }
+}
+
+#[tonic::async_trait]
+impl health_server::Health for Service {
+    async fn check(&self, request: Request<HealthRequest>) -> Result<Response<HealthReport>, Status> {
+        Service::check(self, &request, request.get_ref().route.as_ref(), Caller::Any)?;
+        let (HealthRequest { lost, term, .. }, shared) = (request.into_inner(), &self.shared);
+        // In this order: only a later leader can have removed the entry, and its term is recorded first.
+        if let Some(lost) = lost.as_ref().map(wire::log_id_from_pb)
+            && shared.log_end.last() < Some(lost)
+            && self
+                .raft
+                .metrics()
+                .borrow_watched()
+                .current_term
+                .max(shared.newest_leader.borrow().0)
+                <= term
+        {
+            let id = shared.identity.node_id;
+            shared.dismissed.send_replace(Some(format!(
+                "master {id} has lost log entry {}, which it had acknowledged: its disk was rolled back or loses writes, \
+                 so it must not vote. Replace it with `mooncakectl cluster replace {id} NEW_RPC_ADDRESS`",
+                lost.index()
+            )));
+        }
+        Ok(Response::new(shared.health.0.lock().own))
+    }
+}

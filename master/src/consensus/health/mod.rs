@@ -1,0 +1,248 @@
+//! Health is progress: whether each master syncs, applies and plans, and what follows if it does not.
+//!
+//! Nothing here waits for the disk, the state's lock or Raft's main task, since any of them may be the part that is stuck.
+//! None of it affects safety: a leader resigns by sending nothing, which to Raft is a network failure.
+
+pub(super) mod exchange;
+mod rules;
+pub(super) mod watchdog;
+
+use super::{Handle, Member};
+use mooncake_proto::{
+    api::{ALIVE_WITHIN, MasterProblem, MasterProblemCode as Code},
+    pb::raft::HealthReport,
+};
+use mooncake_raft_store::{LogId, NodeId};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+/// An older report says nothing about now.
+const REPORT_TTL: Duration = Duration::from_millis(1500);
+
+/// Marks work that must finish soon, until every clone is dropped.
+pub(crate) type Busy = Arc<Instant>;
+
+#[derive(Default)]
+pub(crate) struct Health(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    own: HealthReport,
+    /// Oldest first.
+    work: Vec<Weak<Instant>>,
+    /// Each with its latest probe.
+    runtimes: Vec<(tokio::runtime::Handle, Weak<Instant>)>,
+    node_heard: Option<Instant>,
+    /// When a leader was last slow to respond.
+    slow: Option<Instant>,
+    /// The masters that are loading a snapshot, which shows no progress until it ends.
+    installs: Vec<(NodeId, Weak<()>)>,
+    /// When this master last led without a quorum's confirmation, and whether it does now.
+    doubted: Option<Instant>,
+    is_in_doubt: bool,
+    /// The term of the fields below, and when it was first seen.
+    term: Option<(u64, Instant)>,
+    silent_until: Option<Instant>,
+    peers: BTreeMap<NodeId, Peer>,
+}
+
+#[derive(Default)]
+struct Peer {
+    disk_id: String,
+    report: Option<(HealthReport, Instant)>,
+    acknowledged: Option<LogId>,
+    /// An acknowledged entry that it lacks.
+    lost: Option<LogId>,
+    snapshot_frames: u64,
+    replication: rules::Stall<(Option<LogId>, u64)>,
+    replication_stall_ms: u64,
+}
+
+impl State {
+    fn is_installing(&self, id: NodeId) -> bool {
+        self.installs
+            .iter()
+            .any(|(of, guard)| *of == id && guard.strong_count() > 0)
+    }
+
+    /// Forgets what belongs to an earlier term. `None` if `term` itself is over.
+    fn in_term(&mut self, term: u64) -> Option<&mut Self> {
+        if self.term.is_none_or(|(known, _)| known < term) {
+            (self.term, self.silent_until) = (Some((term, Instant::now())), None);
+            self.peers.clear();
+        }
+        (self.term?.0 == term).then_some(self)
+    }
+}
+
+impl Peer {
+    fn current_report(&self) -> Option<HealthReport> {
+        self.report
+            .filter(|(_, at)| at.elapsed() < REPORT_TTL)
+            .map(|(report, _)| report)
+    }
+
+    fn sickness(&self, id: NodeId) -> Option<MasterProblem> {
+        if let Some(lost) = self.lost {
+            let cause = format!(
+                "master {id} has lost log entry {}, which it had acknowledged",
+                lost.index()
+            );
+            return Some(MasterProblem::new(id, Code::MasterLostEntries, cause));
+        }
+        let ms = self.replication_stall_ms;
+        rules::sickness(id, &self.current_report()?).or_else(|| {
+            let cause = || {
+                format!(
+                    "master {id} responds, but has stored no new log entry for {} s",
+                    ms / 1000
+                )
+            };
+            (ms >= rules::STUCK_MS).then(|| MasterProblem::new(id, Code::MasterNotReplicating, cause()))
+        })
+    }
+}
+
+impl Health {
+    pub(crate) fn busy(&self) -> Busy {
+        let busy = Arc::new(Instant::now());
+        self.0.lock().work.push(Arc::downgrade(&busy));
+        busy
+    }
+
+    /// Counts this master as stuck while the runtime runs no new task.
+    pub(crate) fn watch_runtime(&self, runtime: tokio::runtime::Handle) {
+        self.0.lock().runtimes.push((runtime, Weak::new()));
+    }
+
+    pub(crate) fn heard_node(&self) {
+        self.0.lock().node_heard = Some(Instant::now());
+    }
+
+    /// Whether this master acts as the leader, but no quorum has confirmed that recently.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.0.lock().is_in_doubt
+    }
+
+    pub(crate) fn was_in_doubt_since(&self, since: Instant) -> bool {
+        self.0.lock().doubted >= Some(since)
+    }
+
+    pub(super) fn has_resigned(&self, term: u64) -> bool {
+        self.0
+            .lock()
+            .in_term(term)
+            .is_some_and(|state| state.silent_until.is_some_and(|until| Instant::now() < until))
+    }
+
+    /// Expects no progress of the master's log and state until the result is dropped.
+    pub(super) fn installing(&self, id: NodeId) -> Arc<()> {
+        let (guard, installs) = (Arc::new(()), &mut self.0.lock().installs);
+        installs.retain(|(_, guard)| guard.strong_count() > 0);
+        installs.push((id, Arc::downgrade(&guard)));
+        guard
+    }
+
+    /// What is wrong with this master, whose id is `me`.
+    pub(super) fn own_sickness(&self, me: NodeId) -> Option<MasterProblem> {
+        rules::sickness(me, &self.0.lock().own)
+    }
+
+    pub(super) fn has_lost_entries(&self, term: u64, id: NodeId) -> bool {
+        self.with_peer(term, id, |peer| peer.lost.is_some())
+    }
+
+    pub(super) fn is_sick(&self, id: NodeId) -> bool {
+        self.0
+            .lock()
+            .peers
+            .get(&id)
+            .is_some_and(|peer| peer.sickness(id).is_some())
+    }
+
+    /// Whether this leader has just responded to a check, and no leader has been slow within `period`.
+    pub(super) fn is_prompt(&self, term: u64, id: NodeId, period: Duration) -> bool {
+        let slow = self.0.lock().slow;
+        slow.is_none_or(|at| at.elapsed() > period)
+            && self.with_peer(term, id, |peer| peer.current_report().is_some())
+    }
+
+    /// The last entry that the follower has acknowledged in this term, with this disk.
+    pub(super) fn acknowledged(&self, term: u64, id: NodeId, disk_id: &str) -> Option<LogId> {
+        self.with_peer(term, id, |peer| {
+            if peer.disk_id != disk_id {
+                *peer = Peer {
+                    disk_id: disk_id.into(),
+                    ..Peer::default()
+                };
+            }
+            peer.acknowledged
+        })
+    }
+
+    pub(super) fn record_stored(&self, term: u64, id: NodeId, upto: Option<LogId>) {
+        self.with_peer(term, id, |peer| {
+            peer.acknowledged = peer.acknowledged.max(upto);
+            // It is back with the right disk.
+            peer.lost.take_if(|lost| Some(*lost) <= upto);
+        });
+    }
+
+    pub(super) fn record_lost(&self, term: u64, id: NodeId, entry: Option<LogId>) {
+        self.with_peer(term, id, |peer| peer.lost = entry);
+    }
+
+    pub(super) fn record_snapshot_frame(&self, term: u64, id: NodeId) {
+        self.with_peer(term, id, |peer| peer.snapshot_frames += 1);
+    }
+
+    fn with_peer<T: Default>(&self, term: u64, id: NodeId, access: impl FnOnce(&mut Peer) -> T) -> T {
+        let mut state = self.0.lock();
+        state
+            .in_term(term)
+            .map(|state| access(state.peers.entry(id).or_default()))
+            .unwrap_or_default()
+    }
+}
+
+impl Handle {
+    pub(crate) fn health(&self) -> &Health {
+        &self.inner.shared.health
+    }
+
+    /// What is wrong with this master.
+    pub(crate) fn sickness(&self) -> Option<MasterProblem> {
+        self.health().own_sickness(self.identity().node_id)
+    }
+
+    /// This master's sickness and, on the leader, every other loss of redundancy.
+    pub(crate) fn problems(&self) -> Vec<MasterProblem> {
+        let mut problems = Vec::from_iter(self.sickness());
+        if !self.inner.leadership.borrow().is_leader {
+            return problems;
+        }
+        let (me, members) = (self.identity().node_id, self.cluster().members);
+        let state = self.health().0.lock();
+        let of = |&Member { id, silent, .. }: &Member| {
+            state
+                .peers
+                .get(&id)
+                .and_then(|peer| peer.sickness(id))
+                .or_else(|| {
+                    let silent = silent.unwrap_or(state.term?.1.elapsed());
+                    let cause = format!("master {id} does not respond to the leader");
+                    (silent >= ALIVE_WITHIN).then(|| MasterProblem::new(id, Code::MasterUnreachable, cause))
+                })
+        };
+        problems.extend(members.iter().filter(|member| member.id != me).filter_map(of));
+        if members.iter().filter(|member| member.is_voter).count() == 2 {
+            let cause = "there are only two voters, so the failure of either stops the cluster";
+            problems.push(MasterProblem::new(me, Code::TooFewVoters, cause.into()));
+        }
+        problems
+    }
+}

@@ -1,0 +1,187 @@
+//! When a master is sick, and when a leader resigns.
+
+use mooncake_proto::{
+    api::{MasterProblem, MasterProblemCode as Code},
+    pb::raft::HealthReport,
+};
+use mooncake_raft_store::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The interval between samples.
+pub(super) const TICK_MS: u64 = 100;
+/// A leader with the default timers resigns after its disk or state machine has stalled for this long.
+pub(super) const RESIGN_MS: u64 = 2_000;
+/// No write can succeed through a master that takes this long.
+const SICK_MS: u64 = crate::consensus::PROPOSE_DEADLINE.as_millis() as u64;
+/// The limit for everything else. Longer stalls count as equally long.
+pub(super) const STUCK_MS: u64 = 10_000;
+/// A successor's stalls must be shorter than the leader's by this factor.
+const MARGIN: u64 = 4;
+/// A node sends heartbeats more often than the first. Without a session, it tries every master within the second.
+const NODE_SILENCE_MS: u64 = 3_000;
+const NODE_ROUND_MS: u64 = 8_000;
+
+/// Measures how long one piece of work has been pending. It counts samples, so a frozen process blames none of its parts.
+pub(super) struct Stall<T>(Option<T>, u64);
+
+impl<T> Default for Stall<T> {
+    fn default() -> Self {
+        Self(None, 0)
+    }
+}
+
+impl<T: PartialEq> Stall<T> {
+    /// `pending` identifies the work. Returns milliseconds.
+    pub fn sample(&mut self, pending: Option<T>) -> u64 {
+        let is_same = pending.is_some() && pending == self.0;
+        *self = Self(pending, if is_same { self.1 + TICK_MS } else { 0 });
+        self.1
+    }
+}
+
+/// The next `recent_stall_ms`. It fades so slowly that work which is slow everywhere cannot pass leadership in a circle.
+pub(super) fn fade(recent_ms: u64, stall_ms: u64) -> u64 {
+    recent_ms.saturating_sub(TICK_MS / 2).max(stall_ms).min(STUCK_MS)
+}
+
+/// The first part that has stalled beyond its limit: the problem, what it has not done, and for how long.
+fn stalled(report: &HealthReport, limit_ms: u64) -> Option<(Code, &'static str, u64)> {
+    let parts = [
+        (
+            Code::MasterDiskStalled,
+            "completed a write to its disk",
+            report.disk_stall_ms,
+            limit_ms,
+        ),
+        (
+            Code::MasterStuck,
+            "applied a committed log entry",
+            report.apply_stall_ms,
+            limit_ms,
+        ),
+        (
+            Code::MasterStuck,
+            "made progress in planning or serving",
+            report.work_stall_ms,
+            limit_ms.max(STUCK_MS),
+        ),
+    ];
+    parts
+        .into_iter()
+        .find_map(|(code, what, ms, limit_ms)| (ms >= limit_ms).then_some((code, what, ms)))
+}
+
+pub(super) fn sickness(id: NodeId, report: &HealthReport) -> Option<MasterProblem> {
+    let (code, what, ms) = stalled(report, SICK_MS)?;
+    Some(MasterProblem::new(
+        id,
+        code,
+        format!("master {id} has not {what} for {} s", ms / 1000),
+    ))
+}
+
+/// What a leader knows.
+pub(super) struct Standing<'a> {
+    pub own: HealthReport,
+    /// The current reports of the other voters that have their log.
+    pub others: BTreeMap<NodeId, HealthReport>,
+    /// Two sets while the membership changes.
+    pub voters: &'a [BTreeSet<NodeId>],
+}
+
+impl Standing<'_> {
+    /// Whether nodes reach another voter, and none reaches the leader.
+    pub fn is_bypassed(&self) -> bool {
+        let within = |report: &HealthReport, limit| report.node_silence_ms.is_some_and(|ms| ms < limit);
+        !within(&self.own, NODE_SILENCE_MS) && self.others.values().any(|other| within(other, NODE_ROUND_MS))
+    }
+
+    /// What the leader has failed to do, if a quorum that does much better can replace it without its vote.
+    pub fn reason_to_resign(&self, limit_ms: u64, bypassed_ms: u64) -> Option<(&'static str, u64)> {
+        let (what, ms) = match stalled(&self.own, limit_ms) {
+            Some((_, what, ms)) => (what, ms),
+            None if bypassed_ms >= limit_ms.max(STUCK_MS) => ("been reached by the nodes", bypassed_ms),
+            None => return None,
+        };
+        let is_better = |id: &&NodeId| {
+            self.others
+                .get(id)
+                .is_some_and(|other| other.recent_stall_ms <= ms.min(STUCK_MS) / MARGIN)
+        };
+        let has_quorum =
+            |voters: &BTreeSet<NodeId>| voters.iter().filter(is_better).count() > voters.len() / 2;
+        self.voters.iter().all(has_quorum).then_some((what, ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Of master 1, with the recent stalls of masters 2 and up.
+    fn standing<'a>(own: [u64; 3], others: &[u64], voters: &'a [BTreeSet<NodeId>]) -> Standing<'a> {
+        let [disk_stall_ms, apply_stall_ms, work_stall_ms] = own;
+        let report = |&recent_stall_ms| HealthReport {
+            recent_stall_ms,
+            ..Default::default()
+        };
+        Standing {
+            own: HealthReport {
+                disk_stall_ms,
+                apply_stall_ms,
+                work_stall_ms,
+                ..Default::default()
+            },
+            others: (2..).zip(others.iter().map(report)).collect(),
+            voters,
+        }
+    }
+
+    #[test]
+    fn a_leader_resigns_only_for_a_much_healthier_quorum() {
+        let (three, alone) = ([[1, 2, 3].into()], [[1].into()]);
+        let joint = [[1, 2, 3].into(), [1, 2, 3, 4].into()];
+        let former_leader = (0..STUCK_MS / TICK_MS).fold(fade(0, 60_000), |recent, _| fade(recent, 0));
+        for (own, others, voters, resigns) in [
+            ([1_900, 1_900, 9_900], &[0, 0][..], &three[..], false),
+            ([2_000, 0, 0], &[0, 500], &three, true),
+            ([0, 2_000, 0], &[0, 0], &three, true),
+            ([0, 0, 10_000], &[0, 0], &three, true),
+            ([2_000, 0, 0], &[1_000, 1_000], &three, false),
+            ([900_000, 0, 0], &[STUCK_MS, STUCK_MS], &three, false),
+            ([0, 0, 60_000], &[former_leader, 0], &three, false),
+            ([9_000, 0, 0], &[0], &three, false),
+            ([9_000, 0, 0], &[], &alone, false),
+            ([9_000, 0, 0], &[0, 0], &joint, false),
+            ([9_000, 0, 0], &[0, 0, 0], &joint, true),
+        ] {
+            let reason = standing(own, others, voters).reason_to_resign(RESIGN_MS, 0);
+            assert_eq!(reason.is_some(), resigns, "{own:?} {others:?} {voters:?}");
+        }
+    }
+
+    #[test]
+    fn a_leader_without_nodes_is_bypassed_only_if_another_voter_has_them() {
+        for (own, other, bypassed) in [
+            (None, None, false),
+            (Some(900), Some(0), false),
+            (None, Some(60_000), false),
+            (Some(5_000), Some(4_000), true),
+        ] {
+            let mut standing = standing([0; 3], &[0], &[]);
+            standing.own.node_silence_ms = own;
+            standing.others.get_mut(&2).unwrap().node_silence_ms = other;
+            assert_eq!(standing.is_bypassed(), bypassed, "{own:?} {other:?}");
+        }
+    }
+
+    #[test]
+    fn idleness_and_progress_are_no_stall() {
+        let mut stall = Stall::default();
+        let samples = [None, None, Some(1), Some(1), Some(1), Some(2), None];
+        assert_eq!(
+            samples.map(|pending| stall.sample(pending) / TICK_MS),
+            [0, 0, 0, 1, 2, 0, 0]
+        );
+    }
+}

@@ -1,0 +1,192 @@
+//! Samples this master's progress, and has it resign if the others would lead better.
+
+use super::{
+    State,
+    rules::{self, RESIGN_MS, Stall, Standing, TICK_MS},
+};
+use crate::consensus::{Handle, QUORUM_WITHIN};
+use mooncake_proto::{api::MasterProblem, pb::raft::HealthReport};
+use mooncake_raft_store::TypeConfig;
+use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver as _};
+use std::{
+    fs::File,
+    io,
+    os::unix::fs::FileExt,
+    path::PathBuf,
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+use tokio::{sync::watch, time::sleep};
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for electing a successor, beyond four election timeouts. Without one, the leader resumes.
+const SUCCESSION: Duration = Duration::from_secs(3);
+/// It then leads for at least this long.
+const RESIGN_AGAIN_AFTER: Duration = Duration::from_secs(30);
+
+pub(crate) async fn run(handle: Handle, data_dir: PathBuf) {
+    let (probing, probe) = watch::channel(None);
+    tokio::spawn(probe_disk(data_dir, probing));
+    let (mut watchdog, mut logged) = (Watchdog::default(), Vec::new());
+    loop {
+        sleep(Duration::from_millis(TICK_MS)).await;
+        let probe = *probe.borrow();
+        watchdog.tick(&handle, probe);
+        log_changes(&mut logged, handle.problems());
+    }
+}
+
+/// Syncs an unnamed file again and again, because an idle log says nothing about its disk. `pending` is the start of the
+/// first attempt since the last success.
+async fn probe_disk(dir: PathBuf, pending: watch::Sender<Option<Instant>>) {
+    let mut open: Option<File> = None;
+    loop {
+        let since = *pending.borrow();
+        pending.send_replace(since.or(Some(Instant::now())));
+        let (dir, file) = (dir.clone(), open.take());
+        let synced = tokio::task::spawn_blocking(move || {
+            let file = file.map_or_else(|| tempfile::tempfile_in(dir), Ok)?;
+            file.write_all_at(&rand::random::<[u8; 8]>(), 0)?;
+            file.sync_data().map(|()| file)
+        });
+        match synced.await.map_err(io::Error::other).flatten() {
+            Ok(file) => {
+                open = Some(file);
+                pending.send_replace(None);
+            }
+            Err(error) if since.is_none() => tracing::warn!(%error, "cannot write to the data directory"),
+            Err(_) => {}
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+}
+
+#[derive(Default)]
+struct Watchdog {
+    log: Stall<Instant>,
+    probe: Stall<Instant>,
+    apply: Stall<u64>,
+    work: Stall<Instant>,
+    bypassed: Stall<u64>,
+}
+
+impl Watchdog {
+    fn tick(&mut self, handle: &Handle, probe: Option<Instant>) {
+        let inner = &handle.inner;
+        let metrics = inner.raft.metrics().borrow_watched().clone();
+        let leadership = inner.leadership.borrow().clone();
+        let (silence, applied) = (handle.quorum_silence(), handle.applied().index());
+        let is_behind = metrics.local_committed.is_some_and(|id| id.index() > applied);
+        let disk_stall_ms = self
+            .log
+            .sample(inner.shared.log_end.writing_since())
+            .max(self.probe.sample(probe));
+
+        let state = &mut *handle.health().0.lock();
+        let apply_stall_ms = self
+            .apply
+            .sample((is_behind && !state.is_installing(metrics.id)).then_some(applied));
+        let work_stall_ms = self.work.sample(oldest_work(state));
+        state.own = HealthReport {
+            disk_stall_ms,
+            apply_stall_ms,
+            work_stall_ms,
+            recent_stall_ms: rules::fade(
+                state.own.recent_stall_ms,
+                disk_stall_ms.max(apply_stall_ms).max(work_stall_ms),
+            ),
+            node_silence_ms: state.node_heard.map(|at| at.elapsed().as_millis() as u64),
+        };
+        let limit = QUORUM_WITHIN.max(inner.election_timeout);
+        state.is_in_doubt = leadership.is_serving && silence.is_none_or(|silence| silence > limit);
+        if state.is_in_doubt {
+            state.doubted = Some(Instant::now());
+        }
+        if let Some(state) = state.in_term(metrics.current_term)
+            && leadership.is_leader
+        {
+            sample_followers(state, &metrics);
+            self.judge(state, &metrics, inner.election_timeout);
+        }
+    }
+
+    fn judge(&mut self, state: &mut State, metrics: &RaftMetrics<TypeConfig>, election_timeout: Duration) {
+        let membership = metrics.membership_config.membership();
+        let report = |id| {
+            let peer = state.peers.get(&id).filter(|peer| peer.lost.is_none())?;
+            Some((id, peer.current_report()?))
+        };
+        let standing = Standing {
+            own: state.own,
+            others: membership.voter_ids().filter_map(report).collect(),
+            voters: membership.get_joint_config(),
+        };
+        let bypassed_ms = self
+            .bypassed
+            .sample(standing.is_bypassed().then_some(metrics.current_term));
+        // Never sooner than a frozen leader would be replaced.
+        let limit_ms = RESIGN_MS.max(2 * election_timeout.as_millis() as u64);
+        if state
+            .silent_until
+            .is_none_or(|until| until.elapsed() > RESIGN_AGAIN_AFTER)
+            && let Some((what, ms)) = standing.reason_to_resign(limit_ms, bypassed_ms)
+        {
+            tracing::warn!(
+                term = metrics.current_term,
+                "giving up leadership: this master has not {what} for {ms} ms"
+            );
+            state.silent_until = Some(Instant::now() + 4 * election_timeout + SUCCESSION);
+        }
+    }
+}
+
+/// Also gives each runtime a task, unless it still has the last one.
+fn oldest_work(state: &mut State) -> Option<Instant> {
+    for (runtime, probe) in state
+        .runtimes
+        .iter_mut()
+        .filter(|(_, probe)| probe.strong_count() == 0)
+    {
+        let busy = Arc::new(Instant::now());
+        *probe = Arc::downgrade(&busy);
+        state.work.push(probe.clone());
+        runtime.spawn(async move { drop(busy) });
+    }
+    state.work.retain(|work| work.strong_count() > 0);
+    state.work.iter().find_map(Weak::upgrade).map(|since| *since)
+}
+
+fn sample_followers(state: &mut State, metrics: &RaftMetrics<TypeConfig>) {
+    state
+        .peers
+        .retain(|id, _| metrics.membership_config.get_node(id).is_some());
+    for (id, matched) in metrics.replication.iter().flatten() {
+        let is_installing = state.is_installing(*id);
+        let Some(peer) = state.peers.get_mut(id) else {
+            continue;
+        };
+        let is_due = !is_installing
+            && peer.current_report().is_some()
+            && matched.map(|id| id.index()) < metrics.last_log_index;
+        peer.replication_stall_ms = peer
+            .replication
+            .sample(is_due.then_some((*matched, peer.snapshot_frames)));
+    }
+}
+
+fn log_changes(logged: &mut Vec<MasterProblem>, problems: Vec<MasterProblem>) {
+    for problem in problems.iter().filter(|problem| problem.code.is_sickness()) {
+        if !logged
+            .iter()
+            .any(|known| (known.id, known.code) == (problem.id, problem.code))
+        {
+            tracing::warn!(
+                code = problem.code.as_str(),
+                "{}. {}",
+                problem.cause,
+                problem.remedy
+            );
+        }
+    }
+    *logged = problems;
+}

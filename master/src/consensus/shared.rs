@@ -1,0 +1,81 @@
+//! What the Raft service, the network and the handle share.
+
+use super::{Identity, health::Health};
+use crate::{clock::Clock, config::MemberAddress};
+use mooncake_proto::pb::raft as pb;
+use mooncake_raft_store::{LogEnd, Node, NodeId};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+use tokio::sync::watch;
+
+pub(crate) struct Shared {
+    pub(crate) identity: Identity,
+    /// Where this master is reached, as its own flags say.
+    pub(crate) address: MemberAddress,
+    /// What `--initial-cluster` says, for comparison at bootstrap.
+    pub(crate) initial_cluster: Vec<pb::Node>,
+    /// Ready to be a member of a new cluster: started with `--bootstrap` on an empty disk.
+    pub(crate) bootstrapping: watch::Sender<bool>,
+    /// Who called this master, while it knew no cluster yet, by another disk than it has.
+    pub(crate) taken_for: watch::Sender<Option<TakenFor>>,
+    /// When the leader was last heard of. Held for one assignment.
+    pub(crate) leader_heard: Mutex<Option<Instant>>,
+    /// When a quorum last acknowledged a leader, as far as this master knows.
+    pub(crate) quorum_seen: Mutex<Option<Instant>>,
+    /// Where each member is currently reached; see [`super::addresses`].
+    pub(crate) addresses: watch::Sender<BTreeMap<NodeId, Node>>,
+    /// The end of this master's log.
+    pub(crate) log_end: LogEnd,
+    /// Cluster time.
+    pub(crate) clock: Clock,
+    pub(crate) health: Health,
+    /// The term and id of the latest leader that has called. Raft itself learns them only through its disk.
+    pub(crate) newest_leader: watch::Sender<(u64, NodeId)>,
+    /// Why this data directory must never be used again.
+    pub(crate) dismissed: watch::Sender<Option<String>>,
+    /// This process has created a cluster with itself as the only member.
+    pub(crate) bootstrapped_alone: bool,
+}
+
+/// A leader's word that its cluster knows this master's id with a disk that is not the one here.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct TakenFor {
+    /// The disk that it knows.
+    pub(crate) disk_id: String,
+    /// Who says so.
+    pub(crate) by: u64,
+    /// By which disk.
+    pub(crate) by_disk: String,
+}
+
+impl Shared {
+    /// The current RPC address of the member that was stored as `node`.
+    pub(crate) fn rpc_address(&self, id: NodeId, node: &Node) -> String {
+        self.addresses
+            .borrow()
+            .get(&id)
+            .unwrap_or(node)
+            .rpc_address
+            .clone()
+    }
+
+    /// Records that a quorum acknowledged a leader `ago`.
+    pub(crate) fn saw_quorum(&self, ago: Duration) {
+        let mut seen = self.quorum_seen.lock();
+        *seen = (*seen).max(Instant::now().checked_sub(ago));
+    }
+
+    /// Time since a quorum last acknowledged a leader.
+    pub(crate) fn since_quorum(&self) -> Option<Duration> {
+        self.quorum_seen.lock().map(|at| at.elapsed())
+    }
+
+    /// The leader (or, if that is this master, its quorum) was heard of at `at`.
+    pub(crate) fn heard_leader(&self, at: Instant) {
+        let mut heard = self.leader_heard.lock();
+        *heard = (*heard).max(Some(at));
+    }
+}
