@@ -1,11 +1,13 @@
-//! The leader's policy for this node: tokens, pins and names. It is stored, so that it also applies without a master.
+//! The leader's policy for this node: masters, tokens, pins and names. It is stored, so that it also applies without a master.
 
 use crate::store::{
     Store,
     durable::{self, ANY_POINTS, Kind},
 };
 use axum::http::{HeaderMap, header::AUTHORIZATION};
-use mooncake_proto::{api::bearer_hash, digest::Digest, names, pb::session as pb, scope::Scope};
+use mooncake_proto::{
+    api::bearer_hash, digest::Digest, names, pb::session as pb, scope::Scope, wire::session as wire,
+};
 use prost::Message;
 use std::{
     fs::{DirBuilder, File},
@@ -44,7 +46,7 @@ impl Caller {
 #[derive(Clone, Default)]
 pub(crate) struct Policy {
     /// `None` until one has been loaded or received.
-    current: watch::Sender<Option<Arc<pb::Policy>>>,
+    current: watch::Sender<Option<Arc<wire::Policy>>>,
     require_token: bool,
     /// The stored policy could not be read. It may have required tokens.
     unreadable: bool,
@@ -55,7 +57,7 @@ impl Policy {
     pub(crate) fn load(root: &Path, require_token: bool) -> Self {
         let read = || -> anyhow::Result<_> {
             let bytes = durable::read(&root.join(PRIVATE_DIR).join(FILE), KIND)?;
-            Ok(bytes.map(|bytes| pb::Policy::decode(&*bytes)).transpose()?)
+            Ok(bytes.map(|bytes| wire::Policy::decode(&*bytes)).transpose()?)
         };
         let stored = read().inspect_err(|error| {
             tracing::warn!(%error, "cannot read the stored policy. Requests for models are refused until a leader sends it again");
@@ -67,24 +69,43 @@ impl Policy {
         }
     }
 
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Arc<pb::Policy>>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Arc<wire::Policy>>> {
         self.current.subscribe()
     }
 
-    pub(crate) fn current(&self) -> Option<Arc<pb::Policy>> {
+    pub(crate) fn current(&self) -> Option<Arc<wire::Policy>> {
         self.current.borrow().clone()
     }
 
     /// Takes effect immediately. Never waits for the disk.
-    pub(crate) fn replace(&self, mut policy: pb::Policy, store: &Store) {
+    pub(crate) fn replace(&self, mut policy: wire::Policy, store: &Store) {
         if let Some(earlier) = self.current().filter(|_| policy.has_names) {
             let artifacts = store.artifacts();
             let models = artifacts.iter().filter(|a| a.is_published()).map(|a| a.model());
             names::keep_forgotten(&mut policy.repositories, &earlier.repositories, models);
         }
+        if let Some(earlier) = self.current() {
+            inherit(&mut policy, &earlier);
+            if policy.inherited_pins.len() > earlier.inherited_pins.len() {
+                tracing::warn!(pins = ?policy.inherited_pins, "the new masters do not know these pins. Their links stay. Create the pins again, or delete ROOT/pins/NAME");
+            }
+        }
         if self.current().as_deref() != Some(&policy) {
             self.current.send_replace(Some(Arc::new(policy)));
         }
+    }
+
+    /// The masters' addresses, unless they were learned under other `--masters`: the node may have been moved to
+    /// another cluster.
+    pub(crate) fn masters(&self, configured: &[String]) -> Vec<String> {
+        let policy = self
+            .current()
+            .filter(|policy| policy.configured_masters == configured);
+        policy
+            .iter()
+            .flat_map(|policy| &policy.masters)
+            .map(|master| master.rpc_address.clone())
+            .collect()
     }
 
     /// Whether some token may see only some models.
@@ -157,7 +178,27 @@ impl Policy {
     }
 }
 
-fn save(root: &Path, policy: &pb::Policy) -> anyhow::Result<()> {
+/// Masters that share no disk with the earlier ones may never have known a pin, so its absence is no deletion.
+fn inherit(policy: &mut wire::Policy, earlier: &wire::Policy) {
+    // From an older leader.
+    if policy.masters.is_empty() {
+        policy.masters.clone_from(&earlier.masters);
+        policy.configured_masters.clone_from(&earlier.configured_masters);
+    }
+    let remains = |old: &pb::Master| policy.masters.iter().any(|new| new.disk_id == old.disk_id);
+    let is_rebuilt = !earlier.masters.is_empty() && !earlier.masters.iter().any(remains);
+    let orphans = earlier.pins.iter().filter(|_| is_rebuilt).map(|pin| &pin.name);
+    let is_unknown = |name: &&String| !policy.pins.iter().any(|pin| pin.name == **name);
+    policy.inherited_pins = earlier
+        .inherited_pins
+        .iter()
+        .chain(orphans)
+        .filter(is_unknown)
+        .cloned()
+        .collect();
+}
+
+fn save(root: &Path, policy: &wire::Policy) -> anyhow::Result<()> {
     let dir = root.join(PRIVATE_DIR);
     if !dir.exists() {
         DirBuilder::new().mode(0o700).create(&dir)?;
@@ -169,4 +210,41 @@ fn save(root: &Path, policy: &pb::Policy) -> anyhow::Result<()> {
         File::create(dir.join(FILE))?.sync_all()?;
     }
     Ok(written?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_masters_that_knew_a_pin_can_delete_it() {
+        let mut earlier = wire::Policy::default();
+        // One letter for each disk or pin.
+        for (disks, pins, inherited) in [
+            ("", "pqrs", ""),
+            ("ab", "pqr", ""),
+            ("bc", "pq", ""),
+            ("", "pq", ""),
+            ("x", "", "pq"),
+            ("xy", "p", "q"),
+            ("xy", "", "q"),
+        ] {
+            let master = |disk: char| pb::Master {
+                disk_id: disk.into(),
+                ..Default::default()
+            };
+            let pin = |name: char| pb::PinLink {
+                name: name.into(),
+                ..Default::default()
+            };
+            let mut policy = wire::Policy {
+                masters: disks.chars().map(master).collect(),
+                pins: pins.chars().map(pin).collect(),
+                ..Default::default()
+            };
+            inherit(&mut policy, &earlier);
+            assert_eq!(policy.inherited_pins.concat(), inherited, "{disks} {pins}");
+            earlier = policy;
+        }
+    }
 }

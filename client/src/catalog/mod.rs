@@ -26,7 +26,7 @@ use mooncake_proto::{
     catalog::{self, MAIN, Version},
     ids::ModelRef,
     names::{self, Entry, NodeCatalog},
-    pb::session as pb,
+    wire::session as wire,
 };
 use parking_lot::Mutex;
 use signed_links::SignedLinks;
@@ -73,7 +73,7 @@ struct State {
     /// The store's change counter at the last update.
     store_changes: u64,
     /// The policy at the last update.
-    policy: Option<Arc<pb::Policy>>,
+    policy: Option<Arc<wire::Policy>>,
     hub_cache: hub_cache::HubCache,
     deleting: Vec<ModelRef>,
     /// The revision that each pull asked for, oldest first.

@@ -3,7 +3,7 @@
 use super::{links, signed_links::SignedLinks};
 use crate::store::{Artifact, Store};
 use anyhow::Context;
-use mooncake_proto::{ids::ModelRef, names::Entry, pb::session as pb};
+use mooncake_proto::{ids::ModelRef, names::Entry, pb::session as pb, wire::session as wire};
 use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 
 const DIR: &str = "pins";
@@ -18,7 +18,7 @@ pub(crate) fn is_reserved(model: &ModelRef) -> bool {
 /// Updates the links and records them in `versions`. Without a policy, only dangling links are removed.
 pub(super) fn update(
     store: &Store,
-    policy: Option<&pb::Policy>,
+    policy: Option<&wire::Policy>,
     signed: Option<&SignedLinks>,
     versions: &mut [Entry],
 ) -> Vec<anyhow::Error> {
@@ -34,7 +34,7 @@ pub(super) fn update(
     for name in names.into_iter().filter(|name| links::is_plain(name)) {
         let path = dir.join(&name).join(LINK);
         let pin = pins.iter().find(|pin| pin.name == name);
-        let deleted = policy.is_some() && pin.is_none();
+        let deleted = pin.is_none() && policy.is_some_and(|policy| !policy.inherited_pins.contains(&name));
         let wanted = pin.and_then(|pin| {
             let (copy, version) = staged(store, pin, versions)?;
             let is_linked = target(&path, versions).is_some_and(|at| versions[at].path == version.path);

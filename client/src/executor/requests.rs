@@ -48,6 +48,12 @@ impl Executor {
         self.shared.private_detail(failure)
     }
 
+    /// Returns a function that says whether a requested check has read anything since its last call.
+    pub(crate) fn watch_checks(&self) -> impl FnMut() -> bool + use<> {
+        let mut progress = self.shared.check_progress.subscribe();
+        move || progress.borrow_and_update().has_changed()
+    }
+
     async fn check(&self, check: pb::Check) -> Result<(), TaskFailure> {
         let (depth, slots) = match check.reread {
             true => (Depth::Full, &self.shared.rereads),

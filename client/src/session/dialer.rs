@@ -135,6 +135,15 @@ impl Dialer {
         }
     }
 
+    /// Adds addresses to those of the last welcome.
+    pub(super) fn learn(&mut self, masters: Vec<String>) {
+        for address in masters {
+            if !self.learned.contains(&address) && self.learned.len() < MAX_LEARNED {
+                self.learned.push(address);
+            }
+        }
+    }
+
     /// Somebody took us.
     pub fn registered(&mut self, address: &str, masters: &[String]) {
         self.learned = masters

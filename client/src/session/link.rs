@@ -63,6 +63,8 @@ const FRAME_SLACK_BYTES: usize = 64 << 10;
 
 /// What does not change between connections.
 pub(super) struct Fixed {
+    /// As configured.
+    pub(super) masters: Vec<String>,
     pub(super) hello: Arc<HelloConfig>,
     /// The registration, but for what is true at the moment.
     pub(super) register: pb::Register,
@@ -261,7 +263,8 @@ pub(super) async fn run(
                         .answered(beat.answers, std::time::Instant::now());
                 }
             }
-            Some(MasterBody::Policy(policy)) => {
+            Some(MasterBody::Policy(mut policy)) => {
+                policy.configured_masters.clone_from(&fixed.masters);
                 fixed.leader.policy.replace(policy, &fixed.facts.store);
                 fixed.leader.pulls.attach(requests.out.clone());
             }
@@ -421,7 +424,7 @@ fn node_frame(body: NodeBody) -> wire::NodeFrame {
 }
 
 impl Fixed {
-    async fn register_now(&self) -> Option<pb::Register> {
+    async fn register_now(&self) -> Option<wire::Register> {
         let (store, free, capacity) = (
             self.facts.store.clone(),
             self.free_bytes.clone(),
@@ -438,12 +441,13 @@ impl Fixed {
         let store = self.facts.store.clone();
         let fence = ask(&self.fence_turn, FACTS_TIMEOUT, move || store.highest_fence());
         let (_, highest_fence) = tokio::join!(space, fence);
-        Some(pb::Register {
+        Some(wire::Register {
+            reports_progress: true,
             capacity_bytes: self.capacity_bytes.load(Ordering::Relaxed),
             free_bytes: self.free_bytes.load(Ordering::Relaxed),
             highest_fence: Some(highest_fence?.into()),
             transports: self.facts.transports.clone().now().names,
-            ..self.register.clone()
+            ..mooncake_proto::wire::convert(&self.register)
         })
     }
 }

@@ -115,6 +115,7 @@ impl Session {
         let (ended_tx, ended) = oneshot::channel();
         let round_trips = RoundTrips::default();
         let fixed = Fixed {
+            masters: config.masters,
             hello: config.hello,
             round_trips: round_trips.clone(),
             register: config.register,
@@ -136,7 +137,7 @@ impl Session {
         std::thread::Builder::new()
             .name("session".into())
             .spawn(move || {
-                runtime.block_on(run(&fixed, config.masters, &status_tx));
+                runtime.block_on(run(&fixed, &status_tx));
                 // A name look-up that hangs must not hold up the process's end.
                 runtime.shutdown_background();
                 drop(ended_tx);
@@ -171,11 +172,12 @@ impl Session {
     }
 }
 
-async fn run(fixed: &Fixed, masters: Vec<String>, status: &watch::Sender<Status>) {
-    let mut dialer = Dialer::new(masters, rand::random::<u32>() as usize);
+async fn run(fixed: &Fixed, status: &watch::Sender<Status>) {
+    let mut dialer = Dialer::new(fixed.masters.clone(), rand::random::<u32>() as usize);
     let mut blobs = Blobs::default();
     let mut log = Log::new(fixed.register.node_id.clone());
     loop {
+        dialer.learn(fixed.leader.policy.masters(&fixed.masters));
         let (address, pause) = dialer.next(rand::random());
         tokio::select! {
             () = fixed.stop.cancelled() => return,

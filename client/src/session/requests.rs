@@ -8,9 +8,11 @@ use mooncake_proto::{
     pb::session as pb,
     wire::session::{self as wire, node_frame::Body},
 };
-use std::collections::HashMap;
+use std::{collections::HashMap, time::Duration};
 use tokio::{runtime::Handle, sync::mpsc};
 use tokio_util::task::AbortOnDropHandle;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Requests {
     executor: Executor,
@@ -56,7 +58,12 @@ impl Requests {
         }
         let (executor, out) = (self.executor.clone(), self.out.clone());
         let task = self.runtime.spawn(async move {
-            let mut rest = match executor.handle(body).await {
+            let is_check = matches!(body, Some(pb::request::Body::Check(_)));
+            let result = tokio::select! {
+                result = executor.handle(body) => result,
+                () = report_progress(&executor, id, &out), if is_check => return,
+            };
+            let mut rest = match result {
                 Ok(data) => Bytes::from(data),
                 Err(failure) => return drop(out.send(failed(&executor, id, &failure)).await),
             };
@@ -75,6 +82,22 @@ impl Requests {
             }
         });
         self.running.insert(id, AbortOnDropHandle::new(task));
+    }
+}
+
+/// Tells the leader that checks advance, which includes those that this one is queued behind. Ends with the session.
+async fn report_progress(executor: &Executor, id: u64, out: &mpsc::Sender<Body>) {
+    let mut has_advanced = executor.watch_checks();
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        let response = wire::Response {
+            id,
+            more: true,
+            ..Default::default()
+        };
+        if has_advanced() && out.send(Body::Response(response)).await.is_err() {
+            return;
+        }
     }
 }
 

@@ -1,7 +1,10 @@
 //! Request and response calls from the leader to a node, carried by the node's session.
+//!
+//! A call fails if the node sends nothing for it within its timeout, even if the session's heartbeats continue.
 
 use super::convert::bounded;
 use mooncake_proto::{
+    LISTING_TIMEOUT,
     failure::Code,
     manifest::MAX_BODY_BYTES,
     pb::session as pb,
@@ -9,9 +12,21 @@ use mooncake_proto::{
 };
 use mooncake_state::Cause;
 use parking_lot::Mutex;
-use std::collections::HashMap;
-use tokio::sync::{mpsc, oneshot};
+use std::{collections::HashMap, time::Duration};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{Instant, timeout_at},
+};
 use tokio_util::sync::CancellationToken;
+
+/// For requests that read little or nothing from the disk.
+const QUICK_TIMEOUT: Duration = Duration::from_secs(30);
+/// A node fails a request itself after ten minutes without progress, and its error says more.
+const DISK_TIMEOUT: Duration = Duration::from_secs(660);
+/// For a whole check by an older node, which reports no progress.
+const UNREPORTED_CHECK_TIMEOUT: Duration = Duration::from_secs(86_400);
+/// Several of a node's progress reports.
+const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a call produced no data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,6 +66,7 @@ pub(crate) struct Calls {
     /// Weak, so that a call does not keep the stream open.
     frames: mpsc::WeakSender<Body>,
     supported: bool,
+    check_timeout: Duration,
     /// Canceled when the session ends.
     pub(crate) closed: CancellationToken,
     pending: Mutex<Pending>,
@@ -59,8 +75,8 @@ pub(crate) struct Calls {
 #[derive(Default)]
 struct Pending {
     last_id: u64,
-    /// The data received so far, and the caller.
-    calls: HashMap<u64, (Vec<u8>, oneshot::Sender<CallResult>)>,
+    /// The data received so far, when the last of it came, and the caller.
+    calls: HashMap<u64, (Vec<u8>, Instant, oneshot::Sender<CallResult>)>,
 }
 
 /// Tells the node to stop if the caller gives up.
@@ -79,10 +95,16 @@ impl Drop for CancelOnDrop<'_> {
 }
 
 impl Calls {
-    pub(crate) fn new(frames: &mpsc::Sender<Body>, supported: bool) -> Self {
+    /// `no_progress` is `--no-progress-s`.
+    pub(crate) fn new(frames: &mpsc::Sender<Body>, node: &wire::Register, no_progress: Duration) -> Self {
         Self {
             frames: frames.downgrade(),
-            supported,
+            supported: node.serves_requests,
+            check_timeout: match node.reports_progress {
+                false => UNREPORTED_CHECK_TIMEOUT,
+                true if no_progress.is_zero() => DISK_TIMEOUT,
+                true => no_progress.clamp(MIN_CHECK_TIMEOUT, DISK_TIMEOUT),
+            },
             closed: CancellationToken::new(),
             pending: Mutex::default(),
         }
@@ -92,11 +114,19 @@ impl Calls {
         if !self.supported {
             return Err(CallError::Unsupported);
         }
+        let limit = match body {
+            pb::request::Body::Check(_) => self.check_timeout,
+            pb::request::Body::Purge(_) => DISK_TIMEOUT,
+            pb::request::Body::List(_) => LISTING_TIMEOUT + QUICK_TIMEOUT,
+            _ => QUICK_TIMEOUT,
+        };
         let (caller, response) = oneshot::channel();
         let id = {
             let pending = &mut *self.pending.lock();
             pending.last_id += 1;
-            pending.calls.insert(pending.last_id, (Vec::new(), caller));
+            pending
+                .calls
+                .insert(pending.last_id, (Vec::new(), Instant::now(), caller));
             pending.last_id
         };
         let _cancel = CancelOnDrop(self, id);
@@ -105,8 +135,25 @@ impl Calls {
             self.frames.upgrade()?.send(request).await.ok()?;
             response.await.ok()
         };
-        let result = self.closed.run_until_cancelled(exchange).await;
-        result.flatten().unwrap_or(Err(CallError::Disconnected))
+        let mut exchange = std::pin::pin!(self.closed.run_until_cancelled(exchange));
+        loop {
+            let heard = self
+                .pending
+                .lock()
+                .calls
+                .get(&id)
+                .map_or_else(Instant::now, |call| call.1);
+            if heard.elapsed() >= limit {
+                let message = format!(
+                    "no response or progress for {} s. Check its disk and mounts",
+                    limit.as_secs()
+                );
+                return Err(CallError::failed(Code::Timeout, message));
+            }
+            if let Ok(result) = timeout_at(heard + limit, &mut exchange).await {
+                return result.flatten().unwrap_or(Err(CallError::Disconnected));
+            }
+        }
     }
 
     /// Sends a frame that has no response, unless the session has ended.
@@ -118,7 +165,7 @@ impl Calls {
 
     pub(crate) fn receive(&self, response: wire::Response) {
         let calls = &mut self.pending.lock().calls;
-        let Some((mut data, caller)) = calls.remove(&response.id) else {
+        let Some((mut data, _, caller)) = calls.remove(&response.id) else {
             return;
         };
         data.extend_from_slice(&response.data);
@@ -132,11 +179,52 @@ impl Calls {
                 format!("the listing exceeds {MAX_BODY_BYTES} bytes. Select fewer files"),
             )),
             None if response.more => {
-                calls.insert(response.id, (data, caller));
+                calls.insert(response.id, (data, Instant::now(), caller));
                 return;
             }
             None => Ok(data),
         };
         let _ = caller.send(result);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pb::request::Body as Request;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_lasts_only_as_long_as_it_makes_progress() {
+        let (frames, mut sent) = mpsc::channel(2);
+        let node = wire::Register {
+            serves_requests: true,
+            reports_progress: true,
+            ..Default::default()
+        };
+        let calls = Calls::new(&frames, &node, Duration::from_secs(60));
+        let requests = [
+            (Request::Check(Default::default()), 100, 100 * 50 + 60),
+            (Request::Access(String::new()), 0, 30),
+            (Request::Inspect(Default::default()), 0, 30),
+            (Request::Purge(Default::default()), 0, 660),
+        ];
+        for (id, (request, reports, seconds)) in (1..).zip(requests) {
+            let started = Instant::now();
+            let (result, ()) = tokio::join!(calls.call(request), async {
+                for _ in 0..reports {
+                    tokio::time::sleep(Duration::from_secs(50)).await;
+                    calls.receive(wire::Response {
+                        id,
+                        more: true,
+                        ..Default::default()
+                    });
+                }
+            });
+            assert!(result.unwrap_err().is(Code::Timeout));
+            assert_eq!(started.elapsed().as_secs(), seconds);
+            sent.try_recv().unwrap();
+            let body = Some(Request::Cancel(true));
+            assert_eq!(sent.try_recv(), Ok(Body::Request(pb::Request { id, body })));
+        }
     }
 }

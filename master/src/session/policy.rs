@@ -1,4 +1,4 @@
-//! Sends each node the tokens, and the pins and names that apply to it.
+//! Sends each node the masters, the tokens, and the pins and names that apply to it.
 
 use super::names::{NodeNames, RecentNames};
 use crate::{context::MasterContext, threads::thread_time};
@@ -8,7 +8,7 @@ use mooncake_proto::{
     ids::NodeId,
     mesh::hash_id,
     pb::session as pb,
-    wire::session::master_frame::Body,
+    wire::session::{self as wire, master_frame::Body},
 };
 use mooncake_state::{PinContent, Role, State};
 use prost::Message;
@@ -39,11 +39,13 @@ const FRAME_OVERHEAD_BYTES: usize = 64;
 /// leadership.
 pub(crate) async fn announce_policy(ctx: &MasterContext) {
     let mut applied = ctx.consensus.applied();
-    let mut announced: Option<State> = None;
+    let (mut announced, mut membership) = (None::<State>, None);
     loop {
         let (started, state) = (Instant::now(), ctx.consensus.state().state);
         let version = |state: &State| (state.policy_revision(), state.cluster_version());
-        match announced.filter(|earlier| version(earlier) == version(&state)) {
+        let current = ctx.consensus.membership_at();
+        let has_same_masters = std::mem::replace(&mut membership, current) == current;
+        match announced.filter(|earlier| has_same_masters && version(earlier) == version(&state)) {
             Some(earlier) => {
                 let mut nodes = state.renamed_nodes(&earlier);
                 nodes.extend(state.relabeled_nodes(&earlier));
@@ -93,6 +95,13 @@ pub(super) async fn push(
         };
         let cpu_before = thread_time();
         let mut policy = policy(&state, &node, &fallbacks, has_keys);
+        let masters = ctx.consensus.cluster().members.into_iter();
+        policy.masters = masters
+            .map(|member| pb::Master {
+                rpc_address: member.rpc_address,
+                disk_id: member.disk_id,
+            })
+            .collect();
         policy.tokens_required = !admin_tokens.is_empty();
         (policy.tokens, policy.limited_tokens) = grants(&state, &admin_tokens, ctx.now_ms());
         let digests = (Algorithm::Blake3.digest(&policy.encode_to_vec()), names.digest);
@@ -152,12 +161,12 @@ fn policy(
     node: &NodeId,
     fallbacks: &BTreeMap<String, PinContent>,
     has_keys: bool,
-) -> pb::Policy {
+) -> wire::Policy {
     let labels = state.node(node).map(|node| &node.about.labels);
     let pins = state
         .pins()
         .filter(|(_, pin)| labels.is_some_and(|labels| pin.selects(node, labels)));
-    pb::Policy {
+    wire::Policy {
         rack: labels
             .and_then(|labels| labels.get("rack"))
             .cloned()
@@ -177,7 +186,7 @@ fn policy(
                 }
             })
             .collect(),
-        ..pb::Policy::default()
+        ..wire::Policy::default()
     }
 }
 

@@ -1,12 +1,14 @@
 //! One session, from its first frame to its last.
 
+mod registration;
+
 use super::{names::RecentNames, orders::OrderSender, policy};
 use crate::{
-    consensus::{Leadership, ProposeError},
+    consensus::Leadership,
     context::MasterContext,
     intake::pull::{self, Listings},
-    leader::{Calls, Claim, Violation, convert},
-    plan::{Order, Space},
+    leader::{Calls, Violation, convert},
+    plan::Order,
 };
 use futures_util::{
     FutureExt, Stream, StreamExt,
@@ -14,18 +16,16 @@ use futures_util::{
 };
 use mooncake_proto::{
     MAX_PULLS, MAX_SESSION_FRAME_BYTES,
-    api::NodeStatus,
     failure::Code,
     hello::{HelloStream, PeerInfo, Purpose},
     ids::NodeId,
     pb::session as pb,
     wire::session::{self as wire, master_frame, node_frame, node_session_server as server},
 };
-use mooncake_state::{Command, Fence, NodeAbout, Reply};
+use registration::NoSession;
 use std::{
     collections::VecDeque,
     io,
-    num::NonZeroU32,
     pin::{Pin, pin},
     sync::Arc,
     time::{Duration, Instant},
@@ -55,10 +55,6 @@ const MAX_BACKLOG: usize = 16;
 const SILENCE_CHECKS: u32 = 4;
 /// A check that comes this late says that this process stood still, not the node.
 const OWN_STALL: Duration = Duration::from_secs(1);
-/// How long a client may wait for a node id whose former owner may still come back.
-const TAKE_OVER_WAIT: Duration = Duration::from_secs(10);
-/// How often it looks.
-const TAKE_OVER_CHECK: Duration = Duration::from_millis(100);
 
 /// Serves the sessions that come in until `cancel`.
 pub async fn serve<S>(
@@ -154,16 +150,6 @@ struct Opening {
     names: Arc<Mutex<RecentNames>>,
 }
 
-/// Why a client does not get a session.
-enum NoSession {
-    Redirect,
-    Refused(&'static str, String),
-}
-
-fn refused(code: &'static str, message: impl Into<String>) -> NoSession {
-    NoSession::Refused(code, message.into())
-}
-
 impl Opening {
     async fn run(mut self) {
         self.ctx.consensus.health().heard_node();
@@ -179,6 +165,8 @@ impl Opening {
             }
             _ => return,
         };
+        let calls = Arc::new(Calls::new(&self.frames, &register, self.ctx.options.no_progress));
+        let register: pb::Register = mooncake_proto::wire::convert(&register);
         let (node, about) = match convert::register(&register) {
             Ok(checked) => checked,
             Err(why) => return self.refuse("invalid_register", &why).await,
@@ -198,7 +186,7 @@ impl Opening {
                     number,
                     incarnation,
                     leadership,
-                    calls: Arc::new(Calls::new(&self.frames, register.serves_requests)),
+                    calls,
                 };
                 self.serve(session, order_queue).await;
             }
@@ -228,174 +216,6 @@ impl Opening {
             .frames
             .send(Body::Redirect(pb::Redirect { leader_address }))
             .await;
-    }
-
-    /// Claims the node id and gets the registration committed.
-    async fn register(
-        &self,
-        node: &NodeId,
-        register: &pb::Register,
-        about: NodeAbout,
-        orders: mpsc::Sender<Order>,
-    ) -> Result<(u64, Leadership, u64), NoSession> {
-        let leadership = self.ctx.consensus.leadership().borrow().clone();
-        if !leadership.is_serving {
-            return Err(NoSession::Redirect);
-        }
-        self.check_epoch(node, register)?;
-        self.ctx.begin(leadership.term);
-        let give_up = Instant::now() + TAKE_OVER_WAIT;
-        let taken = || {
-            refused(
-                "node_id_taken",
-                format!(
-                    "another live client has the node id {node} (with another data folder, or a clone of this one): give each client its own --node-id, \
-                 or stop the other one"
-                ),
-            )
-        };
-        let instance = format!(
-            "{} {} {}",
-            register.store_id, register.data_address, register.process_id
-        );
-        let number = loop {
-            // A former owner with another disk or address may only be late: it is waited for until it is suspected.
-            let late = self.ctx.consensus.state().node(node).is_some_and(|known| {
-                (known.store_id != register.store_id || known.about.data_address != about.data_address)
-                    && known.status == NodeStatus::Up
-            });
-            if !late {
-                let mut facts = self.ctx.sessions.facts_mut();
-                match facts.claim(
-                    leadership.term,
-                    node,
-                    &instance,
-                    orders.clone(),
-                    self.cancel.clone(),
-                ) {
-                    Claim::Granted { number } => break number,
-                    Claim::Taken => return Err(taken()),
-                    Claim::NotLeader => return Err(NoSession::Redirect),
-                }
-            }
-            if self.ctx.sessions.facts().is_connected(node) || Instant::now() >= give_up {
-                return Err(taken());
-            }
-            tokio::select! {
-                () = tokio::time::sleep(TAKE_OVER_CHECK) => {}
-                () = self.cancel.cancelled() => return Err(NoSession::Redirect),
-            }
-        };
-        let space = Space {
-            capacity_bytes: about.capacity_bytes,
-            free_bytes: about.free_bytes,
-            measured_ms: self.ctx.now_ms(),
-        };
-        let committed = self.commit(node, &register.store_id, about).await;
-        let mut facts = self.ctx.sessions.facts_mut();
-        let incarnation = match committed {
-            Ok(incarnation) => incarnation,
-            Err(why) => {
-                facts.release(node, number);
-                return Err(why);
-            }
-        };
-        if !facts.open(node, number, incarnation, space, self.ctx.now_ms()) {
-            return Err(NoSession::Redirect);
-        }
-        facts.limit_transfers(node, NonZeroU32::new(register.max_transfers));
-        if let Some(session) = facts.observed.sessions.get_mut(node) {
-            session.reclaims_space = register.serves_requests;
-            session.compresses = register.compresses;
-            session.requires_signatures = register.requires_signatures;
-            (session.obeys_scopes, session.upload_limit) = (register.obeys_scopes, register.upload_limit);
-        }
-        let heard = (Instant::now(), self.ctx.now_ms());
-        let named = facts.holdings(node, number, register.holdings.clone(), false, heard);
-        if let Err(Violation(why)) = named {
-            facts.lost(node, number, Instant::now());
-            return Err(refused("invalid_register", why));
-        }
-        Ok((number, leadership, incarnation))
-    }
-
-    /// A node that listened to masters of a later epoch than the log knows: these here are left over from before a
-    /// restore or a recovery, and must not lead it.
-    fn check_epoch(&self, node: &NodeId, register: &pb::Register) -> Result<(), NoSession> {
-        let highest: Fence = register.highest_fence.unwrap_or_default().into();
-        let epoch = self.ctx.consensus.state().recovery_epoch();
-        if highest.recovery_epoch <= epoch {
-            return Ok(());
-        }
-        Err(refused(
-            "old_recovery_epoch",
-            format!(
-                "node {node} belongs to the recovery epoch {}, this master's cluster has {epoch}: it is left over from before \
-                 a restore or a recovery. Stop these masters and delete their data folders; or, if they are the right \
-                 ones, restore them with --recovery-epoch above {} (and --force-epoch, if that is far from the time)",
-                highest.recovery_epoch, highest.recovery_epoch
-            ),
-        ))
-    }
-
-    /// The incarnation under which the node is registered in the log.
-    async fn commit(&self, node: &NodeId, store_id: &str, about: NodeAbout) -> Result<u64, NoSession> {
-        let known = {
-            let state = self.ctx.consensus.state();
-            state.node(node).map(|n| {
-                let same_about = NodeAbout {
-                    free_bytes: 0,
-                    labels: state.configured_labels(node).cloned().unwrap_or_default(),
-                    ..n.about.clone()
-                } == NodeAbout {
-                    free_bytes: 0,
-                    ..about.clone()
-                };
-                (
-                    n.incarnation,
-                    n.store_id == store_id && n.status == NodeStatus::Up && same_about,
-                )
-            })
-        };
-        let left = self.ctx.sessions.facts().has_left(node);
-        if let Some((incarnation, true)) = known
-            && !left
-        {
-            // Nothing to write, but this master must really lead.
-            return match self.ctx.consensus.read_index().await {
-                Ok(_) => Ok(incarnation),
-                Err(_) => Err(NoSession::Redirect),
-            };
-        }
-        let command = Command::RegisterNode {
-            node: node.clone(),
-            store_id: store_id.to_owned(),
-            expected_incarnation: known.map_or(0, |(incarnation, _)| incarnation),
-            about,
-            now_ms: self.ctx.now_ms(),
-        };
-        match self.ctx.consensus.propose(&command).await {
-            Ok(proposed) => match proposed.reply {
-                Reply::Registered { incarnation } => Ok(incarnation),
-                Reply::NodeIdTaken { .. } => Err(refused(
-                    "node_id_taken",
-                    format!("another client registered as {node} at the same time"),
-                )),
-                other => Err(refused(
-                    "not_registered",
-                    format!("the state machine answered {other:?}"),
-                )),
-            },
-            Err(ProposeError::TooLarge { bytes }) => Err(refused(
-                "invalid_register",
-                format!("what the node says of itself has {bytes} bytes: too much"),
-            )),
-            // It comes back, here or to the next leader; registering twice is harmless.
-            Err(error) => {
-                tracing::debug!(%node, %error, "a registration was not committed");
-                Err(NoSession::Redirect)
-            }
-        }
     }
 
     async fn serve(mut self, session: Session, order_queue: mpsc::Receiver<Order>) {

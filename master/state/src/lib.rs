@@ -47,7 +47,9 @@ pub use command::*;
 pub use lifecycle::{DeleteScope, Deletion, JobOptions, LIFECYCLE_CLUSTER_VERSION, Operation, Tombstone};
 pub use metadata::{METADATA_CLUSTER_VERSION, MetadataChange};
 pub use names::{HubFacts, NameChange, Naming, RefName};
-pub use placement::{JobIntent, PLACEMENT_CLUSTER_VERSION, PlacementChange, Provenance, Purpose};
+pub use placement::{
+    JobIntent, PLACEMENT_CLUSTER_VERSION, PlacementChange, Provenance, Purpose, REBUILD_CLUSTER_VERSION,
+};
 pub use policy::{
     MAX_PINS, MAX_TOKENS, POLICY_CLUSTER_VERSION, Pin, PinContent, PinJob, PinSettings, PinVersion,
     PolicyChange, Role, Token,

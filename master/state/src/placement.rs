@@ -54,7 +54,12 @@ pub enum PlacementChange {
     },
     /// Records a damaged or conflicting copy that has no placement, so that it can be listed and removed.
     RecordUnusableCopy { report: ReportId, reason: String },
+    /// Makes every later fencing token exceed `floor`, which a node has obeyed under other masters.
+    RaiseAttempts { floor: u64 },
 }
+
+/// The cluster version that introduces [`PlacementChange::RaiseAttempts`].
+pub const REBUILD_CLUSTER_VERSION: u32 = 9;
 
 /// Why a job exists and how its nodes were chosen. Kept until the job is pruned.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,6 +153,7 @@ impl PlacementChange {
             | Self::ForgetModel { .. }
             | Self::AdoptModel { .. }
             | Self::RecordUnusableCopy { .. } => PLACEMENT_CLUSTER_VERSION,
+            Self::RaiseAttempts { .. } => REBUILD_CLUSTER_VERSION,
         }
     }
 
@@ -159,11 +165,19 @@ impl PlacementChange {
             Self::ForgetModel { .. } => "forget_model",
             Self::AdoptModel { .. } => "adopt_model",
             Self::RecordUnusableCopy { .. } => "record_unusable_copy",
+            Self::RaiseAttempts { .. } => "raise_attempts",
         }
     }
 }
 
 impl State {
+    /// The next fencing token of every model, known or not, is above this.
+    pub fn attempt_floor(&self) -> u64 {
+        self.artifacts()
+            .map(|(_, artifact)| artifact.attempts)
+            .fold(self.data.floor_attempt, u64::min)
+    }
+
     /// Whether the cluster version allows [`PlacementChange`]s.
     pub fn has_placement(&self) -> bool {
         self.cluster_version() >= PLACEMENT_CLUSTER_VERSION

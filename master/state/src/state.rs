@@ -3,7 +3,7 @@
 use crate::{
     access::Access,
     bytes::{Shared, map},
-    causes::{CAUSES_CLUSTER_VERSION, Causes},
+    causes::Causes,
     lifecycle::Lifecycle,
     metadata::Metadata,
     names::Names,
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = CAUSES_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = crate::REBUILD_CLUSTER_VERSION;
 
 /// The replicated state. Its maps are persistent ones: cloning it takes the same short time however large it is, and what
 /// is changed while a clone lives is copied then, a few records at a time (of a model version all its placements). So neither

@@ -7,6 +7,7 @@ mod causes;
 mod metadata;
 mod placement;
 mod policy;
+mod rebuild;
 
 use mooncake_proto::{
     api::{NodeStatus, Warning},
@@ -100,6 +101,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         .chain(metadata::commands())
         .chain(access::commands())
         .chain(causes::commands())
+        .chain(rebuild::commands())
         .collect()
 }
 

@@ -82,7 +82,7 @@ pub async fn open(master: &str, hello_id: &str, register: pb::Register) -> Resul
     let (frames, queue) = mpsc::channel(64);
     frames
         .send(wire::NodeFrame {
-            body: Some(Up::Register(register)),
+            body: Some(Up::Register(mooncake_proto::wire::convert(&register))),
         })
         .await?;
     let opened = tokio::time::timeout(PATIENCE, client.open(ReceiverStream::new(queue)));

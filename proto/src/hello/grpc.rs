@@ -3,8 +3,10 @@
 use super::{HANDSHAKE_TIMEOUT, HelloConfig, PeerInfo, Purpose, admit, open};
 use hyper_util::rt::TokioIo;
 use mooncake_tls::Stream;
+use rand::seq::SliceRandom;
 use std::{
     io,
+    net::SocketAddr,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -14,6 +16,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{TcpListener, TcpStream},
     sync::{Semaphore, mpsc},
+    task::JoinSet,
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint, server::Connected};
@@ -24,6 +27,8 @@ const MAX_HANDSHAKES: usize = 256;
 const ACCEPT_QUEUE: usize = 64;
 /// How long to wait for a TCP connection inside a cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long one address of a name is tried alone, as in RFC 8305.
+const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 /// HTTP/2 pings find a peer that vanished without a reset.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// After a ping without an answer.
@@ -116,14 +121,42 @@ where
         .connect_with_connector_lazy(tower::service_fn(move |_| {
             let (target, config) = (target.clone(), config.clone());
             async move {
-                let dial = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&*target));
-                let socket = dial
-                    .await
-                    .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-                let (stream, _) = open(socket, &config, purpose).await?;
+                let mut addresses = Vec::from_iter(tokio::net::lookup_host(&*target).await?);
+                // One name can stand for all masters, and one that responds may still be of no use.
+                addresses.shuffle(&mut rand::rng());
+                let stream = dial(addresses, config, purpose).await?;
                 Ok::<_, io::Error>(TokioIo::new(wrap(stream)?))
             }
         }))
+}
+
+/// Connects to the first address that completes the handshake. A frozen process still accepts TCP connections.
+async fn dial(
+    mut addresses: Vec<SocketAddr>,
+    config: Arc<HelloConfig>,
+    purpose: Purpose,
+) -> io::Result<Stream> {
+    let (mut attempts, mut errors) = (JoinSet::new(), Vec::new());
+    loop {
+        if let Some(address) = addresses.pop() {
+            let config = config.clone();
+            attempts.spawn(async move {
+                let socket = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
+                io::Result::Ok(open(socket, &config, purpose).await?.0)
+            });
+        }
+        match tokio::time::timeout(NEXT_ADDRESS_AFTER, attempts.join_next()).await {
+            Ok(Some(attempt)) => match attempt? {
+                Ok(stream) => return Ok(stream),
+                Err(error) => errors.push(error),
+            },
+            Ok(None) => break,
+            Err(_) => {}
+        }
+    }
+    // A failed handshake says more than a closed port.
+    let error = errors.into_iter().max_by_key(|error| error.get_ref().is_some());
+    Err(error.unwrap_or_else(|| io::Error::other("the name has no address")))
 }
 
 /// Accepts connections and yields those whose hello held. Handshakes run concurrently, at most 256; what

@@ -63,6 +63,7 @@ impl Apply<'_> {
                 manifest,
                 seal,
             } => self.adopt_model(model, node, *manifest, seal)?,
+            PlacementChange::RaiseAttempts { floor } => self.raise_attempts(*floor),
             PlacementChange::RecordUnusableCopy { report, reason } => {
                 self.record_unusable_copy(report, reason)?
             }

@@ -1,10 +1,25 @@
-//! Starts a recovery epoch, after a restore or the loss of a quorum.
+//! Raises fencing tokens above those of earlier masters, after a restore, a recovery or a rebuild.
 
 use super::{Apply, stale};
 use crate::{Fence, Reply, TaskKind};
 use mooncake_proto::{api::PlacementState, ids::ModelRef};
 
+/// No cluster counts this far. It keeps one faulty node from using up the tokens, or JSON's exact integers.
+const MAX_ATTEMPT_FLOOR: u64 = 1 << 48;
+
 impl Apply<'_> {
+    pub(super) fn raise_attempts(&mut self, floor: u64) {
+        let (data, floor) = (&mut self.state.data, floor.min(MAX_ATTEMPT_FLOOR));
+        data.floor_attempt = data.floor_attempt.max(floor);
+        let lower = data
+            .artifacts
+            .iter()
+            .filter(|(_, artifact)| artifact.attempts < floor);
+        for model in Vec::from_iter(lower.map(|(model, _)| model.clone())) {
+            self.artifact_mut(&model).attempts = floor;
+        }
+    }
+
     /// Running attempts get fences of the new epoch: nodes may have obeyed higher ones of the old epoch that the
     /// restored log does not know.
     pub(super) fn raise_recovery_epoch(&mut self, epoch: u64) -> Reply {

@@ -1,0 +1,239 @@
+//! Decides whether a node gets a session, and records it.
+
+use super::Opening;
+use crate::{
+    consensus::{Leadership, ProposeError},
+    leader::{Claim, Violation},
+    plan::{Order, Space},
+};
+use mooncake_proto::{api::NodeStatus, ids::NodeId, pb::session as pb};
+use mooncake_state::{Command, Fence, NodeAbout, PlacementChange, REBUILD_CLUSTER_VERSION, Reply};
+use std::{
+    num::NonZeroU32,
+    time::{Duration, Instant},
+};
+use tokio::sync::mpsc;
+
+/// How long a client may wait for a node id whose former owner may still come back.
+const TAKE_OVER_WAIT: Duration = Duration::from_secs(10);
+/// How often it looks.
+const TAKE_OVER_CHECK: Duration = Duration::from_millis(100);
+/// How long a new cluster may take to raise its version from 1.
+const VERSION_WAIT: Duration = Duration::from_secs(3);
+
+/// Why a client does not get a session.
+pub(super) enum NoSession {
+    Redirect,
+    Refused(&'static str, String),
+}
+
+fn refused(code: &'static str, message: impl Into<String>) -> NoSession {
+    NoSession::Refused(code, message.into())
+}
+
+impl Opening {
+    /// Claims the node id and gets the registration committed.
+    pub(super) async fn register(
+        &self,
+        node: &NodeId,
+        register: &pb::Register,
+        about: NodeAbout,
+        orders: mpsc::Sender<Order>,
+    ) -> Result<(u64, Leadership, u64), NoSession> {
+        let leadership = self.ctx.consensus.leadership().borrow().clone();
+        if !leadership.is_serving {
+            return Err(NoSession::Redirect);
+        }
+        self.check_epoch(node, register)?;
+        self.outrank_earlier_masters(node, register).await?;
+        self.ctx.begin(leadership.term);
+        let give_up = Instant::now() + TAKE_OVER_WAIT;
+        let taken = || {
+            refused(
+                "node_id_taken",
+                format!(
+                    "another live client has the node id {node} (with another data folder, or a clone of this one): give each client its own --node-id, \
+                 or stop the other one"
+                ),
+            )
+        };
+        let instance = format!(
+            "{} {} {}",
+            register.store_id, register.data_address, register.process_id
+        );
+        let number = loop {
+            // A former owner with another disk or address may only be late: it is waited for until it is suspected.
+            let late = self.ctx.consensus.state().node(node).is_some_and(|known| {
+                (known.store_id != register.store_id || known.about.data_address != about.data_address)
+                    && known.status == NodeStatus::Up
+            });
+            if !late {
+                let mut facts = self.ctx.sessions.facts_mut();
+                match facts.claim(
+                    leadership.term,
+                    node,
+                    &instance,
+                    orders.clone(),
+                    self.cancel.clone(),
+                ) {
+                    Claim::Granted { number } => break number,
+                    Claim::Taken => return Err(taken()),
+                    Claim::NotLeader => return Err(NoSession::Redirect),
+                }
+            }
+            if self.ctx.sessions.facts().is_connected(node) || Instant::now() >= give_up {
+                return Err(taken());
+            }
+            tokio::select! {
+                () = tokio::time::sleep(TAKE_OVER_CHECK) => {}
+                () = self.cancel.cancelled() => return Err(NoSession::Redirect),
+            }
+        };
+        let space = Space {
+            capacity_bytes: about.capacity_bytes,
+            free_bytes: about.free_bytes,
+            measured_ms: self.ctx.now_ms(),
+        };
+        let committed = self.commit(node, &register.store_id, about).await;
+        let mut facts = self.ctx.sessions.facts_mut();
+        let incarnation = match committed {
+            Ok(incarnation) => incarnation,
+            Err(why) => {
+                facts.release(node, number);
+                return Err(why);
+            }
+        };
+        if !facts.open(node, number, incarnation, space, self.ctx.now_ms()) {
+            return Err(NoSession::Redirect);
+        }
+        facts.limit_transfers(node, NonZeroU32::new(register.max_transfers));
+        if let Some(session) = facts.observed.sessions.get_mut(node) {
+            session.reclaims_space = register.serves_requests;
+            session.compresses = register.compresses;
+            session.requires_signatures = register.requires_signatures;
+            (session.obeys_scopes, session.upload_limit) = (register.obeys_scopes, register.upload_limit);
+        }
+        let heard = (Instant::now(), self.ctx.now_ms());
+        let named = facts.holdings(node, number, register.holdings.clone(), false, heard);
+        if let Err(Violation(why)) = named {
+            facts.lost(node, number, Instant::now());
+            return Err(refused("invalid_register", why));
+        }
+        Ok((number, leadership, incarnation))
+    }
+
+    /// A node that listened to masters of a later epoch than the log knows: these here are left over from before a
+    /// restore or a recovery, and must not lead it.
+    fn check_epoch(&self, node: &NodeId, register: &pb::Register) -> Result<(), NoSession> {
+        let highest: Fence = register.highest_fence.unwrap_or_default().into();
+        let epoch = self.ctx.consensus.state().recovery_epoch();
+        if highest.recovery_epoch <= epoch {
+            return Ok(());
+        }
+        Err(refused(
+            "old_recovery_epoch",
+            format!(
+                "node {node} belongs to the recovery epoch {}, this master's cluster has {epoch}: it is left over from before \
+                 a restore or a recovery. Stop these masters and delete their data folders; or, if they are the right \
+                 ones, restore or recover them with --recovery-epoch above {} (and --force-epoch, if that is far from the time)",
+                highest.recovery_epoch, highest.recovery_epoch
+            ),
+        ))
+    }
+
+    /// An unknown node may have obeyed the masters of a lost cluster, and would refuse lower fencing tokens than theirs.
+    async fn outrank_earlier_masters(&self, node: &NodeId, register: &pb::Register) -> Result<(), NoSession> {
+        let (consensus, highest) = (&self.ctx.consensus, register.highest_fence.unwrap_or_default());
+        let state = consensus.state();
+        let is_known = state
+            .node(node)
+            .is_some_and(|known| known.store_id == register.store_id);
+        if is_known
+            || highest.recovery_epoch != state.recovery_epoch()
+            || highest.attempt <= state.attempt_floor()
+        {
+            return Ok(());
+        }
+        let mut applied = consensus.applied();
+        let raised = async { while consensus.state().cluster_version() == 1 && applied.changed().await {} };
+        if tokio::time::timeout(VERSION_WAIT, raised).await.is_err() {
+            return Err(refused(
+                "not_registered",
+                "this new cluster takes over the nodes of another only once all its masters respond. Start or remove the missing ones",
+            ));
+        }
+        // It is being upgraded, and has merely forgotten the node.
+        if consensus.state().cluster_version() < REBUILD_CLUSTER_VERSION {
+            return Ok(());
+        }
+        let command = PlacementChange::RaiseAttempts {
+            floor: highest.attempt,
+        }
+        .at(self.ctx.now_ms());
+        consensus
+            .propose(&command)
+            .await
+            .map(drop)
+            .map_err(|_| NoSession::Redirect)
+    }
+
+    /// The incarnation under which the node is registered in the log.
+    async fn commit(&self, node: &NodeId, store_id: &str, about: NodeAbout) -> Result<u64, NoSession> {
+        let known = {
+            let state = self.ctx.consensus.state();
+            state.node(node).map(|n| {
+                let same_about = NodeAbout {
+                    free_bytes: 0,
+                    labels: state.configured_labels(node).cloned().unwrap_or_default(),
+                    ..n.about.clone()
+                } == NodeAbout {
+                    free_bytes: 0,
+                    ..about.clone()
+                };
+                (
+                    n.incarnation,
+                    n.store_id == store_id && n.status == NodeStatus::Up && same_about,
+                )
+            })
+        };
+        let left = self.ctx.sessions.facts().has_left(node);
+        if let Some((incarnation, true)) = known
+            && !left
+        {
+            // Nothing to write, but this master must really lead.
+            return match self.ctx.consensus.read_index().await {
+                Ok(_) => Ok(incarnation),
+                Err(_) => Err(NoSession::Redirect),
+            };
+        }
+        let command = Command::RegisterNode {
+            node: node.clone(),
+            store_id: store_id.to_owned(),
+            expected_incarnation: known.map_or(0, |(incarnation, _)| incarnation),
+            about,
+            now_ms: self.ctx.now_ms(),
+        };
+        match self.ctx.consensus.propose(&command).await {
+            Ok(proposed) => match proposed.reply {
+                Reply::Registered { incarnation } => Ok(incarnation),
+                Reply::NodeIdTaken { .. } => Err(refused(
+                    "node_id_taken",
+                    format!("another client registered as {node} at the same time"),
+                )),
+                other => Err(refused(
+                    "not_registered",
+                    format!("the state machine answered {other:?}"),
+                )),
+            },
+            Err(ProposeError::TooLarge { bytes }) => Err(refused(
+                "invalid_register",
+                format!("what the node says of itself has {bytes} bytes: too much"),
+            )),
+            // It comes back, here or to the next leader; registering twice is harmless.
+            Err(error) => {
+                tracing::debug!(%node, %error, "a registration was not committed");
+                Err(NoSession::Redirect)
+            }
+        }
+    }
+}

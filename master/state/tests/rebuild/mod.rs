@@ -1,0 +1,27 @@
+//! Fencing tokens in a cluster that takes over the nodes of a lost one.
+
+use super::{
+    placement::{apply, upgraded},
+    *,
+};
+
+pub fn commands() -> [(&'static str, Command); 1] {
+    [(
+        "21_raise_attempts",
+        PlacementChange::RaiseAttempts { floor: 700 }.at(0),
+    )]
+}
+
+#[test]
+fn attempts_only_rise_and_need_their_cluster_version() {
+    let (mut state, version) = (upgraded(), REBUILD_CLUSTER_VERSION);
+    let raise = |floor| PlacementChange::RaiseAttempts { floor }.at(0);
+    assert_eq!(apply(&mut state, raise(700)), Reply::Gated { required: version });
+    apply(&mut state, Command::SetClusterVersion { version, now_ms: 0 });
+    for (floor, expected) in [(700, 700), (5, 700), (u64::MAX, 1 << 48)] {
+        assert_eq!(apply(&mut state, raise(floor)), Reply::Done);
+        state = State::decode_snapshot(&state.encode_snapshot()).unwrap();
+        assert_eq!(state.attempt_floor(), expected);
+        assert_eq!(state.artifact(&model()).unwrap().attempts, expected);
+    }
+}
