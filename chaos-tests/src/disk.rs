@@ -1,4 +1,4 @@
-//! Disks that fail: ext4 on a loop device of its own, which loses power or runs full.
+//! Disks that fail: ext4 on a loop device of its own, which loses power, hangs or runs full.
 //!
 //! Needs root, `mount` and `mkfs.ext4`. Guaranteed: after [`shut_down`] nothing that was not synced before reaches
 //! the image. Not covered: a device that lies about its own cache, torn sectors.
@@ -24,6 +24,19 @@ pub fn shut_down(mount: &Path) -> Result<()> {
         let request = rustix::ioctl::Setter::<FS_IOC_SHUTDOWN, u32>::new(NO_LOG_FLUSH);
         rustix::ioctl::ioctl(&folder, request)
             .with_context(|| format!("cannot shut the filesystem at {} down", mount.display()))
+    }
+}
+
+/// Does nothing to a filesystem that is not frozen.
+pub(crate) fn thaw(mount: &Path) {
+    let _ = command("fsfreeze", &["--unfreeze", &mount.to_string_lossy()], "");
+}
+
+struct Frozen(PathBuf);
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        thaw(&self.0);
     }
 }
 
@@ -64,6 +77,12 @@ impl Disk {
     /// See [`shut_down`]. Processes that use it get I/O errors until they are ended.
     pub fn lose_power(&self) -> Result<()> {
         shut_down(&self.mount)
+    }
+
+    /// Every write blocks until the result is dropped. A process that is blocked cannot even be killed.
+    pub fn freeze(&self) -> Result<Box<dyn Send>> {
+        command("fsfreeze", &["--freeze", &self.mount.to_string_lossy()], "")?;
+        Ok(Box::new(Frozen(self.mount.clone())))
     }
 
     /// Unmounts and mounts it, as a restart of the machine does. No process may use it.

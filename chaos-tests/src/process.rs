@@ -1,7 +1,10 @@
 //! One process of the product (or of the testbed), which can be killed, frozen and started again.
 
+mod log_pipe;
+
 use crate::testbed::Namespace;
 use anyhow::{Context, Result, ensure};
+use log_pipe::LogPipe;
 use rustix::process::Signal;
 use std::{
     fs::File,
@@ -25,6 +28,8 @@ pub struct Process {
     env: Vec<(String, String)>,
     namespace: Option<Namespace>,
     log: PathBuf,
+    is_piped: bool,
+    pipe: Option<LogPipe>,
     child: Option<Child>,
 }
 
@@ -38,6 +43,8 @@ impl Process {
             env: Vec::new(),
             namespace: None,
             log: dir.join(format!("{name}.log")),
+            is_piped: false,
+            pipe: None,
             child: None,
         }
     }
@@ -46,6 +53,7 @@ impl Process {
     /// and arguments.
     pub fn successor(&self, dir: &Path, name: &str, args: Vec<String>) -> Self {
         let mut process = Self::new(dir, name, self.program.clone(), args);
+        process.is_piped = self.is_piped;
         process.env.clone_from(&self.env);
         process.in_namespace(self.namespace.clone())
     }
@@ -75,6 +83,21 @@ impl Process {
         }
     }
 
+    /// It logs through a pipe from its next start on, which enables [`Process::block_log`].
+    pub fn pipe_log(&mut self) {
+        self.is_piped = true;
+    }
+
+    /// Its writes to standard error block until the result is dropped.
+    pub fn block_log(&self) -> Result<Box<dyn Send>> {
+        Ok(Box::new(
+            self.pipe
+                .as_ref()
+                .context("call pipe_log before the start")?
+                .block()?,
+        ))
+    }
+
     /// What it runs from its next start on, as in an upgrade.
     pub fn set_program(&mut self, program: PathBuf) {
         self.program = program;
@@ -94,6 +117,11 @@ impl Process {
     pub fn start_with(&mut self, more: &[String]) -> Result<()> {
         ensure!(self.child.is_none(), "{} is already running", self.name);
         let log = File::options().create(true).append(true).open(&self.log)?;
+        self.pipe = self.is_piped.then(|| LogPipe::to(log.try_clone()?)).transpose()?;
+        let log: std::os::fd::OwnedFd = match &self.pipe {
+            Some(pipe) => pipe.writer.try_clone()?.into(),
+            None => log.into(),
+        };
         let mut command = Command::new(&self.program);
         for (name, _) in std::env::vars_os() {
             if changes_behaviour(&name.to_string_lossy()) {

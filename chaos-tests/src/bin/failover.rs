@@ -5,7 +5,7 @@ use clap::{Parser, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use mooncake_chaos::{
     failover,
-    failover::{Counts, Etcd, Fault, HandOver, Mooncake, Plan, Report, Subject, hand_over},
+    failover::{Counts, Etcd, Event, Fault, HandOver, Mooncake, Plan, Report, Subject, hand_over},
     process,
     report::{exit_code, print_if_interrupted},
 };
@@ -19,7 +19,8 @@ use std::{fs::File, path::PathBuf, process::ExitCode, sync::Arc, time::Duration}
 /// nftables, haproxy and etcd-server. Ctrl-C prints what was measured so far and removes all of it.
 ///
 /// Exit code 0: all was measured, and Mooncake holds what is promised of it: without writes for at most 0.15 s (p50) and
-/// 0.7 s (p99) after a kill, 0.5 and 1.2 s after a freeze or a cut-off, no election without a fault, no failed write in a
+/// 0.7 s (p99) after a kill, 0.25 and 1.2 s after a freeze or a cut-off, 0.1 s with a blocked log; a new job completed
+/// within 0.3 s (p50) of a kill and 5 s of a hung disk; no election without a fault, no failed write in a
 /// planned hand-over and p99 at most 0.1 s; 2: something of this does not hold; 1: it could not be measured. A p99 of
 /// less than 100 samples is the largest of them.
 #[derive(Parser)]
@@ -31,6 +32,9 @@ struct Arguments {
     /// How often each is frozen (SIGSTOP), and how often each is cut off.
     #[arg(long, default_value_t = 30)]
     silences: usize,
+    /// How often each leader's disk hangs, and how often its log blocks.
+    #[arg(long, default_value_t = 10)]
+    sicknesses: usize,
     /// Seconds from one fault of a cluster to its next.
     #[arg(long, default_value_t = 10.0)]
     interval_s: f64,
@@ -73,7 +77,11 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
     if !(arguments.interval_s.is_finite() && (0.0..=3600.0).contains(&arguments.interval_s)) {
         bail!("--interval-s {}: 0 to 3600 seconds", arguments.interval_s);
     }
-    let plan = Plan::new(counts, Duration::from_secs_f64(arguments.interval_s));
+    let plan = Plan::with_sickness(
+        counts,
+        arguments.sicknesses,
+        Duration::from_secs_f64(arguments.interval_s),
+    );
     let wants = |whom| arguments.subjects.contains(&whom);
     let hand_overs = if wants(Whom::Mooncake) {
         arguments.hand_overs
@@ -81,7 +89,7 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
         0
     };
     if plan.is_empty() && hand_overs == 0 {
-        bail!("nothing to measure: give --kills, --silences or --hand-overs a number above 0");
+        bail!("nothing to measure: give --kills, --silences, --sicknesses or --hand-overs a number above 0");
     }
     let samples = arguments
         .samples
@@ -95,7 +103,9 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
         Fault::Kill => (fault, counts.kills),
         Fault::Freeze | Fault::CutOff => (fault, counts.silences),
     });
-    let report = Arc::new(Mutex::new(Report::new(&planned, plan.interval, samples)));
+    let report = Arc::new(Mutex::new(
+        Report::new(&planned, plan.interval, samples).with_sickness(arguments.sicknesses),
+    ));
     let json = arguments.json;
     print_if_interrupted({
         let report = Arc::clone(&report);
@@ -115,25 +125,25 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
 async fn all(arguments: &Arguments, plan: &Plan, hand_overs: usize, report: &Mutex<Report>) -> Result<()> {
     let wants = |whom| arguments.subjects.contains(&whom);
     let mut mooncake = match wants(Whom::Mooncake) {
-        true => Some(Mooncake::start().await?),
+        true => Some(Mooncake::start_for_sickness().await?),
         false => None,
     };
     let mut etcds = Vec::new();
     if !plan.is_empty() {
         for (whom, timers_ms) in [(Whom::Etcd, None), (Whom::EtcdFast, Some((50, 500)))] {
             if wants(whom) {
-                etcds.push(Etcd::start(timers_ms).await?);
+                etcds.push(Etcd::start_for_sickness(timers_ms).await?);
             }
         }
         let mut subjects: Vec<&mut dyn Subject> = Vec::new();
         subjects.extend(mooncake.as_mut().map(|m| m as &mut dyn Subject));
         subjects.extend(etcds.iter_mut().map(|e| e as &mut dyn Subject));
         let bar = bar(plan.len() * subjects.len(), "faults")?;
-        let progress = |name: &str, fault: Fault, took: Duration| {
+        let progress = |name: &str, fault: Event, took: Duration| {
             bar.set_message(format!("{name}, {}: {} ms", fault.name(), took.as_millis()));
             bar.inc(1);
         };
-        failover::run(&mut subjects, plan, report, progress).await;
+        failover::run_events(&mut subjects, plan, report, progress).await;
         bar.finish_and_clear();
     }
     let out = !report.lock().errors().is_empty();

@@ -28,7 +28,7 @@ const MEMBERS: usize = 3;
 /// As the table says it.
 pub const MOONCAKE: &str = "mooncake, HTTP";
 /// See [`MOONCAKE`].
-pub const ETCD: &str = "etcd 3.4 (100/1000 ms), gRPC";
+pub const ETCD: &str = "etcd (100/1000 ms), gRPC";
 /// Until a cluster answers a first request.
 const GIVE_UP: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);

@@ -1,4 +1,4 @@
-//! Debian's etcd under the same measurement, as the yardstick.
+//! The `etcd` on the `PATH` under the same measurement, as the yardstick.
 
 use super::{Asker, Fault, GIVE_UP, Subject, WRITE_TIMEOUT, cut_off, etcd_rpc::Kv, testbed};
 use crate::{
@@ -9,22 +9,24 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use serde_json::{Value, json};
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-const PROGRAM: &str = "/usr/bin/etcd";
+const PROGRAM: &str = "etcd";
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 const MEMBERS: usize = 3;
 /// In the alphabet of base64, which is how the HTTP gateway takes keys and values.
 const KEY: &str = "bW9vbmNha2U=";
 
+fn version() -> Result<String> {
+    let text = crate::testbed::command(PROGRAM, &["--version"], "")?;
+    Ok(text.split_whitespace().nth(2).context("no version")?.into())
+}
+
 /// Says how to get it where it is wanted and missing, or which arguments do `without` it.
 pub fn etcd_is_there(wanted: bool, without: &str) -> Result<()> {
     ensure!(
-        !wanted || Path::new(PROGRAM).exists(),
+        !wanted || version().is_ok(),
         "{PROGRAM} is missing: install Debian's etcd-server (scripts/setup.sh etcd-server), or measure without it \
          ({without})"
     );
@@ -46,8 +48,17 @@ pub struct Etcd {
 impl Etcd {
     /// Starts it with these timers; `None`: its defaults (100 and 1000 ms).
     pub async fn start(timers_ms: Option<(u64, u64)>) -> Result<Self> {
+        Self::launch(timers_ms, false).await
+    }
+
+    /// The same, with disks and logs that can hang.
+    pub async fn start_for_sickness(timers_ms: Option<(u64, u64)>) -> Result<Self> {
+        Self::launch(timers_ms, true).await
+    }
+
+    async fn launch(timers_ms: Option<(u64, u64)>, can_sicken: bool) -> Result<Self> {
         etcd_is_there(true, "see --help")?;
-        let bed = testbed(MEMBERS, 0, None).await?;
+        let bed = testbed(MEMBERS, 0, None, can_sicken).await?;
         let address =
             |i: usize| -> Result<String> { Ok(bed.network.host(&master_host(i))?.address.to_string()) };
         let peers: Vec<String> = (0..MEMBERS)
@@ -55,7 +66,7 @@ impl Etcd {
             .collect::<Result<_>>()?;
         let mut members = Vec::new();
         for i in 0..MEMBERS {
-            let (host, data) = (address(i)?, bed.dir().join(format!("etcd-{i}")));
+            let (host, data) = (address(i)?, &bed.cluster.data_dirs[i]);
             let client = format!("http://{host}:{CLIENT_PORT}");
             let peer = format!("http://{host}:{PEER_PORT}");
             let mut args: Vec<String> = [
@@ -79,6 +90,9 @@ impl Etcd {
             let namespace = bed.network.host(&master_host(i))?.namespace.clone();
             let mut member = Process::new(bed.dir(), &format!("etcd-{i}"), PROGRAM.into(), args)
                 .in_namespace(Some(namespace));
+            if can_sicken {
+                member.pipe_log();
+            }
             member.start()?;
             members.push(member);
         }
@@ -86,6 +100,7 @@ impl Etcd {
             .map(|i| Ok(format!("{}:{CLIENT_PORT}", address(i)?)))
             .collect::<Result<_>>()?;
         let balancer = bed.balancer_for(&servers, "/health")?;
+        eprintln!("comparing with etcd {}", version()?);
         let name = match timers_ms {
             None => "etcd, defaults (100/1000 ms)".to_owned(),
             Some((heartbeat, election)) => format!("etcd, {heartbeat}/{election} ms"),
@@ -221,6 +236,10 @@ impl Subject for Etcd {
             Ok(term.parse()?)
         }
         .boxed()
+    }
+
+    fn member(&self, member: usize) -> Option<(&Process, &crate::Disk)> {
+        self.members.get(member).zip(self.bed.master_disks.get(member))
     }
 
     fn inject(&mut self, member: usize, fault: Fault) -> Result<()> {

@@ -23,9 +23,12 @@ pub use handover::{Cost, HandOver, hand_over};
 pub use mooncake::{Answer, Mooncake, Write, term};
 pub use overload::{Heartbeats, Load, Outcome, overload};
 pub use report::{Report, Verdict};
-pub use run::{Counts, Plan, run};
+pub use run::{Counts, Plan, run, run_events};
 
-use crate::testbed::{BalancerKind, Network, Testbed, TestbedOptions};
+use crate::{
+    Disk, Process,
+    testbed::{BalancerKind, Network, Testbed, TestbedOptions},
+};
 use anyhow::Result;
 use futures_util::future::BoxFuture;
 use std::time::Duration;
@@ -38,6 +41,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_WRITES: usize = 1_000;
 /// How long until writes are acknowledged again, or a cluster has caught up: the run fails after that.
 const GIVE_UP: Duration = Duration::from_secs(60);
+/// Of a member whose disk can be frozen.
+const DISK_BYTES: u64 = 2 << 30;
 const POLL: Duration = Duration::from_millis(20);
 
 /// What happens to the leader.
@@ -65,6 +70,29 @@ impl Fault {
     }
 }
 
+/// A row of the table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Event {
+    /// The leader is lost.
+    Lost(Fault),
+    /// Its filesystem is frozen.
+    HungDisk,
+    /// Nobody reads its standard error. This needs no election, so the sample is the longest pause between writes.
+    BlockedLog,
+}
+
+impl Event {
+    /// As the table says it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Lost(fault) => fault.name(),
+            Self::HungDisk => "hung disk",
+            Self::BlockedLog => "blocked log",
+        }
+    }
+}
+
 /// A cluster whose leader can be lost.
 pub trait Subject: Send {
     /// As the table says it.
@@ -83,18 +111,42 @@ pub trait Subject: Send {
     fn inject(&mut self, member: usize, fault: Fault) -> Result<()>;
     /// Undoes it.
     fn heal(&mut self, member: usize, fault: Fault) -> Result<()>;
+    /// The member's process and disk, if it can be made sick.
+    fn member(&self, _member: usize) -> Option<(&Process, &Disk)> {
+        None
+    }
+    /// Stages a new model version on a node, if it has nodes.
+    fn job(&self, _number: u64) -> Option<BoxFuture<'static, Result<()>>> {
+        None
+    }
 }
 
 /// A testbed that a subject stands on: `masters` and `clients` as asked, HAProxy where Mooncake needs it.
-async fn testbed(masters: usize, clients: usize, balancer: Option<BalancerKind>) -> Result<Testbed> {
+async fn testbed(
+    masters: usize,
+    clients: usize,
+    balancer: Option<BalancerKind>,
+    can_sicken: bool,
+) -> Result<Testbed> {
     let options = TestbedOptions {
         masters,
         clients,
         balancer,
+        master_disk_bytes: can_sicken.then_some(DISK_BYTES),
         ..Default::default()
     };
     match balancer {
-        Some(_) => Testbed::start(options).await,
+        Some(_) => {
+            Testbed::start_with(options, |bed| {
+                bed.cluster
+                    .masters
+                    .iter_mut()
+                    .filter(|_| can_sicken)
+                    .for_each(Process::pipe_log);
+                Ok(())
+            })
+            .await
+        }
         None => Testbed::prepare(options).await,
     }
 }

@@ -39,7 +39,16 @@ impl Mooncake {
 
     /// Starts it all, with so many nodes.
     pub async fn start_with(nodes: usize) -> Result<Self> {
-        let mut bed = testbed(3, nodes, Some(BalancerKind::HaProxy)).await?;
+        Self::launch(nodes, false).await
+    }
+
+    /// With one node, and with disks and logs that can hang.
+    pub async fn start_for_sickness() -> Result<Self> {
+        Self::launch(1, true).await
+    }
+
+    async fn launch(nodes: usize, can_sicken: bool) -> Result<Self> {
+        let mut bed = testbed(3, nodes, Some(BalancerKind::HaProxy), can_sicken).await?;
         // Below the run's folder: removed with it, whatever happens.
         let folder = bed.dir().join("models");
         let model = Model::create(&folder, "failover", &[("weights.bin", 4096)])?;
@@ -249,6 +258,36 @@ impl Subject for Mooncake {
     fn write(&self, number: u64) -> BoxFuture<'static, Result<u64>> {
         let write = self.writer()(number);
         async move { term(&created(write.await?)?) }.boxed()
+    }
+
+    fn member(&self, member: usize) -> Option<(&crate::Process, &crate::Disk)> {
+        self.bed
+            .cluster
+            .masters
+            .get(member)
+            .zip(self.bed.master_disks.get(member))
+    }
+
+    fn job(&self, number: u64) -> Option<BoxFuture<'static, Result<()>>> {
+        let (id, node) = (
+            format!("new-{}-{number}", self.series),
+            &self.bed.cluster.nodes[0],
+        );
+        let model = Model::create(&self.folder.join(&id), &id, &[("weights.bin", 4096)]);
+        let body = model
+            .and_then(|model| model.request(&id, &format!("{}/{id}", self.bed.source()?.url), node, &[node]));
+        let (http, url) = (self.http(), format!("{}{JOBS}", self.bed.url()));
+        Some(Box::pin(async move {
+            let mut request = http.post(&url).json(&body?);
+            loop {
+                let job: Value = request.send().await?.error_for_status()?.json().await?;
+                if job["status"] == "completed" {
+                    return Ok(());
+                }
+                ensure!(job["status"] != "failed", "{job}");
+                request = http.get(format!("{url}/{id}?since={}&wait=10s", job["version"]));
+            }
+        }))
     }
 
     fn inject(&mut self, member: usize, fault: Fault) -> Result<()> {

@@ -1,6 +1,6 @@
 //! What a run measured, as a table for people and as lines of JSON for programs, complete at every moment.
 
-use super::{Cost, Fault, HandOver};
+use super::{Cost, Event, Fault, HandOver};
 use crate::report::{cores, load_average, machine_line, ms, percentile, right, table};
 use comfy_table::{Cell, Table};
 use serde_json::{Value, json};
@@ -17,22 +17,34 @@ const KILLED: Targets = Targets {
 };
 /// Of one that is frozen or cut off: nothing but its silence tells.
 const SILENT: Targets = Targets {
-    p50: Duration::from_millis(500),
+    p50: Duration::from_millis(250),
     p99: Duration::from_millis(1200),
 };
 /// The 99th percentile of writes during a planned hand-over, of which none may fail.
 const HAND_OVER_P99: Duration = Duration::from_millis(100);
+
+/// Until a new job has completed: always with a hung disk, and in the median after a kill.
+const HUNG_DISK: Duration = Duration::from_secs(5);
+const JOB_AFTER_KILL: Duration = Duration::from_millis(300);
 
 struct Targets {
     p50: Duration,
     p99: Duration,
 }
 
-impl Fault {
+impl Event {
     fn targets(self) -> Targets {
         match self {
-            Self::Kill => KILLED,
-            Self::Freeze | Self::CutOff => SILENT,
+            Self::Lost(Fault::Kill) => KILLED,
+            Self::Lost(Fault::Freeze | Fault::CutOff) => SILENT,
+            Self::HungDisk => Targets {
+                p50: HUNG_DISK,
+                p99: HUNG_DISK,
+            },
+            Self::BlockedLog => Targets {
+                p50: HAND_OVER_P99,
+                p99: HAND_OVER_P99,
+            },
         }
     }
 }
@@ -69,7 +81,7 @@ pub struct Report {
     load_before: f64,
     interval: Duration,
     /// What was asked for: faults of each kind per cluster.
-    planned: Vec<(Fault, usize)>,
+    planned: Vec<(Event, usize)>,
     clusters: Vec<Cluster>,
     costs: Vec<(HandOver, Cost)>,
     /// Every sample as it comes, if wanted.
@@ -89,8 +101,10 @@ struct Cluster {
 
 #[derive(Debug)]
 struct Row {
-    fault: Fault,
+    fault: Event,
     samples: Vec<Duration>,
+    /// Until a new job had completed; sorted.
+    jobs: Vec<Duration>,
     /// Terms beyond the one that a fault needs, until the first acknowledgement.
     more_terms: u64,
     /// Terms from there until the lost leader was back.
@@ -109,17 +123,31 @@ impl Report {
             began: Instant::now(),
             load_before: load_average(),
             interval,
-            planned: planned.iter().copied().filter(|(_, count)| *count > 0).collect(),
+            planned: planned
+                .iter()
+                .map(|&(fault, count)| (Event::Lost(fault), count))
+                .filter(|(_, count)| *count > 0)
+                .collect(),
             clusters: Vec::new(),
             costs: Vec::new(),
             samples,
         }
     }
 
+    /// Adds the rows of [`Plan::with_sickness`](super::Plan::with_sickness).
+    pub fn with_sickness(mut self, count: usize) -> Self {
+        if count > 0 {
+            self.planned
+                .extend([(Event::HungDisk, count), (Event::BlockedLog, count)]);
+        }
+        self
+    }
+
     pub(super) fn add_cluster(&mut self, name: &str, judged: bool) {
-        let row = |(fault, _): &(Fault, usize)| Row {
+        let row = |(fault, _): &(Event, usize)| Row {
             fault: *fault,
             samples: Vec::new(),
+            jobs: Vec::new(),
             more_terms: 0,
             on_return: 0,
         };
@@ -150,8 +178,9 @@ impl Report {
     pub(super) fn sample(
         &mut self,
         name: &str,
-        fault: Fault,
+        fault: Event,
         took: Duration,
+        job: Option<Duration>,
         more_terms: u64,
         on_return: u64,
     ) {
@@ -162,12 +191,15 @@ impl Report {
             return;
         };
         row.samples.push(took);
+        row.jobs.extend(job);
+        row.jobs.sort();
         row.more_terms += more_terms;
         row.on_return += on_return;
         let line = json!({
             "cluster": name,
             "fault": fault.name(),
             "ms": ms(took),
+            "job_ms": job.map(ms),
             "more_terms": more_terms,
             "terms_on_return": on_return,
             "unix_s": unix_s(SystemTime::now()) as u64,
@@ -212,6 +244,7 @@ impl Report {
             text += &format!(
                 "Milliseconds from the fault to the first acknowledged write that was sent after it, in a higher term. \
                  Faults of one cluster at least {} s apart.\n\
+                 blocked log: the longest pause between writes; job: from the fault until a new job has completed on a node.\n\
                  more terms: terms beyond one per fault (split votes); on return: elections that the healed member \
                  caused; at rest: elections without any fault.\n",
                 self.interval.as_secs_f64()
@@ -241,6 +274,16 @@ impl Report {
                 let targets = row.fault.targets();
                 verdict.percentile(&what, &sorted, 0.5, targets.p50);
                 verdict.percentile(&what, &sorted, 0.99, targets.p99);
+                let job = format!("{what}, new job");
+                match row.fault {
+                    Event::BlockedLog if row.more_terms > 0 => {
+                        verdict.missed.push(format!("{what}: an election"))
+                    }
+                    _ if row.jobs.is_empty() => {}
+                    Event::Lost(Fault::Kill) => verdict.percentile(&job, &row.jobs, 0.5, JOB_AFTER_KILL),
+                    Event::HungDisk => verdict.percentile(&job, &row.jobs, 0.99, HUNG_DISK),
+                    _ => {}
+                }
             }
             if cluster.at_rest > 0 {
                 let elections = cluster.at_rest;
@@ -288,6 +331,8 @@ impl Report {
                 "p50_ms": ms(percentile(&sorted, 0.5)),
                 "p99_ms": ms(percentile(&sorted, 0.99)),
                 "max_ms": ms(percentile(&sorted, 1.0)),
+                "job_p50_ms": row.job(0.5).map(ms),
+                "job_p99_ms": row.job(0.99).map(ms),
                 "more_terms": row.more_terms,
                 "terms_on_return": row.on_return,
                 "elections_at_rest": cluster.at_rest,
@@ -329,6 +374,8 @@ impl Report {
             "p50 ms",
             "p99 ms",
             "max ms",
+            "job p50",
+            "job p99",
             "more terms",
             "on return",
             "at rest",
@@ -336,6 +383,7 @@ impl Report {
         for (cluster, row, planned) in self.rows() {
             let sorted = row.sorted();
             let whole = |p| percentile(&sorted, p).as_millis().to_string();
+            let job = |p| row.job(p).map_or("-".into(), |took| took.as_millis().to_string());
             let times = match sorted.len() {
                 all if all == planned => all.to_string(),
                 some => format!("{some} of {planned}"),
@@ -345,6 +393,8 @@ impl Report {
                 whole(0.5),
                 whole(0.99),
                 whole(1.0),
+                job(0.5),
+                job(0.99),
                 row.more_terms.to_string(),
                 row.on_return.to_string(),
                 cluster.at_rest.to_string(),
@@ -387,6 +437,10 @@ impl Report {
 }
 
 impl Row {
+    fn job(&self, p: f64) -> Option<Duration> {
+        (!self.jobs.is_empty()).then(|| percentile(&self.jobs, p))
+    }
+
     fn sorted(&self) -> Vec<Duration> {
         let mut sorted = self.samples.clone();
         sorted.sort();
@@ -409,7 +463,14 @@ mod tests {
             report.add_cluster(name, true);
         }
         for took in [300, 100, 200] {
-            report.sample("a", Fault::Kill, Duration::from_millis(took), 1, 0);
+            report.sample(
+                "a",
+                Event::Lost(Fault::Kill),
+                Duration::from_millis(took),
+                None,
+                1,
+                0,
+            );
         }
         report.at_rest("a", 2);
         report.out("b", "b does not settle".into());
@@ -430,7 +491,14 @@ mod tests {
     fn killed(report: &mut Report, name: &str, count: usize, usual_ms: u64, worst_ms: u64) {
         for i in 0..count {
             let took = if i < 2 { worst_ms } else { usual_ms };
-            report.sample(name, Fault::Kill, Duration::from_millis(took), 0, 0);
+            report.sample(
+                name,
+                Event::Lost(Fault::Kill),
+                Duration::from_millis(took),
+                None,
+                0,
+                0,
+            );
         }
     }
 

@@ -7,8 +7,8 @@
 //!
 //! Terms are looked at between the turns too: one that rose with no fault under way is an election nobody caused.
 
-use super::{Fault, GIVE_UP, MAX_WRITES, Report, Subject, WRITE_EVERY, WRITE_TIMEOUT};
-use anyhow::{Context, Result, ensure};
+use super::{Event, Fault, GIVE_UP, MAX_WRITES, Report, Subject, WRITE_EVERY, WRITE_TIMEOUT};
+use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
 use std::{
     sync::Arc,
@@ -23,6 +23,10 @@ use tokio::{
 const LOAD_BEFORE: Duration = Duration::from_secs(1);
 /// And for so long after the first acknowledgement: long enough that what follows the election is over.
 const LOAD_AFTER: Duration = Duration::from_millis(500);
+/// A blocked log is watched for this long.
+const BLOCKED_FOR: Duration = Duration::from_secs(2);
+/// From the first acknowledgement until one completes, new jobs start at this interval.
+const JOB_EVERY: Duration = Duration::from_millis(100);
 /// Faults come up to this much later than the schedule says, so that they are in step with nothing.
 const JITTER_MS: u64 = 97;
 
@@ -38,7 +42,7 @@ pub struct Counts {
 /// Which fault comes in which round.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    rounds: Vec<Fault>,
+    rounds: Vec<Event>,
     /// From one fault of a cluster to its next.
     pub interval: Duration,
 }
@@ -46,13 +50,20 @@ pub struct Plan {
 impl Plan {
     /// Each kind spread evenly over the whole.
     pub fn new(counts: Counts, interval: Duration) -> Self {
+        Self::with_sickness(counts, 0, interval)
+    }
+
+    /// Also with this many hung disks, and as many blocked logs.
+    pub fn with_sickness(counts: Counts, sicknesses: usize, interval: Duration) -> Self {
         let kinds = [
-            (Fault::Kill, counts.kills),
-            (Fault::Freeze, counts.silences),
-            (Fault::CutOff, counts.silences),
+            (Event::HungDisk, sicknesses),
+            (Event::BlockedLog, sicknesses),
+            (Event::Lost(Fault::Kill), counts.kills),
+            (Event::Lost(Fault::Freeze), counts.silences),
+            (Event::Lost(Fault::CutOff), counts.silences),
         ];
         // Number i of n belongs at (2i + 1) / 2n of the whole.
-        let mut places: Vec<(f64, Fault)> = kinds
+        let mut places: Vec<(f64, Event)> = kinds
             .into_iter()
             .flat_map(|(fault, n)| (0..n).map(move |i| ((2 * i + 1) as f64 / (2 * n) as f64, fault)))
             .collect();
@@ -79,6 +90,21 @@ pub async fn run(
     plan: &Plan,
     report: &Mutex<Report>,
     mut progress: impl FnMut(&str, Fault, Duration),
+) {
+    run_events(subjects, plan, report, |name, event, took| {
+        if let Event::Lost(fault) = event {
+            progress(name, fault, took)
+        }
+    })
+    .await
+}
+
+/// Like [`run`], with progress for sick leaders too.
+pub async fn run_events(
+    subjects: &mut [&mut dyn Subject],
+    plan: &Plan,
+    report: &Mutex<Report>,
+    mut progress: impl FnMut(&str, Event, Duration),
 ) {
     let mut states: Vec<Option<State>> = subjects.iter().map(|_| Some(State::default())).collect();
     for subject in subjects.iter_mut() {
@@ -122,7 +148,7 @@ struct Acknowledged {
 async fn turn(
     subject: &mut dyn Subject,
     state: &mut State,
-    fault: Fault,
+    fault: Event,
     round: u64,
     report: &Mutex<Report>,
 ) -> Result<Duration> {
@@ -131,13 +157,18 @@ async fn turn(
     if let Some(before) = state.term {
         report.lock().at_rest(&name, term.saturating_sub(before));
     }
-    let (took, led) = lose(subject, state, fault, leader, term, round).await?;
+    let (took, led, job) = lose(subject, state, fault, leader, term, round).await?;
     // Healed whatever came of it was done inside; the rest belongs to this fault.
     let (_, after) = settled(subject).await?;
     state.term = Some(after);
-    report
-        .lock()
-        .sample(&name, fault, took, led - term - 1, after.saturating_sub(led));
+    report.lock().sample(
+        &name,
+        fault,
+        took,
+        job,
+        (led - term).saturating_sub((fault != Event::BlockedLog).into()),
+        after.saturating_sub(led),
+    );
     Ok(took)
 }
 
@@ -147,15 +178,15 @@ async fn settled(subject: &mut dyn Subject) -> Result<(usize, u64)> {
         .with_context(|| format!("{} does not settle within {GIVE_UP:?}", subject.name()))?
 }
 
-/// Load, fault, first acknowledgement, heal: how long it took, and the term that it carried.
+/// Load, fault, first acknowledgement, heal: how long it took, the term that it carried, and when a new job had completed.
 async fn lose(
     subject: &mut dyn Subject,
     state: &mut State,
-    fault: Fault,
+    fault: Event,
     leader: usize,
     term: u64,
     round: u64,
-) -> Result<(Duration, u64)> {
+) -> Result<(Duration, u64, Option<Duration>)> {
     let (acknowledged, mut acknowledgements) = mpsc::unbounded_channel();
     let turns = Arc::new(Semaphore::new(MAX_WRITES));
     let mut writes = JoinSet::new();
@@ -168,14 +199,31 @@ async fn lose(
     tokio::pin!(moment, end);
     let mut lost: Option<Instant> = None;
     let mut first: Option<(Duration, u64)> = None;
+    let (mut sickness, mut last_write) = (None, Instant::now());
+    let (mut jobs, mut job, mut awaits_job) = (JoinSet::new(), None, false);
+    let mut job_ticks = tokio::time::interval(JOB_EVERY);
+    job_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             () = &mut moment, if lost.is_none() => {
                 let at = Instant::now();
-                subject.inject(leader, fault)?;
+                let member = subject.member(leader).context("its members cannot be made sick");
+                match fault {
+                    Event::Lost(fault) => subject.inject(leader, fault)?,
+                    Event::HungDisk => sickness = Some(member?.1.freeze()?),
+                    Event::BlockedLog => sickness = Some(member?.0.block_log()?),
+                }
                 lost = Some(at);
             }
-            () = &mut end => break,
+            () = &mut end, if !awaits_job => break,
+            _ = job_ticks.tick(), if awaits_job => match subject.job(state.writes) {
+                Some(_) if lost.is_some_and(|at| at.elapsed() > GIVE_UP) => bail!("no job completes after {}", fault.name()),
+                Some(new) => drop(jobs.spawn(new)),
+                None => awaits_job = false,
+            },
+            Some(result) = jobs.join_next(), if awaits_job => if result?.is_ok() {
+                (job, awaits_job) = (lost.map(|at| at.elapsed()), false);
+            },
             _ = ticks.tick() => {
                 let turn = Arc::clone(&turns).acquire_owned().await?;
                 let (write, acknowledged) = (subject.write(state.writes), acknowledged.clone());
@@ -190,9 +238,15 @@ async fn lose(
             }
             Some(ack) = acknowledgements.recv() => {
                 let ack: Acknowledged = ack;
-                if let Some(at) = lost && first.is_none() && ack.sent >= at && ack.term > term {
-                    first = Some((ack.answered - at, ack.term));
-                    end.as_mut().reset(tokio::time::Instant::now() + LOAD_AFTER);
+                let pause = ack.answered - std::mem::replace(&mut last_write, ack.answered);
+                let is_blocked = fault == Event::BlockedLog;
+                match (lost, first) {
+                    (Some(at), None) if ack.sent >= at && (ack.term > term || is_blocked) => {
+                        (first, awaits_job) = (Some((ack.answered - at, ack.term)), true);
+                        end.as_mut().reset(tokio::time::Instant::now() + if is_blocked { BLOCKED_FOR } else { LOAD_AFTER });
+                    }
+                    (_, Some((longest, led))) if is_blocked => first = Some((longest.max(pause), led.max(ack.term))),
+                    _ => {}
                 }
             }
             Some(_) = writes.join_next() => {}
@@ -200,7 +254,11 @@ async fn lose(
     }
     // What is still under way hangs at the lost leader; the others' turn shall not hear of it.
     writes.shutdown().await;
-    if lost.is_some() {
+    if let (Event::BlockedLog, Some((longest, _))) = (fault, &mut first) {
+        *longest = last_write.elapsed().max(*longest);
+    }
+    drop(sickness);
+    if let (Event::Lost(fault), Some(_)) = (fault, lost) {
         subject.heal(leader, fault)?;
     }
     ensure!(
@@ -209,7 +267,9 @@ async fn lose(
         subject.name(),
         fault.name()
     );
-    first.context("looked at above")
+    first
+        .map(|(took, term)| (took, term, job))
+        .context("looked at above")
 }
 
 #[cfg(test)]
@@ -223,7 +283,7 @@ mod tests {
             silences: 3,
         };
         let plan = Plan::new(counts, Duration::from_secs(10));
-        let count = |rounds: &[Fault], fault| rounds.iter().filter(|f| **f == fault).count();
+        let count = |rounds: &[Event], fault| rounds.iter().filter(|f| **f == Event::Lost(fault)).count();
         assert_eq!(plan.len(), 36);
         for (fault, all) in [(Fault::Kill, 30), (Fault::Freeze, 3), (Fault::CutOff, 3)] {
             assert_eq!(count(&plan.rounds, fault), all);

@@ -8,8 +8,10 @@
 
 mod inject;
 mod operate;
+mod sickness;
 
 pub use operate::wait_purged;
+pub use sickness::{Patient, Sick, Sickness};
 
 use crate::{
     history::Concern,

@@ -7,8 +7,8 @@ use super::{
 use crate::{
     checks::{self, Convergence, Elected, Evidence, Served, downloads::most_covered, log},
     cluster::{NODE_DOWN, SNAPSHOT_INSTALLED},
-    history::{History, Phase},
-    nemesis::{Injected, Nemesis},
+    history::{Concern, History, Phase},
+    nemesis::{Injected, Nemesis, Patient},
     process::Process,
     source::HttpSource,
     testbed::{BalancerKind, Testbed, TestbedOptions},
@@ -101,7 +101,7 @@ pub async fn round_with(options: &RoundOptions, secure: bool) -> Result<RoundRep
         ..Default::default()
     })
     .await?;
-    bed.allow_slow_disks()?;
+    bed.allow_sickness()?;
     Pool::prepare(&mut bed.cluster);
     if secure {
         bed.cluster.secure()?;
@@ -149,7 +149,15 @@ pub async fn round_with(options: &RoundOptions, secure: bool) -> Result<RoundRep
     }
     pool.spawn(&mut workers, seed);
     let mut convergence = Vec::new();
-    let injected = faults(options, &mut bed, &history, &pool, &mut convergence).await;
+    let injected = faults(
+        options,
+        &mut bed,
+        &history,
+        &pool,
+        models.path(),
+        &mut convergence,
+    )
+    .await;
     let worker_failed = workers.try_join_next();
     // A job, pin or drain that a worker is stuck on is reported by the convergence check.
     workers.shutdown().await;
@@ -221,6 +229,7 @@ async fn faults(
     bed: &mut Testbed,
     history: &Arc<History>,
     pool: &Pool,
+    models: &Path,
     convergence: &mut Vec<Convergence>,
 ) -> Result<()> {
     let until = Instant::now() + options.length;
@@ -243,7 +252,16 @@ async fn faults(
         "short_grace": options.short_grace,
         "converge_within_s": options.converge_within.as_secs(),
     });
-    for Step { after, nemeses, hold } in schedule::steps(options.seed, means) {
+    let mut record = |what: &str, hold: Duration| {
+        done.push(json!({"at_us": history.now_us(), "nemesis": what, "hold_ms": hold.as_millis() as u64}));
+        fs::write(
+            options.out.join("schedule.json"),
+            serde_json::to_vec_pretty(&json!({"round": round, "faults": done}))?,
+        )?;
+        anyhow::Ok(())
+    };
+    let mut sicknesses = schedule::sicknesses(options.seed).peekable();
+    for (step, Step { after, nemeses, hold }) in schedule::steps(options.seed, means).enumerate() {
         tokio::time::sleep(after).await;
         if Instant::now() + hold > until {
             break;
@@ -255,13 +273,7 @@ async fn faults(
         let mut befallen = BTreeSet::new();
         for nemesis in nemeses {
             let (name, what) = (nemesis.name(), format!("{nemesis:?}"));
-            done.push(
-                json!({"at_us": history.now_us(), "nemesis": what, "hold_ms": hold.as_millis() as u64}),
-            );
-            fs::write(
-                options.out.join("schedule.json"),
-                serde_json::to_vec_pretty(&json!({"round": round, "faults": done}))?,
-            )?;
+            record(&what, hold)?;
             let concerns = nemesis.concerns(&bed.cluster.nodes);
             history.event(&name, Phase::Injected, concerns.clone(), what);
             befallen.extend(concerns);
@@ -276,25 +288,82 @@ async fn faults(
             injected.heal(bed).await?;
             history.event(&name, Phase::Healed, concerns, met);
         }
-        // The next fault is one that a healthy cluster gets.
-        let healed = Instant::now();
-        let ready = bed.cluster.wait_ready().await;
-        let stuck = ready.is_err();
-        if !stuck {
-            let concerns = befallen.into_iter().collect();
-            history.event(&names.join(" and "), Phase::Well, concerns, "");
+        if !recover(
+            options,
+            bed,
+            history,
+            &names.join(" and "),
+            befallen.into_iter().collect(),
+            convergence,
+        )
+        .await
+        {
+            break;
         }
-        convergence.push(Convergence {
-            after: names.join(" and "),
-            took_ms: (!stuck).then_some(healed.elapsed().as_millis() as u64),
-            limit_ms: options.converge_within.as_millis() as u64,
-            waited_for: ready.map_or_else(|e| format!("{e:#}"), |()| "masters ready, nodes up".into()),
-        });
-        if stuck {
+        let Some((sickness, patient)) =
+            sicknesses.next_if(|_| step % 2 == 1 && Instant::now() + hold < until)
+        else {
+            continue;
+        };
+        let (name, what) = (sickness.name(patient), format!("{sickness:?} of {patient:?}"));
+        record(&what, hold)?;
+        let concerns = vec![match patient {
+            Patient::Node(client) => Concern::Node(bed.cluster.nodes[client].clone()),
+            Patient::Leader | Patient::Follower => Concern::Masters,
+        }];
+        history.event(&name, Phase::Injected, concerns.clone(), what);
+        let sick = sickness.inject(bed, patient).await?;
+        (options.progress)(&format!("seed {}: {name}", options.seed));
+        tokio::time::sleep(hold).await;
+        let id = format!("liveness-{step}");
+        let job = bed.complete_new_job(models, &id, 0);
+        convergence.push(timed(options, format!("the onset of {name}"), "a new job", job).await);
+        sick.heal(bed).await?;
+        history.event(&name, Phase::Healed, concerns.clone(), "");
+        if !recover(options, bed, history, &name, concerns, convergence).await {
             break;
         }
     }
     Ok(())
+}
+
+/// Waits for a healthy cluster, which the next fault needs. Returns whether there is one.
+async fn recover(
+    options: &RoundOptions,
+    bed: &mut Testbed,
+    history: &History,
+    faults: &str,
+    concerns: Vec<Concern>,
+    convergence: &mut Vec<Convergence>,
+) -> bool {
+    let ready = timed(
+        options,
+        faults.into(),
+        "masters ready, nodes up",
+        bed.cluster.wait_ready(),
+    )
+    .await;
+    let is_well = ready.took_ms.is_some();
+    if is_well {
+        history.event(faults, Phase::Well, concerns, "");
+    }
+    convergence.push(ready);
+    is_well
+}
+
+async fn timed(
+    options: &RoundOptions,
+    after: String,
+    what: &str,
+    wait: impl Future<Output = Result<()>>,
+) -> Convergence {
+    let (started, result) = (Instant::now(), wait.await);
+    Convergence {
+        after,
+        took_ms: result.is_ok().then_some(started.elapsed().as_millis() as u64),
+        limit_ms: options.converge_within.as_millis() as u64,
+        waited_for: result.map_or_else(|error| format!("{error:#}"), |()| what.into()),
+    }
 }
 
 /// Waits until all is well, for longer than allowed, so that "late" and "never" can be told apart.

@@ -1,10 +1,10 @@
 //! Which faults come when, from a seed.
 
 use crate::{
-    nemesis::{Filter, Nemesis, Who},
+    nemesis::{Filter, Nemesis, Patient, Sickness, Who},
     source::Behaviour,
 };
-use rand::{RngExt, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 use std::time::Duration;
 
 /// Quiet between two faults.
@@ -69,6 +69,21 @@ pub fn steps(seed: u64, means: Means) -> impl Iterator<Item = Step> {
             hold: rng.random_range(HOLD),
         }
     })
+}
+
+/// Every sickness of every patient, in random order, again and again. Client 0 stays healthy.
+pub(super) fn sicknesses(seed: u64) -> impl Iterator<Item = (Sickness, Patient)> {
+    use {Patient::*, Sickness::*};
+    let mut all = vec![(DeafToNodes, Leader), (Replaced, Leader)];
+    for patient in [Leader, Follower, Node(1)] {
+        all.extend([HungDisk, FullDisk, BlockedLog, Deaf, Mute].map(|sickness| (sickness, patient)));
+    }
+    if cfg!(feature = "sabotage") {
+        all.extend(["apply", "planner", "scheduler"].map(|part| (Stuck(part), Leader)));
+        all.push((Stuck("apply"), Follower));
+    }
+    all.shuffle(&mut StdRng::seed_from_u64(seed));
+    all.into_iter().cycle()
 }
 
 /// One of these, the first ones more often.

@@ -1,4 +1,4 @@
-/* Delays each sync by the milliseconds in the file $SYNC_DELAY_PREFIX<pid>, if it exists. */
+/* Delays each sync by the milliseconds in the file $SYNC_DELAY_PREFIX<pid>, while it exists. */
 #include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -11,8 +11,11 @@ static int delayed(long call, int fd) {
     FILE *file = fopen(path, "re");
     if (file) {
         unsigned ms;
-        if (fscanf(file, "%u", &ms) == 1)
-            usleep(ms * 1000);
+        if (fscanf(file, "%u", &ms) == 1) {
+            usleep(ms % 500 * 1000);
+            for (; ms >= 500 && access(path, F_OK) == 0; ms -= 500)
+                usleep(500 * 1000);
+        }
         fclose(file);
     }
     return syscall(call, fd);

@@ -9,7 +9,7 @@ const LIBRARY: &str = "slow_sync.so";
 const DELAY_PREFIX: &str = "sync-delay-";
 
 /// The directory that has the library and the delays.
-pub struct SlowSyncs(PathBuf);
+pub struct SlowSyncs(pub(crate) PathBuf);
 
 impl SlowSyncs {
     /// Needs `cc`.
@@ -47,7 +47,8 @@ impl Testbed {
         self.cluster
             .masters
             .iter_mut()
-            .for_each(|master| slow.preload(master));
+            .chain(&mut self.cluster.clients)
+            .for_each(|process| slow.preload(process));
         Ok(())
     }
 

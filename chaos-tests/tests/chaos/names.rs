@@ -1,9 +1,15 @@
 //! Host names that resolve late or change their IP address. The processes see only a private hosts file.
 
-use crate::LONG;
+use crate::{LONG, nemeses::until};
 use anyhow::Result;
-use mooncake_chaos::{Cluster, ClusterOptions, Process, cluster::MASTER, process::binary_path};
+use mooncake_chaos::{
+    Cluster, ClusterOptions, Process,
+    cluster::MASTER,
+    process::binary_path,
+    testbed::{Balancer, BalancerKind},
+};
 use std::{fs, path::Path};
+use tokio::{net::UdpSocket, sync::watch};
 
 /// Replaces 127.0.0.1 in the arguments with `name`, and resolves names through the files in `dir`.
 fn use_name(process: &mut Process, program: &str, name: &str, dir: &Path) -> Result<()> {
@@ -59,5 +65,93 @@ async fn names_may_resolve_late_and_change_their_address() -> Result<()> {
     cluster.operate(&["cluster", "transfer", "2"]).await?;
     let (code, _, err) = cluster.ctl(&[0], &["cluster", "status", "--check"]).await?;
     assert_eq!(code, 0, "forwarding to the new address: {err}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_node_tries_every_address_of_a_name() -> Result<()> {
+    let mut cluster = Cluster::prepare(&ClusterOptions {
+        masters: 1,
+        clients: 1,
+        ..Default::default()
+    })?;
+    let (dir, address) = (cluster.dir().to_owned(), cluster.rpc_addresses[0].clone());
+    // Like a frozen master, it accepts connections. Resolvers sort it first.
+    let _silent = std::net::TcpListener::bind(&address)?;
+    for text in cluster.masters[0]
+        .args_mut()
+        .iter_mut()
+        .chain(&mut cluster.endpoints)
+    {
+        *text = text.replace("127.0.0.1", "127.0.0.2");
+    }
+    fs::write(dir.join("hosts"), "127.0.0.1 all.test\n127.0.0.2 all.test\n")?;
+    fs::write(dir.join("nsswitch.conf"), "hosts: files\n")?;
+    let client = &mut cluster.clients[0];
+    client.set_env("RESOLV_MULTI", "on");
+    for arg in client.args_mut().iter_mut().filter(|arg| **arg == address) {
+        *arg = arg.replace("127.0.0.1", "all.test");
+    }
+    use_name(client, "mooncake_client", "127.0.0.1", &dir)?;
+    cluster.start_all().await
+}
+
+/// Resolves every name to 127.0.0.`host`, for one second.
+async fn serve_dns(socket: UdpSocket, host: watch::Receiver<u8>) -> Result<()> {
+    const HEADER: usize = 12;
+    let mut query = [0; 512];
+    loop {
+        let (_, peer) = socket.recv_from(&mut query).await?;
+        let end = HEADER + query[HEADER..].iter().take_while(|byte| **byte != 0).count() + 5;
+        let is_ipv4 = query[end - 3] == 1;
+        let mut response = [
+            &query[..2],
+            &[0x81, 0x80, 0, 1, 0, is_ipv4.into(), 0, 0, 0, 0],
+            &query[HEADER..end],
+        ]
+        .concat();
+        if is_ipv4 {
+            response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 1, 0, 4, 127, 0, 0, *host.borrow()]);
+        }
+        socket.send_to(&response, peer).await?;
+    }
+}
+
+#[tokio::test]
+async fn the_balancers_resolve_names_again() -> Result<()> {
+    let cluster = Cluster::start(ClusterOptions {
+        masters: 1,
+        clients: 0,
+        ..Default::default()
+    })
+    .await?;
+    let (socket, host) = (UdpSocket::bind("127.0.0.1:0").await?, watch::Sender::new(0));
+    let (dns, address) = (socket.local_addr()?.to_string(), cluster.http_address(0));
+    let name = address.replace("127.0.0.1", "masters.test");
+    tokio::spawn(serve_dns(socket, host.subscribe()));
+    for (kind, file) in [
+        (BalancerKind::HaProxy, "haproxy.cfg"),
+        (BalancerKind::Nginx, "nginx.conf"),
+    ] {
+        let mut balancer = Balancer::start_local(kind, cluster.dir(), &[address.into()])?;
+        balancer.process.kill();
+        let path = cluster.dir().join(file);
+        let text = fs::read_to_string(&path)?
+            .replace("parse-resolv-conf", &format!("nameserver test {dns}"))
+            .replace("libc,none", "none")
+            .replace(&format!("master-1 {address}"), &format!("master-1 {name}"))
+            .replace("127.0.0.53", &dns)
+            .replace("$masters mooncake_masters", &format!("$masters {name}"));
+        fs::write(path, text)?;
+        balancer.process.start()?;
+        for (at, is_reached) in [(1, true), (2, false), (1, true)] {
+            host.send_replace(at);
+            until(&format!("{kind:?} uses 127.0.0.{at}"), async || {
+                let response = cluster.http.get(format!("{}/readyz", balancer.url)).send().await;
+                Ok(response.is_ok_and(|response| response.status().is_success() == is_reached))
+            })
+            .await?;
+        }
+    }
     Ok(())
 }

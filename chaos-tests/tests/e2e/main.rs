@@ -13,6 +13,7 @@ mod hub;
 mod labels;
 mod lifecycle;
 mod limits;
+mod lost_masters;
 mod membership;
 mod memory;
 mod names;

@@ -10,6 +10,7 @@ mod fence;
 mod log_sync;
 mod publish;
 mod read_index;
+mod stuck;
 
 use anyhow::Result;
 use mooncake_chaos::{

@@ -1,0 +1,119 @@
+//! With one sick process, a new job completes through the load balancer, and operators see what is wrong.
+
+use super::{leader_among, probe, until, whole, write};
+use anyhow::Result;
+use mooncake_chaos::{
+    ClusterOptions, Nemesis, Testbed, TestbedOptions, Who,
+    nemesis::{Patient::*, Sickness::*},
+};
+use std::{path::PathBuf, time::Duration};
+
+/// Returns the testbed and the folder that it serves.
+async fn start() -> Result<(Testbed, PathBuf)> {
+    let timers = ClusterOptions {
+        raft_timers_ms: Some([100, 400, 800]),
+        ..Default::default()
+    };
+    let options = TestbedOptions {
+        clients: 2,
+        master_disk_bytes: Some(128 << 20),
+        client_disk_bytes: Some(64 << 20),
+        master_args: timers.timer_args(),
+        ..Default::default()
+    };
+    let mut bed = Testbed::start_with(options, Testbed::allow_sickness).await?;
+    let models = bed.dir().join("models");
+    std::fs::create_dir(&models)?;
+    bed.serve(&models).await?;
+    Ok((bed, models))
+}
+
+#[tokio::test]
+async fn a_hung_disk_is_noticed_in_an_idle_cluster_and_heals_by_itself() -> Result<()> {
+    let (mut bed, models) = start().await?;
+    for patient in [Leader, Follower] {
+        let sick = HungDisk.inject(&mut bed, patient).await?;
+        let leader = leader_among(&bed, &[1, 2].map(|step| (sick.victim + step) % 3)).await?;
+        let id = bed.cluster.ids[sick.victim].to_string();
+        let metric = format!(r#"master_member_problem{{member="{id}",code="master_disk_stalled"}}"#);
+        until("the leader reports it", async || {
+            Ok(bed.cluster.master_metric(leader, &metric).await.is_ok())
+        })
+        .await?;
+        assert_eq!(probe(&bed, sick.victim, "/readyz").await, 503);
+        for command in [&["doctor"][..], &["cluster", "status", "--check"]] {
+            for master in [leader, sick.victim] {
+                let (code, out, err) = bed.cluster.ctl(&[master], command).await?;
+                assert!(
+                    code == 1 && out.contains("Check the disk of its data directory"),
+                    "{out}{err}"
+                );
+            }
+        }
+        assert_eq!(
+            bed.cluster.ctl(&[leader], &["cluster", "transfer", &id]).await?.0,
+            2
+        );
+        bed.complete_new_job(&models, &HungDisk.name(patient), 0).await?;
+        sick.heal(&mut bed).await?;
+        whole(&mut bed).await?;
+        bed.cluster.operate(&["cluster", "status", "--check"]).await?;
+    }
+    bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn jobs_complete_during_every_sickness_and_none_is_lost() -> Result<()> {
+    let (mut bed, models) = start().await?;
+    let mut faults = vec![(HungDisk, Node(1)), (DeafToNodes, Leader)];
+    for patient in [Leader, Follower, Node(1)] {
+        faults.extend([BlockedLog, FullDisk, Deaf, Mute].map(|sickness| (sickness, patient)));
+    }
+    faults.push((Replaced, Leader));
+    for &(sickness, patient) in &faults {
+        let term = whole(&mut bed).await?;
+        let sick = sickness.inject(&mut bed, patient).await?;
+        // A blocked log does not even stop the process that has it.
+        let is_harmless = sickness == BlockedLog;
+        bed.complete_new_job(&models, &sickness.name(patient), is_harmless.into())
+            .await?;
+        assert!(!is_harmless || bed.cluster.term().await? == term);
+        sick.heal(&mut bed).await?;
+    }
+    for (sickness, patient) in faults {
+        assert_eq!(
+            bed.cluster.job(&sickness.name(patient)).await?["status"],
+            "completed"
+        );
+    }
+    bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn leadership_stays_when_all_disks_are_equally_slow() -> Result<()> {
+    let (mut bed, _) = start().await?;
+    let (term, leader) = (whole(&mut bed).await?, bed.cluster.leader().await?);
+    let slow = Nemesis::SlowDisk(Who::All, 3000).inject(&mut bed).await?;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!(matches!(write(&bed, leader, "slow").await?, 200 | 201));
+    slow.heal(&mut bed).await?;
+    assert_eq!(whole(&mut bed).await?, term);
+    bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn nodes_leave_a_leader_that_only_they_can_reach() -> Result<()> {
+    use mooncake_chaos::testbed::master_host;
+    let (mut bed, models) = start().await?;
+    let leader = bed.cluster.leader().await?;
+    for step in [1, 2] {
+        bed.network
+            .cut_both(&master_host(leader), &master_host((leader + step) % 3))?;
+    }
+    bed.complete_new_job(&models, "elsewhere", 0).await?;
+    bed.finish();
+    Ok(())
+}

@@ -1,0 +1,169 @@
+//! Masters that are replaced, rolled back or lost for good, and the nodes that outlive them.
+
+use crate::{JOB, bed::eventually, fleet::Fleet};
+use anyhow::Result;
+use mooncake_chaos::{cluster::run_to_end, testbed::command};
+use std::fs;
+
+async fn grow(fleet: &mut Fleet) -> Result<usize> {
+    let cluster = &mut fleet.cluster;
+    let master = cluster.add_master()?;
+    cluster.masters[master].start()?;
+    let address = cluster.rpc_addresses[master].clone();
+    cluster
+        .operate(&["cluster", "add", &address, "--promote"])
+        .await?;
+    eventually("the node stores the address", async || {
+        let policy = fs::read(cluster.roots[0].join(".mooncake/private/policy")).unwrap_or_default();
+        Ok(String::from_utf8_lossy(&policy)
+            .contains(&address)
+            .then_some(master))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_node_follows_the_membership_across_its_restart() -> Result<()> {
+    let mut fleet = Fleet::launch(1, "", &[""]).await?;
+    fleet.pin("create --all", "m@1", &[0]).await?;
+    grow(&mut fleet).await?;
+    assert!(fleet.ok("doctor").await?.contains("only two voters"));
+    grow(&mut fleet).await?;
+    fleet.cluster.masters[0].kill();
+    fleet.pin("update", "m@2", &[0]).await?;
+
+    // Its flags still say to create a cluster of one.
+    fs::remove_dir_all(&fleet.cluster.data_dirs[0])?;
+    fleet.cluster.masters[0].start()?;
+    assert_eq!(fleet.cluster.masters[0].wait_exit(JOB).await?.code(), Some(3));
+
+    fleet.stop(0).await?;
+    fleet.ok("pin delete chat").await?;
+    fleet.join(0, "").await?;
+    eventually("the link goes", async || {
+        Ok((!fleet.link(0).exists()).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_follower_whose_disk_was_rolled_back_stops_and_is_named() -> Result<()> {
+    let mut fleet = Fleet::start_with(3, &[""]).await?;
+    let follower = (fleet.cluster.leader().await? + 1) % 3;
+    let data = fleet.cluster.data_dirs[follower].display().to_string();
+    let [old, current] = ["old", "current"].map(|name| format!("{data}.{name}"));
+    fleet.cluster.masters[follower].kill();
+    command("cp", &["-a", &data, &old], "")?;
+    fleet.cluster.masters[follower].start()?;
+    fleet.stage("before@1", &[0]).await?;
+    fleet
+        .until("cluster/members", &format!("/members/{follower}/lag"), 0)
+        .await?;
+    fleet.cluster.masters[follower].kill();
+    fs::rename(&data, &current)?;
+    fs::rename(&old, &data)?;
+    for _ in 0..2 {
+        fleet.cluster.masters[follower].start()?;
+        assert_eq!(
+            fleet.cluster.masters[follower].wait_exit(JOB).await?.code(),
+            Some(3)
+        );
+    }
+    for command in ["doctor", "cluster status --check"] {
+        fleet.fails(command, 1, "Its disk was rolled back").await?;
+    }
+    fleet.stage("after@1", &[0]).await?;
+
+    // With the right disk it is a member like any other.
+    fs::remove_dir_all(&data)?;
+    fs::rename(&current, &data)?;
+    fleet.cluster.masters[follower].start()?;
+    fleet
+        .until("cluster/members", &format!("/members/{follower}/lag"), 0)
+        .await?;
+    fleet.ok("cluster status --check").await.map(drop)
+}
+
+#[tokio::test]
+async fn links_outlive_all_masters_and_repair_and_deletion_work_afterwards() -> Result<()> {
+    let mut fleet = Fleet::start(&["", "", ""]).await?;
+    let all = [0, 1, 2];
+    let pinned = fleet.pin("create --all", "m@1", &all).await?;
+    // By a plain bootstrap, then twice by the runbook, which also raises the recovery epoch.
+    for round in 0..3 {
+        let old = fleet.stage(&format!("old@{round}"), &all).await?;
+        fleet.cluster.masters[0].kill();
+        fs::remove_dir_all(&fleet.cluster.data_dirs[0])?;
+        fleet.start_masters().await?;
+        if round > 0 {
+            fleet.cluster.masters[0].terminate(JOB).await?;
+            let dir = format!("--data-dir={}", fleet.cluster.data_dirs[0].display());
+            let (code, _, err) = run_to_end(
+                "mooncake_master",
+                &["recover".into(), "--force-new-cluster".into(), dir],
+            )
+            .await?;
+            assert_eq!(code, 0, "{err}");
+            fleet.start_masters().await?;
+        }
+        fleet.cluster.wait_ready().await?;
+        fleet.stop(0).await?;
+        fleet.join(0, "").await?;
+        for node in all {
+            eventually("the copy is recorded", async || {
+                Ok(fleet.explain(&format!("old@{round}"), node).await.ok())
+            })
+            .await?;
+        }
+        fleet
+            .ok(&format!("models delete old@{round} --all --yes"))
+            .await?;
+        eventually("it is deleted", async || {
+            Ok(all
+                .iter()
+                .all(|&node| !fleet.copy(node, &old).exists())
+                .then_some(()))
+        })
+        .await?;
+        assert!(all.iter().all(|&node| pinned.is_in(&fleet.link(node))));
+        fleet
+            .ok(&format!("pin create chat {pinned} --all --watch"))
+            .await?;
+        fs::remove_file(fleet.link(2).join("weights.bin"))?;
+        fleet.wait_links(&all, &pinned).await?;
+    }
+    fleet.ok("pin delete chat").await?;
+    eventually("the link goes", async || {
+        Ok((!fleet.link(0).exists()).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_blocked_log_loses_counted_lines_and_does_not_delay_the_exit() -> Result<()> {
+    let mut fleet = Fleet::start(&[]).await?;
+    let master = &mut fleet.cluster.masters[0];
+    master.kill();
+    master.pipe_log();
+    master.set_env("RUST_LOG", "trace");
+    master.start()?;
+    let blocked = master.block_log()?;
+    fleet.cluster.wait_masters_ready().await?;
+    eventually("lines are dropped", async || {
+        for _ in 0..100 {
+            fleet.cluster.get("/api/v1/nodes").await?;
+        }
+        let dropped = fleet
+            .cluster
+            .master_metric(0, "master_log_dropped_lines_total")
+            .await?;
+        Ok((dropped > 0).then_some(()))
+    })
+    .await?;
+    drop(blocked);
+    let master = &mut fleet.cluster.masters[0];
+    master.wait_log("dropped log lines", JOB).await?;
+    let _blocked = master.block_log()?;
+    assert!(master.terminate(JOB).await?.success());
+    Ok(())
+}

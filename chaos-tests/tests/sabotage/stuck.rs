@@ -1,0 +1,55 @@
+//! A master whose state machine or planner blocks for good, while the rest of it runs.
+
+use anyhow::Result;
+use mooncake_chaos::{
+    Testbed, TestbedOptions,
+    nemesis::{Patient, Sickness},
+};
+use std::time::Instant;
+
+async fn survives(part: &'static str, patient: Patient) -> Result<()> {
+    let options = TestbedOptions {
+        clients: 1,
+        ..Default::default()
+    };
+    let mut bed = Testbed::start_with(options, Testbed::allow_sickness).await?;
+    let models = tempfile::tempdir()?;
+    bed.serve(models.path()).await?;
+    let sick = Sickness::Stuck(part).inject(&mut bed, patient).await?;
+    bed.complete_new_job(models.path(), "during", 0).await?;
+    let (healthy, id, started) = (
+        (sick.victim + 1) % 3,
+        bed.cluster.ids[sick.victim],
+        Instant::now(),
+    );
+    loop {
+        let (_, out, err) = bed
+            .cluster
+            .ctl(&[healthy], &["cluster", "status", "--json"])
+            .await?;
+        let status: serde_json::Value = serde_json::from_str(&out).unwrap_or_default();
+        if status["problems"][0]["id"] == id && status["leader_id"] != id {
+            break;
+        }
+        assert!(started.elapsed() < crate::LONG, "{part}: {out}{err}");
+        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+    }
+    bed.complete_new_job(models.path(), "later", 0).await?;
+    sick.heal(&mut bed).await?;
+    bed.cluster.wait_ready().await?;
+    bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_stuck_master_is_named_and_does_not_lead() -> Result<()> {
+    tokio::try_join!(
+        survives("apply", Patient::Leader),
+        survives("planner", Patient::Leader)
+    )?;
+    tokio::try_join!(
+        survives("apply", Patient::Follower),
+        survives("scheduler", Patient::Leader)
+    )?;
+    Ok(())
+}
