@@ -135,4 +135,9 @@ def test_runbook(boot: Boot, sandbox: Sandbox) -> None:
     assert {job["job_id"] for job in get("jobs list")["jobs"]} == saved
     wait_for_node()
 
+    book.run("Rebuild without a backup", m1, desk, m1)
+    wait_until_ready(m1)
+    until("the node's models", lambda: get("models")["models"])
+    assert not get("jobs list")["jobs"]
+
     assert not book.not_run
