@@ -269,7 +269,17 @@ async fn show_metrics(State(http): State<Http>) -> Response {
             tls.expiry().max(0) as u64,
         )
     }));
+    let policy = http.policy.current().unwrap_or_default();
     match look(&http.limits.looks, move || {
+        let inherited = policy
+            .inherited_pins
+            .iter()
+            .filter(|pin| sources.store.root().join("pins").join(pin).exists());
+        gauges.push((
+            "inherited_links",
+            "Links of pins that the current masters do not maintain on this node",
+            inherited.count() as _,
+        ));
         metrics::render_with(&sources, &gauges, names_models)
     })
     .await

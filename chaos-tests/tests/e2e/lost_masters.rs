@@ -125,6 +125,7 @@ async fn links_outlive_all_masters_and_repair_and_deletion_work_afterwards() -> 
                 .then_some(()))
         })
         .await?;
+        assert!(fleet.ok("doctor").await?.contains("which get no updates: 1"));
         assert!(all.iter().all(|&node| pinned.is_in(&fleet.link(node))));
         fleet
             .ok(&format!("pin create chat {pinned} --all --watch"))
@@ -135,6 +136,35 @@ async fn links_outlive_all_masters_and_repair_and_deletion_work_afterwards() -> 
     fleet.ok("pin delete chat").await?;
     eventually("the link goes", async || {
         Ok((!fleet.link(0).exists()).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_version_with_an_inherited_link_is_deleted_only_after_the_link() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    let pinned = fleet.pin("create --all", "m@1", &[0]).await?;
+    fleet.cluster.masters[0].kill();
+    fs::remove_dir_all(&fleet.cluster.data_dirs[0])?;
+    fleet.start_masters().await?;
+    eventually("the copy is recorded", async || {
+        Ok(fleet.explain("m@1", 0).await.ok())
+    })
+    .await?;
+    fleet.ctl("models delete m@1 --all --yes").await?;
+    eventually("the node refuses", async || {
+        Ok(fleet
+            .json("models deletions")
+            .await?
+            .to_string()
+            .contains("links to it")
+            .then_some(()))
+    })
+    .await?;
+    assert!(pinned.is_in(&fleet.link(0)));
+    fs::remove_dir_all(fleet.cluster.roots[0].join("pins/chat"))?;
+    eventually("it is deleted", async || {
+        Ok((!fleet.copy(0, &pinned).exists()).then_some(()))
     })
     .await
 }

@@ -83,6 +83,17 @@ struct State {
 }
 
 impl Publisher {
+    /// A pin of a lost cluster whose link points to the model.
+    pub(crate) fn inherited_pin(&self, model: &mooncake_proto::ids::ModelRef) -> Option<String> {
+        let (policy, catalog) = (self.policy.current()?, self.catalog().borrow().clone());
+        let version = catalog.versions.iter().find(|version| version.model == *model)?;
+        version
+            .pins
+            .iter()
+            .find(|pin| policy.inherited_pins.contains(pin))
+            .cloned()
+    }
+
     /// Blocking.
     pub(crate) fn open(
         store: Store,

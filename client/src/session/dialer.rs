@@ -60,7 +60,7 @@ pub struct Dialer {
     attempts: usize,
     rounds: u32,
     met_election: bool,
-    /// Somebody answered, since the last session, that there is no leader.
+    /// Somebody answered, in this round or the last, that there is no leader.
     in_election: bool,
     met_refusal: bool,
     pause: Option<Duration>,
@@ -229,7 +229,7 @@ impl Dialer {
         self.rounds = self.rounds.saturating_add(1);
         self.attempts = 0;
         self.redirects = 0;
-        self.met_election = false;
+        self.in_election = std::mem::take(&mut self.met_election);
         self.met_refusal = false;
     }
 
@@ -355,6 +355,24 @@ mod tests {
             d.ended(&Ended::NoLeader);
         }
         assert!(dialled.contains(&"a:1".to_owned()), "{dialled:?}");
+    }
+
+    #[test]
+    fn the_lost_master_is_tried_again_when_the_others_stop_responding() {
+        let mut d = dialer();
+        next(&mut d);
+        d.registered("a:1", &[]);
+        d.ended(&Ended::Lost);
+        next(&mut d);
+        d.ended(&Ended::NoLeader);
+        let mut paused_ms = 0;
+        while let (address, pause) = next(&mut d)
+            && address != "a:1"
+        {
+            paused_ms += pause;
+            d.ended(&Ended::Unreachable);
+        }
+        assert!(paused_ms <= 150, "{paused_ms}");
     }
 
     #[test]

@@ -80,6 +80,20 @@ pub(super) fn jobs(survey: &Survey, check: &mut Check) {
 }
 
 pub(super) fn pins(survey: &Survey, check: &mut Check) {
+    for host in survey.hosts() {
+        if let Ok(scrape) = &host.scrape
+            && let Some(count @ 1..) = scrape.gauge("inherited_links")
+        {
+            check.warn(
+                "pin_link_inherited",
+                format!(
+                    "{} has links from before the masters were lost, which get no updates: {count}",
+                    host.name
+                ),
+                "Create those pins again so that they select the node, or delete ROOT/pins/NAME there",
+            );
+        }
+    }
     let Some(list) = check.require("the pin list", &survey.pins) else {
         return;
     };

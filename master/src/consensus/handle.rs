@@ -466,10 +466,15 @@ impl Handle {
                 }
             })
             .collect();
+        // Raft lags behind if its disk hangs.
+        let (term, leader_id) = match *self.inner.shared.newest_leader.borrow() {
+            (term, id) if term > metrics.current_term => (term, Some(id)),
+            _ => (metrics.current_term, metrics.current_leader),
+        };
         Cluster {
             me: self.inner.shared.identity.clone(),
-            term: metrics.current_term,
-            leader_id: metrics.current_leader,
+            term,
+            leader_id,
             last_log_index: index(&own_end),
             last_log_term: own_end.map_or(0, |id| id.committed_leader_id().term),
             committed_index: index(&metrics.cluster_committed),

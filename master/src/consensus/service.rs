@@ -350,13 +350,15 @@ impl raft_server::Raft for Service {
         self.shared
             .newest_leader
             .send_if_modified(|known| std::mem::replace(known, leader.max(*known)) < leader);
+        if leader == *self.shared.newest_leader.borrow() {
+            self.shared.saw_quorum(quorum_silence);
+        }
         // A disk that is too slow for any write to succeed must not count towards the quorum, or queue more entries.
         let response = match self.shared.log_end.current_write_time() < PROPOSE_DEADLINE {
             true => Some(self.append_entries(append).await?),
             false => None,
         };
         if !matches!(response, Some(AppendEntriesResponse::HigherVote(_))) {
-            self.shared.saw_quorum(quorum_silence + received.elapsed());
             self.shared.heard_leader(received);
             if let Some(ms) = cluster_time_ms {
                 self.shared.clock.follow(term, ms, received);

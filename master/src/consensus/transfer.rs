@@ -64,7 +64,7 @@ pub enum TransferError {
 pub(super) fn silence(silent: &Option<Duration>) -> String {
     match silent {
         Some(silent) => format!("has not answered for {} s", silent.as_secs()),
-        None => "has not answered this leader yet: is it started?".into(),
+        None => "has not answered this leader yet: is it started, and does its disk work?".into(),
     }
 }
 

@@ -206,7 +206,7 @@ async fn transfer(
         (None, from) => from != Some(me),
     };
     if done {
-        let detail = format!("master {me} leads already");
+        let detail = format!("master {me} is the leader");
         return answer(
             &ctx,
             Ok(Changed {

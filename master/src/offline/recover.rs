@@ -125,7 +125,7 @@ pub(super) fn run(flags: &RecoverFlags) -> Result<String, String> {
          \x20 1. The other old masters ({others}) must never start again: delete their data folders.\n\
          \x20 2. Start this master as before (--bootstrap and --initial-cluster change nothing any more).\n\
          \x20 3. Wait until `mooncakectl cluster status` names it as the leader; the nodes come back by themselves if it is\n\
-         \x20    among their --masters.\n\
+         \x20    among their --masters, or was a member when they were last connected.\n\
          \x20 4. Add new masters, each with an id that was never used and an empty data folder:\n\
          \x20    mooncakectl cluster add HOST:RPC_PORT --promote",
         new.cluster_id,

@@ -285,7 +285,16 @@ impl Apply<'_> {
         self.set_unwanted_since(&create.model, None);
         self.touch(&create.job);
         self.join_placements(&create.job);
-        self.mark(&create.model);
+        // A job that joins a staged model changes nothing for its other jobs. Older masters evaluate them regardless.
+        let is_staged = self.state.is_available(&self.state.data.artifacts[&create.model]);
+        if is_staged
+            && create.targets.contains(&create.seed)
+            && self.state.cluster_version() >= crate::REBUILD_CLUSTER_VERSION
+        {
+            self.joined.push(create.job.clone());
+        } else {
+            self.mark(&create.model);
+        }
     }
 
     /// The new job sees what is there already: copies that are staged, tasks that run, nodes that are down.
@@ -384,14 +393,14 @@ impl Apply<'_> {
         }
     }
 
-    /// Draws the conclusions for every live job of an artifact, after its placements or nodes changed.
-    pub(super) fn evaluate(&mut self, model: &ModelRef) {
+    /// Draws the conclusions for live jobs of an artifact, after its placements or nodes changed.
+    pub(super) fn evaluate(&mut self, model: &ModelRef, jobs: Vec<JobId>) {
         let Some(artifact) = self.state.artifact(model) else {
             return;
         };
         let available = self.state.is_available(artifact);
         let acquiring = artifact.acquiring.clone();
-        for id in self.live_jobs(model) {
+        for id in jobs {
             if available && !self.state.data.jobs[&id].seeded {
                 let job = self.job_mut(&id);
                 job.seeded = true;

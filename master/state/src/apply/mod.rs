@@ -37,6 +37,8 @@ pub(crate) struct Apply<'a> {
     touched: BTreeSet<JobId>,
     /// Artifacts whose jobs must be evaluated once the facts are in.
     dirty: BTreeSet<ModelRef>,
+    /// New jobs that must be evaluated even if their artifact is not.
+    joined: Vec<JobId>,
 }
 
 impl State {
@@ -60,6 +62,7 @@ impl State {
             cause: None,
             touched: BTreeSet::new(),
             dirty: BTreeSet::new(),
+            joined: Vec::new(),
         };
         let reply = apply.command(command);
         apply.settle();
@@ -218,8 +221,14 @@ impl Apply<'_> {
 
     /// Evaluates what was marked until nothing is left: a job that ends may release tasks.
     fn settle(&mut self) {
+        for id in std::mem::take(&mut self.joined) {
+            let job = self.state.job(&id).filter(|job| !self.dirty.contains(&job.model));
+            if let Some(model) = job.map(|job| job.model.clone()) {
+                self.evaluate(&model, vec![id]);
+            }
+        }
         while let Some(model) = self.dirty.pop_first() {
-            self.evaluate(&model);
+            self.evaluate(&model, self.live_jobs(&model));
         }
     }
 
