@@ -133,6 +133,10 @@ impl Serving {
             rest.clone(),
             failing.clone(),
         ));
+        tasks.spawn(
+            rest.clone()
+                .run_until_cancelled_owned(crate::http::probe_masters(ctx.clone())),
+        );
         let reconciler = crate::reconciler::run(ctx.clone(), rest.clone());
         tasks.spawn(vital(
             "the reconciler",

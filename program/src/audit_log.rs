@@ -20,6 +20,8 @@ use std::{
 use tokio::sync::oneshot;
 
 const MAX_QUEUED: usize = 4096;
+/// While a write has taken longer than this, new entries are not queued behind it.
+const HUNG_AFTER: Duration = Duration::from_secs(10);
 /// Entries per [`WINDOW`] for callers without a valid token, who could otherwise fill the disk.
 const MAX_ANONYMOUS: u32 = 120;
 const WINDOW: Duration = Duration::from_secs(60);
@@ -50,6 +52,8 @@ pub(crate) fn flush(timeout: Duration) {
 struct Gap {
     name: &'static str,
     entries: AtomicU64,
+    /// When the write that is in progress started.
+    writing_since: Mutex<Option<Instant>>,
 }
 
 impl Gap {
@@ -92,6 +96,7 @@ impl AuditLog {
         let gap = Arc::new(Gap {
             name,
             entries: AtomicU64::new(0),
+            writing_since: Mutex::default(),
         });
         let shared_gap = gap.clone();
         let write = move || {
@@ -101,11 +106,13 @@ impl AuditLog {
                     entry["lost"] = lost.into();
                 }
                 let line = format!("{}\n", escape_json(&entry.to_string()));
+                *gap.writing_since.lock() = Some(Instant::now());
                 // Reopening lets logrotate rename the file without sending a signal.
                 match open_file(&path).and_then(|mut file| file.write_all(line.as_bytes())) {
                     Ok(()) => _ = gap.entries.fetch_sub(lost, Relaxed),
                     Err(error) => gap.add(&error, &entry),
                 }
+                *gap.writing_since.lock() = None;
                 QUEUED.fetch_sub(1, Relaxed);
             }
         };
@@ -133,6 +140,15 @@ impl AuditLog {
             None => return handled,
             Some(0) => {}
             Some(suppressed) => entry["suppressed"] = suppressed.into(),
+        }
+        if self
+            .gap
+            .writing_since
+            .lock()
+            .is_some_and(|since| since.elapsed() > HUNG_AFTER)
+        {
+            self.gap.add(&io::Error::other("its disk hangs"), &entry);
+            return handled;
         }
         QUEUED.fetch_add(1, Relaxed);
         if let Err(error) = self.queue.try_send((entry.clone(), done)) {
@@ -185,5 +201,8 @@ mod tests {
         let text = fs::read_to_string(path).unwrap();
         assert_eq!(Vec::from_iter(text.lines().map(lost)), [Some(2), None]);
         assert_eq!(lost_entries(), 2);
+        *log.gap.writing_since.lock() = Some(Instant::now() - 2 * HUNG_AFTER);
+        append_two();
+        assert_eq!(lost_entries(), 4);
     }
 }

@@ -23,7 +23,7 @@ use crate::sabotage;
 pub(crate) const CF_LOG: &str = "log";
 pub(crate) const CF_META: &str = "meta";
 
-const DB_FOLDER: &str = "db";
+pub(crate) const DB_FOLDER: &str = "db";
 const WITNESS_FILE: &str = "acknowledged";
 const WITNESS_MAGIC: [u8; 8] = *b"MCRACKN\n";
 /// Frozen: the only version of the witness file so far.

@@ -48,6 +48,8 @@ pub(crate) struct Closed;
 
 /// The snapshots' folder of one store.
 pub(crate) struct Snapshots {
+    /// When the write of a snapshot that was built here started.
+    pub(crate) writing_since: Mutex<Option<std::time::Instant>>,
     folder: PathBuf,
     /// The newest snapshot. Held for a copy or a swap only, so it may be taken on an async thread.
     current: Mutex<Option<Snapshot>>,
@@ -108,6 +110,7 @@ impl Snapshots {
             sync_folder(folder).map_err(failed("syncing the snapshot folder"))?;
         }
         Ok(Self {
+            writing_since: Mutex::default(),
             folder: folder.to_owned(),
             current: Mutex::new(current),
             replacing: Mutex::new(true),

@@ -267,7 +267,9 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder<M> {
             let began = Instant::now();
             let state = in_background(move || M::encode(&copy))?;
             let encoded = began.elapsed();
+            *snapshots.writing_since.lock() = Some(Instant::now());
             let stored = snapshots.store(&meta, &state)?;
+            *snapshots.writing_since.lock() = None;
             tracing::info!(
                 index = stored.meta.last_log_id.map_or(0, |id| id.index()),
                 bytes = state.len(),

@@ -178,6 +178,14 @@ impl Store {
         }
     }
 
+    /// For watching the disk.
+    pub fn disk_probe(&self) -> crate::DiskProbe {
+        crate::DiskProbe {
+            database_dir: self.log.database.path().join(crate::database::DB_FOLDER),
+            snapshots: Arc::downgrade(&self.snapshots),
+        }
+    }
+
     /// Tells of the first storage failure. Wait on it and end the process.
     pub fn fatal(&self) -> Fatal {
         self.fatal.clone()

@@ -465,7 +465,7 @@ async fn start_on_runtime(
     };
     tokio::spawn(addresses::track(handle.clone()));
     tokio::spawn(upkeep::run(handle.clone()));
-    tokio::spawn(health::watchdog::run(handle.clone(), options.data_dir.clone()));
+    tokio::spawn(health::watchdog::run(handle.clone(), store.disk_probe()));
     tokio::spawn(health::exchange::run(handle.clone()));
     // An operator who sets the timers has said how long a leader may be silent.
     if options.timers == Timers::DEFAULT {

@@ -14,6 +14,7 @@
 //! Forwarded requests are encrypted only if the cluster uses TLS.
 
 mod connector;
+pub(super) mod reachability;
 
 use super::{
     audit, auth,

@@ -32,6 +32,8 @@ mod ui;
 
 pub use listener::serve;
 
+pub(crate) use forward::reachability::probe_masters;
+
 use crate::{context::MasterContext, intake::SlowListings};
 use axum::{
     Extension, Router,

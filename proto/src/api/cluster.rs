@@ -112,6 +112,8 @@ pub enum MasterProblemCode {
     MasterLostEntries,
     /// It responds, but its log does not advance.
     MasterNotReplicating,
+    /// Its RPC port responds, but its HTTP port does not.
+    MasterHttpUnreachable,
     /// There are two voters, and both are needed.
     TooFewVoters,
     /// A code from a later release.
@@ -128,6 +130,7 @@ impl MasterProblemCode {
             Self::MasterStuck => "master_stuck",
             Self::MasterLostEntries => "master_lost_entries",
             Self::MasterNotReplicating => "master_not_replicating",
+            Self::MasterHttpUnreachable => "master_http_unreachable",
             Self::TooFewVoters => "too_few_voters",
             Self::Other => "other",
         }
@@ -143,8 +146,8 @@ impl MasterProblemCode {
         match self {
             Self::MasterUnreachable => "Read its log and start it, or check the network to its RPC port",
             Self::MasterDiskStalled => {
-                "Check the disk of its data directory. It rejoins when writes succeed again. Otherwise run \
-                 `mooncakectl cluster replace ID NEW_RPC_ADDRESS`"
+                "Check the disk of its data directory, and its log. It rejoins when writes succeed again. Otherwise \
+                 run `mooncakectl cluster replace ID NEW_RPC_ADDRESS`"
             }
             Self::MasterStuck => {
                 "Check its CPU and memory. If they are fine, kill it, start it again and report the bug"
@@ -155,6 +158,9 @@ impl MasterProblemCode {
             }
             Self::MasterNotReplicating => {
                 "Read its log, and check its disk and its link to the leader, including the MTU"
+            }
+            Self::MasterHttpUnreachable => {
+                "Check its HTTP address, the firewall between the masters, and its limit of open files"
             }
             Self::TooFewVoters => "Add a third with `mooncakectl cluster add RPC_ADDRESS --promote`",
             Self::Other => "Run `mooncakectl cluster status`",

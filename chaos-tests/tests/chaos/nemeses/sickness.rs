@@ -5,6 +5,7 @@ use anyhow::Result;
 use mooncake_chaos::{
     ClusterOptions, Nemesis, Testbed, TestbedOptions, Who,
     nemesis::{Patient::*, Sickness::*},
+    testbed::{Rule, master_host},
 };
 use std::{path::PathBuf, time::Duration};
 
@@ -106,7 +107,6 @@ async fn leadership_stays_when_all_disks_are_equally_slow() -> Result<()> {
 
 #[tokio::test]
 async fn nodes_leave_a_leader_that_only_they_can_reach() -> Result<()> {
-    use mooncake_chaos::testbed::master_host;
     let (mut bed, models) = start().await?;
     let leader = bed.cluster.leader().await?;
     for step in [1, 2] {
@@ -114,6 +114,37 @@ async fn nodes_leave_a_leader_that_only_they_can_reach() -> Result<()> {
             .cut_both(&master_host(leader), &master_host((leader + step) % 3))?;
     }
     bed.complete_new_job(&models, "elsewhere", 0).await?;
+    bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_leader_whose_http_port_is_blocked_resigns_and_one_without_its_directory_exits() -> Result<()> {
+    let (mut bed, models) = start().await?;
+    let leader = bed.cluster.leader().await?;
+    for from in Vec::from_iter(bed.network.hosts().map(|host| host.address)) {
+        bed.network
+            .add_rule(&master_host(leader), Rule::RefusePort { from, port: 9003 })?;
+    }
+    bed.complete_new_job(&models, "blocked", 0).await?;
+    until("the successor names it", async || {
+        Ok(
+            bed.cluster.get("/api/v1/cluster/members").await?["problems"][0]["code"]
+                == "master_http_unreachable",
+        )
+    })
+    .await?;
+    bed.network.heal()?;
+
+    let leader = bed.cluster.leader().await?;
+    std::fs::remove_dir_all(&bed.cluster.data_dirs[leader])?;
+    assert!(
+        !bed.cluster.masters[leader]
+            .wait_exit(crate::LONG)
+            .await?
+            .success()
+    );
+    bed.complete_new_job(&models, "deleted", 0).await?;
     bed.finish();
     Ok(())
 }

@@ -92,7 +92,7 @@ pub(crate) async fn ask(handle: &Handle, term: u64, id: NodeId, node: &Node) -> 
 impl health_server::Health for Service {
     async fn check(&self, request: Request<HealthRequest>) -> Result<Response<HealthReport>, Status> {
         Service::check(self, &request, request.get_ref().route.as_ref(), Caller::Any)?;
-        let (HealthRequest { lost, term, .. }, shared) = (request.into_inner(), &self.shared);
+        let (HealthRequest { lost, term, route }, shared) = (request.into_inner(), &self.shared);
         // In this order: only a later leader can have removed the entry, and its term is recorded first.
         if let Some(lost) = lost.as_ref().map(wire::log_id_from_pb)
             && shared.log_end.last() < Some(lost)
@@ -111,6 +111,11 @@ impl health_server::Health for Service {
                 lost.index()
             )));
         }
-        Ok(Response::new(shared.health.0.lock().own))
+        let state = shared.health.0.lock();
+        let caller = route.and_then(|route| state.peers.get(&route.from_id));
+        Ok(Response::new(HealthReport {
+            http_failing_ms: caller.map_or(0, super::Peer::http_failing_ms),
+            ..state.own
+        }))
     }
 }

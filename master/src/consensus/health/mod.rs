@@ -57,6 +57,8 @@ struct Peer {
     acknowledged: Option<LogId>,
     /// An acknowledged entry that it lacks.
     lost: Option<LogId>,
+    /// Since when its HTTP port has not responded, while its RPC port has.
+    http_failing: Option<Instant>,
     snapshot_frames: u64,
     replication: rules::Stall<(Option<LogId>, u64)>,
     replication_stall_ms: u64,
@@ -80,6 +82,11 @@ impl State {
 }
 
 impl Peer {
+    fn http_failing_ms(&self) -> u64 {
+        self.http_failing
+            .map_or(0, |since| since.elapsed().as_millis() as u64)
+    }
+
     fn current_report(&self) -> Option<HealthReport> {
         self.report
             .filter(|(_, at)| at.elapsed() < REPORT_TTL)
@@ -214,6 +221,24 @@ impl Handle {
         &self.inner.shared.health
     }
 
+    /// Calls `responds` with the HTTP address of each master that this one exchanges health reports with.
+    pub(crate) async fn probe_http<F: Future<Output = bool>>(&self, responds: impl Fn(String) -> F) {
+        let (term, members) = (
+            self.inner.leadership.borrow().term,
+            self.inner.shared.addresses.borrow().clone(),
+        );
+        let (health, responds) = (self.health(), &responds);
+        let probes = members.into_iter().map(|(id, node)| async move {
+            let is_up = health.with_peer(term, id, |peer| peer.current_report().is_some());
+            let started = Instant::now();
+            let has_failed = is_up && !responds(node.http_address).await;
+            health.with_peer(term, id, |peer| {
+                peer.http_failing = has_failed.then(|| peer.http_failing.unwrap_or(started))
+            });
+        });
+        futures_util::future::join_all(probes).await;
+    }
+
     /// What is wrong with this master.
     pub(crate) fn sickness(&self) -> Option<MasterProblem> {
         self.health().own_sickness(self.identity().node_id)
@@ -239,6 +264,12 @@ impl Handle {
                 })
         };
         problems.extend(members.iter().filter(|member| member.id != me).filter_map(of));
+        for (&id, peer) in &state.peers {
+            if peer.http_failing_ms() >= rules::STUCK_MS && problems.iter().all(|problem| problem.id != id) {
+                let cause = format!("the leader cannot reach the HTTP port of master {id}");
+                problems.push(MasterProblem::new(id, Code::MasterHttpUnreachable, cause));
+            }
+        }
         if members.iter().filter(|member| member.is_voter).count() == 2 {
             let cause = "there are only two voters, so the failure of either stops the cluster";
             problems.push(MasterProblem::new(me, Code::TooFewVoters, cause.into()));

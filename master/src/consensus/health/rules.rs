@@ -85,6 +85,8 @@ pub(super) struct Standing<'a> {
     pub own: HealthReport,
     /// The current reports of the other voters that have their log.
     pub others: BTreeMap<NodeId, HealthReport>,
+    /// Whether it reaches their HTTP ports.
+    pub reaches_http: bool,
     /// Two sets while the membership changes.
     pub voters: &'a [BTreeSet<NodeId>],
 }
@@ -98,9 +100,13 @@ impl Standing<'_> {
 
     /// What the leader has failed to do, if a quorum that does much better can replace it without its vote.
     pub fn reason_to_resign(&self, limit_ms: u64, bypassed_ms: u64) -> Option<(&'static str, u64)> {
+        let http_ms = self.others.values().map(|other| other.http_failing_ms).min()?;
         let (what, ms) = match stalled(&self.own, limit_ms) {
             Some((_, what, ms)) => (what, ms),
             None if bypassed_ms >= limit_ms.max(STUCK_MS) => ("been reached by the nodes", bypassed_ms),
+            None if self.reaches_http && http_ms >= limit_ms.max(STUCK_MS) => {
+                ("been reached at its HTTP port", http_ms)
+            }
             None => return None,
         };
         let is_better = |id: &&NodeId| {
@@ -133,6 +139,7 @@ mod tests {
                 ..Default::default()
             },
             others: (2..).zip(others.iter().map(report)).collect(),
+            reaches_http: true,
             voters,
         }
     }
@@ -172,6 +179,23 @@ mod tests {
             standing.own.node_silence_ms = own;
             standing.others.get_mut(&2).unwrap().node_silence_ms = other;
             assert_eq!(standing.is_bypassed(), bypassed, "{own:?} {other:?}");
+        }
+    }
+
+    #[test]
+    fn a_leader_resigns_over_its_http_port_only_if_no_other_is_blocked() {
+        let voters = [[1, 2, 3].into()];
+        for (failing, reaches_http, resigns) in [(2, true, true), (1, true, false), (2, false, false)] {
+            let mut standing = Standing {
+                reaches_http,
+                ..standing([0; 3], &[0, 0], &voters)
+            };
+            standing
+                .others
+                .values_mut()
+                .take(failing)
+                .for_each(|other| other.http_failing_ms = STUCK_MS);
+            assert_eq!(standing.reason_to_resign(RESIGN_MS, 0).is_some(), resigns);
         }
     }
 

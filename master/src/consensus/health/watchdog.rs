@@ -6,56 +6,52 @@ use super::{
 };
 use crate::consensus::{Handle, QUORUM_WITHIN};
 use mooncake_proto::{api::MasterProblem, pb::raft::HealthReport};
-use mooncake_raft_store::TypeConfig;
+use mooncake_raft_store::{DiskProbe, TypeConfig};
 use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver as _};
 use std::{
-    fs::File,
     io,
-    os::unix::fs::FileExt,
-    path::PathBuf,
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 use tokio::{sync::watch, time::sleep};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A snapshot that takes longer to write counts as a stall of the disk.
+const SNAPSHOT_WRITE_TIME: Duration = Duration::from_secs(60);
 /// The time for electing a successor, beyond four election timeouts. Without one, the leader resumes.
 const SUCCESSION: Duration = Duration::from_secs(3);
 /// It then leads for at least this long.
 const RESIGN_AGAIN_AFTER: Duration = Duration::from_secs(30);
 
-pub(crate) async fn run(handle: Handle, data_dir: PathBuf) {
+pub(crate) async fn run(handle: Handle, disk: DiskProbe) {
     let (probing, probe) = watch::channel(None);
-    tokio::spawn(probe_disk(data_dir, probing));
+    tokio::spawn(probe_disk(handle.clone(), disk.clone(), probing));
     let (mut watchdog, mut logged) = (Watchdog::default(), Vec::new());
     loop {
         sleep(Duration::from_millis(TICK_MS)).await;
-        let probe = *probe.borrow();
+        let overdue = disk
+            .snapshot_since()
+            .filter(|since| since.elapsed() > SNAPSHOT_WRITE_TIME);
+        let probe = overdue.or(*probe.borrow());
         watchdog.tick(&handle, probe);
         log_changes(&mut logged, handle.problems());
     }
 }
 
-/// Syncs an unnamed file again and again, because an idle log says nothing about its disk. `pending` is the start of the
-/// first attempt since the last success.
-async fn probe_disk(dir: PathBuf, pending: watch::Sender<Option<Instant>>) {
-    let mut open: Option<File> = None;
+/// An idle log says nothing about its disk. `pending` is the start of the first probe since the last success.
+async fn probe_disk(handle: Handle, disk: DiskProbe, pending: watch::Sender<Option<Instant>>) {
     loop {
-        let since = *pending.borrow();
+        let (since, disk) = (*pending.borrow(), disk.clone());
         pending.send_replace(since.or(Some(Instant::now())));
-        let (dir, file) = (dir.clone(), open.take());
-        let synced = tokio::task::spawn_blocking(move || {
-            let file = file.map_or_else(|| tempfile::tempfile_in(dir), Ok)?;
-            file.write_all_at(&rand::random::<[u8; 8]>(), 0)?;
-            file.sync_data().map(|()| file)
-        });
-        match synced.await.map_err(io::Error::other).flatten() {
-            Ok(file) => {
-                open = Some(file);
-                pending.send_replace(None);
+        match tokio::task::spawn_blocking(move || disk.write()).await {
+            Ok(Ok(())) => _ = pending.send_replace(None),
+            // Its open files would accept writes that no restart finds.
+            Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
+                let reason = "the data directory was deleted or moved. Put it back, or replace this master";
+                handle.inner.shared.dismissed.send_replace(Some(reason.into()));
             }
-            Err(error) if since.is_none() => tracing::warn!(%error, "cannot write to the data directory"),
-            Err(_) => {}
+            Ok(Err(error)) if since.is_none() => tracing::warn!(%error, "cannot write to the data directory"),
+            _ => {}
         }
         sleep(PROBE_INTERVAL).await;
     }
@@ -91,6 +87,7 @@ impl Watchdog {
             disk_stall_ms,
             apply_stall_ms,
             work_stall_ms,
+            http_failing_ms: 0,
             recent_stall_ms: rules::fade(
                 state.own.recent_stall_ms,
                 disk_stall_ms.max(apply_stall_ms).max(work_stall_ms),
@@ -118,6 +115,7 @@ impl Watchdog {
         };
         let standing = Standing {
             own: state.own,
+            reaches_http: state.peers.values().all(|peer| peer.http_failing.is_none()),
             others: membership.voter_ids().filter_map(report).collect(),
             voters: membership.get_joint_config(),
         };

@@ -1,0 +1,29 @@
+//! Checks that the masters reach each other's HTTP ports, which forwarding needs and Raft does not show.
+
+use super::connector::MasterConnector;
+use crate::context::MasterContext;
+use bytes::Bytes;
+use http_body_util::Empty;
+use hyper_util::{client::legacy::Client, rt::TokioExecutor};
+use std::{sync::Arc, time::Duration};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Never returns.
+pub(crate) async fn probe_masters(ctx: Arc<MasterContext>) {
+    // An open connection says nothing about the next.
+    let client: &Client<_, Empty<Bytes>> = &Client::builder(TokioExecutor::new())
+        .pool_max_idle_per_host(0)
+        .build(MasterConnector(ctx.tls.clone()));
+    let responds = |address: String| async move {
+        let Ok(uri) = format!("http://{address}/livez").parse() else {
+            return false;
+        };
+        matches!(tokio::time::timeout(TIMEOUT, client.get(uri)).await, Ok(Ok(_)))
+    };
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        ctx.consensus.probe_http(responds).await;
+    }
+}
