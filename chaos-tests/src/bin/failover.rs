@@ -111,7 +111,11 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
         let report = Arc::clone(&report);
         move || print(&report.lock(), json)
     });
-    let done = all(arguments, &plan, hand_overs, &report).await;
+    let [hung, rest] = plan.split();
+    let mut done = all(arguments, Event::BlockedLog, &rest, hand_overs, &report).await;
+    if done.is_ok() && !hung.is_empty() {
+        done = all(arguments, Event::HungDisk, &hung, 0, &report).await;
+    }
     let report = report.lock();
     print(&report, json);
     done?;
@@ -122,17 +126,23 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
     Ok(report.verdict().missed.is_empty())
 }
 
-async fn all(arguments: &Arguments, plan: &Plan, hand_overs: usize, report: &Mutex<Report>) -> Result<()> {
+async fn all(
+    arguments: &Arguments,
+    sickness: Event,
+    plan: &Plan,
+    hand_overs: usize,
+    report: &Mutex<Report>,
+) -> Result<()> {
     let wants = |whom| arguments.subjects.contains(&whom);
     let mut mooncake = match wants(Whom::Mooncake) {
-        true => Some(Mooncake::start_for_sickness().await?),
+        true => Some(Mooncake::start_for(sickness).await?),
         false => None,
     };
     let mut etcds = Vec::new();
     if !plan.is_empty() {
         for (whom, timers_ms) in [(Whom::Etcd, None), (Whom::EtcdFast, Some((50, 500)))] {
             if wants(whom) {
-                etcds.push(Etcd::start_for_sickness(timers_ms).await?);
+                etcds.push(Etcd::start_for(sickness, timers_ms).await?);
             }
         }
         let mut subjects: Vec<&mut dyn Subject> = Vec::new();
@@ -165,7 +175,14 @@ async fn all(arguments: &Arguments, plan: &Plan, hand_overs: usize, report: &Mut
         }
     }
     // Of a cluster that fell out, or did not hold what is promised, the logs are kept: its samples say where to look.
-    if !out && report.lock().verdict().missed.is_empty() {
+    if !out
+        && report
+            .lock()
+            .verdict()
+            .missed
+            .iter()
+            .all(|line| line.ends_with("no sample at all"))
+    {
         mooncake.finish();
     }
     Ok(())

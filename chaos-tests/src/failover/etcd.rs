@@ -1,6 +1,6 @@
 //! The `etcd` on the `PATH` under the same measurement, as the yardstick.
 
-use super::{Asker, Fault, GIVE_UP, Subject, WRITE_TIMEOUT, cut_off, etcd_rpc::Kv, testbed};
+use super::{Asker, Event, Fault, GIVE_UP, Subject, WRITE_TIMEOUT, cut_off, etcd_rpc::Kv, testbed};
 use crate::{
     process::Process,
     testbed::{Balancer, Testbed, master_host},
@@ -48,17 +48,17 @@ pub struct Etcd {
 impl Etcd {
     /// Starts it with these timers; `None`: its defaults (100 and 1000 ms).
     pub async fn start(timers_ms: Option<(u64, u64)>) -> Result<Self> {
-        Self::launch(timers_ms, false).await
+        Self::launch(timers_ms, None).await
     }
 
-    /// The same, with disks and logs that can hang.
-    pub async fn start_for_sickness(timers_ms: Option<(u64, u64)>) -> Result<Self> {
-        Self::launch(timers_ms, true).await
+    /// The same, with the disks or logs that the event needs.
+    pub async fn start_for(event: Event, timers_ms: Option<(u64, u64)>) -> Result<Self> {
+        Self::launch(timers_ms, Some(event)).await
     }
 
-    async fn launch(timers_ms: Option<(u64, u64)>, can_sicken: bool) -> Result<Self> {
+    async fn launch(timers_ms: Option<(u64, u64)>, event: Option<Event>) -> Result<Self> {
         etcd_is_there(true, "see --help")?;
-        let bed = testbed(MEMBERS, 0, None, can_sicken).await?;
+        let bed = testbed(MEMBERS, 0, None, event).await?;
         let address =
             |i: usize| -> Result<String> { Ok(bed.network.host(&master_host(i))?.address.to_string()) };
         let peers: Vec<String> = (0..MEMBERS)
@@ -90,7 +90,7 @@ impl Etcd {
             let namespace = bed.network.host(&master_host(i))?.namespace.clone();
             let mut member = Process::new(bed.dir(), &format!("etcd-{i}"), PROGRAM.into(), args)
                 .in_namespace(Some(namespace));
-            if can_sicken {
+            if event == Some(Event::BlockedLog) {
                 member.pipe_log();
             }
             member.start()?;
@@ -238,8 +238,10 @@ impl Subject for Etcd {
         .boxed()
     }
 
-    fn member(&self, member: usize) -> Option<(&Process, &crate::Disk)> {
-        self.members.get(member).zip(self.bed.master_disks.get(member))
+    fn member(&self, member: usize) -> Option<(&Process, Option<&crate::Disk>)> {
+        self.members
+            .get(member)
+            .zip(Some(self.bed.master_disks.get(member)))
     }
 
     fn inject(&mut self, member: usize, fault: Fault) -> Result<()> {

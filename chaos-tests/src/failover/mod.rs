@@ -112,7 +112,7 @@ pub trait Subject: Send {
     /// Undoes it.
     fn heal(&mut self, member: usize, fault: Fault) -> Result<()>;
     /// The member's process and disk, if it can be made sick.
-    fn member(&self, _member: usize) -> Option<(&Process, &Disk)> {
+    fn member(&self, _member: usize) -> Option<(&Process, Option<&Disk>)> {
         None
     }
     /// Stages a new model version on a node, if it has nodes.
@@ -126,13 +126,13 @@ async fn testbed(
     masters: usize,
     clients: usize,
     balancer: Option<BalancerKind>,
-    can_sicken: bool,
+    event: Option<Event>,
 ) -> Result<Testbed> {
     let options = TestbedOptions {
         masters,
         clients,
         balancer,
-        master_disk_bytes: can_sicken.then_some(DISK_BYTES),
+        master_disk_bytes: (event == Some(Event::HungDisk)).then_some(DISK_BYTES),
         ..Default::default()
     };
     match balancer {
@@ -141,7 +141,7 @@ async fn testbed(
                 bed.cluster
                     .masters
                     .iter_mut()
-                    .filter(|_| can_sicken)
+                    .filter(|_| event == Some(Event::BlockedLog))
                     .for_each(Process::pipe_log);
                 Ok(())
             })

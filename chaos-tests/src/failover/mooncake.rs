@@ -1,6 +1,6 @@
 //! Mooncake's masters under the measurement.
 
-use super::{Asker, Fault, Subject, WRITE_TIMEOUT, cut_off, testbed};
+use super::{Asker, Event, Fault, Subject, WRITE_TIMEOUT, cut_off, testbed};
 use crate::{
     cluster::http_client,
     model::Model,
@@ -39,16 +39,16 @@ impl Mooncake {
 
     /// Starts it all, with so many nodes.
     pub async fn start_with(nodes: usize) -> Result<Self> {
-        Self::launch(nodes, false).await
+        Self::launch(nodes, None).await
     }
 
-    /// With one node, and with disks and logs that can hang.
-    pub async fn start_for_sickness() -> Result<Self> {
-        Self::launch(1, true).await
+    /// With one node, and with the disks or logs that the event needs.
+    pub async fn start_for(event: Event) -> Result<Self> {
+        Self::launch(1, Some(event)).await
     }
 
-    async fn launch(nodes: usize, can_sicken: bool) -> Result<Self> {
-        let mut bed = testbed(3, nodes, Some(BalancerKind::HaProxy), can_sicken).await?;
+    async fn launch(nodes: usize, event: Option<Event>) -> Result<Self> {
+        let mut bed = testbed(3, nodes, Some(BalancerKind::HaProxy), event).await?;
         // Below the run's folder: removed with it, whatever happens.
         let folder = bed.dir().join("models");
         let model = Model::create(&folder, "failover", &[("weights.bin", 4096)])?;
@@ -260,12 +260,12 @@ impl Subject for Mooncake {
         async move { term(&created(write.await?)?) }.boxed()
     }
 
-    fn member(&self, member: usize) -> Option<(&crate::Process, &crate::Disk)> {
+    fn member(&self, member: usize) -> Option<(&crate::Process, Option<&crate::Disk>)> {
         self.bed
             .cluster
             .masters
             .get(member)
-            .zip(self.bed.master_disks.get(member))
+            .zip(Some(self.bed.master_disks.get(member)))
     }
 
     fn job(&self, number: u64) -> Option<BoxFuture<'static, Result<()>>> {

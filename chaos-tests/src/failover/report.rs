@@ -144,6 +144,9 @@ impl Report {
     }
 
     pub(super) fn add_cluster(&mut self, name: &str, judged: bool) {
+        if self.cluster(name).is_some() {
+            return;
+        }
         let row = |(fault, _): &(Event, usize)| Row {
             fault: *fault,
             samples: Vec::new(),

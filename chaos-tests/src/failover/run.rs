@@ -72,6 +72,15 @@ impl Plan {
         Self { rounds, interval }
     }
 
+    /// Splits off the hung disks. They need loop devices, whose slow syncs would distort the other rows.
+    pub fn split(&self) -> [Self; 2] {
+        let (hung, rest) = self.rounds.iter().partition(|event| **event == Event::HungDisk);
+        [hung, rest].map(|rounds| Self {
+            rounds,
+            interval: self.interval,
+        })
+    }
+
     /// Number of rounds.
     pub fn len(&self) -> usize {
         self.rounds.len()
@@ -210,7 +219,7 @@ async fn lose(
                 let member = subject.member(leader).context("its members cannot be made sick");
                 match fault {
                     Event::Lost(fault) => subject.inject(leader, fault)?,
-                    Event::HungDisk => sickness = Some(member?.1.freeze()?),
+                    Event::HungDisk => sickness = Some(member?.1.context("it has no disk of its own")?.freeze()?),
                     Event::BlockedLog => sickness = Some(member?.0.block_log()?),
                 }
                 lost = Some(at);
