@@ -1,5 +1,9 @@
 //! `mooncake_master`.
 
+/// glibc's allocator takes a tenth of a busy master's time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> std::process::ExitCode {
     mooncake_program::set_version(mooncake_program::build_version!());
     mooncake_master::program::main(mooncake_state::SUPPORTED_CLUSTER_VERSION)
