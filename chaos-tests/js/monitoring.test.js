@@ -62,6 +62,8 @@ test("monitoring", async (t) => {
     for (const { name, query, lastError } of (await prometheus("rules")).groups[0].rules) {
       assert.ifError(lastError);
       assert.ok(shipped("alerts.test.yml").includes(`"${name}"`), name);
+      // Its metric exists only during a fault, which the next test causes.
+      if (name === "MooncakeRedundancyLost") continue;
       for (const metric of query.match(/\b(master|mooncake)_\w+/g)) await samples(metric);
     }
   });
@@ -85,6 +87,7 @@ test("monitoring", async (t) => {
     for (const name of ["MasterDown", "NoQuorum", "MastersAbsent"]) {
       victims.shift().process.kill("SIGKILL");
       await alert(name);
+      if (name === "MasterDown") await alert("RedundancyLost");
     }
     await alert("NodeDisconnected");
   });
