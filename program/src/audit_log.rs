@@ -71,6 +71,9 @@ pub struct AuditLog {
     throttle: Mutex<Throttle>,
 }
 
+// What it shares with its thread is a counter and a time, which a panic cannot leave half changed.
+impl std::panic::UnwindSafe for AuditLog {}
+
 struct Throttle {
     window_start: Instant,
     anonymous: u32,
