@@ -356,8 +356,13 @@ impl Handle {
 
     /// [`Clock::confirm`] with the current voters.
     pub(crate) fn confirm_clock(&self) -> bool {
-        let membership = Arc::clone(&self.inner.raft.metrics().borrow_watched().membership_config);
-        self.clock().confirm(membership.membership().get_joint_config())
+        self.clock()
+            .confirm(self.stored_membership().membership().get_joint_config())
+    }
+
+    /// The membership in force here, committed or not.
+    pub(crate) fn stored_membership(&self) -> Arc<mooncake_raft_store::StoredMembership> {
+        Arc::clone(&self.inner.raft.metrics().borrow_watched().membership_config)
     }
 
     /// Whether the state is at least what it was before this process was started (stale reads before that

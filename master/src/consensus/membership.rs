@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use mooncake_proto::pb::raft as pb;
 use mooncake_raft_store::{LogId, Node, NodeId, TypeConfig};
-use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Precondition};
 use tokio::net::TcpStream;
@@ -243,8 +242,7 @@ impl Handle {
 
     /// The log id of the membership in force here, committed or not.
     pub(crate) fn membership_at(&self) -> Option<LogId> {
-        let metrics = self.inner.raft.metrics();
-        *metrics.borrow_watched().membership_config.log_id()
+        *self.stored_membership().log_id()
     }
 
     /// The members, and the log id of the membership that names them.
@@ -359,6 +357,7 @@ mod tests {
     use super::*;
     use crate::config::MemberAddress;
     use crate::consensus::{Consensus, Options, Timers};
+    use openraft::async_runtime::watch::WatchReceiver as _;
 
     /// For what only a hang would exceed.
     const PATIENCE: Duration = Duration::from_secs(60);
@@ -416,13 +415,7 @@ mod tests {
         // The first of the two steps, as openraft does it; the leader's own upkeep does not get at it.
         let handle = old.handle();
         let _one = std::sync::Arc::clone(&handle.inner.changing).lock_owned().await;
-        let before = handle
-            .inner
-            .raft
-            .metrics()
-            .borrow_watched()
-            .membership_config
-            .clone();
+        let before = handle.stored_membership();
         let nodes: BTreeMap<_, _> = before.nodes().map(|(id, node)| (*id, node.clone())).collect();
         let rest: BTreeSet<_> = masters.keys().copied().collect();
         let voters = vec![BTreeSet::from([1, 2, 3]), rest.clone()];

@@ -95,11 +95,13 @@ pub(super) async fn push(
         };
         let cpu_before = thread_time();
         let mut policy = policy(&state, &node, &fallbacks, has_keys);
-        let masters = ctx.consensus.cluster().members.into_iter();
-        policy.masters = masters
-            .map(|member| pb::Master {
-                rpc_address: member.rpc_address,
-                disk_id: member.disk_id,
+        policy.masters = ctx
+            .consensus
+            .stored_membership()
+            .nodes()
+            .map(|(_, master)| pb::Master {
+                rpc_address: master.rpc_address.clone(),
+                disk_id: master.disk_id.clone(),
             })
             .collect();
         policy.tokens_required = !admin_tokens.is_empty();

@@ -27,13 +27,7 @@ pub(crate) async fn run(handle: Handle) {
         tokio::time::sleep(INTERVAL).await;
         checks.retain(|_, check| !check.is_finished());
         let view = handle.inner.leadership.borrow().clone();
-        let membership = handle
-            .inner
-            .raft
-            .metrics()
-            .borrow_watched()
-            .membership_config
-            .clone();
+        let membership = handle.stored_membership();
         for (&id, node) in membership
             .nodes()
             .filter(|(id, _)| **id != handle.identity().node_id)

@@ -61,7 +61,6 @@ struct Peer {
     http_failing: Option<Instant>,
     snapshot_frames: u64,
     replication: rules::Stall<(Option<LogId>, u64)>,
-    replication_stall_ms: u64,
 }
 
 impl State {
@@ -101,7 +100,7 @@ impl Peer {
             );
             return Some(MasterProblem::new(id, Code::MasterLostEntries, cause));
         }
-        let ms = self.replication_stall_ms;
+        let ms = self.replication.ms();
         rules::sickness(id, &self.current_report()?).or_else(|| {
             let cause = || {
                 format!(

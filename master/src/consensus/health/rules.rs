@@ -37,6 +37,11 @@ impl<T: PartialEq> Stall<T> {
         *self = Self(pending, if is_same { self.1 + TICK_MS } else { 0 });
         self.1
     }
+
+    /// The result of the latest sample.
+    pub fn ms(&self) -> u64 {
+        self.1
+    }
 }
 
 /// The next `recent_stall_ms`. It fades so slowly that work which is slow everywhere cannot pass leadership in a circle.

@@ -166,8 +166,7 @@ fn sample_followers(state: &mut State, metrics: &RaftMetrics<TypeConfig>) {
         let is_due = !is_installing
             && peer.current_report().is_some()
             && matched.map(|id| id.index()) < metrics.last_log_index;
-        peer.replication_stall_ms = peer
-            .replication
+        peer.replication
             .sample(is_due.then_some((*matched, peer.snapshot_frames)));
     }
 }
