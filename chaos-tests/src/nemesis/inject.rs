@@ -1,6 +1,6 @@
 //! How each fault is injected.
 
-use super::{Filter, Injected, Nemesis, Undo, Who, operate};
+use super::{Filter, Injected, Nemesis, Sickness, Undo, Who, operate};
 use crate::{
     cluster::READY_DEADLINE,
     disk::Disk,
@@ -57,23 +57,8 @@ impl Nemesis {
                 let tokens = bed.network.partition(&[&strs(&inside), &strs(&outside)])?;
                 undo.push(Undo::Rules(tokens));
             }
-            Self::DeafLeader | Self::MuteLeader => {
-                let leader = master_host(victims[0]);
-                let others: Vec<_> = bed
-                    .network
-                    .hosts()
-                    .map(|h| h.name.clone())
-                    .filter(|n| *n != leader)
-                    .collect();
-                let mut tokens = Vec::new();
-                for other in others {
-                    tokens.push(match self {
-                        Self::DeafLeader => bed.network.cut(&other, &leader)?,
-                        _ => bed.network.cut(&leader, &other)?,
-                    });
-                }
-                undo.push(Undo::Rules(tokens));
-            }
+            Self::DeafLeader => undo.push(Sickness::Deaf.cut(bed, &master_host(victims[0]))?),
+            Self::MuteLeader => undo.push(Sickness::Mute.cut(bed, &master_host(victims[0]))?),
             Self::Bridge => {
                 let [a, b] = [victims[0], victims[1]].map(master_host);
                 undo.push(Undo::Rules(bed.network.cut_both(&a, &b)?));
@@ -260,7 +245,7 @@ fn strs(names: &[String]) -> Vec<&str> {
     names.iter().map(String::as_str).collect()
 }
 
-fn disk(disks: &[Disk], i: usize) -> Result<&Disk> {
+pub(super) fn disk(disks: &[Disk], i: usize) -> Result<&Disk> {
     disks
         .get(i)
         .context("it has no disk of its own: set master_disk_bytes or client_disk_bytes")

@@ -1,6 +1,6 @@
 //! Faults of one process that leave it running, and the check that the cluster still works meanwhile.
 
-use super::{Undo, Who, operate};
+use super::{Undo, Who, inject::disk, operate};
 use crate::{
     Model, Testbed,
     cluster::READY_DEADLINE,
@@ -100,35 +100,18 @@ impl Sickness {
                 client_host(victim),
             ),
         };
-        let disk = || disks.get(victim).context("it has no disk of its own");
         let (mut guard, mut undo) = (None, Vec::new());
         match self {
-            Self::HungDisk if is_master => guard = Some(disk()?.freeze()?),
+            Self::HungDisk if is_master => guard = Some(disk(disks, victim)?.freeze()?),
             Self::HungDisk => undo.push(Undo::RemoveFile(
                 SlowSyncs(bed.dir().into()).delay(process, u32::MAX.into())?,
             )),
             Self::FullDisk => {
-                undo.push(Undo::RemoveFile(disk()?.fill(0)?));
+                undo.push(Undo::RemoveFile(disk(disks, victim)?.fill(0)?));
                 undo.extend(is_master.then_some(Undo::RestartMasterIfDead(victim)));
             }
             Self::BlockedLog => guard = Some(process.block_log()?),
-            Self::Deaf | Self::Mute | Self::DeafToNodes => {
-                let others: Vec<_> = match self {
-                    Self::DeafToNodes => (0..bed.cluster.clients.len()).map(client_host).collect(),
-                    _ => bed.network.hosts().map(|other| other.name.clone()).collect(),
-                };
-                let cut = |other: &String| match self {
-                    Self::Mute => bed.network.cut(&host, other),
-                    _ => bed.network.cut(other, &host),
-                };
-                undo.push(Undo::Rules(
-                    others
-                        .iter()
-                        .filter(|other| **other != host)
-                        .map(cut)
-                        .collect::<Result<_>>()?,
-                ));
-            }
+            Self::Deaf | Self::Mute | Self::DeafToNodes => undo.push(self.cut(bed, &host)?),
             Self::Stuck(part) => {
                 let file = bed
                     .dir()
@@ -145,6 +128,25 @@ impl Sickness {
             }
         }
         Ok(Sick { victim, guard, undo })
+    }
+
+    /// Drops the packets to `host`, or from it if it is mute.
+    pub(super) fn cut(self, bed: &mut Testbed, host: &str) -> Result<Undo> {
+        let others: Vec<_> = match self {
+            Self::DeafToNodes => (0..bed.cluster.clients.len()).map(client_host).collect(),
+            _ => bed.network.hosts().map(|other| other.name.clone()).collect(),
+        };
+        let cut = |other: &String| match self {
+            Self::Mute => bed.network.cut(host, other),
+            _ => bed.network.cut(other, host),
+        };
+        Ok(Undo::Rules(
+            others
+                .iter()
+                .filter(|other| **other != host)
+                .map(cut)
+                .collect::<Result<_>>()?,
+        ))
     }
 }
 
