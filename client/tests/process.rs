@@ -7,7 +7,7 @@ use mooncake_chaos::{HttpSource, model::journaled_blocks};
 use mooncake_proto::pb::session::{self as pb, node_frame::Body as NodeBody};
 use std::{path::Path, process::Stdio, time::Duration};
 use tokio::{
-    io::AsyncReadExt,
+    io::{AsyncBufReadExt, AsyncReadExt, BufReader},
     net::TcpListener,
     process::{Child, Command},
 };
@@ -271,15 +271,11 @@ async fn signed_urls_are_not_logged() {
         "{}",
         failure.message
     );
+    // The log is written in the background, so a kill could lose the line.
+    let (mut log, mut stderr) = (String::new(), BufReader::new(child.stderr.take().unwrap()));
+    while !log.contains("task failed") && stderr.read_line(&mut log).await.unwrap() > 0 {}
     child.start_kill().unwrap();
-    let mut log = String::new();
-    child
-        .stderr
-        .take()
-        .unwrap()
-        .read_to_string(&mut log)
-        .await
-        .unwrap();
+    stderr.read_to_string(&mut log).await.unwrap();
     child.wait().await.unwrap();
     assert!(log.contains("task failed") && !log.contains("topsecret"), "{log}");
 }
