@@ -16,11 +16,27 @@ pub struct DiskProbe {
 }
 
 impl DiskProbe {
-    /// Creates, writes and syncs an unnamed file next to the log. Blocking.
+    /// Creates, writes and syncs an unnamed file next to the log. Fails with `NotFound` if the log is gone. Blocking.
     pub fn write(&self) -> io::Result<()> {
+        let names = std::fs::read_dir(&self.database_dir)?
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect::<io::Result<Vec<_>>>()?;
+        // RocksDB creates the next file of each kind before it deletes the last.
+        let has = |part| names.iter().any(|name| name.contains(part));
+        if !["CURRENT", "MANIFEST-", ".log"].into_iter().all(has) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
         let mut file = tempfile::tempfile_in(&self.database_dir)?;
         file.write_all(b"probe")?;
         file.sync_data()
+    }
+
+    /// Reads the current snapshot, if there is one, and checks its digest. Blocking.
+    pub fn check_snapshot(&self) -> io::Result<()> {
+        if let Some(current) = self.snapshots.upgrade().and_then(|snapshots| snapshots.current()) {
+            crate::SnapshotData::open(current.snapshot.path(), false)?.verify()?;
+        }
+        Ok(())
     }
 
     /// Since when a snapshot is being written.

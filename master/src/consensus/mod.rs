@@ -404,6 +404,8 @@ async fn start_on_runtime(
         health: health::Health::default(),
         newest_leader: watch::Sender::default(),
         dismissed: watch::Sender::default(),
+        is_store_missing: false.into(),
+        snapshot_failed: tokio::sync::Notify::new(),
         bootstrapped_alone: options.bootstrap && pristine && options.initial_cluster.len() == 1,
     });
     let network = network::Network {

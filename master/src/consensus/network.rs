@@ -388,7 +388,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         loop {
             tokio::select! {
                 answer = &mut call => {
-                    let response = answer.map_err(|status| self.failed(Lane::Snapshot, &status))?;
+                    let response = answer.map_err(|status| {
+                        if status.code() != Code::Unavailable {
+                            self.shared.snapshot_failed.notify_one();
+                        }
+                        self.failed(Lane::Snapshot, &status)
+                    })?;
                     self.peers.succeeded(self.target, Lane::Snapshot);
                     let theirs = wire::vote_from_pb(response.get_ref().vote.as_ref()).map_err(malformed)?;
                     if theirs == vote {
@@ -405,8 +410,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                     }
                 } => {
                     let () = changed;
-                    self.shared.health.record_snapshot_frame(vote.leader_id.term, self.target);
-                    if *progressed.borrow() >= size_bytes {
+                    let sent = *progressed.borrow();
+                    self.shared.health.record_snapshot_sent(vote.leader_id.term, self.target, sent);
+                    if sent >= size_bytes {
                         limit = option.hard_ttl().max(SNAPSHOT_STALL);
                         _installing = Some(self.shared.health.installing(self.target));
                     }

@@ -14,7 +14,7 @@
 //! without anybody seeing why.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 use std::time::Duration;
 
 use mooncake_proto::pb::raft as pb;
@@ -69,7 +69,9 @@ pub(crate) fn watch(handle: Handle, data_dir: PathBuf, pristine: bool) -> watch:
         let Some(reason) = reason else {
             return;
         };
-        if let Err(error) = write_note(&data_dir, &reason) {
+        if !handle.inner.shared.is_store_missing.load(Ordering::SeqCst)
+            && let Err(error) = write_note(&data_dir, &reason)
+        {
             tracing::error!(%error, "the note that this master was removed could not be written");
         }
         removed_tx.send_replace(Some(reason.into()));

@@ -36,6 +36,10 @@ pub(crate) struct Shared {
     pub(crate) newest_leader: watch::Sender<(u64, NodeId)>,
     /// Why this data directory must never be used again.
     pub(crate) dismissed: watch::Sender<Option<String>>,
+    /// It was dismissed because its store is gone, so it may start again when that is back.
+    pub(crate) is_store_missing: std::sync::atomic::AtomicBool,
+    /// A follower refused this master's snapshot.
+    pub(crate) snapshot_failed: tokio::sync::Notify,
     /// This process has created a cluster with itself as the only member.
     pub(crate) bootstrapped_alone: bool,
 }

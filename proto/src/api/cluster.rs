@@ -144,7 +144,10 @@ impl MasterProblemCode {
     /// What an operator should do.
     pub fn remedy(self) -> &'static str {
         match self {
-            Self::MasterUnreachable => "Read its log and start it, or check the network to its RPC port",
+            Self::MasterUnreachable => {
+                "Read its log and start it, or check the network to its RPC port. If it exits with code 3, run \
+                 `mooncakectl cluster replace ID NEW_RPC_ADDRESS`"
+            }
             Self::MasterDiskStalled => {
                 "Check the disk of its data directory, and its log. It rejoins when writes succeed again. Otherwise \
                  run `mooncakectl cluster replace ID NEW_RPC_ADDRESS`"

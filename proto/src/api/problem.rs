@@ -159,7 +159,7 @@ impl ProblemCode {
             Self::MemberNotFound => "There is no such master in this cluster",
             Self::MemberConflict => "The master cannot be a member like this",
             Self::MemberUnreachable => "The master does not answer",
-            Self::MemberBehind => "The master is too far behind",
+            Self::MemberBehind => "The master is behind or does not respond",
             Self::QuorumAtRisk => "Too few voters would be left alive",
             Self::ChangeInProgress => "Another membership change is under way",
             Self::ModelInUse => "A job needs the model",

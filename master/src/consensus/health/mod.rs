@@ -32,6 +32,8 @@ pub(crate) struct Health(Mutex<State>);
 #[derive(Default)]
 struct State {
     own: HealthReport,
+    /// The stall of the disk, snapshots aside.
+    write_stall_ms: u64,
     /// Oldest first.
     work: Vec<Weak<Instant>>,
     /// Each with its latest probe.
@@ -59,7 +61,8 @@ struct Peer {
     lost: Option<LogId>,
     /// Since when its HTTP port has not responded, while its RPC port has.
     http_failing: Option<Instant>,
-    snapshot_frames: u64,
+    /// The most that was sent of a snapshot since it last stored anything.
+    snapshot_bytes: u64,
     replication: rules::Stall<(Option<LogId>, u64)>,
 }
 
@@ -68,6 +71,15 @@ impl State {
         self.installs
             .iter()
             .any(|(of, guard)| *of == id && guard.strong_count() > 0)
+    }
+
+    /// A slow snapshot does not count: requests do not wait for it, and all masters write theirs at the same time.
+    fn inability_to_serve(&self, me: NodeId) -> Option<MasterProblem> {
+        let report = HealthReport {
+            disk_stall_ms: self.write_stall_ms,
+            ..self.own
+        };
+        rules::sickness(me, &report)
     }
 
     /// Forgets what belongs to an earlier term. `None` if `term` itself is over.
@@ -192,7 +204,9 @@ impl Health {
 
     pub(super) fn record_stored(&self, term: u64, id: NodeId, upto: Option<LogId>) {
         self.with_peer(term, id, |peer| {
-            peer.acknowledged = peer.acknowledged.max(upto);
+            if upto > peer.acknowledged {
+                (peer.acknowledged, peer.snapshot_bytes) = (upto, 0);
+            }
             // It is back with the right disk.
             peer.lost.take_if(|lost| Some(*lost) <= upto);
         });
@@ -202,8 +216,11 @@ impl Health {
         self.with_peer(term, id, |peer| peer.lost = entry);
     }
 
-    pub(super) fn record_snapshot_frame(&self, term: u64, id: NodeId) {
-        self.with_peer(term, id, |peer| peer.snapshot_frames += 1);
+    /// Sending the same bytes again is no progress.
+    pub(super) fn record_snapshot_sent(&self, term: u64, id: NodeId, bytes: u64) {
+        self.with_peer(term, id, |peer| {
+            peer.snapshot_bytes = peer.snapshot_bytes.max(bytes)
+        });
     }
 
     fn with_peer<T: Default>(&self, term: u64, id: NodeId, access: impl FnOnce(&mut Peer) -> T) -> T {
@@ -238,14 +255,14 @@ impl Handle {
         futures_util::future::join_all(probes).await;
     }
 
-    /// What is wrong with this master.
+    /// The sickness that keeps this master from serving requests.
     pub(crate) fn sickness(&self) -> Option<MasterProblem> {
-        self.health().own_sickness(self.identity().node_id)
+        self.health().0.lock().inability_to_serve(self.identity().node_id)
     }
 
     /// This master's sickness and, on the leader, every other loss of redundancy.
     pub(crate) fn problems(&self) -> Vec<MasterProblem> {
-        let mut problems = Vec::from_iter(self.sickness());
+        let mut problems = Vec::from_iter(self.health().own_sickness(self.identity().node_id));
         if !self.inner.leadership.borrow().is_leader {
             return problems;
         }
@@ -274,5 +291,34 @@ impl Handle {
             problems.push(MasterProblem::new(me, Code::TooFewVoters, cause.into()));
         }
         problems
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_snapshot_is_reported_but_the_master_stays_ready() {
+        let health = Health::default();
+        health.0.lock().own.disk_stall_ms = rules::STUCK_MS;
+        assert_eq!(health.own_sickness(1).unwrap().code, Code::MasterDiskStalled);
+        let mut state = health.0.lock();
+        assert_eq!(state.inability_to_serve(1), None);
+        state.write_stall_ms = rules::STUCK_MS;
+        assert!(state.inability_to_serve(1).is_some());
+    }
+
+    #[test]
+    fn a_follower_that_responds_but_stores_nothing_is_sick() {
+        let mut peer = Peer::default();
+        let mut sample = |frames| {
+            peer.report = Some((HealthReport::default(), Instant::now()));
+            peer.replication.sample(Some((None, frames)));
+            peer.sickness(2).map(|problem| problem.code)
+        };
+        assert!((0..rules::STUCK_MS / rules::TICK_MS).all(|_| sample(0).is_none()));
+        assert_eq!(sample(0), Some(Code::MasterNotReplicating));
+        assert_eq!(sample(1), None, "a snapshot is progress");
     }
 }

@@ -10,7 +10,7 @@ use mooncake_raft_store::{DiskProbe, TypeConfig};
 use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver as _};
 use std::{
     io,
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::Ordering},
     time::{Duration, Instant},
 };
 use tokio::{sync::watch, time::sleep};
@@ -18,6 +18,8 @@ use tokio::{sync::watch, time::sleep};
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A snapshot that takes longer to write counts as a stall of the disk.
 const SNAPSHOT_WRITE_TIME: Duration = Duration::from_secs(60);
+/// The longest and the shortest interval between checks of the stored snapshot.
+const SNAPSHOT_CHECKS: [Duration; 2] = [Duration::from_secs(600), Duration::from_secs(5)];
 /// The time for electing a successor, beyond four election timeouts. Without one, the leader resumes.
 const SUCCESSION: Duration = Duration::from_secs(3);
 /// It then leads for at least this long.
@@ -26,14 +28,15 @@ const RESIGN_AGAIN_AFTER: Duration = Duration::from_secs(30);
 pub(crate) async fn run(handle: Handle, disk: DiskProbe) {
     let (probing, probe) = watch::channel(None);
     tokio::spawn(probe_disk(handle.clone(), disk.clone(), probing));
+    tokio::spawn(repair_snapshot(handle.clone(), disk.clone()));
     let (mut watchdog, mut logged) = (Watchdog::default(), Vec::new());
     loop {
         sleep(Duration::from_millis(TICK_MS)).await;
         let overdue = disk
             .snapshot_since()
             .filter(|since| since.elapsed() > SNAPSHOT_WRITE_TIME);
-        let probe = overdue.or(*probe.borrow());
-        watchdog.tick(&handle, probe);
+        let probe = *probe.borrow();
+        watchdog.tick(&handle, probe, overdue);
         log_changes(&mut logged, handle.problems());
     }
 }
@@ -47,8 +50,10 @@ async fn probe_disk(handle: Handle, disk: DiskProbe, pending: watch::Sender<Opti
             Ok(Ok(())) => _ = pending.send_replace(None),
             // Its open files would accept writes that no restart finds.
             Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
-                let reason = "the data directory was deleted or moved. Put it back, or replace this master";
-                handle.inner.shared.dismissed.send_replace(Some(reason.into()));
+                let reason = "the data directory, or its database, was moved or deleted. Move it back, or replace this master";
+                let shared = &handle.inner.shared;
+                shared.is_store_missing.store(true, Ordering::SeqCst);
+                shared.dismissed.send_replace(Some(reason.into()));
             }
             Ok(Err(error)) if since.is_none() => tracing::warn!(%error, "cannot write to the data directory"),
             _ => {}
@@ -57,28 +62,45 @@ async fn probe_disk(handle: Handle, disk: DiskProbe, pending: watch::Sender<Opti
     }
 }
 
+/// Writes the snapshot again from memory if it is damaged. Otherwise no follower could load it, nor could a restart.
+async fn repair_snapshot(handle: Handle, disk: DiskProbe) {
+    let [longest, shortest] = SNAPSHOT_CHECKS;
+    loop {
+        let _ = tokio::time::timeout(longest, handle.inner.shared.snapshot_failed.notified()).await;
+        let disk = disk.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || disk.check_snapshot()).await {
+            tracing::warn!(%error, "cannot read the stored snapshot; writing a new one");
+            let _ = handle.inner.raft.trigger().snapshot().await;
+        }
+        sleep(shortest).await;
+    }
+}
+
 #[derive(Default)]
 struct Watchdog {
     log: Stall<Instant>,
     probe: Stall<Instant>,
+    snapshot: Stall<Instant>,
     apply: Stall<u64>,
     work: Stall<Instant>,
     bypassed: Stall<u64>,
 }
 
 impl Watchdog {
-    fn tick(&mut self, handle: &Handle, probe: Option<Instant>) {
+    fn tick(&mut self, handle: &Handle, probe: Option<Instant>, overdue_snapshot: Option<Instant>) {
         let inner = &handle.inner;
         let metrics = inner.raft.metrics().borrow_watched().clone();
         let leadership = inner.leadership.borrow().clone();
         let (silence, applied) = (handle.quorum_silence(), handle.applied().index());
         let is_behind = metrics.local_committed.is_some_and(|id| id.index() > applied);
-        let disk_stall_ms = self
+        let write_stall_ms = self
             .log
             .sample(inner.shared.log_end.writing_since())
             .max(self.probe.sample(probe));
+        let disk_stall_ms = write_stall_ms.max(self.snapshot.sample(overdue_snapshot));
 
         let state = &mut *handle.health().0.lock();
+        state.write_stall_ms = write_stall_ms;
         let apply_stall_ms = self
             .apply
             .sample((is_behind && !state.is_installing(metrics.id)).then_some(applied));
@@ -167,7 +189,7 @@ fn sample_followers(state: &mut State, metrics: &RaftMetrics<TypeConfig>) {
             && peer.current_report().is_some()
             && matched.map(|id| id.index()) < metrics.last_log_index;
         peer.replication
-            .sample(is_due.then_some((*matched, peer.snapshot_frames)));
+            .sample(is_due.then_some((*matched, peer.snapshot_bytes)));
     }
 }
 
