@@ -200,7 +200,7 @@ async fn caught_up(api: &Api, id: u64, wait: Duration) -> Result<MembershipAnswe
                     return Err(Failure::Refused(problem));
                 }
                 if said.is_none_or(|at| at.elapsed() >= REMARK_INTERVAL) {
-                    output::note(&problem.detail);
+                    output::note(format!("waiting for master {id} to catch up"));
                     said = Some(Instant::now());
                 }
                 tokio::time::sleep(PROMOTE_INTERVAL).await;

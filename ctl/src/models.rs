@@ -172,7 +172,11 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
     output::print(format, &deleted, |deleted| {
         let mut confirmed = deleted.clone();
         confirmed.nodes.retain(|node| !pending.contains(node));
-        output::deleted(&confirmed)
+        confirmed.name_freed &= pending.is_empty();
+        match confirmed.nodes.is_empty() && !pending.is_empty() {
+            true => format!("no node has deleted {} yet", names([model])),
+            false => output::deleted(&confirmed),
+        }
     });
     Ok(())
 }

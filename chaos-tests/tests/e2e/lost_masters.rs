@@ -144,6 +144,9 @@ async fn links_outlive_all_masters_and_repair_and_deletion_work_afterwards() -> 
 async fn a_version_with_an_inherited_link_is_deleted_only_after_the_link() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let pinned = fleet.pin("create --all", "m@1", &[0]).await?;
+    fleet
+        .ok(&format!("pin create also {pinned} --all --watch"))
+        .await?;
     fleet.cluster.masters[0].kill();
     fs::remove_dir_all(&fleet.cluster.data_dirs[0])?;
     fleet.start_masters().await?;
@@ -151,16 +154,10 @@ async fn a_version_with_an_inherited_link_is_deleted_only_after_the_link() -> Re
         Ok(fleet.explain("m@1", 0).await.ok())
     })
     .await?;
-    fleet.ctl("models delete m@1 --all --yes").await?;
-    eventually("the node refuses", async || {
-        Ok(fleet
-            .json("models deletions")
-            .await?
-            .to_string()
-            .contains("links to it")
-            .then_some(()))
-    })
-    .await?;
+    fs::remove_dir_all(fleet.cluster.roots[0].join("pins/also"))?;
+    let output = fleet.ok("models delete m@1 --all --yes").await?;
+    assert!(output.contains("no node has deleted"), "{output}");
+    assert!(fleet.ok("doctor").await?.contains("links to it"));
     assert!(pinned.is_in(&fleet.link(0)));
     fs::remove_dir_all(fleet.cluster.roots[0].join("pins/chat"))?;
     eventually("it is deleted", async || {
@@ -196,4 +193,57 @@ async fn a_blocked_log_loses_counted_lines_and_does_not_delay_the_exit() -> Resu
     let _blocked = master.block_log()?;
     assert!(master.terminate(JOB).await?.success());
     Ok(())
+}
+
+#[tokio::test]
+async fn a_leader_replaces_its_damaged_snapshot_for_a_follower_that_needs_it() -> Result<()> {
+    let mut fleet = Fleet::launch(3, "--snapshot-every 20 --snapshot-keep 1", &[""]).await?;
+    let leader = fleet.cluster.leader().await?;
+    let follower = (leader + 1) % 3;
+    fleet.cluster.masters[follower].kill();
+    let stopped_at = fleet
+        .cluster
+        .master_metric(leader, "master_raft_last_log_index")
+        .await?;
+    for round in 0.. {
+        fleet.stage(&format!("m@{round}"), &[0]).await?;
+        if fleet
+            .cluster
+            .master_metric(leader, "master_raft_purged_index")
+            .await?
+            > stopped_at
+        {
+            break;
+        }
+    }
+    for data in &fleet.cluster.data_dirs {
+        for snapshot in fs::read_dir(data.join("snapshots"))? {
+            fs::write(snapshot?.path(), "damaged")?;
+        }
+    }
+    fleet.cluster.masters[follower].start()?;
+    fleet
+        .until("cluster/members", &format!("/members/{follower}/lag"), 0)
+        .await
+        .map(drop)
+}
+
+#[tokio::test]
+async fn a_master_without_its_log_exits_and_starts_when_that_is_back() -> Result<()> {
+    let mut fleet = Fleet::start(&[]).await?;
+    let data = fleet.cluster.data_dirs[0].clone();
+    let mut logs = Vec::new();
+    for entry in fs::read_dir(data.join("db"))? {
+        let name = entry?.file_name();
+        if name.to_string_lossy().ends_with(".log") {
+            fs::rename(data.join("db").join(&name), data.join(&name))?;
+            logs.push(name);
+        }
+    }
+    assert_eq!(fleet.cluster.masters[0].wait_exit(JOB).await?.code(), Some(3));
+    for name in logs {
+        fs::rename(data.join(&name), data.join("db").join(&name))?;
+    }
+    fleet.start_masters().await?;
+    fleet.ok("cluster status --check").await.map(drop)
 }

@@ -83,15 +83,16 @@ struct State {
 }
 
 impl Publisher {
-    /// A pin of a lost cluster whose link points to the model.
-    pub(crate) fn inherited_pin(&self, model: &mooncake_proto::ids::ModelRef) -> Option<String> {
+    /// A link to the model that a pin of a lost cluster left behind.
+    pub(crate) fn inherited_link(&self, model: &mooncake_proto::ids::ModelRef) -> Option<std::path::PathBuf> {
         let (policy, catalog) = (self.policy.current()?, self.catalog().borrow().clone());
         let version = catalog.versions.iter().find(|version| version.model == *model)?;
         version
             .pins
             .iter()
-            .find(|pin| policy.inherited_pins.contains(pin))
-            .cloned()
+            .filter(|pin| policy.inherited_pins.contains(pin))
+            .map(|pin| self.store.root().join("pins").join(pin))
+            .find(|link| link.exists())
     }
 
     /// Blocking.

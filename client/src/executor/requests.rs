@@ -175,15 +175,12 @@ impl Executor {
                 }
                 let _exclusion = exclusion.map_err(|why| TaskFailure::transient(Code::DeleteFailed, why))?;
                 // The masters protect only the pins that they know.
-                if let Some(pin) = publisher.and_then(|publisher| publisher.inherited_pin(&model)) {
-                    let link = store.root().join("pins").join(pin);
-                    if link.exists() {
-                        let why = format!(
-                            "a pin from before the masters were lost links to it. Delete {} first",
-                            link.display()
-                        );
-                        return Err(TaskFailure::transient(Code::DeleteFailed, why));
-                    }
+                if let Some(link) = publisher.and_then(|publisher| publisher.inherited_link(&model)) {
+                    let why = format!(
+                        "a pin from before the masters were lost links to it. Delete {} first",
+                        link.display()
+                    );
+                    return Err(TaskFailure::transient(Code::DeleteFailed, why));
                 }
                 let delete = || store.delete(&model, fence);
                 publisher

@@ -3,8 +3,8 @@
 use super::probe::{ProbeError, Scrape, Target};
 use crate::{api::Api, cli::Cli, error::Failure, jobs::UNFINISHED, output::name};
 use mooncake_proto::api::{
-    CallerDetails, ClusterReport, ClusterStatus, JobEntry, JobPage, MasterProblem, MemberView, NodeList,
-    NodeStatus, NodeView, PinList, Role, TokenLimits, Tokens,
+    CallerDetails, ClusterReport, ClusterStatus, DeletionList, JobEntry, JobPage, MasterProblem, MemberView,
+    NodeList, NodeStatus, NodeView, PinList, Role, TokenLimits, Tokens,
 };
 use serde::Deserialize;
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
@@ -64,6 +64,7 @@ pub(super) struct Survey {
     /// The caller's, or all of them for an admin.
     pub(super) tokens: Result<Vec<(String, TokenLimits)>, ProbeError>,
     pub(super) pins: Result<PinList, ProbeError>,
+    pub(super) deletions: Result<DeletionList, ProbeError>,
 }
 
 impl Survey {
@@ -115,6 +116,8 @@ impl Survey {
         };
         let scheme = target.url.scheme();
         let members = confirmed.as_ref().unwrap_or(local).members.clone();
+        // A replaced master may still report on itself.
+        problems.retain(|problem| members.iter().any(|member| member.id == problem.id));
         let masters = visit(cli, scheme, members, |member| &member.http_address, probe_master).await?;
         let nodes = match target.read::<NodeList>(api, &format!("nodes{query}")).await {
             Ok(list) => Ok(visit(cli, scheme, list.nodes, |node| &node.http_address, probe_node).await?),
@@ -133,6 +136,7 @@ impl Survey {
             masters,
             nodes,
             jobs: target.read(api, &format!("model-distribution/jobs{query}")).await,
+            deletions: target.read(api, "models/deletions").await,
             pins: target.read(api, &format!("pins{query}")).await,
         }))
     }

@@ -90,7 +90,7 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
                     "{} has links from before the masters were lost, which get no updates: {count}",
                     host.name
                 ),
-                "Create those pins again so that they select the node, or delete ROOT/pins/NAME there",
+                "Create those pins again so that they select the node, or delete ROOT/pins/NAME there. Its log names them",
             );
         }
     }
@@ -124,6 +124,19 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
 
 pub(super) fn models(survey: &Survey, check: &mut Check) {
     check.summary = "no protected model has lost its last copy".into();
+    let mut deletions = survey.deletions.iter().flat_map(|list| &list.deletions);
+    if let Some((deletion, error)) =
+        deletions.find_map(|deletion| Some((deletion, deletion.last_error.as_ref()?)))
+    {
+        check.warn(
+            "deletion_failing",
+            format!(
+                "node {} cannot delete {}: {error}",
+                deletion.node_id, deletion.model_ref
+            ),
+            "Fix the cause, and the node retries by itself. `mooncakectl models deletions` lists all of them",
+        );
+    }
     let leader = survey
         .confirmed
         .as_ref()
