@@ -17,6 +17,7 @@ pub mod cluster;
 pub mod commands;
 mod credentials;
 mod dev;
+mod digest_cache;
 mod distribute;
 mod doctor;
 pub mod error;

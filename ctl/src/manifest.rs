@@ -4,6 +4,7 @@
 
 use crate::{
     cli::{FilterArgs, ModelArgs},
+    digest_cache::{DigestCache, fingerprint},
     error::Failure,
     output,
 };
@@ -15,9 +16,10 @@ use mooncake_proto::{
 };
 use rayon::prelude::*;
 use std::{
-    fs::{self, File, Metadata},
+    fs::{self, File},
     io::Read,
     path::Path,
+    time::SystemTime,
 };
 use url::Url;
 
@@ -47,7 +49,10 @@ pub(crate) fn list(path: &Path, filter: Filter, args: &ModelArgs) -> Result<Tree
 }
 
 /// Each file and its SHA-256, sorted by path.
-pub(crate) fn hash_files(tree: &Tree) -> Result<Vec<(&LocalFile, Digest)>, Failure> {
+pub(crate) fn hash_files<'a>(
+    tree: &'a Tree,
+    cache: Option<&DigestCache>,
+) -> Result<Vec<(&'a LocalFile, Digest)>, Failure> {
     let bar = output::bytes_bar(tree.files.iter().map(|f| f.size_bytes).sum(), "hashing");
     // Largest first, so that no thread starts a large file when the others are done.
     let mut files: Vec<&LocalFile> = tree.files.iter().collect();
@@ -55,16 +60,17 @@ pub(crate) fn hash_files(tree: &Tree) -> Result<Vec<(&LocalFile, Digest)>, Failu
     let hashed: Result<Vec<_>, Failure> = files
         .into_iter()
         .par_bridge()
-        .map(|file| Ok((file, hash(file, &|n| bar.inc(n))?)))
+        .map(|file| Ok((file, hash(file, cache, &|n| bar.inc(n))?)))
         .collect();
     bar.finish_and_clear();
+    cache.inspect(|cache| cache.prune());
     let mut hashed = hashed?;
     hashed.sort_by_key(|(file, _)| &file.path);
     Ok(hashed)
 }
 
 pub(crate) fn hash_tree(tree: &Tree, args: &ModelArgs) -> Result<ManifestSpec, Failure> {
-    let hashed = hash_files(tree)?;
+    let hashed = hash_files(tree, DigestCache::of_user().as_ref())?;
     let derived = ModelSpec {
         model_id: Some(tree.name.clone()),
         revision: Some(derive_revision(
@@ -99,15 +105,16 @@ pub fn model_of(spec: &ManifestSpec) -> ModelSpec {
     }
 }
 
-fn version(meta: &Metadata) -> (u64, Option<std::time::SystemTime>) {
-    (meta.len(), meta.modified().ok())
-}
-
 /// SHA-256 of a file that nobody changes meanwhile.
-fn hash(found: &LocalFile, progress: &dyn Fn(u64)) -> Result<Digest, Failure> {
+fn hash(found: &LocalFile, cache: Option<&DigestCache>, progress: &dyn Fn(u64)) -> Result<Digest, Failure> {
     let cannot = |e: std::io::Error| Failure::usage(format!("cannot read {}: {e}", found.real.display()));
     let mut file = File::open(&found.real).map_err(cannot)?;
-    let before = version(&file.metadata().map_err(cannot)?);
+    let (read_at, before) = (SystemTime::now(), file.metadata().map_err(cannot)?);
+    let cache = cache.filter(|_| before.len() == found.size_bytes);
+    if let Some(digest) = cache.and_then(|cache| cache.get(&found.real, &before)) {
+        progress(found.size_bytes);
+        return Ok(digest);
+    }
     let mut hasher = Algorithm::Sha256.hasher();
     let mut buffer = vec![0; READ_BYTES.min(found.size_bytes as usize + 1)];
     let mut read = 0;
@@ -120,14 +127,21 @@ fn hash(found: &LocalFile, progress: &dyn Fn(u64)) -> Result<Digest, Failure> {
         read += n as u64;
         progress(n as u64);
     }
-    let after = version(&fs::metadata(&found.real).map_err(cannot)?);
-    if read != found.size_bytes || before != after || after.0 != read {
+    let after = fs::metadata(&found.real).map_err(cannot)?;
+    if read != found.size_bytes
+        || before.modified().ok() != after.modified().ok()
+        || [before.len(), after.len()] != [read; 2]
+    {
         return Err(Failure::usage(format!(
             "{} changed while it was hashed: let nobody write to the folder, then try again",
             found.real.display()
         )));
     }
-    Ok(hasher.finish())
+    let digest = hasher.finish();
+    if let Some(cache) = cache.filter(|_| fingerprint(&before) == fingerprint(&after)) {
+        cache.put(&found.real, &before, read_at, digest);
+    }
+    Ok(digest)
 }
 
 fn url_of(file: &LocalFile, prefix: Option<&Url>) -> Result<String, Failure> {

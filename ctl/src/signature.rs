@@ -81,7 +81,7 @@ pub fn run(cli: &Cli, Command::VerifySignature { dir, key, signature }: &Command
     signature
         .check(tree.files.iter().map(|file| (&*file.path, None)))
         .map_err(refused)?;
-    let hashed = manifest::hash_files(&tree)?;
+    let hashed = manifest::hash_files(&tree, None)?;
     signature
         .check(hashed.iter().map(|(file, digest)| (&*file.path, Some(*digest))))
         .map_err(refused)?;

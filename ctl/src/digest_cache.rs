@@ -1,0 +1,105 @@
+//! Remembers the SHA-256 of large local files, on the evidence that git's index uses: device, inode, size, and the
+//! times of modification and change. The cache is best effort, and can be deleted at any time.
+
+use crate::atomic_file;
+use mooncake_proto::digest::Digest;
+use std::{
+    env,
+    fs::{self, Metadata},
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+/// A smaller file is hashed in milliseconds.
+const MIN_BYTES: u64 = 8 << 20;
+/// A file that changed more recently could change again and keep its times, which some filesystems round to 2 s.
+const MIN_AGE: Duration = Duration::from_secs(2);
+/// The oldest entries are deleted beyond this.
+const MAX_ENTRIES: usize = 4096;
+
+/// A directory with one file per entry.
+pub(crate) struct DigestCache(PathBuf);
+
+/// Differs after any change to a file.
+pub(crate) fn fingerprint(meta: &Metadata) -> String {
+    let times = [meta.mtime(), meta.mtime_nsec(), meta.ctime(), meta.ctime_nsec()];
+    format!("{} {} {} {times:?}\n", meta.dev(), meta.ino(), meta.len())
+}
+
+impl DigestCache {
+    /// `None` if it is turned off, or the user has no cache directory.
+    pub(crate) fn of_user() -> Option<Self> {
+        let dirs = [
+            env::var_os("XDG_CACHE_HOME").map(PathBuf::from),
+            env::home_dir().map(|home| home.join(".cache")),
+        ];
+        let cache = dirs.into_iter().flatten().find(|dir| dir.is_absolute())?;
+        let is_off = env::var_os("MOONCAKE_NO_DIGEST_CACHE").is_some_and(|value| !value.is_empty());
+        (!is_off).then(|| Self(cache.join("mooncakectl/digests")))
+    }
+
+    fn entry(&self, file: &Path, meta: &Metadata) -> Option<PathBuf> {
+        let name = || Digest::sha256(file.as_os_str().as_encoded_bytes()).to_string();
+        (meta.len() >= MIN_BYTES).then(|| self.0.join(name()))
+    }
+
+    pub(crate) fn get(&self, file: &Path, meta: &Metadata) -> Option<Digest> {
+        let text = fs::read_to_string(self.entry(file, meta)?).ok()?;
+        text.strip_prefix(&fingerprint(meta))?.parse().ok()
+    }
+
+    /// The file had `meta` from `read_at` until it was hashed. Returns whether an entry was written.
+    pub(crate) fn put(&self, file: &Path, meta: &Metadata, read_at: SystemTime, digest: Digest) -> bool {
+        let changed = UNIX_EPOCH + Duration::new(meta.ctime().max(0) as u64, meta.ctime_nsec() as u32);
+        self.entry(file, meta).is_some_and(|entry| {
+            changed + MIN_AGE <= read_at
+                && fs::create_dir_all(&self.0).is_ok()
+                && atomic_file::write(&entry, &format!("{}{digest}", fingerprint(meta)), Some(0o600)).is_ok()
+        })
+    }
+
+    pub(crate) fn prune(&self) {
+        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let mut entries = Vec::from_iter(entries.map(|entry| entry.path()));
+        if let Some(excess @ 1..) = entries.len().checked_sub(MAX_ENTRIES) {
+            entries.sort_by_cached_key(|entry| entry.metadata().and_then(|meta| meta.modified()).ok());
+            entries[..excess]
+                .iter()
+                .for_each(|entry| drop(fs::remove_file(entry)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unchanged_file_that_had_settled_is_remembered() {
+        let dir = tempfile::tempdir().unwrap();
+        let (cache, path) = (DigestCache(dir.path().join("cache")), dir.path().join("w.bin"));
+        let (file, digest) = (fs::File::create(&path).unwrap(), Digest::sha256(b"w"));
+        file.set_len(MIN_BYTES).unwrap();
+        let meta = file.metadata().unwrap();
+        let modified = meta.modified().unwrap();
+        assert!(!cache.put(&path, &meta, modified + MIN_AGE / 2, digest));
+        assert_eq!(cache.get(&path, &meta), None);
+        assert!(cache.put(&path, &meta, SystemTime::now() + MIN_AGE, digest));
+        assert_eq!(cache.get(&path, &meta), Some(digest));
+
+        // An edit that restores the modification time.
+        while file.metadata().unwrap().ctime_nsec() == meta.ctime_nsec() {
+            file.set_modified(modified).unwrap();
+        }
+        assert_eq!(cache.get(&path, &file.metadata().unwrap()), None);
+    }
+
+    #[test]
+    fn the_cache_is_bounded() {
+        let dir = tempfile::tempdir().unwrap();
+        (0..MAX_ENTRIES + 3).for_each(|name| fs::write(dir.path().join(name.to_string()), "").unwrap());
+        DigestCache(dir.path().into()).prune();
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), MAX_ENTRIES);
+    }
+}
