@@ -73,7 +73,7 @@ built() {
 # come before those that use `built`.
 broken="--features mooncake-client/failpoints,mooncake-master/sabotage,mooncake-chaos/sabotage"
 # These compute for minutes, which is still less than optimising their test programs takes.
-simulations=(placement::tests:: swarm::simulation:: tests::properties:: tests::history::
+simulations=(placement::tests:: swarm::simulation:: tests::properties:: tests::history:: store::tests::model::
     limits_hold_and_everything_ends_whatever_happens)
 declare -A targets=([core]="-- ${simulations[*]/#/--skip=}" [simulation]="--lib -- ${simulations[*]}"
     [e2e]="$optimized --test e2e" [chaos]="$optimized --test chaos"

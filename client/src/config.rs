@@ -1,6 +1,7 @@
 //! The client's settings, validated before anything starts. [`mooncake_program::config`] loads them.
 
 mod rdma;
+mod scrub;
 mod serving;
 
 pub use mooncake_program::logging::LogFormat;
@@ -148,8 +149,9 @@ pub struct Args {
     #[arg(default_value_t = false, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub evict: bool,
 
-    /// Disk read rate of the background scrub, which verifies staged models; 0 disables it
-    #[arg(long, value_name = "RATE", default_value = "32MiB", value_parser = units::rate)]
+    /// Disk read rate of the background scrub, which verifies staged models; 0 disables it. auto is 32MiB, or what
+    /// reads the whole store in half of --scrub-interval if that is more
+    #[arg(long, value_name = "RATE", default_value = scrub::AUTO, value_parser = scrub::rate)]
     pub scrub_rate: u64,
 
     /// How often the scrub rereads each staged model
@@ -207,6 +209,9 @@ pub struct Options {
         display_order = 22
     )]
     pub compression: Compression,
+
+    #[command(flatten)]
+    pub(crate) scrub: scrub::Mode,
 }
 
 #[allow(missing_docs)]

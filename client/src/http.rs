@@ -33,7 +33,6 @@ use serde::Deserialize;
 use serde_json::json;
 use std::{
     io,
-    os::unix::fs::FileExt,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -463,16 +462,16 @@ impl Reader {
         let Some(block) = self.blocks.next() else {
             return Ok(None);
         };
-        // Opened through the artifact: the same in staging, in the final folder, and while it moves.
-        let suspect = |_: &io::Error| self.artifact.suspect(block);
-        let (file, offset, len) = self.artifact.block_file(block).inspect_err(suspect)?;
-        let (start, end) = (
-            offset.max(self.range.start),
-            (offset + u64::from(len)).min(self.range.end),
-        );
-        let mut bytes = vec![0; (end - start) as usize];
-        file.read_exact_at(&mut bytes, start).inspect_err(suspect)?;
-        Ok(Some(bytes.into()))
+        let bytes = Bytes::from(self.artifact.read_verified(block)?);
+        let offset = self
+            .artifact
+            .blocks()
+            .locate(block)
+            .map_or(0, |range| range.offset);
+        let within = |at: u64| at.saturating_sub(offset).min(bytes.len() as u64) as usize;
+        Ok(Some(
+            bytes.slice(within(self.range.start)..within(self.range.end)),
+        ))
     }
 }
 

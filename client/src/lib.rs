@@ -2,6 +2,7 @@
 
 mod access_log;
 mod activity;
+mod bits;
 pub mod budget;
 mod catalog;
 mod checksum;

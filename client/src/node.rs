@@ -420,6 +420,7 @@ impl Node {
         let scrubber = Scrubber {
             store: store.clone(),
             bytes_per_second: settings.scrub_rate,
+            is_auto: options.scrub.is_auto,
             interval: settings.scrub_interval,
             sampler: Arc::default(),
             stop: stop.clone(),

@@ -3,10 +3,8 @@
 
 use crate::store::{Artifact, Depth, Sampler, Store};
 use std::{
-    cell::Cell,
-    ops::Range,
     sync::Arc,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -24,6 +22,8 @@ pub(crate) struct Scrubber {
     pub(crate) store: Store,
     /// 0 disables the periodic checks.
     pub(crate) bytes_per_second: u64,
+    /// Whether the rate rises with the store's size.
+    pub(crate) is_auto: bool,
     /// Time between two full reads of a model.
     pub(crate) interval: Duration,
     pub(crate) sampler: Arc<Sampler>,
@@ -54,15 +54,11 @@ impl Scrubber {
         items.into_iter().take_while(|_| !self.stop.is_cancelled())
     }
 
-    /// A job is waiting, and damage tends to cluster: one bad block triggers a full read at full speed.
     fn check_suspects(&self) {
         for artifact in self.until_stopped(self.store.artifacts()) {
-            match artifact.check_suspects() {
-                Ok(true) => self.reread(&artifact, u64::MAX),
-                Ok(false) => {}
-                Err(error) => {
-                    tracing::warn!(model = %artifact.model(), %error, "cannot check a reported block")
-                }
+            self.store.suspect_clones(&artifact);
+            if let Err(error) = artifact.check_suspects() {
+                tracing::warn!(model = %artifact.model(), %error, "cannot check a reported block");
             }
         }
     }
@@ -70,8 +66,12 @@ impl Scrubber {
     fn sweep(&self) {
         let samples = self.sampler.next(self.store.artifacts(), SWEEP_FILES);
         for (artifact, files) in self.until_stopped(samples) {
-            if self.bytes_per_second > 0 {
-                self.check(&artifact, files.clone(), Depth::Changed, self.bytes_per_second);
+            if self.bytes_per_second > 0
+                && let Err(error) = self
+                    .store
+                    .start_check(artifact.model(), files.clone(), Depth::Changed)
+            {
+                tracing::warn!(model = %artifact.model(), %error, "cannot check a published model");
             }
             if self.store.evicts() && artifact.is_published() {
                 artifact.sample_use(files);
@@ -80,39 +80,63 @@ impl Scrubber {
     }
 
     fn scrub(&self) {
-        for artifact in self.until_stopped(self.store.artifacts()) {
-            let is_recent = artifact
+        let mut artifacts = self.store.artifacts();
+        artifacts.retain(|artifact| artifact.is_published() && self.bytes_per_second > 0);
+        let store_bytes = artifacts
+            .iter()
+            .map(|artifact| artifact.manifest().total_size_bytes)
+            .sum();
+        let rate = match self.is_auto {
+            true => auto_rate(self.bytes_per_second, store_bytes, self.interval),
+            false => self.bytes_per_second,
+        };
+        artifacts.sort_by_cached_key(|artifact| artifact.last_reread());
+        for artifact in self.until_stopped(artifacts) {
+            if !artifact
                 .last_reread()
                 .elapsed()
-                .is_ok_and(|age| age < self.interval);
-            if self.bytes_per_second > 0 && !is_recent {
-                self.reread(&artifact, self.bytes_per_second);
+                .is_ok_and(|age| age < self.interval)
+            {
+                self.reread(&artifact, rate);
             }
         }
     }
 
+    /// A bad block has the store read the whole copy at full speed, because damage tends to cluster.
     fn reread(&self, artifact: &Arc<Artifact>, bytes_per_second: u64) {
-        let files = 0..artifact.manifest().files.len();
-        self.check(artifact, files, Depth::Full, bytes_per_second);
-    }
-
-    fn check(&self, artifact: &Arc<Artifact>, files: Range<usize>, depth: Depth, bytes_per_second: u64) {
-        let last_read = Cell::new(Instant::now());
+        let (began, mut last_read) = (SystemTime::now(), Instant::now());
         let is_wanted = || !self.stop.is_cancelled() && artifact.closed().is_none();
-        let pace = |bytes: u64| {
-            let due = last_read.get() + Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
+        let read = |block| {
+            let bytes = artifact.blocks().locate(block)?.len;
+            let due = last_read + Duration::from_secs_f64(f64::from(bytes) / bytes_per_second as f64);
             while let Some(left) = due.checked_duration_since(Instant::now())
                 && is_wanted()
             {
                 std::thread::sleep(left.min(SLEEP_STEP));
             }
-            last_read.set(Instant::now());
-            is_wanted()
+            last_read = is_wanted().then(Instant::now)?;
+            let warn = |error: &_| tracing::warn!(model = %artifact.model(), %error, "cannot scrub a published model");
+            artifact.scrub_block(block).inspect_err(warn).ok()
         };
-        if let Err(error) = self.store.check_range(artifact.clone(), files, depth, &pace)
-            && is_wanted()
-        {
-            tracing::warn!(model = %artifact.model(), %error, "cannot check a published model");
+        if (0..artifact.blocks().len()).try_for_each(read).is_some() {
+            artifact.scrubbed(began);
         }
+    }
+}
+
+/// Reads the whole store in half of the interval, which leaves time for restarts and new models.
+fn auto_rate(least: u64, store_bytes: u64, interval: Duration) -> u64 {
+    least.max((2.0 * store_bytes as f64 / interval.as_secs_f64()) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_automatic_rate_covers_a_large_store_within_the_interval() {
+        let week = Duration::from_secs(7 * 86_400);
+        let rates = [0, 1 << 40, 100 << 40].map(|bytes| auto_rate(32 << 20, bytes, week) >> 20);
+        assert_eq!(rates, [32, 32, 346]);
     }
 }

@@ -272,7 +272,7 @@ fn read_blocks(
     for block in blocks {
         let is_read = match artifact.is_published() {
             true => {
-                let is_read = artifact.read_published(block, &mut buffer).unwrap_or(false);
+                let is_read = artifact.read_published(block, &mut buffer);
                 is_read.then(|| consume(&buffer)).is_some()
             }
             false => artifact.read_pieces(block, &mut buffer, &mut consume).is_ok(),

@@ -24,7 +24,7 @@ const MASTER: &[&str] = &[
 ];
 
 const CLIENT: &[&str] = &[
-    "activity checksum memory rate",
+    "activity bits checksum memory rate",
     "store",
     "policy scrub task transport",
     "source",

@@ -67,7 +67,7 @@ impl HubCache {
         }
         let (earlier, mut errors) = (std::mem::take(&mut self.written), Vec::new());
         for (name, repository) in repositories {
-            let fingerprint = || repository.fingerprint(store, &cache, &name);
+            let fingerprint = || repository.fingerprint(&cache, &name);
             let written = match earlier.get(&name).filter(|known| **known == fingerprint()) {
                 Some(known) => repository.write_refs(&cache.join(&name)).map(|()| *known),
                 None => repository.write(&cache, &name).map(|()| fingerprint()),
@@ -124,8 +124,8 @@ impl<'a> Repository<'a> {
         repository
     }
 
-    /// Changes with what should be in the directory, after any damage, and when something else adds or removes entries.
-    fn fingerprint(&self, store: &Store, cache: &Path, name: &str) -> u64 {
+    /// Changes with what should be in the directory, when a file is replaced, and when something else adds or removes entries.
+    fn fingerprint(&self, cache: &Path, name: &str) -> u64 {
         let (dir, mut hasher) = (cache.join(name), DefaultHasher::new());
         let mut dirs = vec![dir.join("blobs"), cache.join(".locks").join(name)];
         for (commit, versions) in &self.snapshots {
@@ -133,7 +133,7 @@ impl<'a> Repository<'a> {
             dirs.push(dir.join("trees").join(format!("{commit}.json")));
             versions
                 .iter()
-                .for_each(|(_, artifact)| (commit, artifact.id).hash(&mut hasher));
+                .for_each(|(_, artifact)| (commit, artifact.id, artifact.replacements()).hash(&mut hasher));
         }
         for dir in dirs {
             dir.metadata()
@@ -141,7 +141,7 @@ impl<'a> Repository<'a> {
                 .ok()
                 .hash(&mut hasher);
         }
-        (&self.refs, store.check_totals().1).hash(&mut hasher);
+        self.refs.hash(&mut hasher);
         hasher.finish()
     }
 

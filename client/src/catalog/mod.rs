@@ -174,10 +174,7 @@ impl Publisher {
         models.extend(pins.filter_map(|pin| pin.model.clone().map(ModelRef::from)));
         let artifacts = models.iter().filter_map(|model| self.store.find(model)).collect();
         for (artifact, files) in self.sampler.next(artifacts, PIN_CHECK_FILES) {
-            if let Err(error) = self
-                .store
-                .check_range(artifact.clone(), files, Depth::Changed, &|_| true)
-            {
+            if let Err(error) = self.store.start_check(artifact.model(), files, Depth::Changed) {
                 tracing::debug!(model = %artifact.model(), %error, "cannot check a pinned copy");
             }
         }

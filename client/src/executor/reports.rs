@@ -129,7 +129,7 @@ impl Entry {
             from_source: self.kind == TaskKind::Acquire,
             fetched_bytes: live.counters.load().0,
             is_verifying: artifact.have_count() == artifact.blocks().len()
-                || !artifact.rehashed()
+                || artifact.is_reading_locally()
                 || live.is_copying.load(Ordering::Relaxed),
             is_limited: live.limit.get().is_some_and(|limit| limit.is_reached()),
         }))

@@ -3,7 +3,7 @@
 use super::{Executor, Order, What, run::undecodable, store_failure};
 use crate::{
     signatures::Unchecked,
-    store::{Depth, Fence, StoreError},
+    store::{Artifact, Depth, Fence, StoreError},
     task::{TaskFailure, blocking},
 };
 use mooncake_proto::{
@@ -15,7 +15,7 @@ use prost::Message;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// Concurrent checks of each depth, concurrent inspections and concurrent deletions. Each occupies a thread.
+/// Concurrent starts of checks, concurrent inspections and concurrent deletions. Each occupies a thread.
 pub(super) const MAX_CHECKS: usize = 4;
 /// A request fails if the disk makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -27,10 +27,15 @@ const STOP_POLL: Duration = Duration::from_millis(10);
 
 impl Executor {
     /// Returns the response's data. Dropping the future abandons the request.
-    pub(crate) async fn handle(&self, request: Option<Body>) -> Result<Vec<u8>, TaskFailure> {
+    /// `progress` is signaled whenever a check has read something.
+    pub(crate) async fn handle(
+        &self,
+        request: Option<Body>,
+        progress: watch::Sender<()>,
+    ) -> Result<Vec<u8>, TaskFailure> {
         let transfer = &self.shared.transfer;
         match request {
-            Some(Body::Check(check)) => self.check(check).await?,
+            Some(Body::Check(check)) => self.check(check, progress).await?,
             Some(Body::Purge(purge)) => self.purge(purge).await?,
             Some(Body::Inspect(inspect)) => return Ok(self.inspect(inspect).await?.encode_to_vec()),
             Some(Body::Access(source)) => transfer.check_access(source).await?,
@@ -48,68 +53,82 @@ impl Executor {
         self.shared.private_detail(failure)
     }
 
-    /// Returns a function that says whether a requested check has read anything since its last call.
-    pub(crate) fn watch_checks(&self) -> impl FnMut() -> bool + use<> {
-        let mut progress = self.shared.check_progress.subscribe();
-        move || progress.borrow_and_update().has_changed()
-    }
-
-    async fn check(&self, check: pb::Check) -> Result<(), TaskFailure> {
-        let (depth, slots) = match check.reread {
-            true => (Depth::Full, &self.shared.rereads),
-            false => (Depth::Changed, &self.shared.checks),
-        };
-        let shared = self.shared.clone();
-        let mut progress = shared.check_progress.subscribe();
-        let (caller, _waiting) = watch::channel(());
-        let (origin, for_job) = (check.origin.clone(), check.for_job);
+    async fn check(&self, check: pb::Check, progress: watch::Sender<()>) -> Result<(), TaskFailure> {
+        let (model, mut advanced) = (
+            ModelRef::from(check.model.unwrap_or_default()),
+            progress.subscribe(),
+        );
         let work = async {
-            let slot = Arc::clone(slots).acquire_owned().await;
-            let artifact = blocking(move || {
+            if check.reread {
+                self.join_check(&model, Depth::Full, &progress).await?;
+            }
+            // Also after a reread, which can take hours.
+            let artifact = self.join_check(&model, Depth::Changed, &progress).await?;
+            let (copy, slot) = (artifact.clone(), self.shared.checks.clone().acquire_owned().await);
+            blocking(move || {
                 let _slot = slot;
-                let pace = |_| {
-                    shared.check_progress.send_replace(());
-                    !caller.is_closed()
-                };
-                let artifact = match shared
-                    .store
-                    .check(&check.model.unwrap_or_default().into(), depth, &pace)
-                {
-                    Err(StoreError::Closed { .. }) => None,
-                    other => other.map_err(|error| store_failure(&error))?,
-                };
-                let lost = |reason: &str| TaskFailure::transient(Code::CopyLost, reason);
-                let artifact = artifact.ok_or_else(|| lost("the copy is no longer on the disk"))?;
-                if let Some((reason, _)) = artifact.damage() {
-                    return Err(lost(&reason));
+                if let Some((reason, _)) = copy.damage() {
+                    return Err(lost(reason));
                 }
-                if artifact.seal_if_whole().map(Into::into) != check.seal {
+                if copy.seal_if_whole().map(Into::into) != check.seal {
                     return Err(lost("the copy does not match the seal"));
                 }
                 if check.for_job {
-                    artifact.note_use();
+                    copy.note_use();
                 }
-                Ok(artifact)
+                Ok(())
             })
             .await??;
-            if let Some(verifier) = self.shared.verifier().filter(|_| for_job) {
-                let shared = self.shared.clone();
-                let progress = Arc::new(move |_| shared.check_progress.send_replace(()));
+            if let Some(verifier) = self.shared.verifier().filter(|_| check.for_job) {
+                let progress = progress.clone();
+                let progress = Arc::new(move |_| progress.send_replace(()));
                 verifier
-                    .verify(&artifact, Some(&origin), Unchecked::Undeclared, progress)
+                    .verify(&artifact, Some(&check.origin), Unchecked::Undeclared, progress)
                     .await?;
             }
             Ok(())
         };
         let stalled = async {
-            while tokio::time::timeout(STALL_TIMEOUT, progress.changed())
+            while tokio::time::timeout(STALL_TIMEOUT, advanced.changed())
                 .await
                 .is_ok()
             {}
         };
         tokio::select! {
+            biased;
             result = work => result,
             () = stalled => Err(stall()),
+        }
+    }
+
+    /// Returns a published copy once it has been checked. Fails at the first damage, while the store reads on.
+    async fn join_check(
+        &self,
+        model: &ModelRef,
+        depth: Depth,
+        progress: &watch::Sender<()>,
+    ) -> Result<Arc<Artifact>, TaskFailure> {
+        let (store, model) = (self.shared.store.clone(), model.clone());
+        let slot = self.shared.checks.clone().acquire_owned().await;
+        let started = blocking(move || {
+            let _slot = slot;
+            match store.start_check(&model, 0..usize::MAX, depth) {
+                Err(StoreError::Closed { .. }) => Ok(None),
+                other => other.map_err(|error| store_failure(&error)),
+            }
+        });
+        let gone = || lost("the copy is no longer on the disk");
+        let (artifact, ticket) = started.await??.ok_or_else(gone)?;
+        let report = |bytes| {
+            if bytes > 0 {
+                progress.send_replace(());
+            }
+            !artifact.has_wrong_file()
+        };
+        artifact.checked(ticket, report).await;
+        match artifact.damage().filter(|_| artifact.has_wrong_file()) {
+            Some((reason, _)) => Err(lost(reason)),
+            None => artifact.is_published().then_some(artifact).ok_or_else(gone),
         }
     }
 
@@ -195,6 +214,10 @@ impl Executor {
             .await
             .map_err(|_| stall())?
     }
+}
+
+fn lost(reason: impl Into<String>) -> TaskFailure {
+    TaskFailure::transient(Code::CopyLost, reason.into())
 }
 
 fn stall() -> TaskFailure {

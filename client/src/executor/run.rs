@@ -19,11 +19,13 @@ use crate::{
     catalog::Publisher,
     signatures::{self, Unchecked, Verifier},
     store::{
-        Artifact, ArtifactState, Fence, NewArtifact, PublishError, Rehash, Store, StoreError, crash::broken,
+        Artifact, ArtifactState, Fence, NewArtifact, PublishError, Rehash, Reuse, Store, StoreError,
+        crash::broken,
     },
     task::{TaskFailure, blocking},
     transport::PeerAddress,
 };
+use futures_util::future::join_all;
 use mooncake_proto::{
     api::{ListRequest, ListSource},
     failure::Code,
@@ -51,8 +53,10 @@ pub(super) const MAX_REMOVALS: usize = 2;
 /// Times that a whole copy which does not reproduce the seal is repaired before the attempt is given up: once
 /// is what a lying peer costs; a second time is bad luck, a third a fault.
 const MAX_REPAIRS: u32 = 3;
-/// Tasks that copy files from other local models concurrently.
-pub(super) const MAX_LOCAL_COPIES: usize = 8;
+/// Concurrent steps of copying from other local models.
+pub(super) const MAX_LOCAL_COPIES: usize = crate::store::MAX_WORKERS;
+/// Concurrent commits that copy or reread files. They do not count as publishes, which must not wait for hours.
+pub(super) const MAX_SLOW_COMMITS: usize = 8;
 /// Rounds of freeing space for one task, and those among them that report no progress. An older leader never reports
 /// any, and needs a round each for pending deletions, the store's limit and the filesystem.
 const MAX_RECLAIMS: u32 = 64;
@@ -76,11 +80,9 @@ pub struct Shared {
     pub(super) removals: Semaphore,
     pub(super) local_copies: Semaphore,
     pub(super) checks: Arc<Semaphore>,
-    pub(super) rereads: Arc<Semaphore>,
+    pub(super) slow_commits: Semaphore,
     pub(super) deletions: Arc<Semaphore>,
     pub(super) inspections: Arc<Semaphore>,
-    /// Signals each block that a requested check reads.
-    pub(super) check_progress: watch::Sender<()>,
     pub(super) reclaimer: Reclaimer,
     pub(super) publisher: OnceLock<Arc<Publisher>>,
 }
@@ -112,6 +114,8 @@ pub(super) struct Task {
     pub(super) origin: String,
     /// The node had published the model before, and only restores what it had.
     pub(super) is_repair: bool,
+    /// What is left to copy from other local models.
+    pub(super) reuse: parking_lot::Mutex<Option<Reuse>>,
 }
 
 /// The order's payload.
@@ -132,6 +136,7 @@ impl Work {
 impl Task {
     /// To the end: the seal and the final folder.
     pub(super) async fn run(mut self, work: Work) -> Result<(Seal, PathBuf), TaskFailure> {
+        self.finish_check().await?;
         self.is_repair = self
             .shared
             .store
@@ -141,6 +146,7 @@ impl Task {
             Work::Acquire(order) => self.acquire(order).await,
             Work::Replicate(order) => self.replicate(order).await,
         };
+        *self.reuse.get_mut() = None;
         if let Some(artifact) = self.live.artifact.get().filter(|a| a.damage().is_some()).cloned() {
             blocking(move || artifact.abandon_repair()).await?;
         }
@@ -152,6 +158,25 @@ impl Task {
         let staged = ending?;
         self.check_repaired().await?;
         Ok(staged)
+    }
+
+    /// Waits until all damage of a published copy is known, so that one repair covers it.
+    async fn finish_check(&self) -> Result<(), TaskFailure> {
+        let turn = self.turn(&self.shared.begins).await?;
+        let (store, model) = (self.shared.store.clone(), self.model.clone());
+        let started = blocking(move || store.start_check_for_repair(&model)).await?;
+        drop(turn);
+        let Some((artifact, ticket)) = started.map_err(|error| store_failure(&error))? else {
+            return Ok(());
+        };
+        let checked = artifact.checked(ticket, |bytes| {
+            self.live.counters.add_checked(bytes);
+            true
+        });
+        self.cancel
+            .run_until_cancelled(checked)
+            .await
+            .ok_or_else(TaskFailure::canceled)
     }
 
     /// A copy from before the node's keys is restored for the engines that use it, but no job may count it unsigned.
@@ -184,7 +209,7 @@ impl Task {
             let artifact = self
                 .begin(order.layout, order.require_checksums, &decoded.0)
                 .await?;
-            self.finish_rehash(&artifact).await?;
+            self.read_local_blocks(&artifact).await?;
             if artifact.have_count() < artifact.blocks().len()
                 && !decoded.0.is_empty()
                 && decoded.0.iter().all(String::is_empty)
@@ -205,10 +230,11 @@ impl Task {
                 live: self.live.clone(),
             };
             let own = shared.transfer.acquire(job, self.cancel.clone()).await?;
-            // A download has verified the declared checksums, unless a seal spared it that.
-            let unchecked = order
-                .expected_seal
-                .map_or(Unchecked::Undeclared, |_| Unchecked::All);
+            // A download has verified the declared checksums, unless a seal or a local copy spared it that.
+            let unchecked = match order.expected_seal.is_some() || artifact.has_donors() {
+                true => Unchecked::All,
+                false => Unchecked::Undeclared,
+            };
             self.check_signature(&artifact, unchecked).await?;
             (artifact, own)
         };
@@ -270,12 +296,12 @@ impl Task {
                 };
                 match self.share.take() {
                     Some(share) => {
-                        self.finish_rehash(&artifact).await?;
+                        self.read_local_blocks(&artifact).await?;
                         self.fetch_with_share(&artifact, share, job).await?;
                     }
                     None => {
                         let fetch = self.shared.transfer.fetch(job, self.cancel.clone());
-                        let (fetched, rehashed) = tokio::join!(fetch, self.finish_rehash(&artifact));
+                        let (fetched, rehashed) = tokio::join!(fetch, self.read_local_blocks(&artifact));
                         fetched.and(rehashed)?;
                     }
                 }
@@ -437,9 +463,13 @@ impl Task {
         let _ = self.live.artifact.set(artifact.clone());
         let turn = self.turn(&self.shared.local_copies).await?;
         let (store, target, cancel) = (self.shared.store.clone(), artifact.clone(), self.cancel.clone());
-        let scope = self.live.scope.get().cloned();
-        blocking(move || store.copy_known_files(&target, scope.as_deref(), &|_| !cancel.is_cancelled()))
-            .await?;
+        let (scope, counters) = (self.live.scope.get().cloned(), self.live.counters.clone());
+        let pace = move |bytes| {
+            counters.add_checked(bytes);
+            !cancel.is_cancelled()
+        };
+        let reuse = blocking(move || store.reuse_files(&target, scope.as_deref(), &pace)).await?;
+        *self.reuse.lock() = Some(reuse).filter(|reuse| !reuse.is_empty());
         drop(turn);
         self.live.is_copying.store(false, Ordering::Relaxed);
         artifact.activity.reset();
@@ -528,13 +558,28 @@ impl Task {
         }
     }
 
-    /// Hashes everything that was recorded before a restart.
-    async fn finish_rehash(&self, artifact: &Arc<Artifact>) -> Result<(), TaskFailure> {
-        let workers = (0..MAX_REHASHES).map(|_| self.rehash(artifact));
+    /// Hashes everything that was recorded before a restart, and copies what other local models have.
+    async fn read_local_blocks(&self, artifact: &Arc<Artifact>) -> Result<(), TaskFailure> {
+        let reuse = self.reuse.lock().take().map(Arc::new);
+        let rehashes = join_all((0..MAX_REHASHES).map(|_| self.rehash(artifact)));
+        let copies = reuse
+            .iter()
+            .flat_map(|reuse| std::iter::repeat_n(reuse, crate::store::workers() / 2));
+        let copies = Vec::from_iter(copies.map(|reuse| self.copy(reuse.clone())));
+        drop(reuse);
         // To the end of each, also if one fails: nothing of a task touches the artifact after it.
-        let ended = futures_util::future::join_all(workers).await;
-        ended.into_iter().collect::<Result<(), _>>()?;
+        let (rehashes, copies) = tokio::join!(rehashes, join_all(copies));
+        rehashes.into_iter().chain(copies).collect::<Result<(), _>>()?;
         artifact.check_open().map_err(|e| store_failure(&e))
+    }
+
+    async fn copy(&self, reuse: Arc<Reuse>) -> Result<(), TaskFailure> {
+        loop {
+            let (_turn, reuse) = (self.turn(&self.shared.local_copies).await?, reuse.clone());
+            if !blocking(move || reuse.step()).await? {
+                return Ok(());
+            }
+        }
     }
 
     /// Takes part in hashing what was recorded before a restart, step by step, in turn with other tasks.
@@ -563,9 +608,20 @@ impl Task {
         artifact: Arc<Artifact>,
         seal: Seal,
     ) -> Result<Result<PathBuf, PublishError>, TaskFailure> {
-        let _turn = self.turn(&self.shared.publishes).await?;
-        // Not canceled from here on: a publish that has begun goes to its end.
-        blocking(move || artifact.publish(&seal)).await
+        let turns = match artifact.commits_slowly() {
+            true => &self.shared.slow_commits,
+            false => &self.shared.publishes,
+        };
+        let _turn = self.turn(turns).await?;
+        let (counters, cancel) = (self.live.counters.clone(), self.cancel.clone());
+        let progress = move |bytes| {
+            counters.add_checked(bytes);
+            !cancel.is_cancelled()
+        };
+        match blocking(move || artifact.commit(&seal, &progress)).await? {
+            Err(_) if self.cancel.is_cancelled() => Err(TaskFailure::canceled()),
+            result => Ok(result),
+        }
     }
 
     async fn committed_seal(&mut self) -> Result<Seal, TaskFailure> {

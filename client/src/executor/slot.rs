@@ -314,6 +314,7 @@ impl Slot {
             share,
             origin,
             is_repair: false,
+            reuse: Default::default(),
             shared: self.shared.clone(),
             model: self.model.clone(),
             generation,

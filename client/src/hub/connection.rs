@@ -1,4 +1,4 @@
-//! HTTP/1.1 for the hub port. It does not use hyper, which offers neither `sendfile` nor interim responses.
+//! HTTP/1.1 for the hub port. It does not use hyper, which offers no interim responses.
 
 use super::{
     Hub,

@@ -1,6 +1,4 @@
-//! Serves one file, or a range of it. Without TLS the kernel sends it straight from the page cache.
-//!
-//! Each block is looked up when it is sent, so damage found meanwhile cuts the response short.
+//! Serves one file, or a range of it. Hub clients check no hash, so a bad block ends the response early.
 
 use super::{
     Hub,
@@ -10,26 +8,20 @@ use super::{
 };
 use crate::{
     checksum::etag,
-    store::{Artifact, Store},
+    store::{Artifact, PIECE_BYTES, PublishedFile},
 };
 use axum::http::{HeaderMap, StatusCode, header};
 use mooncake_proto::{api::TreeFile, manifest::Checksum};
 use mooncake_tls::Stream;
 use std::{
-    fs::File,
     io::{self, ErrorKind},
     ops::Range,
-    os::{
-        fd::{AsFd, AsRawFd, OwnedFd},
-        unix::fs::FileExt,
-    },
+    os::fd::{AsFd, AsRawFd, OwnedFd},
     sync::Arc,
     time::{Duration, Instant},
 };
 use tokio::{io::Interest, net::TcpStream};
 
-/// Per TLS connection.
-const BUFFER_BYTES: u64 = 256 << 10;
 /// How long one response keeps a thread before others get it.
 const TIME_SLICE: Duration = Duration::from_millis(50);
 /// How long that thread waits for a full socket. Fast readers thus avoid a thread switch per write.
@@ -40,17 +32,17 @@ pub(super) struct FileRange {
     index: usize,
     /// Not sent yet.
     range: Range<u64>,
-    /// Stays open, which prevents eviction.
-    _in_use: File,
+    file: PublishedFile,
 }
 
-/// Blocking.
-pub(super) fn reply(store: &Store, part: &Part, index: usize, headers: &HeaderMap) -> Reply {
+/// `None` if the copy turns out to be damaged. Blocking.
+pub(super) fn reply(part: &Part, index: usize, headers: &HeaderMap) -> Option<Reply> {
     let (artifact, entry) = (part.artifact.clone(), &part.artifact.manifest().files[index]);
     let path = &entry.path;
-    let _in_use = match open_verified(store, &artifact, index) {
+    let file = match open(&artifact, index) {
         Ok(file) => file,
-        Err(error) => return Reply::unavailable(format!("cannot serve {path:?}: {error}")),
+        Err(_) if artifact.damage().is_some() => return None,
+        Err(error) => return Some(Reply::unavailable(format!("cannot serve {path:?}: {error}"))),
     };
     let (size, etag) = (
         entry.size_bytes,
@@ -65,7 +57,7 @@ pub(super) fn reply(store: &Store, part: &Part, index: usize, headers: &HeaderMa
             artifact,
             index,
             range,
-            _in_use,
+            file,
         })
     };
     let reply = match range {
@@ -80,7 +72,7 @@ pub(super) fn reply(store: &Store, part: &Part, index: usize, headers: &HeaderMa
             format!("bytes {}-{}/{size}", range.start, range.end - 1),
         ),
     };
-    described(reply, &etag, size)
+    Some(described(reply, &etag, size))
 }
 
 /// The response to `HEAD` for a file that is not here yet. `None` unless its `ETag` is known already.
@@ -101,18 +93,14 @@ fn described(reply: Reply, etag: &str, size: u64) -> Reply {
         .header("accept-ranges", "bytes")
 }
 
-/// Rehashes the file first if its metadata changed since it was verified.
-fn open_verified(store: &Store, artifact: &Artifact, index: usize) -> anyhow::Result<File> {
-    let unchanged = artifact
-        .file_path(index)
-        .symlink_metadata()
-        .is_ok_and(|meta| artifact.is_unchanged(index, &meta));
-    anyhow::ensure!(
-        unchanged || store.recheck(artifact.model())?,
-        "this node's copy is damaged. Try again after its repair"
-    );
+/// A small file is verified before the response begins, so that its client gets an error or waits for the repair.
+fn open(artifact: &Arc<Artifact>, index: usize) -> io::Result<PublishedFile> {
+    let mut file = artifact.open_published(index)?;
+    if let size_bytes @ 1..=PIECE_BYTES = artifact.manifest().files[index].size_bytes {
+        file.read(0..size_bytes)?;
+    }
     artifact.note_use();
-    Ok(artifact.file(index)?.try_clone()?)
+    Ok(file)
 }
 
 /// `None` unless the header is a single valid range; RFC 9110 lets a server ignore it then.
@@ -143,18 +131,13 @@ impl FileRange {
         if let Stream::Plain(socket) = stream {
             return self.send_plain(hub, socket).await;
         }
-        let mut buffer = vec![0; self.remaining().min(BUFFER_BYTES) as usize];
         while self.remaining() > 0 {
-            let length;
-            (length, self, buffer) = hub
-                .blocking(move || {
-                    let limit = buffer.len();
-                    let length =
-                        self.advance(|file, at, length| file.read_at(&mut buffer[..length.min(limit)], at));
-                    (length, self, buffer)
-                })
-                .await?;
-            write(stream, &buffer[..length?]).await?;
+            self = hub
+                .blocking(move || self.file.read(self.range.clone()).map(drop).map(|()| self))
+                .await??;
+            let bytes = self.file.loaded(self.range.clone());
+            write(stream, bytes).await?;
+            self.range.start += bytes.len() as u64;
         }
         Ok(())
     }
@@ -175,35 +158,17 @@ impl FileRange {
     fn send_slice(&mut self, socket: &OwnedFd) -> io::Result<()> {
         let start = Instant::now();
         while self.remaining() > 0 && start.elapsed() < TIME_SLICE {
-            match self.advance(|file, mut at, length| {
-                Ok(rustix::fs::sendfile(socket, file, Some(&mut at), length)?)
-            }) {
+            let sent = rustix::io::write(socket, self.file.read(self.range.clone())?);
+            match sent.map_err(io::Error::from) {
+                Ok(bytes) => self.range.start += bytes as u64,
                 Err(error) if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
                     return Err(error);
                 }
                 Err(_) if poll_writable(socket, SOCKET_WAIT_MS).is_err() => break,
-                _ => {}
+                Err(_) => {}
             }
         }
         Ok(())
-    }
-
-    /// Passes the rest of the current block to `read`, which returns how many bytes it took.
-    fn advance(&mut self, read: impl FnOnce(&File, u64, usize) -> io::Result<usize>) -> io::Result<usize> {
-        let block = self
-            .artifact
-            .blocks()
-            .overlapping(self.index, self.range.clone())
-            .start;
-        let (file, offset, length) = self.artifact.block_file(block)?;
-        let end = self.range.end.min(offset + u64::from(length));
-        let error = match read(&file, self.range.start, (end - self.range.start) as usize) {
-            Ok(0) => ErrorKind::UnexpectedEof.into(),
-            Err(error) if error.raw_os_error() == Some(libc::EIO) => error,
-            other => return other.inspect(|taken| self.range.start += *taken as u64),
-        };
-        self.artifact.suspect(block);
-        Err(error)
     }
 }
 

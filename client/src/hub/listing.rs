@@ -15,7 +15,6 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::Read,
     sync::Arc,
 };
 
@@ -87,11 +86,13 @@ fn card(parts: &[Part]) -> Option<String> {
     let (part, index) = parts
         .iter()
         .find_map(|part| Some((part, part.find("README.md")?)))?;
-    let (file, mut card) = (
-        std::fs::File::open(part.artifact.file_path(index)).ok()?,
-        Vec::new(),
-    );
-    file.take(MAX_CARD_BYTES).read_to_end(&mut card).ok()?;
+    let (mut file, mut card) = (part.artifact.open_published(index).ok()?, Vec::new());
+    let end = part.artifact.manifest().files[index]
+        .size_bytes
+        .min(MAX_CARD_BYTES);
+    while (card.len() as u64) < end {
+        card.extend_from_slice(file.read(card.len() as u64..end).ok()?);
+    }
     Some(String::from_utf8_lossy(&card).into_owned())
 }
 

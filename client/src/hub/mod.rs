@@ -422,7 +422,7 @@ impl Hub {
         let reply = self.blocking(move || {
             let part = hub.parts(&[entry]).pop()?;
             part.artifact.seal_if_whole()?;
-            Some(file::reply(&hub.store, &part, part.find(&path)?, &headers))
+            file::reply(&part, part.find(&path)?, &headers)
         });
         reply.await.map_err(Reply::unavailable)
     }

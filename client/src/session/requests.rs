@@ -9,7 +9,10 @@ use mooncake_proto::{
     wire::session::{self as wire, node_frame::Body},
 };
 use std::{collections::HashMap, time::Duration};
-use tokio::{runtime::Handle, sync::mpsc};
+use tokio::{
+    runtime::Handle,
+    sync::{mpsc, watch},
+};
 use tokio_util::task::AbortOnDropHandle;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -59,9 +62,10 @@ impl Requests {
         let (executor, out) = (self.executor.clone(), self.out.clone());
         let task = self.runtime.spawn(async move {
             let is_check = matches!(body, Some(pb::request::Body::Check(_)));
+            let progress = watch::Sender::new(());
             let result = tokio::select! {
-                result = executor.handle(body) => result,
-                () = report_progress(&executor, id, &out), if is_check => return,
+                result = executor.handle(body, progress.clone()) => result,
+                () = report_progress(progress.subscribe(), id, &out), if is_check => return,
             };
             let mut rest = match result {
                 Ok(data) => Bytes::from(data),
@@ -85,9 +89,8 @@ impl Requests {
     }
 }
 
-/// Tells the leader that checks advance, which includes those that this one is queued behind. Ends with the session.
-async fn report_progress(executor: &Executor, id: u64, out: &mpsc::Sender<Body>) {
-    let mut has_advanced = executor.watch_checks();
+/// Tells the leader that a check advances. Ends with the session.
+async fn report_progress(mut progress: watch::Receiver<()>, id: u64, out: &mpsc::Sender<Body>) {
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         let response = wire::Response {
@@ -95,7 +98,7 @@ async fn report_progress(executor: &Executor, id: u64, out: &mpsc::Sender<Body>)
             more: true,
             ..Default::default()
         };
-        if has_advanced() && out.send(Body::Response(response)).await.is_err() {
+        if progress.borrow_and_update().has_changed() && out.send(Body::Response(response)).await.is_err() {
             return;
         }
     }

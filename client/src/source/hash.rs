@@ -22,8 +22,14 @@ pub(super) async fn check(
 ) -> Result<(), TaskFailure> {
     // A repair checks every block against its sealed digest.
     let repair = context.artifact.sealed_digest(file.blocks.start).is_some();
+    let index = context
+        .artifact
+        .blocks()
+        .locate(file.blocks.start)
+        .map(|range| range.file);
+    let is_proven = repair || index.is_some_and(|index| context.artifact.is_proven_by_donor(index));
     let Some((mut hasher, prefix, expected)) =
-        declared(&file.checksum, file.size_bytes).filter(|_| !repair && context.share.is_none())
+        declared(&file.checksum, file.size_bytes).filter(|_| !is_proven && context.share.is_none())
     else {
         return Ok(());
     };

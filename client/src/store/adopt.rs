@@ -6,15 +6,13 @@
 
 use super::{
     Artifact, Pace, StoreError,
-    check::Stamp,
-    error::io_error,
     records::FolderIdentity,
     recover::{self, Fault},
     tree,
+    version::Stamp,
 };
 use crate::checksum;
 use mooncake_proto::manifest::{BlockRange, Manifest};
-use rustix::fs::RenameFlags;
 use std::{
     fs::File,
     io::{self, ErrorKind},
@@ -27,8 +25,8 @@ use std::{
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Survey {
     folder: FolderIdentity,
-    /// One for each of the manifest's files.
-    stamps: Vec<Stamp>,
+    /// One for each of the manifest's files, unless it is missing.
+    stamps: Vec<Option<Stamp>>,
 }
 
 /// Part of an artifact whose `dir` is the adopted directory.
@@ -45,7 +43,7 @@ impl Adoption {
     pub(super) fn new(survey: Survey, manifest: &Manifest, data: File) -> Self {
         let mut missing = manifest.clone();
         let mut stamps = survey.stamps.iter();
-        missing.files.retain(|_| stamps.next() == Some(&Stamp::Missing));
+        missing.files.retain(|_| stamps.next() == Some(&None));
         Self {
             survey,
             missing,
@@ -73,12 +71,12 @@ pub(super) fn survey(path: &Path, manifest: &Manifest) -> Result<Option<(File, S
         stamps.push(match tree::metadata(&dir, &file.path) {
             Ok(meta) if meta.is_file() && meta.len() == file.size_bytes => Stamp::of(&meta),
             Ok(_) => return Err(in_the_way(&path.join(&file.path))),
-            Err(error) if error.kind() == ErrorKind::NotFound => Stamp::Missing,
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => return Err(fault(error)),
         });
     }
     let mut entries = walkdir::WalkDir::new(path).into_iter();
-    if stamps.iter().all(|stamp| *stamp == Stamp::Missing)
+    if stamps.iter().all(Option::is_none)
         && !entries.all(|entry| entry.is_ok_and(|entry| entry.file_type().is_dir()))
     {
         return Err(in_the_way(path));
@@ -89,10 +87,15 @@ pub(super) fn survey(path: &Path, manifest: &Manifest) -> Result<Option<(File, S
 
 impl Artifact {
     /// Whether the adopted directory already had this file.
-    pub(super) fn is_adopted(&self, index: usize) -> bool {
+    pub(super) fn was_adopted(&self, index: usize) -> bool {
         self.adoption
             .as_ref()
-            .is_some_and(|adoption| adoption.survey.stamps[index] != Stamp::Missing)
+            .is_some_and(|adoption| adoption.survey.stamps[index].is_some())
+    }
+
+    /// Whether the file's blocks are compared instead of written. Once published, it is repaired like any other.
+    pub(super) fn is_adopted(&self, index: usize) -> bool {
+        self.was_adopted(index) && !self.is_published()
     }
 
     /// Anything in an adopted directory that is neither a directory nor one of the model's files. Blocking.
@@ -122,16 +125,6 @@ impl Artifact {
         }
     }
 
-    /// Opens a file wherever it is now. Only a file in staging is opened for writing.
-    pub(super) fn open_file(&self, index: usize, write: bool) -> io::Result<File> {
-        let path = &self.manifest.files[index].path;
-        if self.is_adopted(index) || self.is_published() {
-            tree::open(&self.dir, path, false)
-        } else {
-            tree::open(self.staging_tree().0, path, write)
-        }
-    }
-
     /// Takes the place of a write to an adopted file.
     pub(super) fn compare_adopted(&self, file: &File, range: BlockRange, bytes: &[u8]) -> io::Result<()> {
         let mut found = vec![0; bytes.len()];
@@ -147,7 +140,7 @@ impl Artifact {
     pub(super) fn take_adopted_file(self: &Arc<Self>, index: usize, pace: Pace<'_>) -> Option<()> {
         let entry = &self.manifest.files[index];
         let (mut hasher, _, expected) = checksum::declared(&entry.checksum, entry.size_bytes)?;
-        let (file, mut bytes) = (self.file(index).ok()?, Vec::new());
+        let (file, mut bytes) = (self.descriptor(&*self.bind(index).ok()?, false).ok()?, Vec::new());
         let read = |block, bytes: &mut Vec<u8>| {
             let range = self.blocks.locate(block)?;
             pace(range.len.into()).then_some(())?;
@@ -178,39 +171,7 @@ impl Artifact {
         };
         match survey(&path, &self.manifest)? {
             Some((_, now)) if now == adoption.survey => Ok(()),
-            // Retryable: the next attempt starts from what is there then.
-            _ => Err(StoreError::Closed {
-                model: Box::new(self.model.clone()),
-                why: format!("{} changed during the transfer", path.display()),
-            }),
+            _ => Err(self.disturbed(&path)),
         }
-    }
-
-    /// Moves the files that the adopted directory lacks into it, and updates their stamps.
-    pub(super) fn complete_adopted(&self, stamps: &mut [Stamp]) -> Result<(), StoreError> {
-        let (data, missing) = self.staging_tree();
-        for index in (0..stamps.len()).filter(|&index| !self.is_adopted(index)) {
-            let path = self.manifest.files[index].path.as_str();
-            let move_in = || {
-                let mut components = path.split('/');
-                let name = components.next_back().expect("a path is not empty");
-                let parent = components.try_fold(self.dir.try_clone()?, |dir, name| {
-                    tree::open_or_create_dir(&dir, name)
-                })?;
-                match rustix::fs::renameat_with(data, path, &parent, name, RenameFlags::NOREPLACE) {
-                    // The filesystem lacks the flag. The name was free a moment ago.
-                    Err(rustix::io::Errno::INVAL) => rustix::fs::renameat(data, path, &parent, name)?,
-                    other => other?,
-                }
-                tree::metadata(&parent, name)
-            };
-            stamps[index] =
-                Stamp::of(&move_in().map_err(io_error("publish as", self.final_path.join(path)))?);
-        }
-        tracing::info!(
-            model = %self.model, path = %self.final_path.display(), added_files = missing.files.len(),
-            "adopting a directory that had no record"
-        );
-        Ok(())
     }
 }

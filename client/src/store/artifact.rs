@@ -2,24 +2,25 @@
 
 use super::{
     adopt::Adoption,
-    check::Stamp,
-    error::{StoreError, WriteError},
+    checker::Checker,
+    damage::Damage,
+    error::StoreError,
     journal::{Journal, Recorded},
     plumbing::Plumbing,
-    repair::Damage,
+    reuse::Donor,
     types::ArtifactState,
     usage::Probe,
+    version::Version,
 };
 use mooncake_proto::{
     digest::{Algorithm, Digest},
     ids::ModelRef,
     manifest::{BlockMap, BlockRange, Manifest, Seal, root},
 };
-use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+use parking_lot::{Condvar, Mutex, RwLock};
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     fs::File,
-    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -63,17 +64,22 @@ pub struct Artifact {
     pub(crate) activity: Arc<crate::activity::Activity>,
     /// First object of each file in `State::missing`.
     pub(crate) first_object: Vec<usize>,
-    /// Held across the I/O of a flush, a forget, a rescan's end and a publish, which so exclude each other:
+    /// Held for a whole commit.
+    pub(super) committing: Mutex<()>,
+    /// Held across the I/O of a flush, a forget, a rescan's end and a commit's renames, which so exclude each other:
     /// what is in the journal is in the order in which it became true. `None` once published or closed.
     /// Taken before `state`, never after.
     pub(crate) journal: Mutex<Option<Journal>>,
+    /// Held while a file of the final directory is compared with its version or replaced, and while the record is written.
+    pub(super) directory: Mutex<()>,
+    pub(super) checker: Checker,
     /// What is true now. Short sections, never across I/O.
     pub(crate) state: Mutex<State>,
     /// Held while the root over all digests is computed, which takes a copy of the list (up to 32 MiB): many
     /// callers at once wait for one. Taken before `state`, after `journal`.
     sealing: Mutex<()>,
     /// Read-locked while the node has a published file open for its own purposes, one block at a time. Write-locked
-    /// while it probes whether the model is in use. Taken after `journal`, before `FileCache` and `state`.
+    /// while it probes whether the model is in use.
     pub(super) probe: RwLock<Probe>,
     /// With `state`: a writer or the rescan is done with a block, or the rescan with all.
     pub(crate) idle: Condvar,
@@ -91,10 +97,38 @@ pub(crate) enum Phase {
     Closed(String),
 }
 
+/// Where a version of a file is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Place {
+    /// It is being written, for the first copy or for a repair.
+    Staging,
+    /// In the final directory.
+    Final,
+}
+
+/// The current versions of one file.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Slot([Option<Arc<Version>>; 2]);
+
+impl Slot {
+    pub(super) fn at(&self, place: Place) -> &Option<Arc<Version>> {
+        &self.0[place as usize]
+    }
+
+    /// The one in staging first.
+    pub(super) fn versions(&self) -> impl Iterator<Item = &Arc<Version>> {
+        self.0.iter().flatten()
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) phase: Phase,
-    /// One bit per block.
+    /// Parallel to the manifest's files.
+    pub(super) files: Vec<Slot>,
+    /// How often a file in the final directory has been replaced.
+    replacements: u64,
+    /// One bit per block: whether a current version has it verified.
     have: Vec<u64>,
     /// One bit per block: of those held, which this node read from their source.
     own: Vec<u64>,
@@ -127,13 +161,25 @@ pub(crate) struct State {
     pub(crate) unallocated_bytes: u64,
     /// Root over the own digests, once computed; gone when one is forgotten.
     seal: Option<Seal>,
-    /// One per file, once published.
-    pub(super) stamps: Vec<Stamp>,
+    /// By file, the published file with the same content that it is copied from.
+    pub(super) donors: BTreeMap<usize, Donor>,
+    /// The blocks that are being copied from them, in ascending order.
+    pub(super) reusing: Vec<u32>,
     /// Set while a published copy needs repair.
     pub(super) damage: Option<Damage>,
-    /// Blocks that wait for a check.
+    /// Blocks that a reader could not read or found corrupt.
+    pub(super) reported: BTreeSet<u32>,
+    /// Of these, the ones that the checker has not yet found intact.
     pub(super) suspects: BTreeSet<u32>,
-    /// When this process last read every byte.
+    /// Blocks that went bad, which clones of their files may share.
+    pub(super) rotten: BTreeSet<u32>,
+    /// The final directory is not the one that was published, and is not yet known to hold the model.
+    pub(super) is_foreign: bool,
+    pub(super) is_record_stale: bool,
+    pub(super) is_record_unwritable: bool,
+    /// The files that the record tells the next start to reread.
+    pub(super) recorded_unknown: BTreeSet<usize>,
+    /// When this process last wrote or read every byte. For clones, when it did that of their origin.
     pub(super) reread_at: Option<SystemTime>,
 }
 
@@ -142,6 +188,10 @@ impl State {
         self.have
             .get(block as usize / 64)
             .is_some_and(|word| word >> (block % 64) & 1 == 1)
+    }
+
+    pub(super) fn set_own(&mut self, block: u32) {
+        self.own[block as usize / 64] |= u64::from(self.has(block)) << (block % 64);
     }
 
     fn is_own(&self, block: u32) -> bool {
@@ -188,17 +238,16 @@ impl Artifact {
         artifact
     }
 
-    /// Published, with the digest list that was checked then.
+    /// Published, with its sealed digests. It holds nothing until [`Self::load`].
     pub(crate) fn staged(plumbing: Arc<Plumbing>, parts: Parts, digests: &[Digest]) -> Self {
         let artifact = Self::new(plumbing, parts, None, Phase::Staged);
-        {
-            let mut state = artifact.state.lock();
-            for (block, digest) in digests.iter().enumerate() {
-                let (digest, own) = (*digest, false);
-                artifact.mark(&mut state, block as u32, Recorded { digest, own });
-            }
-            Self::shrink(&mut state);
-        }
+        let mut state = artifact.state.lock();
+        state
+            .digests
+            .iter_mut()
+            .zip(digests)
+            .for_each(|(own, sealed)| *own = *sealed);
+        drop(state);
         artifact
     }
 
@@ -214,6 +263,8 @@ impl Artifact {
         }
         let state = State {
             phase,
+            files: vec![Slot::default(); parts.manifest.files.len()],
+            replacements: 0,
             have: vec![0; (blocks.len() as usize).div_ceil(64)],
             own: vec![0; (blocks.len() as usize).div_ceil(64)],
             digests: vec![Digest::new([0; 32]); blocks.len() as usize],
@@ -233,8 +284,15 @@ impl Artifact {
             prepared: false,
             unallocated_bytes: 0,
             seal: None,
-            stamps: Vec::new(),
+            donors: BTreeMap::new(),
+            reusing: Vec::new(),
             damage: None,
+            reported: BTreeSet::new(),
+            rotten: BTreeSet::new(),
+            is_foreign: false,
+            is_record_stale: false,
+            is_record_unwritable: false,
+            recorded_unknown: BTreeSet::new(),
             suspects: BTreeSet::new(),
             reread_at: None,
         };
@@ -256,7 +314,10 @@ impl Artifact {
             refused_pins: Mutex::default(),
             activity: Arc::default(),
             first_object,
+            committing: Mutex::default(),
             journal: Mutex::new(journal),
+            directory: Mutex::default(),
+            checker: Checker::default(),
             state: Mutex::new(state),
             sealing: Mutex::default(),
             probe: RwLock::default(),
@@ -334,6 +395,11 @@ impl Artifact {
         })
     }
 
+    /// Whether the copy is in its final directory, intact or not.
+    pub fn is_published(&self) -> bool {
+        matches!(self.state.lock().phase, Phase::Staged)
+    }
+
     pub(crate) fn is_whole(&self, state: &State) -> bool {
         state.rescanned && state.have_count == self.blocks.len()
     }
@@ -353,10 +419,7 @@ impl Artifact {
     /// Counts those of these blocks that are held as read from the source. A restart may undo that.
     pub(crate) fn take_as_own(&self, blocks: &[u32]) {
         let mut state = self.state.lock();
-        for &block in blocks {
-            let is_held = state.has(block);
-            state.own[block as usize / 64] |= u64::from(is_held) << (block % 64);
-        }
+        blocks.iter().for_each(|&block| state.set_own(block));
     }
 
     /// Number of verified blocks.
@@ -409,38 +472,6 @@ impl Artifact {
         self.progress.send_modify(|n| *n += 1);
     }
 
-    /// Takes a block from a peer or a source: hashes the bytes, compares, writes, and only then shows it.
-    /// Blocks while too many bytes are unjournaled, or while another thread writes the same block. A block
-    /// that is already held with this digest is fine and is not written again.
-    pub fn write_block(
-        self: &Arc<Self>,
-        block: u32,
-        expected: &Digest,
-        bytes: &[u8],
-    ) -> Result<(), WriteError> {
-        let range = self.check_length(block, bytes)?;
-        let actual = self.algorithm.digest(bytes);
-        if actual != *expected && !super::crash::broken("write::skip_digest_check") {
-            return Err(WriteError::DigestMismatch {
-                block,
-                expected: *expected,
-                actual,
-            });
-        }
-        let (digest, own) = (*expected, false);
-        self.write_checked(block, range, Recorded { digest, own }, bytes)
-    }
-
-    /// Takes a block from the source, whose digest this node is the first to compute. That it came from there
-    /// is remembered across restarts (see [`unproven`](Self::unproven)), unless a peer's copy was held already.
-    pub fn write_own_block(self: &Arc<Self>, block: u32, bytes: &[u8]) -> Result<Digest, WriteError> {
-        let range = self.check_length(block, bytes)?;
-        let digest = self.algorithm.digest(bytes);
-        let own = true;
-        self.write_checked(block, range, Recorded { digest, own }, bytes)?;
-        Ok(digest)
-    }
-
     pub(crate) fn refused_pins(&self) -> Vec<String> {
         self.refused_pins.lock().iter().cloned().collect()
     }
@@ -455,166 +486,88 @@ impl Artifact {
         }
     }
 
-    fn check_length(&self, block: u32, bytes: &[u8]) -> Result<BlockRange, WriteError> {
-        let count = self.blocks.len();
-        let range = self
-            .blocks
-            .locate(block)
-            .ok_or(WriteError::NoSuchBlock { block, count })?;
-        if bytes.len() != range.len as usize {
-            return Err(WriteError::WrongLength {
-                block,
-                want: range.len,
-                got: bytes.len(),
-            });
-        }
-        Ok(range)
+    pub(super) fn block_range(&self, block: u32) -> BlockRange {
+        self.blocks.locate(block).expect("a block of this model")
     }
 
-    fn write_checked(
-        self: &Arc<Self>,
-        block: u32,
-        range: BlockRange,
-        recorded: Recorded,
-        bytes: &[u8],
-    ) -> Result<(), WriteError> {
-        let _writing = self.activity.writing();
-        let damaged = self.state.lock().damage.is_some();
-        if damaged {
-            return self.patch(block, range, recorded.digest, bytes);
-        }
-        let len = u64::from(range.len);
-        if !self.plumbing.reserve(len) {
-            return Err(WriteError::Closed {
-                block,
-                why: "the store is shutting down".into(),
-            });
-        }
-        // Everything that is not journaled in the end gives its reservation back.
-        let claimed = {
-            let mut state = self.state.lock();
-            self.claim(&mut state, block, recorded.digest)
-        };
-        match claimed {
-            Ok(true) => {}
-            Ok(false) => {
-                self.plumbing.release(len);
-                return Ok(());
-            }
-            Err(e) => {
-                self.plumbing.release(len);
-                return Err(e);
-            }
-        }
-        let adopted = self.is_adopted(range.file);
-        let written = self.file(range.file).and_then(|file| {
-            if adopted {
-                return self.compare_adopted(&file, range, bytes);
-            }
-            file.write_all_at(bytes, range.offset)?;
-            self.write_back_tail(&file, range);
-            Ok(())
-        });
-        let mut state = self.state.lock();
-        state.busy.remove(&block);
-        self.idle.notify_all();
-        let closed = match &state.phase {
-            Phase::Closed(why) => Some(why.clone()),
-            _ => None,
-        };
-        if written.is_err() || closed.is_some() {
-            drop(state);
-            self.plumbing.release(len);
-            return Err(match (written, closed) {
-                (_, Some(why)) => WriteError::Closed { block, why },
-                (Err(source), None) => WriteError::Io {
-                    block,
-                    path: self.file_path(range.file),
-                    source,
-                },
-                (Ok(()), None) => unreachable!("one of them holds"),
-            });
-        }
-        self.mark(&mut state, block, recorded);
-        state.pending.push(block);
-        state.pending_bytes += len;
-        if !adopted {
-            state.unallocated_bytes = state.unallocated_bytes.saturating_sub(len);
-        }
-        let whole = self.is_whole(&state);
-        drop(state);
-        self.plumbing.dirty(self);
-        self.bump();
-        if whole {
-            self.plumbing.bump();
-        }
-        Ok(())
+    pub(super) fn version(&self, place: Place, index: usize) -> Option<Arc<Version>> {
+        self.state.lock().files[index].at(place).clone()
     }
 
-    /// Makes the caller the block's only writer. `false`: it is held already, with this digest.
-    fn claim(
+    pub(super) fn is_current(&self, place: Place, version: &Arc<Version>) -> bool {
+        let state = self.state.lock();
+        state.files[version.index]
+            .at(place)
+            .as_ref()
+            .is_some_and(|current| Arc::ptr_eq(current, version))
+    }
+
+    /// Changes whenever a file in the final directory is replaced.
+    pub(crate) fn replacements(&self) -> u64 {
+        self.state.lock().replacements
+    }
+
+    /// The only way in which a block becomes held, or stops being so, besides [`Self::swap_version`]. A version that is
+    /// no longer current affects nothing.
+    pub(super) fn set_verified(&self, state: &mut State, version: &Version, block: u32, is_verified: bool) {
+        version.set(block, is_verified);
+        self.recount(state, version.index, block);
+    }
+
+    /// Returns the earlier version, which must be dropped after `state`.
+    #[must_use]
+    pub(super) fn swap_version(
         &self,
-        state: &mut MutexGuard<'_, State>,
-        block: u32,
-        digest: Digest,
-    ) -> Result<bool, WriteError> {
-        loop {
-            if let Phase::Closed(why) = &state.phase {
-                return Err(WriteError::Closed {
-                    block,
-                    why: why.clone(),
-                });
-            }
-            if state.has(block) {
-                let held = state.digests[block as usize];
-                if held == digest {
-                    return Ok(false);
-                }
-                return Err(WriteError::AlreadyHeld {
-                    block,
-                    held,
-                    given: digest,
-                });
-            }
-            if state.damage.is_some() {
-                let why = "the copy was found damaged meanwhile".into();
-                return Err(WriteError::Closed { block, why });
-            }
-            if state.busy.insert(block) {
-                return Ok(true);
-            }
-            self.idle.wait(state);
+        state: &mut State,
+        place: Place,
+        index: usize,
+        version: Option<Arc<Version>>,
+    ) -> Option<Arc<Version>> {
+        if matches!(state.phase, Phase::Closed(_)) {
+            return version;
         }
+        let old = std::mem::replace(&mut state.files[index].0[place as usize], version);
+        let blocks = self.blocks.of_file(index);
+        if place == Place::Final {
+            state.replacements += 1;
+            state.suspects.retain(|block| !blocks.contains(block));
+        }
+        blocks.for_each(|block| self.recount(state, index, block));
+        old
     }
 
-    /// The block is verified.
-    pub(crate) fn mark(&self, state: &mut State, block: u32, recorded: Recorded) {
-        debug_assert!(!state.has(block), "block {block} is marked twice");
-        state.have[block as usize / 64] |= 1 << (block % 64);
-        if recorded.own {
-            state.own[block as usize / 64] |= 1 << (block % 64);
-        }
-        state.digests[block as usize] = recorded.digest;
-        state.added.push(block);
-        state.have_count += 1;
-        let range = self.blocks.locate(block).expect("checked by the caller");
-        state.verified_bytes += u64::from(range.len);
-        for object in self.objects_of(range) {
-            state.missing[object] -= 1;
-            state.objects_done += u64::from(state.missing[object] == 0);
-        }
+    /// A version has been moved from staging into the final directory.
+    pub(super) fn promote(&self, version: &Arc<Version>) {
+        let mut state = self.state.lock();
+        let old = self.swap_version(&mut state, Place::Final, version.index, Some(version.clone()));
+        let staged = self.swap_version(&mut state, Place::Staging, version.index, None);
+        drop((state, old, staged));
     }
 
-    pub(crate) fn unmark(&self, state: &mut State, block: u32) {
-        state.have[block as usize / 64] &= !(1 << (block % 64));
-        state.own[block as usize / 64] &= !(1 << (block % 64));
-        state.have_count -= 1;
-        state.seal = None;
-        let range = self.blocks.locate(block).expect("it was held");
-        state.verified_bytes -= u64::from(range.len);
-        for object in self.objects_of(range) {
-            state.objects_done -= u64::from(state.missing[object] == 0);
-            state.missing[object] += 1;
+    fn recount(&self, state: &mut State, index: usize, block: u32) {
+        let is_held = state.files[index].versions().any(|version| version.has(block));
+        if is_held == state.has(block) || matches!(state.phase, Phase::Closed(_)) {
+            return;
+        }
+        let range = self.block_range(block);
+        state.have[block as usize / 64] ^= 1 << (block % 64);
+        if is_held {
+            state.added.push(block);
+            state.have_count += 1;
+            state.verified_bytes += u64::from(range.len);
+            for object in self.objects_of(range) {
+                state.missing[object] -= 1;
+                state.objects_done += u64::from(state.missing[object] == 0);
+            }
+        } else {
+            state.own[block as usize / 64] &= !(1 << (block % 64));
+            state.have_count -= 1;
+            state.seal = None;
+            state.verified_bytes -= u64::from(range.len);
+            for object in self.objects_of(range) {
+                state.objects_done -= u64::from(state.missing[object] == 0);
+                state.missing[object] += 1;
+            }
         }
     }
 
@@ -625,6 +578,7 @@ impl Artifact {
         state.pending = Vec::new();
         state.added.shrink_to_fit();
         state.recorded = BTreeMap::new();
+        state.donors = BTreeMap::new();
     }
 
     /// The objects that overlap a block, as indices into `State::missing`.

@@ -93,8 +93,18 @@ pub(crate) fn step(name: &'static str) {
 pub(crate) fn broken(name: &'static str) -> bool {
     #[cfg(feature = "failpoints")]
     fail::fail_point!(name, |_| true);
+    #[cfg(test)]
+    if BROKEN.get() == name {
+        return true;
+    }
     let _ = name;
     false
+}
+
+#[cfg(test)]
+thread_local! {
+    /// The rule that a unit test breaks on its own thread.
+    pub(super) static BROKEN: std::cell::Cell<&'static str> = const { std::cell::Cell::new("") };
 }
 
 /// Makes the process kill itself (SIGKILL: nothing runs after it) at the `nth` pass of the failpoint, after

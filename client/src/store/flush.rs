@@ -27,7 +27,9 @@ impl Artifact {
             let mut state = self.state.lock();
             for &block in blocks {
                 if state.has(block) {
-                    self.unmark(&mut state, block);
+                    let slot = state.files[self.block_range(block).file].clone();
+                    slot.versions()
+                        .for_each(|version| self.set_verified(&mut state, version, block, false));
                     gone.insert(block);
                 }
             }
@@ -135,7 +137,15 @@ impl Artifact {
             return Err(io_error("sync", self.folder())(io::Error::from_raw_os_error(5)));
         }
         if !broken("flush::skip_sync") {
-            self.sync_files(&Vec::from_iter(files), File::sync_data)?;
+            let state = self.state.lock();
+            let versions = Vec::from_iter(
+                files
+                    .iter()
+                    .flat_map(|&index| state.files[index].versions())
+                    .cloned(),
+            );
+            drop(state);
+            self.sync_files(&versions, File::sync_data)?;
         }
         step("flush::after_sync_data");
         Ok(())
@@ -162,8 +172,6 @@ impl Artifact {
         while !state.busy.is_empty() {
             self.idle.wait(&mut state);
         }
-        drop(state);
-        self.plumbing.files.close(self.id);
         true
     }
 
@@ -175,13 +183,8 @@ impl Artifact {
         }
     }
 
-    /// A published copy turned out to be damaged or gone.
-    pub(crate) fn close_staged(&self, why: &str) {
-        self.close_state(why.to_owned());
-        self.plumbing.files.close(self.id);
-    }
-
-    fn close_state(&self, why: String) {
+    /// Retires every version. A file closes when its last reader is done.
+    pub(super) fn close_state(&self, why: String) {
         let mut state = self.state.lock();
         if !matches!(state.phase, Phase::Closed(_)) {
             state.phase = Phase::Closed(why);
@@ -190,7 +193,9 @@ impl Artifact {
         let bytes = std::mem::take(&mut state.pending_bytes);
         state.recorded.clear();
         state.rescanned = true;
-        drop(state);
+        let retired = Vec::from_iter(state.files.iter_mut().map(std::mem::take));
+        drop((state, retired));
+        self.checker.close();
         self.plumbing.release(bytes);
         self.idle.notify_all();
         self.bump();

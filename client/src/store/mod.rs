@@ -16,16 +16,15 @@
 //!   crash at any instant leaves no final folder or a complete one; only a repair replaces files in it.
 //!   A folder without a record is adopted if its files match, and is otherwise left alone.
 //! - A block counts as held only after its bytes matched their digest. What was held before a restart is
-//!   re-hashed before it is offered or published again.
+//!   re-hashed before it is offered or published again. That evidence belongs to one inode: see `version`.
 //! - A kill loses at most [`UNJOURNALED_LIMIT_BYTES`] of verified blocks, whatever the number of models.
 //! - Two transfers that fit alone cannot overflow the disk together: space is allocated (or, where the
 //!   filesystem cannot do that, booked) before the first byte is fetched.
 //! - One process per folder; an order older than one that was obeyed is refused, across restarts too.
 //!
 //! # Locks
-//! In this order, each explained at its field: `Inner::folders`, `Artifact::journal`, `Artifact::probe`, then one
-//! of `FileCache`, `Inner::artifacts`, `Artifact::state`, `Plumbing::budget`, of which only `state` is taken
-//! inside another (`FileCache`, to see in which way to open a file).
+//! In this order, each explained at its field: `Inner::models`, `Inner::space`, then an artifact's `committing`, `journal`,
+//! `directory`, `probe` and `state`. No bytes of a model are read or written under a lock that another model needs.
 //!
 //! # Not guaranteed
 //! - That a published folder stays as it is: whoever owns it can change it. [`Store::check`] finds that.
@@ -33,8 +32,13 @@
 
 mod adopt;
 mod artifact;
+mod bulk;
 mod check;
+mod checker;
+mod commit;
 pub(crate) mod crash;
+mod damage;
+mod descriptors;
 pub(crate) mod durable;
 mod error;
 mod fences;
@@ -44,14 +48,15 @@ pub(crate) mod held;
 mod identity;
 mod journal;
 mod min_free;
+mod model_locks;
 mod naming;
 mod plumbing;
 mod publish;
+mod published_file;
 mod read;
 mod records;
 mod recover;
 mod remove;
-mod repair;
 mod rescan;
 mod reuse;
 mod sample;
@@ -62,8 +67,11 @@ mod tests;
 mod tree;
 mod types;
 mod usage;
+mod version;
+mod write;
 
 pub use artifact::Artifact;
+pub(crate) use bulk::{MAX_WORKERS, workers};
 pub use check::{Depth, Pace};
 #[cfg(feature = "failpoints")]
 pub use crash::kill_at;
@@ -73,7 +81,9 @@ pub use crash::{
 pub use error::{EpochError, FenceError, PublishError, StoreError, WriteError};
 pub(crate) use journal::fuzz as fuzz_journal;
 pub use min_free::MinFree;
+pub(crate) use published_file::{PIECE_BYTES, PublishedFile};
 pub use rescan::Rehash;
+pub(crate) use reuse::Reuse;
 pub(crate) use sample::Sampler;
 pub use types::{
     ArtifactState, FLUSH_INTERVAL, Fence, Holding, NewArtifact, ObjectRange, STAGING_MAX_AGE, SpacePolicy,
@@ -82,16 +92,18 @@ pub use types::{
 
 use adopt::Adoption;
 use artifact::{DATA, JOURNAL, Parts, Phase, RECORD};
+use checker::Reason;
 use error::io_error;
 use fences::Fences;
 use journal::Journal;
+use model_locks::ModelLocks;
 use mooncake_proto::{
     ids::ModelRef,
     manifest::{BLOCK_SIZE_RANGE, MAX_BLOCKS, Manifest},
 };
 use parking_lot::Mutex;
 use plumbing::Plumbing;
-use records::{StagedRecord, StagingRecord};
+use records::StagingRecord;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
@@ -99,7 +111,7 @@ use std::{
     path::Path,
     sync::{Arc, atomic::Ordering},
     thread::JoinHandle,
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 use tokio::sync::watch;
 
@@ -109,6 +121,8 @@ const STAGING: &str = "staging";
 const STAGED: &str = "staged";
 const QUARANTINE: &str = "quarantine";
 const TRASH: &str = "trash";
+/// How long a node's start waits for rereads.
+const OPEN_WAIT: Duration = Duration::from_secs(2);
 
 /// The store: a handle, cheap to clone. The last one to go flushes what is pending and ends its threads.
 #[derive(Clone, Debug)]
@@ -125,9 +139,10 @@ struct Inner {
     fences: Fences,
     /// What there is. Short sections, never across I/O.
     artifacts: Mutex<BTreeMap<ModelRef, Arc<Artifact>>>,
-    /// Held by whatever creates or removes folders of models (space check and allocation included, so that
-    /// they are one step). Taken before any other lock of the store.
-    folders: Mutex<()>,
+    /// Held by whatever creates or removes a model's folders.
+    models: ModelLocks,
+    /// Makes checking for space and taking it one step.
+    space: Mutex<()>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -149,13 +164,36 @@ impl Store {
 
     /// [`Store::open`] with a size limit or eviction.
     pub fn open_with(config: StoreConfig, policy: SpacePolicy) -> Result<Store, StoreError> {
-        Self::open_with_min_free(config, policy, MinFree::default())
+        let store = Self::start(config, policy, MinFree::default(), workers())?;
+        for artifact in store.artifacts() {
+            // The store's threads retry a read that fails here.
+            let _ = artifact.work_off(artifact.checker.ticket(Reason::Doubt), &|_| true);
+        }
+        Ok(store)
     }
 
+    /// Waits only briefly for the reread of files that changed while the store was closed. Until it ends, their
+    /// copies are not staged.
     pub(crate) fn open_with_min_free(
         config: StoreConfig,
         policy: SpacePolicy,
         min_free: MinFree,
+    ) -> Result<Store, StoreError> {
+        let store = Self::start(config, policy, min_free, workers())?;
+        let deadline = Instant::now() + OPEN_WAIT;
+        for artifact in store.artifacts() {
+            artifact
+                .checker
+                .wait_until(artifact.checker.ticket(Reason::Doubt), deadline);
+        }
+        Ok(store)
+    }
+
+    fn start(
+        config: StoreConfig,
+        policy: SpacePolicy,
+        min_free: MinFree,
+        checkers: usize,
     ) -> Result<Store, StoreError> {
         let (plumbing, store_id) = recover::open_folder(config)?;
         let plumbing = Arc::new(plumbing);
@@ -170,6 +208,13 @@ impl Store {
         };
         let flusher = plumbing.clone();
         spawn("store-flusher", Box::new(move || flusher.run_flusher()))?;
+        for _ in 0..checkers {
+            let plumbing = plumbing.clone();
+            spawn("store-checker", Box::new(move || plumbing.checkers.run()))?;
+        }
+        artifacts
+            .values()
+            .for_each(|artifact| plumbing.checkers.wake(artifact));
         let rescan: Vec<_> = artifacts.values().cloned().collect();
         let stop = plumbing.clone();
         spawn(
@@ -188,7 +233,8 @@ impl Store {
                 min_free,
                 fences,
                 artifacts: Mutex::new(artifacts),
-                folders: Mutex::new(()),
+                models: ModelLocks::default(),
+                space: Mutex::default(),
                 threads,
             }),
         })
@@ -232,7 +278,9 @@ impl Store {
 
     /// Every artifact, including staging whose handle is closed.
     pub(crate) fn artifacts(&self) -> Vec<Arc<Artifact>> {
-        self.inner.artifacts.lock().values().cloned().collect()
+        let mut artifacts = Vec::from_iter(self.inner.artifacts.lock().values().cloned());
+        artifacts.retain(|artifact| !artifact.is_disowned());
+        artifacts
     }
 
     /// Everything held here.
@@ -295,9 +343,13 @@ impl Store {
             model: Box::new(new.model.clone()),
             why,
         })?;
+        if !self.inner.artifacts.lock().contains_key(&new.model) {
+            let _model = self.inner.models.lock(&new.model);
+            self.look_again(&new.model)?;
+        }
         self.check(&new.model, Depth::Changed, &|_| true)?;
-        let _folders = self.inner.folders.lock();
-        self.begin_in_folders(&new)
+        let _model = self.inner.models.lock(&new.model);
+        self.begin_locked(&new)
     }
 
     /// The same, and hashes what was recorded; for hours, where that is much.
@@ -308,13 +360,9 @@ impl Store {
         Ok(artifact)
     }
 
-    fn begin_in_folders(&self, new: &NewArtifact) -> Result<Arc<Artifact>, StoreError> {
+    fn begin_locked(&self, new: &NewArtifact) -> Result<Arc<Artifact>, StoreError> {
         let manifest_digest = new.manifest.digest();
         let existing = self.inner.artifacts.lock().get(&new.model).cloned();
-        let existing = match existing {
-            None => self.look_again(&new.model)?,
-            existing => existing,
-        };
         if let Some(artifact) = existing {
             let same_manifest = artifact.manifest_digest == manifest_digest;
             let same = same_manifest
@@ -328,11 +376,13 @@ impl Store {
                 }
                 self.renew(&artifact, new.generation)?;
                 if artifact.damage().is_some() {
+                    artifact.abandon_repair();
                     self.plan_repair(&artifact);
                 }
                 return Ok(artifact);
             } else if same && artifact.closed().is_none() && artifact.can_resume()? {
                 self.renew(&artifact, new.generation)?;
+                let _space = self.inner.space.lock();
                 self.prepare(&artifact)?;
                 return Ok(artifact);
             } else if artifact.close("it was begun again") {
@@ -356,8 +406,10 @@ impl Store {
             }
         }
         let artifact = Arc::new(self.open_staging(new)?);
+        let space = self.inner.space.lock();
         let prepared = self.prepare(&artifact);
         if prepared.is_err() && artifact.state.lock().recorded.is_empty() {
+            drop(space);
             // An empty shell: nothing was verified before.
             artifact.close("it could not be prepared");
             recover::discard(&self.inner.plumbing, &artifact.staging)?;
@@ -373,6 +425,9 @@ impl Store {
 
     /// A published model that could not be examined when the store opened is there once it can be.
     fn look_again(&self, model: &ModelRef) -> Result<Option<Arc<Artifact>>, StoreError> {
+        if let Some(known) = self.inner.artifacts.lock().get(model) {
+            return Ok(Some(known.clone()));
+        }
         let plumbing = &self.inner.plumbing;
         let record = plumbing.own.join(STAGED).join(naming::key(model));
         let Some(artifact) = recover::staged(plumbing, &record)? else {
@@ -383,6 +438,7 @@ impl Store {
             .artifacts
             .lock()
             .insert(model.clone(), artifact.clone());
+        plumbing.checkers.wake(&artifact);
         plumbing.bump();
         Ok(Some(artifact))
     }
@@ -395,7 +451,7 @@ impl Store {
         let stagings = plumbing.own.join(STAGING);
         let staging = stagings.join(naming::key(&new.model));
         crash::step("begin::before_create_folder");
-        create_dir(&staging)?;
+        fs::create_dir_all(&staging).map_err(io_error("create", &staging))?;
         crash::step("begin::after_create_folder");
         let record = StagingRecord {
             model: new.model.clone(),
@@ -468,10 +524,11 @@ impl Store {
         // The journal's lock keeps publish away from the records meanwhile.
         let _journal = artifact.journal.lock();
         if artifact.is_published() {
-            let path = artifact.staged_record();
-            if let Some((mut record, _)) = StagedRecord::read(&path)? {
-                record.generation = generation;
-                record.write(&path)?;
+            let directory = artifact.directory.lock();
+            let earlier = artifact.generation.swap(generation, Ordering::Relaxed);
+            if !artifact.state.lock().is_foreign {
+                let restore = |_: &_| artifact.generation.store(earlier, Ordering::Relaxed);
+                artifact.save_record(&directory).inspect_err(restore)?;
             }
         } else {
             let record = StagingRecord {
@@ -488,27 +545,22 @@ impl Store {
         Ok(())
     }
 
-    /// Stops holding an artifact whose files are gone or about to go. The caller holds `folders`.
+    /// Stops holding an artifact whose files are gone or about to go. The caller holds the model's lock.
     fn unlist(&self, artifact: &Artifact, why: &str) {
-        let journal = artifact.journal.lock();
-        artifact.close_staged(why);
-        drop(journal);
-        artifact.abandon_repair();
+        let locks = (artifact.journal.lock(), artifact.directory.lock());
+        let was_published = artifact.is_published();
+        artifact.close_state(why.to_owned());
+        drop(locks);
+        if was_published {
+            artifact.abandon_repair();
+        }
         self.inner.artifacts.lock().remove(&artifact.model);
         self.inner.plumbing.bump();
     }
 
-    /// Runs a [`Depth::Changed`] check. `false`: nothing is held, or the copy is damaged.
-    pub fn recheck(&self, model: &ModelRef) -> Result<bool, StoreError> {
-        self.check(model, Depth::Changed, &|_| true)?;
-        Ok(self
-            .find(model)
-            .is_some_and(|artifact| artifact.damage().is_none()))
-    }
-
     /// Removes what is in staging of a model. A published model, or none, is left as it is.
     pub fn remove_staging(&self, model: &ModelRef) -> Result<(), StoreError> {
-        let _folders = self.inner.folders.lock();
+        let _model = self.inner.models.lock(model);
         let Some(artifact) = self.inner.artifacts.lock().get(model).cloned() else {
             return Ok(());
         };
@@ -553,15 +605,39 @@ impl Store {
 }
 
 impl Artifact {
-    /// Whether the final path is still as this handle found it. Fails if something else is in the way there.
+    /// Whether staging and the final path are as this handle left them. Fails if something else is in the way there.
+    /// What is resumed is reread by the commit.
     fn can_resume(&self) -> Result<bool, StoreError> {
         // The journal's lock keeps publish away: what is there now and is not published is not ours.
-        let _journal = self.journal.lock();
+        let mut journal = self.journal.lock();
         if self.is_published() {
             return Ok(true);
         }
         let now = adopt::survey(&self.final_path, &self.manifest)?;
-        Ok(now.as_ref().map(|(_, survey)| survey) == self.adoption.as_ref().map(|adoption| &adoption.survey))
+        let state = self.state.lock();
+        let (is_prepared, files) = (state.prepared, state.files.clone());
+        drop(state);
+        let is_untouched = |(index, slot): (usize, &artifact::Slot)| match slot.versions().next() {
+            Some(version) => {
+                version.set_doubted(true);
+                self.check_untouched(version).is_ok()
+            }
+            None if is_prepared && !self.was_adopted(index) => {
+                let file = &self.manifest.files[index];
+                tree::metadata(self.staging_tree().0, &file.path)
+                    .is_ok_and(|meta| meta.len() == file.size_bytes)
+            }
+            None => true,
+        };
+        let can_resume = now.as_ref().map(|(_, survey)| survey)
+            == self.adoption.as_ref().map(|adoption| &adoption.survey)
+            && self.check_directory().is_ok()
+            && files.iter().enumerate().all(is_untouched);
+        if !can_resume {
+            // The next handle starts from the journal.
+            let _ = self.flush_locked(&mut journal);
+        }
+        Ok(can_resume)
     }
 
     fn unallocated_bytes(&self) -> u64 {

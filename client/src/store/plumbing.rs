@@ -1,12 +1,10 @@
 //! What every artifact of one store shares: the folder's lock, open files, and the budget of bytes that
 //! are not yet journaled, with the thread that works it off.
 
-use super::{artifact::Artifact, types::StoreConfig};
+use super::{artifact::Artifact, checker::Checkers, descriptors::Descriptors, types::StoreConfig};
 use parking_lot::{Condvar, Mutex};
 use std::{
-    collections::HashMap,
     fs::File,
-    io,
     path::PathBuf,
     sync::{
         Arc,
@@ -16,8 +14,6 @@ use std::{
 };
 use tokio::sync::{Notify, watch};
 
-/// Most data files held open at once, over all artifacts: well under the usual limit of 1024 descriptors.
-const MAX_OPEN_FILES: usize = 256;
 /// Pending bytes from which the flusher does not wait for the interval: large enough that a sync is shared
 /// by several blocks, and a quarter of the default budget, so that writers seldom wait.
 pub(super) const FLUSH_BATCH_BYTES: u64 = 16 << 20;
@@ -32,7 +28,8 @@ pub(crate) struct Plumbing {
     pub(crate) own: PathBuf,
     /// Holds the `flock`; released when the last artifact and the store are gone.
     pub(super) lock: File,
-    pub(crate) files: FileCache,
+    pub(crate) descriptors: Arc<Descriptors>,
+    pub(super) checkers: Checkers,
     /// Short sections, never across I/O; nothing else is taken while it is held.
     budget: Mutex<Budget>,
     /// With `budget`: bytes were journaled.
@@ -65,7 +62,8 @@ impl Plumbing {
             config,
             own,
             lock,
-            files: FileCache::default(),
+            descriptors: Arc::default(),
+            checkers: Checkers::default(),
             budget: Mutex::default(),
             freed: Condvar::new(),
             work: Condvar::new(),
@@ -146,6 +144,7 @@ impl Plumbing {
         self.budget.lock().stopped = true;
         self.work.notify_all();
         self.freed.notify_all();
+        self.checkers.stop();
     }
 
     pub(crate) fn stopped(&self) -> bool {
@@ -197,62 +196,5 @@ impl Plumbing {
                 }
             }
         }
-    }
-}
-
-/// A bounded cache of open data files, least recently used out first.
-#[derive(Debug, Default)]
-pub(crate) struct FileCache {
-    /// A lookup, or one `open` of a local file, at a time.
-    open: Mutex<Cached>,
-}
-
-#[derive(Debug, Default)]
-struct Cached {
-    files: HashMap<(u64, usize), (Arc<File>, u64)>,
-    tick: u64,
-}
-
-impl FileCache {
-    /// File `index` of artifact `owner`.
-    pub(crate) fn get(
-        &self,
-        owner: u64,
-        index: usize,
-        open: impl FnOnce() -> io::Result<File>,
-    ) -> io::Result<Arc<File>> {
-        let mut cached = self.open.lock();
-        cached.tick += 1;
-        let tick = cached.tick;
-        if let Some((file, used)) = cached.files.get_mut(&(owner, index)) {
-            *used = tick;
-            return Ok(file.clone());
-        }
-        let file = Arc::new(open()?);
-        if cached.files.len() >= MAX_OPEN_FILES
-            && let Some(&oldest) = cached
-                .files
-                .iter()
-                .min_by_key(|(_, (_, used))| *used)
-                .map(|(key, _)| key)
-        {
-            cached.files.remove(&oldest);
-        }
-        cached.files.insert((owner, index), (file.clone(), tick));
-        Ok(file)
-    }
-
-    /// The file, if it is open.
-    pub(super) fn peek(&self, owner: u64, index: usize) -> Option<Arc<File>> {
-        self.open
-            .lock()
-            .files
-            .get(&(owner, index))
-            .map(|(file, _)| file.clone())
-    }
-
-    /// Closes an artifact's files (those in use elsewhere close with their last user).
-    pub(crate) fn close(&self, owner: u64) {
-        self.open.lock().files.retain(|(o, _), _| *o != owner);
     }
 }

@@ -1,116 +1,168 @@
-//! From staging to the final folder, in one rename.
+//! The renames that end a [commit](super::commit).
 //!
-//! The order: own digest list against the seal; everything journaled; each file read-only and synced; each
-//! folder synced; the record (digest list and all) written; the parents of the final folder created and
-//! synced; **one rename that never replaces anything**; both parents synced; the rest of staging removed.
-//! A crash before the rename leaves staging, whole, and no final folder: the record beside it is then only
-//! an intent, and the next publish goes through again. A crash after it leaves the final folder and its
-//! record: staged at the next start. There is nothing between.
+//! A first copy is published by **one rename that never replaces anything**, after its folders are synced and its record
+//! is written. A crash before the rename leaves staging, whole, and no final folder: the record is then only an intent.
+//! A crash after it leaves the final folder and its record, which is staged at the next start.
+//!
+//! Where the final directory exists, each staged file is renamed into it, so a reader sees the old file or the new one.
+//! Other files, including those that an engine added, are not touched.
 
 use super::{
+    QUARANTINE,
     artifact::{Artifact, DATA, Phase},
-    check::Stamp,
     crash::{broken, step},
     durable::sync_dir,
     error::{PublishError, StoreError, io_error},
-    records::{FolderIdentity, StagedFile, StagedRecord},
-    tree,
+    naming, recover, remove, tree,
+    version::{Stamp, Version},
 };
 use mooncake_proto::manifest::Seal;
-use rustix::fs::{Mode, RenameFlags};
+use rustix::fs::{AtFlags, CWD, RenameFlags};
 use std::{
-    fs, io,
-    os::unix::fs::{MetadataExt, PermissionsExt},
+    fs::{self, File},
+    io,
+    os::fd::AsFd,
     path::{Path, PathBuf},
+    sync::Arc,
+    time::SystemTime,
 };
 
-impl Artifact {
-    /// Publishes the model under its final name and gives that. Idempotent. Blocking; excludes flushes and
-    /// `forget` while it runs, reading goes on.
-    pub fn publish(&self, seal: &Seal) -> Result<PathBuf, PublishError> {
-        let mut journal = self.journal.lock();
-        let unchecked = broken("publish::skip_checks");
-        let Some(own) = self.seal_if_whole().or(unchecked.then_some(*seal)) else {
-            if let Some(why) = self.closed() {
-                return Err(StoreError::Closed {
-                    model: Box::new(self.model.clone()),
-                    why,
-                }
-                .into());
-            }
-            return Err(PublishError::NotWhole {
-                missing: self.blocks.len() - self.have_count(),
-            });
-        };
-        if own != *seal {
-            return Err(PublishError::RootMismatch {
-                own: own.root,
-                sealed: seal.root,
-            });
-        }
-        if matches!(self.state.lock().phase, Phase::Staged) {
-            if self.damage().is_some() {
-                self.finish_repair()?;
-            }
-            if self.staging.exists() {
-                self.sync_parents()?;
-                self.remove_rest();
-            }
-            return Ok(self.final_path.clone());
-        }
-        self.flush_locked(&mut journal)?;
-        let closed = self.closed();
-        if journal.is_none() || closed.is_some() {
-            let why = closed.unwrap_or_default();
-            return Err(StoreError::Closed {
-                model: Box::new(self.model.clone()),
-                why,
-            }
-            .into());
-        }
-        step("publish::begin");
-        self.check_final_path()?;
-        let (files, stamps) = match self.seal_files() {
-            Ok(files) => files,
-            Err(e) => {
-                // A failed sync may have dropped dirty pages: only the journal is to be believed.
-                self.fail(&mut journal, &e);
-                return Err(e.into());
-            }
-        };
-        let record = StagedRecord {
-            model: self.model.clone(),
-            generation: self.generation(),
-            seal: *seal,
-            manifest: self.manifest.encode(),
-            digests: self.digests().unwrap_or_default(),
-            files,
-            folder: FolderIdentity::of(&self.dir.metadata().map_err(io_error("examine", self.folder()))?),
-        };
-        record.write(&self.staged_record())?;
-        if self.adoption.is_none() {
-            self.rename_into_place()?;
-        }
-        step("publish::after_rename");
+/// A replaced file up to this size is kept in quarantine, because it may have been edited on purpose.
+const KEEP_REPLACED_BYTES: u64 = 16 << 20;
 
-        // It is there: from here on nothing takes it back. A sync that fails is reported, and a repeated
-        // publish does it again.
-        *journal = None;
-        let synced = self.sync_parents();
-        {
+impl Artifact {
+    /// Moves durable, verified versions to their final paths. For a first copy they are those of all files, in order.
+    pub(super) fn install(&self, seal: &Seal, versions: &[Arc<Version>]) -> Result<(), PublishError> {
+        let mut journal = self.journal.lock();
+        self.flush_locked(&mut journal)?;
+        let (directory, is_repair) = (self.directory.lock(), self.is_published());
+        self.check_seal(seal)?;
+        if is_repair && !versions.iter().all(|version| version.is_whole()) {
+            return Err(self.not_whole());
+        }
+        if !broken("commit::skip_identity") {
+            self.check_directory()?;
+            versions
+                .iter()
+                .try_for_each(|version| self.check_untouched(version))?;
+        }
+        for version in versions {
+            if version.is_merged {
+                let path = self.final_path.join(&self.manifest.files[version.index].path);
+                self.merge(version, is_repair)
+                    .map_err(io_error("publish as", path))?;
+            }
+            if is_repair {
+                self.promote(version);
+            }
+        }
+        let (before, after) = (
+            || step("publish::before_sync_tree_dir"),
+            || step("publish::after_sync_tree_dir"),
+        );
+        tree::sync_folders(&self.dir, &self.manifest, before, after)
+            .map_err(|(what, path, e)| io_error(what, self.folder().join(path))(e))?;
+        if is_repair {
+            versions
+                .iter()
+                .for_each(|version| self.absolve(&directory, version.index));
+            step("repair::before_record");
+            self.remember(&directory);
+            step("repair::after_record");
+            tracing::info!(model = %self.model, path = %self.final_path.display(), files = versions.len(), "model repaired");
+        } else {
+            let read_at = *self.state.lock().reread_at.get_or_insert_with(SystemTime::now);
+            self.write_record(*seal, |index| versions[index].stamp().mtime_ns, read_at)?;
+            match self.adoption {
+                None => self.rename_into_place()?,
+                Some(_) => tracing::info!(model = %self.model, "adopting a directory that had no record"),
+            }
+            step("publish::after_rename");
+            *journal = None;
+            versions.iter().for_each(|version| self.promote(version));
             let mut state = self.state.lock();
             state.phase = Phase::Staged;
-            state.stamps = stamps;
             Self::shrink(&mut state);
+            drop(state);
+            self.note_use();
+            tracing::info!(model = %self.model, path = %self.final_path.display(), root = %seal.root, "model staged");
         }
-        self.plumbing.files.close(self.id); // they were opened for writing
+        // They were opened for writing.
+        self.plumbing.descriptors.close_artifact(self.id);
         self.bump();
         self.plumbing.bump();
-        synced?;
-        self.note_use();
-        self.remove_rest();
-        tracing::info!(model = %self.model, path = %self.final_path.display(), root = %seal.root, "model staged");
-        Ok(self.final_path.clone())
+        Ok(())
+    }
+
+    /// Nothing takes a rename back. If a sync fails here, the next commit tries it again.
+    pub(super) fn finish_publishing(&self) -> Result<(), StoreError> {
+        if self.staging.exists() && self.damage().is_none() {
+            self.sync_parents()?;
+            self.remove_rest();
+        }
+        Ok(())
+    }
+
+    /// Moves one file from staging into the final directory. Only a repair replaces what is there.
+    fn merge(&self, version: &Version, is_repair: bool) -> io::Result<()> {
+        let (data, path) = (
+            recover::open_dir(&self.staging.join(DATA))?,
+            &self.manifest.files[version.index].path,
+        );
+        let (parent, name) = self.open_parent(version.index)?;
+        if is_repair {
+            self.keep_replaced(version.index, &parent, name)?;
+            step("repair::before_rename");
+            rustix::fs::renameat(data, path, &parent, name)?;
+            step("repair::after_rename");
+        } else {
+            rename_new(data, Path::new(path), &parent, Path::new(name))?;
+        }
+        // Any other difference is left for the next check to find.
+        if let Some(stamp) =
+            Stamp::of(&tree::metadata(&parent, name)?).filter(|now| now.is_renamed(version.stamp()))
+        {
+            version.restamp(stamp);
+        }
+        Ok(())
+    }
+
+    fn keep_replaced(&self, index: usize, parent: &File, name: &str) -> io::Result<()> {
+        match tree::metadata(parent, name) {
+            Ok(old) if old.is_dir() => rustix::fs::renameat(parent, name, CWD, self.quarantine_path(index)?)?,
+            Ok(old) if old.is_file() && old.len() <= KEEP_REPLACED_BYTES => {
+                let keep = |to| Ok(rustix::fs::linkat(parent, name, CWD, to, AtFlags::empty())?);
+                if let Err(error) = self.quarantine_path(index).and_then(keep) {
+                    tracing::warn!(model = %self.model, name, %error, "cannot keep the damaged file in quarantine");
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Opens the directory of a file and returns the file's name. Recreates directories that were removed, or that
+    /// were replaced by a link or a file.
+    fn open_parent(&self, index: usize) -> io::Result<(File, &str)> {
+        let mut components = self.manifest.files[index].path.split('/');
+        let name = components.next_back().expect("a path is not empty");
+        let mut dir = self.dir.try_clone()?;
+        for component in components {
+            if tree::metadata(&dir, component).is_ok_and(|meta| !meta.is_dir()) {
+                rustix::fs::renameat(&dir, component, CWD, self.quarantine_path(index)?)?;
+            }
+            dir = tree::open_or_create_dir(&dir, component)?;
+        }
+        Ok((dir, name))
+    }
+
+    /// A free path in quarantine for what a file replaces. Only the latest version is kept.
+    fn quarantine_path(&self, index: usize) -> io::Result<PathBuf> {
+        let dir = self.plumbing.own.join(QUARANTINE).join(naming::key(&self.model));
+        fs::create_dir_all(&dir)?;
+        let path = dir.join(naming::component(&self.manifest.files[index].path));
+        remove::tree(&path)?;
+        Ok(path)
     }
 
     fn rename_into_place(&self) -> Result<(), StoreError> {
@@ -125,7 +177,7 @@ impl Artifact {
 
         let data = self.staging.join(DATA);
         step("publish::before_rename");
-        rename_new(&data, &self.final_path).map_err(|e| match e.kind() {
+        rename_new(CWD, &data, CWD, &self.final_path).map_err(|e| match e.kind() {
             io::ErrorKind::AlreadyExists
             | io::ErrorKind::DirectoryNotEmpty
             | io::ErrorKind::NotADirectory => StoreError::FinalFolderExists {
@@ -159,71 +211,16 @@ impl Artifact {
         let key = self.staging.file_name().expect("a key");
         self.plumbing.own.join(super::STAGED).join(key)
     }
-
-    /// Every file read-only and durable, then every folder.
-    fn seal_files(&self) -> Result<(Vec<StagedFile>, Vec<Stamp>), StoreError> {
-        let mut stamps = Vec::with_capacity(self.manifest.files.len());
-        let mut files = Vec::with_capacity(self.manifest.files.len());
-        for (index, entry) in self.manifest.files.iter().enumerate() {
-            let failed = |what| io_error(what, self.file_path(index));
-            let file = self.open_file(index, false).map_err(failed("open"))?;
-            let meta = file.metadata().map_err(failed("examine"))?;
-            if meta.len() != entry.size_bytes {
-                let why = format!(
-                    "it has {} bytes, not {}: begin again",
-                    meta.len(),
-                    entry.size_bytes
-                );
-                return Err(StoreError::Damaged {
-                    path: self.file_path(index),
-                    why,
-                });
-            }
-            // Who may read it was decided by the umask when it was created; only writing is taken away.
-            let mode = Mode::from_raw_mode(meta.permissions().mode() & 0o444);
-            step("publish::before_chmod_file");
-            rustix::fs::fchmod(&file, mode).map_err(|e| failed("make read-only")(e.into()))?;
-            stamps.push(Stamp::of(&file.metadata().map_err(failed("examine"))?));
-            let sha256 = entry.checksum.sha256();
-            files.push(StagedFile {
-                mtime_ns: mtime_ns(&meta),
-                sha256,
-            });
-        }
-        step("publish::before_sync_file");
-        if !broken("publish::skip_sync") {
-            self.sync_files(&Vec::from_iter(0..files.len()), fs::File::sync_all)?;
-        }
-        step("publish::after_sync_file");
-        if self.adoption.is_some() {
-            self.complete_adopted(&mut stamps)?;
-        }
-        tree::sync_folders(
-            &self.dir,
-            &self.manifest,
-            || step("publish::before_sync_tree_dir"),
-            || step("publish::after_sync_tree_dir"),
-        )
-        .map_err(|(what, path, e)| io_error(what, self.folder().join(path))(e))?;
-        Ok((files, stamps))
-    }
 }
 
-/// Modification time in nanoseconds since the epoch.
-pub(crate) fn mtime_ns(meta: &fs::Metadata) -> i64 {
-    meta.mtime()
-        .saturating_mul(1_000_000_000)
-        .saturating_add(meta.mtime_nsec())
-}
-
-/// Renames a folder to a name that nothing has.
-fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
-    use rustix::fs::{CWD, renameat_with};
-    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
-        // The filesystem does not know the flag. A plain rename of a folder replaces at most an empty
-        // folder, never a file and never anything with content.
-        Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOSYS | rustix::io::Errno::OPNOTSUPP) => {
-            fs::rename(from, to)
+/// Renames to a name that nothing has.
+fn rename_new(from_dir: impl AsFd, from: &Path, to_dir: impl AsFd, to: &Path) -> io::Result<()> {
+    use rustix::io::Errno;
+    match rustix::fs::renameat_with(&from_dir, from, &to_dir, to, RenameFlags::NOREPLACE) {
+        // The filesystem does not know the flag. The name was free a moment ago, and a plain rename of a folder
+        // replaces at most an empty folder.
+        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
+            Ok(rustix::fs::renameat(from_dir, from, to_dir, to)?)
         }
         other => Ok(other?),
     }

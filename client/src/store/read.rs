@@ -1,19 +1,51 @@
 //! Reads verified blocks and objects, from staging or from the published directory.
 
 use super::{
-    artifact::{Artifact, DATA, Phase},
+    artifact::{Artifact, DATA, Phase, Place},
+    recover, tree,
     types::ObjectRange,
+    version::{Stamp, Version},
 };
 use mooncake_proto::digest::Hasher;
-use std::{fs::File, io, os::unix::fs::FileExt, path::PathBuf, sync::Arc};
+use rustix::fs::Advice;
+use std::{fs::File, io, num::NonZeroU64, os::unix::fs::FileExt, path::PathBuf, sync::Arc};
 
 impl Artifact {
-    /// The open data file `index`.
-    pub(crate) fn file(&self, index: usize) -> io::Result<Arc<File>> {
-        self.plumbing.files.get(self.id, index, || {
-            let write = matches!(self.state.lock().phase, Phase::Staging);
-            self.open_file(index, write)
+    /// Opens the inode of a version, wherever it is now. Fails with `NotFound` if another file has taken its place.
+    pub(super) fn open_version(&self, version: &Version, write: bool) -> io::Result<File> {
+        let open = |dir: &File| {
+            let file = tree::open(dir, &self.manifest.files[version.index].path, write)?;
+            match Stamp::of_open(&file)?.identity == version.identity {
+                true => Ok(file),
+                false => Err(io::Error::new(
+                    io::ErrorKind::NotFound,
+                    "another file has taken its place",
+                )),
+            }
+        };
+        // In the order in which a file moves, so that it is found during the move.
+        let in_staging = || open(&recover::open_dir(&self.staging.join(DATA))?);
+        match version.is_merged.then(in_staging) {
+            Some(Err(error)) if !write && error.kind() == io::ErrorKind::NotFound => open(&self.dir),
+            Some(result) => result,
+            None => open(&self.dir),
+        }
+    }
+
+    /// A shared descriptor of a version.
+    pub(super) fn descriptor(&self, version: &Version, write: bool) -> io::Result<Arc<File>> {
+        let descriptors = &self.plumbing.descriptors;
+        descriptors.get(version.id, write).map(Ok).unwrap_or_else(|| {
+            let file = Arc::new(self.open_version(version, write)?);
+            descriptors.insert(self.id, version.id, file.clone(), write);
+            Ok(file)
         })
+    }
+
+    /// A file in staging, for a test to damage.
+    #[cfg(test)]
+    pub(crate) fn file(&self, index: usize) -> io::Result<Arc<File>> {
+        self.descriptor(&*self.bind(index)?, true)
     }
 
     /// Where the data folder is now.
@@ -67,30 +99,61 @@ impl Artifact {
 
     /// Where to read a verified block: the open file, offset and length. For `sendfile` and the like.
     pub fn block_file(&self, block: u32) -> io::Result<(Arc<File>, u64, u32)> {
-        // Under one lock: if a repair is abandoned in between, the block would be read from the damaged file.
-        let (held, patched) = {
-            let state = self.state.lock();
-            (state.has(block), state.is_patched(block))
+        let not_held = || {
+            let message = format!("block {block} of {} is not held here", self.model);
+            io::Error::new(io::ErrorKind::NotFound, message)
         };
-        let range = self.blocks.locate(block).filter(|_| held);
-        let range = range.ok_or_else(|| {
-            io::Error::new(
-                io::ErrorKind::NotFound,
-                format!("block {block} of {} is not held here", self.model),
-            )
-        })?;
-        let file = if patched {
-            self.patched_file(range.file, block)
-        } else {
-            self.file(range.file)
+        let range = self.blocks.locate(block).ok_or_else(not_held)?;
+        let slot = self.state.lock().files[range.file].clone();
+        let version = slot
+            .versions()
+            .find(|version| version.has(block))
+            .ok_or_else(not_held)?;
+        Ok((self.descriptor(version, false)?, range.offset, range.len))
+    }
+
+    /// [`Self::read_block`] for a reader that checks nothing itself. A bad block is reported.
+    pub(crate) fn read_verified(&self, block: u32) -> io::Result<Vec<u8>> {
+        let is_intact = |bytes: &[u8]| self.digest(block) == Some(self.algorithm.digest(bytes));
+        let verify = |bytes: Vec<u8>| {
+            is_intact(&bytes)
+                .then_some(bytes)
+                .ok_or_else(|| self.corrupt(block))
         };
-        Ok((file?, range.offset, range.len))
+        self.read_block(block)
+            .and_then(verify)
+            .inspect_err(|_| self.suspect(block))
+    }
+
+    pub(super) fn corrupt(&self, block: u32) -> io::Error {
+        let message = format!("block {block} of {} does not match its digest", self.model);
+        io::Error::new(io::ErrorKind::InvalidData, message)
     }
 
     /// Fills `bytes` from a published file without verifying them, and returns whether it could. Not a use of the model.
-    pub(crate) fn read_at(&self, file: usize, offset: u64, bytes: &mut [u8]) -> bool {
-        let read = self.with_own_file(file, |file| file.read_exact_at(bytes, offset));
-        matches!(read, Ok(Some(Ok(()))))
+    pub(crate) fn read_at(&self, index: usize, offset: u64, bytes: &mut [u8]) -> bool {
+        let read = |file: &File| {
+            // A file that is opened for each read gets no read-ahead from the kernel.
+            let _ = rustix::fs::fadvise(
+                file,
+                offset,
+                NonZeroU64::new(2 * bytes.len() as u64),
+                Advice::WillNeed,
+            );
+            file.read_exact_at(bytes, offset)
+        };
+        let result = self
+            .version(Place::Final, index)
+            .map(|version| self.with_own_file(&version, read));
+        matches!(result, Some(Ok(Some(()))))
+    }
+
+    /// Reads a block of a published file into `bytes`, and returns whether it is intact. Not a use of the model.
+    pub(crate) fn read_published(&self, block: u32, bytes: &mut Vec<u8>) -> bool {
+        let range = self.block_range(block);
+        bytes.resize(range.len as usize, 0);
+        self.read_at(range.file, range.offset, bytes)
+            && self.sealed_digest(block) == Some(self.algorithm.digest(bytes))
     }
 
     /// Where an object's bytes are; `None` if the manifest has no such object.

@@ -3,7 +3,6 @@
 use super::{
     OWN, QUARANTINE, STAGED, STAGING, TRASH,
     artifact::{Artifact, DATA, JOURNAL, Parts, RECORD},
-    check::{Depth, Stamp, UNKNOWN_MTIME},
     check_layout,
     crash::step,
     create_dir,
@@ -264,30 +263,15 @@ pub(crate) fn staged(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Art
         manifest: Arc::new(manifest),
         block_size: record.seal.block_size_bytes,
         algorithm: record.seal.algorithm,
-        model: record.model,
+        model: record.model.clone(),
         staging,
         final_path,
         dir,
     };
     let artifact = Artifact::staged(plumbing.clone(), parts, &record.digests);
-    let stamps = record.files.iter().map(|file| Stamp::Recorded {
-        mtime_ns: if ours { file.mtime_ns } else { UNKNOWN_MTIME },
-    });
-    artifact.state.lock().stamps = stamps.collect();
-    let mut changed = !ours;
-    for index in 0..record.files.len() {
-        changed |= artifact.check_file(index, Depth::Changed, &|_| true)?;
-        if let Some((why, _)) = artifact.damage().filter(|_| !ours) {
-            tracing::error!(
-                model = %artifact.model, path = %artifact.final_path.display(), why,
-                "another folder is where the model was published, and it is not the model: it is left alone"
-            );
-            move_to_quarantine(plumbing, path)?;
-            return Ok(None);
-        }
-    }
-    if changed {
-        artifact.try_save_record();
+    artifact.load(&record, ours)?;
+    if artifact.is_disowned() {
+        return Ok(None);
     }
     // The rename may have been the last thing before a crash.
     sync_dir(artifact.final_path.parent().expect("four components"))?;
@@ -327,7 +311,7 @@ impl Fault {
         );
         let corrupt = matches!(
             error.raw_os_error(),
-            Some(libc::EIO | libc::EBADMSG | libc::EUCLEAN)
+            Some(libc::EIO | libc::EBADMSG | libc::EUCLEAN | libc::ESTALE)
         );
         if gone || corrupt || is_elsewhere(&error) {
             Self::Wrong(format!("{}: {error}", path.display()))
@@ -335,6 +319,19 @@ impl Fault {
             Self::Unknown(unexamined(path)(error))
         }
     }
+}
+
+/// Whether this process lacked something, so that the error says nothing about the file.
+pub(super) fn is_shortage(error: &io::Error) -> bool {
+    let shortages = [
+        libc::EMFILE,
+        libc::ENFILE,
+        libc::ENOMEM,
+        libc::ENOBUFS,
+        libc::EINTR,
+        libc::EAGAIN,
+    ];
+    error.raw_os_error().is_some_and(|code| shortages.contains(&code))
 }
 
 /// A symbolic link, a path that leads out of the folder, or a socket, is where a file or folder of ours was.
@@ -363,7 +360,7 @@ pub(super) fn is_in_place(artifact: &Artifact) -> Result<(), Fault> {
     Ok(())
 }
 
-fn move_to_quarantine(plumbing: &Plumbing, record: &Path) -> Result<(), StoreError> {
+pub(super) fn move_to_quarantine(plumbing: &Plumbing, record: &Path) -> Result<(), StoreError> {
     let to = plumbing.own.join(QUARANTINE).join(unique(record));
     create_dir(&to)?;
     match fs::rename(record, to.join(RECORD)) {
@@ -380,6 +377,8 @@ pub(crate) fn discard(plumbing: &Plumbing, path: &Path) -> Result<(), StoreError
 
 /// [`discard`], with the name in the trash taken from `name`.
 pub(super) fn discard_as(plumbing: &Plumbing, path: &Path, name: &Path) -> Result<(), StoreError> {
+    // Someone may have removed it to free space.
+    let _ = fs::create_dir(plumbing.own.join(TRASH));
     let to = plumbing.own.join(TRASH).join(unique(name));
     match fs::rename(path, &to) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),

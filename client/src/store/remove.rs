@@ -23,7 +23,7 @@ impl Store {
     /// Removes the model's published copy, staging and quarantined files, unless a later task has been accepted for
     /// it. Needs no free space. Safe to retry. Blocking.
     pub fn delete(&self, model: &ModelRef, fence: Fence) -> Result<(), FenceError> {
-        let _folders = self.inner.folders.lock();
+        let _model = self.inner.models.lock(model);
         let highest = self.inner.fences.of(model);
         if fence < highest {
             return Err(FenceError::Stale {
@@ -33,7 +33,9 @@ impl Store {
             });
         }
         let artifact = self.inner.artifacts.lock().get(model).cloned();
-        let published = artifact.as_ref().filter(|artifact| artifact.is_published());
+        let published = artifact
+            .as_ref()
+            .filter(|artifact| artifact.is_published() && !artifact.state.lock().is_foreign);
         let held = published.and_then(|artifact| Some(FolderIdentity::of(&artifact.dir.metadata().ok()?)));
         if let Some(artifact) = artifact {
             artifact.close("it was deleted");

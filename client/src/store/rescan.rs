@@ -5,13 +5,11 @@
 
 use super::{
     artifact::{Artifact, Phase},
+    bulk::{self, Buffer},
     journal::{Entry, Recorded},
 };
-use std::{collections::BTreeSet, os::unix::fs::FileExt};
+use std::collections::BTreeSet;
 
-/// Most threads that one [`Artifact::rescan`] starts: enough for a fast disk, and it leaves cores to the rest of the
-/// start.
-const RESCAN_THREADS: usize = 4;
 /// Bytes of one step: milliseconds, after which others get their turn and a stop is seen.
 const STEP_BYTES: u64 = 16 << 20;
 
@@ -32,9 +30,18 @@ impl Artifact {
         self.state.lock().rescanned
     }
 
-    /// The blocks that the running rehash covers, in ascending order. Empty once it has finished.
-    pub(crate) fn resumed_blocks(&self) -> Vec<u32> {
-        self.state.lock().resumed.clone()
+    /// The blocks that a rehash or a [copy](super::Reuse) is getting from the local disk, in ascending order.
+    pub(crate) fn local_blocks(&self) -> Vec<u32> {
+        let state = self.state.lock();
+        let mut blocks = [&state.resumed[..], &state.reusing].concat();
+        drop(state);
+        blocks.sort_unstable();
+        blocks
+    }
+
+    pub(crate) fn is_reading_locally(&self) -> bool {
+        let state = self.state.lock();
+        !state.rescanned || !state.reusing.is_empty()
     }
 
     /// Re-hashes a few megabytes of what the journal recorded before this start. Blocking.
@@ -61,9 +68,10 @@ impl Artifact {
         if step.is_empty() {
             return Rehash::Others;
         }
+        let mut buffer = Buffer::default();
         let damaged: Vec<u32> = step
             .iter()
-            .filter(|(block, recorded)| !self.rescan_block(*block, *recorded))
+            .filter(|(block, recorded)| !self.rescan_block(*block, *recorded, &mut buffer))
             .map(|(block, _)| *block)
             .collect();
         let damaged = {
@@ -97,7 +105,7 @@ impl Artifact {
         if self.rehashed() {
             return;
         }
-        let threads = std::thread::available_parallelism().map_or(1, |n| n.get().min(RESCAN_THREADS));
+        let threads = bulk::workers() / 2;
         std::thread::scope(|scope| {
             for _ in 0..threads {
                 scope.spawn(|| while !stopped() && self.rehash() == Rehash::More {});
@@ -132,7 +140,7 @@ impl Artifact {
     }
 
     /// Whether the block is held now.
-    pub(crate) fn rescan_block(&self, block: u32, recorded: Recorded) -> bool {
+    pub(super) fn rescan_block(&self, block: u32, recorded: Recorded, buffer: &mut Buffer) -> bool {
         let Some(range) = self.blocks.locate(block) else {
             return false;
         };
@@ -145,17 +153,20 @@ impl Artifact {
                 return false;
             }
         }
-        let mut bytes = crate::memory::Block::take(range.len as usize);
-        bytes.resize(range.len as usize, 0);
-        let read = self
-            .file(range.file)
-            .and_then(|f| f.read_exact_at(&mut bytes, range.offset));
-        let good = read.is_ok() && self.algorithm.digest(&bytes) == recorded.digest;
+        let mut hasher = self.algorithm.hasher();
+        let read = self.bind(range.file).and_then(|version| {
+            // It may wait for a job for a long time after this.
+            version.set_doubted(true);
+            buffer.read_cached(&*self.descriptor(&version, false)?, range, |_, piece| {
+                hasher.update(piece)
+            })?;
+            Ok(version)
+        });
+        let good = read.is_ok() && hasher.finish() == recorded.digest;
         let mut state = self.state.lock();
         state.busy.remove(&block);
-        if good && matches!(state.phase, Phase::Staging) {
-            self.mark(&mut state, block, recorded);
-            state.unallocated_bytes = state.unallocated_bytes.saturating_sub(range.len.into());
+        if let (Ok(version), true, Phase::Staging) = (&read, good, &state.phase) {
+            self.accept(&mut state, version, block, recorded);
         }
         drop(state);
         self.idle.notify_all();

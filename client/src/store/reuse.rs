@@ -1,10 +1,40 @@
-//! Copies files that another model on this node already has, matched by size and declared digest.
+//! Takes files that another model on this node already has, matched by size and declared digest.
 //!
-//! Copied blocks have the same standing as blocks from a peer: the file's checksum or the seal still has to prove them.
+//! Where the filesystem can, a file is cloned, which moves no bytes. A clone is trusted if its origin is unchanged and
+//! was verified recently. Otherwise the commit rereads it. Other files are copied and verified block by block.
 
-use super::{Artifact, Store, check::Pace};
-use mooncake_proto::{codec, manifest::ManifestFile, scope::Scope};
-use std::{collections::HashMap, sync::Arc};
+use super::{
+    Artifact, Store, WriteError,
+    artifact::Place,
+    bulk::{self, bytes_of},
+    check::Pace,
+    checker::Reason,
+    journal::Recorded,
+};
+use crate::memory;
+use mooncake_proto::{
+    codec,
+    digest::Digest,
+    manifest::{BlockRange, ManifestFile},
+    scope::Scope,
+};
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+/// For how long after this process wrote or read a copy its clones need no reread.
+const CLONE_TRUST: Duration = Duration::from_secs(3600);
+/// A smaller file is copied as quickly as it is cloned.
+const MIN_CLONE_BYTES: u64 = 1 << 20;
+/// Of one call that clones.
+const CLONE_STEP_BYTES: u64 = 4 << 30;
+/// Of one [`Reuse::step`]: milliseconds, after which other tasks get their turn.
+const COPY_STEP_BYTES: u64 = 16 << 20;
 
 fn content_key(file: &ManifestFile) -> Option<Vec<u8>> {
     file.checksum
@@ -12,16 +42,90 @@ fn content_key(file: &ManifestFile) -> Option<Vec<u8>> {
         .then(|| codec::encode(0, &(file.size_bytes, &file.checksum)))
 }
 
+/// A file of a published model.
+#[derive(Clone, Debug)]
+pub(super) struct Donor {
+    artifact: Weak<Artifact>,
+    index: usize,
+}
+
+impl Donor {
+    fn new(artifact: &Arc<Artifact>, index: usize) -> Self {
+        let artifact = Arc::downgrade(artifact);
+        Self { artifact, index }
+    }
+
+    /// Has the same bytes checked in this file.
+    pub(super) fn suspect(&self, range: BlockRange) {
+        if let Some(donor) = self.artifact.upgrade() {
+            donor
+                .blocks
+                .overlapping(self.index, bytes_of(range))
+                .for_each(|block| donor.suspect(block));
+        }
+    }
+
+    /// The sealed digest of a block of `other`, if the two are divided and hashed alike.
+    fn digest(&self, other: &Artifact, range: BlockRange) -> Option<Digest> {
+        let layout = |artifact: &Artifact| (artifact.blocks.block_size(), artifact.algorithm);
+        let donor = self
+            .artifact
+            .upgrade()
+            .filter(|donor| layout(donor) == layout(other))?;
+        donor.sealed_digest(donor.blocks.overlapping(self.index, bytes_of(range)).start)
+    }
+}
+
+/// The blocks that are left to copy. A fetch leaves them alone until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Reuse {
+    artifact: Arc<Artifact>,
+    blocks: Vec<u32>,
+    next: AtomicUsize,
+}
+
+impl Reuse {
+    /// Copies a few megabytes, and returns whether there may be more. Any number of threads may take part. Blocking.
+    pub(crate) fn step(&self) -> bool {
+        let (mut bytes, mut done) = (memory::Block::take(self.artifact.blocks.block_size() as usize), 0);
+        while done < COPY_STEP_BYTES {
+            let Some(&block) = self.blocks.get(self.next.fetch_add(1, Ordering::Relaxed)) else {
+                return false;
+            };
+            // The transfer gets a block that fails here.
+            self.artifact.copy_block(block, &mut bytes);
+            done += u64::from(self.artifact.block_range(block).len).max(MIN_CLONE_BYTES / 16);
+        }
+        true
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.blocks.is_empty()
+    }
+}
+
+impl Drop for Reuse {
+    fn drop(&mut self) {
+        self.artifact.state.lock().reusing = Vec::new();
+        self.artifact.bump();
+    }
+}
+
 impl Store {
-    /// Fills missing blocks from an adopted directory and from published models. Best effort: the rest is transferred
-    /// as usual. Knowing a digest must not give access to a file, so only models in `scope` are used. Blocking.
-    pub(crate) fn copy_known_files(&self, artifact: &Arc<Artifact>, scope: Option<&Scope>, pace: Pace<'_>) {
+    /// Takes what an adopted directory has, clones what it can from published models, and returns what can be copied
+    /// from them. Knowing a digest must not give access to a file, so only models in `scope` are used. Blocking.
+    pub(crate) fn reuse_files(
+        &self,
+        artifact: &Arc<Artifact>,
+        scope: Option<&Scope>,
+        pace: Pace<'_>,
+    ) -> Reuse {
         let mut wanted: HashMap<_, Vec<usize>> = HashMap::new();
-        let resumed = artifact.resumed_blocks();
-        let on_disk = |block| artifact.has(block) || resumed.binary_search(&block).is_ok();
+        let resumed = artifact.local_blocks();
+        let is_missing = |block: &u32| !artifact.has(*block) && resumed.binary_search(block).is_err();
         for (index, file) in artifact.manifest.files.iter().enumerate() {
             if let Some(key) = content_key(file)
-                && !artifact.blocks.of_file(index).all(on_disk)
+                && artifact.blocks.of_file(index).any(|block| is_missing(&block))
             {
                 if artifact.is_adopted(index) {
                     artifact.take_adopted_file(index, pace);
@@ -30,57 +134,172 @@ impl Store {
                 }
             }
         }
-        if wanted.is_empty() {
-            return;
-        }
-        let before = artifact.verified_bytes();
-        for donor in self
-            .artifacts()
-            .iter()
-            .filter(|other| other.id != artifact.id && other.is_published())
-            .filter(|other| scope.is_none_or(|scope| scope.has_model(&other.model.model_id)))
-        {
-            for (from, file) in donor.manifest.files.iter().enumerate() {
-                if let Some(indexes) = content_key(file).and_then(|key| wanted.get_mut(&key)) {
-                    indexes.retain(|&to| copy_file(donor, from, artifact, to, pace).is_none());
+        let mut others = if wanted.is_empty() {
+            Vec::new()
+        } else {
+            self.artifacts()
+        };
+        others.retain(|other| other.id != artifact.id && other.is_published());
+        others.retain(|other| scope.is_none_or(|scope| scope.has_model(&other.model.model_id)));
+        others.sort_by_cached_key(|other| {
+            std::cmp::Reverse((other.damage().is_none(), other.state.lock().reread_at))
+        });
+        let (mut blocks, mut bytes, mut cloned_bytes, mut can_clone) =
+            (Vec::new(), 0, 0, !artifact.is_published());
+        for other in &others {
+            for (from, file) in other.manifest.files.iter().enumerate() {
+                let is_usable = |key: &Vec<u8>| {
+                    wanted.contains_key(key) && other.look(from).is_ok() && !other.is_wrong(from)
+                };
+                for index in content_key(file)
+                    .filter(is_usable)
+                    .and_then(|key| wanted.remove(&key))
+                    .unwrap_or_default()
+                {
+                    let (donor, own) = (Donor::new(other, from), artifact.blocks.of_file(index));
+                    artifact.state.lock().donors.insert(index, donor.clone());
+                    bytes += file.size_bytes;
+                    if can_clone
+                        && file.size_bytes >= MIN_CLONE_BYTES
+                        && own.clone().all(|block| is_missing(&block))
+                    {
+                        let is_cloned = artifact.clone_file(index, &donor, pace);
+                        can_clone = is_cloned != Some(false);
+                        cloned_bytes += file.size_bytes * u64::from(is_cloned == Some(true));
+                    }
+                    blocks.extend(own.filter(is_missing));
                 }
             }
+            self.inner.plumbing.checkers.wake(other);
         }
-        let bytes = artifact.verified_bytes().saturating_sub(before);
         if bytes > 0 {
-            tracing::info!(model = %artifact.model, bytes, "copied files from other models on this node");
+            tracing::info!(model = %artifact.model, bytes, cloned_bytes, "taking files from other models on this node");
+        }
+        blocks.sort_unstable();
+        artifact.state.lock().reusing.clone_from(&blocks);
+        Reuse {
+            artifact: artifact.clone(),
+            blocks,
+            next: AtomicUsize::new(0),
+        }
+    }
+
+    /// Has the blocks that went bad in one copy checked in the files that may be its clones. Blocking.
+    pub(crate) fn suspect_clones(&self, artifact: &Artifact) {
+        let rotten = std::mem::take(&mut artifact.state.lock().rotten);
+        for range in rotten.into_iter().map(|block| artifact.block_range(block)) {
+            let file = &artifact.manifest.files[range.file];
+            let is_same =
+                |other: &ManifestFile| other.size_bytes == file.size_bytes && other.checksum == file.checksum;
+            for other in self
+                .artifacts()
+                .iter()
+                .filter(|other| other.id != artifact.id && file.checksum.is_digest())
+            {
+                let same = other
+                    .manifest
+                    .files
+                    .iter()
+                    .enumerate()
+                    .filter(|(_, other)| is_same(other));
+                same.for_each(|(index, _)| Donor::new(other, index).suspect(range));
+            }
         }
     }
 }
 
-/// The two models may have different block sizes.
-fn copy_file(
-    donor: &Artifact,
-    from: usize,
-    artifact: &Arc<Artifact>,
-    to: usize,
-    pace: Pace<'_>,
-) -> Option<()> {
-    let mut donor_blocks = donor.blocks.of_file(from);
-    let (mut read, mut buffered) = (Vec::new(), Vec::new());
-    for block in artifact.blocks.of_file(to) {
-        let len = artifact.blocks.locate(block)?.len as usize;
-        pace(len as u64).then_some(())?;
-        while buffered.len() < len {
-            let donor_block = donor_blocks.next()?;
-            if !donor.read_published(donor_block, &mut read).ok()? {
-                donor.suspect(donor_block);
-                return None;
-            }
-            buffered.extend_from_slice(&read);
-        }
-        if !artifact.has(block) {
-            let bytes = &buffered[..len];
-            artifact
-                .write_block(block, &artifact.algorithm.digest(bytes), bytes)
-                .ok()?;
-        }
-        buffered.drain(..len);
+impl Artifact {
+    /// Whether the file is known to have its declared digest, because its blocks are those of a published file that has it.
+    pub(crate) fn is_proven_by_donor(&self, index: usize) -> bool {
+        let donor = self.state.lock().donors.get(&index).cloned();
+        donor.is_some_and(|donor| {
+            let is_same = |block| {
+                self.digest(block)
+                    .is_some_and(|own| Some(own) == donor.digest(self, self.block_range(block)))
+            };
+            self.blocks.of_file(index).all(is_same)
+        })
     }
-    Some(())
+
+    pub(crate) fn has_donors(&self) -> bool {
+        !self.state.lock().donors.is_empty()
+    }
+
+    /// `Some(false)`: the filesystem cannot clone. `None`: this file cannot be cloned.
+    fn clone_file(&self, index: usize, donor: &Donor, pace: Pace<'_>) -> Option<bool> {
+        let (blocks, size_bytes) = (self.blocks.of_file(index), self.manifest.files[index].size_bytes);
+        let digests = blocks
+            .clone()
+            .map(|block| donor.digest(self, self.block_range(block)))
+            .collect::<Option<Vec<_>>>()?;
+        let other = donor.artifact.upgrade()?;
+        let from = other
+            .version(Place::Final, donor.index)
+            .filter(|from| from.is_whole())?;
+        let (known, to) = (from.stamp(), self.bind(index).ok()?);
+        let is_pending = other.checker.covers(Reason::Doubt, from.blocks.clone());
+        let file = self.descriptor(&to, true).ok()?;
+        for start in (0..size_bytes).step_by(CLONE_STEP_BYTES as usize) {
+            let bytes = start..size_bytes.min(start + CLONE_STEP_BYTES);
+            pace(bytes.end - start).then_some(())?;
+            let clone = |from: &_| to.change(&file, || Ok(bulk::clone_range(from, &file, bytes)));
+            if !other.with_own_file(&from, clone).ok()?? {
+                return Some(false);
+            }
+        }
+        let is_unchanged = !is_pending
+            && from.is_whole()
+            && other
+                .stamp(donor.index)
+                .ok()?
+                .is_some_and(|now| now.follows(known));
+        let read_at = other.state.lock().reread_at;
+        let read_at = read_at.filter(|at| is_unchanged && at.elapsed().is_ok_and(|age| age < CLONE_TRUST));
+        if read_at.is_none() {
+            to.set_doubted(true);
+        }
+        // Not journaled: cloning again after a restart is quicker than a rehash.
+        let mut state = self.state.lock();
+        state.reread_at = state.reread_at.into_iter().chain(read_at).min();
+        for (block, digest) in blocks.zip(digests) {
+            self.accept(&mut state, &to, block, Recorded { digest, own: false });
+        }
+        drop(state);
+        self.bump();
+        self.plumbing.bump();
+        Some(true)
+    }
+
+    fn copy_block(self: &Arc<Self>, block: u32, bytes: &mut Vec<u8>) -> Option<()> {
+        let range = self.block_range(block);
+        let donor = self.state.lock().donors.get(&range.file).cloned()?;
+        let other = donor.artifact.upgrade().filter(|_| !self.has(block))?;
+        let digest = match donor.digest(self, range) {
+            Some(digest) => {
+                bytes.resize(range.len as usize, 0);
+                other.read_at(donor.index, range.offset, bytes).then_some(digest)
+            }
+            None => other
+                .read_across(donor.index, range, bytes)
+                .map(|()| self.algorithm.digest(bytes)),
+        };
+        match digest.map(|digest| self.write_block(block, &digest, bytes)) {
+            None | Some(Err(WriteError::DigestMismatch { .. })) => donor.suspect(range),
+            Some(_) => {}
+        }
+        Some(())
+    }
+
+    /// Reads a range of a published file that is not one of its blocks, and verifies the blocks that it overlaps.
+    fn read_across(&self, index: usize, range: BlockRange, bytes: &mut Vec<u8>) -> Option<()> {
+        let (wanted, mut read) = (bytes_of(range), Vec::new());
+        bytes.clear();
+        for block in self.blocks.overlapping(index, wanted.clone()) {
+            self.read_published(block, &mut read).then_some(())?;
+            let held = bytes_of(self.block_range(block));
+            let within = |offset: u64| (offset.clamp(held.start, held.end) - held.start) as usize;
+            bytes.extend_from_slice(&read[within(wanted.start)..within(wanted.end)]);
+        }
+        Some(())
+    }
 }

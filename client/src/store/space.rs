@@ -182,14 +182,19 @@ impl Store {
 
     /// Decides whether a repair has space for replacement files.
     pub(super) fn plan_repair(&self, artifact: &Artifact) {
+        let files = artifact.damaged_files().into_iter();
+        let needed_bytes: u64 = files.map(|index| artifact.manifest.files[index].size_bytes).sum();
         let fits = || {
             self.available_bytes()
-                .is_ok_and(|free| free >= artifact.repair_bytes() + METADATA_BYTES)
+                .is_ok_and(|free| free >= needed_bytes + METADATA_BYTES)
         };
         if !fits() {
             self.clear_quarantine();
         }
-        artifact.set_repair_in_place(!fits());
+        let in_place = !fits();
+        if let Some(damage) = &mut artifact.state.lock().damage {
+            damage.repairs_in_place = in_place;
+        }
     }
 
     /// Empties the quarantine. Returns whether anything was removed.

@@ -3,8 +3,14 @@
 use super::{
     artifact::Artifact,
     error::{StoreError, io_error},
+    version::Version,
 };
-use std::{fs::File, io, sync::LazyLock, thread};
+use std::{
+    fs::File,
+    io,
+    sync::{Arc, LazyLock},
+    thread,
+};
 
 /// Concurrent syncs. The filesystem merges them into few journal commits and cache flushes.
 const SYNC_THREADS: usize = 32;
@@ -24,20 +30,24 @@ impl Artifact {
     /// Has the effect of calling `sync` on each of these files.
     pub(super) fn sync_files(
         &self,
-        files: &[usize],
+        files: &[Arc<Version>],
         sync: fn(&File) -> io::Result<()>,
     ) -> Result<(), StoreError> {
         if files.len() > SYNCFS_FILES && self.can_syncfs() {
             return rustix::fs::syncfs(&self.dir)
                 .map_err(|error| io_error("sync", self.folder())(error.into()));
         }
-        let sync_all = |files: &[usize]| {
-            files.iter().try_for_each(|&index| {
+        let sync_all = |files: &[Arc<Version>]| {
+            files.iter().try_for_each(|version| {
                 // The descriptor that wrote the data is the surest to see a write-back error.
-                let open = || self.open_file(index, false).map(Into::into);
-                let file = self.plumbing.files.peek(self.id, index).map_or_else(open, Ok);
+                let open = || self.open_version(version, false).map(Into::into);
+                let file = self
+                    .plumbing
+                    .descriptors
+                    .get(version.id, false)
+                    .map_or_else(open, Ok);
                 file.and_then(|file| sync(&file))
-                    .map_err(|error| io_error("sync", self.file_path(index))(error))
+                    .map_err(|error| io_error("sync", self.file_path(version.index))(error))
             })
         };
         let mut shares = files.chunks(files.len().div_ceil(SYNC_THREADS).max(1));

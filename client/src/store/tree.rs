@@ -71,15 +71,17 @@ pub(super) fn open_or_create_dir(parent: &File, name: &str) -> io::Result<File> 
     Ok(open_below(parent, name, DIR_FLAGS, Mode::empty())?)
 }
 
-/// A publish that was cut short may have left files read-only in staging.
+/// The file may be read-only, after a commit that was cut short or for a repair in place. It stays so.
 fn open_for_writing(dir: &File, path: &str, flags: OFlags, mode: Mode) -> io::Result<File> {
     let open = || open_below(dir, path, flags | OFlags::RDWR, mode);
     match open() {
         Err(Errno::ACCESS) => {
             let file = self::open(dir, path, false)?;
-            let mode = file.metadata()?.mode() & 0o777 | 0o200;
-            rustix::fs::fchmod(&file, Mode::from_raw_mode(mode))?;
-            Ok(open()?)
+            let mode = Mode::from_raw_mode(file.metadata()?.mode() & 0o777);
+            rustix::fs::fchmod(&file, mode | Mode::WUSR)?;
+            let writable = open();
+            rustix::fs::fchmod(&file, mode)?;
+            Ok(writable?)
         }
         other => Ok(other?),
     }
@@ -124,20 +126,23 @@ pub(crate) fn create(dir: &File, manifest: &Manifest) -> Result<u64, TreeError> 
     for file in &manifest.files {
         step("begin::before_allocate");
         let size = file.size_bytes;
-        unallocated +=
-            create_file(dir, &file.path, size, sparse).map_err(|e| ("allocate", file.path.clone(), e))?;
+        unallocated += open_for_writing(dir, &file.path, OFlags::CREATE, FILE_MODE)
+            .and_then(|file| reserve(&file, size, sparse))
+            .map_err(|e| ("allocate", file.path.clone(), e))?;
         step("begin::after_allocate");
     }
     sync_folders(dir, manifest, || (), || ())?;
     Ok(unallocated)
 }
 
-pub(super) fn allocate(dir: &File, path: &str, size: u64) -> io::Result<u64> {
-    create_file(dir, path, size, false)
+/// Opens or creates one file, at full size.
+pub(super) fn allocate(dir: &File, path: &str, size: u64) -> io::Result<File> {
+    let file = open_for_writing(dir, path, OFlags::CREATE, FILE_MODE)?;
+    reserve(&file, size, false).map(|_| file)
 }
 
-fn create_file(dir: &File, path: &str, size: u64, sparse: bool) -> io::Result<u64> {
-    let file = open_for_writing(dir, path, OFlags::CREATE, FILE_MODE)?;
+/// Returns the bytes that could not be allocated.
+fn reserve(file: &File, size: u64, sparse: bool) -> io::Result<u64> {
     let meta = file.metadata()?;
     let resize = |unallocated| match meta.len() == size {
         true => Ok(unallocated),
@@ -151,7 +156,7 @@ fn create_file(dir: &File, path: &str, size: u64, sparse: bool) -> io::Result<u6
     }
     let allocated = match super::crash::broken("begin::allocate_nothing") {
         true => Ok(()),
-        false => rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, size),
+        false => rustix::fs::fallocate(file, FallocateFlags::empty(), 0, size),
     };
     match allocated {
         // ZFS reports success and reserves nothing.

@@ -3,7 +3,7 @@
 //! The node's own reads (checks, local copies, probes) are not a use: they leave access times alone, and never have a
 //! file open while a probe runs.
 
-use super::{Artifact, Store, StoreError, naming, tree};
+use super::{Artifact, Store, StoreError, naming, tree, version::Version};
 use mooncake_files::lease::{Exclusion, Leases};
 use mooncake_proto::{ids::ModelRef, manifest::ManifestFile};
 use rustix::fs::OFlags;
@@ -45,20 +45,20 @@ impl Store {
 }
 
 impl Artifact {
-    /// Runs `read` on a published file without it counting as a use. `None`: the file is missing or unreadable.
+    /// Runs `read` on a file without it counting as a use. `None`: the file is gone or unreadable.
     /// `read` delays probes and keeps a deleted file's space allocated, so it must not sleep.
     pub(super) fn with_own_file<T>(
         &self,
-        index: usize,
-        read: impl FnOnce(&File) -> T,
+        version: &Version,
+        read: impl FnOnce(&File) -> io::Result<T>,
     ) -> Result<Option<T>, StoreError> {
         let _no_probe = self.probe.read();
-        let opened = tree::open(&self.dir, &self.manifest.files[index].path, false);
-        Ok(self.tolerate_damage(index, opened)?.map(|file| {
+        let result = self.open_version(version, false).and_then(|file| {
             // Fails only on another user's file, which cannot be leased either and so always counts as in use.
             let _ = rustix::fs::fcntl_setfl(&file, OFlags::NOATIME);
             read(&file)
-        }))
+        });
+        self.tolerate_damage(version.index, result)
     }
 
     /// Records a use as the directory's access time. Best effort.
@@ -111,7 +111,7 @@ impl Artifact {
             }
             std::thread::sleep(OWN_LOCK_POLL);
         }
-        self.plumbing.files.close(self.id);
+        self.plumbing.descriptors.close_artifact(self.id);
         let in_use = files
             .iter()
             .any(|file| match tree::open(&self.dir, &file.path, false) {

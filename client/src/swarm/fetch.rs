@@ -138,7 +138,7 @@ pub(super) struct Fetch {
     pub(super) writing: usize,
     batch: writes::Batch,
     decoding: decoding::Decoding,
-    /// Blocks from before a restart, until their rehash has finished.
+    /// Blocks that are being rehashed, or copied from other local models.
     resumed: Vec<u32>,
     pub(super) list: ListState,
     pub(super) seal: Option<Seal>,
@@ -170,7 +170,7 @@ impl Fetch {
         .with_window_bytes(swarm.config.buffer_bytes as u64 / 2)
         .with_stripes(crate::budget::cores() / 2)
         .with_urgent(decoding::header_blocks(&artifact));
-        let resumed = artifact.resumed_blocks();
+        let resumed = artifact.local_blocks();
         resumed.iter().for_each(|&block| chooser.verifying_locally(block));
         Self {
             decoding: decoding::Decoding::new(&swarm, &artifact, savings),
@@ -556,7 +556,7 @@ impl Fetch {
     /// Blocks that are held on the disk, whoever put them there.
     fn sync_with_store(&mut self) {
         // Read first: a finished rehash has added all its good blocks.
-        let rehashed = !self.resumed.is_empty() && self.artifact.rehashed();
+        let rehashed = !self.resumed.is_empty() && !self.artifact.is_reading_locally();
         let fresh = self.artifact.added(self.seen);
         self.seen += fresh.len();
         for block in fresh {

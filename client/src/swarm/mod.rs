@@ -28,7 +28,10 @@
 //!   [`fetch::REPORT_EVERY`]); the master decides when that is a failure.
 //! - Secrecy.
 
-pub mod bits;
+/// A fixed set of bits, one per block.
+pub mod bits {
+    pub use crate::bits::{Bits, ones};
+}
 pub mod chooser;
 pub(crate) mod coding;
 pub mod fetch;

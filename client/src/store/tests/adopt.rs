@@ -27,7 +27,7 @@ fn matching_files_are_kept_and_missing_ones_are_added() {
         }
         let inode = path.metadata().unwrap().ino();
         let artifact = store.begin(new(&manifest)).unwrap();
-        store.copy_known_files(&artifact, None, &|_| true);
+        reuse(&store, &artifact);
         assert_eq!(artifact.have_count(), blocks_kept, "{removed:?}");
         let seal = fill(&artifact);
         assert!(removed.iter().all(|name| !path.join(name).exists()));
@@ -53,7 +53,7 @@ fn a_file_that_differs_is_named_and_left_alone() {
     flip(&file, 9);
     let edited = fs::read(&file).unwrap();
     let artifact = store.begin(new(&manifest)).unwrap();
-    store.copy_known_files(&artifact, None, &|_| true);
+    reuse(&store, &artifact);
     let error = artifact.write_own_block(0, &bytes(&artifact, 0, 0)).unwrap_err();
     assert_eq!(error.code(), "final_folder_exists");
     assert!(error.to_string().contains("a.bin exists already"), "{error}");

@@ -510,6 +510,6 @@ fn rescanned_blocks_are_not_booked_twice() {
         own: true,
     };
     artifact.state.lock().unallocated_bytes = 3 * len;
-    assert!(artifact.rescan_block(1, recorded));
+    assert!(artifact.rescan_block(1, recorded, &mut Default::default()));
     assert_eq!(artifact.unallocated_bytes(), 2 * len);
 }

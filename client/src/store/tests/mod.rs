@@ -3,6 +3,7 @@
 mod adopt;
 mod folder;
 mod history;
+mod model;
 mod repair;
 mod usage;
 
@@ -127,6 +128,11 @@ fn with_checksums(id: &str, filled: &Artifact) -> Arc<Manifest> {
         file.checksum = Checksum::Sha256(Digest::sha256(&content));
     }
     Arc::new(manifest)
+}
+
+fn reuse(store: &Store, artifact: &Arc<Artifact>) {
+    let reuse = store.reuse_files(artifact, None, &|_| true);
+    while reuse.step() {}
 }
 
 fn check_folder(folder: &Path, artifact: &Artifact) {

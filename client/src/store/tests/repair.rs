@@ -13,14 +13,19 @@ fn a_repaired_block_is_readable_while_its_file_is_replaced() {
     assert!(artifact.read_block(0).is_err());
     artifact.write_own_block(0, &expected).unwrap();
 
-    artifact
-        .replace(index, &artifact.replacement(index).unwrap())
-        .unwrap();
-    artifact.plumbing.files.close(artifact.id);
     assert_eq!(artifact.read_block(0).unwrap(), expected);
-
     artifact.abandon_repair();
     assert!(artifact.read_block(0).is_err());
+
+    artifact.write_own_block(0, &expected).unwrap();
+    let seal = artifact.seal_if_whole().unwrap();
+    std::thread::scope(|scope| {
+        let commit = scope.spawn(|| artifact.publish(&seal).unwrap());
+        while !commit.is_finished() {
+            artifact.plumbing.descriptors.close_artifact(artifact.id);
+            assert_eq!(artifact.read_block(0).unwrap(), expected);
+        }
+    });
 }
 
 #[test]
@@ -36,9 +41,8 @@ fn a_reader_during_an_abandoned_repair_does_not_spoil_the_next() {
         artifact.write_own_block(0, &block).unwrap();
         std::thread::scope(|scope| {
             let abandon = scope.spawn(|| artifact.abandon_repair());
-            // What a reader does that has just found the block patched.
             while !abandon.is_finished() {
-                let _ = artifact.patched_file(index, 0);
+                let _ = artifact.read_block(0);
             }
         });
         artifact.write_own_block(0, &block).unwrap();

@@ -22,9 +22,10 @@ fn own_reads_are_not_a_use() {
         store.check(artifact.model(), depth, &probe).unwrap();
     }
     artifact.suspect(0);
-    assert!(!artifact.check_suspects().unwrap());
+    artifact.check_suspects().unwrap();
+    assert!(store.recheck(artifact.model()).unwrap());
     let copy = store.begin(new(&with_checksums("copy", &plain))).unwrap();
-    store.copy_known_files(&copy, None, &probe);
+    reuse(&store, &copy);
     assert_eq!(copy.state(), ArtifactState::Whole);
     assert_eq!(artifact.last_use(), Some(long_ago));
 

@@ -1,0 +1,296 @@
+//! The one step that makes staged files count: for a first copy, an adopted directory and a repair.
+//!
+//! 1. The copy must reproduce the seal, and its directories must be the ones that it began with.
+//! 2. A repair completes its files from the damaged ones.
+//! 3. Every file must be the inode that was written, at full size. It is made read-only and durable.
+//! 4. A file that was repaired, resumed or touched by anyone else is reread from the disk.
+//! 5. If no file has changed since, they are [published](super::publish).
+//!
+//! Only the last step excludes flushes, checks and deletion.
+
+use super::{
+    artifact::{Artifact, DATA, Place},
+    bulk::{self, bytes_of},
+    crash::{broken, step},
+    damage::Finding,
+    error::{PublishError, StoreError, io_error},
+    records::FolderIdentity,
+    recover::{self, Fault},
+    version::{Stamp, Version},
+};
+use mooncake_proto::manifest::Seal;
+use parking_lot::Mutex;
+use rustix::fs::{Mode, SeekFrom};
+use std::{
+    fs::File,
+    io,
+    os::unix::fs::{FileExt, PermissionsExt},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+/// Called from any thread with the size of each block that is copied or reread. Returns false to stop the commit.
+pub(crate) type Progress<'a> = &'a (dyn Fn(u64) -> bool + Sync);
+
+impl Artifact {
+    /// Publishes the model under its final name and gives that. Idempotent. Blocking; reading goes on.
+    pub fn publish(&self, seal: &Seal) -> Result<PathBuf, PublishError> {
+        self.commit(seal, &|_| true)
+    }
+
+    /// Whether a commit would copy or reread files, which can take hours.
+    pub(crate) fn commits_slowly(&self) -> bool {
+        let state = self.state.lock();
+        let (is_repair, files) = (state.damage.is_some(), state.files.clone());
+        drop(state);
+        is_repair
+            || files
+                .iter()
+                .any(|slot| slot.versions().any(|version| version.is_doubted()))
+    }
+
+    /// [`Self::publish`] with progress.
+    pub(crate) fn commit(&self, seal: &Seal, progress: Progress<'_>) -> Result<PathBuf, PublishError> {
+        let _committing = self.committing.lock();
+        self.check_seal(seal)?;
+        let is_repair = self.is_published();
+        let files = match is_repair {
+            true => self.damaged_files(),
+            false => Vec::from_iter(0..self.manifest.files.len()),
+        };
+        if !is_repair || !files.is_empty() {
+            self.flush()?;
+            step("publish::begin");
+            if !is_repair {
+                self.check_final_path()?;
+            }
+            self.check_directory()?;
+            let bind = |&index: &usize| self.bind(index).map_err(|error| self.lost(index, error));
+            let versions = files.iter().map(bind).collect::<Result<Vec<_>, _>>()?;
+            if is_repair {
+                self.complete(&versions, progress)?;
+                step("repair::before_sync");
+            }
+            self.make_durable(&versions).inspect_err(|error| {
+                // A failed sync may have dropped dirty pages: only the journal is to be believed.
+                if !is_repair {
+                    self.fail(&mut self.journal.lock(), error);
+                }
+            })?;
+            self.reread(&versions, progress)?;
+            self.install(seal, &versions)?;
+        }
+        self.finish_publishing()?;
+        match self.damage() {
+            Some(_) => Err(self.not_whole()),
+            None => Ok(self.final_path.clone()),
+        }
+    }
+
+    pub(super) fn check_seal(&self, seal: &Seal) -> Result<(), PublishError> {
+        self.check_open()?;
+        match self.seal_if_whole() {
+            None if broken("publish::skip_checks") => Ok(()),
+            None => Err(self.not_whole()),
+            Some(own) if own == *seal => Ok(()),
+            Some(own) => Err(PublishError::RootMismatch {
+                own: own.root,
+                sealed: seal.root,
+            }),
+        }
+    }
+
+    pub(super) fn not_whole(&self) -> PublishError {
+        let missing = self.blocks.len() - self.have_count();
+        PublishError::NotWhole { missing }
+    }
+
+    /// Retryable: the next attempt starts from what is there then.
+    pub(super) fn disturbed(&self, path: &Path) -> StoreError {
+        StoreError::Closed {
+            model: Box::new(self.model.clone()),
+            why: format!("{} changed during the transfer", path.display()),
+        }
+    }
+
+    fn lost(&self, index: usize, error: io::Error) -> StoreError {
+        match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => self.disturbed(&self.file_path(index)),
+            _ => io_error("open", self.file_path(index))(error),
+        }
+    }
+
+    /// Fails unless the directory that will hold the model is still at its path.
+    pub(super) fn check_directory(&self) -> Result<(), StoreError> {
+        let is_final = self.is_published() || self.adoption.is_some();
+        let path = if is_final {
+            self.final_path.clone()
+        } else {
+            self.staging.join(DATA)
+        };
+        let identity = |dir: &File| dir.metadata().map(|meta| FolderIdentity::of(&meta));
+        let is_same =
+            recover::open_dir(&path).and_then(|found| Ok(identity(&found)? == identity(&self.dir)?));
+        match is_same.map_err(|error| Fault::of(&path, error)) {
+            Ok(true) => Ok(()),
+            Err(Fault::Unknown(error)) => Err(error),
+            _ => Err(self.disturbed(&path)),
+        }
+    }
+
+    /// Fails unless a version is at its path, as this node left it.
+    pub(super) fn check_untouched(&self, version: &Version) -> Result<(), StoreError> {
+        let stamp = self
+            .open_version(version, false)
+            .and_then(|file| Stamp::of_open(&file));
+        let stamp = stamp.map_err(|error| self.lost(version.index, error))?;
+        if stamp.follows(version.stamp()) && stamp.size_bytes == self.manifest.files[version.index].size_bytes
+        {
+            return Ok(());
+        }
+        version.set_doubted(true);
+        Err(self.disturbed(&self.file_path(version.index)))
+    }
+
+    fn proceed(&self, block: u32, progress: Progress<'_>) -> Result<(), StoreError> {
+        self.check_open()?;
+        match progress(self.block_range(block).len.into()) {
+            true => Ok(()),
+            false => Err(recover::unexamined(&self.final_path)(
+                io::ErrorKind::Interrupted.into(),
+            )),
+        }
+    }
+
+    /// Copies the blocks that a repair did not fetch. They count only after the reread, which also finds those that
+    /// could not be read here.
+    fn complete(&self, versions: &[Arc<Version>], progress: Progress<'_>) -> Result<(), StoreError> {
+        let mut copies = Vec::new();
+        for to in versions {
+            to.set_doubted(true);
+            let from = self
+                .version(Place::Final, to.index)
+                .filter(|from| from.identity != to.identity);
+            let missing = to.blocks.clone().filter(|block| !to.has(*block));
+            copies.extend(missing.filter_map(|block| Some((from.clone()?, to, block))));
+        }
+        bulk::in_parallel(&copies, |(from, to, block), buffer| {
+            self.proceed(*block, progress)?;
+            let file = self
+                .descriptor(to, true)
+                .map_err(|error| self.lost(to.index, error))?;
+            let (range, mut written) = (self.block_range(*block), Ok(()));
+            self.with_own_file(from, |from| {
+                if to.change(&file, || Ok(bulk::clone_range(from, &file, bytes_of(range))))? {
+                    return Ok(());
+                }
+                buffer.read_cached(from, range, |offset, piece| {
+                    if written.is_ok() {
+                        written = to.change(&file, || file.write_all_at(piece, offset));
+                    }
+                })
+            })?;
+            step("repair::after_copy");
+            // One sync of a whole file would show no progress.
+            written
+                .and_then(|()| bulk::write_back(&file, range))
+                .map_err(io_error("repair", self.file_path(to.index)))
+        })
+    }
+
+    fn make_durable(&self, versions: &[Arc<Version>]) -> Result<(), StoreError> {
+        for version in versions {
+            let failed = |what| io_error(what, self.file_path(version.index));
+            let file = self
+                .open_version(version, false)
+                .map_err(|error| self.lost(version.index, error))?;
+            let meta = file.metadata().map_err(failed("examine"))?;
+            if meta.len() != self.manifest.files[version.index].size_bytes {
+                return Err(self.disturbed(&self.file_path(version.index)));
+            }
+            // Who may read it was decided by the umask when it was created; only writing is taken away.
+            let mode = Mode::from_raw_mode(meta.permissions().mode() & 0o444);
+            step("publish::before_chmod_file");
+            let chmod = || Ok(rustix::fs::fchmod(&file, mode)?);
+            version.change(&file, chmod).map_err(failed("make read-only"))?;
+        }
+        step("publish::before_sync_file");
+        if !broken("publish::skip_sync") {
+            self.sync_files(versions, File::sync_all)?;
+        }
+        step("publish::after_sync_file");
+        // A truncation can hide behind the write of the last block, but it leaves a hole.
+        for version in versions.iter().filter(|version| version.blocks.len() > 1) {
+            let hole = self
+                .open_version(version, false)
+                .and_then(|file| Ok(rustix::fs::seek(file, SeekFrom::Hole(0))?));
+            if hole.is_ok_and(|offset| offset < self.manifest.files[version.index].size_bytes) {
+                version.set_doubted(true);
+            }
+        }
+        Ok(())
+    }
+
+    fn reread(&self, versions: &[Arc<Version>], progress: Progress<'_>) -> Result<(), PublishError> {
+        let doubted = || versions.iter().filter(|version| version.is_doubted());
+        let reads = Vec::from_iter(
+            doubted().flat_map(|version| version.blocks.clone().map(move |block| (version, block))),
+        );
+        let (bad, is_skipped) = (Mutex::new(Vec::new()), broken("commit::skip_reread"));
+        bulk::in_parallel(&reads, |&(version, block), buffer| {
+            self.proceed(block, progress)?;
+            match is_skipped || self.is_intact_on_disk(version, block, buffer)? {
+                true if version.has(block) => {}
+                true => self.verify_copied(version, block),
+                false => bad.lock().push((version.index, block)),
+            }
+            Ok::<_, StoreError>(())
+        })?;
+        let bad = bad.into_inner();
+        if bad.is_empty() {
+            doubted().for_each(|version| version.set_doubted(false));
+            return Ok(());
+        }
+        tracing::warn!(model = %self.model, blocks = bad.len(), "staged blocks are wrong on the disk; they are fetched again");
+        for version in doubted() {
+            let blocks = bad.iter().filter(|(index, _)| *index == version.index);
+            self.discard(version, &Vec::from_iter(blocks.map(|(_, block)| *block)))?;
+        }
+        Err(self.not_whole())
+    }
+
+    /// Only a repair has such blocks. In a first copy, the block was forgotten while it was being read.
+    fn verify_copied(&self, version: &Version, block: u32) {
+        if self.is_published() {
+            self.set_verified(&mut self.state.lock(), version, block, true);
+        }
+    }
+
+    /// Takes back blocks that turned out to be wrong in staging, and in the file that they were copied from.
+    pub(super) fn discard(&self, version: &Version, blocks: &[u32]) -> Result<(), StoreError> {
+        if !self.is_published() {
+            let donor = self.state.lock().donors.get(&version.index).cloned();
+            donor.iter().for_each(|donor| {
+                blocks
+                    .iter()
+                    .for_each(|&block| donor.suspect(self.block_range(block)))
+            });
+            return self
+                .forget(blocks)
+                .map_err(io_error("update the journal in", &self.staging));
+        }
+        let directory = self.directory.lock();
+        for &block in blocks {
+            if self
+                .version(Place::Final, version.index)
+                .is_some_and(|origin| origin.has(block))
+            {
+                let finding = Finding::Block(self.block_range(block).offset);
+                self.condemn(&directory, version.index, block..block + 1, finding);
+            }
+            self.set_verified(&mut self.state.lock(), version, block, false);
+        }
+        self.bump();
+        Ok(())
+    }
+}

@@ -1,0 +1,368 @@
+//! What is known to be wrong with a published copy, and how that survives a restart.
+//!
+//! A copy is staged only while every file has a version of the right size whose blocks are all verified. Otherwise it
+//! is damaged, until a reread or a repair has verified them. It stays in place and keeps serving its intact blocks.
+//!
+//! The record gives a damaged file an impossible modification time, so that the next start rereads it. If the record
+//! cannot be written, as on a full disk, its own modification time is zeroed instead, which stands for all files.
+
+use super::{
+    artifact::{Artifact, Phase, Place},
+    check::MAX_SUSPECTS,
+    checker::Reason,
+    crash::broken,
+    error::StoreError,
+    records::{FolderIdentity, StagedFile, StagedRecord},
+    recover,
+    version::{Stamp, Version},
+};
+use mooncake_proto::manifest::{self, Seal};
+use parking_lot::MutexGuard;
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    ops::Range,
+    sync::atomic::Ordering,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+/// A modification time that no file has.
+const UNKNOWN_MTIME: i64 = i64::MIN;
+
+/// Proves that [`Artifact::directory`] is held.
+pub(super) type Directory<'a> = MutexGuard<'a, ()>;
+
+#[derive(Debug)]
+pub(super) struct Damage {
+    reason: String,
+    id: u64,
+    /// The files that are not verified.
+    files: BTreeSet<usize>,
+    /// Of these, the ones that are known to be wrong.
+    wrong: BTreeSet<usize>,
+    /// There is no space for replacement files.
+    pub(super) repairs_in_place: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Finding {
+    /// It may be intact.
+    Unread,
+    Missing,
+    Size,
+    /// With its offset.
+    Block(u64),
+}
+
+impl Artifact {
+    /// What is wrong with the published copy, and an id of this occurrence.
+    pub fn damage(&self) -> Option<(String, u64)> {
+        let state = self.state.lock();
+        let damage = state.damage.as_ref()?;
+        Some((damage.reason.clone(), damage.id))
+    }
+
+    /// Whether some file is known to be wrong, and not just waiting for a reread.
+    pub(crate) fn has_wrong_file(&self) -> bool {
+        self.state
+            .lock()
+            .damage
+            .as_ref()
+            .is_some_and(|damage| !damage.wrong.is_empty())
+    }
+
+    pub(super) fn is_wrong(&self, index: usize) -> bool {
+        self.state
+            .lock()
+            .damage
+            .as_ref()
+            .is_some_and(|damage| damage.wrong.contains(&index))
+    }
+
+    pub(super) fn damaged_files(&self) -> Vec<usize> {
+        let state = self.state.lock();
+        Vec::from_iter(state.damage.iter().flat_map(|damage| &damage.files).copied())
+    }
+
+    /// Takes the files as the record describes them. Those that differ from it count only after a reread.
+    pub(super) fn load(&self, record: &StagedRecord, is_ours: bool) -> Result<(), StoreError> {
+        let directory = self.directory.lock();
+        let is_usable = is_ours && self.last_reread() != UNIX_EPOCH;
+        let mut state = self.state.lock();
+        (state.is_foreign, state.is_record_stale) = (!is_ours, !is_usable);
+        drop(state);
+        for (index, (entry, recorded)) in self.manifest.files.iter().zip(&record.files).enumerate() {
+            let (found, blocks) = (self.stamp(index)?, self.blocks.of_file(index));
+            let is_unchanged =
+                |stamp: &Stamp| (stamp.size_bytes, stamp.mtime_ns) == (entry.size_bytes, recorded.mtime_ns);
+            if let Some(stamp) = found.filter(|stamp| is_usable && is_unchanged(stamp)) {
+                let version = Version::new(&self.plumbing.descriptors, index, blocks.clone(), stamp, false);
+                blocks.for_each(|block| version.set(block, true));
+                let _none = self.swap_version(&mut self.state.lock(), Place::Final, index, Some(version));
+            } else {
+                self.adopt_version(&directory, index, found);
+                self.checker
+                    .push(blocks.filter(|_| found.is_some() && self.is_published()));
+                self.state.lock().is_record_stale = true;
+                self.absolve(&directory, index);
+            }
+        }
+        if !is_usable {
+            // Every block is queued, so this start counts as a full read.
+            self.state.lock().reread_at = Some(SystemTime::now());
+        }
+        self.conclude_check(&directory);
+        Ok(())
+    }
+
+    /// Takes what was found at a file's final path as a new version, of which nothing is verified.
+    pub(super) fn adopt_version(&self, directory: &Directory<'_>, index: usize, found: Option<Stamp>) {
+        let blocks = self.blocks.of_file(index);
+        let finding = match found {
+            None => Finding::Missing,
+            Some(stamp) if stamp.size_bytes != self.manifest.files[index].size_bytes => Finding::Size,
+            Some(_) => Finding::Unread,
+        };
+        self.condemn(directory, index, blocks.clone(), finding);
+        let version =
+            found.map(|stamp| Version::new(&self.plumbing.descriptors, index, blocks, stamp, false));
+        let old = self.swap_version(&mut self.state.lock(), Place::Final, index, version);
+        drop(old);
+    }
+
+    /// Marks a published file as damaged, and takes these blocks of it back.
+    pub(super) fn condemn(
+        &self,
+        directory: &Directory<'_>,
+        index: usize,
+        blocks: Range<u32>,
+        finding: Finding,
+    ) {
+        let file = &self.manifest.files[index];
+        let problem = match finding {
+            Finding::Unread => "is not verified, and is being reread".into(),
+            Finding::Missing => "is missing, unreadable or not a regular file".into(),
+            Finding::Size => format!("no longer has {} bytes", file.size_bytes),
+            Finding::Block(offset) => format!("is corrupt or unreadable in the block at byte {offset}"),
+        };
+        let reason = format!("{:?} {problem}", file.path);
+        let mut state = self.state.lock();
+        if !matches!(state.phase, Phase::Staged) {
+            return;
+        }
+        let damage = state.damage.get_or_insert_with(|| Damage {
+            reason: reason.clone(),
+            id: rand::random(),
+            files: BTreeSet::new(),
+            wrong: BTreeSet::new(),
+            repairs_in_place: false,
+        });
+        let is_new = damage.files.insert(index);
+        let is_newly_wrong = finding != Finding::Unread && damage.wrong.insert(index);
+        if is_newly_wrong && damage.wrong.len() == 1 {
+            damage.reason.clone_from(&reason);
+        }
+        let is_rot = matches!(finding, Finding::Block(_));
+        if is_rot && state.has(blocks.start) && state.rotten.len() < MAX_SUSPECTS {
+            state.rotten.insert(blocks.start);
+            self.plumbing.suspected.notify_one();
+        }
+        if let Some(version) = state.files[index].at(Place::Final).clone() {
+            blocks.for_each(|block| self.set_verified(&mut state, &version, block, false));
+        }
+        state.is_record_stale = true;
+        let (is_foreign, is_recorded) = (state.is_foreign, state.recorded_unknown.contains(&index));
+        drop(state);
+        if is_newly_wrong && is_foreign {
+            return self.disown(&reason);
+        }
+        if is_newly_wrong {
+            self.plumbing.damaged_files.fetch_add(1, Ordering::Relaxed);
+            tracing::error!(model = %self.model, reason, "a published model is damaged");
+        }
+        // The next start sees a wrong size or a missing file by itself.
+        if is_rot && !is_recorded {
+            self.remember(directory);
+        }
+        self.bump();
+        if is_new || is_newly_wrong {
+            self.plumbing.bump();
+        }
+    }
+
+    /// Ends the damage of a file if its published version is verified.
+    pub(super) fn absolve(&self, _directory: &Directory<'_>, index: usize) {
+        let size_bytes = self.manifest.files[index].size_bytes;
+        let is_intact = |version: &Version| version.is_whole() && version.stamp().size_bytes == size_bytes;
+        if !self
+            .version(Place::Final, index)
+            .is_some_and(|version| is_intact(&version))
+        {
+            return;
+        }
+        let mut state = self.state.lock();
+        let is_being_repaired = state.files[index].at(Place::Staging).is_some();
+        let Some(damage) = state.damage.as_mut().filter(|_| !is_being_repaired) else {
+            return;
+        };
+        damage.files.remove(&index);
+        damage.wrong.remove(&index);
+        if damage.files.is_empty() {
+            state.damage = None;
+            self.plumbing.bump();
+        }
+        state.is_record_stale = true;
+    }
+
+    /// Another directory was at the final path, and it is not the model. It is neither repaired nor deleted.
+    fn disown(&self, why: &str) {
+        tracing::error!(
+            model = %self.model, path = %self.final_path.display(), why,
+            "another folder is where the model was published, and it is not the model: it is left alone"
+        );
+        if let Err(error) = recover::move_to_quarantine(&self.plumbing, &self.staged_record()) {
+            tracing::error!(%error, "its record stays where it is");
+        }
+        self.close_state(why.to_owned());
+    }
+
+    pub(super) fn is_disowned(&self) -> bool {
+        let state = self.state.lock();
+        state.is_foreign && matches!(state.phase, Phase::Closed(_))
+    }
+
+    /// Records what the reads have found, once none is left.
+    pub(super) fn conclude_check(&self, directory: &Directory<'_>) {
+        if let Some(requested) = self.checker.take_finished_full() {
+            self.note_reread(directory, requested);
+        }
+        if self.checker.is_idle() && self.is_published() {
+            let mut state = self.state.lock();
+            state.is_foreign &= state.damage.is_some();
+            if state.is_record_stale {
+                drop(state);
+                self.remember(directory);
+            }
+        }
+    }
+
+    /// When every byte was last read: the record's modification time, as far as the store is writable.
+    pub(crate) fn last_reread(&self) -> SystemTime {
+        let in_memory = self.state.lock().reread_at;
+        let recorded = || self.staged_record().metadata().ok()?.modified().ok();
+        in_memory.or_else(recorded).unwrap_or(UNIX_EPOCH)
+    }
+
+    /// The scrub has read every byte since `began`. Blocking.
+    pub(crate) fn scrubbed(&self, began: SystemTime) {
+        self.note_reread(&self.directory.lock(), began);
+    }
+
+    fn note_reread(&self, _directory: &Directory<'_>, began: SystemTime) {
+        let mut state = self.state.lock();
+        state.reread_at = Some(began);
+        // A stale record may have been zeroed, and gets the time when it is written.
+        if !state.is_record_stale && matches!(state.phase, Phase::Staged) {
+            drop(state);
+            let _ = File::open(self.staged_record()).and_then(|record| record.set_modified(began));
+        }
+    }
+
+    /// Writes the record if it can. A read-only store keeps its findings in memory.
+    pub(super) fn remember(&self, directory: &Directory<'_>) {
+        if broken("damage::forget") || self.state.lock().is_foreign {
+            return;
+        }
+        let Err(error) = self.save_record(directory) else {
+            return;
+        };
+        if self.closed().is_some() {
+            return;
+        }
+        if !std::mem::replace(&mut self.state.lock().is_record_unwritable, true) {
+            tracing::warn!(model = %self.model, %error, "cannot record the result of a check");
+        }
+        if self.damage().is_some() {
+            let zero = |record: File| record.set_modified(UNIX_EPOCH).and_then(|()| record.sync_all());
+            let _ = File::open(self.staged_record()).and_then(zero);
+            self.state.lock().recorded_unknown = (0..self.manifest.files.len()).collect();
+        }
+    }
+
+    /// Rewrites the record of a published copy.
+    pub(super) fn save_record(&self, _directory: &Directory<'_>) -> Result<(), StoreError> {
+        let (Some(seal), true) = (self.published_seal(), self.is_published()) else {
+            return self.check_open();
+        };
+        let mut unknown = BTreeSet::from_iter(self.damaged_files());
+        // Damage clusters, so the rest of the full read that found some must also be done after a restart.
+        let reasons = [Reason::Doubt, Reason::Full];
+        let reasons = &reasons[..if unknown.is_empty() { 1 } else { 2 }];
+        let is_pending = |index: &usize| {
+            reasons
+                .iter()
+                .any(|reason| self.checker.covers(*reason, self.blocks.of_file(*index)))
+        };
+        unknown.extend((0..self.manifest.files.len()).filter(is_pending));
+        let mtime_ns = |index| {
+            let version = self
+                .version(Place::Final, index)
+                .filter(|_| !unknown.contains(&index));
+            version.map_or(UNKNOWN_MTIME, |version| version.stamp().mtime_ns)
+        };
+        self.write_record(seal, mtime_ns, self.last_reread())?;
+        let mut state = self.state.lock();
+        (
+            state.recorded_unknown,
+            state.is_record_stale,
+            state.is_record_unwritable,
+        ) = (unknown, false, false);
+        Ok(())
+    }
+
+    pub(super) fn write_record(
+        &self,
+        seal: Seal,
+        mtime_ns: impl Fn(usize) -> i64,
+        last_reread: SystemTime,
+    ) -> Result<(), StoreError> {
+        let files = self
+            .manifest
+            .files
+            .iter()
+            .enumerate()
+            .map(|(index, file)| StagedFile {
+                mtime_ns: mtime_ns(index),
+                sha256: file.checksum.sha256(),
+            });
+        let digests = self.state.lock().digests.clone();
+        let record = StagedRecord {
+            model: self.model.clone(),
+            generation: self.generation(),
+            seal,
+            manifest: self.manifest.encode(),
+            digests,
+            files: files.collect(),
+            folder: FolderIdentity::of(&self.dir.metadata().map_err(recover::unexamined(&self.folder()))?),
+        };
+        let path = self.staged_record();
+        record.write(&path)?;
+        let _ = File::open(&path).and_then(|record| record.set_modified(last_reread));
+        Ok(())
+    }
+
+    /// The seal that the copy was published under, also if it is damaged.
+    pub(crate) fn published_seal(&self) -> Option<Seal> {
+        self.seal_if_whole().or_else(|| {
+            let state = self.state.lock();
+            let digests = matches!(state.phase, Phase::Staged).then(|| state.digests.clone())?;
+            drop(state);
+            let (algorithm, block_size_bytes) = (self.algorithm, self.blocks.block_size());
+            Some(Seal {
+                block_size_bytes,
+                algorithm,
+                root: manifest::root(algorithm, block_size_bytes, &self.manifest_digest, &digests),
+            })
+        })
+    }
+}

@@ -1,0 +1,75 @@
+//! Bounds how many data files are open. The least recently used one is closed first.
+
+use parking_lot::Mutex;
+use std::{
+    collections::HashMap,
+    fs::File,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+/// Over all artifacts: well under the usual limit of 1024 descriptors.
+const MAX_OPEN_FILES: usize = 256;
+
+/// Files are opened and closed outside the lock, because closing a deleted file frees its space.
+#[derive(Debug, Default)]
+pub(crate) struct Descriptors {
+    /// By the id of the file's version.
+    open: Mutex<HashMap<u64, Open>>,
+    /// Gives ids and times of use.
+    counter: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Open {
+    file: Arc<File>,
+    artifact: u64,
+    is_writable: bool,
+    used_at: u64,
+}
+
+impl Descriptors {
+    pub(super) fn next_id(&self) -> u64 {
+        self.counter.fetch_add(1, Ordering::Relaxed)
+    }
+
+    pub(super) fn get(&self, version: u64, write: bool) -> Option<Arc<File>> {
+        let mut all = self.open.lock();
+        let open = all.get_mut(&version).filter(|open| open.is_writable || !write)?;
+        open.used_at = self.next_id();
+        Some(open.file.clone())
+    }
+
+    pub(super) fn insert(&self, artifact: u64, version: u64, file: Arc<File>, is_writable: bool) {
+        let open = Open {
+            file,
+            artifact,
+            is_writable,
+            used_at: self.next_id(),
+        };
+        let mut all = self.open.lock();
+        // The descriptor that wrote the data is the surest to see a write-back error.
+        if all.get(&version).is_some_and(|known| known.is_writable) {
+            return;
+        }
+        let replaced = all.insert(version, open);
+        let oldest = (all.len() > MAX_OPEN_FILES).then(|| all.iter().min_by_key(|(_, open)| open.used_at));
+        let oldest = oldest.flatten().map(|(version, _)| *version);
+        let evicted = oldest.and_then(|version| all.remove(&version));
+        drop(all);
+        drop((replaced, evicted));
+    }
+
+    pub(super) fn close_version(&self, version: u64) {
+        let closed = self.open.lock().remove(&version);
+        drop(closed);
+    }
+
+    /// Files that are being read close with their last reader.
+    pub(crate) fn close_artifact(&self, artifact: u64) {
+        let closed = Vec::from_iter(self.open.lock().extract_if(|_, open| open.artifact == artifact));
+        drop(closed);
+    }
+}

@@ -1,0 +1,199 @@
+//! One inode of one of a model's files, and what is known about its bytes.
+//!
+//! Evidence belongs to a [`Version`], never to a path or a block number. A file that is replaced gets a new version
+//! with no verified block, and whoever still holds the old one cannot affect the new one. A version's descriptors close
+//! when its last holder drops it.
+
+use super::{descriptors::Descriptors, records::FolderIdentity};
+use crate::bits::Bits;
+use parking_lot::Mutex;
+use std::{
+    fs::{File, Metadata},
+    io,
+    ops::Range,
+    os::unix::fs::MetadataExt,
+    sync::{Arc, OnceLock, atomic::AtomicU32},
+};
+
+/// The metadata of a regular file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Stamp {
+    pub(super) identity: FolderIdentity,
+    pub(super) size_bytes: u64,
+    /// Since the epoch.
+    pub(super) mtime_ns: i64,
+    ctime: (i64, i64),
+    pub(super) links: u64,
+}
+
+impl Stamp {
+    /// `None` for anything but a regular file.
+    pub(super) fn of(meta: &Metadata) -> Option<Self> {
+        meta.is_file().then(|| Self {
+            identity: FolderIdentity::of(meta),
+            size_bytes: meta.len(),
+            mtime_ns: (meta.mtime().saturating_mul(1_000_000_000)).saturating_add(meta.mtime_nsec()),
+            ctime: (meta.ctime(), meta.ctime_nsec()),
+            links: meta.nlink(),
+        })
+    }
+
+    pub(super) fn of_open(file: &File) -> io::Result<Self> {
+        Self::of(&file.metadata()?).ok_or_else(|| io::Error::other("it is not a regular file"))
+    }
+
+    /// Whether the file is as it was. A hard link that comes or goes, as in the hub cache, also sets the change time.
+    pub(super) fn follows(self, known: Self) -> bool {
+        self.is_renamed(known) && (self.ctime == known.ctime || self.links != known.links)
+    }
+
+    /// Whether it differs from `known` in no more than a rename or `chmod` would change.
+    pub(super) fn is_renamed(self, known: Self) -> bool {
+        (self.identity, self.size_bytes, self.mtime_ns) == (known.identity, known.size_bytes, known.mtime_ns)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Version {
+    pub(super) id: u64,
+    /// Of the file in the manifest.
+    pub(super) index: usize,
+    pub(super) identity: FolderIdentity,
+    /// It was staged for a final directory that already exists, and is moved in by itself.
+    pub(super) is_merged: bool,
+    pub(super) blocks: Range<u32>,
+    /// For [`PublishedFile`](super::PublishedFile): of each piece that has been verified, a CRC that is not 0.
+    pub(super) checksums: OnceLock<Box<[AtomicU32]>>,
+    /// Changes only under the artifact's state lock. A leaf lock.
+    verified: Mutex<Bits>,
+    /// Held across one `fstat`, so never taken under the state lock.
+    watch: Mutex<Watch>,
+    descriptors: Arc<Descriptors>,
+}
+
+#[derive(Debug)]
+struct Watch {
+    /// After this node's last write or look.
+    stamp: Stamp,
+    writers: u32,
+    /// Of a file in staging: its verified blocks must be read again before it is published.
+    is_doubted: bool,
+}
+
+impl Version {
+    pub(super) fn new(
+        descriptors: &Arc<Descriptors>,
+        index: usize,
+        blocks: Range<u32>,
+        stamp: Stamp,
+        is_merged: bool,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            id: match super::crash::broken("version::reuse_descriptors") && is_merged {
+                true => u64::MAX - index as u64,
+                false => descriptors.next_id(),
+            },
+            checksums: OnceLock::new(),
+            index,
+            identity: stamp.identity,
+            is_merged,
+            verified: Mutex::new(Bits::new(blocks.len() as u32)),
+            blocks,
+            watch: Mutex::new(Watch {
+                stamp,
+                writers: 0,
+                is_doubted: false,
+            }),
+            descriptors: descriptors.clone(),
+        })
+    }
+
+    pub(super) fn has(&self, block: u32) -> bool {
+        self.verified.lock().get(block - self.blocks.start)
+    }
+
+    pub(super) fn is_whole(&self) -> bool {
+        self.verified.lock().ones() as usize == self.blocks.len()
+    }
+
+    /// Only for [`Artifact::set_verified`](super::Artifact::set_verified).
+    pub(super) fn set(&self, block: u32, is_verified: bool) {
+        self.verified
+            .lock()
+            .assign(block - self.blocks.start, is_verified);
+    }
+
+    pub(super) fn stamp(&self) -> Stamp {
+        self.watch.lock().stamp
+    }
+
+    /// Takes the file's current stamp, and returns whether the file has changed.
+    pub(super) fn restamp(&self, stamp: Stamp) -> bool {
+        !stamp.follows(std::mem::replace(&mut self.watch.lock().stamp, stamp))
+    }
+
+    pub(super) fn is_doubted(&self) -> bool {
+        self.watch.lock().is_doubted
+    }
+
+    pub(super) fn set_doubted(&self, is_doubted: bool) {
+        self.watch.lock().is_doubted = is_doubted;
+    }
+
+    /// Runs one of this node's own changes. A change by anyone else since the last one makes the version doubted.
+    pub(super) fn change<T>(&self, file: &File, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        {
+            let mut watch = self.watch.lock();
+            let now = Stamp::of_open(file)?;
+            // While another write is under way, only the size tells.
+            watch.is_doubted |= match watch.writers {
+                0 => !now.follows(watch.stamp),
+                _ => now.size_bytes != watch.stamp.size_bytes,
+            };
+            watch.writers += 1;
+        }
+        let result = change();
+        let mut watch = self.watch.lock();
+        watch.writers -= 1;
+        if watch.writers == 0 {
+            let now = Stamp::of_open(file)?;
+            watch.is_doubted |= now.size_bytes != watch.stamp.size_bytes;
+            watch.stamp = now;
+        }
+        result
+    }
+}
+
+impl Drop for Version {
+    fn drop(&mut self) {
+        if !(super::crash::broken("version::reuse_descriptors") && self.is_merged) {
+            self.descriptors.close_version(self.id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::FileExt;
+
+    #[test]
+    fn only_changes_by_others_raise_doubt() {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(100).unwrap();
+        let version = Version::new(&Arc::default(), 0, 0..1, Stamp::of_open(&file).unwrap(), false);
+        let write = || version.change(&file, || file.write_all_at(b"own", 0));
+        version.change(&file, write).unwrap();
+        write().unwrap();
+        assert!(!version.is_doubted());
+
+        file.set_modified(std::time::UNIX_EPOCH).unwrap();
+        write().unwrap();
+        assert!(version.is_doubted());
+
+        version.set_doubted(false);
+        let truncate_between_writers = || file.set_len(50).and_then(|()| write());
+        version.change(&file, truncate_between_writers).unwrap();
+        assert!(version.is_doubted());
+    }
+}

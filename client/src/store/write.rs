@@ -1,0 +1,273 @@
+//! Writes verified blocks into staging, for a first copy and for a repair alike.
+//!
+//! A repair stages a new version of each damaged file. It has no journal, because a restart discards it. Without space
+//! for a second file, the new version is the damaged file itself. Only bytes that match the seal are written to it, so
+//! an interruption cannot add damage.
+
+use super::{
+    artifact::{Artifact, DATA, Phase, Place, State},
+    crash::step,
+    error::{WriteError, io_code},
+    journal::Recorded,
+    recover, remove, tree,
+    version::{Stamp, Version},
+};
+use mooncake_proto::{digest::Digest, manifest::BlockRange};
+use parking_lot::MutexGuard;
+use std::{fs, io, os::unix::fs::FileExt, sync::Arc};
+
+impl Artifact {
+    /// Takes a block from a peer or a source: hashes the bytes, compares, writes, and only then shows it.
+    /// Blocks while too many bytes are unjournaled, or while another thread writes the same block. A block
+    /// that is already held with this digest is fine and is not written again.
+    pub fn write_block(
+        self: &Arc<Self>,
+        block: u32,
+        expected: &Digest,
+        bytes: &[u8],
+    ) -> Result<(), WriteError> {
+        let range = self.check_length(block, bytes)?;
+        let actual = self.algorithm.digest(bytes);
+        if actual != *expected && !super::crash::broken("write::skip_digest_check") {
+            return Err(WriteError::DigestMismatch {
+                block,
+                expected: *expected,
+                actual,
+            });
+        }
+        let (digest, own) = (*expected, false);
+        self.write_checked(block, range, Recorded { digest, own }, bytes)
+    }
+
+    /// Takes a block from the source, whose digest this node is the first to compute. That it came from there
+    /// is remembered across restarts (see [`unproven`](Self::unproven)), unless a peer's copy was held already.
+    pub fn write_own_block(self: &Arc<Self>, block: u32, bytes: &[u8]) -> Result<Digest, WriteError> {
+        let range = self.check_length(block, bytes)?;
+        let digest = self.algorithm.digest(bytes);
+        let own = true;
+        self.write_checked(block, range, Recorded { digest, own }, bytes)?;
+        Ok(digest)
+    }
+
+    fn check_length(&self, block: u32, bytes: &[u8]) -> Result<BlockRange, WriteError> {
+        let count = self.blocks.len();
+        let range = self
+            .blocks
+            .locate(block)
+            .ok_or(WriteError::NoSuchBlock { block, count })?;
+        if bytes.len() != range.len as usize {
+            return Err(WriteError::WrongLength {
+                block,
+                want: range.len,
+                got: bytes.len(),
+            });
+        }
+        Ok(range)
+    }
+
+    fn write_checked(
+        self: &Arc<Self>,
+        block: u32,
+        range: BlockRange,
+        recorded: Recorded,
+        bytes: &[u8],
+    ) -> Result<(), WriteError> {
+        let (_writing, len) = (self.activity.writing(), u64::from(range.len));
+        if !self.plumbing.reserve(len) {
+            let why = "the store is shutting down".into();
+            return Err(WriteError::Closed { block, why });
+        }
+        let claimed = self.claim(&mut self.state.lock(), block, recorded.digest);
+        if !matches!(claimed, Ok(true)) {
+            self.plumbing.release(len);
+            return claimed.map(drop);
+        }
+        let is_adopted = self.is_adopted(range.file);
+        let written = self.bind(range.file).and_then(|version| {
+            let file = self.descriptor(&version, !is_adopted)?;
+            if is_adopted {
+                self.compare_adopted(&file, range, bytes)?;
+            } else {
+                version.change(&file, || file.write_all_at(bytes, range.offset))?;
+                self.write_back_tail(&file, range);
+            }
+            Ok(version)
+        });
+        let mut state = self.state.lock();
+        state.busy.remove(&block);
+        self.idle.notify_all();
+        let closed = match &state.phase {
+            Phase::Closed(why) => Some(why.clone()),
+            _ => None,
+        };
+        let (Ok(version), None) = (&written, &closed) else {
+            drop(state);
+            self.plumbing.release(len);
+            return Err(match (written, closed) {
+                (Err(source), None) => {
+                    let path = self.file_path(range.file);
+                    WriteError::Io { block, path, source }
+                }
+                (_, why) => {
+                    let why = why.unwrap_or_default();
+                    WriteError::Closed { block, why }
+                }
+            });
+        };
+        self.accept(&mut state, version, block, recorded);
+        let (is_repair, is_whole) = (matches!(state.phase, Phase::Staged), self.is_whole(&state));
+        if is_repair {
+            drop(state);
+            self.plumbing.release(len);
+            step("repair::after_write");
+        } else {
+            state.pending.push(block);
+            state.pending_bytes += len;
+            drop(state);
+            self.plumbing.dirty(self);
+        }
+        self.bump();
+        if is_whole {
+            self.plumbing.bump();
+        }
+        Ok(())
+    }
+
+    /// The block's bytes are in `version`, and have the recorded digest.
+    pub(super) fn accept(&self, state: &mut State, version: &Version, block: u32, recorded: Recorded) {
+        state.digests[block as usize] = recorded.digest;
+        self.set_verified(state, version, block, true);
+        if recorded.own {
+            state.set_own(block);
+        }
+        if !self.was_adopted(version.index) {
+            let len = self.block_range(block).len;
+            state.unallocated_bytes = state.unallocated_bytes.saturating_sub(len.into());
+        }
+    }
+
+    /// Makes the caller the block's only writer. `false`: it is held already, with this digest.
+    fn claim(
+        &self,
+        state: &mut MutexGuard<'_, State>,
+        block: u32,
+        given: Digest,
+    ) -> Result<bool, WriteError> {
+        loop {
+            if let Phase::Closed(why) = &state.phase {
+                let why = why.clone();
+                return Err(WriteError::Closed { block, why });
+            }
+            let held = state.digests[block as usize];
+            if state.damage.is_some() && held != given {
+                let (expected, actual) = (held, given);
+                return Err(WriteError::DigestMismatch {
+                    block,
+                    expected,
+                    actual,
+                });
+            }
+            if state.has(block) {
+                return match held == given {
+                    true => Ok(false),
+                    false => Err(WriteError::AlreadyHeld { block, held, given }),
+                };
+            }
+            if state.busy.insert(block) {
+                return Ok(true);
+            }
+            self.idle.wait(state);
+        }
+    }
+
+    /// The version of a file that takes its blocks. The first call ties it to the inode that is at its path.
+    pub(super) fn bind(&self, index: usize) -> io::Result<Arc<Version>> {
+        let place = if self.is_adopted(index) {
+            Place::Final
+        } else {
+            Place::Staging
+        };
+        if let Some(version) = self.version(place, index) {
+            return Ok(version);
+        }
+        let repair = self.is_published().then(|| self.directory.lock());
+        let (file, is_merged) = match (&repair, self.version(place, index)) {
+            (_, Some(version)) => return Ok(version),
+            (Some(_), None) => self.create_replacement(index)?,
+            (None, None) => {
+                let dir = if place == Place::Final {
+                    &self.dir
+                } else {
+                    self.staging_tree().0
+                };
+                let file = tree::open(dir, &self.manifest.files[index].path, place == Place::Staging)?;
+                (file, place == Place::Staging && self.adoption.is_some())
+            }
+        };
+        let (descriptors, blocks) = (&self.plumbing.descriptors, self.blocks.of_file(index));
+        let version = Version::new(descriptors, index, blocks, Stamp::of_open(&file)?, is_merged);
+        let mut state = self.state.lock();
+        if let Some(first) = state.files[index].at(place).clone() {
+            drop(state);
+            return Ok(first);
+        }
+        let unused = self.swap_version(&mut state, place, index, Some(version.clone()));
+        drop((state, unused));
+        descriptors.insert(self.id, version.id, Arc::new(file), place == Place::Staging);
+        Ok(version)
+    }
+
+    /// Returns the file that a repair writes, and whether it is a new one in staging.
+    fn create_replacement(&self, index: usize) -> io::Result<(fs::File, bool)> {
+        self.check_open().map_err(io::Error::other)?;
+        let (entry, data) = (&self.manifest.files[index], self.staging.join(DATA));
+        // A file with other links is shared with something outside the model.
+        let can_overwrite = self
+            .stamp(index)
+            .is_ok_and(|stamp| stamp.is_some_and(|stamp| stamp.links == 1));
+        let lacks_space = self
+            .state
+            .lock()
+            .damage
+            .as_ref()
+            .is_some_and(|damage| damage.repairs_in_place);
+        let create = || {
+            let path = data.join(&entry.path);
+            fs::create_dir_all(path.parent().expect("it is below the data directory"))?;
+            remove::tree(&path)?;
+            let created = tree::allocate(&recover::open_dir(&data)?, &entry.path, entry.size_bytes);
+            created.inspect_err(|_| drop(fs::remove_file(path)))
+        };
+        let replacement = match (!(can_overwrite && lacks_space)).then(create) {
+            Some(Ok(file)) => (file, true),
+            Some(Err(error)) if !can_overwrite || io_code(&error) != "disk_full" => return Err(error),
+            _ => (tree::allocate(&self.dir, &entry.path, entry.size_bytes)?, false),
+        };
+        step("repair::after_allocate");
+        Ok(replacement)
+    }
+
+    /// Discards what a repair has staged. Blocking.
+    pub(crate) fn abandon_repair(&self) {
+        let _committing = self.committing.lock();
+        let mut state = self.state.lock();
+        if matches!(state.phase, Phase::Staging) {
+            return;
+        }
+        while !state.busy.is_empty() {
+            self.idle.wait(&mut state);
+        }
+        drop(state);
+        let directory = self.directory.lock();
+        for index in self.damaged_files() {
+            let staged = self.swap_version(&mut self.state.lock(), Place::Staging, index, None);
+            drop(staged);
+            self.absolve(&directory, index);
+        }
+        self.conclude_check(&directory);
+        if let Err(error) = remove::tree(&self.staging) {
+            tracing::warn!(model = %self.model, %error, "cannot remove an unfinished repair until the next start");
+        }
+        self.bump();
+    }
+}
