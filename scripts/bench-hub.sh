@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Compares warm reads from a node's hub endpoint with nginx (sendfile) serving the same file on loopback.
-# Usage: scripts/bench-hub.sh BIN_DIR [MIB [ROUNDS]]     needs nginx and curl; uses five ports from PORT (9470)
+# Compares warm reads from a node's hub endpoint with nginx (sendfile) serving the same file on loopback, and
+# `models verify` of that file with a parallel direct read and with b3sum.
+# Usage: scripts/bench-hub.sh BIN_DIR [MIB [ROUNDS]]     needs nginx, curl and b3sum; uses five ports from PORT (9470)
 set -euo pipefail
 bin=${1:?usage: $0 BIN_DIR [MIB [ROUNDS]]} mib=${2:-1024} rounds=${3:-9} port=${PORT:-9470}
 rpc=127.0.0.1:$port api=127.0.0.1:$((port + 1)) node=127.0.0.1:$((port + 2))
@@ -18,17 +19,39 @@ export RUST_LOG=error
 "$bin/mooncake_client" --root "$dir/root" --masters "$rpc" --data-address 127.0.0.1:0 --http-address "$node" \
     --hub-address "$hub" --allow-source "$dir/model" --transport tcp &
 await "http://$node/readyz"
-"$bin/mooncakectl" --endpoint "$api" distribute "$dir/model" --model-id bench --all --watch >/dev/null
+"$bin/mooncakectl" --endpoint "$api" distribute "$dir/model" --model-id bench --revision 1 --all --watch >/dev/null
+staged=$("$bin/mooncakectl" wait bench --root "$dir/root" --deadline 1m)
 cat >"$dir/nginx.conf" <<END
 daemon off; worker_processes auto; user $(id -un) $(id -gn); pid $dir/nginx.pid; events { }
 http {
     access_log off; sendfile on; tcp_nopush on;
     $(printf "%s_temp_path $dir/temp; " client_body proxy fastcgi uwsgi scgi)
-    server { listen $web; root $("$bin/mooncakectl" wait bench --root "$dir/root" --deadline 1m); }
+    server { listen $web; root $staged; }
 }
 END
 PATH=$PATH:/usr/sbin nginx -e stderr -c "$dir/nginx.conf" &
 declare -A urls=([mooncake]=http://$hub/bench/resolve/main/weights [nginx]=http://$web/weights)
+
+# rate MIB COMMAND...: prints its MiB/s.
+rate() {
+    local start
+    start=$(date +%s%N)
+    "${@:2}" >/dev/null
+    echo $(($1 * 1000000000 / ($(date +%s%N) - start)))
+}
+
+# concurrently COUNT COMMAND...: gives each its number in $index.
+concurrently() {
+    local pids=() index pid
+    for ((index = 0; index < $1; index++)); do
+        "${@:2}" &
+        pids+=($!)
+    done
+    for pid in "${pids[@]}"; do wait "$pid"; done
+}
+
+await "${urls[mooncake]}"
+echo "first read: mooncake $(rate "$mib" fetch "${urls[mooncake]}") MiB/s"
 for url in "${urls[@]}"; do
     await "$url"
     fetch "$url" | cmp - "$dir/model/weights"
@@ -38,15 +61,21 @@ median() { sort -n "$1" | sed -n "$(((rounds + 1) / 2))p"; }
 for readers in 1 8; do
     for _ in $(seq "$rounds"); do
         for server in "${!urls[@]}"; do
-            start=$(date +%s%N) pids=()
-            for _ in $(seq "$readers"); do
-                fetch "${urls[$server]}" >/dev/null &
-                pids+=($!)
-            done
-            for pid in "${pids[@]}"; do wait "$pid"; done
-            echo $((readers * mib * 1000000000 / ($(date +%s%N) - start))) >>"$dir/$server.$readers"
+            rate $((readers * mib)) concurrently "$readers" fetch "${urls[$server]}" >>"$dir/$server.$readers"
         done
     done
     ours=$(median "$dir/mooncake.$readers") theirs=$(median "$dir/nginx.$readers")
     echo "readers $readers: mooncake $ours MiB/s, nginx $theirs MiB/s, $((100 * ours / theirs))% (median of $rounds)"
 done
+
+streams=$((2 * $(nproc)))
+share=$(((mib + streams - 1) / streams))
+read_share() { dd if="$staged/weights" iflag=direct bs=1M skip=$((index * share)) count="$share" status=none; }
+for _ in $(seq "$rounds"); do
+    rate "$mib" concurrently "$streams" read_share >>"$dir/direct"
+    rate "$mib" b3sum "$dir/model/weights" >>"$dir/b3sum"
+    rate "$mib" "$bin/mooncakectl" --endpoint "$api" models verify bench@1 --watch >>"$dir/verify"
+done
+ours=$(median "$dir/verify") direct=$(median "$dir/direct") hash=$(median "$dir/b3sum")
+echo "verify: mooncake $ours MiB/s, direct read $direct, b3sum in memory $hash," \
+    "$((100 * ours / (direct < hash ? direct : hash)))% of the slower (median of $rounds)"

@@ -15,15 +15,18 @@ use std::{path::PathBuf, process::ExitCode, sync::Arc};
 /// Moves a model from one node to another over unshaped links, in turn with a floor that only reads, digests, writes and
 /// syncs, and compares CPU seconds per GiB of the receivers and throughput.
 ///
-/// Exit code 0: the receiver takes at most 256 MiB and 1.5 times the CPU of the floor, and has at least 0.8 times its throughput
-/// (with --memory: 1.15 and 0.85); 2: one of them does not hold; 1: it could not be measured. Needs root, Debian's iproute2 and nftables, and below the
-/// temporary folder (TMPDIR) eight times the size. Measure on a machine that does nothing else.
+/// Exit code 0: the receiver takes at most 256 MiB and 1.5 times the CPU of the floor, and has at least 0.9 times its throughput
+/// (with --memory: 1.15 times the CPU); 2: one of them does not hold; 1: it could not be measured. Needs root, Debian's iproute2 and nftables, and below the
+/// temporary folder (TMPDIR) twice the size, and once more per chunk size. Measure on a machine that does nothing else.
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {
-    /// Of the file.
+    /// Of the model.
     #[arg(long, default_value = "2GiB", value_parser = parse_size)]
     size: u64,
+    /// The number of the model's files.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    files: u64,
     /// Chunk sizes of the manifests: one transfer for each.
     #[arg(long, value_delimiter = ',', default_value = "4MiB,1GiB", value_parser = parse_size)]
     chunk: Vec<u64>,
@@ -36,7 +39,7 @@ struct Arguments {
     /// Nodes and floor write to memory instead of the disk.
     #[arg(long)]
     memory: bool,
-    /// Also transfer over TLS. The target is 0.65 times the plaintext throughput.
+    /// Also transfer over TLS. The target is 0.7 times the plaintext throughput.
     #[arg(long)]
     tls: bool,
     /// Measure Mooncake Store's get over TCP beside, from memory into memory, without digests and files.
@@ -115,10 +118,10 @@ fn measure(arguments: &Arguments) -> Result<bool> {
             print(&report.lock(), json);
         }
     });
-    // Per chunk size a source and two copies, and as much again for the floor.
-    mooncake_chaos::warm_memory(3 * setup.size_bytes * (setup.chunks.len() as u64 + 1))?;
+    // A source per chunk size and two copies, twice over.
+    mooncake_chaos::warm_memory(2 * setup.size_bytes * (setup.chunks.len() as u64 + 2))?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let loopback = Loopback::prepare(setup, folder.path(), store)?;
+    let loopback = Loopback::prepare_shards(setup, arguments.files, folder.path(), store)?;
     let done = runtime.block_on(all(arguments.runs, arguments.tls, &loopback, &report));
     let report = report.lock();
     print(&report, json);

@@ -49,8 +49,8 @@ pub fn main(order: Option<String>) -> Result<()> {
     Ok(())
 }
 
-/// Moves the file from the seed's host to the receiver's.
-pub(super) async fn transfer(bed: &Testbed, setup: &Setup, file: &Path) -> Result<Sample> {
+/// Moves the model's bytes, as one file, from the seed's host to the receiver's.
+pub(super) async fn transfer(bed: &Testbed, setup: &Setup, model: &Path) -> Result<Sample> {
     let to = bed.network.host(&client_host(RECEIVER))?;
     let written = bed.cluster.roots[RECEIVER].join("floor.bin");
     let order = |receives, file: &Path| Order {
@@ -75,8 +75,12 @@ pub(super) async fn transfer(bed: &Testbed, setup: &Setup, file: &Path) -> Resul
     };
     // The product's seed sends from its store, and the cost of `sendfile` depends on the file system.
     let stored = bed.cluster.roots[SEED].join("floor.bin");
-    std::fs::copy(file, &stored)?;
-    File::open(&stored)?.sync_all()?;
+    let mut joined = File::create(&stored)?;
+    for shard in std::fs::read_dir(model)? {
+        std::io::copy(&mut File::open(shard?.path())?, &mut joined)?;
+    }
+    joined.sync_all()?;
+    drop(joined);
     let mut receiver = Tool::start(start(RECEIVER, "floor-receiver", order(true, &written))?)?;
     receiver.listens(PORT).await?;
     let mut sender = Tool::start(start(SEED, "floor-sender", order(false, &stored))?)?;

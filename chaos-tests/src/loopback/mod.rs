@@ -40,7 +40,6 @@ use std::{
 
 const SEED: usize = 0;
 const RECEIVER: usize = 1;
-const MODEL: &str = "model.bin";
 /// Room beside the models in a tmpfs.
 const MEMORY_SPARE_BYTES: u64 = 256 << 20;
 /// One transfer is given up after so long for each GiB, and [`SPARE`].
@@ -50,7 +49,7 @@ const SPARE: Duration = Duration::from_secs(120);
 /// What is moved, and how the floor is built.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Of the model: one file.
+    /// Of the model.
     pub size_bytes: u64,
     /// Of the manifests: the product moves the same file once with chunks of each size.
     pub chunks: Vec<u64>,
@@ -105,11 +104,19 @@ pub struct Loopback {
 impl Loopback {
     /// Makes the model below `folder`. `store`: a Python that has Mooncake Store, which is then measured beside.
     pub fn prepare(setup: Setup, folder: &Path, store: Option<PathBuf>) -> Result<Self> {
+        Self::prepare_shards(setup, 1, folder, store)
+    }
+
+    /// [`Self::prepare`] of a model with this many files. The floor always moves one.
+    pub fn prepare_shards(setup: Setup, shards: u64, folder: &Path, store: Option<PathBuf>) -> Result<Self> {
         let mut prepared = BTreeMap::new();
         for &chunk_bytes in &setup.chunks {
             let folder = folder.join(chunk_bytes.to_string());
-            let model = Model::create(&folder, "loopback", &[(MODEL, setup.size_bytes)])?;
-            File::open(folder.join(MODEL))?.sync_all()?;
+            let names = Vec::from_iter((0..shards).map(|index| format!("{index}.bin")));
+            let size = |index: u64| (setup.size_bytes + index) / shards;
+            let files = Vec::from_iter(names.iter().map(String::as_str).zip((0..).map(size)));
+            let model = Model::create(&folder, "loopback", &files)?;
+            rustix::fs::syncfs(File::open(&folder)?)?;
             prepared.insert(chunk_bytes, Prepared::of(model)?);
         }
         Ok(Self {
@@ -128,14 +135,13 @@ impl Loopback {
         let patience = self.patience();
         let mut measured = Measured::new();
         let any = self.prepared.values().next().context("--chunk needs a size")?;
-        let file = any.model.folder.join(MODEL);
         let mut sides = Side::all(&self.setup, self.store.is_some());
         let first = turn % sides.len();
         sides.rotate_left(first);
         for side in sides {
             let transfer = async {
                 match side {
-                    Side::Floor => floor::transfer(&bed, &self.setup, &file).await,
+                    Side::Floor => floor::transfer(&bed, &self.setup, &any.model.folder).await,
                     Side::Product { chunk_bytes } => self.product(&mut bed, chunk_bytes, patience).await,
                     Side::Tls => unreachable!("TLS has its own testbed: see `run_tls`"),
                     Side::Store => {
@@ -154,13 +160,11 @@ impl Loopback {
 
     fn options(&self) -> TestbedOptions {
         let size = self.setup.size_bytes;
-        // Seed and receiver share the tmpfs and each keep one copy per chunk size, and one for the floor.
-        let copies = 2 * (self.setup.chunks.len() as u64 + 1);
         TestbedOptions {
             masters: 3,
             clients: 2,
             balancer: None,
-            client_memory_bytes: self.setup.memory.then_some(size * copies + MEMORY_SPARE_BYTES),
+            client_memory_bytes: self.setup.memory.then_some(2 * size + MEMORY_SPARE_BYTES),
             allow_sources: vec![self.folder.display().to_string()],
             ..Default::default()
         }
@@ -196,6 +200,10 @@ impl Loopback {
         let sender = Some(Sender::since(seed_before, seed)?);
         let peak_rss_bytes = peak_memory_bytes(receiver)?;
         let (took, _) = watch.since(began).remove(&RECEIVER).context("just staged")?;
+        let name = format!("loopback@{chunk_bytes}");
+        bed.cluster
+            .operate(&["models", "delete", &name, "--all", "--yes", "--wait-timeout=10m"])
+            .await?;
         Ok(Sample {
             took_s: took.as_secs_f64(),
             cpu,

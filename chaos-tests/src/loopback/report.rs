@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 /// CPU of the product's receiver by that of the floor's.
 const CPU: f64 = 1.5;
 /// Throughput of the product by that of the floor.
-const THROUGHPUT: f64 = 0.8;
+const THROUGHPUT: f64 = 0.9;
 /// Both limits with `--memory`.
-const IN_MEMORY: (f64, f64) = (1.15, 0.85);
+const IN_MEMORY: (f64, f64) = (1.15, THROUGHPUT);
 /// Throughput with TLS, relative to plaintext.
-const TLS_THROUGHPUT: f64 = 0.65;
+const TLS_THROUGHPUT: f64 = 0.7;
 /// Resident memory of the product's receiver, whatever the sizes of model and chunks.
 const RSS_MIB: u64 = 256;
 const GIB: f64 = (1u64 << 30) as f64;
@@ -346,13 +346,13 @@ mod tests {
 
     #[test]
     fn medians_by_the_floor() {
-        let good = (sample(2.0, 1.0), sample(2.4, 1.8));
+        let good = (sample(2.0, 1.0), sample(2.2, 1.8));
         let outlier = (sample(2.0, 1.0), sample(9.0, 9.0));
         let all = report(&[good, outlier, good]);
         assert_eq!(all.broken(), Vec::<String>::new());
         let text = all.text();
         assert!(
-            text.contains("3 of 5") && text.contains("CPU 1.40") && text.contains("throughput 0.83"),
+            text.contains("3 of 5") && text.contains("CPU 1.40") && text.contains("throughput 0.91"),
             "{text}"
         );
         let lines = all.json_lines();
