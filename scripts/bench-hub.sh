@@ -74,7 +74,7 @@ read_share() { dd if="$staged/weights" iflag=direct bs=1M skip=$((index * share)
 for _ in $(seq "$rounds"); do
     rate "$mib" concurrently "$streams" read_share >>"$dir/direct"
     rate "$mib" b3sum "$dir/model/weights" >>"$dir/b3sum"
-    rate "$mib" "$bin/mooncakectl" --endpoint "$api" models verify bench@1 --watch >>"$dir/verify"
+    rate "$mib" "$bin/mooncakectl" --endpoint "$api" models verify bench@1 --watch 2>/dev/null >>"$dir/verify"
 done
 ours=$(median "$dir/verify") direct=$(median "$dir/direct") hash=$(median "$dir/b3sum")
 echo "verify: mooncake $ours MiB/s, direct read $direct, b3sum in memory $hash," \

@@ -50,14 +50,23 @@ pub struct Disk {
 impl Disk {
     /// Makes `<dir>/<name>.image` and mounts it at `<dir>/<name>`.
     pub fn create(dir: &Path, name: &str, size_bytes: u64) -> Result<Self> {
+        // Nothing is reserved for root, who runs the processes under test: full is full.
+        Self::format(dir, name, size_bytes, "mkfs.ext4", &["-q", "-F", "-m", "0"])
+    }
+
+    /// [`Self::create`] with XFS, which can clone files and needs 300 MiB.
+    pub fn create_with_clones(dir: &Path, name: &str, size_bytes: u64) -> Result<Self> {
+        Self::format(dir, name, size_bytes, "mkfs.xfs", &["-q", "-m", "reflink=1"])
+    }
+
+    fn format(dir: &Path, name: &str, size_bytes: u64, mkfs: &str, options: &[&str]) -> Result<Self> {
         let disk = Self {
             image: dir.join(format!("{name}.image")),
             mount: dir.join(name),
         };
         File::create(&disk.image)?.set_len(size_bytes)?;
         let image = disk.image.display().to_string();
-        // Nothing is reserved for root, who runs the processes under test: full is full.
-        command("mkfs.ext4", &["-q", "-F", "-m", "0", &image], "")?;
+        command(mkfs, &[options, &[&image]].concat(), "")?;
         fs::create_dir_all(&disk.mount)?;
         disk.mount()?;
         Ok(disk)

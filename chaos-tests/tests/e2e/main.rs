@@ -10,6 +10,7 @@ mod failures;
 mod fleet;
 mod http;
 mod hub;
+mod integrity;
 mod labels;
 mod lifecycle;
 mod limits;

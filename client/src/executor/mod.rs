@@ -35,7 +35,7 @@ use crate::{catalog::Publisher, signatures, store::Store};
 use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
 use requests::MAX_CHECKS;
-use run::{MAX_LOCAL_COPIES, MAX_OBEYS, MAX_REMOVALS, MAX_SLOW_COMMITS, Shared};
+use run::{MAX_LOCAL_COPIES, MAX_OBEYS, MAX_REMOVALS, Shared};
 use slot::{Inbox, Slot};
 use std::{collections::HashMap, sync::Arc};
 use tokio::sync::Semaphore;
@@ -48,7 +48,6 @@ pub const BLOCKING_CALLS: usize = MAX_BEGINS
     + MAX_OBEYS
     + MAX_REMOVALS
     + MAX_LOCAL_COPIES
-    + MAX_SLOW_COMMITS
     + 3 * MAX_CHECKS
     + signatures::MAX_READERS
     + 1;
@@ -97,7 +96,6 @@ impl Executor {
             removals: Semaphore::new(MAX_REMOVALS),
             local_copies: Semaphore::new(MAX_LOCAL_COPIES),
             checks: Arc::new(Semaphore::new(MAX_CHECKS)),
-            slow_commits: Semaphore::new(MAX_SLOW_COMMITS),
             deletions: Arc::new(Semaphore::new(MAX_CHECKS)),
             inspections: Arc::new(Semaphore::new(MAX_CHECKS)),
             reclaimer: Default::default(),

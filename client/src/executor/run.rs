@@ -44,8 +44,8 @@ pub const MAX_BEGINS: usize = 4;
 /// Steps of re-hashing what was recorded before a restart, at once: as for [`MAX_BEGINS`]. All tasks take turns, so
 /// that each is seen to get on, and one with little to hash does not wait for one with much.
 pub const MAX_REHASHES: usize = 4;
-/// Copies that are published at once: as for [`MAX_BEGINS`].
-pub const MAX_PUBLISHES: usize = 4;
+/// Concurrent commits. Those of repairs can take hours, and must leave slots for the others.
+pub const MAX_PUBLISHES: usize = 16;
 /// Orders whose fence is made durable at once: each waits for a sync of the same file.
 pub(super) const MAX_OBEYS: usize = 4;
 /// Staging folders that are removed at once.
@@ -55,8 +55,6 @@ pub(super) const MAX_REMOVALS: usize = 2;
 const MAX_REPAIRS: u32 = 3;
 /// Concurrent steps of copying from other local models.
 pub(super) const MAX_LOCAL_COPIES: usize = crate::store::MAX_WORKERS;
-/// Concurrent commits that copy or reread files. They do not count as publishes, which must not wait for hours.
-pub(super) const MAX_SLOW_COMMITS: usize = 8;
 /// Rounds of freeing space for one task, and those among them that report no progress. An older leader never reports
 /// any, and needs a round each for pending deletions, the store's limit and the filesystem.
 const MAX_RECLAIMS: u32 = 64;
@@ -80,7 +78,6 @@ pub struct Shared {
     pub(super) removals: Semaphore,
     pub(super) local_copies: Semaphore,
     pub(super) checks: Arc<Semaphore>,
-    pub(super) slow_commits: Semaphore,
     pub(super) deletions: Arc<Semaphore>,
     pub(super) inspections: Arc<Semaphore>,
     pub(super) reclaimer: Reclaimer,
@@ -608,11 +605,7 @@ impl Task {
         artifact: Arc<Artifact>,
         seal: Seal,
     ) -> Result<Result<PathBuf, PublishError>, TaskFailure> {
-        let turns = match artifact.commits_slowly() {
-            true => &self.shared.slow_commits,
-            false => &self.shared.publishes,
-        };
-        let _turn = self.turn(turns).await?;
+        let _turn = self.turn(&self.shared.publishes).await?;
         let (counters, cancel) = (self.live.counters.clone(), self.cancel.clone());
         let progress = move |bytes| {
             counters.add_checked(bytes);

@@ -3,7 +3,7 @@
 use super::{
     adopt::Adoption,
     checker::Checker,
-    damage::Damage,
+    damage::{Damage, RecordState},
     error::StoreError,
     journal::{Journal, Recorded},
     plumbing::Plumbing,
@@ -175,10 +175,7 @@ pub(crate) struct State {
     pub(super) rotten: BTreeSet<u32>,
     /// The final directory is not the one that was published, and is not yet known to hold the model.
     pub(super) is_foreign: bool,
-    pub(super) is_record_stale: bool,
-    pub(super) is_record_unwritable: bool,
-    /// The files that the record tells the next start to reread.
-    pub(super) recorded_unknown: BTreeSet<usize>,
+    pub(super) record: RecordState,
     /// When this process last wrote or read every byte. For clones, when it did that of their origin.
     pub(super) reread_at: Option<SystemTime>,
 }
@@ -290,9 +287,7 @@ impl Artifact {
             reported: BTreeSet::new(),
             rotten: BTreeSet::new(),
             is_foreign: false,
-            is_record_stale: false,
-            is_record_unwritable: false,
-            recorded_unknown: BTreeSet::new(),
+            record: RecordState::default(),
             suspects: BTreeSet::new(),
             reread_at: None,
         };

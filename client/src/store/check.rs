@@ -197,7 +197,7 @@ impl Artifact {
                 Some(version) if self.is_intact_in_cache(&version, block, &mut Buffer::default())? => {}
                 Some(version) => {
                     version.set_doubted(true);
-                    self.discard(&version, &[block])?;
+                    self.discard(&[block])?;
                 }
                 None if self.is_published() => {
                     self.look(index)?;
@@ -231,7 +231,10 @@ impl Artifact {
         let directory = self.directory.lock();
         self.check_open()?;
         let (found, size_bytes) = (self.stamp(index)?, self.manifest.files[index].size_bytes);
-        match (self.version(Place::Final, index), found) {
+        let known = self.version(Place::Final, index);
+        let was_modified =
+            known.as_ref().map(|known| known.stamp().mtime_ns) != found.map(|stamp| stamp.mtime_ns);
+        match (known, found) {
             (None, None) => return Ok(()),
             (Some(known), Some(stamp)) if known.identity == stamp.identity => {
                 let is_being_repaired = self
@@ -249,7 +252,8 @@ impl Artifact {
             }
             _ => self.adopt_version(&directory, index, found),
         }
-        self.state.lock().is_record_stale = true;
+        self.state.lock().record.is_stale |= was_modified;
+        self.void_record(&directory);
         if found.is_some() {
             self.checker.push(self.blocks.of_file(index));
         }

@@ -3,7 +3,7 @@
 //! 1. The copy must reproduce the seal, and its directories must be the ones that it began with.
 //! 2. A repair completes its files from the damaged ones.
 //! 3. Every file must be the inode that was written, at full size. It is made read-only and durable.
-//! 4. A file that was repaired, resumed or touched by anyone else is reread from the disk.
+//! 4. A file that was repaired or resumed, or whose metadata shows a change by anyone else, is reread from the disk.
 //! 5. If no file has changed since, they are [published](super::publish).
 //!
 //! Only the last step excludes flushes, checks and deletion.
@@ -24,7 +24,7 @@ use rustix::fs::{Mode, SeekFrom};
 use std::{
     fs::File,
     io,
-    os::unix::fs::{FileExt, PermissionsExt},
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -36,17 +36,6 @@ impl Artifact {
     /// Publishes the model under its final name and gives that. Idempotent. Blocking; reading goes on.
     pub fn publish(&self, seal: &Seal) -> Result<PathBuf, PublishError> {
         self.commit(seal, &|_| true)
-    }
-
-    /// Whether a commit would copy or reread files, which can take hours.
-    pub(crate) fn commits_slowly(&self) -> bool {
-        let state = self.state.lock();
-        let (is_repair, files) = (state.damage.is_some(), state.files.clone());
-        drop(state);
-        is_repair
-            || files
-                .iter()
-                .any(|slot| slot.versions().any(|version| version.is_doubted()))
     }
 
     /// [`Self::publish`] with progress.
@@ -186,7 +175,7 @@ impl Artifact {
                 }
                 buffer.read_cached(from, range, |offset, piece| {
                     if written.is_ok() {
-                        written = to.change(&file, || file.write_all_at(piece, offset));
+                        written = to.write(&file, piece, offset);
                     }
                 })
             })?;
@@ -232,9 +221,11 @@ impl Artifact {
     }
 
     fn reread(&self, versions: &[Arc<Version>], progress: Progress<'_>) -> Result<(), PublishError> {
-        let doubted = || versions.iter().filter(|version| version.is_doubted());
+        let doubted = Vec::from_iter(versions.iter().filter(|version| version.is_doubted()));
         let reads = Vec::from_iter(
-            doubted().flat_map(|version| version.blocks.clone().map(move |block| (version, block))),
+            doubted
+                .iter()
+                .flat_map(|&version| version.blocks.clone().map(move |block| (version, block))),
         );
         let (bad, is_skipped) = (Mutex::new(Vec::new()), broken("commit::skip_reread"));
         bulk::in_parallel(&reads, |&(version, block), buffer| {
@@ -242,20 +233,17 @@ impl Artifact {
             match is_skipped || self.is_intact_on_disk(version, block, buffer)? {
                 true if version.has(block) => {}
                 true => self.verify_copied(version, block),
-                false => bad.lock().push((version.index, block)),
+                false => bad.lock().push(block),
             }
             Ok::<_, StoreError>(())
         })?;
         let bad = bad.into_inner();
         if bad.is_empty() {
-            doubted().for_each(|version| version.set_doubted(false));
+            doubted.iter().for_each(|version| version.set_doubted(false));
             return Ok(());
         }
         tracing::warn!(model = %self.model, blocks = bad.len(), "staged blocks are wrong on the disk; they are fetched again");
-        for version in doubted() {
-            let blocks = bad.iter().filter(|(index, _)| *index == version.index);
-            self.discard(version, &Vec::from_iter(blocks.map(|(_, block)| *block)))?;
-        }
+        self.discard(&bad)?;
         Err(self.not_whole())
     }
 
@@ -267,29 +255,36 @@ impl Artifact {
     }
 
     /// Takes back blocks that turned out to be wrong in staging, and in the file that they were copied from.
-    pub(super) fn discard(&self, version: &Version, blocks: &[u32]) -> Result<(), StoreError> {
+    pub(super) fn discard(&self, blocks: &[u32]) -> Result<(), StoreError> {
+        let ranges = || blocks.iter().map(|&block| (block, self.block_range(block)));
         if !self.is_published() {
-            let donor = self.state.lock().donors.get(&version.index).cloned();
-            donor.iter().for_each(|donor| {
-                blocks
-                    .iter()
-                    .for_each(|&block| donor.suspect(self.block_range(block)))
-            });
-            return self
-                .forget(blocks)
-                .map_err(io_error("update the journal in", &self.staging));
+            for (_, range) in ranges() {
+                let donor = self.state.lock().donors.get(&range.file).cloned();
+                donor.inspect(|donor| donor.suspect(range));
+            }
+            match self.forget(blocks) {
+                Err(_) if self.is_published() => {}
+                result => return result.map_err(io_error("update the journal in", &self.staging)),
+            }
         }
         let directory = self.directory.lock();
-        for &block in blocks {
+        for (block, range) in ranges() {
             if self
-                .version(Place::Final, version.index)
+                .version(Place::Final, range.file)
                 .is_some_and(|origin| origin.has(block))
             {
-                let finding = Finding::Block(self.block_range(block).offset);
-                self.condemn(&directory, version.index, block..block + 1, finding);
+                self.condemn(
+                    &directory,
+                    range.file,
+                    block..block + 1,
+                    Finding::Block(range.offset),
+                );
             }
-            self.set_verified(&mut self.state.lock(), version, block, false);
+            if let Some(version) = self.version(Place::Staging, range.file) {
+                self.set_verified(&mut self.state.lock(), &version, block, false);
+            }
         }
+        self.conclude_check(&directory);
         self.bump();
         Ok(())
     }

@@ -3,8 +3,8 @@
 //! A copy is staged only while every file has a version of the right size whose blocks are all verified. Otherwise it
 //! is damaged, until a reread or a repair has verified them. It stays in place and keeps serving its intact blocks.
 //!
-//! The record gives a damaged file an impossible modification time, so that the next start rereads it. If the record
-//! cannot be written, as on a full disk, its own modification time is zeroed instead, which stands for all files.
+//! Any finding first voids the record by zeroing its modification time, which works on a full disk and makes the next start
+//! reread the whole copy. When the checker is done, the record is written with an impossible time for each damaged file.
 
 use super::{
     artifact::{Artifact, Phase, Place},
@@ -23,11 +23,24 @@ use std::{
     fs::File,
     ops::Range,
     sync::atomic::Ordering,
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 /// A modification time that no file has.
 const UNKNOWN_MTIME: i64 = i64::MIN;
+
+/// How often a record that could not be written is tried again.
+const RECORD_RETRY: Duration = Duration::from_secs(60);
+
+/// How the stored record relates to what is known.
+#[derive(Debug, Default)]
+pub(super) struct RecordState {
+    pub(super) is_stale: bool,
+    is_void: bool,
+    failed_at: Option<Instant>,
+    /// Its modification time at the start, unless it was void.
+    reread_at: Option<SystemTime>,
+}
 
 /// Proves that [`Artifact::directory`] is held.
 pub(super) type Directory<'a> = MutexGuard<'a, ()>;
@@ -79,6 +92,16 @@ impl Artifact {
             .is_some_and(|damage| damage.wrong.contains(&index))
     }
 
+    /// `None` if the file needs no repair.
+    pub(super) fn repairs_in_place(&self, index: usize) -> Option<bool> {
+        let state = self.state.lock();
+        let damage = state
+            .damage
+            .as_ref()
+            .filter(|damage| damage.files.contains(&index))?;
+        Some(damage.repairs_in_place)
+    }
+
     pub(super) fn damaged_files(&self) -> Vec<usize> {
         let state = self.state.lock();
         Vec::from_iter(state.damage.iter().flat_map(|damage| &damage.files).copied())
@@ -87,9 +110,20 @@ impl Artifact {
     /// Takes the files as the record describes them. Those that differ from it count only after a reread.
     pub(super) fn load(&self, record: &StagedRecord, is_ours: bool) -> Result<(), StoreError> {
         let directory = self.directory.lock();
-        let is_usable = is_ours && self.last_reread() != UNIX_EPOCH;
-        let mut state = self.state.lock();
-        (state.is_foreign, state.is_record_stale) = (!is_ours, !is_usable);
+        let modified = self
+            .staged_record()
+            .metadata()
+            .and_then(|meta| meta.modified())
+            .ok();
+        let reread_at = modified.filter(|at| is_ours && *at != UNIX_EPOCH);
+        let (is_usable, mut state) = (reread_at.is_some(), self.state.lock());
+        state.is_foreign = !is_ours;
+        state.record = RecordState {
+            is_stale: !is_usable,
+            is_void: !is_usable,
+            failed_at: None,
+            reread_at,
+        };
         drop(state);
         for (index, (entry, recorded)) in self.manifest.files.iter().zip(&record.files).enumerate() {
             let (found, blocks) = (self.stamp(index)?, self.blocks.of_file(index));
@@ -103,7 +137,7 @@ impl Artifact {
                 self.adopt_version(&directory, index, found);
                 self.checker
                     .push(blocks.filter(|_| found.is_some() && self.is_published()));
-                self.state.lock().is_record_stale = true;
+                self.state.lock().record.is_stale = true;
                 self.absolve(&directory, index);
             }
         }
@@ -170,8 +204,8 @@ impl Artifact {
         if let Some(version) = state.files[index].at(Place::Final).clone() {
             blocks.for_each(|block| self.set_verified(&mut state, &version, block, false));
         }
-        state.is_record_stale = true;
-        let (is_foreign, is_recorded) = (state.is_foreign, state.recorded_unknown.contains(&index));
+        state.record.is_stale = true;
+        let is_foreign = state.is_foreign;
         drop(state);
         if is_newly_wrong && is_foreign {
             return self.disown(&reason);
@@ -180,9 +214,8 @@ impl Artifact {
             self.plumbing.damaged_files.fetch_add(1, Ordering::Relaxed);
             tracing::error!(model = %self.model, reason, "a published model is damaged");
         }
-        // The next start sees a wrong size or a missing file by itself.
-        if is_rot && !is_recorded {
-            self.remember(directory);
+        if is_rot {
+            self.void_record(directory);
         }
         self.bump();
         if is_new || is_newly_wrong {
@@ -211,7 +244,7 @@ impl Artifact {
             state.damage = None;
             self.plumbing.bump();
         }
-        state.is_record_stale = true;
+        state.record.is_stale = true;
     }
 
     /// Another directory was at the final path, and it is not the model. It is neither repaired nor deleted.
@@ -234,58 +267,73 @@ impl Artifact {
     /// Records what the reads have found, once none is left.
     pub(super) fn conclude_check(&self, directory: &Directory<'_>) {
         if let Some(requested) = self.checker.take_finished_full() {
-            self.note_reread(directory, requested);
+            self.note_reread(directory, Some(requested));
         }
         if self.checker.is_idle() && self.is_published() {
             let mut state = self.state.lock();
             state.is_foreign &= state.damage.is_some();
-            if state.is_record_stale {
-                drop(state);
+            let RecordState {
+                is_stale,
+                is_void,
+                failed_at,
+                ..
+            } = state.record;
+            drop(state);
+            if is_stale && failed_at.is_none_or(|at| at.elapsed() > RECORD_RETRY) {
                 self.remember(directory);
+            } else if is_void && !is_stale {
+                self.state.lock().record.is_void = false;
+                self.note_reread(directory, None);
             }
         }
     }
 
-    /// When every byte was last read: the record's modification time, as far as the store is writable.
+    /// When every byte was last read. The record keeps that as its modification time.
     pub(crate) fn last_reread(&self) -> SystemTime {
-        let in_memory = self.state.lock().reread_at;
-        let recorded = || self.staged_record().metadata().ok()?.modified().ok();
-        in_memory.or_else(recorded).unwrap_or(UNIX_EPOCH)
+        let state = self.state.lock();
+        state.reread_at.or(state.record.reread_at).unwrap_or(UNIX_EPOCH)
     }
 
     /// The scrub has read every byte since `began`. Blocking.
     pub(crate) fn scrubbed(&self, began: SystemTime) {
-        self.note_reread(&self.directory.lock(), began);
+        self.note_reread(&self.directory.lock(), Some(began));
     }
 
-    fn note_reread(&self, _directory: &Directory<'_>, began: SystemTime) {
+    fn note_reread(&self, _directory: &Directory<'_>, began: Option<SystemTime>) {
         let mut state = self.state.lock();
-        state.reread_at = Some(began);
-        // A stale record may have been zeroed, and gets the time when it is written.
-        if !state.is_record_stale && matches!(state.phase, Phase::Staged) {
+        state.reread_at = began.or(state.reread_at);
+        if !state.record.is_void && matches!(state.phase, Phase::Staged) {
             drop(state);
-            let _ = File::open(self.staged_record()).and_then(|record| record.set_modified(began));
+            let _ =
+                File::open(self.staged_record()).and_then(|record| record.set_modified(self.last_reread()));
         }
     }
 
-    /// Writes the record if it can. A read-only store keeps its findings in memory.
+    /// Best effort: a read-only store keeps its findings in memory.
+    pub(super) fn void_record(&self, _directory: &Directory<'_>) {
+        let was_void = std::mem::replace(&mut self.state.lock().record.is_void, true);
+        if !was_void && self.is_published() && !broken("damage::forget") {
+            let zero = |record: File| record.set_modified(UNIX_EPOCH).and_then(|()| record.sync_all());
+            let _ = File::open(self.staged_record()).and_then(zero);
+        }
+    }
+
+    /// Writes the record if it can.
     pub(super) fn remember(&self, directory: &Directory<'_>) {
         if broken("damage::forget") || self.state.lock().is_foreign {
             return;
         }
-        let Err(error) = self.save_record(directory) else {
-            return;
-        };
-        if self.closed().is_some() {
-            return;
-        }
-        if !std::mem::replace(&mut self.state.lock().is_record_unwritable, true) {
+        if let Err(error) = self.save_record(directory)
+            && self.closed().is_none()
+            && self
+                .state
+                .lock()
+                .record
+                .failed_at
+                .replace(Instant::now())
+                .is_none()
+        {
             tracing::warn!(model = %self.model, %error, "cannot record the result of a check");
-        }
-        if self.damage().is_some() {
-            let zero = |record: File| record.set_modified(UNIX_EPOCH).and_then(|()| record.sync_all());
-            let _ = File::open(self.staged_record()).and_then(zero);
-            self.state.lock().recorded_unknown = (0..self.manifest.files.len()).collect();
         }
     }
 
@@ -294,6 +342,7 @@ impl Artifact {
         let (Some(seal), true) = (self.published_seal(), self.is_published()) else {
             return self.check_open();
         };
+        let is_checking = !self.checker.is_idle();
         let mut unknown = BTreeSet::from_iter(self.damaged_files());
         // Damage clusters, so the rest of the full read that found some must also be done after a restart.
         let reasons = [Reason::Doubt, Reason::Full];
@@ -311,12 +360,8 @@ impl Artifact {
             version.map_or(UNKNOWN_MTIME, |version| version.stamp().mtime_ns)
         };
         self.write_record(seal, mtime_ns, self.last_reread())?;
-        let mut state = self.state.lock();
-        (
-            state.recorded_unknown,
-            state.is_record_stale,
-            state.is_record_unwritable,
-        ) = (unknown, false, false);
+        let record = &mut self.state.lock().record;
+        (record.is_stale, record.is_void, record.failed_at) = (is_checking, false, None);
         Ok(())
     }
 

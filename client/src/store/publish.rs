@@ -40,6 +40,9 @@ impl Artifact {
         if is_repair && !versions.iter().all(|version| version.is_whole()) {
             return Err(self.not_whole());
         }
+        if let Some(version) = versions.iter().find(|version| version.is_doubted()) {
+            return Err(self.disturbed(&self.file_path(version.index)).into());
+        }
         if !broken("commit::skip_identity") {
             self.check_directory()?;
             versions

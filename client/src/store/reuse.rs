@@ -92,8 +92,10 @@ impl Reuse {
             let Some(&block) = self.blocks.get(self.next.fetch_add(1, Ordering::Relaxed)) else {
                 return false;
             };
-            // The transfer gets a block that fails here.
-            self.artifact.copy_block(block, &mut bytes);
+            // The transfer gets the blocks that are left, and reports what is wrong with the disk.
+            if self.artifact.copy_block(block, &mut bytes).is_err() {
+                self.next.store(self.blocks.len(), Ordering::Relaxed);
+            }
             done += u64::from(self.artifact.block_range(block).len).max(MIN_CLONE_BYTES / 16);
         }
         true
@@ -270,10 +272,14 @@ impl Artifact {
         Some(true)
     }
 
-    fn copy_block(self: &Arc<Self>, block: u32, bytes: &mut Vec<u8>) -> Option<()> {
+    /// Fails only if this copy cannot be written.
+    fn copy_block(self: &Arc<Self>, block: u32, bytes: &mut Vec<u8>) -> Result<(), WriteError> {
         let range = self.block_range(block);
-        let donor = self.state.lock().donors.get(&range.file).cloned()?;
-        let other = donor.artifact.upgrade().filter(|_| !self.has(block))?;
+        let donor = self.state.lock().donors.get(&range.file).cloned();
+        let other = donor.as_ref().and_then(|donor| donor.artifact.upgrade());
+        let Some((donor, other)) = donor.zip(other).filter(|_| !self.has(block)) else {
+            return Ok(());
+        };
         let digest = match donor.digest(self, range) {
             Some(digest) => {
                 bytes.resize(range.len as usize, 0);
@@ -285,9 +291,9 @@ impl Artifact {
         };
         match digest.map(|digest| self.write_block(block, &digest, bytes)) {
             None | Some(Err(WriteError::DigestMismatch { .. })) => donor.suspect(range),
-            Some(_) => {}
+            Some(result) => result?,
         }
-        Some(())
+        Ok(())
     }
 
     /// Reads a range of a published file that is not one of its blocks, and verifies the blocks that it overlaps.

@@ -11,7 +11,7 @@ use std::{
     fs::{File, Metadata},
     io,
     ops::Range,
-    os::unix::fs::MetadataExt,
+    os::unix::fs::{FileExt, MetadataExt},
     sync::{Arc, OnceLock, atomic::AtomicU32},
 };
 
@@ -68,6 +68,8 @@ pub(super) struct Version {
     verified: Mutex<Bits>,
     /// Held across one `fstat`, so never taken under the state lock.
     watch: Mutex<Watch>,
+    /// Taken before `watch`.
+    writing: Mutex<()>,
     descriptors: Arc<Descriptors>,
 }
 
@@ -104,6 +106,7 @@ impl Version {
                 writers: 0,
                 is_doubted: false,
             }),
+            writing: Mutex::default(),
             descriptors: descriptors.clone(),
         })
     }
@@ -138,6 +141,12 @@ impl Version {
 
     pub(super) fn set_doubted(&self, is_doubted: bool) {
         self.watch.lock().is_doubted = is_doubted;
+    }
+
+    /// Local filesystems take one buffered write per file at a time, and let the others spin. Here they sleep instead.
+    pub(super) fn write(&self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let _turn = self.writing.lock();
+        self.change(file, || file.write_all_at(bytes, offset))
     }
 
     /// Runs one of this node's own changes. A change by anyone else since the last one makes the version doubted.
@@ -175,7 +184,6 @@ impl Drop for Version {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::FileExt;
 
     #[test]
     fn only_changes_by_others_raise_doubt() {

@@ -14,7 +14,7 @@ use super::{
 };
 use mooncake_proto::{digest::Digest, manifest::BlockRange};
 use parking_lot::MutexGuard;
-use std::{fs, io, os::unix::fs::FileExt, sync::Arc};
+use std::{fs, io, sync::Arc};
 
 impl Artifact {
     /// Takes a block from a peer or a source: hashes the bytes, compares, writes, and only then shows it.
@@ -88,7 +88,7 @@ impl Artifact {
             if is_adopted {
                 self.compare_adopted(&file, range, bytes)?;
             } else {
-                version.change(&file, || file.write_all_at(bytes, range.offset))?;
+                version.write(&file, bytes, range.offset)?;
                 self.write_back_tail(&file, range);
             }
             Ok(version)
@@ -101,8 +101,12 @@ impl Artifact {
             _ => None,
         };
         let (Ok(version), None) = (&written, &closed) else {
+            let was_restored = closed.is_none() && state.has(block);
             drop(state);
             self.plumbing.release(len);
+            if was_restored {
+                return Ok(());
+            }
             return Err(match (written, closed) {
                 (Err(source), None) => {
                     let path = self.file_path(range.file);
@@ -226,11 +230,8 @@ impl Artifact {
             .stamp(index)
             .is_ok_and(|stamp| stamp.is_some_and(|stamp| stamp.links == 1));
         let lacks_space = self
-            .state
-            .lock()
-            .damage
-            .as_ref()
-            .is_some_and(|damage| damage.repairs_in_place);
+            .repairs_in_place(index)
+            .ok_or_else(|| io::Error::other("it is intact again"))?;
         let create = || {
             let path = data.join(&entry.path);
             fs::create_dir_all(path.parent().expect("it is below the data directory"))?;

@@ -14,6 +14,36 @@ const SEED: &str = "127.0.0.1:25001";
 const FOLLOWER: &str = "127.0.0.1:25002";
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_terabyte_in_two_hundred_shards_is_completed() -> Result<()> {
+    const SHARD_BYTES: u64 = 5_000_000_000;
+    let cluster = TestCluster::start(1).await?;
+    let rpc = &cluster.masters[0].rpc;
+    let _seed = FakeNode::start(rpc, SEED, Manner::Works).await?;
+    let _target = FakeNode::start(rpc, FOLLOWER, Manner::Works).await?;
+    let mut body = example("large", "large");
+    let shard = |index: u32| {
+        json!({
+            "path": format!("{index}.safetensors"),
+            "size_bytes": SHARD_BYTES,
+            "checksum": format!("sha256:{index:064x}"),
+            "download_url": format!("file:///large/{index}.safetensors"),
+            "chunk_layout": {
+                "chunk_size_bytes": 4 << 20,
+                "chunk_count": SHARD_BYTES.div_ceil(4 << 20),
+                "object_prefix": format!("large/{index}"),
+            },
+        })
+    };
+    body["manifest"]["files"] = (0..200).map(shard).collect();
+    body["manifest"]["total_size_bytes"] = json!(200 * SHARD_BYTES);
+    let created = cluster.post(0, JOBS, &body).await?;
+    assert_eq!(created.status, 201, "{}", created.text);
+    let done = cluster.job_status(0, "large", "completed").await?;
+    assert_eq!(done.body["placements"][1]["staged_bytes"], 200 * SHARD_BYTES);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_rfcs_example_is_completed() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let rpc = &cluster.masters[0].rpc;

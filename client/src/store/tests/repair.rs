@@ -49,3 +49,29 @@ fn a_reader_during_an_abandoned_repair_does_not_spoil_the_next() {
         check_folder(&artifact.publish(&seal).unwrap(), &artifact);
     }
 }
+
+#[test]
+fn a_restart_does_not_forget_a_reread_that_is_pending() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = || {
+        Store::start(
+            StoreConfig::new(dir.path()),
+            Default::default(),
+            Default::default(),
+            0,
+        )
+        .unwrap()
+    };
+    let store = start();
+    let artifact = publish(&store, &usual());
+    let (path, new) = (artifact.file_path(0), dir.path().join("new"));
+    fs::write(&new, vec![0; 700_000]).unwrap();
+    File::open(&new)
+        .unwrap()
+        .set_modified(path.metadata().unwrap().modified().unwrap())
+        .unwrap();
+    fs::rename(new, path).unwrap();
+    artifact.check_file(0).unwrap();
+    drop((store, artifact));
+    assert!(!start().recheck(&usual().model).unwrap());
+}

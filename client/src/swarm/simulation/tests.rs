@@ -43,6 +43,12 @@ fn as_fast_as_the_links_and_flat_in_the_number_of_nodes() {
 }
 
 #[test]
+fn a_terabyte_is_as_fast_as_the_links() {
+    let r = run(&Scenario::uniform(2, 200 * 1193, 4 << 20, 12.5e9));
+    assert!(r.ratio() <= 1.05 && r.seed_copies <= 1.02, "{r:?}");
+}
+
+#[test]
 fn a_seed_that_still_acquires_is_overlapped() {
     let mut s = shaped(8);
     s.source_bytes_per_s = Some(LINK / 2.0);

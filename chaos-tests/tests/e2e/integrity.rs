@@ -1,0 +1,281 @@
+//! Damaged, slow and disturbed stores, and what a new version shares with an old one.
+
+use crate::{
+    JOB,
+    bed::eventually,
+    fleet::{Fleet, Version},
+    lifecycle::{fetched_bytes, flip},
+};
+use anyhow::{Context, Result};
+use mooncake_chaos::{ClusterOptions, Model, cluster::loopback, disk::Disk, testbed::command};
+use std::{
+    fs::{self, File},
+    os::unix::fs::{FileExt, PermissionsExt},
+    path::{Path, PathBuf},
+};
+
+const MIB: u64 = 1 << 20;
+const WEIGHTS: &str = "weights.bin";
+
+/// Reads of model files fail while `FAULTS/stale` exists. Those of the disk itself hang while `FAULTS/hang` does.
+const FAULTY_READS: &str = r#"
+#define _GNU_SOURCE
+#include <errno.h>
+#include <fcntl.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+ssize_t pread64(int fd, void *to, size_t size, off_t at) {
+    if (!access(FAULTS "/stale", F_OK)) return errno = ESTALE, -1;
+    while (fcntl(fd, F_GETFL) & O_DIRECT && !access(FAULTS "/hang", F_OK)) usleep(10000);
+    return syscall(SYS_pread64, fd, to, size, at);
+}
+"#;
+
+/// Restarts node 0 with [`FAULTY_READS`], and returns its `FAULTS`.
+async fn with_faulty_reads(fleet: &mut Fleet, flags: &str) -> Result<PathBuf> {
+    let dir = fleet.cluster.dir().to_owned();
+    let (library, define) = (
+        format!("{}/faults.so", dir.display()),
+        format!("-DFAULTS={dir:?}"),
+    );
+    command(
+        "cc",
+        &["-shared", "-fPIC", &define, "-o", &library, "-xc", "-"],
+        FAULTY_READS,
+    )?;
+    fleet.stop(0).await?;
+    fleet.cluster.clients[0].preload(&library);
+    fleet.join(0, flags).await.map(|()| dir)
+}
+
+/// A fleet whose two nodes have their stores below these directories, if given.
+async fn start(roots: [Option<&Path>; 2]) -> Result<Fleet> {
+    let mut fleet = Fleet::prepare(ClusterOptions {
+        masters: 1,
+        clients: 2,
+        client_roots: roots.map(|root| root.map(Path::to_owned)).into(),
+        ..ClusterOptions::calm()
+    })
+    .await?;
+    fleet.start_masters().await?;
+    fleet.join(0, "").await?;
+    fleet.join(1, "").await.map(|()| fleet)
+}
+
+async fn distribute(fleet: &Fleet, name: &str, files: &[(&str, u64)]) -> Result<Version> {
+    let version = Version::create(&fleet.sources, name, files)?;
+    fleet
+        .ok(&format!("distribute {version} --all --watch"))
+        .await
+        .map(|_| version)
+}
+
+async fn download(fleet: &Fleet, url: &str) -> Result<Vec<u8>> {
+    Ok(fleet
+        .cluster
+        .http
+        .get(url)
+        .send()
+        .await?
+        .error_for_status()?
+        .bytes()
+        .await?
+        .into())
+}
+
+async fn metric(fleet: &Fleet, node: usize, name: &str) -> Result<u64> {
+    fleet
+        .cluster
+        .client_metric(node, &format!("mooncake_client_{name}"))
+        .await
+}
+
+/// Changes the byte on the disk where `file` has `offset`, behind the filesystem's back.
+fn rot_sector(image: &Path, file: &Path, offset: usize) -> Result<()> {
+    let sector = &fs::read(file)?[offset..][..512];
+    let image_file = File::options().read(true).write(true).open(image)?;
+    let found = fs::read(image)?.chunks(512).position(|other| other == sector);
+    Ok(image_file.write_all_at(&[!sector[0]], 512 * found.context("not on the disk")? as u64)?)
+}
+
+#[tokio::test]
+async fn both_ports_cut_a_rotten_file_short_and_have_it_repaired() -> Result<()> {
+    let (mut fleet, hub) = (Fleet::start(&["", ""]).await?, loopback());
+    let version = Version::create(&fleet.sources, "m@r1", &[(WEIGHTS, 3 * MIB)])?;
+    let (base, nodes) = (
+        format!("file://{}", version.folder.display()),
+        &fleet.cluster.nodes,
+    );
+    let request =
+        Model::existing(&version.folder, "m").request("job", &base, &nodes[0], &[&nodes[0], &nodes[1]])?;
+    fleet.cluster.complete(&request, JOB).await?;
+    let (path, truth) = (
+        fleet.copy(0, &version).join(WEIGHTS),
+        fs::read(version.folder.join(WEIGHTS))?,
+    );
+    let object = format!(
+        "{}/api/v1/object?model_id=m&revision=r1&format=bin&provider=test&key=m/r1/0/chunk-000",
+        fleet.cluster.client_endpoints[0]
+    );
+    let file = format!("http://{hub}/m/resolve/r1/{WEIGHTS}");
+    for url in [&object, &file] {
+        fleet.stop(0).await?;
+        flip(&path, 2 * MIB)?;
+        fleet.join(0, &format!("--hub-address={hub}")).await?;
+        assert!(download(&fleet, url).await.is_err(), "{url}");
+        fleet.wait_copy(0, &version).await?;
+        eventually("it is served", async || {
+            Ok(download(&fleet, url).await.ok().filter(|bytes| *bytes == truth))
+        })
+        .await?;
+    }
+    // After a good read, and while a response is under way.
+    let response = fleet.cluster.http.get(&file).send().await?;
+    flip(&path, 3 * MIB - 1)?;
+    assert!(response.bytes().await.map_or(true, |bytes| bytes == truth));
+    assert!(download(&fleet, &file).await.map_or(true, |bytes| bytes == truth));
+    fleet.wait_copy(0, &version).await
+}
+
+#[tokio::test]
+async fn one_verification_repairs_many_rotten_shards() -> Result<()> {
+    let mut fleet = Fleet::start(&["", ""]).await?;
+    let names = Vec::from_iter((0..20).map(|shard| format!("{shard}.bin")));
+    let version = distribute(
+        &fleet,
+        "m@1",
+        &Vec::from_iter(names.iter().map(|name| (&**name, MIB))),
+    )
+    .await?;
+    fleet.stop(0).await?;
+    for name in names.iter().step_by(3) {
+        flip(&fleet.copy(0, &version).join(name), MIB / 2)?;
+    }
+    fleet.join(0, "").await?;
+    fleet.ok("models verify m@1 --watch").await?;
+    assert!(fleet.has(0, &version));
+    assert_eq!(metric(&fleet, 0, "damaged_files_total").await?, 7);
+    Ok(())
+}
+
+#[tokio::test]
+async fn rot_under_the_page_cache_is_found_and_remembered_on_a_full_disk() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let disk = Disk::create(dir.path(), "disk", 32 * MIB)?;
+    let mut fleet = start([Some(disk.path()), None]).await?;
+    let version = distribute(&fleet, "m@1", &[(WEIGHTS, 3 * MIB)]).await?;
+    fleet.stop(1).await?;
+    version.remove_source()?;
+    rot_sector(
+        &dir.path().join("disk.image"),
+        &fleet.copy(0, &version).join(WEIGHTS),
+        1 << 20,
+    )?;
+    assert!(fleet.has(0, &version), "memory still has the true bytes");
+    let filler = disk.fill(0)?;
+    fleet
+        .ok(&format!("models verify m@1 --on={}", fleet.cluster.nodes[0]))
+        .await?;
+    eventually("the rot is found", async || {
+        Ok((metric(&fleet, 0, "damaged_files_total").await? == 1).then_some(()))
+    })
+    .await?;
+
+    fleet.stop(0).await?;
+    fs::remove_file(filler)?;
+    disk.power_cycle()?;
+    fleet.join(0, "").await?;
+    assert_eq!(metric(&fleet, 0, "artifacts{state=\"staged\"}").await?, 0);
+    fleet.join(1, "").await?;
+    fleet.wait_copy(0, &version).await
+}
+
+#[tokio::test]
+async fn an_unreadable_only_copy_counts_as_damaged() -> Result<()> {
+    let mut fleet = Fleet::start(&["", ""]).await?;
+    // Only small files are sent with `pread`.
+    let version = Version::create(&fleet.sources, "m@1", &[("config.json", 9), (WEIGHTS, MIB)])?;
+    fleet
+        .ok(&format!("distribute {version} --to=n0:1 --seed=n0:1 --watch"))
+        .await?;
+    fs::write(with_faulty_reads(&mut fleet, "").await?.join("stale"), "")?;
+    let node = &fleet.cluster.nodes[1];
+    fleet
+        .ok(&format!("distribute {version} --to={node} --seed={node}"))
+        .await?;
+    eventually("the damage is found", async || {
+        Ok((metric(&fleet, 0, "damaged_files_total").await? > 0).then_some(()))
+    })
+    .await?;
+    fleet.wait_copy(1, &version).await
+}
+
+#[tokio::test]
+async fn a_slow_reread_delays_neither_other_models_nor_the_hub_port_nor_a_size_check() -> Result<()> {
+    let (mut fleet, hub) = (Fleet::start(&[""]).await?, loopback());
+    let version = distribute(&fleet, "m@1", &[(WEIGHTS, MIB), ("other.bin", MIB)]).await?;
+    let faults = with_faulty_reads(
+        &mut fleet,
+        &format!("--hub-address={hub} --scrub-rate=1KiB --scrub-interval=1s"),
+    )
+    .await?;
+    let path = fleet.copy(0, &version).join(WEIGHTS);
+    fs::write(faults.join("hang"), "")?;
+    fs::set_permissions(&path, PermissionsExt::from_mode(0o440))?;
+    assert!(download(&fleet, &format!("http://{hub}/m/resolve/1/{WEIGHTS}")).await? == fs::read(&path)?);
+    fleet.stage("other@1", &[0]).await?;
+    fleet.ok("models delete other@1 --all --yes").await?;
+
+    File::create(fleet.copy(0, &version).join("other.bin"))?;
+    eventually("the size is noticed", async || {
+        Ok((metric(&fleet, 0, "damaged_files_total").await? == 1).then_some(()))
+    })
+    .await?;
+    fs::remove_file(faults.join("hang"))?;
+    fleet.wait_copy(0, &version).await
+}
+
+#[tokio::test]
+async fn unchanged_files_are_cloned_and_rot_in_a_shared_extent_is_repaired_in_every_version() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let disk = Disk::create_with_clones(dir.path(), "disk", 320 * MIB)?;
+    let mut fleet = start([Some(disk.path()), None]).await?;
+    let mut versions = vec![distribute(&fleet, "m@1", &[(WEIGHTS, 32 * MIB), ("config.json", 9)]).await?];
+    let free_bytes =
+        || anyhow::Ok(rustix::fs::statvfs(disk.path()).map(|stat| stat.f_bfree * stat.f_frsize)?);
+    let before = free_bytes()?;
+    // After the restart, the origin is no longer trusted without a reread.
+    for revision in [2, 3] {
+        let folder = fleet.sources.join(format!("m-{revision}"));
+        fs::create_dir(&folder)?;
+        fs::hard_link(versions[0].folder.join(WEIGHTS), folder.join(WEIGHTS))?;
+        let fetched = fetched_bytes(&fleet.cluster, 0).await? + fetched_bytes(&fleet.cluster, 1).await?;
+        versions.push(distribute(&fleet, &format!("m@{revision}"), &[("config.json", 9)]).await?);
+        assert!(
+            fetched_bytes(&fleet.cluster, 0).await? + fetched_bytes(&fleet.cluster, 1).await? - fetched < MIB
+        );
+        fleet.stop(0).await?;
+        fleet.join(0, "").await?;
+    }
+    assert!(before - free_bytes()? < 4 * MIB);
+
+    fleet.stop(0).await?;
+    rot_sector(
+        &dir.path().join("disk.image"),
+        &fleet.copy(0, &versions[0]).join(WEIGHTS),
+        1 << 20,
+    )?;
+    disk.power_cycle()?;
+    assert!(!versions.iter().any(|version| fleet.has(0, version)));
+    fleet.join(0, "").await?;
+    // A clone of rot is not published, and shows that its origin is damaged.
+    let folder = fleet.sources.join("m-4");
+    fs::create_dir(&folder)?;
+    fs::hard_link(versions[0].folder.join(WEIGHTS), folder.join(WEIGHTS))?;
+    let newest = distribute(&fleet, "m@4", &[("config.json", 9)]).await?;
+    assert!(fleet.has(0, &newest));
+    for version in &versions {
+        fleet.wait_copy(0, version).await?;
+    }
+    Ok(())
+}
