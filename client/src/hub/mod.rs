@@ -36,6 +36,8 @@ use tokio::{sync::Semaphore, time::timeout};
 pub(crate) const BLOCKING_CALLS: usize = 16;
 /// How long a request waits for the repair of a damaged copy.
 const REPAIR_WAIT: Duration = Duration::from_secs(30);
+/// How long a request waits for the reread of a changed file, which spares its client a response that ends early.
+const REREAD_WAIT: Duration = Duration::from_secs(3);
 /// How long a request waits for a commit's listing if it can do without.
 const OPTIONAL_WAIT: Duration = Duration::from_secs(5);
 /// Pulls for one request. A pull that it joined may bring other files, and eviction may take them again.
@@ -419,10 +421,24 @@ impl Hub {
         request: &Request<Bytes>,
     ) -> Result<Option<Reply>, Reply> {
         let (hub, path, headers) = (self.clone(), path.to_owned(), request.headers().clone());
-        let reply = self.blocking(move || {
+        let look = self.blocking(move || {
             let part = hub.parts(&[entry]).pop()?;
-            part.artifact.seal_if_whole()?;
-            file::reply(&part, part.find(&path)?, &headers)
+            let index = part.find(&path)?;
+            // Opening the file reports an error.
+            let reread = part.artifact.check_file(index).unwrap_or_default();
+            Some((part, index, reread))
+        });
+        let Some((part, index, reread)) = look.await.map_err(Reply::unavailable)? else {
+            return Ok(None);
+        };
+        if let Some(ticket) = reread {
+            let checked = part.artifact.checked(ticket, |_| !part.artifact.has_wrong_file());
+            let _ = tokio::time::timeout(REREAD_WAIT, checked).await;
+        }
+        let reply = self.blocking(move || {
+            part.artifact
+                .seal_if_whole()
+                .and_then(|_| file::reply(&part, index, &headers))
         });
         reply.await.map_err(Reply::unavailable)
     }

@@ -219,11 +219,13 @@ impl Artifact {
         result
     }
 
-    /// Looks at one published file, and starts its reread if it has changed. Blocks only for metadata.
-    pub(crate) fn check_file(self: &Arc<Self>, index: usize) -> Result<(), StoreError> {
+    /// Looks at one published file, and starts its reread if it has changed. Returns a ticket while one is under way.
+    /// Blocks only for metadata.
+    pub(crate) fn check_file(self: &Arc<Self>, index: usize) -> Result<Option<Ticket>, StoreError> {
         self.look(index)?;
         self.plumbing.checkers.wake(self);
-        Ok(())
+        let is_pending = self.checker.covers(Reason::Doubt, self.blocks.of_file(index));
+        Ok(is_pending.then(|| self.checker.ticket(Reason::Doubt)))
     }
 
     /// Compares what is at a file's final path with the version that was there.
