@@ -1,7 +1,8 @@
 //! Decides whether a transfer's link is faster than the codec. It is pure: the caller brings the clock.
 //!
 //! A transfer's rate does not tell, because its source, disk or cores may limit it. So this also looks at how long
-//! each block takes from its first byte to its last.
+//! each block takes from its first byte to its last. Small deltas arrive in one burst on any link, so a large transfer
+//! of them asks for a few whole blocks once.
 
 use super::are_small_deltas;
 
@@ -19,6 +20,8 @@ const FAST_SHARE_AT_LOW_RATE: f64 = 0.8;
 const MIN_TIMED_BYTES: u64 = 32 << 10;
 /// Several times what a traffic shaper lets through at once.
 const MIN_SAMPLE_BYTES: u64 = 2 << 20;
+/// Up to this size, small deltas are kept on any link: the sample would be a large part of the transfer.
+const MAX_UNPROBED_BYTES: u64 = 256 * MIN_SAMPLE_BYTES;
 const HALF_LIFE_US: u64 = 500_000;
 
 #[derive(Debug)]
@@ -29,20 +32,26 @@ pub(in crate::swarm) struct LinkSpeed {
     /// Of these, in blocks that arrived faster than the codec works.
     fast_bytes: u64,
     is_fast: bool,
+    /// What is still to be requested whole although deltas are small. `None` in a small transfer.
+    probe_bytes: Option<u64>,
 }
 
 impl LinkSpeed {
-    pub(in crate::swarm) fn new(cores: usize) -> Self {
+    pub(in crate::swarm) fn new(cores: usize, model_bytes: u64) -> Self {
         Self {
             codec_rate: RATE_PER_CORE * cores.min(MAX_CORES) as f64,
             since_us: None,
             bytes: 0,
             fast_bytes: 0,
             is_fast: false,
+            probe_bytes: (model_bytes > MAX_UNPROBED_BYTES).then_some(MIN_SAMPLE_BYTES),
         }
     }
 
-    pub(in crate::swarm) fn arrived(&mut self, wire_bytes: u64, took_us: u64, now_us: u64) {
+    pub(in crate::swarm) fn arrived(&mut self, wire_bytes: u64, block_bytes: u64, took_us: u64, now_us: u64) {
+        if are_small_deltas(Some(wire_bytes as f64 / block_bytes as f64)) {
+            return;
+        }
         let span_us = now_us - *self.since_us.get_or_insert(now_us.saturating_sub(took_us));
         self.bytes += wire_bytes;
         if wire_bytes >= MIN_TIMED_BYTES && wire_bytes as f64 > self.codec_rate * took_us as f64 {
@@ -62,10 +71,17 @@ impl LinkSpeed {
         }
     }
 
-    /// Whether to do without compression. `delta_share` is what recent deltas took of their blocks' length, if the
-    /// next block can be one. Small deltas pay on any link, and can arrive in one burst on a slow one.
-    pub(in crate::swarm) fn prefers_raw(&self, delta_share: Option<f64>) -> bool {
-        self.is_fast && !are_small_deltas(delta_share)
+    /// Whether to request the next block without compression. `delta_share` is what recent deltas took of their blocks'
+    /// length, if this block can be one.
+    pub(in crate::swarm) fn prefers_raw(&mut self, delta_share: Option<f64>, block_bytes: u64) -> bool {
+        if !are_small_deltas(delta_share) {
+            return self.is_fast;
+        }
+        self.probe_bytes.as_mut().is_some_and(|left| {
+            let is_probe = *left > 0;
+            *left = left.saturating_sub(block_bytes);
+            is_probe || self.is_fast
+        })
     }
 }
 
@@ -76,7 +92,7 @@ mod tests {
     #[test]
     fn only_a_link_that_outruns_the_codec_is_fast() {
         const BLOCK: u64 = 256 << 10;
-        let (mut speed, mut now_us) = (LinkSpeed::new(2), 0);
+        let (mut speed, mut now_us) = (LinkSpeed::new(2, 0), 0);
         // Of every ten blocks, this many arrive in one burst. The rate is in bytes per microsecond. Each case follows
         // the one before.
         for (case, bytes, bursts, rate, is_fast) in [
@@ -91,19 +107,34 @@ mod tests {
             for block in 0..5_000_000 * rate / bytes {
                 now_us += bytes / rate;
                 let block_rate = if block % 10 < bursts { 3000 } else { rate.min(125) };
-                speed.arrived(bytes, bytes / block_rate, now_us);
+                speed.arrived(bytes, bytes, bytes / block_rate, now_us);
             }
-            assert_eq!(speed.prefers_raw(None), is_fast, "{case}");
+            assert_eq!(speed.prefers_raw(None, BLOCK), is_fast, "{case}");
         }
     }
 
     #[test]
-    fn small_deltas_are_kept_however_fast_they_arrive() {
-        let mut speed = LinkSpeed::new(2);
-        for block in 1..100 {
-            speed.arrived(48 << 10, 10, block * 5000);
+    fn small_deltas_give_way_only_in_a_large_transfer_whose_probe_was_fast() {
+        const BLOCK: u64 = 1 << 20;
+        // The rate is in bytes per microsecond.
+        for (model_bytes, rate, raw_blocks) in [(1 << 30, 3000, 100), (1 << 30, 125, 2), (256 << 20, 3000, 0)]
+        {
+            let mut speed = LinkSpeed::new(2, model_bytes);
+            let is_raw = |block: &u64| {
+                let is_raw = speed.prefers_raw(Some(0.04), BLOCK);
+                let (wire_bytes, took_us) = if is_raw {
+                    (BLOCK, BLOCK / rate)
+                } else {
+                    (48 << 10, 10)
+                };
+                speed.arrived(wire_bytes, BLOCK, took_us, block * 10_000);
+                is_raw
+            };
+            assert_eq!(
+                (1..=100).filter(is_raw).count(),
+                raw_blocks,
+                "{model_bytes} at {rate}"
+            );
         }
-        let prefers_raw = [Some(0.012), Some(0.52), None].map(|share| speed.prefers_raw(share));
-        assert_eq!(prefers_raw, [false, true, true]);
     }
 }

@@ -89,7 +89,7 @@ impl Decoding {
             bases,
             savings,
             encoder: swarm.coding.encoder(artifact),
-            link_speed: LinkSpeed::new(crate::budget::cores()),
+            link_speed: LinkSpeed::new(crate::budget::cores(), artifact.manifest().total_size_bytes),
             delta_share: None,
             retries: HashMap::new(),
         }
@@ -144,7 +144,7 @@ impl Fetch {
     }
 
     /// What to accept from the peer for this block, and against which base.
-    pub(super) fn encoding(&self, peer: PeerIndex, block: u32) -> (pb::Encoding, Option<Arc<Base>>) {
+    pub(super) fn encoding(&mut self, peer: PeerIndex, block: u32) -> (pb::Encoding, Option<Arc<Base>>) {
         let (session, mode) = (&self.sessions[&peer], self.swarm.coding.mode);
         let form = self
             .decoding
@@ -160,10 +160,10 @@ impl Fetch {
             return (pb::Encoding::Raw, None);
         }
         let base = session.coding.usable_base().filter(|_| form == Form::Delta);
-        let delta_share = base.and(self.decoding.delta_share);
+        let (delta_share, len) = (base.and(self.decoding.delta_share), self.block_len(block));
         let is_wanted = mode == Compression::On
             || self.swarm.config.download.is_limited()
-            || !self.decoding.link_speed.prefers_raw(delta_share);
+            || !self.decoding.link_speed.prefers_raw(delta_share, len.into());
         (
             if is_wanted {
                 pb::Encoding::Wanted
@@ -198,7 +198,9 @@ impl Fetch {
             }
         }
         let took_us = bytes.arrival_time().as_micros() as u64;
-        self.decoding.link_speed.arrived(wire_bytes, took_us, now_us);
+        self.decoding
+            .link_speed
+            .arrived(wire_bytes, wire_bytes + saved_bytes, took_us, now_us);
     }
 
     /// Decodes, verifies and writes an encoded block on a blocking thread.
