@@ -5,7 +5,7 @@ use crate::atomic_file;
 use mooncake_proto::digest::Digest;
 use std::{
     env,
-    fs::{self, Metadata},
+    fs::{self, File, Metadata},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -49,14 +49,25 @@ impl DigestCache {
         text.strip_prefix(&fingerprint(meta))?.parse().ok()
     }
 
-    /// The file had `meta` from `read_at` until it was hashed. Returns whether an entry was written.
-    pub(crate) fn put(&self, file: &Path, meta: &Metadata, read_at: SystemTime, digest: Digest) -> bool {
+    /// Whether a digest that is computed from `now` on can be stored. Blocking: it syncs the file, because a write to a
+    /// mapped page updates the file's times only if the page is clean.
+    pub(crate) fn admits(file: &File, meta: &Metadata, now: SystemTime) -> bool {
         let changed = UNIX_EPOCH + Duration::new(meta.ctime().max(0) as u64, meta.ctime_nsec() as u32);
-        self.entry(file, meta).is_some_and(|entry| {
-            changed + MIN_AGE <= read_at
-                && fs::create_dir_all(&self.0).is_ok()
-                && atomic_file::write(&entry, &format!("{}{digest}", fingerprint(meta)), Some(0o600)).is_ok()
-        })
+        meta.len() >= MIN_BYTES && changed + MIN_AGE <= now && {
+            // A read-only filesystem refuses this, and has no dirty pages.
+            let _ = file.sync_data();
+            true
+        }
+    }
+
+    /// The file was admitted, and has had `meta` since.
+    pub(crate) fn put(&self, file: &Path, meta: &Metadata, digest: Digest) {
+        if let Some(entry) = self
+            .entry(file, meta)
+            .filter(|_| fs::create_dir_all(&self.0).is_ok())
+        {
+            let _ = atomic_file::write(&entry, &format!("{}{digest}", fingerprint(meta)), Some(0o600));
+        }
     }
 
     pub(crate) fn prune(&self) {
@@ -79,13 +90,14 @@ mod tests {
     fn only_an_unchanged_file_that_had_settled_is_remembered() {
         let dir = tempfile::tempdir().unwrap();
         let (cache, path) = (DigestCache(dir.path().join("cache")), dir.path().join("w.bin"));
-        let (file, digest) = (fs::File::create(&path).unwrap(), Digest::sha256(b"w"));
+        let (file, digest) = (File::create(&path).unwrap(), Digest::sha256(b"w"));
         file.set_len(MIN_BYTES).unwrap();
         let meta = file.metadata().unwrap();
         let modified = meta.modified().unwrap();
-        assert!(!cache.put(&path, &meta, modified + MIN_AGE / 2, digest));
+        assert!(!DigestCache::admits(&file, &meta, modified + MIN_AGE / 2));
+        assert!(DigestCache::admits(&file, &meta, SystemTime::now() + MIN_AGE));
         assert_eq!(cache.get(&path, &meta), None);
-        assert!(cache.put(&path, &meta, SystemTime::now() + MIN_AGE, digest));
+        cache.put(&path, &meta, digest);
         assert_eq!(cache.get(&path, &meta), Some(digest));
 
         // An edit that restores the modification time.

@@ -115,6 +115,7 @@ fn hash(found: &LocalFile, cache: Option<&DigestCache>, progress: &dyn Fn(u64)) 
         progress(found.size_bytes);
         return Ok(digest);
     }
+    let cache = cache.filter(|_| DigestCache::admits(&file, &before, read_at));
     let mut hasher = Algorithm::Sha256.hasher();
     let mut buffer = vec![0; READ_BYTES.min(found.size_bytes as usize + 1)];
     let mut read = 0;
@@ -139,7 +140,7 @@ fn hash(found: &LocalFile, cache: Option<&DigestCache>, progress: &dyn Fn(u64)) 
     }
     let digest = hasher.finish();
     if let Some(cache) = cache.filter(|_| fingerprint(&before) == fingerprint(&after)) {
-        cache.put(&found.real, &before, read_at, digest);
+        cache.put(&found.real, &before, digest);
     }
     Ok(digest)
 }

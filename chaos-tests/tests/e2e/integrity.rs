@@ -279,3 +279,21 @@ async fn unchanged_files_are_cloned_and_rot_in_a_shared_extent_is_repaired_in_ev
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn on_a_full_disk_the_catalog_never_names_a_version_that_the_pin_has_left() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let disk = Disk::create(dir.path(), "disk", 32 * MIB)?;
+    let fleet = start([Some(disk.path()), None]).await?;
+    let old = fleet.pin("create --all", "m@1", &[0]).await?;
+    fleet.pin("update", "m@2", &[0]).await?;
+    disk.fill(0)?;
+    fleet.ok("pin rollback chat").await?;
+    fleet.wait_links(&[0], &old).await?;
+    let wait = format!("wait chat --root={} --deadline=1s", disk.path().display());
+    eventually("the newer version is not given out", async || {
+        let (code, path, _) = fleet.ctl(&wait).await?;
+        Ok((code != 0 || old.is_in(Path::new(path.trim()))).then_some(()))
+    })
+    .await
+}

@@ -17,7 +17,7 @@ use crate::{
 };
 use anyhow::Context;
 use mooncake_proto::{
-    catalog::is_commit,
+    catalog::{MAIN, is_commit},
     names::{Entry, Names, NodeCatalog},
 };
 use std::{
@@ -155,7 +155,10 @@ impl<'a> Repository<'a> {
         earlier.extend(remove_directory_links(&dir));
 
         let (mut blobs, mut pointers) = (BTreeMap::new(), BTreeMap::new());
-        for (commit, versions) in &self.snapshots {
+        // A blob that several commits share is the file of the one that is in use, and checked most often.
+        let mut snapshots = Vec::from_iter(&self.snapshots);
+        snapshots.sort_by_key(|(commit, _)| self.refs.get(MAIN) != Some(commit));
+        for (commit, versions) in snapshots {
             for (entry, artifact) in versions {
                 let Some(seal) = artifact.published_seal() else {
                     continue;

@@ -275,11 +275,14 @@ impl Publisher {
         );
         self.trees.retain(&catalog);
         let json = serde_json::to_vec(&catalog).expect("plain data");
-        errors.extend(
-            links::write(&root.join(catalog::FILE), &json)
-                .context(catalog::FILE)
-                .err(),
-        );
+        // On a full disk no catalog is better than one that names the wrong version.
+        let write = || links::write(&root.join(catalog::FILE), &json);
+        let written = write().or_else(|error| {
+            std::fs::remove_file(root.join(catalog::FILE))
+                .or(Err(error))
+                .and_then(|()| write())
+        });
+        errors.extend(written.context(catalog::FILE).err());
         self.catalog.send_replace(Arc::new(catalog));
 
         let errors: Vec<_> = errors.iter().map(|error| format!("{error:#}")).collect();

@@ -32,6 +32,16 @@ const UNKNOWN_MTIME: i64 = i64::MIN;
 /// How often a record that could not be written is tried again.
 const RECORD_RETRY: Duration = Duration::from_secs(60);
 
+/// Where the directory at a model's final path comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    Published,
+    /// The whole store was copied or restored.
+    Copied,
+    /// Someone put another directory there.
+    Foreign,
+}
+
 /// How the stored record relates to what is known.
 #[derive(Debug, Default)]
 pub(super) struct RecordState {
@@ -108,16 +118,18 @@ impl Artifact {
     }
 
     /// Takes the files as the record describes them. Those that differ from it count only after a reread.
-    pub(super) fn load(&self, record: &StagedRecord, is_ours: bool) -> Result<(), StoreError> {
+    pub(super) fn load(&self, record: &StagedRecord, origin: Origin) -> Result<(), StoreError> {
         let directory = self.directory.lock();
-        let modified = self
-            .staged_record()
-            .metadata()
-            .and_then(|meta| meta.modified())
-            .ok();
-        let reread_at = modified.filter(|at| is_ours && *at != UNIX_EPOCH);
+        let stored = self.staged_record().metadata().ok();
+        let modified = stored.as_ref().and_then(|meta| meta.modified().ok());
+        let reread_at = modified.filter(|at| origin == Origin::Published && *at != UNIX_EPOCH);
+        let is_newer = |stamp: &Stamp| {
+            stored
+                .as_ref()
+                .is_some_and(|meta| stamp.identity.is_younger_than(FolderIdentity::of(meta)))
+        };
         let (is_usable, mut state) = (reread_at.is_some(), self.state.lock());
-        state.is_foreign = !is_ours;
+        state.is_foreign = origin == Origin::Foreign;
         state.record = RecordState {
             is_stale: !is_usable,
             is_void: !is_usable,
@@ -129,7 +141,7 @@ impl Artifact {
             let (found, blocks) = (self.stamp(index)?, self.blocks.of_file(index));
             let is_unchanged =
                 |stamp: &Stamp| (stamp.size_bytes, stamp.mtime_ns) == (entry.size_bytes, recorded.mtime_ns);
-            if let Some(stamp) = found.filter(|stamp| is_usable && is_unchanged(stamp)) {
+            if let Some(stamp) = found.filter(|stamp| is_usable && is_unchanged(stamp) && !is_newer(stamp)) {
                 let version = Version::new(&self.plumbing.descriptors, index, blocks.clone(), stamp, false);
                 blocks.for_each(|block| version.set(block, true));
                 let _none = self.swap_version(&mut self.state.lock(), Place::Final, index, Some(version));

@@ -77,6 +77,11 @@ pub(crate) struct FolderIdentity {
 }
 
 impl FolderIdentity {
+    /// `false` where the filesystem does not know.
+    pub(crate) fn is_younger_than(self, other: Self) -> bool {
+        other.born_ns != 0 && self.born_ns > other.born_ns
+    }
+
     pub(crate) fn of(meta: &std::fs::Metadata) -> Self {
         let born = meta
             .created()

@@ -6,6 +6,7 @@ use super::{
     check_layout,
     crash::step,
     create_dir,
+    damage::Origin,
     durable::{self, ANY_POINTS, Kind, sync_dir},
     error::{RESTORE_OR_EMPTY, StoreError, io_error},
     journal::{Binding, Journal},
@@ -136,7 +137,7 @@ pub(crate) fn artifacts(plumbing: &Arc<Plumbing>) -> Result<BTreeMap<ModelRef, A
             }
             continue;
         }
-        match staged(plumbing, &path) {
+        match staged(plumbing, &path, true) {
             Ok(Some(artifact)) => {
                 found.insert(artifact.model.clone(), Arc::new(artifact));
             }
@@ -224,7 +225,11 @@ fn staging(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Artifact>, St
 }
 
 /// The published model of a record; `None` where it is not (or not any more) published.
-pub(crate) fn staged(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Artifact>, StoreError> {
+pub(crate) fn staged(
+    plumbing: &Arc<Plumbing>,
+    path: &Path,
+    is_start: bool,
+) -> Result<Option<Artifact>, StoreError> {
     let Some((record, manifest)) = StagedRecord::read(path)? else {
         return Ok(None);
     };
@@ -256,7 +261,12 @@ pub(crate) fn staged(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Art
         Err(source) => return Err(unexamined(&final_path)(source)),
     };
     let identity = FolderIdentity::of(&dir.metadata().map_err(unexamined(&final_path))?);
-    let ours = identity == record.folder;
+    let own = FolderIdentity::of(&plumbing.own.metadata().map_err(unexamined(&plumbing.own))?);
+    let origin = match identity == record.folder {
+        true => Origin::Published,
+        false if is_start && own.is_younger_than(record.folder) => Origin::Copied,
+        false => Origin::Foreign,
+    };
     let parts = Parts {
         generation: record.generation,
         manifest_digest: manifest.digest(),
@@ -269,7 +279,7 @@ pub(crate) fn staged(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Art
         dir,
     };
     let artifact = Artifact::staged(plumbing.clone(), parts, &record.digests);
-    artifact.load(&record, ours)?;
+    artifact.load(&record, origin)?;
     if artifact.is_disowned() {
         return Ok(None);
     }

@@ -44,14 +44,12 @@ impl Store {
         Ok(self.delete_files(model, held)?)
     }
 
-    /// `held` identifies the directory if someone removed its record.
+    /// `held` identifies the directory if its record is gone or out of date.
     fn delete_files(&self, model: &ModelRef, held: Option<FolderIdentity>) -> Result<(), StoreError> {
         let (plumbing, key) = (&self.inner.plumbing, naming::key(model));
         let record = plumbing.own.join(STAGED).join(&key);
         let folder = self.root().join(naming::final_path(model));
-        let published = StagedRecord::read(&record)?
-            .map(|(record, _)| record.folder)
-            .or(held);
+        let published = held.or(StagedRecord::read(&record)?.map(|(record, _)| record.folder));
         match fs::symlink_metadata(&folder) {
             Ok(meta) if meta.is_dir() && published == Some(FolderIdentity::of(&meta)) => {
                 make_writable(&folder, &meta).map_err(io_error("remove", &folder))?;
@@ -91,14 +89,16 @@ impl Store {
     }
 }
 
-/// Removes a file or directory tree, if it exists. Never follows a symbolic link, and fails at a mount point.
+/// Removes a file or directory tree, if it exists. Never follows a symbolic link, and fails at a mount point. Leaves only
+/// what is in another user's directories, such as an engine's `__pycache__`.
 pub(super) fn tree(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         Ok(meta) if meta.is_dir() => {}
         _ => return fs::remove_file(path),
     }
-    let mut dirs = vec![path.to_owned()];
+    let (mut dirs, mut entered) = (vec![path.to_owned()], Vec::new());
+    let is_denied = |error: &io::Error| error.kind() == ErrorKind::PermissionDenied;
     while let Some(dir) = dirs.pop() {
         // Unlike a comparison of device numbers, this also detects a bind mount.
         match fs::remove_dir(&dir) {
@@ -110,16 +110,45 @@ pub(super) fn tree(path: &Path) -> io::Result<()> {
                     format!("{dir:?} is a mount point; unmount it"),
                 ));
             }
-            Err(_) => make_writable(&dir, &fs::symlink_metadata(&dir)?)?,
+            Err(error) if is_denied(&error) && dir == path => return Err(error),
+            Err(error) if is_denied(&error) => continue,
+            Err(_) => {}
         }
-        for entry in fs::read_dir(&dir)? {
+        let entries =
+            match make_writable(&dir, &fs::symlink_metadata(&dir)?).and_then(|()| fs::read_dir(&dir)) {
+                Err(error) if is_denied(&error) => continue,
+                other => other?,
+            };
+        for entry in entries {
             let entry = entry?;
             if entry.file_type()?.is_dir() {
                 dirs.push(entry.path());
             }
         }
+        entered.push(dir);
     }
-    fs::remove_dir_all(path)
+    let mut kept = None;
+    for dir in entered.iter().rev() {
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            let remove = if entry.file_type()?.is_dir() {
+                fs::remove_dir
+            } else {
+                fs::remove_file
+            };
+            match remove(entry.path()) {
+                Err(error) if is_denied(&error) || error.kind() == ErrorKind::DirectoryNotEmpty => {
+                    kept.get_or_insert(entry.path());
+                }
+                other => other?,
+            }
+        }
+    }
+    let Some(kept) = kept else {
+        return fs::remove_dir(path);
+    };
+    tracing::warn!(path = ?kept, "cannot delete another user's files; remove them by hand");
+    Ok(())
 }
 
 fn make_writable(dir: &Path, meta: &fs::Metadata) -> io::Result<()> {

@@ -75,3 +75,51 @@ fn a_restart_does_not_forget_a_reread_that_is_pending() {
     drop((store, artifact));
     assert!(!start().recheck(&usual().model).unwrap());
 }
+
+#[test]
+fn a_file_that_was_replaced_while_the_store_was_closed_is_reread() {
+    let dir = tempfile::tempdir().unwrap();
+    let artifact = publish(&open(dir.path()), &usual());
+    let (path, record) = (
+        artifact.file_path(0),
+        artifact.staged_record().metadata().unwrap(),
+    );
+    let (modified, new) = (
+        path.metadata().unwrap().modified().unwrap(),
+        dir.path().join("new"),
+    );
+    drop(artifact);
+    while new
+        .metadata()
+        .map_or(true, |meta| meta.created().unwrap() <= record.created().unwrap())
+    {
+        remove::tree(&new)
+            .and_then(|()| fs::write(&new, vec![0; 700_000]))
+            .unwrap();
+    }
+    File::open(&new).unwrap().set_modified(modified).unwrap();
+    fs::rename(new, path).unwrap();
+    assert!(!open(dir.path()).recheck(&usual().model).unwrap());
+}
+
+#[test]
+fn damage_in_a_copied_store_is_repaired() {
+    let dir = tempfile::tempdir().unwrap();
+    let (old, new) = (dir.path().join("old"), dir.path().join("new"));
+    let artifact = publish(&open(&old), &usual());
+    flip(&artifact.file_path(0), 0);
+    let born = |path: &Path| path.metadata().unwrap().created().unwrap();
+    while !new.exists() || born(&new.join(OWN)) <= born(&artifact.final_path) {
+        remove::tree(&new).unwrap();
+        assert!(
+            std::process::Command::new("cp")
+                .arg("-r")
+                .args([&old, &new])
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+    let artifact = publish(&open(&new), &usual());
+    check_folder(&artifact.final_path, &artifact);
+}
