@@ -32,7 +32,7 @@ pub(super) struct FileRange {
     index: usize,
     /// Not sent yet.
     range: Range<u64>,
-    file: PublishedFile,
+    file: Box<PublishedFile>,
 }
 
 /// `None` if the copy turns out to be damaged. Blocking.
@@ -40,7 +40,7 @@ pub(super) fn reply(part: &Part, index: usize, headers: &HeaderMap) -> Option<Re
     let (artifact, entry) = (part.artifact.clone(), &part.artifact.manifest().files[index]);
     let path = &entry.path;
     let file = match open(&artifact, index) {
-        Ok(file) => file,
+        Ok(file) => Box::new(file),
         Err(_) if artifact.damage().is_some() => return None,
         Err(error) => return Some(Reply::unavailable(format!("cannot serve {path:?}: {error}"))),
     };
