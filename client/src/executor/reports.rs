@@ -122,7 +122,13 @@ impl Entry {
     fn wait(&self) -> Option<pb::Wait> {
         let live = self.live.as_ref().filter(|_| !self.outcome.is_end())?;
         let Some(artifact) = live.artifact.get() else {
-            let starting = || activity::wait(WaitReason::Starting, "preparing the files");
+            let starting = || match live.counters.checked() {
+                0 => activity::wait(WaitReason::Starting, "preparing the files"),
+                _ => activity::wait(
+                    WaitReason::Verifying,
+                    "checking the copy that the node already has",
+                ),
+            };
             return Some(live.before_files.obstacle().unwrap_or_else(starting));
         };
         Some(artifact.activity.wait(Progress {

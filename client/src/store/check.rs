@@ -15,8 +15,9 @@ use super::{
     tree,
     version::{Stamp, Version},
 };
-use mooncake_proto::ids::ModelRef;
+use mooncake_proto::{digest::Hasher, ids::ModelRef, manifest::BlockRange};
 use std::{
+    fs::File,
     io,
     ops::Range,
     sync::{Arc, atomic::Ordering},
@@ -352,11 +353,9 @@ impl Artifact {
         block: u32,
         buffer: &mut Buffer,
     ) -> Result<bool, StoreError> {
-        let (range, mut hasher) = (self.block_range(block), self.algorithm.hasher());
-        let read = self.with_own_file(version, |file| {
+        self.is_intact(version, block, |file, range, hasher| {
             buffer.read_disk(file, range, |piece| hasher.update(piece))
-        })?;
-        Ok(read.is_some() && self.state.lock().digests[block as usize] == hasher.finish())
+        })
     }
 
     fn is_intact_in_cache(
@@ -365,10 +364,19 @@ impl Artifact {
         block: u32,
         buffer: &mut Buffer,
     ) -> Result<bool, StoreError> {
-        let (range, mut hasher) = (self.block_range(block), self.algorithm.hasher());
-        let read = self.with_own_file(version, |file| {
+        self.is_intact(version, block, |file, range, hasher| {
             buffer.read_cached(file, range, |_, piece| hasher.update(piece))
-        })?;
+        })
+    }
+
+    fn is_intact(
+        &self,
+        version: &Version,
+        block: u32,
+        read: impl FnOnce(&File, BlockRange, &mut Hasher) -> io::Result<()>,
+    ) -> Result<bool, StoreError> {
+        let mut hasher = self.algorithm.hasher();
+        let read = self.with_own_file(version, |file| read(file, self.block_range(block), &mut hasher))?;
         Ok(read.is_some() && self.state.lock().digests[block as usize] == hasher.finish())
     }
 }

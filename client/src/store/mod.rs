@@ -32,6 +32,7 @@
 
 mod adopt;
 mod artifact;
+mod begin;
 mod bulk;
 mod check;
 mod checker;
@@ -90,26 +91,19 @@ pub use types::{
     StoreConfig, UNJOURNALED_LIMIT_BYTES,
 };
 
-use adopt::Adoption;
-use artifact::{DATA, JOURNAL, Parts, Phase, RECORD};
+use artifact::{JOURNAL, Phase, RECORD};
 use checker::Reason;
 use error::io_error;
 use fences::Fences;
-use journal::Journal;
 use model_locks::ModelLocks;
-use mooncake_proto::{
-    ids::ModelRef,
-    manifest::{BLOCK_SIZE_RANGE, MAX_BLOCKS, Manifest},
-};
+use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
 use plumbing::Plumbing;
-use records::StagingRecord;
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
-    io,
+    collections::BTreeMap,
+    fs, io,
     path::Path,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     thread::JoinHandle,
     time::{Duration, Instant, SystemTime},
 };
@@ -334,217 +328,6 @@ impl Store {
         self.inner.plumbing.changed.subscribe()
     }
 
-    /// Creates the staging of a model version, or resumes what the disk has of it; one that is staged
-    /// already comes back as it is. Staging of another manifest under the same name is removed. Blocking:
-    /// returns once the space is allocated. What was recorded before a restart is not held before it is hashed
-    /// again: see [`Artifact::rehash`].
-    pub fn begin_unhashed(&self, new: NewArtifact) -> Result<Arc<Artifact>, StoreError> {
-        check(&new).map_err(|why| StoreError::Invalid {
-            model: Box::new(new.model.clone()),
-            why,
-        })?;
-        if !self.inner.artifacts.lock().contains_key(&new.model) {
-            let _model = self.inner.models.lock(&new.model);
-            self.look_again(&new.model)?;
-        }
-        self.check(&new.model, Depth::Changed, &|_| true)?;
-        let _model = self.inner.models.lock(&new.model);
-        self.begin_locked(&new)
-    }
-
-    /// The same, and hashes what was recorded; for hours, where that is much.
-    pub fn begin(&self, new: NewArtifact) -> Result<Arc<Artifact>, StoreError> {
-        let artifact = self.begin_unhashed(new)?;
-        artifact.rescan(&|| self.inner.plumbing.stopped());
-        artifact.check_open()?;
-        Ok(artifact)
-    }
-
-    fn begin_locked(&self, new: &NewArtifact) -> Result<Arc<Artifact>, StoreError> {
-        let manifest_digest = new.manifest.digest();
-        let existing = self.inner.artifacts.lock().get(&new.model).cloned();
-        if let Some(artifact) = existing {
-            let same_manifest = artifact.manifest_digest == manifest_digest;
-            let same = same_manifest
-                && artifact.blocks.block_size() == new.block_size
-                && artifact.algorithm == new.algorithm;
-            if artifact.is_published() {
-                if !same_manifest {
-                    return Err(StoreError::FinalFolderExists {
-                        path: artifact.final_path.clone(),
-                    });
-                }
-                self.renew(&artifact, new.generation)?;
-                if artifact.damage().is_some() {
-                    artifact.abandon_repair();
-                    self.plan_repair(&artifact);
-                }
-                return Ok(artifact);
-            } else if same && artifact.closed().is_none() && artifact.can_resume()? {
-                self.renew(&artifact, new.generation)?;
-                let _space = self.inner.space.lock();
-                self.prepare(&artifact)?;
-                return Ok(artifact);
-            } else if artifact.close("it was begun again") {
-                self.inner.artifacts.lock().remove(&new.model);
-                if same_manifest && same {
-                    tracing::info!(model = %new.model, "staging is opened again from its journal");
-                } else {
-                    tracing::info!(model = %new.model, "staging of another manifest or layout is removed");
-                    recover::discard(&self.inner.plumbing, &artifact.staging)?;
-                }
-                self.inner.plumbing.bump();
-            } else {
-                // It was published between the look and the close.
-                return if same_manifest {
-                    Ok(artifact)
-                } else {
-                    Err(StoreError::FinalFolderExists {
-                        path: artifact.final_path.clone(),
-                    })
-                };
-            }
-        }
-        let artifact = Arc::new(self.open_staging(new)?);
-        let space = self.inner.space.lock();
-        let prepared = self.prepare(&artifact);
-        if prepared.is_err() && artifact.state.lock().recorded.is_empty() {
-            drop(space);
-            // An empty shell: nothing was verified before.
-            artifact.close("it could not be prepared");
-            recover::discard(&self.inner.plumbing, &artifact.staging)?;
-        } else {
-            self.inner
-                .artifacts
-                .lock()
-                .insert(new.model.clone(), artifact.clone());
-            self.inner.plumbing.bump();
-        }
-        prepared.map(|()| artifact)
-    }
-
-    /// A published model that could not be examined when the store opened is there once it can be.
-    fn look_again(&self, model: &ModelRef) -> Result<Option<Arc<Artifact>>, StoreError> {
-        if let Some(known) = self.inner.artifacts.lock().get(model) {
-            return Ok(Some(known.clone()));
-        }
-        let plumbing = &self.inner.plumbing;
-        let record = plumbing.own.join(STAGED).join(naming::key(model));
-        let Some(artifact) = recover::staged(plumbing, &record, false)? else {
-            return Ok(None);
-        };
-        let artifact = Arc::new(artifact);
-        self.inner
-            .artifacts
-            .lock()
-            .insert(model.clone(), artifact.clone());
-        plumbing.checkers.wake(&artifact);
-        plumbing.bump();
-        Ok(Some(artifact))
-    }
-
-    /// The staging folder with record and journal, new or as found.
-    fn open_staging(&self, new: &NewArtifact) -> Result<Artifact, StoreError> {
-        let plumbing = &self.inner.plumbing;
-        let final_path = self.root().join(naming::final_path(&new.model));
-        let found = adopt::survey(&final_path, &new.manifest)?;
-        let stagings = plumbing.own.join(STAGING);
-        let staging = stagings.join(naming::key(&new.model));
-        crash::step("begin::before_create_folder");
-        fs::create_dir_all(&staging).map_err(io_error("create", &staging))?;
-        crash::step("begin::after_create_folder");
-        let record = StagingRecord {
-            model: new.model.clone(),
-            generation: new.generation,
-            block_size: new.block_size,
-            algorithm: new.algorithm,
-            manifest: new.manifest.encode(),
-        };
-        // The space is checked before anything large is written; a record that does not fit says so itself.
-        record.write(&staging.join(RECORD))?;
-        let data = staging.join(DATA);
-        create_dir(&data)?;
-        let data = File::open(&data).map_err(io_error("open", &data))?;
-        let (dir, adoption) = match found {
-            Some((dir, survey)) => (dir, Some(Adoption::new(survey, &new.manifest, data))),
-            None => (data, None),
-        };
-        let parts = Parts {
-            model: new.model.clone(),
-            generation: new.generation,
-            manifest: new.manifest.clone(),
-            manifest_digest: new.manifest.digest(),
-            block_size: new.block_size,
-            algorithm: new.algorithm,
-            staging: staging.clone(),
-            final_path,
-            dir,
-        };
-        let binding = journal::Binding {
-            manifest_digest: parts.manifest_digest,
-            block_size: parts.block_size,
-            algorithm: parts.algorithm,
-        };
-        let (journal, recorded) = Journal::open(&staging.join(JOURNAL), &binding)?;
-        durable::sync_dir(&staging)?;
-        durable::sync_dir(&stagings)?;
-        crash::step("begin::after_journal");
-        let mut artifact = Artifact::staging(plumbing.clone(), parts, journal, recorded);
-        artifact.adoption = adoption;
-        Ok(artifact)
-    }
-
-    /// The space is checked and taken, the tree is there. Once per life of an artifact.
-    fn prepare(&self, artifact: &Artifact) -> Result<(), StoreError> {
-        if artifact.state.lock().prepared {
-            return Ok(());
-        }
-        self.check_limit(artifact)?;
-        let needed_bytes = self.check_space(artifact)?;
-        crash::step("begin::before_tree");
-        let (data, files) = artifact.staging_tree();
-        let unallocated = tree::create(data, files).map_err(|(what, path, e)| {
-            if error::io_code(&e) == "disk_full" {
-                return self.disk_full(artifact, needed_bytes, self.free_bytes().unwrap_or(0));
-            }
-            io_error(what, artifact.folder().join(path))(e)
-        })?;
-        crash::step("begin::after_tree");
-        let mut state = artifact.state.lock();
-        state.unallocated_bytes = unallocated.saturating_sub(state.verified_bytes);
-        state.prepared = true;
-        Ok(())
-    }
-
-    /// Takes the generation of a repeated order.
-    fn renew(&self, artifact: &Artifact, generation: u64) -> Result<(), StoreError> {
-        if artifact.generation() == generation {
-            return Ok(());
-        }
-        // The journal's lock keeps publish away from the records meanwhile.
-        let _journal = artifact.journal.lock();
-        if artifact.is_published() {
-            let directory = artifact.directory.lock();
-            let earlier = artifact.generation.swap(generation, Ordering::Relaxed);
-            if !artifact.state.lock().is_foreign {
-                let restore = |_: &_| artifact.generation.store(earlier, Ordering::Relaxed);
-                artifact.save_record(&directory).inspect_err(restore)?;
-            }
-        } else {
-            let record = StagingRecord {
-                model: artifact.model.clone(),
-                generation,
-                block_size: artifact.blocks.block_size(),
-                algorithm: artifact.algorithm,
-                manifest: artifact.manifest.encode(),
-            };
-            record.write(&artifact.staging.join(RECORD))?;
-        }
-        artifact.generation.store(generation, Ordering::Relaxed);
-        self.inner.plumbing.bump();
-        Ok(())
-    }
-
     /// Stops holding an artifact whose files are gone or about to go. The caller holds the model's lock.
     fn unlist(&self, artifact: &Artifact, why: &str) {
         let locks = (artifact.journal.lock(), artifact.directory.lock());
@@ -605,41 +388,6 @@ impl Store {
 }
 
 impl Artifact {
-    /// Whether staging and the final path are as this handle left them. Fails if something else is in the way there.
-    /// What is resumed is reread by the commit.
-    fn can_resume(&self) -> Result<bool, StoreError> {
-        // The journal's lock keeps publish away: what is there now and is not published is not ours.
-        let mut journal = self.journal.lock();
-        if self.is_published() {
-            return Ok(true);
-        }
-        let now = adopt::survey(&self.final_path, &self.manifest)?;
-        let state = self.state.lock();
-        let (is_prepared, files) = (state.prepared, state.files.clone());
-        drop(state);
-        let is_untouched = |(index, slot): (usize, &artifact::Slot)| match slot.versions().next() {
-            Some(version) => {
-                version.set_doubted(true);
-                self.check_untouched(version).is_ok()
-            }
-            None if is_prepared && !self.was_adopted(index) => {
-                let file = &self.manifest.files[index];
-                tree::metadata(self.staging_tree().0, &file.path)
-                    .is_ok_and(|meta| meta.len() == file.size_bytes)
-            }
-            None => true,
-        };
-        let can_resume = now.as_ref().map(|(_, survey)| survey)
-            == self.adoption.as_ref().map(|adoption| &adoption.survey)
-            && self.check_directory().is_ok()
-            && files.iter().enumerate().all(is_untouched);
-        if !can_resume {
-            // The next handle starts from the journal.
-            let _ = self.flush_locked(&mut journal);
-        }
-        Ok(can_resume)
-    }
-
     fn unallocated_bytes(&self) -> u64 {
         let state = self.state.lock();
         if matches!(state.phase, Phase::Staging) {
@@ -656,57 +404,4 @@ fn create_dir(path: &Path) -> Result<(), StoreError> {
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => Err(io_error("create", path)(e)),
         _ => Ok(()),
     }
-}
-
-/// Whether this can be staged at all. Orders come from a master that checked; a store does not rely on it.
-fn check(new: &NewArtifact) -> Result<(), String> {
-    if new.manifest.model != new.model {
-        return Err(format!("the manifest is of {}", new.manifest.model));
-    }
-    check_layout(&new.manifest, new.block_size)
-}
-
-fn check_layout(manifest: &Manifest, block_size: u32) -> Result<(), String> {
-    if !block_size.is_power_of_two() || !BLOCK_SIZE_RANGE.contains(&block_size) {
-        return Err(format!(
-            "the block size {block_size} is not a power of two within {BLOCK_SIZE_RANGE:?}"
-        ));
-    }
-    let mut paths = BTreeSet::new();
-    for file in &manifest.files {
-        if !paths.insert(file.path.as_str()) {
-            return Err(format!("the path {:?} is there twice", file.path));
-        }
-    }
-    let folders = tree::folders(manifest);
-    if let Some(both) = folders.iter().find(|f| paths.contains(*f)) {
-        return Err(format!("{both:?} is a file and a folder"));
-    }
-    let mut blocks = 0u64;
-    for file in &manifest.files {
-        let plain = !file.path.is_empty()
-            && !file.path.contains('\0')
-            && file.path.split('/').all(|part| !matches!(part, "" | "." | ".."));
-        if !plain {
-            return Err(format!("the path {:?} may leave the folder", file.path));
-        }
-        let chunks = match (file.size_bytes, file.chunk_size_bytes) {
-            (0, _) => 0,
-            (_, 0) => return Err(format!("{:?} has chunks of 0 bytes", file.path)),
-            (size, chunk) => size.div_ceil(chunk),
-        };
-        if file.chunk_count != chunks || file.objects.len() != chunks {
-            return Err(format!(
-                "{:?} does not have {} chunks",
-                file.path, file.chunk_count
-            ));
-        }
-        blocks = blocks.saturating_add(file.size_bytes.div_ceil(block_size.into()));
-    }
-    if blocks > MAX_BLOCKS {
-        return Err(format!(
-            "{blocks} blocks of {block_size} bytes, the limit is {MAX_BLOCKS}"
-        ));
-    }
-    Ok(())
 }

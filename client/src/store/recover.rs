@@ -3,7 +3,7 @@
 use super::{
     OWN, QUARANTINE, STAGED, STAGING, TRASH,
     artifact::{Artifact, DATA, JOURNAL, Parts, RECORD},
-    check_layout,
+    begin::check_layout,
     crash::step,
     create_dir,
     damage::Origin,

@@ -10,11 +10,14 @@ mod usage;
 use super::*;
 use mooncake_proto::{
     digest::{Algorithm, Digest},
-    manifest::{Checksum, ManifestFile, ObjectIds, Seal},
+    manifest::{Checksum, Manifest, ManifestFile, ObjectIds, Seal},
 };
 use std::{
+    collections::BTreeSet,
+    fs::File,
     os::unix::fs::{FileExt, MetadataExt, PermissionsExt},
     path::PathBuf,
+    sync::atomic::Ordering,
 };
 
 const BLOCK: u32 = 256 << 10;
