@@ -186,9 +186,9 @@ fn refusal(message: &str, detail: &str) -> wire::Failure {
     }
 }
 
-pub fn seal() -> pb::Seal {
+fn seal(size_bytes: u64) -> pb::Seal {
     pb::Seal {
-        block_size_bytes: 256 << 10,
+        block_size_bytes: mooncake_proto::manifest::block_size_for(size_bytes),
         algorithm: pb::DigestAlgorithm::Blake3 as i32,
         root: vec![7; 32].into(),
     }
@@ -348,7 +348,7 @@ impl Actor {
         let proven = matches!(outcome, pb::TaskOutcome::Acquired | pb::TaskOutcome::Staged);
         let report = wire::TaskReport {
             outcome: outcome as i32,
-            seal: proven.then(seal),
+            seal: proven.then(|| seal(report.verified_bytes)),
             ..report.clone()
         };
         let batch = wire::ReportBatch {
