@@ -227,7 +227,8 @@ impl Artifact {
                 .iter()
                 .flat_map(|&version| version.blocks.clone().map(move |block| (version, block))),
         );
-        let (bad, is_skipped) = (Mutex::new(Vec::new()), broken("commit::skip_reread"));
+        let is_skipped = broken("commit::skip_reread") || broken("publish::skip_checks");
+        let bad = Mutex::new(Vec::new());
         bulk::in_parallel(&reads, |&(version, block), buffer| {
             self.proceed(block, progress)?;
             match is_skipped || self.is_intact_on_disk(version, block, buffer)? {
