@@ -56,6 +56,13 @@ struct Budget {
     stopped: bool,
 }
 
+impl Drop for Plumbing {
+    /// Closing is not enough: a child process shares the descriptor until its exec.
+    fn drop(&mut self) {
+        let _ = self.lock.unlock();
+    }
+}
+
 impl Plumbing {
     pub(crate) fn new(config: StoreConfig, own: PathBuf, lock: File) -> Self {
         Self {
