@@ -16,7 +16,7 @@ use mooncake_proto::{
 };
 use rayon::prelude::*;
 use std::{
-    fs::{self, File},
+    fs::{self, File, Metadata},
     io::Read,
     path::Path,
     time::SystemTime,
@@ -105,6 +105,10 @@ pub fn model_of(spec: &ManifestSpec) -> ModelSpec {
     }
 }
 
+fn version(meta: &Metadata) -> (u64, Option<SystemTime>) {
+    (meta.len(), meta.modified().ok())
+}
+
 /// SHA-256 of a file that nobody changes meanwhile.
 fn hash(found: &LocalFile, cache: Option<&DigestCache>, progress: &dyn Fn(u64)) -> Result<Digest, Failure> {
     let cannot = |e: std::io::Error| Failure::usage(format!("cannot read {}: {e}", found.real.display()));
@@ -129,10 +133,7 @@ fn hash(found: &LocalFile, cache: Option<&DigestCache>, progress: &dyn Fn(u64)) 
         progress(n as u64);
     }
     let after = fs::metadata(&found.real).map_err(cannot)?;
-    if read != found.size_bytes
-        || before.modified().ok() != after.modified().ok()
-        || [before.len(), after.len()] != [read; 2]
-    {
+    if read != found.size_bytes || version(&before) != version(&after) || after.len() != read {
         return Err(Failure::usage(format!(
             "{} changed while it was hashed: let nobody write to the folder, then try again",
             found.real.display()

@@ -109,9 +109,18 @@ pub(super) fn clone_range(from: &File, to: &File, bytes: Range<u64>) -> bool {
     !bytes.is_empty() && unsafe { libc::ioctl(to.as_raw_fd(), libc::FICLONERANGE, &request) } == 0
 }
 
+/// Starts writing a block to the disk, and does not wait.
+pub(super) fn start_write_back(file: &File, range: BlockRange) -> io::Result<()> {
+    sync_range(file, range, libc::SYNC_FILE_RANGE_WRITE)
+}
+
 /// Waits until the disk has taken a block. That does not make it durable.
 pub(super) fn write_back(file: &File, range: BlockRange) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    sync_range(file, range, flags)
+}
+
+fn sync_range(file: &File, range: BlockRange, flags: libc::c_uint) -> io::Result<()> {
     // SAFETY: the descriptor is open, and the call touches no memory of this process.
     let result =
         unsafe { libc::sync_file_range(file.as_raw_fd(), range.offset as i64, range.len.into(), flags) };

@@ -112,7 +112,7 @@ impl Store {
         };
         let mut in_place = Ok(());
         if !broken("check::skip") {
-            match recover::is_in_place(&artifact) {
+            match recover::is_in_place(&artifact, &artifact.final_path) {
                 Ok(()) => {}
                 Err(Fault::Unknown(error)) => in_place = Err(error),
                 Err(Fault::Wrong(why)) => match self.reopen(&artifact, &why)? {

@@ -14,7 +14,6 @@ use super::{
     crash::{broken, step},
     damage::Finding,
     error::{PublishError, StoreError, io_error},
-    records::FolderIdentity,
     recover::{self, Fault},
     version::{Stamp, Version},
 };
@@ -117,14 +116,10 @@ impl Artifact {
         } else {
             self.staging.join(DATA)
         };
-        let identity = |dir: &File| dir.metadata().map(|meta| FolderIdentity::of(&meta));
-        let is_same =
-            recover::open_dir(&path).and_then(|found| Ok(identity(&found)? == identity(&self.dir)?));
-        match is_same.map_err(|error| Fault::of(&path, error)) {
-            Ok(true) => Ok(()),
-            Err(Fault::Unknown(error)) => Err(error),
-            _ => Err(self.disturbed(&path)),
-        }
+        recover::is_in_place(self, &path).map_err(|fault| match fault {
+            Fault::Unknown(error) => error,
+            Fault::Wrong(_) => self.disturbed(&path),
+        })
     }
 
     /// Fails unless a version is at its path, as this node left it.

@@ -2,13 +2,14 @@
 
 use super::{
     artifact::{Artifact, Phase},
+    bulk,
     crash::{broken, step},
     error::{StoreError, io_error},
     journal::{Entry, Journal},
     plumbing::FLUSH_BATCH_BYTES,
 };
 use mooncake_proto::manifest::BlockRange;
-use std::{collections::BTreeSet, fs::File, io, os::fd::AsRawFd};
+use std::{collections::BTreeSet, fs::File, io};
 
 impl Artifact {
     /// The blocks' digests were proved wrong: they are not held any more, durably so.
@@ -122,9 +123,7 @@ impl Artifact {
         if self.have_count() < self.blocks.len().saturating_sub(tail).max(tail) {
             return;
         }
-        let (offset, len) = (range.offset as i64, range.len.into());
-        // SAFETY: the descriptor is open, and the call touches no memory of this process.
-        unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE) };
+        let _ = bulk::start_write_back(file, range);
     }
 
     fn sync_data(&self, batch: &[u32]) -> Result<(), StoreError> {

@@ -356,15 +356,13 @@ pub(super) fn unexamined(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     move |source| StoreError::Unexamined { path, source }
 }
 
-/// Whether the published directory is still at its final path.
-pub(super) fn is_in_place(artifact: &Artifact) -> Result<(), Fault> {
-    let at = |e| Fault::of(&artifact.final_path, e);
-    let there = open_dir(&artifact.final_path)
-        .and_then(|d| d.metadata())
-        .map_err(at)?;
+/// Whether the directory that the artifact has open is still at `path`.
+pub(super) fn is_in_place(artifact: &Artifact, path: &Path) -> Result<(), Fault> {
+    let at = |e| Fault::of(path, e);
+    let there = open_dir(path).and_then(|d| d.metadata()).map_err(at)?;
     let ours = artifact.dir.metadata().map_err(at)?;
     if (there.dev(), there.ino()) != (ours.dev(), ours.ino()) {
-        let why = format!("{}: another folder was put there", artifact.final_path.display());
+        let why = format!("{}: another folder was put there", path.display());
         return Err(Fault::Wrong(why));
     }
     Ok(())

@@ -34,7 +34,7 @@ pub(crate) struct Shared {
     pub(crate) health: Health,
     /// The term and id of the latest leader that has called. Raft itself learns them only through its disk.
     pub(crate) newest_leader: watch::Sender<(u64, NodeId)>,
-    /// Why this data directory must never be used again.
+    /// Why this master must stop. Unless `is_store_missing`, its data directory must never be used again.
     pub(crate) dismissed: watch::Sender<Option<String>>,
     /// It was dismissed because its store is gone, so it may start again when that is back.
     pub(crate) is_store_missing: std::sync::atomic::AtomicBool,

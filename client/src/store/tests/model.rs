@@ -91,7 +91,7 @@ impl World {
         }
     }
 
-    /// Without checker threads, so that a seed always gives the same history.
+    /// Without checker threads, so that the seed decides when blocks are checked.
     fn restart(&mut self) {
         (self.task, self.reader, self.store) = (None, None, None);
         let config = StoreConfig::new(self.root.path());

@@ -111,7 +111,6 @@ fn damage_in_a_copied_store_is_repaired() {
     let born = |path: &Path| path.metadata().unwrap().created().unwrap();
     while !new.exists() || born(&new.join(OWN)) <= born(&artifact.final_path) {
         remove::tree(&new).unwrap();
-        // Not with `cp`: until its exec, a child process holds the locks of the other tests' stores.
         for entry in walkdir::WalkDir::new(&old).into_iter().map(Result::unwrap) {
             let to = new.join(entry.path().strip_prefix(&old).unwrap());
             match entry.file_type().is_dir() {
