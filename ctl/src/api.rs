@@ -34,6 +34,8 @@ const ROUND_PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// To a TCP connection: a dead master must not hold up the others for long.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// While a response is outstanding, the endpoint is probed this often, and has this long to respond to the probe.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Largest answer that is read, in bytes: far above a page of anything.
 const MAX_ANSWER_BYTES: usize = 256 << 20;
 
@@ -261,9 +263,13 @@ impl Api {
             let mut pause = backoff::delay(round + 1, ROUND_PAUSE, PAUSE_MAX);
             for n in 0..self.endpoints.len() {
                 let index = (first + n) % self.endpoints.len();
-                let tried = self.endpoints[index]
-                    .send(&method, path, query, body.as_deref(), timeout)
-                    .await;
+                let (endpoint, has_alternative) = (&self.endpoints[index], n + 1 < self.endpoints.len());
+                let tried = tokio::select! {
+                    tried = endpoint.send(&method, path, query, body.as_deref(), timeout) => tried,
+                    () = endpoint.frozen(), if has_alternative => {
+                        Tried::Next("it does not respond, not even to /livez".into(), None)
+                    }
+                };
                 match tried {
                     Tried::Answer(answer) => {
                         self.preferred.store(index, Ordering::Relaxed);
@@ -305,6 +311,17 @@ impl Endpoint {
             segments.pop_if_empty().extend(path);
         }
         url
+    }
+
+    /// Returns once a probe times out. The kernel accepts connections for a frozen process, so only a response shows life.
+    async fn frozen(&self) {
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            let probe = self.client.get(self.url(&["livez"])).timeout(PROBE_INTERVAL);
+            if probe.send().await.is_err_and(|error| error.is_timeout()) {
+                return;
+            }
+        }
     }
 
     async fn send<T: DeserializeOwned>(

@@ -200,12 +200,7 @@ async fn caught_up(api: &Api, id: u64, wait: Duration) -> Result<MembershipAnswe
                     return Err(Failure::Refused(problem));
                 }
                 if said.is_none_or(|at| at.elapsed() >= REMARK_INTERVAL) {
-                    // This loop does the retrying.
-                    let cause = problem.detail.trim_end_matches("repeat the request later");
-                    output::note(format!(
-                        "waiting: {}",
-                        cause.trim_end_matches([' ', ',', ':', ';'])
-                    ));
+                    output::note(format!("waiting: {}", problem.detail));
                     said = Some(Instant::now());
                 }
                 tokio::time::sleep(PROMOTE_INTERVAL).await;

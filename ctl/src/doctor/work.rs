@@ -124,7 +124,8 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
 
 pub(super) fn models(survey: &Survey, check: &mut Check) {
     check.summary = "no protected model has lost its last copy".into();
-    let mut deletions = survey.deletions.iter().flat_map(|list| &list.deletions);
+    let list = check.require("deletions", &survey.deletions);
+    let mut deletions = list.iter().flat_map(|list| &list.deletions);
     if let Some((deletion, error)) =
         deletions.find_map(|deletion| Some((deletion, deletion.last_error.as_ref()?)))
     {

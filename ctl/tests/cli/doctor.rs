@@ -37,6 +37,8 @@ async fn odd_nodes_and_expiring_tokens_are_named() {
             "node c:1 runs 0.10.0+bb, whereas others run 0.10.0+aa",
             "node d:1 runs 0.9.0, which is older than 0.10.0",
             &format!("token {expiring} expires"),
+            // This master has no such route.
+            "deletions: ",
         ] {
             assert!(report.contains(part), "{part}: {report}");
         }

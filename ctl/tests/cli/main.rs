@@ -22,7 +22,8 @@ use mooncake_proto::{
     manifest::{Fault, ValidateOptions, validate},
 };
 use serde_json::json;
-use std::{collections::BTreeMap, path::Path, process::Output};
+use std::{collections::BTreeMap, path::Path, process::Output, sync::Arc};
+use tokio::sync::Semaphore;
 
 async fn ctl(endpoints: &[&str], args: &[&str]) -> Output {
     ctl_with(endpoints, args, &[]).await
@@ -271,6 +272,33 @@ async fn unreachable_is_three() {
     )
     .await;
     exits(&output, 3, &["may have been created", "--job-id j-9"]);
+}
+
+#[tokio::test]
+async fn a_frozen_master_is_left_before_the_timeout_but_a_slow_one_is_not() {
+    let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let frozen = format!("http://{}", frozen.local_addr().unwrap());
+    let dead = format!("http://{}", nobody());
+    exits(
+        &ctl(&[&frozen, &dead], &["nodes", "--timeout=8s"]).await,
+        3,
+        &["not even to /livez"],
+    );
+
+    // It responds only once it has been probed twice.
+    let (probes, spare) = (Arc::new(Semaphore::new(0)), Fake::start(friendly).await);
+    let slow = Fake::start(move |r| {
+        if r.path == "/livez" {
+            probes.add_permits(1);
+            return ok("");
+        }
+        let probes = probes.clone();
+        let list = async move { probes.acquire_many(2).await.map(|_| r#"{"nodes": []}"#) };
+        axum::response::Response::new(axum::body::Body::from_stream(futures_util::stream::once(list)))
+    })
+    .await;
+    exits(&ctl(&[&slow.url, &spare.url], &["nodes"]).await, 0, &[]);
+    assert!(spare.lines().is_empty());
 }
 
 #[tokio::test]

@@ -272,7 +272,7 @@ impl Handle {
                 .await
                 .map_err(|why| {
                     ChangeError::Behind(format!(
-                        "master {} does not say whether it reaches {}: {why}; repeat the request later",
+                        "master {} does not say whether it reaches {}: {why}",
                         from.id,
                         to.iter()
                             .map(|member| format!("master {}", member.id))

@@ -189,14 +189,14 @@ pub(super) fn judge_promotion(id: NodeId, members: &[Member], me: NodeId) -> Res
     }
     if member.lag.is_none_or(|lag| lag > MAX_READY_LAG) {
         return Err(ChangeError::Behind(format!(
-            "master {id} is {} log entries behind, the limit is {MAX_READY_LAG}: it is catching up, repeat the request later",
+            "master {id} is still catching up: it is {} log entries behind, and can vote from {MAX_READY_LAG} or fewer",
             entries(&member.lag)
         )));
     }
     // A quick replacement arrives before its predecessor counts as lost.
     if let Some(old) = living_voters(members, me).find(|voter| voter.rpc_address == member.rpc_address) {
         return Err(ChangeError::Behind(format!(
-            "master {} responded at the address of master {id} a moment ago. Retry in a few seconds",
+            "master {} responded at the address of master {id} a moment ago, and counts as running for a few more seconds",
             old.id
         )));
     }
@@ -223,7 +223,7 @@ pub(super) fn judge_reach(from: NodeId, to: &Member, found: &[pb::Reach]) -> Res
     let (id, address) = (to.id, &to.rpc_address);
     if found.unknown {
         return Err(ChangeError::Behind(format!(
-            "master {from} has not learnt of master {id} yet: repeat the request later"
+            "master {from} has not learnt of master {id} yet"
         )));
     }
     if found.disk_id == to.disk_id {
