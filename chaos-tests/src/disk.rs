@@ -54,6 +54,11 @@ impl Disk {
         Self::format(dir, name, size_bytes, "mkfs.ext4", &["-q", "-F", "-m", "0"])
     }
 
+    /// [`Self::create`] with small inodes, whose times are whole seconds.
+    pub fn create_with_coarse_times(dir: &Path, name: &str, size_bytes: u64) -> Result<Self> {
+        Self::format(dir, name, size_bytes, "mkfs.ext4", &["-q", "-F", "-I", "128"])
+    }
+
     /// [`Self::create`] with XFS, which can clone files and needs 300 MiB.
     pub fn create_with_clones(dir: &Path, name: &str, size_bytes: u64) -> Result<Self> {
         Self::format(dir, name, size_bytes, "mkfs.xfs", &["-q", "-m", "reflink=1"])

@@ -7,11 +7,17 @@ use crate::{
     lifecycle::{fetched_bytes, flip},
 };
 use anyhow::{Context, Result};
-use mooncake_chaos::{ClusterOptions, Model, cluster::loopback, disk::Disk, testbed::command};
+use mooncake_chaos::{
+    ClusterOptions, Model, cluster::loopback, disk::Disk, process::binary_path, testbed::command,
+};
 use std::{
     fs::{self, File},
-    os::unix::fs::{FileExt, PermissionsExt},
+    os::{
+        fd::AsRawFd,
+        unix::fs::{FileExt, MetadataExt, PermissionsExt, chown},
+    },
     path::{Path, PathBuf},
+    time::{Duration, UNIX_EPOCH},
 };
 
 const MIB: u64 = 1 << 20;
@@ -296,4 +302,150 @@ async fn on_a_full_disk_the_catalog_never_names_a_version_that_the_pin_has_left(
         Ok((code != 0 || old.is_in(Path::new(path.trim()))).then_some(()))
     })
     .await
+}
+
+#[tokio::test]
+async fn a_pin_switches_after_a_copy_turned_its_link_into_a_directory() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    let old = fleet.pin("create --all", "m@1", &[0]).await?;
+    fleet.stop(0).await?;
+    let (link, copy) = (fleet.link(0), fleet.copy(0, &old));
+    fs::remove_file(&link)?;
+    command(
+        "cp",
+        &["-r", &copy.to_string_lossy(), &link.to_string_lossy()],
+        "",
+    )?;
+    fleet.join(0, "").await?;
+    fleet.pin("update", "m@2", &[0]).await?;
+    let mut kept = fs::read_dir(fleet.cluster.roots[0].join(".mooncake/quarantine"))?;
+    assert!(old.is_in(&kept.next().context("nothing was kept")??.path()));
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_edit_shows_where_times_are_whole_seconds() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let disk = Disk::create_with_coarse_times(dir.path(), "disk", 32 * MIB)?;
+    let mut fleet = start([Some(disk.path()), None]).await?;
+    let version = distribute(&fleet, "m@1", &[(WEIGHTS, MIB)]).await?;
+    fleet.stop(0).await?;
+    // An edit in the second of the commit.
+    let file = File::options()
+        .write(true)
+        .open(fleet.copy(0, &version).join(WEIGHTS))?;
+    let committed = UNIX_EPOCH + Duration::from_secs(file.metadata()?.ctime().try_into()?);
+    file.write_all_at(b"an edit", 0)?;
+    file.set_modified(committed)?;
+    drop(file);
+    fleet.join(0, "").await?;
+    fleet.wait_copy(0, &version).await
+}
+
+#[tokio::test]
+async fn the_hub_cache_shares_the_file_of_the_version_in_use() -> Result<()> {
+    let fleet = Fleet::start(&["--hub-cache"]).await?;
+    let old = fleet.pin("create --all", "m@1", &[0]).await?;
+    let new = fleet.sources.join("m-2");
+    fs::create_dir(&new)?;
+    fs::hard_link(old.folder.join(WEIGHTS), new.join(WEIGHTS))?;
+    let new = Version::create(&fleet.sources, "m@2", &[("new.json", 9)])?;
+    let cache = fleet.cluster.roots[0].join(".hub-cache/models--m");
+    for (change, version) in [
+        (format!("update chat {new}"), &new),
+        ("rollback chat".into(), &old),
+    ] {
+        fleet.ok(&format!("pin {change} --watch")).await?;
+        let inode = fleet.copy(0, version).join(WEIGHTS).metadata()?.ino();
+        eventually("the blob is that version's file", async || {
+            let snapshot = cache
+                .join("snapshots")
+                .join(fs::read_to_string(cache.join("refs/main"))?);
+            Ok((snapshot.join(WEIGHTS).metadata()?.ino() == inode).then_some(()))
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_deletion_leaves_only_what_another_user_added() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    let version = fleet.stage("m@1", &[0]).await?;
+    let (copy, unprivileged) = (fleet.copy(0, &version), fleet.cluster.dir().join("unprivileged"));
+    let script = format!(
+        "#!/bin/sh\nexec setpriv --bounding-set=-dac_override,-fowner {:?} \"$@\"",
+        binary_path("mooncake_client")?
+    );
+    command(
+        "install",
+        &["/dev/stdin", &unprivileged.to_string_lossy()],
+        &script,
+    )?;
+    fleet.stop(0).await?;
+    fleet.cluster.clients[0].set_program(unprivileged);
+    fleet.join(0, "").await?;
+    fs::create_dir(copy.join("__pycache__"))?;
+    fs::write(copy.join("__pycache__/model.pyc"), "")?;
+    chown(copy.join("__pycache__"), Some(65534), Some(65534))?;
+
+    fleet.ok("models delete m@1 --all --yes").await?;
+    let left = walkdir::WalkDir::new(&fleet.cluster.roots[0])
+        .into_iter()
+        .flatten();
+    let left = Vec::from_iter(left.map(|entry| entry.file_name().to_owned()));
+    assert!(
+        left.contains(&"model.pyc".into()) && !left.contains(&WEIGHTS.into()),
+        "{left:?}"
+    );
+    fleet.stage("m@1", &[0]).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_remembered_digest_does_not_outlive_a_write_through_a_mapping() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (disk, cache) = (
+        Disk::create(dir.path(), "disk", 32 * MIB)?,
+        dir.path().join("cache"),
+    );
+    let path = disk.path().join(WEIGHTS);
+    let file = File::create_new(&path)?;
+    file.set_len(8 * MIB)?;
+    let manifest = || {
+        let arguments = format!(
+            "XDG_CACHE_HOME={} {} manifest create {}",
+            cache.display(),
+            binary_path("mooncakectl")?.display(),
+            path.display()
+        );
+        command("env", &Vec::from_iter(arguments.split(' ')), "")
+    };
+    // SAFETY: a new mapping of a file that is long enough, and only its first byte is used.
+    let page = unsafe {
+        libc::mmap(
+            std::ptr::null_mut(),
+            1,
+            libc::PROT_WRITE,
+            libc::MAP_SHARED,
+            file.as_raw_fd(),
+            0,
+        )
+    };
+    assert_ne!(page, libc::MAP_FAILED);
+    // SAFETY: the page is mapped until the end of the test.
+    let write = |byte: u8| unsafe { page.cast::<u8>().write_volatile(byte) };
+    write(1);
+    eventually("the digest is remembered", async || {
+        manifest().map(|_| cache.exists().then_some(()))
+    })
+    .await?;
+    write(2);
+    let (found, expected) = (
+        manifest()?,
+        mooncake_proto::digest::Digest::sha256(&fs::read(&path)?),
+    );
+    // SAFETY: nothing uses the page any more.
+    unsafe { libc::munmap(page, 1) };
+    assert!(found.contains(&expected.to_string()), "{found}");
+    Ok(())
 }

@@ -4,7 +4,7 @@ use super::{links, signed_links::SignedLinks};
 use crate::store::{Artifact, Store};
 use anyhow::Context;
 use mooncake_proto::{ids::ModelRef, names::Entry, pb::session as pb, wire::session as wire};
-use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
+use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc};
 
 const DIR: &str = "pins";
 const LINK: &str = "current";
@@ -41,7 +41,8 @@ pub(super) fn update(
             (is_linked || signed.is_none_or(|signed| signed.allows(pin, &copy))).then_some(version)
         });
         let result = match wanted {
-            Some(version) => links::link(&path, &Path::new(TO_ROOT).join(&version.path)),
+            Some(version) => make_way(store, &path, versions)
+                .and_then(|()| links::link(&path, &Path::new(TO_ROOT).join(&version.path))),
             None if path.is_symlink() && (deleted || target(&path, versions).is_none()) => {
                 links::remove(&path, &dir)
             }
@@ -53,6 +54,20 @@ pub(super) fn update(
         }
     }
     errors
+}
+
+/// A copy of the store that followed links has a directory here, which would give engines its version for ever.
+fn make_way(store: &Store, link: &Path, versions: &[Entry]) -> io::Result<()> {
+    let holds_model = || (versions.iter()).any(|version| store.root().join(&version.path).starts_with(link));
+    if link.symlink_metadata().is_ok_and(|meta| !meta.is_symlink()) && !holds_model() {
+        let moved_to = store.quarantine(link)?;
+        tracing::warn!(
+            ?link,
+            ?moved_to,
+            "a pin's link had been replaced by a file or directory"
+        );
+    }
+    Ok(())
 }
 
 fn staged<'a>(store: &Store, pin: &pb::PinLink, versions: &'a [Entry]) -> Option<(Arc<Artifact>, &'a Entry)> {

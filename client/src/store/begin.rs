@@ -118,7 +118,7 @@ impl Store {
         }
         let plumbing = &self.inner.plumbing;
         let record = plumbing.own.join(STAGED).join(naming::key(model));
-        let Some(artifact) = recover::staged(plumbing, &record, false)? else {
+        let Some(artifact) = recover::staged(plumbing, &record, None)? else {
             return Ok(None);
         };
         let artifact = Arc::new(artifact);

@@ -197,6 +197,7 @@ impl Artifact {
             step("publish::before_chmod_file");
             let chmod = || Ok(rustix::fs::fchmod(&file, mode)?);
             version.change(&file, chmod).map_err(failed("make read-only"))?;
+            version.backdate(&file).map_err(failed("set the time of"))?;
         }
         step("publish::before_sync_file");
         if !broken("publish::skip_sync") {

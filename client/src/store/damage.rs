@@ -157,6 +157,10 @@ impl Artifact {
             // Every block is queued, so this start counts as a full read.
             self.state.lock().reread_at = Some(SystemTime::now());
         }
+        if origin == Origin::Copied {
+            // The next start can no longer tell a copy, so the record must name the new directory.
+            self.remember(&directory);
+        }
         self.conclude_check(&directory);
         Ok(())
     }

@@ -4,6 +4,7 @@
 //! <root>/<provider>/<model_id>/<revision>/<format>/…   published models: plain folders, read-only files
 //! <root>/.mooncake/lock                                 one process per store
 //! <root>/.mooncake/store                                the store's random id
+//! <root>/.mooncake/location                             that directory's inode and birth time, which a copy changes
 //! <root>/.mooncake/fences                               highest fence obeyed per artifact
 //! <root>/.mooncake/staging/<key>/{record,journal,data/} work in progress
 //! <root>/.mooncake/staged/<key>                         per published model: manifest, seal, digest list

@@ -76,6 +76,12 @@ pub(crate) struct FolderIdentity {
     born_ns: u64,
 }
 
+impl std::fmt::Display for FolderIdentity {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} {}", self.inode, self.born_ns)
+    }
+}
+
 impl FolderIdentity {
     /// `false` where the filesystem does not know.
     pub(crate) fn is_younger_than(self, other: Self) -> bool {

@@ -30,6 +30,7 @@ use std::{
 /// File names in the store's own folder.
 pub(super) const LOCK: &str = "lock";
 pub(super) const ID: &str = "store";
+const LOCATION: &str = "location";
 
 const IDENTITY: Kind = Kind {
     magic: b"MCSTOREI",
@@ -130,6 +131,9 @@ pub(super) fn list(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
 pub(crate) fn artifacts(plumbing: &Arc<Plumbing>) -> Result<BTreeMap<ModelRef, Arc<Artifact>>, StoreError> {
     let mut found = BTreeMap::new();
     let mut unknown = BTreeSet::new();
+    let own = FolderIdentity::of(&plumbing.own.metadata().map_err(unexamined(&plumbing.own))?);
+    let (location_path, location) = (plumbing.own.join(LOCATION), format!("{own}\n"));
+    let new_location = (fs::read(&location_path).ok() != Some(location.clone().into())).then_some(own);
     for path in list(&plumbing.own.join(STAGED))? {
         if path.extension().is_some_and(|e| e == "partial") {
             if let Err(e) = fs::remove_file(&path) {
@@ -137,7 +141,7 @@ pub(crate) fn artifacts(plumbing: &Arc<Plumbing>) -> Result<BTreeMap<ModelRef, A
             }
             continue;
         }
-        match staged(plumbing, &path, true) {
+        match staged(plumbing, &path, new_location) {
             Ok(Some(artifact)) => {
                 found.insert(artifact.model.clone(), Arc::new(artifact));
             }
@@ -153,6 +157,10 @@ pub(crate) fn artifacts(plumbing: &Arc<Plumbing>) -> Result<BTreeMap<ModelRef, A
                 unknown.extend(path.file_name().map(ToOwned::to_owned));
             }
         }
+    }
+    if new_location.is_some() {
+        // A store that is read-only or full is judged again at its next start.
+        let _ = fs::write(location_path, location);
     }
     for path in list(&plumbing.own.join(STAGING))? {
         if path.file_name().is_some_and(|name| unknown.contains(name)) {
@@ -224,11 +232,12 @@ fn staging(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Artifact>, St
     )))
 }
 
-/// The published model of a record; `None` where it is not (or not any more) published.
+/// The published model of a record; `None` where it is not (or not any more) published. `new_location` identifies the
+/// store's own directory, if this is the first start there.
 pub(crate) fn staged(
     plumbing: &Arc<Plumbing>,
     path: &Path,
-    is_start: bool,
+    new_location: Option<FolderIdentity>,
 ) -> Result<Option<Artifact>, StoreError> {
     let Some((record, manifest)) = StagedRecord::read(path)? else {
         return Ok(None);
@@ -261,10 +270,9 @@ pub(crate) fn staged(
         Err(source) => return Err(unexamined(&final_path)(source)),
     };
     let identity = FolderIdentity::of(&dir.metadata().map_err(unexamined(&final_path))?);
-    let own = FolderIdentity::of(&plumbing.own.metadata().map_err(unexamined(&plumbing.own))?);
     let origin = match identity == record.folder {
         true => Origin::Published,
-        false if is_start && own.is_younger_than(record.folder) => Origin::Copied,
+        false if new_location.is_some_and(|own| own.is_younger_than(record.folder)) => Origin::Copied,
         false => Origin::Foreign,
     };
     let parts = Parts {
@@ -402,7 +410,7 @@ fn remove(path: &Path) -> Result<(), StoreError> {
     super::remove::tree(path).map_err(io_error("remove", path))
 }
 
-fn unique(path: &Path) -> String {
+pub(super) fn unique(path: &Path) -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |d| d.as_nanos());

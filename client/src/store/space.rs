@@ -197,6 +197,17 @@ impl Store {
         }
     }
 
+    /// Moves something that is in the store's way into quarantine, and returns its new path. Blocking.
+    pub(crate) fn quarantine(&self, path: &std::path::Path) -> std::io::Result<std::path::PathBuf> {
+        let to = self
+            .inner
+            .plumbing
+            .own
+            .join(QUARANTINE)
+            .join(recover::unique(path));
+        std::fs::rename(path, &to).map(|()| to)
+    }
+
     /// Empties the quarantine. Returns whether anything was removed.
     pub(crate) fn clear_quarantine(&self) -> bool {
         let mut removed = false;

@@ -13,7 +13,11 @@ use std::{
     ops::Range,
     os::unix::fs::{FileExt, MetadataExt},
     sync::{Arc, OnceLock, atomic::AtomicU32},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
+
+/// The most by which a filesystem rounds its times.
+const COARSE_TICK: Duration = Duration::from_secs(2);
 
 /// The metadata of a regular file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +51,18 @@ impl Stamp {
         self.is_renamed(known) && (self.ctime == known.ctime || self.links != known.links)
     }
 
+    /// The modification time, if the filesystem seems to keep only whole seconds.
+    fn coarse_mtime(self) -> Option<SystemTime> {
+        let since_epoch = Duration::from_nanos(self.mtime_ns.try_into().ok()?);
+        (since_epoch.subsec_nanos() == 0 && self.ctime.1 == 0).then(|| UNIX_EPOCH + since_epoch)
+    }
+
+    /// Whether a write at `now` could leave the stamp as it is.
+    fn is_racy(self, now: SystemTime) -> bool {
+        self.coarse_mtime()
+            .is_some_and(|mtime| (mtime..mtime + COARSE_TICK).contains(&now))
+    }
+
     /// Whether it differs from `known` in no more than a rename or `chmod` would change.
     pub(super) fn is_renamed(self, known: Self) -> bool {
         (self.identity, self.size_bytes, self.mtime_ns) == (known.identity, known.size_bytes, known.mtime_ns)
@@ -77,9 +93,20 @@ pub(super) struct Version {
 struct Watch {
     /// After this node's last write or look.
     stamp: Stamp,
+    /// The stamp was taken while a write could still go unnoticed.
+    is_racy: bool,
     writers: u32,
     /// Of a file in staging: its verified blocks must be read again before it is published.
     is_doubted: bool,
+}
+
+impl Watch {
+    /// Returns whether the file may have changed. After a racy stamp it may, as soon as the times can tell again.
+    fn restamp(&mut self, stamp: Stamp, now: SystemTime) -> bool {
+        let (known, was_racy) = (self.stamp, self.is_racy);
+        (self.stamp, self.is_racy) = (stamp, stamp.is_racy(now));
+        !stamp.follows(known) || (was_racy && !self.is_racy)
+    }
 }
 
 impl Version {
@@ -103,6 +130,7 @@ impl Version {
             blocks,
             watch: Mutex::new(Watch {
                 stamp,
+                is_racy: stamp.is_racy(SystemTime::now()),
                 writers: 0,
                 is_doubted: false,
             }),
@@ -130,9 +158,19 @@ impl Version {
         self.watch.lock().stamp
     }
 
-    /// Takes the file's current stamp, and returns whether the file has changed.
+    /// Takes the file's current stamp, and returns whether the file may have changed.
     pub(super) fn restamp(&self, stamp: Stamp) -> bool {
-        !stamp.follows(std::mem::replace(&mut self.watch.lock().stamp, stamp))
+        self.watch.lock().restamp(stamp, SystemTime::now())
+    }
+
+    /// Where times are coarse, sets the modification time back by a tick, so that any later write shows. Such times
+    /// cannot tell whose the earlier writes were either, so the version is doubted.
+    pub(super) fn backdate(&self, file: &File) -> io::Result<()> {
+        let Some(mtime) = self.stamp().coarse_mtime() else {
+            return Ok(());
+        };
+        self.set_doubted(true);
+        self.change(file, || file.set_modified(mtime - COARSE_TICK))
     }
 
     pub(super) fn is_doubted(&self) -> bool {
@@ -167,7 +205,7 @@ impl Version {
         if watch.writers == 0 {
             let now = Stamp::of_open(file)?;
             watch.is_doubted |= now.size_bytes != watch.stamp.size_bytes;
-            watch.stamp = now;
+            watch.restamp(now, SystemTime::now());
         }
         result
     }
@@ -184,6 +222,27 @@ impl Drop for Version {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stamp_from_within_its_own_second_is_distrusted_once() {
+        let fine = Stamp::of_open(&tempfile::tempfile().unwrap()).unwrap();
+        let stamp = |nanos| Stamp {
+            mtime_ns: 100_000_000_000 + nanos,
+            ctime: (100, nanos),
+            ..fine
+        };
+        for (nanos, expected) in [(0, [false, true, false]), (7, [false; 3])] {
+            let mut watch = Watch {
+                stamp: fine,
+                is_racy: false,
+                writers: 0,
+                is_doubted: false,
+            };
+            let mut look = |second| watch.restamp(stamp(nanos), UNIX_EPOCH + Duration::from_secs(second));
+            assert!(look(100));
+            assert_eq!([101, 102, 103].map(look), expected);
+        }
+    }
 
     #[test]
     fn only_changes_by_others_raise_doubt() {

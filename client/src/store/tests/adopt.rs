@@ -80,3 +80,25 @@ fn a_directory_that_is_moved_away_during_the_transfer_is_not_published() {
     check_folder(&path, &artifact);
     check_folder(&dir.path().join("moved"), &artifact);
 }
+
+#[test]
+fn an_adopted_directory_that_is_replaced_while_the_store_is_closed_is_left_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut store, manifest, path) = without_records(dir.path());
+    let (own, born) = (dir.path().join(OWN), |path: &Path| {
+        path.metadata().unwrap().created().unwrap()
+    });
+    while born(&own) <= born(&path) {
+        drop(store);
+        fs::remove_dir_all(&own).unwrap();
+        store = open(dir.path());
+    }
+    publish(&store, &manifest);
+    drop(store);
+    fs::rename(&path, dir.path().join("moved")).unwrap();
+    fs::create_dir(&path).unwrap();
+    fs::write(path.join("a.bin"), "mine").unwrap();
+    let error = open(dir.path()).begin(new(&manifest)).unwrap_err();
+    assert_eq!(error.code(), "final_folder_exists");
+    assert_eq!(fs::read(path.join("a.bin")).unwrap(), b"mine");
+}

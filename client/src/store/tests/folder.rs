@@ -410,7 +410,7 @@ fn a_copy_that_cannot_be_examined_is_left_alone() {
     // The same at start: neither offered nor moved, and there again once it can be examined.
     let plumbing = store.inner.plumbing.clone();
     let record = artifact.staged_record();
-    let looked = without_descriptors(|| recover::staged(&plumbing, &record, true).map(|a| a.is_some()));
+    let looked = without_descriptors(|| recover::staged(&plumbing, &record, None).map(|a| a.is_some()));
     assert!(looked.is_err() && path.exists() && record.exists());
     store.inner.artifacts.lock().clear();
     assert_eq!(store.begin(new(&usual())).unwrap().state(), staged);

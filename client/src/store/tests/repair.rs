@@ -119,6 +119,8 @@ fn damage_in_a_copied_store_is_repaired() {
             }
         }
     }
+    // Also if the first start ends before its reread does.
+    drop(open(&new));
     let artifact = publish(&open(&new), &usual());
     check_folder(&artifact.final_path, &artifact);
 }
