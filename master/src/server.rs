@@ -284,6 +284,9 @@ fn tell_of_other_addresses(handle: &Handle, own: &MemberAddress) {
     }
 }
 
+/// With the default of 128, a busy master drops new connections as a firewall would. `net.core.somaxconn` caps it.
+const LISTEN_BACKLOG: i32 = 16_384;
+
 /// Binds a port, or says what to do about it.
 fn listen(
     what: &str,
@@ -316,6 +319,7 @@ fn listen(
         .map_err(|error| format!("the {what} port: {error}"))?;
     listener
         .set_nonblocking(true)
+        .and_then(|()| Ok(rustix::net::listen(&listener, LISTEN_BACKLOG)?))
         .map_err(|error| format!("the {what} port: {error}"))?;
     Ok((listener, bound))
 }

@@ -18,7 +18,7 @@ mod bootstrap;
 mod considerate;
 mod early_election;
 mod handle;
-mod health;
+pub(crate) mod health;
 mod inbound;
 mod leadership;
 mod machine;

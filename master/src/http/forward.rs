@@ -65,8 +65,9 @@ const MAX_FORWARDED_FOR: usize = 4;
 /// Longest time for an answer, beside the wait of a long poll: parsing the largest body and committing its
 /// parts take a few seconds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Idle connections kept per master.
-const POOL_IDLE_PER_HOST: usize = 64;
+/// Idle connections kept per master. Responses come in bursts of one commit, and a smaller pool would close the
+/// connections that the next requests need.
+const POOL_IDLE_PER_HOST: usize = 2048;
 /// Idle connections are closed before the other end does it.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Most sends of one request: leaders that die one after another must not keep it for ever.
@@ -573,6 +574,7 @@ impl Forwarder {
                     ));
                 }
             };
+            ctx.consensus.health().forwarded();
             let (head, body) = response.into_parts();
             if kind == Kind::Download && head.status.is_success() {
                 let mut answer = Response::new(Body::new(body));

@@ -26,6 +26,15 @@ const REPORT_TTL: Duration = Duration::from_millis(1500);
 /// Marks work that must finish soon, until every clone is dropped.
 pub(crate) type Busy = Arc<Instant>;
 
+/// What came of a request on a new connection to a master's HTTP port.
+#[derive(Clone, Copy)]
+pub(crate) enum Probe {
+    Responded,
+    /// It connected, but got no response in time.
+    Slow,
+    Failed,
+}
+
 #[derive(Default)]
 pub(crate) struct Health(Mutex<State>);
 
@@ -39,6 +48,8 @@ struct State {
     /// Each with its latest probe.
     runtimes: Vec<(tokio::runtime::Handle, Weak<Instant>)>,
     node_heard: Option<Instant>,
+    /// When a forwarded request last got a response.
+    forwarded: Option<Instant>,
     /// When a leader was last slow to respond.
     slow: Option<Instant>,
     /// The masters that are loading a snapshot, which shows no progress until it ends.
@@ -80,6 +91,15 @@ impl State {
             ..self.own
         };
         rules::sickness(me, &report)
+    }
+
+    /// A busy leader is slow to accept connections, but responds to forwarded requests meanwhile.
+    fn is_blocked(&self, probe: Probe, started: Instant) -> bool {
+        match probe {
+            Probe::Responded => false,
+            Probe::Slow => self.forwarded < Some(started),
+            Probe::Failed => true,
+        }
     }
 
     /// Forgets what belongs to an earlier term. `None` if `term` itself is over.
@@ -139,6 +159,10 @@ impl Health {
 
     pub(crate) fn heard_node(&self) {
         self.0.lock().node_heard = Some(Instant::now());
+    }
+
+    pub(crate) fn forwarded(&self) {
+        self.0.lock().forwarded = Some(Instant::now());
     }
 
     /// Whether this master acts as the leader, but no quorum has confirmed that recently.
@@ -237,17 +261,22 @@ impl Handle {
         &self.inner.shared.health
     }
 
-    /// Calls `responds` with the HTTP address of each master that this one exchanges health reports with.
-    pub(crate) async fn probe_http<F: Future<Output = bool>>(&self, responds: impl Fn(String) -> F) {
+    /// Calls `probe` with the HTTP address of each master that this one exchanges health reports with.
+    pub(crate) async fn probe_http<F: Future<Output = Probe>>(&self, probe: impl Fn(String) -> F) {
         let (term, members) = (
             self.inner.leadership.borrow().term,
             self.inner.shared.addresses.borrow().clone(),
         );
-        let (health, responds) = (self.health(), &responds);
+        let (health, probe) = (self.health(), &probe);
         let probes = members.into_iter().map(|(id, node)| async move {
             let is_up = health.with_peer(term, id, |peer| peer.current_report().is_some());
             let started = Instant::now();
-            let has_failed = is_up && !responds(node.http_address).await;
+            let result = if is_up {
+                Some(probe(node.http_address).await)
+            } else {
+                None
+            };
+            let has_failed = result.is_some_and(|result| health.0.lock().is_blocked(result, started));
             health.with_peer(term, id, |peer| {
                 peer.http_failing = has_failed.then(|| peer.http_failing.unwrap_or(started))
             });
@@ -307,6 +336,16 @@ mod tests {
         assert_eq!(state.inability_to_serve(1), None);
         state.write_stall_ms = rules::STUCK_MS;
         assert!(state.inability_to_serve(1).is_some());
+    }
+
+    #[test]
+    fn a_slow_http_port_is_not_blocked_while_it_responds_to_forwarded_requests() {
+        let (mut state, started) = (State::default(), Instant::now());
+        assert!(state.is_blocked(Probe::Slow, started));
+        state.forwarded = Some(started);
+        assert!(!state.is_blocked(Probe::Slow, started));
+        assert!(state.is_blocked(Probe::Failed, started));
+        assert!(state.is_blocked(Probe::Slow, started + REPORT_TTL));
     }
 
     #[test]

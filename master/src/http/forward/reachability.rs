@@ -1,7 +1,7 @@
 //! Checks that the masters reach each other's HTTP ports, which forwarding needs and Raft does not show.
 
 use super::connector::MasterConnector;
-use crate::context::MasterContext;
+use crate::{consensus::health::Probe, context::MasterContext};
 use bytes::Bytes;
 use http_body_util::Empty;
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
@@ -16,14 +16,19 @@ pub(crate) async fn probe_masters(ctx: Arc<MasterContext>) {
     let client: &Client<_, Empty<Bytes>> = &Client::builder(TokioExecutor::new())
         .pool_max_idle_per_host(0)
         .build(MasterConnector(ctx.tls.clone()));
-    let responds = |address: String| async move {
+    let probe = |address: String| async move {
         let Ok(uri) = format!("http://{address}/livez").parse() else {
-            return false;
+            return Probe::Failed;
         };
-        matches!(tokio::time::timeout(TIMEOUT, client.get(uri)).await, Ok(Ok(_)))
+        // The connector's own timeouts are shorter.
+        match tokio::time::timeout(TIMEOUT, client.get(uri)).await {
+            Ok(Ok(_)) => Probe::Responded,
+            Ok(Err(_)) => Probe::Failed,
+            Err(_) => Probe::Slow,
+        }
     };
     loop {
         tokio::time::sleep(INTERVAL).await;
-        ctx.consensus.probe_http(responds).await;
+        ctx.consensus.probe_http(probe).await;
     }
 }
