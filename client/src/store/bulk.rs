@@ -1,10 +1,13 @@
 //! Reads and copies of many blocks: from the disk itself, without moving bytes where possible, and in parallel.
 
 use mooncake_proto::manifest::BlockRange;
-use rustix::fs::{Advice, OFlags};
+use rustix::{
+    fs::{Advice, OFlags},
+    io::{Errno, ReadWriteFlags},
+};
 use std::{
     fs::File,
-    io::{self, ErrorKind},
+    io::{self, ErrorKind, IoSliceMut},
     num::NonZeroU64,
     ops::Range,
     os::{fd::AsRawFd, unix::fs::FileExt},
@@ -107,6 +110,24 @@ pub(super) fn clone_range(from: &File, to: &File, bytes: Range<u64>) -> bool {
     };
     // SAFETY: both descriptors are open, and the call only reads `request`.
     !bytes.is_empty() && unsafe { libc::ioctl(to.as_raw_fd(), libc::FICLONERANGE, &request) } == 0
+}
+
+/// Starts reading a block into the page cache, unless its end is there. Does not wait.
+pub(super) fn read_ahead(file: &File, bytes: Range<u64>) {
+    /// The kernel cuts a longer hint to the device's read-ahead, which is this by default.
+    const HINT_BYTES: u64 = 128 << 10;
+    let mut byte = [0];
+    let probe = rustix::io::preadv2(
+        file,
+        &mut [IoSliceMut::new(&mut byte)],
+        bytes.end - 1,
+        ReadWriteFlags::NOWAIT,
+    );
+    if probe == Err(Errno::AGAIN) {
+        for offset in bytes.step_by(HINT_BYTES as usize) {
+            let _ = rustix::fs::fadvise(file, offset, NonZeroU64::new(HINT_BYTES), Advice::WillNeed);
+        }
+    }
 }
 
 /// Starts writing a block to the disk, and does not wait.

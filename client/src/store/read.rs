@@ -2,7 +2,7 @@
 
 use super::{
     artifact::{Artifact, DATA, Phase, Place},
-    recover, tree,
+    bulk, recover, tree,
     types::ObjectRange,
     version::{Stamp, Version},
 };
@@ -110,6 +110,13 @@ impl Artifact {
             .find(|version| version.has(block))
             .ok_or_else(not_held)?;
         Ok((self.descriptor(version, false)?, range.offset, range.len))
+    }
+
+    /// Has the disk start on a verified block that will be sent soon. Blocks only for metadata.
+    pub(crate) fn read_ahead(&self, block: u32) {
+        if let Ok((file, offset, len)) = self.block_file(block) {
+            bulk::read_ahead(&file, offset..offset + u64::from(len));
+        }
     }
 
     /// [`Self::read_block`] for a reader that checks nothing itself. A bad block is reported.

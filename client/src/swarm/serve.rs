@@ -71,6 +71,8 @@ const MAX_HANDSHAKES: usize = 256;
 const MAX_SUBSCRIPTIONS: usize = 4096;
 /// Control messages that wait on one connection before those who make them have to wait.
 const CONTROL_QUEUE: usize = 64;
+/// Queued blocks of one connection that are read from the disk in advance.
+const READ_AHEAD_BLOCKS: usize = 3;
 /// How long a request waits for an upload slot before it is declined as busy.
 pub(super) const BUSY_AFTER: Duration = Duration::from_secs(2);
 
@@ -514,7 +516,16 @@ impl Server {
             promise,
             ..
         } = next;
+        let ahead = |queued: &Queued| (queued.artifact.clone(), queued.block);
+        let upcoming = peer
+            .queue
+            .lock()
+            .iter()
+            .take(READ_AHEAD_BLOCKS)
+            .map(ahead)
+            .collect();
         let upload = Upload {
+            upcoming,
             artifact: artifact.clone(),
             block,
             expected,

@@ -145,6 +145,8 @@ pub(super) struct Upload {
     pub(super) artifact: Arc<Artifact>,
     pub(super) block: u32,
     pub(super) expected: Option<Digest>,
+    /// The next blocks in its connection's queue, which the disk reads while this one is sent.
+    pub(super) upcoming: Vec<(Arc<Artifact>, u32)>,
     pub(super) _active: Active,
 }
 
@@ -170,6 +172,9 @@ impl BlockSource for Upload {
         if !holds(&self.artifact, self.block, self.expected) {
             return Err(io::ErrorKind::NotFound.into());
         }
+        self.upcoming
+            .iter()
+            .for_each(|(artifact, block)| artifact.read_ahead(*block));
         self.artifact.block_file(self.block)
     }
 }
