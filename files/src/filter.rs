@@ -102,6 +102,19 @@ impl Filter {
         Ok(true)
     }
 
+    /// Whether an exclude pattern names this archive, or the directory that it stands for.
+    pub fn excludes_archive(&mut self, path: &str) -> bool {
+        let mut is_excluded = false;
+        for (pattern, used) in &mut self.exclude {
+            let matches = pattern.matches(path) || pattern.matches(&format!("{path}/"));
+            (*used, is_excluded) = (*used || matches, is_excluded || matches);
+        }
+        if is_excluded {
+            self.rejected.add(path);
+        }
+        is_excluded
+    }
+
     /// Warns of skipped metadata, unused patterns and duplicate weights. Fails if no file was selected.
     pub fn finish(self) -> Result<Vec<Warning>, Error> {
         match (self.accepted, self.rejected.count) {

@@ -3,7 +3,12 @@
 
 use super::links;
 use crate::store::durable::{self, ANY_POINTS, Kind};
-use mooncake_proto::{api::CommitTree, catalog::is_commit, digest::Digest, names::NodeCatalog};
+use mooncake_proto::{
+    api::{CommitTree, TreeFile},
+    catalog::is_commit,
+    digest::Digest,
+    names::NodeCatalog,
+};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeSet,
@@ -55,7 +60,7 @@ impl Trees {
         let earlier = || is_commit(commit).then(|| self.dir.join(commit)).and_then(read);
         let tree = read(self.path(repo, commit))
             .or_else(earlier)
-            .filter(|tree| is_meant(&tree))?;
+            .filter(|tree| is_meant(&tree) && !tree.files.iter().any(TreeFile::is_masked))?;
         self.remember(&tree);
         Some(tree)
     }

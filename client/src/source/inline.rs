@@ -1,4 +1,4 @@
-//! A detached signature, whose source contains its bytes.
+//! A file whose bytes are in memory, such as a detached signature, whose source contains them.
 
 use super::{
     backend::{Lister, Source, SourceError, Tree},
@@ -12,7 +12,7 @@ use url::Url;
 
 const FORM: SourceError = SourceError::Invalid("only model.sig can have a data: URL, in base64");
 
-pub(super) struct Inline(Bytes);
+pub(super) struct Inline(pub(super) Bytes);
 
 impl Inline {
     pub(super) fn parse(url: &Url) -> Result<Self, SourceError> {

@@ -14,6 +14,7 @@ use mooncake_proto::{
     api::{ListRequest, ListSource, Listing, ModelSpec, SourceListing, Warning},
     failure::Code,
     manifest::Checksum,
+    text::cut,
 };
 use std::{path::Path, time::Duration};
 
@@ -98,6 +99,9 @@ pub(crate) async fn list_source(
     let mut listing = SourceListing::default();
     listing.manifest = mooncake_files::manifest(&request.model, derived, tree.entries, None);
     (listing.warnings, listing.weights) = (tree.warnings, weights);
+    listing
+        .warnings
+        .extend(listing.manifest.model_id.as_deref().and_then(too_deep));
     if let Location::Url(url) = &location {
         listing.name = oci::tag(url);
     }
@@ -113,6 +117,20 @@ pub(crate) async fn list_source(
         (listing.tree, listing.name) = (Some(commit), name);
     }
     Ok(listing)
+}
+
+/// Warns of an id that is neither `NAME` nor `ORG/NAME`, as in Google's Artifact Registry.
+fn too_deep(id: &str) -> Option<Warning> {
+    let (at, _) = id.rmatch_indices('/').nth(1)?;
+    Some(Warning {
+        code: "model_id_too_deep".into(),
+        pointer: None,
+        detail: format!(
+            "engines cannot load {:?} by name, because a hub name has at most two parts. For that, pass --model-id {:?}",
+            cut(id),
+            cut(&id[at + 1..])
+        ),
+    })
 }
 
 impl<'a> Lister<'a> {

@@ -122,6 +122,11 @@ pub struct TreeFile {
 }
 
 impl TreeFile {
+    /// Whether the hub has hidden its hash, as it does from those who have no access to a gated repository.
+    pub fn is_masked(&self) -> bool {
+        self.checksum.ends_with('*')
+    }
+
     /// From its fields.
     pub fn new(path: String, size_bytes: u64, checksum: String) -> Self {
         Self {

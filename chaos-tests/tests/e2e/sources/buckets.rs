@@ -254,6 +254,31 @@ async fn regions_directories_encodings_new_etags_and_several_seeds() -> Result<(
 }
 
 #[tokio::test]
+async fn a_virtual_hosted_endpoint_never_stands_in_for_another_bucket() -> Result<()> {
+    let mock = Shared::default();
+    let (url, _server) = serve(Router::new().fallback(s3).with_state(mock.clone())).await?;
+    let model = directory(&[("config.json", b"{}")])?;
+    mock.lock().put("m", model.path())?;
+    // The mock takes the bucket from the path, which the library treats like the host name.
+    let environment = [
+        ("AWS_ENDPOINT_URL", &*format!("{url}/near")),
+        ("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "true"),
+        ("AWS_ACCESS_KEY_ID", "key"),
+        ("AWS_SECRET_ACCESS_KEY", SECRET),
+    ];
+    let mut cluster = cluster(&["s3://"], &environment).await?;
+    distribute(&mut cluster, &request("s3://near/m/"), model.path()).await?;
+    refused(&cluster, "s3://denied/m/", "does not name the bucket").await?;
+    restart(
+        &mut cluster,
+        0,
+        &[("AWS_ENDPOINT_URL", &format!("{url}/{{bucket}}"))],
+    )
+    .await?;
+    refused(&cluster, "s3://denied/m/", "403").await
+}
+
+#[tokio::test]
 async fn a_retry_joins_a_listing_that_outlasts_its_request() -> Result<()> {
     let (mock, cluster, _server) = start(&[]).await?;
     let url = format!("{}/api/v1/model-distribution/jobs", cluster.endpoints[0]);

@@ -36,6 +36,8 @@ struct Mock {
     expired: usize,
     /// Delays downloads from the CDN, but not the probes of a listing.
     stalled: bool,
+    /// As for a caller without access to a gated repository.
+    masks_hashes: bool,
     /// Without probes.
     cdn_bytes: usize,
     violations: Vec<&'static str>,
@@ -97,7 +99,12 @@ async fn hub(State(mock): State<Shared>, request: Request) -> Response {
         }
         ["api", "models", "org", _, "tree", commit] if second_page => {
             let data = weights(commit.parse().unwrap());
-            let lfs = json!({"oid": Digest::sha256(&data).to_string()});
+            let oid = if mock.masks_hashes {
+                "*".repeat(64)
+            } else {
+                Digest::sha256(&data).to_string()
+            };
+            let lfs = json!({"oid": oid});
             Json(json!([{"type": "file", "path": "sub/w #1.bin", "size": data.len(), "oid": commit, "lfs": lfs}])).into_response()
         }
         ["api", "models", "org", _, "tree", commit] => {
@@ -243,8 +250,16 @@ async fn tokens_redirects_paging_rate_limits_and_expiry() -> Result<()> {
     refused(&cluster, "hf://org/gated", "Accept its terms").await?;
     refused(&cluster, "hf://org/m@typo", "no such branch").await?;
     refused(&cluster, "hf://other/m", "hf://other/m: start its client").await?;
-    restart(&mut cluster, 0, &[("HF_TOKEN", "")]).await?;
+    let login = tempfile::tempdir()?;
+    restart(
+        &mut cluster,
+        0,
+        &[("HF_TOKEN", ""), ("HF_HOME", &login.path().to_string_lossy())],
+    )
+    .await?;
     refused(&cluster, "hf://org/m", "HF_TOKEN").await?;
+    std::fs::write(login.path().join("token"), format!("{SECRET}\n"))?;
+    refused(&cluster, "hf://org/m@typo", "no such branch").await?;
     assert!(mock.lock().expired > 0);
     assert_eq!(mock.lock().violations, [""; 0]);
     assert_no_secret(cluster).await

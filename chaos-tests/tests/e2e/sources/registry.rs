@@ -82,6 +82,7 @@ async fn odd(State((data, links)): State<Links>, request: Request) -> Response {
             links.push(false);
             Redirect::temporary(&format!("/{}", links.len() - 1)).into_response()
         }
+        Err(_) if path.starts_with("/v2/unsigned/") => StatusCode::PRECONDITION_FAILED.into_response(),
         Err(_) => (StatusCode::UNAUTHORIZED, challenge).into_response(),
     }
 }
@@ -132,7 +133,7 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
     registry
         .oras("push /team/packed:latest sub config.json", model.path())
         .await?;
-    refused(&cluster, &source("team/packed"), r#"(\"sub\", "#).await?;
+    distribute(&mut cluster, &request(&source("team/packed")), model.path()).await?;
     let mut unpacked = request(&source("team/packed"));
     unpacked["exclude"] = json!(["sub"]);
     distribute(
@@ -141,6 +142,22 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
         directory(&[("config.json", b"changed")])?.path(),
     )
     .await?;
+
+    let bomb = directory(&[("sub/zeros", &vec![0; 65 << 20])])?;
+    registry.oras("push /team/bomb:latest sub", bomb.path()).await?;
+    refused(&cluster, &source("team/bomb"), "more than 64 MiB").await?;
+
+    let (plain, empty) = (directory(&[("w.bin", b"plain")])?, registry.path("empty.json"));
+    std::fs::write(&empty, "{}")?;
+    let command = format!(
+        "push /team/deep/plain:latest --config={empty}:application/vnd.oci.image.config.v1+json w.bin"
+    );
+    registry.oras(&command, plain.path()).await?;
+    let job = distribute(&mut cluster, &request(&source("team/deep/plain")), plain.path()).await?;
+    assert!(
+        job["warnings"].to_string().contains(r#"--model-id \"deep/plain"#),
+        "{job:#}"
+    );
 
     // Without `latest`, pull-through takes the pinned tag, not the newest.
     let hubs = crate::hub::enable_hubs(&mut cluster, &["--hub-pull-through"]).await?;
@@ -200,6 +217,15 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
     let host = &registry.host;
     registry.configure(&json!({"auths": {host: {"auth": auth("node", &format!("{SECRET}x"))}}}))?;
     refused(&cluster, &source("team/a"), "are valid").await?;
+    let [right, wrong] = [SECRET, "wrong"].map(|password| json!({"auth": auth("node", password)}));
+    registry.configure(&json!({"auths": {host: wrong, format!("{host}/team/own"): right, format!("https://{host}/team"): wrong}}))?;
+    distribute(
+        &mut cluster,
+        &request(&source("team/own")),
+        push("team/own").await?.path(),
+    )
+    .await?;
+    refused(&cluster, &source("team/a"), "are valid").await?;
     registry.configure(&json!({}))?;
     refused(&cluster, &source("team/a"), "no credentials").await?;
     distribute(
@@ -249,6 +275,13 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
     restart(&mut cluster, 0, &[]).await?;
     refused(&cluster, &format!("{other}/realm"), "has its token realm at").await?;
     let digest = Digest::sha256(&data);
+    for reference in [
+        ":v1".into(),
+        format!("@sha256:{digest}"),
+        format!("/@blobs/sha256:{digest}"),
+    ] {
+        refused(&cluster, &format!("{other}/unsigned{reference}"), "A policy").await?;
+    }
     let expected = directory(&[(&digest.to_string(), &data)])?;
     distribute(
         &mut cluster,
@@ -271,4 +304,19 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
     restart(&mut cluster, 0, &[]).await?;
     distribute(&mut cluster, &request(&blob), expected.path()).await?;
     assert_no_secret(cluster).await
+}
+
+#[tokio::test]
+async fn a_server_that_uses_the_certificate_of_a_ca_gets_advice_that_helps() -> Result<()> {
+    let (key, mut params) = (
+        rcgen::KeyPair::generate()?,
+        rcgen::CertificateParams::new(["127.0.0.1".into()])?,
+    );
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let certificate = params.self_signed(&key)?;
+    let trusted = directory(&[("ca.pem", certificate.pem().as_bytes())])?;
+    let ca = format!("{}/ca.pem", trusted.path().display());
+    let cluster = cluster_of(1, &["oci://"], &[("SSL_CERT_FILE", &ca)]).await?;
+    let (url, _server) = server::serve_tls(axum::Router::new(), &certificate, &key).await?;
+    refused(&cluster, &(url.replace("https:", "oci:") + "/m"), "CA:FALSE").await
 }

@@ -11,7 +11,7 @@ use crate::{
 };
 use object_store::{
     ObjectStore, RetryConfig,
-    aws::{AmazonS3Builder, AwsCredentialProvider},
+    aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider},
     azure::MicrosoftAzureBuilder,
     gcp::GoogleCloudStorageBuilder,
     list::PaginatedListStore,
@@ -66,10 +66,10 @@ impl Object {
         };
         let bucket = self
             .connect(fetcher, region, credentials)
-            .map_err(|e| SourceError::Config {
+            .map_err(|cause| SourceError::Config {
                 scheme: self.scheme,
                 variables: self.variables,
-                cause: failure::config_cause(&e),
+                cause,
             })?;
         stores.insert(self.bucket.clone(), bucket.clone());
         Ok(bucket.client)
@@ -80,7 +80,8 @@ impl Object {
         fetcher: &Fetcher,
         region: Option<String>,
         mut credentials: Option<AwsCredentialProvider>,
-    ) -> object_store::Result<Bucket> {
+    ) -> Result<Bucket, String> {
+        let invalid = |error| failure::config_cause(&error);
         let transport = Transport {
             client: fetcher.client.clone(),
             timeout: fetcher.head_timeout,
@@ -93,20 +94,42 @@ impl Object {
         let client: Client = match self.scheme {
             "s3" => {
                 let mut builder = AmazonS3Builder::from_env().with_bucket_name(self.name());
+                if let Some(endpoint) = virtual_host(&builder) {
+                    builder = builder.with_config(
+                        AmazonS3ConfigKey::S3Endpoint,
+                        bucket_endpoint(&endpoint, self.name())?,
+                    );
+                }
                 if let (Some(region), Some(credentials)) = (&region, credentials) {
                     builder = builder.with_region(region).with_credentials(credentials);
                 }
-                let store = builder.with_http_connector(transport).with_retry(retry).build()?;
+                let store = builder
+                    .with_http_connector(transport)
+                    .with_retry(retry)
+                    .build()
+                    .map_err(invalid)?;
                 credentials = Some(store.credentials().clone());
                 Arc::new(store)
             }
             "gs" => {
                 let builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(self.name());
-                Arc::new(builder.with_http_connector(transport).with_retry(retry).build()?)
+                Arc::new(
+                    builder
+                        .with_http_connector(transport)
+                        .with_retry(retry)
+                        .build()
+                        .map_err(invalid)?,
+                )
             }
             _ => {
                 let builder = MicrosoftAzureBuilder::from_env().with_container_name(self.name());
-                Arc::new(builder.with_http_connector(transport).with_retry(retry).build()?)
+                Arc::new(
+                    builder
+                        .with_http_connector(transport)
+                        .with_retry(retry)
+                        .build()
+                        .map_err(invalid)?,
+                )
             }
         };
         Ok(Bucket {
@@ -114,5 +137,55 @@ impl Object {
             region,
             credentials,
         })
+    }
+}
+
+/// The configured endpoint, if requests are virtual-hosted. The library then adds no bucket to it.
+fn virtual_host(builder: &AmazonS3Builder) -> Option<String> {
+    let value = |key| builder.get_config_value(&key);
+    let is_on = value(AmazonS3ConfigKey::VirtualHostedStyleRequest)?.to_ascii_lowercase();
+    let endpoint = value(AmazonS3ConfigKey::S3Endpoint).or_else(|| value(AmazonS3ConfigKey::Endpoint));
+    endpoint.filter(|_| matches!(&*is_on, "1" | "true" | "on" | "yes" | "y"))
+}
+
+/// The virtual-hosted endpoint of this bucket. One that names another would serve that one's objects.
+fn bucket_endpoint(endpoint: &str, bucket: &str) -> Result<String, String> {
+    const PLACEHOLDER: &str = "{bucket}";
+    let is_named = |url: Url| match url.path().trim_matches('/') {
+        "" => format!("{}.", url.host_str().unwrap_or_default()).starts_with(&format!("{bucket}.")),
+        path => path.rsplit('/').next() == Some(bucket),
+    };
+    if endpoint.contains(PLACEHOLDER) || Url::parse(endpoint).is_ok_and(is_named) {
+        return Ok(endpoint.replace(PLACEHOLDER, bucket));
+    }
+    Err(format!(
+        "requests are virtual-hosted, and AWS_ENDPOINT_URL does not name the bucket {bucket:?}. Write it as \
+         https://{PLACEHOLDER}.HOST, with the braces"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_virtual_hosted_endpoint_serves_only_the_bucket_that_it_names() {
+        for (endpoint, expected) in [
+            (
+                "https://{bucket}.store.example",
+                Some("https://a.b.store.example"),
+            ),
+            ("https://a.b.store.example", Some("https://a.b.store.example")),
+            ("http://store.example/a.b/", Some("http://store.example/a.b/")),
+            ("https://a.bc.store.example", None),
+            ("https://store.example", None),
+            ("https://a.b.store.example/other", None),
+        ] {
+            assert_eq!(
+                bucket_endpoint(endpoint, "a.b").ok().as_deref(),
+                expected,
+                "{endpoint}"
+            );
+        }
     }
 }

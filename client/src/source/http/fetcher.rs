@@ -413,16 +413,33 @@ fn judge(file: &SourceFile, target: &Target, answer: Response) -> Result<Respons
     }
 }
 
+fn certificate_advice(error: &rustls::CertificateError) -> &'static str {
+    use rustls::CertificateError::*;
+    match error {
+        Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {
+            "renew it, or correct this machine's clock"
+        }
+        NotValidForName | NotValidForNameContext { .. } => {
+            "use a name from its subjectAltName, or issue one that has this name"
+        }
+        Other(_) => {
+            "issue one with basicConstraints=CA:FALSE, because a server cannot use a CA's own, such as the \
+             self-signed one of a plain `openssl req -x509`. Add it or its CA to SSL_CERT_FILE"
+        }
+        _ => "add its CA to the system's certificates (or SSL_CERT_FILE)",
+    }
+}
+
 /// What a connection that failed means.
 fn broken(file: &SourceFile, target: &Target, error: reqwest::Error) -> Trouble {
     let error = error.without_url();
     let why = chain(&error);
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
     while let Some(e) = cause {
-        if let Some(rustls::Error::InvalidCertificate(_)) = e.downcast_ref() {
+        if let Some(rustls::Error::InvalidCertificate(error)) = e.downcast_ref() {
             let message = format!(
-                "{file} has a certificate that this machine does not trust: {why}; add its CA to the \
-                 system's certificates (or SSL_CERT_FILE)"
+                "{file} has a certificate that this machine does not trust: {why}; {}",
+                certificate_advice(error)
             );
             return Trouble::Final(TaskFailure::fatal(Code::SourceUntrusted, message));
         }

@@ -53,6 +53,19 @@ fn endpoint() -> Result<Url, SourceError> {
         .ok_or_else(|| misconfigured("HF_ENDPOINT is not an http:// or https:// URL"))
 }
 
+/// What `hf auth login` has stored.
+async fn saved_token() -> Option<String> {
+    let is_on = |value: String| matches!(&*value.to_ascii_lowercase(), "1" | "on" | "yes" | "true");
+    if variable("HF_HUB_DISABLE_IMPLICIT_TOKEN").is_some_and(is_on) {
+        return None;
+    }
+    let cache = || variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")? + "/.cache"));
+    let home = variable("HF_HOME").or_else(|| Some(cache()? + "/huggingface"))?;
+    let home = mooncake_program::input::expand_home(home.into()).ok()?;
+    let token = tokio::fs::read_to_string(home.join("token")).await.ok()?;
+    Some(token).filter(|token| !token.trim().is_empty())
+}
+
 /// A request to the hub with this node's token. The token file is read each time, so that it can be rotated.
 async fn target(url: Url) -> Result<Target, SourceError> {
     let token = match (variable("HF_TOKEN"), variable("HF_TOKEN_PATH")) {
@@ -60,7 +73,10 @@ async fn target(url: Url) -> Result<Target, SourceError> {
         (None, Some(path)) => tokio::fs::read_to_string(path)
             .await
             .map_err(|e| misconfigured(&format!("cannot read HF_TOKEN_PATH: {e}")))?,
-        (None, None) => return Ok(Target::hub(url, None)),
+        (None, None) => match saved_token().await {
+            Some(token) => token,
+            None => return Ok(Target::hub(url, None)),
+        },
     };
     let mut header = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
         .map_err(|_| misconfigured("the token contains a control character"))?;
@@ -217,8 +233,9 @@ impl HubPath {
                         checksum: Some(checksum.clone()),
                     });
                 }
-                match tree.files.len() < MAX_TREE_FILES {
-                    true => tree.files.push(TreeFile::new(file.path, file.size, checksum)),
+                let file = TreeFile::new(file.path, file.size, checksum);
+                match tree.files.len() < MAX_TREE_FILES && !file.is_masked() {
+                    true => tree.files.push(file),
                     false => tree.is_partial = true,
                 }
                 tree_files += 1;

@@ -1,6 +1,6 @@
 //! A registry's credentials, from Docker's `config.json`. They are read each time, so that they can be rotated.
 
-use super::reference::DOCKER_HUB;
+use super::reference::{self, DOCKER_HUB};
 use crate::source::{backend::SourceError, http::Trouble};
 use docker_credential::{CredentialRetrievalError as Error, DockerCredential};
 use mooncake_proto::text::cut;
@@ -49,7 +49,21 @@ fn config_path() -> Option<PathBuf> {
     Some(directory?.join("config.json"))
 }
 
-pub(super) async fn find(registry: &str) -> Result<Option<DockerCredential>, Trouble> {
+/// The key in `auths` with the longest path that covers the repository.
+fn best_key<'a>(keys: impl Iterator<Item = &'a str>, registry: &str, repository: &str) -> Option<&'a str> {
+    let rank = |key: &'a str| {
+        let (scheme, name) = key.split_once("://").unzip();
+        let name = name.unwrap_or(key).trim_end_matches('/');
+        let (host, path) = name.split_once('/').unwrap_or((name, ""));
+        reference::registry(host).filter(|host| host == registry)?;
+        let covers = path.is_empty() || format!("{repository}/").starts_with(&format!("{path}/"));
+        // Docker ignores the path of a URL, such as `/v1/`. Such a key goes last.
+        (covers || scheme.is_some()).then(|| (covers.then_some(path.len()), scheme.is_none(), key))
+    };
+    keys.filter_map(rank).max().map(|(.., key)| key)
+}
+
+pub(super) async fn find(registry: &str, repository: &str) -> Result<Option<DockerCredential>, Trouble> {
     let Some(path) = config_path() else {
         return Ok(None);
     };
@@ -85,7 +99,12 @@ pub(super) async fn find(registry: &str) -> Result<Option<DockerCredential>, Tro
     for entry in entries.filter_map(|(_, entry)| entry.as_object_mut()) {
         entry.retain(|_, value| value != "");
     }
-    let auths = json!({"auths": config.auths}).to_string();
+    let entries = config.auths.as_object().into_iter().flatten();
+    let logins = entries.filter(|(_, entry)| **entry != json!({}));
+    let Some(key) = best_key(logins.map(|(key, _)| key.as_str()), registry, repository) else {
+        return Ok(None);
+    };
+    let auths = json!({"auths": {registry: config.auths[key]}}).to_string();
     match docker_credential::get_credential_from_reader(auths.as_bytes(), registry) {
         Ok(credential) => Ok(Some(credential)),
         Err(Error::NoCredentialConfigured) => Ok(None),
@@ -140,4 +159,34 @@ async fn ask_helper(program: &str, server: &str) -> Result<Option<DockerCredenti
         "<token>" => Some(DockerCredential::IdentityToken(secret)),
         _ => Some(DockerCredential::UsernamePassword(username, secret)),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_most_specific_login_is_taken() {
+        let keys = [
+            "r.example",
+            "r.example/a",
+            "https://r.example/a/b/",
+            "r.example:5000/c",
+            "https://index.docker.io/v1/",
+        ];
+        for (registry, repository, expected) in [
+            ("r.example", "a/b/m", Some(2)),
+            ("r.example", "a/bc", Some(1)),
+            ("r.example", "a", Some(1)),
+            ("r.example", "ab/m", Some(0)),
+            ("r.example:5000", "a/m", None),
+            (DOCKER_HUB, "library/m", Some(4)),
+        ] {
+            assert_eq!(
+                best_key(keys.into_iter(), registry, repository),
+                expected.map(|at| keys[at]),
+                "{repository}"
+            );
+        }
+    }
 }

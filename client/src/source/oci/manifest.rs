@@ -15,6 +15,8 @@ const PATHS: [&str; 3] = [
 /// ORAS marks a packed directory with one of these.
 const UNPACK: [&str; 2] = ["io.deis.oras.content.unpack", "land.oras.content.unpack"];
 const IMAGE_CONFIGS: [&str; 2] = ["oci.image.config.v1+json", "docker.container.image.v1+json"];
+/// An image's configuration has one `sha256:HEX` for each layer.
+const DIGEST_BYTES: u64 = 71;
 /// The formats whose tar layers are archives even if they have a title.
 const PACKERS: [&str; 5] = [
     "cncf.model.",
@@ -83,6 +85,8 @@ pub(super) struct Layer {
     pub(super) size_bytes: u64,
     pub(super) media_type: String,
     pub(super) is_archive: bool,
+    /// Part of a container's filesystem, rather than of a model's directory.
+    pub(super) is_image: bool,
 }
 
 impl Descriptor {
@@ -162,9 +166,10 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Document, SourceError> {
         serde_json::from_slice(bytes).map_err(|e| invalid(&format!("{:?}", cut(&e.to_string()))))?;
     match (json.layers, json.manifests) {
         (Some(layers), None) => {
-            let is_image = json
-                .config
-                .is_some_and(|config| IMAGE_CONFIGS.contains(&config.kind()));
+            // ORAS users give plain files an empty configuration of this type, which names no layer.
+            let is_image = json.config.is_some_and(|config| {
+                IMAGE_CONFIGS.contains(&config.kind()) && config.size >= DIGEST_BYTES * layers.len() as u64
+            });
             name_layers(&layers, is_image).map(Document::Manifest)
         }
         (None, Some(manifests)) => choose(manifests).map(Document::Index),
@@ -235,6 +240,7 @@ fn name_layers(layers: &[Descriptor], is_image: bool) -> Result<Vec<Layer>, Sour
                 size_bytes: layer.size,
                 media_type: layer.media_type.clone(),
                 is_archive: layer.is_archive(is_image),
+                is_image,
             });
         }
     }
@@ -258,7 +264,9 @@ mod tests {
     /// Each layer's path; in brackets if it is an archive.
     fn paths(config: &str, layers: &[(&str, Value)]) -> Vec<String> {
         let layers = Vec::from_iter(layers.iter().map(|(kind, extra)| descriptor(kind, extra.clone())));
-        let manifest = json!({"config": descriptor(config, Value::Null), "layers": layers});
+        let (config, size) = config.split_once(' ').unwrap_or((config, "500"));
+        let config = descriptor(config, json!({"size": size.parse::<u64>().unwrap()}));
+        let manifest = json!({"config": config, "layers": layers});
         let Document::Manifest(layers) = parse(manifest.to_string().as_bytes()).unwrap() else {
             panic!("not a manifest")
         };
@@ -294,6 +302,7 @@ mod tests {
         ];
         assert_eq!(paths("oci.empty.v1+json", &oras), ["w.bin", "x.tgz", "[dir]", ""]);
         assert_eq!(paths(IMAGE_CONFIGS[0], &oras[..1]), ["[w.bin]"]);
+        assert_eq!(paths("oci.image.config.v1+json 2", &oras[..1]), ["w.bin"]);
         let docker = [
             ("docker.ai.gguf.v3", json!({"size": 2})),
             ("docker.ai.gguf.v3", json!({"size": 3})),

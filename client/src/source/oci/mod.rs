@@ -1,5 +1,7 @@
-//! Artifacts in OCI registries. Each raw layer is one file, and its digest is that file's checksum.
+//! Artifacts in OCI registries. Each raw layer is one file, and its digest is that file's checksum. Small
+//! archive layers are unpacked.
 
+mod archive;
 mod credentials;
 mod manifest;
 mod reference;
@@ -12,6 +14,7 @@ use super::{
     backend::{Lister, Source, SourceError, Tree},
     context::{Context, SourceFile},
     http::{self, Endpoint, Fetcher, Target, Trouble, protocol},
+    inline::Inline,
     listing,
 };
 use crate::task::TaskFailure;
@@ -19,7 +22,11 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use manifest::{Document, Layer};
 use mooncake_files::{Entry, Filter};
-use mooncake_proto::{api::Warning, digest::Digest, failure::Code};
+use mooncake_proto::{
+    api::{ModelSpec, Warning},
+    digest::Digest,
+    failure::Code,
+};
 use reference::Object;
 use reqwest::{
     Response,
@@ -67,6 +74,11 @@ impl Reference {
     /// The digest that the reference means now, and the layers behind it.
     async fn layers(&self, lister: &Lister<'_>) -> Result<(Digest, Vec<Layer>), SourceError> {
         let (file, fetcher) = (&lister.subject, &lister.fetcher);
+        if let Object::Member(..) = self.object {
+            return Err(SourceError::Invalid(
+                "a file in an archive cannot be listed. Name its artifact",
+            ));
+        }
         if let Object::Blob(digest) = self.object {
             let blob = Blob::new(self.clone());
             let response =
@@ -78,6 +90,7 @@ impl Reference {
                     .ok_or_else(|| protocol(file, "does not report the blob's size"))?,
                 media_type: String::new(),
                 is_archive: false,
+                is_image: false,
             };
             return Ok((digest, vec![layer]));
         }
@@ -107,19 +120,62 @@ impl Reference {
             "it has more than {MAX_INDEXES} levels of indexes"
         )))
     }
+
+    /// Downloads and unpacks an archive layer.
+    async fn unpack(&self, lister: &Lister<'_>, layer: Digest) -> Result<archive::Files, SourceError> {
+        let blob = Blob::new(self.with(Object::Blob(layer)));
+        let get = || blob.get(&lister.fetcher, &lister.subject, HeaderMap::new());
+        let bytes = http::read_body(lister, archive::MAX_BYTES, get).await?;
+        let unpack = tokio::task::spawn_blocking(move || {
+            if Digest::sha256(&bytes) != layer {
+                let message = format!(
+                    "the registry sent other bytes for {}. Check the registry",
+                    blob.reference
+                );
+                return Err(TaskFailure::fatal(Code::ChecksumMismatch, message));
+            }
+            Ok(archive::unpack(bytes))
+        });
+        super::context::finished(unpack.await)?.map_err(|why| cannot_unpack(&format!("sha256:{layer}"), &why))
+    }
+
+    fn entry(&self, path: String, size_bytes: u64, digest: Digest, object: Object) -> Entry {
+        Entry {
+            path,
+            size_bytes,
+            checksum: Some(format!("sha256:{digest}")),
+            url: self.with(object).to_string(),
+        }
+    }
 }
 
-fn archive(layer: &Layer) -> SourceError {
-    let or_exclude = if layer.path.is_some() {
-        ", or skip this layer with --exclude"
-    } else {
-        ""
-    };
+fn member(files: &archive::Files, wanted: Digest) -> Result<Bytes, SourceError> {
+    let found = files.values().find(|(digest, _)| *digest == wanted);
+    let found = found.ok_or(SourceError::Invalid(
+        "the archive layer has no file with this digest",
+    ))?;
+    Ok(found.1.clone())
+}
+
+fn cannot_unpack(layer: &str, why: &str) -> SourceError {
     SourceError::Artifact(format!(
-        "the layer {} is an archive, and only raw layers are supported. Push each file as its own layer, with \
-         `oras push REFERENCE FILE...` (files, not directories) or `modctl build --raw`{or_exclude}",
-        layer.describe()
+        "cannot unpack the layer {layer}: {why}. Push each file as its own layer, with \
+         `oras push REFERENCE FILE...` (files, not directories) or `modctl build --raw`"
     ))
+}
+
+/// Why an archive layer is not even downloaded, after archives of `earlier_bytes`.
+fn obstacle(layer: &Layer, earlier_bytes: u64) -> Option<String> {
+    let [one, all] = [archive::MAX_BYTES, archive::MAX_TOTAL_BYTES];
+    match layer.size_bytes {
+        _ if layer.is_image => Some("it is part of a container image".into()),
+        bytes if bytes > one || earlier_bytes + bytes > all => Some(format!(
+            "archives are limited to {} MiB each and {} MiB in all",
+            one >> 20,
+            all >> 20
+        )),
+        _ => None,
+    }
 }
 
 #[async_trait]
@@ -127,23 +183,33 @@ impl Source for Reference {
     async fn list(&self, lister: &Lister<'_>, mut filter: Filter) -> Result<Tree, SourceError> {
         let (digest, layers) = self.layers(lister).await?;
         let (mut entries, mut unnamed) = (Vec::new(), Vec::new());
+        let (mut all_files, mut archive_bytes) = (layers.len(), 0);
         for layer in &layers {
-            let is_selected = |filter: &mut Filter, path: &str| {
-                // A packed directory is also skipped by the pattern that skips its files.
-                Ok::<_, SourceError>(
-                    filter.accept(path)? && (!layer.is_archive || filter.accept(&format!("{path}/"))?),
-                )
-            };
-            match &layer.path {
-                Some(path) if !is_selected(&mut filter, path)? => {}
-                _ if layer.is_archive => return Err(archive(layer)),
-                Some(path) => entries.push(Entry {
-                    path: path.clone(),
-                    size_bytes: layer.size_bytes,
-                    checksum: Some(format!("sha256:{}", layer.digest)),
-                    url: self.with(Object::Blob(layer.digest)).to_string(),
-                }),
-                None => unnamed.push(layer),
+            let path = layer.path.as_deref();
+            if !layer.is_archive {
+                match path {
+                    Some(path) if filter.accept(path)? => {
+                        let object = Object::Blob(layer.digest);
+                        entries.push(self.entry(path.into(), layer.size_bytes, layer.digest, object));
+                    }
+                    Some(_) => {}
+                    None => unnamed.push(layer),
+                }
+            } else if path.is_some_and(|path| filter.excludes_archive(path)) {
+                continue;
+            } else if let Some(why) = obstacle(layer, archive_bytes) {
+                if path.map_or(Ok(true), |path| filter.accept(path))? {
+                    return Err(cannot_unpack(&layer.describe(), &why));
+                }
+            } else {
+                let files = self.unpack(lister, layer.digest).await?;
+                (all_files, archive_bytes) = (all_files + files.len() - 1, archive_bytes + layer.size_bytes);
+                for (path, (digest, bytes)) in files {
+                    if filter.accept(&path)? {
+                        let object = Object::Member(layer.digest, digest);
+                        entries.push(self.entry(path, bytes.len() as u64, digest, object));
+                    }
+                }
             }
         }
         let skipped = unnamed.first().map(|first| {
@@ -165,7 +231,7 @@ impl Source for Reference {
         Ok(Tree {
             provider: "oci",
             model_id: self.repository.clone(),
-            whole: Some((digest.to_string(), layers.len() - unnamed.len())),
+            whole: Some((digest.to_string(), all_files - unnamed.len())),
             entries,
             warnings,
             commit: None,
@@ -173,6 +239,9 @@ impl Source for Reference {
     }
 
     async fn read(&self, lister: &Lister<'_>) -> Result<Bytes, SourceError> {
+        if let Object::Member(layer, file) = self.object {
+            return member(&self.unpack(lister, layer).await?, file);
+        }
         let (blob, file) = (Blob::new(self.clone()), &lister.subject);
         Ok(http::read_body(lister, file.size_bytes, || {
             blob.get(&lister.fetcher, file, HeaderMap::new())
@@ -181,11 +250,37 @@ impl Source for Reference {
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError> {
-        Ok(http::fetch(context, file, Endpoint::Blob(&Blob::new(self.clone()))).await?)
+        let Object::Member(layer, wanted) = self.object else {
+            return Ok(http::fetch(context, file, Endpoint::Blob(&Blob::new(self.clone()))).await?);
+        };
+        if !context.needs_source(file) {
+            return Ok(());
+        }
+        let session = Session::of(context.fetcher()?, self);
+        let mut last = session.archive.lock().await;
+        let files = match last.take().filter(|(digest, _)| *digest == layer) {
+            Some((_, files)) => files,
+            None => {
+                let given = ModelSpec::default();
+                let lister = Lister::new(SourceFile::clone(file), &given, &context.allow, &context.config)?;
+                self.unpack(&lister, layer).await?
+            }
+        };
+        let bytes = member(&last.insert((layer, files)).1, wanted)?;
+        Inline(bytes).fetch(context, file).await
     }
 }
 
+/// Also tries the data as an archive layer.
 pub(crate) fn fuzz_manifest(data: &[u8]) {
+    match archive::unpack(Bytes::copy_from_slice(data)) {
+        Ok(files) => assert!(
+            files
+                .keys()
+                .all(|path| !path.starts_with('/') && !path.split('/').any(|part| part == ".."))
+        ),
+        Err(why) => assert!(!why.contains(char::is_control)),
+    }
     let text = match manifest::parse(data) {
         Ok(Document::Index(_)) => return,
         Ok(Document::Manifest(layers)) => layers.iter().map(Layer::describe).collect(),

@@ -24,6 +24,17 @@ pub(super) enum Object {
     Manifest(Digest),
     /// `/@blobs/sha256:HEX`: the source of one file.
     Blob(Digest),
+    /// `/@blobs/sha256:HEX/sha256:HEX`: an archive layer, and the file in it that has this content.
+    Member(Digest, Digest),
+}
+
+impl Object {
+    fn blob(text: &str) -> Option<Self> {
+        Some(match text.split_once('/') {
+            Some((layer, file)) => Self::Member(parse_digest(layer)?, parse_digest(file)?),
+            None => Self::Blob(parse_digest(text)?),
+        })
+    }
 }
 
 pub(super) fn parse_digest(text: &str) -> Option<Digest> {
@@ -75,7 +86,7 @@ impl Reference {
         let (host, path) = url[Position::BeforeHost..].split_once('/').ok_or(FORM)?;
         let path = path.strip_suffix('/').unwrap_or(path);
         let (name, object) = match (path.split_once("/@blobs/"), path.split_once('@')) {
-            (Some((name, digest)), _) => (name, Some(Object::Blob(parse_digest(digest).ok_or(FORM)?))),
+            (Some((name, blob)), _) => (name, Some(Object::blob(blob).ok_or(FORM)?)),
             (_, Some((name, digest))) => (name, Some(Object::Manifest(parse_digest(digest).ok_or(FORM)?))),
             _ => (path, None),
         };
@@ -112,7 +123,9 @@ impl Reference {
         match &self.object {
             Object::Tag(tag) => format!("/v2/{repository}/manifests/{tag}"),
             Object::Manifest(digest) => format!("/v2/{repository}/manifests/sha256:{digest}"),
-            Object::Blob(digest) => format!("/v2/{repository}/blobs/sha256:{digest}"),
+            Object::Blob(digest) | Object::Member(digest, _) => {
+                format!("/v2/{repository}/blobs/sha256:{digest}")
+            }
         }
     }
 }
@@ -124,6 +137,7 @@ impl fmt::Display for Reference {
             Object::Tag(tag) => write!(f, ":{tag}"),
             Object::Manifest(digest) => write!(f, "@sha256:{digest}"),
             Object::Blob(digest) => write!(f, "/@blobs/sha256:{digest}"),
+            Object::Member(layer, file) => write!(f, "/@blobs/sha256:{layer}/sha256:{file}"),
         }
     }
 }

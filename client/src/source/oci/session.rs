@@ -1,7 +1,7 @@
 //! Authenticated requests to one repository.
 
 use super::{
-    credentials,
+    archive, credentials,
     reference::{DOCKER_HUB, Reference},
 };
 use crate::{
@@ -13,10 +13,10 @@ use crate::{
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
 use docker_credential::DockerCredential;
-use mooncake_proto::failure::Code;
+use mooncake_proto::{digest::Digest, failure::Code};
 use reqwest::{
     Response, StatusCode,
-    header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE},
+    header::{AUTHORIZATION, HeaderMap, HeaderValue, IF_MATCH, IF_UNMODIFIED_SINCE, WWW_AUTHENTICATE},
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -40,6 +40,8 @@ pub(in crate::source) struct Session {
     base: OnceCell<Url>,
     /// Held while it is renewed, so that concurrent requests share one token.
     grant: tokio::sync::Mutex<Option<Grant>>,
+    /// The archive layer that was read last. Held while one of its files is written, so only one is in memory.
+    pub(super) archive: tokio::sync::Mutex<Option<(Digest, archive::Files)>>,
 }
 
 #[derive(Clone)]
@@ -118,6 +120,7 @@ impl Session {
             repository: reference.repository.clone(),
             base: OnceCell::new(),
             grant: Default::default(),
+            archive: Default::default(),
         };
         let mut sessions = fetcher.registries.lock();
         sessions
@@ -193,8 +196,12 @@ impl Session {
                     .and_then(|grant| Some((AUTHORIZATION, grant.header.clone()?))),
             );
             let response = fetcher.get(file, target, &headers).await?;
+            // A failed precondition means a changed file only if the request had one.
+            let is_policy = |status| {
+                status == 412 && !headers.contains_key(IF_MATCH) && !headers.contains_key(IF_UNMODIFIED_SINCE)
+            };
             match (response.status().as_u16(), Challenge::of(response.headers())) {
-                _ if is_content(response.status()) => return Ok(response),
+                (status, _) if is_content(response.status()) && !is_policy(status) => return Ok(response),
                 (401, Some(challenge)) if !is_new => {
                     refused = Some((challenge, grant.map(|grant| grant.renew_at)))
                 }
@@ -218,7 +225,7 @@ impl Session {
         file: &SourceFile,
         challenge: Challenge,
     ) -> Result<Grant, Trouble> {
-        let credential = credentials::find(&self.registry).await?;
+        let credential = credentials::find(&self.registry, &self.repository).await?;
         let (began, is_anonymous) = (Instant::now(), credential.is_none());
         let (header, lifetime_s) = match &challenge {
             Challenge::Basic => (basic(credential.as_ref()), DEFAULT_LIFETIME_S),
@@ -346,6 +353,10 @@ impl Session {
             404 => (
                 Code::SourceNotFound,
                 "Check the repository, and the tag or digest".into(),
+            ),
+            412 => (
+                Code::SourceRefused,
+                "A policy of the registry blocks the artifact, for example because it is unsigned or has not been scanned".into(),
             ),
             _ => (Code::SourceRefused, "Check the registry's log".into()),
         };

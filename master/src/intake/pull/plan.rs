@@ -108,6 +108,8 @@ impl Found {
         let stored: Option<CommitTree> = state
             .commit_tree(repo, &tree.commit)
             .and_then(|json| serde_json::from_slice(json).ok());
+        // Earlier releases stored such listings.
+        let stored = stored.filter(|tree| !tree.files.iter().any(TreeFile::is_masked));
         // A caller may have stored it under an id that means something else on the hub.
         let is_hub_version = |model: &&ModelRef| {
             let own_source = format!("hf://{}@{}/", model.model_id, tree.commit);

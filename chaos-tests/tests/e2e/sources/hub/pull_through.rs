@@ -71,3 +71,17 @@ async fn four_nodes_share_one_slow_download_and_outlive_the_masters() -> Result<
     // The tag is newer, but has not become `main`.
     run(0, "download").await
 }
+
+#[tokio::test]
+async fn a_listing_with_masked_hashes_does_not_stand_for_its_commit() -> Result<()> {
+    let (mock, _, mut cluster, _servers) = start(1).await?;
+    let hubs = enable_hubs(&mut cluster, &["--hub-pull-through"]).await?;
+    cluster.wait_ready().await?;
+    mock.lock().masks_hashes = true;
+    cluster.complete(&request("hf://org/m/config.json"), JOB).await?;
+    mock.lock().masks_hashes = false;
+    let url = format!("{}/org/m/resolve/main/sub/w%20%231.bin", hubs[0]);
+    let response = cluster.http.get(url).send().await?.error_for_status()?;
+    assert!(response.bytes().await? == weights(0));
+    Ok(())
+}

@@ -69,6 +69,24 @@ impl Listener for Tls {
     }
 }
 
+/// [`serve`] over TLS.
+pub async fn serve_tls(
+    router: Router,
+    certificate: &rcgen::Certificate,
+    key: &KeyPair,
+) -> Result<(String, AbortOnDropHandle<std::io::Result<()>>)> {
+    let key = rustls::pki_types::PrivateKeyDer::Pkcs8(key.serialize_der().into());
+    let tls = rustls::ServerConfig::builder()
+        .with_no_client_auth()
+        .with_single_cert(vec![certificate.der().clone()], key)?;
+    let listener = Tls(TcpListener::bind("127.0.0.1:0").await?, Arc::new(tls).into());
+    let url = format!("https://{}", listener.local_addr()?);
+    Ok((
+        url,
+        AbortOnDropHandle::new(tokio::spawn(axum::serve(listener, router).into_future())),
+    ))
+}
+
 /// The `auth` of a user in Docker's `config.json`.
 pub fn auth(user: &str, password: &str) -> String {
     BASE64_STANDARD.encode(format!("{user}:{password}"))
@@ -158,21 +176,11 @@ impl Registry {
                 .map_err(|e| anyhow::anyhow!("{e}"))?,
             behaviour: Arc::default(),
         });
-        let tls = rustls::ServerConfig::builder()
-            .with_no_client_auth()
-            .with_single_cert(
-                vec![certificate.der().clone()],
-                rustls::pki_types::PrivateKeyDer::Pkcs8(key.serialize_der().into()),
-            )?;
         let (mut urls, mut servers) = (Vec::new(), Vec::new());
         for router in [Router::new().fallback(token), Router::new().fallback(storage)] {
-            let listener = Tls(
-                TcpListener::bind("127.0.0.1:0").await?,
-                Arc::new(tls.clone()).into(),
-            );
-            urls.push(format!("https://{}", listener.local_addr()?));
-            let server = axum::serve(listener, router.with_state(services.clone()));
-            servers.push(AbortOnDropHandle::new(tokio::spawn(server.into_future())));
+            let (url, server) = serve_tls(router.with_state(services.clone()), &certificate, &key).await?;
+            urls.push(url);
+            servers.push(server);
         }
 
         let (host, redirecting, mut processes) = (loopback(), loopback(), Vec::new());
