@@ -222,16 +222,13 @@ async fn hash_local(api: &Api, args: &Input<'_>) -> Result<(ManifestSpec, Vec<Wa
     let is_signed = args.signature.is_none()
         && args.what.join(SIGNATURE_FILE).is_file()
         && signature::is_wanted(api).await?;
-    let mut tree = manifest::list(
-        args.what,
-        args.filter(args.filter)?.with_signature(is_signed),
-        args.model,
-    )?;
+    let filter = args.filter(args.filter)?.with_signature(is_signed);
+    let mut tree = manifest::list(args.what, filter.clone(), args.model)?;
     let mut existing = None;
     if let Some(detached) = args.signature {
-        detached.select(&mut tree)?;
+        detached.select(&filter, &mut tree)?;
     } else if is_signed {
-        signature::drop_ignored(&mut tree);
+        signature::drop_ignored(&filter, &mut tree);
     } else if let Some(at) = tree.warnings.iter().position(|w| w.code == METADATA_SKIPPED) {
         existing = existing_with_metadata(api, args, &tree).await?;
         if existing.is_some() {

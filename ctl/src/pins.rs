@@ -19,7 +19,7 @@ use crate::{
     signature::Detached,
 };
 use args::{ChangeArgs, PinArgs, PinCommand};
-use mooncake_files::{describe_filters, is_incomplete};
+use mooncake_files::{check_model, describe_filters, is_incomplete};
 use mooncake_proto::{
     api::{
         ApplyPin, PinApplied, PinDetails, PinList, PinOutcome, PinSpec, PinStatus, PinView, ProblemCode,
@@ -239,6 +239,18 @@ async fn request(
             )));
         }
     }
+    // Going by names, the master would refuse a checkpoint with fewer shards than they announce.
+    let files = pin
+        .manifest
+        .iter()
+        .flat_map(|manifest| manifest.files.iter().flatten());
+    let by_names = check_model(
+        files.filter_map(|file| file.path.as_deref().zip(file.size_bytes)),
+        |_| None,
+    );
+    let is_vouched_for = source.is_some_and(Path::is_dir)
+        && !warnings.iter().any(is_incomplete)
+        && by_names.iter().any(is_incomplete);
     let weights = args.weights.as_ref().map(ToString::to_string);
     let filters = describe_filters(&args.filter.include, &args.filter.exclude, weights.as_deref());
     let request = Request {
@@ -253,7 +265,7 @@ async fn request(
             Vec::new()
         },
         pin,
-        allow_incomplete: args.allow_incomplete,
+        allow_incomplete: args.allow_incomplete || is_vouched_for,
         keep_last_copy: args.keep_last_copy.filter(|keep| *keep != keeps_last_copy),
         earlier: existing.as_ref().map(|pin| pin.settings.clone()),
     };

@@ -134,10 +134,9 @@ impl Detached {
     }
 
     /// Removes the files that the signature ignores or replaces, before the rest is hashed.
-    pub fn select(&self, tree: &mut Tree) -> Result<(), Failure> {
+    pub fn select(&self, filter: &Filter, tree: &mut Tree) -> Result<(), Failure> {
         drop_signatures(tree, &self.path);
-        tree.warnings
-            .extend(self.signature.drop_ignored(&mut tree.files, |file| &file.path));
+        compare(&self.signature, filter, tree);
         self.signature
             .check(tree.files.iter().map(|file| (&*file.path, None)))
             .map_err(refused)
@@ -187,10 +186,17 @@ pub(crate) async fn is_wanted(api: &Api) -> Result<bool, Failure> {
 }
 
 /// Removes the files that the tree's own signature ignores. A bad signature is for the nodes to refuse.
-pub(crate) fn drop_ignored(tree: &mut Tree) {
+pub(crate) fn drop_ignored(filter: &Filter, tree: &mut Tree) {
     let text = own(tree).and_then(|file| input::read_text(&file.real, signature::MAX_BYTES).ok());
     if let Some(signature) = text.and_then(|text| Signature::parse(text.as_bytes()).ok()) {
-        tree.warnings
-            .extend(signature.drop_ignored(&mut tree.files, |file| &file.path));
+        compare(&signature, filter, tree);
     }
+}
+
+/// Removes the files that the signature ignores, and warns of those that a directory lacks.
+fn compare(signature: &Signature, filter: &Filter, tree: &mut Tree) {
+    tree.warnings
+        .extend(signature.drop_ignored(&mut tree.files, |file| &file.path));
+    let missing = signature.missing(filter, tree.files.iter().map(|file| &*file.path));
+    tree.warnings.extend(missing.filter(|_| tree.root.is_dir()));
 }

@@ -1,6 +1,9 @@
 //! Include and exclude patterns.
 
-use crate::{Error, Sample, Weights, weights};
+use crate::{
+    Declarations, Error, Sample, Weights,
+    layout::{complete, names, select},
+};
 use glob::Pattern;
 use mooncake_proto::{
     api::Warning,
@@ -26,7 +29,8 @@ pub struct Filter {
     include: Vec<(Pattern, bool)>,
     exclude: Vec<(Pattern, bool)>,
     weights: Option<Weights>,
-    duplicates: Option<Warning>,
+    /// What `weights` has dropped, or could drop.
+    dropped: Option<Warning>,
     keep_metadata: bool,
     keep_signature: bool,
     skipped: BTreeSet<&'static str>,
@@ -63,21 +67,49 @@ impl Filter {
         self.keep_signature && path == SIGNATURE_FILE
     }
 
-    /// Removes the other formats from the accepted files, each given as its path and size. If no format was asked
-    /// for, [`Filter::finish`] warns of the duplicates instead.
+    /// [`Filter::select`] by names and sizes alone.
     pub fn choose_weights<T>(
         &mut self,
         files: &mut Vec<T>,
         describe: impl Fn(&T) -> (&str, u64),
     ) -> Result<(), Error> {
+        self.select(files, describe, &Declarations::default())
+    }
+
+    /// Removes the other forms of the weights from the accepted files, each given as its path and size. If no format
+    /// was asked for, [`Filter::finish`] warns of the duplicates instead.
+    pub fn select<T>(
+        &mut self,
+        files: &mut Vec<T>,
+        describe: impl Fn(&T) -> (&str, u64),
+        declared: &Declarations,
+    ) -> Result<(), Error> {
         let all = Vec::from_iter(files.iter().map(describe));
         let Some(weights) = &self.weights else {
-            self.duplicates = weights::duplicates(&all);
+            self.dropped = select::duplicates(&all, declared);
             return Ok(());
         };
-        let mut keep = weights.select(&all)?.into_iter();
-        files.retain(|_| keep.next() == Some(true));
+        let reasons = weights.select(&all, declared)?;
+        self.dropped = select::report(&all, &reasons);
+        let mut reasons = reasons.into_iter();
+        files.retain(|_| reasons.next() == Some(None));
         Ok(())
+    }
+
+    /// [`Filter::finish`], and the signs that the selected `files` (path and size) are not a whole model.
+    pub fn check(self, files: &[(&str, u64)], declared: &Declarations) -> Result<Vec<Warning>, Error> {
+        let incomplete = complete::warnings(files, declared, |path| self.matches(path));
+        Ok([self.finish()?, incomplete].concat())
+    }
+
+    /// Whether a file at this path is certain to be selected.
+    pub(crate) fn requires(&self, path: &str) -> bool {
+        let may_drop = || {
+            names::format_of(path).is_some()
+                || names::indexed(path).is_some()
+                || names::resumes(path).is_some()
+        };
+        self.matches(path) && self.metadata(path).is_none() && !(self.weights.is_some() && may_drop())
     }
 
     /// Whether the file at this relative path is selected. Fails once too many files are.
@@ -147,7 +179,7 @@ impl Filter {
                 "exclude patterns that match no file",
                 "Patterns match whole paths",
             ),
-            self.duplicates,
+            self.dropped,
         ];
         Ok(warnings.into_iter().flatten().collect())
     }
@@ -171,14 +203,15 @@ impl Filter {
         excluded || self.skip_metadata(path)
     }
 
-    fn skip_metadata(&mut self, path: &str) -> bool {
-        if self.keep_metadata {
-            return false;
-        }
+    fn metadata(&self, path: &str) -> Option<&'static str> {
         let path = format!("/{path}/");
-        let found = METADATA
+        METADATA
             .into_iter()
-            .find(|name| path.contains(&format!("/{name}/")));
+            .find(|name| !self.keep_metadata && path.contains(&format!("/{name}/")))
+    }
+
+    fn skip_metadata(&mut self, path: &str) -> bool {
+        let found = self.metadata(path);
         self.skipped.extend(found);
         found.is_some()
     }

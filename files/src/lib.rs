@@ -1,23 +1,28 @@
 //! Turns a list of files into a manifest, the same way in `mooncakectl` and on a node that lists a source.
 //!
-//! For a remote source, pass each path to [`Filter::accept`], then call [`Filter::choose_weights`], [`Filter::finish`] and [`check_model`].
-//! For a local path, [`walk`] does all three. [`manifest`] builds the result.
+//! For a remote source, pass each path to [`Filter::accept`], and serve the reads of [`Declarations`] around
+//! [`Filter::select`]. End with [`Filter::check`]. For a local path, [`walk`] does all of that.
+//! [`manifest`] builds the result.
 //!
 //! [`lease`] keeps a published model on its node. [`signature`] verifies who made it.
 
-mod check;
 mod filter;
+mod layout;
 pub mod lease;
 mod local;
 pub mod signature;
 mod spec;
-mod weights;
 
-pub use check::{check_model, is_incomplete, is_shard_index, is_weights};
 pub use filter::{Filter, METADATA_SKIPPED, describe_filters};
+pub use layout::{
+    complete::{check_model, is_incomplete, is_weights},
+    declarations::{Declarations, Read, is_shard_index},
+    names::weight_set,
+    pull::{is_small, may_be_weights, pull_set},
+    select::Weights,
+};
 pub use local::{LocalFile, Tree, walk};
 pub use spec::{Entry, derive_revision, fingerprint, guess_format, hub_revision, manifest};
-pub use weights::{Weights, is_small, may_be_weights, pull_set, weight_set};
 
 use mooncake_proto::{api::Warning, manifest::MAX_FILES, text::cut};
 use std::path::PathBuf;

@@ -1,11 +1,11 @@
 //! Lists a local directory or file.
 
-use crate::{Error, Filter, Sample, check_model};
+use crate::{Declarations, Error, Filter, Read, Sample};
 use mooncake_proto::api::{ModelSpec, Warning};
 use std::{
     fs::{self, File},
-    io::{self, Read},
-    os::unix::fs::PermissionsExt,
+    io,
+    os::unix::fs::{FileExt, PermissionsExt},
     path::{Path, PathBuf},
     time::SystemTime,
 };
@@ -32,7 +32,7 @@ pub struct Tree {
     pub name: String,
     /// Sorted by path; never empty.
     pub files: Vec<LocalFile>,
-    /// What was skipped, what a manifest cannot represent, and the findings of [`check_model`].
+    /// What was skipped, what a manifest cannot represent, and the signs of an incomplete model.
     pub warnings: Vec<Warning>,
 }
 
@@ -125,8 +125,11 @@ pub fn walk(source: &Path, mut filter: Filter, allowed: impl Fn(&Path) -> bool) 
         }
     }
     files.sort_by(|a, b| a.path.cmp(&b.path));
-    filter.choose_weights(&mut files, |file| (&file.path, file.size_bytes))?;
-    let mut warnings = filter.finish()?;
+    let mut declared = Declarations::default();
+    serve(declared.documents(&sizes(&files)), &files, &mut declared);
+    filter.select(&mut files, |file| (&file.path, file.size_bytes), &declared)?;
+    serve(declared.headers(&sizes(&files)), &files, &mut declared);
+    let mut warnings = filter.check(&sizes(&files), &declared)?;
     let dropped = [
         executable.warning(
             "executable_dropped",
@@ -145,8 +148,6 @@ pub fn walk(source: &Path, mut filter: Filter, allowed: impl Fn(&Path) -> bool) 
         ),
     ];
     warnings.extend(dropped.into_iter().flatten());
-    let sizes = files.iter().map(|f| (f.path.as_str(), f.size_bytes));
-    warnings.extend(check_model(sizes, |path| read(&files, path)));
     Ok(Tree {
         root,
         name,
@@ -155,16 +156,22 @@ pub fn walk(source: &Path, mut filter: Filter, allowed: impl Fn(&Path) -> bool) 
     })
 }
 
+fn sizes(files: &[LocalFile]) -> Vec<(&str, u64)> {
+    files.iter().map(|file| (&*file.path, file.size_bytes)).collect()
+}
+
 /// An unreadable file is reported when it is hashed, not here.
-fn read(files: &[LocalFile], path: &str) -> Option<Vec<u8>> {
-    let file = &files[files.binary_search_by_key(&path, |f| &f.path).ok()?];
-    let mut content = Vec::new();
-    File::open(&file.real)
-        .ok()?
-        .take(file.size_bytes)
-        .read_to_end(&mut content)
-        .ok()?;
-    Some(content)
+fn serve(mut reads: Vec<Read>, files: &[LocalFile], declared: &mut Declarations) {
+    while let Some(read) = reads.pop() {
+        let mut bytes = vec![0; (read.range.end - read.range.start) as usize];
+        let file = File::open(&files[read.file].real);
+        if file
+            .and_then(|file| file.read_exact_at(&mut bytes, read.range.start))
+            .is_ok()
+        {
+            reads.extend(declared.record(read, &bytes));
+        }
+    }
 }
 
 fn io_error(path: &Path, cause: io::Error) -> Error {

@@ -119,6 +119,8 @@ fn text(data: &[u8]) {
         let _ = filter.accept(rest);
     }
     mooncake_files::check_model([(first, 1)], |_| Some(rest.into()));
+    let mut filter = mooncake_files::Filter::default().with_weights("auto".parse().ok());
+    let _ = filter.choose_weights(&mut Vec::from_iter(text.lines()), |path| (path, 1));
 }
 
 /// A public key, a signature bundle, or the statement in one.
@@ -166,8 +168,36 @@ fn block(data: &[u8]) {
     let _ = DECODER.with_borrow_mut(|decoder| decoder.decode(encoded, &mut base, &mut block));
 }
 
-/// A safetensors or GGUF file. If its header is accepted, its blocks round-trip against a shifted copy.
+/// A file of weights, or a document about them. If its header is accepted, its blocks round-trip against a shifted copy.
 fn weights(data: &[u8]) {
+    let paths = [
+        "m.safetensors",
+        "m.gguf",
+        "m.onnx",
+        "m.bin",
+        "m.bin.index.json",
+        "model_index.json",
+        "modules.json",
+    ];
+    let (files, mut declared) = (
+        paths.map(|path| (path, data.len() as u64)),
+        mooncake_files::Declarations::default(),
+    );
+    let mut reads = [declared.headers(&files), declared.documents(&files)].concat();
+    while let Some(read) = reads.pop() {
+        let bytes = &data[read.range.start as usize..read.range.end as usize];
+        reads.extend(declared.record(read, bytes));
+    }
+    let mut filter = mooncake_files::Filter::default();
+    filter.accept(paths[0]).unwrap();
+    assert!(
+        filter
+            .check(&files, &declared)
+            .unwrap()
+            .iter()
+            .all(|warning| !warning.detail.contains(char::is_control))
+    );
+
     // Some files go on with zeros, in one block of several pieces.
     let (size, block_size) = match data.len() % 8 {
         0 | 1 => (data.len() + (300 << 10), 1 << 19),

@@ -18,7 +18,7 @@ use mooncake_proto::{
     api::{CommitTree, ModelSpec, Warning},
     failure::Code,
 };
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 /// A file, or a tree of files, outside the cluster.
 #[async_trait]
@@ -26,8 +26,13 @@ pub(super) trait Source: Send + Sync {
     /// Lists the files that `filter` selects, with their versions.
     async fn list(&self, lister: &Lister<'_>, filter: Filter) -> Result<Tree, SourceError>;
 
-    /// Reads a small file into memory. The lister's subject has its size.
-    async fn read(&self, lister: &Lister<'_>) -> Result<Bytes, SourceError>;
+    /// Reads a few bytes of `file`, which this source names. Returns none if the server cannot skip to them.
+    async fn read(
+        &self,
+        lister: &Lister<'_>,
+        file: &SourceFile,
+        range: Range<u64>,
+    ) -> Result<Bytes, SourceError>;
 
     /// Downloads the missing blocks of `file`, which this source names.
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError>;
@@ -56,6 +61,8 @@ pub(super) struct Lister<'a> {
     pub(super) allow: &'a AllowList,
     pub(super) config: SourceConfig,
     pub(super) fetcher: Fetcher,
+    /// Read nothing of the files, and judge them by their names and sizes.
+    pub(super) names_only: bool,
 }
 
 /// The result of [`Source::list`].

@@ -7,7 +7,7 @@ use super::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use mooncake_files::{Filter, signature::inline_bytes};
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 use url::Url;
 
 const FORM: SourceError = SourceError::Invalid("only model.sig can have a data: URL, in base64");
@@ -26,8 +26,9 @@ impl Source for Inline {
         Err(FORM)
     }
 
-    async fn read(&self, _: &Lister<'_>) -> Result<Bytes, SourceError> {
-        Ok(self.0.clone())
+    async fn read(&self, _: &Lister<'_>, _: &SourceFile, range: Range<u64>) -> Result<Bytes, SourceError> {
+        let bytes = self.0.get(range.start as usize..range.end as usize);
+        Ok(bytes.map(|bytes| self.0.slice_ref(bytes)).unwrap_or_default())
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError> {

@@ -8,7 +8,8 @@ use super::{
     hub, oci, provenance, signed,
 };
 use crate::task::TaskFailure;
-use mooncake_files::{Entry, Filter, fingerprint, hub_revision};
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use mooncake_files::{Declarations, Entry, Filter, Read, fingerprint, hub_revision};
 use mooncake_proto::{
     LISTING_TIMEOUT,
     api::{ListRequest, ListSource, Listing, ModelSpec, SourceListing, Warning},
@@ -22,6 +23,9 @@ use std::{path::Path, time::Duration};
 const RETRIES: u32 = 3;
 /// A rate limit that lasts longer is reported immediately.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// Of the documents and headers that describe a model.
+const CONCURRENT_READS: usize = 32;
+const READ_BUFFER_BYTES: u64 = 32 << 20;
 
 /// Lists a source. The manifest pins the listed version and depends only on the request and the source.
 ///
@@ -47,6 +51,7 @@ pub(crate) async fn list_source(
         weights,
         signature,
         wants_signature,
+        names_only,
         ..
     }: ListSource,
     allow: &AllowList,
@@ -64,17 +69,18 @@ pub(crate) async fn list_source(
     if matches!(&location, Location::Url(url) if !allow.allows_url(url)) {
         return Err(allow.deny("", &location));
     }
-    let lister = Lister::new(
+    let mut lister = Lister::new(
         SourceFile::named("", location.clone()),
         &request.model,
         allow,
         config,
     )?;
+    lister.names_only = names_only;
     let source = backend::open(&location)?;
     let list = async {
-        let mut tree = source.list(&lister, filter).await?;
+        let mut tree = source.list(&lister, filter.clone()).await?;
         if is_signed {
-            signed::select(&lister, &mut tree, signature.as_deref()).await?;
+            signed::select(&lister, &filter, &mut tree, signature.as_deref()).await?;
         }
         Ok::<_, TaskFailure>(tree)
     };
@@ -151,6 +157,7 @@ impl<'a> Lister<'a> {
             allow,
             fetcher: Fetcher::new(allow.clone(), &config)?,
             config,
+            names_only: false,
         })
     }
 }
@@ -169,11 +176,60 @@ pub(super) fn stem(name: &str) -> String {
         .into_owned()
 }
 
-/// Ends a remote listing, and removes the weights that the filter does not want. The checks see only names and sizes.
-pub(super) fn warnings(mut filter: Filter, entries: &mut Vec<Entry>) -> Result<Vec<Warning>, SourceError> {
-    filter.choose_weights(entries, |entry| (&entry.path, entry.size_bytes))?;
-    let mut warnings = filter.finish()?;
-    let sizes = entries.iter().map(|e| (e.path.as_str(), e.size_bytes));
-    warnings.extend(mooncake_files::check_model(sizes, |_| None));
-    Ok(warnings)
+fn sizes(entries: &[Entry]) -> Vec<(&str, u64)> {
+    entries
+        .iter()
+        .map(|entry| (&*entry.path, entry.size_bytes))
+        .collect()
+}
+
+/// Ends a remote listing: removes the weights that the filter does not want, and checks the rest.
+pub(super) async fn select(
+    lister: &Lister<'_>,
+    mut filter: Filter,
+    entries: &mut Vec<Entry>,
+) -> Result<Vec<Warning>, SourceError> {
+    let mut declared = Declarations::default();
+    serve(
+        lister,
+        declared.documents(&sizes(entries)),
+        entries,
+        &mut declared,
+    )
+    .await?;
+    filter.select(entries, |entry| (&entry.path, entry.size_bytes), &declared)?;
+    serve(lister, declared.headers(&sizes(entries)), entries, &mut declared).await?;
+    Ok(filter.check(&sizes(entries), &declared)?)
+}
+
+async fn serve(
+    lister: &Lister<'_>,
+    mut reads: Vec<Read>,
+    entries: &[Entry],
+    declared: &mut Declarations,
+) -> Result<(), SourceError> {
+    let (mut running, mut running_bytes) = (FuturesUnordered::new(), 0);
+    let len = |read: &Read| read.range.end - read.range.start;
+    reads.retain(|_| !lister.names_only);
+    loop {
+        while let Some(read) = reads.pop_if(|read| {
+            running.is_empty()
+                || (running.len() < CONCURRENT_READS && running_bytes + len(read) <= READ_BUFFER_BYTES)
+        }) {
+            running_bytes += len(&read);
+            let entry = &entries[read.file];
+            let location = Location::parse(&entry.url)?;
+            let source = backend::open(&location)?;
+            let file = SourceFile {
+                size_bytes: entry.size_bytes,
+                ..SourceFile::named(&entry.path, location)
+            };
+            running.push(async move { (source.read(lister, &file, read.range.clone()).await, read) });
+        }
+        let Some((bytes, read)) = running.next().await else {
+            return Ok(());
+        };
+        running_bytes -= len(&read);
+        reads.extend(declared.record(read, &bytes?));
+    }
 }

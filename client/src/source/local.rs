@@ -77,12 +77,24 @@ impl backend::Source for Local {
         })
     }
 
-    async fn read(&self, lister: &Lister<'_>) -> Result<Bytes, SourceError> {
+    async fn read(
+        &self,
+        lister: &Lister<'_>,
+        file: &SourceFile,
+        range: Range<u64>,
+    ) -> Result<Bytes, SourceError> {
         let slot = LISTINGS.acquire().await.expect("never closed");
-        let (allow, file) = (lister.allow.clone(), lister.subject.clone());
+        let (allow, file) = (lister.allow.clone(), file.clone());
         let work = tokio::task::spawn_blocking(move || {
             let (_slot, (source, _), mut bytes) = (slot, open(&allow, &file)?, Vec::new());
-            read(&source, &file, 0, file.size_bytes as usize, &mut bytes).map(|()| bytes.into())
+            read(
+                &source,
+                &file,
+                range.start,
+                (range.end - range.start) as usize,
+                &mut bytes,
+            )
+            .map(|()| bytes.into())
         });
         Ok(super::context::finished(work.await)?)
     }

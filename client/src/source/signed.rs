@@ -9,7 +9,10 @@ use super::{
 };
 use crate::task::TaskFailure;
 use bytes::Bytes;
-use mooncake_files::signature::{self, Error, Signature};
+use mooncake_files::{
+    Filter,
+    signature::{self, Error, Signature},
+};
 use mooncake_proto::{
     api::{CommitTree, ModelSpec, Warning},
     digest::Digest,
@@ -37,7 +40,8 @@ pub(crate) async fn read_signature(
         ..SourceFile::named(SIGNATURE_FILE, location)
     };
     let given = ModelSpec::default();
-    Ok(source.read(&Lister::new(subject, &given, allow, config)?).await?)
+    let lister = Lister::new(subject, &given, allow, config)?;
+    Ok(source.read(&lister, &lister.subject, 0..size_bytes).await?)
 }
 
 /// Reduces a listing to what its signature covers, with the signed digests as checksums.
@@ -46,6 +50,7 @@ pub(crate) async fn read_signature(
 /// signature for them to refuse, because the other targets may take the model.
 pub(super) async fn select(
     lister: &Lister<'_>,
+    filter: &Filter,
     tree: &mut Tree,
     detached: Option<&str>,
 ) -> Result<(), TaskFailure> {
@@ -53,7 +58,7 @@ pub(super) async fn select(
         tree.entries.retain(|entry| entry.path != SIGNATURE_FILE);
         tree.entries.push(signature::detached(text.as_bytes()));
     }
-    match apply(lister, tree, detached.is_some()).await {
+    match apply(lister, filter, tree, detached.is_some()).await {
         Err(failure) if failure.is(Code::SignatureRefused) => {
             match lister.allow.trust().is_required() || detached.is_some() {
                 true => Err(failure),
@@ -76,7 +81,12 @@ pub(super) fn note_ignored(commit: &mut CommitTree, signature: &Signature) {
     commit.unsigned = paths.filter(|path| signature.ignores(path)).cloned().collect();
 }
 
-async fn apply(lister: &Lister<'_>, tree: &mut Tree, is_detached: bool) -> Result<(), TaskFailure> {
+async fn apply(
+    lister: &Lister<'_>,
+    filter: &Filter,
+    tree: &mut Tree,
+    is_detached: bool,
+) -> Result<(), TaskFailure> {
     let entry = tree.entries.iter_mut().find(|entry| entry.path == SIGNATURE_FILE);
     let entry = entry.ok_or_else(|| refusal(Error::Missing))?;
     let bytes = read_signature(&entry.url, entry.size_bytes, lister.allow, &lister.config).await?;
@@ -99,6 +109,16 @@ async fn apply(lister: &Lister<'_>, tree: &mut Tree, is_detached: bool) -> Resul
     }
     if let Some((commit, _)) = tree.commit.as_mut().filter(|_| !is_detached) {
         note_ignored(commit, &signature);
+    }
+    // One file beside its signature is a choice, and so is a path in a commit.
+    if tree.entries.len() > 2 || !is_detached {
+        let of_commit = tree
+            .commit
+            .iter()
+            .flat_map(|(commit, _)| &commit.files)
+            .map(|file| &*file.path);
+        let present = tree.entries.iter().map(|entry| &*entry.path).chain(of_commit);
+        tree.warnings.extend(signature.missing(filter, present));
     }
     signature.apply(&mut tree.entries).map_err(refusal)
 }

@@ -64,8 +64,51 @@ impl<R: Read> Header<'_, R> {
     }
 }
 
+/// The numbers in one block of a tensor type, and its bytes.
+fn block(kind: u32) -> Option<(u64, u64)> {
+    Some(match kind {
+        24 => (1, 1),
+        1 | 25 | 30 => (1, 2),
+        0 | 26 => (1, 4),
+        27 | 28 => (1, 8),
+        39 => (32, 17),
+        2 | 20 => (32, 18),
+        3 => (32, 20),
+        6 => (32, 22),
+        7 => (32, 24),
+        8 => (32, 34),
+        10..=19 => (
+            256,
+            [84, 110, 144, 176, 210, 292, 66, 74, 98, 50][kind as usize - 10],
+        ),
+        21..=23 => (256, [110, 82, 136][kind as usize - 21]),
+        29 => (256, 56),
+        34 => (256, 54),
+        35 => (256, 66),
+        _ => return None,
+    })
+}
+
+/// The least length of a GGUF file with this header. A tensor of an unknown type counts as empty.
+pub fn gguf_length(reader: &mut impl Read) -> io::Result<u64> {
+    let (data_start, tensors) = parse(reader)?;
+    let end = tensors.iter().map(|tensor| tensor.range.end).max();
+    Ok(end.map_or(0, |end| end.saturating_add(data_start)))
+}
+
 /// The offset of the data, and the tensors within it.
 pub(super) fn read(reader: &mut impl Read, size_bytes: u64) -> io::Result<(u64, Vec<Tensor>)> {
+    let (data_start, mut tensors) = parse(reader)?;
+    // A tensor reaches to the next one, which also holds for unknown types.
+    let mut end = size_bytes.saturating_sub(data_start);
+    tensors.sort_unstable_by_key(|tensor| tensor.range.start);
+    for tensor in tensors.iter_mut().rev() {
+        (tensor.range.end, end) = (end, tensor.range.start);
+    }
+    Ok((data_start, tensors))
+}
+
+fn parse(reader: &mut impl Read) -> io::Result<(u64, Vec<Tensor>)> {
     let mut header = Header { reader, position: 0 };
     if header.u32()?.to_le_bytes() != *b"GGUF" || !matches!(header.u32()?, 2 | 3) {
         return Err(malformed("it is not little-endian GGUF of version 2 or 3"));
@@ -86,7 +129,9 @@ pub(super) fn read(reader: &mut impl Read, size_bytes: u64) -> io::Result<(u64, 
         if dimensions > MAX_DIMENSIONS {
             return Err(malformed("a tensor has too many dimensions"));
         }
-        (0..dimensions).try_for_each(|_| header.u64().map(drop))?;
+        let numbers = (0..dimensions).try_fold(1u64, |product, _| {
+            header.u64().map(|len| product.saturating_mul(len))
+        })?;
         let (kind, offset) = (header.u32()?, header.u64()?);
         let element = match kind {
             0 => Element::F32,
@@ -96,18 +141,14 @@ pub(super) fn read(reader: &mut impl Read, size_bytes: u64) -> io::Result<(u64, 
             30 => Element::Bf16,
             _ => Element::Byte,
         };
+        let len = block(kind).map_or(0, |(per_block, bytes)| {
+            (numbers / per_block).saturating_mul(bytes)
+        });
         tensors.push(Tensor {
             key: hash((name, kind)),
             element,
-            range: offset..offset,
+            range: offset..offset.saturating_add(len),
         });
     }
-    // A tensor reaches to the next one, so no table of quantized block sizes is needed.
-    let data_start = header.position.next_multiple_of(alignment);
-    let mut end = size_bytes.saturating_sub(data_start);
-    tensors.sort_unstable_by_key(|tensor| tensor.range.start);
-    for tensor in tensors.iter_mut().rev() {
-        (tensor.range.end, end) = (end, tensor.range.start);
-    }
-    Ok((data_start, tensors))
+    Ok((header.position.next_multiple_of(alignment), tensors))
 }

@@ -5,6 +5,8 @@
 mod gguf;
 mod safetensors;
 
+pub use gguf::gguf_length;
+
 use crate::{Element, Location, Span, block::MAX_SPANS};
 use std::{
     hash::{DefaultHasher, Hash, Hasher},

@@ -10,7 +10,7 @@ mod tests;
 
 pub use key::Key;
 
-use crate::{Entry, Sample};
+use crate::{Entry, Filter, Sample, layout::complete::MISSING_FILE};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use mooncake_proto::{
     api::Warning,
@@ -137,6 +137,25 @@ impl Signature {
             "unsigned_skipped",
             "skipped files that the signature ignores",
             "Sign them to include them",
+        )
+    }
+
+    /// Warns of the signed files that `filter` would have selected, and that are not among `present`.
+    pub fn missing<'a>(
+        &self,
+        filter: &Filter,
+        present: impl IntoIterator<Item = &'a str>,
+    ) -> Option<Warning> {
+        let (present, mut missing) = (BTreeSet::from_iter(present), Sample::default());
+        let absent = self
+            .files
+            .keys()
+            .filter(|path| !present.contains(&***path) && filter.requires(path));
+        absent.for_each(|path| missing.add(path));
+        missing.warning(
+            MISSING_FILE,
+            "the source lacks signed files",
+            "Restore them, or exclude them",
         )
     }
 

@@ -184,3 +184,16 @@ fn other_modes_and_damage_are_named() {
         );
     }
 }
+
+#[test]
+fn a_signed_file_is_missing_only_if_it_would_have_been_selected() {
+    let signature = parse(&sign(&key_pair("k"), &statement(&["a.json", "b.jinja", "c.bin"]))).unwrap();
+    let missing = |exclude: &[String], weights: &str| {
+        let filter = Filter::new(&[], exclude, false).unwrap();
+        let warning = signature.missing(&filter.with_weights(weights.parse().ok()), ["a.json"]);
+        warning.filter(crate::is_incomplete).map(|warning| warning.detail)
+    };
+    assert!(missing(&[], "").unwrap().contains(r#": "b.jinja", "c.bin". "#));
+    assert!(missing(&[], "auto").unwrap().contains(r#": "b.jinja". "#));
+    assert_eq!(missing(&["*.jinja".into()], "auto"), None);
+}

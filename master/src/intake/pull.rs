@@ -230,7 +230,7 @@ impl Pull {
     /// Asked only where the cluster could stand in for the hub, since a job takes minutes to give up on it.
     async fn is_hub_up(&self, found: &Found) -> bool {
         let mut request = ListSource::default();
-        request.request.source = found.probe().unwrap_or_default();
+        (request.request.source, request.names_only) = (found.probe().unwrap_or_default(), true);
         let probe = self.listings.share_probe(&request.request.source);
         let list = async || {
             let is_queued = listing::is_busy();
@@ -300,7 +300,7 @@ impl Pull {
     /// Lists the commit and records it, with the requested name if `is_new`.
     async fn list(&self, source: String, is_new: bool) -> Result<Arc<CommitTree>, wire::Failure> {
         let (ctx, mut request) = (&self.ctx, ListSource::default());
-        request.request.source = source;
+        (request.request.source, request.names_only) = (source, true);
         let (listing, _, _permit) = listing::list(ctx, &request, &self.seeding())
             .await
             .map_err(|error| match error {

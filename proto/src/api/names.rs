@@ -58,6 +58,9 @@ pub struct ListSource {
     /// A target has trusted keys, so a signed source is listed as that node would list it.
     #[serde(default)]
     pub wants_signature: bool,
+    /// Nobody uses the warnings, so the node need not read the model's documents and headers.
+    #[serde(default)]
+    pub names_only: bool,
     /// Of the caller's token. Links and redirects must stay within it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<crate::scope::Scope>,

@@ -69,7 +69,12 @@ async fn s3(
         let objects = (first..next).map(|n| (format!("m/{n:06}.bin"), 1));
         return page(objects, 0, Some(next).filter(|next| *next < SLOW_OBJECTS));
     }
-    while request.headers().contains_key("range")
+    // A listing reads less than a block.
+    let last_byte = request
+        .headers()
+        .get("range")
+        .and_then(|range| range.to_str().ok()?.rsplit('-').next()?.parse().ok());
+    while last_byte >= Some((256u64 << 10) - 1)
         && format!("{request:?}").contains("=node0/")
         && mock.lock().holds_node_0
     {
@@ -251,6 +256,57 @@ async fn regions_directories_encodings_new_etags_and_several_seeds() -> Result<(
     cluster.clients[0].start()?;
     assert_pinned(&cluster, 0, "p", pinned.path()).await?;
     assert_no_secret(cluster).await
+}
+
+#[tokio::test]
+async fn a_pin_takes_a_checkpoint_only_if_its_index_and_headers_are_met() -> Result<()> {
+    let sources = tempfile::tempdir()?;
+    let (mock, cluster, _server) = start(&[&sources.path().to_string_lossy()]).await?;
+    // The names announce more shards than there are.
+    let shards = [0, 1].map(|n| format!("model-0000{n}-of-00009.safetensors"));
+    let shard = |tensor: &str| {
+        let header = json!({tensor: {"dtype": "U8", "shape": [9000], "data_offsets": [0, 9000]}}).to_string();
+        [
+            &(header.len() as u64).to_le_bytes(),
+            header.as_bytes(),
+            &noise(9000),
+        ]
+        .concat()
+    };
+    for (name, last, refusal) in [
+        ("whole", Some(shard("b")), None),
+        ("cut", Some(shard("b")[..9000].into()), Some("(9000 of ")),
+        ("other", Some(shard("a")), Some("lack a tensor")),
+        ("fewer", None, Some("missing shards")),
+    ] {
+        let dir = sources.path().join(name);
+        std::fs::create_dir(&dir)?;
+        let index = json!({"weight_map": {"a": shards[0], "b": shards[1]}});
+        std::fs::write(dir.join("model.safetensors.index.json"), index.to_string())?;
+        std::fs::write(dir.join(&shards[0]), shard("a"))?;
+        last.map(|bytes| std::fs::write(dir.join(&shards[1]), bytes))
+            .transpose()?;
+        mock.lock().put(name, &dir)?;
+        for (pin, source) in [
+            ("path", dir.display().to_string()),
+            ("url", format!("file://{}", dir.display())),
+            ("bucket", format!("s3://near/{name}/")),
+        ] {
+            let verb = if refusal.is_some() { "update" } else { "create" };
+            let (code, _, errors) = cluster
+                .ctl(&[0], &["pin", verb, pin, &source, "--all", "--watch"])
+                .await?;
+            match refusal {
+                Some(why) => assert!(
+                    code == 2 && errors.contains(why) && errors.contains(&shards[1]),
+                    "{source}: {errors}"
+                ),
+                None => assert!(code == 0 && !errors.contains("missing"), "{source}: {errors}"),
+            }
+            assert_pinned(&cluster, 0, pin, &sources.path().join("whole")).await?;
+        }
+    }
+    Ok(())
 }
 
 #[tokio::test]

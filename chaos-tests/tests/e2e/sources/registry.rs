@@ -121,7 +121,11 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
         .await?;
     registry.behaviour.lock().storage_requests = 0;
     distribute(&mut cluster, &redirected("team/a:v2"), model.path()).await?;
-    assert_eq!(registry.behaviour.lock().storage_requests, 1);
+    assert_eq!(
+        registry.behaviour.lock().storage_requests,
+        2,
+        "the header of the weights, and config.json"
+    );
     // A tag is a name, and `latest` is the default one.
     assert_pinned(&cluster, 1, "team/a@v2", model.path()).await?;
     let latest = directory(&[

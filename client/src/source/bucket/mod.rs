@@ -256,7 +256,7 @@ impl Source for Object {
             filter.accept(name)?;
             (model_id, entries) = (listing::stem(name), vec![self.entry(name, &object)]);
         }
-        let warnings = listing::warnings(filter, &mut entries)?;
+        let warnings = listing::select(lister, filter, &mut entries).await?;
         Ok(Tree {
             provider: self.scheme,
             model_id,
@@ -267,9 +267,14 @@ impl Source for Object {
         })
     }
 
-    async fn read(&self, lister: &Lister<'_>) -> Result<Bytes, SourceError> {
-        let file = &lister.subject;
-        Ok(http::read_body(lister, file.size_bytes, || self.get(&lister.fetcher, file, None)).await?)
+    async fn read(
+        &self,
+        lister: &Lister<'_>,
+        file: &SourceFile,
+        range: Range<u64>,
+    ) -> Result<Bytes, SourceError> {
+        let get = || self.get(&lister.fetcher, file, Some(range.clone()));
+        Ok(http::read_range(lister, file, &range, get).await?)
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError> {

@@ -43,7 +43,7 @@ use tokio::sync::watch;
 pub(super) use {
     body::read_all,
     fetcher::{Fetcher, Trouble, is_content, protocol},
-    retry::{read_body, retrying},
+    retry::{read_body, read_range, retrying},
     target::Target,
     web::Web,
 };

@@ -1,6 +1,6 @@
 //! When to try again, and when to give up.
 
-use super::{Fetcher, Trouble, fetcher::rate_limited, protocol, read_all};
+use super::{Fetcher, Trouble, fetcher::rate_limited, head::ContentRange, protocol, read_all, size_of};
 use crate::{
     activity,
     source::{SourceConfig, backend::Lister, context::SourceFile},
@@ -8,9 +8,9 @@ use crate::{
 };
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use bytes::Bytes;
-use mooncake_proto::{api::WaitReason, failure::Code};
+use mooncake_proto::{api::WaitReason, failure::Code, text::chain};
 use reqwest::{Response, StatusCode};
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 /// The retries of one request, until something was verified.
 pub(super) struct Retry<'a> {
@@ -117,6 +117,37 @@ pub(in crate::source) async fn read_body<F: Future<Output = Result<Response, Tro
         }
         let body = read_all(response, max_bytes as usize, lister.config.no_progress_timeout);
         body.await.map_err(Trouble::transient)
+    })
+    .await
+}
+
+/// Like [`read_body`], for a request of this range. Empty if the server sends other bytes, and not the start of the file.
+pub(in crate::source) async fn read_range<F: Future<Output = Result<Response, Trouble>>>(
+    lister: &Lister<'_>,
+    file: &SourceFile,
+    range: &Range<u64>,
+    request: impl Fn() -> F,
+) -> Result<Bytes, TaskFailure> {
+    let len = (range.end - range.start) as usize;
+    retrying(lister, || async {
+        let mut response = request().await?;
+        if let Some(size) = size_of(&response).filter(|size| *size != file.size_bytes) {
+            return Err(file.changed(format!("it has {size} bytes now")).into());
+        }
+        let start = match response.status() {
+            StatusCode::OK => Some(0),
+            _ => ContentRange::of(response.headers()).and_then(|sent| Some(sent.range?.0)),
+        };
+        let mut bytes = Vec::new();
+        while start == Some(range.start) && bytes.len() < len {
+            let chunk = tokio::time::timeout(lister.config.no_progress_timeout, response.chunk()).await;
+            match chunk.map_err(|_| Trouble::transient("the response has stalled"))? {
+                Ok(Some(chunk)) => bytes.extend_from_slice(&chunk[..chunk.len().min(len - bytes.len())]),
+                Ok(None) => break,
+                Err(error) => return Err(Trouble::transient(chain(&error.without_url()))),
+            }
+        }
+        Ok(bytes.into())
     })
     .await
 }

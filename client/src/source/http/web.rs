@@ -1,6 +1,6 @@
 //! A single file at an HTTP URL.
 
-use super::{Endpoint, Target, head::Version, protocol, range_header, read_body, retrying};
+use super::{Endpoint, Target, head::Version, protocol, range_header, read_range, retrying};
 use crate::source::{
     allow::decode,
     backend::{Lister, Source, SourceError, Tree},
@@ -11,8 +11,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use mooncake_files::{Entry, Filter};
 use mooncake_proto::api::Warning;
-use reqwest::header::{CONTENT_TYPE, HeaderMap};
-use std::sync::Arc;
+use reqwest::header::CONTENT_TYPE;
+use std::{ops::Range, sync::Arc};
 use url::Url;
 
 const DIRECTORY: &str = "an HTTP directory cannot be listed. Name one file, or send a manifest";
@@ -48,7 +48,7 @@ impl Source for Web {
             checksum: version.as_deref().map(listing::pin),
             url: self.0.to_string(),
         }];
-        let mut warnings = listing::warnings(filter, &mut entries)?;
+        let mut warnings = listing::select(lister, filter, &mut entries).await?;
         let mut warn = |code: &str, detail: &str| {
             warnings.push(Warning {
                 code: code.into(),
@@ -79,9 +79,17 @@ impl Source for Web {
         })
     }
 
-    async fn read(&self, lister: &Lister<'_>) -> Result<Bytes, SourceError> {
-        let (target, headers, file) = (Target::new(self.0.clone()), HeaderMap::new(), &lister.subject);
-        Ok(read_body(lister, file.size_bytes, || {
+    async fn read(
+        &self,
+        lister: &Lister<'_>,
+        file: &SourceFile,
+        range: Range<u64>,
+    ) -> Result<Bytes, SourceError> {
+        let (target, headers) = (
+            Target::new(self.0.clone()),
+            range_header(range.start, range.end - 1),
+        );
+        Ok(read_range(lister, file, &range, || {
             lister.fetcher.get(file, &target, &headers)
         })
         .await?)

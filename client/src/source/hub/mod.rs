@@ -27,7 +27,7 @@ use reqwest::{
 };
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 use url::Url;
 
 const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
@@ -284,7 +284,7 @@ impl Source for HubPath {
                 signed::note_ignored(&mut tree, &signature);
             }
         }
-        let warnings = listing::warnings(filter, &mut entries)?;
+        let warnings = listing::select(lister, filter, &mut entries).await?;
         // Anyone can list a gated repository. Fail now if this node cannot download from it.
         if let Some(largest) = entries.iter().max_by_key(|entry| entry.size_bytes) {
             let (target, range) = (
@@ -304,9 +304,17 @@ impl Source for HubPath {
         })
     }
 
-    async fn read(&self, lister: &Lister<'_>) -> Result<Bytes, SourceError> {
-        let (target, headers, file) = (self.download().await?, HeaderMap::new(), &lister.subject);
-        Ok(http::read_body(lister, file.size_bytes, || {
+    async fn read(
+        &self,
+        lister: &Lister<'_>,
+        file: &SourceFile,
+        range: Range<u64>,
+    ) -> Result<Bytes, SourceError> {
+        let (target, headers) = (
+            self.download().await?,
+            http::range_header(range.start, range.end - 1),
+        );
+        Ok(http::read_range(lister, file, &range, || {
             lister.fetcher.get(file, &target, &headers)
         })
         .await?)

@@ -33,7 +33,10 @@ use reqwest::{
     header::{ACCEPT, HeaderMap, HeaderValue},
 };
 use session::Session;
-use std::sync::{Arc, OnceLock};
+use std::{
+    ops::Range,
+    sync::{Arc, OnceLock},
+};
 
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
@@ -139,6 +142,29 @@ impl Reference {
         super::context::finished(unpack.await)?.map_err(|why| cannot_unpack(&format!("sha256:{layer}"), &why))
     }
 
+    /// A file in an archive layer, which is downloaded unless it is the `last` one.
+    async fn member(
+        &self,
+        lister: &Lister<'_>,
+        last: &mut Option<(Digest, archive::Files)>,
+        layer: Digest,
+        wanted: Digest,
+    ) -> Result<Inline, SourceError> {
+        let files = match last.take().filter(|(digest, _)| *digest == layer) {
+            Some((_, files)) => files,
+            None => self.unpack(lister, layer).await?,
+        };
+        let found = last
+            .insert((layer, files))
+            .1
+            .values()
+            .find(|(digest, _)| *digest == wanted);
+        let found = found.ok_or(SourceError::Invalid(
+            "the archive layer has no file with this digest",
+        ))?;
+        Ok(Inline(found.1.clone()))
+    }
+
     fn entry(&self, path: String, size_bytes: u64, digest: Digest, object: Object) -> Entry {
         Entry {
             path,
@@ -147,14 +173,6 @@ impl Reference {
             url: self.with(object).to_string(),
         }
     }
-}
-
-fn member(files: &archive::Files, wanted: Digest) -> Result<Bytes, SourceError> {
-    let found = files.values().find(|(digest, _)| *digest == wanted);
-    let found = found.ok_or(SourceError::Invalid(
-        "the archive layer has no file with this digest",
-    ))?;
-    Ok(found.1.clone())
 }
 
 fn cannot_unpack(layer: &str, why: &str) -> SourceError {
@@ -222,7 +240,7 @@ impl Source for Reference {
         if let Some(why) = skipped.clone().filter(|_| unnamed.len() == layers.len()) {
             return Err(SourceError::Artifact(why));
         }
-        let mut warnings = listing::warnings(filter, &mut entries)?;
+        let mut warnings = listing::select(lister, filter, &mut entries).await?;
         warnings.extend(skipped.map(|why| Warning {
             code: "layer_skipped".into(),
             pointer: None,
@@ -238,13 +256,25 @@ impl Source for Reference {
         })
     }
 
-    async fn read(&self, lister: &Lister<'_>) -> Result<Bytes, SourceError> {
-        if let Object::Member(layer, file) = self.object {
-            return member(&self.unpack(lister, layer).await?, file);
+    async fn read(
+        &self,
+        lister: &Lister<'_>,
+        file: &SourceFile,
+        range: Range<u64>,
+    ) -> Result<Bytes, SourceError> {
+        if let Object::Member(layer, wanted) = self.object {
+            let session = Session::of(&lister.fetcher, self);
+            let member = self
+                .member(lister, &mut *session.archive.lock().await, layer, wanted)
+                .await?;
+            return member.read(lister, file, range).await;
         }
-        let (blob, file) = (Blob::new(self.clone()), &lister.subject);
-        Ok(http::read_body(lister, file.size_bytes, || {
-            blob.get(&lister.fetcher, file, HeaderMap::new())
+        let (blob, headers) = (
+            Blob::new(self.clone()),
+            http::range_header(range.start, range.end - 1),
+        );
+        Ok(http::read_range(lister, file, &range, || {
+            blob.get(&lister.fetcher, file, headers.clone())
         })
         .await?)
     }
@@ -256,18 +286,11 @@ impl Source for Reference {
         if !context.needs_source(file) {
             return Ok(());
         }
-        let session = Session::of(context.fetcher()?, self);
+        let (session, given) = (Session::of(context.fetcher()?, self), ModelSpec::default());
         let mut last = session.archive.lock().await;
-        let files = match last.take().filter(|(digest, _)| *digest == layer) {
-            Some((_, files)) => files,
-            None => {
-                let given = ModelSpec::default();
-                let lister = Lister::new(SourceFile::clone(file), &given, &context.allow, &context.config)?;
-                self.unpack(&lister, layer).await?
-            }
-        };
-        let bytes = member(&last.insert((layer, files)).1, wanted)?;
-        Inline(bytes).fetch(context, file).await
+        let lister = Lister::new(SourceFile::clone(file), &given, &context.allow, &context.config)?;
+        let member = self.member(&lister, &mut last, layer, wanted).await?;
+        member.fetch(context, file).await
     }
 }
 

@@ -1,0 +1,206 @@
+//! Signs that a set of files is not a usable model. A layout that is not understood shows none.
+
+use super::{
+    Layout,
+    declarations::{Declarations, Fault, Need, POINTER_BYTES, is_shard_index},
+    names::{self, Series, is_trainer_file, join, split},
+    pull::may_be_weights,
+};
+use crate::{Sample, spec};
+use mooncake_proto::api::Warning;
+use std::collections::{BTreeMap, BTreeSet};
+
+const PARTIAL_SUFFIXES: [&str; 6] = [
+    ".incomplete",
+    ".part",
+    ".partial",
+    ".crdownload",
+    ".aria2",
+    ".gstmp",
+];
+pub(crate) const MISSING_FILE: &str = "missing_file";
+
+/// Whether this warning means that an engine cannot load the model.
+pub fn is_incomplete(warning: &Warning) -> bool {
+    matches!(
+        &*warning.code,
+        "missing_shard" | MISSING_FILE | "truncated_file" | "missing_tensor" | "lfs_pointer"
+    )
+}
+
+/// Whether the file holds weights, judged by its name.
+pub fn is_weights(path: &str) -> bool {
+    let name = split(path).1;
+    spec::format_of(name).is_some() && !is_trainer_file(name)
+}
+
+/// Warns of missing shards, Git LFS pointers and partial downloads among `files` (path and size).
+///
+/// `read` is asked for the content of shard indexes and of files under 1 KiB. For `None`, the file is judged by
+/// its name and size.
+pub fn check_model<'a>(
+    files: impl IntoIterator<Item = (&'a str, u64)>,
+    mut read: impl FnMut(&str) -> Option<Vec<u8>>,
+) -> Vec<Warning> {
+    let (files, mut declared) = (Vec::from_iter(files), Declarations::default());
+    for wanted in [declared.documents(&files), declared.headers(&files)].concat() {
+        let (path, size_bytes) = files[wanted.file];
+        if let Some(bytes) = (size_bytes < 1024 || is_shard_index(path, size_bytes))
+            .then(|| read(path))
+            .flatten()
+        {
+            declared.record(wanted, &bytes);
+        }
+    }
+    declared.unread = Sample::default();
+    warnings(&files, &declared, |_| true)
+}
+
+/// `is_wanted` tells whether the caller's patterns would select a path. What they leave out on purpose is not missing,
+/// unless it is a shard.
+pub(crate) fn warnings(
+    files: &[(&str, u64)],
+    declared: &Declarations,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Vec<Warning> {
+    let (layout, sizes) = (
+        Layout::new(files, declared),
+        BTreeMap::from_iter(files.iter().copied()),
+    );
+    let [
+        mut shards,
+        mut weights,
+        mut cut,
+        mut tensors,
+        mut pointers,
+        mut partial,
+    ] = <[Sample; 6]>::default();
+    for (&path, &size) in &sizes {
+        let format = spec::format_of(path);
+        if PARTIAL_SUFFIXES.iter().any(|suffix| path.ends_with(suffix)) || (size == 0 && format.is_some()) {
+            partial.add(path);
+        }
+        if size == 0
+            && (matches!(format, Some("safetensors" | "gguf")) || format.and(Series::parse(path)).is_some())
+        {
+            shards.add(&format!("{path} (empty)"));
+        }
+        match declared.faults.get(path) {
+            Some(Fault::LfsPointer) => pointers.add(path),
+            Some(Fault::Cut(Some(declared))) => cut.add(&format!("{path} ({size} of {declared} bytes)")),
+            Some(Fault::Cut(None)) => cut.add(path),
+            Some(Fault::Lacks(tensor)) => tensors.add(&format!("{path} ({tensor})")),
+            None if format.is_some() && POINTER_BYTES.contains(&size) && !declared.read.contains(path) => {
+                pointers.add(path)
+            }
+            None => {}
+        }
+        for need in declared.needs.get(path).into_iter().flatten() {
+            if let Some(dir) =
+                lacking(need, &layout, &sizes).filter(|dir| is_wanted(&join(dir, "model.safetensors")))
+            {
+                weights.add(&format!("{} (for {path})", join(dir, "*")));
+            }
+        }
+    }
+    missing_shards(&layout, &sizes, declared, &mut shards);
+    let check = "Check the download and the include and exclude patterns";
+    let warnings = [
+        shards.warning("missing_shard", "missing shards", check),
+        weights.warning(MISSING_FILE, "missing weights or components", check),
+        cut.warning(
+            "truncated_file",
+            "files that are not as long as they declare",
+            "Write or copy them again",
+        ),
+        tensors.warning(
+            "missing_tensor",
+            "shards that lack a tensor of their index",
+            "Save the checkpoint again",
+        ),
+        pointers.warning(
+            "lfs_pointer",
+            "Git LFS pointers instead of content",
+            "Run `git lfs pull`",
+        ),
+        partial.warning(
+            "partial_download",
+            "partial downloads",
+            "Finish the download or exclude them",
+        ),
+        declared.unread.warning(
+            "files_unchecked",
+            "not checked for completeness",
+            "Select fewer files, or use a server that supports ranges",
+        ),
+    ];
+    warnings.into_iter().flatten().collect()
+}
+
+/// The directory that does not have what is needed.
+fn lacking<'a>(need: &'a Need, layout: &Layout, sizes: &BTreeMap<&str, u64>) -> Option<&'a str> {
+    let (Need::Weights(dir) | Need::Component(dir)) = need else {
+        return (!sizes.iter().any(|(path, size)| may_be_weights(path, *size))).then_some("");
+    };
+    let prefix = join(dir, "");
+    let mut below = sizes
+        .range(&*prefix..)
+        .take_while(|(path, _)| path.starts_with(&prefix))
+        .peekable();
+    let is_met = match need {
+        Need::Component(_) if !sizes.contains_key(&*join(dir, "config.json")) => below.peek().is_some(),
+        // A large file may be weights in a format that is not known.
+        _ => {
+            layout.at(dir).next().is_some()
+                || below.any(|(path, size)| split(path).0 == dir && may_be_weights(path, *size))
+        }
+    };
+    (!is_met).then_some(dir)
+}
+
+/// An index says which shards exist. Their numbers do so only where there is none.
+fn missing_shards(
+    layout: &Layout,
+    sizes: &BTreeMap<&str, u64>,
+    declared: &Declarations,
+    missing: &mut Sample,
+) {
+    let mut series = BTreeMap::<Series, (usize, BTreeSet<usize>)>::new();
+    for (of, number, digits) in sizes.keys().filter_map(|path| Series::parse(path)) {
+        let (width, present) = series.entry(of).or_insert((digits, BTreeSet::new()));
+        *width = digits.min(*width);
+        present.insert(number);
+    }
+    for index in layout
+        .0
+        .values()
+        .flatten()
+        .filter(|it| names::indexed(&it.label).is_some())
+    {
+        let shards = declared.indexes.get(&index.label);
+        // A conversion or a filter often leaves the index of other weights behind.
+        let replaces = |other: &super::Alternative| {
+            !other.name.is_companion
+                && (shards.is_none()
+                    || other.name.format != index.name.format
+                    || other.name.role == index.name.role)
+        };
+        if index.size_bytes.is_none() && layout.at(&index.name.home).any(replaces) {
+            continue;
+        }
+        if shards.is_none() {
+            missing.add(&format!("the shards of {}", index.label));
+        }
+        for shard in shards.into_iter().flat_map(BTreeMap::keys) {
+            if let Some((of, ..)) = Series::parse(shard) {
+                series.retain(|other, _| *other != of);
+            }
+            if !sizes.contains_key(&**shard) {
+                missing.add(shard);
+            }
+        }
+    }
+    for (of, (width, present)) in &series {
+        of.add_gaps(*width, present, missing);
+    }
+}

@@ -1,0 +1,229 @@
+//! What a model says about itself, in small documents and in the headers of its weights. The caller does the reading.
+
+use super::{
+    headers::{self, Header, MAX_READ_BYTES},
+    names::{self, format_of, join, split},
+};
+use crate::Sample;
+use serde::Deserialize;
+use serde_json::Value;
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    ops::{Range, RangeInclusive},
+};
+
+/// Limits of one listing. What they leave unread is judged by its name and size, with a warning.
+const MAX_FILES: usize = 1024;
+const MAX_TOTAL_BYTES: u64 = 512 << 20;
+/// Of a document other than an index.
+const MAX_DOCUMENT_BYTES: u64 = 1 << 20;
+/// The first read of a header is a small part of its file, within these bounds.
+const FIRST_READ_BYTES: [u64; 2] = [512, 256 << 10];
+/// The sizes of plain Git LFS pointers.
+pub(super) const POINTER_BYTES: RangeInclusive<u64> = 126..=141;
+
+/// Bytes of a file that [`Declarations::record`] needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Read {
+    /// Its position in the list of files.
+    pub file: usize,
+    /// Not empty, and within the file.
+    pub range: Range<u64>,
+    path: String,
+    size_bytes: u64,
+}
+
+/// The paths of a checkpoint's shards, each with its tensors.
+pub(super) type Index = BTreeMap<String, BTreeSet<String>>;
+
+/// What a document says must exist.
+#[derive(Debug)]
+pub(super) enum Need {
+    /// Weights in this directory.
+    Weights(String),
+    /// This directory, with weights if it has a `config.json`.
+    Component(String),
+    /// Weights anywhere.
+    AnyWeights,
+}
+
+/// A fault that a file's content shows.
+#[derive(Debug)]
+pub(super) enum Fault {
+    LfsPointer,
+    /// With the length that the file declares, if that is known.
+    Cut(Option<u64>),
+    /// The index has this tensor in the file.
+    Lacks(String),
+}
+
+/// Collects what has been read of a model.
+///
+/// Serve the reads of [`Self::documents`] before weights are chosen, and those of [`Self::headers`] for the files
+/// that are kept.
+#[derive(Debug, Default)]
+pub struct Declarations {
+    pub(super) indexes: BTreeMap<String, Index>,
+    pub(super) needs: BTreeMap<String, Vec<Need>>,
+    pub(super) faults: BTreeMap<String, Fault>,
+    pub(super) read: BTreeSet<String>,
+    pub(super) unread: Sample,
+    files: usize,
+    bytes: u64,
+}
+
+/// Whether this file is read as the index of a sharded checkpoint.
+pub fn is_shard_index(path: &str, size_bytes: u64) -> bool {
+    names::indexed(path).is_some() && size_bytes <= MAX_READ_BYTES
+}
+
+fn is_document(path: &str, size_bytes: u64) -> bool {
+    let declares = path == "config.json"
+        || matches!(
+            split(path).1,
+            "model_index.json" | "modules.json" | "adapter_config.json"
+        );
+    is_shard_index(path, size_bytes) || (declares && size_bytes <= MAX_DOCUMENT_BYTES)
+}
+
+fn has_header(path: &str) -> bool {
+    names::part_of(path).is_none()
+        && (matches!(format_of(path), Some("safetensors" | "pytorch" | "gguf")) || path.ends_with(".onnx"))
+}
+
+impl Declarations {
+    /// The reads of the documents among `files` (path and size) that describe the model's parts.
+    pub fn documents(&mut self, files: &[(&str, u64)]) -> Vec<Read> {
+        // No shorter text declares anything.
+        self.first_reads(files, |path, size| {
+            (size > 16 && is_document(path, size)).then_some(size)
+        })
+    }
+
+    /// The reads that show whether `files` are whole.
+    pub fn headers(&mut self, files: &[(&str, u64)]) -> Vec<Read> {
+        let [least, most] = FIRST_READ_BYTES;
+        self.first_reads(files, |path, size| {
+            let may_tell = (size > 8 && has_header(path)) || POINTER_BYTES.contains(&size);
+            (may_tell && !is_document(path, size)).then_some((size / 256).clamp(least, most).min(size))
+        })
+    }
+
+    fn first_reads(&mut self, files: &[(&str, u64)], length: impl Fn(&str, u64) -> Option<u64>) -> Vec<Read> {
+        let read = |(file, &(path, size_bytes)): (usize, &(&str, u64))| {
+            let range = 0..length(path, size_bytes)?;
+            Some(Read {
+                file,
+                range,
+                path: path.into(),
+                size_bytes,
+            })
+        };
+        let mut reads = Vec::from_iter(files.iter().enumerate().filter_map(read));
+        // Within the limits, the result must not depend on the order of a listing.
+        reads.sort_by_cached_key(|read| (Reverse(read.size_bytes), read.path.clone()));
+        reads.retain(|read| {
+            self.files += 1;
+            self.admit(read, self.files <= MAX_FILES)
+        });
+        reads
+    }
+
+    fn admit(&mut self, read: &Read, may: bool) -> bool {
+        let total = self.bytes + (read.range.end - read.range.start);
+        let fits = may && total <= MAX_TOTAL_BYTES;
+        match fits {
+            true => self.bytes = total,
+            false => self.unread.add(&read.path),
+        }
+        fits
+    }
+
+    /// Takes the bytes of a read, and returns the next one that the file needs. With other bytes, it counts as unread.
+    pub fn record(&mut self, read: Read, bytes: &[u8]) -> Option<Read> {
+        let Read {
+            path,
+            range,
+            size_bytes,
+            ..
+        } = &read;
+        if bytes.len() as u64 != range.end - range.start {
+            self.unread.add(path);
+            return None;
+        }
+        self.read.insert(path.clone());
+        let fault = match headers::parse(format_of(path), *size_bytes, range.start, bytes) {
+            Header::LfsPointer => Some(Fault::LfsPointer),
+            _ if is_document(path, *size_bytes) => self.parse_document(path, bytes),
+            _ if !has_header(path) => None,
+            Header::Needs(range) => {
+                return Some(Read { range, ..read }).filter(|next| self.admit(next, true));
+            }
+            Header::Cut(declared) => Some(Fault::Cut(declared)),
+            Header::Whole(Some(tensors)) => {
+                let mut expected = self
+                    .indexes
+                    .values()
+                    .filter_map(|index| index.get(path))
+                    .flatten();
+                expected
+                    .find(|name| tensors.binary_search(name).is_err())
+                    .cloned()
+                    .map(Fault::Lacks)
+            }
+            Header::Whole(None) | Header::Unknown => None,
+        };
+        self.faults.extend(fault.map(|fault| (read.path, fault)));
+        None
+    }
+
+    fn parse_document(&mut self, path: &str, bytes: &[u8]) -> Option<Fault> {
+        #[derive(Deserialize)]
+        struct IndexFile {
+            weight_map: BTreeMap<String, String>,
+        }
+        let (dir, name) = split(path);
+        let parsed = if names::indexed(path).is_some() {
+            serde_json::from_slice(bytes).map(|file: IndexFile| {
+                let index = self.indexes.entry(path.into()).or_default();
+                for (tensor, shard) in file.weight_map {
+                    index
+                        .entry(join(dir, shard.trim_start_matches("./")))
+                        .or_default()
+                        .insert(tensor);
+                }
+            })
+        } else {
+            serde_json::from_slice(bytes)
+                .map(|json| drop(self.needs.insert(path.into(), needs(dir, name, &json))))
+        };
+        (bytes.starts_with(b"{") && parsed.is_err_and(|error| error.is_eof())).then_some(Fault::Cut(None))
+    }
+}
+
+fn needs(dir: &str, name: &str, json: &Value) -> Vec<Need> {
+    let below = |path: &str| join(dir, path).trim_end_matches('/').to_owned();
+    match (name, json) {
+        ("model_index.json", Value::Object(components)) => {
+            let is_used = |(name, class): &(&String, &Value)| !name.starts_with('_') && class[1].is_string();
+            components
+                .iter()
+                .filter(is_used)
+                .map(|(name, _)| Need::Component(below(name)))
+                .collect()
+        }
+        ("modules.json", Value::Array(modules)) => {
+            let need = |module: &Value| {
+                let class = module["type"].as_str()?.rsplit('.').next()?;
+                matches!(class, "Transformer" | "Dense")
+                    .then_some(Need::Weights(below(module["path"].as_str()?)))
+            };
+            modules.iter().filter_map(need).collect()
+        }
+        ("adapter_config.json", json) if json["peft_type"].is_string() => vec![Need::Weights(dir.into())],
+        ("config.json", json) if json["architectures"][0].is_string() => vec![Need::AnyWeights],
+        _ => Vec::new(),
+    }
+}

@@ -1,0 +1,134 @@
+//! What the first or last bytes of a file of weights say about its length.
+
+use serde::{Deserialize, de::IgnoredAny};
+use std::{collections::BTreeMap, io::ErrorKind, ops::Range};
+
+/// Of a header, or a document such as an index.
+pub(super) const MAX_READ_BYTES: u64 = 32 << 20;
+const LFS_POINTER_START: &[u8] = b"version https://git-lfs.github.com/spec/";
+const ZIP_START: &[u8] = b"PK\x03\x04";
+const ZIP_END: &[u8] = b"PK\x05\x06";
+/// The record that ends a ZIP file, without and with the longest comment.
+const ZIP_END_BYTES: Range<usize> = 22..22 + 0xffff;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Header {
+    /// Not in a format that says how long it is.
+    Unknown,
+    /// These bytes are needed to tell.
+    Needs(Range<u64>),
+    /// With its tensors, if it is a safetensors file.
+    Whole(Option<Vec<String>>),
+    /// With the length that it declares, if that is known.
+    Cut(Option<u64>),
+    LfsPointer,
+}
+
+/// `bytes` start at `offset` of a file in this format.
+pub(super) fn parse(format: Option<&str>, size_bytes: u64, offset: u64, bytes: &[u8]) -> Header {
+    match format {
+        _ if offset > 0 => zip_end(bytes),
+        _ if bytes.starts_with(LFS_POINTER_START) => Header::LfsPointer,
+        Some("safetensors") => safetensors(size_bytes, bytes).unwrap_or(Header::Unknown),
+        Some("gguf") => gguf(size_bytes, bytes),
+        Some("onnx") => onnx_graph_end(bytes).map_or(Header::Unknown, |end| at_least(end, size_bytes)),
+        _ if !bytes.starts_with(ZIP_START) => Header::Unknown,
+        _ if bytes.len() as u64 == size_bytes => zip_end(bytes),
+        _ => Header::Needs(size_bytes.saturating_sub(ZIP_END_BYTES.end as u64).max(1)..size_bytes),
+    }
+}
+
+fn at_least(declared: u64, size_bytes: u64) -> Header {
+    match declared <= size_bytes {
+        true => Header::Whole(None),
+        false => Header::Cut(Some(declared)),
+    }
+}
+
+fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Value {
+        Tensor { data_offsets: [u64; 2] },
+        Metadata(IgnoredAny),
+    }
+    let (length, json) = bytes.split_first_chunk()?;
+    let length = Some(u64::from_le_bytes(*length)).filter(|length| *length <= MAX_READ_BYTES - 8)?;
+    json.starts_with(b"{").then_some(())?;
+    let Some(json) = json.get(..length as usize) else {
+        return Some(if 8 + length > size_bytes {
+            Header::Cut(None)
+        } else {
+            Header::Needs(0..8 + length)
+        });
+    };
+    let (mut tensors, mut data_bytes) = (Vec::new(), 0);
+    for (name, value) in serde_json::from_slice::<BTreeMap<String, Value>>(json).ok()? {
+        if let Value::Tensor {
+            data_offsets: [_, end],
+        } = value
+        {
+            tensors.push(name);
+            data_bytes = end.max(data_bytes);
+        }
+    }
+    Some(match data_bytes.saturating_add(8 + length) {
+        declared if declared == size_bytes => Header::Whole(Some(tensors)),
+        declared => Header::Cut(Some(declared)),
+    })
+}
+
+fn gguf(size_bytes: u64, bytes: &[u8]) -> Header {
+    match mooncake_codec::gguf_length(&mut &bytes[..]) {
+        Ok(declared) => at_least(declared, size_bytes),
+        Err(error)
+            if error.kind() != ErrorKind::UnexpectedEof
+                || !bytes.starts_with(b"GGUF\x03") && !bytes.starts_with(b"GGUF\x02") =>
+        {
+            Header::Unknown
+        }
+        Err(_) => match bytes.len() as u64 {
+            read if read == size_bytes => Header::Cut(None),
+            MAX_READ_BYTES.. => Header::Unknown,
+            // The header holds the tokenizer, and does not say how long it is.
+            read => Header::Needs(0..(8 * read).clamp(1 << 20, MAX_READ_BYTES).min(size_bytes)),
+        },
+    }
+}
+
+/// PyTorch's files are ZIP archives, whose directory comes last.
+fn zip_end(tail: &[u8]) -> Header {
+    let mut records = tail.windows(ZIP_END_BYTES.start).rev();
+    match records.any(|record| record.starts_with(ZIP_END)) {
+        true => Header::Whole(None),
+        false => Header::Cut(None),
+    }
+}
+
+/// A protobuf message: the IR version, up to five short fields, and then the graph with its length.
+fn onnx_graph_end(bytes: &[u8]) -> Option<u64> {
+    const GRAPH: u64 = 7;
+    let varint = |at: &mut u64| {
+        let rest = bytes.get(usize::try_from(*at).ok()?..)?;
+        let digits = &rest[..=rest.iter().take(9).position(|byte| *byte < 0x80)?];
+        *at += digits.len() as u64;
+        Some(
+            digits
+                .iter()
+                .rfold(0, |value, digit| value << 7 | u64::from(digit & 0x7f)),
+        )
+    };
+    matches!(bytes, [0x08, 3..32, ..]).then_some(())?;
+    let (mut at, mut field) = (2, 1);
+    while field < GRAPH {
+        let (key, value) = (varint(&mut at)?, varint(&mut at)?);
+        field = Some(key >> 3).filter(|next| (field + 1..=GRAPH).contains(next))?;
+        match (field, key & 7) {
+            (5, 0) => {}
+            (_, 2) => at = at.checked_add(value)?,
+            _ => return None,
+        }
+    }
+    // The operator sets follow, and a model needs one.
+    at.checked_add(1)
+}

@@ -1,0 +1,289 @@
+//! `--weights`: drops a file only if its counterpart is kept, or if it is training state.
+
+use super::{
+    Alternative, Layout,
+    declarations::Declarations,
+    names::{FORMATS, PROJECTOR, has_quantization, resumes, split},
+    total_bytes,
+};
+use crate::{Error, Sample};
+use mooncake_proto::{api::Warning, text::cut};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    str::FromStr,
+};
+
+/// llama.cpp loads this one unless it is told another.
+const DEFAULT_QUANTIZATION: &str = "Q4_K_M";
+/// No precision makes a checkpoint this many times smaller, so such a file is something else.
+const MAX_SIZE_RATIO: u64 = 10;
+/// Kept alternatives of one directory that another is compared with.
+const MAX_COUNTERPARTS: usize = 256;
+
+/// The one format of weights to keep: `auto`, a format, or `gguf:QUANTIZATION`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Weights {
+    /// `None`: the best one that the model has.
+    format: Option<&'static str>,
+    quantization: Option<String>,
+}
+
+impl FromStr for Weights {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (name, quantization) = text.split_once(':').unzip();
+        let name = name.unwrap_or(text).trim().to_ascii_lowercase();
+        let quantization = quantization.map(|text| text.trim().to_ascii_uppercase());
+        let names = FORMATS.map(|(name, _)| name);
+        let format = names.into_iter().find(|known| *known == name);
+        let is_word = |text: &String| {
+            (1..=32).contains(&text.len())
+                && text
+                    .bytes()
+                    .all(|b| b.is_ascii_alphanumeric() || b"_-".contains(&b))
+        };
+        if (format.is_none() && name != "auto")
+            || quantization
+                .as_ref()
+                .is_some_and(|q| name != "gguf" || !is_word(q))
+        {
+            return Err(format!(
+                "{:?} is no format of weights. Use auto, gguf:QUANTIZATION such as gguf:Q4_K_M, or one of {}",
+                cut(text),
+                names.join(", ")
+            ));
+        }
+        Ok(Self { format, quantization })
+    }
+}
+
+impl fmt::Display for Weights {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.format.unwrap_or("auto"))?;
+        self.quantization.iter().try_for_each(|name| write!(f, ":{name}"))
+    }
+}
+
+/// Why a file is dropped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Reason {
+    /// With the label of the counterpart.
+    CopyOf(String),
+    TrainingState,
+}
+
+impl Weights {
+    const AUTO: Self = Self {
+        format: None,
+        quantization: None,
+    };
+
+    /// For each file (path and size), why it is dropped, if it is.
+    pub(crate) fn select(
+        &self,
+        files: &[(&str, u64)],
+        declared: &Declarations,
+    ) -> Result<Vec<Option<Reason>>, Error> {
+        let layout = Layout::new(files, declared);
+        self.check_format(&layout)?;
+        let (mut reasons, mut unmatched, mut has_match) = (vec![None; files.len()], Sample::default(), false);
+        for home in layout.0.values() {
+            let mut drop = |copy: &Alternative, kept: &Alternative| {
+                copy.files
+                    .iter()
+                    .for_each(|&at| reasons[at] = Some(Reason::CopyOf(kept.label.clone())));
+            };
+            let mut quantizations = BTreeMap::<_, Vec<_>>::new();
+            for kept in self
+                .choose_formats(home, &mut drop)
+                .into_iter()
+                .filter(|kept| kept.name.format == "gguf")
+            {
+                quantizations.entry(&kept.name.role).or_default().push(kept);
+            }
+            for all in quantizations.into_values() {
+                let chosen = self.choose_quantizations(&all);
+                for other in all
+                    .iter()
+                    .filter(|other| chosen.iter().all(|kept| kept.label != other.label))
+                {
+                    match chosen.first() {
+                        Some(kept) => drop(other, kept),
+                        None if other.name.is_companion => {}
+                        None => unmatched.add(&other.label),
+                    }
+                }
+                has_match |= chosen.iter().any(|kept| {
+                    !kept.name.is_companion && has_quantization(&kept.label, self.quantization())
+                });
+            }
+        }
+        if unmatched.count > 0 && !has_match {
+            return Err(self.refusal(format!(
+                "no file is {}. Name the quantization of one of {} as gguf:QUANTIZATION",
+                self.quantization(),
+                unmatched.list()
+            )));
+        }
+        // A lone `scaler.pt` may be part of a model.
+        let is_evidence = |path: &str| {
+            !["scaler", "scheduler"]
+                .iter()
+                .any(|name| split(path).1.starts_with(name))
+        };
+        let trained = BTreeSet::from_iter(
+            files
+                .iter()
+                .filter_map(|(path, _)| resumes(path).filter(|_| is_evidence(path))),
+        );
+        for ((path, _), reason) in files.iter().zip(&mut reasons) {
+            if resumes(path).is_some_and(|dir| trained.contains(dir) && layout.at(dir).next().is_some()) {
+                *reason = Some(Reason::TrainingState);
+            }
+        }
+        Ok(reasons)
+    }
+
+    fn quantization(&self) -> &str {
+        self.quantization.as_deref().unwrap_or(DEFAULT_QUANTIZATION)
+    }
+
+    /// Fails if the format was named, and the model has at most a companion in it.
+    fn check_format(&self, layout: &Layout) -> Result<(), Error> {
+        let has_model = layout.all().any(|it| !it.name.is_companion);
+        let models = layout.all().filter(|it| !(has_model && it.name.is_companion));
+        let formats = BTreeSet::from_iter(models.map(|it| it.name.format));
+        match self.format {
+            Some(format) if !formats.contains(format) => Err(self.refusal(match formats.is_empty() {
+                true => "the source has no weights that are recognized".into(),
+                false => format!("the source has only {}", Vec::from_iter(formats).join(", ")),
+            })),
+            _ => Ok(()),
+        }
+    }
+
+    /// Goes through the alternatives of one directory from the best, and keeps those that no earlier one stands for.
+    fn choose_formats<'a>(
+        &self,
+        home: &'a [Alternative],
+        drop: &mut impl FnMut(&Alternative, &Alternative),
+    ) -> Vec<&'a Alternative> {
+        let (mut all, mut kept) = (Vec::from_iter(home), Vec::<&Alternative>::new());
+        all.sort_by_key(|Alternative { name, .. }| {
+            let preference = FORMATS.iter().position(|(format, _)| *format == name.format);
+            (
+                Some(name.format) != self.format,
+                name.is_original,
+                preference,
+                !name.role.is_empty(),
+            )
+        });
+        for other in all {
+            match kept
+                .iter()
+                .take(MAX_COUNTERPARTS)
+                .find(|kept| is_counterpart(kept, other))
+            {
+                Some(kept) => drop(other, kept),
+                None => kept.push(other),
+            }
+        }
+        kept
+    }
+
+    /// Among the GGUF files of one component. Empty if there is no telling.
+    fn choose_quantizations<'a>(&self, all: &[&'a Alternative]) -> Vec<&'a Alternative> {
+        let with = |name| Vec::from_iter(all.iter().copied().filter(|it| has_quantization(&it.label, name)));
+        match all {
+            [first, ..] if first.name.role == PROJECTOR => vec![with("F16").first().unwrap_or(first)],
+            [only] if self.quantization.is_none() => vec![only],
+            _ => with(self.quantization()),
+        }
+    }
+
+    fn refusal(&self, reason: String) -> Error {
+        Error::Pattern {
+            pattern: format!("--weights {self}"),
+            reason,
+        }
+    }
+}
+
+fn is_counterpart(kept: &Alternative, other: &Alternative) -> bool {
+    let is_other_form =
+        kept.name.format != other.name.format || (other.name.is_original && !kept.name.is_original);
+    // An export may be quantized, or split into graphs.
+    let is_plausible =
+        |bytes: u64| kept.name.is_export || bytes >= other.size_bytes.unwrap_or(0) / MAX_SIZE_RATIO;
+    is_other_form && kept.size_bytes.is_some_and(is_plausible) && kept.name.stands_for(&other.name)
+}
+
+fn size(bytes: u64) -> String {
+    match bytes {
+        0..1_048_576 => format!("{bytes} bytes"),
+        1_048_576..1_073_741_824 => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
+        _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
+    }
+}
+
+/// Names the largest of the dropped files, each with its reason.
+pub(crate) fn report(files: &[(&str, u64)], reasons: &[Option<Reason>]) -> Option<Warning> {
+    let mut dropped = Vec::from_iter(
+        files
+            .iter()
+            .zip(reasons)
+            .filter_map(|(file, reason)| Some((file, reason.as_ref()?))),
+    );
+    dropped.sort_by_key(|((path, size_bytes), _)| (std::cmp::Reverse(*size_bytes), *path));
+    let mut sample = Sample::default();
+    for ((path, _), reason) in &dropped {
+        sample.add(&match reason {
+            Reason::CopyOf(kept) => format!("{path} (kept {kept})"),
+            Reason::TrainingState => format!("{path} (training state)"),
+        });
+    }
+    let what = format!(
+        "--weights dropped {}",
+        size(total_bytes(dropped.iter().map(|(file, _)| *file)))
+    );
+    sample.warning(
+        "weights_dropped",
+        &what,
+        "To keep any of them, use patterns instead",
+    )
+}
+
+/// Says how many bytes `--weights` would save.
+pub(crate) fn duplicates(files: &[(&str, u64)], declared: &Declarations) -> Option<Warning> {
+    let (spare_bytes, what, option) = match Weights::AUTO.select(files, declared) {
+        Ok(reasons) => {
+            let dropped = files.iter().zip(&reasons).filter(|(_, reason)| reason.is_some());
+            let what = if reasons.contains(&Some(Reason::TrainingState)) {
+                " or training state"
+            } else {
+                ""
+            };
+            (total_bytes(dropped.map(|(file, _)| file)), what, "auto")
+        }
+        Err(_) => {
+            let layout = Layout::new(files, declared);
+            let sizes = || layout.all().filter_map(|it| it.size_bytes);
+            (
+                sizes().fold(0, u64::saturating_add) - sizes().max()?,
+                "",
+                "gguf:QUANTIZATION",
+            )
+        }
+    };
+    (spare_bytes > 0).then(|| Warning {
+        code: "duplicate_weights".into(),
+        pointer: None,
+        detail: format!(
+            "{} of {} are duplicate formats of the weights{what}. To take one format, pass --weights {option}",
+            size(spare_bytes),
+            size(total_bytes(files.iter()))
+        ),
+    })
+}

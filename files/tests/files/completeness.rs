@@ -1,0 +1,226 @@
+//! What makes a model incomplete, and what does not.
+
+use super::*;
+use serde_json::json;
+
+#[test]
+fn an_incomplete_model_is_reported() {
+    let dir = folder(&[
+        "t/m-00001-of-00002.bin",
+        "v.data-00000-of-00001",
+        "best-1-of-3.txt",
+        "x.gguf.part",
+    ]);
+    let index =
+        r#"{"weight_map": {"a": "m-00001-of-00002.bin", "b": "m-00002-of-00002.bin", "c": "head.bin"}}"#;
+    fs::write(dir.path().join("t/m.bin.index.json"), index).unwrap();
+    let pointer = format!(
+        "version https://git-lfs.github.com/spec/v1\noid sha256:{:064}\nsize 5\n",
+        0
+    );
+    fs::write(dir.path().join("p.onnx"), pointer).unwrap();
+    let tree = list(&dir, "", "").unwrap();
+    assert_warns(
+        &tree,
+        "missing_shard",
+        r#""t/head.bin", "t/m-00002-of-00002.bin""#,
+    );
+    assert_warns(&tree, "lfs_pointer", r#""p.onnx""#);
+    assert_warns(&tree, "partial_download", r#""x.gguf.part""#);
+    let huge = list(folder(&["m-001-of-4000000006.gguf"]), "", "").unwrap();
+    assert!(huge.warnings[0].detail.contains("and 4000000000 more"));
+}
+
+#[test]
+fn a_remote_listing_is_judged_by_names_and_sizes() {
+    let index = ("model.safetensors.index.json", 900);
+    for (files, expected) in [
+        (&[("config.json", 134), ("model.safetensors", 9000)][..], None),
+        (&[("model.safetensors", 134)], Some("lfs_pointer")),
+        (&[index], Some("missing_shard")),
+        (&[index, ("training_args.bin", 9000)], Some("missing_shard")),
+        (&[index, ("pytorch_model.bin", 9000)], None),
+        (&[index, ("mm_projector.bin", 9000)], Some("missing_shard")),
+        (&[("model-1-of-61.safetensors", 9000)], Some("missing_shard")),
+        (&[("model-1-of-2.gguf", 9000), ("model-2-of-2.gguf", 9000)], None),
+        (&[("model-00001-of-00001.safetensors", 0)], Some("missing_shard")),
+        (&[index, ("rank0.engine", 9000)], None),
+        (&[("notes-1-of-2.txt", 9000)], None),
+        (
+            &[index, ("model-00001-of-00002.safetensors", 9000)],
+            Some("missing_shard"),
+        ),
+    ] {
+        let warnings = check_model(files.iter().copied(), |_| None);
+        let found = warnings.iter().find(|warning| is_incomplete(warning));
+        assert_eq!(found.map(|warning| &*warning.code), expected, "{files:?}");
+    }
+}
+
+/// One tensor of 2,000 bytes for each name.
+fn safetensors(tensors: &[&str]) -> Vec<u8> {
+    let mut header = json!({"__metadata__": {"format": "pt"}});
+    for (at, name) in tensors.iter().enumerate() {
+        header[name] =
+            json!({"dtype": "F16", "shape": [1000], "data_offsets": [at * 2000, at * 2000 + 2000]});
+    }
+    let header = header.to_string();
+    [
+        &(header.len() as u64).to_le_bytes(),
+        header.as_bytes(),
+        &vec![7; tensors.len() * 2000],
+    ]
+    .concat()
+}
+
+/// A header that takes several reads, and 512 numbers as Q4_K.
+fn gguf() -> Vec<u8> {
+    let text = |text: &str| [&(text.len() as u64).to_le_bytes(), text.as_bytes()].concat();
+    let [one, zero, numbers] = [1u64, 0, 512].map(u64::to_le_bytes);
+    let [version, string, dimensions, kind] = [3u32, 8, 1, 12].map(u32::to_le_bytes);
+    let (key, value, name) = (text("tokenizer"), text(&"t".repeat(3 << 20)), text("w"));
+    let mut file = [
+        &b"GGUF"[..],
+        &version,
+        &one,
+        &one,
+        &key,
+        &string,
+        &value,
+        &name,
+        &dimensions,
+        &numbers,
+        &kind,
+        &zero,
+    ]
+    .concat();
+    file.resize(file.len().next_multiple_of(32) + 2 * 144, 0);
+    file
+}
+
+/// The codes of the warnings that stop a pin.
+fn faults(files: &[(&str, &[u8])], exclude: &str) -> String {
+    let dir = folder(&Vec::from_iter(files.iter().map(|(path, _)| *path)));
+    files
+        .iter()
+        .for_each(|(path, bytes)| fs::write(dir.path().join(path), bytes).unwrap());
+    let warnings = list(&dir, "", exclude)
+        .unwrap()
+        .warnings
+        .into_iter()
+        .filter(is_incomplete);
+    Vec::from_iter(warnings.map(|warning| warning.code)).join(" ")
+}
+
+#[test]
+fn a_file_must_be_as_long_as_it_declares() {
+    let names = Vec::from_iter((0..50).map(|n| format!("layer.{n}")));
+    let zip = [&b"PK\x03\x04"[..], &[1; 100_000], b"PK\x05\x06", &[0; 18]].concat();
+    let onnx = [&b"\x08\x08\x12\x05torch\x3a\x80\x20"[..], &[1; 4096], b"\x42"].concat();
+    for (path, whole) in [
+        (
+            "model.safetensors",
+            safetensors(&Vec::from_iter(names.iter().map(String::as_str))),
+        ),
+        ("m.gguf", gguf()),
+        ("pytorch_model.bin", zip),
+        ("model.onnx", onnx),
+        (
+            "model_index.json",
+            br#"{"_class_name": "Pipeline", "_version": "1"}"#.into(),
+        ),
+    ] {
+        assert_eq!(faults(&[(path, &whole)], ""), "", "{path}");
+        for length in [20, whole.len() / 2, whole.len() - 1] {
+            assert_eq!(
+                faults(&[(path, &whole[..length])], ""),
+                "truncated_file",
+                "{path} {length}"
+            );
+        }
+        assert_eq!(
+            faults(&[(path, &[0xa5; 5000])], ""),
+            "",
+            "{path} in an unknown format"
+        );
+    }
+}
+
+#[test]
+fn an_index_decides_which_shards_exist_and_what_they_hold() {
+    let [zero, one, two] = [0, 1, 2].map(|n| format!("model-0000{n}-of-00002.safetensors"));
+    let [a, b, c] = ["a", "b", "c"].map(|name| safetensors(&[name]));
+    let index = json!({"weight_map": {"a": zero, "b": one, "c": two}}).to_string();
+    let all = [
+        ("model.safetensors.index.json", index.as_bytes()),
+        (&zero, &a),
+        (&one, &b),
+        (&two, &c),
+    ];
+    assert_eq!(faults(&all, ""), "");
+    for shard in [&zero, &one, &two] {
+        assert_eq!(faults(&all, shard), "missing_shard", "{shard}");
+    }
+    assert_eq!(
+        faults(&[all[0], all[1], all[2], (&two, &b)], ""),
+        "missing_tensor"
+    );
+    assert_eq!(
+        faults(&[all[0], ("model.safetensors", &a)], ""),
+        "",
+        "a stale index"
+    );
+
+    let fewer = json!({"weight_map": {"a": "model-00001-of-00009.safetensors"}}).to_string();
+    assert_eq!(
+        faults(
+            &[
+                (all[0].0, fewer.as_bytes()),
+                ("model-00001-of-00009.safetensors", &a)
+            ],
+            ""
+        ),
+        ""
+    );
+    assert_eq!(faults(&[("m.gguf.part1of2", b"x")], ""), "missing_shard");
+}
+
+#[test]
+fn declared_components_need_weights_unless_they_are_excluded() {
+    let pipeline =
+        json!({"unet": ["diffusers", "UNet"], "tokenizer": ["transformers", "T"], "checker": [null, null]});
+    let modules =
+        json!([{"path": "2_Dense", "type": "models.Dense"}, {"path": "1_Pooling", "type": "models.Pooling"}]);
+    for (document, content, weights) in [
+        ("model_index.json", pipeline, "unet/diffusion_pytorch_model.bin"),
+        ("modules.json", modules, "2_Dense/model.safetensors"),
+        (
+            "adapter_config.json",
+            json!({"peft_type": "LORA"}),
+            "adapter_model.safetensors",
+        ),
+        (
+            "config.json",
+            json!({"architectures": ["LlamaForCausalLM"]}),
+            "onnx/model.onnx",
+        ),
+    ] {
+        let content = content.to_string();
+        let files = [
+            (document, content.as_bytes()),
+            ("tokenizer/vocab.txt", b"x"),
+            ("unet/config.json", b"{}"),
+            (weights, b"x"),
+        ];
+        assert_eq!(faults(&files, ""), "", "{document}");
+        assert_eq!(faults(&files[..3], ""), "missing_file", "{document}");
+        assert_eq!(faults(&files, "*.safetensors *.bin *.onnx"), "", "{document}");
+    }
+}
+
+#[test]
+fn files_beyond_the_limit_are_named_as_unchecked() {
+    let dir = folder(&[]);
+    (0..1025).for_each(|n| fs::write(dir.path().join(format!("{n:04}.pt")), [0; 9]).unwrap());
+    assert_warns(&list(&dir, "", "").unwrap(), "files_unchecked", r#""1024.pt""#);
+}

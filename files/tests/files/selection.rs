@@ -1,0 +1,214 @@
+//! Which weights `--weights` and a pull take.
+
+use super::*;
+
+/// The paths that `--weights` keeps, of files with 1 byte each.
+fn with_weights(format: &str, paths: &str) -> Result<String, Error> {
+    let mut files = Vec::from_iter(paths.split(' '));
+    let mut filter = Filter::default().with_weights(Some(format.parse().unwrap()));
+    filter.choose_weights(&mut files, |path| (path, 1))?;
+    Ok(files.join(" "))
+}
+
+#[test]
+fn one_format_of_weights_stays_with_every_other_file() {
+    let exports = "config.json model.safetensors pytorch_model.bin pytorch_model.bin.index.json tf_model.h5 rust_model.ot \
+        onnx/model.onnx onnx/model.onnx_data openvino/openvino_model.bin coreml/m.mlpackage/weight.bin";
+    let quants =
+        "README.md m-Q4_K_M.gguf m-Q4_K.gguf m-BF16.gguf F16/m-00001-of-00002.gguf F16/m-00002-of-00002.gguf";
+    for (format, paths, expected) in [
+        ("auto", exports, "config.json model.safetensors"),
+        (
+            "PyTorch",
+            exports,
+            "config.json pytorch_model.bin pytorch_model.bin.index.json",
+        ),
+        (
+            "onnx",
+            exports,
+            "config.json onnx/model.onnx onnx/model.onnx_data",
+        ),
+        ("auto", "config.json", "config.json"),
+        (
+            "auto",
+            "model.safetensors original/consolidated.00.pth consolidated.safetensors",
+            "model.safetensors",
+        ),
+        (
+            "auto",
+            "model.safetensors sparse_linear.pt 2_Dense/pytorch_model.bin",
+            "model.safetensors sparse_linear.pt 2_Dense/pytorch_model.bin",
+        ),
+        (
+            "auto",
+            "pytorch_model.bin adapter_model.safetensors adapter_model.bin",
+            "pytorch_model.bin adapter_model.safetensors",
+        ),
+        ("auto", quants, "README.md m-Q4_K_M.gguf"),
+        ("gguf:q4_k", quants, "README.md m-Q4_K.gguf"),
+        (
+            "gguf:F16",
+            quants,
+            "README.md F16/m-00001-of-00002.gguf F16/m-00002-of-00002.gguf",
+        ),
+        (
+            "gguf",
+            "m-Q8_0.gguf mmproj-F32.gguf mmproj-F16.gguf",
+            "m-Q8_0.gguf mmproj-F16.gguf",
+        ),
+    ] {
+        assert_eq!(with_weights(format, paths).unwrap(), expected, "{format}");
+    }
+    for (format, paths, says) in [
+        ("safetensors", quants, "has only gguf"),
+        ("gguf:Q5_K_M", quants, "m-Q4_K.gguf"),
+        ("auto", "m-Q2_K.gguf m-Q8_0.gguf", "gguf:QUANTIZATION"),
+    ] {
+        let error = with_weights(format, paths).unwrap_err().to_string();
+        assert!(error.contains(says), "{error}");
+    }
+    for text in ["", "safetensor", "gguf:", "onnx:Q4", "gguf:a/b"] {
+        assert!(text.parse::<mooncake_files::Weights>().is_err(), "{text}");
+    }
+}
+
+#[test]
+fn duplicate_formats_and_unused_exclusions_are_reported() {
+    let dir = folder(&[
+        "config.json",
+        "model.safetensors",
+        "pytorch_model.bin",
+        "tf_model.h5",
+    ]);
+    let details = |exclude| {
+        Vec::from_iter(
+            list(&dir, "", exclude)
+                .unwrap()
+                .warnings
+                .into_iter()
+                .map(|w| w.detail),
+        )
+        .join(" ")
+    };
+    assert!(details("").starts_with("2 bytes of 4 bytes are duplicate formats"));
+    assert_eq!(details("*.bin *.h5"), "");
+    assert!(details("*.bin *.h5 *.onnx").contains("match no file: \"*.onnx\""));
+}
+
+#[test]
+fn a_pull_takes_the_small_files_and_one_set() {
+    let large = [
+        "a-00001-of-00002.gguf",
+        "a-00002-of-00002.gguf",
+        "b.gguf",
+        "m.onnx",
+        "m.onnx_data",
+        "video.mp4",
+    ];
+    let files = Vec::from_iter(
+        [("config.json", 2)]
+            .into_iter()
+            .chain(large.map(|path| (path, 1 << 30))),
+    );
+    let pulled = |files: &[(&str, u64)], wanted| {
+        let kept = mooncake_files::pull_set(files, wanted).into_iter().enumerate();
+        Vec::from_iter(kept.filter(|(_, keep)| *keep).map(|(at, _)| at))
+    };
+    assert_eq!(pulled(&files, "config.json"), [0]);
+    assert_eq!(pulled(&files, large[1]), [0, 1, 2]);
+    assert_eq!(pulled(&files, "m.onnx"), [0, 4, 5]);
+    assert_eq!(pulled(&files, "video.mp4"), [6]);
+    let images = Vec::from_iter((0..20).map(|n| format!("{n}.png")));
+    let mut many = vec![("tokenizer.json", 100 << 20), ("m.gguf", 1 << 30)];
+    many.extend(images.iter().map(|path| (path.as_str(), 10 << 20)));
+    assert_eq!(pulled(&many, "m.gguf"), [0, 1, 2, 3]);
+    assert_eq!(pulled(&many, "19.png"), Vec::from_iter(4..22));
+    assert_eq!(pulled(&[files[0], ("model.bin", 1 << 20)], "config.json"), [0, 1]);
+}
+
+#[test]
+fn a_file_is_dropped_only_for_its_counterpart_or_as_training_state() {
+    // What starts with `-` is dropped.
+    for (format, layout) in [
+        (
+            "auto",
+            "unet/diffusion_pytorch_model.bin -unet/diffusion_pytorch_model.fp16.bin unet/diffusion_pytorch_model.fp16.safetensors",
+        ),
+        (
+            "auto",
+            "VAE/v_VAE.safetensors High/v-High-Q4_K_M.gguf -High/v-High-Q8_0.gguf Low/v-Low-Q4_K_M.gguf -Low/v-Low-Q2_K.gguf",
+        ),
+        (
+            "auto",
+            "model-00000-of-00001.safetensors model-00001-of-00001.safetensors -original/model.safetensors -metal/model.bin",
+        ),
+        (
+            "auto",
+            "model.safetensors -onnx/model.onnx -onnx/model.onnx_data_1 -decoder_model.onnx -64-fp16.tflite -m.Q8_0.gguf",
+        ),
+        (
+            "auto",
+            "m.Q4_K_M.gguf -m.Q8_0.gguf.part1of2 -m.Q8_0.gguf.part2of2 -m-Q6_K/m-Q6_K-00001-of-00001.gguf -m-UD-IQ1_S.gguf imatrix.gguf",
+        ),
+        (
+            "auto",
+            "llm.pt flow.pt speech_tokenizer.onnx text/model.safetensors",
+        ),
+        ("auto", "onnx/model.onnx onnx/model_q4.onnx voices/af.bin"),
+        (
+            "auto",
+            "Wan2.1_VAE.pth Wan2.1_T5.safetensors sd_1.5.safetensors -sd_1.5.ckpt sd_1.4.ckpt",
+        ),
+        ("auto", "open_clip_model.safetensors -open_clip_pytorch_model.bin"),
+        (
+            "auto",
+            "model.fp32-00001-of-00001.safetensors model.safetensors.index.fp32.json pytorch_model.bin \
+            -pytorch_model.fp32-00001-of-00001.bin -pytorch_model.bin.index.fp32.json",
+        ),
+        (
+            "auto",
+            "model.safetensors training_args.bin -optimizer.pt -scheduler.pt -rng_state_0.pth -global_step5/mp_rank_00_model_states.pt",
+        ),
+        ("auto", "global_step5/mp_rank_00_model_states.pt optimizer.pt"),
+        (
+            "auto",
+            "model.safetensors scaler.pkl scheduler/scheduler_config.json",
+        ),
+        (
+            "onnx",
+            "-model.safetensors onnx/model.onnx 2_Dense/model.safetensors -2_Dense/pytorch_model.bin",
+        ),
+        ("pytorch", "-model.safetensors original/consolidated.00.pth"),
+        (
+            "gguf:Q8_0",
+            "-model.safetensors m-Q8_0.gguf -m-F16.gguf draft-F16.gguf",
+        ),
+    ] {
+        let paths = Vec::from_iter(layout.split(' ').map(|path| path.trim_start_matches('-')));
+        let kept = Vec::from_iter(layout.split(' ').filter(|path| !path.starts_with('-')));
+        assert_eq!(with_weights(format, &paths.join(" ")).unwrap(), kept.join(" "));
+    }
+    assert!(with_weights("safetensors", "vae.safetensors m-Q4_K_M.gguf").is_err());
+}
+
+#[test]
+fn an_index_groups_shards_of_any_name_and_a_tiny_file_stands_for_no_large_one() {
+    let dir = folder(&["layers-0.safetensors", "pytorch_model.bin"]);
+    let index = r#"{"weight_map": {"a": "layers-0.safetensors"}}"#;
+    fs::write(dir.path().join("model.safetensors.index.json"), index).unwrap();
+    let list = || {
+        walk(
+            dir.path(),
+            Filter::default().with_weights("auto".parse().ok()),
+            |_| true,
+        )
+        .unwrap()
+    };
+    assert_warns(
+        &list(),
+        "weights_dropped",
+        r#""pytorch_model.bin (kept model.safetensors.index.json)""#,
+    );
+    fs::write(dir.path().join("pytorch_model.bin"), [0; 100]).unwrap();
+    assert_eq!(list().files.len(), 3);
+}
