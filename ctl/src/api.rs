@@ -263,7 +263,9 @@ impl Api {
             let mut pause = backoff::delay(round + 1, ROUND_PAUSE, PAUSE_MAX);
             for n in 0..self.endpoints.len() {
                 let index = (first + n) % self.endpoints.len();
-                let (endpoint, has_alternative) = (&self.endpoints[index], n + 1 < self.endpoints.len());
+                // Once the others have failed too, a master that is only very slow gets its whole timeout.
+                let has_alternative = round == 0 && n + 1 < self.endpoints.len();
+                let endpoint = &self.endpoints[index];
                 let tried = tokio::select! {
                     tried = endpoint.send(&method, path, query, body.as_deref(), timeout) => tried,
                     () = endpoint.frozen(), if has_alternative => {

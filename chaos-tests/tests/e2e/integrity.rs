@@ -370,7 +370,7 @@ async fn the_hub_cache_shares_the_file_of_the_version_in_use() -> Result<()> {
 
 #[tokio::test]
 async fn a_deletion_leaves_only_what_another_user_added() -> Result<()> {
-    let mut fleet = Fleet::start(&[""]).await?;
+    let mut fleet = Fleet::start(&["", ""]).await?;
     let version = fleet.stage("m@1", &[0]).await?;
     let (copy, unprivileged) = (fleet.copy(0, &version), fleet.cluster.dir().join("unprivileged"));
     let script = format!(
@@ -398,7 +398,19 @@ async fn a_deletion_leaves_only_what_another_user_added() -> Result<()> {
         left.contains(&"model.pyc".into()) && !left.contains(&WEIGHTS.into()),
         "{left:?}"
     );
-    fleet.stage("m@1", &[0]).await.map(drop)
+
+    // The same in quarantine does not keep eviction from freeing space.
+    let quarantine = fleet.cluster.roots[0].join(".mooncake/quarantine/left");
+    fs::create_dir(&quarantine)?;
+    fs::write(quarantine.join("model.pyc"), "")?;
+    chown(&quarantine, Some(65534), Some(65534))?;
+    fleet.stop(0).await?;
+    let size_bytes = fs::metadata(version.folder.join(WEIGHTS))?.len();
+    fleet
+        .join(0, &format!("--evict --max-store-size={}", size_bytes * 3 / 2))
+        .await?;
+    fleet.stage("m@1", &[0, 1]).await?;
+    fleet.stage("m@2", &[0]).await.map(drop)
 }
 
 #[tokio::test]

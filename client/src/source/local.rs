@@ -24,6 +24,7 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use std::{
     fs::{File, Metadata},
     io,
+    ops::Range,
     os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
     sync::Arc,

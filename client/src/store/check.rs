@@ -235,8 +235,8 @@ impl Artifact {
         self.check_open()?;
         let (found, size_bytes) = (self.stamp(index)?, self.manifest.files[index].size_bytes);
         let known = self.version(Place::Final, index);
-        let was_modified =
-            known.as_ref().map(|known| known.stamp().mtime_ns) != found.map(|stamp| stamp.mtime_ns);
+        let was_modified = known.as_ref().is_some_and(|known| known.is_racy())
+            || known.as_ref().map(|known| known.stamp().mtime_ns) != found.map(|stamp| stamp.mtime_ns);
         match (known, found) {
             (None, None) => return Ok(()),
             (Some(known), Some(stamp)) if known.identity == stamp.identity => {

@@ -334,6 +334,10 @@ impl Artifact {
         }
     }
 
+    pub(super) fn has_failed_to_record(&self) -> bool {
+        self.state.lock().record.failed_at.is_some()
+    }
+
     /// Writes the record if it can.
     pub(super) fn remember(&self, directory: &Directory<'_>) {
         if broken("damage::forget") || self.state.lock().is_foreign {
@@ -372,7 +376,7 @@ impl Artifact {
         let mtime_ns = |index| {
             let version = self
                 .version(Place::Final, index)
-                .filter(|_| !unknown.contains(&index));
+                .filter(|version| !unknown.contains(&index) && !version.is_racy());
             version.map_or(UNKNOWN_MTIME, |version| version.stamp().mtime_ns)
         };
         self.write_record(seal, mtime_ns, self.last_reread())?;

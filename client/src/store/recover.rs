@@ -133,7 +133,8 @@ pub(crate) fn artifacts(plumbing: &Arc<Plumbing>) -> Result<BTreeMap<ModelRef, A
     let mut unknown = BTreeSet::new();
     let own = FolderIdentity::of(&plumbing.own.metadata().map_err(unexamined(&plumbing.own))?);
     let (location_path, location) = (plumbing.own.join(LOCATION), format!("{own}\n"));
-    let new_location = (fs::read(&location_path).ok() != Some(location.clone().into())).then_some(own);
+    let earlier = fs::read_to_string(&location_path).unwrap_or_default();
+    let new_location = (!earlier.is_empty() && earlier != location).then_some(own);
     for path in list(&plumbing.own.join(STAGED))? {
         if path.extension().is_some_and(|e| e == "partial") {
             if let Err(e) = fs::remove_file(&path) {
@@ -158,8 +159,9 @@ pub(crate) fn artifacts(plumbing: &Arc<Plumbing>) -> Result<BTreeMap<ModelRef, A
             }
         }
     }
-    if new_location.is_some() {
-        // A store that is read-only or full is judged again at its next start.
+    // Until every record names its new directory, the next start must still see the move.
+    let is_settled = unknown.is_empty() && found.values().all(|artifact| !artifact.has_failed_to_record());
+    if earlier != location && (is_settled || new_location.is_none()) {
         let _ = fs::write(location_path, location);
     }
     for path in list(&plumbing.own.join(STAGING))? {
@@ -233,7 +235,7 @@ fn staging(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Artifact>, St
 }
 
 /// The published model of a record; `None` where it is not (or not any more) published. `new_location` identifies the
-/// store's own directory, if this is the first start there.
+/// store's own directory, if the store was copied there.
 pub(crate) fn staged(
     plumbing: &Arc<Plumbing>,
     path: &Path,

@@ -213,6 +213,8 @@ impl Store {
         let mut removed = false;
         for path in recover::list(&self.inner.plumbing.own.join(QUARANTINE)).unwrap_or_default() {
             match remove::tree(&path) {
+                // Another user's files stay, and must not count as progress again and again.
+                Ok(()) if path.symlink_metadata().is_ok() => {}
                 Ok(()) => {
                     tracing::info!(path = %path.display(), "removed quarantined files to free space");
                     removed = true;

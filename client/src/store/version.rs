@@ -158,6 +158,11 @@ impl Version {
         self.watch.lock().stamp
     }
 
+    /// Whether a write after its last stamp could have gone unnoticed.
+    pub(super) fn is_racy(&self) -> bool {
+        self.watch.lock().is_racy
+    }
+
     /// Takes the file's current stamp, and returns whether the file may have changed.
     pub(super) fn restamp(&self, stamp: Stamp) -> bool {
         self.watch.lock().restamp(stamp, SystemTime::now())

@@ -278,11 +278,15 @@ async fn unreachable_is_three() {
 async fn a_frozen_master_is_left_before_the_timeout_but_a_slow_one_is_not() {
     let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let frozen = format!("http://{}", frozen.local_addr().unwrap());
-    let dead = format!("http://{}", nobody());
+    let healthy = Fake::start(friendly).await;
+    let endpoints = [&*frozen, &healthy.url];
+    let nodes = ctl(&endpoints, &["nodes", "--timeout=1h"]);
     exits(
-        &ctl(&[&frozen, &dead], &["nodes", "--timeout=8s"]).await,
-        3,
-        &["not even to /livez"],
+        &tokio::time::timeout(std::time::Duration::from_secs(300), nodes)
+            .await
+            .unwrap(),
+        0,
+        &[],
     );
 
     // It responds only once it has been probed twice.

@@ -95,6 +95,8 @@ fn an_adopted_directory_that_is_replaced_while_the_store_is_closed_is_left_alone
     }
     publish(&store, &manifest);
     drop(store);
+    // As an earlier release leaves it.
+    fs::remove_file(own.join("location")).unwrap();
     fs::rename(&path, dir.path().join("moved")).unwrap();
     fs::create_dir(&path).unwrap();
     fs::write(path.join("a.bin"), "mine").unwrap();

@@ -5,7 +5,8 @@ use crate::{consensus::health::Probe, context::MasterContext};
 use bytes::Bytes;
 use http_body_util::Empty;
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
-use std::{sync::Arc, time::Duration};
+use std::{error::Error, sync::Arc, time::Duration};
+use tokio::time::error::Elapsed;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -20,9 +21,10 @@ pub(crate) async fn probe_masters(ctx: Arc<MasterContext>) {
         let Ok(uri) = format!("http://{address}/livez").parse() else {
             return Probe::Failed;
         };
-        // The connector's own timeouts are shorter.
         match tokio::time::timeout(TIMEOUT, client.get(uri)).await {
             Ok(Ok(_)) => Probe::Responded,
+            // The TLS handshake waits for the other master's turn, whereas its kernel completes the TCP one.
+            Ok(Err(error)) if error.source().is_some_and(|cause| cause.is::<Elapsed>()) => Probe::Slow,
             Ok(Err(_)) => Probe::Failed,
             Err(_) => Probe::Slow,
         }
