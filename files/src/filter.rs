@@ -35,6 +35,8 @@ pub struct Filter {
     keep_signature: bool,
     skipped: BTreeSet<&'static str>,
     rejected: Sample,
+    /// The components whose weights the patterns have rejected.
+    omitted: BTreeSet<String>,
     accepted: usize,
 }
 
@@ -98,7 +100,9 @@ impl Filter {
 
     /// [`Filter::finish`], and the signs that the selected `files` (path and size) are not a whole model.
     pub fn check(self, files: &[(&str, u64)], declared: &Declarations) -> Result<Vec<Warning>, Error> {
-        let incomplete = complete::warnings(files, declared, |path| self.matches(path));
+        let is_wanted =
+            |dir: &str| self.matches(&names::join(dir, "model.safetensors")) && !self.omitted.contains(dir);
+        let incomplete = complete::warnings(files, declared, is_wanted);
         Ok([self.finish()?, incomplete].concat())
     }
 
@@ -122,6 +126,9 @@ impl Filter {
         }
         if !self.matches(path) {
             self.rejected.add(path);
+            if self.omitted.len() < MAX_PATTERNS {
+                self.omitted.extend(names::Name::of(path).map(|name| name.home));
+            }
             return Ok(self.is_signature(path));
         }
         for (pattern, used) in &mut self.include {

@@ -1,7 +1,7 @@
 //! Signs that a set of files is not a usable model. A layout that is not understood shows none.
 
 use super::{
-    Layout,
+    Alternative, Layout,
     declarations::{Declarations, Fault, Need, POINTER_BYTES, is_shard_index},
     names::{self, Series, is_trainer_file, join, split},
     pull::may_be_weights,
@@ -56,7 +56,7 @@ pub fn check_model<'a>(
     warnings(&files, &declared, |_| true)
 }
 
-/// `is_wanted` tells whether the caller's patterns would select a path. What they leave out on purpose is not missing,
+/// `is_wanted` tells whether the caller's patterns would select a directory's weights. What they leave out is not missing,
 /// unless it is a shard.
 pub(crate) fn warnings(
     files: &[(&str, u64)],
@@ -75,9 +75,12 @@ pub(crate) fn warnings(
         mut pointers,
         mut partial,
     ] = <[Sample; 6]>::default();
+    // A conversion keeps the list of modules, but may have their weights in its main file.
+    let is_converted =
+        declared.is_mlx || (layout.at("").next().is_some() && layout.at("").all(|it| it.name.is_export));
     for (&path, &size) in &sizes {
         let format = spec::format_of(path);
-        if PARTIAL_SUFFIXES.iter().any(|suffix| path.ends_with(suffix)) || (size == 0 && format.is_some()) {
+        if is_partial(path) || (size == 0 && format.is_some()) {
             partial.add(path);
         }
         if size == 0
@@ -89,6 +92,8 @@ pub(crate) fn warnings(
             Some(Fault::LfsPointer) => pointers.add(path),
             Some(Fault::Cut(Some(declared))) => cut.add(&format!("{path} ({size} of {declared} bytes)")),
             Some(Fault::Cut(None)) => cut.add(path),
+            // MLX renames tensors, and loads without the index that it copies.
+            Some(Fault::Lacks(_)) if declared.is_mlx => {}
             Some(Fault::Lacks(tensor)) => tensors.add(&format!("{path} ({tensor})")),
             None if format.is_some() && POINTER_BYTES.contains(&size) && !declared.read.contains(path) => {
                 pointers.add(path)
@@ -96,9 +101,9 @@ pub(crate) fn warnings(
             None => {}
         }
         for need in declared.needs.get(path).into_iter().flatten() {
-            if let Some(dir) =
-                lacking(need, &layout, &sizes).filter(|dir| is_wanted(&join(dir, "model.safetensors")))
-            {
+            if let Some(dir) = lacking(need, &layout, &sizes).filter(|dir| {
+                is_wanted(dir) && !(is_converted && matches!(need, Need::Weights(_)) && *dir != split(path).0)
+            }) {
                 weights.add(&format!("{} (for {path})", join(dir, "*")));
             }
         }
@@ -137,6 +142,10 @@ pub(crate) fn warnings(
     warnings.into_iter().flatten().collect()
 }
 
+fn is_partial(path: &str) -> bool {
+    PARTIAL_SUFFIXES.iter().any(|suffix| path.ends_with(suffix))
+}
+
 /// The directory that does not have what is needed.
 fn lacking<'a>(need: &'a Need, layout: &Layout, sizes: &BTreeMap<&str, u64>) -> Option<&'a str> {
     let (Need::Weights(dir) | Need::Component(dir)) = need else {
@@ -148,6 +157,8 @@ fn lacking<'a>(need: &'a Need, layout: &Layout, sizes: &BTreeMap<&str, u64>) -> 
         .take_while(|(path, _)| path.starts_with(&prefix))
         .peekable();
     let is_met = match need {
+        // Exporters split a VAE in two.
+        Need::Component(_) if layout.at(&format!("{dir}_decoder")).next().is_some() => true,
         Need::Component(_) if !sizes.contains_key(&*join(dir, "config.json")) => below.peek().is_some(),
         // A large file may be weights in a format that is not known.
         _ => {
@@ -159,17 +170,27 @@ fn lacking<'a>(need: &'a Need, layout: &Layout, sizes: &BTreeMap<&str, u64>) -> 
 }
 
 /// An index says which shards exist. Their numbers do so only where there is none.
-fn missing_shards(
+fn missing_shards<'a>(
     layout: &Layout,
-    sizes: &BTreeMap<&str, u64>,
-    declared: &Declarations,
+    sizes: &BTreeMap<&'a str, u64>,
+    declared: &'a Declarations,
     missing: &mut Sample,
 ) {
     let mut series = BTreeMap::<Series, (usize, BTreeSet<usize>)>::new();
-    for (of, number, digits) in sizes.keys().filter_map(|path| Series::parse(path)) {
+    for (of, number, digits) in sizes
+        .keys()
+        .filter(|path| !is_partial(path))
+        .filter_map(|path| Series::parse(path))
+    {
         let (width, present) = series.entry(of).or_insert((digits, BTreeSet::new()));
         *width = digits.min(*width);
         present.insert(number);
+    }
+    let mut models = BTreeMap::<_, [BTreeSet<&str>; 2]>::new();
+    for Alternative { name, .. } in layout.all().filter(|it| !it.name.is_companion) {
+        let [formats, roles] = models.entry(&name.home).or_default();
+        formats.insert(name.format);
+        roles.insert(&name.role);
     }
     for index in layout
         .0
@@ -179,13 +200,12 @@ fn missing_shards(
     {
         let shards = declared.indexes.get(&index.label);
         // A conversion or a filter often leaves the index of other weights behind.
-        let replaces = |other: &super::Alternative| {
-            !other.name.is_companion
-                && (shards.is_none()
-                    || other.name.format != index.name.format
-                    || other.name.role == index.name.role)
-        };
-        if index.size_bytes.is_none() && layout.at(&index.name.home).any(replaces) {
+        let is_replaced = models.get(&index.name.home).is_some_and(|[formats, roles]| {
+            shards.is_none()
+                || roles.contains(&*index.name.role)
+                || formats.iter().any(|format| *format != index.name.format)
+        });
+        if index.size_bytes.is_none() && is_replaced {
             continue;
         }
         if shards.is_none() {
@@ -193,7 +213,7 @@ fn missing_shards(
         }
         for shard in shards.into_iter().flat_map(BTreeMap::keys) {
             if let Some((of, ..)) = Series::parse(shard) {
-                series.retain(|other, _| *other != of);
+                series.remove(&of);
             }
             if !sizes.contains_key(&**shard) {
                 missing.add(shard);

@@ -16,6 +16,10 @@ use std::{
 /// Limits of one listing. What they leave unread is judged by its name and size, with a warning.
 const MAX_FILES: usize = 1024;
 const MAX_TOTAL_BYTES: u64 = 512 << 20;
+/// In all indexes. Models with many experts have about 200,000.
+const MAX_TENSORS: usize = 1 << 20;
+/// Components or modules of one document.
+const MAX_NEEDS: usize = 32;
 /// Of a document other than an index.
 const MAX_DOCUMENT_BYTES: u64 = 1 << 20;
 /// The first read of a header is a small part of its file, within these bounds.
@@ -70,7 +74,10 @@ pub struct Declarations {
     pub(super) faults: BTreeMap<String, Fault>,
     pub(super) read: BTreeSet<String>,
     pub(super) unread: Sample,
+    /// Saved by Apple's MLX.
+    pub(super) is_mlx: bool,
     files: usize,
+    tensors: usize,
     bytes: u64,
 }
 
@@ -162,7 +169,8 @@ impl Declarations {
                 return Some(Read { range, ..read }).filter(|next| self.admit(next, true));
             }
             Header::Cut(declared) => Some(Fault::Cut(declared)),
-            Header::Whole(Some(tensors)) => {
+            Header::Safetensors { tensors, is_mlx } => {
+                self.is_mlx |= is_mlx;
                 let mut expected = self
                     .indexes
                     .values()
@@ -173,7 +181,7 @@ impl Declarations {
                     .cloned()
                     .map(Fault::Lacks)
             }
-            Header::Whole(None) | Header::Unknown => None,
+            Header::Whole | Header::Unknown => None,
         };
         self.faults.extend(fault.map(|fault| (read.path, fault)));
         None
@@ -187,6 +195,11 @@ impl Declarations {
         let (dir, name) = split(path);
         let parsed = if names::indexed(path).is_some() {
             serde_json::from_slice(bytes).map(|file: IndexFile| {
+                let shards = BTreeSet::from_iter(file.weight_map.values().take(MAX_TENSORS)).len();
+                self.tensors += file.weight_map.len();
+                if shards > MAX_FILES || self.tensors > MAX_TENSORS {
+                    return self.unread.add(path);
+                }
                 let index = self.indexes.entry(path.into()).or_default();
                 for (tensor, shard) in file.weight_map {
                     index
@@ -211,6 +224,7 @@ fn needs(dir: &str, name: &str, json: &Value) -> Vec<Need> {
             components
                 .iter()
                 .filter(is_used)
+                .take(MAX_NEEDS)
                 .map(|(name, _)| Need::Component(below(name)))
                 .collect()
         }
@@ -220,7 +234,7 @@ fn needs(dir: &str, name: &str, json: &Value) -> Vec<Need> {
                 matches!(class, "Transformer" | "Dense")
                     .then_some(Need::Weights(below(module["path"].as_str()?)))
             };
-            modules.iter().filter_map(need).collect()
+            modules.iter().filter_map(need).take(MAX_NEEDS).collect()
         }
         ("adapter_config.json", json) if json["peft_type"].is_string() => vec![Need::Weights(dir.into())],
         ("config.json", json) if json["architectures"][0].is_string() => vec![Need::AnyWeights],

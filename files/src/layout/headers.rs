@@ -17,8 +17,12 @@ pub(super) enum Header {
     Unknown,
     /// These bytes are needed to tell.
     Needs(Range<u64>),
-    /// With its tensors, if it is a safetensors file.
-    Whole(Option<Vec<String>>),
+    Whole,
+    /// Whole, with these tensors in sorted order.
+    Safetensors {
+        tensors: Vec<String>,
+        is_mlx: bool,
+    },
     /// With the length that it declares, if that is known.
     Cut(Option<u64>),
     LfsPointer,
@@ -40,7 +44,7 @@ pub(super) fn parse(format: Option<&str>, size_bytes: u64, offset: u64, bytes: &
 
 fn at_least(declared: u64, size_bytes: u64) -> Header {
     match declared <= size_bytes {
-        true => Header::Whole(None),
+        true => Header::Whole,
         false => Header::Cut(Some(declared)),
     }
 }
@@ -50,7 +54,8 @@ fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
     #[serde(untagged)]
     enum Value {
         Tensor { data_offsets: [u64; 2] },
-        Metadata(IgnoredAny),
+        Metadata { format: String },
+        Other(IgnoredAny),
     }
     let (length, json) = bytes.split_first_chunk()?;
     let length = Some(u64::from_le_bytes(*length)).filter(|length| *length <= MAX_READ_BYTES - 8)?;
@@ -62,18 +67,21 @@ fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
             Header::Needs(0..8 + length)
         });
     };
-    let (mut tensors, mut data_bytes) = (Vec::new(), 0);
+    let (mut tensors, mut data_bytes, mut is_mlx) = (Vec::new(), 0, false);
     for (name, value) in serde_json::from_slice::<BTreeMap<String, Value>>(json).ok()? {
-        if let Value::Tensor {
-            data_offsets: [_, end],
-        } = value
-        {
-            tensors.push(name);
-            data_bytes = end.max(data_bytes);
+        match value {
+            Value::Tensor {
+                data_offsets: [_, end],
+            } => {
+                tensors.push(name);
+                data_bytes = end.max(data_bytes);
+            }
+            Value::Metadata { format } => is_mlx = format == "mlx",
+            Value::Other(_) => {}
         }
     }
     Some(match data_bytes.saturating_add(8 + length) {
-        declared if declared == size_bytes => Header::Whole(Some(tensors)),
+        declared if declared == size_bytes => Header::Safetensors { tensors, is_mlx },
         declared => Header::Cut(Some(declared)),
     })
 }
@@ -100,7 +108,7 @@ fn gguf(size_bytes: u64, bytes: &[u8]) -> Header {
 fn zip_end(tail: &[u8]) -> Header {
     let mut records = tail.windows(ZIP_END_BYTES.start).rev();
     match records.any(|record| record.starts_with(ZIP_END)) {
-        true => Header::Whole(None),
+        true => Header::Whole,
         false => Header::Cut(None),
     }
 }

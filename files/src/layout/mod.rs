@@ -69,22 +69,24 @@ impl Layout {
                     .add(at, files[at].1);
             }
         }
+        let place = |it: &Alternative| (split(&it.label).0.to_owned(), it.name.clone());
+        let labels = BTreeMap::from_iter(
+            all.values()
+                .filter(|_| !unread.is_empty())
+                .map(|it| (place(it), it.label.clone())),
+        );
+        for index in unread {
+            match labels.get(&place(&index)).and_then(|label| all.get_mut(label)) {
+                Some(shards) => shards.files.extend(index.files),
+                None => drop(all.insert(index.label.clone(), index)),
+            }
+        }
         let mut homes = BTreeMap::<_, Vec<Alternative>>::new();
         for alternative in all.into_values() {
             homes
                 .entry(alternative.name.home.clone())
                 .or_default()
                 .push(alternative);
-        }
-        for index in unread {
-            let home = homes.entry(index.name.home.clone()).or_default();
-            let is_indexed = |other: &&mut Alternative| {
-                other.name == index.name && split(&other.label).0 == split(&index.label).0
-            };
-            match home.iter_mut().find(is_indexed) {
-                Some(shards) => shards.files.extend(index.files),
-                None => home.push(index),
-            }
         }
         Self(homes)
     }

@@ -39,16 +39,20 @@ const GRAPH_PREFIXES: [&str; 4] = [
 /// Directories in which publishers keep their own checkpoint beside the converted one.
 const ORIGINAL_DIRS: [&str; 2] = ["original", "metal"];
 /// Words in the names of weights that are of no use alone.
-const COMPANIONS: [&str; 9] = [
+const COMPANIONS: [&str; 13] = [
     "adapter",
+    "codec",
     "draft",
     "eagle",
+    "encoder",
     "imatrix",
     "lora",
     "mmproj",
     "mtp",
     "projector",
+    "tokenizer",
     "vae",
+    "vocoder",
 ];
 pub(crate) const PROJECTOR: &str = "mmproj";
 
@@ -185,7 +189,7 @@ fn before_quantization(name: &str) -> Option<&str> {
 }
 
 /// The part of a model that some weights are for, and in what form.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Name {
     pub(crate) format: &'static str,
     /// The component's directory, without subdirectories such as `onnx/` or `Q8_0/`.
@@ -235,9 +239,14 @@ impl Name {
             ),
             _ => (stem, String::new()),
         };
-        let role = if role == "model" { "" } else { role };
-        let mut words = role.split(|c: char| !c.is_ascii_alphabetic());
-        let is_companion = words.any(|word| COMPANIONS.contains(&word));
+        let mut words = stem.split(|c: char| !c.is_ascii_alphabetic());
+        let companion = words.find(|word| COMPANIONS.contains(word));
+        let role = match companion {
+            Some(word) if role != PROJECTOR && !role.contains(word) => format!("{role}-{word}"),
+            _ if role == "model" => String::new(),
+            _ => role.to_owned(),
+        };
+        let is_companion = companion.is_some();
         let is_export = match format {
             _ if home != dir => true,
             "gguf" => !is_companion || role == PROJECTOR,
@@ -246,7 +255,7 @@ impl Name {
         };
         Some(Self {
             is_original: first == "consolidated" || dir.split('/').any(|part| is_original_dir(&part)),
-            role: role.to_owned(),
+            role,
             format,
             home,
             variant,

@@ -18,6 +18,8 @@ use std::{
 const DEFAULT_QUANTIZATION: &str = "Q4_K_M";
 /// No precision makes a checkpoint this many times smaller, so such a file is something else.
 const MAX_SIZE_RATIO: u64 = 10;
+/// The same for an export, which may be quantized or split into graphs.
+const MAX_EXPORT_RATIO: u64 = 40;
 /// Kept alternatives of one directory that another is compared with.
 const MAX_COUNTERPARTS: usize = 256;
 
@@ -87,7 +89,10 @@ impl Weights {
         declared: &Declarations,
     ) -> Result<Vec<Option<Reason>>, Error> {
         let layout = Layout::new(files, declared);
-        self.check_format(&layout)?;
+        // An encoder can be all that a repository is about.
+        let has_model = layout.all().any(|it| !it.name.is_companion);
+        let is_model = |it: &Alternative| !(has_model && it.name.is_companion);
+        self.check_format(layout.all().filter(|it| is_model(it)))?;
         let (mut reasons, mut unmatched, mut has_match) = (vec![None; files.len()], Sample::default(), false);
         for home in layout.0.values() {
             let mut drop = |copy: &Alternative, kept: &Alternative| {
@@ -105,19 +110,17 @@ impl Weights {
             }
             for all in quantizations.into_values() {
                 let chosen = self.choose_quantizations(&all);
-                for other in all
-                    .iter()
-                    .filter(|other| chosen.iter().all(|kept| kept.label != other.label))
-                {
+                let labels = BTreeSet::from_iter(chosen.iter().map(|kept| &kept.label));
+                for other in all.iter().filter(|other| !labels.contains(&other.label)) {
                     match chosen.first() {
                         Some(kept) => drop(other, kept),
-                        None if other.name.is_companion => {}
+                        None if !is_model(other) => {}
                         None => unmatched.add(&other.label),
                     }
                 }
-                has_match |= chosen.iter().any(|kept| {
-                    !kept.name.is_companion && has_quantization(&kept.label, self.quantization())
-                });
+                has_match |= chosen
+                    .iter()
+                    .any(|kept| is_model(kept) && has_quantization(&kept.label, self.quantization()));
             }
         }
         if unmatched.count > 0 && !has_match {
@@ -151,9 +154,7 @@ impl Weights {
     }
 
     /// Fails if the format was named, and the model has at most a companion in it.
-    fn check_format(&self, layout: &Layout) -> Result<(), Error> {
-        let has_model = layout.all().any(|it| !it.name.is_companion);
-        let models = layout.all().filter(|it| !(has_model && it.name.is_companion));
+    fn check_format<'a>(&self, models: impl Iterator<Item = &'a Alternative>) -> Result<(), Error> {
         let formats = BTreeSet::from_iter(models.map(|it| it.name.format));
         match self.format {
             Some(format) if !formats.contains(format) => Err(self.refusal(match formats.is_empty() {
@@ -214,9 +215,12 @@ impl Weights {
 fn is_counterpart(kept: &Alternative, other: &Alternative) -> bool {
     let is_other_form =
         kept.name.format != other.name.format || (other.name.is_original && !kept.name.is_original);
-    // An export may be quantized, or split into graphs.
-    let is_plausible =
-        |bytes: u64| kept.name.is_export || bytes >= other.size_bytes.unwrap_or(0) / MAX_SIZE_RATIO;
+    let ratio = if kept.name.is_export {
+        MAX_EXPORT_RATIO
+    } else {
+        MAX_SIZE_RATIO
+    };
+    let is_plausible = |bytes: u64| bytes >= other.size_bytes.unwrap_or(0) / ratio;
     is_other_form && kept.size_bytes.is_some_and(is_plausible) && kept.name.stands_for(&other.name)
 }
 

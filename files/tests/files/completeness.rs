@@ -224,3 +224,37 @@ fn files_beyond_the_limit_are_named_as_unchecked() {
     (0..1025).for_each(|n| fs::write(dir.path().join(format!("{n:04}.pt")), [0; 9]).unwrap());
     assert_warns(&list(&dir, "", "").unwrap(), "files_unchecked", r#""1024.pt""#);
 }
+
+#[test]
+fn conversions_and_leftovers_are_not_incomplete() {
+    let header = json!({"__metadata__": {"format": "mlx"}}).to_string();
+    let mlx = [&(header.len() as u64).to_le_bytes(), header.as_bytes()].concat();
+    let modules = (
+        "modules.json",
+        &br#"[{"path": "2_Dense", "type": "models.Dense"}]"#[..],
+    );
+    let index = (
+        "model.safetensors.index.json",
+        &br#"{"weight_map": {"a": "model.safetensors"}}"#[..],
+    );
+    let pipeline = (
+        "model_index.json",
+        &br#"{"vae": ["diffusers", "Autoencoder"]}"#[..],
+    );
+    for (files, exclude) in [
+        (&[modules, index, ("model.safetensors", &mlx)][..], ""),
+        (&[modules, ("onnx/model.onnx", b"x")], ""),
+        (&[pipeline, ("vae_decoder/openvino_model.bin", b"x")], ""),
+        (
+            &[
+                pipeline,
+                ("vae/config.json", b"{}"),
+                ("vae/diffusion_pytorch_model.bin", b"x"),
+            ],
+            "vae/diffusion*",
+        ),
+        (&[("m-001-of-001.bin", b"x"), ("m-001-of-002.bin.part", b"x")], ""),
+    ] {
+        assert_eq!(faults(files, exclude), "", "{}", files[1].0);
+    }
+}

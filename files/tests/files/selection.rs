@@ -154,6 +154,15 @@ fn a_file_is_dropped_only_for_its_counterpart_or_as_training_state() {
             "auto",
             "llm.pt flow.pt speech_tokenizer.onnx text/model.safetensors",
         ),
+        (
+            "auto",
+            "diffusion_pytorch_model.safetensors umt5-encoder-Q4_K_M.gguf",
+        ),
+        (
+            "auto",
+            "m-Q4_K_M.gguf -m-Q8_0.gguf m-f16-projector.gguf m-Q8_0-MTP.gguf",
+        ),
+        ("auto", "t5-encoder-Q4_K_M.gguf -t5-encoder-Q8_0.gguf"),
         ("auto", "onnx/model.onnx onnx/model_q4.onnx voices/af.bin"),
         (
             "auto",

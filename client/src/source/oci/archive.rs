@@ -10,6 +10,8 @@ use std::{borrow::Cow, collections::BTreeMap, io::Read};
 pub(super) const MAX_BYTES: u64 = 64 << 20;
 /// Of all archives of one artifact, packed.
 pub(super) const MAX_TOTAL_BYTES: u64 = 4 * MAX_BYTES;
+/// What one archive counts towards that, so that their number has a bound too.
+pub(super) const LEAST_COST_BYTES: u64 = 1 << 20;
 const MAX_FILES: usize = 4096;
 
 /// An archive's regular files by path, each with its SHA-256.

@@ -125,10 +125,15 @@ impl Reference {
     }
 
     /// Downloads and unpacks an archive layer.
-    async fn unpack(&self, lister: &Lister<'_>, layer: Digest) -> Result<archive::Files, SourceError> {
+    async fn unpack(
+        &self,
+        lister: &Lister<'_>,
+        layer: Digest,
+        max_bytes: u64,
+    ) -> Result<archive::Files, SourceError> {
         let blob = Blob::new(self.with(Object::Blob(layer)));
         let get = || blob.get(&lister.fetcher, &lister.subject, HeaderMap::new());
-        let bytes = http::read_body(lister, archive::MAX_BYTES, get).await?;
+        let bytes = http::read_body(lister, max_bytes, get).await?;
         let unpack = tokio::task::spawn_blocking(move || {
             if Digest::sha256(&bytes) != layer {
                 let message = format!(
@@ -152,7 +157,7 @@ impl Reference {
     ) -> Result<Inline, SourceError> {
         let files = match last.take().filter(|(digest, _)| *digest == layer) {
             Some((_, files)) => files,
-            None => self.unpack(lister, layer).await?,
+            None => self.unpack(lister, layer, archive::MAX_BYTES).await?,
         };
         let found = last
             .insert((layer, files))
@@ -220,8 +225,17 @@ impl Source for Reference {
                     return Err(cannot_unpack(&layer.describe(), &why));
                 }
             } else {
-                let files = self.unpack(lister, layer.digest).await?;
-                (all_files, archive_bytes) = (all_files + files.len() - 1, archive_bytes + layer.size_bytes);
+                archive_bytes += layer.size_bytes.max(archive::LEAST_COST_BYTES);
+                let files = match self.unpack(lister, layer.digest, layer.size_bytes).await {
+                    // Nobody has asked for it by name.
+                    Err(SourceError::Artifact(_))
+                        if !path.map_or(Ok(true), |path| filter.accept(path))? =>
+                    {
+                        continue;
+                    }
+                    other => other?,
+                };
+                all_files = all_files + files.len() - 1;
                 for (path, (digest, bytes)) in files {
                     if filter.accept(&path)? {
                         let object = Object::Member(layer.digest, digest);
