@@ -424,7 +424,10 @@ async fn duplicate_formats_and_dropped_filters_give_warnings() -> Result<()> {
     let (.., warnings) = fleet
         .ctl("pin update chat hf://Org/m --weights=pytorch --dry-run")
         .await?;
-    assert_eq!(warnings, "");
+    assert!(
+        warnings.lines().count() == 1 && warnings.contains("model.safetensors (kept pytorch_model.bin)"),
+        "{warnings}"
+    );
     fleet
         .fails("pin update chat hf://Org/m --dry-run", 0, "(--weights auto)")
         .await?;

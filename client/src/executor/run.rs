@@ -480,6 +480,7 @@ impl Task {
     /// Fails if the source certainly refuses this node or lacks the file. Other problems are left to the download.
     async fn probe(&self, source: &str) -> Result<(), TaskFailure> {
         let mut request = ListSource::default();
+        request.names_only = true;
         request.request = ListRequest {
             source: source.to_owned(),
             keep_metadata: true,

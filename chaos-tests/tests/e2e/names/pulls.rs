@@ -32,7 +32,11 @@ async fn eight_nodes_share_one_quantization_and_one_main() -> Result<()> {
         .await?;
     try_join_all((0..8).map(|node| hubs.expect(node, "main", &new))).await?;
     hubs.download(5, "main", "m-Q4_K_M.gguf", &new).await?;
-    assert_eq!(hubs.upstream.lock().sent["m-Q4_K_M.gguf"], 4 << 20);
+    let header_bytes = 8 << 10;
+    assert_eq!(
+        hubs.upstream.lock().sent["m-Q4_K_M.gguf"],
+        (4 << 20) + header_bytes
+    );
     Ok(())
 }
 

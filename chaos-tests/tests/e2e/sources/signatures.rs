@@ -169,7 +169,8 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
         )
         .await?;
         assert_eq!(
-            mock.lock().sent.contains_key("bad/sub/w.bin"),
+            // More than its header.
+            mock.lock().sent.get("bad/sub/w.bin") > Some(&(256 << 10)),
             dir.ends_with("changed"),
             "{dir}"
         );
