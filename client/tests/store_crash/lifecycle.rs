@@ -82,7 +82,7 @@ fn an_interrupted_deletion_leaves_the_whole_folder_or_none() {
             walk(root, "", &mut left);
             assert_eq!(
                 Vec::from_iter(left.keys()),
-                [".mooncake/lock", ".mooncake/store"],
+                [".mooncake/location", ".mooncake/lock", ".mooncake/store"],
                 "{point}"
             );
         },
