@@ -2,7 +2,7 @@
 
 use super::{
     Alternative, Layout,
-    declarations::{Declarations, Fault, Need, POINTER_BYTES, is_shard_index},
+    declarations::{Declarations, Fault, Need, POINTER_BYTES, is_document, is_shard_index},
     names::{self, Series, is_trainer_file, join, split},
     pull::may_be_weights,
 };
@@ -98,13 +98,17 @@ pub(crate) fn warnings(
             None if format.is_some() && POINTER_BYTES.contains(&size) && !declared.read.contains(path) => {
                 pointers.add(path)
             }
+            None if size == 0 && is_document(path, size) => cut.add(&format!("{path} (empty)")),
             None => {}
         }
         for need in declared.needs.get(path).into_iter().flatten() {
             if let Some(dir) = lacking(need, &layout, &sizes).filter(|dir| {
                 is_wanted(dir) && !(is_converted && matches!(need, Need::Weights(_)) && *dir != split(path).0)
             }) {
-                weights.add(&format!("{} (for {path})", join(dir, "*")));
+                weights.add(&format!(
+                    "the weights in {}/ that {path} declares",
+                    if dir.is_empty() { "." } else { dir }
+                ));
             }
         }
     }
@@ -179,7 +183,7 @@ fn missing_shards<'a>(
     let mut series = BTreeMap::<Series, (usize, BTreeSet<usize>)>::new();
     for (of, number, digits) in sizes
         .keys()
-        .filter(|path| !is_partial(path))
+        .filter(|path| !is_partial(path) && !split(path).1.starts_with('.'))
         .filter_map(|path| Series::parse(path))
     {
         let (width, present) = series.entry(of).or_insert((digits, BTreeSet::new()));
@@ -211,7 +215,14 @@ fn missing_shards<'a>(
         if shards.is_none() {
             missing.add(&format!("the shards of {}", index.label));
         }
-        for shard in shards.into_iter().flat_map(BTreeMap::keys) {
+        let shards = || shards.into_iter().flat_map(BTreeMap::keys);
+        let is_understood = shards().any(|shard| declared.safetensors.contains(shard));
+        for shard in shards() {
+            let is_other = || !declared.safetensors.contains(shard) && !declared.faults.contains_key(shard);
+            if is_understood && shard.ends_with(".safetensors") && declared.read.contains(shard) && is_other()
+            {
+                missing.add(&format!("{shard} (not safetensors, unlike the others)"));
+            }
             if let Some((of, ..)) = Series::parse(shard) {
                 series.remove(&of);
             }

@@ -73,6 +73,8 @@ pub struct Declarations {
     pub(super) needs: BTreeMap<String, Vec<Need>>,
     pub(super) faults: BTreeMap<String, Fault>,
     pub(super) read: BTreeSet<String>,
+    /// Those of them that have a valid header of this format.
+    pub(super) safetensors: BTreeSet<String>,
     pub(super) unread: Sample,
     /// Saved by Apple's MLX.
     pub(super) is_mlx: bool,
@@ -86,7 +88,7 @@ pub fn is_shard_index(path: &str, size_bytes: u64) -> bool {
     names::indexed(path).is_some() && size_bytes <= MAX_READ_BYTES
 }
 
-fn is_document(path: &str, size_bytes: u64) -> bool {
+pub(super) fn is_document(path: &str, size_bytes: u64) -> bool {
     let declares = path == "config.json"
         || matches!(
             split(path).1,
@@ -160,7 +162,6 @@ impl Declarations {
             self.unread.add(path);
             return None;
         }
-        self.read.insert(path.clone());
         let fault = match headers::parse(format_of(path), *size_bytes, range.start, bytes) {
             Header::LfsPointer => Some(Fault::LfsPointer),
             _ if is_document(path, *size_bytes) => self.parse_document(path, bytes),
@@ -171,6 +172,7 @@ impl Declarations {
             Header::Cut(declared) => Some(Fault::Cut(declared)),
             Header::Safetensors { tensors, is_mlx } => {
                 self.is_mlx |= is_mlx;
+                self.safetensors.insert(path.clone());
                 let mut expected = self
                     .indexes
                     .values()
@@ -183,6 +185,7 @@ impl Declarations {
             }
             Header::Whole | Header::Unknown => None,
         };
+        self.read.insert(read.path.clone());
         self.faults.extend(fault.map(|fault| (read.path, fault)));
         None
     }

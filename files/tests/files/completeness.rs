@@ -171,6 +171,21 @@ fn an_index_decides_which_shards_exist_and_what_they_hold() {
         "a stale index"
     );
 
+    assert_eq!(
+        faults(&[all[0], all[1], all[2], (&two, &[0; 4000])], ""),
+        "missing_shard",
+        "preallocated"
+    );
+    assert_eq!(
+        faults(&[(all[0].0, b""), all[1], all[2], all[3]], ""),
+        "truncated_file"
+    );
+    assert_eq!(
+        faults(&[(&format!(".{two}.aB3x"), b"x")], ""),
+        "",
+        "a temporary file of rsync"
+    );
+
     let fewer = json!({"weight_map": {"a": "model-00001-of-00009.safetensors"}}).to_string();
     assert_eq!(
         faults(
