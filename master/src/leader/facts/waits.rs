@@ -13,6 +13,8 @@ use std::collections::HashMap;
 
 /// A node that has this share of the seed's bytes is held up by the seed rather than by its peers.
 const CAUGHT_UP: f64 = 0.9;
+/// Of the jobs that share one transfer, to find the oldest.
+const MAX_JOBS_COMPARED: usize = 16;
 
 /// The reasons at one instant.
 pub(crate) struct Waits<'a> {
@@ -207,9 +209,15 @@ impl<'a> Waits<'a> {
             return *slots;
         }
         *self.slots.entry(node.clone()).or_insert_with(|| {
-            let jobs = state
-                .live_jobs_on(node)
-                .filter(|(_, job)| state.is_under_way(&job.model, node));
+            // Thousands of long polls can ask at once, so this must not look at every job of the node.
+            let models = state
+                .models_on(node)
+                .filter(|model| state.is_under_way(model, node));
+            let jobs = models.flat_map(|model| {
+                let jobs = state.live_jobs_of(model);
+                jobs.filter(|(_, job)| job.position(node).is_some())
+                    .take(MAX_JOBS_COMPARED)
+            });
             Slots {
                 has_transfer_slot: facts
                     .transfers(state, node)
