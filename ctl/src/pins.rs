@@ -244,13 +244,10 @@ async fn request(
         .manifest
         .iter()
         .flat_map(|manifest| manifest.files.iter().flatten());
-    let by_names = check_model(
-        files.filter_map(|file| file.path.as_deref().zip(file.size_bytes)),
-        |_| None,
-    );
+    let files = files.filter_map(|file| file.path.as_deref().zip(file.size_bytes));
     let is_vouched_for = source.is_some_and(Path::is_dir)
         && !warnings.iter().any(is_incomplete)
-        && by_names.iter().any(is_incomplete);
+        && check_model(files, |_| None).iter().any(is_incomplete);
     let weights = args.weights.as_ref().map(ToString::to_string);
     let filters = describe_filters(&args.filter.include, &args.filter.exclude, weights.as_deref());
     let request = Request {

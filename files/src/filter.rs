@@ -143,11 +143,10 @@ impl Filter {
 
     /// Whether an exclude pattern names this archive, or the directory that it stands for.
     pub fn excludes_archive(&mut self, path: &str) -> bool {
-        let mut is_excluded = false;
-        for (pattern, used) in &mut self.exclude {
-            let matches = pattern.matches(path) || pattern.matches(&format!("{path}/"));
-            (*used, is_excluded) = (*used || matches, is_excluded || matches);
-        }
+        let prefix = format!("{path}/");
+        let is_excluded = mark_used(&mut self.exclude, |pattern| {
+            pattern.matches(path) || pattern.matches(&prefix)
+        });
         if is_excluded {
             self.rejected.add(path);
         }
@@ -199,11 +198,9 @@ impl Filter {
     /// Whether nothing below this directory can be selected, so that it need not be readable.
     pub(crate) fn skip_directory(&mut self, path: &str) -> bool {
         let prefix = format!("{path}/");
-        let mut excluded = false;
-        for (pattern, used) in &mut self.exclude {
-            let matches = pattern.as_str().ends_with('*') && pattern.matches(&prefix);
-            (*used, excluded) = (*used || matches, excluded || matches);
-        }
+        let excluded = mark_used(&mut self.exclude, |pattern| {
+            pattern.as_str().ends_with('*') && pattern.matches(&prefix)
+        });
         if excluded {
             self.rejected.add(&prefix);
         }
@@ -222,6 +219,15 @@ impl Filter {
         self.skipped.extend(found);
         found.is_some()
     }
+}
+
+/// Marks every pattern that matches as used, and returns whether there is one.
+fn mark_used(patterns: &mut [(Pattern, bool)], matches: impl Fn(&Pattern) -> bool) -> bool {
+    let mut found = false;
+    for (_, used) in patterns.iter_mut().filter(|(pattern, _)| matches(pattern)) {
+        (*used, found) = (true, true);
+    }
+    found
 }
 
 fn compile(patterns: &[String]) -> Result<Vec<(Pattern, bool)>, Error> {

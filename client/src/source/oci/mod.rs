@@ -147,29 +147,6 @@ impl Reference {
         super::context::finished(unpack.await)?.map_err(|why| cannot_unpack(&format!("sha256:{layer}"), &why))
     }
 
-    /// A file in an archive layer, which is downloaded unless it is the `last` one.
-    async fn member(
-        &self,
-        lister: &Lister<'_>,
-        last: &mut Option<(Digest, archive::Files)>,
-        layer: Digest,
-        wanted: Digest,
-    ) -> Result<Inline, SourceError> {
-        let files = match last.take().filter(|(digest, _)| *digest == layer) {
-            Some((_, files)) => files,
-            None => self.unpack(lister, layer, archive::MAX_BYTES).await?,
-        };
-        let found = last
-            .insert((layer, files))
-            .1
-            .values()
-            .find(|(digest, _)| *digest == wanted);
-        let found = found.ok_or(SourceError::Invalid(
-            "the archive layer has no file with this digest",
-        ))?;
-        Ok(Inline(found.1.clone()))
-    }
-
     fn entry(&self, path: String, size_bytes: u64, digest: Digest, object: Object) -> Entry {
         Entry {
             path,
@@ -178,6 +155,28 @@ impl Reference {
             url: self.with(object).to_string(),
         }
     }
+}
+
+/// A file in an archive layer. `unpack` is awaited only if that layer is not the `last` one.
+async fn member(
+    last: &mut Option<(Digest, archive::Files)>,
+    layer: Digest,
+    wanted: Digest,
+    unpack: impl Future<Output = Result<archive::Files, SourceError>>,
+) -> Result<Inline, SourceError> {
+    let files = match last.take().filter(|(digest, _)| *digest == layer) {
+        Some((_, files)) => files,
+        None => unpack.await?,
+    };
+    let found = last
+        .insert((layer, files))
+        .1
+        .values()
+        .find(|(digest, _)| *digest == wanted);
+    let found = found.ok_or(SourceError::Invalid(
+        "the archive layer has no file with this digest",
+    ))?;
+    Ok(Inline(found.1.clone()))
 }
 
 fn cannot_unpack(layer: &str, why: &str) -> SourceError {
@@ -278,9 +277,8 @@ impl Source for Reference {
     ) -> Result<Bytes, SourceError> {
         if let Object::Member(layer, wanted) = self.object {
             let session = Session::of(&lister.fetcher, self);
-            let member = self
-                .member(lister, &mut *session.archive.lock().await, layer, wanted)
-                .await?;
+            let unpack = self.unpack(lister, layer, archive::MAX_BYTES);
+            let member = member(&mut *session.archive.lock().await, layer, wanted, unpack).await?;
             return member.read(lister, file, range).await;
         }
         let (blob, headers) = (
@@ -302,8 +300,11 @@ impl Source for Reference {
         }
         let (session, given) = (Session::of(context.fetcher()?, self), ModelSpec::default());
         let mut last = session.archive.lock().await;
-        let lister = Lister::new(SourceFile::clone(file), &given, &context.allow, &context.config)?;
-        let member = self.member(&lister, &mut last, layer, wanted).await?;
+        let unpack = async {
+            let lister = Lister::new(SourceFile::clone(file), &given, &context.allow, &context.config)?;
+            self.unpack(&lister, layer, archive::MAX_BYTES).await
+        };
+        let member = member(&mut last, layer, wanted, unpack).await?;
         member.fetch(context, file).await
     }
 }
