@@ -20,7 +20,7 @@ use std::{
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-/// Requests served at once, probes excepted: beyond it callers get 429 rather than a growing queue.
+/// Concurrent writes, and as many reads, probes excepted: beyond it callers get 429 rather than a growing queue.
 pub const MAX_REQUESTS: usize = 1024;
 /// Long polls waiting at once: each costs a task and some tens of KiB with its connection and no room for a body, so
 /// there may be more of them; those of all masters meet at the leader. With the requests they fit into the connections that the HTTP port takes.
@@ -95,7 +95,9 @@ pub struct MasterContext {
     pub(crate) pin_counts: crate::metrics::PinCounts,
     pub(crate) pin_watchers: crate::waiters::PinWatchers,
     pub(crate) manifests: ManifestCache,
-    pub(crate) requests: Arc<Semaphore>,
+    /// Apart from the reads, so that a backlog of writes does not keep an operator from looking at it.
+    pub(crate) writes: Arc<Semaphore>,
+    pub(crate) reads: Arc<Semaphore>,
     pub(crate) long_polls: Arc<Semaphore>,
     draining: AtomicBool,
     /// Long polls end now, with what there is.
@@ -119,7 +121,8 @@ impl MasterContext {
             pin_watchers: Default::default(),
             manifests: ManifestCache::default(),
             tls,
-            requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
+            writes: Arc::new(Semaphore::new(MAX_REQUESTS)),
+            reads: Arc::new(Semaphore::new(MAX_REQUESTS)),
             long_polls: Arc::new(Semaphore::new(MAX_LONG_POLLS)),
             stopping: CancellationToken::new(),
             draining: AtomicBool::new(false),

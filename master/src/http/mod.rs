@@ -129,11 +129,15 @@ async fn around(State(ctx): State<Arc<MasterContext>>, request: Request, next: N
         .extensions()
         .get::<MatchedPath>()
         .map(|p| p.as_str().to_owned());
+    let is_read = matches!(method, Method::GET | Method::HEAD);
     // As the handlers read it, however it is spelled; they refuse what cannot be read.
-    let long = matches!(method, Method::GET | Method::HEAD)
-        && Params::parse(request.uri().query()).is_ok_and(|params| params.is_long_poll());
+    let long = is_read && Params::parse(request.uri().query()).is_ok_and(|params| params.is_long_poll());
     let probe = !request.uri().path().starts_with("/api/");
-    let permits = if long { &ctx.long_polls } else { &ctx.requests };
+    let permits = match (long, is_read) {
+        (true, _) => &ctx.long_polls,
+        (false, true) => &ctx.reads,
+        (false, false) => &ctx.writes,
+    };
     let mut response = if probe {
         caught(next.run(request)).await
     } else {

@@ -11,7 +11,7 @@ use mooncake_state::{
 };
 
 /// Jobs that one log entry confirms or fails.
-pub(super) const MAX_JOBS_PER_CHECK: usize = 1024;
+const MAX_JOBS_PER_ENTRY: usize = 1024;
 
 /// Each lane runs one action at a time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,35 +74,34 @@ pub(super) struct Check {
 }
 
 impl Check {
-    /// What the node's response means. The outcome holds if the operation, if any, takes effect.
-    pub fn conclude(self, result: Result<(), CallError>) -> (Option<Operation>, Outcome) {
+    /// What the node's response means. The outcome holds if the operations take effect.
+    pub fn conclude(self, result: Result<(), CallError>) -> (Vec<Operation>, Outcome) {
         let Self { copy, reread, jobs } = self;
-        let confirm = |report, jobs: Vec<JobId>, checked| {
-            (!jobs.is_empty()).then_some(Operation::ConfirmCopy {
-                report,
+        let confirm = |checked| {
+            per_entry(&jobs, |jobs| Operation::ConfirmCopy {
+                report: copy.clone(),
                 jobs,
                 checked,
             })
         };
         match result {
-            Ok(()) => (confirm(copy, jobs, true), Outcome::Done),
-            Err(CallError::Disconnected) => (None, Outcome::Interrupted),
+            Ok(()) => (confirm(true), Outcome::Done),
+            Err(CallError::Disconnected) => (Vec::new(), Outcome::Interrupted),
             Err(CallError::Failed { message, cause }) if cause.is(Code::CopyLost) => {
                 let operation = Operation::ReportDamage {
                     report: copy,
                     reason: message,
                 };
-                (Some(operation), Outcome::Interrupted)
+                (vec![operation], Outcome::Interrupted)
             }
             Err(error) => {
-                let node = copy.node.clone();
-                let reason = format!("node {node} cannot check its copy: {error}");
-                let operation = match error {
+                let reason = format!("node {} cannot check its copy: {error}", copy.node);
+                let operations = match error {
                     // A job trusts the inventory of a client that is too old to check, and warns.
-                    CallError::Unsupported if !reread => confirm(copy, jobs, false),
-                    _ => fail_placements(node, jobs, &reason),
+                    CallError::Unsupported if !reread => confirm(false),
+                    _ => fail_placements(&copy.node, &jobs, &reason),
                 };
-                (operation, Outcome::Failed(reason))
+                (operations, Outcome::Failed(reason))
             }
         }
     }
@@ -126,11 +125,11 @@ impl Purge {
     }
 
     /// Like [`Check::conclude`]. A deletion that fails also fails the jobs that wait for it.
-    pub fn conclude(self, state: &State, result: Result<(), CallError>) -> (Option<Operation>, Outcome) {
+    pub fn conclude(self, state: &State, result: Result<(), CallError>) -> (Vec<Operation>, Outcome) {
         let (node, model) = (self.node.clone(), self.model.clone());
         let reason = match result {
-            Ok(()) => return (Some(self.confirmation()), Outcome::Done),
-            Err(CallError::Disconnected) => return (None, Outcome::Interrupted),
+            Ok(()) => return (vec![self.confirmation()], Outcome::Done),
+            Err(CallError::Disconnected) => return (Vec::new(), Outcome::Interrupted),
             Err(error) => format!("node {node} cannot delete its copy of {model}: {error}"),
         };
         let has_supply = state
@@ -139,17 +138,24 @@ impl Purge {
         let blocked = state
             .live_jobs_of(&model)
             .filter(|(_, job)| job.is_open(&node) || (job.seed == node && !has_supply));
-        let jobs = blocked
-            .map(|(id, _)| id.clone())
-            .take(MAX_JOBS_PER_CHECK)
-            .collect();
-        (fail_placements(node, jobs, &reason), Outcome::Failed(reason))
+        let jobs: Vec<_> = blocked.map(|(id, _)| id.clone()).collect();
+        (fail_placements(&node, &jobs, &reason), Outcome::Failed(reason))
     }
 }
 
-fn fail_placements(node: NodeId, jobs: Vec<JobId>, reason: &str) -> Option<Operation> {
-    let reason = reason.to_owned();
-    (!jobs.is_empty()).then_some(Operation::FailPlacements { node, jobs, reason })
+fn fail_placements(node: &NodeId, jobs: &[JobId], reason: &str) -> Vec<Operation> {
+    per_entry(jobs, |jobs| Operation::FailPlacements {
+        node: node.clone(),
+        jobs,
+        reason: reason.to_owned(),
+    })
+}
+
+fn per_entry(jobs: &[JobId], operation: impl Fn(Vec<JobId>) -> Operation) -> Vec<Operation> {
+    jobs.chunks(MAX_JOBS_PER_ENTRY)
+        .map(<[_]>::to_vec)
+        .map(operation)
+        .collect()
 }
 
 /// A job whose seeds are not confirmed yet.

@@ -234,7 +234,7 @@ impl Driver {
         });
         let result = self.ctx.sessions.call(&node, request).await;
         let cause = result.as_ref().err().and_then(CallError::cause).cloned();
-        let (operation, outcome) = purge.conclude(&self.ctx.consensus.state(), result.map(drop));
+        let (operations, outcome) = purge.conclude(&self.ctx.consensus.state(), result.map(drop));
         let error = match &outcome {
             Outcome::Failed(error) => Some(error.clone()),
             Outcome::Done | Outcome::Interrupted => None,
@@ -243,7 +243,7 @@ impl Driver {
             .sessions
             .facts_mut()
             .set_deletion_error(&model, &node, error);
-        self.conclude((operation, outcome), cause).await
+        self.conclude((operations, outcome), cause).await
     }
 
     async fn adopt(&self, node: &NodeId, model: &ModelRef) -> Result<Outcome, String> {
@@ -284,19 +284,17 @@ impl Driver {
 
     async fn conclude(
         &self,
-        (operation, outcome): (Option<Operation>, Outcome),
+        (operations, outcome): (Vec<Operation>, Outcome),
         cause: Option<Cause>,
     ) -> Outcome {
-        let committed = match operation {
-            Some(operation) => {
-                let mut command = operation.at(self.ctx.now_ms());
-                if let (Outcome::Failed(_), Some(cause)) = (&outcome, cause) {
-                    command = self.ctx.consensus.state().with_cause(command, cause);
-                }
-                self.commit(command).await
+        let mut committed = true;
+        for operation in operations {
+            let mut command = operation.at(self.ctx.now_ms());
+            if let (Outcome::Failed(_), Some(cause)) = (&outcome, &cause) {
+                command = self.ctx.consensus.state().with_cause(command, cause.clone());
             }
-            None => true,
-        };
+            committed &= self.commit(command).await;
+        }
         if committed || outcome != Outcome::Done {
             outcome
         } else {

@@ -2,7 +2,7 @@
 
 use super::{
     Round,
-    action::{Action, Call, Check, Lane, MAX_JOBS_PER_CHECK, NewJob, Owner, Purge},
+    action::{Action, Call, Check, Lane, NewJob, Owner, Purge},
     backoff_ms,
     departures::MAX_PLANNER_JOBS,
     is_available, job_on,
@@ -86,18 +86,17 @@ pub(super) fn needs_keeper(state: &State, model: &ModelRef, tombstone: &Tombston
 }
 
 impl Round<'_> {
-    /// One check serves all jobs that wait for a copy.
+    /// One check serves all jobs that wait for a copy. Rounds get longer with the backlog, so a limit per round would
+    /// never catch up with it.
     pub(super) fn check_for_jobs(&mut self) {
         let state = self.state;
         let mut due = BTreeMap::<_, Vec<JobId>>::new();
         for (id, job) in state.wanted_models().flat_map(|model| state.live_jobs_of(model)) {
             for (node, is_target) in state.pending_checks(job) {
-                let jobs = due
-                    .entry((node, is_target && state.rereads(id), &job.model))
-                    .or_default();
-                if jobs.len() < MAX_JOBS_PER_CHECK {
-                    jobs.push(id.clone());
-                }
+                let reread = is_target && state.rereads(id);
+                due.entry((node, reread, &job.model))
+                    .or_default()
+                    .push(id.clone());
             }
         }
         for (lane, started) in &self.memory.running {

@@ -442,6 +442,29 @@ async fn large_uploads_do_not_hold_up_small_requests() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn reads_are_served_while_writes_are_refused() -> Result<()> {
+    mooncake_program::process::raise_open_files();
+    let cluster = TestCluster::start(1).await?;
+    let head = format!(
+        "POST {JOBS} HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\nexpect: 100-continue\r\ncontent-length: 2\r\n\r\n"
+    );
+    let mut writes = Vec::new();
+    for _ in 0..mooncake_master::context::MAX_REQUESTS {
+        let mut stream = tokio::net::TcpStream::connect(&cluster.masters[0].http).await?;
+        stream.write_all(head.as_bytes()).await?;
+        let mut line = [0; 12];
+        stream.read_exact(&mut line).await?;
+        assert_eq!(&line, b"HTTP/1.1 100");
+        // A body that has begun may pause for longer.
+        stream.write_all(b"{").await?;
+        writes.push(stream);
+    }
+    assert_eq!(cluster.post(0, JOBS, &rfc_example()).await?.status, 429);
+    assert_eq!(cluster.get(0, "/api/v1/nodes").await?.status, 200);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn monitoring_gets_what_it_expects() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     assert_eq!(cluster.get(0, "/livez").await?.status, 200);

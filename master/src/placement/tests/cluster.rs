@@ -589,9 +589,9 @@ impl Sim {
 
     fn perform(&mut self, action: Action) -> Outcome {
         let (mut outcome, now_ms) = (Outcome::Done, self.now_ms);
-        let mut conclude = |(operation, concluded): (Option<Operation>, Outcome)| {
+        let mut conclude = |(operations, concluded): (Vec<Operation>, Outcome)| {
             outcome = concluded;
-            Vec::from_iter(operation.map(|operation| operation.at(now_ms)))
+            Vec::from_iter(operations.into_iter().map(|operation| operation.at(now_ms)))
         };
         let commands = match action {
             Action::Check(mut check) => {

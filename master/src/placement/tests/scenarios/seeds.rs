@@ -98,3 +98,17 @@ fn a_repair_finds_the_one_node_with_real_access_in_a_large_fleet() {
         assert!(sim.intact_copies(&only).contains(&nodes[0]));
     });
 }
+
+#[test]
+fn one_check_serves_a_backlog_of_jobs() {
+    let (mut sim, nodes) = (Sim::new(0, None), [NodeId("n0".into())]);
+    sim.join(&nodes[0], "gpu", 1, Access::Real);
+    put(&mut sim, &model("m", 1), &nodes);
+    let jobs = Vec::from_iter((0..2_500).map(|_| sim.distribute(&model("m", 1), &nodes[0], &nodes)));
+    sim.run(MINUTE_MS);
+    let ends = jobs.iter().map(|id| sim.state.job(id).unwrap());
+    let ends = std::collections::BTreeSet::from_iter(
+        ends.map(|job| (job.finished_ms(), job.status == JobStatus::Completed)),
+    );
+    assert!(matches!(Vec::from_iter(ends)[..], [(Some(_), true)]));
+}
