@@ -23,16 +23,20 @@ use std::{
 const MIB: u64 = 1 << 20;
 const WEIGHTS: &str = "weights.bin";
 
-/// Reads of model files fail while `FAULTS/stale` exists. Those of the disk itself hang while `FAULTS/hang` does.
+/// Reads of model files fail while `FAULTS/stale` exists, and share 1 MB/s while `FAULTS/slow` does. Those of the disk
+/// itself hang while `FAULTS/hang` does.
 const FAULTY_READS: &str = r#"
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
+#include <pthread.h>
 #include <sys/syscall.h>
 #include <unistd.h>
+static pthread_mutex_t disk = PTHREAD_MUTEX_INITIALIZER;
 ssize_t pread64(int fd, void *to, size_t size, off_t at) {
     if (!access(FAULTS "/stale", F_OK)) return errno = ESTALE, -1;
     while (fcntl(fd, F_GETFL) & O_DIRECT && !access(FAULTS "/hang", F_OK)) usleep(10000);
+    if (!access(FAULTS "/slow", F_OK)) pthread_mutex_lock(&disk), usleep(size), pthread_mutex_unlock(&disk);
     return syscall(SYS_pread64, fd, to, size, at);
 }
 "#;
@@ -239,6 +243,50 @@ async fn a_slow_reread_delays_neither_other_models_nor_the_hub_port_nor_a_size_c
     .await?;
     fs::remove_file(faults.join("hang"))?;
     fleet.wait_copy(0, &version).await
+}
+
+/// As with a terabyte and the default limits, each pass over the bytes takes longer than any timeout that covers it.
+#[tokio::test]
+async fn a_download_a_resume_a_check_and_a_repair_outlast_their_timeouts() -> Result<()> {
+    let mut fleet = Fleet::launch(1, "--no-progress-s=4", &["", ""]).await?;
+    let version = Version::create(&fleet.sources, "m@1", &[(WEIGHTS, 11 * MIB)])?;
+    fs::write(with_faulty_reads(&mut fleet, "").await?.join("slow"), "")?;
+    let job = "--job-id=slow --max-attempts=1 --seed=n0:1 --to=n0:1,n1:1";
+    fleet.ok(&format!("distribute {version} {job}")).await?;
+    let half = |job: &serde_json::Value| job["placements"][0]["staged_bytes"].as_u64() > Some(6 * MIB);
+    eventually("half is read", async || {
+        Ok(half(&fleet.json("jobs get slow").await?).then_some(()))
+    })
+    .await?;
+    fleet.cluster.clients[0].kill();
+    fleet.join(0, "").await?;
+    assert_eq!(
+        fleet.cluster.wait_ended("slow", JOB).await?["status"],
+        "completed"
+    );
+
+    fleet.rot(0, &version).await?;
+    fleet.ok("models verify m@1 --job-id=verify").await?;
+    assert_eq!(
+        fleet.cluster.wait_ended("verify", JOB).await?["status"],
+        "completed"
+    );
+    assert!(fleet.has(0, &version));
+    let log = fleet.cluster.masters[0].log();
+    let events = ["download authorised", "artifact sealed", "copies authorised"];
+    assert_eq!(events.map(|event| log.matches(event).count()), [1, 1, 2], "{log}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_seed_reads_a_local_file_once() -> Result<()> {
+    let fleet = Fleet::start(&[""]).await?;
+    let pid = fleet.cluster.clients[0].pid().context("not running")?;
+    distribute(&fleet, "m@1", &[(WEIGHTS, 64 * MIB)]).await?;
+    let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
+    let read_bytes: u64 = io.split_whitespace().nth(1).context("no rchar")?.parse()?;
+    assert!((64 * MIB..66 * MIB).contains(&read_bytes), "{io}");
+    Ok(())
 }
 
 #[tokio::test]

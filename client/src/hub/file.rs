@@ -26,6 +26,8 @@ use tokio::{io::Interest, net::TcpStream};
 const TIME_SLICE: Duration = Duration::from_millis(50);
 /// How long that thread waits for a full socket. Fast readers thus avoid a thread switch per write.
 const SOCKET_WAIT_MS: i32 = 2;
+/// What a socket queues beyond its window. Megabytes per reader would leave the processor's cache before they are sent.
+const UNSENT_BYTES: u32 = 128 << 10;
 
 pub(super) struct FileRange {
     artifact: Arc<Artifact>,
@@ -143,6 +145,8 @@ impl FileRange {
     }
 
     async fn send_plain(mut self, hub: &Hub, socket: &TcpStream) -> io::Result<()> {
+        // Some sandboxed kernels lack the option.
+        let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(UNSENT_BYTES);
         while self.remaining() > 0 {
             let writable = socket.async_io(Interest::WRITABLE, || poll_writable(socket, 0));
             tokio::time::timeout(TIMEOUT, writable).await??;

@@ -3,6 +3,7 @@
 use super::{
     AllowList, Location, SourceConfig,
     connections::Connections,
+    hash,
     http::Fetcher,
     limits::{self, Stuck},
     provenance::Records,
@@ -24,7 +25,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::TaskTracker;
 
 /// One file to read.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct SourceFile {
     /// In the manifest; for messages. Empty for a source that is being listed.
     pub(super) path: String,
@@ -36,6 +37,7 @@ pub(super) struct SourceFile {
     pub(super) carried_over: bool,
     /// Writes of this file under way.
     pub(super) writes: TaskTracker,
+    pub(super) digest: hash::Running,
 }
 
 impl Display for SourceFile {
@@ -55,6 +57,7 @@ impl SourceFile {
             blocks: 0..0,
             carried_over: false,
             writes: TaskTracker::new(),
+            digest: Default::default(),
         }
     }
 

@@ -1,19 +1,62 @@
-//! The declared digest of a file, computed in file order behind whatever order the bytes arrive in.
+//! The declared digest of a file, computed in file order.
+//!
+//! A source that delivers blocks in order has them [hashed from its buffers](absorb). All other blocks are read back
+//! as soon as those before them are hashed, normally from the page cache.
 
 use super::{
     context::{Context, SourceFile},
-    limits,
+    limits::{self, Buffer},
 };
 use crate::{
     checksum::{Hasher, declared, hex},
     task::TaskFailure,
 };
 use mooncake_proto::failure::Code;
-use std::{ops::Range, sync::Arc};
+use std::sync::Arc;
+use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 
-/// Returns once the whole file is held and its checksum, if one was declared, is right. Reads back what was
-/// written (mostly from the page cache): what is checked is what peers and users get.
+/// A file's digest so far. Empty unless [`check`] computes one.
+#[derive(Clone, Default)]
+pub(super) struct Running(Arc<Mutex<Option<Prefix>>>);
+
+/// The hash of the blocks before `next`.
+struct Prefix {
+    hasher: Hasher,
+    next: u32,
+}
+
+type Locked = OwnedMappedMutexGuard<Option<Prefix>, Prefix>;
+
+impl Running {
+    async fn lock(&self) -> Option<Locked> {
+        OwnedMutexGuard::try_map(self.0.clone().lock_owned().await, Option::as_mut).ok()
+    }
+}
+
+/// Hashes a block that is about to be written, if it is the next one.
+pub(super) async fn absorb(
+    context: &Context,
+    file: &SourceFile,
+    block: u32,
+    buffer: Buffer,
+) -> Result<Buffer, TaskFailure> {
+    let Some(mut prefix) = file.digest.lock().await.filter(|prefix| prefix.next == block) else {
+        return Ok(buffer);
+    };
+    let (permit, counters) = (limits::hasher().await, context.counters.clone());
+    context
+        .on_disk(move || {
+            prefix.hasher.update(&buffer.bytes);
+            prefix.next += 1;
+            counters.add_checked(buffer.bytes.len() as u64);
+            drop(permit);
+            Ok(buffer)
+        })
+        .await
+}
+
+/// Returns once the whole file is hashed and its checksum, if one was declared, is right.
 /// `fetched` tells that no more blocks of the file will come.
 pub(super) async fn check(
     context: &Arc<Context>,
@@ -28,27 +71,30 @@ pub(super) async fn check(
         .locate(file.blocks.start)
         .map(|range| range.file);
     let is_proven = repair || index.is_some_and(|index| context.artifact.is_proven_by_donor(index));
-    let Some((mut hasher, prefix, expected)) =
+    let Some((hasher, name, expected)) =
         declared(&file.checksum, file.size_bytes).filter(|_| !is_proven && context.share.is_none())
     else {
         return Ok(());
     };
+    let next = file.blocks.start;
+    *file.digest.0.lock().await = Some(Prefix { hasher, next });
     if file.blocks.len() == 1 {
         // Nothing to overlap, and progress would wake this task for the blocks of every other file.
         fetched.cancelled().await;
     }
     let mut progress = context.artifact.progress();
-    let mut next = file.blocks.start;
-    while next < file.blocks.end {
+    let actual = loop {
         let no_more = fetched.is_cancelled();
         progress.borrow_and_update();
-        if context.artifact.has(next) {
-            let permit = limits::hasher().await;
-            (hasher, next) = step(context, file, hasher, next).await?;
-            drop(permit);
+        let prefix = file.digest.lock().await.expect("set above");
+        if prefix.next == file.blocks.end {
+            break hex(prefix.hasher.clone());
+        } else if context.artifact.has(prefix.next) {
+            read_back(context, file, prefix).await?;
         } else if no_more {
             return Err(super::blocks_lost(&context.artifact));
         } else {
+            drop(prefix);
             tokio::select! {
                 changed = progress.changed() => if changed.is_err() {
                     let message = format!("the staging of {} was closed", context.artifact.model());
@@ -57,15 +103,16 @@ pub(super) async fn check(
                 () = fetched.cancelled() => {}
             }
         }
-    }
-    let actual = hex(hasher);
+    };
     if actual == expected {
         return Ok(());
     }
+    // The transfer may yet find that the source has changed, which explains more.
+    fetched.cancelled().await;
     Err(
         match context.validator_changes.lock().remove(&file.blocks.start) {
             Some(how) => file.changed(format!("{how}, and the checksum does not match")),
-            None => mismatch(file, prefix, &expected, &actual),
+            None => mismatch(file, name, &expected, &actual),
         },
     )
 }
@@ -82,37 +129,32 @@ pub(super) fn check_bytes(file: &SourceFile, bytes: &[u8]) -> Result<(), TaskFai
     }
 }
 
-/// Hashes the run of held blocks at `next`, at most [`limits::HASH_STEP_BYTES`].
-async fn step(
-    context: &Arc<Context>,
-    file: &SourceFile,
-    mut hasher: Hasher,
-    next: u32,
-) -> Result<(Hasher, u32), TaskFailure> {
+/// Hashes the run of held blocks after `prefix`, at most [`limits::HASH_STEP_BYTES`].
+async fn read_back(context: &Context, file: &SourceFile, mut prefix: Locked) -> Result<(), TaskFailure> {
     let (artifact, counters) = (context.artifact.clone(), context.counters.clone());
-    let blocks: Range<u32> = next..file.blocks.end;
-    let path = file.path.clone();
+    let (end, path) = (file.blocks.end, file.path.clone());
+    let _permit = limits::hasher().await;
     context
         .on_disk(move || {
+            let Prefix { hasher, next } = &mut *prefix;
             let mut hashed = 0u64;
-            let mut next = blocks.start;
             let mut scratch = [0; limits::HASH_PIECE_BYTES];
-            while next < blocks.end && hashed < limits::HASH_STEP_BYTES && artifact.has(next) {
+            while *next < end && hashed < limits::HASH_STEP_BYTES && artifact.has(*next) {
                 artifact
-                    .read_pieces(next, &mut scratch, |piece| hasher.update(piece))
+                    .read_pieces(*next, &mut scratch, |piece| hasher.update(piece))
                     .map_err(|e| {
                         let message = format!(
                             "cannot read back block {next} of '{path}' from staging: {e}; check the disk"
                         );
                         TaskFailure::transient(Code::DiskError, message)
                     })?;
-                let len = u64::from(artifact.blocks().locate(next).map_or(0, |r| r.len));
+                let len = u64::from(artifact.blocks().locate(*next).map_or(0, |r| r.len));
                 // Block by block: on a slow disk this is all that shows that the attempt gets on.
                 counters.add_checked(len);
                 hashed += len;
-                next += 1;
+                *next += 1;
             }
-            Ok((hasher, next))
+            Ok(())
         })
         .await
 }

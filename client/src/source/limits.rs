@@ -306,9 +306,13 @@ impl Buffers {
         for bound in narrower {
             until_arrived.push(bound.take(patience).await?);
         }
-        // Where every writer is at work, it is the own disk that gives no buffer back: no source is to blame, and the
+        // Where every writer or hasher is at work, it is the own disk that gives no buffer back: no source is to blame, and the
         // masters notice an attempt that stands still.
-        let disk_is_busy = || WRITE_TURNS.available_permits() == 0;
+        let disk_is_busy = || {
+            [&WRITE_TURNS, &DISK_TURNS, &HASHER_PERMITS]
+                .iter()
+                .any(|turns| turns.available_permits() == 0)
+        };
         let permit = BUFFERS.take_unless(patience, disk_is_busy).await?;
         Ok(Buffer {
             bytes: Block::take(self.block_size),

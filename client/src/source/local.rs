@@ -12,12 +12,11 @@ use super::{
     AllowList, Location,
     backend::{self, Lister, SourceError, Tree},
     context::{Context, SourceFile},
-    limits, listing, provenance,
+    hash, limits, listing, provenance,
 };
 use crate::task::TaskFailure;
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_files::{Entry, Filter};
 use mooncake_proto::failure::Code;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
@@ -32,9 +31,6 @@ use std::{
 };
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-
-/// Blocks of one file between disk and disk at once: one is read while the other is hashed and written.
-const BLOCKS_AT_ONCE: usize = 2;
 
 static LISTINGS: Semaphore = Semaphore::const_new(limits::LOCAL_LISTINGS);
 
@@ -294,19 +290,38 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
     provenance::bind(context, file, Some(validator)).await?;
     let mut missing = file.blocks.clone().filter(|&b| context.wants(b));
     let source = Arc::new(source);
-    let mut copies = FuturesUnordered::new();
+    // One block is read while the one before it is hashed, and the one before that is written.
+    let (mut arrived, mut writing) = (None, None);
+    // After a gap the hash reads back, and the transfer does not wait for it.
+    let mut in_order = file.blocks.start;
     loop {
-        while copies.len() < BLOCKS_AT_ONCE
-            && let Some(block) = missing.next()
-        {
-            copies.push(copy(context, file, &source, block));
-        }
-        match copies.next().await {
-            Some(result) => result?,
-            None => break,
+        let previous = arrived.take();
+        let store = async {
+            let Some((block, mut buffer)) = previous else {
+                return Ok(());
+            };
+            if block == in_order {
+                (buffer, in_order) = (hash::absorb(context, file, block, buffer).await?, block + 1);
+            }
+            match writing.replace(context.write(file, block, buffer)) {
+                Some(earlier) => earlier.done().await,
+                None => Ok(()),
+            }
+        };
+        let read = async {
+            match missing.next() {
+                Some(block) => Ok(Some((block, read_block(context, file, &source, block).await?))),
+                None => Ok(None),
+            }
+        };
+        ((), arrived) = tokio::try_join!(store, read)?;
+        if arrived.is_none() {
+            break;
         }
     }
-    drop(copies);
+    if let Some(last) = writing {
+        last.done().await?;
+    }
     let what = file.clone();
     let after = context.call_source(file, move || {
         let after = check_unchanged(source.file(), &what, version);
@@ -317,12 +332,12 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
     after.await
 }
 
-async fn copy(
-    context: &Arc<Context>,
+async fn read_block(
+    context: &Context,
     file: &Arc<SourceFile>,
     source: &Arc<Source>,
     block: u32,
-) -> Result<(), TaskFailure> {
+) -> Result<limits::Buffer, TaskFailure> {
     let range = context
         .artifact
         .blocks()
@@ -342,7 +357,8 @@ async fn copy(
         )?;
         Ok(buffer)
     });
-    let buffer = read.await?;
+    let mut buffer = read.await?;
+    buffer.arrived();
     context.counters.add_fetched(range.len.into());
-    context.write(file, block, buffer).done().await
+    Ok(buffer)
 }

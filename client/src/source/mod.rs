@@ -2,8 +2,7 @@
 //!
 //! Every file is cut into the artifact's blocks. A block is written as soon as all of its bytes are there, so
 //! that peers can have it before the file is complete; blocks that the store already holds are not asked for
-//! again. Behind the transfer, file by file, the declared SHA-256 is computed from what was *written*.
-//! Small local files are checked in memory instead, before they are written.
+//! again. The declared SHA-256 is computed beside the transfer, file by file (`hash`).
 //!
 //! Guaranteed:
 //! - Nothing outside the [`AllowList`] is read, nor before every file of the manifest was found inside it.
@@ -235,6 +234,7 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
             blocks,
             carried_over: false,
             writes: TaskTracker::new(),
+            digest: Default::default(),
         });
     }
     files.retain(|file| context.share.is_none() || file.checksum.is_digest() || file.is_pinned_object());
@@ -291,6 +291,7 @@ async fn one_file(context: Arc<Context>, file: Arc<SourceFile>) -> Result<(), Ta
             let anew = SourceFile {
                 carried_over: false,
                 writes: TaskTracker::new(),
+                digest: Default::default(),
                 ..SourceFile::clone(&file)
             };
             one_pass(&context, &Arc::new(anew)).await

@@ -330,6 +330,7 @@ async fn what_was_condemned_is_forgotten_whatever_comes_first() {
         blocks: 0..3,
         carried_over: false,
         writes: TaskTracker::new(),
+        digest: Default::default(),
     });
     let under_way = file.writes.token();
     let mut files = JoinSet::new();
@@ -391,6 +392,27 @@ async fn the_seal_of_before_must_be_reproduced() {
 }
 
 #[tokio::test]
+async fn a_file_that_is_overwritten_meanwhile_is_not_blamed_on_its_checksum() {
+    let (_dir, root) = folder();
+    let data = noise(64 * BLOCK, 1);
+    let path = source(&root, "f", &data);
+    let node = Node::new(vec![manifest_file(
+        "f",
+        data.len(),
+        Checksum::Sha256(Digest::sha256(&data)),
+    )]);
+    let mut progress = node.artifact.progress();
+    let (sources, allow) = ([path.as_str()], [root.as_str()]);
+    let (run, ()) = tokio::join!(node.acquire(&sources, &allow), async {
+        progress.changed().await.unwrap();
+        let file = fs::File::options().write(true).open(&path).unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&file, b"other", 63 * BLOCK as u64).unwrap();
+        file.set_modified(std::time::UNIX_EPOCH).unwrap();
+    });
+    failed(run, "source_changed", true, &[&path, "changed while it was read"]);
+}
+
+#[tokio::test]
 async fn a_file_that_is_written_meanwhile_is_noticed() {
     let (_dir, root) = folder();
     let data = noise(64 * BLOCK, 1);
@@ -447,6 +469,7 @@ fn a_file_at(path: &str, len: usize) -> Arc<SourceFile> {
         blocks: 0..(len.div_ceil(BLOCK)) as u32,
         carried_over: false,
         writes: TaskTracker::new(),
+        digest: Default::default(),
     })
 }
 

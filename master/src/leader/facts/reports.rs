@@ -191,6 +191,13 @@ impl Facts {
             pb::TaskOutcome::Acquired => {
                 let seal = seal.ok_or_else(|| missing("a seal"))?;
                 session.acquired(&model, seal);
+                // The node goes on reporting this with its progress while it rereads the files, which can take hours.
+                let placement = artifact
+                    .filter(|a| a.seal == Some(seal))
+                    .and_then(|a| a.placements.get(node));
+                if placement.is_some_and(|p| p.whole && p.fence == fence) {
+                    return Ok(());
+                }
                 Command::Seal {
                     report: id,
                     seal,
