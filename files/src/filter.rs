@@ -57,6 +57,14 @@ impl Filter {
         Self { weights, ..self }
     }
 
+    /// Whether this accepted file is a shard that the choice of weights is likely to keep.
+    pub fn expects_shard(&self, path: &str) -> bool {
+        let format = self.weights.as_ref().and_then(|weights| weights.format);
+        format.is_none_or(|format| format == "safetensors")
+            && path.ends_with(".safetensors")
+            && crate::layout::names::Series::parse(path).is_some()
+    }
+
     /// For a dry run: each file that the choice of weights drops gets its own warning.
     pub fn with_details(self, is_detailed: bool) -> Self {
         Self { is_detailed, ..self }

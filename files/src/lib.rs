@@ -15,10 +15,7 @@ mod spec;
 
 pub use filter::{Filter, METADATA_SKIPPED, describe_filters};
 pub use layout::{
-    complete::{
-        broken_file, check_model, has_main_weights, has_shards_and_index, is_incomplete, is_main_weights,
-        is_weights, lacks_shards, variant_only_directories,
-    },
+    complete::{broken_file, check_model, is_incomplete, is_main_weights, is_weights, lacks_shards},
     declarations::{Declarations, Read, is_shard_index},
     names::weight_set,
     pull::{
@@ -26,6 +23,7 @@ pub use layout::{
     },
     select::Weights,
     summary::summarize,
+    update::lost_in_update,
 };
 pub use local::{LocalFile, Tree, walk};
 pub use spec::{Entry, derive_revision, fingerprint, guess_format, hub_revision, manifest};

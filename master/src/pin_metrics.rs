@@ -31,7 +31,7 @@ pub(crate) fn encode(cache: &PinCounts, state: &State, access: Option<&Access>, 
         let labels = [("pin", access.map_or(String::new(), |_| name.clone()))];
         ready.get_or_create(&labels).inc_by(has.min(wants) as i64);
         wanted.get_or_create(&labels).inc_by(wants as i64);
-        let is_due = pin.pending.is_some() && !rollout.holds(pin) && wants > 0;
+        let is_due = pin.pending.is_some() && !rollout.terms.holds(pin) && wants > 0;
         let since_ms = rollout.pending_since_ms.unwrap_or(pin.updated_ms);
         let age_s = if is_due {
             now_ms.saturating_sub(since_ms) / 1000

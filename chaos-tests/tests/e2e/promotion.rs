@@ -28,6 +28,8 @@ async fn a_held_update_waits_through_a_failover_until_it_is_promoted() -> Result
     fleet
         .fails("pin promote chat --to-revision=v3", 2, "not \"v3\"")
         .await?;
+    let lifted = fleet.json(&format!("pin update chat {v2} --dry-run")).await?;
+    assert_eq!(lifted["pin"]["status"], "staging", "{lifted}");
     for _ in 0..2 {
         fleet.ok("pin promote chat --to-revision=v2 --watch").await?;
     }

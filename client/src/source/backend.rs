@@ -4,7 +4,7 @@ use super::{
     AllowList, Location, SourceConfig,
     bucket::Object,
     context::{Context, SourceFile},
-    http::{Fetcher, Web},
+    http::{Fetcher, Target, Web},
     hub::HubPath,
     inline::Inline,
     local::Local,
@@ -18,7 +18,8 @@ use mooncake_proto::{
     api::{CommitTree, ModelSpec, Warning},
     failure::Code,
 };
-use std::{ops::Range, sync::Arc};
+use std::{collections::HashMap, ops::Range, sync::Arc};
+use url::Url;
 
 /// A file, or a tree of files, outside the cluster.
 #[async_trait]
@@ -63,6 +64,8 @@ pub(super) struct Lister<'a> {
     pub(super) fetcher: Fetcher,
     /// Read nothing of the files, and judge them by their names and sizes.
     pub(super) names_only: bool,
+    /// The hub's files that are being read, with their download links.
+    pub(super) hub_files: parking_lot::Mutex<HashMap<Url, Arc<Target>>>,
 }
 
 /// The result of [`Source::list`].

@@ -24,7 +24,7 @@ const RETRIES: u32 = 3;
 /// A rate limit that lasts longer is reported immediately.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// Of the documents and headers that describe a model. The shards of the largest models take one round trip.
-const CONCURRENT_READS: usize = 256;
+pub(super) const CONCURRENT_READS: usize = 256;
 const READ_BUFFER_BYTES: u64 = 32 << 20;
 
 /// Lists a source. The manifest pins the listed version and depends only on the request and the source.
@@ -160,6 +160,7 @@ impl<'a> Lister<'a> {
             fetcher: Fetcher::new(allow.clone(), &config)?,
             config,
             names_only: false,
+            hub_files: Default::default(),
         })
     }
 }

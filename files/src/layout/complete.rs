@@ -54,7 +54,7 @@ pub fn is_main_weights(path: &str) -> bool {
 
 /// Whether any of the files has [main weights](is_main_weights). Beside a projector, `MTP` in a name means that the model
 /// includes a draft head, not that it is one.
-pub fn has_main_weights<'a>(mut paths: impl Iterator<Item = &'a str> + Clone) -> bool {
+pub(super) fn has_main_weights<'a>(mut paths: impl Iterator<Item = &'a str> + Clone) -> bool {
     let has_role = |word| {
         paths
             .clone()
@@ -105,31 +105,6 @@ pub fn broken_file(files: &[(&str, u64)], declared: &Declarations) -> Option<Str
     };
     let found = warnings(files, declared, |_| true).into_iter().find(is_inside);
     found.map(|warning| warning.detail)
-}
-
-/// Whether some checkpoint among `paths` is sharded, and whether an index is among them.
-pub fn has_shards_and_index<'a>(mut paths: impl Iterator<Item = &'a str> + Clone) -> (bool, bool) {
-    let is_shard = |path| {
-        matches!(names::format_of(path), Some("safetensors" | "pytorch")) && Series::parse(path).is_some()
-    };
-    (
-        paths.clone().any(is_shard),
-        paths.any(|path| names::indexed(path).is_some()),
-    )
-}
-
-/// The directories that have a variant of their weights, such as `model.fp16.safetensors` or `model_quantized.onnx`, and not
-/// the weights that a loader takes by default.
-pub fn variant_only_directories<'a>(paths: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
-    let (mut variants, mut defaults) = (BTreeSet::new(), BTreeSet::new());
-    for (path, name) in paths.filter_map(|path| Some((path, names::Name::of(path)?))) {
-        if !name.variant.is_empty() || (name.format == "onnx" && name.role.starts_with("model_")) {
-            variants.insert(split(path).0);
-        } else if name.role.is_empty() {
-            defaults.insert(split(path).0);
-        }
-    }
-    &variants - &defaults
 }
 
 /// `is_wanted` tells whether the caller's patterns would select a directory's weights. What they leave out is not missing,

@@ -64,7 +64,7 @@ pub(super) enum Need {
 pub(super) enum Fault {
     LfsPointer,
     WebPage,
-    /// A shard that was allocated and never written.
+    /// Weights that were allocated and never written.
     Blank,
     /// With the length that the file declares, if that is known.
     Cut(Option<u64>),
@@ -200,10 +200,7 @@ impl Declarations {
             _ if is_document(path, *size_bytes) => self.parse_document(path, bytes),
             _ if !has_header(path) => None,
             Header::Unknown if is_web_page(bytes) => Some(Fault::WebPage),
-            Header::Unknown
-                if bytes.iter().all(|byte| *byte == 0)
-                    && self.indexes.values().any(|index| index.contains_key(path)) =>
-            {
+            Header::Unknown if bytes.iter().all(|byte| *byte == 0) && self.starts_with_header(path) => {
                 Some(Fault::Blank)
             }
             Header::Needs(range) => {
@@ -278,6 +275,12 @@ impl Declarations {
             .filter(is_odd)
             .filter(|_| !self.safetensors.is_empty());
         self.faults.keys().chain(odd).map(String::as_str)
+    }
+
+    /// Other `.bin` files may be raw numbers, which can start with zeros.
+    fn starts_with_header(&self, path: &str) -> bool {
+        matches!(format_of(path), Some("safetensors" | "gguf"))
+            || self.indexes.values().any(|index| index.contains_key(path))
     }
 
     fn note_architecture(&mut self, path: &str, name: Option<&str>) {

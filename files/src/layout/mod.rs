@@ -1,7 +1,8 @@
 //! What a model consists of: its components, and the alternatives of each. It does no I/O.
 //!
 //! The model's own [`Declarations`] come first, and [`names`] are the fallback. [`select`] chooses among the
-//! alternatives, [`complete`] finds what is missing, [`pull`] divides a commit, and [`summary`] describes it.
+//! alternatives, [`complete`] finds what is missing, [`update`] what was lost, [`pull`] divides a commit, and [`summary`]
+//! describes it.
 
 pub(crate) mod complete;
 pub(crate) mod declarations;
@@ -10,6 +11,7 @@ pub(crate) mod names;
 pub(crate) mod pull;
 pub(crate) mod select;
 pub(crate) mod summary;
+pub(crate) mod update;
 
 use declarations::Declarations;
 use names::{Name, split, weight_set};

@@ -31,7 +31,7 @@ const MAX_COUNTERPARTS: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Weights {
     /// `None`: the best one that the model has.
-    format: Option<&'static str>,
+    pub(crate) format: Option<&'static str>,
     quantization: Option<String>,
 }
 

@@ -340,13 +340,6 @@ fn a_web_page_is_no_file_of_weights() {
 }
 
 #[test]
-fn a_projector_shows_that_the_weights_beside_it_are_a_model() {
-    let has_model = |paths: &str| mooncake_files::has_main_weights(paths.split(' '));
-    assert!(has_model("m-MTP-Q4_0.gguf mmproj-f16.gguf"));
-    assert!(!has_model("m-MTP-Q4_0.gguf") && !has_model("mmproj-f16.gguf imatrix.gguf"));
-}
-
-#[test]
 fn data_leftovers_and_unknown_formats_are_no_gaps_but_blank_shards_and_modules_are() {
     let config = ("config.json", json!({"architectures": ["M"]}).to_string());
     let index = (
@@ -374,6 +367,9 @@ fn data_leftovers_and_unknown_formats_are_no_gaps_but_blank_shards_and_modules_a
             true,
         ),
         (vec![index, file(shard.0, "\0")], false),
+        (vec![file("model.safetensors", "\0")], false),
+        (vec![file("model.gguf", "\0")], false),
+        (vec![file("openvino_model.bin", "\0")], true),
         (vec![modules.clone(), shard.clone()], false),
         (
             vec![modules, shard.clone(), file("1_Pooling/config.json", " ")],
@@ -395,9 +391,61 @@ fn data_leftovers_and_unknown_formats_are_no_gaps_but_blank_shards_and_modules_a
     }
 }
 
+/// Weights have 100 bytes, and everything else one.
+fn lost(old: &str, new: &str) -> String {
+    let size = |path: &str| {
+        if path.contains("json") || path.contains("mmproj") {
+            1
+        } else {
+            100
+        }
+    };
+    let [old, new] = [old, new].map(|paths| Vec::from_iter(paths.split(' ').map(|path| (path, size(path)))));
+    mooncake_files::lost_in_update(&old, &new).unwrap_or_default()
+}
+
 #[test]
-fn a_variant_is_no_substitute_for_the_default_weights() {
-    let paths = "model.fp16.safetensors model.bin vae/model.fp16.safetensors onnx/model_quantized.onnx gguf/m-Q4_0.gguf";
-    let found = mooncake_files::variant_only_directories(paths.split(' '));
-    assert_eq!(Vec::from_iter(found), ["onnx", "vae"]);
+fn an_update_is_compared_with_the_version_before_it() {
+    let (shard, variant) = ("model-00001-of-00001.safetensors", "only a variant");
+    for (old, new, says) in [
+        ("model.safetensors", "model.fp16.safetensors", variant),
+        ("model.safetensors", "model.fp16.safetensors model.bin", ""),
+        (
+            "v/model.bin",
+            "v/model.fp16.safetensors v/model.onnx v/flax_model.msgpack",
+            variant,
+        ),
+        ("model.fp16.safetensors", "model.fp16.safetensors", ""),
+        ("model.onnx", "model_quantized.onnx model.onnx_data", variant),
+        (
+            "encoder_model.onnx",
+            "encoder_model.onnx model_quantized.onnx",
+            "",
+        ),
+        (
+            &format!("{shard} model.safetensors.index.json"),
+            shard,
+            "shards without an index",
+        ),
+        (shard, shard, ""),
+        (
+            "m-Q4_0.gguf mmproj-f16.gguf",
+            "mmproj-f16.gguf",
+            "only weights that accompany",
+        ),
+        ("m-Q4_0.gguf a.gguf b.gguf", "m-MTP-Q4_0.gguf mmproj-f16.gguf", ""),
+        (
+            "m-Q4_0.gguf a.gguf b.gguf",
+            "m-MTP-Q4_0.gguf",
+            "only weights that accompany",
+        ),
+        ("model.safetensors config.json", "config.json", "no weight file"),
+        ("model.safetensors", "model.unknown", ""),
+    ] {
+        let lost = lost(old, new);
+        assert!(
+            lost.starts_with(says) && lost.is_empty() == says.is_empty(),
+            "{old} -> {new}: {lost}"
+        );
+    }
 }

@@ -14,7 +14,7 @@ use crate::{
     caller::Access,
     context::MasterContext,
     intake::SlowListings,
-    placement::{evictable_bytes, pin_rollout, pin_view as view, ready_pins},
+    placement::{evictable_bytes, pin_preview, pin_rollout, pin_view as view, ready_pins},
     request::PinRequest,
     work::at_most,
 };
@@ -201,6 +201,10 @@ async fn apply(
     let request = ResolvedPin::new(&ctx, &listings, &access, prepared.body.bytes.clone()).await?;
     let (outcome, pin) = put(&ctx, &access, &request).await?;
     let state = ctx.consensus.state();
+    let terms = match request.dry_run {
+        true => request.terms(&state),
+        false => state.rollout(&request.name).terms,
+    };
     let mut warnings = request.warnings;
     if let (Some(ahead), Some(_), Some(_)) = (&pin.pending, pin.queued(), &request.content) {
         warnings.push(Warning {
@@ -215,7 +219,7 @@ async fn apply(
     let applied = PinApplied {
         outcome,
         dry_run: request.dry_run,
-        pin: view(&state, &access, &request.name, &pin),
+        pin: pin_preview(&state, &access, &request.name, &pin, terms),
         warnings,
     };
     let mut response = json_at(state.applied_index, &applied);
@@ -247,7 +251,7 @@ async fn put(
             let required = PLACEMENT_CLUSTER_VERSION;
             return Err(ApiError::refused(Reply::Gated { required }));
         }
-        let terms = state.changed_terms(name, request.min_ready, request.hold, content.is_some());
+        let terms = request.terms(&state);
         if terms != Default::default() && !state.has_rollouts() {
             let required = ROLLOUT_CLUSTER_VERSION;
             return Err(ApiError::refused(Reply::Gated { required }));

@@ -27,7 +27,9 @@ mod updates;
 mod upkeep;
 mod wants;
 
-pub(crate) use pin_status::{availability, ready_pins, rollout as pin_rollout, view as pin_view};
+pub(crate) use pin_status::{
+    availability, preview as pin_preview, ready_pins, rollout as pin_rollout, view as pin_view,
+};
 pub(crate) use rank::{Download, Ranking, evictable_bytes, is_path};
 
 use crate::leader::{Departure, Fallbacks, Reports};

@@ -11,7 +11,7 @@ use mooncake_proto::{
     mesh::hash_id,
     time::rfc3339,
 };
-use mooncake_state::{Node, Pin, PinSettings, PinVersion, State};
+use mooncake_state::{Node, Pin, PinSettings, PinTerms, PinVersion, State};
 
 /// The delay after a failed job doubles from the first value up to the second.
 const FIRST_RETRY_MS: u64 = 2_000;
@@ -254,21 +254,18 @@ pub(crate) fn ready_pins(state: &State, id: &NodeId, node: &Node) -> Vec<String>
 
 /// The pin as the API shows it.
 pub(crate) fn view(state: &State, access: &Access, name: &str, pin: &Pin) -> PinView {
+    preview(state, access, name, pin, state.rollout(name).terms)
+}
+
+/// The [`view`] of a pin and terms that need not be committed.
+pub(crate) fn preview(state: &State, access: &Access, name: &str, pin: &Pin, terms: PinTerms) -> PinView {
     let (targets, unavailable) = selected(state, name, pin);
     let describe = |version| version_view(state, access, pin, version, &targets);
     let (current, pending) = (describe(&pin.current), pin.pending.as_ref().map(describe));
     let nodes = targets.len() as u64;
-    let rollout = state.rollout(name);
     let is_updating = pin.pending.as_ref().is_some_and(|pending| {
-        !rollout.holds(pin)
-            || !Quorum::of(
-                state,
-                pin,
-                pending,
-                rollout.terms.min_ready,
-                targets.iter().copied(),
-            )
-            .is_met()
+        !terms.holds(pin)
+            || !Quorum::of(state, pin, pending, terms.min_ready, targets.iter().copied()).is_met()
     });
     let status = if pending.as_ref().unwrap_or(&current).failed_nodes > 0 {
         PinStatus::Failing

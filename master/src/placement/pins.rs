@@ -178,7 +178,7 @@ impl<'a> Round<'a> {
             rollout.terms.min_ready,
             targets.iter().chain(restarting).copied(),
         );
-        if !rollout.holds(pin) && (quorum.is_met() || self.ends_deadlock(pin)) {
+        if !rollout.terms.holds(pin) && (quorum.is_met() || self.ends_deadlock(pin)) {
             return Some(switch_to(pending));
         }
         let gives_way =
@@ -223,7 +223,7 @@ impl<'a> Round<'a> {
                 && self.awaits_earlier_update(pin, node)
             {
                 Update::AwaitsTurn
-            } else if rollout.holds(pin) {
+            } else if rollout.terms.holds(pin) {
                 Update::Held
             } else {
                 Update::Due

@@ -35,7 +35,7 @@ impl<'a> Updates<'a> {
     fn of(state: &'a State) -> Self {
         let updates = state
             .pins()
-            .filter(|(name, pin)| !state.rollout(name).holds(pin))
+            .filter(|(name, pin)| !state.rollout(name).terms.holds(pin))
             .filter_map(|(name, pin)| {
                 Some(Update {
                     name,

@@ -36,6 +36,13 @@ pub struct PinTerms {
     pub hold: bool,
 }
 
+impl PinTerms {
+    /// Whether the pin's pending update is held. A hold applies to the latest update, which may be the queued one.
+    pub fn holds(self, pin: &Pin) -> bool {
+        self.hold && pin.queued().is_none()
+    }
+}
+
 /// What a pin has beyond [`Pin`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -87,11 +94,6 @@ impl Rollout {
     pub fn links(&self, pin: &Pin, node: &NodeId, labels: &Labels) -> bool {
         // A chosen node whose labels have changed is about to be leaving.
         pin.selects(node, labels) || pin.chosen.contains(node) || self.leaving.contains(node)
-    }
-
-    /// Whether the pin's pending update is held. A hold applies to the latest update, which may be the queued one.
-    pub fn holds(&self, pin: &Pin) -> bool {
-        self.terms.hold && pin.queued().is_none()
     }
 
     /// Whether an engine on the node uses the version.

@@ -18,10 +18,11 @@ use reqwest::{
     header::{ACCEPT_ENCODING, HeaderMap, HeaderValue, LOCATION, RANGE},
 };
 use std::{
+    collections::HashMap,
     sync::Arc,
     time::{Duration, SystemTime},
 };
-use tokio::time::Instant;
+use tokio::{sync::OnceCell, time::Instant};
 use url::Url;
 
 /// Idle connections are kept about as long as servers keep them.
@@ -76,6 +77,8 @@ pub(in crate::source) struct Fetcher {
     pub(in crate::source) stores: Stores,
     pub(in crate::source) registries: oci::Sessions,
     resolver: Resolver,
+    /// Of the origins that have redirected, so that hundreds of files cost one name lookup. A leaf lock.
+    scopes: Mutex<HashMap<String, Arc<OnceCell<Scope>>>>,
     pub(in crate::source) allow: AllowList,
     /// Of the task that it works for, if any.
     pub(in crate::source) activity: std::sync::Arc<crate::activity::Activity>,
@@ -118,6 +121,7 @@ impl Fetcher {
             stores: Stores::default(),
             registries: oci::Sessions::default(),
             resolver,
+            scopes: Mutex::default(),
             allow,
             activity: crate::activity::BEFORE_FILES
                 .try_with(Clone::clone)
@@ -196,7 +200,11 @@ impl Fetcher {
     }
 
     /// Asks the hub for a link that serves any range. Concurrent requests share one.
-    async fn resolve(&self, file: &SourceFile, target: &Target) -> Result<Url, Trouble> {
+    pub(in crate::source) async fn resolve(
+        &self,
+        file: &SourceFile,
+        target: &Target,
+    ) -> Result<Url, Trouble> {
         let _alone = target.resolving.lock().await;
         if let Some(link) = target.link() {
             return Ok(link);
@@ -308,7 +316,9 @@ impl Fetcher {
             return Ok(());
         }
         let host = origin.host_str().unwrap_or_default();
-        let scope = Scope::of_host(host, origin.port_or_known_default().unwrap_or_default()).await;
+        let known = self.scopes.lock().entry(host.into()).or_default().clone();
+        let port = origin.port_or_known_default().unwrap_or_default();
+        let scope = *known.get_or_init(|| Scope::of_host(host, port)).await;
         self.check_redirect(from, to, scope).map_err(|why| {
             let message = format!(
                 "{file} {how} {}, which is refused: {why}. Allow that place with {} if it is right",

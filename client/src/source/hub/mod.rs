@@ -14,6 +14,7 @@ use super::{
 };
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::{FutureExt, future::join_all};
 use mooncake_files::{Declarations, Entry, Filter, signature::Signature};
 use mooncake_proto::{
     api::{CommitTree, HUB_PROVIDER, NO_ORGANIZATION, TreeFile},
@@ -195,6 +196,17 @@ impl HubPath {
         target(url).await
     }
 
+    /// [`Self::download`], shared by all reads of one listing.
+    async fn shared_download(&self, lister: &Lister<'_>) -> Result<Arc<Target>, SourceError> {
+        let target = Arc::new(self.download().await?);
+        Ok(lister
+            .hub_files
+            .lock()
+            .entry(self.url())
+            .or_insert(target)
+            .clone())
+    }
+
     fn file(&self, commit: &str, path: &str) -> Self {
         Self {
             revision: commit.into(),
@@ -284,7 +296,23 @@ impl Source for HubPath {
                 signed::note_ignored(&mut tree, &signature);
             }
         }
-        let warnings = listing::select(lister, filter, &mut entries).await?;
+        // Asking for the shards' links while their index is read saves a round trip. A read repeats what fails here.
+        let shards = entries
+            .iter()
+            .filter(|entry| !lister.names_only && filter.expects_shard(&entry.path));
+        let links = shards.take(listing::CONCURRENT_READS).map(|entry| {
+            let shard = self.file(&sha, &entry.path);
+            async move {
+                let target = shard.shared_download(lister).await.ok()?;
+                lister.fetcher.resolve(&lister.subject, &target).await.ok()
+            }
+        });
+        let links = join_all(links).then(|_| std::future::pending());
+        let warnings = tokio::select! {
+            biased;
+            warnings = listing::select(lister, filter, &mut entries) => warnings?,
+            never = links => never,
+        };
         // Anyone can list a gated repository. Fail now if this node cannot download from it, unless a header has shown that it can.
         let largest = entries.iter().max_by_key(|entry| entry.size_bytes);
         let was_read = |entry: &&Entry| {
@@ -318,7 +346,7 @@ impl Source for HubPath {
         range: Range<u64>,
     ) -> Result<Bytes, SourceError> {
         let (target, headers) = (
-            self.download().await?,
+            self.shared_download(lister).await?,
             http::range_header(range.start, range.end - 1),
         );
         Ok(http::read_range(lister, file, &range, || {

@@ -10,7 +10,7 @@ use crate::{
     work::at_most,
 };
 use bytes::Bytes;
-use mooncake_files::{has_main_weights, has_shards_and_index, is_weights, variant_only_directories};
+use mooncake_files::lost_in_update;
 use mooncake_proto::{
     api::{
         CreateJobRequest, ListRequest, ListSource, ManifestSpec, MinReady, ModelSummary, PinSpec, Warning,
@@ -21,7 +21,7 @@ use mooncake_proto::{
     names::is_subset,
     text::cut,
 };
-use mooncake_state::{Naming, PinContent, PinSettings, State};
+use mooncake_state::{Naming, PinContent, PinSettings, PinTerms, State};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
@@ -112,11 +112,17 @@ impl ResolvedPin {
         match (request.source, request.manifest, staged) {
             (Some(_), Some(_), _) => return invalid("give either a source or a manifest"),
             (_, _, Some(staged)) => {
-                let (mut parsed, files) = staged.parse(ctx, placeholder(), staged.name.clone()).await?;
+                let (parsed, files) = staged.parse(ctx, placeholder(), staged.name.clone()).await?;
                 pin.warnings.extend(pin.lost_files(ctx, &files).await?);
-                parsed.authorize(ctx, access).await?;
-                parsed.set_base(&ctx.consensus.state(), access, request.base);
-                pin.set_content(ctx, parsed, staged.listed_by, staged.filters);
+                pin.set_content(
+                    ctx,
+                    access,
+                    parsed,
+                    request.base,
+                    staged.listed_by,
+                    staged.filters,
+                )
+                .await?;
                 // Its files are whatever they are, and no option was forgotten.
                 pin.warnings.retain(|warning| !warning.code.ends_with("_dropped"));
                 if !request.allow_incomplete {
@@ -159,10 +165,16 @@ impl ResolvedPin {
                         .await
                         .map_err(|error| access.explain(error))?;
                 pin.warnings.extend(pin.lost_files(ctx, &listing.manifest).await?);
-                let mut parsed = intake::parse_listing(ctx, listing, placeholder()).await?;
-                parsed.authorize(ctx, access).await?;
-                parsed.set_base(&ctx.consensus.state(), access, request.base);
-                pin.set_content(ctx, parsed, seeds.into_iter().next(), filters);
+                let parsed = intake::parse_listing(ctx, listing, placeholder()).await?;
+                pin.set_content(
+                    ctx,
+                    access,
+                    parsed,
+                    request.base,
+                    seeds.into_iter().next(),
+                    filters,
+                )
+                .await?;
             }
             (None, Some(manifest), _) => {
                 let check = move || {
@@ -174,10 +186,9 @@ impl ResolvedPin {
                 };
                 let (manifest, warnings) = at_most(parsers(body_bytes), "pin parser", check).await?;
                 pin.warnings.extend(pin.lost_files(ctx, &manifest).await?);
-                let mut parsed = intake::parse_manifest(ctx, manifest, warnings, placeholder()).await?;
-                parsed.authorize(ctx, access).await?;
-                parsed.set_base(&ctx.consensus.state(), access, request.base);
-                pin.set_content(ctx, parsed, None, filters);
+                let parsed = intake::parse_manifest(ctx, manifest, warnings, placeholder()).await?;
+                pin.set_content(ctx, access, parsed, request.base, None, filters)
+                    .await?;
                 if !request.allow_incomplete {
                     pin.warnings.extend(pin.known_faults(ctx).await);
                 }
@@ -193,6 +204,11 @@ impl ResolvedPin {
             pin.check_complete(ctx)?;
         }
         Ok(pin)
+    }
+
+    /// The pin's terms after this request.
+    pub fn terms(&self, state: &State) -> PinTerms {
+        state.changed_terms(&self.name, self.min_ready, self.hold, self.content.is_some())
     }
 
     /// Fails if the name belongs to a pin that the caller may not change.
@@ -279,51 +295,23 @@ impl ResolvedPin {
         Ok(matching)
     }
 
-    /// An upload that has not reached its first shard, or its index, has no gap to show. Only the pin's current version tells.
+    /// Compares the files with those of the pin's current version.
     async fn lost_files(&self, ctx: &MasterContext, new: &ManifestSpec) -> Result<Option<Warning>, ApiError> {
-        let state = ctx.consensus.state();
-        let Some(current) = state.pin(&self.name).map(|pin| &pin.current.content) else {
-            return Ok(None);
+        let current = {
+            let state = ctx.consensus.state();
+            let pin = state.pin(&self.name);
+            pin.and_then(|pin| state.blob(&pin.current.content.manifest).cloned())
         };
-        let paths = new.files.iter().flatten().filter_map(|file| file.path.as_deref());
-        let has_model =
-            has_main_weights(paths.clone()) || paths.clone().any(|path| path.starts_with("adapter_model."));
-        // Weights in a format that is not recognized would be of a similar size.
-        let is_below = |divisor| new.total_size_bytes.unwrap_or(0) < current.total_size_bytes / divisor;
-        let variants = Vec::from_iter(
-            variant_only_directories(paths.clone())
-                .into_iter()
-                .map(str::to_owned),
-        );
-        let (had_it, what): (fn(&[&str]) -> bool, _) = match (has_model, paths.clone().any(is_weights)) {
-            (true, _) if has_shards_and_index(paths) == (true, false) => (
-                |paths| has_shards_and_index(paths.iter().copied()).1,
-                "shards without an index",
-            ),
-            (false, true) if is_below(2) => (
-                |paths| has_main_weights(paths.iter().copied()),
-                "only weights that accompany a model, such as a projector",
-            ),
-            (false, false) if is_below(4) => {
-                (|paths| paths.iter().copied().any(is_weights), "no weight file")
-            }
-            _ if variants.is_empty() => return Ok(None),
-            _ => (|_| false, ""),
-        };
-        let Some(current) = state.blob(&current.manifest).cloned() else {
-            return Ok(None);
-        };
+        let Some(current) = current else { return Ok(None) };
+        let new = new.files.iter().flatten();
+        let new = Vec::from_iter(new.filter_map(|file| file.path.clone().zip(file.size_bytes)));
         let parsers = parsers(current.len());
         let check = move || {
-            let files = Manifest::decode(&current).map_or(Vec::new(), |current| current.files);
-            let paths = Vec::from_iter(files.iter().map(|file| &*file.path));
-            let earlier = variant_only_directories(paths.iter().copied());
-            let weights = paths.iter().filter(|path| is_weights(path));
-            let mut dirs = weights.map(|path| path.rsplit_once('/').map_or("", |(dir, _)| dir));
-            match dirs.find(|dir| variants.iter().any(|variant| variant == dir) && !earlier.contains(dir)) {
-                Some(dir) => Some(format!("only a variant of the weights in ./{}", cut(dir))),
-                None => had_it(&paths).then(|| what.to_owned()),
-            }
+            let old = Manifest::decode(&current).ok()?.files;
+            lost_in_update(
+                &Vec::from_iter(old.iter().map(|file| (&*file.path, file.size_bytes))),
+                &Vec::from_iter(new.iter().map(|(path, size)| (&**path, *size))),
+            )
         };
         Ok(at_most(parsers, "pin parser", check).await?.map(|what| Warning {
             code: "missing_shard".into(),
@@ -359,13 +347,18 @@ impl ResolvedPin {
         Some(&self.parsed.as_ref()?.name.as_ref()?.naming)
     }
 
-    fn set_content(
+    /// Takes the version, if the caller may use it.
+    async fn set_content(
         &mut self,
-        ctx: &MasterContext,
+        ctx: &Arc<MasterContext>,
+        access: &Access,
         mut parsed: Parsed,
+        base: Option<ModelRef>,
         listed_by: Option<NodeId>,
         filters: Vec<String>,
-    ) {
+    ) -> Result<(), ApiError> {
+        parsed.authorize(ctx, access).await?;
+        parsed.set_base(&ctx.consensus.state(), access, base);
         let filters = Vec::from_iter(
             filters
                 .iter()
@@ -391,6 +384,7 @@ impl ResolvedPin {
             listed_by,
         });
         self.parsed = Some(parsed);
+        Ok(())
     }
 }
 

@@ -40,19 +40,19 @@ impl Apply<'_> {
         let has_switched = old.current.content.model != *current;
         if old.latest().content.model != *latest {
             let was_staging = old.pending.is_some() || !state.is_sealed(&old.current.content.model);
-            rollout.has_overtaken = was_staging && !before.holds(old) && !old.has_had(latest);
+            rollout.has_overtaken = was_staging && !before.terms.holds(old) && !old.has_had(latest);
         } else if has_switched {
             rollout.has_overtaken = new.pending.is_some();
-        } else if before.holds(old) && !rollout.terms.hold {
+        } else if before.terms.holds(old) && !rollout.terms.hold {
             rollout.has_overtaken = true;
         }
         rollout.pending_since_ms = match (&old.pending, &new.pending) {
             (_, None) => None,
-            (Some(_), _) if !has_switched && !before.holds(old) => {
+            (Some(_), _) if !has_switched && !before.terms.holds(old) => {
                 before.pending_since_ms.or(Some(old.updated_ms))
             }
             (Some(_), _)
-                if before.holds(old) && rollout.terms.hold && old.latest().content.model == *latest =>
+                if before.terms.holds(old) && rollout.terms.hold && old.latest().content.model == *latest =>
             {
                 before.pending_since_ms
             }
@@ -267,7 +267,7 @@ impl State {
                 .is_some_and(|artifact| self.is_available(artifact))
         };
         rollout.has_overtaken
-            && !rollout.holds(pin)
+            && !rollout.terms.holds(pin)
             && (is_running() || is_staged())
             && !self.is_scaled_to_zero(&pin.settings)
     }

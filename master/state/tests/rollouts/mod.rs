@@ -171,7 +171,7 @@ fn a_queued_update_follows_a_switch_or_a_skip_but_not_a_rollback() {
 #[test]
 fn a_held_update_waits_its_turn_and_gives_way_until_it_is_promoted() {
     let mut state = with_queue();
-    let holds = |state: &State| state.rollout("p").holds(state.pin("p").unwrap());
+    let holds = |state: &State| state.rollout("p").terms.holds(state.pin("p").unwrap());
     request(&mut state, "r6", true);
     assert!(revisions(&state) == ["r1", "r3", "r6"] && !holds(&state));
     let skip = PlacementChange::SkipUpdate {
