@@ -165,6 +165,20 @@ def test_the_engine_allows_a_scale_down(setting: str) -> None:
     }
 
 
+def test_the_engine_rolls_out_on_a_full_gpu_pool() -> None:
+    spec = render(
+        "--set=engine.enabled=true,engine.container.image=x,engine.pin=a",
+        "--set=engine.strategy.rollingUpdate.maxSurge=0,engine.runtimeClassName=nvidia",
+    )["Deployment/m-engine"]["spec"]
+    assert spec["strategy"] == {"rollingUpdate": {"maxSurge": 0}}
+    assert spec["progressDeadlineSeconds"] == 3600
+    assert spec["template"]["spec"]["runtimeClassName"] == "nvidia"
+
+
+def test_a_cluster_domain_may_end_with_a_dot() -> None:
+    assert render("--set=clusterDomain=a.b.") == render("--set=clusterDomain=a.b")
+
+
 def test_client_placement() -> None:
     term = {"matchExpressions": [{"key": "gpu", "operator": "Exists"}]}
     required = {"nodeSelectorTerms": [term]}
@@ -177,6 +191,7 @@ def test_client_placement() -> None:
     )
     pod = objects["DaemonSet/m-client"]["spec"]["template"]["spec"]
     assert pod["affinity"] == affinity
+    assert {"operator": "Exists", "effect": "NoExecute"} in pod["tolerations"]
     assert pod["nodeSelector"] == {"pool": "a", "kubernetes.io/os": "linux"}
 
 
@@ -481,6 +496,13 @@ def test_adoption_backup_and_restore(sandbox: Sandbox) -> None:
     # A master is restored only once.
     run("kubectl", "delete", "pod/mooncake-master-1")
     chart.wait()
+
+    crd, owner = "crd/pins.mooncake.distribution", "meta.helm.sh/release-name"
+    run("kubectl", "annotate", "--overwrite", crd, f"{owner}=uninstalled")
+    adopt = ("--set=controller.adoptCrd=true", "--take-ownership", "--force-conflicts")
+    run("helm", "upgrade", "mooncake", CHART, "--reuse-values", *adopt)
+    adopted = json.loads(run("kubectl", "get", crd, "-o=json"))
+    assert adopted["metadata"]["annotations"][owner] == "mooncake"
 
 
 def back_up(chart: Installation) -> Path:

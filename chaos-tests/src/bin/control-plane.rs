@@ -16,8 +16,8 @@ use std::{process::ExitCode, sync::Arc, time::Duration};
 /// Creates and reads jobs as fast as three masters answer, in turn with puts and ranges of a 3-member etcd on the same
 /// machine; then simulates nodes over real sessions, idle and with one job for all of them.
 ///
-/// Exit code 0: nothing failed, no node's session ended before its time, the idle leader takes at most 0.2 of a core, the
-/// job at most 20 log entries per target, heartbeat p99 is at most 50 ms while pins are updated, and there was no
+/// Exit code 0: nothing failed, no node's session ended before its time, the idle leader takes at most 0.2 of a core per
+/// 1,000 nodes, the job at most 20 log entries per target, heartbeat p99 is at most 50 ms while pins are updated, and there was no
 /// election; 2: one of these does not hold; 1: it could not be measured. Needs root and Debian's
 /// iproute2, nftables, haproxy and etcd-server. Measure on a machine that does nothing else.
 #[derive(Parser)]

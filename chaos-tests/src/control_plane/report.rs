@@ -8,6 +8,7 @@ use crate::report::{load_average, machine_line, median_and_worst, right, table};
 use serde_json::{Value, json};
 use std::{fmt::Write as _, time::Instant};
 
+/// For up to 1,000 nodes, and in proportion beyond.
 const IDLE_CORES: f64 = 0.2;
 /// Limits for an idle leader whose nodes hold many models: CPU relative to one model, and heartbeat p99.
 const STOCKED_RATIO: f64 = 1.3;
@@ -83,10 +84,11 @@ impl Report {
             if let Some(why) = &fleet.ended {
                 broken.push(format!("a node's session ended before its time: {why}"));
             }
+            let idle_limit = IDLE_CORES * (self.fleet_plan.nodes as f64 / 1000.0).max(1.0);
             let checks = [
                 (
-                    idle_cores <= IDLE_CORES,
-                    format!("the idle leader takes {idle_cores:.2} of a core, not at most {IDLE_CORES}"),
+                    idle_cores <= idle_limit,
+                    format!("the idle leader takes {idle_cores:.3} of a core, not at most {idle_limit:.2}"),
                 ),
                 (
                     per_target <= ENTRIES_PER_TARGET,

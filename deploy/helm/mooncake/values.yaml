@@ -135,6 +135,8 @@ client:
   affinity: {}
   tolerations:
     - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+    # Pods that such a taint evicts need the volume driver to finish terminating.
+    - {operator: Exists, effect: NoExecute}
   priorityClassName: ""
   podLabels: {}
   podAnnotations: {}
@@ -160,12 +162,19 @@ engine:
   # Without the volume driver, an init container waits for the model. After this time it fails and is restarted.
   deadline: 1h
   replicas: 1
+  # A rollout counts as failed if no new pod gets ready within this time, which includes the model's download.
+  progressDeadlineSeconds: 3600
+  # Without a spare GPU for a new pod, use {rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}.
+  strategy: {}
   # A container spec, e.g.
   #   {image: vllm/vllm-openai, command: [vllm, serve, /model/current], resources: {limits: {nvidia.com/gpu: 1}}}
   container: {}
   extraVolumes: []
   # Select only nodes that run a client and receive the model.
   nodeSelector: {}
+  affinity: {}
+  # For example nvidia, where that is not the default runtime.
+  runtimeClassName: ""
   tolerations:
     - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
   priorityClassName: ""

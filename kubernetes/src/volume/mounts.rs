@@ -107,6 +107,15 @@ impl Mounts {
         Ok(())
     }
 
+    /// Completes an interrupted [`Self::follow_replacement`]. After a failure the lease stays, for the next try.
+    fn finish_replacement(&self, target: &Target, version: &Path) -> io::Result<()> {
+        let marker = target.dir.join(REMOUNTING);
+        if marker.exists() && !target.is_mounted()? {
+            target.attach(&self.lease(target, version)?)?;
+        }
+        ignore(ErrorKind::NotFound, fs::remove_file(marker))
+    }
+
     pub fn unmount(&self, target: &Target) -> io::Result<()> {
         let path = target.dir.join(MOUNT_DIR);
         ignore(ErrorKind::NotFound, fs::remove_file(target.dir.join(REMOUNTING)))?;
@@ -128,13 +137,9 @@ impl Mounts {
             let Some(target) = parts.and_then(|(pod, volume)| self.volume(pod, volume)) else {
                 continue;
             };
-            if target.dir.join(REMOUNTING).exists() {
-                let finished = self
-                    .mount(&target, &version)
-                    .and_then(|()| fs::remove_file(target.dir.join(REMOUNTING)));
-                if let Err(error) = finished {
-                    tracing::warn!(lease = id, %error, "cannot mount the repaired model");
-                }
+            if let Err(error) = self.finish_replacement(&target, &version) {
+                tracing::warn!(lease = id, %error, "cannot mount the repaired model yet");
+                continue;
             }
             if !target.is_mounted()? {
                 leases.release(&id)?;
@@ -252,6 +257,16 @@ mod tests {
             leases.acquire(id, Path::new("m/v")).unwrap();
         }
         assert_eq!(mounts.maintain().unwrap(), 0);
+        assert!(leases.list().unwrap().into_keys().eq(["backup"]));
+
+        // A remount that was interrupted, and fails again.
+        leases.acquire("pod.a.x", Path::new("m/v")).unwrap();
+        let volume = mounts.volume("a", "x").unwrap();
+        fs::write(volume.dir.join(REMOUNTING), "").unwrap();
+        fs::remove_dir(mounts.root.join("m/v")).unwrap();
+        assert_eq!(mounts.maintain().unwrap(), 0);
+        assert!(leases.list().unwrap().into_keys().eq(["backup", "pod.a.x"]));
+        mounts.unmount(&volume).unwrap();
         assert!(leases.list().unwrap().into_keys().eq(["backup"]));
     }
 }

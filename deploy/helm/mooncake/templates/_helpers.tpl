@@ -24,14 +24,14 @@ labels:
 {{/* (list $ ORDINAL) */}}
 {{- define "mooncake.masterHost" -}}
 {{- $root := first . -}}
-{{ $root.Release.Name }}-master-{{ last . }}.{{ $root.Release.Name }}-master.{{ $root.Release.Namespace }}.svc.{{ $root.Values.clusterDomain }}
+{{ $root.Release.Name }}-master-{{ last . }}.{{ $root.Release.Name }}-master.{{ $root.Release.Namespace }}.svc.{{ trimSuffix "." $root.Values.clusterDomain }}
 {{- end }}
 
 {{- define "mooncake.serviceHosts" -}}
 {{- $root := first . -}}
 {{- $name := printf "%s-%s" $root.Release.Name (last .) -}}
 {{- $host := printf "%s.%s" $name $root.Release.Namespace -}}
-{{ $name }},{{ $host }},{{ $host }}.svc,{{ $host }}.svc.{{ $root.Values.clusterDomain }}
+{{ $name }},{{ $host }},{{ $host }}.svc,{{ $host }}.svc.{{ trimSuffix "." $root.Values.clusterDomain }}
 {{- end }}
 
 {{- define "mooncake.image" -}}
@@ -59,7 +59,7 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 
 {{- define "mooncake.pod" -}}
 {{- $values := (first .).Values -}}
-{{- $pod := pick (get $values (last .)) "nodeSelector" "tolerations" "affinity" "priorityClassName" "serviceAccountName" -}}
+{{- $pod := pick (get $values (last .)) "nodeSelector" "tolerations" "affinity" "runtimeClassName" "priorityClassName" "serviceAccountName" -}}
 {{- $_ := set $pod "nodeSelector" (merge (dict "kubernetes.io/os" "linux") ($pod.nodeSelector | default dict)) -}}
 {{- $_ := set $pod "imagePullSecrets" $values.image.pullSecrets -}}
 {{- if and (not $pod.priorityClassName) (not (has (last .) (list "engine" "backup"))) -}}

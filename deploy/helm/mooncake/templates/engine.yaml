@@ -20,6 +20,10 @@ kind: Deployment
 metadata: {{- include "mooncake.metadata" $self | nindent 2 }}
 spec:
   replicas: {{ $engine.replicas }}
+  progressDeadlineSeconds: {{ $engine.progressDeadlineSeconds | default 3600 | int }}
+  {{- with $engine.strategy }}
+  strategy: {{ toJson . }}
+  {{- end }}
   selector:
     matchLabels: {{- include "mooncake.selector" $self | nindent 6 }}
   template:

@@ -167,7 +167,10 @@ spec:
           secret: {secretName: {{ include "mooncake.secret" (list . "masterTls") | quote }}, defaultMode: 0440}
         {{- end }}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    # The API server adds these two fields, which Argo CD would report as drift.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with $master.storageClassName }}
