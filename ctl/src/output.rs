@@ -15,7 +15,7 @@ use crate::{cli::Format, error::Failure};
 use comfy_table::{Cell, Color};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mooncake_proto::api::{
-    ClusterHealth, ClusterReport, ClusterStatus, JobDetails, JobEntry, JobList, JobOrigin, JobPage,
+    ClusterHealth, ClusterReport, ClusterStatus, JobDetails, JobEntry, JobKind, JobList, JobOrigin, JobPage,
     JobSnapshot, JobStatus, MembershipAnswer, ModelList, NodeList, NodeStatus, PlacementState, Transfer,
     Warning,
 };
@@ -278,6 +278,10 @@ pub(crate) fn job_details(details: &JobDetails, with_error: bool) -> String {
         ("by", &origin.created_by),
     ] {
         text.extend(value.iter().map(|value| line(label, value)));
+    }
+    // A verification has tasks only for its repairs.
+    if origin.kind == Some(JobKind::Verify) && !job.tasks.is_empty() {
+        text += &line("repair", names(job.tasks.iter().map(|task| &task.node_id)));
     }
     if job.priority != 0 {
         text.push_str(&format!("priority {}\n", job.priority));

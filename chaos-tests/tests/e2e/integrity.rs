@@ -162,7 +162,8 @@ async fn one_verification_repairs_many_rotten_shards() -> Result<()> {
         flip(&fleet.copy(0, &version).join(name), MIB / 2)?;
     }
     fleet.join(0, "").await?;
-    fleet.ok("models verify m@1 --watch").await?;
+    let report = fleet.ok("models verify m@1 --watch").await?;
+    assert!(report.contains("\nrepair  n0:1\n"), "{report}");
     assert!(fleet.has(0, &version));
     assert_eq!(metric(&fleet, 0, "damaged_files_total").await?, 7);
     Ok(())

@@ -7,10 +7,11 @@ use mooncake_ctl::wanted;
 use mooncake_files::Weights;
 use mooncake_program::units;
 use mooncake_proto::{
-    api::{JobPolicy, MODEL_SCHEME, PIN_SCHEME, PinDetails, PinSpec},
+    api::{JobPolicy, MODEL_SCHEME, MinReady, PIN_SCHEME, PinDetails, PinSpec},
     catalog::is_commit,
     ids::ModelRef,
 };
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::fmt;
 
@@ -124,6 +125,9 @@ impl Policy<'_> {
 
     /// The request that brings the masters' pin of this name in step, if it is not.
     pub fn plan(self, pin: &Pin, actual: Option<&PinDetails>) -> Result<Option<Request>, Refusal> {
+        if let Some(Err(why)) = pin.spec.get("minReady").map(MinReady::deserialize) {
+            return Err(Refusal::new(INVALID, format!("minReady: {why}")));
+        }
         let spec: Spec =
             serde_json::from_value(pin.spec.clone()).map_err(|why| Refusal::new(INVALID, why))?;
         if !spec.source.starts_with('/') && !spec.source.contains("://") {

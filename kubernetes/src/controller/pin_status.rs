@@ -10,6 +10,8 @@ use mooncake_ctl::wanted;
 use mooncake_proto::api::{Labels, PinDetails, PinStatus, PinVersionView};
 use serde_json::json;
 
+const FAILING: &str = "Failing";
+
 /// The status of a Pin whose spec is either in effect or refused. `has_node` says whether any Node matches a selector.
 pub fn status(
     pin: &Pin,
@@ -21,7 +23,7 @@ pub fn status(
     let actual = actual.filter(|actual| actual.owner == Some(owner(pin)));
     let (reason, text) = match (refusal, actual) {
         (Some(refusal), _) => (refusal.reason, refusal.message.clone()),
-        (None, Some(actual)) => progress(actual),
+        (None, Some(actual)) => progress(actual, earlier_failure(pin, actual)),
         (None, None) => (UNAVAILABLE, "the masters do not have the pin yet".into()),
     };
     // A pool at zero gets a node only once its pods exist, so nothing may wait for more than this.
@@ -68,7 +70,16 @@ pub fn mountable(policy: Policy<'_>, pin: &Pin, actual: Option<&PinDetails>) -> 
     all
 }
 
-fn progress(actual: &PinDetails) -> (&'static str, String) {
+/// The status's message about a failure that is being retried. The masters do not report it while the retry runs.
+fn earlier_failure<'a>(pin: &'a Pin, actual: &PinDetails) -> Option<&'a str> {
+    let status = pin.status.as_ref()?;
+    let ready = status.condition(READY)?;
+    let is_unchanged = ready.observed_generation == pin.metadata.generation
+        && (status.nodes, status.staged_nodes) == (actual.pin.nodes, wanted(&actual.pin).staged_nodes);
+    (is_unchanged && ready.reason == FAILING).then_some(&ready.message)
+}
+
+fn progress(actual: &PinDetails, earlier_failure: Option<&str>) -> (&'static str, String) {
     let (pin, version) = (&actual.pin, wanted(&actual.pin));
     let settings = &pin.settings;
     let mut staged = format!(
@@ -85,6 +96,9 @@ fn progress(actual: &PinDetails) -> (&'static str, String) {
     if actual.rollout.held {
         staged += ". It is held: set hold to false to switch to it";
     }
+    let wanted_nodes = pin.nodes.max(settings.count.unwrap_or(1).into());
+    let has_enough =
+        pin.pending.is_none() && version.staged_nodes >= actual.rollout.min_ready.of(wanted_nodes);
     match (pin.status, version.failures.first()) {
         (PinStatus::Ready, _) => (STAGED, staged),
         (PinStatus::WaitingForNodes, _) => (
@@ -100,11 +114,12 @@ fn progress(actual: &PinDetails) -> (&'static str, String) {
                 settings.count.unwrap_or(1)
             ),
         ),
+        _ if has_enough => (STAGED, staged),
         (_, Some(failure)) => (
-            "Failing",
+            FAILING,
             format!("{staged}. Retrying on {}: {}", failure.node_id, failure.error),
         ),
-        (_, None) => (STAGING, staged),
+        (_, None) => earlier_failure.map_or((STAGING, staged), |message| (FAILING, message.into())),
     }
 }
 

@@ -214,7 +214,13 @@ async fn apply(
         // The pin changed after this round read it.
         conflict if conflict.is(ProblemCode::PinConflict) => Refusal::new("Conflict", conflict),
         Failure::Unreachable(_) => Refusal::new(UNAVAILABLE, failure),
-        _ => Refusal::new("Refused", failure),
+        _ => {
+            let cause = failure.to_string();
+            Refusal::new(
+                "Refused",
+                cause.replace("allow_incomplete (--allow-incomplete)", "allowIncomplete"),
+            )
+        }
     })?;
     tracing::info!(pin = applied.pin.name, outcome = ?applied.outcome, "applied");
     // The status says that nodes are missing, for as long as they are.

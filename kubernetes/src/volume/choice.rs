@@ -157,7 +157,7 @@ impl PinVolume {
         match found {
             Some(version) => intact(version),
             None if [STAGED, WAITING_FOR_NODES].contains(&&*ready.reason) => waiting(&format!(
-                "this node does not have it yet. Check that the Pin selects the node, and that it is not draining. {state}"
+                "this node does not have it. Check that the Pin selects the node, and that it is not draining. {state}"
             )),
             None => waiting(&state),
         }

@@ -157,8 +157,9 @@ impl<'a> Round<'a> {
             .at(now_ms)
         };
         let Some(pending) = &pin.pending else {
-            // A version was kept beyond `keep` as a fallback. A switch drops it.
-            let keeps_extra = pin.previous.len() >= pin.settings.keep.max(1) as usize;
+            // A version was kept beyond `--keep 1` as a fallback. A switch drops it.
+            let is_unused = |old: &PinVersion| !rollout.in_use.contains_key(&old.content.model);
+            let keeps_extra = pin.settings.keep <= 1 && pin.previous.iter().any(is_unused);
             return (keeps_extra && is_available(state, &pin.current.content.model))
                 .then(|| switch_to(&pin.current));
         };

@@ -306,3 +306,22 @@ fn a_pin_that_waits_for_nodes_is_ready_only_if_its_pool_is_at_zero() {
         );
     }
 }
+
+#[test]
+fn a_failure_shows_during_its_retries_and_min_ready_can_do_without_the_node() {
+    let (mut pin, mut actual) = settled();
+    let mut reason = |actual: &PinDetails| {
+        let status = status(&pin, Some(actual), None, &at(2));
+        let status = pin.status.insert(status);
+        status.condition(pin::READY).unwrap().reason.clone()
+    };
+    (actual.pin.status, actual.pin.current.staged_nodes) = (PinStatus::Staging, 1);
+    assert_eq!(reason(&actual), "Staging");
+    let mut failing = actual.clone();
+    let failure =
+        json!([{"node_id": "a:1", "job_id": "j", "error": "full", "failed_jobs": 1, "retry_at": ""}]);
+    failing.pin.current.failures = serde_json::from_value(failure).unwrap();
+    assert_eq!([reason(&failing), reason(&actual)], ["Failing"; 2]);
+    failing.rollout.min_ready = MinReady::Percent(50);
+    assert_eq!(reason(&failing), "Staged");
+}

@@ -9,6 +9,9 @@ use imbl::OrdMap;
 use mooncake_proto::{api::PlacementState, ids::ModelRef};
 use std::collections::BTreeSet;
 
+/// Bounds the versions that a pin keeps because engines use them.
+const MAX_PREVIOUS: usize = 9;
+
 impl Apply<'_> {
     pub(super) fn policy_change(&mut self, change: &PolicyChange) -> Result<(), Reply> {
         match change {
@@ -53,7 +56,7 @@ impl Apply<'_> {
             } => {
                 let mut pin = self.state.pin_at(name, *generation)?.clone();
                 pin.switch(model)?;
-                self.state.trim(&mut pin);
+                self.state.trim(name, &mut pin);
                 self.replace_pin(name, Some(pin), true, None);
             }
             PolicyChange::DeletePin { name } => {
@@ -381,18 +384,34 @@ impl State {
                 }
             }
         }
-        self.trim(&mut pin);
+        // An update that was held waited only for this. One that has failed to download still has to prove itself.
+        let promoted = pin.pending.as_ref().filter(|pending| {
+            let model = &pending.content.model;
+            self.rollout(name).terms.holds(&pin)
+                && !hold
+                && self.is_scaled_to_zero(settings)
+                && (pending.jobs.is_empty() || self.is_sealed(model))
+        });
+        if let Some(model) = promoted.map(|pending| pending.content.model.clone()) {
+            pin.switch(&model)?;
+        }
+        self.trim(name, &mut pin);
         Ok(pin)
     }
 
-    /// Keeps no more previous versions than the settings allow, and not the current one among them.
-    fn trim(&self, pin: &mut Pin) {
+    /// Keeps the previous versions that the settings allow or that engines use, and not the current one among them.
+    fn trim(&self, name: &str, pin: &mut Pin) {
         let current = &pin.current.content.model;
         pin.previous.retain(|old| old.content.model != *current);
         // A version that became current without a download may never arrive, so nodes need one to fall back to.
         let is_unproven = self.has_placement() && !self.is_sealed(current);
         let kept = pin.settings.keep.saturating_sub(1).max(is_unproven.into());
-        pin.previous.truncate(kept as usize);
+        let (mut position, in_use) = (0, &self.rollout(name).in_use);
+        pin.previous.retain(|old| {
+            position += 1;
+            position <= kept || in_use.contains_key(&old.content.model)
+        });
+        pin.previous.truncate(MAX_PREVIOUS.max(kept as usize));
     }
 
     fn pin_version(&self, name: &str, content: &PinContent) -> Result<PinVersion, Reply> {

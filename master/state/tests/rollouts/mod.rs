@@ -189,6 +189,32 @@ fn a_held_update_waits_its_turn_and_gives_way_until_it_is_promoted() {
 }
 
 #[test]
+fn a_pool_at_zero_is_promoted_only_to_an_update_that_has_not_been_tried_in_vain() {
+    for (was_tried, expected) in [(false, "r6"), (true, "r1")] {
+        let mut state = with_queue();
+        request(&mut state, "r6", true);
+        let skip = PlacementChange::SkipUpdate {
+            name: "p".into(),
+            generation: generation(&state),
+        };
+        apply(&mut state, skip.at(0));
+        if was_tried {
+            request(&mut state, "r7", true);
+        }
+        let relabel = MetadataChange::LabelNode {
+            node: node(),
+            assigned: [("pool".into(), Some("other".into()))].into(),
+            managed: None,
+        };
+        apply(&mut state, relabel.at(0));
+        let content = state.pin("p").unwrap().latest().content.clone();
+        let promotion = update(generation(&state), content, false);
+        assert_eq!(apply(&mut state, promotion.at(0)), Reply::Done);
+        assert_eq!(revisions(&state)[0], expected);
+    }
+}
+
+#[test]
 fn a_job_follows_its_pins_priority_and_ends_with_its_last_target() {
     let (mut state, job) = (with_queue(), JobId("r3".into()));
     let generation = generation(&state);

@@ -271,6 +271,34 @@ fn nodes_that_use_a_version_get_it_beyond_the_count() {
 }
 
 #[test]
+fn a_version_in_use_outlasts_keep_until_the_next_update_after_its_use() {
+    on_fleet::<2>(5, |sim, nodes| {
+        let set_use = |sim: &mut Sim, revision| {
+            let (name, in_use) = (
+                "chat".into(),
+                [(model("chat", revision), [nodes[0].clone()].into())].into(),
+            );
+            assert!(sim.commit(PlacementChange::UsePin { name, in_use }.at(sim.now_ms)));
+        };
+        let kept = |sim: &Sim| {
+            let versions = sim.state.pin("chat").unwrap().versions();
+            String::from_iter(versions.map(|version| &*version.content.model.revision))
+        };
+        update(sim, 1);
+        update(sim, 2);
+        set_use(sim, 1);
+        update(sim, 3);
+        assert_eq!(kept(sim), "r3r2r1");
+        // As between the deletion of a pod and the start of its replacement.
+        set_use(sim, 3);
+        sim.run(5 * MINUTE_MS);
+        assert_eq!(kept(sim), "r3r2r1");
+        update(sim, 4);
+        assert_eq!(kept(sim), "r4r3");
+    });
+}
+
+#[test]
 fn a_source_with_the_wrong_content_is_read_ever_more_rarely_even_as_nodes_join() {
     on_fleet::<2>(3, |sim, _| {
         sim.broken.insert(model("chat", 1), "checksum_mismatch");
