@@ -312,7 +312,7 @@ async fn unchanged_files_are_cloned_and_rot_in_a_shared_extent_is_repaired_in_ev
         fleet.stop(0).await?;
         fleet.join(0, "").await?;
     }
-    assert!(before - free_bytes()? < 4 * MIB);
+    assert!(before < free_bytes()? + 4 * MIB);
 
     fleet.stop(0).await?;
     rot_sector(
@@ -357,7 +357,7 @@ async fn unchanged_blocks_of_a_changed_file_are_cloned_unless_they_have_rotted()
     };
     let before = free_bytes()?;
     let second = edit(&fleet, 2).await?;
-    assert!(fleet.has(0, &second) && before - free_bytes()? < 4 * MIB);
+    assert!(fleet.has(0, &second) && before < free_bytes()? + 4 * MIB);
 
     fleet.stop(0).await?;
     rot_sector(
