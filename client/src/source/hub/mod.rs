@@ -198,13 +198,12 @@ impl HubPath {
 
     /// [`Self::download`], shared by all reads of one listing.
     async fn shared_download(&self, lister: &Lister<'_>) -> Result<Arc<Target>, SourceError> {
+        let url = self.url();
+        if let Some(known) = lister.hub_files.lock().get(&url) {
+            return Ok(known.clone());
+        }
         let target = Arc::new(self.download().await?);
-        Ok(lister
-            .hub_files
-            .lock()
-            .entry(self.url())
-            .or_insert(target)
-            .clone())
+        Ok(lister.hub_files.lock().entry(url).or_insert(target).clone())
     }
 
     fn file(&self, commit: &str, path: &str) -> Self {

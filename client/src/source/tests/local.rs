@@ -391,47 +391,36 @@ async fn the_seal_of_before_must_be_reproduced() {
     assert_eq!(same, Ok(seal));
 }
 
-#[tokio::test]
-async fn a_file_that_is_overwritten_meanwhile_is_not_blamed_on_its_checksum() {
+/// Changes a file of 64 blocks while it is read. That must fail as a changed source, and leave nothing.
+async fn is_noticed_meanwhile(checksum: fn(&[u8]) -> Checksum, change: fn(fs::File)) {
     let (_dir, root) = folder();
     let data = noise(64 * BLOCK, 1);
     let path = source(&root, "f", &data);
-    let node = Node::new(vec![manifest_file(
-        "f",
-        data.len(),
-        Checksum::Sha256(Digest::sha256(&data)),
-    )]);
-    let mut progress = node.artifact.progress();
-    let (sources, allow) = ([path.as_str()], [root.as_str()]);
-    let (run, ()) = tokio::join!(node.acquire(&sources, &allow), async {
-        progress.changed().await.unwrap();
-        let file = fs::File::options().write(true).open(&path).unwrap();
-        std::os::unix::fs::FileExt::write_all_at(&file, b"other", 63 * BLOCK as u64).unwrap();
-        file.set_modified(std::time::UNIX_EPOCH).unwrap();
-    });
-    failed(run, "source_changed", true, &[&path, "changed while it was read"]);
-}
-
-#[tokio::test]
-async fn a_file_that_is_written_meanwhile_is_noticed() {
-    let (_dir, root) = folder();
-    let data = noise(64 * BLOCK, 1);
-    let path = source(&root, "f", &data);
-    let node = Node::new(vec![manifest_file(
-        "f",
-        data.len(),
-        Checksum::Opaque(String::new()),
-    )]);
+    let node = Node::new(vec![manifest_file("f", data.len(), checksum(&data))]);
     let mut progress = node.artifact.progress();
     let (sources, allow) = ([path.as_str()], [root.as_str()]);
     let (run, ()) = tokio::join!(node.acquire(&sources, &allow), async {
         // Some block is there, so that the file is open.
         progress.changed().await.unwrap();
-        let file = fs::File::options().write(true).open(&path).unwrap();
-        file.set_len(data.len() as u64 / 2).unwrap();
+        change(fs::File::options().write(true).open(&path).unwrap());
     });
     failed(run, "source_changed", true, &[&path, "changed while it was read"]);
     assert_eq!(node.held(), [0; 0]);
+}
+
+#[tokio::test]
+async fn a_file_that_is_overwritten_meanwhile_is_not_blamed_on_its_checksum() {
+    let overwrite = |file: fs::File| {
+        std::os::unix::fs::FileExt::write_all_at(&file, b"other", 63 * BLOCK as u64).unwrap();
+        file.set_modified(std::time::UNIX_EPOCH).unwrap();
+    };
+    is_noticed_meanwhile(|data| Checksum::Sha256(Digest::sha256(data)), overwrite).await;
+}
+
+#[tokio::test]
+async fn a_file_that_is_written_meanwhile_is_noticed() {
+    let halve = |file: fs::File| file.set_len(32 * BLOCK as u64).unwrap();
+    is_noticed_meanwhile(|_| Checksum::Opaque(String::new()), halve).await;
 }
 
 #[tokio::test]
