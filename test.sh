@@ -112,7 +112,7 @@ step readme built scripts/test-readme.sh "$bin"
 # In virtual machines; where this host cannot run any it says so, loudly.
 RDMA_TEST_BIN_DIR=$bin step rdma built rdma/vm/test.sh
 # The year keeps one core busy for a long time, so it runs beside the other long steps and is collected after them.
-year=(cargo test --quiet --workspace "$optimized" --lib a_fleet_runs_for_a_year)
+year=(cargo test --quiet --workspace "$optimized" --config=profile.dev.package.mooncake-{master,state}.opt-level=2 --lib a_fleet_runs_for_a_year)
 if is_selected year; then
     "${year[@]}" --no-run || true # the run reports a failed build
     set -m                        # in its own process group, so that the trap reaches the test

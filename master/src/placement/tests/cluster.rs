@@ -77,6 +77,7 @@ pub struct Sim {
     pub downloads: usize,
     pub evictions: usize,
     pub rereads: usize,
+    pub steps: usize,
     leader: Leader,
     /// The source of log indexes, sessions and ids.
     counter: u64,
@@ -166,6 +167,7 @@ impl Sim {
             downloads: 0,
             evictions: 0,
             rereads: 0,
+            steps: 0,
             leader: Leader::default(),
             counter: 0,
         };
@@ -503,6 +505,7 @@ impl Sim {
 
     /// Returns whether anything happened.
     fn step(&mut self) -> bool {
+        self.steps += 1;
         let now_ms = self.now_ms;
         let intents = self.leader.jobs.plan(&self.state, &self.observed, now_ms);
         let reports = self.reports();

@@ -71,6 +71,9 @@ impl Year {
             if let Some(violation) = &sim.violation {
                 return Err(format!("{size:?}, seed {seed}, day {day}: {violation}"));
             }
+            if size.nodes == FULL.nodes && day % 14 == 13 {
+                println!("day {day}: {} steps so far", sim.steps);
+            }
         }
         let Sim {
             downloads,
