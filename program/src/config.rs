@@ -228,7 +228,16 @@ fn read_toml(text: &str) -> Result<Value, String> {
             yaml::MAX_DEPTH
         ));
     }
-    toml::from_str(text).map_err(invalid)
+    let mut settings: Value = toml::from_str(text).map_err(invalid)?;
+    // A table holds labels, where `2.10` is not `2.1`.
+    for (name, setting) in table.get_ref() {
+        for (key, value) in setting.get_ref().as_table().into_iter().flatten() {
+            if value.get_ref().is_float() {
+                settings[&**name.get_ref()][&**key.get_ref()] = text[value.span()].into();
+            }
+        }
+    }
+    Ok(settings)
 }
 
 /// A table is a list of `KEY=VALUE`. A list repeats the flag, or is joined if the flag's value name ends in `,...`.
@@ -293,6 +302,18 @@ mod tests {
         };
         let line = ["x"].into_iter().chain(args.split_whitespace()).map(Into::into);
         load_from(line, "X_", env).map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn a_label_keeps_its_digits() {
+        assert_eq!(
+            read("label: {torch: 2.10}", &[], "").unwrap().flags.label,
+            ["torch=2.10"]
+        );
+        assert_eq!(
+            read_toml("label = {torch = 2.10}").unwrap()["label"]["torch"],
+            "2.10"
+        );
     }
 
     #[test]

@@ -53,10 +53,16 @@ impl Node {
         self.is_plain && matches!(&self.kind, Kind::Scalar(text) if is_null(text))
     }
 
-    /// With unquoted numbers and booleans resolved. The last of repeated keys wins.
+    /// With unquoted numbers and booleans resolved, except in nested mappings: those hold labels, where `2.10` is not
+    /// `2.1`. The last of repeated keys wins.
     pub(crate) fn to_json(&self) -> Value {
+        self.to_json_within(0)
+    }
+
+    fn to_json_within(&self, mappings: usize) -> Value {
         match &self.kind {
             _ if self.is_null() => Value::Null,
+            Kind::Scalar(text) if mappings > 1 => Value::from(&**text),
             Kind::Scalar(text) => {
                 let is_word = text
                     .bytes()
@@ -67,10 +73,10 @@ impl Node {
                     .filter(|value: &Value| value.is_number() || value.is_boolean());
                 typed.unwrap_or_else(|| Value::from(&**text))
             }
-            Kind::List(items) => items.iter().map(Self::to_json).collect(),
+            Kind::List(items) => items.iter().map(|item| item.to_json_within(mappings)).collect(),
             Kind::Map(entries) => entries
                 .iter()
-                .map(|(key, node)| (&**key, node.to_json()))
+                .map(|(key, node)| (&**key, node.to_json_within(mappings + 1)))
                 .collect(),
         }
     }
