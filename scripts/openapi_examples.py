@@ -93,6 +93,19 @@ def pins_and_tokens() -> None:
     call("get", API + "/pins/{name}/history", until=lambda history: history["events"])
     limits = {"models": ["team/*"], "sources": [SOURCE], "expires_in_s": 3600}
     call("post", f"{API}/tokens", body={"name": "team", "role": "operate"} | limits)
+    call("post", f"{API}/tokens", body={"name": "member", "role": "operate", "team": "demo"})
+    call("post", API + "/teams/{name}/quota", body={"quota_bytes": 1 << 30})
+    call("post", API + "/pins/{name}/transfer", body={"team": "demo"})
+
+
+def push() -> None:
+    file = {"path": "w.bin", "size_bytes": 1, "checksum": "sha256:" + "0" * 64, "download_url": "push://", "artifact_key": "w"}
+    file["chunk_layout"] = {"chunk_size_bytes": 1, "chunk_count": 1, "object_prefix": "w"}
+    model = MODEL | {"model_id": "pushed"}
+    manifest = model | {"file_manifest_version": "v1", "total_size_bytes": 1, "files": [file]}
+    ids = {"job_id": "pushed"}
+    call("post", f"{API}/pushes", body=ids | {"manifest": manifest, "target_nodes": [NODE]})
+    call("get", API + "/pushes/{job_id}", path_parameters=ids, until=lambda status: status["upload_url"])
 
 
 def membership() -> None:
@@ -112,6 +125,7 @@ schema.validate()
 jobs_and_models()
 failing_node()
 pins_and_tokens()
+push()
 membership()
 for verb, route in sorted(untested):
     if verb == "get":

@@ -46,7 +46,7 @@ node=127.0.0.1:25001
 url=http://127.0.0.1:9003
 mooncake_master --bootstrap --node-grace-s 5 --admin-token-file admin.token --audit-log audit.jsonl 2>master.log &
 mooncake_client --node-id $node --data-address $node --masters 127.0.0.1:50051 --root store \
-    --allow-source "$PWD/model" 2>client.log &
+    --allow-source "$PWD/model" --allow-source push:// 2>client.log &
 
 python3 "$repo/scripts/openapi_examples.py" $url $node "$PWD/model"
 

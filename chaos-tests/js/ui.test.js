@@ -367,7 +367,7 @@ test("two teams: links, pins, reasons for waiting, nodes and scoped tokens", asy
       await close();
       await switchTo(await token("bob", "--role=operate", "--models=team-b/*,team-a/chat"));
       await link(region("Pins"), "chat").click();
-      await see(dialog, "Another team created this pin");
+      await see(dialog, "This pin is not your team's");
       assert.deepEqual(await dialog.getByRole("button").allTextContents(), ["Close"]);
       await close();
       await switchTo(await token("reader", "--role=read", "--models=team-a/*"));
@@ -401,6 +401,21 @@ test("a pin with an owner has no actions, and a blocked drain names the model", 
   await see(dialog, "do not stop the node yet");
   await see(dialog, /Blocked by only@/);
   await inspect(page, "drain-blocked");
+  assert.deepEqual(faults, []);
+});
+
+test("a pin's details show what its engines have loaded", async (t) => {
+  const cluster = await new Cluster().start(t, { masters: 1 });
+  await cluster.addNode();
+  await cluster.ctl("pin", "create", "chat", cluster.source("only", 1), "--all", "--watch");
+  const node = `--node=http://${cluster.nodes[0].http}`;
+  cluster.spawn(binary("mooncakectl"), ["follow", "chat", node, "--exec=true"]);
+  cluster.spawn(binary("mooncakectl"), ["follow", "chat", node, "--exec=false", `--name=${MARKUP}`]);
+  const { page, faults, dialog } = await open(t, cluster, await cluster.leader(), "#pin=chat");
+  const engines = dialog.getByRole("region", { name: "Engines" });
+  await see(engines, /only@.*loaded/s);
+  await see(engines, /<img.*the command failed/s);
+  await inspect(page, "engines");
   assert.deepEqual(faults, []);
 });
 

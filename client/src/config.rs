@@ -104,8 +104,8 @@ pub struct Args {
     #[command(flatten)]
     pub tls: mooncake_program::tls::TlsFlags,
 
-    /// Directory or URL prefix that models may be read from, e.g. /models, hf:// or s3://bucket/; repeatable
-    /// [default: none]
+    /// Directory or URL prefix that models may be read from, e.g. /models, hf:// or s3://bucket/; repeatable. push://
+    /// accepts `mooncakectl push` on the HTTP port [default: none]
     #[arg(long, value_name = "PREFIX")]
     pub allow_source: Vec<String>,
 
@@ -234,6 +234,10 @@ pub struct Flags {
     #[arg(long, value_name = "HOST[:PORT]", display_order = 13, help_heading = None::<&str>)]
     plain_http_registry: Vec<String>,
 
+    /// Where `mooncakectl push` reaches the HTTP port, if that is behind NAT or a proxy [default: its own address]
+    #[arg(long, value_name = "URL", value_parser = serving::push_url, display_order = 13, help_heading = None::<&str>)]
+    push_url: Option<String>,
+
     /// Append a JSON line to this file for each download from the hub endpoint or the HTTP port [default: off]
     #[arg(long, value_name = "FILE", value_parser = mooncake_program::input::path(), help_heading = None::<&str>)]
     pub access_log: Option<PathBuf>,
@@ -245,7 +249,8 @@ impl Flags {
         let mut settings = self.args.check()?;
         settings.allow = settings
             .allow
-            .with_rules(&self.plain_http_registry, &self.trusted_key)?;
+            .with_rules(&self.plain_http_registry, &self.trusted_key)?
+            .with_push_url(self.push_url)?;
         Ok(settings)
     }
 

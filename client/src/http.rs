@@ -1,12 +1,15 @@
-//! The node's own HTTP port: health, metrics, holdings, and objects by their id.
+//! The node's own HTTP port: health, metrics, holdings, objects by their id, uploads, and the reports of engines.
 //!
 //! An object is served only when every byte of it was verified here; each block is looked up again when it is
 //! read, so that one which was condemned meanwhile ends the answer early (shorter than `Content-Length`)
 //! instead of being sent. Connections are bounded, and one that stops reading or sending is closed, and with it
 //! goes what it held here ([`mooncake_proto::http`]).
 
+mod uploads;
+
 use crate::{
     access_log::{AccessLog, Download},
+    engines::{Engines, Heard},
     metrics::{self, state_name},
     policy::{Caller, Policy},
     session::Status,
@@ -19,14 +22,15 @@ use axum::{
     http::{HeaderValue, StatusCode, header},
     middleware::{self, Next},
     response::{IntoResponse, Response},
-    routing::{MethodRouter, get},
+    routing::{MethodRouter, get, post},
 };
 use bytes::Bytes;
 use mooncake_proto::{
-    api::{Problem, ProblemCode},
+    api::{EngineReport, Problem, ProblemCode, UPLOAD_PATH},
     http::{Limits as PortLimits, RemoteAddress},
     ids::ModelRef,
     names::NodeCatalog,
+    text::cut,
 };
 use mooncake_tls::Tls;
 use serde::Deserialize;
@@ -51,6 +55,9 @@ const MAX_OBJECT_READS: usize = 16;
 const MAX_LOOKS: usize = 4;
 /// Most blocking calls under way at once.
 pub const BLOCKING_CALLS: usize = MAX_OBJECT_READS + MAX_LOOKS;
+/// Of an engine's report, and of the reason in it. All reports of a node must fit into one session frame.
+const MAX_REPORT_BYTES: usize = 16 << 10;
+const MAX_DETAIL_CHARS: usize = 600;
 /// Probes, scrapers and a few that read objects.
 const LIMITS: PortLimits = PortLimits {
     connections: 256,
@@ -79,6 +86,8 @@ pub struct Http {
     pub(crate) catalog: watch::Receiver<Arc<NodeCatalog>>,
     pub(crate) allowed_sources: usize,
     pub(crate) access_log: AccessLog,
+    pub(crate) engines: Engines,
+    pub(crate) push_secret: Bytes,
 }
 
 struct Limits {
@@ -106,6 +115,8 @@ impl Http {
             catalog: watch::channel(Arc::default()).1,
             allowed_sources: 0,
             access_log: AccessLog::default(),
+            engines: Engines::default(),
+            push_secret: Bytes::new(),
         }
     }
 
@@ -138,11 +149,14 @@ impl Http {
         // Each of these applies the caller's scope.
         let guarded: [(_, MethodRouter<Self>); _] = [
             ("/api/v1/catalog", get(catalog)),
+            ("/api/v1/engines", post(engine)),
             ("/api/v1/holdings", get(holdings)),
             ("/api/v1/object", get(object)),
             ("/api/v1/transfers", get(transfers)),
         ];
+        let upload = format!("{UPLOAD_PATH}/{{key}}");
         let open = [
+            (&*upload, post(uploads::plan).put(uploads::blocks)),
             ("/livez", get(async || "ok\n")),
             ("/readyz", get(readyz)),
             ("/metrics", get(show_metrics)),
@@ -160,7 +174,10 @@ impl Http {
                 )
             })
             .method_not_allowed_fallback(async || {
-                problem(ProblemCode::MethodNotAllowed, "only GET is served here")
+                problem(
+                    ProblemCode::MethodNotAllowed,
+                    "this path does not take that method",
+                )
             })
             .with_state(self)
     }
@@ -212,6 +229,57 @@ async fn catalog(State(http): State<Http>, Extension(caller): Extension<Caller>)
         }
     }
     Json(&*catalog).into_response()
+}
+
+async fn engine(State(http): State<Http>, Extension(caller): Extension<Caller>, body: Body) -> Response {
+    let json = tokio::time::timeout(LIMITS.write, axum::body::to_bytes(body, MAX_REPORT_BYTES)).await;
+    let report = json
+        .ok()
+        .and_then(|json| serde_json::from_slice::<EngineReport>(&json.ok()?).ok());
+    let Some(mut report) = report else {
+        let detail = format!(
+            "expected an engine's pin, name, status and model_ref in at most {MAX_REPORT_BYTES} bytes"
+        );
+        return problem(ProblemCode::InvalidJson, detail);
+    };
+    if report
+        .model_ref
+        .as_ref()
+        .is_some_and(|model| !caller.sees(&model.model_id))
+    {
+        return problem(
+            ProblemCode::ModelNotFound,
+            "this model's id is outside the token's scope",
+        );
+    }
+    let catalog = http.catalog.borrow().clone();
+    let version = catalog
+        .versions
+        .iter()
+        .find(|version| Some(&version.model) == report.model_ref.as_ref());
+    report.model_ref.take_if(|_| version.is_none());
+    (report.name, report.detail) = (
+        cut(&report.name).into(),
+        report.detail.chars().take(MAX_DETAIL_CHARS).collect(),
+    );
+    let heard = Heard {
+        version: version.map(|version| version.path.clone()),
+        caller: caller.token.clone().map_or(String::new(), |(name, _)| name),
+        is_shown: catalog
+            .pin(&report.pin)
+            .is_some_and(|linked| caller.sees(&linked.model.model_id)),
+        report,
+    };
+    let (engines, root) = (http.engines.clone(), http.store.root().to_owned());
+    match look(&http.limits.looks, move || {
+        engines.report(&root, heard, std::time::Instant::now())
+    })
+    .await
+    {
+        Ok(Ok(())) => Json(json!({})).into_response(),
+        Ok(Err(why)) => problem(ProblemCode::LimitReached, why),
+        Err(response) => response,
+    }
 }
 
 async fn transfers(State(http): State<Http>, Extension(caller): Extension<Caller>) -> Response {

@@ -8,6 +8,7 @@ mod catalog;
 mod checksum;
 mod compat;
 pub mod config;
+mod engines;
 pub mod executor;
 #[doc(hidden)]
 pub mod fuzzing;

@@ -57,8 +57,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const SESSION_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The session's look at the holdings, the sample of free space, the look for expired staging, the last flush, a
-/// probe of a source path, storing the policy.
-const OWN_BLOCKING_CALLS: usize = 6;
+/// probe of a source path, storing the policy, the expiry of engines.
+const OWN_BLOCKING_CALLS: usize = 7;
 
 /// Caps what a crash loses and what one sync has to write, however large the memory budget.
 const MAX_UNJOURNALED_BYTES: u64 = 512 << 20;
@@ -311,8 +311,19 @@ impl Node {
 
         let trust = settings.allow.trust().clone();
         let verifier = Verifier::new(trust.clone());
-        let (leader, publisher) =
+        let (mut leader, publisher) =
             start_catalog(&store, &settings.serving, verifier, &stop, &mut vital).await?;
+        let http_url = format!(
+            "{}://{}",
+            if tls.is_some() { "https" } else { "http" },
+            reachable(http_address, &advertise)
+        );
+        leader.push_url = settings.allow.push_url(http_url).unwrap_or_default();
+        leader.push_secret = rand::random::<[u8; 32]>().to_vec().into();
+        vital.spawn(until(
+            stop.clone(),
+            leader.engines.clone().run(store.root().to_owned()),
+        ));
         vital.spawn(until(
             stop.clone(),
             swarm.clone().follow_rack(leader.policy.clone()),
@@ -394,7 +405,7 @@ impl Node {
         );
         tokio::spawn(stop.clone().run_until_cancelled_owned(transfers));
         http.access_log = access_log;
-        http.policy = leader.policy;
+        (http.policy, http.engines, http.push_secret) = (leader.policy, leader.engines, leader.push_secret);
         http.catalog = publisher.catalog();
         http.allowed_sources = allowed_sources;
         let (server, server_stop) = (http.clone(), stop.clone());

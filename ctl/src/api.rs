@@ -85,34 +85,7 @@ impl Api {
         timeout: Duration,
         credentials: &Credentials,
     ) -> Result<Self, Failure> {
-        // An error says that one is installed already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let needs_tls = endpoints.iter().any(|e| e.scheme() == "https");
-        let client = |proxies: bool| {
-            let builder = || {
-                let builder = credentials
-                    .trust(Client::builder())
-                    .user_agent(concat!("mooncakectl/", env!("CARGO_PKG_VERSION")))
-                    .connect_timeout(CONNECT_TIMEOUT)
-                    .redirect(reqwest::redirect::Policy::none());
-                if proxies { builder } else { builder.no_proxy() }
-            };
-            // A host without CA certificates can do without them, unless it is to talk TLS.
-            builder()
-                .build()
-                .or_else(|e| match needs_tls {
-                    true => Err(e),
-                    false => builder().tls_certs_only([]).build(),
-                })
-                .map_err(|e| {
-                    Failure::Usage(format!(
-                        "cannot set up HTTP: {}; are the CA certificates of the system installed (or SSL_CERT_FILE \
-                         set), and the proxy variables valid?",
-                        chain(&e)
-                    ))
-                })
-        };
-        let (direct, proxied) = (client(false)?, client(true)?);
+        let (direct, proxied) = clients(credentials, endpoints.iter().any(|e| e.scheme() == "https"))?;
         let endpoints = endpoints
             .iter()
             .map(|base| {
@@ -346,11 +319,8 @@ impl Endpoint {
                 .body(body.to_vec());
         }
         let sent = request.send().await;
-        let error = sent.as_ref().err().and_then(|error| tls_error(error));
-        self.is_untrusted.store(
-            matches!(error, Some(rustls::Error::InvalidCertificate(_))),
-            Ordering::Relaxed,
-        );
+        self.is_untrusted
+            .store(sent.as_ref().is_err_and(is_untrusted), Ordering::Relaxed);
         let mut answer = match sent {
             Ok(answer) => answer,
             Err(e) => return Tried::Next(describe(e), None),
@@ -428,8 +398,44 @@ impl Endpoint {
     }
 }
 
+/// An HTTP client for this machine's loopback, and one that uses proxies. Neither sends the token.
+pub(crate) fn clients(credentials: &Credentials, needs_tls: bool) -> Result<(Client, Client), Failure> {
+    // An error says that one is installed already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let client = |proxies: bool| {
+        let builder = || {
+            let builder = credentials
+                .trust(Client::builder())
+                .user_agent(concat!("mooncakectl/", env!("CARGO_PKG_VERSION")))
+                .connect_timeout(CONNECT_TIMEOUT)
+                .redirect(reqwest::redirect::Policy::none());
+            if proxies { builder } else { builder.no_proxy() }
+        };
+        // A host without CA certificates can do without them, unless it is to talk TLS.
+        builder()
+            .build()
+            .or_else(|e| match needs_tls {
+                true => Err(e),
+                false => builder().tls_certs_only([]).build(),
+            })
+            .map_err(|e| {
+                Failure::Usage(format!(
+                    "cannot set up HTTP: {}; are the CA certificates of the system installed (or SSL_CERT_FILE \
+                     set), and the proxy variables valid?",
+                    chain(&e)
+                ))
+            })
+    };
+    Ok((client(false)?, client(true)?))
+}
+
+/// Whether the request failed on the server's certificate.
+pub(crate) fn is_untrusted(error: &reqwest::Error) -> bool {
+    matches!(tls_error(error), Some(rustls::Error::InvalidCertificate(_)))
+}
+
 /// Why a request failed, with the remedy for common TLS mistakes.
-fn describe(error: reqwest::Error) -> String {
+pub(crate) fn describe(error: reqwest::Error) -> String {
     use rustls::{CertificateError::*, Error::*, InvalidMessage::InvalidContentType};
     let remedy = match tls_error(&error) {
         Some(InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => {
@@ -497,7 +503,7 @@ fn detail_of(body: &[u8]) -> Option<String> {
     Some(value.get("detail")?.as_str()?.to_owned())
 }
 
-fn is_loopback(url: &Url) -> bool {
+pub(crate) fn is_loopback(url: &Url) -> bool {
     match url.host() {
         Some(url::Host::Ipv4(ip)) => ip.is_loopback(),
         Some(url::Host::Ipv6(ip)) => ip.is_loopback(),

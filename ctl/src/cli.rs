@@ -138,11 +138,17 @@ pub enum Command {
     #[command(flatten)]
     Pins(crate::pins::Command),
     #[command(flatten)]
+    Push(crate::push::Command),
+    #[command(flatten)]
+    Follow(crate::follow::Command),
+    #[command(flatten)]
     Wait(crate::wait::Command),
     #[command(flatten)]
     Signature(crate::signature::Command),
     #[command(flatten)]
     Tokens(crate::tokens::Command),
+    #[command(flatten)]
+    Teams(crate::teams::Command),
     #[command(flatten)]
     Doctor(crate::doctor::Command),
     #[command(flatten)]
@@ -170,7 +176,7 @@ Examples:
 
 One node, the seed, downloads the model; its --allow-source must cover the source. A URL is listed by a node, with \
 that node's credentials. A local path is hashed here and must exist at the same location on the seed, unless you \
-pass --url-prefix.";
+pass --url-prefix. `mooncakectl push` uploads it instead.";
 
 /// Which format standard output has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -291,7 +297,7 @@ pub struct WithWeights<A: Args> {
 #[derive(Debug, Args)]
 pub struct DistributeArgs {
     /// An hf://, oci://, s3://, gs://, az://, http(s):// or file:// URL, a local directory or model file, a JSON
-    /// manifest or create request, or a staged version (model://ID@REV, pin://NAME)
+    /// manifest or a create request with one, or a staged version (model://ID@REV, pin://NAME)
     #[arg(value_name = "SOURCE")]
     pub what: PathBuf,
     /// Target nodes, comma-separated

@@ -65,6 +65,9 @@ pub async fn run(cli: Cli) -> Result<(), Failure> {
             Ok(())
         }
         Command::Pins(command) => crate::pins::run(&cli, command).await,
+        Command::Push(command) => crate::push::run(&cli, command).await,
+        Command::Follow(command) => crate::follow::run(&cli, command).await,
+        Command::Teams(command) => crate::teams::run(&cli, command).await,
         Command::Wait(command) => crate::wait::run(&cli, command).await,
         Command::Signature(command) => crate::signature::run(&cli, command),
         Command::Tokens(command) => crate::tokens::run(&cli, command).await,

@@ -6,6 +6,7 @@ use reqwest::{
     Certificate, ClientBuilder,
     header::{AUTHORIZATION, HeaderMap, HeaderValue},
 };
+use rustls::pki_types::CertificateDer;
 use std::{path::PathBuf, sync::OnceLock};
 
 const TOKEN_VARIABLE: &str = "MOONCAKE_TOKEN";
@@ -42,10 +43,11 @@ impl CredentialFlags {
         }
         let mut credentials = Credentials::default();
         if let Some(path) = self.ca_file() {
-            for der in mooncake_tls::read_certificates(&path).map_err(Failure::usage)? {
+            credentials.from_file = mooncake_tls::read_certificates(&path).map_err(Failure::usage)?;
+            for der in &credentials.from_file {
                 credentials
                     .authorities
-                    .push(Certificate::from_der(&der).map_err(Failure::usage)?);
+                    .push(Certificate::from_der(der).map_err(Failure::usage)?);
             }
         }
         if let Some((token, origin)) = self.token()? {
@@ -78,6 +80,10 @@ impl CredentialFlags {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Credentials {
     authorities: Vec<Certificate>,
+    /// The same, if `--ca-file` named them.
+    from_file: Vec<CertificateDer<'static>>,
+    /// Replaces the usual verification.
+    tls: Option<rustls::ClientConfig>,
     pub headers: HeaderMap,
 }
 
@@ -85,7 +91,7 @@ impl Credentials {
     pub fn new(authorities: &str, token: &str) -> Result<Self, Failure> {
         let mut credentials = Self {
             authorities: Certificate::from_pem_bundle(authorities.as_bytes()).map_err(Failure::usage)?,
-            headers: HeaderMap::new(),
+            ..Self::default()
         };
         credentials.set_token(token, "the token's text")?;
         Ok(credentials)
@@ -111,10 +117,20 @@ impl Credentials {
         Ok(())
     }
 
+    /// Without the token, and for a node whose certificate need not name its address.
+    pub fn for_upload(&self) -> Result<Self, Failure> {
+        let tls = (!self.from_file.is_empty()).then(|| mooncake_tls::node_caller(self.from_file.clone()));
+        Ok(Self {
+            tls: tls.transpose().map_err(Failure::usage)?,
+            ..Self::default()
+        })
+    }
+
     pub fn trust(&self, builder: ClientBuilder) -> ClientBuilder {
-        match self.authorities.is_empty() {
-            true => builder,
-            false => builder.tls_certs_only(self.authorities.clone()),
+        match &self.tls {
+            Some(tls) => builder.tls_backend_preconfigured(tls.clone()),
+            None if self.authorities.is_empty() => builder,
+            None => builder.tls_certs_only(self.authorities.clone()),
         }
     }
 }

@@ -169,7 +169,7 @@ fn specs(args: &Args, dir: &str) -> Result<Vec<Spec>, Failure> {
         .map(|i| format!("{}={}/{}", i + 1, rpc[i], api[i]))
         .join(",");
     let masters = rpc.map(|address| address.to_string()).join(",");
-    let mut sources = vec!["hf://".to_owned()];
+    let mut sources = vec!["hf://".to_owned(), mooncake_proto::api::PUSH_SOURCE.to_owned()];
     for source in &args.allow_source {
         sources.push(if source.contains("://") {
             source.clone()

@@ -239,7 +239,7 @@ pub(crate) fn policy(
     base
 }
 
-async fn hash_local(api: &Api, args: &Input<'_>) -> Result<(ManifestSpec, Vec<Warning>), Failure> {
+pub(crate) async fn hash_local(api: &Api, args: &Input<'_>) -> Result<(ManifestSpec, Vec<Warning>), Failure> {
     let is_signed = args.signature.is_none()
         && args.what.join(SIGNATURE_FILE).is_file()
         && signature::is_wanted(api).await?;

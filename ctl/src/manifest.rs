@@ -110,7 +110,11 @@ fn version(meta: &Metadata) -> (u64, Option<SystemTime>) {
 }
 
 /// SHA-256 of a file that nobody changes meanwhile.
-fn hash(found: &LocalFile, cache: Option<&DigestCache>, progress: &dyn Fn(u64)) -> Result<Digest, Failure> {
+pub(crate) fn hash(
+    found: &LocalFile,
+    cache: Option<&DigestCache>,
+    progress: &dyn Fn(u64),
+) -> Result<Digest, Failure> {
     let cannot = |e: std::io::Error| Failure::usage(format!("cannot read {}: {e}", found.real.display()));
     let mut file = File::open(&found.real).map_err(cannot)?;
     let (read_at, before) = (SystemTime::now(), file.metadata().map_err(cannot)?);

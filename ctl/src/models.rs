@@ -4,7 +4,7 @@ mod name;
 
 pub use name::find_base;
 
-pub(crate) use name::{find, staged_source};
+pub(crate) use name::{find, source_of, staged_source};
 
 use crate::{
     api::Api,

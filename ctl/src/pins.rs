@@ -4,10 +4,12 @@ mod apply;
 mod args;
 mod file;
 mod output;
+mod pushed;
 mod values;
 
-pub use args::Command;
+pub use args::{Command, PinArgs};
 pub use output::wanted;
+pub use pushed::{PushedPin, find_for_push};
 
 use crate::{
     api::Api,
@@ -18,12 +20,12 @@ use crate::{
     output::{names, note, print, waiting::Reported, warn},
     signature::Detached,
 };
-use args::{ChangeArgs, PinArgs, PinCommand};
+use args::{ChangeArgs, PinCommand};
 use mooncake_files::{check_model, describe_filters, is_incomplete};
 use mooncake_proto::{
     api::{
         ApplyPin, MinReady, PinApplied, PinDetails, PinList, PinOutcome, PinSpec, PinStatus, PinView,
-        ProblemCode, RollbackPin, Wait, Warning,
+        ProblemCode, RollbackPin, TransferPin, Wait, Warning,
     },
     ids::ModelRef,
     text::escape,
@@ -34,7 +36,9 @@ use std::{
 };
 
 const PINS: [&str; 3] = ["api", "v1", "pins"];
-/// Shorter than the first retry delay, so that `--watch` sees a failure.
+/// The pause between two looks at a watched pin grows from the first to the second, which is shorter than the first retry
+/// delay, so that `--watch` sees a failure.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Between two looks at the jobs of a watched pin.
 const REASONS_INTERVAL: Duration = Duration::from_secs(2);
@@ -147,6 +151,17 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             }
             print(format, &pin, output::details);
         }
+        PinCommand::Transfer { name, team, .. } => {
+            let mut request = TransferPin::default();
+            request.team.clone_from(team);
+            let pin: PinDetails = api
+                .post(&["api", "v1", "pins", name, "transfer"], Some(&request))
+                .await?;
+            print(format, &pin, |pin| match &pin.team_name {
+                Some(team) => format!("pin {name} belongs to team {}", escape(team)),
+                None => format!("pin {name} belongs to no team"),
+            });
+        }
         PinCommand::Delete { name } => {
             let pin = delete(api, get(api, name).await?.pin).await?;
             print(format, &pin, |_| {
@@ -230,6 +245,9 @@ struct Request {
     /// About local files. They have been printed.
     #[serde(skip)]
     warnings: Vec<Warning>,
+    /// Another request follows, which prints the warnings.
+    #[serde(skip)]
+    is_quiet: bool,
 }
 
 /// What a command did to a pin, which decides what `--watch` waits for.
@@ -249,8 +267,19 @@ async fn request(
     dry_run: bool,
 ) -> Result<(Request, Option<PinView>), Failure> {
     let signature = args.signature.as_deref().map(Detached::read).transpose()?;
-    let (pin, warnings) = content(api, name, source, args, signature.as_ref(), dry_run).await?;
-    let existing = match get(api, name).await {
+    let content = content(api, name, source, args, signature.as_ref(), dry_run).await?;
+    request_for(api, content, source, args, signature).await
+}
+
+/// [`request`] for the result of [`content`].
+async fn request_for(
+    api: &Api,
+    (pin, warnings): (ApplyPin, Vec<Warning>),
+    source: Option<&Path>,
+    args: &PinArgs,
+    signature: Option<Detached>,
+) -> Result<(Request, Option<PinView>), Failure> {
+    let existing = match get(api, &pin.name).await {
         Err(error) if error.is(ProblemCode::PinNotFound) => None,
         other => Some(other?),
     };
@@ -314,6 +343,7 @@ async fn request(
         keep_last_copy: args.keep_last_copy.filter(|keep| *keep != keeps_last_copy),
         earlier: existing.as_ref().map(|pin| pin.settings.clone()),
         warnings,
+        is_quiet: false,
     };
     Ok((request, existing))
 }
@@ -393,11 +423,16 @@ async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<(Pi
             other => break other?,
         }
     };
-    if request.hold && applied.outcome != PinOutcome::Unchanged && applied.pin.pending.is_none() {
+    if request.hold
+        && !request.is_quiet
+        && applied.outcome != PinOutcome::Unchanged
+        && applied.pin.pending.is_none()
+    {
         note(format!("warning: pin {} has no update to hold", applied.pin.name));
     }
     // Those about a manifest's files were shown when it was made.
-    let is_new = |warning: &&Warning| request.pin.manifest.is_none() || !is_incomplete(warning);
+    let is_new =
+        |warning: &&Warning| !request.is_quiet && (request.pin.manifest.is_none() || !is_incomplete(warning));
     warn(&Vec::from_iter(applied.warnings.iter().filter(is_new).cloned()));
     request
         .warnings
@@ -483,7 +518,7 @@ async fn wait(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failur
         _ => (change != Change::None && pin.settings.count.is_none()).then_some(pin.nodes),
     };
     let (mut shown, mut reported, mut asked) = (String::new(), Reported::default(), Instant::now());
-    let is_update = pin.pending.is_some();
+    let (is_update, mut pause) = (pin.pending.is_some(), FIRST_POLL_INTERVAL);
     loop {
         let PinDetails { pin, rollout, .. } = get(api, name).await?;
         // A later update may be queued behind this one.
@@ -524,6 +559,7 @@ async fn wait(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failur
             }
             asked = Instant::now();
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(pause).await;
+        pause = POLL_INTERVAL.min(pause * 3 / 2);
     }
 }

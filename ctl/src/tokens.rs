@@ -48,10 +48,17 @@ pub enum TokenCommand {
         /// of mct_
         #[arg(long)]
         hf: bool,
+        /// The team that owns the token's pins and jobs, and keeps them when the token is replaced. --models then
+        /// defaults to 'TEAM/*', and --sources to push://
+        #[arg(long, value_name = "NAME")]
+        team: Option<String>,
+        /// More model ids, which the team may use but not redefine, such as a public base model
+        #[arg(long, value_name = "PATTERN,...", value_delimiter = ',', requires = "team")]
+        shared_models: Vec<String>,
         /// Limit the token to these model ids; a final * matches any text, as in 'team-a/*'. Repeatable or comma-separated
         #[arg(long, value_name = "PATTERN,...", value_delimiter = ',')]
         models: Option<Vec<String>>,
-        /// URL prefixes and directories that it may download from, such as s3://team-a/. Repeatable or comma-separated
+        /// URL prefixes and directories that it may download from, such as s3://team-a/, or push://. Repeatable or comma-separated
         /// [default: none with --models, otherwise all]
         #[arg(long, value_name = "PREFIX,...", value_delimiter = ',')]
         sources: Option<Vec<String>>,
@@ -87,6 +94,8 @@ pub async fn run(cli: &Cli, Command::Token { command, output }: &Command) -> Res
             name,
             role,
             hf,
+            team,
+            shared_models,
             models,
             sources,
             expires,
@@ -100,6 +109,7 @@ pub async fn run(cli: &Cli, Command::Token { command, output }: &Command) -> Res
             });
             let trimmed = |texts: &Vec<String>| texts.iter().map(|text| text.trim().to_owned()).collect();
             (request.models, request.sources) = (models.as_ref().map(trimmed), sources.as_ref().map(trimmed));
+            (request.team, request.shared_models) = (team.clone(), trimmed(shared_models));
             request.expires_in_s = expires.map(|lifetime| lifetime.as_secs().max(1));
             let details = create(&api, &request).await?;
             let secret = if *hf { hub_spelling(&secret) } else { secret };
@@ -108,10 +118,10 @@ pub async fn run(cli: &Cli, Command::Token { command, output }: &Command) -> Res
             if let Some(time) = &created.details.limits.expires_at {
                 note(format!("the token expires at {time}"));
             }
-            if *role == Role::Operate && models.is_some() && sources.is_none() {
+            if *role == Role::Operate && models.is_some() && sources.is_none() && team.is_none() {
                 note("warning: without --sources, the token cannot download from any source");
             }
-            if models.is_none() && sources.is_some() {
+            if models.is_none() && sources.is_some() && team.is_none() {
                 note("warning: without --models, the token has every team's models");
             }
             if whoami(&api).await.is_ok_and(|caller| !caller.who.tokens_enabled) {
@@ -129,14 +139,18 @@ pub async fn run(cli: &Cli, Command::Token { command, output }: &Command) -> Res
     Ok(())
 }
 
-async fn whoami(api: &Api) -> Result<CallerDetails, Failure> {
+pub(crate) async fn whoami(api: &Api) -> Result<CallerDetails, Failure> {
     api.get(&["api", "v1", "whoami"], &[]).await
 }
 
 async fn create(api: &Api, request: &TokenRequest) -> Result<TokenDetails, Failure> {
     let too_old = |outcome: &str| {
+        let (options, release) = match request.team {
+            Some(_) => ("--team", "0.3.0"),
+            None => ("--models, --sources or --expires", "0.2.0"),
+        };
         Failure::usage(format!(
-            "the masters do not support --models, --sources or --expires. Upgrade every master to 0.2.0 or later. {outcome}"
+            "the masters do not support {options}. Upgrade every master to {release} or later. {outcome}"
         ))
     };
     let token: TokenDetails = match api.post(&TOKENS, Some(request)).await {
@@ -150,6 +164,7 @@ async fn create(api: &Api, request: &TokenRequest) -> Result<TokenDetails, Failu
     // Released masters refuse unknown fields. Should one be dropped nevertheless, nobody gets to see the secret.
     let is_scoped = request.models.is_some() || request.sources.is_some();
     if (is_scoped && token.limits.scope.is_none())
+        || request.team != token.limits.team
         || (request.expires_in_s.is_some() && token.limits.expires_at.is_none())
     {
         return Err(too_old(match revoke(api, &request.name).await {
@@ -174,12 +189,19 @@ async fn revoke(api: &Api, name: &str) -> Result<TokenDetails, Failure> {
     }
 }
 
-/// Its models, sources and expiry.
-fn limits(limits: &TokenLimits) -> [String; 3] {
-    let (models, sources) = match &limits.scope {
-        None => ("all".into(), "all".into()),
-        Some(scope) if scope.sources.is_empty() => (scope.models.join(","), "none".into()),
-        Some(scope) => (scope.models.join(","), scope.sources.join(",")),
+/// Its models, sources, expiry and team.
+fn limits(limits: &TokenLimits) -> [String; 4] {
+    let describe = |model: &String| match limits.shared_models.contains(model) {
+        true => format!("{model} (shared)"),
+        false => model.clone(),
+    };
+    let models = limits.scope.as_ref().map_or("all".into(), |scope| {
+        Vec::from_iter(scope.models.iter().map(describe)).join(",")
+    });
+    let sources = match &limits.scope {
+        None => "all".into(),
+        Some(scope) if scope.sources.is_empty() => "none".into(),
+        Some(scope) => scope.sources.join(","),
     };
     let expiry = match &limits.expires_at {
         None => "never".into(),
@@ -187,7 +209,12 @@ fn limits(limits: &TokenLimits) -> [String; 3] {
         Some(time) if limits.expires_soon => format!("{time} (soon)"),
         Some(time) => time.clone(),
     };
-    [models, sources, expiry]
+    [
+        models,
+        sources,
+        expiry,
+        limits.team.clone().unwrap_or("none".into()),
+    ]
 }
 
 fn caller_text(caller: &CallerDetails) -> String {
@@ -196,7 +223,7 @@ fn caller_text(caller: &CallerDetails) -> String {
     };
     let mut text = format!("{}: {}\n", escape(name), caller.who.role);
     if caller.limits != TokenLimits::default() {
-        let lines = ["models", "sources", "expires"]
+        let lines = ["models", "sources", "expires", "team"]
             .into_iter()
             .zip(limits(&caller.limits));
         text.extend(lines.map(|(label, value)| output::line(label, value)));
@@ -208,7 +235,7 @@ fn token_table(list: &Tokens) -> String {
     if list.tokens.is_empty() {
         return "no tokens".into();
     }
-    let mut rows = table(&["NAME", "ROLE", "CREATED", "MODELS", "SOURCES", "EXPIRES"]);
+    let mut rows = table(&["NAME", "ROLE", "CREATED", "MODELS", "SOURCES", "EXPIRES", "TEAM"]);
     for token in &list.tokens {
         let mut row = vec![
             cell(&token.view.name),

@@ -24,7 +24,7 @@ use std::{
 use tokio::time::Instant;
 use url::Url;
 
-const DEFAULT_NODE: &str = "http://127.0.0.1:9300";
+pub(crate) const DEFAULT_NODE: &str = "http://127.0.0.1:9300";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Lets `--deadline 0` check once.
 const MIN_REQUEST_TIME: Duration = Duration::from_secs(2);
@@ -53,14 +53,15 @@ pub struct WaitArgs {
     deadline: Option<Duration>,
 }
 
-fn parse_node(text: &str) -> Result<Url, String> {
+pub(crate) fn parse_node(text: &str) -> Result<Url, String> {
     Url::parse(text)
         .ok()
         .filter(|url| matches!(url.scheme(), "http" | "https"))
         .ok_or_else(|| format!("expected a URL such as {DEFAULT_NODE}"))
 }
 
-enum Source {
+/// Where a node's catalog is read.
+pub(crate) enum Source {
     Root(PathBuf),
     Node(Url, Api),
 }
@@ -98,11 +99,12 @@ async fn poll(source: &Source, args: &WaitArgs, transfer: &reason::Reason) -> Re
     let (name, start, deadline) = (&args.name, Instant::now(), args.deadline.unwrap_or(Duration::MAX));
     let mut printed = HashSet::new();
     loop {
-        let lookup = match source {
-            Source::Root(root) => read(root, name)?,
-            Source::Node(url, api) => ask(url, api, name, deadline.saturating_sub(start.elapsed())).await?,
-        };
-        let reason = match lookup {
+        let catalog = source.catalog(deadline.saturating_sub(start.elapsed())).await?;
+        let reason = match catalog.map_or_else(Lookup::Failed, |(catalog, root)| locate(catalog, &root, name))
+        {
+            Lookup::Found(path, _) if matches!(source, Source::Root(_)) && !path.is_dir() => {
+                transfer.get().unwrap_or_else(|| format!("{path:?} was removed"))
+            }
             Lookup::Found(path, missing) => {
                 if let Some(missing) = missing {
                     eprintln!("warning: this is not a whole model: {}", escape(&missing));
@@ -123,7 +125,25 @@ async fn poll(source: &Source, args: &WaitArgs, transfer: &reason::Reason) -> Re
     }
 }
 
-fn read(root: &Path, name: &ModelName) -> Result<Lookup, Failure> {
+/// A catalog and its root, or why there is none at the moment.
+type Read = Result<(NodeCatalog, PathBuf), String>;
+
+impl Source {
+    /// Fails only where waiting cannot help.
+    pub(crate) async fn catalog(&self, limit: Duration) -> Result<Read, Failure> {
+        match self {
+            Self::Root(root) => read(root),
+            Self::Node(url, api) => ask(url, api, limit).await,
+        }
+    }
+}
+
+/// The address and the cause in the text of [`Failure::Unreachable`]. Its other lines are about masters.
+pub(crate) fn cause_of(text: &str) -> &str {
+    text.lines().nth(1).unwrap_or(text).trim()
+}
+
+fn read(root: &Path) -> Result<Read, Failure> {
     let file = root.join(catalog::FILE);
     let catalog = match std::fs::read(&file) {
         Ok(bytes) => serde_json::from_slice(&bytes)
@@ -137,24 +157,18 @@ fn read(root: &Path, name: &ModelName) -> Result<Lookup, Failure> {
             )));
         }
     };
-    Ok(
-        match catalog.map_or_else(Lookup::Failed, |catalog| locate(catalog, root, name)) {
-            Lookup::Found(path, _) if !path.is_dir() => Lookup::Missing(format!("{path:?} was removed")),
-            other => other,
-        },
-    )
+    Ok(catalog.map(|catalog| (catalog, root.to_owned())))
 }
 
-async fn ask(url: &Url, api: &Api, name: &ModelName, limit: Duration) -> Result<Lookup, Failure> {
+async fn ask(url: &Url, api: &Api, limit: Duration) -> Result<Read, Failure> {
     let request = api.get::<NodeCatalog>(&["api", "v1", "catalog"], &[]);
     let cause = match tokio::time::timeout(limit.max(MIN_REQUEST_TIME), request).await {
         Ok(Ok(catalog)) => {
             let root = PathBuf::from(&catalog.root);
-            return Ok(locate(catalog, &root, name));
+            return Ok(Ok((catalog, root)));
         }
-        // The second line has the address and the cause; the others are about masters.
         Ok(Err(Failure::Unreachable(text))) => {
-            let cause = text.lines().nth(1).unwrap_or(&text).trim();
+            let cause = cause_of(&text);
             if api.is_untrusted() {
                 return Err(Failure::Unreachable(format!("cannot trust the node at {cause}")));
             }
@@ -163,7 +177,7 @@ async fn ask(url: &Url, api: &Api, name: &ModelName, limit: Duration) -> Result<
         Ok(Err(failure)) => return Err(failure),
         Err(_) => format!("{url}: no response"),
     };
-    Ok(Lookup::Failed(format!(
+    Ok(Err(format!(
         "cannot reach the node at {cause}. Check --node, or use --root"
     )))
 }

@@ -84,6 +84,15 @@ pub async fn follow(api: &Api, id: &JobId, format: Format) -> Result<(), Failure
     follow_from(api, details(api, id).await?, format).await
 }
 
+/// Like [`follow`], but prints nothing on standard output.
+pub(crate) async fn until_completed(api: &Api, id: &JobId) -> Result<(), Failure> {
+    outcome(
+        &until_finished(api, details(api, id).await?, Format::Json)
+            .await?
+            .job,
+    )
+}
+
 pub(crate) async fn follow_from(api: &Api, job: JobDetails, format: Format) -> Result<(), Failure> {
     finish(&until_finished(api, job, format).await?, &[], format)
 }

@@ -118,6 +118,11 @@ def test_trusted_keys() -> None:
     ]
 
 
+def test_clients_accept_pushes_only_on_request() -> None:
+    assert "push://" not in run("helm", "template", CHART)
+    assert "- push://" in run("helm", "template", CHART, "--set=client.acceptPushes=true")
+
+
 def test_null_values() -> None:
     values = "client.config=null,master.config=null,controller=null,csi=null,priorityClass=null"
     text = run("helm", "template", CHART, "--set", values)

@@ -238,3 +238,37 @@ def without_clients(platform: Platform, source: str) -> None:
     assert "no client" in platform.wait_pin("app", "WaitingForNodes")
     run("kubectl", "label", "--overwrite", "node", "gpu-c", "pool=none")
     platform.wait_pin("app")
+
+
+def test_a_sidecar_follows_its_pin_and_a_pod_can_push(platform: Platform) -> None:
+    platform.upgrade("client.acceptPushes=true")
+    run("kubectl", "rollout", "status", "daemonset/mooncake-client")
+    platform.wait()
+    first, source = platform.model("v1")
+    platform.pin("chat", source)
+    pod = engine(TEAM, "engine", "gpu-a", {"pin": "chat", "follow": "true"})
+    (container,) = pod["spec"]["containers"]
+    container["volumeMounts"][0]["mountPropagation"] = "HostToContainer"
+    load = 'cp "$MOONCAKE_MODEL_PATH/model.safetensors" /tmp/new && mv /tmp/new /tmp/loaded'
+    container["command"] = ["mooncakectl", "follow", f"{TEAM}.chat", "--root=/model", f"--exec={load}"]
+    apply(pod)
+    platform.until("the pod", lambda: serving(platform))
+    (running,) = serving(platform)
+
+    def has_loaded(model: Path) -> bool:
+        found = running.exec("sh", "-c", "cat /tmp/loaded | sha256sum")
+        return found == run("sh", "-c", "sha256sum <model.safetensors", cwd=model)
+
+    platform.until("the first version", lambda: has_loaded(first))
+    second, source = platform.model("v2")
+    platform.pin("chat", source)
+    platform.until("the second version", lambda: has_loaded(second))
+    count = "find /model -name config.json | wc -l"
+    platform.until("the first to leave", lambda: running.exec("sh", "-c", count) == "1\n")
+    assert running.exec("sh", "-c", "touch /model/x /model/current/x 2>&1 | wc -l") == "2\n"
+
+    pushed = platform.get("push", "/usr/bin/env", "--model-id=pushed", "--all")
+    assert pushed["copies"] >= 2
+    platform.delete("pods", "--all")
+    run("kubectl", "delete", "-n", TEAM, "pin/chat")
+    platform.assert_clean()

@@ -11,9 +11,12 @@ use std::{
     ffi::OsString,
     fs::File,
     io::{self, ErrorKind},
-    os::unix::ffi::OsStringExt,
+    os::unix::{ffi::OsStringExt, fs::MetadataExt},
     path::{Component, Path, PathBuf},
 };
+
+/// Starts the ids of the leases that a node takes for the engines that report to it.
+pub const ENGINE_PREFIX: &str = "engine.";
 
 const OWN_DIR: &str = ".mooncake";
 const DIR: &str = "leases";
@@ -51,8 +54,10 @@ impl<'a> Leases<'a> {
             Ok(()) | Err(rustix::io::Errno::EXIST) => {}
             Err(error) => return Err(error.into()),
         }
-        self.release(id)?;
         let leases = open_below(&own, Path::new(DIR))?;
+        // The node takes leases too, also in a directory that a privileged caller has made.
+        let _ = std::os::unix::fs::fchown(&leases, Some(own.metadata()?.uid()), None);
+        self.release(id)?;
         sys::symlinkat(Path::new(TO_ROOT).join(version), leases, id)?;
         Ok(directory)
     }

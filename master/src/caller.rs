@@ -2,14 +2,14 @@
 
 use crate::{context::MasterContext, problem::ApiError};
 use mooncake_proto::{
-    api::{PinTeam, ProblemCode, Role},
+    api::{PUSH_SOURCE, PinTeam, ProblemCode, Role},
     digest::Digest,
-    ids::ModelRef,
+    ids::{JobId, ModelRef},
     scope::Scope,
     text::cut,
     time::rfc3339,
 };
-use mooncake_state::{Author, Cause, Command, Pin, Restriction, State};
+use mooncake_state::{Author, Cause, Command, Member, Membership, Restriction, State};
 use parking_lot::Mutex;
 use std::sync::{
     Arc,
@@ -27,6 +27,7 @@ pub(crate) struct Caller {
     pub sha256: Digest,
     pub created_ms: u64,
     pub restriction: Restriction,
+    pub membership: Option<Membership>,
 }
 
 impl Caller {
@@ -38,12 +39,14 @@ impl Caller {
             sha256,
             created_ms: 0,
             restriction: Restriction::default(),
+            membership: None,
         };
         if !ctx.sessions.admin_tokens().contains(&sha256) {
             let state = ctx.consensus.state();
             let (name, token) = state.token_by_hash(&sha256)?;
             (caller.name, caller.role, caller.created_ms) = (name.clone(), token.role, token.created_ms);
             caller.restriction = state.restriction(name).cloned().unwrap_or_default();
+            caller.membership = state.membership(name).cloned();
         }
         Some(caller)
     }
@@ -65,6 +68,7 @@ impl Caller {
 #[derive(Clone, Default)]
 pub(crate) struct Access {
     author: Option<Arc<Author>>,
+    membership: Option<Arc<Membership>>,
     /// The model that the request acts on, for its audit entry.
     subject: Arc<Mutex<Option<ModelRef>>>,
     /// Also for the audit entry, which cannot parse a large body again.
@@ -77,6 +81,7 @@ impl From<&Caller> for Access {
         (author.name, author.scope) = (caller.name.clone(), caller.restriction.scope.clone());
         Self {
             author: Some(Arc::new(author)),
+            membership: caller.membership.clone().map(Arc::new),
             ..Self::default()
         }
     }
@@ -89,6 +94,14 @@ impl Access {
 
     pub fn scope(&self) -> Option<&Scope> {
         self.author.as_ref()?.scope.as_ref()
+    }
+
+    pub fn team(&self) -> Option<&String> {
+        Some(&self.membership.as_ref()?.team)
+    }
+
+    fn member(&self) -> Option<Member<'_>> {
+        Some(Member::new(self.scope()?, self.membership.as_deref()))
     }
 
     /// Whatever the caller does not see must look as if it did not exist.
@@ -109,18 +122,63 @@ impl Access {
         error
     }
 
-    pub fn sees_pin(&self, pin: &Pin) -> bool {
-        self.scope().is_none_or(|scope| pin.is_in_scope(scope))
+    pub fn sees_pin(&self, state: &State, name: &str) -> bool {
+        self.member().is_none_or(|member| state.sees_pin(&member, name))
     }
 
-    /// Fails if the caller sees the pin only because it shares a model with another team.
+    /// `None` for a caller without a scope.
+    pub fn pin_team(&self, state: &State, name: &str) -> Option<PinTeam> {
+        Some(state.pin_access(&self.member()?, name))
+    }
+
+    /// Fails if the caller sees the pin only because it shares a model with the pin's owner.
     pub fn check_pin_team(&self, state: &State, name: &str) -> Result<(), ApiError> {
-        match self.scope().map(|scope| state.pin_team(name, scope)) {
+        match self.pin_team(state, name) {
             Some(PinTeam::Other) => Err(self.denied(&format!(
-                "cannot change pin {name}: a token with other models created it. Use another pin, or ask an admin"
+                "cannot change pin {name}: it does not belong to the token's team. Use another pin, or ask an admin to \
+                 run `mooncakectl pin transfer`"
             ))),
             _ => Ok(()),
         }
+    }
+
+    /// Fails unless the caller may create a pin with this name, or change the one that has it.
+    pub fn check_pin_name(&self, state: &State, name: &str) -> Result<(), ApiError> {
+        // Where a name can mean either, as in `wait`, a pin goes before a model.
+        let is_shadowed =
+            |(model, _): (&ModelRef, _)| model.model_id.eq_ignore_ascii_case(name) && !self.sees(model);
+        match state.pin(name) {
+            Some(_) if self.sees_pin(state, name) => self.check_pin_team(state, name),
+            None if self.scope().is_none() || !state.artifacts().any(is_shadowed) => Ok(()),
+            _ => {
+                Err(self
+                    .denied("cannot use this pin name: it is in use outside its scope. Choose another name"))
+            }
+        }
+    }
+
+    /// Fails unless the caller may change a job that it sees.
+    pub fn check_job(&self, state: &State, id: &JobId) -> Result<(), ApiError> {
+        match self.member().zip(self.name()) {
+            Some((member, token)) if !state.may_change_job(&member, token, id) => Err(self.denied(&format!(
+                "cannot change job {id}: it does not belong to the token's team. Ask its owner or an admin"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the caller may use the models with this id, but not add or remove any of its own.
+    pub fn only_uses(&self, state: &State, model_id: &str) -> bool {
+        self.member()
+            .is_some_and(|member| state.only_uses(&member, model_id))
+    }
+
+    /// The refusal of something that would change what a shared id means. `remedy` is a sentence.
+    pub fn shared_denied(&self, model_id: &str, remedy: &str) -> ApiError {
+        let id = cut(model_id);
+        self.denied(&format!(
+            "may use {id} but not change it, because others depend on that id. {remedy}"
+        ))
     }
 
     /// Whether the caller may read and move the branches and tags of a model id.
@@ -165,8 +223,14 @@ impl Access {
     /// Fails unless the caller may have nodes read these sources. They are not quoted, because they may be signed URLs.
     pub fn check_sources<'a>(&self, mut sources: impl Iterator<Item = &'a str>) -> Result<(), ApiError> {
         match self.scope() {
-            Some(scope) if !sources.all(|source| scope.has_source(source)) => Err(self.source_denied()),
-            _ => Ok(()),
+            Some(scope) => match sources.find(|source| !scope.has_source(source)) {
+                None => Ok(()),
+                Some(PUSH_SOURCE) => Err(self.denied(&format!(
+                    "cannot push. Ask an admin for a token with {PUSH_SOURCE} in its --sources"
+                ))),
+                Some(_) => Err(self.source_denied()),
+            },
+            None => Ok(()),
         }
     }
 

@@ -1,19 +1,26 @@
 //! The metrics of pins. Only the leader has them, because they take time in proportion to pins and nodes.
 
 use crate::{caller::Access, metrics::PinCounts, placement::availability};
+use mooncake_proto::api::EngineGroup;
 use mooncake_state::State;
 use prometheus_client::{
     encoding::text,
     metrics::{family::Family, gauge::Gauge},
     registry::Registry,
 };
-use std::time::Instant;
+use std::{collections::BTreeMap, time::Instant};
 
 /// Counts are reused for this multiple of the time that they took, which bounds what scrapes can cost.
 const REUSE_FACTOR: u32 = 20;
 
 /// Without `access`, all pins are summed under an empty name, which reveals none of them. Blocking.
-pub(crate) fn encode(cache: &PinCounts, state: &State, access: Option<&Access>, now_ms: u64) -> String {
+pub(crate) fn encode(
+    cache: &PinCounts,
+    state: &State,
+    engines: &BTreeMap<String, Vec<EngineGroup>>,
+    access: Option<&Access>,
+    now_ms: u64,
+) -> String {
     let ((counts, expiry), started) = (&mut *cache.lock(), Instant::now());
     if expiry.is_none_or(|expiry| expiry <= started) {
         *counts = state
@@ -23,12 +30,29 @@ pub(crate) fn encode(cache: &PinCounts, state: &State, access: Option<&Access>, 
         *expiry = Some(started + started.elapsed() * REUSE_FACTOR);
     }
     let [ready, wanted, age] = std::array::from_fn(|_| Family::<[(&str, String); 1], Gauge>::default());
+    let loaded = Family::<[(&str, String); 3], Gauge>::default();
     for (name, pin) in state
         .pins()
-        .filter(|(_, pin)| access.is_none_or(|access| access.sees_pin(pin)))
+        .filter(|(name, _)| access.is_none_or(|access| access.sees_pin(state, name)))
     {
         let (rollout, (has, wants)) = (state.rollout(name), counts.get(name).copied().unwrap_or_default());
         let labels = [("pin", access.map_or(String::new(), |_| name.clone()))];
+        for group in engines.get(name).into_iter().flatten() {
+            let model = group
+                .model_ref
+                .as_ref()
+                .filter(|model| access.is_some_and(|access| access.sees(model)));
+            // The encoder writes label values as they are.
+            let revision = model.map_or(String::new(), |model| {
+                model.revision.replace(['\\', '"', '\n'], "_")
+            });
+            let status = serde_json::json!(group.status)
+                .as_str()
+                .unwrap_or_default()
+                .to_owned();
+            let labels = [labels[0].clone(), ("revision", revision), ("status", status)];
+            loaded.get_or_create(&labels).inc_by(group.count as i64);
+        }
         ready.get_or_create(&labels).inc_by(has.min(wants) as i64);
         wanted.get_or_create(&labels).inc_by(wants as i64);
         let is_due = pin.pending.is_some() && !rollout.terms.holds(pin) && wants > 0;
@@ -56,6 +80,11 @@ pub(crate) fn encode(cache: &PinCounts, state: &State, access: Option<&Access>, 
         "mooncake_pin_update_age_seconds",
         "How long an update that is not held has been pending",
         age,
+    );
+    registry.register(
+        "mooncake_pin_engines",
+        "Engines that follow the pin, by the revision that they have loaded",
+        loaded,
     );
     let _ = text::encode_registry(&mut encoded, &registry);
     encoded

@@ -68,6 +68,7 @@ impl ApiError {
             Reply::ModelInUse { detail } => (Code::ModelInUse, detail),
             Reply::NodeInUse { detail } => (Code::NodeInUse, detail),
             Reply::Overloaded { detail } => (Code::Overloaded, detail),
+            Reply::Conflict { detail } => (Code::LimitReached, detail),
             Reply::NodeDraining(node) => (
                 Code::NodeDraining,
                 format!("node {node} is draining. Choose other targets, or undrain it"),

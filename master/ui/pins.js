@@ -66,7 +66,7 @@ export function pinList({ pins }) {
  */
 function readOnlyReason({ owner, team }) {
   if (owner) return `Managed by ${owner}. Change it there.`;
-  return team === "other" ? "Another team created this pin, so your token cannot change it." : null;
+  return team === "other" ? "This pin is not your team's, so your token cannot change it." : null;
 }
 
 /** @param {PinDetails} pin */
@@ -104,6 +104,32 @@ function versionTable(pin) {
   return table(["Version", "State", "Size", "Staged", "Added", actionsHeading()], rows);
 }
 
+/** @type {Record<string, string>} */
+const ENGINE_TONES = { loaded: "good", loading: "busy", failed: "bad" };
+
+/** @param {EngineGroup[]} groups */
+const engineTable = (groups) =>
+  table(
+    ["Loaded version", "Status", "Engines", "Nodes"],
+    groups.map((group) =>
+      row(
+        JSON.stringify([group.model_ref, group.status]),
+        h(
+          "div",
+          {},
+          group.model_ref ? modelLink(group.model_ref) : "Unknown",
+          group.detail && h("p.muted", {}, `${group.name}: ${group.detail}`),
+        ),
+        badge(
+          group.status === "needs_restart" ? "needs a restart" : words(group.status),
+          ENGINE_TONES[group.status] ?? "warn",
+        ),
+        number(group.count),
+        h("span.wrap", {}, ...some(group.nodes, (node) => link({ node }, node))),
+      ),
+    ),
+  );
+
 /** @param {PinEvent[]} events */
 const historyTable = (events) =>
   pagedTable("details", 8, ["Version", "Change", "By", "Time"], events, (event) =>
@@ -122,7 +148,7 @@ const historyTable = (events) =>
  */
 export function pinDetails(pin, history = []) {
   const { target_nodes, keep, priority, seed_node_id } = pin.settings;
-  const readOnly = readOnlyReason(pin);
+  const [readOnly, engines] = [readOnlyReason(pin), pin.engines ?? []];
   return [
     h(
       "div.row",
@@ -135,6 +161,7 @@ export function pinDetails(pin, history = []) {
       Nodes:
         `${number(pin.nodes)} in service` +
         (pin.unavailable_nodes ? `, ${number(pin.unavailable_nodes)} unavailable` : ""),
+      Team: pin.team_name,
       "Versions to keep": String(keep),
       "Switches at": pin.min_ready === "100%" ? null : pin.min_ready && `${pin.min_ready} of its nodes`,
       Update: pin.held ? "Held until it is promoted" : null,
@@ -145,6 +172,8 @@ export function pinDetails(pin, history = []) {
       Files: pin.filters?.join(" "),
     }),
     h("section.scroll.versions", { "aria-label": "Versions" }, h("h3", {}, "Versions"), versionTable(pin)),
+    engines.length > 0 &&
+      h("section.scroll.versions", { "aria-label": "Engines" }, h("h3", {}, "Engines"), engineTable(engines)),
     history.length > 0 &&
       h("section.scroll.versions", { "aria-label": "History" }, h("h3", {}, "History"), historyTable(history)),
   ];

@@ -201,6 +201,15 @@ interface PinSettings {
   seed_node_id?: string | null;
 }
 
+interface EngineGroup {
+  status: string;
+  model_ref: ModelRef | null;
+  count: number;
+  nodes: string[];
+  name: string;
+  detail: string;
+}
+
 interface PinDetails extends Pin {
   filters?: string[];
   held?: boolean;
@@ -209,6 +218,8 @@ interface PinDetails extends Pin {
   leaving_nodes?: string[];
   owner?: string;
   team?: "own" | "shared" | "other";
+  team_name?: string;
+  engines?: EngineGroup[];
   versions?: { model_ref: ModelRef; created_by: string | null; created_at: string | null }[];
 }
 

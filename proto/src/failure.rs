@@ -50,6 +50,7 @@ codes! {
     NotEnoughSpace = "not_enough_space",
     OrderUnreadable = "order_unreadable",
     Overloaded = "overloaded",
+    PushAbandoned = "push_abandoned",
     RedirectRefused = "redirect_refused",
     ReservedName = "reserved_name",
     RootMismatch = "root_mismatch",

@@ -79,12 +79,7 @@ impl Scope {
 
     /// Whether a model with this id is in scope.
     pub fn has_model(&self, id: &str) -> bool {
-        self.models.iter().any(|pattern| match pattern.strip_suffix('*') {
-            Some(start) => id
-                .get(..start.len())
-                .is_some_and(|own| own.eq_ignore_ascii_case(start)),
-            None => id.eq_ignore_ascii_case(pattern),
-        })
+        self.models.iter().any(|pattern| matches_model(pattern, id))
     }
 
     /// Whether every model in the other scope is in this one.
@@ -105,6 +100,16 @@ impl Scope {
             let place = Place::of(source);
             place.is_some_and(|Place(place)| prefixes.iter().any(|Place(prefix)| place.starts_with(prefix)))
         }
+    }
+}
+
+/// Whether one of [`Scope::models`] covers the id, or all that another pattern covers.
+pub fn matches_model(pattern: &str, id: &str) -> bool {
+    match pattern.strip_suffix('*') {
+        Some(start) => id
+            .get(..start.len())
+            .is_some_and(|own| own.eq_ignore_ascii_case(start)),
+        None => id.eq_ignore_ascii_case(pattern),
     }
 }
 
@@ -130,7 +135,7 @@ impl Place {
                 path.replace(from, to)
             });
         let is_plain = url.username().is_empty() && url.password().is_none();
-        let is_known = ["http", "https", "hf", "oci", "s3", "gs", "az"].contains(&scheme);
+        let is_known = ["http", "https", "hf", "oci", "s3", "gs", "az", "push"].contains(&scheme);
         if !is_plain || !is_known || decoded.split('/').any(|part| part == "..") {
             return None;
         }

@@ -26,7 +26,7 @@ const MASTER: &[&str] = &[
 const CLIENT: &[&str] = &[
     "activity bits checksum memory rate",
     "store",
-    "policy scrub task transport",
+    "engines policy scrub task transport",
     "source",
     "budget swarm",
     "access_log config signatures",

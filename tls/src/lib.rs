@@ -9,7 +9,7 @@ mod material;
 mod stream;
 
 pub use identity::{ANY_NODE, Certificate, Identity};
-pub use material::{Files, read_certificates, read_pem};
+pub use material::{Files, node_caller, read_certificates, read_pem};
 pub use stream::{ReadHalf, Stream, WriteHalf};
 
 use material::{Material, Pem};

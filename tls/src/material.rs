@@ -1,12 +1,12 @@
 //! From PEM files to rustls configurations.
 
-use crate::{Certificate, is_validity_error};
+use crate::{Certificate, Identity, is_validity_error};
 use rustls::{
     CipherSuite, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme,
     client::{
         Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_cert_signed_by_trust_anchor,
+        verify_server_cert_signed_by_trust_anchor, verify_server_name,
     },
     crypto::{self, WebPkiSupportedAlgorithms},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
@@ -129,6 +129,7 @@ impl Material {
         let servers = ChainVerifier {
             roots,
             algorithms: provider.signature_verification_algorithms,
+            needs_node_or_name: false,
         };
 
         // Peers will run the same checks; a mistake is easier to find here.
@@ -199,11 +200,30 @@ fn chain_expiry(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]
     Some(expiry.timestamp())
 }
 
+/// For a caller that the masters send to a node. It accepts a node's certificate at any address, because one that all
+/// nodes share names none. Any other server, such as a proxy, needs a certificate for its host name.
+pub fn node_caller(authorities: Vec<CertificateDer<'static>>) -> Result<ClientConfig, String> {
+    let (provider, mut roots) = (Arc::new(crypto::ring::default_provider()), RootCertStore::empty());
+    roots.add_parsable_certificates(authorities);
+    let verifier = ChainVerifier {
+        roots: Arc::new(roots),
+        algorithms: provider.signature_verification_algorithms,
+        needs_node_or_name: true,
+    };
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let builder = builder.map_err(|e| e.to_string())?.dangerous();
+    Ok(builder
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_no_client_auth())
+}
+
 /// rustls's server verification without the host name, which the identity check replaces.
 #[derive(Debug)]
 struct ChainVerifier {
     roots: Arc<RootCertStore>,
     algorithms: WebPkiSupportedAlgorithms,
+    /// No handshake follows in which the server names itself.
+    needs_node_or_name: bool,
 }
 
 impl ChainVerifier {
@@ -223,11 +243,17 @@ impl ServerCertVerifier for ChainVerifier {
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
+        name: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         self.verify(leaf, intermediates, now)?;
+        if self.needs_node_or_name {
+            let identities = Certificate::parse(leaf).unwrap_or_default().identities;
+            if !identities.iter().any(|id| matches!(id, Identity::Node(_))) {
+                verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
+            }
+        }
         Ok(ServerCertVerified::assertion())
     }
 

@@ -5,6 +5,7 @@
 mod bytes;
 mod records;
 mod routes;
+mod teams;
 
 use crate::{bed::eventually, fleet::Fleet};
 use anyhow::{Context, Result, ensure};

@@ -43,3 +43,15 @@ impl ServingArgs {
         })
     }
 }
+
+/// Without a final slash.
+pub(super) fn push_url(text: &str) -> Result<String, String> {
+    let is_plain = |url: &url::Url| {
+        let extras = (url.username(), url.password(), url.query(), url.fragment());
+        matches!(url.scheme(), "http" | "https") && extras == ("", None, None, None)
+    };
+    let url = url::Url::parse(text).ok().filter(is_plain);
+    let url =
+        url.ok_or("expected a URL such as https://gateway.example.com:9300, without credentials or a query")?;
+    Ok(url.as_str().trim_end_matches('/').to_owned())
+}

@@ -204,6 +204,8 @@ pub(super) async fn run(
             .main
             .spawn(pump(fixed.facts.clone(), responses, data.clone())),
     );
+    let engines = fixed.leader.engines.shown.subscribe();
+    let _engines = AbortOnDrop(fixed.main.spawn(super::pump::engines(engines, data.downgrade())));
     let silence = (interval * SILENT_INTERVALS).max(LEAST_SILENCE);
     let mut deadline = Instant::now() + silence;
     loop {
@@ -443,6 +445,8 @@ impl Fixed {
         let (_, highest_fence) = tokio::join!(space, fence);
         Some(wire::Register {
             reports_progress: true,
+            push_url: self.leader.push_url.clone(),
+            push_secret: self.leader.push_secret.clone(),
             capacity_bytes: self.capacity_bytes.load(Ordering::Relaxed),
             free_bytes: self.free_bytes.load(Ordering::Relaxed),
             highest_fence: Some(highest_fence?.into()),

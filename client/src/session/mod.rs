@@ -23,7 +23,7 @@ pub use blobs::MAX_BLOBS_BYTES;
 pub use meter::RoundTrips;
 pub use pump::{Facts, PROGRESS_INTERVAL, wire_holding};
 
-use crate::{executor::Executor, policy::Policy};
+use crate::{engines::Engines, executor::Executor, policy::Policy};
 use blobs::Blobs;
 use dialer::{Dialer, Ended};
 use link::{Fixed, LinkEnd};
@@ -55,11 +55,15 @@ pub struct SessionConfig {
     pub free_bytes: Arc<AtomicU64>,
 }
 
-/// What the HTTP ports need from the leader.
+/// What the HTTP ports need from the leader, or tell it.
 #[derive(Clone, Default)]
 pub(crate) struct Leader {
     pub(crate) policy: Policy,
     pub(crate) pulls: pulls::Pulls,
+    pub(crate) engines: Engines,
+    /// As in the registration.
+    pub(crate) push_url: String,
+    pub(crate) push_secret: bytes::Bytes,
 }
 
 /// Where the session is.

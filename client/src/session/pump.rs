@@ -10,6 +10,7 @@ use crate::{
     transport::told::Told,
 };
 use mooncake_proto::{
+    api::EngineReport,
     failure::Code,
     ids::ModelRef,
     pb::session as pb,
@@ -17,7 +18,10 @@ use mooncake_proto::{
 };
 use prost::Message;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::{sync::mpsc, time::Instant};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
 
 /// Most bytes of holdings or reports in one frame: well below [`mooncake_proto::MAX_SESSION_FRAME_BYTES`].
 const BATCH_BYTES: usize = 256 << 10;
@@ -141,6 +145,28 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
                 holdings_due = Some(Instant::now() + HOLDINGS_INTERVAL);
             }
         }
+    }
+}
+
+/// Sends the list of engines, unless it starts empty, and then each new one.
+pub(super) async fn engines(
+    mut engines: watch::Receiver<Vec<EngineReport>>,
+    out: mpsc::WeakSender<wire::NodeFrame>,
+) {
+    if !engines.borrow_and_update().is_empty() {
+        engines.mark_changed();
+    }
+    while engines.changed().await.is_ok()
+        && let Some(out) = out.upgrade()
+    {
+        let json = serde_json::to_vec(&*engines.borrow_and_update()).expect("plain data");
+        let _ = out
+            .send(wire::NodeFrame {
+                body: Some(Body::Engines(json.into())),
+            })
+            .await;
+        drop(out);
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
     }
 }
 

@@ -16,7 +16,7 @@ use super::{
     trust::Trust,
 };
 use crate::task::TaskFailure;
-use mooncake_proto::{failure::Code, manifest::SIGNATURE_FILE, scope::Scope};
+use mooncake_proto::{api::PUSH_SOURCE, failure::Code, manifest::SIGNATURE_FILE, scope::Scope};
 use std::{
     fmt,
     path::{Component, Path, PathBuf},
@@ -34,6 +34,7 @@ pub struct AllowList {
     /// Registries that are read without TLS.
     plain_http: Vec<String>,
     trust: Arc<Trust>,
+    push_url: Option<String>,
     /// Of the token that asked for the download.
     scope: Option<Arc<Scope>>,
 }
@@ -54,7 +55,7 @@ enum Entry {
 pub enum Location {
     /// An absolute path, as given (not yet resolved).
     Path(PathBuf),
-    /// `http`, `https`, `hf`, `oci`, `s3`, `gs` or `az`; or `data`, for a detached signature.
+    /// `http`, `https`, `hf`, `oci`, `s3`, `gs`, `az` or `push`; or `data`, for a detached signature.
     Url(Url),
 }
 
@@ -86,6 +87,11 @@ pub fn redact(url: &Url) -> String {
 }
 
 impl Location {
+    /// Whether a caller uploads the file.
+    pub(super) fn is_push(&self) -> bool {
+        matches!(self, Self::Url(url) if url.as_str() == PUSH_SOURCE)
+    }
+
     /// For messages. `path` is the file that comes from here, or empty during a listing.
     pub(super) fn describe(&self, path: &str) -> String {
         match path {
@@ -117,7 +123,7 @@ impl Location {
         }
         match url.scheme() {
             "http" | "https" => Ok(Self::Url(url)),
-            "hf" | "oci" | "s3" | "gs" | "az" | "data" => {
+            "hf" | "oci" | "s3" | "gs" | "az" | "data" | "push" => {
                 let location = Self::Url(url);
                 backend::open(&location)?;
                 Ok(location)
@@ -177,6 +183,25 @@ impl AllowList {
              redirect with the file"
         );
         Err(TaskFailure::fatal(Code::SourceNotAllowed, message))
+    }
+
+    /// Whether the download's scope has this model.
+    pub(super) fn sees(&self, model_id: &str) -> bool {
+        self.scope.as_ref().is_none_or(|scope| scope.has_model(model_id))
+    }
+
+    /// Where callers upload to, if the list allows pushes: `--push-url`, or else `default`.
+    pub(crate) fn push_url(&self, default: String) -> Option<String> {
+        let is_allowed = Url::parse(PUSH_SOURCE).is_ok_and(|url| self.allows_url(&url));
+        is_allowed.then(|| self.push_url.clone().unwrap_or(default))
+    }
+
+    /// Adds the value of `--push-url`.
+    pub(crate) fn with_push_url(self, push_url: Option<String>) -> Result<Self, String> {
+        match push_url.is_some() && self.push_url(String::new()).is_none() {
+            true => Err(format!("--push-url needs {ALLOW_FLAG} {PUSH_SOURCE}")),
+            false => Ok(Self { push_url, ..self }),
+        }
     }
 
     pub(super) fn is_plain_http(&self, registry: &str) -> bool {
@@ -326,12 +351,19 @@ impl Entry {
                     prefix,
                 })
             }
+            "push" if url.as_str() == PUSH_SOURCE => Ok(Self::Store {
+                scheme: "push".into(),
+                prefix: Vec::new(),
+            }),
+            "push" => Err(wrong(
+                "nothing can follow push://. Tokens decide who may push which models",
+            )),
             "file" => url
                 .to_file_path()
                 .map(Self::Folder)
                 .map_err(|()| wrong("a file:// URL names no host")),
             other => Err(wrong(&format!(
-                "'{other}:' is not supported; use a folder, http(s)://, hf://, oci://, s3://, gs:// or az://"
+                "'{other}:' is not supported; use a folder, http(s)://, hf://, oci://, s3://, gs://, az:// or push://"
             ))),
         }
     }
@@ -349,6 +381,9 @@ impl fmt::Display for Entry {
 
 /// What an [`Entry::Store`] is compared with. Hub names are case-insensitive.
 fn components(url: &Url) -> Result<Vec<String>, SourceError> {
+    if url.scheme() == "push" {
+        return Ok(Vec::new());
+    }
     if url.scheme() == "hf" {
         let HubPath { org, name, .. } = HubPath::parse(url)?;
         return Ok(vec![org.to_ascii_lowercase(), name.to_ascii_lowercase()]);

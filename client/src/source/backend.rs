@@ -9,6 +9,7 @@ use super::{
     inline::Inline,
     local::Local,
     oci::Reference,
+    push::Push,
 };
 use crate::task::TaskFailure;
 use async_trait::async_trait;
@@ -48,6 +49,8 @@ pub(super) fn open(location: &Location) -> Result<Box<dyn Source>, SourceError> 
             "hf" => Box::new(HubPath::parse(url)?),
             "oci" => Box::new(Reference::parse(url)?),
             "data" => Box::new(Inline::parse(url)?),
+            "push" if location.is_push() => Box::new(Push),
+            "push" => return Err(SourceError::Invalid("nothing can follow push://")),
             _ => Box::new(Object::parse(url)?),
         },
     })

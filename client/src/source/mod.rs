@@ -47,6 +47,7 @@ mod listing;
 mod local;
 mod oci;
 mod provenance;
+pub(crate) mod push;
 pub(crate) mod share;
 mod signed;
 #[cfg(test)]
@@ -181,6 +182,7 @@ async fn run(
 ) -> Result<bool, TaskFailure> {
     let files = plan(context, sources).await?;
     let carried_over = files.iter().any(|f| f.carried_over);
+    let mut uploads = std::pin::pin!(push::receive(context, &files));
     let mut files = files.into_iter().peekable();
     loop {
         while running.len() < limits::FILES_AT_ONCE.max(context.connections.limit() * 4 / 3) {
@@ -192,7 +194,11 @@ async fn run(
                 running.spawn(local::batch::copy(context.clone(), batch));
             }
         }
-        match running.join_next().await {
+        let ended = tokio::select! {
+            ended = running.join_next() => ended,
+            failure = &mut uploads => return Err(failure),
+        };
+        match ended {
             None => return Ok(carried_over),
             Some(Ok(result)) => result?,
             Some(Err(e)) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),

@@ -70,6 +70,7 @@ pub async fn read(api: &Api, args: &Input<'_>) -> Result<CreateJobRequest, Failu
     struct Shape {
         manifest: Option<IgnoredAny>,
         files: Option<IgnoredAny>,
+        source: Option<IgnoredAny>,
     }
 
     let path = args.what;
@@ -89,6 +90,11 @@ pub async fn read(api: &Api, args: &Input<'_>) -> Result<CreateJobRequest, Failu
             manifest,
             ..Default::default()
         }),
+        (None, None) if shape.source.is_some() => {
+            return Err(invalid(
+                &"it names a `source` instead of files. Pass that source itself in place of the file, and its other fields as options",
+            ));
+        }
         (None, None) => return Err(other_file(&"it has neither `files` nor `manifest`")),
     };
     let mut request = request.map_err(|e| invalid(&e))?;

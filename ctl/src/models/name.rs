@@ -128,20 +128,7 @@ async fn select(api: &Api, reading: &Reading<'_>, versions: &[ModelView]) -> Res
 /// The source that names exactly the staged version which `text` means, if there is one.
 pub(crate) async fn staged_source(api: &Api, text: &str) -> Result<Option<String>, Failure> {
     let versions = find(api, text).await?.0;
-    let encode = |part: &String| {
-        let encoded = String::from_iter(url::form_urlencoded::byte_serialize(part.as_bytes()));
-        encoded.replace('+', "%20").replace("%2F", "/")
-    };
-    let source = |view: &ModelView| {
-        let ModelRef {
-            model_id,
-            revision,
-            format,
-            provider,
-        } = &view.model_ref;
-        let [id, revision, format, provider] = [model_id, revision, format, provider].map(encode);
-        format!("{MODEL_SCHEME}{id}@{revision}?format={format}&provider={provider}")
-    };
+    let source = |view: &ModelView| source_of(&view.model_ref);
     match &versions[..] {
         [] | [_] => Ok(versions.first().map(source)),
         _ => Err(Failure::Usage(format!(
@@ -191,4 +178,13 @@ pub(super) async fn resolve(api: &Api, name: &ModelName) -> Result<ModelView, Fa
             list(&versions)
         ),
     }))
+}
+
+/// The source that names exactly this staged version.
+pub(crate) fn source_of(model: &ModelRef) -> String {
+    let [id, revision, format, provider] = model.components().map(|(_, part)| {
+        let encoded = String::from_iter(url::form_urlencoded::byte_serialize(part.as_bytes()));
+        encoded.replace('+', "%20").replace("%2F", "/")
+    });
+    format!("{MODEL_SCHEME}{id}@{revision}?format={format}&provider={provider}")
 }

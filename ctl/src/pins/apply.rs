@@ -12,10 +12,10 @@ use crate::{
     cli::Format,
     error::Failure,
     manifest,
-    output::{names, print},
+    output::{names, note, print},
 };
 use mooncake_proto::{
-    api::{PinApplied, PinList, PinOutcome, PinSpec, PinView, ProblemCode},
+    api::{PinApplied, PinList, PinOutcome, PinSpec, PinTeam, PinView, ProblemCode},
     digest::Digest,
     ids::ModelRef,
 };
@@ -123,10 +123,12 @@ async fn prunable(api: &Api, name: &str) -> Result<Option<PinView>, Failure> {
     match get(api, name).await {
         Err(error) if error.is(ProblemCode::PinNotFound) => Ok(None),
         other => other.map(|details| {
-            let is_own = details.owner.is_none()
-                && details
-                    .team
-                    .is_none_or(|team| team == mooncake_proto::api::PinTeam::Own);
+            if details.owner.is_none() && details.team == Some(PinTeam::Shared) {
+                note(format!(
+                    "pin {name} is not pruned, because a token with other models created it"
+                ));
+            }
+            let is_own = details.owner.is_none() && details.team.is_none_or(|team| team == PinTeam::Own);
             is_own.then_some(details.pin)
         }),
     }

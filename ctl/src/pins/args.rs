@@ -123,6 +123,18 @@ Target and job options that you omit keep their values. Options that select file
         #[arg(long, short)]
         watch: bool,
     },
+    /// Give a pin to a team. Its versions and links stay. Needs the admin role
+    Transfer {
+        /// Pin name
+        #[arg(value_parser = parse_pin_name)]
+        name: String,
+        /// The team that owns it from now on
+        #[arg(long, required_unless_present = "no_team")]
+        team: Option<String>,
+        /// Leave it to tokens without a scope
+        #[arg(long, conflicts_with = "team")]
+        no_team: bool,
+    },
     /// Delete a pin and its links. The models stay staged
     Delete {
         /// Pin name

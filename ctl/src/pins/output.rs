@@ -6,8 +6,8 @@ use crate::output::{
     waiting,
 };
 use mooncake_proto::api::{
-    JobEntry, MinReady, PinApplied, PinDetails, PinHistory, PinList, PinSpec, PinStatus, PinVersionView,
-    PinView, Wait,
+    EngineGroup, JobEntry, MinReady, PinApplied, PinDetails, PinHistory, PinList, PinSpec, PinStatus,
+    PinVersionView, PinView, Wait,
 };
 
 /// The result of `pin get`.
@@ -167,8 +167,29 @@ pub fn get(
     if let Some(owner) = &pin.owner {
         text += &line("owner", owner);
     }
+    if let Some(team) = &pin.team_name {
+        text += &line("team", team);
+    }
+    text.extend(pin.engines.iter().map(|group| line("engines", engines(group))));
     if pin.keep_last_copy {
         text += "The last copies of old versions are never evicted (--keep-last-copy).\n";
+    }
+    text
+}
+
+fn engines(group: &EngineGroup) -> String {
+    let status = name(group.status).replace("needs_restart", "needs a restart");
+    let version = group
+        .model_ref
+        .as_ref()
+        .map_or("no known version".into(), ToString::to_string);
+    let mut text = format!(
+        "{} with {version}, {status}, on {}",
+        group.count,
+        names(&group.nodes)
+    );
+    if !group.detail.is_empty() {
+        text += &format!(" ({}: {})", group.name, group.detail);
     }
     text
 }

@@ -114,6 +114,8 @@ client:
   chownHostPath: true
   hostNetwork: false
   allowSource: ["hf://"]
+  # Accept `mooncakectl push`. The caller must reach port 9300 of the client pods, or of the nodes with hostNetwork.
+  acceptPushes: false
   # Stage only models that these keys have signed, e.g. [{name: release, pem: "-----BEGIN PUBLIC KEY-----\n..."}].
   # With `prefix`, a key counts only for those sources.
   trustedKeys: []

@@ -24,6 +24,8 @@ pub struct PinVolume {
     pub name: String,
     /// Names one of the versions that the Pin keeps.
     source: Option<String>,
+    /// The volume gets each later version too.
+    pub follows: bool,
 }
 
 impl Wanted {
@@ -32,13 +34,21 @@ impl Wanted {
         let namespace = attributes.remove(&format!("{KUBELET_PREFIX}pod.namespace"));
         let namespace =
             namespace.ok_or("the request names no pod. Set podInfoOnMount in the CSIDriver object")?;
-        let [pin, source, model] = ["pin", "source", "model"].map(|key| attributes.remove(key));
+        let [pin, source, model, follow] =
+            ["pin", "source", "model", "follow"].map(|key| attributes.remove(key));
         if let Some(key) = attributes.keys().find(|key| !key.starts_with(KUBELET_PREFIX)) {
             return Err(format!(
-                "unknown volume attribute {:?}. Use pin, and optionally source",
+                "unknown volume attribute {:?}. Use pin, and optionally source or follow",
                 cut(key)
             ));
         }
+        let follows = match follow.as_deref() {
+            None | Some("false") => false,
+            Some("true") if pin.is_some() && source.is_none() => true,
+            Some(_) => {
+                return Err("follow must be \"true\" or \"false\". It needs pin, and excludes source".into());
+            }
+        };
         let is_name = |text: &str| {
             (1..=253).contains(&text.len())
                 && text
@@ -50,6 +60,7 @@ impl Wanted {
                 namespace,
                 name,
                 source,
+                follows,
             })),
             (Some(name), None) => Err(format!(
                 "{:?} is not the name of a Pin. A pod can mount only a Pin of its own namespace, {namespace}",
@@ -106,6 +117,15 @@ fn not_kept(source: &str, latest: &str) -> String {
 }
 
 impl PinVolume {
+    pub fn following(namespace: String, name: String) -> Self {
+        Self {
+            namespace,
+            name,
+            source: None,
+            follows: true,
+        }
+    }
+
     /// The kept version that the source names, or else the one that the node links for the Pin, or the reason to keep
     /// waiting. The link must agree with the Pin's status, because it may lag behind an update or be left from an earlier
     /// pin of this name.

@@ -2,6 +2,7 @@
 //! for what a pin stages anyway.
 
 mod choice;
+mod following;
 mod mounts;
 
 mod csi {
@@ -13,8 +14,9 @@ mod registration {
 
 use crate::{health::Health, pin};
 use anyhow::Context;
-use choice::Wanted;
+use choice::{PinVolume, Wanted};
 use csi::{Empty, identity_server::IdentityServer, node_server::NodeServer};
+use following::Following;
 use futures_util::{StreamExt, stream};
 use kube::runtime::{WatchStreamExt, watcher::watch_object};
 use mooncake_proto::{catalog, names::NodeCatalog, text::escape};
@@ -45,6 +47,9 @@ const LONG_WAIT: Duration = Duration::from_secs(110);
 const WAITER_MEMORY: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
+/// How soon a volume that follows its Pin sees a new version.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+const API_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CATALOG_BYTES: u64 = 32 << 20;
 
 #[derive(clap::Args)]
@@ -112,6 +117,7 @@ pub async fn run(
     let result = tokio::select! {
         result = server => result.context("cannot serve the kubelet"),
         () = driver.maintain() => Ok(()),
+        () = driver.follow() => Ok(()),
         () = stop => Ok(()),
     };
     let _ = fs::remove_file(&socket);
@@ -140,6 +146,64 @@ impl Driver {
             self.health.beat();
             sleep(MAINTENANCE_INTERVAL).await;
         }
+    }
+
+    async fn follow(&self) {
+        let mut was_failing = false;
+        loop {
+            let result = self.advance_all().await;
+            if let Some(error) = result.as_ref().err().filter(|_| !was_failing) {
+                tracing::warn!("cannot give a volume its Pin's new version: {error:#}");
+            }
+            was_failing = result.is_err();
+            sleep(FOLLOW_INTERVAL).await;
+        }
+    }
+
+    async fn advance_all(&self) -> anyhow::Result<()> {
+        let (volumes, root) = (self.with_mounts(Mounts::following).await?, self.args.root.clone());
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        let catalog = spawn_blocking(move || read_catalog(&root)).await??;
+        let mut result = Ok(());
+        for volume in volumes {
+            result = result.and(self.advance(volume, &catalog).await);
+        }
+        result
+    }
+
+    /// The Pin is read only when the node's link has moved, and decides as it does for a new volume.
+    async fn advance(&self, volume: Following, catalog: &NodeCatalog) -> anyhow::Result<()> {
+        let Following {
+            target,
+            namespace,
+            name,
+            catalog: own,
+        } = volume;
+        let Some((current, cluster_name)) = own
+            .versions
+            .first()
+            .and_then(|own| Some((own, own.pins.first()?.clone())))
+        else {
+            return Ok(());
+        };
+        let version = match catalog.pin(&cluster_name) {
+            Some(linked) if linked.model != current.model => {
+                let api = pin::api(&self.client, &namespace);
+                let object = tokio::time::timeout(API_TIMEOUT, api.get_opt(&name)).await??;
+                PinVolume::following(namespace, name)
+                    .choose(object.as_ref(), &self.args.driver, catalog)
+                    .ok()
+            }
+            linked => linked.filter(|linked| linked.intact != current.intact),
+        };
+        if let Some(version) = version.cloned() {
+            tracing::info!(model = %version.model, volume = target.id(), "updating a volume");
+            self.with_mounts(move |mounts| mounts.advance(&target, &cluster_name, &version))
+                .await?;
+        }
+        Ok(())
     }
 
     /// The error says what the volume still waits for.
@@ -184,8 +248,22 @@ impl Driver {
                 Err(reason) => reason,
                 Ok(version) => {
                     let (model, lease) = (&version.model, &target.lease);
-                    let (target, path) = (target.clone(), version.path.clone());
-                    match self.with_mounts(move |mounts| mounts.mount(&target, &path)).await {
+                    let followed = match (wanted, &object) {
+                        (Wanted::Pin(volume), Ok(Some(pin))) if volume.follows => Some((
+                            volume.namespace.clone(),
+                            volume.name.clone(),
+                            pin::cluster_name(pin),
+                        )),
+                        _ => None,
+                    };
+                    let (target, version) = (target.clone(), version.clone());
+                    let mount = move |mounts: &Mounts| match &followed {
+                        Some((namespace, name, pin)) => {
+                            mounts.mount_following(&target, (namespace, name), pin, &version)
+                        }
+                        None => mounts.mount(&target, &version.path),
+                    };
+                    match self.with_mounts(mount).await {
                         Ok(()) => {
                             tracing::info!(%model, lease, elapsed_ms = started.elapsed().as_millis(), "mounted");
                             return Ok(());

@@ -56,7 +56,7 @@ impl Mounts {
             })
     }
 
-    fn volume(&self, pod: &str, volume: &str) -> Option<Target> {
+    pub fn volume(&self, pod: &str, volume: &str) -> Option<Target> {
         let is_plain =
             |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
         (is_plain(pod) && is_plain(volume)).then(|| Target {
@@ -70,7 +70,9 @@ impl Mounts {
         if target.is_mounted()? {
             return Ok(());
         }
-        let mounted = self.lease(target, version).and_then(|tree| target.attach(&tree));
+        let mounted = self
+            .lease(&target.lease, version)
+            .and_then(|tree| attach(&tree, &target.path()));
         if mounted.is_err() {
             // The kubelet may never call again. What this misses, `maintain` finds.
             let _ = Leases::of(&self.root).release(&target.lease);
@@ -79,8 +81,8 @@ impl Mounts {
     }
 
     /// Leases the version, and returns a read-only mount of it that is not attached yet.
-    fn lease(&self, target: &Target, version: &Path) -> io::Result<OwnedFd> {
-        let directory = Leases::of(&self.root).acquire(&target.lease, version)?;
+    pub fn lease(&self, id: &str, version: &Path) -> io::Result<OwnedFd> {
+        let directory = Leases::of(&self.root).acquire(id, version)?;
         let flags =
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
         let tree = open_tree(&directory, "", flags)?;
@@ -93,11 +95,11 @@ impl Mounts {
         let path = target.dir.join(MOUNT_DIR);
         let identity = |path: &Path| fs::symlink_metadata(path).map(|found| (found.dev(), found.ino()));
         if identity(&self.root.join(version))? != identity(&path)? {
-            let tree = self.lease(target, version)?;
+            let tree = self.lease(&target.lease, version)?;
             fs::write(target.dir.join(REMOUNTING), "")?;
             // Nothing can be mounted on top of a removed directory.
             unmount(&path, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH)?;
-            target.attach(&tree)?;
+            attach(&tree, &path)?;
             fs::remove_file(target.dir.join(REMOUNTING))?;
             tracing::info!(
                 lease = target.lease,
@@ -111,7 +113,7 @@ impl Mounts {
     fn finish_replacement(&self, target: &Target, version: &Path) -> io::Result<()> {
         let marker = target.dir.join(REMOUNTING);
         if marker.exists() && !target.is_mounted()? {
-            target.attach(&self.lease(target, version)?)?;
+            attach(&self.lease(&target.lease, version)?, &target.path())?;
         }
         ignore(ErrorKind::NotFound, fs::remove_file(marker))
     }
@@ -119,6 +121,7 @@ impl Mounts {
     pub fn unmount(&self, target: &Target) -> io::Result<()> {
         let path = target.dir.join(MOUNT_DIR);
         ignore(ErrorKind::NotFound, fs::remove_file(target.dir.join(REMOUNTING)))?;
+        self.unmount_following(target)?;
         while target.is_mounted()? {
             unmount(&path, UnmountFlags::NOFOLLOW)?;
         }
@@ -164,28 +167,47 @@ impl Target {
         }
     }
 
-    fn attach(&self, tree: &OwnedFd) -> io::Result<()> {
-        let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
-        Ok(move_mount(tree, "", CWD, self.dir.join(MOUNT_DIR), flags)?)
+    /// The mount point.
+    pub fn path(&self) -> PathBuf {
+        self.dir.join(MOUNT_DIR)
     }
 
-    /// Unlike a comparison of device numbers, this also detects a bind mount within one file system.
+    /// The pod's id and the volume's name, joined by a dot.
+    pub fn id(&self) -> &str {
+        &self.lease[LEASE_PREFIX.len()..]
+    }
+
     pub fn is_mounted(&self) -> io::Result<bool> {
-        let dir = match File::open(&self.dir) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-            other => other?,
-        };
-        match openat2(
-            &dir,
-            MOUNT_DIR,
-            OFlags::PATH | OFlags::CLOEXEC,
-            Mode::empty(),
-            ResolveFlags::NO_XDEV,
-        ) {
-            Err(Errno::XDEV) => Ok(true),
-            Ok(_) | Err(Errno::NOENT) => Ok(false),
-            Err(error) => Err(error.into()),
-        }
+        is_mounted_below(&self.dir, Path::new(MOUNT_DIR))
+    }
+}
+
+pub fn attach(tree: &OwnedFd, point: &Path) -> io::Result<()> {
+    Ok(move_mount(
+        tree,
+        "",
+        CWD,
+        point,
+        MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+    )?)
+}
+
+/// Unlike a comparison of device numbers, this also detects a bind mount within one file system.
+pub fn is_mounted_below(dir: &Path, point: &Path) -> io::Result<bool> {
+    let dir = match File::open(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        other => other?,
+    };
+    match openat2(
+        &dir,
+        point,
+        OFlags::PATH | OFlags::CLOEXEC,
+        Mode::empty(),
+        ResolveFlags::NO_XDEV,
+    ) {
+        Err(Errno::XDEV) => Ok(true),
+        Ok(_) | Err(Errno::NOENT) => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -215,7 +237,7 @@ fn restrict(tree: &OwnedFd) -> io::Result<()> {
     }
 }
 
-fn ignore(kind: ErrorKind, result: io::Result<()>) -> io::Result<()> {
+pub fn ignore(kind: ErrorKind, result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if error.kind() == kind { Ok(()) } else { Err(error) })
 }
 

@@ -47,10 +47,14 @@ const TARGET_FIELDS: &[&str] = &[
     "name",
     "nodes",
     "owner",
+    "pin",
+    "quota_bytes",
     "role",
     "rpc_address",
     "selector",
+    "shared_models",
     "target_nodes",
+    "team",
     "to",
 ];
 /// Larger bodies are manifests. They are not parsed again; the response identifies their job.

@@ -155,7 +155,11 @@ pub(super) fn recheck(ctx: &MasterContext, parts: &Parts) -> Result<(), ApiError
         return Ok(());
     };
     match Caller::identify(ctx, caller.sha256) {
-        Some(now) if now.role >= caller.role && now.restriction.scope == caller.restriction.scope => {
+        Some(now)
+            if now.role >= caller.role
+                && now.restriction.scope == caller.restriction.scope
+                && now.membership == caller.membership =>
+        {
             now.check_expiry(ctx.now_ms())
         }
         _ => Err(unknown_token()),

@@ -5,6 +5,7 @@
 //! and of its settings since.
 
 mod pin;
+mod push;
 mod source;
 
 pub(super) use pin::{MODEL_ID_OPTION, ResolvedPin};
@@ -70,6 +71,7 @@ enum ParseError {
 
 pub(super) fn register(api: &mut Routes) {
     api.leader(scoped(Role::Operate), Kind::Create, routes!(create));
+    push::register(api);
 }
 
 /// Create a job from a source or a manifest.
@@ -118,11 +120,14 @@ async fn create(
     };
     let job = parsed.valid.job_id.clone().unwrap_or(generated_job_id);
     access.set_dry_run(parsed.dry_run);
+    parsed.refuse_push()?;
     parsed.authorize(&ctx, &access).await?;
     let base = parsed.requested_base.take();
     parsed.set_base(&ctx.consensus.state(), &access, base);
     if parsed.intent.any_seed {
         parsed.choose_seed(&ctx).await;
+    } else if parsed.dry_run {
+        parsed.check_path(&ctx, Some(&parsed.valid.seed.clone())).await;
     }
     submit(&ctx, &access, &job, parsed).await
 }

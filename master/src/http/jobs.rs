@@ -218,7 +218,7 @@ pub(super) fn entry(
 }
 
 /// A job's id can contain the name of its model.
-fn visible(state: &Replicated, access: &Access, mut wait: Wait) -> Wait {
+pub(super) fn visible(state: &Replicated, access: &Access, mut wait: Wait) -> Wait {
     wait.behind_job
         .take_if(|id| state.job(id).is_none_or(|job| !access.sees(&job.model)));
     wait
@@ -284,6 +284,7 @@ async fn cancel(
             .job(&id)
             .filter(|job| access.acts_on(&job.model))
             .ok_or_else(|| not_found(&id))?;
+        access.check_job(&state, &id)?;
         match job.status {
             JobStatus::Canceled => {
                 drop(state);

@@ -154,6 +154,13 @@ async fn retry(
         .job(&old)
         .filter(|job| access.acts_on(&job.model))
         .ok_or_else(|| not_found(&old))?;
+    access.check_job(&state, &old)?;
+    let is_sealed = state
+        .artifact(&job.model)
+        .is_some_and(|artifact| artifact.seal.is_some());
+    if !is_sealed && access.only_uses(&state, &job.model.model_id) {
+        return Err(access.shared_denied(&job.model.model_id, "Create a new job for its hub repository"));
+    }
     let refuse = |why: &str| {
         ApiError::new(
             ProblemCode::NotRetryable,
@@ -162,6 +169,11 @@ async fn retry(
     };
     if !matches!(job.status, JobStatus::Failed | JobStatus::Canceled) {
         return Err(refuse("only failed and canceled jobs can be retried"));
+    }
+    if !is_sealed && state.is_pushed(&job.model) {
+        return Err(refuse(
+            "its files have to be uploaded. Run `mooncakectl push` again",
+        ));
     }
     let mut intent = state.job_intent(&old).cloned().unwrap_or_default();
     intent.purpose = Default::default();
@@ -290,6 +302,10 @@ async fn delete(
         .artifact(&model)
         .filter(|_| access.acts_on(&model))
         .ok_or_else(|| model_not_found(&access, &model))?;
+    let has_brought_it = access.team().is_some() && access.team() == state.team_of_model(&model);
+    if !has_brought_it && access.only_uses(&state, &model.model_id) {
+        return Err(access.shared_denied(&model.model_id, "Ask an admin to delete it"));
+    }
     let generation = generation.unwrap_or(artifact.generation);
     let deletion = state
         .plan_deletion(&model, generation, &scope)

@@ -27,6 +27,7 @@ mod probes;
 mod read;
 mod refs;
 mod routes;
+mod teams;
 mod tokens;
 mod ui;
 
@@ -71,6 +72,7 @@ fn routes(ctx: &Arc<MasterContext>) -> Router<Arc<MasterContext>> {
     probes::register(&mut api);
     refs::register(&mut api);
     read::register(&mut api);
+    teams::register(&mut api);
     tokens::register(&mut api);
     ui::register(&mut api);
     api.into_router().layer(Extension(Arc::<SlowListings>::default()))

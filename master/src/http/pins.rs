@@ -29,11 +29,12 @@ use mooncake_proto::{
         Fleet, FleetNode, MAX_PIN_USES, PinApplied, PinDetails, PinHistory, PinList, PinOutcome, PinUse,
         PinView, ProblemCode, Role, RollbackPin, Warning,
     },
+    names::hub_commit,
     text::cut,
 };
 use mooncake_state::{
     Command, MetadataChange, NameChange, PLACEMENT_CLUSTER_VERSION, POLICY_CLUSTER_VERSION, Pin,
-    PlacementChange, PolicyChange, ROLLOUT_CLUSTER_VERSION, Reply, State as Replicated,
+    PlacementChange, PolicyChange, ROLLOUT_CLUSTER_VERSION, RefName, Reply, State as Replicated,
 };
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -72,7 +73,7 @@ async fn list(
     at_most(&LISTS, "pin list", move || {
         let pins = state
             .pins()
-            .filter(|(_, pin)| access.sees_pin(pin))
+            .filter(|(name, _)| access.sees_pin(&state, name))
             .map(|(name, pin)| view(&state, &access, name, pin))
             .collect();
         json_at(state.applied_index, &PinList { pins })
@@ -101,12 +102,12 @@ async fn fleet(
         fleet.pins.extend(
             state
                 .pins()
-                .filter(|(_, pin)| access.sees_pin(pin))
+                .filter(|(name, _)| access.sees_pin(&state, name))
                 .map(|(name, pin)| details(&state, &access, name, pin)),
         );
         fleet.nodes.extend(state.nodes().map(|(id, node)| {
             let mut ready = ready_pins(&state, id, node);
-            ready.retain(|name| state.pin(name).is_some_and(|pin| access.sees_pin(pin)));
+            ready.retain(|name| access.sees_pin(&state, name));
             let mut node = FleetNode::new(id.clone(), node.status, state.labels_version(id), ready);
             node.evictable_bytes = evictable.as_ref().map(|all| all.get(id).copied().unwrap_or(0));
             node
@@ -281,6 +282,10 @@ async fn put(
         let preview = state
             .updated_pin(name, generation, settings, content.as_ref(), terms.hold)
             .map_err(|reply| refused(name, reply))?;
+        if let Some(team) = access.team() {
+            let fits = state.check_pin_quota(team, name, &preview);
+            fits.map_err(|detail| ApiError::new(ProblemCode::LimitReached, detail))?;
+        }
         if request.dry_run {
             return Ok((outcome, preview));
         }
@@ -329,10 +334,7 @@ async fn put(
         if commit(ctx, access, name, command).await? {
             return Ok((
                 outcome,
-                ctx.consensus
-                    .state()
-                    .pin(name)
-                    .filter(|pin| access.sees_pin(pin))
+                find(&ctx.consensus.state(), access, name)
                     .cloned()
                     .unwrap_or(preview),
             ));
@@ -374,6 +376,13 @@ async fn rollback(
                 cut(&to.to_string())
             );
             return Err(ApiError::new(ProblemCode::PinConflict, detail));
+        }
+        let moves_name = state
+            .pinned_as(&name, &to)
+            .is_none_or(|(name, _)| *name != RefName::Commit);
+        if !is_current && moves_name && hub_commit(&to).is_none() && access.only_uses(&state, &to.model_id) {
+            let remedy = "Update the pin to that version with model://ID@REVISION, which moves no name";
+            return Err(access.shared_denied(&to.model_id, remedy));
         }
         check_generation(&name, if_generation, pin.generation)?;
         let change = PolicyChange::SwitchPin {
@@ -470,10 +479,23 @@ async fn delete(
     Ok(json_at(ctx.consensus.state().applied_index, &deleted))
 }
 
-fn show(ctx: &MasterContext, access: &Access, name: &str) -> Result<Response, ApiError> {
+pub(super) fn show(ctx: &MasterContext, access: &Access, name: &str) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     let pin = find(&state, access, name).map_err(|error| error.at(state.applied_index))?;
-    Ok(json_at(state.applied_index, &details(&state, access, name, pin)))
+    let mut details = details(&state, access, name, pin);
+    details.engines = ctx
+        .sessions
+        .facts()
+        .engines(|pin| pin == name)
+        .remove(name)
+        .unwrap_or_default();
+    for group in &mut details.engines {
+        // As after a hand-over.
+        if group.model_ref.take_if(|model| !access.sees(model)).is_some() {
+            group.detail.clear();
+        }
+    }
+    Ok(json_at(state.applied_index, &details))
 }
 
 fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin) -> PinDetails {
@@ -491,21 +513,21 @@ fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin) -> PinDet
     details.rollout = pin_rollout(state, access, pin, &details.pin);
     details.owner = state.pin_owner(name).map(str::to_owned);
     details.versions = state.version_origins(name, pin);
-    details.team = access.scope().map(|scope| state.pin_team(name, scope));
+    (details.team, details.team_name) = (access.pin_team(state, name), state.team_of_pin(name).cloned());
     details
 }
 
-fn check_owner(state: &Replicated, name: &str, owner: Option<&str>) -> Result<(), ApiError> {
+pub(super) fn check_owner(state: &Replicated, name: &str, owner: Option<&str>) -> Result<(), ApiError> {
     let conflict = state.owner_conflict(name, owner);
     conflict.map_or(Ok(()), |detail| {
         Err(ApiError::new(ProblemCode::PinConflict, detail))
     })
 }
 
-fn find<'a>(state: &'a Replicated, access: &Access, name: &str) -> Result<&'a Pin, ApiError> {
+pub(super) fn find<'a>(state: &'a Replicated, access: &Access, name: &str) -> Result<&'a Pin, ApiError> {
     state
         .pin(name)
-        .filter(|pin| access.sees_pin(pin))
+        .filter(|_| access.sees_pin(state, name))
         .ok_or_else(|| refused(name, Reply::NotFound))
 }
 
@@ -521,7 +543,7 @@ fn check_generation(name: &str, expected: Option<u64>, actual: u64) -> Result<()
 }
 
 /// Returns false if the state moved on after the change was prepared.
-async fn commit(
+pub(super) async fn commit(
     ctx: &MasterContext,
     access: &Access,
     name: &str,

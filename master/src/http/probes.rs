@@ -227,7 +227,10 @@ async fn metrics(State(ctx): State<Arc<MasterContext>>, headers: HeaderMap) -> R
             None => ctx.sessions.admin_tokens().is_empty().then(Access::default),
         };
         let ctx = ctx.clone();
-        let encode = move || crate::pin_metrics::encode(&ctx.pin_counts, &state, access.as_ref(), now_ms);
+        let encode = move || {
+            let engines = ctx.sessions.facts().engines(|_| true);
+            crate::pin_metrics::encode(&ctx.pin_counts, &state, &engines, access.as_ref(), now_ms)
+        };
         text = at_most(&PIN_METRICS, "pin metrics", encode)
             .await
             .unwrap_or_default();

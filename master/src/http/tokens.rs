@@ -18,14 +18,14 @@ use axum::{
 };
 use mooncake_proto::{
     api::{
-        CallerDetails, NewToken, ProblemCode, Role, TokenDetails, TokenLimits, TokenRequest, TokenView,
-        Tokens, WhoAmI, generate_token,
+        CallerDetails, NewToken, PUSH_SOURCE, ProblemCode, Role, TokenDetails, TokenLimits, TokenRequest,
+        TokenView, Tokens, WhoAmI, generate_token, parse_pin_name,
     },
     digest::Digest,
     scope::Scope,
     time::rfc3339,
 };
-use mooncake_state::{AccessChange, MAX_TOKENS, PolicyChange, Reply, Restriction};
+use mooncake_state::{AccessChange, MAX_TOKENS, Membership, PolicyChange, Reply, Restriction};
 use std::sync::Arc;
 use utoipa_axum::routes;
 
@@ -49,9 +49,14 @@ async fn whoami(
     let params = Params::parse(uri.query())?;
     params.only(&[])?;
     params.consistency()?;
-    let limits = caller
-        .as_ref()
-        .map(|caller| limits(&caller.restriction, caller.created_ms, ctx.now_ms()));
+    let limits = caller.as_ref().map(|caller| {
+        limits(
+            &caller.restriction,
+            caller.membership.as_ref(),
+            caller.created_ms,
+            ctx.now_ms(),
+        )
+    });
     let who = WhoAmI {
         tokens_enabled: caller.is_some(),
         role: caller.as_ref().map_or(Role::Admin, |caller| caller.role),
@@ -87,7 +92,8 @@ async fn create_token(
     headers: HeaderMap,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
-    let request = body(&headers, &prepared)?;
+    let mut request = body(&headers, &prepared)?;
+    let membership = join_team(&mut request)?;
     let restriction = restriction(&request, ctx.now_ms())?;
     let TokenRequest {
         name, role, sha256, ..
@@ -106,7 +112,7 @@ async fn create_token(
             (Digest::sha256(token.as_bytes()), Some(token))
         }
     };
-    let status = match store(&ctx, &name, role, sha256, restriction).await? {
+    let status = match store(&ctx, &name, role, sha256, (restriction, membership)).await? {
         true => StatusCode::CREATED,
         false => StatusCode::OK,
     };
@@ -119,12 +125,43 @@ async fn create_token(
         .into_response())
 }
 
+/// Fills in a team's defaults, and adds its shared models to the scope.
+fn join_team(request: &mut TokenRequest) -> Result<Option<Membership>, ApiError> {
+    let Some(team) = request.team.clone() else {
+        return match request.shared_models.is_empty() {
+            true => Ok(None),
+            false => Err(ApiError::invalid(
+                "/shared_models",
+                "only a team's token has shared models. Give a team",
+            )),
+        };
+    };
+    parse_pin_name(&team)
+        .map_err(|why| ApiError::invalid("/team", why.replace("a pin name", "a team name")))?;
+    let models = request.models.get_or_insert_with(|| vec![format!("{team}/*")]);
+    let mut membership = Membership::default();
+    (membership.team, membership.models) = (team, models.clone());
+    if let Some(both) = request
+        .shared_models
+        .iter()
+        .find(|shared| models.contains(shared))
+    {
+        let detail = format!(
+            "{:?} is in models too. Name it only once",
+            mooncake_proto::text::cut(both)
+        );
+        return Err(ApiError::invalid("/shared_models", detail));
+    }
+    models.append(&mut request.shared_models);
+    request.sources.get_or_insert_with(|| vec![PUSH_SOURCE.into()]);
+    Ok(Some(membership))
+}
+
 fn restriction(request: &TokenRequest, now_ms: u64) -> Result<Restriction, ApiError> {
     let mut restriction = Restriction::default();
     if request.models.is_some() || request.sources.is_some() {
         if request.role == Role::Admin {
-            let detail =
-                "an admin can create any token, so it cannot have models or sources. Use the operate role";
+            let detail = "an admin can create any token, so it cannot have a team, models or sources. Use the operate role";
             return Err(ApiError::invalid("/role", detail));
         }
         let models = request.models.clone().unwrap_or_else(|| vec!["*".into()]);
@@ -153,14 +190,15 @@ async fn store(
     name: &str,
     role: Role,
     sha256: Digest,
-    restriction: Restriction,
+    (restriction, membership): (Restriction, Option<Membership>),
 ) -> Result<bool, ApiError> {
     let conflict = |detail| Err(ApiError::new(ProblemCode::TokenConflict, detail));
     let state = ctx.consensus.state();
     let known = state.restriction(name).cloned().unwrap_or_default();
     // A retry comes later, and so would expire later.
-    let has_same_limits =
-        known.scope == restriction.scope && known.expires_ms.is_some() == restriction.expires_ms.is_some();
+    let has_same_limits = known.scope == restriction.scope
+        && known.expires_ms.is_some() == restriction.expires_ms.is_some()
+        && state.membership(name) == membership.as_ref();
     match state.token(name) {
         Some(token) if (token.role, token.sha256) == (role, sha256) && has_same_limits => return Ok(false),
         Some(_) => {
@@ -181,9 +219,19 @@ async fn store(
         return Err(ApiError::new(ProblemCode::LimitReached, detail));
     }
     let name = name.to_owned();
-    let command = match restriction == Restriction::default() {
-        true => PolicyChange::CreateToken { name, role, sha256 }.at(ctx.now_ms()),
-        false => AccessChange::CreateToken {
+    let command = match membership {
+        Some(membership) => AccessChange::CreateTeamToken {
+            name,
+            role,
+            sha256,
+            restriction,
+            membership,
+        }
+        .at(ctx.now_ms()),
+        None if restriction == Restriction::default() => {
+            PolicyChange::CreateToken { name, role, sha256 }.at(ctx.now_ms())
+        }
+        None => AccessChange::CreateToken {
             name,
             role,
             sha256,
@@ -256,14 +304,28 @@ fn details(state: &mooncake_state::State, name: &str, now_ms: u64) -> Option<Tok
     };
     let limits = state
         .restriction(name)
-        .map(|restriction| limits(restriction, token.created_ms, now_ms));
+        .map(|restriction| limits(restriction, state.membership(name), token.created_ms, now_ms));
     Some(TokenDetails::new(view, limits.unwrap_or_default()))
 }
 
-fn limits(restriction: &Restriction, created_ms: u64, now_ms: u64) -> TokenLimits {
+fn limits(
+    restriction: &Restriction,
+    membership: Option<&Membership>,
+    created_ms: u64,
+    now_ms: u64,
+) -> TokenLimits {
     let mut limits = TokenLimits::default();
     (limits.scope, limits.expires_at) = (restriction.scope.clone(), restriction.expires_ms.map(rfc3339));
     limits.expires_soon = restriction.expires_soon(created_ms, now_ms);
     limits.expired = restriction.is_expired(now_ms);
+    if let Some((membership, scope)) = membership.zip(restriction.scope.as_ref()) {
+        limits.team = Some(membership.team.clone());
+        limits.shared_models = scope
+            .models
+            .iter()
+            .skip(membership.models.len())
+            .cloned()
+            .collect();
+    }
     limits
 }

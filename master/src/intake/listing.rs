@@ -327,7 +327,21 @@ pub(crate) async fn parse_listing(
 ) -> Result<Parsed, ApiError> {
     let name = Name::of(&listing);
     let parsed = parse_manifest(ctx, listing.manifest, listing.warnings, request).await?;
-    Ok(Parsed { name, ..parsed })
+    let id = &parsed.valid.manifest.model.model_id;
+    let is_own_repository = |source: &String| {
+        let repository = source.strip_prefix("hf://").and_then(|rest| rest.split_once('@'));
+        repository.is_some_and(|(repository, _)| repository.eq_ignore_ascii_case(id))
+    };
+    // The whole listing of a commit is kept only under the id that the hub gave, which may be a new one.
+    let is_from_hub = name.as_ref().is_some_and(|name| {
+        name.tree.is_some()
+            || (name.naming.hub.is_some() && parsed.first_source.as_ref().is_some_and(is_own_repository))
+    });
+    Ok(Parsed {
+        name,
+        is_from_hub,
+        ..parsed
+    })
 }
 
 /// Validates `request` with this model and manifest.

@@ -1,28 +1,24 @@
 //! Turns a request into a committed job, for the HTTP API and for nodes that pull a model.
 
+mod authorize;
 mod difference;
 mod dry_run;
 mod listing;
 mod name;
 mod nodes;
 pub(crate) mod pull;
+mod seeds;
 mod slow_listings;
 mod staged;
 
 pub(crate) use listing::{Seeding, model_of, parse_listing, parse_manifest};
-pub(crate) use nodes::{check_cordons, choose_targets, find_seeds, label_advice, matching_nodes};
+pub(crate) use nodes::{check_cordons, choose_targets, find_seeds, label_advice, matching_nodes, rank_seeds};
 pub(crate) use slow_listings::{Caller, REQUEST_WAIT, SlowListings, list_or_join};
 pub(crate) use staged::Staged;
 
 use crate::{
-    caller::Access,
-    compat::kept_priority,
-    consensus::ProposeError,
-    context::MasterContext,
-    placement::{Download, is_available},
-    problem::ApiError,
-    proposals::put_blob,
-    work::at_most,
+    caller::Access, compat::kept_priority, consensus::ProposeError, context::MasterContext,
+    placement::is_available, problem::ApiError, proposals::put_blob, work::at_most,
 };
 use mooncake_proto::{
     api::{CreateJobRequest, ProblemCode, Warning},
@@ -31,10 +27,9 @@ use mooncake_proto::{
     manifest::{Examined, Faults, Manifest, Sources, ValidJob, ValidateOptions, block_size_for, examine},
 };
 use mooncake_state::{
-    BlobRef, Command, CreateJob, JobIntent, JobOptions, NameChange, PlacementChange, Reply,
-    State as Replicated,
+    AccessChange, BlobRef, Command, CreateJob, JobIntent, JobOptions, NameChange, PlacementChange, Purpose,
+    Reply, State as Replicated,
 };
-use std::cmp::Reverse;
 use tokio::sync::Semaphore;
 
 /// Blobs up to this size travel inside the create command; with both of them and every target there is room.
@@ -64,6 +59,15 @@ pub(crate) struct Parsed {
     first_source: Option<String>,
     /// Several seeds can share every file.
     can_share: bool,
+    /// A node listed it in the hub repository that has its id.
+    is_from_hub: bool,
+    /// Set if the caller uploads the files.
+    pub push: Option<Push>,
+}
+
+pub(crate) struct Push {
+    /// The pin that the caller will update.
+    pub pin: Option<String>,
 }
 
 pub(crate) struct Blob {
@@ -90,149 +94,6 @@ pub(crate) struct Refused {
     pub faults: Faults,
     pub seed: Option<String>,
     pub targets: Vec<String>,
-}
-
-impl Parsed {
-    /// Fails unless the caller may store this model from these sources.
-    pub async fn authorize(&mut self, ctx: &MasterContext, access: &Access) -> Result<(), ApiError> {
-        let state = ctx.consensus.state().state;
-        access.check_model(&state, &self.valid.manifest.model)?;
-        let Some(scope) = access.scope() else {
-            return Ok(());
-        };
-        let hub = self.name.as_ref().and_then(|name| name.naming.hub.as_ref());
-        // The hub may have redirected the source to another repository.
-        if let Some(hub) = hub.filter(|hub| hub.repo.contains('/')) {
-            access.check_sources([&*format!("hf://{}", hub.repo)].into_iter())?;
-        }
-        // The model would share its branches and tags with the repository that it came from.
-        if let Some(name) = &mut self.name
-            && let Some(hub) = &name.naming.hub
-            && !hub.repo.is_empty()
-            && !access.has_name(&state, &hub.repo)
-        {
-            (name.naming.hub, name.tree) = (None, None);
-        }
-        let (encoded, is_allowed) = (self.sources.bytes.clone(), scope.source_test());
-        let check = move || {
-            let sources = Sources::decode(&encoded);
-            sources.is_ok_and(|Sources(all)| all.iter().all(|one| !Sources::is_place(one) || is_allowed(one)))
-        };
-        match self.sources.is_inline() {
-            true => check(),
-            false => at_most(&PARSE_LARGE, "source check", check).await?,
-        }
-        .then_some(())
-        .ok_or_else(|| access.source_denied())
-    }
-
-    /// Replaces the request's seed if it may not read the source, and adds spare seeds.
-    pub async fn choose_seed(&mut self, ctx: &MasterContext) {
-        let state = ctx.consensus.state();
-        self.intent.preferred_seed = self.intent.selector.is_none().then(|| self.valid.seed.clone());
-        let (valid, model) = (&self.valid, &self.valid.manifest.model);
-        let needs_seed =
-            state.has_lifecycle() && state.node(&valid.seed).is_some() && !is_available(&state, model);
-        let Some(source) = self.first_source.as_ref().filter(|_| needs_seed) else {
-            return;
-        };
-        let download = Download {
-            model: Some(model),
-            size_bytes: valid.manifest.total_size_bytes,
-            targets: &valid.targets,
-            preferred: self.intent.preferred_seed.as_slice(),
-            ..Download::default()
-        };
-        let mut seeds = find_seeds(ctx, source, &download).await;
-        if !seeds.is_empty() {
-            self.valid.seed = seeds.remove(0);
-            self.set_seeds(seeds, self.options.extra_seeds);
-            self.prefer_seed_with_base(ctx);
-        }
-    }
-
-    /// A base is only a hint, so one that cannot be used gives a warning.
-    pub fn set_base(&mut self, state: &Replicated, access: &Access, base: Option<ModelRef>) {
-        let Some(base) = base else { return };
-        let why = match &mut self.name {
-            _ if !access.sees(&base) => "its id is outside the token's scope",
-            _ if state.artifact(&base).is_none() => "the cluster does not have it",
-            Some(name) if state.has_placement() => return name.naming.base = Some(base),
-            _ => "the masters and the seed must be upgraded first",
-        };
-        let name = match access.sees(&base) {
-            true => base.to_string(),
-            false => "this model".into(),
-        };
-        self.valid.warnings.push(Warning {
-            code: "base_ignored".into(),
-            pointer: Some("/base".into()),
-            detail: format!(
-                "{} is not used as the base: {why}",
-                mooncake_proto::text::cut(&name)
-            ),
-        });
-    }
-
-    /// Only a seed that has a base can send deltas. The seed that it replaces becomes the first spare.
-    pub fn prefer_seed_with_base(&mut self, ctx: &MasterContext) {
-        let facts = ctx.sessions.facts();
-        let state = ctx.consensus.state();
-        if !state.has_placement() {
-            // A seed that cannot read the source would not be replaced.
-            return;
-        }
-        let (valid, named) = (
-            &self.valid,
-            self.name.as_ref().and_then(|name| name.naming.base.as_ref()),
-        );
-        let model = (&valid.manifest.model, valid.manifest.total_size_bytes);
-        let sessions = &facts.observed.sessions;
-        let nodes = valid.targets.iter().chain([&valid.seed]);
-        let nodes = nodes.filter(|node| sessions.get(*node).is_some_and(|session| session.compresses));
-        let ranks = state.base_ranks(model, named, nodes);
-        let rank = |node: &NodeId| Reverse(ranks.get(node).copied().unwrap_or(0));
-        let spares = self.options.spare_seeds.iter().enumerate();
-        let best = spares
-            .filter(|(_, node)| valid.targets.contains(node))
-            .map(|(at, node)| (rank(node), at))
-            .min();
-        if let Some((_, at)) = best.filter(|(best, _)| *best < rank(&valid.seed)) {
-            self.options.spare_seeds[..=at].rotate_right(1);
-            std::mem::swap(&mut self.valid.seed, &mut self.options.spare_seeds[0]);
-        }
-    }
-
-    pub fn set_seeds(&mut self, spare_seeds: Vec<NodeId>, extra_seeds: u32) {
-        self.valid
-            .warnings
-            .retain(|warning| warning.code != "fewer_seeds");
-        let usable = spare_seeds
-            .iter()
-            .filter(|node| self.valid.targets.contains(node))
-            .count();
-        let mut warn = |detail| {
-            self.valid.warnings.push(Warning {
-                code: "fewer_seeds".into(),
-                pointer: Some("/seeds".into()),
-                detail,
-            })
-        };
-        if usable < extra_seeds as usize {
-            warn(format!(
-                "only {} nodes can be seeds: extra seeds must be targets with access to the source",
-                usable + 1
-            ));
-        }
-        if extra_seeds > 0 && !self.can_share {
-            warn("one seed downloads the files that have no checksum and are not in a bucket".into());
-        }
-        self.options = JobOptions {
-            spare_seeds,
-            extra_seeds,
-            ..JobOptions::default()
-        };
-    }
 }
 
 pub(crate) fn validate(
@@ -280,6 +141,8 @@ fn encode(mut valid: ValidJob, policy_faults: Faults) -> Parsed {
         dry_run: false,
         first_source,
         can_share,
+        is_from_hub: false,
+        push: None,
     }
 }
 
@@ -346,7 +209,7 @@ pub(crate) async fn submit(
             return Err(ApiError::faults(faults));
         }
         // An engine on the node is waiting for a pull.
-        if parsed.intent.purpose != mooncake_state::Purpose::Pull {
+        if parsed.intent.purpose != Purpose::Pull {
             let (valid, model) = (&parsed.valid, &parsed.valid.manifest.model);
             let seed = (!is_available(&state, model)).then_some(&valid.seed);
             check_cordons(&state, model, valid.targets.iter().chain(seed))?;
@@ -391,7 +254,7 @@ pub(crate) async fn submit(
                     tracing::info!(job = %job, model = %parsed.valid.manifest.model, seed = %parsed.valid.seed,
                         targets = parsed.valid.targets.len(), "job created");
                     ctx.metrics.jobs_created.inc();
-                    if parsed.intent.purpose == mooncake_state::Purpose::Pull {
+                    if parsed.intent.purpose == Purpose::Pull {
                         crate::audit::applied(ctx, &command);
                     }
                 }
@@ -498,7 +361,15 @@ fn command(ctx: &MasterContext, job: &JobId, parsed: &Parsed, inline: Inline) ->
             intent: parsed.intent.clone(),
         };
         let naming = name.naming.clone();
-        return NameChange::Request { change, naming }.at(now_ms);
+        let command = NameChange::Request { change, naming }.at(now_ms);
+        return match &parsed.push {
+            Some(Push { pin }) => AccessChange::Push {
+                pin: pin.clone(),
+                command: Box::new(command),
+            }
+            .at(now_ms),
+            None => command,
+        };
     }
     state.create_command(
         create,

@@ -87,6 +87,11 @@ pub(crate) fn check_cordons<'a>(
     }
 }
 
+/// Every node that could be a seed, best first.
+pub(crate) fn rank_seeds(ctx: &MasterContext, download: &Download<'_>) -> Vec<NodeId> {
+    ranked(ctx, |ranking| ranking.seeds(download)).nodes
+}
+
 /// Nodes that may read the source, best first.
 pub(crate) async fn find_seeds(ctx: &MasterContext, source: &str, download: &Download<'_>) -> Vec<NodeId> {
     let candidates = ranked(ctx, |ranking| ranking.seeds(download));

@@ -38,7 +38,7 @@ impl Staged {
     ) -> Result<Option<Self>, ApiError> {
         let source = source.trim();
         let (model, pin) = if let Some(name) = source.strip_prefix(PIN_SCHEME) {
-            let pin = state.pin(name).filter(|pin| access.sees_pin(pin));
+            let pin = state.pin(name).filter(|_| access.sees_pin(state, name));
             let detail = || {
                 format!(
                     "there is no pin {:?} to take a version from. List the pins",

@@ -2,6 +2,7 @@
 //!
 //! Nothing here is worth saving. It belongs to one term: a new one begins with nothing and hears it all again.
 
+mod engines;
 mod planning;
 mod reports;
 mod waits;
@@ -11,7 +12,7 @@ pub(crate) use waits::Waits;
 use super::{Fallbacks, Inquiry, SpaceRequest, calls::Calls, convert, meter::Meter};
 use crate::plan::{Carried, HeldState, Observed, Order, PlanConfig, Space};
 use mooncake_proto::{
-    api::NodeStatus,
+    api::{EngineReport, NodeStatus},
     ids::{ModelRef, NodeId},
     pb::session as pb,
 };
@@ -65,6 +66,9 @@ struct Connected {
     is_examined: bool,
     /// The policy revision that it was last sent, or that changed nothing for it.
     policy_revision: Arc<AtomicU64>,
+    engines: Vec<EngineReport>,
+    /// Set if it accepts pushes.
+    push_address: Option<engines::PushAddress>,
     /// Its open request for space.
     space: Option<Arc<SpaceRequest>>,
     /// The stream ended: the session is only kept so that a short interruption is no event.
@@ -182,6 +186,8 @@ impl Facts {
             deletion_errors: BTreeMap::new(),
             is_examined: false,
             policy_revision: Arc::default(),
+            engines: Vec::new(),
+            push_address: None,
             space: None,
             orders,
             cancel,

@@ -18,11 +18,11 @@ use mooncake_proto::{
 const MAX_JOBS_PER_NODE: usize = 16;
 pub(super) const MAX_PLANNER_JOBS: usize = 1_000;
 /// Nodes that are tried for one model without a pause in between.
-const IMMEDIATE_TRIES: u32 = 3;
+pub(super) const IMMEDIATE_TRIES: u32 = 3;
 const FIRST_RETRY_MS: u64 = 2_000;
 const MAX_RETRY_MS: u64 = 60_000;
 
-enum Progress {
+pub(super) enum Progress {
     Safe,
     Checking,
     Moving,
@@ -70,7 +70,7 @@ impl<'a> Round<'a> {
                 if state.is_expendable(model) {
                     continue;
                 }
-                let is_evicted = state.is_deleting(model, node);
+                let (is_evicted, drain) = (state.is_deleting(model, node), || Subject::Drain(model.clone()));
                 let progress = match self.cover(model, node, recency) {
                     Cover::Verified(keeper) => {
                         self.rely_on(model, keeper);
@@ -81,7 +81,7 @@ impl<'a> Round<'a> {
                     // A job shows the reread to the operator, and repairs the keeper from this node if necessary.
                     Cover::Unverified { keeper, reread: true } if evacuates && !is_evicted => {
                         self.rely_on(model, keeper);
-                        self.evacuate(model, node, Some(keeper), &mut jobs)
+                        self.copy_elsewhere(drain(), model, node, Some(keeper), &mut jobs)
                     }
                     Cover::Unverified { keeper, reread } => {
                         self.rely_on(model, keeper);
@@ -89,10 +89,12 @@ impl<'a> Round<'a> {
                         Progress::Checking
                     }
                     Cover::Missing(_) if is_choosing(model) => Progress::Checking,
-                    Cover::Missing(error) if evacuates => match self.evacuate(model, node, None, &mut jobs) {
-                        Progress::Blocked(why) => Progress::Blocked(error.unwrap_or(why)),
-                        progress => progress,
-                    },
+                    Cover::Missing(error) if evacuates => {
+                        match self.copy_elsewhere(drain(), model, node, None, &mut jobs) {
+                            Progress::Blocked(why) => Progress::Blocked(error.unwrap_or(why)),
+                            progress => progress,
+                        }
+                    }
                     Cover::Missing(error) => {
                         Progress::Blocked(error.unwrap_or_else(|| {
                             "the node is not up, and no node in service has a copy".into()
@@ -177,8 +179,9 @@ impl<'a> Round<'a> {
     }
 
     /// Starts a job that rereads the keeper or, without one, replicates the model to the best other node.
-    fn evacuate(
+    pub(super) fn copy_elsewhere(
         &mut self,
+        subject: Subject,
         model: &'a ModelRef,
         node: &NodeId,
         keeper: Option<&'a NodeId>,
@@ -197,7 +200,6 @@ impl<'a> Round<'a> {
         if self.awaits_reconnects() {
             return Progress::Checking;
         }
-        let subject = Subject::Drain(model.clone());
         let failure = self.memory.retries.last_failure(state, &subject);
         let last_tried = |id: &NodeId| failure.as_ref().and_then(|failure| failure.tried.get(id));
         let receivers = state.nodes().map(|(id, _)| id);

@@ -40,6 +40,8 @@ const MAX_PROPOSALS: usize = 64;
 const MAX_SEARCHES: usize = 4;
 /// A keeper that takes longer than this to check its metadata is passed over.
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(30);
+/// If `--no-progress-s` is off.
+const KEEP_PARTIAL_PUSH_MS: u64 = 600_000;
 
 struct Driver {
     ctx: Arc<MasterContext>,
@@ -58,6 +60,10 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
         config: Config {
             grace_ms: ctx.options.node_grace.as_millis() as u64,
             reconnect_window_ms: ctx.options.reconnect_window.as_millis() as u64,
+            keep_partial_push_ms: match ctx.options.no_progress.as_millis() as u64 {
+                0 => KEEP_PARTIAL_PUSH_MS,
+                ms => ms,
+            },
             algorithm: ctx.options.algorithm,
         },
         ..Planner::default()

@@ -277,6 +277,7 @@ impl<'a> Round<'a> {
             Cover::Missing(_) if self.awaits_record(model) => Some(Removal::Later),
             Cover::Missing(_) => Some(Removal::LastCopy),
             Cover::Unknown => Some(Removal::Later),
+            _ if self.is_second_copy(model, node) => Some(Removal::LastCopy),
             cover => Some(Removal::Covered(generation, cover)),
         }
     }

@@ -9,7 +9,7 @@ use super::{
     action::{Action, Call, Check, Lane, Outcome},
 };
 use mooncake_proto::{
-    api::NodeStatus,
+    api::{NodeStatus, PUSHED_COPIES},
     ids::{ModelRef, NodeId},
     mesh::hash_id,
 };
@@ -148,6 +148,14 @@ impl<'a> Round<'a> {
                 Cover::Verified(keeper)
             }
             _ => Cover::Unverified { keeper, reread },
+        }
+    }
+
+    /// Whether the node's copy is one of the two that a pushed version must keep.
+    pub(super) fn is_second_copy(&mut self, model: &'a ModelRef, node: &NodeId) -> bool {
+        self.state.is_pushed(model) && {
+            let staying = &self.keepers(model).staying;
+            staying.len() <= PUSHED_COPIES && staying.contains(&node)
         }
     }
 

@@ -7,6 +7,7 @@
 //! Guaranteed:
 //! - A copy is evicted, or its node reported as drained or removable, only if the model is expendable or another copy
 //!   that is not leaving was checked after the request ([`keepers`]).
+//! - A protected version that a caller pushed has two copies wherever two nodes can take it ([`pushes`]).
 //! - A node that a pin no longer selects keeps its link until the nodes that replace it have one ([`choice`]).
 //! - What the planner remembers saves work or delays a retry. A new leader starts without it and checks again.
 
@@ -20,6 +21,7 @@ mod keepers;
 mod pin_jobs;
 mod pin_status;
 mod pins;
+mod pushes;
 mod rank;
 #[cfg(test)]
 mod tests;
@@ -30,6 +32,7 @@ mod wants;
 pub(crate) use pin_status::{
     availability, preview as pin_preview, ready_pins, rollout as pin_rollout, view as pin_view,
 };
+pub(crate) use pushes::copies as pushed_copies;
 pub(crate) use rank::{Download, Ranking, evictable_bytes, is_path};
 
 use crate::leader::{Departure, Fallbacks, Reports};
@@ -71,6 +74,8 @@ struct Config {
     grace_ms: u64,
     /// How long a new leader waits for nodes to reconnect.
     reconnect_window_ms: u64,
+    /// How long the bytes of a push that has ended unfinished wait for another.
+    keep_partial_push_ms: u64,
     /// For new models.
     algorithm: Algorithm,
 }
@@ -172,6 +177,7 @@ impl Planner {
         // Departures wait for the nodes that pins choose, and evictions must leave the copies that departures rely on.
         round.pins();
         round.depart();
+        round.pushes();
         round.evict();
         if round.memory.next_sweep_ms <= now_ms {
             round.memory.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;

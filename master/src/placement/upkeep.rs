@@ -28,12 +28,15 @@ const FIRST_REPAIR_RETRY_MS: u64 = 10_000;
 const MAX_REPAIR_RETRY_MS: u64 = 3_600_000;
 /// Manifests that are fetched from nodes concurrently. Each can be as large as a request body.
 const MAX_ADOPTIONS: usize = 4;
+/// Of the ids of jobs that give a pushed version its second copy.
+pub(super) const SECOND_COPY_PREFIX: &str = "second-copy";
 
 /// What one of the planner's own jobs is for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
     Repair(ModelRef, NodeId),
     Drain(ModelRef),
+    SecondCopy(ModelRef),
 }
 
 /// The planner's latest job for each subject.
@@ -291,6 +294,7 @@ impl Round<'_> {
         let (purpose, prefix, model) = match &subject {
             Subject::Repair(model, _) => (Purpose::Repair, "repair", model),
             Subject::Drain(model) => (Purpose::Drain, "drain", model),
+            Subject::SecondCopy(model) => (Purpose::Repair, SECOND_COPY_PREFIX, model),
         };
         let (id, digest) = self.job_id(prefix, 16, model, target);
         let (create, options) =

@@ -166,6 +166,7 @@ impl Opening {
             _ => return,
         };
         let calls = Arc::new(Calls::new(&self.frames, &register, self.ctx.options.no_progress));
+        let push_address = (register.push_url.clone(), register.push_secret.clone());
         let register: pb::Register = mooncake_proto::wire::convert(&register);
         let (node, about) = match convert::register(&register) {
             Ok(checked) => checked,
@@ -181,6 +182,10 @@ impl Opening {
         let (orders, order_queue) = mpsc::channel(ORDER_QUEUE);
         match self.register(&node, &register, about, orders).await {
             Ok((number, leadership, incarnation)) => {
+                self.ctx
+                    .sessions
+                    .facts_mut()
+                    .set_push_address(&node, number, push_address);
                 let session = Session {
                     node,
                     number,
@@ -445,6 +450,9 @@ impl Opening {
                     .facts_mut()
                     .request_space(node, number, request, ctx.now_ms())?;
                 ctx.sessions.replan.notify_one();
+            }
+            Some(node_frame::Body::Engines(json)) => {
+                ctx.sessions.facts_mut().set_engines(node, number, &json)?
             }
             Some(node_frame::Body::Pull(request)) => self.pull(node, request),
             Some(node_frame::Body::Register(_)) => return Err(Violation("Register was sent twice".into())),

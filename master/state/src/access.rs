@@ -2,7 +2,10 @@
 //!
 //! The order of fields and variants is frozen: these types are in the Raft log and in snapshots.
 
-use crate::{CAUSES_CLUSTER_VERSION, Cause, Command, Pin, Purpose, Role, State, bytes::map, command::later};
+use crate::{
+    CAUSES_CLUSTER_VERSION, Cause, Command, Membership, Pin, Purpose, Role, State, TEAMS_CLUSTER_VERSION,
+    bytes::map, command::later,
+};
 use imbl::OrdMap;
 use mooncake_proto::{
     api::{JobKind, JobOrigin, PIN_JOB_PREFIX, PinAction, PinEvent, PinTeam, VersionKind, VersionOrigin},
@@ -39,6 +42,23 @@ pub enum AccessChange {
     By { author: Author, command: Box<Command> },
     /// Since cluster version 8: a command that fails placements, and the cause that its own fields cannot hold.
     Because { cause: Cause, command: Box<Command> },
+    /// Since cluster version 11, like the following: [`Self::CreateToken`] for a team's token.
+    CreateTeamToken {
+        name: String,
+        role: Role,
+        sha256: Digest,
+        restriction: Restriction,
+        membership: Membership,
+    },
+    /// Sets or removes a team's quota.
+    SetQuota { team: String, bytes: Option<u64> },
+    /// Gives a pin to a team, or to none.
+    TransferPin { name: String, team: Option<String> },
+    /// A command that creates a job whose files the caller uploads, and the pin that the caller will update.
+    Push {
+        pin: Option<String>,
+        command: Box<Command>,
+    },
 }
 
 /// What a token is limited to. The default is no limit.
@@ -118,6 +138,10 @@ impl AccessChange {
             Self::CreateToken { .. } => ACCESS_CLUSTER_VERSION,
             Self::By { command, .. } => later(ACCESS_CLUSTER_VERSION, command.required_version()),
             Self::Because { command, .. } => later(CAUSES_CLUSTER_VERSION, command.required_version()),
+            Self::CreateTeamToken { .. } | Self::SetQuota { .. } | Self::TransferPin { .. } => {
+                TEAMS_CLUSTER_VERSION
+            }
+            Self::Push { command, .. } => later(TEAMS_CLUSTER_VERSION, command.required_version()),
         }
     }
 
@@ -125,6 +149,10 @@ impl AccessChange {
         match self {
             Self::CreateToken { .. } => "create_limited_token",
             Self::By { command, .. } | Self::Because { command, .. } => command.name(),
+            Self::CreateTeamToken { .. } => "create_team_token",
+            Self::SetQuota { .. } => "set_quota",
+            Self::TransferPin { .. } => "transfer_pin",
+            Self::Push { .. } => "push",
         }
     }
 }
@@ -255,7 +283,7 @@ impl State {
         creator.into_iter().chain(authors)
     }
 
-    /// Tells teams apart where their scopes overlap. Scopes are compared, because a token's name changes when it is rotated.
+    /// What [`State::pin_access`] was before cluster version 11. Deletions that were logged until then depend on it.
     pub fn pin_team(&self, name: &str, scope: &Scope) -> PinTeam {
         match self.pin_creator(name) {
             Some((_, creator)) if !scope.covers_models(creator) => PinTeam::Other,

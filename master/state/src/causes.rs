@@ -24,6 +24,11 @@ pub struct Cause {
 }
 
 impl Cause {
+    /// Whether a node's absence is behind the failure.
+    pub fn is_node_down(&self) -> bool {
+        self.code == crate::rollouts::NODE_DOWN
+    }
+
     /// From its fields.
     pub fn new(code: impl Into<String>, private_detail: impl Into<String>) -> Self {
         Self {

@@ -59,12 +59,14 @@ impl State {
 }
 
 impl Command {
-    /// The command without any author or cause around it.
+    /// The command without any author, cause or push around it.
     pub fn inner(&self) -> &Self {
         match self {
             Self::Access { change, .. } => match &**change {
-                AccessChange::By { command, .. } | AccessChange::Because { command, .. } => command.inner(),
-                AccessChange::CreateToken { .. } => self,
+                AccessChange::By { command, .. }
+                | AccessChange::Because { command, .. }
+                | AccessChange::Push { command, .. } => command.inner(),
+                _ => self,
             },
             _ => self,
         }

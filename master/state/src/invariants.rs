@@ -367,6 +367,15 @@ fn access_has_subjects(state: &State) -> Check {
             .all(|pin| state.pin(pin).is_some());
     ensure(holds, || {
         format!("a limit, creator or history is out of date: {access:?}")
+    })?;
+    let teams = &state.data.teams;
+    let mut models = teams.models.keys().chain(state.pushed_models());
+    let holds = teams.tokens.keys().all(|name| state.restriction(name).is_some())
+        && teams.pins.keys().all(|name| state.pin(name).is_some())
+        && teams.jobs.keys().all(|id| state.job(id).is_some())
+        && models.all(|model| state.artifact(model).is_some());
+    ensure(holds, || {
+        format!("a team's record or a push is out of date: {teams:?}")
     })
 }
 

@@ -38,6 +38,7 @@ mod rollouts;
 pub mod rules;
 mod snapshot;
 mod state;
+mod teams;
 pub mod types;
 pub mod views;
 
@@ -58,9 +59,10 @@ pub use policy::{
 pub use rollouts::{PinTerms, ROLLOUT_CLUSTER_VERSION, Rollout, SourceFault};
 pub use snapshot::{
     SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SNAPSHOT_VERSION_3, SNAPSHOT_VERSION_4, SNAPSHOT_VERSION_5,
-    SNAPSHOT_VERSION_6, SNAPSHOT_VERSION_7, SNAPSHOT_VERSION_8, SNAPSHOT_VERSION_9,
+    SNAPSHOT_VERSION_6, SNAPSHOT_VERSION_7, SNAPSHOT_VERSION_8, SNAPSHOT_VERSION_9, SNAPSHOT_VERSION_10,
 };
 pub use state::{SUPPORTED_CLUSTER_VERSION, State};
+pub use teams::{Member, Membership, TEAMS_CLUSTER_VERSION};
 pub use types::*;
 pub use views::{Live, LiveProgress, NodeTransports, Transfers};
 

@@ -277,6 +277,16 @@ impl State {
         is_unwanted && self.pins_of(model).next().is_none()
     }
 
+    /// Whether a caller uploaded the model, which therefore has no source to return to.
+    pub fn is_pushed(&self, model: &ModelRef) -> bool {
+        self.data.pushed.contains_key(model)
+    }
+
+    /// All such models.
+    pub fn pushed_models(&self) -> impl Iterator<Item = &ModelRef> {
+        self.data.pushed.keys()
+    }
+
     /// The protected models that were once staged, of which no intact copy is left and that nothing will fetch again.
     pub fn lost_models(&self) -> impl Iterator<Item = &ModelRef> {
         let sealed = self.artifacts().filter(|(_, artifact)| artifact.seal.is_some());

@@ -142,7 +142,7 @@ impl State {
     /// Whether the job failed on the node only because that node, or the seed, went down.
     pub fn was_interrupted(&self, job: &JobId, node: &NodeId) -> bool {
         self.cause(job, Some(node))
-            .is_some_and(|cause| cause.code == NODE_DOWN)
+            .is_some_and(crate::Cause::is_node_down)
     }
 
     /// The source list that the model was downloaded from.

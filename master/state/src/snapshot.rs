@@ -3,16 +3,18 @@
 use crate::{
     ACCESS_CLUSTER_VERSION, LIFECYCLE_CLUSTER_VERSION, METADATA_CLUSTER_VERSION, PLACEMENT_CLUSTER_VERSION,
     POLICY_CLUSTER_VERSION, PRIORITY_CLUSTER_VERSION, PinVersion, ROLLOUT_CLUSTER_VERSION,
+    TEAMS_CLUSTER_VERSION,
     access::Access,
     causes::{CAUSES_CLUSTER_VERSION, Causes},
     metadata::Metadata,
     rollouts::Rollouts,
     state::{Data, State},
+    teams::Teams,
 };
 use mooncake_proto::{
     codec::{self, CodecError},
     digest::Digest,
-    ids::JobId,
+    ids::{JobId, ModelRef},
 };
 use std::collections::BTreeMap;
 
@@ -34,6 +36,8 @@ pub const SNAPSHOT_VERSION_7: u8 = 7;
 pub const SNAPSHOT_VERSION_8: u8 = 8;
 /// From [`ROLLOUT_CLUSTER_VERSION`] on: version 8 followed by the rollouts and the queued updates, by pin. Frozen.
 pub const SNAPSHOT_VERSION_9: u8 = 9;
+/// From [`TEAMS_CLUSTER_VERSION`] on: version 9 followed by the teams and the list of pushed models. Frozen.
+pub const SNAPSHOT_VERSION_10: u8 = 10;
 
 impl State {
     /// The canonical encoding: two states are equal if and only if these bytes are. Until every master can read the
@@ -58,12 +62,14 @@ impl State {
             &data.names,
         );
         let version_8 = (version_5, &data.metadata, &data.access, &data.causes);
+        let queued = BTreeMap::from_iter(self.pins().filter_map(|(name, pin)| Some((name, pin.queued()?))));
+        let version_9 = (version_8, &data.rollouts, queued);
         match data.cluster_version {
-            ROLLOUT_CLUSTER_VERSION.. => {
-                let queued =
-                    BTreeMap::from_iter(self.pins().filter_map(|(name, pin)| Some((name, pin.queued()?))));
-                codec::encode(SNAPSHOT_VERSION_9, &(version_8, &data.rollouts, queued))
+            TEAMS_CLUSTER_VERSION.. => {
+                let pushed = Vec::from_iter(data.pushed.keys());
+                codec::encode(SNAPSHOT_VERSION_10, &(version_9, &data.teams, pushed))
             }
+            ROLLOUT_CLUSTER_VERSION => codec::encode(SNAPSHOT_VERSION_9, &version_9),
             CAUSES_CLUSTER_VERSION..ROLLOUT_CLUSTER_VERSION => codec::encode(SNAPSHOT_VERSION_8, &version_8),
             ACCESS_CLUSTER_VERSION => {
                 codec::encode(SNAPSHOT_VERSION_7, &((version_5, &data.metadata), &data.access))
@@ -108,6 +114,7 @@ impl State {
             version => {
                 let (mut metadata, mut access, mut causes, mut rollouts) =
                     <(Metadata, Access, Causes, Rollouts)>::default();
+                let (mut teams, mut pushed) = <(Teams, Vec<ModelRef>)>::default();
                 let version_5;
                 match version {
                     Some(&SNAPSHOT_VERSION_5) => version_5 = codec::decode(SNAPSHOT_VERSION_5, bytes)?,
@@ -120,9 +127,14 @@ impl State {
                     Some(&SNAPSHOT_VERSION_8) => {
                         (version_5, metadata, access, causes) = codec::decode(SNAPSHOT_VERSION_8, bytes)?
                     }
-                    _ => {
+                    Some(&SNAPSHOT_VERSION_9) => {
                         (version_5, metadata, access, causes, rollouts, queued) =
                             codec::decode(SNAPSHOT_VERSION_9, bytes)?
+                    }
+                    _ => {
+                        (
+                            version_5, metadata, access, causes, rollouts, queued, teams, pushed,
+                        ) = codec::decode(SNAPSHOT_VERSION_10, bytes)?
                     }
                 }
                 let (data, priorities, lifecycle, policy, planning, names) = version_5;
@@ -136,6 +148,8 @@ impl State {
                         access,
                         causes,
                         rollouts,
+                        teams,
+                        pushed: pushed.into_iter().map(|model| (model, ())).collect(),
                         ..data
                     },
                     priorities,

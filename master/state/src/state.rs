@@ -10,6 +10,7 @@ use crate::{
     placement::Planning,
     policy::Policy,
     rollouts::Rollouts,
+    teams::Teams,
     types::*,
 };
 use imbl::{OrdMap, OrdSet};
@@ -23,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = crate::ROLLOUT_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = crate::TEAMS_CLUSTER_VERSION;
 
 /// The replicated state. Its maps are persistent ones: cloning it takes the same short time however large it is, and what
 /// is changed while a clone lives is copied then, a few records at a time (of a model version all its placements). So neither
@@ -85,6 +86,12 @@ pub(crate) struct Data {
     /// Encoded separately, from snapshot version 9 on.
     #[serde(skip)]
     pub(crate) rollouts: Rollouts,
+    /// Encoded separately, from snapshot version 10 on.
+    #[serde(skip)]
+    pub(crate) teams: Teams,
+    /// The models that callers uploaded. Encoded separately, from snapshot version 10 on.
+    #[serde(skip)]
+    pub(crate) pushed: OrdMap<ModelRef, ()>,
 }
 
 /// Derived from [`Data`]; rebuilt when a snapshot is read, never encoded.
@@ -325,6 +332,8 @@ impl State {
             access: Access::default(),
             causes: Causes::default(),
             rollouts: Rollouts::default(),
+            teams: Teams::default(),
+            pushed: OrdMap::new(),
         })
     }
 

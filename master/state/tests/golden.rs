@@ -9,6 +9,7 @@ mod placement;
 mod policy;
 mod rebuild;
 mod rollouts;
+mod teams;
 
 use mooncake_proto::{
     api::{NodeStatus, Warning},
@@ -29,6 +30,7 @@ const SNAPSHOT_6: &str = "snapshot_v6.hex";
 const SNAPSHOT_7: &str = "snapshot_v7.hex";
 const SNAPSHOT_8: &str = "snapshot_v8.hex";
 const SNAPSHOT_9: &str = "snapshot_v9.hex";
+const SNAPSHOT_10: &str = "snapshot_v10.hex";
 
 fn model() -> ModelRef {
     ModelRef {
@@ -105,6 +107,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         .chain(causes::commands())
         .chain(rebuild::commands())
         .chain(rollouts::commands())
+        .chain(teams::commands())
         .collect()
 }
 
@@ -457,8 +460,16 @@ fn every_command_has_a_golden_file() {
     let mut names: BTreeSet<_> = commands.iter().map(|(n, _)| format!("{n}.hex")).collect();
     names.extend(
         [
-            SNAPSHOT, SNAPSHOT_2, SNAPSHOT_3, SNAPSHOT_4, SNAPSHOT_5, SNAPSHOT_6, SNAPSHOT_7, SNAPSHOT_8,
+            SNAPSHOT,
+            SNAPSHOT_2,
+            SNAPSHOT_3,
+            SNAPSHOT_4,
+            SNAPSHOT_5,
+            SNAPSHOT_6,
+            SNAPSHOT_7,
+            SNAPSHOT_8,
             SNAPSHOT_9,
+            SNAPSHOT_10,
         ]
         .map(str::to_owned),
     );

@@ -31,6 +31,13 @@ pub struct TokenRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub expires_in_s: Option<u64>,
+    /// The team that owns the token's pins and jobs. With it, `models` defaults to `TEAM/*` and `sources` to `push://`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = "^[a-z0-9][a-z0-9._-]{0,62}$")]
+    pub team: Option<String>,
+    /// More model ids, which the team may use but not redefine. Requires `team`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shared_models: Vec<String>,
 }
 
 impl From<CreateToken> for TokenRequest {
@@ -42,6 +49,8 @@ impl From<CreateToken> for TokenRequest {
             models: None,
             sources: None,
             expires_in_s: None,
+            team: None,
+            shared_models: Vec::new(),
         }
     }
 }
@@ -63,6 +72,12 @@ pub struct TokenLimits {
     /// It no longer works. It is listed until it is revoked.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub expired: bool,
+    /// Its team.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub team: Option<String>,
+    /// Those of the scope's models that it may use but not redefine.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub shared_models: Vec<String>,
 }
 
 /// A stored token and its limits.

@@ -2,15 +2,18 @@
 
 mod access;
 mod cluster;
+mod engines;
 mod fleet;
 mod lifecycle;
 mod names;
 mod pins;
 mod placement;
 mod problem;
+mod push;
 mod request;
 mod rollouts;
 mod source;
+mod teams;
 mod tokens;
 mod transfer;
 mod views;
@@ -18,12 +21,14 @@ mod waiting;
 
 pub use access::*;
 pub use cluster::*;
+pub use engines::*;
 pub use fleet::*;
 pub use lifecycle::*;
 pub use names::*;
 pub use pins::*;
 pub use placement::*;
 pub use problem::{Problem, ProblemCode};
+pub use push::*;
 #[doc(hidden)]
 pub use request::at_most;
 pub use request::{
@@ -31,6 +36,7 @@ pub use request::{
 };
 pub use rollouts::*;
 pub use source::*;
+pub use teams::*;
 pub use tokens::*;
 pub use transfer::*;
 pub use views::*;

@@ -84,6 +84,12 @@ pub struct PinDetails {
     /// Only for a caller with a scoped token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub team: Option<PinTeam>,
+    /// The named team that owns it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub team_name: Option<String>,
+    /// What the engines that follow it have loaded. Advisory, and absent in lists and stale reads.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub engines: Vec<super::EngineGroup>,
     /// How its update proceeds.
     #[serde(flatten)]
     pub rollout: PinRollout,
@@ -94,9 +100,9 @@ pub struct PinDetails {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum PinTeam {
-    /// A token with the same models created it.
+    /// The caller's team owns it.
     Own,
-    /// An unscoped token created it, or one with only some of the caller's models. The caller can change it.
+    /// The caller has no named team, and can change it although another token's models differ from its own.
     Shared,
     /// The caller can read it, but not change it.
     #[serde(other)]
@@ -113,6 +119,8 @@ impl PinDetails {
             owner: None,
             versions: Vec::new(),
             team: None,
+            team_name: None,
+            engines: Vec::new(),
             rollout: PinRollout::default(),
         }
     }

@@ -224,7 +224,7 @@ async fn teams_that_share_a_model_keep_their_own_pins() -> Result<()> {
         teams.pin(token, pin, "own/base").await?;
     }
     // An update does not change whose pin it is.
-    for (token, pin) in [(&teams.admin, "of-a"), (&b, "of-admin")] {
+    for (token, pin) in [(&teams.admin, "of-a"), (&b, "of-b")] {
         let mut update = teams.pin_request(pin, "own/other")?;
         update["settings"]["keep"] = 1.into();
         teams.ok(token, "POST /api/v1/pins", &update).await?;
@@ -241,6 +241,8 @@ async fn teams_that_share_a_model_keep_their_own_pins() -> Result<()> {
     ] {
         assert_eq!(teams.send(&b, route, body).await?.0, 403, "{route}");
     }
+    let of_admin = teams.pin_request("of-admin", "own/next")?;
+    assert_eq!(teams.send(&b, "POST /api/v1/pins", &of_admin).await?.0, 403);
     teams.ok(&rotated, "POST /api/v1/pins", &update).await?;
 
     let (file, token_file) = (teams.folder("pins.yaml"), teams.folder("b.token"));
@@ -262,7 +264,7 @@ async fn teams_that_share_a_model_keep_their_own_pins() -> Result<()> {
     let (_, out, err) = mooncake_chaos::cluster::run_to_end("mooncakectl", &prune).await?;
     assert_eq!(out, "pin of-b updated\npin unlisted deleted\n", "{err}");
 
-    let outside = teams.pin_request("of-admin", "c/m")?;
+    let outside = teams.pin_request("of-b", "c/m")?;
     let applied = teams.ok(&teams.admin, "POST /api/v1/pins", &outside).await?;
     assert!(applied.to_string().contains("scope of token 'b'"), "{applied}");
 

@@ -18,14 +18,29 @@ use Does::{List, Neutral, Target};
 const NAME: &str = "model_id=TEAM/m&revision=r1&format=bin&provider=test";
 
 /// Each route that takes scoped tokens, its query and its body. `TEAM` stands for either team. In the order of use.
-fn master_cases(teams: &Teams, team: &str) -> Result<Vec<(&'static str, Does, &'static str, Value)>> {
+fn master_cases(
+    teams: &Teams,
+    team: &str,
+    has_team: bool,
+) -> Result<Vec<(&'static str, Does, &'static str, Value)>> {
     let [one, next] = ["m", "v1"].map(|name| model(&format!("{team}/{name}")));
     let (job, pin) = (
         teams.request(&format!("{team}/new"), &[0])?,
         teams.pin_request(team, &format!("{team}/v3"))?,
     );
+    let mut push = teams.request(&format!("{team}/pushed"), &[0])?;
+    push["manifest"]["files"][0]["download_url"] = "push://".into();
+    let push = json!({"manifest": push["manifest"], "target_nodes": push["target_nodes"]});
     let none = Value::Null;
     Ok(vec![
+        (
+            "GET /api/v1/teams",
+            if has_team { List } else { Neutral },
+            "",
+            none.clone(),
+        ),
+        ("GET /api/v1/pushes/{job_id}", Target, "", none.clone()),
+        ("POST /api/v1/pushes", Target, "", push),
         ("GET /api/v1/whoami", List, "", none.clone()),
         ("GET /api/v1/cluster", Neutral, "", none.clone()),
         ("GET /api/v1/cluster/members", Neutral, "", none.clone()),
@@ -154,6 +169,20 @@ async fn check_node(teams: &Teams, expired: &str) -> Result<()> {
                     .await?;
                 continue;
             }
+            "/api/v1/uploads/{key}" => {
+                let route = format!("POST /api/v1/uploads/{}", "0".repeat(64));
+                assert_eq!(
+                    teams.send_to(node, &teams.admin, &route, &json!({})).await?.0,
+                    404
+                );
+                continue;
+            }
+            "/api/v1/engines" => {
+                let report = |team| json!({"pin": team, "name": "e", "status": "loaded", "model_ref": model(&format!("{team}/v2"))});
+                let requests = [OWN, FOREIGN].map(|team| (format!("POST {path}"), report(team)));
+                check(teams, expired, node, Target, requests).await?;
+                continue;
+            }
             "/api/v1/catalog" | "/api/v1/holdings" | "/api/v1/transfers" => (List, String::new()),
             "/api/v1/object" => (Target, format!("?{NAME}&key=TEAM-m/chunk-000")),
             other => anyhow::bail!("add a case for {other}"),
@@ -175,7 +204,21 @@ async fn check_node(teams: &Teams, expired: &str) -> Result<()> {
 
 #[tokio::test]
 async fn every_route_on_every_port_keeps_a_token_within_its_scope_and_lifetime() -> Result<()> {
-    let mut teams = Teams::start(3, &["", ""], &[]).await?;
+    check_every_route(false).await
+}
+
+#[tokio::test]
+async fn every_route_on_every_port_keeps_a_named_team_within_its_scope() -> Result<()> {
+    check_every_route(true).await
+}
+
+async fn check_every_route(has_team: bool) -> Result<()> {
+    let mut teams = Teams::start(3, &[crate::pushes::ACCEPTS, ""], &[]).await?;
+    let sources = [format!("{}/{OWN}/", teams.fleet.source.url), "push://".into()];
+    let fields = json!({"team": has_team.then_some(OWN), "sources": sources});
+    teams.token = teams.create_token("pusher", fields).await?;
+    let other = json!({"name": "other", "role": "read", "team": FOREIGN});
+    teams.ok(&teams.admin, "POST /api/v1/tokens", &other).await?;
     let expired = teams.create_token("old", json!({"expires_in_s": 1})).await?;
     let both = [(FOREIGN, teams.admin.clone()), (OWN, teams.token.clone())];
     for (team, token) in &both {
@@ -212,7 +255,10 @@ async fn every_route_on_every_port_keeps_a_token_within_its_scope_and_lifetime()
     check_node(&teams, &expired).await?;
 
     let (cases, master) = (
-        [master_cases(&teams, OWN)?, master_cases(&teams, FOREIGN)?],
+        [
+            master_cases(&teams, OWN, has_team)?,
+            master_cases(&teams, FOREIGN, has_team)?,
+        ],
         &teams.fleet.cluster.endpoints[2],
     );
     let fill = |route: &str, team: &str| {

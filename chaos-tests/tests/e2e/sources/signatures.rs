@@ -76,6 +76,27 @@ async fn trust(cluster: &mut Cluster, node: usize, keys: &[String]) -> Result<()
     restart(cluster, node, &[]).await
 }
 
+#[tokio::test]
+async fn a_push_needs_a_signature_like_any_source() -> Result<()> {
+    let (signer, models) = (Signer::new().await?, tempfile::tempdir()?);
+    let flags = format!(
+        "{} --trusted-key={}",
+        crate::pushes::ACCEPTS,
+        signer.public("release")
+    );
+    let fleet = crate::fleet::Fleet::start(&[&flags, &flags]).await?;
+    let stranger = signer.model(models.path(), "stranger", "stranger").await?;
+    fleet
+        .fails(&format!("push {stranger} --pin=p --all"), 1, "not a trusted key")
+        .await?;
+    assert!(final_folders(&fleet.cluster.roots[0]).is_empty());
+    let good = signer.model(models.path(), "good", "release").await?;
+    fleet
+        .ok(&format!("push {good} --pin=p --all --watch"))
+        .await
+        .map(drop)
+}
+
 type Damage = fn(&Path) -> std::io::Result<()>;
 
 #[tokio::test]

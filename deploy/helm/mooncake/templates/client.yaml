@@ -19,6 +19,9 @@
   "tls_cert_file" "/etc/mooncake/tls/node.crt"
   "tls_key_file" "/etc/mooncake/tls/node.key"
   "require_token" true }}
+{{- if $client.acceptPushes }}
+{{- $_ := set $settings "allow_source" (append ($client.allowSource | default list) "push://") }}
+{{- end }}
 {{- if .Values.hub.enabled }}
 {{- $_ := set $settings "hub_address" (printf "0.0.0.0:%d" (int .Values.hub.port)) }}
 {{- end }}

@@ -112,7 +112,8 @@ impl ResolvedPin {
         match (request.source, request.manifest, staged) {
             (Some(_), Some(_), _) => return invalid("give either a source or a manifest"),
             (_, _, Some(staged)) => {
-                let (parsed, files) = staged.parse(ctx, placeholder(), staged.name.clone()).await?;
+                let (mut parsed, files) = staged.parse(ctx, placeholder(), staged.name.clone()).await?;
+                parsed.authorize(ctx, access).await?;
                 pin.warnings.extend(pin.lost_files(ctx, &files).await?);
                 pin.set_content(
                     ctx,
@@ -121,8 +122,7 @@ impl ResolvedPin {
                     request.base,
                     staged.listed_by,
                     staged.filters,
-                )
-                .await?;
+                );
                 // Its files are whatever they are, and no option was forgotten.
                 pin.warnings.retain(|warning| !warning.code.ends_with("_dropped"));
                 if !request.allow_incomplete {
@@ -165,7 +165,8 @@ impl ResolvedPin {
                         .await
                         .map_err(|error| access.explain(error))?;
                 pin.warnings.extend(pin.lost_files(ctx, &listing.manifest).await?);
-                let parsed = intake::parse_listing(ctx, listing, placeholder()).await?;
+                let mut parsed = intake::parse_listing(ctx, listing, placeholder()).await?;
+                parsed.authorize(ctx, access).await?;
                 pin.set_content(
                     ctx,
                     access,
@@ -173,8 +174,7 @@ impl ResolvedPin {
                     request.base,
                     seeds.into_iter().next(),
                     filters,
-                )
-                .await?;
+                );
             }
             (None, Some(manifest), _) => {
                 let check = move || {
@@ -186,9 +186,14 @@ impl ResolvedPin {
                 };
                 let (manifest, warnings) = at_most(parsers(body_bytes), "pin parser", check).await?;
                 pin.warnings.extend(pin.lost_files(ctx, &manifest).await?);
-                let parsed = intake::parse_manifest(ctx, manifest, warnings, placeholder()).await?;
-                pin.set_content(ctx, access, parsed, request.base, None, filters)
-                    .await?;
+                let mut parsed = intake::parse_manifest(ctx, manifest, warnings, placeholder()).await?;
+                // A push asks in advance whether the pin would take its version.
+                if !pin.dry_run {
+                    parsed.refuse_push()?;
+                }
+                parsed.authorize(ctx, access).await?;
+                parsed.check_path(ctx, pin.settings.seed.as_ref()).await;
+                pin.set_content(ctx, access, parsed, request.base, None, filters);
                 if !request.allow_incomplete {
                     pin.warnings.extend(pin.known_faults(ctx).await);
                 }
@@ -214,22 +219,13 @@ impl ResolvedPin {
     /// Fails if the name belongs to a pin that the caller may not change.
     pub fn check_access(&self, state: &State, access: &Access) -> Result<(), ApiError> {
         let pin = state.pin(&self.name);
-        // Where a name can mean either, as in `wait`, a pin goes before a model.
-        let is_shadowed = |(model, _): (&ModelRef, _)| {
-            model.model_id.eq_ignore_ascii_case(&self.name) && !access.sees(model)
-        };
-        let is_taken = match pin {
-            Some(pin) => !access.sees_pin(pin),
-            None => access.scope().is_some() && state.artifacts().any(is_shadowed),
-        };
-        if is_taken {
-            return Err(access
-                .denied("cannot use this pin name: it is in use outside its scope. Choose another name"));
-        }
-        if let Some(content) = self.content.as_ref().or(pin.map(|pin| &pin.latest().content)) {
+        let latest = pin
+            .filter(|_| access.sees_pin(state, &self.name))
+            .map(|pin| &pin.latest().content);
+        if let Some(content) = self.content.as_ref().or(latest) {
             access.acts_on(&content.model);
         }
-        access.check_pin_team(state, &self.name)?;
+        access.check_pin_name(state, &self.name)?;
         match self.owner.is_some() && access.scope().is_some() {
             true => Err(access.denied("is scoped, and cannot act for a pin's owner. Omit `owner`")),
             false => Ok(()),
@@ -347,8 +343,8 @@ impl ResolvedPin {
         Some(&self.parsed.as_ref()?.name.as_ref()?.naming)
     }
 
-    /// Takes the version, if the caller may use it.
-    async fn set_content(
+    /// Takes a version that the caller may use.
+    fn set_content(
         &mut self,
         ctx: &Arc<MasterContext>,
         access: &Access,
@@ -356,8 +352,7 @@ impl ResolvedPin {
         base: Option<ModelRef>,
         listed_by: Option<NodeId>,
         filters: Vec<String>,
-    ) -> Result<(), ApiError> {
-        parsed.authorize(ctx, access).await?;
+    ) {
         parsed.set_base(&ctx.consensus.state(), access, base);
         let filters = Vec::from_iter(
             filters
@@ -384,7 +379,6 @@ impl ResolvedPin {
             listed_by,
         });
         self.parsed = Some(parsed);
-        Ok(())
     }
 }
 
@@ -451,6 +445,7 @@ fn dropped_model_id(state: &State, name: &str, model: &ModelRef, filters: &[Stri
 fn leaves_scope(state: &State, name: &str, model: &ModelRef) -> Option<Warning> {
     let (token, _) = state
         .pin_scopes(name)
+        .filter(|_| state.team_of_pin(name).is_none())
         .find(|(_, scope)| !scope.has_model(&model.model_id))?;
     Some(Warning {
         code: "pin_leaves_scope".into(),

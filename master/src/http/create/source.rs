@@ -75,7 +75,7 @@ pub(super) async fn create(
         .or(request.count.map(|_| Default::default()));
     intent.count = request.count;
     intent.any_seed = request.seed_node_id.is_none();
-    let matching = matching_nodes(ctx, &request, &intent)?;
+    let matching = matching_nodes(ctx, request.target_nodes.as_deref(), &intent)?;
     let named = request.seed_node_id.as_ref();
     let named = named.map(|seed| known_node(&ctx.consensus.state(), "/seed_node_id", seed));
     let named = named.transpose()?;
@@ -133,7 +133,7 @@ pub(super) async fn create(
     let spec = &listing.manifest;
     let model = intake::model_of(spec);
     // Nodes may have come or gone during the listing.
-    let mut targets = matching_nodes(ctx, &request, &intent)?;
+    let mut targets = matching_nodes(ctx, request.target_nodes.as_deref(), &intent)?;
     let size_bytes = spec.total_size_bytes.unwrap_or(0);
     intake::choose_targets(ctx, (&model, size_bytes), &mut targets, intent.count);
     if !intent.any_seed {
@@ -168,18 +168,18 @@ pub(super) fn check_source(access: &Access, source: &str) -> Result<(), ApiError
 }
 
 /// The nodes that the request allows as targets.
-fn matching_nodes(
+pub(super) fn matching_nodes(
     ctx: &MasterContext,
-    request: &SourceJob,
+    named: Option<&[String]>,
     intent: &JobIntent,
 ) -> Result<Vec<NodeId>, ApiError> {
-    if request.target_nodes.is_some() == intent.selector.is_some() {
+    if named.is_some() == intent.selector.is_some() {
         return Err(ApiError::invalid("/target_nodes", TARGETS_ADVICE));
     }
-    if request.count == Some(0) {
+    if intent.count == Some(0) {
         return Err(ApiError::invalid("/count", "must be at least 1"));
     }
-    let Some(nodes) = &request.target_nodes else {
+    let Some(nodes) = named else {
         return intake::matching_nodes(ctx, intent);
     };
     let state = ctx.consensus.state();

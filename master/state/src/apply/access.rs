@@ -2,7 +2,7 @@
 
 use super::Apply;
 use crate::{
-    AccessChange, Author, Command, Pin, PolicyChange, Reply, Restriction, Token,
+    AccessChange, Author, Command, Member, Pin, PolicyChange, Reply, Restriction, Token,
     access::{Event, JobRecord, MAX_HISTORY, MAX_SCOPES_BYTES, VersionRecord},
 };
 use mooncake_proto::{
@@ -19,16 +19,36 @@ impl Apply<'_> {
                 role,
                 sha256,
                 restriction,
+            }
+            | AccessChange::CreateTeamToken {
+                name,
+                role,
+                sha256,
+                restriction,
+                ..
             } => {
                 let token = Token {
                     role: *role,
                     sha256: *sha256,
                     created_ms: self.now,
                 };
+                let is_new = self.state.token(name).is_none();
                 let created = self.check_scope_room(name, restriction);
                 let created = created.and_then(|()| self.create_token(name, token, restriction));
+                if let (AccessChange::CreateTeamToken { membership, .. }, Ok(()), true) =
+                    (change, &created, is_new)
+                {
+                    self.state
+                        .data
+                        .teams
+                        .tokens
+                        .insert(name.clone(), membership.clone());
+                }
                 created.err().unwrap_or(Reply::Done)
             }
+            AccessChange::SetQuota { team, bytes } => self.set_quota(team, *bytes),
+            AccessChange::TransferPin { name, team } => self.transfer_pin(name, team.as_ref()),
+            AccessChange::Push { pin, command } => self.push(pin.as_ref(), command),
             AccessChange::By { author, command } if self.deletes_foreign_pin(author, command) => {
                 Reply::NotFound
             }
@@ -38,7 +58,8 @@ impl Apply<'_> {
             }
             AccessChange::By { author, command } => {
                 self.author = Some(author.clone());
-                self.command(command)
+                self.team = self.state.membership(&author.name).map(|own| own.team.clone());
+                self.within_quota(command)
             }
         }
     }
@@ -48,8 +69,15 @@ impl Apply<'_> {
         let (Some(scope), Command::Policy { change, .. }) = (&author.scope, command) else {
             return false;
         };
-        matches!(&**change, PolicyChange::DeletePin { name }
-            if self.state.pin(name).is_some_and(|pin| !pin.is_in_scope(scope) || self.state.pin_team(name, scope) == PinTeam::Other))
+        let (state, PolicyChange::DeletePin { name }) = (&*self.state, &**change) else {
+            return false;
+        };
+        let member = Member::new(scope, state.membership(&author.name));
+        let access = match state.has_teams() {
+            true => state.pin_access(&member, name),
+            false => state.pin_team(name, scope),
+        };
+        !state.sees_pin(&member, name) || access == PinTeam::Other
     }
 
     fn check_scope_room(&self, name: &str, new: &Restriction) -> Result<(), Reply> {
@@ -86,6 +114,7 @@ impl Apply<'_> {
             .access
             .jobs
             .insert(id.clone(), JobRecord { by, pin });
+        self.record_job_owner(id);
         let job = &self.state.data.jobs[id];
         let (model, sources) = (job.model.clone(), job.sources);
         let mut scopes = self
@@ -130,9 +159,12 @@ impl Apply<'_> {
         let Some(new) = new else {
             access.history.remove(name);
             access.teams.remove(name);
+            self.state.data.teams.pins.remove(name);
             return;
         };
-        if old.is_none()
+        if let Some(team) = self.team.as_ref().filter(|_| old.is_none()) {
+            self.state.data.teams.pins.insert(name.to_owned(), team.clone());
+        } else if old.is_none()
             && let Some(author) = &self.author
             && let Some(scope) = &author.scope
         {

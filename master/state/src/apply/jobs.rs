@@ -108,6 +108,9 @@ impl Apply<'_> {
         }
         if self.state.has_lifecycle() && options.generation.is_none() {
             self.note_source(&create.job);
+            if purpose == Purpose::Requested {
+                self.charge(&create.model);
+            }
             match purpose {
                 Purpose::Pull if is_known => {}
                 Purpose::Pull => self.set_provenance(&create.model, Some(Provenance::Pulled)),
@@ -222,6 +225,7 @@ impl Apply<'_> {
             self.set_origin(model, None);
             self.state.data.access.downloads.remove(model);
             self.state.data.rollouts.faults.remove(model);
+            self.state.data.pushed.remove(model);
         }
         self.recall_version(digest);
         self.refer(digest, &bytes);

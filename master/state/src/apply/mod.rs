@@ -10,10 +10,12 @@ mod nodes;
 mod placement;
 mod policy;
 pub(crate) mod prune;
+mod pushes;
 mod recovery;
 mod rollouts;
 mod seeds;
 mod tasks;
+mod teams;
 
 use crate::{
     Author, Cause, JobOptions, PLACEMENT_CLUSTER_VERSION,
@@ -32,6 +34,8 @@ pub(crate) struct Apply<'a> {
     pub(crate) now: u64,
     /// The caller on whose behalf it acts.
     author: Option<Author>,
+    /// The named team on whose behalf it acts.
+    team: Option<String>,
     /// The cause of the failure that it reports.
     cause: Option<Cause>,
     /// Jobs that changed visibly.
@@ -60,6 +64,7 @@ impl State {
             index,
             now,
             author: None,
+            team: None,
             cause: None,
             touched: BTreeSet::new(),
             dirty: BTreeSet::new(),

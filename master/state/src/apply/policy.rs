@@ -31,6 +31,7 @@ impl Apply<'_> {
                     .remove(name)
                     .ok_or(Reply::NotFound)?;
                 self.state.data.access.restrictions.remove(name);
+                self.state.data.teams.tokens.remove(name);
                 self.state.data.policy.revision += 1;
             }
             PolicyChange::PutPin {
@@ -98,6 +99,7 @@ impl Apply<'_> {
                 };
                 let record = self.state.version_record(name, &create.model);
                 self.author = record.and_then(|record| record.author.clone());
+                self.team = self.state.team_of_pin(name).cloned();
                 match self.create_job(create, *priority, options) {
                     Reply::Job { created: true } => {
                         if let Some(record) = self.state.data.access.jobs.get_mut(&create.job) {
@@ -234,6 +236,7 @@ impl Apply<'_> {
                 }
             }
             if dropped {
+                self.cancel_pushes(name, model);
                 self.version_dropped(name, model);
                 self.state
                     .data

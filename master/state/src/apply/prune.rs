@@ -67,6 +67,7 @@ impl Apply<'_> {
             state.data.lifecycle.options.remove(&id);
             state.data.planning.intents.remove(&id);
             state.data.access.jobs.remove(&id);
+            state.data.teams.jobs.remove(&id);
             for node in job.nodes().map(Some).chain([None]) {
                 state.set_cause(&id, node, None);
             }
@@ -142,6 +143,8 @@ impl Apply<'_> {
         let data = &mut self.state.data;
         data.access.downloads.remove(model);
         data.rollouts.faults.remove(model);
+        data.teams.models.remove(model);
+        data.pushed.remove(model);
         data.floor_attempt = data.floor_attempt.max(artifact.attempts);
         data.floor_generation = data.floor_generation.max(artifact.generation);
         for node in artifact.placements.keys() {

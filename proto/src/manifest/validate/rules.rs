@@ -4,7 +4,7 @@ use super::super::{
     INLINE_SOURCE, MAX_DETACHED_SIGNATURE_BYTES, MAX_PATH_BYTES, MAX_PATH_COMPONENT_BYTES, MAX_URL_BYTES,
     SIGNATURE_FILE,
 };
-use crate::text::cut;
+use crate::{api::PUSH_SOURCE, text::cut};
 
 /// Deepest path: bounds the work of comparing every folder of every path with every file.
 const MAX_PATH_COMPONENTS: usize = 64;
@@ -84,7 +84,7 @@ pub(super) fn check_source(path: &str, text: &str) -> Result<(), (&'static str, 
             format!("{} bytes, the limit is {limit}", text.len()),
         ));
     }
-    if is_inline || text.starts_with('/') {
+    if is_inline || text.starts_with('/') || text == PUSH_SOURCE {
         return Ok(());
     }
     let forms = "use file:///absolute/path, /absolute/path, http(s)://, hf://, oci://, s3://, gs:// or az://";

@@ -1,0 +1,178 @@
+//! `mooncakectl follow`, beside mock engines and commands.
+
+mod engine;
+
+use crate::{JOB, bed::eventually, fleet::Fleet, pushes::ACCEPTS};
+use anyhow::Result;
+use engine::{Engine, Shared};
+use mooncake_chaos::{process::Process, weights::Weights};
+use std::{fs, path::Path};
+
+const BYTES: usize = 1 << 20;
+
+impl Fleet {
+    /// Gives the pin `chat` new weights of this size, and returns their directory on node 0.
+    async fn next_version(&self, bytes: usize, flags: &str) -> Result<String> {
+        let dir = self.checkpoint("next", &Weights::synthetic(bytes))?;
+        let pushed = self
+            .json(&format!("push {dir} --pin=chat --all --watch {flags}"))
+            .await?;
+        let revision = pushed["model_ref"]["revision"].as_str().unwrap();
+        Ok(format!(
+            "{}/local/chat/{revision}/safetensors",
+            self.cluster.roots[0].display()
+        ))
+    }
+
+    fn follow(&self, name: &str, flags: &[&str]) -> Result<Process> {
+        let node = format!("--node={}", self.cluster.client_endpoints[0]);
+        self.background(name, &[&["follow", "chat", &node], flags].concat())
+    }
+
+    /// `kind` is `sglang` or `vllm`.
+    fn follow_server(&self, kind: &str, url: &str, flags: &[&str]) -> Result<Process> {
+        let key = self.cluster.dir().join("key");
+        fs::write(&key, engine::KEY)?;
+        let (server, key) = (
+            format!("--{kind}={url}"),
+            format!("--api-key-file={}", key.display()),
+        );
+        self.follow(kind, &[&[&*server, &key], flags].concat())
+    }
+
+    /// Waits until `pin get` has one engine with this status and the version in this directory.
+    async fn shows(&self, status: &str, directory: &str) -> Result<String> {
+        eventually(&format!("the engine is {status} with {directory}"), async || {
+            let engine = &self.json("pin get chat").await?["engines"][0];
+            let has_it = engine["model_ref"]["revision"]
+                .as_str()
+                .is_some_and(|revision| directory.contains(revision));
+            Ok((engine["status"] == status && has_it).then(|| engine["detail"].to_string()))
+        })
+        .await
+    }
+}
+
+async fn until(engine: &Shared, what: &str, check: impl Fn(&Engine) -> bool) -> Result<()> {
+    eventually(what, async || Ok(check(&engine.lock()).then_some(()))).await
+}
+
+async fn follows_switches_failures_and_restarts(kind: &str) -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS]).await?;
+    let v1 = fleet.next_version(BYTES, "--keep=4").await?;
+    let (engine, url) = engine::start(&v1).await?;
+    let _follow = fleet.follow_server(kind, &url, &[])?;
+    fleet.shows("loaded", &v1).await?;
+    assert!(engine.lock().calls.is_empty());
+
+    let v2 = fleet.next_version(BYTES, "").await?;
+    fleet.shows("loaded", &v2).await?;
+    assert_eq!(engine.lock().weights, v2);
+    let index = fleet.json("cluster status").await?["applied_index"].clone();
+    engine.lock().restart(&v1);
+    until(&engine, "the version is loaded again", |engine| {
+        engine.weights == v2 && !engine.is_paused
+    })
+    .await?;
+    fleet.shows("loaded", &v2).await?;
+    assert!(index.is_u64() && fleet.json("cluster status").await?["applied_index"] == index);
+
+    engine.lock().calls.clear();
+    fleet.next_version(2 * BYTES, "").await?;
+    let detail = fleet.shows("needs_restart", &v2).await?;
+    assert!(detail.contains("tensor layers.0.weight was BF16"), "{detail}");
+    assert!(fleet.ok("pin get chat").await?.contains("needs a restart") && engine.lock().calls.is_empty());
+
+    engine.lock().breaks_on = Some(v1.clone());
+    let revision = v1.rsplit('/').nth(1).unwrap();
+    fleet
+        .ok(&format!("pin rollback chat --to-revision={revision} --watch"))
+        .await?;
+    let detail = fleet.shows("failed", &v2).await?;
+    assert!(
+        detail.contains("out of memory") && detail.contains("back on"),
+        "{detail}"
+    );
+    until(&engine, "it serves the previous version", |engine| {
+        engine.weights == v2 && !engine.is_paused
+    })
+    .await?;
+    engine.lock().breaks_on = None;
+    fleet.shows("loaded", &v1).await?;
+    let metric = format!(r#"mooncake_pin_engines{{pin="chat",revision="{revision}",status="loaded"}}"#);
+    assert_eq!(fleet.cluster.master_metric(0, &metric).await?, 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn sglang_follows_switches_failures_and_restarts() -> Result<()> {
+    follows_switches_failures_and_restarts("sglang").await
+}
+
+#[tokio::test]
+async fn vllm_follows_switches_failures_and_restarts() -> Result<()> {
+    follows_switches_failures_and_restarts("vllm").await
+}
+
+#[tokio::test]
+async fn adapters_are_replaced_whatever_their_shapes_and_a_wrong_key_is_explained() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS]).await?;
+    let ((sglang, one), (vllm, other)) = (engine::start("base").await?, engine::start("base").await?);
+    let _follow = [
+        fleet.follow_server("sglang", &one, &["--lora=style"])?,
+        fleet.follow_server("vllm", &other, &["--lora=style"])?,
+    ];
+    for bytes in [BYTES, 2 * BYTES] {
+        let version = Some(fleet.next_version(bytes, "").await?);
+        for engine in [&sglang, &vllm] {
+            until(engine, "the adapter is loaded", |engine| {
+                engine.adapter == version
+            })
+            .await?;
+        }
+    }
+    let keyless = fleet.follow(
+        "keyless",
+        &["--sglang", &engine::start("base").await?.1, "--lora=style"],
+    )?;
+    keyless.wait_log("--admin-key-file", JOB).await
+}
+
+#[tokio::test]
+async fn a_command_gets_values_as_text_and_without_one_each_version_is_printed() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS]).await?;
+    let script = r#"echo "$MOONCAKE_PIN <$MOONCAKE_PREVIOUS_PATH> <$MOONCAKE_MODEL_PATH> ${MOONCAKE_NEEDS_RESTART:+restart}.""#;
+    let (command, plain) = (
+        fleet.follow("exec", &["--exec", script])?,
+        fleet.follow("plain", &[])?,
+    );
+    plain.wait_log("waiting for pin chat", JOB).await?;
+    let mut previous = String::new();
+    for (bytes, restart) in [(BYTES, ""), (BYTES, ""), (2 * BYTES, "restart")] {
+        let version = fleet.next_version(bytes, "").await?;
+        command
+            .wait_log(&format!("chat <{previous}> <{version}> {restart}."), JOB)
+            .await?;
+        plain.wait_log(&format!("{version}\n"), JOB).await?;
+        previous = version;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_loaded_version_outlives_its_place_in_the_pin_and_a_kill_of_follow() -> Result<()> {
+    let fleet = Fleet::start(&[&format!("{ACCEPTS} --max-store-size=3500KiB --evict")]).await?;
+    let loaded = fleet.next_version(BYTES, "--keep=1").await?;
+    let (_engine, url) = engine::start(&loaded).await?;
+    let mut follow = fleet.follow_server("sglang", &url, &[])?;
+    fleet.shows("loaded", &loaded).await?;
+    let evicted = fleet.next_version(BYTES + 100, "").await?;
+    for round in 0..6 {
+        if round == 3 {
+            follow.kill();
+        }
+        fleet.next_version(BYTES + 100, "").await?;
+    }
+    assert!(Path::new(&loaded).exists() && !Path::new(&evicted).exists());
+    Ok(())
+}

@@ -1,0 +1,334 @@
+//! `mooncakectl push`, from a directory that no node may read.
+
+use crate::{
+    JOB,
+    bed::eventually,
+    fleet::Fleet,
+    lifecycle::{fetched_bytes, flip},
+};
+use anyhow::Result;
+use mooncake_chaos::{
+    Model,
+    model::{final_folders, journaled_blocks, staging_folders},
+    process::{Process, binary_path},
+    weights::Weights,
+};
+use serde_json::Value;
+use std::{fs, path::PathBuf};
+
+pub(crate) const ACCEPTS: &str = "--allow-source=push://";
+/// Such a node takes several seconds for [`BYTES`].
+const SLOW: &str = "--allow-source=push:// --download-limit=2MiB";
+const BYTES: u64 = 16 << 20;
+
+impl Fleet {
+    /// Writes a directory that no node may read.
+    pub(crate) fn checkpoint(&self, name: &str, weights: &Weights) -> Result<String> {
+        let dir = self.cluster.dir().join("trainer").join(name);
+        weights.write(&dir, 1)?;
+        fs::write(dir.join("config.json"), "{}")?;
+        Ok(dir.display().to_string())
+    }
+
+    /// Of bytes that do not compress.
+    fn noise(&self, name: &str) -> Result<Model> {
+        Model::create(
+            &self.cluster.dir().join("trainer").join(name),
+            name,
+            &[("w.bin", BYTES)],
+        )
+    }
+
+    /// Starts `mooncakectl`. Its log has both of its outputs.
+    pub(crate) fn background(&self, name: &str, command: &[&str]) -> Result<Process> {
+        let mut args = vec![format!("--endpoint={}", self.cluster.endpoints.join(","))];
+        args.extend(command.iter().map(|word| word.to_string()));
+        let mut process = Process::new(self.cluster.dir(), name, binary_path("mooncakectl")?, args);
+        process.start()?;
+        Ok(process)
+    }
+
+    /// Starts a push to all nodes, and returns it and its seed once that has recorded a quarter of the model.
+    async fn push_partly(&self, model: &Model) -> Result<(Process, usize)> {
+        let push = self.background("push", &["push", &model.folder.to_string_lossy(), "--all"])?;
+        let seed = eventually("a node has a part", async || {
+            let jobs = self.json("jobs list").await?;
+            let seed = self
+                .cluster
+                .nodes
+                .iter()
+                .position(|node| jobs["jobs"][0]["seed_node_id"] == *node);
+            let blocks = seed.and_then(|seed| journaled_blocks(&self.cluster.roots[seed]).ok());
+            Ok(seed.filter(|_| blocks.is_some_and(|blocks| blocks.len() >= 16)))
+        });
+        Ok((push, seed.await?))
+    }
+
+    /// The nodes with a copy of the directory.
+    fn holders(&self, dir: impl Into<PathBuf>) -> Vec<usize> {
+        let (model, roots) = (Model::existing(&dir.into(), ""), &self.cluster.roots);
+        let is_copy = |copy: &PathBuf| model.assert_equal(&copy.to_string_lossy()).is_ok();
+        Vec::from_iter((0..roots.len()).filter(|node| final_folders(&roots[*node]).iter().any(is_copy)))
+    }
+}
+
+fn share(pushed: &Value) -> f64 {
+    pushed["sent_bytes"].as_f64().unwrap() / pushed["size_bytes"].as_f64().unwrap()
+}
+
+async fn succeeds(mut push: Process) -> Result<()> {
+    anyhow::ensure!(push.wait_exit(JOB).await?.success(), "{}", push.log());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_pin_gets_compressed_weights_then_deltas_and_no_unchanged_file() -> Result<()> {
+    let (fleet, first) = (
+        Fleet::start(&[ACCEPTS, "", ""]).await?,
+        Weights::synthetic(8 << 20),
+    );
+    let (v1, v2) = (
+        fleet.checkpoint("v1", &first)?,
+        fleet.checkpoint("v2", &first.step(0.01, 1))?,
+    );
+    fleet
+        .fails(&format!("push {v1} --pin=chat"), 2, "there is no pin chat")
+        .await?;
+    let pushed = fleet.json(&format!("push {v1} --pin=chat --all --watch")).await?;
+    assert!((0.6..0.72).contains(&share(&pushed)), "{pushed}");
+    let pushed = fleet
+        .json(&format!("push {v2} --pin=chat --base-dir={v1} --watch"))
+        .await?;
+    assert!(share(&pushed) < 0.05, "{pushed}");
+
+    fs::write(format!("{v2}/config.json"), r#"{"a": 1}"#)?;
+    let pushed = fleet.json(&format!("push {v2} --pin=chat --watch")).await?;
+    assert!(pushed["sent_bytes"].as_u64() < Some(100), "{pushed}");
+    for node in 0..3 {
+        Model::existing(v2.as_ref(), "").assert_equal(&fleet.link(node).canonicalize()?.to_string_lossy())?;
+    }
+    let again = fleet.json(&format!("push {v2} --pin=chat --watch")).await?;
+    assert_eq!(
+        (&again["sent_bytes"], &again["model_ref"]),
+        (&0.into(), &pushed["model_ref"])
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_base_that_the_node_lacks_or_has_damaged_costs_only_bytes() -> Result<()> {
+    let (fleet, first) = (Fleet::start(&[ACCEPTS]).await?, Weights::synthetic(4 << 20));
+    let second = first.clone().step(0.01, 1);
+    let (v1, v2) = (fleet.checkpoint("v1", &first)?, fleet.checkpoint("v2", &second)?);
+    assert!(share(&fleet.json(&format!("push {v2} --all --base-dir={v1}")).await?) > 0.6);
+    flip(
+        &final_folders(&fleet.cluster.roots[0])[0].join("model.safetensors"),
+        1 << 20,
+    )?;
+    let v3 = fleet.checkpoint("v3", &second.step(0.01, 1))?;
+    fleet.ok(&format!("push {v3} --all --base-dir={v2}")).await?;
+    assert_eq!(fleet.holders(v3), [0]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn success_means_two_copies_and_a_lost_one_is_replaced() -> Result<()> {
+    let mut fleet = Fleet::start(&[ACCEPTS, "", ""]).await?;
+    let model = fleet.noise("m")?;
+    let pushed = fleet
+        .json(&format!("push {} --to=n0:1", model.folder.display()))
+        .await?;
+    let holders = fleet.holders(&model.folder);
+    assert_eq!((&pushed["copies"], holders.len(), holders[0]), (&2.into(), 2, 0));
+    fleet.destroy(holders[1]).await?;
+    eventually("the third node has it", async || {
+        Ok((fleet.holders(&model.folder).len() == 2).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_push_without_room_for_a_second_copy_fails() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS, crate::fleet::FITS_ONE]).await?;
+    let push = format!("push {} --to=n0:1", fleet.noise("m")?.folder.display());
+    fleet.fails(&push, 1, "only one node has").await
+}
+
+#[tokio::test]
+async fn a_push_resumes_after_it_is_killed() -> Result<()> {
+    let fleet = Fleet::start(&[SLOW, SLOW]).await?;
+    let model = fleet.noise("m")?;
+    fleet.push_partly(&model).await?.0.kill();
+    let pushed = fleet
+        .json(&format!("push {} --all --watch", model.folder.display()))
+        .await?;
+    assert!(share(&pushed) <= 0.76, "{pushed}");
+    assert_eq!(fleet.holders(&model.folder), [0, 1]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_push_outlives_a_restart_of_its_seed_and_the_leaders_death() -> Result<()> {
+    let mut fleet = Fleet::launch(3, "", &[SLOW, ""]).await?;
+    let model = fleet.noise("m")?;
+    let (push, seed) = fleet.push_partly(&model).await?;
+    let leader = fleet.cluster.leader().await?;
+    fleet.cluster.masters[leader].kill();
+    fleet.cluster.clients[seed].kill();
+    fleet.join(seed, SLOW).await?;
+    succeeds(push).await?;
+    assert_eq!(fleet.holders(&model.folder), [0, 1]);
+    assert!(fetched_bytes(&fleet.cluster, seed).await? <= BYTES * 3 / 4);
+    Ok(())
+}
+
+#[tokio::test]
+async fn another_node_takes_over_from_a_seed_that_stays_dead() -> Result<()> {
+    let mut fleet = Fleet::start(&[SLOW; 3]).await?;
+    let model = fleet.noise("m")?;
+    let (push, seed) = fleet.push_partly(&model).await?;
+    fleet.cluster.clients[seed].kill();
+    succeeds(push).await?;
+    assert_eq!(fleet.holders(&model.folder).len(), 2);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_file_that_changes_fails_the_push_even_if_its_time_does_not() -> Result<()> {
+    for keeps_time in [false, true] {
+        let fleet = Fleet::start(&["--allow-source=push:// --download-limit=16MiB"]).await?;
+        // Larger than what is in flight.
+        let model = Model::create(
+            &fleet.cluster.dir().join("trainer/m"),
+            "m",
+            &[("w.bin", 6 * BYTES)],
+        )?;
+        let (mut push, _) = fleet.push_partly(&model).await?;
+        push.freeze()?;
+        let file = fs::File::options().write(true).open(model.folder.join("w.bin"))?;
+        let modified = file.metadata()?.modified()?;
+        std::os::unix::fs::FileExt::write_all_at(&file, b"changed", 6 * BYTES - 9)?;
+        if keeps_time {
+            file.set_modified(modified)?;
+        }
+        push.thaw()?;
+        assert!(!push.wait_exit(JOB).await?.success());
+        assert!(
+            push.log()
+                .contains(["changed during the push", "sha256"][usize::from(keeps_time)]),
+            "{}",
+            push.log()
+        );
+        assert!(final_folders(&fleet.cluster.roots[0]).is_empty());
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_abandoned_push_frees_its_space_on_every_node() -> Result<()> {
+    let mut fleet = Fleet::launch(1, "--no-progress-s=5", &[SLOW, ""]).await?;
+    fleet.push_partly(&fleet.noise("m")?).await?.0.kill();
+    fleet.until("models", "/models/0", Value::Null).await?;
+    let is_empty = || {
+        fleet
+            .cluster
+            .roots
+            .iter()
+            .all(|root| staging_folders(root).is_empty())
+    };
+    eventually("no node has a part", async || Ok(is_empty().then_some(()))).await
+}
+
+#[tokio::test]
+async fn the_upload_trusts_a_node_at_any_address_but_no_other_member() -> Result<()> {
+    let options = mooncake_chaos::ClusterOptions {
+        masters: 1,
+        clients: 1,
+        ..mooncake_chaos::ClusterOptions::calm()
+    };
+    let mut fleet = Fleet::prepare(options).await?;
+    fleet.cluster.secure()?;
+    fleet.start_masters().await?;
+    // Like a pod's, the certificate does not name the address.
+    let identity = mooncake_tls::Identity::Node(fleet.cluster.nodes[0].clone());
+    fleet
+        .cluster
+        .security()
+        .unwrap()
+        .issue(&identity, "elsewhere.example")?;
+    fleet.join(0, ACCEPTS).await?;
+    fleet
+        .ok(&format!("push {} --all", fleet.noise("m")?.folder.display()))
+        .await?;
+
+    let listener = tokio::net::TcpListener::bind("127.0.0.2:0").await?;
+    let (url, master) = (
+        format!("--push-url=https://{}", listener.local_addr()?),
+        fleet.cluster.http_address(0).to_owned(),
+    );
+    tokio::spawn(async move {
+        let (mut near, mut far) = (
+            listener.accept().await?.0,
+            tokio::net::TcpStream::connect(master).await?,
+        );
+        tokio::io::copy_bidirectional(&mut near, &mut far).await
+    });
+    fleet.stop(0).await?;
+    fleet.join(0, &format!("{ACCEPTS} {url}")).await?;
+    fleet
+        .fails(
+            &format!("push {} --all", fleet.noise("next")?.folder.display()),
+            2,
+            "cannot trust",
+        )
+        .await
+}
+
+#[tokio::test]
+async fn what_cannot_work_is_refused_before_a_byte_is_sent() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    let dir = fleet.checkpoint("m", &Weights::synthetic(1 << 20))?;
+    fleet
+        .fails(
+            &format!("distribute {dir} --all --dry-run"),
+            0,
+            "mooncakectl push",
+        )
+        .await?;
+    fleet
+        .fails(&format!("distribute {dir} --all --watch"), 1, "mooncakectl push")
+        .await?;
+    let (code, _, errors) = fleet.ctl(&format!("push {dir} --all")).await?;
+    assert!(code != 0 && errors.contains("--allow-source push://"), "{errors}");
+    fleet.join(1, ACCEPTS).await?;
+    fleet
+        .ok(&format!("push {dir} --pin=chat --all --dry-run"))
+        .await?;
+    fs::File::options()
+        .write(true)
+        .open(format!("{dir}/model.safetensors"))?
+        .set_len(9000)?;
+    fleet
+        .fails(&format!("push {dir} --pin=chat --all"), 2, "incomplete")
+        .await?;
+    assert_eq!(fleet.json("pin list").await?["pins"], Value::Array(Vec::new()));
+    assert_eq!(fetched_bytes(&fleet.cluster, 1).await?, 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn pushes_go_on_in_stores_that_hold_four_versions() -> Result<()> {
+    let flags = format!("{ACCEPTS} --max-store-size=4400KiB --evict");
+    let (fleet, mut weights) = (
+        Fleet::start(&[flags.as_str(); 2]).await?,
+        Weights::synthetic(1 << 20),
+    );
+    for step in 0..12 {
+        weights = weights.step(0.01, 1);
+        let dir = fleet.checkpoint(&step.to_string(), &weights)?;
+        fleet.ok(&format!("push {dir} --pin=chat --all --watch")).await?;
+        assert_eq!(fleet.holders(dir), [0, 1]);
+    }
+    assert!(final_folders(&fleet.cluster.roots[0]).len() <= 4);
+    Ok(())
+}

@@ -1,0 +1,242 @@
+//! Teams that write: shared models, ownership, hand-overs and quotas.
+
+use super::*;
+use crate::{
+    names::upstream::{REPO, Upstream, respond},
+    pushes::ACCEPTS,
+};
+use mooncake_chaos::{cluster::run_to_end, weights::Weights};
+
+impl Teams {
+    /// Runs `mooncakectl` with the token, and returns its exit code and both outputs.
+    async fn ctl(&self, token: &str, command: &str) -> Result<(i32, String)> {
+        let (cluster, file) = (&self.fleet.cluster, tempfile::NamedTempFile::new()?);
+        fs::write(&file, token)?;
+        let ca = cluster.security().context("TLS")?.ca_file();
+        let line = format!(
+            "{command} --token-file={} --ca-file={} --endpoint={}",
+            file.path().display(),
+            ca.display(),
+            cluster.endpoints[0]
+        );
+        let (code, out, err) =
+            run_to_end("mooncakectl", &Vec::from_iter(line.split(' ').map(String::from))).await?;
+        Ok((code, out + &err))
+    }
+
+    async fn may(&self, token: &str, command: &str) -> Result<String> {
+        let (code, text) = self.ctl(token, command).await?;
+        ensure!(code == 0, "{command}: {text}");
+        Ok(text)
+    }
+
+    async fn may_not(&self, token: &str, command: &str, says: &str) -> Result<()> {
+        let (code, text) = self.ctl(token, command).await?;
+        ensure!(code != 0 && text.contains(says), "{command}: {text}");
+        Ok(())
+    }
+
+    async fn issue(&self, arguments: &str) -> Result<String> {
+        let token = self
+            .fleet
+            .ok(&format!("token create {arguments} --role=operate"))
+            .await?;
+        Ok(token.trim().into())
+    }
+
+    fn new_weights(&self) -> Result<String> {
+        self.fleet.checkpoint("next", &Weights::synthetic(1 << 20))
+    }
+}
+
+#[tokio::test]
+async fn nobody_redefines_or_deletes_a_shared_model() -> Result<()> {
+    let (mut upstream, listener) = (
+        Upstream::default(),
+        tokio::net::TcpListener::bind("127.0.0.1:0").await?,
+    );
+    let (commit, hub) = (
+        upstream.push("main", "config.json w.bin"),
+        format!("http://{}", listener.local_addr()?),
+    );
+    let router = axum::Router::new()
+        .fallback(respond)
+        .with_state(std::sync::Arc::new(upstream.into()));
+    tokio::spawn(axum::serve(listener, router).into_future());
+    let flags = format!("{ACCEPTS} --allow-source=hf://");
+    let teams = Teams::start(1, &[&flags], &[("HF_ENDPOINT", &hub)]).await?;
+    let sources = "--sources=hf://,push://";
+    let b = teams
+        .issue(&format!("b --team=b --shared-models={REPO} {sources}"))
+        .await?;
+    teams
+        .may(&b, &format!("pin create base hf://{REPO} --all --watch"))
+        .await?;
+    for (name, scope) in [
+        ("a", format!("--team=a --shared-models={REPO}")),
+        ("plain", format!("--models=c/*,{REPO}")),
+    ] {
+        let (token, tuned) = (
+            teams.issue(&format!("{name} {scope} {sources}")).await?,
+            teams.new_weights()?,
+        );
+        for command in [
+            format!("push {tuned} --model-id={REPO} --all"),
+            format!(
+                "push {tuned} --model-id={} --pin={name} --all",
+                REPO.to_uppercase()
+            ),
+            format!("push {tuned} --model-id={REPO} --provider=huggingface --revision=main --all"),
+            format!("models delete {REPO}@{commit} --all --yes"),
+        ] {
+            teams.may_not(&token, &command, "but not change it").await?;
+        }
+        for command in ["pin delete base", "pin update base --keep=9"] {
+            teams.may_not(&token, command, "does not belong").await?;
+        }
+        teams
+            .may(&token, &format!("pin create {name} hf://{REPO} --all --watch"))
+            .await?;
+    }
+    // A fine-tune of the base goes under the team's own id.
+    let pushed = teams
+        .may(&b, &format!("push {} --pin=base --watch", teams.new_weights()?))
+        .await?;
+    assert!(pushed.contains("b/base@"), "{pushed}");
+    let refs = teams
+        .get(&teams.admin, &format!("/api/v1/models/refs?model_id={REPO}"))
+        .await?;
+    assert_eq!(refs["models"][0]["refs"][0]["commit"], commit);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_team_keeps_its_pins_and_jobs_across_rotation_until_an_admin_hands_them_over() -> Result<()> {
+    let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
+    let (old, b) = (
+        teams.issue("old --team=a").await?,
+        teams.issue("b --team=b --shared-models=a/*").await?,
+    );
+    let pushed = teams
+        .may(
+            &old,
+            &format!("push {} --pin=chat --all --watch --json", teams.new_weights()?),
+        )
+        .await?;
+    let job = pushed
+        .split('"')
+        .find(|word| word.starts_with("push-"))
+        .context("a job")?;
+    teams.may(&teams.admin, "token revoke old").await?;
+    let new = teams.issue("new --team=a --models=a/*,more/*").await?;
+    teams.may(&new, "pin update chat --keep=3").await?;
+    teams.get(&new, &format!("/api/v1/pushes/{job}")).await?;
+    assert_eq!(
+        teams
+            .send(&b, &format!("GET /api/v1/pushes/{job}"), &Value::Null)
+            .await?
+            .0,
+        403
+    );
+    for command in [
+        format!("jobs cancel {job}"),
+        format!("jobs retry {job}"),
+        format!("push {} --pin=chat --model-id=b/m", teams.new_weights()?),
+    ] {
+        teams.may_not(&b, &command, "does not belong").await?;
+    }
+    teams.may_not(&b, "pin transfer chat --team=b", "admin").await?;
+    teams
+        .may_not(&teams.admin, "pin transfer chat --team=c", "no team")
+        .await?;
+
+    let link = || anyhow::Ok(fs::symlink_metadata(teams.fleet.link(0))?.modified()?);
+    let before = link()?;
+    teams.may(&teams.admin, "pin transfer chat --team=b").await?;
+    teams.may(&b, "pin update chat --keep=2 --watch").await?;
+    teams
+        .may_not(&new, "pin update chat --keep=3", "does not belong")
+        .await?;
+    assert_eq!(link()?, before);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_quota_stops_a_push_before_its_upload_and_follows_what_is_kept() -> Result<()> {
+    let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
+    let a = teams.issue("a --team=a").await?;
+    teams.may(&teams.admin, "team quota a 2500KiB").await?;
+    teams.may_not(&a, "team quota a none", "admin").await?;
+    // Each update needs room for the current version and the next.
+    for _ in 0..4 {
+        teams
+            .may(
+                &a,
+                &format!("push {} --pin=chat --all --keep=1 --watch", teams.new_weights()?),
+            )
+            .await?;
+    }
+    teams
+        .may(
+            &a,
+            &format!(
+                "push {} --model-id=a/loose --revision=1 --all",
+                teams.new_weights()?
+            ),
+        )
+        .await?;
+    let fetched = crate::lifecycle::fetched_bytes(&teams.fleet.cluster, 0).await?;
+    for target in ["--pin=chat", "--all"] {
+        teams
+            .may_not(
+                &a,
+                &format!("push {} {target}", teams.new_weights()?),
+                "its quota is 2560000",
+            )
+            .await?;
+    }
+    assert_eq!(
+        crate::lifecycle::fetched_bytes(&teams.fleet.cluster, 0).await?,
+        fetched
+    );
+    assert!(teams.may(&a, "team list").await?.contains("2.0"));
+    teams.may(&a, "models delete a/loose@1 --all --yes").await?;
+    teams
+        .may(&a, &format!("push {} --pin=chat", teams.new_weights()?))
+        .await
+        .map(drop)
+}
+
+#[tokio::test]
+async fn a_narrower_or_wider_token_without_a_team_still_manages_the_pins() -> Result<()> {
+    let teams = Teams::start(1, &[""], &[]).await?;
+    let issue = async |name, models| teams.create_token(name, json!({ "models": models })).await;
+    let (wide, wider) = (
+        issue("wide", vec!["own/*", "org/base"]).await?,
+        issue("wider", vec!["own/*", "org/base", "org/next"]).await?,
+    );
+    for (pin, id) in [("chat", "own/v1"), ("retired", "own/v2")] {
+        teams.pin(&wide, pin, id).await?;
+    }
+    teams.pin(&teams.token, "chat", "own/v3").await?;
+    teams
+        .may_not(
+            &teams.token,
+            &format!("push {} --pin=chat", teams.new_weights()?),
+            "push:// in its --sources",
+        )
+        .await?;
+    let file = teams.folder("pins.yaml");
+    fs::write(
+        &file,
+        format!(
+            "pins: [{{name: chat, source: {:?}, model_id: own/v3, all: yes}}]",
+            teams.folder("own/v3")
+        ),
+    )?;
+    let applied = teams
+        .may(&wider, &format!("apply -f {} --prune", file.display()))
+        .await?;
+    assert!(applied.contains("pin retired deleted"), "{applied}");
+    Ok(())
+}

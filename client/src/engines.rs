@@ -1,0 +1,161 @@
+//! The engines that `mooncakectl follow` reports to this node. Each has a lease on the version that it has loaded.
+
+use mooncake_files::lease::{ENGINE_PREFIX, Leases};
+use mooncake_proto::{
+    api::{ENGINE_REPORT_INTERVAL, EngineReport, MAX_NODE_ENGINES},
+    digest::Digest,
+};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use tokio::sync::watch;
+
+/// How long an engine keeps its lease without a report, so that `follow` or this node can restart.
+const LEASE_TIME: Duration = Duration::from_secs(600);
+const MISSED_REPORTS: u32 = 3;
+
+/// A report, and the directory of its version relative to the root.
+pub(crate) struct Heard {
+    pub(crate) report: EngineReport,
+    pub(crate) version: Option<PathBuf>,
+    /// Of the caller's token, so that no team replaces another's report.
+    pub(crate) caller: String,
+    /// The node links the pin, and the caller may see it.
+    pub(crate) is_shown: bool,
+}
+
+struct Record {
+    /// `None` if it is not shown.
+    report: Option<EngineReport>,
+    leased: Option<PathBuf>,
+    heard: Instant,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Engines {
+    /// By the id of the lease. Held during calls to the disk.
+    records: Arc<Mutex<BTreeMap<String, Record>>>,
+    /// What the leader is told.
+    pub(crate) shown: watch::Sender<Vec<EngineReport>>,
+}
+
+impl Engines {
+    /// Blocking. The error is for the caller.
+    pub(crate) fn report(&self, root: &Path, heard: Heard, now: Instant) -> Result<(), String> {
+        let key = serde_json::json!([heard.caller, heard.report.pin, heard.report.name]).to_string();
+        let id = format!(
+            "{ENGINE_PREFIX}{:.16}",
+            Digest::sha256(key.as_bytes()).to_string()
+        );
+        let mut records = self.records.lock();
+        if records.len() >= MAX_NODE_ENGINES && !records.contains_key(&id) {
+            return Err(format!(
+                "{MAX_NODE_ENGINES} engines have reported to this node in the last {} s, which is the limit. Give each a stable --name",
+                LEASE_TIME.as_secs()
+            ));
+        }
+        let (leases, mut leased) = (
+            Leases::of(root),
+            records.remove(&id).and_then(|record| record.leased),
+        );
+        let result = match &heard.version {
+            version if *version == leased => Ok(()),
+            Some(version) => leases.acquire(&id, version).map(drop),
+            None => leases.release(&id),
+        };
+        if result.is_ok() {
+            leased = heard.version;
+        }
+        let report = heard.is_shown.then_some(heard.report);
+        records.insert(
+            id,
+            Record {
+                report,
+                leased,
+                heard: now,
+            },
+        );
+        self.show(&records, now);
+        result.map_err(|error| format!("cannot lease the version: {error}"))
+    }
+
+    /// Hides silent engines, and ends their leases in time. Blocking.
+    fn expire(&self, root: &Path, now: Instant) {
+        let mut records = self.records.lock();
+        records.retain(|id, record| now - record.heard < LEASE_TIME || Leases::of(root).release(id).is_err());
+        self.show(&records, now);
+    }
+
+    /// The leases from before a restart get their whole time again. Blocking.
+    fn resume(&self, root: &Path, now: Instant) {
+        let mut records = self.records.lock();
+        let leases = Leases::of(root).list().unwrap_or_default().into_iter();
+        for (id, version) in leases.filter(|(id, _)| id.starts_with(ENGINE_PREFIX)) {
+            records.entry(id).or_insert(Record {
+                report: None,
+                leased: Some(version),
+                heard: now,
+            });
+        }
+    }
+
+    fn show(&self, records: &BTreeMap<String, Record>, now: Instant) {
+        let recent = records
+            .values()
+            .filter(|record| now - record.heard < MISSED_REPORTS * ENGINE_REPORT_INTERVAL);
+        let reports = Vec::from_iter(recent.filter_map(|record| record.report.clone()));
+        self.shown
+            .send_if_modified(|shown| std::mem::replace(shown, reports) != *shown);
+    }
+
+    pub(crate) async fn run(self, root: PathBuf) {
+        let mut step: fn(&Self, &Path, Instant) = Self::resume;
+        loop {
+            let (engines, root) = (self.clone(), root.clone());
+            let _ = tokio::task::spawn_blocking(move || step(&engines, &root, Instant::now())).await;
+            step = Self::expire;
+            tokio::time::sleep(ENGINE_REPORT_INTERVAL).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_engine_is_hidden_soon_and_keeps_its_lease_through_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, start, engines) = (dir.path(), Instant::now(), Engines::default());
+        for path in [".mooncake", "m/v1", "m/v2"] {
+            std::fs::create_dir_all(root.join(path)).unwrap();
+        }
+        let leased = || Vec::from_iter(Leases::of(root).list().unwrap().into_values());
+        for version in ["m/v1", "m/v2"] {
+            let heard = Heard {
+                report: EngineReport::new("chat".into(), "e".into()),
+                version: Some(version.into()),
+                caller: String::new(),
+                is_shown: true,
+            };
+            engines.report(root, heard, start).unwrap();
+            assert_eq!(
+                (leased(), engines.shown.borrow().len()),
+                (vec![version.into()], 1)
+            );
+        }
+        engines.expire(root, start + LEASE_TIME / 2);
+        assert_eq!((leased().len(), engines.shown.borrow().len()), (1, 0));
+
+        let restarted = Engines::default();
+        restarted.resume(root, start + LEASE_TIME / 2);
+        restarted.expire(root, start + LEASE_TIME);
+        assert_eq!(leased().len(), 1);
+        restarted.expire(root, start + 2 * LEASE_TIME);
+        assert_eq!(leased().len(), 0);
+    }
+}

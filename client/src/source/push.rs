@@ -1,0 +1,269 @@
+//! Files that a caller uploads. [`mooncake_proto::api::PushRequest`] has the protocol.
+//!
+//! An acquisition with such files opens an [`Inbox`], through which the HTTP port writes blocks in any order. Everything
+//! else is as for any source: each file waits for its blocks, and is checked against its SHA-256.
+
+use super::{
+    backend::{Lister, Source, SourceError, Tree},
+    context::{Context, SourceFile, disk_failure},
+};
+use crate::{
+    memory::Block,
+    store::{Artifact, Store},
+    task::TaskFailure,
+};
+use async_trait::async_trait;
+use bytes::Bytes;
+use mooncake_codec::{Decoder, Location};
+use mooncake_files::Filter;
+use mooncake_proto::{
+    api::{BlockHeader, MissingBlocks, UploadPlan, upload_key},
+    digest::Digest,
+    failure::Code,
+    manifest::Checksum,
+};
+use parking_lot::{Mutex, RwLock};
+use std::{
+    collections::HashMap,
+    ops::Range,
+    sync::{Arc, LazyLock},
+};
+use tokio::sync::{Notify, watch};
+
+const FORM: SourceError = SourceError::Invalid("push:// cannot be listed or read. Use `mooncakectl push`");
+
+/// Those of the running acquisitions.
+static INBOXES: LazyLock<watch::Sender<Vec<Arc<Inbox>>>> = LazyLock::new(watch::Sender::default);
+
+pub(super) struct Push;
+
+#[async_trait]
+impl Source for Push {
+    async fn list(&self, _: &Lister<'_>, _: Filter) -> Result<Tree, SourceError> {
+        Err(FORM)
+    }
+
+    async fn read(&self, _: &Lister<'_>, _: &SourceFile, _: Range<u64>) -> Result<Bytes, SourceError> {
+        Err(FORM)
+    }
+
+    async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError> {
+        let mut progress = context.artifact.progress();
+        for block in file.blocks.clone() {
+            while context.wants(block) {
+                let is_open = context.artifact.check_open();
+                is_open.map_err(|e| disk_failure(e.code(), &e))?;
+                // Its sender lives in the artifact.
+                let _ = progress.changed().await;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A file of a published model, by its index.
+type BaseFile = Option<(Arc<Artifact>, usize)>;
+
+/// Where the uploads for one acquisition arrive.
+pub(crate) struct Inbox {
+    artifact: Arc<Artifact>,
+    /// Taken when the acquisition ends, after which no write may begin.
+    context: RwLock<Option<Arc<Context>>>,
+    /// The path and blocks of each pushed file.
+    files: Vec<(String, Range<u32>)>,
+    /// As the latest offer numbered them.
+    base: Mutex<Arc<[BaseFile]>>,
+    /// Each running request holds a receiver.
+    visitors: watch::Sender<()>,
+    arrival: Notify,
+    failure: watch::Sender<Option<TaskFailure>>,
+}
+
+/// Why a block was not taken.
+#[derive(Debug)]
+pub(crate) enum Refusal {
+    /// The acquisition has ended.
+    Closed,
+    /// The manifest has no such block.
+    Invalid,
+    /// It does not decode to its CRC, probably because one end's base is damaged or gone.
+    Undecodable,
+}
+
+/// Closes the inbox when it is dropped.
+struct Open(Arc<Inbox>);
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        *self.0.context.write() = None;
+        INBOXES.send_modify(|all| all.retain(|inbox| !Arc::ptr_eq(inbox, &self.0)));
+    }
+}
+
+/// Takes uploads for the pushed ones among `files` until it is dropped. Ends only with a failure.
+pub(super) fn receive(
+    context: &Arc<Context>,
+    files: &[SourceFile],
+) -> impl Future<Output = TaskFailure> + use<> {
+    let files = files.iter().filter(|file| file.location.is_push());
+    let inbox = Arc::new(Inbox {
+        artifact: context.artifact.clone(),
+        context: RwLock::new(Some(context.clone())),
+        files: files
+            .map(|file| (file.path.clone(), file.blocks.clone()))
+            .collect(),
+        base: Mutex::default(),
+        visitors: watch::Sender::default(),
+        arrival: Notify::new(),
+        failure: watch::Sender::default(),
+    });
+    let patience = context.config.no_progress_timeout;
+    async move {
+        if inbox.files.is_empty() {
+            return std::future::pending().await;
+        }
+        let _open = Open(inbox.clone());
+        INBOXES.send_modify(|all| all.push(inbox.clone()));
+        let abandoned = async {
+            loop {
+                inbox.visitors.closed().await;
+                let is_visited = tokio::time::timeout(patience, inbox.arrival.notified())
+                    .await
+                    .is_ok();
+                if !is_visited && !inbox.missing().is_empty() {
+                    return;
+                }
+            }
+        };
+        let mut failure = inbox.failure.subscribe();
+        tokio::select! {
+            Ok(failure) = failure.wait_for(Option::is_some) => failure.clone().unwrap_or_else(TaskFailure::canceled),
+            () = abandoned => {
+                let message = format!(
+                    "nobody has uploaded to this node for {} s, and {} has no other source. Run `mooncakectl push` again, \
+                     and check that it can reach this node",
+                    patience.as_secs(),
+                    inbox.artifact.model()
+                );
+                TaskFailure::fatal(Code::PushAbandoned, message)
+            }
+        }
+    }
+}
+
+impl Inbox {
+    /// Waits until the inbox with this key is open. The push counts as alive until the second value is dropped.
+    pub(crate) async fn visit(secret: &[u8], key: Digest) -> (Arc<Self>, impl Send + use<>) {
+        let mut inboxes = INBOXES.subscribe();
+        loop {
+            let has_key = |inbox: &&Arc<Self>| upload_key(secret, &inbox.artifact.manifest_digest()) == key;
+            let found = inboxes.borrow_and_update().iter().find(has_key).cloned();
+            if let Some(inbox) = found {
+                let visit = inbox.visitors.subscribe();
+                inbox.arrival.notify_one();
+                return (inbox, visit);
+            }
+            let _ = inboxes.changed().await;
+        }
+    }
+
+    fn missing(&self) -> Vec<MissingBlocks> {
+        let files = self.files.iter().map(|(path, blocks)| {
+            let mut file = MissingBlocks::default();
+            (file.path, file.first_block) = (path.clone(), blocks.start);
+            for block in blocks.clone().filter(|block| !self.artifact.has(*block)) {
+                match file.blocks.last_mut() {
+                    Some(run) if run.end == block => run.end += 1,
+                    _ => file.blocks.push(block..block + 1),
+                }
+            }
+            file
+        });
+        files.filter(|file| !file.blocks.is_empty()).collect()
+    }
+
+    /// Looks for the offered files among the models in the job's scope. Blocking.
+    pub(crate) fn plan(&self, store: &Store, base_files: &[Digest]) -> Result<UploadPlan, Refusal> {
+        let context = self.context.read().clone().ok_or(Refusal::Closed)?;
+        let mut found: HashMap<_, BaseFile> = base_files.iter().map(|digest| (digest, None)).collect();
+        let is_usable = |other: &&Arc<Artifact>| {
+            other.is_published() && other.damage().is_none() && context.allow.sees(&other.model().model_id)
+        };
+        for other in store.artifacts().iter().filter(is_usable) {
+            for (index, file) in other.manifest().files.iter().enumerate() {
+                if let Checksum::Sha256(digest) = &file.checksum
+                    && let Some(place) = found.get_mut(digest)
+                {
+                    *place = Some((other.clone(), index));
+                }
+            }
+        }
+        let base: Arc<[_]> = base_files.iter().map(|digest| found[digest].clone()).collect();
+        let mut plan = UploadPlan::default();
+        plan.has_base = base.iter().map(Option::is_some).collect();
+        (plan.block_size_bytes, plan.files) = (self.artifact.blocks().block_size(), self.missing());
+        *self.base.lock() = base;
+        Ok(plan)
+    }
+
+    /// The size of the block, if the header is possible.
+    pub(crate) fn check(&self, header: BlockHeader) -> Result<usize, Refusal> {
+        let range = self.artifact.blocks().locate(header.block);
+        let len = range.map(|range| range.len).filter(|len| header.len <= *len);
+        Ok(len.ok_or(Refusal::Invalid)? as usize)
+    }
+
+    /// Decodes and writes one block.
+    pub(crate) async fn deliver(
+        &self,
+        header: BlockHeader,
+        bytes: Block,
+        decoder: Arc<Mutex<Decoder>>,
+    ) -> Result<(), Refusal> {
+        let (len, artifact, base) = (
+            self.check(header)?,
+            self.artifact.clone(),
+            self.base.lock().clone(),
+        );
+        let write = move || {
+            let mut block = bytes;
+            if block.len() < len {
+                let mut decoded = Block::take(len);
+                decoded.resize(len, 0);
+                let mut read_base = |at: Location, bytes: &mut [u8]| match base.get(at.file as usize) {
+                    Some(Some((model, file))) => model.read_at(*file, at.offset, bytes),
+                    _ => false,
+                };
+                let result = decoder.lock().decode(&block, &mut read_base, &mut decoded);
+                result.map_err(|_| undecodable())?;
+                block = decoded;
+            }
+            if crc32fast::hash(&block) != header.crc {
+                return Err(undecodable());
+            }
+            let written = artifact.write_own_block(header.block, &block);
+            written.map(drop).map_err(|e| disk_failure(e.code(), &e))
+        };
+        let (context, writing) = {
+            let context = self.context.read();
+            let context = context.as_ref().ok_or(Refusal::Closed)?;
+            (context.clone(), context.spawn_write(write))
+        };
+        context.counters.add_fetched(header.len.into());
+        context.config.download.wait(header.len.into()).await;
+        writing
+            .done()
+            .await
+            .map_err(|failure| match failure.is(Code::SourceProtocol) {
+                true => Refusal::Undecodable,
+                false => {
+                    self.failure.send_replace(Some(failure));
+                    Refusal::Closed
+                }
+            })
+    }
+}
+
+fn undecodable() -> TaskFailure {
+    TaskFailure::transient(Code::SourceProtocol, "an uploaded block is damaged")
+}

@@ -1,0 +1,228 @@
+//! `follow`: gives an engine each version that a pin switches to on its node.
+
+mod engine;
+mod follower;
+mod profile;
+mod version;
+
+use crate::{
+    api::Api,
+    cli::Cli,
+    error::Failure,
+    output::{note, waiting::without_digits},
+    wait::{self, Source},
+};
+use engine::Engine;
+use follower::Follower;
+use mooncake_program::{input, process::Signals, units};
+use mooncake_proto::{
+    api::{ENGINE_REPORT_INTERVAL, EngineReport, parse_pin_name},
+    text::escape,
+};
+use std::{convert::Infallible, path::PathBuf, time::Duration};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use url::Url;
+use version::Store;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    /// Load each new version of a pin into an engine on this node, or print it
+    #[command(after_help = "\
+Examples:
+  mooncakectl follow chat --sglang http://127.0.0.1:30000 --admin-key-file key
+  mooncakectl follow style --vllm http://127.0.0.1:8000 --lora style
+  mooncakectl follow chat --exec 'reload-engine \"$MOONCAKE_MODEL_PATH\"'
+  mooncakectl follow chat --root /nvme/models
+
+Start the engine with the directory that `mooncakectl wait PIN` prints. SGLang needs --admin-api-key, and vLLM needs \
+VLLM_SERVER_DEV_MODE=1. A version with other tensors, configuration or tokenizer is not loaded, and is reported as \
+needing a restart.")]
+    Follow(Box<FollowArgs>),
+}
+
+#[derive(Debug, clap::Args)]
+#[command(group(clap::ArgGroup::new("server").args(["sglang", "vllm"])))]
+pub struct FollowArgs {
+    /// Pin name
+    #[arg(value_parser = parse_pin_name)]
+    pin: String,
+    /// Reload this SGLang server
+    #[arg(long, value_name = "URL", value_parser = parse_server)]
+    sglang: Option<Url>,
+    /// Reload this vLLM server
+    #[arg(long, value_name = "URL", value_parser = parse_server)]
+    vllm: Option<Url>,
+    /// The pin is a LoRA adapter, which the server gets under this name
+    #[arg(long, value_name = "NAME", requires = "server", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    lora: Option<String>,
+    /// Run this shell command. It gets MOONCAKE_MODEL_PATH, MOONCAKE_MODEL_ID, MOONCAKE_REVISION, MOONCAKE_PIN,
+    /// MOONCAKE_PREVIOUS_PATH and MOONCAKE_NEEDS_RESTART
+    #[arg(long, value_name = "COMMAND", conflicts_with = "server", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    exec: Option<String>,
+    /// File with SGLang's --admin-api-key [env: SGLANG_ADMIN_API_KEY has the key itself]
+    #[arg(long, value_name = "FILE", requires = "sglang", value_parser = input::path())]
+    admin_key_file: Option<PathBuf>,
+    /// File with the server's --api-key [env: MOONCAKE_ENGINE_API_KEY has the key itself]
+    #[arg(long, value_name = "FILE", requires = "server", value_parser = input::path())]
+    api_key_file: Option<PathBuf>,
+    /// Longest time for loading one version
+    #[arg(long, value_name = "DURATION", default_value = "30m", value_parser = units::positive_duration)]
+    load_timeout: Duration,
+    /// The node's --root or a volume, where the engine has it too [default: the node's own path, from --node]
+    #[arg(long, value_name = "DIR", env = "MOONCAKE_ROOT", value_parser = input::path())]
+    root: Option<PathBuf>,
+    /// The node's HTTP address, which is told what the engine has loaded
+    #[arg(long, value_name = "URL", default_value = wait::DEFAULT_NODE, value_parser = wait::parse_node)]
+    node: Url,
+    /// The engine's name in `pin get` [default: this host's name and the server's address]
+    #[arg(long)]
+    name: Option<String>,
+}
+
+fn parse_server(text: &str) -> Result<Url, String> {
+    let url = wait::parse_node(text)
+        .ok()
+        .filter(|url| url.username().is_empty() && url.password().is_none());
+    let mut url = url.ok_or("expected a URL such as http://127.0.0.1:30000, without credentials")?;
+    // OpenAI clients are given the server's address with this ending.
+    let path = url
+        .path()
+        .trim_end_matches('/')
+        .trim_end_matches("/v1")
+        .to_owned();
+    url.set_path(&format!("{path}/"));
+    Ok(url)
+}
+
+pub async fn run(cli: &Cli, Command::Follow(args): &Command) -> Result<(), Failure> {
+    let node = || cli.api_at(std::slice::from_ref(&args.node));
+    let source = match &args.root {
+        Some(root) => Source::Root(std::path::absolute(root).map_err(Failure::usage)?),
+        None => Source::Node(args.node.clone(), node()?),
+    };
+    // A wrong token or path is an error now, and later only something to wait out.
+    let _ = source.catalog(Duration::ZERO).await?;
+    let mut signals = Signals::new().map_err(Failure::usage)?;
+    let (engine, node) = (Engine::new(args)?, node()?);
+    let work = async {
+        let Some(engine) = engine else {
+            return print_versions(&source, &args.pin, cli.json).await;
+        };
+        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let name = args
+            .name
+            .clone()
+            .unwrap_or_else(|| format!("{} {}", host.trim(), engine.name()));
+        let mut follower = Follower::new(engine, EngineReport::new(args.pin.clone(), name), cli.json);
+        let reports = follower.reports();
+        let follow = async {
+            let mut reader = Reader::new(&source);
+            loop {
+                follower.step(reader.next().await).await;
+            }
+        };
+        tokio::select! {
+            never = follow => never,
+            never = report(&node, reports) => never,
+        }
+    };
+    tokio::select! {
+        never = work => match never {},
+        _ = signals.next() => Ok(()),
+    }
+}
+
+/// Reads the node's catalog again and again.
+struct Reader<'a> {
+    source: &'a Source,
+    latest: Option<Store>,
+    problem: Problem,
+}
+
+impl<'a> Reader<'a> {
+    fn new(source: &'a Source) -> Self {
+        Self {
+            source,
+            latest: None,
+            problem: Problem::default(),
+        }
+    }
+
+    /// While the node is away, its last catalog still holds.
+    async fn next(&mut self) -> &Store {
+        loop {
+            if self.latest.is_some() || self.problem.0.is_some() {
+                sleep(POLL_INTERVAL).await;
+            }
+            let read = self
+                .source
+                .catalog(Duration::ZERO)
+                .await
+                .unwrap_or_else(|error| Err(error.to_string()));
+            self.problem.set(read.as_ref().err().cloned());
+            self.latest = read
+                .ok()
+                .map(|(catalog, root)| Store { catalog, root })
+                .or(self.latest.take());
+            if self.latest.is_some() {
+                return self.latest.as_ref().expect("just checked");
+            }
+        }
+    }
+}
+
+/// Prints a problem once for as long as it lasts.
+#[derive(Default)]
+struct Problem(Option<String>);
+
+impl Problem {
+    fn set(&mut self, problem: Option<String>) {
+        let kind = problem.as_deref().map(without_digits);
+        if let Some(problem) = problem.filter(|_| kind != self.0) {
+            note(problem);
+        }
+        self.0 = kind;
+    }
+}
+
+async fn print_versions(source: &Source, pin: &str, as_json: bool) -> Infallible {
+    let (mut reader, mut held, mut problem) =
+        (Reader::new(source), None::<version::Version>, Problem::default());
+    loop {
+        let store = reader.next().await;
+        let wanted = store.linked(pin);
+        problem.set(wanted.as_ref().err().cloned());
+        if let Some(entry) = wanted
+            .ok()
+            .filter(|entry| held.as_ref().is_none_or(|held| held.model != entry.model))
+        {
+            let version = held.insert(store.hold(entry).await);
+            version.print(as_json);
+        }
+    }
+}
+
+async fn report(node: &Api, mut reports: watch::Receiver<Option<EngineReport>>) -> Infallible {
+    let mut problem = Problem::default();
+    loop {
+        let report = reports.borrow_and_update().clone();
+        if let Some(report) = report {
+            let sent = node
+                .post::<serde_json::Value>(&["api", "v1", "engines"], Some(&report))
+                .await;
+            problem.set(sent.err().map(|error| {
+                let cause = match &error {
+                    Failure::Unreachable(text) => wait::cause_of(text).to_owned(),
+                    other => other.to_string(),
+                };
+                format!("warning: cannot report to the node, so `pin get` does not show this engine: {}. Check --node", escape(&cause))
+            }));
+        }
+        let _ = timeout(ENGINE_REPORT_INTERVAL, reports.changed()).await;
+    }
+}

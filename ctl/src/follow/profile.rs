@@ -1,0 +1,347 @@
+//! What must stay the same when an engine replaces its weights in place: tensors, configuration and tokenizer.
+//!
+//! Files are compared by their meaning, because a trainer writes them again in its own way.
+
+use mooncake_files::{Filter, is_incomplete, walk};
+use mooncake_proto::{digest::Digest, text::cut};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io::{self, Read},
+    path::Path,
+};
+
+/// Of a header or a document.
+const MAX_BYTES: u64 = 128 << 20;
+/// Settings that say how a model was saved or trained. Engines take types from the tensors' side of the comparison.
+const IGNORED_SETTINGS: &str = "transformers_version transformers.js_config _name_or_path _attn_implementation_autoset \
+    use_cache dtype torch_dtype pad_token_id gradient_checkpointing unsloth_version";
+/// Settings that change the output if they are added or removed, whoever wrote the file.
+const DECISIVE_SETTINGS: [&str; 4] = [
+    "rope_parameters",
+    "quantization_config",
+    "sliding_window",
+    "architectures",
+];
+/// Compared byte by byte, unless both versions have a `tokenizer.json`.
+const VOCABULARIES: [&str; 5] = [
+    "tokenizer.model",
+    "spiece.model",
+    "vocab.json",
+    "vocab.txt",
+    "merges.txt",
+];
+
+#[derive(Debug, Default)]
+pub(super) struct Profile {
+    /// Of the safetensors files in the directory itself, by name.
+    tensors: BTreeMap<String, Tensor>,
+    /// `config.json`, with nested names joined by dots.
+    settings: BTreeMap<String, Value>,
+    writer: Value,
+    /// The digest of each part that the version has.
+    tokenizer: BTreeMap<&'static str, Digest>,
+}
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct Tensor {
+    dtype: String,
+    shape: Vec<u64>,
+}
+
+impl Profile {
+    /// Fails if the directory holds no whole model.
+    pub(super) async fn read(directory: &Path) -> Result<Self, String> {
+        let directory = directory.to_owned();
+        let read = tokio::task::spawn_blocking(move || Self::read_now(&directory));
+        read.await.map_err(|error| error.to_string())?
+    }
+
+    fn read_now(directory: &Path) -> Result<Self, String> {
+        let tree = walk(directory, Filter::default(), |_| true).map_err(|error| error.to_string())?;
+        if let Some(warning) = tree.warnings.iter().find(|warning| is_incomplete(warning)) {
+            return Err(format!(
+                "{} is incomplete: {}",
+                directory.display(),
+                warning.detail
+            ));
+        }
+        let mut profile = Self::default();
+        let weights = tree
+            .files
+            .iter()
+            .filter(|file| file.path.ends_with(".safetensors") && !file.path.contains('/'));
+        for file in weights {
+            let tensors = header(&file.real)
+                .map_err(|error| format!("cannot read {}: {error}", file.real.display()))?;
+            profile.tensors.extend(tensors);
+        }
+        let bytes = |name: &str| {
+            let mut bytes = Vec::new();
+            let read = File::open(directory.join(name))
+                .and_then(|file| file.take(MAX_BYTES).read_to_end(&mut bytes));
+            read.ok().map(|_| bytes)
+        };
+        let document = |name: &str| bytes(name).map(|bytes| parse(&bytes));
+        profile.set_settings(document("config.json").unwrap_or_default());
+        let parts = &mut profile.tokenizer;
+        parts.extend(
+            VOCABULARIES
+                .into_iter()
+                .filter_map(|name| Some((name, Digest::sha256(&bytes(name)?)))),
+        );
+        parts.extend(document("tokenizer.json").map(|tokenizer| ("tokenizer.json", vocabulary(tokenizer))));
+        let config = document("tokenizer_config.json").unwrap_or_default();
+        let template = bytes("chat_template.jinja").map(|text| json!(String::from_utf8_lossy(&text)));
+        if !parts.is_empty() {
+            let template = template.unwrap_or_else(|| config["chat_template"].clone());
+            parts.insert(
+                "the chat template",
+                digest(
+                    &template
+                        .as_str()
+                        .map_or(template.clone(), |text| text.trim().into()),
+                ),
+            );
+            let end = &config["eos_token"];
+            parts.extend(
+                end.as_str()
+                    .or(end["content"].as_str())
+                    .map(|end| ("the end token", digest(&end.into()))),
+            );
+        }
+        Ok(profile)
+    }
+
+    fn set_settings(&mut self, config: Value) {
+        self.writer = config["transformers_version"].clone();
+        let mut rest = vec![(String::new(), config)];
+        while let Some((name, value)) = rest.pop() {
+            match value {
+                Value::Object(fields) => {
+                    let fields = fields
+                        .into_iter()
+                        .filter(|(key, _)| !IGNORED_SETTINGS.split(' ').any(|other| other == key));
+                    rest.extend(fields.map(|(key, value)| (format!("{name}.{key}"), value)));
+                }
+                Value::Null => {}
+                value => {
+                    // transformers 5 has moved these.
+                    let name = name
+                        .replace(".rope_scaling.", ".rope_parameters.")
+                        .replace("rope_parameters.type", "rope_parameters.rope_type");
+                    let name = name.replace(".rope_parameters.rope_theta", ".rope_theta");
+                    let name =
+                        name.replace(".rope_parameters.partial_rotary_factor", ".partial_rotary_factor");
+                    if !(name.ends_with(".rope_type") && value == "default") {
+                        let value = value.as_f64().map_or(value, Value::from);
+                        self.settings
+                            .insert(name.trim_start_matches('.').to_owned(), value);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Fails with the first reason why this version cannot take the place of `loaded` in a running engine. The engine
+    /// keeps its tokenizer, so a version without one inherits it.
+    pub(super) fn replace(&mut self, loaded: &Self) -> Result<(), String> {
+        if self.tensors.is_empty() || loaded.tensors.is_empty() {
+            return Err("only weights in safetensors files can be compared".into());
+        }
+        if let Some((name, old, new)) = differences(&loaded.tensors, &self.tensors).next() {
+            let [old, new] =
+                [old, new].map(|it| it.map_or("absent".into(), |it| format!("{} {:?}", it.dtype, it.shape)));
+            return Err(format!(
+                "tensor {} was {}, and is {}",
+                cut(name),
+                cut(&old),
+                cut(&new)
+            ));
+        }
+        // Each release of transformers writes other defaults.
+        let matters = |(name, old, new): &(&String, Option<_>, Option<_>)| {
+            old.and(*new).is_some()
+                || self.writer == loaded.writer
+                || DECISIVE_SETTINGS
+                    .iter()
+                    .any(|part| name.split('.').any(|own| own == *part))
+        };
+        if let Some((name, old, new)) = differences(&loaded.settings, &self.settings).find(matters) {
+            let [old, new] = [old, new].map(|it| it.map_or("absent".into(), Value::to_string));
+            return Err(format!(
+                "{} in config.json was {}, and is {}",
+                cut(name),
+                cut(&old),
+                cut(&new)
+            ));
+        }
+        if self.tokenizer.is_empty() {
+            self.tokenizer.clone_from(&loaded.tokenizer);
+        }
+        let shared = |part: &&str| self.tokenizer.contains_key(part) && loaded.tokenizer.contains_key(part);
+        let has_vocabulary = VOCABULARIES.iter().chain(&["tokenizer.json"]).any(shared);
+        let matters = |part: &&&str| match VOCABULARIES.contains(part) {
+            true => shared(part) && !shared(&"tokenizer.json"),
+            false => shared(part) || !has_vocabulary,
+        };
+        let changed = differences(&loaded.tokenizer, &self.tokenizer)
+            .map(|(part, ..)| part)
+            .find(matters);
+        match changed.filter(|_| !loaded.tokenizer.is_empty()) {
+            Some(part) => Err(format!("the tokenizer has changed: {part}")),
+            None => Ok(()),
+        }
+    }
+}
+
+fn differences<'a, K: Ord, V: PartialEq>(
+    old: &'a BTreeMap<K, V>,
+    new: &'a BTreeMap<K, V>,
+) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> {
+    let keys = BTreeSet::from_iter(old.keys().chain(new.keys())).into_iter();
+    keys.map(|key| (key, old.get(key), new.get(key)))
+        .filter(|(_, old, new)| old != new)
+}
+
+fn header(path: &Path) -> io::Result<BTreeMap<String, Tensor>> {
+    let (mut file, mut length, mut json) = (File::open(path)?, [0; 8], Vec::new());
+    file.read_exact(&mut length)?;
+    file.take(u64::from_le_bytes(length).min(MAX_BYTES))
+        .read_to_end(&mut json)?;
+    let mut entries: BTreeMap<String, Value> = serde_json::from_slice(&json)?;
+    entries.remove("__metadata__");
+    entries
+        .into_iter()
+        .map(|(name, entry)| Ok((name, serde_json::from_value(entry)?)))
+        .collect()
+}
+
+/// Python also writes `NaN` and `Infinity`. Such a file is equal only to the same bytes.
+fn parse(bytes: &[u8]) -> Value {
+    serde_json::from_slice(bytes)
+        .unwrap_or_else(|_| json!({"model": {"vocab": Digest::sha256(bytes).to_string()}}))
+}
+
+/// Which text each token stands for. Padding and truncation are left out, because training sets them.
+fn vocabulary(mut tokenizer: Value) -> Digest {
+    let mut take = |pointer| {
+        tokenizer
+            .pointer_mut(pointer)
+            .map(Value::take)
+            .unwrap_or_default()
+    };
+    let (vocab, merges, added) = (take("/model/vocab"), take("/model/merges"), take("/added_tokens"));
+    // A merge was one string, and is now a pair.
+    let merges = merges
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|merge| match merge.as_array() {
+            Some(pair) => Vec::from_iter(pair.iter().filter_map(Value::as_str)).join(" "),
+            None => merge.as_str().unwrap_or_default().to_owned(),
+        });
+    let added = added
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|token| (token["id"].as_u64(), token["content"].as_str()));
+    digest(&json!([
+        vocab,
+        Vec::from_iter(merges),
+        BTreeSet::from_iter(added)
+    ]))
+}
+
+fn digest(value: &Value) -> Digest {
+    let mut value = value.clone();
+    value.sort_all_objects();
+    Digest::sha256(value.to_string().as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A small model, with the values at these pointers into `{FILE: CONTENT}` replaced. Null removes a file.
+    fn profile(changes: &[(&str, Value)]) -> Result<Profile, String> {
+        let mut files = json!({
+            "w": {"a": {"dtype": "BF16", "shape": [2, 2], "data_offsets": [0, 8]}},
+            "config.json": {"transformers_version": "4.1", "rope_theta": 100, "rope_scaling": null, "eps": 0.5, "use_cache": true},
+            "tokenizer.json": {"padding": null, "model": {"vocab": {"a": 0, "b": 1}, "merges": ["a b"]}},
+            "tokenizer_config.json": {"chat_template": "t"},
+        });
+        for (pointer, value) in changes {
+            *files.pointer_mut(pointer).unwrap() = value.clone();
+        }
+        let dir = tempfile::tempdir().unwrap();
+        for (name, content) in files
+            .as_object()
+            .unwrap()
+            .iter()
+            .filter(|(_, content)| !content.is_null())
+        {
+            let text = content.to_string().into_bytes();
+            let (name, bytes) = match &**name {
+                "w" => (
+                    "model.safetensors",
+                    [&(text.len() as u64).to_le_bytes()[..], &text, &[1; 8]].concat(),
+                ),
+                name => (name, text),
+            };
+            std::fs::write(dir.path().join(name), bytes).unwrap();
+        }
+        Profile::read_now(dir.path())
+    }
+
+    fn compare(changes: &[(&str, Value)]) -> Result<(), String> {
+        profile(changes)?.replace(&profile(&[])?)
+    }
+
+    #[test]
+    fn a_trainer_may_write_the_same_model_in_its_own_way() {
+        let rope = json!({"rope_theta": 100.0, "rope_type": "default"});
+        let config = json!({"transformers_version": "5.2", "rope_parameters": rope, "eps": 0.5, "head_dim": 2, "use_cache": false});
+        let resaved = [
+            ("/config.json", config),
+            ("/tokenizer.json/padding", json!({})),
+            ("/tokenizer.json/model/merges", json!([["a", "b"]])),
+        ];
+        assert_eq!(compare(&resaved), Ok(()));
+    }
+
+    #[test]
+    fn any_change_of_meaning_needs_a_restart() {
+        let tensor = json!({"b": {"dtype": "BF16", "shape": [2, 2], "data_offsets": [0, 8]}});
+        let scaled = json!({"transformers_version": "5.2", "rope_theta": 100, "eps": 0.5, "rope_parameters": {"factor": 4}});
+        for (pointer, value, expected) in [
+            ("/w", tensor, "tensor a was BF16 [2, 2], and is absent"),
+            ("/w/a/shape", json!([4, 1]), "is BF16 [4, 1]"),
+            ("/w/a/dtype", json!("F16"), "is F16"),
+            ("/w/a/data_offsets", json!([0, 80]), "incomplete"),
+            ("/config.json/eps", json!(0.1), "eps in config.json was 0.5"),
+            ("/config.json/eps", Value::Null, "and is absent"),
+            ("/config.json", scaled, "rope_parameters.factor"),
+            ("/tokenizer.json/model/vocab/b", json!(2), "tokenizer.json"),
+            (
+                "/tokenizer_config.json/chat_template",
+                json!("u"),
+                "chat template",
+            ),
+        ] {
+            let why = compare(&[(pointer, value)]).unwrap_err();
+            assert!(why.contains(expected), "{pointer}: {why}");
+        }
+    }
+
+    #[test]
+    fn a_version_without_a_tokenizer_does_not_hide_the_change_of_the_next() {
+        let mut bare = profile(&[("/tokenizer.json", Value::Null)]).unwrap();
+        assert_eq!(bare.replace(&profile(&[]).unwrap()), Ok(()));
+        let mut next = profile(&[("/tokenizer.json/model/vocab/b", json!(2))]).unwrap();
+        assert!(next.replace(&bare).is_err());
+    }
+}

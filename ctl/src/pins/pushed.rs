@@ -1,0 +1,159 @@
+//! The pin's side of `push --pin`: a dry run before the upload, and the update after it.
+
+use super::{
+    Change, Request,
+    args::{ChangeArgs, PinArgs},
+    get, request_for, send, wait,
+};
+use crate::{api::Api, error::Failure, models, push};
+use mooncake_proto::{
+    api::{ApplyPin, ManifestSpec, PinSpec, PinView, ProblemCode, PushRequest},
+    ids::ModelRef,
+};
+use std::path::Path;
+
+/// `None` if the pin does not exist, and the options can create it.
+pub async fn find_for_push(api: &Api, name: &str, args: &PinArgs) -> Result<Option<PinView>, Failure> {
+    match get(api, name).await {
+        Err(error) if error.is(ProblemCode::PinNotFound) => match args.settings(PinSpec::default()) {
+            Ok(_) => Ok(None),
+            Err(why) => Err(Failure::usage(format!(
+                "there is no pin {name}, and it cannot be created: {why}"
+            ))),
+        },
+        other => Ok(Some(other?.pin)),
+    }
+}
+
+pub struct PushedPin<'a> {
+    name: &'a str,
+    args: &'a PinArgs,
+    settings: PinSpec,
+    has_new_targets: bool,
+    allow_incomplete: bool,
+}
+
+pub struct Updated(PinView, Change);
+
+impl<'a> PushedPin<'a> {
+    /// Fails if the pin would refuse the version.
+    pub async fn check(
+        api: &Api,
+        name: &'a str,
+        path: &Path,
+        args: &'a PinArgs,
+        manifest: &ManifestSpec,
+    ) -> Result<Self, Failure> {
+        let manifest = Some(manifest.clone());
+        let request = with_settings(
+            api,
+            name,
+            Some(path),
+            args,
+            ApplyPin {
+                manifest,
+                ..Default::default()
+            },
+        )
+        .await?;
+        let (settings, allow_incomplete) = (request.pin.settings.clone(), request.allow_incomplete);
+        let change = ChangeArgs {
+            dry_run: true,
+            watch: false,
+        };
+        let did = match send(
+            api,
+            Request {
+                is_quiet: true,
+                ..request
+            },
+            change,
+        )
+        .await
+        {
+            Err(Failure::Refused(problem))
+                if problem
+                    .errors
+                    .iter()
+                    .any(|error| error.code == "unsupported_scheme") =>
+            {
+                return Err(push::too_old());
+            }
+            other => other?.1,
+        };
+        let has_new_targets = did == Change::Targets;
+        Ok(Self {
+            name,
+            args,
+            settings,
+            has_new_targets,
+            allow_incomplete,
+        })
+    }
+
+    /// Gives the job the pin's options. The masters know which nodes it has now.
+    pub fn apply_to(&self, request: &mut PushRequest) {
+        let settings = self.settings.clone();
+        if self.has_new_targets {
+            (request.target_nodes, request.selector, request.count) =
+                (settings.target_nodes, settings.selector, settings.count);
+        }
+        (request.policy, request.priority) = (settings.policy, settings.priority);
+    }
+
+    /// Makes a staged version the pin's latest.
+    pub async fn update(&self, api: &Api, model: &ModelRef) -> Result<Updated, Failure> {
+        let source = Some(models::source_of(model));
+        let mut request = with_settings(
+            api,
+            self.name,
+            None,
+            self.args,
+            ApplyPin {
+                source,
+                ..Default::default()
+            },
+        )
+        .await?;
+        (request.weights, request.base, request.allow_incomplete) = (None, None, self.allow_incomplete);
+        let (applied, did) = send(
+            api,
+            request,
+            ChangeArgs {
+                dry_run: false,
+                watch: false,
+            },
+        )
+        .await?;
+        Ok(Updated(applied.pin, did))
+    }
+}
+
+impl Updated {
+    pub async fn wait(self, api: &Api) -> Result<(), Failure> {
+        wait(api, self.0, self.1).await.map(drop)
+    }
+}
+
+/// The request for this content, with the pin's present settings and the options.
+async fn with_settings(
+    api: &Api,
+    name: &str,
+    path: Option<&Path>,
+    args: &PinArgs,
+    content: ApplyPin,
+) -> Result<Request, Failure> {
+    let content = ApplyPin {
+        name: name.to_owned(),
+        ..content
+    };
+    let (mut request, pin) = request_for(api, (content, Vec::new()), path, args, None).await?;
+    let (earlier, generation) = pin.map_or((PinSpec::default(), 0), |pin| (pin.settings, pin.generation));
+    // `--seed` names the node to upload to, this once.
+    request.pin.settings = PinSpec {
+        seed_node_id: earlier.seed_node_id.clone(),
+        ..args.settings(earlier)?
+    };
+    request.pin.if_generation = Some(generation);
+    Ok(request)
+}

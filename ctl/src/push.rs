@@ -1,0 +1,376 @@
+//! `push`: uploads a local model to a node, from which the others replicate it.
+//!
+//! A pin is updated only once a node has staged the version. So it never waits for files that nobody will send.
+
+mod files;
+mod upload;
+
+use crate::{
+    api::Api,
+    cli::{Cli, Format, OutputArgs},
+    distribute::{self, Input, targets},
+    error::Failure,
+    models,
+    output::{self, bytes, note, waiting::Reported},
+    pins::{self, PinArgs, PushedPin},
+    signature::Detached,
+    watch,
+};
+use files::{Base, Files};
+use mooncake_program::{backoff, input};
+use mooncake_proto::{
+    api::{
+        JobPreview, JobSnapshot, ManifestSpec, ProblemCode, PushRequest, PushStatus, WaitReason,
+        parse_pin_name,
+    },
+    ids::{JobId, ModelRef, NodeId},
+    text::escape,
+};
+use std::{
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use tokio::time::sleep;
+use upload::Uploader;
+
+const PUSHES: [&str; 3] = ["api", "v1", "pushes"];
+/// The pause between two looks at the job doubles while nothing changes.
+const FIRST_POLL: Duration = Duration::from_millis(10);
+const MAX_POLL: Duration = Duration::from_millis(500);
+/// How long masters or nodes that have gone away are waited for.
+const PATIENCE: Duration = Duration::from_secs(120);
+/// Jobs in a row that may fail without a byte having been sent.
+const MAX_IDLE_JOBS: u32 = 3;
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    /// Upload a local model to the cluster, and optionally make it a pin's next version
+    #[command(after_help = "\
+Examples:
+  mooncakectl push ./checkpoint-100 --pin chat --selector pool=a --watch     # creates the pin
+  mooncakectl push ./checkpoint-200 --pin chat --base-dir ./checkpoint-100 --watch
+  mooncakectl push ./llama --model-id team-a/llama --all
+
+The files go to a node that has --allow-source push://. The command returns once two nodes have them. If it is \
+interrupted, run it again: it sends only what is missing. Of a trainer's checkpoint it skips the optimizer's state, \
+unless you pass --weights or --include.")]
+    #[command(mut_arg("url_prefix", |arg| arg.hide(true)), mut_arg("seeds", |arg| arg.hide(true)))]
+    #[command(mut_arg("seed", |arg| arg.help("Node to upload to [default: one that accepts pushes, preferably with the base]")))]
+    #[command(mut_arg("model_id", |arg| arg.help("Model id [default: that of the pin's version, unless it is a hub's; otherwise the name of the pin or directory, after TEAM/]")))]
+    Push(Box<PushArgs>),
+}
+
+#[derive(Debug, clap::Args)]
+pub struct PushArgs {
+    /// Model directory or file
+    #[arg(value_parser = input::path())]
+    path: PathBuf,
+    /// Update this pin, or create it if targets are given. Options that you omit keep their values
+    #[arg(long, value_name = "NAME", value_parser = parse_pin_name)]
+    pin: Option<String>,
+    /// A local copy of a version that the cluster has. Only the differences from it are sent
+    #[arg(long, value_name = "DIR", value_parser = input::path())]
+    base_dir: Option<PathBuf>,
+    /// Also wait until every target has the version, and the pin has switched to it
+    #[arg(long, short, conflicts_with = "dry_run")]
+    watch: bool,
+    /// Show the files, name and nodes without sending anything
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    options: PinArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// The result of a push.
+#[derive(serde::Serialize)]
+struct Pushed {
+    model_ref: ModelRef,
+    job_id: JobId,
+    size_bytes: u64,
+    /// As they were on the wire.
+    sent_bytes: u64,
+    copies: u64,
+    pin: Option<String>,
+}
+
+pub async fn run(cli: &Cli, Command::Push(args): &Command) -> Result<(), Failure> {
+    let (api, format, options) = (&cli.api()?, cli.format(&args.output), &args.options);
+    check_options(args)?;
+    // Hashing can take hours, so find the pin first.
+    let existing = match &args.pin {
+        Some(name) => pins::find_for_push(api, name, options).await?,
+        None => None,
+    };
+    let signature = options.signature.as_deref().map(Detached::read).transpose()?;
+    let mut model = options.model.clone();
+    if model.model_id.is_none() {
+        model.model_id =
+            files::default_model_id(api, &args.path, args.pin.as_deref(), existing.as_ref()).await?;
+    }
+    let weights = options
+        .weights
+        .clone()
+        .or_else(|| files::default_weights(&args.path, &options.filter));
+    let input = Input {
+        what: &args.path,
+        model: &model,
+        filter: &options.filter,
+        weights: weights.as_ref(),
+        signature: signature.as_ref(),
+        dry_run: args.dry_run,
+    };
+    let base = args
+        .base_dir
+        .as_deref()
+        .filter(|_| !args.dry_run)
+        .map(Base::hash)
+        .transpose()?;
+    let (mut manifest, warnings) = distribute::hash_local(api, &input).await?;
+    let incomplete = warnings
+        .iter()
+        .find(|warning| mooncake_files::is_incomplete(warning));
+    if let Some(warning) = incomplete.filter(|_| !options.allow_incomplete) {
+        return Err(Failure::usage(format!(
+            "the model is incomplete: {}. To push it anyway, pass --allow-incomplete",
+            warning.detail
+        )));
+    }
+    let files = Files::take(&mut manifest);
+    let pin = match &args.pin {
+        Some(name) => Some(PushedPin::check(api, name, &args.path, options, &manifest).await?),
+        None => None,
+    };
+    let mut request = request(api, args, manifest).await?;
+    if let Some(pin) = &pin {
+        pin.apply_to(&mut request);
+    }
+    if args.dry_run {
+        let preview: JobPreview = post(api, &request).await?;
+        output::print(format, &preview, output::preview);
+        return Ok(());
+    }
+    let size_bytes = request.manifest.total_size_bytes.unwrap_or_default();
+    let mut push = Push {
+        api,
+        job: create(api, &mut request).await?,
+        request,
+        uploader: Arc::new(Uploader::new(cli, files, base, size_bytes)?),
+    };
+    let mut status = push.until(|_| 1).await?;
+    let update = match pin {
+        Some(pin) => Some(pin.update(api, &status.model_ref).await?),
+        None => None,
+    };
+    if status.copies < status.wanted_copies {
+        status = push.until(|status| status.wanted_copies).await?;
+    }
+    match update {
+        Some(update) if args.watch => update.wait(api).await?,
+        None if args.watch => watch::until_completed(api, &push.job).await?,
+        _ => {}
+    }
+    let pushed = Pushed {
+        model_ref: status.model_ref,
+        job_id: push.job,
+        size_bytes,
+        sent_bytes: push.uploader.sent_bytes(),
+        copies: status.copies,
+        pin: args.pin.clone(),
+    };
+    show(&pushed, format);
+    Ok(())
+}
+
+fn check_options(args: &PushArgs) -> Result<(), Failure> {
+    let options = &args.options;
+    if options.model.url_prefix.is_some() || options.seeds.is_some() {
+        return Err(Failure::usage("--url-prefix and --seeds do not apply to a push"));
+    }
+    if args.pin.is_some() {
+        return Ok(());
+    }
+    if options.hold
+        || options.keep.is_some()
+        || options.keep_last_copy.is_some()
+        || options.min_ready.is_some()
+    {
+        return Err(Failure::usage(
+            "--hold, --keep, --keep-last-copy and --min-ready need --pin",
+        ));
+    }
+    options.settings(Default::default()).map(drop)
+}
+
+async fn request(api: &Api, args: &PushArgs, manifest: ManifestSpec) -> Result<PushRequest, Failure> {
+    let (options, mut request) = (&args.options, PushRequest::default());
+    let labels = targets::labels(&options.selector)?;
+    (request.manifest, request.pin, request.dry_run) = (manifest, args.pin.clone(), args.dry_run);
+    request.target_nodes =
+        (!options.to.is_empty()).then(|| options.to.iter().map(NodeId::to_string).collect());
+    (request.selector, request.count) = (
+        (options.all || !labels.is_empty()).then_some(labels),
+        options.count,
+    );
+    request.seed_node_id = options.seed.as_ref().map(NodeId::to_string);
+    request.base = models::find_base(api, options.base.as_deref()).await?;
+    request.policy = distribute::policy(options.max_attempts, options.deadline, None);
+    request.priority = options.priority;
+    Ok(request)
+}
+
+/// The refusal of masters that know no pushes.
+pub(crate) fn too_old() -> Failure {
+    Failure::usage("the masters take no pushes. Upgrade them to 0.3.0 or later")
+}
+
+async fn post<T: serde::de::DeserializeOwned>(api: &Api, request: &PushRequest) -> Result<T, Failure> {
+    match api.post(&PUSHES, Some(request)).await {
+        Err(error) if error.is(ProblemCode::NotFound) => Err(too_old()),
+        other => other,
+    }
+}
+
+async fn create(api: &Api, request: &mut PushRequest) -> Result<JobId, Failure> {
+    request.job_id = Some(format!("push-{}", JobId::generate()));
+    let mut job: JobSnapshot = post(api, request).await?;
+    job.warnings.retain(|warning| warning.code != "source_not_read");
+    output::warn(&job.warnings);
+    Ok(job.job_id)
+}
+
+struct Push<'a> {
+    api: &'a Api,
+    request: PushRequest,
+    job: JobId,
+    uploader: Arc<Uploader>,
+}
+
+impl Push<'_> {
+    /// Uploads wherever the masters say, until the version has enough copies.
+    async fn until(&mut self, enough: impl Fn(&PushStatus) -> u64) -> Result<PushStatus, Failure> {
+        let (mut idle_jobs, mut sent_bytes) = (0, self.uploader.sent_bytes());
+        loop {
+            let uploader = self.uploader.clone();
+            let status = tokio::select! {
+                status = self.poll(&enough) => status,
+                failure = uploader.run() => {
+                    self.cancel(&failure).await;
+                    Err(failure)
+                }
+            };
+            uploader.pause();
+            let status = status?;
+            let Some(error) = status.error.as_ref().filter(|_| status.copies < enough(&status)) else {
+                return Ok(status);
+            };
+            let has_sent = std::mem::replace(&mut sent_bytes, uploader.sent_bytes()) < sent_bytes;
+            idle_jobs = if has_sent { 1 } else { idle_jobs + 1 };
+            let why = match status.copies {
+                0 if status.interrupted && idle_jobs < MAX_IDLE_JOBS => None,
+                0 => Some(format!(
+                    "job {} is {}: {error}",
+                    self.job,
+                    output::name(status.status)
+                )),
+                _ => Some(format!(
+                    "only one node has {}, and no second copy can be made: {error}",
+                    status.model_ref
+                )),
+            };
+            if let Some(why) = why {
+                return Err(Failure::Job(escape(&why).into()));
+            }
+            note(format!("continuing after an interruption: {error}"));
+            self.job = self.resume().await?;
+        }
+    }
+
+    /// Returns once there are enough copies, or an error. An upload continues while no master responds.
+    async fn poll(&self, enough: impl Fn(&PushStatus) -> u64) -> Result<PushStatus, Failure> {
+        let path = [&PUSHES[..], &[self.job.as_str()]].concat();
+        let (mut heard, mut quiet, mut reported) = (Instant::now(), 0, Reported::default());
+        let (mut sent_bytes, mut shown) = (0, Instant::now());
+        loop {
+            match self.api.get::<PushStatus>(&path, &[]).await {
+                Ok(status) if status.copies >= enough(&status) || status.error.is_some() => {
+                    return Ok(status);
+                }
+                Ok(status) if status.copies == 0 && status.status.is_terminal() => {
+                    let why = format!(
+                        "job {} has ended, but no node in service has the version. Push it again",
+                        self.job
+                    );
+                    return Err(Failure::Job(why));
+                }
+                Ok(status) => {
+                    heard = Instant::now();
+                    self.uploader.send_to(status.upload_url);
+                    // The progress bar says as much as the others.
+                    let usual = [
+                        WaitReason::Source,
+                        WaitReason::Seed,
+                        WaitReason::Peers,
+                        WaitReason::Starting,
+                        WaitReason::Verifying,
+                    ];
+                    let waiting = status.waiting.filter(|wait| !usual.contains(&wait.reason));
+                    reported
+                        .news(waiting.as_slice())
+                        .into_iter()
+                        .for_each(|line| self.uploader.note(&line));
+                }
+                Err(Failure::Unreachable(_)) if heard.elapsed() < PATIENCE => {}
+                Err(failure) => return Err(failure),
+            }
+            if std::mem::replace(&mut sent_bytes, self.uploader.sent_bytes()) < sent_bytes {
+                heard = Instant::now();
+            }
+            self.uploader.show_progress(&mut shown);
+            quiet += 1;
+            tokio::select! {
+                () = sleep(backoff::delay(1 + quiet / 8, FIRST_POLL, MAX_POLL)) => {}
+                () = self.uploader.finished() => quiet = 0,
+            }
+        }
+    }
+
+    /// Creates the next job, once a node can take it.
+    async fn resume(&mut self) -> Result<JobId, Failure> {
+        let started = Instant::now();
+        loop {
+            match create(self.api, &mut self.request).await {
+                Err(error) if error.is(ProblemCode::NoMatchingNodes) && started.elapsed() < PATIENCE => {
+                    sleep(MAX_POLL).await
+                }
+                other => return other,
+            }
+        }
+    }
+
+    /// Files that cannot be read will not come later either.
+    async fn cancel(&self, failure: &Failure) {
+        if matches!(failure, Failure::Usage(_)) {
+            let path = [&crate::api::JOBS[..], &[self.job.as_str(), "cancel"]].concat();
+            let _ = self.api.post::<JobSnapshot>(&path, None::<&()>).await;
+        }
+    }
+}
+
+fn show(pushed: &Pushed, format: Format) {
+    output::print(format, pushed, |pushed| {
+        let share = 100.0 * pushed.sent_bytes as f64 / pushed.size_bytes.max(1) as f64;
+        let sent = format!(
+            "{} for {} ({share:.1}%)",
+            bytes(pushed.sent_bytes),
+            bytes(pushed.size_bytes)
+        );
+        let pin = pushed
+            .pin
+            .as_ref()
+            .map_or(String::new(), |pin| output::line("pin", pin));
+        output::line("pushed", &pushed.model_ref) + &output::line("sent", sent) + &pin
+    });
+}

@@ -1,0 +1,149 @@
+//! The local files of a push, their name in the cluster, and the base that deltas refer to.
+
+use crate::{
+    api::Api,
+    cli::{FilterArgs, ModelArgs},
+    digest_cache::DigestCache,
+    error::Failure,
+    manifest, tokens,
+};
+use mooncake_codec::{Format, Tensors};
+use mooncake_files::{Filter, LocalFile, Weights};
+use mooncake_proto::{
+    api::{HUB_PROVIDER, MAX_BASE_FILES, ManifestSpec, PUSH_SOURCE, PinView},
+    digest::Digest,
+};
+use rayon::prelude::*;
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, BufReader},
+    path::Path,
+    sync::{Arc, OnceLock},
+};
+use url::Url;
+
+/// transformers writes it into every checkpoint.
+const TRAINER_STATE: &str = "trainer_state.json";
+
+/// `None` leaves the id to the directory's name.
+pub(super) async fn default_model_id(
+    api: &Api,
+    path: &Path,
+    pin: Option<&str>,
+    existing: Option<&PinView>,
+) -> Result<Option<String>, Failure> {
+    // Under a hub's id, a fine-tune would reach everybody who asks for the original.
+    let latest = existing.map(|pin| &crate::wanted(pin).model_ref);
+    if let Some(model) = latest.filter(|model| model.provider != HUB_PROVIDER) {
+        return Ok(Some(model.model_id.clone()));
+    }
+    let Some(team) = tokens::whoami(api).await?.limits.team else {
+        return Ok(pin.map(str::to_owned));
+    };
+    let name = match pin {
+        Some(pin) => pin.to_owned(),
+        None => manifest::list(path, Filter::default(), &ModelArgs::default())?.name,
+    };
+    Ok(Some(format!("{team}/{name}")))
+}
+
+/// An optimizer's state is twice as large as the weights, and no engine reads it.
+pub(super) fn default_weights(path: &Path, filter: &FilterArgs) -> Option<Weights> {
+    let is_checkpoint = filter.include.is_empty() && path.join(TRAINER_STATE).exists();
+    "auto".parse().ok().filter(|_| is_checkpoint)
+}
+
+/// The files of a manifest, by their path in it.
+pub(super) struct Files(BTreeMap<String, LocalFile>);
+
+impl Files {
+    /// Replaces the manifest's local URLs with `push://`.
+    pub(super) fn take(manifest: &mut ManifestSpec) -> Self {
+        let mut files = BTreeMap::new();
+        for spec in manifest.files.iter_mut().flatten() {
+            let url = spec.download_url.as_deref().and_then(|url| Url::parse(url).ok());
+            let Some(real) = url
+                .filter(|url| url.scheme() == "file")
+                .and_then(|url| url.to_file_path().ok())
+            else {
+                continue;
+            };
+            spec.download_url = Some(PUSH_SOURCE.into());
+            let file = LocalFile {
+                path: spec.path.clone().unwrap_or_default(),
+                size_bytes: spec.size_bytes.unwrap_or_default(),
+                modified: fs::metadata(&real).and_then(|meta| meta.modified()).ok(),
+                real,
+            };
+            files.insert(file.path.clone(), file);
+        }
+        Self(files)
+    }
+
+    pub(super) fn get(&self, path: &str) -> Option<&LocalFile> {
+        self.0.get(path)
+    }
+
+    /// Blocking.
+    pub(super) fn check_unchanged(&self) -> Result<(), Failure> {
+        self.0.values().try_for_each(check_unchanged)
+    }
+}
+
+/// The seed finds any other change by the file's checksum. Blocking.
+pub(super) fn check_unchanged(file: &LocalFile) -> Result<(), Failure> {
+    let now = fs::metadata(&file.real).map_err(|error| unreadable(file, &error))?;
+    match (now.len(), now.modified().ok()) == (file.size_bytes, file.modified) {
+        true => Ok(()),
+        false => Err(Failure::usage(format!(
+            "{} changed during the push. Let nobody write to the directory, then push it again",
+            file.real.display()
+        ))),
+    }
+}
+
+pub(super) fn unreadable(file: &LocalFile, error: &io::Error) -> Failure {
+    Failure::usage(format!(
+        "cannot read {}: {error}. Keep the files in place until the push has finished",
+        file.real.display()
+    ))
+}
+
+/// `None` if the file is no weights that the codec understands. Blocking.
+pub(super) fn tensors(file: &LocalFile) -> Option<Tensors> {
+    let mut reader = BufReader::new(File::open(&file.real).ok()?);
+    Tensors::read(&file.path, file.size_bytes, &mut reader).ok()
+}
+
+/// The weights in `--base-dir`, each with its SHA-256.
+#[derive(Clone)]
+pub(super) struct Base(Arc<OnceLock<Vec<(LocalFile, Digest)>>>);
+
+impl Base {
+    /// Hashes them in the background. A file that cannot be hashed is only no base.
+    pub(super) fn hash(path: &Path) -> Result<Self, Failure> {
+        let tree = mooncake_files::walk(path, Filter::default(), |_| true);
+        let mut files = tree
+            .map_err(|why| Failure::usage(format!("cannot use --base-dir: {why}")))?
+            .files;
+        files.retain(|file| Format::of(&file.path).is_some());
+        files.truncate(MAX_BASE_FILES);
+        let base = Self(Arc::default());
+        let result = base.0.clone();
+        std::thread::spawn(move || {
+            let cache = DigestCache::of_user();
+            let hashed = files.into_par_iter().filter_map(|file| {
+                let digest = manifest::hash(&file, cache.as_ref(), &|_| ()).ok()?;
+                Some((file, digest))
+            });
+            let _ = result.set(hashed.collect());
+        });
+        Ok(base)
+    }
+
+    /// Blocks until they are hashed.
+    pub(super) fn files(&self) -> &[(LocalFile, Digest)] {
+        self.0.wait()
+    }
+}

@@ -1,0 +1,393 @@
+//! Sends the blocks that a seed lacks. It keeps no record of what it has sent: each round asks the seed.
+
+use super::{
+    PATIENCE,
+    files::{self, Base, Files},
+};
+use crate::{cli::Cli, error::Failure, output};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use indicatif::ProgressBar;
+use mooncake_codec::{BaseIndex, Encoder, Location, Tensors};
+use mooncake_files::LocalFile;
+use mooncake_proto::{
+    api::{BlockHeader, Problem, ProblemCode, UploadOffer, UploadPlan},
+    manifest::BLOCK_SIZE_RANGE,
+    text::chain,
+};
+use reqwest::{Client, RequestBuilder, Response};
+use std::{
+    fs::File,
+    os::unix::fs::FileExt,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+use tokio::{
+    sync::{Notify, watch},
+    task::spawn_blocking,
+    time::sleep,
+};
+use url::Url;
+
+/// Concurrent requests, and the bytes of blocks in each. Together they bound the memory and fill a long link.
+const REQUESTS: usize = 8;
+const BATCH_BYTES: u64 = 4 << 20;
+/// Enough for one batch over a megabit per second that all requests share.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+const PLAN_TIMEOUT: Duration = Duration::from_secs(30);
+/// After a round that failed or found nothing to send.
+const PAUSE: Duration = Duration::from_millis(500);
+/// Between two lines of progress, where there is no bar.
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Why a round ended early.
+enum Interruption {
+    /// The seed has no task for the push at the moment.
+    NotExpected,
+    /// A delta did not decode.
+    WrongBase,
+    Network(String),
+    Fatal(Failure),
+}
+
+/// One file of one round.
+struct Source {
+    file: LocalFile,
+    tensors: OnceLock<Option<Tensors>>,
+}
+
+/// One block to send.
+struct Piece {
+    source: Arc<Source>,
+    block: u32,
+    offset: u64,
+    len: usize,
+}
+
+pub(super) struct Uploader {
+    direct: Client,
+    proxied: Client,
+    files: Files,
+    base: Option<Base>,
+    has_dropped_base: AtomicBool,
+    url: watch::Sender<Option<String>>,
+    finished: Notify,
+    sent_bytes: AtomicU64,
+    bar: ProgressBar,
+}
+
+impl Uploader {
+    pub(super) fn new(cli: &Cli, files: Files, base: Option<Base>, size_bytes: u64) -> Result<Self, Failure> {
+        let (direct, proxied) = crate::api::clients(&cli.credentials.get()?.for_upload()?, false)?;
+        Ok(Self {
+            direct,
+            proxied,
+            files,
+            base,
+            has_dropped_base: AtomicBool::new(false),
+            url: watch::Sender::default(),
+            finished: Notify::new(),
+            sent_bytes: AtomicU64::new(0),
+            bar: output::bytes_bar(size_bytes, "pushing"),
+        })
+    }
+
+    /// As they were on the wire.
+    pub(super) fn sent_bytes(&self) -> u64 {
+        self.sent_bytes.load(Relaxed)
+    }
+
+    /// A new leader has no URL until the seed has reconnected, so the last one stays in use.
+    pub(super) fn send_to(&self, url: Option<String>) {
+        self.url
+            .send_if_modified(|old| url.is_some() && std::mem::replace(old, url) != *old);
+    }
+
+    /// Forgets the URL, and removes the progress bar.
+    pub(super) fn pause(&self) {
+        self.url.send_replace(None);
+        let position = self.bar.position();
+        self.bar.finish_and_clear();
+        self.bar.set_position(position);
+    }
+
+    /// Returns when a round has sent its last block.
+    pub(super) async fn finished(&self) {
+        self.finished.notified().await;
+    }
+
+    pub(super) fn note(&self, text: &str) {
+        self.bar.suspend(|| output::note(text));
+    }
+
+    pub(super) fn show_progress(&self, shown: &mut Instant) {
+        if self.bar.is_hidden() && shown.elapsed() >= LINE_INTERVAL {
+            let [done, total] =
+                [self.bar.position(), self.bar.length().unwrap_or_default()].map(output::bytes);
+            output::note(format!("pushed {done} of {total}"));
+            *shown = Instant::now();
+        }
+    }
+
+    /// Uploads to the latest URL. Ends only with a failure.
+    pub(super) async fn run(self: &Arc<Self>) -> Failure {
+        let mut urls = self.url.subscribe();
+        loop {
+            let url = urls.borrow_and_update().clone();
+            tokio::select! {
+                _ = urls.changed() => {}
+                failure = self.upload(url.as_deref().unwrap_or_default()), if url.is_some() => return failure,
+            }
+        }
+    }
+
+    async fn upload(self: &Arc<Self>, url: &str) -> Failure {
+        let Ok(url) = Url::parse(url) else {
+            return Failure::Job("the seed's --push-url is not a URL".into());
+        };
+        let mut failing_since = None;
+        loop {
+            let sent_bytes = self.sent_bytes();
+            let result = self.round(&url).await;
+            failing_since.take_if(|_| {
+                self.sent_bytes() > sent_bytes || !matches!(result, Err(Interruption::Network(_)))
+            });
+            match result {
+                Ok(()) | Err(Interruption::NotExpected) => {}
+                Err(Interruption::WrongBase)
+                    if self.base.is_some() && !self.has_dropped_base.swap(true, Relaxed) =>
+                {
+                    self.note("warning: --base-dir or the node's copy of it has changed. Sending the rest without deltas");
+                    continue;
+                }
+                Err(Interruption::WrongBase) => {
+                    return Failure::Job("blocks arrive damaged. Check the network".into());
+                }
+                Err(Interruption::Network(why)) => {
+                    // The path is a secret.
+                    let why = format!("cannot upload to {}: {why}", url.origin().ascii_serialization());
+                    let since = failing_since.get_or_insert_with(|| {
+                        self.note(&format!("{why}; retrying. If that is the wrong address for this machine, set the node's --push-url"));
+                        Instant::now()
+                    });
+                    if since.elapsed() >= PATIENCE {
+                        return Failure::Unreachable(mooncake_proto::text::escape(&why).into());
+                    }
+                }
+                Err(Interruption::Fatal(failure)) => return failure,
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    fn base(&self) -> Option<&Base> {
+        self.base
+            .as_ref()
+            .filter(|_| !self.has_dropped_base.load(Relaxed))
+    }
+
+    /// Asks the seed what it lacks, and sends that.
+    async fn round(self: &Arc<Self>, url: &Url) -> Result<(), Interruption> {
+        let client = if crate::api::is_loopback(url) {
+            &self.direct
+        } else {
+            &self.proxied
+        };
+        let ask = async |offer: &UploadOffer| {
+            let plan = send(client.post(url.clone()).json(offer).timeout(PLAN_TIMEOUT)).await?;
+            plan.json::<UploadPlan>().await.map_err(network)
+        };
+        let offer = self.blocking(|this| {
+            let mut offer = UploadOffer::default();
+            offer.base_files.extend(
+                this.base()
+                    .into_iter()
+                    .flat_map(Base::files)
+                    .map(|(_, digest)| digest),
+            );
+            Ok(offer)
+        });
+        // The seed gives up on a caller that is silent while it hashes a large base.
+        let keep_alive = async {
+            loop {
+                sleep(LINE_INTERVAL).await;
+                let _ = ask(&UploadOffer::default()).await;
+            }
+        };
+        let offer = tokio::select! {
+            offer = offer => offer?,
+            never = keep_alive => never,
+        };
+        let plan = ask(&offer).await?;
+        let batches = self.batches(&plan)?;
+        if self.bar.is_finished() && !batches.is_empty() {
+            self.bar.reset();
+        }
+        let missing_bytes: usize = batches.iter().flatten().map(|piece| piece.len).sum();
+        self.bar.set_position(
+            self.bar
+                .length()
+                .unwrap_or_default()
+                .saturating_sub(missing_bytes as u64),
+        );
+        if batches.is_empty() {
+            return Ok(());
+        }
+        if self.base().is_some() && !plan.has_base.contains(&true) {
+            self.has_dropped_base.store(true, Relaxed);
+            self.note("warning: the node does not have the weights in --base-dir. Sending without deltas");
+        }
+        let index = self.blocking(move |this| {
+            this.files.check_unchanged()?;
+            let files = (0..)
+                .zip(this.base().into_iter().flat_map(Base::files))
+                .zip(plan.has_base);
+            let shared = files.filter(|(_, has_it)| *has_it);
+            let tensors = shared.filter_map(|((number, (file, _)), _)| Some((number, files::tensors(file)?)));
+            Ok(Arc::new(BaseIndex::new(tensors)))
+        });
+        let index = index.await?;
+        let upload = async |batch: Vec<Piece>| {
+            let (index, len) = (index.clone(), batch.iter().map(|piece| piece.len as u64).sum());
+            let body = self.blocking(move |this| this.encode(&batch, &index)).await?;
+            let wire_bytes = body.len() as u64;
+            send(client.put(url.clone()).body(body).timeout(REQUEST_TIMEOUT)).await?;
+            self.sent_bytes.fetch_add(wire_bytes, Relaxed);
+            self.bar.inc(len);
+            Ok(())
+        };
+        stream::iter(batches)
+            .map(Ok)
+            .try_for_each_concurrent(REQUESTS, |batch| upload(batch))
+            .await?;
+        self.finished.notify_one();
+        Ok(())
+    }
+
+    /// The missing blocks, in order.
+    fn batches(&self, plan: &UploadPlan) -> Result<Vec<Vec<Piece>>, Interruption> {
+        let wrong = || {
+            Interruption::Fatal(Failure::Job(
+                "the node asks for blocks that the model does not have".into(),
+            ))
+        };
+        let block_size = Some(plan.block_size_bytes).filter(|size| BLOCK_SIZE_RANGE.contains(size));
+        let block_size = u64::from(block_size.ok_or_else(wrong)?);
+        let (mut batches, mut room) = (Vec::<Vec<_>>::new(), 0);
+        for missing in &plan.files {
+            let file = self.files.get(&missing.path).ok_or_else(wrong)?.clone();
+            let source = Arc::new(Source {
+                file,
+                tensors: OnceLock::new(),
+            });
+            for block in missing.blocks.iter().cloned().flatten() {
+                let offset = u64::from(block.wrapping_sub(missing.first_block)) * block_size;
+                let rest = source
+                    .file
+                    .size_bytes
+                    .checked_sub(offset)
+                    .filter(|rest| *rest > 0);
+                let len = rest.ok_or_else(wrong)?.min(block_size);
+                if len > room {
+                    batches.push(Vec::new());
+                    room = BATCH_BYTES;
+                }
+                room -= len;
+                let (source, len) = (source.clone(), len as usize);
+                batches.last_mut().expect("just pushed").push(Piece {
+                    source,
+                    block,
+                    offset,
+                    len,
+                });
+            }
+        }
+        Ok(batches)
+    }
+
+    /// The body of one request. Blocking.
+    fn encode(&self, batch: &[Piece], index: &BaseIndex) -> Result<Vec<u8>, Failure> {
+        let capacity = batch.iter().map(|piece| BlockHeader::BYTES + piece.len).sum();
+        let (mut body, mut block, mut encoder) =
+            (Vec::with_capacity(capacity), Vec::new(), Encoder::default());
+        let (base, mut open) = (self.base().map_or(&[][..], Base::files), None::<(u32, File)>);
+        let mut read_base = |at: Location, bytes: &mut [u8]| {
+            if open.as_ref().is_none_or(|(number, _)| *number != at.file) {
+                let file = base
+                    .get(at.file as usize)
+                    .and_then(|(file, _)| File::open(&file.real).ok());
+                open = file.map(|file| (at.file, file));
+            }
+            open.as_ref()
+                .is_some_and(|(_, file)| file.read_exact_at(bytes, at.offset).is_ok())
+        };
+        for piece in batch {
+            let Source { file, tensors } = &*piece.source;
+            block.resize(piece.len, 0);
+            let read = File::open(&file.real).and_then(|open| open.read_exact_at(&mut block, piece.offset));
+            files::check_unchanged(file)?;
+            read.map_err(|error| files::unreadable(file, &error))?;
+            let start = body.len() + BlockHeader::BYTES;
+            body.resize(start, 0);
+            let mut read_block = |at: usize, bytes: &mut [u8]| {
+                bytes.copy_from_slice(&block[at..at + bytes.len()]);
+                true
+            };
+            let encoded = tensors
+                .get_or_init(|| files::tensors(file))
+                .as_ref()
+                .and_then(|tensors| {
+                    let spans = tensors.spans(piece.offset, piece.len, Some(index));
+                    encoder.encode(&spans, &mut read_block, &mut read_base, piece.len, &mut body)
+                });
+            if encoded.is_none() {
+                body.truncate(start);
+                body.extend_from_slice(&block);
+            }
+            let header = BlockHeader::new(piece.block, (body.len() - start) as u32, crc32fast::hash(&block));
+            body[start - BlockHeader::BYTES..start].copy_from_slice(&header.encode());
+        }
+        Ok(body)
+    }
+
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Interruption> {
+        let this = self.clone();
+        let result = spawn_blocking(move || work(&this)).await;
+        result
+            .unwrap_or_else(|error| Err(Failure::Job(error.to_string())))
+            .map_err(Interruption::Fatal)
+    }
+}
+
+fn network(error: reqwest::Error) -> Interruption {
+    let is_untrusted = crate::api::is_untrusted(&error);
+    let why = crate::api::describe(error);
+    match is_untrusted {
+        true => Interruption::Fatal(Failure::usage(format!(
+            "cannot trust the node that takes the upload: {why}"
+        ))),
+        false => Interruption::Network(why),
+    }
+}
+
+async fn send(request: RequestBuilder) -> Result<Response, Interruption> {
+    let response = request.send().await.map_err(network)?;
+    let status = response.status();
+    if status.is_success() {
+        return Ok(response);
+    }
+    Err(match response.json::<Problem>().await {
+        Ok(problem) if problem.code == ProblemCode::JobNotFound => Interruption::NotExpected,
+        Ok(problem) if problem.code == ProblemCode::ArtifactConflict => Interruption::WrongBase,
+        Ok(problem) => Interruption::Network(format!("{status}: {}", problem.detail)),
+        Err(error) => Interruption::Network(format!(
+            "{status}, but not from a node ({})",
+            chain(&error.without_url())
+        )),
+    })
+}

@@ -1,0 +1,253 @@
+//! Routes for pushes. A push is an ordinary job, whose caller polls for the node to upload to.
+
+use super::{existing_job, job_id, parsers, source, submit};
+use crate::{
+    caller::Access,
+    context::MasterContext,
+    http::{
+        auth::scoped,
+        error::ApiError,
+        forward::{Kind, Prepared},
+        jobs::{not_found, visible},
+        json_at,
+        openapi::JobOrPreview,
+        params::{Consistency, Params, Segment},
+        read::with_waits,
+        routes::Routes,
+    },
+    intake::{self, Push},
+    placement::{Download, is_available, pushed_copies},
+    request::json::read_json,
+    work::at_most,
+};
+use axum::{Extension, extract::State, http::Uri, response::Response};
+use mooncake_proto::{
+    api::{
+        CreateJobRequest, JobDetails, ManifestSpec, PUSH_SOURCE, ProblemCode, PushRequest, PushStatus, Role,
+        parse_pin_name,
+    },
+    digest::Digest,
+    failure::Code,
+    ids::{JobId, NodeId},
+    manifest::Sources,
+    text::cut,
+};
+use mooncake_state::{JobIntent, RefName, Reply, State as Replicated, TEAMS_CLUSTER_VERSION, TaskKind};
+use std::sync::Arc;
+use utoipa_axum::routes;
+
+pub(super) fn register(api: &mut Routes) {
+    api.leader(scoped(Role::Operate), Kind::Create, routes!(create));
+    api.leader(scoped(Role::Operate), Kind::Read, routes!(status));
+}
+
+/// Create a job whose files the caller uploads to a node.
+#[utoipa::path(
+    post, path = "/api/v1/pushes", operation_id = "create_push", request_body = PushRequest,
+    responses(
+        (status = 201, description = "The job was created", body = JobDetails),
+        (status = 200, description = "The job already exists, or this was a dry run", body = JobOrPreview),
+    )
+)]
+async fn create(
+    State(ctx): State<Arc<MasterContext>>,
+    Extension(access): Extension<Access>,
+    Extension(prepared): Extension<Prepared>,
+) -> Result<Response, ApiError> {
+    let body = prepared.body.bytes.clone();
+    let (request, digest) = at_most(parsers(body.len()), "push parser", move || {
+        let request: PushRequest = read_json(&body)?;
+        check_files(&request.manifest).map(|()| (request, Digest::sha256(&body)))
+    })
+    .await??;
+    access.set_dry_run(request.dry_run);
+    let job = job_id(request.job_id.as_deref(), &prepared.generated_job_id)?;
+    if let Some(response) = existing_job(&ctx, &access, &job, digest) {
+        return response;
+    }
+    let (state, model) = (ctx.consensus.state().state, intake::model_of(&request.manifest));
+    if !state.has_teams() {
+        let required = TEAMS_CLUSTER_VERSION;
+        return Err(ApiError::refused(Reply::Gated { required }));
+    }
+    access.check_model(&state, &model)?;
+    access.check_sources([PUSH_SOURCE].into_iter())?;
+    if let Some(name) = &request.pin {
+        parse_pin_name(name).map_err(|why| ApiError::invalid("/pin", why))?;
+        access.check_pin_name(&state, name)?;
+    }
+
+    let mut intent = JobIntent::default();
+    intent.selector = request
+        .selector
+        .clone()
+        .or(request.count.map(|_| Default::default()));
+    (intent.count, intent.any_seed) = (request.count, request.seed_node_id.is_none());
+    let size_bytes = request.manifest.total_size_bytes.unwrap_or(0);
+    let mut targets = targets(&ctx, &state, &request, &intent)?;
+    intake::choose_targets(&ctx, (&model, size_bytes), &mut targets, intent.count);
+    // An interrupted push continues where its bytes are.
+    let placements = state
+        .artifact(&model)
+        .into_iter()
+        .flat_map(|artifact| &artifact.placements);
+    let earlier = placements.filter(|(_, placement)| placement.kind == TaskKind::Acquire);
+    let earlier = Vec::from_iter(earlier.map(|(node, _)| node.clone()));
+    let download = Download {
+        model: Some(&model),
+        size_bytes,
+        targets: &targets,
+        preferred: &earlier,
+        ..Download::default()
+    };
+    let mut seeds = seeds(&ctx, &state, request.seed_node_id.as_deref(), &download).await?;
+    let seed = seeds.remove(0);
+    if targets.is_empty() {
+        targets.push(seed.clone());
+    }
+
+    let create = CreateJobRequest {
+        seed_node_id: Some(seed.0),
+        target_nodes: Some(targets.into_iter().map(|node| node.0).collect()),
+        policy: request.policy,
+        priority: request.priority,
+        ..CreateJobRequest::default()
+    };
+    let mut parsed = intake::parse_manifest(&ctx, request.manifest, Vec::new(), create).await?;
+    parsed.authorize(&ctx, &access).await?;
+    parsed.set_seeds(seeds, 0);
+    let pin = request.pin.as_ref().and_then(|name| state.pin(name));
+    let latest = pin.into_iter().flat_map(|pin| [pin.latest(), &pin.current]);
+    let mut latest = latest.map(|version| &version.content.model);
+    let latest = latest.find(|base| access.sees(base) && is_available(&state, base));
+    parsed.set_base(&state, &access, request.base.or(latest.cloned()));
+    if earlier.is_empty() {
+        parsed.prefer_seed_with_base(&ctx);
+    }
+    // The pin moves `main` when it switches.
+    if let Some(name) = parsed.name.as_mut().filter(|_| request.pin.is_some()) {
+        name.naming.name = RefName::Commit;
+    }
+    (parsed.request_digest, parsed.intent, parsed.dry_run) = (digest, intent, request.dry_run);
+    parsed.push = Some(Push { pin: request.pin });
+    submit(&ctx, &access, &job, parsed).await
+}
+
+/// Only checksums keep the uploads of several attempts and callers from giving a mixture.
+fn check_files(manifest: &ManifestSpec) -> Result<(), ApiError> {
+    for (at, file) in manifest.files.iter().flatten().enumerate() {
+        let url = file.download_url.as_deref().unwrap_or_default();
+        let checksum = file
+            .checksum
+            .as_deref()
+            .and_then(|text| text.strip_prefix("sha256:"));
+        let (field, detail) = match checksum.map(str::parse::<Digest>) {
+            _ if !Sources::is_place(url) => continue,
+            _ if url != PUSH_SOURCE => ("download_url", "must be push://"),
+            Some(Ok(_)) => continue,
+            _ => ("checksum", "a pushed file needs its sha256:HEX"),
+        };
+        return Err(ApiError::invalid(
+            &format!("/manifest/files/{at}/{field}"),
+            detail,
+        ));
+    }
+    Ok(())
+}
+
+/// For a pin there may be none, because its pool can be scaled to zero.
+fn targets(
+    ctx: &MasterContext,
+    state: &Replicated,
+    request: &PushRequest,
+    intent: &JobIntent,
+) -> Result<Vec<NodeId>, ApiError> {
+    let named = request.target_nodes.as_deref();
+    let Some(name) = &request.pin else {
+        return source::matching_nodes(ctx, named, intent);
+    };
+    let nodes = state
+        .nodes()
+        .map(|(id, _)| id)
+        .filter(|id| state.takes_new_work(id));
+    Ok(match (named, &intent.selector, state.pin(name)) {
+        (Some(named), ..) => nodes.filter(|id| named.contains(&id.0)).cloned().collect(),
+        (_, Some(_), _) => intake::matching_nodes(ctx, intent).unwrap_or_default(),
+        (.., Some(pin)) => nodes.filter(|id| state.is_selected(pin, id)).cloned().collect(),
+        (.., None) => {
+            let detail = format!("there is no pin {name:?}. To create it, give its targets");
+            return Err(ApiError::new(ProblemCode::PinNotFound, detail));
+        }
+    })
+}
+
+/// The nodes that accept the push, best first. Never empty.
+async fn seeds(
+    ctx: &MasterContext,
+    state: &Replicated,
+    named: Option<&str>,
+    download: &Download<'_>,
+) -> Result<Vec<NodeId>, ApiError> {
+    let named = named.map(|seed| source::known_node(state, "/seed_node_id", seed));
+    let named = named.transpose()?;
+    let mut seeds = intake::rank_seeds(ctx, download);
+    let facts = ctx.sessions.facts();
+    seeds.retain(|node| named.as_ref().is_none_or(|named| named == node) && facts.accepts_pushes(node));
+    seeds.truncate(crate::leader::MAX_SEED_CANDIDATES);
+    if seeds.is_empty() {
+        let who = named.map_or("no node in service accepts".into(), |node| {
+            format!("node {node} is not in service, or does not accept")
+        });
+        let detail = format!("{who} pushes. Start a client with --allow-source {PUSH_SOURCE}");
+        return Err(ApiError::new(ProblemCode::NoMatchingNodes, detail));
+    }
+    Ok(seeds)
+}
+
+/// Get the upload URL and the copies of a push.
+#[utoipa::path(
+    get, path = "/api/v1/pushes/{job_id}", operation_id = "get_push", params(("job_id" = String, Path)),
+    responses((status = 200, description = "The push", body = PushStatus))
+)]
+async fn status(
+    State(ctx): State<Arc<MasterContext>>,
+    Extension(consistency): Extension<Consistency>,
+    Extension(access): Extension<Access>,
+    Segment(id): Segment,
+    uri: Uri,
+) -> Result<Response, ApiError> {
+    Params::parse(uri.query())?.only(&[])?;
+    let id = JobId::parse(&id).map_err(|why| ApiError::parameter(format!("job_id: {}", cut(&why))))?;
+    let (state, index, wait) = with_waits(&ctx, consistency, |at, _, waits| {
+        let wait = at.job(&id).and_then(|job| waits.main(job));
+        (at.state.clone(), at.applied_index, wait)
+    });
+    let job = state.job(&id).filter(|job| access.acts_on(&job.model));
+    let job = job.ok_or_else(|| not_found(&id))?;
+    access.check_job(&state, &id)?;
+    let mut status = PushStatus::new(job.model.clone(), job.status, job.seed.clone());
+    status.waiting = wait.map(|wait| visible(&state, &access, wait));
+    let artifact = state.artifact(&job.model).filter(|_| job.is_live());
+    if let Some((artifact, seed)) =
+        artifact.and_then(|artifact| Some((artifact, artifact.acquiring.as_ref()?)))
+    {
+        status.seed_node_id = seed.clone();
+        status.upload_url = ctx.sessions.facts().upload_url(seed, &artifact.manifest);
+    }
+    let copies = pushed_copies(&state, job);
+    (status.copies, status.wanted_copies) = (copies.staged as u64, copies.wanted as u64);
+    // The job's other targets do not matter to the push once there is a copy.
+    let failed = match copies.staged {
+        0 => Some(&id),
+        _ => copies.failed_job,
+    };
+    if let Some((id, mut error)) = failed.and_then(|id| Some((id, state.job(id)?.last_error.clone()?))) {
+        let cause = state.cause(id, None);
+        access.disclose(&mut error, cause);
+        status.error = Some(error);
+        status.interrupted = cause.is_some_and(|cause| {
+            cause.is(Code::PushAbandoned) || cause.is(Code::NoProgress) || cause.is_node_down()
+        });
+    }
+    Ok(json_at(index, &status))
+}

@@ -1,0 +1,76 @@
+//! What nodes report about their engines, and where they take uploads.
+
+use super::{Facts, Violation};
+use mooncake_proto::{
+    api::{EngineGroup, EngineReport, MAX_NODE_ENGINES, UPLOAD_PATH, upload_key},
+    digest::Digest,
+    ids::NodeId,
+};
+use std::collections::BTreeMap;
+
+/// Groups per pin, and nodes that each names.
+const MAX_GROUPS: usize = 64;
+const MAX_NAMED_NODES: usize = 16;
+
+/// A node's `push_url` and `push_secret`.
+pub(crate) type PushAddress = (String, bytes::Bytes);
+
+impl Facts {
+    pub(crate) fn set_engines(&mut self, node: &NodeId, number: u64, json: &[u8]) -> Result<(), Violation> {
+        let engines = serde_json::from_slice::<Vec<EngineReport>>(json).ok();
+        let engines = engines.filter(|engines| engines.len() <= MAX_NODE_ENGINES);
+        let engines =
+            engines.ok_or_else(|| Violation("its list of engines is unreadable or too long".into()))?;
+        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
+            connected.engines = engines;
+        }
+        Ok(())
+    }
+
+    /// The engines of the connected nodes, by pin.
+    pub(crate) fn engines(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeMap<String, Vec<EngineGroup>> {
+        let mut pins = BTreeMap::<_, Vec<EngineGroup>>::new();
+        for (node, connected) in self.connected.iter().filter(|(_, c)| c.lost.is_none()) {
+            for report in connected.engines.iter().filter(|report| is_wanted(&report.pin)) {
+                let groups = pins.entry(report.pin.clone()).or_default();
+                let is_alike = |group: &EngineGroup| {
+                    (group.status, &group.model_ref) == (report.status, &report.model_ref)
+                };
+                if groups.len() < MAX_GROUPS && !groups.iter().any(is_alike) {
+                    groups.push(EngineGroup::like(report));
+                }
+                if let Some(group) = groups.iter_mut().find(|group| is_alike(group)) {
+                    group.count += 1;
+                    if group.nodes.len() < MAX_NAMED_NODES && group.nodes.last() != Some(node) {
+                        group.nodes.push(node.clone());
+                    }
+                }
+            }
+        }
+        pins
+    }
+
+    pub(crate) fn set_push_address(&mut self, node: &NodeId, number: u64, address: PushAddress) {
+        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
+            connected.push_address = Some(address).filter(|(url, _)| !url.is_empty());
+        }
+    }
+
+    fn push_address(&self, node: &NodeId) -> Option<&PushAddress> {
+        self.connected
+            .get(node)
+            .filter(|c| c.lost.is_none())?
+            .push_address
+            .as_ref()
+    }
+
+    pub(crate) fn accepts_pushes(&self, node: &NodeId) -> bool {
+        self.push_address(node).is_some()
+    }
+
+    /// Where the node takes the files of this manifest.
+    pub(crate) fn upload_url(&self, node: &NodeId, manifest: &Digest) -> Option<String> {
+        let (url, secret) = self.push_address(node)?;
+        Some(format!("{url}{UPLOAD_PATH}/{}", upload_key(secret, manifest)))
+    }
+}

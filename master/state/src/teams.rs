@@ -1,0 +1,280 @@
+//! Teams: who may change a pin or job, who may define a model, and how much a team keeps in the cluster.
+//!
+//! The order of fields and variants is frozen: these types are in the Raft log and in snapshots.
+
+use crate::{Role, State, bytes::map};
+use imbl::OrdMap;
+use mooncake_proto::{
+    api::{HUB_PROVIDER, PinTeam},
+    ids::{JobId, ModelRef},
+    scope::{Scope, matches_model},
+};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The cluster version that introduces named teams and pushes.
+pub const TEAMS_CLUSTER_VERSION: u32 = 11;
+
+/// What a team's token has beyond its scope.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Membership {
+    /// The team's name.
+    pub team: String,
+    /// The patterns of the scope whose models it may define. It may only use the others.
+    pub models: Vec<String>,
+}
+
+/// Whom a job belongs to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Owner {
+    Team(String),
+    /// The scope of a token without a team.
+    Models(Scope),
+}
+
+/// The part of the state that snapshot version 10 adds, apart from the pushed models.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Teams {
+    #[serde(with = "map")]
+    pub(crate) tokens: OrdMap<String, Membership>,
+    /// The team of each pin that has one.
+    #[serde(with = "map")]
+    pub(crate) pins: OrdMap<String, String>,
+    /// The jobs that scoped tokens created.
+    #[serde(with = "map")]
+    pub(crate) jobs: OrdMap<JobId, Owner>,
+    /// The team that brought each model in.
+    #[serde(with = "map")]
+    pub(crate) models: OrdMap<ModelRef, String>,
+    /// In bytes.
+    #[serde(with = "map")]
+    pub(crate) quotas: OrdMap<String, u64>,
+}
+
+/// A scoped token, as the rules for teams see it.
+#[derive(Clone, Debug)]
+pub struct Member<'a> {
+    team: Option<&'a str>,
+    scope: &'a Scope,
+    /// The patterns of its own models. Without a team, exact ids beside a `*` pattern are taken to be other people's.
+    own: Vec<&'a str>,
+}
+
+impl<'a> Member<'a> {
+    /// The token with this scope and membership.
+    pub fn new(scope: &'a Scope, membership: Option<&'a Membership>) -> Self {
+        let models = membership.map_or(&scope.models, |membership| &membership.models);
+        let mut own = Vec::from_iter(models.iter().map(String::as_str));
+        if membership.is_none() && own.iter().any(|pattern| pattern.ends_with('*')) {
+            own.retain(|pattern| pattern.ends_with('*'));
+        }
+        let team = membership.map(|membership| membership.team.as_str());
+        Self { team, scope, own }
+    }
+
+    /// How closely its own patterns match the id. A higher number is a stronger claim.
+    fn claim(&self, id: &str) -> Option<usize> {
+        let matching = self.own.iter().filter(|pattern| matches_model(pattern, id));
+        matching
+            .map(|pattern| pattern.strip_suffix('*').map_or(usize::MAX, str::len))
+            .max()
+    }
+
+    fn covers(&self, other: &Member<'_>) -> bool {
+        other.own.iter().all(|pattern| self.claim(pattern).is_some())
+    }
+
+    fn is_teammate(&self, other: &Member<'_>) -> bool {
+        match (self.team, other.team) {
+            (Some(own), Some(other)) => own == other,
+            _ => self.covers(other) || other.covers(self),
+        }
+    }
+
+    /// How it stands to something that a token without a team created.
+    fn access_to(&self, creator: &Scope) -> PinTeam {
+        let creator = Member::new(creator, None);
+        let sees_all = creator.own.iter().all(|pattern| self.scope.has_model(pattern));
+        match (self.team, sees_all, creator.covers(self)) {
+            (Some(_), ..) | (_, false, false) => PinTeam::Other,
+            (_, _, true) if self.covers(&creator) => PinTeam::Own,
+            _ => PinTeam::Shared,
+        }
+    }
+
+    fn access_to_team(&self, team: &str) -> PinTeam {
+        match self.team == Some(team) {
+            true => PinTeam::Own,
+            false => PinTeam::Other,
+        }
+    }
+}
+
+impl State {
+    /// Whether the cluster version is at least [`TEAMS_CLUSTER_VERSION`].
+    pub fn has_teams(&self) -> bool {
+        self.cluster_version() >= TEAMS_CLUSTER_VERSION
+    }
+
+    /// The team of the token with this name, if it has one.
+    pub fn membership(&self, token: &str) -> Option<&Membership> {
+        self.data.teams.tokens.get(token)
+    }
+
+    /// The teams that have a token, a pin or a quota.
+    pub fn teams(&self) -> BTreeSet<&String> {
+        let teams = &self.data.teams;
+        let of_tokens = teams.tokens.values().map(|membership| &membership.team);
+        of_tokens
+            .chain(teams.pins.values())
+            .chain(teams.quotas.keys())
+            .collect()
+    }
+
+    /// The named team that owns the pin.
+    pub fn team_of_pin(&self, name: &str) -> Option<&String> {
+        self.data.teams.pins.get(name)
+    }
+
+    /// The named team that brought the model in.
+    pub fn team_of_model(&self, model: &ModelRef) -> Option<&String> {
+        self.data.teams.models.get(model)
+    }
+
+    /// Whether all of the pin's versions are in the member's scope, or its team owns the pin.
+    pub fn sees_pin(&self, member: &Member<'_>, name: &str) -> bool {
+        let is_own = member.team.is_some() && self.team_of_pin(name).map(String::as_str) == member.team;
+        is_own || self.pin(name).is_some_and(|pin| pin.is_in_scope(member.scope))
+    }
+
+    /// Whether the pin is the member's own, or it may change it nevertheless.
+    pub fn pin_access(&self, member: &Member<'_>, name: &str) -> PinTeam {
+        self.access_to_owned(member, name).unwrap_or_else(|| {
+            let mut versions = self.pin(name).into_iter().flat_map(|pin| pin.versions());
+            match versions.all(|version| self.may_change_unowned(member, &version.content.model)) {
+                true => PinTeam::Shared,
+                false => PinTeam::Other,
+            }
+        })
+    }
+
+    /// `None` if the pin has no owner.
+    fn access_to_owned(&self, member: &Member<'_>, name: &str) -> Option<PinTeam> {
+        match self.team_of_pin(name) {
+            Some(team) => Some(member.access_to_team(team)),
+            None => self.pin_creator(name).map(|(_, scope)| member.access_to(scope)),
+        }
+    }
+
+    /// What an unscoped token made of a team's own models stays open to that team's tokens from before named teams.
+    fn may_change_unowned(&self, member: &Member<'_>, model: &ModelRef) -> bool {
+        let id = &model.model_id;
+        member.team.is_none() && member.claim(id).is_some() && !self.only_uses(member, id)
+    }
+
+    /// Whether the member, whose token has this name, may cancel or retry the job.
+    pub fn may_change_job(&self, member: &Member<'_>, token: &str, id: &JobId) -> bool {
+        let origin = self.job_origin(id);
+        let pin = origin.pin.filter(|name| self.pin(name).is_some());
+        let access = match (pin, self.data.teams.jobs.get(id)) {
+            (Some(name), _) => self.pin_access(member, &name),
+            (_, Some(Owner::Team(team))) => member.access_to_team(team),
+            (_, Some(Owner::Models(scope))) => member.access_to(scope),
+            (None, None) => {
+                let model = self.job(id).map(|job| &job.model);
+                return origin.created_by.as_deref() == Some(token)
+                    || model.is_some_and(|model| self.may_change_unowned(member, model));
+            }
+        };
+        access != PinTeam::Other
+    }
+
+    /// Whether the member must not store content of its own under an id in its scope, because others depend on that id.
+    pub fn only_uses(&self, member: &Member<'_>, id: &str) -> bool {
+        let claim = member.claim(id);
+        let tokens = self.data.access.restrictions.iter();
+        let mut rivals = tokens.filter_map(|(name, restriction)| {
+            let scope = restriction.scope.as_ref().filter(|scope| scope.has_model(id))?;
+            let other = Member::new(scope, self.membership(name));
+            let may_operate = self.token(name)?.role >= Role::Operate;
+            (!restriction.is_expired(self.time_ms()) && !member.is_teammate(&other))
+                .then(|| other.claim(id).filter(|_| may_operate))
+        });
+        if member.team.is_some() {
+            return claim.is_none() || rivals.any(|rival| rival >= claim);
+        }
+        let strongest = rivals.max();
+        let is_from_hub = || {
+            let mut models = self.artifacts().map(|(model, _)| model);
+            models.any(|model| model.provider == HUB_PROVIDER && model.model_id.eq_ignore_ascii_case(id))
+        };
+        let is_pinned_by_others = || {
+            self.pins().any(|(name, pin)| {
+                let mut ids = pin.versions().map(|version| &version.content.model.model_id);
+                ids.any(|other| other.eq_ignore_ascii_case(id))
+                    && self
+                        .access_to_owned(member, name)
+                        .is_none_or(|access| access == PinTeam::Other)
+            })
+        };
+        match strongest {
+            Some(rival) if claim.is_none() || rival > claim || is_from_hub() => true,
+            rival => rival.flatten() == claim && is_pinned_by_others(),
+        }
+    }
+
+    /// The team's quota in bytes.
+    pub fn quota(&self, team: &str) -> Option<u64> {
+        self.data.teams.quotas.get(team).copied()
+    }
+
+    /// The size of the versions that the team's pins keep, and of the others that it brought in and that cannot be evicted.
+    pub fn used_bytes(&self, team: &str) -> u64 {
+        total(self.kept_by(team, None))
+    }
+
+    fn kept_by(&self, team: &str, except_pin: Option<&str>) -> BTreeMap<&ModelRef, u64> {
+        let teams = &self.data.teams;
+        let brought = teams.models.iter().filter(|(_, other)| *other == team);
+        let brought = brought.filter_map(|(model, _)| {
+            let artifact = self.artifact(model)?;
+            // It counts for the pins that asked for it, whichever team has them now.
+            let is_of_pins = self.provenance(model).is_some() && self.pins_of(model).next().is_some();
+            let is_kept = self.live_jobs_of(model).next().is_some()
+                || (!self.can_forget(model) && !self.is_expendable(model));
+            (is_kept && !is_of_pins).then_some((model, artifact.total_size_bytes))
+        });
+        let pins = teams.pins.iter();
+        let pins = pins.filter(|(name, other)| *other == team && except_pin != Some(name.as_str()));
+        let pinned = pins.filter_map(|(name, _)| self.pin(name)).flat_map(sizes);
+        brought.chain(pinned).collect()
+    }
+
+    /// Why the team's pin `name` cannot become `pin`, if that would exceed its quota.
+    pub fn check_pin_quota(&self, team: &str, name: &str, pin: &crate::Pin) -> Result<(), String> {
+        let mut kept = self.kept_by(team, Some(name));
+        kept.extend(sizes(pin));
+        self.check_quota(team, total(kept))
+    }
+
+    /// Fails if the team would use more than its quota, and more than it does now.
+    pub(crate) fn check_quota(&self, team: &str, needed: u64) -> Result<(), String> {
+        match self.quota(team).map(|quota| (quota, self.used_bytes(team))) {
+            Some((quota, used)) if needed > quota.max(used) => Err(format!(
+                "team {team} would use {needed} bytes; it uses {used}, and its quota is {quota}. An update needs room beside the \
+                 kept versions. Delete models or pins, lower a pin's --keep, or ask an admin for a larger quota"
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn sizes(pin: &crate::Pin) -> impl Iterator<Item = (&ModelRef, u64)> {
+    pin.versions()
+        .map(|version| (&version.content.model, version.content.total_size_bytes))
+}
+
+fn total(versions: BTreeMap<&ModelRef, u64>) -> u64 {
+    versions.into_values().fold(0, u64::saturating_add)
+}

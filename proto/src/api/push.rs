@@ -1,0 +1,165 @@
+//! Pushes: jobs whose seed gets the files from the caller.
+//!
+//! The caller creates the job at a master, and polls its [`PushStatus`] for an upload URL on the seed. It then repeats
+//! two requests to that URL until the seed lacks nothing: a `POST` of an [`UploadOffer`], which returns an
+//! [`UploadPlan`], and `PUT`s of blocks, each after a [`BlockHeader`].
+
+use super::{JobPolicy, JobStatus, ManifestSpec, Wait};
+use crate::{
+    digest::Digest,
+    ids::{ModelRef, NodeId},
+};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, ops::Range};
+use utoipa::ToSchema;
+
+/// The source of every pushed file, and the prefix that allows pushes on a node or for a token.
+pub const PUSH_SOURCE: &str = "push://";
+/// The path of upload URLs on a node, before their key.
+pub const UPLOAD_PATH: &str = "/api/v1/uploads";
+/// The copies that the cluster keeps of a pushed version, which has no source to return to.
+pub const PUSHED_COPIES: usize = 2;
+/// Most files in an [`UploadOffer`].
+pub const MAX_BASE_FILES: usize = 4096;
+
+/// Creates a job whose files the caller uploads.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PushRequest {
+    /// Makes the request safe to retry. Default: a new UUID.
+    pub job_id: Option<String>,
+    /// Every file needs a SHA-256 checksum, and the `download_url` `push://`.
+    #[schema(required = true)]
+    pub manifest: ManifestSpec,
+    /// The pin that the caller will update. The version is then evicted like the pin's others.
+    pub pin: Option<String>,
+    /// Explicit targets. Default with `pin`: its nodes.
+    pub target_nodes: Option<Vec<String>>,
+    /// Targets the nodes in service that have all of these labels; `{}` matches every node.
+    pub selector: Option<BTreeMap<String, String>>,
+    /// Targets this many of the matching nodes.
+    pub count: Option<u32>,
+    /// Default: a node that accepts pushes, replaced if it goes down.
+    pub seed_node_id: Option<String>,
+    /// The version that nodes send each other deltas against. Default: the pin's latest, or another version of the model.
+    pub base: Option<ModelRef>,
+    /// Attempts and deadline.
+    pub policy: Option<JobPolicy>,
+    /// -10 to 10. Default: 0.
+    pub priority: Option<i64>,
+    /// Check the request and describe the job, but do not create it.
+    pub dry_run: bool,
+}
+
+/// Where a push stands.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PushStatus {
+    /// The version.
+    pub model_ref: ModelRef,
+    /// Of its job.
+    pub status: JobStatus,
+    /// Set while a connected seed expects files. It needs no token, so keep it secret.
+    pub upload_url: Option<String>,
+    /// The nodes in service that have staged the version.
+    pub copies: u64,
+    /// The push has succeeded when `copies` reaches this: 2, unless only one node can have it or it has another source.
+    pub wanted_copies: u64,
+    /// Why the job failed, or no second copy can be made.
+    pub error: Option<String>,
+    /// The job failed because a node or the upload went away. The same request with another `job_id` continues it.
+    pub interrupted: bool,
+    /// What the job is waiting for.
+    pub waiting: Option<Wait>,
+    /// The node that takes the upload.
+    pub seed_node_id: NodeId,
+}
+
+impl PushStatus {
+    /// Without copies, errors or a URL.
+    pub fn new(model_ref: ModelRef, status: JobStatus, seed_node_id: NodeId) -> Self {
+        Self {
+            model_ref,
+            status,
+            upload_url: None,
+            copies: 0,
+            wanted_copies: 1,
+            error: None,
+            interrupted: false,
+            waiting: None,
+            seed_node_id,
+        }
+    }
+}
+
+/// What the caller can send deltas against.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct UploadOffer {
+    /// The SHA-256 of each file. A delta names its base file by its index here.
+    pub base_files: Vec<Digest>,
+}
+
+/// What the seed wants.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct UploadPlan {
+    /// Every block of a file but its last has this size.
+    pub block_size_bytes: u32,
+    /// The files of which it lacks blocks.
+    pub files: Vec<MissingBlocks>,
+    /// Whether it has each of the offered files.
+    pub has_base: Vec<bool>,
+}
+
+/// The blocks that a seed lacks of one file.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MissingBlocks {
+    /// In the manifest.
+    pub path: String,
+    /// The number of the file's first block.
+    pub first_block: u32,
+    /// Runs of block numbers.
+    pub blocks: Vec<Range<u32>>,
+}
+
+/// Precedes each block of an upload, as three little-endian numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BlockHeader {
+    /// Its number.
+    pub block: u32,
+    /// The bytes that follow. Fewer than the block has mean that it is compressed.
+    pub len: u32,
+    /// The CRC-32 of the decoded block, which shows a delta against the wrong bytes before the file is hashed.
+    pub crc: u32,
+}
+
+impl BlockHeader {
+    /// The length of its encoding.
+    pub const BYTES: usize = 12;
+
+    /// From its fields.
+    pub const fn new(block: u32, len: u32, crc: u32) -> Self {
+        Self { block, len, crc }
+    }
+
+    /// As it is sent.
+    pub fn encode(self) -> [u8; Self::BYTES] {
+        let fields = [self.block, self.len, self.crc].map(u32::to_le_bytes);
+        std::array::from_fn(|at| fields[at / 4][at % 4])
+    }
+
+    /// Reads [`Self::encode`]'s bytes.
+    pub fn decode(bytes: [u8; Self::BYTES]) -> Self {
+        let field = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| bytes[4 * at + byte]));
+        Self::new(field(0), field(1), field(2))
+    }
+}
+
+/// The end of the upload URL for a manifest, on the node that registered with this secret.
+pub fn upload_key(secret: &[u8], manifest: &Digest) -> Digest {
+    Digest::sha256(&[manifest.as_bytes(), secret].concat())
+}

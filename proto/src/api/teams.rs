@@ -1,0 +1,48 @@
+//! Teams, their quotas, and the hand-over of a pin.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The teams that have a token, a pin or a quota.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct TeamList {
+    /// Sorted by name. A scoped token sees only its own.
+    pub teams: Vec<TeamView>,
+}
+
+/// One team.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct TeamView {
+    /// As its tokens name it.
+    pub name: String,
+    /// The pins that it owns.
+    pub pins: Vec<String>,
+    /// The size of the versions that it keeps in the cluster, each counted once.
+    pub used_bytes: u64,
+    /// The limit of `used_bytes`, if any.
+    pub quota_bytes: Option<u64>,
+}
+
+/// Sets or removes a team's quota.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SetQuota {
+    /// Null removes it.
+    #[serde(deserialize_with = "Option::deserialize")]
+    #[schema(required = true)]
+    pub quota_bytes: Option<u64>,
+}
+
+/// Hands a pin over.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TransferPin {
+    /// The team that owns it from now on. Null: none.
+    #[serde(deserialize_with = "Option::deserialize")]
+    #[schema(required = true)]
+    pub team: Option<String>,
+}
