@@ -98,8 +98,8 @@ step fmt cargo fmt --check
 step core cargo_test core $((2 * cores))
 step clippy cargo clippy --quiet --workspace --lib --bins --examples --tests --test e2e --test chaos -- -D warnings
 step shellcheck shellcheck -x scripts/test-{compat,deploy,engines,monitoring,openapi,readme,sources,tiers,ui,upgrade}.sh \
-    scripts/{bench-hub,bench-sources,fuzz,lint,prerequisites,release-bin}.sh fuzz/instrument.sh \
-    deploy/{package.sh,compose/init.sh,tests/node.sh,debian/p*}
+    scripts/{bench-hub,bench-push,bench-sources,fuzz,lint,prerequisites,release-bin,training-tools}.sh fuzz/instrument.sh \
+    deploy/{package.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
 step lint scripts/lint.sh
 step crash cargo_test crash 1
 step sabotage sabotage

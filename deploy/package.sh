@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the release tarball, the Debian package, their SBOM and SHA256SUMS, and prints the paths.
+# Builds the release tarball, the Debian package, the wheel, their SBOM and SHA256SUMS, and prints the paths.
 # Usage: deploy/package.sh [--all] [OUTPUT_DIR]     (default: ./dist)
 #   --all            also the image archive, its SBOM and the Helm chart
 #   MOONCAKE_BIN     a directory of programs built on this machine from this checkout [default: make a release build]
@@ -198,9 +198,10 @@ chmod -R u=rwX,go=rX "$tree"
 mkdir -p "$out"
 deb=${name}_${version}_$(dpkg --print-architecture).deb
 tar -C "$work" --sort=name --owner=0 --group=0 --mtime="@$SOURCE_DATE_EPOCH" -czf "$out/$release.tar.gz" "$release"
+wheel=$(deploy/wheel.sh "$tree/bin/mooncakectl" "$out" "$doc/licenses")
 build_deb "$out/$deb"
 cp "$work/sbom.cdx.json" "$out/$release.cdx.json"
-files=("$release.tar.gz" "$deb" "$release.cdx.json")
+files=("$release.tar.gz" "$deb" "${wheel##*/}" "$release.cdx.json")
 if [ "$all" ]; then
     image=mooncake-image-$version-linux-$(uname -m)
     build_image "$image"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs real hub clients and model loaders, and runs them against a node. Needs micromamba, Node.js and root.
-# Usage: scripts/test-engines.sh BIN_DIR [WORD...]     words select checks by their names, such as "loaders"
+# Installs real hub clients, model loaders, a trainer and an engine, and runs them against a node. Needs micromamba, Node.js and root.
+# Usage: scripts/test-engines.sh BIN_DIR [WORD...]     words select checks by their names, such as "loaders" or "training"
 set -euo pipefail
 MOONCAKE_BIN=$(realpath -e "${1:?usage: $0 BIN_DIR [WORD...]}")
 export MOONCAKE_BIN
@@ -33,4 +33,8 @@ crate=(--manifest-path chaos-tests/engines/hf-hub/Cargo.toml)
 cargo fmt "${crate[@]}" --check
 CARGO_TARGET_DIR=$programs/target command cargo build --quiet --locked "${crate[@]}"
 
-"$programs/current/bin/python" -B chaos-tests/engines/run.py "$programs" "${@:2}"
+[[ " ${*:2} " == *" training "* ]] || "$programs/current/bin/python" -B chaos-tests/engines/run.py "$programs" "${@:2}"
+if [[ $# = 1 || " ${*:2} " == *" training "* ]]; then
+    . scripts/training-tools.sh
+    isolated chaos-tests/engines/training.py "$programs"
+fi

@@ -68,7 +68,7 @@ class Cluster:
 
     def start(self, program: str, name: str, *arguments: str) -> None:
         with (self.directory / f"{name}.log").open("w") as log:
-            self.processes.append(subprocess.Popen([BIN / program, *arguments], cwd=self.directory, env=self.variables, stderr=log))
+            self.processes.append(subprocess.Popen([BIN / program, *arguments], cwd=self.directory, env=self.variables, stdout=log, stderr=log))
 
     def attempt(self, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
         command = [BIN / "mooncakectl", f"--endpoint={self.scheme}://{self.api}", *self.options, *arguments]

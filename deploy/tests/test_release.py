@@ -28,7 +28,7 @@ def test_every_file_has_a_checksum() -> None:
     checked = run("sha256sum", "--check", "SHA256SUMS", cwd=DIST).splitlines()
     names = {path.name for path in DIST.iterdir()} - {"SHA256SUMS"}
     assert {f"{name}: OK" for name in names} == set(checked)
-    assert len(names) == 6 and all(VERSION in name for name in names), names
+    assert len(names) == 7 and all(VERSION in name for name in names), names
 
 
 def test_versions_agree(release: Path) -> None:
@@ -45,6 +45,16 @@ def test_versions_agree(release: Path) -> None:
     assert chart["version"] == chart["appVersion"] == VERSION
     for path in "deploy/compose/compose.yaml", "deploy/Dockerfile", "docs/deploy.md":
         assert tag in (REPO / path).read_text(), path
+
+
+def test_the_wheel_carries_the_program(release: Path, tmp_path: Path) -> None:
+    run("python3", "-m", "venv", tmp_path)
+    run(tmp_path / "bin/pip", "install", "--no-index", *DIST.glob("*.whl"))
+    version = run(release / "bin/mooncakectl", "--version")
+    assert run(tmp_path / "bin/mooncakectl", "--version") == version
+    script = "import mooncake_distribution as m; m.push('-absent', selector={})"
+    error = run(tmp_path / "bin/python", "-c", script, fails=True)
+    assert "MooncakeError" in error and "-absent" in error
 
 
 def test_sboms_list_what_is_shipped(release: Path) -> None:

@@ -1,0 +1,56 @@
+"""The background publisher, with a push that the test controls. `./test.sh engines` runs a real Trainer."""
+
+import queue
+import shutil
+import tempfile
+import unittest
+from pathlib import Path
+
+from mooncake_distribution import MooncakeError, Pushed
+from mooncake_distribution._publisher import Publisher
+
+PUSHED = Pushed("m", "r", "j", 1, 1, 2)
+
+
+class PublisherTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.directory = Path(tempfile.mkdtemp())
+        self.addCleanup(shutil.rmtree, self.directory)
+        self.calls, self.outcomes = queue.Queue(), queue.Queue()
+        self.publisher = Publisher(self.push)
+
+    def push(self, path: Path, base: Path | None) -> Pushed:
+        self.calls.put([[file.name for file in side.iterdir()] for side in (path, base) if side])
+        if error := self.outcomes.get(timeout=60):
+            raise error
+        return PUSHED
+
+    def save(self, step: str) -> None:
+        """As a trainer that keeps no checkpoint."""
+        (checkpoint := self.directory / "checkpoint").mkdir()
+        for name in step, "optimizer.pt":
+            (checkpoint / name).touch()
+        self.publisher.submit(checkpoint)
+        shutil.rmtree(checkpoint)
+
+    def test_it_skips_to_the_newest_and_sends_deltas_from_the_last_success(self) -> None:
+        self.save("1")
+        self.assertEqual(self.calls.get(timeout=60), [["1"]])
+        for step in "234":
+            self.save(step)
+        self.assertEqual(len(list(self.directory.iterdir())), 2)
+        self.outcomes.put(None)
+        self.assertEqual(self.calls.get(timeout=60), [["4"], ["1"]])
+        with self.assertLogs():
+            self.outcomes.put(error := MooncakeError("refused"))
+            self.assertIs(self.publisher.join(), error)
+        self.outcomes.put(None)
+        self.save("5")
+        self.publisher.close()
+        self.assertEqual((self.calls.get_nowait(), self.publisher.join()), ([["5"], ["1"]], PUSHED))
+        self.assertEqual(list(self.directory.iterdir()), [])
+
+    def test_a_missing_checkpoint_does_not_stop_the_training(self) -> None:
+        with self.assertLogs():
+            self.publisher.submit(self.directory / "absent")
+        self.assertIsInstance(self.publisher.join(), OSError)
