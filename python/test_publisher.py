@@ -1,12 +1,13 @@
 """The background publisher, with a push that the test controls. `./test.sh engines` runs a real Trainer."""
 
+import pickle
 import queue
 import shutil
 import tempfile
 import unittest
 from pathlib import Path
 
-from mooncake_distribution import MooncakeError, Pushed
+from mooncake_distribution import MooncakeError, Pushed, push
 from mooncake_distribution._publisher import Publisher
 
 PUSHED = Pushed("m", "r", "j", 1, 1, 2)
@@ -19,8 +20,8 @@ class PublisherTest(unittest.TestCase):
         self.calls, self.outcomes = queue.Queue(), queue.Queue()
         self.publisher = Publisher(self.push)
 
-    def push(self, path: Path, base: Path | None) -> Pushed:
-        self.calls.put([[file.name for file in side.iterdir()] for side in (path, base) if side])
+    def push(self, path: Path, base_dir: Path | None) -> Pushed:
+        self.calls.put([[file.name for file in side.iterdir()] for side in (path, base_dir) if side])
         if error := self.outcomes.get(timeout=60):
             raise error
         return PUSHED
@@ -49,6 +50,9 @@ class PublisherTest(unittest.TestCase):
         self.publisher.close()
         self.assertEqual((self.calls.get_nowait(), self.publisher.join()), ([["5"], ["1"]], PUSHED))
         self.assertEqual(list(self.directory.iterdir()), [])
+
+    def test_it_can_be_sent_to_another_process(self) -> None:
+        self.assertIsNone(pickle.loads(pickle.dumps(Publisher(push))).join())
 
     def test_a_missing_checkpoint_does_not_stop_the_training(self) -> None:
         with self.assertLogs():

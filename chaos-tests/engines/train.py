@@ -24,6 +24,7 @@ tokenizer, model = (
     AutoTokenizer.from_pretrained(source),
     AutoModelForCausalLM.from_pretrained(source, dtype=torch.bfloat16),
 )
+tokenizer.pad_token = tokenizer.eos_token
 publisher = PushCallback(pin, watch=True)
 
 

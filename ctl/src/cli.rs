@@ -138,17 +138,11 @@ pub enum Command {
     #[command(flatten)]
     Pins(crate::pins::Command),
     #[command(flatten)]
-    Push(crate::push::Command),
-    #[command(flatten)]
-    Follow(crate::follow::Command),
-    #[command(flatten)]
-    Wait(crate::wait::Command),
+    Wait(crate::command_groups::Engines),
     #[command(flatten)]
     Signature(crate::signature::Command),
     #[command(flatten)]
-    Tokens(crate::tokens::Command),
-    #[command(flatten)]
-    Teams(crate::teams::Command),
+    Tokens(crate::command_groups::Access),
     #[command(flatten)]
     Doctor(crate::doctor::Command),
     #[command(flatten)]

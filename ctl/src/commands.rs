@@ -2,7 +2,9 @@
 
 use crate::{
     cli::{Cli, Command, ManifestCommand},
-    cluster, distribute,
+    cluster,
+    command_groups::{Access, Engines},
+    distribute,
     error::Failure,
     manifest, models, nodes, output,
 };
@@ -65,12 +67,12 @@ pub async fn run(cli: Cli) -> Result<(), Failure> {
             Ok(())
         }
         Command::Pins(command) => crate::pins::run(&cli, command).await,
-        Command::Push(command) => crate::push::run(&cli, command).await,
-        Command::Follow(command) => crate::follow::run(&cli, command).await,
-        Command::Teams(command) => crate::teams::run(&cli, command).await,
-        Command::Wait(command) => crate::wait::run(&cli, command).await,
+        Command::Wait(Engines::Push(command)) => crate::push::run(&cli, command).await,
+        Command::Wait(Engines::Follow(command)) => crate::follow::run(&cli, command).await,
+        Command::Tokens(Access::Teams(command)) => crate::teams::run(&cli, command).await,
+        Command::Wait(Engines::Wait(command)) => crate::wait::run(&cli, command).await,
         Command::Signature(command) => crate::signature::run(&cli, command),
-        Command::Tokens(command) => crate::tokens::run(&cli, command).await,
+        Command::Tokens(Access::Tokens(command)) => crate::tokens::run(&cli, command).await,
         Command::Doctor(command) => crate::doctor::run(&cli, command).await,
         Command::Dev(command) => crate::dev::run(&cli, command).await,
         Command::Man(command) => crate::man::run(&cli, command).await,

@@ -56,6 +56,20 @@ impl CredentialFlags {
         Ok(self.loaded.get_or_init(|| credentials))
     }
 
+    /// With the token that its file has now. `None` unless that is a regular file.
+    pub fn renewed(&self) -> Option<Credentials> {
+        let path = self
+            .token_file
+            .clone()
+            .or_else(|| variable("MOONCAKE_TOKEN_FILE").map(Into::into));
+        let (token, origin) = path
+            .filter(|path| path.is_file())
+            .and_then(|_| self.token().ok()?)?;
+        let mut credentials = self.loaded.get()?.clone();
+        credentials.set_token(&token, &origin).ok()?;
+        Some(credentials)
+    }
+
     /// The token and where it came from.
     fn token(&self) -> Result<Option<(String, String)>, Failure> {
         let path = match (

@@ -28,6 +28,7 @@ use url::Url;
 use version::Store;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -108,10 +109,10 @@ pub async fn run(cli: &Cli, Command::Follow(args): &Command) -> Result<(), Failu
     // A wrong token or path is an error now, and later only something to wait out.
     let _ = source.catalog(Duration::ZERO).await?;
     let mut signals = Signals::new().map_err(Failure::usage)?;
-    let (engine, node) = (Engine::new(args)?, node()?);
+    let (engine, node, mut reader) = (Engine::new(args)?, node()?, Reader::new(cli, source));
     let work = async {
         let Some(engine) = engine else {
-            return print_versions(&source, &args.pin, cli.json).await;
+            return print_versions(reader, &args.pin, cli.json).await;
         };
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let name = args
@@ -121,14 +122,13 @@ pub async fn run(cli: &Cli, Command::Follow(args): &Command) -> Result<(), Failu
         let mut follower = Follower::new(engine, EngineReport::new(args.pin.clone(), name), cli.json);
         let reports = follower.reports();
         let follow = async {
-            let mut reader = Reader::new(&source);
             loop {
                 follower.step(reader.next().await).await;
             }
         };
         tokio::select! {
             never = follow => never,
-            never = report(&node, reports) => never,
+            never = report(cli, &args.node, node, reports) => never,
         }
     };
     tokio::select! {
@@ -139,14 +139,16 @@ pub async fn run(cli: &Cli, Command::Follow(args): &Command) -> Result<(), Failu
 
 /// Reads the node's catalog again and again.
 struct Reader<'a> {
-    source: &'a Source,
+    cli: &'a Cli,
+    source: Source,
     latest: Option<Store>,
     problem: Problem,
 }
 
 impl<'a> Reader<'a> {
-    fn new(source: &'a Source) -> Self {
+    fn new(cli: &'a Cli, source: Source) -> Self {
         Self {
+            cli,
             source,
             latest: None,
             problem: Problem::default(),
@@ -159,20 +161,29 @@ impl<'a> Reader<'a> {
             if self.latest.is_some() || self.problem.0.is_some() {
                 sleep(POLL_INTERVAL).await;
             }
-            let read = self
-                .source
-                .catalog(Duration::ZERO)
-                .await
-                .unwrap_or_else(|error| Err(error.to_string()));
+            let read = self.source.catalog(Duration::ZERO).await;
+            if let (Err(_), Source::Node(url, api)) = (&read, &mut self.source) {
+                sleep(REFUSAL_PAUSE).await;
+                renew(self.cli, url, api);
+            }
+            let read = read.unwrap_or_else(|error| Err(error.to_string()));
             self.problem.set(read.as_ref().err().cloned());
-            self.latest = read
-                .ok()
-                .map(|(catalog, root)| Store { catalog, root })
-                .or(self.latest.take());
-            if self.latest.is_some() {
-                return self.latest.as_ref().expect("just checked");
+            let read = read.ok().map(|(catalog, root)| Store { catalog, root });
+            if let Some(store) = read.or(self.latest.take()) {
+                return self.latest.insert(store);
             }
         }
+    }
+}
+
+/// The token may have been replaced in its file.
+fn renew(cli: &Cli, url: &Url, api: &mut Api) {
+    let renewed = cli
+        .credentials
+        .renewed()
+        .map(|now| Api::with_credentials(std::slice::from_ref(url), cli.timeout, &now));
+    if let Some(Ok(renewed)) = renewed {
+        *api = renewed;
     }
 }
 
@@ -190,9 +201,8 @@ impl Problem {
     }
 }
 
-async fn print_versions(source: &Source, pin: &str, as_json: bool) -> Infallible {
-    let (mut reader, mut held, mut problem) =
-        (Reader::new(source), None::<version::Version>, Problem::default());
+async fn print_versions(mut reader: Reader<'_>, pin: &str, as_json: bool) -> Infallible {
+    let (mut held, mut problem) = (None::<version::Version>, Problem::default());
     loop {
         let store = reader.next().await;
         let wanted = store.linked(pin);
@@ -207,7 +217,12 @@ async fn print_versions(source: &Source, pin: &str, as_json: bool) -> Infallible
     }
 }
 
-async fn report(node: &Api, mut reports: watch::Receiver<Option<EngineReport>>) -> Infallible {
+async fn report(
+    cli: &Cli,
+    url: &Url,
+    mut node: Api,
+    mut reports: watch::Receiver<Option<EngineReport>>,
+) -> Infallible {
     let mut problem = Problem::default();
     loop {
         let report = reports.borrow_and_update().clone();
@@ -215,12 +230,15 @@ async fn report(node: &Api, mut reports: watch::Receiver<Option<EngineReport>>) 
             let sent = node
                 .post::<serde_json::Value>(&["api", "v1", "engines"], Some(&report))
                 .await;
+            if matches!(sent, Err(Failure::Refused(_))) {
+                renew(cli, url, &mut node);
+            }
             problem.set(sent.err().map(|error| {
                 let cause = match &error {
                     Failure::Unreachable(text) => wait::cause_of(text).to_owned(),
                     other => other.to_string(),
                 };
-                format!("warning: cannot report to the node, so `pin get` does not show this engine: {}. Check --node", escape(&cause))
+                format!("warning: cannot report to the node, so `pin get` does not show this engine: {}. Check --node, and that it runs 0.3.0 or later", escape(&cause))
             }));
         }
         let _ = timeout(ENGINE_REPORT_INTERVAL, reports.changed()).await;

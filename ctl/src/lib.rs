@@ -14,6 +14,7 @@ pub mod authority;
 mod certs;
 pub mod cli;
 pub mod cluster;
+mod command_groups;
 pub mod commands;
 mod credentials;
 mod dev;

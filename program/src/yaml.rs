@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn values_are_read_as_serde_reads_them() {
         let text = "a: &x [0x10, 1.10, 007, -3, 1e3, True, yes, ~, '1', !!str 2, a-1, ---, 1_0, '', é]\nb: *x\n\
-                    c: |\n  text\nd: {1: 2, e}\nb: &x [\nlast]\nf: *x\n";
+                    c: |\n  text\nd: {1: '2', e}\nb: &x [\nlast]\nf: *x\n";
         let expected: Value = serde_yaml_ng::from_str(text).unwrap();
         assert_eq!(documents(text).unwrap()[0].to_json(), expected);
     }

@@ -9,7 +9,6 @@ import json
 import os
 import subprocess
 import sys
-from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,11 +17,10 @@ from typing import Any
 __all__ = ["MooncakeError", "Pushed", "push", "wait"]
 
 _PROGRAM = Path(__file__).with_name("mooncakectl")
-_ERROR_LINES = 20
 
 
 class MooncakeError(RuntimeError):
-    """`mooncakectl` failed. The message is the end of its standard error."""
+    """`mooncakectl` failed."""
 
     def __init__(self, message: str, exit_code: int = 1) -> None:
         super().__init__(message)
@@ -94,24 +92,24 @@ def _flags(values: Mapping[str, str | os.PathLike[str] | None], options: Sequenc
 def _run(command: str, arguments: list[str], subject: str) -> Any:
     """Passes progress and warnings on to `sys.stderr`, which a notebook shows too."""
     line = [str(_PROGRAM), command, "--json", *arguments, "--", subject]
-    errors: deque[str] = deque(maxlen=_ERROR_LINES)
-    pipe = subprocess.PIPE
+    error, pipe = "", subprocess.PIPE
     with subprocess.Popen(
         line, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, encoding="utf-8", errors="replace"
     ) as process:
         assert process.stdout and process.stderr
         try:
             for text in process.stderr:
-                errors.append(text)
-                print(text, end="", file=sys.stderr)
+                if text.startswith('{"error"'):
+                    error = json.loads(text)["error"]["message"]
+                else:
+                    print(text, end="", file=sys.stderr)
             # One small document, which fits into the pipe.
             output = process.stdout.read()
         except BaseException:
             process.kill()
             raise
     if process.returncode != 0:
-        message = "".join(errors).strip() or f"mooncakectl {command} ended with code {process.returncode}"
-        raise MooncakeError(message, process.returncode)
+        raise MooncakeError(error or f"mooncakectl {command} ended with code {process.returncode}", process.returncode)
     return json.loads(output)
 
 

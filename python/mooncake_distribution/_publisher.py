@@ -15,7 +15,14 @@ from . import Pushed
 _log = logging.getLogger(__package__)
 # What only resuming the training needs.
 _TRAINING_STATE = shutil.ignore_patterns(
-    "optimizer*", "scheduler.pt", "scaler.pt", "rng_state*", "trainer_state.json", "training_args.bin", "global_step*"
+    "optimizer*",
+    "scheduler.pt",
+    "scaler.pt",
+    "rng_state*",
+    "trainer_state.json",
+    "training_args.bin",
+    "global_step*",
+    "pytorch_model_fsdp*",
 )
 
 
@@ -34,13 +41,17 @@ def _remove(snapshot: Path | None) -> None:
 class Publisher:
     """Keeps at most three snapshots: the base, the one that is being pushed, and the next."""
 
-    def __init__(self, push: Callable[[Path, Path | None], Pushed]) -> None:
+    def __init__(self, push: Callable[..., Pushed]) -> None:
         self._push = push
         self._changed = threading.Condition()
         self._is_running = False
         self._base: Path | None = None
         self._next: Path | None = None
         self._outcome: Pushed | Exception | None = None
+
+    def __reduce__(self) -> tuple[type[Publisher], tuple[Callable[..., Pushed]]]:
+        """A copy, as Ray makes of a trainer, starts afresh."""
+        return Publisher, (self._push,)
 
     def submit(self, checkpoint: Path) -> None:
         """Takes a snapshot of hard links, so the trainer may delete the checkpoint afterwards."""
@@ -80,7 +91,7 @@ class Publisher:
                     self._changed.notify_all()
                     return
             try:
-                self._finish(self._push(snapshot, self._base))
+                self._finish(self._push(snapshot, base_dir=self._base))
                 self._base, snapshot = snapshot, self._base
             except Exception as error:  # noqa: BLE001 - the training goes on, and `join` has the error.
                 self._finish(error)

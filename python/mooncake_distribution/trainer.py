@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,15 +32,16 @@ class PushCallback(TrainerCallback):  # type: ignore[misc, unused-ignore]
         watch: bool = False,
         options: Sequence[str] = (),
     ) -> None:
-        def publish(path: Path, base: Path | None) -> Pushed:
-            return push(
-                path, pin=pin, base_dir=base, model_id=model_id, selector=selector, watch=watch, options=options
-            )
+        self._publisher = Publisher(
+            partial(push, pin=pin, model_id=model_id, selector=selector, watch=watch, options=options)
+        )
 
-        self._publisher = Publisher(publish)
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        if state.is_hyper_param_search:
+            warnings.warn("the checkpoints of a hyperparameter search are not pushed", stacklevel=1)
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        if state.is_world_process_zero:
+        if state.is_world_process_zero and not state.is_hyper_param_search:
             self._publisher.submit(Path(args.output_dir, f"checkpoint-{state.global_step}"))
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:

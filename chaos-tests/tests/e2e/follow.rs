@@ -83,6 +83,8 @@ async fn follows_switches_failures_and_restarts(kind: &str) -> Result<()> {
     assert!(detail.contains("tensor layers.0.weight was BF16"), "{detail}");
     assert!(fleet.ok("pin get chat").await?.contains("needs a restart") && engine.lock().calls.is_empty());
 
+    assert!(fleet.ctl("doctor --json").await?.1.contains("engine_behind"));
+
     engine.lock().breaks_on = Some(v1.clone());
     let revision = v1.rsplit('/').nth(1).unwrap();
     fleet

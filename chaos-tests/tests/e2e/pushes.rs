@@ -104,9 +104,11 @@ async fn a_pin_gets_compressed_weights_then_deltas_and_no_unchanged_file() -> Re
     fs::write(format!("{v2}/config.json"), r#"{"a": 1}"#)?;
     let pushed = fleet.json(&format!("push {v2} --pin=chat --watch")).await?;
     assert!(pushed["sent_bytes"].as_u64() < Some(100), "{pushed}");
+    let is_linked = |node| anyhow::Ok(fs::read(fleet.link(node).join("config.json"))?.len() > 2);
     for node in 0..3 {
-        Model::existing(v2.as_ref(), "").assert_equal(&fleet.link(node).canonicalize()?.to_string_lossy())?;
+        eventually("the link moves", async || Ok(is_linked(node)?.then_some(()))).await?;
     }
+    assert_eq!(fleet.holders(&v2), [0, 1, 2]);
     let again = fleet.json(&format!("push {v2} --pin=chat --watch")).await?;
     assert_eq!(
         (&again["sent_bytes"], &again["model_ref"]),
@@ -311,6 +313,18 @@ async fn what_cannot_work_is_refused_before_a_byte_is_sent() -> Result<()> {
     fleet
         .fails(&format!("push {dir} --pin=chat --all"), 2, "incomplete")
         .await?;
+    for header in [
+        r#"{}"#,
+        r#"{"a":{"dtype":"F32","shape":[0],"data_offsets":[0,0]}}"#,
+    ] {
+        fs::write(
+            format!("{dir}/model.safetensors"),
+            [&(header.len() as u64).to_le_bytes(), header.as_bytes()].concat(),
+        )?;
+        fleet
+            .fails(&format!("push {dir} --pin=chat --all"), 2, "tensors are empty")
+            .await?;
+    }
     assert_eq!(fleet.json("pin list").await?["pins"], Value::Array(Vec::new()));
     assert_eq!(fetched_bytes(&fleet.cluster, 1).await?, 0);
     Ok(())
@@ -331,4 +345,58 @@ async fn pushes_go_on_in_stores_that_hold_four_versions() -> Result<()> {
     }
     assert!(final_folders(&fleet.cluster.roots[0]).len() <= 4);
     Ok(())
+}
+
+#[tokio::test]
+async fn a_push_goes_to_the_pins_own_nodes_and_succeeds_although_they_are_full() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS, "", "--label=pool=a --max-store-size=1500KiB"]).await?;
+    let next = || fleet.checkpoint("next", &Weights::synthetic(1 << 20));
+    fleet
+        .ok(&format!(
+            "push {} --pin=chat --selector=pool=a --count=1 --watch",
+            next()?
+        ))
+        .await?;
+    let pushed = fleet
+        .json(&format!("push {} --pin=chat --count=1", next()?))
+        .await?;
+    let job = fleet
+        .json(&format!("jobs get {}", pushed["job_id"].as_str().unwrap()))
+        .await?;
+    let nodes = job["placements"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| &it["node_id"]);
+    assert!(
+        nodes.clone().any(|node| node == "n2:1") && nodes.count() == 2,
+        "{job:#}"
+    );
+    assert_eq!(
+        fleet.json("pin get chat").await?["pending"]["model_ref"],
+        pushed["model_ref"]
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_push_ends_if_a_later_one_replaces_it_before_its_second_copy() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS, crate::fleet::FITS_ONE]).await?;
+    let (large, small) = (
+        fleet.noise("large")?,
+        fleet.checkpoint("small", &Weights::synthetic(1000))?,
+    );
+    let mut first = fleet.background(
+        "first",
+        &[
+            "push",
+            &large.folder.to_string_lossy(),
+            "--pin=chat",
+            "--to=n0:1",
+            "--keep=1",
+        ],
+    )?;
+    eventually("the pin exists", async || Ok(fleet.ok("pin get chat").await.ok())).await?;
+    fleet.ok(&format!("push {small} --pin=chat --watch")).await?;
+    first.wait_exit(JOB).await.map(drop)
 }

@@ -4,7 +4,7 @@ use super::{hosts::gauge, report::Check, survey::Survey};
 use crate::output::waiting;
 use jiff::{SignedDuration, Timestamp};
 use mooncake_proto::api::{
-    JobEntry, JobKind, JobStatus, PIN_JOB_PREFIX, PinDetails, PinStatus, Wait, WaitReason,
+    EngineStatus, JobEntry, JobKind, JobStatus, PIN_JOB_PREFIX, PinDetails, PinStatus, Wait, WaitReason,
 };
 use std::collections::BTreeSet;
 
@@ -107,7 +107,21 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
         .fleet
         .as_ref()
         .and_then(|fleet| check.require("the fleet summary", fleet));
-    for PinDetails { pin, rollout, .. } in fleet.into_iter().flat_map(|fleet| &fleet.pins) {
+    for PinDetails {
+        pin,
+        rollout,
+        engines,
+        ..
+    } in fleet.into_iter().flat_map(|fleet| &fleet.pins)
+    {
+        let is_behind = |status| matches!(status, EngineStatus::Failed | EngineStatus::NeedsRestart);
+        if let Some(group) = engines.iter().find(|group| is_behind(group.status)) {
+            check.warn(
+                "engine_behind",
+                format!("engine {} does not have the version of pin {}: {}", group.name, pin.name, group.detail),
+                "`mooncakectl pin get` shows all such engines. Restart them with the new version, or roll back",
+            );
+        }
         let since = rollout
             .pending_since
             .as_ref()

@@ -19,7 +19,8 @@ const MAX_BYTES: u64 = 128 << 20;
 const IGNORED_SETTINGS: &str = "transformers_version transformers.js_config _name_or_path _attn_implementation_autoset \
     use_cache dtype torch_dtype pad_token_id gradient_checkpointing unsloth_version";
 /// Settings that change the output if they are added or removed, whoever wrote the file.
-const DECISIVE_SETTINGS: [&str; 4] = [
+const DECISIVE_SETTINGS: [&str; 5] = [
+    "rope_theta",
     "rope_parameters",
     "quantization_config",
     "sliding_window",
@@ -70,15 +71,6 @@ impl Profile {
             ));
         }
         let mut profile = Self::default();
-        let weights = tree
-            .files
-            .iter()
-            .filter(|file| file.path.ends_with(".safetensors") && !file.path.contains('/'));
-        for file in weights {
-            let tensors = header(&file.real)
-                .map_err(|error| format!("cannot read {}: {error}", file.real.display()))?;
-            profile.tensors.extend(tensors);
-        }
         let bytes = |name: &str| {
             let mut bytes = Vec::new();
             let read = File::open(directory.join(name))
@@ -86,7 +78,32 @@ impl Profile {
             read.ok().map(|_| bytes)
         };
         let document = |name: &str| bytes(name).map(|bytes| parse(&bytes));
+        // Engines read only the files of an index, and fail if one is missing.
+        let names = tree.files.iter().map(|file| &*file.path);
+        let index = document("model.safetensors.index.json").unwrap_or_default();
+        let weights: BTreeSet<_> = match index["weight_map"].as_object() {
+            Some(shards) => shards.values().filter_map(Value::as_str).collect(),
+            None => names
+                .clone()
+                .filter(|name| name.ends_with(".safetensors") && !name.contains('/'))
+                .collect(),
+        };
+        let present = BTreeSet::from_iter(names);
+        for name in weights {
+            let tensors = match present.contains(name) {
+                true => header(&directory.join(name)).map_err(|error| error.to_string()),
+                false => Err("only its index names it".into()),
+            };
+            profile.tensors.extend(
+                tensors
+                    .map_err(|why| format!("cannot read {} in {}: {why}", cut(name), directory.display()))?,
+            );
+        }
         profile.set_settings(document("config.json").unwrap_or_default());
+        // Some tools save the tied copy too, which engines skip.
+        if profile.settings.get("tie_word_embeddings") == Some(&Value::Bool(true)) {
+            profile.tensors.remove("lm_head.weight");
+        }
         let parts = &mut profile.tokenizer;
         parts.extend(
             VOCABULARIES
@@ -106,6 +123,12 @@ impl Profile {
                         .map_or(template.clone(), |text| text.trim().into()),
                 ),
             );
+            let ends = &document("generation_config.json").unwrap_or_default()["eos_token_id"];
+            let ends = ends.as_array().map_or(std::slice::from_ref(ends), Vec::as_slice);
+            let ends = BTreeSet::from_iter(ends.iter().filter_map(Value::as_u64));
+            if !ends.is_empty() {
+                parts.insert("the end tokens in generation_config.json", digest(&json!(ends)));
+            }
             let end = &config["eos_token"];
             parts.extend(
                 end.as_str()
@@ -136,7 +159,9 @@ impl Profile {
                     let name = name.replace(".rope_parameters.rope_theta", ".rope_theta");
                     let name =
                         name.replace(".rope_parameters.partial_rotary_factor", ".partial_rotary_factor");
-                    if !(name.ends_with(".rope_type") && value == "default") {
+                    let is_default = (name.ends_with(".rope_type") && value == "default")
+                        || (name.ends_with(".rope_theta") && value.as_f64() == Some(10_000.0));
+                    if !is_default {
                         let value = value.as_f64().map_or(value, Value::from);
                         self.settings
                             .insert(name.trim_start_matches('.').to_owned(), value);
@@ -220,10 +245,28 @@ fn header(path: &Path) -> io::Result<BTreeMap<String, Tensor>> {
         .collect()
 }
 
-/// Python also writes `NaN` and `Infinity`. Such a file is equal only to the same bytes.
+/// Python also writes `NaN` and `Infinity`, which become what transformers 5 writes for them. A file that is no JSON
+/// even then is equal only to the same bytes.
 fn parse(bytes: &[u8]) -> Value {
-    serde_json::from_slice(bytes)
-        .unwrap_or_else(|_| json!({"model": {"vocab": Digest::sha256(bytes).to_string()}}))
+    let respelled = || {
+        let (mut rest, mut json, mut is_quoted) = (bytes, Vec::new(), false);
+        while let [first, ..] = rest {
+            let word = ["NaN", "Infinity", "-Infinity"]
+                .into_iter()
+                .find(|word| !is_quoted && rest.starts_with(word.as_bytes()));
+            let len = word
+                .map_or(1 + usize::from(*first == b'\\'), str::len)
+                .min(rest.len());
+            match word {
+                Some(word) => json.extend(json!({ "__float__": word }).to_string().bytes()),
+                None => json.extend(&rest[..len]),
+            }
+            (is_quoted, rest) = (is_quoted != (*first == b'"'), &rest[len..]);
+        }
+        serde_json::from_slice(&json)
+    };
+    let parsed = serde_json::from_slice(bytes).or_else(|_| respelled());
+    parsed.unwrap_or_else(|_| json!({"model": {"vocab": Digest::sha256(bytes).to_string()}}))
 }
 
 /// Which text each token stands for. Padding and truncation are left out, because training sets them.
@@ -272,6 +315,8 @@ mod tests {
             "w": {"a": {"dtype": "BF16", "shape": [2, 2], "data_offsets": [0, 8]}},
             "config.json": {"transformers_version": "4.1", "rope_theta": 100, "rope_scaling": null, "eps": 0.5, "use_cache": true},
             "tokenizer.json": {"padding": null, "model": {"vocab": {"a": 0, "b": 1}, "merges": ["a b"]}},
+            "generation_config.json": {"eos_token_id": 1},
+            "model.safetensors.index.json": null,
             "tokenizer_config.json": {"chat_template": "t"},
         });
         for (pointer, value) in changes {
@@ -307,6 +352,7 @@ mod tests {
         let config = json!({"transformers_version": "5.2", "rope_parameters": rope, "eps": 0.5, "head_dim": 2, "use_cache": false});
         let resaved = [
             ("/config.json", config),
+            ("/generation_config.json/eos_token_id", json!([1])),
             ("/tokenizer.json/padding", json!({})),
             ("/tokenizer.json/model/merges", json!([["a", "b"]])),
         ];
@@ -324,6 +370,21 @@ mod tests {
             ("/w/a/data_offsets", json!([0, 80]), "incomplete"),
             ("/config.json/eps", json!(0.1), "eps in config.json was 0.5"),
             ("/config.json/eps", Value::Null, "and is absent"),
+            (
+                "/config.json",
+                json!({"transformers_version": "5.2", "eps": 0.5}),
+                "rope_theta",
+            ),
+            (
+                "/generation_config.json/eos_token_id",
+                json!([1, 0]),
+                "end tokens",
+            ),
+            (
+                "/model.safetensors.index.json",
+                json!({"weight_map": {"a": "model-00001-of-00001.safetensors"}}),
+                "model-00001",
+            ),
             ("/config.json", scaled, "rope_parameters.factor"),
             ("/tokenizer.json/model/vocab/b", json!(2), "tokenizer.json"),
             (
@@ -335,6 +396,25 @@ mod tests {
             let why = compare(&[(pointer, value)]).unwrap_err();
             assert!(why.contains(expected), "{pointer}: {why}");
         }
+    }
+
+    #[test]
+    fn a_tied_head_and_the_spelling_of_infinity_do_not_matter() {
+        let tied = || ("/config.json", json!({"tie_word_embeddings": true}));
+        let tensor = |start: u64| json!({"dtype": "BF16", "shape": [2], "data_offsets": [start, 8]});
+        let mut both = profile(&[
+            tied(),
+            ("/w", json!({"a": tensor(0), "lm_head.weight": tensor(4)})),
+        ])
+        .unwrap();
+        assert_eq!(
+            both.replace(&profile(&[tied(), ("/w/a", tensor(0))]).unwrap()),
+            Ok(())
+        );
+        assert_eq!(
+            parse(br#"["\"NaN", -Infinity]"#),
+            json!(["\"NaN", {"__float__": "-Infinity"}])
+        );
     }
 
     #[test]

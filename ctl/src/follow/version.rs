@@ -62,7 +62,7 @@ impl Store {
             Some(entry) if entry.intact => Ok(entry),
             Some(entry) => Err(format!("waiting for the repair of {}", entry.model)),
             None => Err(format!(
-                "waiting for pin {pin}: this node does not link it. See `mooncakectl pin get {pin}`"
+                "waiting for pin {pin}: this node does not link it, or its model is outside the token's scope. See `mooncakectl pin get {pin}`"
             )),
         }
     }

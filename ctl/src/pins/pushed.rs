@@ -5,7 +5,7 @@ use super::{
     args::{ChangeArgs, PinArgs},
     get, request_for, send, wait,
 };
-use crate::{api::Api, error::Failure, models, push};
+use crate::{api::Api, error::Failure, models, output::note, push};
 use mooncake_proto::{
     api::{ApplyPin, ManifestSpec, PinSpec, PinView, ProblemCode, PushRequest},
     ids::ModelRef,
@@ -57,6 +57,7 @@ impl<'a> PushedPin<'a> {
         )
         .await?;
         let (settings, allow_incomplete) = (request.pin.settings.clone(), request.allow_incomplete);
+        let is_new = request.earlier.is_none();
         let change = ChangeArgs {
             dry_run: true,
             watch: false,
@@ -81,7 +82,7 @@ impl<'a> PushedPin<'a> {
             }
             other => other?.1,
         };
-        let has_new_targets = did == Change::Targets;
+        let has_new_targets = is_new || did == Change::Targets;
         Ok(Self {
             name,
             args,
@@ -94,15 +95,16 @@ impl<'a> PushedPin<'a> {
     /// Gives the job the pin's options. The masters know which nodes it has now.
     pub fn apply_to(&self, request: &mut PushRequest) {
         let settings = self.settings.clone();
-        if self.has_new_targets {
-            (request.target_nodes, request.selector, request.count) =
-                (settings.target_nodes, settings.selector, settings.count);
-        }
+        (request.target_nodes, request.selector, request.count) = match self.has_new_targets {
+            true => (settings.target_nodes, settings.selector, settings.count),
+            false => (None, None, None),
+        };
         (request.policy, request.priority) = (settings.policy, settings.priority);
     }
 
     /// Makes a staged version the pin's latest.
     pub async fn update(&self, api: &Api, model: &ModelRef) -> Result<Updated, Failure> {
+        find_for_push(api, self.name, self.args).await?;
         let source = Some(models::source_of(model));
         let mut request = with_settings(
             api,
@@ -125,6 +127,12 @@ impl<'a> PushedPin<'a> {
             },
         )
         .await?;
+        if self.args.hold && applied.pin.pending.is_some() {
+            note(format!(
+                "the update is held until `mooncakectl pin promote {}`",
+                self.name
+            ));
+        }
         Ok(Updated(applied.pin, did))
     }
 }

@@ -12,6 +12,7 @@ use mooncake_files::{Filter, LocalFile, Weights};
 use mooncake_proto::{
     api::{HUB_PROVIDER, MAX_BASE_FILES, ManifestSpec, PUSH_SOURCE, PinView},
     digest::Digest,
+    scope::matches_model,
 };
 use rayon::prelude::*;
 use std::{
@@ -33,12 +34,18 @@ pub(super) async fn default_model_id(
     pin: Option<&str>,
     existing: Option<&PinView>,
 ) -> Result<Option<String>, Failure> {
-    // Under a hub's id, a fine-tune would reach everybody who asks for the original.
+    // Under a hub's or another team's id, a fine-tune would reach everybody who asks for the original.
+    let limits = tokens::whoami(api).await?.limits;
+    let is_own = |id: &str| {
+        let mut patterns = limits.scope.iter().flat_map(|scope| &scope.models);
+        limits.team.is_none()
+            || patterns.any(|own| matches_model(own, id) && !limits.shared_models.contains(own))
+    };
     let latest = existing.map(|pin| &crate::wanted(pin).model_ref);
-    if let Some(model) = latest.filter(|model| model.provider != HUB_PROVIDER) {
+    if let Some(model) = latest.filter(|model| model.provider != HUB_PROVIDER && is_own(&model.model_id)) {
         return Ok(Some(model.model_id.clone()));
     }
-    let Some(team) = tokens::whoami(api).await?.limits.team else {
+    let Some(team) = limits.team else {
         return Ok(pin.map(str::to_owned));
     };
     let name = match pin {

@@ -260,7 +260,7 @@ impl Uploader {
         };
         stream::iter(batches)
             .map(Ok)
-            .try_for_each_concurrent(REQUESTS, |batch| upload(batch))
+            .try_for_each_concurrent(REQUESTS, &upload)
             .await?;
         self.finished.notify_one();
         Ok(())

@@ -144,6 +144,7 @@ pub(crate) fn warnings(
             Some(Fault::LfsPointer) => pointers.add(path),
             Some(Fault::WebPage) => pages.add(path),
             Some(Fault::Blank) => shards.add(&format!("{path} (only zeros)")),
+            Some(Fault::Hollow) => weights.add(&format!("the weights in {path}, whose tensors are empty")),
             Some(Fault::Cut(Some(declared))) => cut.add(&format!("{path} ({size} of {declared} bytes)")),
             Some(Fault::Cut(None)) => cut.add(path),
             // MLX renames tensors, and loads without the index that it copies.

@@ -66,6 +66,8 @@ pub(super) enum Fault {
     WebPage,
     /// Weights that were allocated and never written.
     Blank,
+    /// Tensors without any numbers, as ZeRO-3 saves them if it has not gathered the weights.
+    Hollow,
     /// With the length that the file declares, if that is known.
     Cut(Option<u64>),
     /// The index has this tensor in the file.
@@ -220,6 +222,8 @@ impl Declarations {
                 is_mlx,
                 numbers,
             } => {
+                let is_hollow = numbers.values().all(|count| *count == 0)
+                    && matches!(split(path).1, "model.safetensors" | "adapter_model.safetensors");
                 self.numbers.insert(path.clone(), numbers);
                 self.is_mlx |= is_mlx;
                 self.safetensors.insert(path.clone());
@@ -232,6 +236,7 @@ impl Declarations {
                     .find(|name| tensors.binary_search(name).is_err())
                     .cloned()
                     .map(Fault::Lacks)
+                    .or(is_hollow.then_some(Fault::Hollow))
             }
             Header::Onnx(data) => {
                 let needs = data

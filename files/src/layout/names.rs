@@ -108,6 +108,7 @@ pub(crate) fn is_trainer_file(name: &str) -> bool {
         "rng_state",
         "random_states",
         "scaler",
+        "pytorch_model_fsdp",
     ];
     prefixes.iter().any(|prefix| name.starts_with(prefix))
 }

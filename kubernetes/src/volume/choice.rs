@@ -251,6 +251,7 @@ mod tests {
         let mounted = |source: &str| {
             let (namespace, name, source) = ("team".into(), "chat".into(), Some(source.into()));
             let volume = PinVolume {
+                follows: false,
                 namespace,
                 name,
                 source,
@@ -285,6 +286,7 @@ mod tests {
             let version = json!({"model": model, "path": "x", "intact": intact, "commit": "", "pins": ["team.chat"], "pulled_as": []});
             let catalog = serde_json::from_value(json!({"root": "/", "versions": [version]})).unwrap();
             let volume = PinVolume {
+                follows: false,
                 namespace: "team".into(),
                 name: "chat".into(),
                 source: source.map(Into::into),

@@ -99,11 +99,14 @@ async fn fleet(
         let evictable = with_evictable.then(|| evictable_bytes(&state));
         let mut fleet = Fleet::default();
         fleet.requires_signatures = ctx.sessions.requires_signatures(state.nodes().map(|(id, _)| id));
+        let mut engines = ctx.sessions.facts().engines(|_| true);
         fleet.pins.extend(
             state
                 .pins()
                 .filter(|(name, _)| access.sees_pin(&state, name))
-                .map(|(name, pin)| details(&state, &access, name, pin)),
+                .map(|(name, pin)| {
+                    with_engines(details(&state, &access, name, pin), &access, engines.remove(name))
+                }),
         );
         fleet.nodes.extend(state.nodes().map(|(id, node)| {
             let mut ready = ready_pins(&state, id, node);
@@ -482,20 +485,24 @@ async fn delete(
 pub(super) fn show(ctx: &MasterContext, access: &Access, name: &str) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     let pin = find(&state, access, name).map_err(|error| error.at(state.applied_index))?;
-    let mut details = details(&state, access, name, pin);
-    details.engines = ctx
-        .sessions
-        .facts()
-        .engines(|pin| pin == name)
-        .remove(name)
-        .unwrap_or_default();
+    let engines = ctx.sessions.facts().engines(|pin| pin == name).remove(name);
+    let details = with_engines(details(&state, access, name, pin), access, engines);
+    Ok(json_at(state.applied_index, &details))
+}
+
+fn with_engines(
+    mut details: PinDetails,
+    access: &Access,
+    engines: Option<Vec<mooncake_proto::api::EngineGroup>>,
+) -> PinDetails {
+    details.engines = engines.unwrap_or_default();
     for group in &mut details.engines {
         // As after a hand-over.
         if group.model_ref.take_if(|model| !access.sees(model)).is_some() {
             group.detail.clear();
         }
     }
-    Ok(json_at(state.applied_index, &details))
+    details
 }
 
 fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin) -> PinDetails {

@@ -108,6 +108,9 @@ fn causes<'a>(state: &'a State, model: &ModelRef) -> BTreeMap<&'a NodeId, String
 fn origin(state: &State, model: &ModelRef, pins: &[(&String, &Pin)]) -> String {
     match (pins.first(), state.provenance(model)) {
         (Some((name, _)), _) => format!("pin {name} has this version, but does not select the node"),
+        (_, Some(Provenance::Superseded(pin))) if state.is_pushed(model) && !state.keeps_last_copy(pin) => {
+            format!("pushed for pin {pin}, which does not keep it")
+        }
         (_, Some(Provenance::Superseded(pin))) if state.keeps_last_copy(pin) => {
             format!("old version of pin {pin}, which has --keep-last-copy")
         }

@@ -44,7 +44,7 @@ pub(crate) struct Teams {
     /// The jobs that scoped tokens created.
     #[serde(with = "map")]
     pub(crate) jobs: OrdMap<JobId, Owner>,
-    /// The team that brought each model in.
+    /// The team whose request keeps each model in the cluster.
     #[serde(with = "map")]
     pub(crate) models: OrdMap<ModelRef, String>,
     /// In bytes.
@@ -263,7 +263,7 @@ impl State {
         match self.quota(team).map(|quota| (quota, self.used_bytes(team))) {
             Some((quota, used)) if needed > quota.max(used) => Err(format!(
                 "team {team} would use {needed} bytes; it uses {used}, and its quota is {quota}. An update needs room beside the \
-                 kept versions. Delete models or pins, lower a pin's --keep, or ask an admin for a larger quota"
+                 kept versions. Delete models or pins, first lower --keep with `pin update`, or ask an admin for a larger quota"
             )),
             _ => Ok(()),
         }

@@ -240,3 +240,75 @@ async fn a_narrower_or_wider_token_without_a_team_still_manages_the_pins() -> Re
     assert!(applied.contains("pin retired deleted"), "{applied}");
     Ok(())
 }
+
+#[tokio::test]
+async fn a_team_that_uses_a_pushed_version_pays_for_keeping_it_and_cannot_lose_it() -> Result<()> {
+    let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
+    let (a, b) = (
+        teams.issue("a --team=a").await?,
+        teams.issue("b --team=b --shared-models=a/*").await?,
+    );
+    let push = async |token: &str, flags: &str| {
+        teams
+            .may(
+                token,
+                &format!("push {} --all --keep=1 --watch {flags}", teams.new_weights()?),
+            )
+            .await
+    };
+    let used_mib = async |token: &str| {
+        anyhow::Ok(
+            teams.get(token, "/api/v1/teams").await?["teams"][0]["used_bytes"]
+                .as_u64()
+                .map(|bytes| bytes >> 20),
+        )
+    };
+    push(&a, "--pin=m --revision=1").await?;
+    teams.may(&teams.admin, "team quota b 1").await?;
+    teams
+        .may_not(&b, "distribute model://a/m@1 --all", "quota")
+        .await?;
+    teams.may(&teams.admin, "team quota b none").await?;
+    teams.may(&b, "distribute model://a/m@1 --all --watch").await?;
+    push(&a, "--pin=m --revision=2").await?;
+    assert_eq!((used_mib(&a).await?, used_mib(&b).await?), (Some(1), Some(1)));
+    teams
+        .may_not(&b, "models delete a/m@1 --all --yes", "but not change it")
+        .await?;
+
+    teams
+        .may(&b, "pin create other model://a/m@2 --all --keep=1 --watch")
+        .await?;
+    teams.may(&a, "pin delete m").await?;
+    push(&b, "--pin=other").await?;
+    let (reason, _) = teams.fleet.explain("a/m@2", 0).await?;
+    assert!(
+        !reason.contains("for pin") && !reason.contains("--keep"),
+        "{reason}"
+    );
+    assert_eq!((used_mib(&a).await?, used_mib(&b).await?), (Some(1), Some(2)));
+    Ok(())
+}
+
+#[tokio::test]
+async fn follow_takes_a_new_token_from_its_file() -> Result<()> {
+    let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
+    let (file, cluster) = (teams.folder("follow.token"), &teams.fleet.cluster);
+    fs::write(&file, teams.create_token("old", json!({})).await?)?;
+    let flags = format!(
+        "--node={} --token-file={} --ca-file={}",
+        cluster.client_endpoints[0],
+        file.display(),
+        cluster.security().unwrap().ca_file().display()
+    );
+    let follow = teams.fleet.background(
+        "follow",
+        &Vec::from_iter(["follow", "chat"].into_iter().chain(flags.split(' '))),
+    )?;
+    follow.wait_log("waiting for pin", crate::JOB).await?;
+    teams.may(&teams.admin, "token revoke old").await?;
+    follow.wait_log("401", crate::JOB).await?;
+    fs::write(&file, &teams.token)?;
+    teams.pin(&teams.token, "chat", "own/m").await?;
+    follow.wait_log("own--m", crate::JOB).await
+}

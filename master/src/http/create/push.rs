@@ -102,7 +102,8 @@ async fn create(
     };
     let mut seeds = seeds(&ctx, &state, request.seed_node_id.as_deref(), &download).await?;
     let seed = seeds.remove(0);
-    if targets.is_empty() {
+    // Whatever happens on a pin's nodes is the pin's to report, so the upload must not end with them.
+    if request.pin.is_some() && !targets.contains(&seed) {
         targets.push(seed.clone());
     }
 
@@ -195,9 +196,10 @@ async fn seeds(
     seeds.retain(|node| named.as_ref().is_none_or(|named| named == node) && facts.accepts_pushes(node));
     seeds.truncate(crate::leader::MAX_SEED_CANDIDATES);
     if seeds.is_empty() {
-        let who = named.map_or("no node in service accepts".into(), |node| {
-            format!("node {node} is not in service, or does not accept")
-        });
+        let who = named.map_or(
+            "no node that is in service and not cordoned accepts".into(),
+            |node| format!("node {node} is cordoned or not in service, or does not accept"),
+        );
         let detail = format!("{who} pushes. Start a client with --allow-source {PUSH_SOURCE}");
         return Err(ApiError::new(ProblemCode::NoMatchingNodes, detail));
     }
@@ -234,7 +236,9 @@ async fn status(
         status.seed_node_id = seed.clone();
         status.upload_url = ctx.sessions.facts().upload_url(seed, &artifact.manifest);
     }
-    let copies = pushed_copies(&state, job);
+    let facts = ctx.sessions.facts();
+    let copies = pushed_copies(&state, job, |node| !facts.is_too_old_for_copies(node));
+    drop(facts);
     (status.copies, status.wanted_copies) = (copies.staged as u64, copies.wanted as u64);
     // The job's other targets do not matter to the push once there is a copy.
     let failed = match copies.staged {

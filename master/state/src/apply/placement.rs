@@ -226,7 +226,8 @@ impl Apply<'_> {
             }
             _ => Provenance::Pinned,
         };
-        self.set_provenance(model, Some(provenance));
+        let provenance = self.settle_version(name, model, provenance);
+        self.set_provenance(model, provenance);
     }
 
     /// The node enters service. Updates that are already pending do not wait for it.

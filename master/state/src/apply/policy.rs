@@ -100,8 +100,10 @@ impl Apply<'_> {
                 let record = self.state.version_record(name, &create.model);
                 self.author = record.and_then(|record| record.author.clone());
                 self.team = self.state.team_of_pin(name).cloned();
+                let charged = self.state.data.teams.models.clone();
                 match self.create_job(create, *priority, options) {
                     Reply::Job { created: true } => {
+                        self.state.data.teams.models = charged;
                         if let Some(record) = self.state.data.access.jobs.get_mut(&create.job) {
                             record.pin = Some(name.clone());
                         }

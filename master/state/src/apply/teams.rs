@@ -1,8 +1,11 @@
 //! Records what belongs to which team, and holds teams to their quotas.
 
 use super::Apply;
-use crate::{Command, MAX_TOKENS, Reply, teams::Owner};
-use mooncake_proto::ids::{JobId, ModelRef};
+use crate::{Command, MAX_TOKENS, Provenance, Reply, teams::Owner};
+use mooncake_proto::{
+    api::HUB_PROVIDER,
+    ids::{JobId, ModelRef},
+};
 
 impl Apply<'_> {
     /// Applies the command of a team's token, unless it takes the team beyond its quota.
@@ -57,15 +60,44 @@ impl Apply<'_> {
         }
     }
 
-    /// A job asks for the model. Unless something kept it already, it counts for that job's team from now on.
+    /// A caller's job is about to protect the model. It counts for whoever first made it stay without a pin.
     pub(super) fn charge(&mut self, model: &ModelRef) {
-        if self.state.is_sealed(model) && !self.state.is_expendable(model) {
-            return;
+        let state = &mut *self.state;
+        let is_protected = state.is_sealed(model)
+            && match state.provenance(model) {
+                None => true,
+                Some(Provenance::Adopted(_)) => false,
+                Some(_) => !state.is_expendable(model) && state.pins_of(model).next().is_none(),
+            };
+        let models = &mut state.data.teams.models;
+        match self.team.clone() {
+            Some(team) if !is_protected => drop(models.insert(model.clone(), team)),
+            // What several ask of a hub is nobody's, so that none of them can delete it.
+            team if !is_protected
+                || (model.provider == HUB_PROVIDER && models.get(model) != team.as_ref()) =>
+            {
+                models.remove(model);
+            }
+            _ => {}
         }
-        let models = &mut self.state.data.teams.models;
-        match &self.team {
-            Some(team) => models.insert(model.clone(), team.clone()),
-            None => models.remove(model),
-        };
+    }
+
+    /// The pin has dropped a version, which has this provenance unless it was pushed. Returns the one to record.
+    pub(super) fn settle_version(
+        &mut self,
+        pin: &str,
+        model: &ModelRef,
+        provenance: Provenance,
+    ) -> Option<Provenance> {
+        let team = self.state.team_of_pin(pin).or(self.team.as_ref()).cloned();
+        let is_last = self.state.pins_of(model).next().is_none();
+        let is_own = self.state.team_of_model(model) == team.as_ref();
+        let stays = provenance == Provenance::Pinned || self.state.keeps_last_copy(pin);
+        if let Some(team) = team.filter(|_| stays && is_last) {
+            self.state.data.teams.models.insert(model.clone(), team);
+        }
+        // Otherwise the update of any other pin could give up its only copies.
+        (!(provenance == Provenance::Pinned && self.state.is_pushed(model) && (is_last || is_own)))
+            .then_some(provenance)
     }
 }
