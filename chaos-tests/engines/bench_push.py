@@ -148,7 +148,9 @@ def memory_mib(process: subprocess.Popen) -> int:
 
 
 def endurance(directory: Path) -> None:
-    with Site(directory, [[ACCEPTS, "--max-store-size=68MiB", "--evict"]] * 4) as site:
+    # The default bounds on history take thousands of pushes to reach.
+    history = "--job-retention-count=40 --id-retention-count=40 --snapshot-every=200 --snapshot-keep=50"
+    with Site(directory, [[ACCEPTS, "--max-store-size=68MiB", "--evict"]] * 4, master_flags=history) as site:
         (model := site.home / "0").mkdir()
         with (MODEL / WEIGHTS).open("rb") as real:
             real.seek(1 << 20)

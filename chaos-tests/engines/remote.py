@@ -34,11 +34,13 @@ def until(what: str, condition: Callable[[], T]) -> T:
 class Site(Cluster):
     """Three masters, and one node `nI:1` for each list of flags. `home` is the remote machine's directory."""
 
-    def __init__(self, directory: Path, nodes: list[list[str]], variables: dict[str, str] | None = None) -> None:
+    def __init__(
+        self, directory: Path, nodes: list[list[str]], variables: dict[str, str] | None = None, master_flags: str = ""
+    ) -> None:
         assert len(json.loads(sh("ip", "-json", "route"))) == 0, "run this under `unshare --net`"
         sh("ip", "link", "set", "lo", "up")
         super().__init__(directory / "site", secure=True, variables=variables)
-        self.nodes, self.home = nodes, directory / "remote"
+        self.nodes, self.home, self.master_flags = nodes, directory / "remote", master_flags.split()
         self.api = ",https://".join(f"{HOST}:900{master}" for master in "123")
 
     def __enter__(self) -> Self:
@@ -56,6 +58,7 @@ class Site(Cluster):
         for master in "123":
             flags = [f"--node-id={master}", f"--rpc-address={HOST}:800{master}", f"--http-address={HOST}:900{master}"]
             flags += [f"--data-dir=master-{master}", f"--initial-cluster={members}", f"--admin-token-file={admin}"]
+            flags += self.master_flags
             self.start("mooncake_master", f"master-{master}", "--bootstrap", *flags, *self.tls(f"master-{master}"))
             self.masters[int(master)] = self.processes[-1]
         for node, own in enumerate(self.nodes):
