@@ -50,6 +50,7 @@ const ACCESS: [(&str, &[&str]); 4] = [
             "GET /api/v1/pins",
             "GET /api/v1/pins/{name}",
             "GET /api/v1/pins/{name}/history",
+            "GET /api/v1/teams",
             "GET /api/v1/whoami",
         ],
     ),
@@ -58,6 +59,7 @@ const ACCESS: [(&str, &[&str]); 4] = [
         &[
             "DELETE /api/v1/nodes/{node_id}",
             "DELETE /api/v1/pins/{name}",
+            "GET /api/v1/pushes/{job_id}",
             "POST /api/v1/model-distribution/jobs",
             "POST /api/v1/model-distribution/jobs/{job_id}/cancel",
             "POST /api/v1/model-distribution/jobs/{job_id}/retry",
@@ -69,6 +71,7 @@ const ACCESS: [(&str, &[&str]); 4] = [
             "POST /api/v1/pins",
             "POST /api/v1/pins/{name}/rollback",
             "POST /api/v1/pins/{name}/use",
+            "POST /api/v1/pushes",
         ],
     ),
     (
@@ -82,6 +85,8 @@ const ACCESS: [(&str, &[&str]); 4] = [
             "POST /api/v1/cluster/remove",
             "POST /api/v1/cluster/set-address",
             "POST /api/v1/cluster/transfer",
+            "POST /api/v1/pins/{name}/transfer",
+            "POST /api/v1/teams/{name}/quota",
             "POST /api/v1/tokens",
         ],
     ),
