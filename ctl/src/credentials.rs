@@ -96,8 +96,8 @@ pub(crate) struct Credentials {
     authorities: Vec<Certificate>,
     /// The same, if `--ca-file` named them.
     from_file: Vec<CertificateDer<'static>>,
-    /// Replaces the usual verification.
-    tls: Option<rustls::ClientConfig>,
+    /// The server is a node, whose certificate need not name its address.
+    is_for_upload: bool,
     pub headers: HeaderMap,
 }
 
@@ -131,20 +131,23 @@ impl Credentials {
         Ok(())
     }
 
-    /// Without the token, and for a node whose certificate need not name its address.
-    pub fn for_upload(&self) -> Result<Self, Failure> {
-        let tls = (!self.from_file.is_empty()).then(|| mooncake_tls::node_caller(self.from_file.clone()));
-        Ok(Self {
-            tls: tls.transpose().map_err(Failure::usage)?,
-            ..Self::default()
-        })
+    pub fn for_upload(&self) -> Self {
+        Self {
+            is_for_upload: true,
+            ..self.clone()
+        }
     }
 
     pub fn trust(&self, builder: ClientBuilder) -> ClientBuilder {
-        match &self.tls {
-            Some(tls) => builder.tls_backend_preconfigured(tls.clone()),
-            None if self.authorities.is_empty() => builder,
-            None => builder.tls_certs_only(self.authorities.clone()),
+        if self.authorities.is_empty() {
+            return builder;
+        }
+        match self
+            .is_for_upload
+            .then(|| mooncake_tls::node_caller(self.from_file.clone()))
+        {
+            Some(Ok(tls)) => builder.tls_backend_preconfigured(tls),
+            _ => builder.tls_certs_only(self.authorities.clone()),
         }
     }
 }

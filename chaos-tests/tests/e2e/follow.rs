@@ -158,7 +158,9 @@ async fn a_command_gets_values_as_text_and_without_one_each_version_is_printed()
         plain.wait_log(&format!("{version}\n"), JOB).await?;
         previous = version;
     }
-    Ok(())
+    let unknown = crate::fleet::Version::create(&fleet.sources, "m@r1", &[("model.safetensors", 9000)])?;
+    fleet.ok(&format!("pin update chat {unknown}")).await?;
+    command.wait_log("/test/m/r1/bin> restart.", JOB).await
 }
 
 #[tokio::test]

@@ -89,16 +89,16 @@ impl Profile {
                 .collect(),
         };
         let present = BTreeSet::from_iter(names);
-        for name in weights {
-            let tensors = match present.contains(name) {
-                true => header(&directory.join(name)).map_err(|error| error.to_string()),
-                false => Err("only its index names it".into()),
-            };
-            profile.tensors.extend(
-                tensors
-                    .map_err(|why| format!("cannot read {} in {}: {why}", cut(name), directory.display()))?,
-            );
+        if let Some(name) = weights.difference(&present).next() {
+            return Err(format!(
+                "{} is incomplete: its index names {}",
+                directory.display(),
+                cut(name)
+            ));
         }
+        // Weights that are not understood cannot be compared, but a command may know how to load them.
+        let headers: io::Result<Vec<_>> = weights.iter().map(|name| header(&directory.join(name))).collect();
+        profile.tensors.extend(headers.into_iter().flatten().flatten());
         profile.set_settings(document("config.json").unwrap_or_default());
         // Some tools save the tied copy too, which engines skip.
         if profile.settings.get("tie_word_embeddings") == Some(&Value::Bool(true)) {

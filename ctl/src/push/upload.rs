@@ -80,7 +80,7 @@ pub(super) struct Uploader {
 
 impl Uploader {
     pub(super) fn new(cli: &Cli, files: Files, base: Option<Base>, size_bytes: u64) -> Result<Self, Failure> {
-        let (direct, proxied) = crate::api::clients(&cli.credentials.get()?.for_upload()?, false)?;
+        let (direct, proxied) = crate::api::clients(&cli.credentials.get()?.for_upload(), false)?;
         Ok(Self {
             direct,
             proxied,
