@@ -413,8 +413,8 @@ test("a pin's details show what its engines have loaded", async (t) => {
   cluster.spawn(binary("mooncakectl"), ["follow", "chat", node, "--exec=false", `--name=${MARKUP}`]);
   const { page, faults, dialog } = await open(t, cluster, await cluster.leader(), "#pin=chat");
   const engines = dialog.getByRole("region", { name: "Engines" });
-  await see(engines, /only@.*loaded/s);
-  await see(engines, /<img.*the command failed/s);
+  await see(rowOf(engines, "only"), "loaded");
+  await see(rowOf(engines, "the command failed"), "<img");
   await inspect(page, "engines");
   assert.deepEqual(faults, []);
 });
