@@ -61,7 +61,7 @@ subjects:
 {{- end }}
 
 {{- if include "mooncake.csi" . }}
-{{- $rules := "- {apiGroups: [mooncake.distribution], resources: [pins], verbs: [list, watch]}" }}
+{{- $rules := "- {apiGroups: [mooncake.distribution], resources: [pins], verbs: [get, list, watch]}" }}
 {{- include "mooncake.grant" (list . "client" "ClusterRole" (.Values.client.serviceAccountName | default "default") $rules) }}
 {{- end }}
 
