@@ -1,0 +1,216 @@
+use super::*;
+use clap::CommandFactory;
+use std::io::Write;
+
+fn read(args: &[&str]) -> Result<Args, clap::Error> {
+    Args::read(std::iter::once("mooncake_client").chain(args.iter().copied()))
+}
+
+fn file(suffix: &str, text: &str) -> tempfile::NamedTempFile {
+    let mut file = tempfile::Builder::new().suffix(suffix).tempfile().unwrap();
+    file.write_all(text.as_bytes()).unwrap();
+    file
+}
+
+#[test]
+fn the_command_is_well_formed() {
+    Flags::command().debug_assert();
+}
+
+#[test]
+fn min_free_by_flag_and_file() {
+    let file = file(".yaml", "min_free: 15 %\nroot:\n");
+    let config = format!("--config={}", file.path().display());
+    let read = |args: &[&str]| Flags::read(["mooncake_client"].iter().chain(args)).unwrap();
+    assert_eq!(read(&[]).options.min_free, MinFree::default());
+    assert_eq!(read(&[&config]).options.min_free, MinFree::Percent(15.0));
+    assert_eq!(read(&[&config]).args.warnings.len(), 1);
+    let flags = read(&[&config, "--min-free=1%", "--min_free", "2GB"]);
+    assert_eq!(flags.options.min_free, MinFree::Bytes(2_000_000_000));
+}
+
+#[test]
+fn underscores_and_hyphens() {
+    for args in [
+        ["--node_id", "h:1", "--data_address=127.0.0.1:0", "--root=a_b"],
+        ["--node-id", "h:1", "--data-address=127.0.0.1:0", "--root=a_b"],
+    ] {
+        let settings = read(&args).unwrap().check().unwrap();
+        assert_eq!(settings.node_id.unwrap().as_str(), "h:1");
+        assert_eq!(
+            (settings.data_listen.port(), settings.root.to_str()),
+            (0, Some("a_b"))
+        );
+    }
+}
+
+#[test]
+fn files_of_both_kinds_and_flags_win() {
+    let toml = "node-id = \"h:1\"\nmasters = [\"a:1\", \"b:2\"]\nallow_source = [\"/x\", \"/y\"]\nstaging_expire_s = 5\nlabel = { rack = \"r1\" }\ncluster_id = \"file\"\n";
+    let yaml = "node_id: h:1\nmasters: a:1,b:2\nallow-source: [/x, /y]\nstaging_expire_s: 5\nlabel: [rack=r1]\ncluster_id: file\n";
+    for (suffix, text) in [(".toml", toml), (".yaml", yaml), (".conf", toml)] {
+        let file = file(suffix, text);
+        let path = file.path().to_str().unwrap();
+        let args = read(&["--config", path, "--cluster_id", "flag"]).unwrap();
+        assert_eq!(args.masters, ["a:1", "b:2"]);
+        assert_eq!(args.allow_source, ["/x", "/y"]);
+        assert_eq!((args.staging_expire_s, args.cluster_id.as_str()), (5, "flag"));
+        assert_eq!(args.label, [Label("rack".into(), "r1".into())]);
+        assert_eq!(args.node_id.as_deref(), Some("h:1"));
+    }
+}
+
+#[test]
+fn faults_name_the_setting_and_the_file() {
+    let unknown = file(".toml", "nodeid = \"h:1\"");
+    let shape = file(".toml", "root = { a = { b = 1 } }");
+    let broken = file(".yaml", "a: [");
+    for (file, says) in [
+        (&unknown, "no setting 'nodeid'"),
+        (&shape, "root"),
+        (&broken, "not YAML"),
+    ] {
+        let text = read(&["--config", file.path().to_str().unwrap()])
+            .unwrap_err()
+            .to_string();
+        assert!(text.contains(says), "{text}");
+        assert!(text.contains(file.path().to_str().unwrap()), "{text}");
+    }
+    assert!(
+        read(&["--config", "/nowhere/x.toml"])
+            .unwrap_err()
+            .to_string()
+            .contains("/nowhere/x.toml")
+    );
+}
+
+#[test]
+fn settings_are_checked() {
+    for (args, says) in [
+        (
+            &["--data-address", "0.0.0.0:1", "--node-id", "h:1"][..],
+            "--cluster-secret-file",
+        ),
+        (&["--http-address", "0.0.0.0:1"], "--cluster-secret-file"),
+        (&["--data-address", "0.0.0.0:1"], "--advertise-address"),
+        (&["--data-address", "::1:5"], "--data-address"),
+        (&["--data-address", "nonsense"], "--data-address"),
+        (&["--http-address", "127.0.0.1:50052"], "two ports"),
+        (&["--masters", ""], "--masters"),
+        (&["--masters", "a"], "--masters"),
+        (&["--node-id", "x"], "--node-id"),
+        (&["--advertise-address", "x:0"], "--advertise-address"),
+        (&["--cluster-id", ""], "--cluster-id"),
+        (&["--cluster-secret-file", "/nowhere/secret"], "/nowhere/secret"),
+        (&["--allow-source", "ftp://x/y"], "--allow-source"),
+    ] {
+        let error = read(args).unwrap().check().unwrap_err();
+        assert!(error.contains(says), "{args:?}: {error}");
+    }
+    for wrong in ["0", "10001", "-1", "many"] {
+        let error = read(&[&format!("--max-transfers={wrong}")])
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("--max-transfers"), "{error}");
+    }
+    assert!(read(&["--label", "norack"]).is_err());
+    assert!(read(&["--log-format", "xml"]).is_err());
+}
+
+#[test]
+fn a_comma_separates_only_clear_prefixes() {
+    assert_eq!(split_prefixes("/a, ~/b,hf://"), ["/a", "~/b", "hf://"]);
+    assert_eq!(split_prefixes("src,tests"), ["src", "tests"]);
+    for one in ["https://h/a,src", "/models/a,b", "/models/a,/"] {
+        assert_eq!(split_prefixes(one), [one]);
+    }
+}
+
+#[test]
+fn store_settings() {
+    let store = |args: &[&str]| {
+        let s = read(args).unwrap().check().unwrap();
+        (
+            s.max_store_size,
+            s.evict,
+            s.scrub_rate,
+            s.scrub_interval.as_secs(),
+        )
+    };
+    assert_eq!(
+        store(&["--cluster-id", &"c".repeat(256)]),
+        (None, false, 32 << 20, 604_800)
+    );
+    let file = file(
+        ".YML",
+        "max_store_size: 500MB\nevict: yes\nscrub_rate: 0\nscrub_interval: 1h30m",
+    );
+    assert_eq!(
+        store(&["--config", file.path().to_str().unwrap()]),
+        (Some(500_000_000), true, 0, 5400)
+    );
+    assert!(store(&["--evict"]).1);
+    assert!(read(&["--source-connections=1025"]).is_err());
+}
+
+#[test]
+fn rdma_by_flag_and_file() {
+    let none = read(&[]).unwrap().check().unwrap();
+    assert!(
+        none.rdma.is_some() && !none.rdma_required,
+        "where it is there, it is used"
+    );
+    assert!(
+        read(&["--transport=TCP"])
+            .unwrap()
+            .check()
+            .unwrap()
+            .rdma
+            .is_none()
+    );
+    let file = file(
+        ".toml",
+        "transport = \"rdma\"\nrdma_device = [\"a\", \"b\"]\nrdma-memory = \"32MiB\"\nrdma_gid_index = 3\n",
+    );
+    let args = ["--config", file.path().to_str().unwrap(), "--rdma_mtu", "1024"];
+    let settings = read(&args).unwrap().check().unwrap();
+    assert!(settings.rdma_required);
+    let config = settings.rdma.unwrap();
+    assert_eq!(
+        (config.devices, config.gid_index),
+        (vec!["a".into(), "b".into()], Some(3))
+    );
+    assert_eq!(
+        (config.memory_bytes, config.mtu.unwrap().bytes()),
+        (32 << 20, 1024)
+    );
+    for wrong in [
+        "--rdma-mtu=1500",
+        "--rdma-memory=1MiB",
+        "--rdma-depth=0",
+        "--rdma-spin-us=2000",
+        "--transport=ib",
+    ] {
+        let error = read(&[wrong]).unwrap_err().to_string();
+        assert!(error.contains(wrong.split('=').next().unwrap()), "{error}");
+    }
+}
+
+#[test]
+fn beyond_loopback_with_a_secret() {
+    let secret = file("", "0123456789abcdef0123456789abcdef");
+    let args = [
+        "--data-address",
+        "0.0.0.0:5",
+        "--node-id",
+        "h:5",
+        "--cluster-secret-file",
+        secret.path().to_str().unwrap(),
+    ];
+    let settings = read(&args).unwrap().check().unwrap();
+    assert_eq!(
+        settings.advertise.unwrap().as_str(),
+        "h:5",
+        "peers dial the node id where nothing else is said"
+    );
+}
