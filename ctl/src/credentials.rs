@@ -6,7 +6,7 @@ use reqwest::{
     Certificate, ClientBuilder,
     header::{AUTHORIZATION, HeaderMap, HeaderValue},
 };
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, pem::PemObject};
 use std::{path::PathBuf, sync::OnceLock};
 
 const TOKEN_VARIABLE: &str = "MOONCAKE_TOKEN";
@@ -43,12 +43,7 @@ impl CredentialFlags {
         }
         let mut credentials = Credentials::default();
         if let Some(path) = self.ca_file() {
-            credentials.from_file = mooncake_tls::read_certificates(&path).map_err(Failure::usage)?;
-            for der in &credentials.from_file {
-                credentials
-                    .authorities
-                    .push(Certificate::from_der(der).map_err(Failure::usage)?);
-            }
+            credentials.authorities = mooncake_tls::read_certificates(&path).map_err(Failure::usage)?;
         }
         if let Some((token, origin)) = self.token()? {
             credentials.set_token(&token, &origin)?;
@@ -93,9 +88,7 @@ impl CredentialFlags {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Credentials {
-    authorities: Vec<Certificate>,
-    /// The same, if `--ca-file` named them.
-    from_file: Vec<CertificateDer<'static>>,
+    authorities: Vec<CertificateDer<'static>>,
     /// The server is a node, whose certificate need not name its address.
     is_for_upload: bool,
     pub headers: HeaderMap,
@@ -104,7 +97,8 @@ pub(crate) struct Credentials {
 impl Credentials {
     pub fn new(authorities: &str, token: &str) -> Result<Self, Failure> {
         let mut credentials = Self {
-            authorities: Certificate::from_pem_bundle(authorities.as_bytes()).map_err(Failure::usage)?,
+            authorities: Result::from_iter(CertificateDer::pem_slice_iter(authorities.as_bytes()))
+                .map_err(Failure::usage)?,
             ..Self::default()
         };
         credentials.set_token(token, "the token's text")?;
@@ -144,10 +138,10 @@ impl Credentials {
         }
         match self
             .is_for_upload
-            .then(|| mooncake_tls::node_caller(self.from_file.clone()))
+            .then(|| mooncake_tls::node_caller(self.authorities.clone()))
         {
             Some(Ok(tls)) => builder.tls_backend_preconfigured(tls),
-            _ => builder.tls_certs_only(self.authorities.clone()),
+            _ => builder.tls_certs_only(self.authorities.iter().flat_map(|der| Certificate::from_der(der))),
         }
     }
 }

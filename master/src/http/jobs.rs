@@ -92,6 +92,10 @@ async fn get(
     one(&ctx, &access, &id, &params, consistency).await
 }
 
+pub(super) fn parse_id(text: &str) -> Result<JobId, ApiError> {
+    JobId::parse(text).map_err(|why| ApiError::parameter(format!("job_id: {}", cut(&why))))
+}
+
 async fn one(
     ctx: &MasterContext,
     access: &Access,
@@ -99,7 +103,7 @@ async fn one(
     params: &Params,
     consistency: Consistency,
 ) -> Result<Response, ApiError> {
-    let id = JobId::parse(id).map_err(|why| ApiError::parameter(format!("job_id: {}", cut(&why))))?;
+    let id = parse_id(id)?;
     let wait = params.wait()?.unwrap_or_default();
     let since = params.since()?;
     let linearizable = consistency == Consistency::Linearizable;
@@ -276,7 +280,7 @@ async fn cancel(
     Extension(access): Extension<Access>,
     Segment(id): Segment,
 ) -> Result<Response, ApiError> {
-    let id = JobId::parse(&id).map_err(|why| ApiError::parameter(format!("job_id: {}", cut(&why))))?;
+    let id = parse_id(&id)?;
     let progress = {
         let facts = ctx.sessions.facts();
         let state = ctx.consensus.state();

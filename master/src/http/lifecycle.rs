@@ -6,7 +6,7 @@ use super::{
     create::{answer, existing_job, job_id},
     error::ApiError,
     forward::{Kind, Prepared},
-    jobs::not_found,
+    jobs::{not_found, parse_id},
     json_at,
     params::{Params, Segment},
     routes::Routes,
@@ -139,7 +139,7 @@ async fn retry(
     Extension(access): Extension<Access>,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
-    let old = JobId::parse(&old).map_err(|why| ApiError::parameter(format!("job_id: {}", cut(&why))))?;
+    let old = parse_id(&old)?;
     let request = match prepared.body.bytes.is_empty() {
         true => RetryJob::default(),
         false => body::<Option<_>>(&headers, &prepared)?.unwrap_or_default(),
@@ -155,9 +155,7 @@ async fn retry(
         .filter(|job| access.acts_on(&job.model))
         .ok_or_else(|| not_found(&old))?;
     access.check_job(&state, &old)?;
-    let is_sealed = state
-        .artifact(&job.model)
-        .is_some_and(|artifact| artifact.seal.is_some());
+    let is_sealed = state.is_sealed(&job.model);
     if !is_sealed && access.only_uses(&state, &job.model.model_id) {
         return Err(access.shared_denied(&job.model.model_id, "Create a new job for its hub repository"));
     }

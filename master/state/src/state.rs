@@ -390,7 +390,8 @@ impl State {
             .map(|(model, artifact)| (model, &**artifact))
     }
 
-    pub(crate) fn is_sealed(&self, model: &ModelRef) -> bool {
+    /// Whether the model has a committed root digest.
+    pub fn is_sealed(&self, model: &ModelRef) -> bool {
         self.artifact(model)
             .is_some_and(|artifact| artifact.seal.is_some())
     }

@@ -8,7 +8,7 @@ use crate::{
         auth::scoped,
         error::ApiError,
         forward::{Kind, Prepared},
-        jobs::{not_found, visible},
+        jobs::{not_found, parse_id, visible},
         json_at,
         openapi::JobOrPreview,
         params::{Consistency, Params, Segment},
@@ -23,14 +23,12 @@ use crate::{
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{
-        CreateJobRequest, JobDetails, ManifestSpec, PUSH_SOURCE, ProblemCode, PushRequest, PushStatus, Role,
-        parse_pin_name,
+        JobDetails, ManifestSpec, PUSH_SOURCE, ProblemCode, PushRequest, PushStatus, Role, parse_pin_name,
     },
     digest::Digest,
     failure::Code,
-    ids::{JobId, NodeId},
+    ids::NodeId,
     manifest::Sources,
-    text::cut,
 };
 use mooncake_state::{JobIntent, RefName, Reply, State as Replicated, TEAMS_CLUSTER_VERSION, TaskKind};
 use std::sync::Arc;
@@ -107,13 +105,7 @@ async fn create(
         targets.push(seed.clone());
     }
 
-    let create = CreateJobRequest {
-        seed_node_id: Some(seed.0),
-        target_nodes: Some(targets.into_iter().map(|node| node.0).collect()),
-        policy: request.policy,
-        priority: request.priority,
-        ..CreateJobRequest::default()
-    };
+    let create = source::placed(seed, targets, request.policy, request.priority);
     let mut parsed = intake::parse_manifest(&ctx, request.manifest, Vec::new(), create).await?;
     parsed.authorize(&ctx, &access).await?;
     parsed.set_seeds(seeds, 0);
@@ -219,7 +211,7 @@ async fn status(
     uri: Uri,
 ) -> Result<Response, ApiError> {
     Params::parse(uri.query())?.only(&[])?;
-    let id = JobId::parse(&id).map_err(|why| ApiError::parameter(format!("job_id: {}", cut(&why))))?;
+    let id = parse_id(&id)?;
     let (state, index, wait) = with_waits(&ctx, consistency, |at, _, waits| {
         let wait = at.job(&id).and_then(|job| waits.main(job));
         (at.state.clone(), at.applied_index, wait)

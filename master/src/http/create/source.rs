@@ -18,7 +18,7 @@ use mooncake_files::{
     signature::{REFUSAL, Signature},
 };
 use mooncake_proto::{
-    api::{CreateJobRequest, ListRequest, ListSource, MODEL_SCHEME, PIN_SCHEME, ProblemCode},
+    api::{CreateJobRequest, JobPolicy, ListRequest, ListSource, MODEL_SCHEME, PIN_SCHEME, ProblemCode},
     ids::{JobId, NodeId},
     manifest::{MAX_DETACHED_SIGNATURE_BYTES, MAX_URL_BYTES},
     text::cut,
@@ -140,13 +140,7 @@ pub(super) async fn create(
         seeds.retain(|node| targets.contains(node));
         seeds.truncate(extra_seeds as usize);
     }
-    let create = CreateJobRequest {
-        seed_node_id: Some(seed.0),
-        target_nodes: Some(targets.into_iter().map(|node| node.0).collect()),
-        policy: request.policy,
-        priority: request.priority,
-        ..CreateJobRequest::default()
-    };
+    let create = placed(seed, targets, request.policy, request.priority);
     let mut parsed = intake::parse_listing(ctx, listing, create).await?;
     parsed.authorize(ctx, access).await?;
     parsed.set_seeds(seeds, extra_seeds);
@@ -156,6 +150,22 @@ pub(super) async fn create(
     }
     (parsed.request_digest, parsed.intent, parsed.dry_run) = (request_digest, intent, dry_run);
     submit(ctx, access, &job, parsed).await
+}
+
+/// The request for a job on these nodes, without its manifest.
+pub(super) fn placed(
+    seed: NodeId,
+    targets: Vec<NodeId>,
+    policy: Option<JobPolicy>,
+    priority: Option<i64>,
+) -> CreateJobRequest {
+    CreateJobRequest {
+        seed_node_id: Some(seed.0),
+        target_nodes: Some(targets.into_iter().map(|node| node.0).collect()),
+        policy,
+        priority,
+        ..CreateJobRequest::default()
+    }
 }
 
 pub(super) fn check_source(access: &Access, source: &str) -> Result<(), ApiError> {

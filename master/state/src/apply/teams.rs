@@ -70,16 +70,15 @@ impl Apply<'_> {
                 Some(_) => !state.is_expendable(model) && state.pins_of(model).next().is_none(),
             };
         let models = &mut state.data.teams.models;
-        match self.team.clone() {
-            Some(team) if !is_protected => drop(models.insert(model.clone(), team)),
-            // What several ask of a hub is nobody's, so that none of them can delete it.
-            team if !is_protected
-                || (model.provider == HUB_PROVIDER && models.get(model) != team.as_ref()) =>
-            {
-                models.remove(model);
-            }
-            _ => {}
+        // What several ask of a hub is nobody's, so that none of them can delete it.
+        let is_shared_download = model.provider == HUB_PROVIDER && models.get(model) != self.team.as_ref();
+        if is_protected && !is_shared_download {
+            return;
         }
+        match self.team.clone().filter(|_| !is_protected) {
+            Some(team) => models.insert(model.clone(), team),
+            None => models.remove(model),
+        };
     }
 
     /// The pin has dropped a version, which has this provenance unless it was pushed. Returns the one to record.
