@@ -181,6 +181,9 @@ pub(crate) fn warnings(
         }
     }
     missing_shards(&layout, &sizes, declared, &mut shards);
+    if is_only_training_state(&sizes) {
+        weights.add("the weights, which are only in the trainer's state until you consolidate them");
+    }
     let check = "Check the download and the include and exclude patterns";
     let warnings = [
         shards.warning("missing_shard", "missing shards", check),
@@ -217,6 +220,17 @@ pub(crate) fn warnings(
         ),
     ];
     warnings.into_iter().flatten().collect()
+}
+
+/// As FSDP and DeepSpeed leave a checkpoint unless they are told to gather the weights.
+fn is_only_training_state(sizes: &BTreeMap<&str, u64>) -> bool {
+    const STATE: &str = "trainer_state.json";
+    let is_state = |path: &str| names::resumes(path).is_some();
+    let is_other_weights =
+        |(path, size): (&&str, &u64)| *path != STATE && !is_state(path) && may_be_weights(path, *size);
+    sizes.contains_key(STATE)
+        && sizes.keys().any(|path| is_state(path))
+        && !sizes.iter().any(is_other_weights)
 }
 
 fn is_partial(path: &str) -> bool {

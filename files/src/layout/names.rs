@@ -124,7 +124,10 @@ pub(crate) fn resumes(path: &str) -> Option<&str> {
     let is_tensors = [".pt", ".pth", ".bin", ".pkl", ".safetensors"]
         .iter()
         .any(|end| name.ends_with(end));
-    if is_numbered("global_step") || is_numbered("optimizer_") {
+    if ["global_step", "optimizer_", "pytorch_model_fsdp_"]
+        .into_iter()
+        .any(is_numbered)
+    {
         Some(parent)
     } else {
         // The arguments are a few kilobytes, and describe the model.

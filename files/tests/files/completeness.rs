@@ -34,10 +34,21 @@ fn an_incomplete_model_is_reported() {
 #[test]
 fn a_remote_listing_is_judged_by_names_and_sizes() {
     let index = ("model.safetensors.index.json", 900);
+    let (state, sharded) = (
+        ("trainer_state.json", 900),
+        ("pytorch_model_fsdp_0/__0_0.distcp", 1 << 30),
+    );
     for (files, expected) in [
         (&[("config.json", 134), ("model.safetensors", 9000)][..], None),
         (&[("model.safetensors", 134)], Some("lfs_pointer")),
         (&[index], Some("missing_shard")),
+        (&[state, sharded], Some("missing_file")),
+        (
+            &[state, ("global_step5/mp_rank_00_model_states.pt", 9000)],
+            Some("missing_file"),
+        ),
+        (&[state, sharded, ("adapter_model.safetensors", 9000)], None),
+        (&[state, ("tokenizer.json", 900)], None),
         (&[index, ("training_args.bin", 9000)], Some("missing_shard")),
         (&[index, ("pytorch_model.bin", 9000)], None),
         (&[index, ("mm_projector.bin", 9000)], Some("missing_shard")),

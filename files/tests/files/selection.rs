@@ -188,6 +188,11 @@ fn a_file_is_dropped_only_for_its_counterpart_or_as_training_state() {
             "model.safetensors training_args.bin -optimizer.pt -scheduler.pt -rng_state_0.pth -global_step5/mp_rank_00_model_states.pt",
         ),
         ("auto", "global_step5/mp_rank_00_model_states.pt optimizer.pt"),
+        ("auto", "model.safetensors -pytorch_model_fsdp.bin -optimizer.bin"),
+        (
+            "auto",
+            "model.safetensors -pytorch_model_fsdp_0/__0_0.distcp -optimizer_0/__0_0.distcp",
+        ),
         (
             "auto",
             "model.safetensors scaler.pkl scheduler/scheduler_config.json",
