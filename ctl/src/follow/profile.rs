@@ -110,7 +110,10 @@ impl Profile {
                 .into_iter()
                 .filter_map(|name| Some((name, Digest::sha256(&bytes(name)?)))),
         );
-        parts.extend(document("tokenizer.json").map(|tokenizer| ("tokenizer.json", vocabulary(tokenizer))));
+        if let Some(tokenizer) = document("tokenizer.json") {
+            parts.insert("the normalizer", normalizer(&tokenizer["normalizer"]));
+            parts.insert("tokenizer.json", vocabulary(tokenizer));
+        }
         let config = document("tokenizer_config.json").unwrap_or_default();
         let template = bytes("chat_template.jinja").map(|text| json!(String::from_utf8_lossy(&text)));
         if !parts.is_empty() {
@@ -299,6 +302,15 @@ fn vocabulary(mut tokenizer: Value) -> Digest {
     ]))
 }
 
+/// The steps that rewrite text before it is split. transformers 5 rebuilds the pre-tokenizer whenever it saves, and moves
+/// the marking of spaces there, so neither can be compared.
+fn normalizer(normalizer: &Value) -> Digest {
+    let steps = normalizer["normalizers"].as_array();
+    let steps = steps.map_or(std::slice::from_ref(normalizer), Vec::as_slice);
+    let matters = |step: &&Value| !step.is_null() && step["prepend"] != "▁" && step["content"] != "▁";
+    digest(&steps.iter().filter(matters).cloned().collect())
+}
+
 fn digest(value: &Value) -> Digest {
     let mut value = value.clone();
     value.sort_all_objects();
@@ -314,7 +326,7 @@ mod tests {
         let mut files = json!({
             "w": {"a": {"dtype": "BF16", "shape": [2, 2], "data_offsets": [0, 8]}},
             "config.json": {"transformers_version": "4.1", "rope_theta": 100, "rope_scaling": null, "eps": 0.5, "use_cache": true},
-            "tokenizer.json": {"padding": null, "model": {"vocab": {"a": 0, "b": 1}, "merges": ["a b"]}},
+            "tokenizer.json": {"padding": null, "normalizer": {"type": "NFC"}, "model": {"vocab": {"a": 0, "b": 1}, "merges": ["a b"]}},
             "generation_config.json": {"eos_token_id": 1},
             "model.safetensors.index.json": null,
             "tokenizer_config.json": {"chat_template": "t"},
@@ -350,7 +362,12 @@ mod tests {
     fn a_trainer_may_write_the_same_model_in_its_own_way() {
         let rope = json!({"rope_theta": 100.0, "rope_type": "default"});
         let config = json!({"transformers_version": "5.2", "rope_parameters": rope, "eps": 0.5, "head_dim": 2, "use_cache": false});
+        let steps = json!([{"type": "NFC"}, {"type": "Prepend", "prepend": "▁"}, {"type": "Replace", "content": "▁"}]);
         let resaved = [
+            (
+                "/tokenizer.json/normalizer",
+                json!({"type": "Sequence", "normalizers": steps}),
+            ),
             ("/config.json", config),
             ("/generation_config.json/eos_token_id", json!([1])),
             ("/tokenizer.json/padding", json!({})),
@@ -387,6 +404,12 @@ mod tests {
             ),
             ("/config.json", scaled, "rope_parameters.factor"),
             ("/tokenizer.json/model/vocab/b", json!(2), "tokenizer.json"),
+            (
+                "/tokenizer.json/normalizer/type",
+                json!("Lowercase"),
+                "the normalizer",
+            ),
+            ("/tokenizer.json/normalizer", Value::Null, "the normalizer"),
             (
                 "/tokenizer_config.json/chat_template",
                 json!("u"),
