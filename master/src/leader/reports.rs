@@ -54,6 +54,18 @@ pub(crate) struct SpaceRequest {
     pub candidates: Vec<(ModelRef, u64, bool)>,
 }
 
+impl SpaceRequest {
+    /// Why its transfer waits. A node without `--evict` offers no published model.
+    pub fn explanation(&self) -> &'static str {
+        match self.candidates.iter().any(|(.., is_published)| *is_published) {
+            true => "waiting for space: other models are being checked and evicted",
+            false => {
+                "waiting for space: the node can evict no model, so only deletions and unfinished downloads can free any"
+            }
+        }
+    }
+}
+
 impl NodeReport {
     /// The part that follows from the inventory. `unrecorded` are its published copies that are not recorded as staged.
     pub fn of(session: &Session, unrecorded: Option<&BTreeSet<ModelRef>>) -> Self {
@@ -76,5 +88,25 @@ impl Reports {
     /// The report of a node that is connected and has sent its inventory.
     pub fn ready(&self, node: &NodeId) -> Option<&NodeReport> {
         self.nodes.get(node).filter(|report| report.inventory_complete)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_node_that_offers_a_published_model_is_said_to_evict() {
+        for is_published in [false, true] {
+            let model = ModelRef::from(mooncake_proto::pb::session::ModelRef::default());
+            let request = SpaceRequest {
+                candidates: vec![(model, 1, is_published)],
+                ..Default::default()
+            };
+            assert_eq!(
+                request.explanation().contains("being checked and evicted"),
+                is_published
+            );
+        }
     }
 }

@@ -255,11 +255,8 @@ fn running<'a>(
         .get(node)
         .and_then(|connected| connected.space.as_ref());
     let has_begun = reported.map_or(own.verified_bytes > 0, |wait| wait.reason != Reason::Starting);
-    if request.is_some() && !has_begun {
-        return Cause::new(
-            Reason::Space,
-            "waiting for space: other models are being checked and evicted",
-        );
+    if let Some(request) = request.filter(|_| !has_begun) {
+        return Cause::new(Reason::Space, request.explanation());
     }
     if let Some(seed) = seed {
         let share = match cause.reason {
