@@ -24,8 +24,8 @@ use args::{ChangeArgs, PinCommand};
 use mooncake_files::{check_model, describe_filters, is_incomplete};
 use mooncake_proto::{
     api::{
-        ApplyPin, MinReady, PinApplied, PinDetails, PinList, PinOutcome, PinSpec, PinStatus, PinView,
-        ProblemCode, RollbackPin, TransferPin, Wait, Warning,
+        ApplyPin, MinReady, PinApplied, PinDetails, PinList, PinOutcome, PinSpec, PinStatus, PinTransferred,
+        PinView, ProblemCode, RollbackPin, TransferPin, Wait, Warning,
     },
     ids::ModelRef,
     text::escape,
@@ -154,10 +154,11 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
         PinCommand::Transfer { name, team, .. } => {
             let mut request = TransferPin::default();
             request.team.clone_from(team);
-            let pin: PinDetails = api
+            let transferred: PinTransferred = api
                 .post(&["api", "v1", "pins", name, "transfer"], Some(&request))
                 .await?;
-            print(format, &pin, |pin| match &pin.team_name {
+            warn(&transferred.warnings);
+            print(format, &transferred, |it| match &it.pin.team_name {
                 Some(team) => format!("pin {name} belongs to team {}", escape(team)),
                 None => format!("pin {name} belongs to no team"),
             });
@@ -174,6 +175,13 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
 
 async fn get(api: &Api, name: &str) -> Result<PinDetails, Failure> {
     api.get(&["api", "v1", "pins", name], &[]).await
+}
+
+async fn find(api: &Api, name: &str) -> Result<Option<PinDetails>, Failure> {
+    match get(api, name).await {
+        Err(error) if error.is(ProblemCode::PinNotFound) => Ok(None),
+        other => other.map(Some),
+    }
 }
 
 /// Lifts the hold. Without one there is nothing to do, so the command is safe to rerun.
@@ -268,21 +276,18 @@ async fn request(
 ) -> Result<(Request, Option<PinView>), Failure> {
     let signature = args.signature.as_deref().map(Detached::read).transpose()?;
     let content = content(api, name, source, args, signature.as_ref(), dry_run).await?;
-    request_for(api, content, source, args, signature).await
+    request_for(api, content, find(api, name).await?, source, args, signature).await
 }
 
-/// [`request`] for the result of [`content`].
+/// [`request`] for the result of [`content`], and the pin as it is now.
 async fn request_for(
     api: &Api,
     (pin, warnings): (ApplyPin, Vec<Warning>),
+    existing: Option<PinDetails>,
     source: Option<&Path>,
     args: &PinArgs,
     signature: Option<Detached>,
 ) -> Result<(Request, Option<PinView>), Failure> {
-    let existing = match get(api, &pin.name).await {
-        Err(error) if error.is(ProblemCode::PinNotFound) => None,
-        other => Some(other?),
-    };
     let keeps_last_copy = existing.as_ref().is_some_and(|pin| pin.keep_last_copy);
     let min_ready = existing
         .as_ref()

@@ -101,7 +101,9 @@ pub async fn run(cli: &Cli, Command::Push(args): &Command) -> Result<(), Failure
     check_options(args)?;
     // Hashing can take hours, so find the pin first.
     let existing = match &args.pin {
-        Some(name) => pins::find_for_push(api, name, options).await?,
+        Some(name) => pins::find_for_push(api, name, options)
+            .await?
+            .map(|details| details.pin),
         None => None,
     };
     let signature = options.signature.as_deref().map(Detached::read).transpose()?;

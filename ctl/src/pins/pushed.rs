@@ -3,25 +3,22 @@
 use super::{
     Change, Request,
     args::{ChangeArgs, PinArgs},
-    get, request_for, send, wait,
+    find, request_for, send, wait,
 };
 use crate::{api::Api, error::Failure, models, output::note, push};
 use mooncake_proto::{
-    api::{ApplyPin, ManifestSpec, PinSpec, PinView, ProblemCode, PushRequest},
+    api::{ApplyPin, ManifestSpec, PinDetails, PinSpec, PinView, PushRequest},
     ids::ModelRef,
 };
 use std::path::Path;
 
 /// `None` if the pin does not exist, and the options can create it.
-pub async fn find_for_push(api: &Api, name: &str, args: &PinArgs) -> Result<Option<PinView>, Failure> {
-    match get(api, name).await {
-        Err(error) if error.is(ProblemCode::PinNotFound) => match args.settings(PinSpec::default()) {
-            Ok(_) => Ok(None),
-            Err(why) => Err(Failure::usage(format!(
-                "there is no pin {name}, and it cannot be created: {why}"
-            ))),
-        },
-        other => Ok(Some(other?.pin)),
+pub async fn find_for_push(api: &Api, name: &str, args: &PinArgs) -> Result<Option<PinDetails>, Failure> {
+    match (find(api, name).await?, args.settings(PinSpec::default())) {
+        (None, Err(why)) => Err(Failure::usage(format!(
+            "there is no pin {name}, and it cannot be created: {why}"
+        ))),
+        (pin, _) => Ok(pin),
     }
 }
 
@@ -104,7 +101,6 @@ impl<'a> PushedPin<'a> {
 
     /// Makes a staged version the pin's latest.
     pub async fn update(&self, api: &Api, model: &ModelRef) -> Result<Updated, Failure> {
-        find_for_push(api, self.name, self.args).await?;
         let source = Some(models::source_of(model));
         let mut request = with_settings(
             api,
@@ -155,7 +151,8 @@ async fn with_settings(
         name: name.to_owned(),
         ..content
     };
-    let (mut request, pin) = request_for(api, (content, Vec::new()), path, args, None).await?;
+    let existing = find_for_push(api, name, args).await?;
+    let (mut request, pin) = request_for(api, (content, Vec::new()), existing, path, args, None).await?;
     let (earlier, generation) = pin.map_or((PinSpec::default(), 0), |pin| (pin.settings, pin.generation));
     // `--seed` names the node to upload to, this once.
     request.pin.settings = PinSpec {

@@ -300,13 +300,8 @@ async fn delete(
         .artifact(&model)
         .filter(|_| access.acts_on(&model))
         .ok_or_else(|| model_not_found(&access, &model))?;
-    // Nobody else has asked for it, and the hub still has it.
-    let is_own_download = model.provider == mooncake_proto::api::HUB_PROVIDER
-        && !state.is_pushed(&model)
-        && access
-            .team()
-            .is_some_and(|team| Some(team) == state.team_of_model(&model));
-    if !is_own_download && access.only_uses(&state, &model.model_id) {
+    let is_kept_for_it = access.team().is_some() && access.team() == state.team_of_model(&model);
+    if !is_kept_for_it && access.only_uses(&state, &model.model_id) {
         return Err(access.shared_denied(&model.model_id, "Ask an admin to delete it"));
     }
     let generation = generation.unwrap_or(artifact.generation);

@@ -505,7 +505,7 @@ fn with_engines(
     details
 }
 
-fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin) -> PinDetails {
+pub(super) fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin) -> PinDetails {
     let mut details = PinDetails::new(view(state, access, name, pin), state.keeps_last_copy(name));
     let latest = &pin.latest().content.model;
     let options = state

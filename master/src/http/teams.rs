@@ -18,10 +18,10 @@ use axum::{
     response::Response,
 };
 use mooncake_proto::{
-    api::{PinDetails, ProblemCode, Role, SetQuota, TeamList, TeamView, TransferPin},
+    api::{PinTransferred, ProblemCode, Role, SetQuota, TeamList, TeamView, TransferPin, Warning},
     text::cut,
 };
-use mooncake_state::{AccessChange, State as Replicated};
+use mooncake_state::{AccessChange, Pin, State as Replicated};
 use std::sync::Arc;
 use utoipa_axum::routes;
 
@@ -78,7 +78,7 @@ async fn set_quota(
 #[utoipa::path(
     post, path = "/api/v1/pins/{name}/transfer", operation_id = "transfer_pin", params(("name" = String, Path)),
     request_body = TransferPin,
-    responses((status = 200, description = "The pin afterwards", body = PinDetails))
+    responses((status = 200, description = "The pin afterwards", body = PinTransferred))
 )]
 async fn transfer(
     State(ctx): Context,
@@ -99,7 +99,41 @@ async fn transfer(
         team,
     };
     pins::commit(&ctx, &access, &name, change.at(ctx.now_ms())).await?;
-    pins::show(&ctx, &access, &name)
+    let state = ctx.consensus.state();
+    let pin = pins::find(&state, &access, &name)?;
+    let warnings = state.team_of_pin(&name).map(|team| obstacles(&state, team, pin));
+    let transferred = PinTransferred::new(
+        pins::details(&state, &access, &name, pin),
+        warnings.unwrap_or_default(),
+    );
+    Ok(json_at(state.applied_index, &transferred))
+}
+
+/// What keeps the team from using or updating its new pin.
+fn obstacles(state: &Replicated, team: &str, pin: &Pin) -> Vec<Warning> {
+    let mut ids = pin.versions().map(|version| &version.content.model.model_id);
+    let hidden = ids.find(|id| !state.is_seen_by_team(team, id)).map(|id| {
+        let detail = format!(
+            "no token of team {team} has {} in its scope, so the team can change the pin but not read that model or \
+             its jobs. Create a token with it in --models or --shared-models",
+            cut(id)
+        );
+        ("outside_scope", detail)
+    });
+    let used = state.used_bytes(team);
+    let exceeded = state.quota(team).filter(|quota| used > *quota).map(|quota| {
+        let detail = format!(
+            "team {team} uses {used} bytes and its quota is {quota}, so it cannot add a version. Raise the quota with \
+             `mooncakectl team quota`"
+        );
+        ("over_quota", detail)
+    });
+    let warning = |(code, detail): (&str, _)| Warning {
+        code: code.into(),
+        pointer: None,
+        detail,
+    };
+    hidden.into_iter().chain(exceeded).map(warning).collect()
 }
 
 fn check_known(state: &Replicated, team: &String) -> Result<(), ApiError> {

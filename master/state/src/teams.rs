@@ -2,7 +2,7 @@
 //!
 //! The order of fields and variants is frozen: these types are in the Raft log and in snapshots.
 
-use crate::{Role, State, bytes::map};
+use crate::{Provenance, Role, State, bytes::map};
 use imbl::OrdMap;
 use mooncake_proto::{
     api::{HUB_PROVIDER, PinTeam},
@@ -137,9 +137,40 @@ impl State {
         self.data.teams.pins.get(name)
     }
 
-    /// The named team that brought the model in.
+    /// The named team that pays for the model while no pin keeps it, and that may delete it.
     pub fn team_of_model(&self, model: &ModelRef) -> Option<&String> {
         self.data.teams.models.get(model)
+    }
+
+    fn members<'a>(&'a self, team: &'a str) -> impl Iterator<Item = Member<'a>> {
+        let tokens = self.data.teams.tokens.iter();
+        tokens
+            .filter(move |(_, membership)| membership.team == team)
+            .filter_map(|(name, membership)| {
+                Some(Member::new(
+                    self.restriction(name)?.scope.as_ref()?,
+                    Some(membership),
+                ))
+            })
+    }
+
+    /// Whether a token of the team has the model id in its scope.
+    pub fn is_seen_by_team(&self, team: &str, id: &str) -> bool {
+        self.members(team).any(|member| member.scope.has_model(id))
+    }
+
+    pub(crate) fn is_defined_by_team(&self, team: &str, id: &str) -> bool {
+        self.members(team).any(|member| !self.only_uses(&member, id))
+    }
+
+    /// Whether the model's last copy stays, whatever the pins that list it do.
+    pub(crate) fn is_protected(&self, model: &ModelRef) -> bool {
+        match self.provenance(model) {
+            None | Some(Provenance::Adopted(_)) => true,
+            Some(Provenance::Pinned) => self.pins_of(model).next().is_none(),
+            Some(Provenance::Superseded(pin)) => self.keeps_last_copy(pin),
+            Some(Provenance::Pulled) => false,
+        }
     }
 
     /// Whether all of the pin's versions are in the member's scope, or its team owns the pin.
@@ -239,11 +270,14 @@ impl State {
         let brought = teams.models.iter().filter(|(_, other)| *other == team);
         let brought = brought.filter_map(|(model, _)| {
             let artifact = self.artifact(model)?;
-            // It counts for the pins that asked for it, whichever team has them now.
-            let is_of_pins = self.provenance(model).is_some() && self.pins_of(model).next().is_some();
-            let is_kept = self.live_jobs_of(model).next().is_some()
-                || (!self.can_forget(model) && !self.is_expendable(model));
-            (is_kept && !is_of_pins).then_some((model, artifact.total_size_bytes))
+            let is_pinned = self.pins_of(model).next().is_some();
+            let counts = match self.live_jobs_of(model).next() {
+                // So that a request to keep a pinned version is checked too.
+                Some(_) => !is_pinned || self.provenance(model).is_none(),
+                // Nobody can delete a pinned version, so it counts only for the pins' teams.
+                None => !is_pinned && !self.can_forget(model) && !self.is_expendable(model),
+            };
+            counts.then_some((model, artifact.total_size_bytes))
         });
         let pins = teams.pins.iter();
         let pins = pins.filter(|(name, other)| *other == team && except_pin != Some(name.as_str()));

@@ -241,9 +241,11 @@ pub enum PinAction {
     RolledBack,
     /// Only settings or source URLs changed.
     Configured,
-    /// An action from a later release.
+    /// An admin gave the pin to another team, or to none.
+    Transferred = 6,
+    /// An action from a later release. It is never stored.
     #[serde(other)]
-    Other,
+    Other = 5,
 }
 
 /// One change of a pin.

@@ -1,5 +1,6 @@
 //! Teams, their quotas, and the hand-over of a pin.
 
+use super::{PinDetails, Warning};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -45,4 +46,23 @@ pub struct TransferPin {
     #[serde(deserialize_with = "Option::deserialize")]
     #[schema(required = true)]
     pub team: Option<String>,
+}
+
+/// A pin after its hand-over.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PinTransferred {
+    /// The pin.
+    #[serde(flatten)]
+    pub pin: PinDetails,
+    /// What keeps its team from using or updating it.
+    #[serde(default)]
+    pub warnings: Vec<Warning>,
+}
+
+impl PinTransferred {
+    /// From its fields.
+    pub fn new(pin: PinDetails, warnings: Vec<Warning>) -> Self {
+        Self { pin, warnings }
+    }
 }

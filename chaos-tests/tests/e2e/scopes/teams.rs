@@ -152,7 +152,19 @@ async fn a_team_keeps_its_pins_and_jobs_across_rotation_until_an_admin_hands_the
 
     let link = || anyhow::Ok(fs::symlink_metadata(teams.fleet.link(0))?.modified()?);
     let before = link()?;
-    teams.may(&teams.admin, "pin transfer chat --team=b").await?;
+    teams.issue("small --team=small").await?;
+    teams.may(&teams.admin, "team quota small 1").await?;
+    let warned = teams.may(&teams.admin, "pin transfer chat --team=small").await?;
+    assert!(
+        warned.contains("has a/chat in its scope") && warned.contains("its quota is 1,"),
+        "{warned}"
+    );
+    for _ in 0..2 {
+        let text = teams.may(&teams.admin, "pin transfer chat --team=b").await?;
+        assert!(!text.contains("warning"), "{text}");
+    }
+    let history = teams.may(&b, "pin history chat").await?;
+    assert_eq!(history.matches("transferred").count(), 2, "{history}");
     teams.may(&b, "pin update chat --keep=2 --watch").await?;
     teams
         .may_not(&new, "pin update chat --keep=3", "does not belong")
@@ -272,9 +284,13 @@ async fn a_team_that_uses_a_pushed_version_pays_for_keeping_it_and_cannot_lose_i
     teams.may(&b, "distribute model://a/m@1 --all --watch").await?;
     push(&a, "--pin=m --revision=2").await?;
     assert_eq!((used_mib(&a).await?, used_mib(&b).await?), (Some(1), Some(1)));
+    // Once the owner wants it too, it is the owner's again.
+    teams.may(&a, "distribute model://a/m@1 --all --watch").await?;
+    assert_eq!((used_mib(&a).await?, used_mib(&b).await?), (Some(2), Some(0)));
     teams
         .may_not(&b, "models delete a/m@1 --all --yes", "but not change it")
         .await?;
+    teams.may(&a, "models delete a/m@1 --all --yes").await?;
 
     teams
         .may(&b, "pin create other model://a/m@2 --all --keep=1 --watch")
@@ -286,7 +302,55 @@ async fn a_team_that_uses_a_pushed_version_pays_for_keeping_it_and_cannot_lose_i
         !reason.contains("for pin") && !reason.contains("--keep"),
         "{reason}"
     );
-    assert_eq!((used_mib(&a).await?, used_mib(&b).await?), (Some(1), Some(2)));
+    assert_eq!((used_mib(&a).await?, used_mib(&b).await?), (Some(1), Some(1)));
+    teams
+        .may_not(&b, "models delete a/m@2 --all --yes", "but not change it")
+        .await?;
+
+    // What only the user keeps, it can give up without an admin.
+    push(&a, "--pin=m --revision=3").await?;
+    teams.may(&b, "distribute model://a/m@3 --all --watch").await?;
+    assert_eq!(used_mib(&b).await?, Some(1));
+    push(&a, "--pin=m --revision=4").await?;
+    assert_eq!(used_mib(&b).await?, Some(2));
+    teams.may(&b, "models delete a/m@3 --all --yes").await?;
+    assert_eq!(used_mib(&b).await?, Some(1));
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_pin_lets_a_team_delete_what_the_owners_deleted_pin_has_left() -> Result<()> {
+    let teams = Teams::start(1, &[""], &[]).await?;
+    let weights = teams.new_weights()?;
+    let (a, b) = (
+        teams.issue(&format!("a --team=a --sources={weights}")).await?,
+        teams.issue("b --team=b --shared-models=a/*").await?,
+    );
+    for (revision, is_pinned_meanwhile) in [(1, false), (2, true)] {
+        let mut steps = [
+            (
+                &a,
+                format!("pin create own {weights} --model-id=a/m --revision={revision} --all --watch"),
+            ),
+            (&a, "pin delete own".into()),
+            (
+                &b,
+                format!("pin create used model://a/m@{revision} --all --watch"),
+            ),
+            (&b, format!("distribute model://a/m@{revision} --all --watch")),
+            (&b, "pin delete used".into()),
+        ];
+        if is_pinned_meanwhile {
+            steps.swap(1, 2);
+        }
+        for (token, command) in steps {
+            teams.may(token, &command).await?;
+        }
+        let delete = format!("models delete a/m@{revision} --all --yes");
+        teams.may_not(&b, &delete, "but not change it").await?;
+        assert_eq!(teams.get(&b, "/api/v1/teams").await?["teams"][0]["used_bytes"], 0);
+        teams.may(&a, &delete).await?;
+    }
     Ok(())
 }
 

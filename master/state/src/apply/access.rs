@@ -99,16 +99,16 @@ impl Apply<'_> {
         }
     }
 
-    fn author_name(&self) -> Option<String> {
+    pub(super) fn author_name(&self) -> Option<String> {
         self.author.as_ref().map(|author| author.name.clone())
     }
 
     /// `is_derived`: the job repeats sources that someone has named before.
-    pub(super) fn record_job(&mut self, id: &JobId, is_derived: bool) {
+    pub(super) fn record_job(&mut self, id: &JobId, pin: Option<&str>, is_derived: bool) {
         if !self.state.has_access() {
             return;
         }
-        let (by, pin) = (self.author_name(), None);
+        let (by, pin) = (self.author_name(), pin.map(str::to_owned));
         self.state
             .data
             .access
@@ -195,15 +195,19 @@ impl Apply<'_> {
                 }
                 _ => self.author_name(),
             };
-            let events = self.state.data.access.history.entry(name.to_owned()).or_default();
-            events.drain(..events.len().saturating_sub(MAX_HISTORY - 1));
-            events.push(Event {
-                at_ms: self.now,
-                action,
-                model,
-                by,
-            });
+            self.record_event(name, action, model, by);
         }
+    }
+
+    pub(super) fn record_event(&mut self, pin: &str, action: PinAction, model: ModelRef, by: Option<String>) {
+        let events = self.state.data.access.history.entry(pin.to_owned()).or_default();
+        events.drain(..events.len().saturating_sub(MAX_HISTORY - 1));
+        events.push(Event {
+            at_ms: self.now,
+            action,
+            model,
+            by,
+        });
     }
 }
 

@@ -24,12 +24,14 @@ const MAX_KEPT_BLOB_BYTES: u64 = 2 << 30;
 
 impl Apply<'_> {
     pub(super) fn create_job(&mut self, create: &CreateJob, priority: i8, options: &JobOptions) -> Reply {
-        self.create_job_for(Purpose::Requested, create, priority, options)
+        self.create_job_for(Purpose::Requested, None, create, priority, options)
     }
 
+    /// `pin` is set if the planner starts the job for that pin.
     pub(super) fn create_job_for(
         &mut self,
         purpose: Purpose,
+        pin: Option<&str>,
         create: &CreateJob,
         priority: i8,
         options: &JobOptions,
@@ -98,7 +100,7 @@ impl Apply<'_> {
             self.break_promises(&create.model);
         }
         self.insert_job(create, priority, &manifest, manifest_digest, sources);
-        self.record_job(&create.job, options.generation.is_some());
+        self.record_job(&create.job, pin, options.generation.is_some());
         if *options != JobOptions::default() {
             self.state
                 .data
@@ -108,7 +110,7 @@ impl Apply<'_> {
         }
         if self.state.has_lifecycle() && options.generation.is_none() {
             self.note_source(&create.job);
-            if purpose == Purpose::Requested {
+            if purpose == Purpose::Requested && pin.is_none() {
                 self.charge(&create.model);
             }
             match purpose {

@@ -27,7 +27,7 @@ impl Apply<'_> {
                 options,
                 intent,
             } => {
-                let reply = self.create_job_for(intent.purpose, create, *priority, options);
+                let reply = self.create_job_for(intent.purpose, None, create, *priority, options);
                 if reply == (Reply::Job { created: true }) && *intent != JobIntent::default() {
                     let intents = &mut self.state.data.planning.intents;
                     intents.insert(create.job.clone(), intent.clone());
@@ -219,7 +219,8 @@ impl Apply<'_> {
     /// The pin no longer lists `model`. Only an update makes a version expendable; deleting the pin does not.
     pub(super) fn version_dropped(&mut self, name: &str, model: &ModelRef) {
         let provenance = match self.state.provenance(model) {
-            None | Some(Provenance::Adopted(_)) => return,
+            None => return self.share_version(name, model),
+            Some(Provenance::Adopted(_)) => return,
             Some(Provenance::Superseded(other)) if self.state.keeps_last_copy(other) => return,
             _ if self.state.pin(name).is_some() || self.state.keeps_last_copy(name) => {
                 Provenance::Superseded(name.to_owned())

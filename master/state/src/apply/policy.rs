@@ -100,13 +100,8 @@ impl Apply<'_> {
                 let record = self.state.version_record(name, &create.model);
                 self.author = record.and_then(|record| record.author.clone());
                 self.team = self.state.team_of_pin(name).cloned();
-                let charged = self.state.data.teams.models.clone();
-                match self.create_job(create, *priority, options) {
+                match self.create_job_for(crate::Purpose::Requested, Some(name), create, *priority, options) {
                     Reply::Job { created: true } => {
-                        self.state.data.teams.models = charged;
-                        if let Some(record) = self.state.data.access.jobs.get_mut(&create.job) {
-                            record.pin = Some(name.clone());
-                        }
                         self.set_provenance(&create.model, provenance);
                         self.record_pin_job(name, *generation, version, create);
                     }
@@ -199,6 +194,9 @@ impl Apply<'_> {
         is_switch: bool,
         terms: Option<PinTerms>,
     ) {
+        if let Some(pin) = &new {
+            self.keep_protection(name, &pin.latest().content.model);
+        }
         let policy = &mut self.state.data.policy;
         policy.revision += 1;
         let old = match new {

@@ -3,7 +3,7 @@
 use super::Apply;
 use crate::{Command, MAX_TOKENS, Provenance, Reply, teams::Owner};
 use mooncake_proto::{
-    api::HUB_PROVIDER,
+    api::PinAction,
     ids::{JobId, ModelRef},
 };
 
@@ -40,8 +40,12 @@ impl Apply<'_> {
     }
 
     pub(super) fn transfer_pin(&mut self, name: &str, team: Option<&String>) -> Reply {
-        if self.state.pin(name).is_none() {
+        let Some(pin) = self.state.pin(name) else {
             return Reply::NotFound;
+        };
+        let model = pin.latest().content.model.clone();
+        if self.state.team_of_pin(name) != team || self.state.pin_creator(name).is_some() {
+            self.record_event(name, PinAction::Transferred, model, self.author_name());
         }
         let data = &mut self.state.data;
         data.access.teams.remove(name);
@@ -60,43 +64,88 @@ impl Apply<'_> {
         }
     }
 
-    /// A caller's job is about to protect the model. It counts for whoever first made it stay without a pin.
+    /// A caller's job is about to protect the model.
     pub(super) fn charge(&mut self, model: &ModelRef) {
-        let state = &mut *self.state;
-        let is_protected = state.is_sealed(model)
-            && match state.provenance(model) {
-                None => true,
-                Some(Provenance::Adopted(_)) => false,
-                Some(_) => !state.is_expendable(model) && state.pins_of(model).next().is_none(),
-            };
-        let models = &mut state.data.teams.models;
-        // What several ask of a hub is nobody's, so that none of them can delete it.
-        let is_shared_download = model.provider == HUB_PROVIDER && models.get(model) != self.team.as_ref();
-        if is_protected && !is_shared_download {
-            return;
+        let is_wanted = self.state.is_sealed(model) || self.state.live_jobs_of(model).nth(1).is_some();
+        match is_wanted && self.state.is_protected(model) {
+            true => self.share(model, self.team.clone()),
+            false => self.set_payer(model, self.team.clone()),
         }
-        match self.team.clone().filter(|_| !is_protected) {
+    }
+
+    /// The team, or a caller without one, also wants a protected model to stay. Its payer can delete it, so a team that
+    /// only uses it can no longer be that.
+    fn share(&mut self, model: &ModelRef, team: Option<String>) {
+        let defines = |team: &String| self.state.is_defined_by_team(team, &model.model_id);
+        let payer = self.state.team_of_model(model);
+        if payer.is_some_and(|payer| Some(payer) != team.as_ref() && !defines(payer)) {
+            self.set_payer(model, team.filter(defines));
+        }
+    }
+
+    fn set_payer(&mut self, model: &ModelRef, team: Option<String>) {
+        let models = &mut self.state.data.teams.models;
+        match team {
             Some(team) => models.insert(model.clone(), team),
             None => models.remove(model),
         };
     }
 
-    /// The pin has dropped a version, which has this provenance unless it was pushed. Returns the one to record.
+    /// The team that answers for the pin, also while it is being created or deleted.
+    fn acting_team(&self, pin: &str) -> Option<String> {
+        self.state.team_of_pin(pin).or(self.team.as_ref()).cloned()
+    }
+
+    /// The pin is about to list the model. No team can undo with a pin what somebody else's deleted pin has left protected.
+    pub(super) fn keep_protection(&mut self, pin: &str, model: &ModelRef) {
+        let is_foreign = |team: String| self.state.team_of_model(model) != Some(&team);
+        if self.acting_team(pin).is_some_and(is_foreign)
+            && self.state.provenance(model) == Some(&Provenance::Pinned)
+            && self.state.is_protected(model)
+        {
+            self.set_provenance(model, None);
+        }
+    }
+
+    /// The pin has dropped a version that a job has protected.
+    pub(super) fn share_version(&mut self, pin: &str, model: &ModelRef) {
+        if self.state.pin(pin).is_none() || self.state.keeps_last_copy(pin) {
+            self.share(model, self.acting_team(pin));
+        }
+    }
+
+    /// The pin has dropped a version that only pins have asked for, which gets this provenance unless it needs more
+    /// protection. Returns the one to record.
     pub(super) fn settle_version(
         &mut self,
         pin: &str,
         model: &ModelRef,
         provenance: Provenance,
     ) -> Option<Provenance> {
-        let team = self.state.team_of_pin(pin).or(self.team.as_ref()).cloned();
-        let is_last = self.state.pins_of(model).next().is_none();
-        let is_own = self.state.team_of_model(model) == team.as_ref();
-        let stays = provenance == Provenance::Pinned || self.state.keeps_last_copy(pin);
-        if let Some(team) = team.filter(|_| stays && is_last) {
-            self.state.data.teams.models.insert(model.clone(), team);
+        let is_deleted = provenance == Provenance::Pinned;
+        if !is_deleted && !self.state.keeps_last_copy(pin) {
+            return Some(provenance);
         }
-        // Otherwise the update of any other pin could give up its only copies.
-        (!(provenance == Provenance::Pinned && self.state.is_pushed(model) && (is_last || is_own)))
-            .then_some(provenance)
+        let (state, team) = (&*self.state, self.acting_team(pin));
+        let others = Vec::from_iter(state.pins_of(model).map(|(name, _)| state.team_of_pin(name)));
+        let is_own = team
+            .as_ref()
+            .is_none_or(|team| state.is_defined_by_team(team, &model.model_id));
+        let is_last = others.is_empty();
+        // The update of a pin that remains, or of a later one, could give up the only copies.
+        let is_at_risk = match state.is_pushed(model) {
+            true => is_last || is_own,
+            false => {
+                is_own
+                    && !is_last
+                    && others
+                        .iter()
+                        .all(|other| other.is_some() && *other != team.as_ref())
+            }
+        };
+        if is_last || is_own {
+            self.set_payer(model, team);
+        }
+        (!(is_deleted && is_at_risk)).then_some(provenance)
     }
 }
