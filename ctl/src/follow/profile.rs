@@ -302,12 +302,17 @@ fn vocabulary(mut tokenizer: Value) -> Digest {
     ]))
 }
 
-/// The steps that rewrite text before it is split. transformers 5 rebuilds the pre-tokenizer whenever it saves, and moves
-/// the marking of spaces there, so neither can be compared.
+/// The steps that change letters before text is split. Whenever transformers 5 saves a tokenizer, it rebuilds the other
+/// steps and the pre-tokenizer from its class, so those cannot be compared.
 fn normalizer(normalizer: &Value) -> Digest {
     let steps = normalizer["normalizers"].as_array();
     let steps = steps.map_or(std::slice::from_ref(normalizer), Vec::as_slice);
-    let matters = |step: &&Value| !step.is_null() && step["prepend"] != "▁" && step["content"] != "▁";
+    let matters = |step: &&Value| {
+        !matches!(
+            step["type"].as_str(),
+            None | Some("NFC" | "Prepend" | "Replace" | "Strip")
+        )
+    };
     digest(&steps.iter().filter(matters).cloned().collect())
 }
 
@@ -326,7 +331,7 @@ mod tests {
         let mut files = json!({
             "w": {"a": {"dtype": "BF16", "shape": [2, 2], "data_offsets": [0, 8]}},
             "config.json": {"transformers_version": "4.1", "rope_theta": 100, "rope_scaling": null, "eps": 0.5, "use_cache": true},
-            "tokenizer.json": {"padding": null, "normalizer": {"type": "NFC"}, "model": {"vocab": {"a": 0, "b": 1}, "merges": ["a b"]}},
+            "tokenizer.json": {"padding": null, "normalizer": {"type": "NFKC"}, "model": {"vocab": {"a": 0, "b": 1}, "merges": ["a b"]}},
             "generation_config.json": {"eos_token_id": 1},
             "model.safetensors.index.json": null,
             "tokenizer_config.json": {"chat_template": "t"},
@@ -362,7 +367,7 @@ mod tests {
     fn a_trainer_may_write_the_same_model_in_its_own_way() {
         let rope = json!({"rope_theta": 100.0, "rope_type": "default"});
         let config = json!({"transformers_version": "5.2", "rope_parameters": rope, "eps": 0.5, "head_dim": 2, "use_cache": false});
-        let steps = json!([{"type": "NFC"}, {"type": "Prepend", "prepend": "▁"}, {"type": "Replace", "content": "▁"}]);
+        let steps = json!([{"type": "NFKC"}, {"type": "Prepend", "prepend": "▁"}, {"type": "Replace", "content": "▁"}]);
         let resaved = [
             (
                 "/tokenizer.json/normalizer",

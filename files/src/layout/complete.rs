@@ -181,7 +181,7 @@ pub(crate) fn warnings(
         }
     }
     missing_shards(&layout, &sizes, declared, &mut shards);
-    if is_only_training_state(&sizes) {
+    if is_wanted("") && is_only_training_state(&sizes) {
         weights.add("the weights, which are only in the trainer's state until you consolidate them");
     }
     let check = "Check the download and the include and exclude patterns";

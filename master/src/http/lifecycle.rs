@@ -300,7 +300,9 @@ async fn delete(
         .artifact(&model)
         .filter(|_| access.acts_on(&model))
         .ok_or_else(|| model_not_found(&access, &model))?;
-    let is_kept_for_it = access.team().is_some() && access.team() == state.team_of_model(&model);
+    let is_kept_for_it = access
+        .team()
+        .is_some_and(|team| state.is_kept_only_for(team, &model));
     if !is_kept_for_it && access.only_uses(&state, &model.model_id) {
         return Err(access.shared_denied(&model.model_id, "Ask an admin to delete it"));
     }

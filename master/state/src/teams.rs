@@ -137,9 +137,15 @@ impl State {
         self.data.teams.pins.get(name)
     }
 
-    /// The named team that pays for the model while no pin keeps it, and that may delete it.
+    /// The named team that pays for the model while no pin keeps it.
     pub fn team_of_model(&self, model: &ModelRef) -> Option<&String> {
         self.data.teams.models.get(model)
+    }
+
+    /// Whether the team pays for the model and no other pin lists it. Then it may delete a model that it only uses.
+    pub fn is_kept_only_for(&self, team: &String, model: &ModelRef) -> bool {
+        let mut pins = self.pins_of(model);
+        self.team_of_model(model) == Some(team) && pins.all(|(name, _)| self.team_of_pin(name) == Some(team))
     }
 
     fn members<'a>(&'a self, team: &'a str) -> impl Iterator<Item = Member<'a>> {
@@ -267,22 +273,27 @@ impl State {
 
     fn kept_by(&self, team: &str, except_pin: Option<&str>) -> BTreeMap<&ModelRef, u64> {
         let teams = &self.data.teams;
+        let pinned = BTreeSet::from_iter(
+            self.pins()
+                .flat_map(|(_, pin)| sizes(pin))
+                .map(|(model, _)| model),
+        );
         let brought = teams.models.iter().filter(|(_, other)| *other == team);
         let brought = brought.filter_map(|(model, _)| {
             let artifact = self.artifact(model)?;
-            let is_pinned = self.pins_of(model).next().is_some();
+            let is_pinned = pinned.contains(model);
             let counts = match self.live_jobs_of(model).next() {
                 // So that a request to keep a pinned version is checked too.
                 Some(_) => !is_pinned || self.provenance(model).is_none(),
                 // Nobody can delete a pinned version, so it counts only for the pins' teams.
-                None => !is_pinned && !self.can_forget(model) && !self.is_expendable(model),
+                None => !is_pinned && self.is_protected(model) && !self.can_forget(model),
             };
             counts.then_some((model, artifact.total_size_bytes))
         });
         let pins = teams.pins.iter();
         let pins = pins.filter(|(name, other)| *other == team && except_pin != Some(name.as_str()));
-        let pinned = pins.filter_map(|(name, _)| self.pin(name)).flat_map(sizes);
-        brought.chain(pinned).collect()
+        let kept = pins.filter_map(|(name, _)| self.pin(name)).flat_map(sizes);
+        brought.chain(kept).collect()
     }
 
     /// Why the team's pin `name` cannot become `pin`, if that would exceed its quota.

@@ -311,6 +311,9 @@ async fn a_team_that_uses_a_pushed_version_pays_for_keeping_it_and_cannot_lose_i
     push(&a, "--pin=m --revision=3").await?;
     teams.may(&b, "distribute model://a/m@3 --all --watch").await?;
     assert_eq!(used_mib(&b).await?, Some(1));
+    teams
+        .may_not(&b, "models delete a/m@3 --all --yes", "but not change it")
+        .await?;
     push(&a, "--pin=m --revision=4").await?;
     assert_eq!(used_mib(&b).await?, Some(2));
     teams.may(&b, "models delete a/m@3 --all --yes").await?;
@@ -321,7 +324,8 @@ async fn a_team_that_uses_a_pushed_version_pays_for_keeping_it_and_cannot_lose_i
 #[tokio::test]
 async fn no_pin_lets_a_team_delete_what_the_owners_deleted_pin_has_left() -> Result<()> {
     let teams = Teams::start(1, &[""], &[]).await?;
-    let weights = teams.new_weights()?;
+    Model::create(&teams.folder("a"), "a/m", &[("w.bin", 1000)])?;
+    let weights = teams.folder("a").display().to_string();
     let (a, b) = (
         teams.issue(&format!("a --team=a --sources={weights}")).await?,
         teams.issue("b --team=b --shared-models=a/*").await?,

@@ -111,7 +111,7 @@ impl Apply<'_> {
         if self.state.has_lifecycle() && options.generation.is_none() {
             self.note_source(&create.job);
             if purpose == Purpose::Requested && pin.is_none() {
-                self.charge(&create.model);
+                self.charge(&create.model, is_known);
             }
             match purpose {
                 Purpose::Pull if is_known => {}

@@ -1,7 +1,7 @@
 //! Applies [`MetadataChange`]s.
 
 use super::Apply;
-use crate::{MetadataChange, NameChange, PlacementChange, PolicyChange, Provenance, Reply, bytes::Shared};
+use crate::{MetadataChange, NameChange, PlacementChange, Reply, bytes::Shared};
 use mooncake_proto::{api::Labels, ids::NodeId};
 use std::collections::BTreeMap;
 
@@ -44,16 +44,9 @@ impl Apply<'_> {
             } => {
                 self.check_owner(name, owner)?;
                 self.state.pin(name).ok_or(Reply::NotFound)?;
-                let versions = self.state.pin_at(name, *generation)?.versions();
-                let models = Vec::from_iter(versions.map(|version| version.content.model.clone()));
-                self.policy_change(&PolicyChange::DeletePin { name: name.clone() })?;
+                self.state.pin_at(name, *generation)?;
                 // The owner's users cannot delete models, so theirs would fill the disks. `keep_last_copy` prevents this.
-                for model in models {
-                    if self.state.provenance(&model) == Some(&Provenance::Pinned) {
-                        self.set_provenance(&model, Some(Provenance::Superseded(name.clone())));
-                    }
-                }
-                Ok(())
+                self.delete_pin(name, true)
             }
         }
     }

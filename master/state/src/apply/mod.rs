@@ -12,6 +12,7 @@ mod policy;
 pub(crate) mod prune;
 mod pushes;
 mod recovery;
+mod retention;
 mod rollouts;
 mod seeds;
 mod tasks;

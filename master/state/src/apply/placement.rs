@@ -197,40 +197,6 @@ impl Apply<'_> {
         Some(pin)
     }
 
-    pub(super) fn set_keep_last_copy(&mut self, name: &str, keep: bool) {
-        let pins = &mut self.state.data.planning.keep_last_copy;
-        match keep {
-            true => pins.insert(name.to_owned(), ()),
-            false => pins.remove(name),
-        };
-    }
-
-    /// The pin was deleted. The old versions that it protected stay protected.
-    pub(super) fn forget_retention(&mut self, name: &str) {
-        let planning = &mut self.state.data.planning;
-        planning.forgotten.remove(name);
-        if planning.keep_last_copy.remove(name).is_some() {
-            let superseded = Provenance::Superseded(name.to_owned());
-            let others = planning.provenance.clone().into_iter();
-            planning.provenance = others.filter(|(_, why)| *why != superseded).collect();
-        }
-    }
-
-    /// The pin no longer lists `model`. Only an update makes a version expendable; deleting the pin does not.
-    pub(super) fn version_dropped(&mut self, name: &str, model: &ModelRef) {
-        let provenance = match self.state.provenance(model) {
-            None => return self.share_version(name, model),
-            Some(Provenance::Adopted(_)) => return,
-            Some(Provenance::Superseded(other)) if self.state.keeps_last_copy(other) => return,
-            _ if self.state.pin(name).is_some() || self.state.keeps_last_copy(name) => {
-                Provenance::Superseded(name.to_owned())
-            }
-            _ => Provenance::Pinned,
-        };
-        let provenance = self.settle_version(name, model, provenance);
-        self.set_provenance(model, provenance);
-    }
-
     /// The node enters service. Updates that are already pending do not wait for it.
     pub(super) fn note_join(&mut self, node: &NodeId) {
         if self.state.has_placement() {

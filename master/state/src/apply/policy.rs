@@ -60,17 +60,7 @@ impl Apply<'_> {
                 self.state.trim(name, &mut pin);
                 self.replace_pin(name, Some(pin), true, None);
             }
-            PolicyChange::DeletePin { name } => {
-                let heir = self
-                    .state
-                    .name_heir(name, self.state.pin(name).ok_or(Reply::NotFound)?);
-                self.replace_pin(name, None, false, None);
-                if let Some((pin, model)) = heir.filter(|_| self.state.has_rollouts()) {
-                    self.pin_switched(&pin, &model);
-                }
-                self.forget_retention(name);
-                self.state.data.metadata.owners.remove(name);
-            }
+            PolicyChange::DeletePin { name } => self.delete_pin(name, false)?,
             PolicyChange::ChoosePinNodes {
                 name,
                 generation,
@@ -186,6 +176,20 @@ impl Apply<'_> {
             .make_mut()
     }
 
+    /// `moves_on`: its versions count as old ones.
+    pub(super) fn delete_pin(&mut self, name: &str, moves_on: bool) -> Result<(), Reply> {
+        let heir = self
+            .state
+            .name_heir(name, self.state.pin(name).ok_or(Reply::NotFound)?);
+        self.replace_pin(name, None, moves_on, None);
+        if let Some((pin, model)) = heir.filter(|_| self.state.has_rollouts()) {
+            self.pin_switched(&pin, &model);
+        }
+        self.forget_retention(name);
+        self.state.data.metadata.owners.remove(name);
+        Ok(())
+    }
+
     /// Stores the next generation of a pin, and cancels the jobs of the versions that it drops.
     pub(super) fn replace_pin(
         &mut self,
@@ -195,7 +199,7 @@ impl Apply<'_> {
         terms: Option<PinTerms>,
     ) {
         if let Some(pin) = &new {
-            self.keep_protection(name, &pin.latest().content.model);
+            self.version_added(name, &pin.latest().content.model);
         }
         let policy = &mut self.state.data.policy;
         policy.revision += 1;
@@ -237,7 +241,7 @@ impl Apply<'_> {
             }
             if dropped {
                 self.cancel_pushes(name, model);
-                self.version_dropped(name, model);
+                self.version_dropped(name, model, is_switch || self.state.pin(name).is_some());
                 self.state
                     .data
                     .names

@@ -1,5 +1,7 @@
 //! Named teams and pushes: their encodings, and who may change what.
 
+mod retention;
+
 use super::{
     placement::{apply, upgraded_to},
     policy::{put, stored},

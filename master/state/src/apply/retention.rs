@@ -1,0 +1,110 @@
+//! Decides which versions stay when no pin lists them, and which team pays for that.
+//!
+//! A party asks for a version to stay with a job, by deleting its pin, or with `keep_last_copy`. The first to ask pays, and
+//! may delete it. So when a second party asks, a team that only uses the model stops being the payer.
+
+use super::Apply;
+use crate::Provenance;
+use mooncake_proto::ids::ModelRef;
+
+impl Apply<'_> {
+    /// A caller's job is about to protect the model. `is_known`: it is not the first with this content.
+    pub(super) fn charge(&mut self, model: &ModelRef, is_known: bool) {
+        match is_known && self.state.is_protected(model) {
+            true => self.share(model, self.team.clone()),
+            false => self.set_payer(model, self.team.clone()),
+        }
+    }
+
+    /// The team, or a caller without one, asks for a model that is already protected.
+    fn share(&mut self, model: &ModelRef, team: Option<String>) {
+        let defines = |team: &String| self.state.is_defined_by_team(team, &model.model_id);
+        let payer = self.state.team_of_model(model);
+        if payer.is_some_and(|payer| Some(payer) != team.as_ref() && !defines(payer)) {
+            self.set_payer(model, team.filter(defines));
+        }
+    }
+
+    fn set_payer(&mut self, model: &ModelRef, team: Option<String>) {
+        let models = &mut self.state.data.teams.models;
+        match team {
+            Some(team) => models.insert(model.clone(), team),
+            None => models.remove(model),
+        };
+    }
+
+    /// The pin's team, also while it creates or deletes the pin.
+    fn acting_team(&self, pin: &str) -> Option<String> {
+        self.state.team_of_pin(pin).or(self.team.as_ref()).cloned()
+    }
+
+    pub(super) fn set_keep_last_copy(&mut self, name: &str, keep: bool) {
+        let pins = &mut self.state.data.planning.keep_last_copy;
+        if !keep {
+            pins.remove(name);
+        } else if pins.insert(name.to_owned(), ()).is_none() {
+            self.charge_old_versions(name);
+        }
+    }
+
+    /// The pin's team pays for what its `keep_last_copy` protects.
+    pub(super) fn charge_old_versions(&mut self, name: &str) {
+        let superseded = Provenance::Superseded(name.to_owned());
+        for (model, provenance) in self.state.data.planning.provenance.clone() {
+            if provenance == superseded {
+                self.set_payer(&model, self.acting_team(name));
+            }
+        }
+    }
+
+    /// The pin was deleted. The old versions that it protected stay protected.
+    pub(super) fn forget_retention(&mut self, name: &str) {
+        let planning = &mut self.state.data.planning;
+        planning.forgotten.remove(name);
+        if planning.keep_last_copy.remove(name).is_some() {
+            let superseded = Provenance::Superseded(name.to_owned());
+            let others = planning.provenance.clone().into_iter();
+            planning.provenance = others.filter(|(_, why)| *why != superseded).collect();
+        }
+    }
+
+    /// The pin is about to list the model. Its update must not give up what another party's deleted pin has left.
+    pub(super) fn version_added(&mut self, name: &str, model: &ModelRef) {
+        if self.acting_team(name).as_ref() != self.state.team_of_model(model)
+            && self.state.provenance(model) == Some(&Provenance::Pinned)
+            && self.state.is_protected(model)
+        {
+            self.set_provenance(model, None);
+        }
+    }
+
+    /// The pin no longer lists `model`. Only moving on makes a version expendable; deleting the pin does not.
+    pub(super) fn version_dropped(&mut self, name: &str, model: &ModelRef, has_moved_on: bool) {
+        let (state, team) = (&*self.state, self.acting_team(name));
+        let keeps = state.keeps_last_copy(name);
+        let asks = keeps || !has_moved_on;
+        let is_foreign = |pin: &String| pin != name && state.team_of_pin(pin) != team.as_ref();
+        match state.provenance(model) {
+            None if asks => self.share(model, team),
+            None | Some(Provenance::Adopted(_)) => {}
+            Some(Provenance::Superseded(other)) if state.keeps_last_copy(other) => {
+                if asks && is_foreign(other) {
+                    self.share(model, team);
+                    self.set_provenance(model, None);
+                }
+            }
+            _ if keeps || has_moved_on => {
+                self.set_provenance(model, Some(Provenance::Superseded(name.to_owned())));
+                if keeps {
+                    self.set_payer(model, team);
+                }
+            }
+            _ => {
+                // Otherwise the update of another pin could give up copies that are not its own, or have no source.
+                let is_final = state.is_pushed(model) || state.pins_of(model).any(|(pin, _)| is_foreign(pin));
+                self.set_provenance(model, (!is_final).then_some(Provenance::Pinned));
+                self.set_payer(model, team);
+            }
+        }
+    }
+}
