@@ -61,6 +61,27 @@ step() {
     table+=("$(printf '%-10s %-7s %4d passed %3d failed %3d skipped  %4d s' "$name" "$ok" "$p" "$f" "$s" "${took:-$((SECONDS - started))}")")
 }
 
+# start NAME COMMAND...: a step that only computes takes the time that the following ones spend waiting, until `collect NAME`.
+start() {
+    is_selected "$1" || return 0
+    set -m # in its own process group, so that the trap reaches the tests
+    (renice -n 19 -p $BASHPID >/dev/null && "${@:2}") </dev/null >"$logs/$1.out" 2>&1 &
+    job=$! job_began=$(date +%s)
+    set +m
+    trap 'kill -- "-$job" 2>/dev/null || true' EXIT
+}
+
+replay() { cat "$logs/$1.out" && return "$2"; }
+
+collect() {
+    is_selected "$1" || return 0
+    printf '\n==== waiting for %s\n' "$1"
+    local status=0
+    wait "$job" || status=$?
+    trap - EXIT
+    took=$(($(stat -c %Y "$logs/$1.out") - job_began)) step "$1" replay "$1" "$status"
+}
+
 # built COMMAND...: runs it with the programs that the tests use. Any other selection of targets has other features,
 # and would compile the workspace again.
 bin=$CARGO_TARGET_DIR/debug
@@ -85,6 +106,13 @@ cargo_test() {
     RUST_TEST_THREADS=${RUST_TEST_THREADS:-$2} cargo test --workspace --no-fail-fast ${targets[$1]}
 }
 
+year() {
+    cargo test --quiet --workspace $optimized --config=profile.dev.package.mooncake-{master,state}.opt-level=2 \
+        --lib a_fleet_runs_for_a_year "$@"
+}
+
+years() { MOONCAKE_SEED=${MOONCAKE_SEED:-2,3,4} year -- --nocapture && MOONCAKE_YEAR=full year -- --nocapture; }
+
 sabotage() {
     # shellcheck disable=SC2086
     cargo build --quiet --workspace --bins ${targets[sabotage]} && cargo_test sabotage 1
@@ -103,25 +131,18 @@ step shellcheck shellcheck -x scripts/test-{compat,deploy,engines,monitoring,ope
 step lint scripts/lint.sh
 step crash cargo_test crash 1
 step sabotage sabotage
-step simulation cargo_test simulation "$cores"
 step tiers scripts/test-tiers.sh "${targets[@]}"
+start simulation cargo_test simulation "$cores"
 step e2e built cargo_test e2e $((2 * cores))
 step chaos built cargo_test chaos "$cores"
 step quickstart built scripts/test-quickstart.sh
 step readme built scripts/test-readme.sh "$bin"
+collect simulation
 # In virtual machines; where this host cannot run any it says so, loudly.
 RDMA_TEST_BIN_DIR=$bin step rdma built rdma/vm/test.sh
-# The year keeps one core busy for a long time, so it runs beside the other long steps and is collected after them.
-year=(cargo test --quiet --workspace "$optimized" --config=profile.dev.package.mooncake-{master,state}.opt-level=2 --lib a_fleet_runs_for_a_year)
-if is_selected year; then
-    "${year[@]}" --no-run || true # the run reports a failed build
-    set -m                        # in its own process group, so that the trap reaches the test
-    (MOONCAKE_SEED=${MOONCAKE_SEED:-2,3,4} nice "${year[@]}" -- --nocapture &&
-        MOONCAKE_YEAR=full nice "${year[@]}" -- --nocapture) </dev/null >"$logs/year.out" 2>&1 &
-    year_pid=$! year_began=$(date +%s)
-    set +m
-    trap 'kill -- "-$year_pid" 2>/dev/null || true' EXIT
-fi
+# A build in the background would hold Cargo's lock at the lowest priority. The run reports a failed one.
+! is_selected year || year --no-run || true
+start year years
 step engines built scripts/test-engines.sh "$bin"
 step ui built scripts/test-ui.sh
 step monitoring built scripts/test-monitoring.sh
@@ -131,14 +152,7 @@ step kubernetes built scripts/test-deploy.sh kubernetes
 step upgrade scripts/test-upgrade.sh
 step compat scripts/test-compat.sh
 step fuzz scripts/fuzz.sh
-year_result() { cat "$logs/year.out" && return "$year_status"; }
-if is_selected year; then
-    printf '\n==== waiting for the year\n'
-    year_status=0
-    wait "$year_pid" || year_status=$?
-    trap - EXIT
-    took=$(($(stat -c %Y "$logs/year.out") - year_began)) step year year_result
-fi
+collect year
 
 printf '\n==== summary\n'
 printf '%s\n' "${table[@]}"
