@@ -65,10 +65,16 @@ fn team_table(teams: &[TeamView]) -> String {
     if teams.is_empty() {
         return "no teams".into();
     }
-    let mut rows = table(&["NAME", "USED", "QUOTA", "PINS"]);
+    let mut rows = table(&["NAME", "USED", "QUOTA", "PINS", "OTHER VERSIONS"]);
     for team in teams {
         let quota = team.quota_bytes.map_or("none".into(), bytes);
-        let row = [&team.name, &bytes(team.used_bytes), &quota, &names(&team.pins)];
+        let row = [
+            &team.name,
+            &bytes(team.used_bytes),
+            &quota,
+            &names(&team.pins),
+            &names(&team.models),
+        ];
         rows.add_row(row.map(cell).to_vec());
     }
     render(rows)

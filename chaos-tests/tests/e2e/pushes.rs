@@ -142,6 +142,10 @@ async fn success_means_two_copies_and_a_lost_one_is_replaced() -> Result<()> {
         .await?;
     let holders = fleet.holders(&model.folder);
     assert_eq!((&pushed["copies"], holders.len(), holders[0]), (&2.into(), 2, 0));
+    let (reason, _) = fleet
+        .explain(pushed["model_ref"]["model_id"].as_str().unwrap(), 0)
+        .await?;
+    assert!(reason.contains("requested by job push-"), "{reason}");
     fleet.destroy(holders[1]).await?;
     eventually("the third node has it", async || {
         Ok((fleet.holders(&model.folder).len() == 2).then_some(()))

@@ -181,13 +181,22 @@ pub(crate) fn warnings(
         }
     }
     missing_shards(&layout, &sizes, declared, &mut shards);
+    let mut state = Sample::default();
     if is_wanted("") && is_only_training_state(&sizes) {
-        weights.add("the weights, which are only in the trainer's state until you consolidate them");
+        sizes
+            .keys()
+            .filter(|path| names::resumes(path).is_some())
+            .for_each(|path| state.add(path));
     }
     let check = "Check the download and the include and exclude patterns";
     let warnings = [
         shards.warning("missing_shard", "missing shards", check),
         weights.warning(MISSING_FILE, "missing weights or components", check),
+        state.warning(
+            MISSING_FILE,
+            "no weights, only a trainer's state",
+            "Merge its shards, or have the trainer save the whole model",
+        ),
         cut.warning(
             "truncated_file",
             "files that are not as long as they declare",

@@ -22,10 +22,13 @@ use mooncake_proto::{
     text::cut,
 };
 use mooncake_state::{AccessChange, Pin, State as Replicated};
-use std::sync::Arc;
+use std::{cmp::Reverse, sync::Arc};
 use utoipa_axum::routes;
 
 type Context = State<Arc<MasterContext>>;
+
+/// Versions in a [`TeamView`].
+const MAX_LISTED: usize = 100;
 
 pub(super) fn register(api: &mut Routes) {
     api.leader(scoped(Role::Read), Kind::Read, routes!(list));
@@ -154,6 +157,14 @@ fn view(state: &Replicated, team: &String) -> TeamView {
         .filter(|name| state.team_of_pin(name) == Some(team))
         .cloned()
         .collect();
+    let mut models = Vec::from_iter(state.charged_models(team));
+    models.sort_by_key(|(_, size_bytes)| Reverse(*size_bytes));
+    view.models.extend(
+        models
+            .into_iter()
+            .take(MAX_LISTED)
+            .map(|(model, _)| model.clone()),
+    );
     (view.name, view.used_bytes, view.quota_bytes) =
         (team.clone(), state.used_bytes(team), state.quota(team));
     view

@@ -97,6 +97,7 @@ fn causes<'a>(state: &'a State, model: &ModelRef) -> BTreeMap<&'a NodeId, String
                 (true, true) if job.seed != *node => format!("moved from a draining node by job {id}"),
                 (true, _) => continue,
                 (false, true) => format!("requested by job {id}"),
+                (false, false) if purpose == Some(Purpose::Repair) => continue,
                 (false, false) => format!("downloaded as the seed of job {id}"),
             };
             causes.entry(node).or_insert(cause);

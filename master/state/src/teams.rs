@@ -271,29 +271,42 @@ impl State {
         total(self.kept_by(team, None))
     }
 
-    fn kept_by(&self, team: &str, except_pin: Option<&str>) -> BTreeMap<&ModelRef, u64> {
-        let teams = &self.data.teams;
+    /// The versions that count for the team apart from its pins, and their sizes.
+    pub fn charged_models<'a>(&'a self, team: &'a str) -> impl Iterator<Item = (&'a ModelRef, u64)> {
         let pinned = BTreeSet::from_iter(
             self.pins()
                 .flat_map(|(_, pin)| sizes(pin))
                 .map(|(model, _)| model),
         );
-        let brought = teams.models.iter().filter(|(_, other)| *other == team);
-        let brought = brought.filter_map(|(model, _)| {
-            let artifact = self.artifact(model)?;
+        let members = Vec::from_iter(self.members(team));
+        let charged = self
+            .data
+            .teams
+            .models
+            .iter()
+            .filter(move |(_, payer)| *payer == team);
+        charged.filter_map(move |(model, _)| {
             let is_pinned = pinned.contains(model);
+            // A version counts only if the team can delete it, or wait for its job to end.
             let counts = match self.live_jobs_of(model).next() {
-                // So that a request to keep a pinned version is checked too.
                 Some(_) => !is_pinned || self.provenance(model).is_none(),
-                // Nobody can delete a pinned version, so it counts only for the pins' teams.
                 None => !is_pinned && self.is_protected(model) && !self.can_forget(model),
             };
-            counts.then_some((model, artifact.total_size_bytes))
-        });
+            let is_seen = || {
+                members
+                    .iter()
+                    .any(|member| member.scope.has_model(&model.model_id))
+            };
+            (counts && is_seen()).then_some((model, self.artifact(model)?.total_size_bytes))
+        })
+    }
+
+    fn kept_by<'a>(&'a self, team: &'a str, except_pin: Option<&str>) -> BTreeMap<&'a ModelRef, u64> {
+        let teams = &self.data.teams;
         let pins = teams.pins.iter();
         let pins = pins.filter(|(name, other)| *other == team && except_pin != Some(name.as_str()));
         let kept = pins.filter_map(|(name, _)| self.pin(name)).flat_map(sizes);
-        brought.chain(kept).collect()
+        self.charged_models(team).chain(kept).collect()
     }
 
     /// Why the team's pin `name` cannot become `pin`, if that would exceed its quota.
@@ -308,7 +321,7 @@ impl State {
         match self.quota(team).map(|quota| (quota, self.used_bytes(team))) {
             Some((quota, used)) if needed > quota.max(used) => Err(format!(
                 "team {team} would use {needed} bytes; it uses {used}, and its quota is {quota}. An update needs room beside the \
-                 kept versions. Delete models or pins, first lower --keep with `pin update`, or ask an admin for a larger quota"
+                 kept versions. Delete pins, or the models that `team list` names, first lower --keep with `pin update`, or ask an admin for a larger quota"
             )),
             _ => Ok(()),
         }

@@ -1,6 +1,7 @@
 //! Teams, their quotas, and the hand-over of a pin.
 
 use super::{PinDetails, Warning};
+use crate::ids::ModelRef;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -20,6 +21,9 @@ pub struct TeamView {
     pub name: String,
     /// The pins that it owns.
     pub pins: Vec<String>,
+    /// The largest 100 of the versions that count for it apart from its pins, largest first.
+    #[serde(default)]
+    pub models: Vec<ModelRef>,
     /// The size of the versions that it keeps in the cluster, each counted once.
     pub used_bytes: u64,
     /// The limit of `used_bytes`, if any.

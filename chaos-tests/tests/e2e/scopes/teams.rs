@@ -316,8 +316,23 @@ async fn a_team_that_uses_a_pushed_version_pays_for_keeping_it_and_cannot_lose_i
         .await?;
     push(&a, "--pin=m --revision=4").await?;
     assert_eq!(used_mib(&b).await?, Some(2));
+    assert!(teams.may(&b, "team list").await?.contains("a/m@3"));
     teams.may(&b, "models delete a/m@3 --all --yes").await?;
     assert_eq!(used_mib(&b).await?, Some(1));
+
+    // The owner can ask for its old versions at any time.
+    teams.may(&b, "distribute model://a/m@4 --all --watch").await?;
+    push(&a, "--pin=m --revision=5").await?;
+    teams.may(&a, "pin update m --keep-last-copy").await?;
+    teams
+        .may_not(&b, "models delete a/m@4 --all --yes", "but not change it")
+        .await?;
+
+    // A team does not pay for what it cannot see, and so cannot delete.
+    let c = teams.issue("c --team=c").await?;
+    teams.may(&teams.admin, "pin transfer m --team=c").await?;
+    teams.may(&c, "pin delete m").await?;
+    assert_eq!(used_mib(&c).await?, Some(0));
     Ok(())
 }
 

@@ -55,6 +55,12 @@ impl Apply<'_> {
                 self.set_payer(&model, self.acting_team(name));
             }
         }
+        // If a job has asked for one since, only the history says that it was the pin's.
+        for event in Vec::from_iter(self.state.pin_history(name)) {
+            if self.state.provenance(&event.model_ref).is_none() {
+                self.share(&event.model_ref, self.acting_team(name));
+            }
+        }
     }
 
     /// The pin was deleted. The old versions that it protected stay protected.
