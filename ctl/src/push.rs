@@ -188,6 +188,12 @@ pub async fn run(cli: &Cli, Command::Push(args): &Command) -> Result<(), Failure
 
 fn check_options(args: &PushArgs) -> Result<(), Failure> {
     let options = &args.options;
+    if let Err(error) = args.path.metadata() {
+        return Err(Failure::usage(format!(
+            "cannot read {}: {error}. Pass a local directory or model file. For a URL, use `distribute` or `pin`",
+            escape(&args.path.to_string_lossy())
+        )));
+    }
     if options.model.url_prefix.is_some() || options.seeds.is_some() {
         return Err(Failure::usage("--url-prefix and --seeds do not apply to a push"));
     }
