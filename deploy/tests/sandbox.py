@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import shutil
 import signal
 import ssl
 import subprocess
@@ -162,6 +163,12 @@ class Sandbox:
         # pytest shows this only if the test failed.
         for log in sorted(self.dir.glob("*.log")):
             print(f"--- {log.name}\n{self.log(log.stem)[-1500:]}")
+        # A cluster leaves gigabytes of unpacked images.
+        mounts = run("findmnt", "--list", "--noheadings", "--output=TARGET").split()
+        for mount in sorted(mounts, reverse=True):
+            if self.dir in Path(mount).parents:
+                run("umount", "--lazy", mount)
+        shutil.rmtree(self.dir, ignore_errors=True)
 
 
 def main_pid(process: subprocess.Popen) -> int:
