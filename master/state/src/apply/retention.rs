@@ -57,8 +57,13 @@ impl Apply<'_> {
         }
         // If a job has asked for one since, only the history says that it was the pin's.
         for event in Vec::from_iter(self.state.pin_history(name)) {
-            if self.state.provenance(&event.model_ref).is_none() {
-                self.share(&event.model_ref, self.acting_team(name));
+            let model = &event.model_ref;
+            let is_old = self
+                .state
+                .pin(name)
+                .is_some_and(|pin| pin.version(model).is_none());
+            if is_old && self.state.provenance(model).is_none() {
+                self.share(model, self.acting_team(name));
             }
         }
     }

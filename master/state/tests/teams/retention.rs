@@ -89,7 +89,16 @@ impl Walk {
             Step::Distribute => (Command::CreateJob(next.job()), true),
             Step::Pin if !lists => (self.put(party, self.version.clone(), keeps), false),
             Step::KeepLastCopy if !keeps => {
-                let is_its_old = self.state.provenance(model) == Some(&Provenance::Superseded(party.into()));
+                let is_its_old = match self.state.provenance(model) {
+                    None => {
+                        !lists
+                            && self
+                                .state
+                                .pin_history(party)
+                                .any(|event| event.model_ref == *model)
+                    }
+                    other => other == Some(&Provenance::Superseded(party.into())),
+                };
                 (self.put(party, pin?.latest().content.clone(), true), is_its_old)
             }
             Step::MoveOn if lists => (self.put(party, stored(&self.state, "r1"), keeps), keeps),
