@@ -86,11 +86,10 @@ struct Mover {
 
 impl Mover {
     fn task(&self, job: AcquireJob) -> AcquireTask {
-        let _ = job.live.limit.set(self.source_config.download.clone());
         AcquireTask {
             artifact: job.artifact,
             sources: job.sources,
-            allow: self.allow.clone().within(job.live.scope.get().cloned()),
+            allow: self.allow.clone().within(job.live.scope.clone()),
             expected_seal: job.expected_seal,
             counters: job.live.counters.clone(),
         }
@@ -142,7 +141,6 @@ impl Transfer for Mover {
     fn fetch(&self, job: FetchJob, cancel: CancellationToken) -> Boxed<Result<(), TaskFailure>> {
         let swarm = self.swarm.clone();
         let live = job.live.clone();
-        let _ = live.limit.set(self.source_config.download.clone());
         let bad: BadSources = Arc::new(move |b: BadSource| live.bad_source(b.node_id, b.reason));
         Box::pin(async move {
             swarm
@@ -349,11 +347,17 @@ impl Node {
             swarm: swarm.clone(),
             allow: settings.allow,
             source_config: SourceConfig {
-                download,
+                download: download.clone(),
                 ..SourceConfig::default()
             },
         });
-        let executor = Executor::new(store.clone(), mover, reports.clone()).with_publisher(publisher.clone());
+        let executor = Executor::start(
+            store.clone(),
+            mover,
+            reports.clone(),
+            Some(publisher.clone()),
+            download,
+        );
 
         let free_bytes = Arc::new(AtomicU64::new(0));
         let register = pb::Register {
@@ -372,7 +376,7 @@ impl Node {
             upload_limit: settings.upload_limit.map_or(0, |limit| limit.0),
             ..Default::default()
         };
-        let session = Session::start_with(
+        let session = Session::spawn(
             SessionConfig {
                 masters: settings.masters,
                 hello,

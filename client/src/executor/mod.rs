@@ -23,18 +23,17 @@ mod tests;
 mod transfer;
 
 pub use decide::{Action, Ask, Current, Head, Phase, Refusal, TaskKind, decide};
-pub(crate) use order::Extras;
+pub(crate) use order::Assignment;
 pub use order::{AcquireOrder, Layout, Order, OrderError, ReplicateOrder, Secretive, What};
 pub(crate) use reports::wire_failure;
 pub use reports::{Cursor, Live, MAX_BAD_SOURCES, MAX_OUTCOMES, Moved, Outcome, Reports, Totals};
 pub use run::{MAX_BEGINS, MAX_PUBLISHES, MAX_REHASHES, publish_failure, store_failure};
-pub(crate) use share::Share;
 pub use transfer::{AcquireJob, Boxed, FetchJob, Transfer};
 
-use crate::{catalog::Publisher, signatures, store::Store};
+use crate::{catalog::Publisher, rate::Rate, signatures, store::Store};
 use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
-use requests::MAX_CHECKS;
+use requests::{MAX_CHECKS, MAX_SUMMARIES};
 use run::{MAX_LOCAL_COPIES, MAX_OBEYS, MAX_REMOVALS, Shared};
 use slot::{Inbox, Slot};
 use std::{collections::HashMap, sync::Arc};
@@ -82,8 +81,17 @@ pub struct Executor {
 }
 
 impl Executor {
-    /// Tasks will run on the current runtime.
-    pub fn new(store: Store, transfer: Arc<dyn Transfer>, reports: Arc<Reports>) -> Self {
+    /// Tasks will run on the current runtime. `download_limit` is the one that `transfer` obeys.
+    ///
+    /// With a `publisher`, deletions remove a model's links first, and eviction leaves linked models alone. If it has
+    /// trusted keys, tasks stage only signed models.
+    pub(crate) fn start(
+        store: Store,
+        transfer: Arc<dyn Transfer>,
+        reports: Arc<Reports>,
+        publisher: Option<Arc<Publisher>>,
+        download_limit: Arc<Rate>,
+    ) -> Self {
         let shared = Shared {
             store,
             transfer,
@@ -98,8 +106,10 @@ impl Executor {
             checks: Arc::new(Semaphore::new(MAX_CHECKS)),
             deletions: Arc::new(Semaphore::new(MAX_CHECKS)),
             inspections: Arc::new(Semaphore::new(MAX_CHECKS)),
+            summaries: Semaphore::new(MAX_SUMMARIES),
             reclaimer: Default::default(),
-            publisher: Default::default(),
+            publisher,
+            download_limit,
         };
         Self {
             shared: Arc::new(shared),
@@ -110,28 +120,17 @@ impl Executor {
         }
     }
 
-    /// Makes deletions remove a model's links first, and eviction leave linked models alone. If the publisher has
-    /// trusted keys, tasks stage only signed models.
-    pub(crate) fn with_publisher(self, publisher: Arc<Publisher>) -> Self {
-        self.shared.publisher.get_or_init(|| publisher);
-        self
-    }
-
-    /// Takes an order. Never blocks on a disk or on a task.
-    pub fn submit(&self, order: Order) {
-        self.submit_with(order, Extras::default());
-    }
-
-    pub(crate) fn submit_with(&self, order: Order, extras: Extras) {
+    /// Queues an assignment. Never blocks on a disk or on a task.
+    pub(crate) fn assign(&self, assignment: Assignment) {
         if self.stop.is_cancelled() {
             return;
         }
         let mut slots = self.slots.lock();
         slots.orders += 1;
         let touched = slots.orders;
-        if let Some(handle) = slots.by_model.get_mut(&order.model) {
+        if let Some(handle) = slots.by_model.get_mut(&assignment.model) {
             handle.touched = touched;
-            handle.inbox.push(order, extras);
+            handle.inbox.push(assignment);
             return;
         }
         if slots.by_model.len() >= MAX_SLOTS {
@@ -149,13 +148,13 @@ impl Executor {
         let (inbox, stop) = (Arc::new(Inbox::default()), self.stop.child_token());
         let slot = Slot::new(
             self.shared.clone(),
-            order.model.clone(),
+            assignment.model.clone(),
             inbox.clone(),
             stop.clone(),
         );
         self.tasks.spawn_on(slot.work(), &self.runtime);
-        let model = order.model.clone();
-        inbox.push(order, extras);
+        let model = assignment.model.clone();
+        inbox.push(assignment);
         slots.by_model.insert(model, Handle { inbox, stop, touched });
     }
 

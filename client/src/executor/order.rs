@@ -1,6 +1,9 @@
 //! An order as the executor takes it: every blob it names is at hand.
 
-use super::decide::{Ask, Head, TaskKind};
+use super::{
+    decide::{Ask, Head, TaskKind},
+    share::Share,
+};
 use crate::store::Fence;
 use bytes::Bytes;
 use mooncake_proto::{
@@ -8,6 +11,7 @@ use mooncake_proto::{
     ids::ModelRef,
     manifest::Seal,
     pb::session::{self as pb, order::Body},
+    scope::Scope,
 };
 use std::collections::VecDeque;
 
@@ -26,16 +30,38 @@ pub struct Order {
     pub what: What,
 }
 
-/// What later releases added to an order that starts a task.
-#[derive(Debug, Default)]
-pub(crate) struct Extras {
-    pub(crate) share: Option<super::Share>,
+/// A task assignment from the leader: the fields of [`Order`], and those that later releases added.
+#[derive(Debug)]
+pub(crate) struct Assignment {
+    pub(crate) model: ModelRef,
+    pub(crate) generation: u64,
+    pub(crate) fence: Fence,
+    pub(crate) term: u64,
+    pub(crate) what: What,
+    /// Set if this node is one of several seeds.
+    pub(super) share: Option<Share>,
     /// The versions to accept deltas against, the best first.
-    pub(crate) bases: Vec<ModelRef>,
+    pub(super) bases: Vec<ModelRef>,
     /// The source of one file, which selects the trusted keys.
-    pub(crate) origin: String,
-    /// Of the token that asked for the model.
-    pub(crate) scope: Option<mooncake_proto::scope::Scope>,
+    pub(super) origin: String,
+    /// The scope of the token that requested the model.
+    pub(super) scope: Option<Scope>,
+}
+
+impl From<Order> for Assignment {
+    fn from(order: Order) -> Self {
+        Self {
+            model: order.model,
+            generation: order.generation,
+            fence: order.fence,
+            term: order.term,
+            what: order.what,
+            share: None,
+            bases: Vec::new(),
+            origin: String::new(),
+            scope: None,
+        }
+    }
 }
 
 /// What an order says.
@@ -112,12 +138,19 @@ pub enum OrderError {
     Malformed(String),
 }
 
-impl Order {
+impl Assignment {
     /// Reads the wire form; `blob` gives what a digest names.
-    pub fn from_wire(order: pb::Order, blob: impl Fn(&[u8]) -> Option<Bytes>) -> Result<Self, OrderError> {
+    pub(crate) fn from_wire(
+        order: pb::Order,
+        blob: impl Fn(&[u8]) -> Option<Bytes>,
+    ) -> Result<Self, OrderError> {
         let malformed = |why: &str| OrderError::Malformed(why.to_owned());
         let model = order.model.ok_or_else(|| malformed("it names no model"))?.into();
         let fence = order.fence.ok_or_else(|| malformed("it has no fence"))?.into();
+        let share = order.share.and_then(|share| {
+            let sources = blob(&share.sources_digest)?;
+            Share::new(share, sources)
+        });
         let blob = |digest: &[u8]| blob(digest).ok_or(OrderError::MissingBlob);
         let layout = |digest: &[u8], block_size: u32, algorithm: pb::DigestAlgorithm| {
             Ok(Layout {
@@ -153,11 +186,15 @@ impl Order {
             fence,
             term: order.term,
             what,
+            share,
+            bases: order.bases.into_iter().map(Into::into).collect(),
+            origin: order.origin,
+            scope: order.scope.map(Into::into),
         })
     }
 
     /// The part that decides.
-    pub fn head(&self) -> Head {
+    pub(crate) fn head(&self) -> Head {
         let ask = match &self.what {
             What::Acquire(_) => Ask::Task(TaskKind::Acquire),
             What::Replicate(_) => Ask::Task(TaskKind::Replicate),
@@ -177,16 +214,16 @@ impl Order {
 /// Adds an order to what waits for one artifact, and drops what it makes moot: of each kind at most one order
 /// waits, all of the same fence. So the queue is bounded by the number of kinds, and a master can send as
 /// much as it likes while a task takes its time to stop. Gives back an order that is out of date.
-pub(super) fn enqueue(queue: &mut VecDeque<Order>, order: Order) -> Option<Order> {
-    if queue.iter().any(|q| q.fence > order.fence) {
-        return Some(order);
+pub(super) fn enqueue(queue: &mut VecDeque<Assignment>, new: Assignment) -> Option<Assignment> {
+    if queue.iter().any(|q| q.fence > new.fence) {
+        return Some(new);
     }
-    queue.retain(|q| q.fence == order.fence);
-    let ask = order.head().ask;
+    queue.retain(|q| q.fence == new.fence);
+    let ask = new.head().ask;
     match queue.iter_mut().find(|q| q.head().ask == ask) {
-        // In its place: a seal must not overtake the task that waits for it.
-        Some(same) => *same = order,
-        None => queue.push_back(order),
+        // Keep the position: a seal must not overtake the task that waits for it.
+        Some(same) => *same = new,
+        None => queue.push_back(new),
     }
     None
 }
@@ -204,7 +241,7 @@ mod tests {
         }
     }
 
-    fn order(attempt: u64, what: What) -> Order {
+    fn order(attempt: u64, what: What) -> Assignment {
         Order {
             model: model(),
             generation: 1,
@@ -215,6 +252,7 @@ mod tests {
             term: 1,
             what,
         }
+        .into()
     }
 
     fn replicate(peer: &str) -> What {

@@ -135,7 +135,7 @@ impl Shared {
 
     /// A link stays on an old version until the node has the pin's current one.
     pub(super) fn is_linked(&self, model: &ModelRef) -> bool {
-        self.publisher.get().is_some_and(|publisher| {
+        self.publisher.as_ref().is_some_and(|publisher| {
             let catalog = publisher.catalog().borrow().clone();
             catalog
                 .versions
@@ -146,7 +146,7 @@ impl Shared {
 
     /// Staging first, then models by last use. `None` if the store is empty.
     fn candidates(&self) -> Option<Vec<pb::Reclaimable>> {
-        if let Some(publisher) = self.publisher.get() {
+        if let Some(publisher) = &self.publisher {
             publisher.catch_up();
         }
         let mut artifacts = Some(self.store.artifacts()).filter(|all| !all.is_empty())?;

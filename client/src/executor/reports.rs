@@ -11,6 +11,7 @@ use crate::{
     activity::{self, Progress},
     rate::Rate,
     store::{Artifact, Fence},
+    swarm::coding::Savings,
     task::{TaskFailure, TransferCounters},
 };
 use mooncake_proto::{
@@ -47,22 +48,32 @@ pub struct Live {
     pub artifact: OnceLock<Arc<Artifact>>,
     /// Of this attempt.
     pub counters: Arc<TransferCounters>,
-    pub(crate) savings: Arc<crate::swarm::coding::Savings>,
+    pub(crate) savings: Arc<Savings>,
     /// See [`activity::BEFORE_FILES`].
     pub(crate) before_files: Arc<activity::Activity>,
     /// It is taking files from other models on this node.
     pub(crate) is_copying: AtomicBool,
-    /// The limit that its transfer shares with the others.
-    pub(crate) limit: OnceLock<Arc<Rate>>,
-    /// See [`super::Extras::scope`].
-    pub(crate) scope: OnceLock<Arc<Scope>>,
-    /// The part of its failure that can name other teams' models or sources.
-    pub(crate) private_detail: OnceLock<String>,
+    /// The download limit that all tasks share.
+    limit: Arc<Rate>,
+    /// The scope of the token that requested the model.
+    pub(crate) scope: Option<Arc<Scope>>,
     /// Peers that were left, newest last. Held for a push or a copy only.
     bad_sources: Mutex<VecDeque<pb::BadSource>>,
 }
 
 impl Live {
+    pub(super) fn new(limit: Arc<Rate>, scope: Option<Scope>, bases: Vec<ModelRef>) -> Self {
+        Self {
+            savings: Arc::new(Savings {
+                candidates: bases,
+                ..Savings::default()
+            }),
+            limit,
+            scope: scope.map(Arc::new),
+            ..Self::default()
+        }
+    }
+
     /// Remembers a peer that was left.
     pub fn bad_source(&self, source: String, reason: String) {
         let mut bad = self.bad_sources.lock();
@@ -137,11 +148,11 @@ impl Entry {
             is_verifying: artifact.have_count() == artifact.blocks().len()
                 || artifact.is_reading_locally()
                 || live.is_copying.load(Ordering::Relaxed),
-            is_limited: live.limit.get().is_some_and(|limit| limit.is_reached()),
+            is_limited: live.limit.is_reached(),
         }))
     }
 
-    fn report(&self, model: &ModelRef) -> wire::TaskReport {
+    fn report(&self, model: &ModelRef, private_detail: &str) -> wire::TaskReport {
         if let Some(frozen) = &self.frozen {
             return (**frozen).clone();
         }
@@ -186,9 +197,8 @@ impl Entry {
                 pb::TaskOutcome::Staged
             }
             Outcome::Failed(failure) => {
-                let detail = live.and_then(|live| live.private_detail.get());
                 report.failure = Some(wire::Failure {
-                    private_detail: detail.cloned().unwrap_or_default(),
+                    private_detail: private_detail.to_owned(),
                     ..wire_failure(failure)
                 });
                 pb::TaskOutcome::Failed
@@ -299,8 +309,14 @@ pub struct Cursor {
 
 impl Reports {
     /// A task starts; what was said of the artifact before is moot.
-    pub fn begin(&self, model: &ModelRef, generation: u64, fence: Fence, kind: TaskKind) -> Arc<Live> {
-        let live = Arc::new(Live::default());
+    pub(crate) fn start(
+        &self,
+        model: &ModelRef,
+        generation: u64,
+        fence: Fence,
+        kind: TaskKind,
+        live: Arc<Live>,
+    ) {
         let mut inner = self.inner.lock();
         inner.version += 1;
         let entry = Entry {
@@ -308,7 +324,7 @@ impl Reports {
             fence,
             kind,
             outcome: Outcome::Running,
-            live: Some(live.clone()),
+            live: Some(live),
             frozen: None,
             version: inner.version,
         };
@@ -319,12 +335,11 @@ impl Reports {
             inner.absorb(old.live.as_deref());
         }
         self.bump(inner);
-        live
     }
 
     /// The outcome of the task under `fence` changes. Of an artifact that has another task by now, nothing
     /// changes.
-    pub fn set(&self, model: &ModelRef, fence: Fence, outcome: Outcome) {
+    pub(crate) fn record(&self, model: &ModelRef, fence: Fence, outcome: Outcome, private_detail: &str) {
         let mut inner = self.inner.lock();
         inner.version += 1;
         let version = inner.version;
@@ -338,7 +353,7 @@ impl Reports {
         let is_end = entry.outcome.is_end();
         let counted = (entry.kind, entry.outcome.name());
         if is_end {
-            entry.frozen = Some(Box::new(entry.report(model)));
+            entry.frozen = Some(Box::new(entry.report(model, private_detail)));
             let live = entry.live.take();
             inner.absorb(live.as_deref());
         }
@@ -424,7 +439,7 @@ impl Reports {
         if inner.refusals.len() == MAX_REFUSALS {
             inner.refusals.pop_front();
         }
-        inner.refusals.push_back(entry.report(model));
+        inner.refusals.push_back(entry.report(model, ""));
         self.bump(inner);
     }
 
@@ -475,19 +490,6 @@ impl Reports {
         totals
     }
 
-    /// [`Live::private_detail`] of the model's task, until its outcome is set.
-    pub(super) fn private_detail(&self, model: &ModelRef) -> Option<String> {
-        self.inner
-            .lock()
-            .entries
-            .get(model)?
-            .live
-            .as_ref()?
-            .private_detail
-            .get()
-            .cloned()
-    }
-
     /// What is due since `cursor`: outcomes that changed, and progress that differs from what was said last.
     /// The second value: whether any task is live, so that it pays to ask again soon.
     pub(crate) fn take_due(&self, cursor: &mut Cursor) -> (Vec<wire::TaskReport>, bool) {
@@ -501,7 +503,7 @@ impl Reports {
             if !live && !is_new {
                 continue;
             }
-            let report = entry.report(model);
+            let report = entry.report(model, "");
             let said = cursor.said.get(model);
             if !is_new && said == Some(&report) {
                 continue;

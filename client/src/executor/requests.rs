@@ -17,6 +17,8 @@ use tokio::sync::watch;
 
 /// Concurrent starts of checks, concurrent inspections and concurrent deletions. Each occupies a thread.
 pub(super) const MAX_CHECKS: usize = 4;
+/// Models whose headers are read concurrently for a summary.
+pub(super) const MAX_SUMMARIES: usize = 2;
 /// A request fails if the disk makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// The leader waits two seconds for an inspection, and needs the rest of it more than the signer.
@@ -24,9 +26,6 @@ const DETAILS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a deletion waits for the model's task to stop, and how often it looks.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const STOP_POLL: Duration = Duration::from_millis(10);
-
-/// Models whose headers are being read for a summary.
-static SUMMARIES: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(2);
 
 impl Executor {
     /// Returns the response's data. Dropping the future abandons the request.
@@ -145,11 +144,11 @@ impl Executor {
         let artifact = artifact
             .ok_or_else(|| TaskFailure::transient(Code::CopyLost, "the copy is no longer on the disk"))?;
         let summary = (!inspect.with_manifest).then(|| {
-            let (artifact, slots) = (artifact.clone(), shared.inspections.clone());
+            let (artifact, shared) = (artifact.clone(), shared.clone());
             // It goes on after the timeout, so that the next request finds the result.
             let read = tokio::spawn(async move {
-                let _turn = SUMMARIES.try_acquire().ok()?;
-                let _slot = slots.acquire().await;
+                let _summary_slot = shared.summaries.try_acquire().ok()?;
+                let _slot = shared.inspections.acquire().await;
                 blocking(move || artifact.summary()).await.ok()?
             });
             tokio::time::timeout(DETAILS_TIMEOUT, read)
@@ -187,13 +186,16 @@ impl Executor {
         let model = ModelRef::from(purge.model.unwrap_or_default());
         let fence = Fence::from(purge.fence.unwrap_or_default());
         let what = What::Revoke("the model is being deleted".into());
-        self.submit(Order {
-            model: model.clone(),
-            generation: 0,
-            fence,
-            term: 0,
-            what,
-        });
+        self.assign(
+            Order {
+                model: model.clone(),
+                generation: 0,
+                fence,
+                term: 0,
+                what,
+            }
+            .into(),
+        );
         // A task that is still running after this fails when the store closes its files.
         let stopped = async {
             while self.wants(&model) {
@@ -206,7 +208,7 @@ impl Executor {
             let slot = self.shared.deletions.clone().acquire_owned().await;
             blocking(move || {
                 let _slot = slot;
-                let (store, publisher) = (&shared.store, shared.publisher.get());
+                let (store, publisher) = (&shared.store, shared.publisher.as_ref());
                 let lock = store
                     .find(&model)
                     .filter(|_| purge.unless_in_use)

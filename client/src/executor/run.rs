@@ -17,6 +17,7 @@ use super::{
 };
 use crate::{
     catalog::Publisher,
+    rate::Rate,
     signatures::{self, Unchecked, Verifier},
     store::{
         Artifact, ArtifactState, Fence, NewArtifact, PublishError, Rehash, Reuse, Store, StoreError,
@@ -34,7 +35,7 @@ use mooncake_proto::{
 };
 use std::{
     path::PathBuf,
-    sync::{Arc, OnceLock, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
 };
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -80,8 +81,10 @@ pub struct Shared {
     pub(super) checks: Arc<Semaphore>,
     pub(super) deletions: Arc<Semaphore>,
     pub(super) inspections: Arc<Semaphore>,
+    pub(super) summaries: Semaphore,
     pub(super) reclaimer: Reclaimer,
-    pub(super) publisher: OnceLock<Arc<Publisher>>,
+    pub(super) publisher: Option<Arc<Publisher>>,
+    pub(super) download_limit: Arc<Rate>,
 }
 
 impl Shared {
@@ -93,7 +96,7 @@ impl Shared {
 
     /// Set if the node has trusted keys.
     pub(super) fn verifier(&self) -> Option<&Arc<Verifier>> {
-        self.publisher.get()?.verifier()
+        self.publisher.as_ref()?.verifier()
     }
 }
 
@@ -115,6 +118,21 @@ pub(super) struct Task {
     pub(super) reuse: parking_lot::Mutex<Option<Reuse>>,
 }
 
+pub(super) struct Failure {
+    pub(super) public: TaskFailure,
+    /// Continues the message for callers without a scope. It can name other teams' models.
+    pub(super) private_detail: String,
+}
+
+impl From<TaskFailure> for Failure {
+    fn from(public: TaskFailure) -> Self {
+        Self {
+            public,
+            private_detail: String::new(),
+        }
+    }
+}
+
 /// The order's payload.
 pub(super) enum Work {
     Acquire(AcquireOrder),
@@ -132,7 +150,7 @@ impl Work {
 
 impl Task {
     /// To the end: the seal and the final folder.
-    pub(super) async fn run(mut self, work: Work) -> Result<(Seal, PathBuf), TaskFailure> {
+    pub(super) async fn run(mut self, work: Work) -> Result<(Seal, PathBuf), Failure> {
         self.finish_check().await?;
         self.is_repair = self
             .shared
@@ -146,11 +164,6 @@ impl Task {
         *self.reuse.get_mut() = None;
         if let Some(artifact) = self.live.artifact.get().filter(|a| a.damage().is_some()).cloned() {
             blocking(move || artifact.abandon_repair()).await?;
-        }
-        if let Err(failure) = &ending
-            && let Some(detail) = self.shared.private_detail(failure)
-        {
-            let _ = self.live.private_detail.set(detail);
         }
         let staged = ending?;
         self.check_repaired().await?;
@@ -189,7 +202,7 @@ impl Task {
         })
     }
 
-    async fn acquire(&mut self, order: AcquireOrder) -> Result<(Seal, PathBuf), TaskFailure> {
+    async fn acquire(&mut self, order: AcquireOrder) -> Result<(Seal, PathBuf), Failure> {
         let shared = self.shared.clone();
         let (artifact, own) = {
             let _turn = self.turn(&shared.acquisitions).await?;
@@ -215,7 +228,7 @@ impl Task {
                     "no node has an intact copy of {}, and its source is not recorded. Distribute it again",
                     self.model
                 );
-                return Err(TaskFailure::fatal(Code::SourceInvalid, message));
+                return Err(TaskFailure::fatal(Code::SourceInvalid, message).into());
             }
             if let Some(share) = self.share.take() {
                 self.collect_shares(&artifact, share, &decoded).await;
@@ -242,7 +255,7 @@ impl Task {
                 tracing::info!(model = %self.model, fence = %self.fence, root = %own.root, "acquired, waiting for the seal to be committed");
                 self.shared
                     .reports
-                    .set(&self.model, self.fence, Outcome::Acquired(own));
+                    .record(&self.model, self.fence, Outcome::Acquired(own), "");
                 self.committed_seal().await?
             }
         };
@@ -254,28 +267,28 @@ impl Task {
                      between two downloads; distribute the new content under another revision",
                     self.model, committed.root, own.root
                 ),
-            ));
+            ).into());
         }
         match self.publish(artifact, committed).await? {
             Ok(path) => Ok((committed, path)),
-            Err(e) => Err(publish_failure(&e)),
+            Err(e) => Err(publish_failure(&e).into()),
         }
     }
 
-    async fn replicate(&mut self, order: ReplicateOrder) -> Result<(Seal, PathBuf), TaskFailure> {
+    async fn replicate(&mut self, order: ReplicateOrder) -> Result<(Seal, PathBuf), Failure> {
         let artifact = self.begin(order.layout, false, &[]).await?;
         let (shared, origin) = (self.shared.clone(), self.origin.clone());
         let Some(verifier) = shared.verifier().filter(|_| self.verifier(&artifact).is_some()) else {
-            return self.fetch_and_publish(artifact).await;
+            return Ok(self.fetch_and_publish(artifact).await?);
         };
         self.cancel = self.cancel.child_token();
         let stop = self.cancel.clone();
         let mut work = std::pin::pin!(self.fetch_and_publish(artifact.clone()));
         tokio::select! {
-            result = &mut work => result,
+            result = &mut work => Ok(result?),
             refusal = verifier.early_refusal(&artifact, &origin) => {
                 stop.cancel();
-                work.await.map_err(|_| refusal)
+                work.await.map_err(|_| refusal.into())
             }
         }
     }
@@ -427,7 +440,7 @@ impl Task {
         layout: Layout,
         require_checksums: bool,
         sources: &[String],
-    ) -> Result<Arc<Artifact>, TaskFailure> {
+    ) -> Result<Arc<Artifact>, Failure> {
         let turn = self.turn(&self.shared.begins).await?;
         let (model, generation) = (self.model.clone(), self.generation);
         let new = blocking(move || {
@@ -460,7 +473,7 @@ impl Task {
         let _ = self.live.artifact.set(artifact.clone());
         let turn = self.turn(&self.shared.local_copies).await?;
         let (store, target, cancel) = (self.shared.store.clone(), artifact.clone(), self.cancel.clone());
-        let (scope, counters) = (self.live.scope.get().cloned(), self.live.counters.clone());
+        let (scope, counters) = (self.live.scope.clone(), self.live.counters.clone());
         let pace = move |bytes| {
             counters.add_checked(bytes);
             !cancel.is_cancelled()
@@ -472,7 +485,7 @@ impl Task {
         artifact.activity.reset();
         artifact.check_open().map_err(|e| store_failure(&e))?;
         if self.cancel.is_cancelled() {
-            return Err(TaskFailure::canceled());
+            return Err(TaskFailure::canceled().into());
         }
         Ok(artifact)
     }
@@ -502,17 +515,13 @@ impl Task {
 
     /// Takes the artifact's space, freeing some first if necessary. A download frees none for a `source` that it
     /// cannot read.
-    async fn allocate(
-        &self,
-        new: NewArtifact,
-        source: Option<&String>,
-    ) -> Result<Arc<Artifact>, TaskFailure> {
+    async fn allocate(&self, new: NewArtifact, source: Option<&String>) -> Result<Arc<Artifact>, Failure> {
         if crate::catalog::is_reserved(&new.model) && self.shared.store.find(&new.model).is_none() {
             let message = format!(
                 "the directory of {} is reserved for a pin's link. Choose another provider or revision",
                 new.model
             );
-            return Err(TaskFailure::fatal(Code::ReservedName, message));
+            return Err(TaskFailure::fatal(Code::ReservedName, message).into());
         }
         let (mut reclaiming, mut rounds, mut idle_rounds) = (None, 0, 0);
         loop {
@@ -525,11 +534,13 @@ impl Task {
             drop(turn);
             let shortage = error.shortage_bytes().ok_or_else(|| store_failure(&error))?;
             if rounds == MAX_RECLAIMS || idle_rounds == MAX_IDLE_RECLAIMS {
-                let mut failure = store_failure(&error);
-                let (advice, last_copies) = self.shared.space_advice();
-                failure.message += &advice;
-                let _ = self.live.private_detail.set(last_copies);
-                return Err(failure);
+                let mut public = store_failure(&error);
+                let (advice, private_detail) = self.shared.space_advice();
+                public.message += &advice;
+                return Err(Failure {
+                    public,
+                    private_detail,
+                });
             }
             let step = async {
                 if reclaiming.is_none() {
@@ -537,7 +548,7 @@ impl Task {
                         self.observed(self.probe(source)).await?;
                     }
                     // Eviction takes what was used least recently, which should not be this task's base.
-                    let base = self.live.savings.candidates.get().and_then(|bases| bases.first());
+                    let base = self.live.savings.candidates.first();
                     if let Some(base) = base.and_then(|base| self.shared.store.find(base)) {
                         blocking(move || base.note_use()).await?;
                     }

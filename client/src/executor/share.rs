@@ -25,15 +25,15 @@ const STALL: Duration = Duration::from_secs(2);
 
 /// This node's part in the download.
 #[derive(Debug)]
-pub(crate) struct Share {
-    assignment: pb::Share,
+pub(super) struct Share {
+    plan: pb::Share,
     sources: super::Secretive,
 }
 
 impl Share {
-    pub(crate) fn new(assignment: pb::Share, sources: Bytes) -> Option<Self> {
-        (assignment.index < assignment.count).then_some(Self {
-            assignment,
+    pub(super) fn new(plan: pb::Share, sources: Bytes) -> Option<Self> {
+        (plan.index < plan.count).then_some(Self {
+            plan,
             sources: super::Secretive(sources),
         })
     }
@@ -65,15 +65,8 @@ impl Task {
         let objects = objects.flat_map(|(index, _)| blocks(*index));
         let awaited = Vec::from_iter(objects.filter(|block| !artifact.has(*block)));
         let stop = self.cancel.child_token();
-        let (_peers, peers) = watch::channel(
-            share
-                .assignment
-                .peers
-                .iter()
-                .cloned()
-                .map(PeerAddress::from)
-                .collect(),
-        );
+        let (_peers, peers) =
+            watch::channel(share.plan.peers.iter().cloned().map(PeerAddress::from).collect());
         let fetch = FetchJob {
             artifact: artifact.clone(),
             peers,
@@ -100,7 +93,7 @@ impl Task {
     }
 
     async fn download_share(&self, artifact: &Arc<Artifact>, share: &Share, stop: &CancellationToken) {
-        let pb::Share { index, count, .. } = share.assignment;
+        let pb::Share { index, count, .. } = share.plan;
         let boundary =
             |index: u32| (u64::from(artifact.blocks().len()) * u64::from(index) / u64::from(count)) as u32;
         let encoded = share.sources.0.clone();

@@ -1,11 +1,10 @@
 //! One artifact on this node: its orders, one after the other, and its one task.
 
 use super::{
-    decide::{Action, Current, Phase, Refusal, TaskKind, decide},
-    order::Extras,
-    order::{Order, What, enqueue},
-    reports::Outcome,
-    run::{Shared, Task, Work},
+    decide::{Action, Ask, Current, Head, Phase, Refusal, decide},
+    order::{Assignment, What, enqueue},
+    reports::{Live, Outcome},
+    run::{Failure, Shared, Task, Work},
 };
 use crate::{
     store::{Fence, FenceError},
@@ -24,10 +23,7 @@ use tokio_util::sync::CancellationToken;
 /// What waits for a slot's worker.
 #[derive(Debug, Default)]
 struct Waiting {
-    orders: VecDeque<Order>,
-    /// Of the orders that wait, and of the one that the worker has taken.
-    extras: Vec<(Fence, Extras)>,
-    taken: Fence,
+    assignments: VecDeque<Assignment>,
     /// The worker has no task and handles no order: the slot can be dropped.
     idle: bool,
 }
@@ -41,19 +37,9 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    pub(super) fn push(&self, order: Order, extras: Extras) {
-        let mut guard = self.waiting.lock();
-        let waiting = &mut *guard;
-        if matches!(order.what, What::Acquire(_) | What::Replicate(_)) {
-            waiting.extras.retain(|(fence, _)| *fence != order.fence);
-            waiting.extras.push((order.fence, extras));
-        }
-        let late = enqueue(&mut waiting.orders, order);
-        let is_due =
-            |fence| fence == waiting.taken || waiting.orders.iter().any(|order| order.fence == fence);
-        waiting.extras.retain(|(fence, _)| is_due(*fence));
-        drop(guard);
-        match late {
+    pub(super) fn push(&self, assignment: Assignment) {
+        let stale = enqueue(&mut self.waiting.lock().assignments, assignment);
+        match stale {
             Some(order) => log_stale(&order),
             None => self.pushed.notify_one(),
         }
@@ -62,21 +48,21 @@ impl Inbox {
     /// Whether nothing would be lost by dropping the slot.
     pub(super) fn is_idle(&self) -> bool {
         let waiting = self.waiting.lock();
-        waiting.idle && waiting.orders.is_empty()
+        waiting.idle && waiting.assignments.is_empty()
     }
 
     /// The next order; `task`: whether one runs meanwhile.
-    async fn pop(&self, task: bool) -> Order {
+    async fn pop(&self, task: bool) -> Assignment {
         loop {
             let pushed = self.pushed.notified();
             {
                 let mut waiting = self.waiting.lock();
-                if let Some(order) = waiting.orders.pop_front() {
-                    (waiting.idle, waiting.taken) = (false, order.fence);
+                if let Some(order) = waiting.assignments.pop_front() {
+                    waiting.idle = false;
                     return order;
                 }
                 // Most slots never see another order: what the queue allocated is not kept for them.
-                waiting.orders = VecDeque::new();
+                waiting.assignments = VecDeque::new();
                 waiting.idle = !task;
             }
             pushed.await;
@@ -84,14 +70,14 @@ impl Inbox {
     }
 }
 
-fn log_stale(order: &Order) {
+fn log_stale(order: &Assignment) {
     tracing::warn!(
         model = %order.model, fence = %order.fence, term = order.term,
         "refused an order: a later attempt was ordered before; it comes from a leader that was replaced"
     );
 }
 
-type Ending = Result<(Seal, PathBuf), TaskFailure>;
+type Ending = Result<(Seal, PathBuf), Failure>;
 
 /// A task that runs.
 struct Running {
@@ -149,7 +135,7 @@ impl Slot {
                 () = self.stop.cancelled() => break,
                 ending = ended => {
                     self.running = None;
-                    self.ended(ending.unwrap_or_else(|e| Err(internal(&e.to_string()))));
+                    self.ended(ending.unwrap_or_else(|e| Err(internal(&e.to_string()).into())));
                 }
                 order = inbox.pop(busy) => self.order(order).await,
             }
@@ -158,21 +144,17 @@ impl Slot {
         self.stop_running().await;
     }
 
-    async fn order(&mut self, order: Order) {
+    async fn order(&mut self, order: Assignment) {
         let head = order.head();
         let action = decide(self.current.as_ref(), self.obeyed, &head);
         tracing::debug!(model = %self.model, fence = %order.fence, ask = ?head.ask, ?action, "order");
         if action.obeys() && !self.obey(&order).await {
             return;
         }
+        if matches!(action, Action::Start | Action::Replace) {
+            return self.start(order).await;
+        }
         match (action, order.what) {
-            (Action::Start | Action::Replace, What::Acquire(a)) => {
-                self.start(order.generation, order.fence, Work::Acquire(a)).await;
-            }
-            (Action::Start | Action::Replace, What::Replicate(r)) => {
-                self.start(order.generation, order.fence, Work::Replicate(r))
-                    .await;
-            }
             (Action::Update, What::Acquire(a)) => self.take_seal(a.expected_seal),
             (Action::Update, What::Replicate(r)) => {
                 self.take_peers(r.peers);
@@ -209,30 +191,18 @@ impl Slot {
                     }
                 }
             }
-            (Action::Refuse(refusal), what) => {
-                let kind = match what {
-                    What::Acquire(_) => Some(TaskKind::Acquire),
-                    What::Replicate(_) => Some(TaskKind::Replicate),
-                    _ => None,
-                };
-                self.refuse(order.generation, order.fence, kind, refusal);
-            }
+            (Action::Refuse(refusal), _) => self.refuse(&head, refusal),
             // Ignored; and pairs that `decide` does not make.
             _ => {}
         }
     }
 
     /// Makes the order's fence durable. `false`: the order is not obeyed.
-    async fn obey(&mut self, order: &Order) -> bool {
+    async fn obey(&mut self, order: &Assignment) -> bool {
         let (store, model, fence) = (self.shared.store.clone(), self.model.clone(), order.fence);
         let turn = self.shared.obeys.acquire().await.expect("never closed");
         let result = blocking(move || store.obey(&model, fence)).await;
         drop(turn);
-        let kind = match &order.what {
-            What::Acquire(_) => Some(TaskKind::Acquire),
-            What::Replicate(_) => Some(TaskKind::Replicate),
-            _ => None,
-        };
         let failure = match result {
             Ok(Ok(())) => {
                 self.obeyed = self.obeyed.max(fence);
@@ -240,14 +210,14 @@ impl Slot {
             }
             Ok(Err(FenceError::Stale { highest, .. })) => {
                 self.obeyed = self.obeyed.max(highest);
-                self.refuse(order.generation, fence, kind, Refusal::StaleFence);
+                self.refuse(&order.head(), Refusal::StaleFence);
                 return false;
             }
             Ok(Err(FenceError::Store(e))) => super::run::store_failure(&e),
             Err(failure) => failure,
         };
         tracing::error!(model = %self.model, %fence, code = %failure.code, "the order's fence cannot be made durable: {}", failure.message);
-        if let Some(kind) = kind {
+        if let Ask::Task(kind) = order.head().ask {
             self.shared
                 .reports
                 .refuse(&self.model, order.generation, fence, kind, &failure);
@@ -255,7 +225,12 @@ impl Slot {
         false
     }
 
-    fn refuse(&self, generation: u64, fence: Fence, kind: Option<TaskKind>, refusal: Refusal) {
+    fn refuse(&self, head: &Head, refusal: Refusal) {
+        let Head {
+            generation,
+            fence,
+            ask,
+        } = *head;
         let floor = self.current.map_or(self.obeyed, |c| self.obeyed.max(c.fence));
         let why = match refusal {
             Refusal::StaleFence => {
@@ -272,7 +247,7 @@ impl Slot {
             // The master has revoked it itself: there is nobody to tell.
             Refusal::Revoked => return,
         };
-        if let Some(kind) = kind {
+        if let Ask::Task(kind) = ask {
             let failure =
                 TaskFailure::retryable(code, format!("the order for {} was refused: {why}", self.model));
             self.shared
@@ -281,7 +256,14 @@ impl Slot {
         }
     }
 
-    async fn start(&mut self, generation: u64, fence: Fence, work: Work) {
+    async fn start(&mut self, assignment: Assignment) {
+        let (generation, fence) = (assignment.generation, assignment.fence);
+        let work = match assignment.what {
+            What::Acquire(download) => Work::Acquire(download),
+            What::Replicate(replication) => Work::Replicate(replication),
+            // `decide` starts nothing for these.
+            _ => return,
+        };
         if self.stop_running().await {
             tracing::info!(model = %self.model, %fence, "the running attempt made way for a later one");
         }
@@ -292,27 +274,14 @@ impl Slot {
         };
         let (peers, seal) = (watch::Sender::new(peers), watch::Sender::new(seal));
         let cancel = self.stop.child_token();
-        let extras = self
-            .inbox
-            .waiting
-            .lock()
-            .extras
-            .extract_if(.., |(of, _)| *of == fence)
-            .next();
-        let Extras {
-            share,
-            bases,
-            origin,
-            scope,
-        } = extras.map(|(_, extras)| extras).unwrap_or_default();
-        let live = self.shared.reports.begin(&self.model, generation, fence, kind);
-        let _ = live.savings.candidates.set(bases);
-        if let Some(scope) = scope {
-            let _ = live.scope.set(Arc::new(scope));
-        }
+        let limit = self.shared.download_limit.clone();
+        let live = Arc::new(Live::new(limit, assignment.scope, assignment.bases));
+        self.shared
+            .reports
+            .start(&self.model, generation, fence, kind, live.clone());
         let task = Task {
-            share,
-            origin,
+            share: assignment.share,
+            origin: assignment.origin,
             is_repair: false,
             reuse: Default::default(),
             shared: self.shared.clone(),
@@ -348,20 +317,19 @@ impl Slot {
                 tracing::info!(model = %self.model, %fence, kind, path = %path.display(), "staged");
                 self.shared
                     .reports
-                    .set(&self.model, fence, Outcome::Staged(seal, path));
+                    .record(&self.model, fence, Outcome::Staged(seal, path), "");
             }
             // Only when something else of this process canceled it: say so, or the master waits for ever.
-            Err(failure) if failure.is_canceled() && self.stop.is_cancelled() => {}
-            Err(failure) => {
-                let detail = self
-                    .shared
-                    .reports
-                    .private_detail(&self.model)
-                    .unwrap_or_default();
+            Err(Failure { public, .. }) if public.is_canceled() && self.stop.is_cancelled() => {}
+            Err(Failure {
+                public: failure,
+                private_detail,
+            }) => {
+                let detail = self.shared.private_detail(&failure).unwrap_or(private_detail);
                 tracing::warn!(model = %self.model, %fence, kind, code = %failure.code, retryable = failure.retryable, "task failed: {}{detail}", failure.message);
                 self.shared
                     .reports
-                    .set(&self.model, fence, Outcome::Failed(failure));
+                    .record(&self.model, fence, Outcome::Failed(failure), &detail);
             }
         }
     }

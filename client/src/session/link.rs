@@ -7,7 +7,7 @@ use super::{
     requests::Requests,
 };
 use crate::{
-    executor::{Executor, Order, OrderError, Share},
+    executor::{Assignment, Executor, OrderError},
     store::EpochError,
 };
 use futures_util::Stream;
@@ -242,7 +242,7 @@ pub(super) async fn run(
                 }
             }
             Some(MasterBody::Order(order)) => {
-                if let Err(e) = take_order(fixed, blobs, order) {
+                if let Err(e) = take_assignment(fixed, blobs, order) {
                     return confused(&e);
                 }
             }
@@ -278,8 +278,8 @@ pub(super) async fn run(
     }
 }
 
-/// `Err`: the session must start anew, so that the master sends everything again.
-fn take_order(fixed: &Fixed, blobs: &mut Blobs, mut order: pb::Order) -> Result<(), String> {
+/// Passes a task assignment to the executor. On `Err` the session must reconnect, so that the master resends everything.
+fn take_assignment(fixed: &Fixed, blobs: &mut Blobs, order: pb::Order) -> Result<(), String> {
     let model = order.model.clone().map(mooncake_proto::ids::ModelRef::from);
     match &order.body {
         Some(pb::order::Body::Acquire(a)) => {
@@ -289,24 +289,9 @@ fn take_order(fixed: &Fixed, blobs: &mut Blobs, mut order: pb::Order) -> Result<
         Some(pb::order::Body::Replicate(r)) => blobs.touch(&r.manifest_digest),
         _ => {}
     }
-    let share = order.share.take().and_then(|share| {
-        let sources = blobs.get(&share.sources_digest)?;
-        Share::new(share, sources)
-    });
-    let origin = std::mem::take(&mut order.origin);
-    let scope = order.scope.take().map(Into::into);
-    let bases = order.bases.drain(..).map(Into::into).collect();
-    match Order::from_wire(order, |digest| blobs.get(digest)) {
-        Ok(order) => {
-            fixed.executor.submit_with(
-                order,
-                crate::executor::Extras {
-                    share,
-                    bases,
-                    origin,
-                    scope,
-                },
-            );
+    match Assignment::from_wire(order, |digest| blobs.get(digest)) {
+        Ok(assignment) => {
+            fixed.executor.assign(assignment);
             Ok(())
         }
         Err(e @ OrderError::MissingBlob) => {

@@ -103,12 +103,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// Starts the thread. To be called within the node's main runtime.
-    pub fn start(config: SessionConfig, facts: Facts, executor: Executor) -> io::Result<Self> {
-        Self::start_with(config, facts, executor, Leader::default())
-    }
-
-    pub(crate) fn start_with(
+    /// Starts the session's thread. Call it within the node's main runtime.
+    pub(crate) fn spawn(
         config: SessionConfig,
         facts: Facts,
         executor: Executor,

@@ -71,7 +71,7 @@ pub(super) fn are_small_deltas(share: Option<f64>) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct Savings {
     /// The versions that may serve as its base, the best first.
-    pub(crate) candidates: OnceLock<Vec<ModelRef>>,
+    pub(crate) candidates: Vec<ModelRef>,
     /// The first base that a delta arrived for.
     pub(crate) base: OnceLock<ModelRef>,
     /// How much shorter the blocks were on the wire.

@@ -82,7 +82,7 @@ pub(in crate::swarm) struct Failure {
 
 impl Decoding {
     pub(super) fn new(swarm: &Inner, artifact: &Artifact, savings: Arc<Savings>) -> Self {
-        let candidates = savings.candidates.get().into_iter().flatten().take(MAX_BASES);
+        let candidates = savings.candidates.iter().take(MAX_BASES);
         let bases = Vec::from_iter(candidates.filter_map(|model| swarm.coding.base(model)));
         Self {
             offers: bases.iter().map(|base| base.offer()).collect(),

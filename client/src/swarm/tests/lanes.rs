@@ -98,9 +98,12 @@ async fn lanes_keep_the_agreed_base_and_the_cache_ends_with_the_transfer() {
     for (node, base) in [(&a, &older), (&b, &older), (&b, &better)] {
         publish(&node.store, base);
     }
-    let (savings, agreed) = (Arc::new(Savings::default()), older.0.model.clone());
+    let agreed = older.0.model.clone();
     let candidates = vec![better.0.model.clone(), agreed.clone()];
-    savings.candidates.set(candidates).unwrap();
+    let savings = Arc::new(Savings {
+        candidates,
+        ..Savings::default()
+    });
     let (listener, address, _) = a.impostor("a", true).await;
     let (store, lane_worked) = (a.store.clone(), CancellationToken::new());
     tokio::spawn(proxy(
