@@ -1,18 +1,17 @@
-//! What to do with an order, given what runs: a pure function, so that fencing can be read and tested as a
-//! table.
+//! Decides how to handle a task assignment. It is a pure function, so that fencing can be tested as a table.
 //!
-//! Guaranteed: an order below a fence that was obeyed changes nothing; the same order again never restarts
-//! work; a higher fence replaces what runs. Not decided here: durability of the fence (the store refuses a
-//! lower one across restarts too; it is asked before a decision of this module is carried out).
+//! An assignment below an accepted fencing token changes nothing, a repeated one never restarts work, and a higher
+//! token replaces the running task. The store persists the token before an action is carried out, and so refuses a
+//! lower one after a restart too.
 
 use crate::store::Fence;
 
 /// The two kinds of task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TaskKind {
-    /// MODEL_DOWNLOAD: from the source.
+    /// Downloads from the source (the job's `MODEL_DOWNLOAD` task).
     Acquire,
-    /// The copy tasks of one artifact: from peers.
+    /// Replicates from peers (all of the job's copy tasks for one artifact).
     Replicate,
 }
 
@@ -26,75 +25,75 @@ impl TaskKind {
     }
 }
 
-/// What an order asks for, without its payload.
+/// The kind of an assignment, without its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ask {
-    /// Work on the artifact.
+    /// Run a task.
     Task(TaskKind),
-    /// A new list of peers for the work.
+    /// The task has a new list of peers.
     PeersChanged,
     /// The artifact's seal was committed.
     Sealed,
-    /// Stop, keep what was verified.
+    /// Stop, and keep the verified blocks.
     Revoke,
     /// Stop, remove staging.
     Delete,
 }
 
-/// The part of an order that decides.
+/// The fields of an assignment that [`decide`] needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// Of the artifact.
+    /// The artifact's generation.
     pub generation: u64,
-    /// Of the attempt.
+    /// The attempt's fencing token.
     pub fence: Fence,
-    /// What is asked.
+    /// The kind of assignment.
     pub ask: Ask,
 }
 
-/// Where the artifact's last task is.
+/// The state of an artifact's latest task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// At work, or waiting for the seal.
+    /// Transferring, or waiting for the seal.
     Running,
     /// Staged or failed: the outcome is kept for reports.
     Ended,
-    /// Stopped by an order; the same attempt does not start again.
+    /// Stopped by the leader. The same attempt does not start again.
     Revoked,
 }
 
-/// The artifact's last task on this node, in this life of the process.
+/// The artifact's latest task since the process started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Current {
-    /// Of the artifact.
+    /// The artifact's generation.
     pub generation: u64,
-    /// Of the attempt.
+    /// The attempt's fencing token.
     pub fence: Fence,
-    /// Which kind of task.
+    /// Download or replication.
     pub kind: TaskKind,
-    /// Where it is.
+    /// The task's state.
     pub phase: Phase,
 }
 
-/// Why an order is not carried out.
+/// Why an assignment is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// A higher fence was obeyed.
+    /// A higher fencing token was accepted.
     StaleFence,
-    /// The same fence, an older generation of the artifact.
+    /// The same fencing token, but an older generation of the artifact.
     StaleGeneration,
-    /// This very attempt was revoked before.
+    /// This attempt has been revoked.
     Revoked,
 }
 
-/// What to do.
+/// The result of [`decide`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Nothing runs: start the task.
     Start,
-    /// Stop what runs, await its end, start the task; verified blocks are used again.
+    /// Stop the running task, wait for it, and start the new one, which reuses the verified blocks.
     Replace,
-    /// The task runs already: take the order's peers and seal.
+    /// The task is already running: give it the assignment's peers and seal.
     Update,
     /// The task has ended: report its outcome again.
     Repeat,
@@ -102,48 +101,48 @@ pub enum Action {
     TakePeers,
     /// Give the running task the seal.
     TakeSeal,
-    /// Stop the task if one runs, keep what was verified, forget its outcome.
+    /// Stop any running task, keep the verified blocks, and forget the outcome.
     Stop,
     /// Stop the task if one runs, then remove staging.
     Remove,
-    /// Nothing here waits for this; not a fault.
+    /// No task needs this update, which is not an error.
     Ignore,
-    /// Do nothing, say why.
+    /// Change nothing, and report the reason.
     Refuse(Refusal),
 }
 
 impl Action {
-    /// Whether the order's fence must be durable before this is done.
+    /// Whether the assignment's fencing token must be persisted before this action.
     pub fn obeys(self) -> bool {
         matches!(self, Self::Start | Self::Replace | Self::Stop | Self::Remove)
     }
 }
 
-/// `obeyed` is the highest fence this node obeyed for the artifact, as far as is known here.
-pub fn decide(current: Option<&Current>, obeyed: Fence, order: &Head) -> Action {
-    let floor = current.map_or(obeyed, |c| obeyed.max(c.fence));
-    if order.fence < floor {
+/// `accepted` is the highest fencing token that the caller knows this node to have accepted for the artifact.
+pub fn decide(current: Option<&Current>, accepted: Fence, head: &Head) -> Action {
+    let floor = current.map_or(accepted, |c| accepted.max(c.fence));
+    if head.fence < floor {
         return Action::Refuse(Refusal::StaleFence);
     }
     let running = current.filter(|c| c.phase == Phase::Running);
-    match order.ask {
+    match head.ask {
         Ask::Task(kind) => {
             let start = if running.is_some() {
                 Action::Replace
             } else {
                 Action::Start
             };
-            // Not the same attempt: it is above the floor.
-            let Some(same) = current.filter(|c| c.fence == order.fence) else {
+            // Any other attempt is a later one, since it is not below the floor.
+            let Some(same) = current.filter(|c| c.fence == head.fence) else {
                 return start;
             };
-            if order.generation < same.generation {
+            if head.generation < same.generation {
                 return Action::Refuse(Refusal::StaleGeneration);
             }
-            if same.phase == Phase::Revoked && order.generation == same.generation {
+            if same.phase == Phase::Revoked && head.generation == same.generation {
                 return Action::Refuse(Refusal::Revoked);
             }
-            if order.generation > same.generation || kind != same.kind {
+            if head.generation > same.generation || kind != same.kind {
                 return start;
             }
             if same.phase == Phase::Running {
@@ -153,8 +152,8 @@ pub fn decide(current: Option<&Current>, obeyed: Fence, order: &Head) -> Action 
             }
         }
         Ask::PeersChanged | Ask::Sealed => match running {
-            Some(task) if task.generation == order.generation => {
-                if order.ask == Ask::Sealed {
+            Some(task) if task.generation == head.generation => {
+                if head.ask == Ask::Sealed {
                     Action::TakeSeal
                 } else {
                     Action::TakePeers
@@ -189,12 +188,12 @@ mod tests {
     }
 
     #[test]
-    fn table() {
+    fn decision_table() {
         type Row = (Option<Current>, Fence, u64, Fence, Ask, Action);
         let f = fence;
         #[rustfmt::skip]
         let rows: &[Row] = &[
-            // current                          obeyed   gen  order   ask              action
+            // current                          token    gen  head    ask              action
             // Nothing known of the artifact.
             (None,                              f(0, 0), 5, f(1, 1), Task(Acquire),    Start),
             (None,                              f(1, 1), 5, f(1, 1), Task(Acquire),    Start), // after a restart
@@ -205,7 +204,7 @@ mod tests {
             (None,                              f(1, 1), 5, f(1, 1), Revoke,           Stop),
             (None,                              f(1, 2), 5, f(1, 1), Revoke,           Refuse(Refusal::StaleFence)),
             (None,                              f(1, 1), 5, f(1, 2), Delete,           Remove),
-            // The same order again: after a reconnect, or from the next leader.
+            // A repeated assignment, after a reconnect or from the next leader.
             (current(3, Acquire, Running),      f(1, 3), 5, f(1, 3), Task(Acquire),    Update),
             (current(3, Replicate, Running),    f(1, 3), 5, f(1, 3), Task(Replicate),  Update),
             (current(3, Acquire, Ended),        f(1, 3), 5, f(1, 3), Task(Acquire),    Repeat),
@@ -227,9 +226,9 @@ mod tests {
             (current(3, Acquire, Running),      f(1, 3), 5, f(1, 2), PeersChanged,     Refuse(Refusal::StaleFence)),
             (current(3, Acquire, Running),      f(1, 3), 5, f(1, 2), Revoke,           Refuse(Refusal::StaleFence)),
             (current(3, Acquire, Running),      f(1, 3), 5, f(0, 9), Delete,           Refuse(Refusal::StaleFence)),
-            // A revoke of a later attempt that never ran here binds too.
+            // Revoking a later attempt that never ran here also raises the token.
             (current(3, Acquire, Running),      f(1, 4), 5, f(1, 3), Task(Acquire),    Refuse(Refusal::StaleFence)),
-            // Hints and the seal.
+            // Peer lists and the seal.
             (current(3, Replicate, Running),    f(1, 3), 5, f(1, 3), PeersChanged,     TakePeers),
             (current(3, Replicate, Running),    f(1, 3), 5, f(1, 3), Sealed,           TakeSeal),
             (current(3, Acquire, Running),      f(1, 3), 5, f(1, 3), Sealed,           TakeSeal),
@@ -242,16 +241,16 @@ mod tests {
             (current(3, Replicate, Ended),      f(1, 3), 5, f(1, 3), Revoke,           Stop),
             (current(3, Replicate, Running),    f(1, 3), 5, f(1, 3), Delete,           Remove),
         ];
-        for (row, (current, obeyed, generation, fence, ask, action)) in rows.iter().enumerate() {
-            let order = Head {
+        for (row, (current, accepted, generation, fence, ask, action)) in rows.iter().enumerate() {
+            let head = Head {
                 generation: *generation,
                 fence: *fence,
                 ask: *ask,
             };
             assert_eq!(
-                decide(current.as_ref(), *obeyed, &order),
+                decide(current.as_ref(), *accepted, &head),
                 *action,
-                "row {row}: {order:?} on {current:?}"
+                "row {row}: {head:?} on {current:?}"
             );
         }
     }
@@ -268,31 +267,30 @@ mod tests {
     }
 
     proptest! {
-        /// Carried out in any order, what runs only ever goes to higher fences, and a repeated order never
-        /// starts work that was started under it.
+        /// In any sequence of assignments, the task's fencing token never falls, and a repeated assignment does not
+        /// restart its task.
         #[test]
-        fn fences_only_rise(orders in prop::collection::vec((0u64..2, 0u64..4, 0u64..3, any_ask()), 1..40)) {
+        fn fencing_tokens_never_fall(heads in prop::collection::vec((0u64..2, 0u64..4, 0u64..3, any_ask()), 1..40)) {
             let mut current: Option<Current> = None;
-            let mut obeyed = Fence::default();
-            for (epoch, attempt, generation, ask) in orders {
-                let order = Head { generation, fence: fence(epoch, attempt), ask };
+            let mut accepted = Fence::default();
+            for (epoch, attempt, generation, ask) in heads {
+                let head = Head { generation, fence: fence(epoch, attempt), ask };
                 let before = current;
-                let action = decide(current.as_ref(), obeyed, &order);
+                let action = decide(current.as_ref(), accepted, &head);
                 if action.obeys() {
-                    prop_assert!(order.fence >= obeyed);
-                    obeyed = order.fence;
+                    prop_assert!(head.fence >= accepted);
+                    accepted = head.fence;
                 }
                 match action {
                     Start | Replace => {
                         let Task(kind) = ask else { panic!("{ask:?} starts nothing") };
                         prop_assert_eq!(action == Replace, before.is_some_and(|c| c.phase == Running));
-                        current = Some(Current { generation, fence: order.fence, kind, phase: Running });
-                        // The same order again does not restart it.
-                        prop_assert_eq!(decide(current.as_ref(), obeyed, &order), Update);
+                        current = Some(Current { generation, fence: head.fence, kind, phase: Running });
+                        prop_assert_eq!(decide(current.as_ref(), accepted, &head), Update);
                     }
                     Stop | Remove => {
                         if let Some(c) = &mut current {
-                            *c = Current { fence: order.fence, phase: Revoked, ..*c };
+                            *c = Current { fence: head.fence, phase: Revoked, ..*c };
                         }
                     }
                     _ => {}

@@ -1,14 +1,18 @@
-//! Orders become tasks, tasks become reports.
+//! Runs the leader's task assignments and reports their outcomes.
 //!
-//! Guaranteed:
-//! - One task per artifact at a time; a later attempt starts after the earlier one has stopped.
-//! - An order below a fence that was obeyed, in this life of the process or an earlier one, changes nothing.
-//! - The same order again (after a reconnect, or from the next leader) restarts nothing, for as long as the outcome
-//!   is kept ([`MAX_OUTCOMES`] artifacts).
-//! - A task needs no master: it goes on while there is none, and its outcome is kept ([`Reports`]).
+//! A task stages one artifact (a model version): it downloads it from the source or replicates it from peers, checks
+//! it against the seal (the committed root digest), and moves it to its final directory. Each assignment carries a
+//! fencing token, which rises with every attempt. The public API calls an assignment an [`Order`].
 //!
-//! Not guaranteed: that an order survives a restart of the process. What was verified does; the master sees
-//! the holdings and sends the order again.
+//! Guarantees:
+//! - Each artifact has one task at a time. A later attempt starts after the earlier one has stopped.
+//! - An assignment below an accepted fencing token changes nothing, even after a restart.
+//! - A repeated assignment (after a reconnect, or from the next leader) restarts nothing while its outcome is kept
+//!   ([`MAX_OUTCOMES`] artifacts).
+//! - A task continues while no master is reachable, and its outcome is kept ([`Reports`]).
+//!
+//! Assignments do not survive a restart, but verified blocks do. The master sees them in the local inventory and
+//! resends the assignment.
 
 mod decide;
 mod order;
@@ -17,10 +21,10 @@ mod reports;
 mod requests;
 mod run;
 mod share;
-mod slot;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod worker;
 
 pub use decide::{Action, Ask, Current, Head, Phase, Refusal, TaskKind, decide};
 pub(crate) use order::Assignment;
@@ -34,54 +38,54 @@ use crate::{catalog::Publisher, rate::Rate, signatures, store::Store};
 use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
 use requests::{MAX_CHECKS, MAX_SUMMARIES};
-use run::{MAX_LOCAL_COPIES, MAX_OBEYS, MAX_REMOVALS, Shared};
-use slot::{Inbox, Slot};
+use run::{MAX_FENCE_SYNCS, MAX_LOCAL_COPIES, MAX_REMOVALS, Shared};
 use std::{collections::HashMap, sync::Arc};
 use tokio::sync::Semaphore;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use worker::{Inbox, Worker};
 
-/// Most blocking calls under way at once.
+/// The executor's maximum number of concurrent blocking calls.
 pub const BLOCKING_CALLS: usize = MAX_BEGINS
     + MAX_REHASHES
     + MAX_PUBLISHES
-    + MAX_OBEYS
+    + MAX_FENCE_SYNCS
     + MAX_REMOVALS
     + MAX_LOCAL_COPIES
     + 3 * MAX_CHECKS
     + signatures::MAX_READERS
     + 1;
 
-/// Artifacts whose last task is remembered. Idle ones beyond it are forgotten, oldest first, since each keeps
-/// a worker of some kilobytes; the store still knows their fences and holdings, the reports how they ended.
-const MAX_SLOTS: usize = 128;
+/// Beyond this many workers, the oldest idle one is dropped, since each takes some kilobytes. The store still has its
+/// fencing token and blocks, and the reports have its outcome.
+const MAX_WORKERS: usize = 128;
 
 struct Handle {
     inbox: Arc<Inbox>,
     stop: CancellationToken,
-    /// Of the last order; the smallest is the oldest.
-    touched: u64,
+    /// Sequence number of the worker's latest assignment.
+    last_used: u64,
 }
 
 #[derive(Default)]
-struct Slots {
+struct Workers {
     by_model: HashMap<ModelRef, Handle>,
-    orders: u64,
+    sequence: u64,
 }
 
-/// The executor: a handle, cheap to clone.
+/// A handle to the executor, cheap to clone.
 #[derive(Clone)]
 pub struct Executor {
     shared: Arc<Shared>,
-    /// Held to find the slot and to push the order into it, so that none is pushed into a slot that goes.
-    slots: Arc<Mutex<Slots>>,
+    /// Locked across lookup and push, so that no assignment goes to a worker that is being dropped.
+    workers: Arc<Mutex<Workers>>,
     stop: CancellationToken,
     tasks: TaskTracker,
-    /// Where tasks run; orders come from another runtime.
+    /// The runtime for tasks. Assignments arrive from the session's runtime.
     runtime: tokio::runtime::Handle,
 }
 
 impl Executor {
-    /// Tasks will run on the current runtime. `download_limit` is the one that `transfer` obeys.
+    /// Tasks will run on the current runtime. `download_limit` is the one that `transfer` fence_syncs.
     ///
     /// With a `publisher`, deletions remove a model's links first, and eviction leaves linked models alone. If it has
     /// trusted keys, tasks stage only signed models.
@@ -96,11 +100,11 @@ impl Executor {
             store,
             transfer,
             reports,
-            acquisitions: Semaphore::new(mooncake_proto::MAX_ACQUISITIONS),
+            downloads: Semaphore::new(mooncake_proto::MAX_ACQUISITIONS),
             begins: Semaphore::new(MAX_BEGINS),
             rehashes: Semaphore::new(MAX_REHASHES),
             publishes: Semaphore::new(MAX_PUBLISHES),
-            obeys: Semaphore::new(MAX_OBEYS),
+            fence_syncs: Semaphore::new(MAX_FENCE_SYNCS),
             removals: Semaphore::new(MAX_REMOVALS),
             local_copies: Semaphore::new(MAX_LOCAL_COPIES),
             checks: Arc::new(Semaphore::new(MAX_CHECKS)),
@@ -113,7 +117,7 @@ impl Executor {
         };
         Self {
             shared: Arc::new(shared),
-            slots: Arc::default(),
+            workers: Arc::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
             runtime: tokio::runtime::Handle::current(),
@@ -125,62 +129,69 @@ impl Executor {
         if self.stop.is_cancelled() {
             return;
         }
-        let mut slots = self.slots.lock();
-        slots.orders += 1;
-        let touched = slots.orders;
-        if let Some(handle) = slots.by_model.get_mut(&assignment.model) {
-            handle.touched = touched;
+        let mut workers = self.workers.lock();
+        workers.sequence += 1;
+        let last_used = workers.sequence;
+        if let Some(handle) = workers.by_model.get_mut(&assignment.model) {
+            handle.last_used = last_used;
             handle.inbox.push(assignment);
             return;
         }
-        if slots.by_model.len() >= MAX_SLOTS {
-            let idle = slots
+        if workers.by_model.len() >= MAX_WORKERS {
+            let idle = workers
                 .by_model
                 .iter()
                 .filter(|(_, h)| h.inbox.is_idle())
-                .min_by_key(|(_, h)| h.touched);
+                .min_by_key(|(_, h)| h.last_used);
             if let Some(oldest) = idle.map(|(m, _)| m.clone())
-                && let Some(handle) = slots.by_model.remove(&oldest)
+                && let Some(handle) = workers.by_model.remove(&oldest)
             {
                 handle.stop.cancel();
             }
         }
         let (inbox, stop) = (Arc::new(Inbox::default()), self.stop.child_token());
-        let slot = Slot::new(
+        let worker = Worker::new(
             self.shared.clone(),
             assignment.model.clone(),
             inbox.clone(),
             stop.clone(),
         );
-        self.tasks.spawn_on(slot.work(), &self.runtime);
+        self.tasks.spawn_on(worker.run(), &self.runtime);
         let model = assignment.model.clone();
         inbox.push(assignment);
-        slots.by_model.insert(model, Handle { inbox, stop, touched });
+        workers.by_model.insert(
+            model,
+            Handle {
+                inbox,
+                stop,
+                last_used,
+            },
+        );
     }
 
     pub(crate) fn reclaimer(&self) -> &reclaim::Reclaimer {
         &self.shared.reclaimer
     }
 
-    /// What tasks have to say.
+    /// The progress and outcomes of tasks.
     pub fn reports(&self) -> &Arc<Reports> {
         &self.shared.reports
     }
 
-    /// Whether a task works on the model or waits for something: its staging must not expire.
+    /// Whether a task for the model is running or waiting, so that its staging must not expire.
     pub fn wants(&self, model: &ModelRef) -> bool {
         matches!(
             self.shared.reports.outcome(model),
             Some(Outcome::Running | Outcome::Acquired(_))
         ) || self
-            .slots
+            .workers
             .lock()
             .by_model
             .get(model)
             .is_some_and(|h| !h.inbox.is_idle())
     }
 
-    /// Stops every task and waits until none touches the store. What was verified stays.
+    /// Stops every task and waits until none touches the store. Verified blocks are kept.
     pub async fn shutdown(&self) {
         self.stop.cancel();
         self.tasks.close();

@@ -1,4 +1,4 @@
-//! An order as the executor takes it: every blob it names is at hand.
+//! Task assignments, with the blobs that they refer to resolved.
 
 use super::{
     decide::{Ask, Head, TaskKind},
@@ -15,18 +15,18 @@ use mooncake_proto::{
 };
 use std::collections::VecDeque;
 
-/// One order.
+/// A task assignment, as [`super::Executor::submit`] takes it.
 #[derive(Clone, Debug)]
 pub struct Order {
-    /// Which model version.
+    /// The model version.
     pub model: ModelRef,
-    /// Of the artifact.
+    /// The artifact's generation.
     pub generation: u64,
-    /// Of the attempt.
+    /// The attempt's fencing token.
     pub fence: Fence,
-    /// Of the leader that sent it.
+    /// The Raft term of the leader that sent it.
     pub term: u64,
-    /// What to do.
+    /// The payload.
     pub what: What,
 }
 
@@ -64,56 +64,55 @@ impl From<Order> for Assignment {
     }
 }
 
-/// What an order says.
+/// The payload of an assignment.
 #[derive(Clone, Debug)]
 pub enum What {
-    /// Read the sources, publish after the seal.
+    /// Download from the source, and publish once the seal is committed.
     Acquire(AcquireOrder),
-    /// Fetch from peers, publish after the seal.
+    /// Replicate from peers, and publish once the seal is committed.
     Replicate(ReplicateOrder),
-    /// The whole new list.
+    /// Replaces the list of peers.
     PeersChanged(Vec<pb::Peer>),
     /// The committed seal.
     Sealed(Seal),
-    /// Stop, with the reason.
+    /// Stop the task, for this reason.
     Revoke(String),
-    /// Remove staging, with the reason.
+    /// Remove staging, for this reason.
     Delete(String),
 }
 
-/// How the artifact is cut, and of what it consists. The manifest is decoded where a long decode harms
-/// nothing.
+/// An artifact's files and their division into blocks. The task decodes the manifest, since that can take long.
 #[derive(Clone, Debug)]
 pub struct Layout {
     /// [`mooncake_proto::manifest::Manifest::encode`].
     pub manifest: Bytes,
-    /// In bytes.
+    /// The block size in bytes.
     pub block_size: u32,
-    /// Of the blocks.
+    /// The digest algorithm for blocks.
     pub algorithm: Algorithm,
 }
 
 /// See [`What::Acquire`].
 #[derive(Clone, Debug)]
 pub struct AcquireOrder {
-    /// The artifact.
+    /// The artifact's files and blocks.
     pub layout: Layout,
     /// [`mooncake_proto::manifest::Sources::encode`]: may hold signed URLs, never shown.
     pub sources: Secretive,
-    /// The result must reproduce it.
+    /// The seal that the download must reproduce.
     pub expected_seal: Option<Seal>,
-    /// Refuse a file whose declared checksum is none.
+    /// Refuse a file that declares no checksum.
     pub require_checksums: bool,
 }
 
 /// See [`What::Replicate`].
 #[derive(Clone, Debug)]
 pub struct ReplicateOrder {
-    /// The artifact.
+    /// The artifact's files and blocks.
     pub layout: Layout,
-    /// Who has, or will have, blocks.
+    /// The nodes that have, or will have, blocks.
     pub peers: Vec<pb::Peer>,
-    /// Once committed.
+    /// The seal, if it is already committed.
     pub seal: Option<Seal>,
 }
 
@@ -127,19 +126,19 @@ impl std::fmt::Debug for Secretive {
     }
 }
 
-/// Why an order cannot be read.
+/// Why an assignment cannot be decoded.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum OrderError {
-    /// The master sends the blob first; it did not, or it is not kept any more.
+    /// The master did not send a blob before the assignment, or the blob is no longer cached.
     #[error("it names a blob that was not sent before it")]
     MissingBlob,
-    /// It cannot be understood.
+    /// A field is missing or invalid.
     #[error("{0}")]
     Malformed(String),
 }
 
 impl Assignment {
-    /// Reads the wire form; `blob` gives what a digest names.
+    /// Decodes the wire form. `blob` looks up a blob by its digest.
     pub(crate) fn from_wire(
         order: pb::Order,
         blob: impl Fn(&[u8]) -> Option<Bytes>,
@@ -193,7 +192,6 @@ impl Assignment {
         })
     }
 
-    /// The part that decides.
     pub(crate) fn head(&self) -> Head {
         let ask = match &self.what {
             What::Acquire(_) => Ask::Task(TaskKind::Acquire),
@@ -211,9 +209,10 @@ impl Assignment {
     }
 }
 
-/// Adds an order to what waits for one artifact, and drops what it makes moot: of each kind at most one order
-/// waits, all of the same fence. So the queue is bounded by the number of kinds, and a master can send as
-/// much as it likes while a task takes its time to stop. Gives back an order that is out of date.
+/// Adds an assignment to one artifact's queue and drops those that it supersedes. Returns it if it is stale.
+///
+/// The queue holds at most one assignment of each kind, all with the same fencing token. So it stays bounded however
+/// much a master sends while a task is slow to stop.
 pub(super) fn enqueue(queue: &mut VecDeque<Assignment>, new: Assignment) -> Option<Assignment> {
     if queue.iter().any(|q| q.fence > new.fence) {
         return Some(new);
@@ -241,7 +240,7 @@ mod tests {
         }
     }
 
-    fn order(attempt: u64, what: What) -> Assignment {
+    fn assignment(attempt: u64, what: What) -> Assignment {
         Order {
             model: model(),
             generation: 1,
@@ -271,26 +270,26 @@ mod tests {
     }
 
     #[test]
-    fn the_queue_keeps_only_what_counts() {
+    fn queue_drops_superseded_assignments() {
         let mut queue = VecDeque::new();
         for n in 0..1000 {
-            assert!(enqueue(&mut queue, order(1, replicate(&n.to_string()))).is_none());
-            assert!(enqueue(&mut queue, order(1, What::PeersChanged(Vec::new()))).is_none());
+            assert!(enqueue(&mut queue, assignment(1, replicate(&n.to_string()))).is_none());
+            assert!(enqueue(&mut queue, assignment(1, What::PeersChanged(Vec::new()))).is_none());
         }
         assert_eq!(queue.len(), 2);
         assert!(matches!(&queue[0].what, What::Replicate(r) if r.peers[0].node_id == "999"));
-        assert!(enqueue(&mut queue, order(2, What::Revoke("gone".into()))).is_none());
-        assert_eq!(queue.len(), 1, "a later fence drops the earlier ones");
+        assert!(enqueue(&mut queue, assignment(2, What::Revoke("gone".into()))).is_none());
+        assert_eq!(queue.len(), 1, "a higher token drops the earlier ones");
         assert!(
-            enqueue(&mut queue, order(1, replicate("late"))).is_some(),
+            enqueue(&mut queue, assignment(1, replicate("late"))).is_some(),
             "and refuses them"
         );
-        assert!(enqueue(&mut queue, order(2, What::Delete("gone".into()))).is_none());
+        assert!(enqueue(&mut queue, assignment(2, What::Delete("gone".into()))).is_none());
         assert_eq!(queue.len(), 2);
     }
 
     #[test]
-    fn wire_orders() {
+    fn decodes_valid_assignments_and_rejects_others() {
         let seal = Seal {
             block_size_bytes: 1 << 18,
             algorithm: Algorithm::Blake3,

@@ -22,7 +22,7 @@ pub(crate) struct Reclaimer {
     pub(crate) request: watch::Sender<Option<pb::Reclaim>>,
     pub(crate) response: watch::Sender<pb::Reclaimed>,
     /// Held by the one task that is freeing space, until it has taken that space.
-    pub(super) turn: Mutex<()>,
+    pub(super) lock: Mutex<()>,
 }
 
 /// Withdraws the request when its task ends or is canceled.
@@ -40,7 +40,7 @@ impl Executor {
     pub(crate) async fn keep_within_limits(self) {
         let shared = &self.shared;
         let step = async || {
-            let _turn = shared.reclaimer.turn.lock().await;
+            let _guard = shared.reclaimer.lock.lock().await;
             let store = shared.store.clone();
             match blocking(move || store.deficit_bytes()).await? {
                 0 => Ok(true),
@@ -59,7 +59,7 @@ impl Executor {
 
 impl Shared {
     /// Takes one step towards `needed_bytes` more free space, and returns whether another may help. Waits for as long
-    /// as the leader takes, which can include rereading a copy on another node. The caller holds [`Reclaimer::turn`].
+    /// as the leader takes, which can include rereading a copy on another node. The caller holds [`Reclaimer::lock`].
     pub(super) async fn reclaim(
         self: &Arc<Self>,
         needed_bytes: u64,
@@ -121,7 +121,7 @@ impl Shared {
         }
     }
 
-    /// What keeps a published copy from eviction, as far as this node knows. Blocking.
+    /// The local reasons not to evict a published copy. Blocking.
     pub(super) fn holds(&self, artifact: &Artifact) -> impl Iterator<Item = pb::LocalHold> {
         use pb::LocalHold::{EvictionDisabled, InUse, Linked};
         [EvictionDisabled, Linked, InUse]

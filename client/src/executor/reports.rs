@@ -1,10 +1,8 @@
-//! What this node has to say of its tasks: live progress, and outcomes that are kept until an order makes
-//! them moot.
+//! The progress and outcomes of tasks, for the session to send.
 //!
-//! Guaranteed: an outcome is said again to every master that the node registers with, until a later order for
-//! the artifact, a revoke or a delete; however long no master is there. Not guaranteed: across a restart of
-//! the process (what is held on the disk is then reported as holdings, and the master sends its orders again);
-//! beyond [`MAX_OUTCOMES`] the oldest go.
+//! An outcome is resent to every master that the node registers with, however long the outage, until a later
+//! assignment, revocation or deletion supersedes it. Beyond [`MAX_OUTCOMES`] the oldest are dropped. Outcomes do not
+//! survive a restart: the node then reports its local inventory, and the master resends its assignments.
 
 use super::decide::{Current, Phase, TaskKind};
 use crate::{
@@ -33,31 +31,32 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Outcomes kept, and revoked attempts: about 1 KiB each. More artifacts than this do not end on one node while no master is there.
+/// The limit on kept outcomes, and on revoked attempts, of about 1 KiB each. A node is not expected to finish more
+/// tasks during one outage of the masters.
 pub const MAX_OUTCOMES: usize = 4096;
-/// Refusals of orders that wait to be sent: each answers one order, so that more than this is a fault of the
-/// master's, and the newest are worth most.
+/// The limit on unsent refusals. Each responds to one assignment, so only a faulty master causes more. The newest are
+/// kept.
 const MAX_REFUSALS: usize = 256;
-/// Bad sources named in one report: a swarm of liars must not fill the frame.
+/// The limit on failed peers in one report, so that peers sending corrupt blocks cannot fill the frame.
 pub const MAX_BAD_SOURCES: usize = 64;
 
-/// What a running task shows of itself.
+/// The state that a running task shares with its transfer and its reports.
 #[derive(Debug, Default)]
 pub struct Live {
-    /// Set once the store began it.
+    /// Set once the store has created or resumed the artifact.
     pub artifact: OnceLock<Arc<Artifact>>,
-    /// Of this attempt.
+    /// The byte counts of this attempt.
     pub counters: Arc<TransferCounters>,
     pub(crate) savings: Arc<Savings>,
     /// See [`activity::BEFORE_FILES`].
     pub(crate) before_files: Arc<activity::Activity>,
-    /// It is taking files from other models on this node.
+    /// The task is copying files from other models on this node.
     pub(crate) is_copying: AtomicBool,
     /// The download limit that all tasks share.
     limit: Arc<Rate>,
     /// The scope of the token that requested the model.
     pub(crate) scope: Option<Arc<Scope>>,
-    /// Peers that were left, newest last. Held for a push or a copy only.
+    /// Peers that the transfer gave up on, newest last. Locked only for a push or a copy.
     bad_sources: Mutex<VecDeque<pb::BadSource>>,
 }
 
@@ -74,7 +73,7 @@ impl Live {
         }
     }
 
-    /// Remembers a peer that was left.
+    /// Records a peer that the transfer gave up on.
     pub fn bad_source(&self, source: String, reason: String) {
         let mut bad = self.bad_sources.lock();
         bad.retain(|b| b.source != source);
@@ -85,16 +84,16 @@ impl Live {
     }
 }
 
-/// How a task stands.
+/// The state of a task.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// At work.
+    /// In progress.
     Running,
-    /// Every checksum held; waiting for the seal to be committed.
+    /// Downloaded and verified, and waiting for the seal to be committed.
     Acquired(Seal),
     /// Published.
     Staged(Seal, PathBuf),
-    /// Given up.
+    /// The attempt failed.
     Failed(TaskFailure),
 }
 
@@ -109,7 +108,7 @@ impl Outcome {
         }
     }
 
-    fn is_end(&self) -> bool {
+    fn is_final(&self) -> bool {
         matches!(self, Self::Staged(..) | Self::Failed(_))
     }
 }
@@ -120,18 +119,18 @@ struct Entry {
     fence: Fence,
     kind: TaskKind,
     outcome: Outcome,
-    /// While it has not ended: an artifact must not be kept open by a report.
+    /// Dropped when the task ends, so that a report does not keep the artifact open.
     live: Option<Arc<Live>>,
-    /// The last numbers, once `live` is gone.
-    frozen: Option<Box<wire::TaskReport>>,
-    /// Of the last change of outcome; see [`Cursor`].
+    /// The final report, once `live` is gone.
+    final_report: Option<Box<wire::TaskReport>>,
+    /// [`Inner::version`] at the last change of outcome. See [`Cursor`].
     version: u64,
 }
 
 impl Entry {
     /// `None` once the task has ended.
     fn wait(&self) -> Option<pb::Wait> {
-        let live = self.live.as_ref().filter(|_| !self.outcome.is_end())?;
+        let live = self.live.as_ref().filter(|_| !self.outcome.is_final())?;
         let Some(artifact) = live.artifact.get() else {
             let starting = || match live.counters.checked() {
                 0 => activity::wait(WaitReason::Starting, "preparing the files"),
@@ -153,8 +152,8 @@ impl Entry {
     }
 
     fn report(&self, model: &ModelRef, private_detail: &str) -> wire::TaskReport {
-        if let Some(frozen) = &self.frozen {
-            return (**frozen).clone();
+        if let Some(final_report) = &self.final_report {
+            return (**final_report).clone();
         }
         let live = self.live.as_deref();
         let (fetched_bytes, refetched_bytes) = live.map_or((0, 0), |l| l.counters.load());
@@ -186,7 +185,7 @@ impl Entry {
             Outcome::Running => pb::TaskOutcome::Running,
             Outcome::Acquired(seal) => {
                 report.seal = Some((*seal).into());
-                // The blocks were all checked here, against digests made here, after the declared checksums.
+                // This node computed and checked every block's digest, after verifying the declared checksums.
                 report.checksum_verified = true;
                 pb::TaskOutcome::Acquired
             }
@@ -234,31 +233,31 @@ pub(crate) fn wire_failure(failure: &TaskFailure) -> wire::Failure {
 struct Inner {
     entries: BTreeMap<ModelRef, Entry>,
     refusals: VecDeque<wire::TaskReport>,
-    /// Attempts that an order stopped, oldest first by version: they must not start again.
+    /// Revoked attempts, which must not start again. The lowest version is the oldest.
     revoked: HashMap<ModelRef, (u64, Current)>,
     version: u64,
     ended: usize,
-    /// Of tasks that are not in `entries` any more, or have ended.
+    /// The bytes of tasks that have ended or left `entries`.
     past_bytes: Moved,
     outcomes: BTreeMap<(TaskKind, &'static str), u64>,
 }
 
 impl Inner {
-    /// Keeps the counts of a task that goes.
-    fn absorb(&mut self, live: Option<&Live>) {
+    /// Keeps the byte counts of a task that ends or is removed.
+    fn keep_counts(&mut self, live: Option<&Live>) {
         let Some(live) = live else { return };
         self.past_bytes.add(&live.counters);
     }
 }
 
-/// Payload that was moved.
+/// Transferred payload bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moved {
     /// From sources and peers.
     pub fetched_bytes: u64,
-    /// Of these, fetched again.
+    /// The part of `fetched_bytes` that was fetched again.
     pub refetched_bytes: u64,
-    /// Of these, not taken.
+    /// The part of `fetched_bytes` that was discarded as duplicate.
     pub duplicate_bytes: u64,
 }
 
@@ -274,7 +273,7 @@ impl Moved {
 /// Counts since the start of the process, for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// By all tasks.
+    /// The bytes of all tasks.
     pub moved: Moved,
     /// Changes of outcome by kind and name.
     pub outcomes: BTreeMap<(TaskKind, &'static str), u64>,
@@ -285,9 +284,9 @@ pub struct Totals {
 /// All reports of this node. Shared by the executor, which writes, and the session, which sends.
 #[derive(Debug)]
 pub struct Reports {
-    /// Short sections; the artifacts' own locks are taken inside, never the other way round.
+    /// Held briefly. An artifact's locks may be taken while holding it, never the other way round.
     inner: Mutex<Inner>,
-    /// Bumped when an outcome changed: the session sends at once.
+    /// Incremented when an outcome changes, so that the session sends it immediately.
     changed: watch::Sender<u64>,
 }
 
@@ -300,15 +299,15 @@ impl Default for Reports {
     }
 }
 
-/// How far one session got. A fresh one has said nothing: everything is due.
+/// What one session has sent. For a new cursor, every report is due.
 #[derive(Debug, Default)]
 pub struct Cursor {
     version: u64,
-    said: HashMap<ModelRef, wire::TaskReport>,
+    sent: HashMap<ModelRef, wire::TaskReport>,
 }
 
 impl Reports {
-    /// A task starts; what was said of the artifact before is moot.
+    /// Records the start of a task, which replaces the artifact's earlier report.
     pub(crate) fn start(
         &self,
         model: &ModelRef,
@@ -325,20 +324,20 @@ impl Reports {
             kind,
             outcome: Outcome::Running,
             live: Some(live),
-            frozen: None,
+            final_report: None,
             version: inner.version,
         };
         *inner.outcomes.entry((kind, Outcome::Running.name())).or_default() += 1;
         inner.revoked.remove(model);
         if let Some(old) = inner.entries.insert(model.clone(), entry) {
-            inner.ended -= usize::from(old.outcome.is_end());
-            inner.absorb(old.live.as_deref());
+            inner.ended -= usize::from(old.outcome.is_final());
+            inner.keep_counts(old.live.as_deref());
         }
-        self.bump(inner);
+        self.notify(inner);
     }
 
-    /// The outcome of the task under `fence` changes. Of an artifact that has another task by now, nothing
-    /// changes.
+    /// Sets the outcome of the task under `fence`. Does nothing if the artifact has another task by now.
+    /// `private_detail` continues a failure's message for callers without a scope.
     pub(crate) fn record(&self, model: &ModelRef, fence: Fence, outcome: Outcome, private_detail: &str) {
         let mut inner = self.inner.lock();
         inner.version += 1;
@@ -346,24 +345,24 @@ impl Reports {
         let Some(entry) = inner.entries.get_mut(model).filter(|e| e.fence == fence) else {
             return;
         };
-        let was_end = entry.outcome.is_end();
+        let was_final = entry.outcome.is_final();
         entry.outcome = outcome;
         entry.version = version;
-        entry.frozen = None;
-        let is_end = entry.outcome.is_end();
+        entry.final_report = None;
+        let is_final = entry.outcome.is_final();
         let counted = (entry.kind, entry.outcome.name());
-        if is_end {
-            entry.frozen = Some(Box::new(entry.report(model, private_detail)));
+        if is_final {
+            entry.final_report = Some(Box::new(entry.report(model, private_detail)));
             let live = entry.live.take();
-            inner.absorb(live.as_deref());
+            inner.keep_counts(live.as_deref());
         }
         *inner.outcomes.entry(counted).or_default() += 1;
-        inner.ended = inner.ended + usize::from(is_end) - usize::from(was_end);
+        inner.ended = inner.ended + usize::from(is_final) - usize::from(was_final);
         if inner.ended > MAX_OUTCOMES {
             let oldest = inner
                 .entries
                 .iter()
-                .filter(|(_, e)| e.outcome.is_end())
+                .filter(|(_, e)| e.outcome.is_final())
                 .min_by_key(|(_, e)| e.version);
             if let Some(model) = oldest.map(|(m, _)| m.clone()) {
                 tracing::warn!(%model, "too many outcomes are kept: the oldest is dropped");
@@ -371,10 +370,10 @@ impl Reports {
                 inner.ended -= 1;
             }
         }
-        self.bump(inner);
+        self.notify(inner);
     }
 
-    /// An ended task's outcome is asked for again.
+    /// Makes the artifact's report due again.
     pub fn repeat(&self, model: &ModelRef) {
         let mut inner = self.inner.lock();
         inner.version += 1;
@@ -382,15 +381,15 @@ impl Reports {
         if let Some(entry) = inner.entries.get_mut(model) {
             entry.version = version;
         }
-        self.bump(inner);
+        self.notify(inner);
     }
 
-    /// What was said of the artifact is moot: its task, if there was one, was revoked.
+    /// Drops the artifact's report, and remembers the revoked attempt if there was one.
     pub fn forget(&self, model: &ModelRef, revoked: Option<Current>) {
         let mut inner = self.inner.lock();
         if let Some(old) = inner.entries.remove(model) {
-            inner.ended -= usize::from(old.outcome.is_end());
-            inner.absorb(old.live.as_deref());
+            inner.ended -= usize::from(old.outcome.is_final());
+            inner.keep_counts(old.live.as_deref());
         }
         let Some(revoked) = revoked else { return };
         inner.version += 1;
@@ -404,10 +403,10 @@ impl Reports {
         }
     }
 
-    /// What is known of the artifact's last task, once it does not run any more.
+    /// The artifact's latest task, if it has ended or was revoked.
     pub fn settled(&self, model: &ModelRef) -> Option<Current> {
         let inner = self.inner.lock();
-        let ended = inner.entries.get(model).filter(|e| e.outcome.is_end());
+        let ended = inner.entries.get(model).filter(|e| e.outcome.is_final());
         let ended = ended.map(|e| Current {
             generation: e.generation,
             fence: e.fence,
@@ -417,7 +416,7 @@ impl Reports {
         ended.or_else(|| inner.revoked.get(model).map(|(_, revoked)| *revoked))
     }
 
-    /// Answers an order that is not carried out. Said once, to the master that is there.
+    /// Reports a refused assignment. It is sent once, to the current master.
     pub fn refuse(
         &self,
         model: &ModelRef,
@@ -432,7 +431,7 @@ impl Reports {
             kind,
             outcome: Outcome::Failed(failure.clone()),
             live: None,
-            frozen: None,
+            final_report: None,
             version: 0,
         };
         let mut inner = self.inner.lock();
@@ -440,10 +439,10 @@ impl Reports {
             inner.refusals.pop_front();
         }
         inner.refusals.push_back(entry.report(model, ""));
-        self.bump(inner);
+        self.notify(inner);
     }
 
-    fn bump(&self, inner: parking_lot::MutexGuard<'_, Inner>) {
+    fn notify(&self, inner: parking_lot::MutexGuard<'_, Inner>) {
         drop(inner);
         self.changed.send_modify(|n| *n += 1);
     }
@@ -481,7 +480,7 @@ impl Reports {
             outcomes: inner.outcomes.clone(),
             running: BTreeMap::new(),
         };
-        for entry in inner.entries.values().filter(|e| !e.outcome.is_end()) {
+        for entry in inner.entries.values().filter(|e| !e.outcome.is_final()) {
             if let Some(live) = &entry.live {
                 totals.moved.add(&live.counters);
             }
@@ -490,37 +489,37 @@ impl Reports {
         totals
     }
 
-    /// What is due since `cursor`: outcomes that changed, and progress that differs from what was said last.
-    /// The second value: whether any task is live, so that it pays to ask again soon.
+    /// The outcomes and progress that have changed since `cursor`, and whether any task is still running, in which
+    /// case the caller should poll again soon.
     pub(crate) fn take_due(&self, cursor: &mut Cursor) -> (Vec<wire::TaskReport>, bool) {
         let mut inner = self.inner.lock();
         let mut out: Vec<_> = inner.refusals.drain(..).collect();
         let mut any_live = false;
         for (model, entry) in &inner.entries {
-            let live = !entry.outcome.is_end();
+            let live = !entry.outcome.is_final();
             any_live |= live;
             let is_new = entry.version > cursor.version;
             if !live && !is_new {
                 continue;
             }
             let report = entry.report(model, "");
-            let said = cursor.said.get(model);
-            if !is_new && said == Some(&report) {
+            let sent = cursor.sent.get(model);
+            if !is_new && sent == Some(&report) {
                 continue;
             }
-            let mut news = report.clone();
-            // A bad peer is said once per session: the master counts what it is told.
-            if let Some(said) = said {
-                news.bad_sources.retain(|b| !said.bad_sources.contains(b));
+            let mut update = report.clone();
+            // Send each failed peer once per session, because the master counts the mentions.
+            if let Some(sent) = sent {
+                update.bad_sources.retain(|b| !sent.bad_sources.contains(b));
             }
-            out.push(news);
+            out.push(update);
             if live {
-                cursor.said.insert(model.clone(), report);
+                cursor.sent.insert(model.clone(), report);
             } else {
-                cursor.said.remove(model);
+                cursor.sent.remove(model);
             }
         }
-        cursor.said.retain(|model, _| inner.entries.contains_key(model));
+        cursor.sent.retain(|model, _| inner.entries.contains_key(model));
         cursor.version = inner.version;
         (out, any_live)
     }
@@ -560,20 +559,20 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_said_when_it_changed_and_outcomes_to_every_session() {
+    fn progress_is_sent_on_change_and_outcomes_to_every_session() {
         let reports = Reports::default();
         let (mut first, m) = (Cursor::default(), model("a"));
         let live = reports.begin(&m, 1, fence(1), TaskKind::Replicate);
         assert_eq!(reports.due(&mut first).0.len(), 1);
         assert_eq!(reports.due(&mut first), (Vec::new(), true), "nothing changed");
         live.counters.add_fetched(5);
-        live.bad_source("n1".into(), "lies".into());
+        live.bad_source("n1".into(), "corrupt block".into());
         let (due, _) = reports.due(&mut first);
         assert_eq!((due[0].fetched_bytes, due[0].bad_sources.len()), (5, 1));
         live.counters.add_refetched(1);
-        live.bad_source("n2".into(), "lies too".into());
+        live.bad_source("n2".into(), "corrupt block".into());
         let (due, _) = reports.due(&mut first);
-        assert_eq!(due[0].bad_sources.len(), 1, "each is said once");
+        assert_eq!(due[0].bad_sources.len(), 1, "each is sent once");
         assert_eq!(
             reports.due(&mut Cursor::default()).0[0].bad_sources.len(),
             2,
@@ -605,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_attempt_makes_the_outcome_moot_and_a_late_outcome_changes_nothing() {
+    fn later_attempt_supersedes_outcome_and_ignores_late_one() {
         let reports = Reports::default();
         let m = model("a");
         reports.begin(&m, 1, fence(1), TaskKind::Acquire);
@@ -628,7 +627,7 @@ mod tests {
             reports.set(&m, fence(1), failed());
         }
         assert_eq!(reports.due(&mut Cursor::default()).0.len(), MAX_OUTCOMES);
-        assert_eq!(reports.outcome(&model("0")), None, "the oldest went");
+        assert_eq!(reports.outcome(&model("0")), None, "the oldest is dropped");
     }
 
     #[test]
@@ -645,12 +644,12 @@ mod tests {
         assert_eq!(
             reports.due(&mut Cursor::default()).0.len(),
             1,
-            "a refusal is said once"
+            "a refusal is sent once"
         );
     }
 
     #[test]
-    fn long_messages_are_cut_at_a_character() {
+    fn long_messages_are_truncated_at_a_character_boundary() {
         let failure = TaskFailure::permanent("x", "é".repeat(5000));
         let wire = wire_failure(&failure);
         assert!(wire.message.len() <= MAX_FAILURE_MESSAGE_BYTES + '…'.len_utf8());

@@ -21,9 +21,9 @@ pub(super) const MAX_CHECKS: usize = 4;
 pub(super) const MAX_SUMMARIES: usize = 2;
 /// A request fails if the disk makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// The leader waits two seconds for an inspection, and needs the rest of it more than the signer.
+/// The leader waits two seconds for an inspection, so a slow signer or summary is left out.
 const DETAILS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a deletion waits for the model's task to stop, and how often it looks.
+/// How long a deletion waits for the model's task to stop, and the polling interval.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const STOP_POLL: Duration = Duration::from_millis(10);
 
@@ -50,7 +50,7 @@ impl Executor {
         Ok(Vec::new())
     }
 
-    /// What callers without a scope are told beyond the failure's message.
+    /// Text to append to the failure's message for callers without a scope.
     pub(crate) fn private_detail(&self, failure: &TaskFailure) -> Option<String> {
         self.shared.private_detail(failure)
     }
@@ -103,7 +103,8 @@ impl Executor {
         }
     }
 
-    /// Returns a published copy once it has been checked. Fails at the first damage, while the store reads on.
+    /// Returns a published copy once it has been checked. Fails at the first damage, while the store's check
+    /// continues.
     async fn join_check(
         &self,
         model: &ModelRef,
@@ -145,7 +146,7 @@ impl Executor {
             .ok_or_else(|| TaskFailure::transient(Code::CopyLost, "the copy is no longer on the disk"))?;
         let summary = (!inspect.with_manifest).then(|| {
             let (artifact, shared) = (artifact.clone(), shared.clone());
-            // It goes on after the timeout, so that the next request finds the result.
+            // The read continues after the timeout, so that the next request finds the result.
             let read = tokio::spawn(async move {
                 let _summary_slot = shared.summaries.try_acquire().ok()?;
                 let _slot = shared.inspections.acquire().await;

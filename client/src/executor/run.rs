@@ -1,19 +1,19 @@
-//! One task from its order to its outcome.
+//! Runs one task, from its assignment to its outcome.
 //!
 //! ```text
-//! acquire:    begin -> read sources, check -> ACQUIRED -> (seal) -> publish -> STAGED
-//! replicate:  begin -> fetch from peers    ------------> (seal) -> publish -> STAGED
+//! download:  begin -> read source, verify -> ACQUIRED -> (seal) -> publish -> STAGED
+//! replicate: begin -> fetch from peers ----------------> (seal) -> publish -> STAGED
 //! ```
-//! Nothing here needs a master until the seal: a task whose masters are all dead goes on to its last byte and
-//! waits there, without a time-out; revoke and shutdown end it.
+//! Only the seal needs a master. Without one, a task transfers everything and then waits with no timeout, until it is
+//! revoked or the node shuts down.
 
 use super::{
     decide::TaskKind,
-    order::{AcquireOrder, Layout, ReplicateOrder},
     reclaim::Reclaimer,
     reports::{Live, Outcome, Reports},
     share::Share,
     transfer::{AcquireJob, FetchJob, Transfer},
+    work::{AcquireOrder, Layout, ReplicateOrder},
 };
 use crate::{
     catalog::Publisher,
@@ -40,19 +40,19 @@ use std::{
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Tasks that prepare their staging at once: each blocks a thread, and the disk does not get faster.
+/// Tasks that prepare their staging concurrently. Each blocks a thread, and more would not make the disk faster.
 pub const MAX_BEGINS: usize = 4;
-/// Steps of re-hashing what was recorded before a restart, at once: as for [`MAX_BEGINS`]. All tasks take turns, so
-/// that each is seen to get on, and one with little to hash does not wait for one with much.
+/// Concurrent steps of rehashing blocks from before a restart, limited for the same reason as [`MAX_BEGINS`]. Tasks
+/// queue for each step, so that all show progress and a short rehash does not wait for a long one.
 pub const MAX_REHASHES: usize = 4;
 /// Concurrent commits. Those of repairs can take hours, and must leave slots for the others.
 pub const MAX_PUBLISHES: usize = 16;
-/// Orders whose fence is made durable at once: each waits for a sync of the same file.
-pub(super) const MAX_OBEYS: usize = 4;
-/// Staging folders that are removed at once.
+/// Fencing tokens that are persisted concurrently. Each waits for a sync of the same file.
+pub(super) const MAX_FENCE_SYNCS: usize = 4;
+/// Concurrent removals of staging directories.
 pub(super) const MAX_REMOVALS: usize = 2;
-/// Times that a whole copy which does not reproduce the seal is repaired before the attempt is given up: once
-/// is what a lying peer costs; a second time is bad luck, a third a fault.
+/// Repairs of a complete copy that does not reproduce the seal, before the attempt fails. A peer sending corrupt
+/// blocks costs one. A second may be bad luck, but a third points to a defect.
 const MAX_REPAIRS: u32 = 3;
 /// Concurrent steps of copying from other local models.
 pub(super) const MAX_LOCAL_COPIES: usize = crate::store::MAX_WORKERS;
@@ -61,21 +61,18 @@ pub(super) const MAX_LOCAL_COPIES: usize = crate::store::MAX_WORKERS;
 const MAX_RECLAIMS: u32 = 64;
 const MAX_IDLE_RECLAIMS: u32 = 3;
 
-/// What all tasks of a node share.
-pub struct Shared {
-    /// Where models go.
-    pub store: Store,
-    /// What moves bytes.
-    pub transfer: Arc<dyn Transfer>,
-    /// Where outcomes go.
-    pub reports: Arc<Reports>,
-    /// Of [`mooncake_proto::MAX_ACQUISITIONS`]. Acquisitions depend on nothing but their sources, so waiting cannot
-    /// deadlock (replications may wait for each other across nodes: they are not limited).
-    pub(super) acquisitions: Semaphore,
+/// The resources and concurrency limits that all tasks of a node share.
+pub(super) struct Shared {
+    pub(super) store: Store,
+    pub(super) transfer: Arc<dyn Transfer>,
+    pub(super) reports: Arc<Reports>,
+    /// Downloads depend only on their sources, so queueing them cannot deadlock. Replications can wait for each other
+    /// across nodes, and therefore have no limit.
+    pub(super) downloads: Semaphore,
     pub(super) begins: Semaphore,
     pub(super) rehashes: Semaphore,
     pub(super) publishes: Semaphore,
-    pub(super) obeys: Semaphore,
+    pub(super) fence_syncs: Semaphore,
     pub(super) removals: Semaphore,
     pub(super) local_copies: Semaphore,
     pub(super) checks: Arc<Semaphore>,
@@ -100,7 +97,6 @@ impl Shared {
     }
 }
 
-/// One task.
 pub(super) struct Task {
     pub(super) shared: Arc<Shared>,
     pub(super) model: ModelRef,
@@ -133,23 +129,23 @@ impl From<TaskFailure> for Failure {
     }
 }
 
-/// The order's payload.
+/// The payload of an assignment that starts a task.
 pub(super) enum Work {
-    Acquire(AcquireOrder),
+    Download(AcquireOrder),
     Replicate(ReplicateOrder),
 }
 
 impl Work {
     pub(super) fn kind(&self) -> TaskKind {
         match self {
-            Self::Acquire(_) => TaskKind::Acquire,
+            Self::Download(_) => TaskKind::Acquire,
             Self::Replicate(_) => TaskKind::Replicate,
         }
     }
 }
 
 impl Task {
-    /// To the end: the seal and the final folder.
+    /// Returns the seal and the final directory.
     pub(super) async fn run(mut self, work: Work) -> Result<(Seal, PathBuf), Failure> {
         self.finish_check().await?;
         self.is_repair = self
@@ -157,25 +153,25 @@ impl Task {
             .store
             .find(&self.model)
             .is_some_and(|copy| copy.damage().is_some());
-        let ending = match work {
-            Work::Acquire(order) => self.acquire(order).await,
-            Work::Replicate(order) => self.replicate(order).await,
+        let result = match work {
+            Work::Download(work) => self.download(work).await,
+            Work::Replicate(work) => self.replicate(work).await,
         };
         *self.reuse.get_mut() = None;
         if let Some(artifact) = self.live.artifact.get().filter(|a| a.damage().is_some()).cloned() {
             blocking(move || artifact.abandon_repair()).await?;
         }
-        let staged = ending?;
+        let staged = result?;
         self.check_repaired().await?;
         Ok(staged)
     }
 
     /// Waits until all damage of a published copy is known, so that one repair covers it.
     async fn finish_check(&self) -> Result<(), TaskFailure> {
-        let turn = self.turn(&self.shared.begins).await?;
+        let slot = self.slot(&self.shared.begins).await?;
         let (store, model) = (self.shared.store.clone(), self.model.clone());
         let started = blocking(move || store.start_check_for_repair(&model)).await?;
-        drop(turn);
+        drop(slot);
         let Some((artifact, ticket)) = started.map_err(|error| store_failure(&error))? else {
             return Ok(());
         };
@@ -189,7 +185,8 @@ impl Task {
             .ok_or_else(TaskFailure::canceled)
     }
 
-    /// A copy from before the node's keys is restored for the engines that use it, but no job may count it unsigned.
+    /// A copy that predates the node's trusted keys is restored for the engines that use it, but no job may count it
+    /// if it is unsigned.
     async fn check_repaired(&mut self) -> Result<(), TaskFailure> {
         let was_repair = std::mem::take(&mut self.is_repair);
         let Some(artifact) = self.live.artifact.get().filter(|_| was_repair) else {
@@ -202,22 +199,22 @@ impl Task {
         })
     }
 
-    async fn acquire(&mut self, order: AcquireOrder) -> Result<(Seal, PathBuf), Failure> {
+    async fn download(&mut self, work: AcquireOrder) -> Result<(Seal, PathBuf), Failure> {
         let shared = self.shared.clone();
         let (artifact, own) = {
-            let _turn = self.turn(&shared.acquisitions).await?;
-            let sources = order.sources.0;
-            // The fault is not repeated: it could quote the source list, which may hold signed URLs.
-            let turn = self.turn(&shared.begins).await?;
+            let _slot = self.slot(&shared.downloads).await?;
+            let sources = work.sources.0;
+            // Drop the decoding error: it could quote the source list, which may hold signed URLs.
+            let slot = self.slot(&shared.begins).await?;
             let decoded =
                 blocking(move || Sources::decode(&sources).map_err(|_| undecodable("source list"))).await??;
-            drop(turn);
+            drop(slot);
             // The masters may name the source of an earlier download.
             if let Some(own) = decoded.0.iter().find(|url| Sources::is_place(url)) {
                 self.origin.clone_from(own);
             }
             let artifact = self
-                .begin(order.layout, order.require_checksums, &decoded.0)
+                .begin(work.layout, work.require_checksums, &decoded.0)
                 .await?;
             self.read_local_blocks(&artifact).await?;
             if artifact.have_count() < artifact.blocks().len()
@@ -236,20 +233,20 @@ impl Task {
             let job = AcquireJob {
                 artifact: artifact.clone(),
                 sources: decoded,
-                expected_seal: order.expected_seal,
+                expected_seal: work.expected_seal,
                 live: self.live.clone(),
             };
             let own = shared.transfer.acquire(job, self.cancel.clone()).await?;
-            // A download has verified the declared checksums, unless a seal or a local copy spared it that.
-            let unchecked = match order.expected_seal.is_some() || artifact.has_donors() {
+            // The download has verified the declared checksums, unless a seal or a local copy let it skip them.
+            let unchecked = match work.expected_seal.is_some() || artifact.has_donors() {
                 true => Unchecked::All,
                 false => Unchecked::Undeclared,
             };
             self.check_signature(&artifact, unchecked).await?;
             (artifact, own)
         };
-        let committed = match order.expected_seal {
-            // Committed already, and `acquire` compared.
+        let committed = match work.expected_seal {
+            // Already committed, and `Transfer::acquire` has compared it.
             Some(seal) => seal,
             None => {
                 tracing::info!(model = %self.model, fence = %self.fence, root = %own.root, "acquired, waiting for the seal to be committed");
@@ -275,8 +272,8 @@ impl Task {
         }
     }
 
-    async fn replicate(&mut self, order: ReplicateOrder) -> Result<(Seal, PathBuf), Failure> {
-        let artifact = self.begin(order.layout, false, &[]).await?;
+    async fn replicate(&mut self, work: ReplicateOrder) -> Result<(Seal, PathBuf), Failure> {
+        let artifact = self.begin(work.layout, false, &[]).await?;
         let (shared, origin) = (self.shared.clone(), self.origin.clone());
         let Some(verifier) = shared.verifier().filter(|_| self.verifier(&artifact).is_some()) else {
             return Ok(self.fetch_and_publish(artifact).await?);
@@ -318,11 +315,11 @@ impl Task {
             }
             let committed = self.committed_seal().await?;
             if self.verifier(&artifact).is_some() {
-                // Any other copy is not published, and its wrong blocks are fetched again.
+                // A copy that does not match the seal is not published, and its wrong blocks are fetched again.
                 let copy = artifact.clone();
-                let turn = self.turn(&self.shared.publishes).await?;
+                let slot = self.slot(&self.shared.publishes).await?;
                 let is_sealed = blocking(move || copy.seal_if_whole()).await? == Some(committed);
-                drop(turn);
+                drop(slot);
                 if !is_sealed {
                     continue;
                 }
@@ -425,23 +422,23 @@ impl Task {
         result
     }
 
-    /// A turn at something that is limited.
-    async fn turn<'a>(&self, what: &'a Semaphore) -> Result<tokio::sync::SemaphorePermit<'a>, TaskFailure> {
+    /// Waits for a slot, unless the task is canceled.
+    async fn slot<'a>(&self, limit: &'a Semaphore) -> Result<tokio::sync::SemaphorePermit<'a>, TaskFailure> {
         tokio::select! {
             biased;
             () = self.cancel.cancelled() => Err(TaskFailure::canceled()),
-            permit = what.acquire() => Ok(permit.expect("never closed")),
+            permit = limit.acquire() => Ok(permit.expect("never closed")),
         }
     }
 
-    /// Creates or resumes the staging folder. How far it is shows from the first re-hashed block on.
+    /// Creates or resumes the staging directory. Progress is reported from the first rehashed block on.
     async fn begin(
         &self,
         layout: Layout,
         require_checksums: bool,
         sources: &[String],
     ) -> Result<Arc<Artifact>, Failure> {
-        let turn = self.turn(&self.shared.begins).await?;
+        let slot = self.slot(&self.shared.begins).await?;
         let (model, generation) = (self.model.clone(), self.generation);
         let new = blocking(move || {
             let manifest = Manifest::decode(&layout.manifest).map_err(|_| undecodable("manifest"))?;
@@ -460,7 +457,7 @@ impl Task {
             })
         })
         .await??;
-        drop(turn);
+        drop(slot);
         self.observed(self.check_source_signature(&new.manifest, sources))
             .await?;
         // A download never reads an empty file, and a bucket lists an empty object as a directory.
@@ -471,16 +468,16 @@ impl Task {
         artifact.activity.reset();
         self.live.is_copying.store(true, Ordering::Relaxed);
         let _ = self.live.artifact.set(artifact.clone());
-        let turn = self.turn(&self.shared.local_copies).await?;
+        let slot = self.slot(&self.shared.local_copies).await?;
         let (store, target, cancel) = (self.shared.store.clone(), artifact.clone(), self.cancel.clone());
         let (scope, counters) = (self.live.scope.clone(), self.live.counters.clone());
-        let pace = move |bytes| {
+        let progress = move |bytes| {
             counters.add_checked(bytes);
             !cancel.is_cancelled()
         };
-        let reuse = blocking(move || store.reuse_files(&target, scope.as_deref(), &pace)).await?;
+        let reuse = blocking(move || store.reuse_files(&target, scope.as_deref(), &progress)).await?;
         *self.reuse.lock() = Some(reuse).filter(|reuse| !reuse.is_empty());
-        drop(turn);
+        drop(slot);
         self.live.is_copying.store(false, Ordering::Relaxed);
         artifact.activity.reset();
         artifact.check_open().map_err(|e| store_failure(&e))?;
@@ -525,13 +522,13 @@ impl Task {
         }
         let (mut reclaiming, mut rounds, mut idle_rounds) = (None, 0, 0);
         loop {
-            let turn = self.turn(&self.shared.begins).await?;
+            let slot = self.slot(&self.shared.begins).await?;
             let (store, new) = (self.shared.store.clone(), new.clone());
             let error = match blocking(move || store.begin_unhashed(new)).await? {
                 Ok(artifact) => return Ok(artifact),
                 Err(error) => error,
             };
-            drop(turn);
+            drop(slot);
             let shortage = error.shortage_bytes().ok_or_else(|| store_failure(&error))?;
             if rounds == MAX_RECLAIMS || idle_rounds == MAX_IDLE_RECLAIMS {
                 let mut public = store_failure(&error);
@@ -553,7 +550,7 @@ impl Task {
                         blocking(move || base.note_use()).await?;
                     }
                     // Measure again afterwards: the task ahead of this one changes the free space.
-                    reclaiming = Some(self.shared.reclaimer.turn.lock().await);
+                    reclaiming = Some(self.shared.reclaimer.lock.lock().await);
                     return Ok(());
                 }
                 rounds += 1;
@@ -576,7 +573,7 @@ impl Task {
             .flat_map(|reuse| std::iter::repeat_n(reuse, crate::store::workers() / 2));
         let copies = Vec::from_iter(copies.map(|reuse| self.copy(reuse.clone())));
         drop(reuse);
-        // To the end of each, also if one fails: nothing of a task touches the artifact after it.
+        // Await all of them even if one fails, so that nothing touches the artifact after the task ends.
         let (rehashes, copies) = tokio::join!(rehashes, join_all(copies));
         rehashes.into_iter().chain(copies).collect::<Result<(), _>>()?;
         artifact.check_open().map_err(|e| store_failure(&e))
@@ -584,22 +581,22 @@ impl Task {
 
     async fn copy(&self, reuse: Arc<Reuse>) -> Result<(), TaskFailure> {
         loop {
-            let (_turn, reuse) = (self.turn(&self.shared.local_copies).await?, reuse.clone());
+            let (_slot, reuse) = (self.slot(&self.shared.local_copies).await?, reuse.clone());
             if !blocking(move || reuse.step()).await? {
                 return Ok(());
             }
         }
     }
 
-    /// Takes part in hashing what was recorded before a restart, step by step, in turn with other tasks.
+    /// Rehashes blocks from before a restart. It queues for each step, so that tasks alternate.
     async fn rehash(&self, artifact: &Arc<Artifact>) -> Result<(), TaskFailure> {
         let mut progress = artifact.progress();
         while !artifact.rehashed() {
             progress.borrow_and_update();
-            let turn = self.turn(&self.shared.rehashes).await?;
+            let slot = self.slot(&self.shared.rehashes).await?;
             let work = artifact.clone();
             let step = blocking(move || work.rehash()).await?;
-            drop(turn);
+            drop(slot);
             if step == Rehash::Others {
                 tokio::select! {
                     biased;
@@ -617,7 +614,7 @@ impl Task {
         artifact: Arc<Artifact>,
         seal: Seal,
     ) -> Result<Result<PathBuf, PublishError>, TaskFailure> {
-        let _turn = self.turn(&self.shared.publishes).await?;
+        let _slot = self.slot(&self.shared.publishes).await?;
         let (counters, cancel) = (self.live.counters.clone(), self.cancel.clone());
         let progress = move |bytes| {
             counters.add_checked(bytes);
@@ -634,7 +631,7 @@ impl Task {
             biased;
             () = self.cancel.cancelled() => Err(TaskFailure::canceled()),
             seal = self.seal.wait_for(Option::is_some) => {
-                // The slot that holds the sender outlives its task.
+                // The worker that holds the sender outlives its task.
                 seal.ok().and_then(|s| *s).ok_or_else(TaskFailure::canceled)
             }
         }
@@ -650,7 +647,7 @@ pub(super) fn undecodable(what: &str) -> TaskFailure {
     )
 }
 
-/// What a failure of the store means for the task.
+/// Converts a store error to a task failure.
 pub fn store_failure(error: &StoreError) -> TaskFailure {
     TaskFailure {
         code: error.code().to_owned(),
@@ -659,7 +656,7 @@ pub fn store_failure(error: &StoreError) -> TaskFailure {
     }
 }
 
-/// What a failure to publish means for the task.
+/// Converts a publishing error to a task failure.
 pub fn publish_failure(error: &PublishError) -> TaskFailure {
     match error {
         PublishError::Store(e) => store_failure(e),

@@ -1,4 +1,4 @@
-//! Downloading with several seeds: each reads a share of the source and gets the rest from peers.
+//! Downloading with several seeds (nodes that read the source): each reads a share and gets the rest from peers.
 //!
 //! This is only an accelerator. Whatever an extra seed fails to deliver, the main seed downloads itself.
 
@@ -60,7 +60,7 @@ impl Task {
         let files = artifact.manifest().files.iter().zip(&sources.0).enumerate();
         let files = Vec::from_iter(files.filter(|(_, (file, source))| file.checksum.can_share(source)));
         let blocks = |index: usize| artifact.blocks().of_file(index);
-        // No checksum will prove these. Only those that the seeds deliver now are taken for the source's.
+        // These files have no checksum to verify. Only blocks that the seeds deliver now are trusted as the source's.
         let objects = files.iter().filter(|(_, (file, _))| !file.checksum.is_digest());
         let objects = objects.flat_map(|(index, _)| blocks(*index));
         let awaited = Vec::from_iter(objects.filter(|block| !artifact.has(*block)));

@@ -1,4 +1,4 @@
-//! The executor on a real store, with transfers that the test holds in its hand.
+//! Tests the executor with a real store and a fake transfer.
 
 use super::*;
 use crate::{
@@ -81,40 +81,40 @@ fn seal_of(manifest: &Manifest) -> Seal {
     }
 }
 
-/// Moves the content when the gate opens; `wrong` blocks come damaged that many times.
-struct Hand {
+/// Writes the content when the gate opens. The next `corrupt_runs` transfers write corrupt blocks.
+struct FakeTransfer {
     gate: watch::Sender<bool>,
     started: AtomicUsize,
-    at_work: AtomicUsize,
-    most_at_work: AtomicUsize,
-    wrong: AtomicUsize,
+    running: AtomicUsize,
+    max_running: AtomicUsize,
+    corrupt_runs: AtomicUsize,
     peers: watch::Sender<usize>,
 }
 
-impl Default for Hand {
+impl Default for FakeTransfer {
     fn default() -> Self {
         Self {
             gate: watch::Sender::new(false),
             started: AtomicUsize::new(0),
-            at_work: AtomicUsize::new(0),
-            most_at_work: AtomicUsize::new(0),
-            wrong: AtomicUsize::new(0),
+            running: AtomicUsize::new(0),
+            max_running: AtomicUsize::new(0),
+            corrupt_runs: AtomicUsize::new(0),
             peers: watch::Sender::new(0),
         }
     }
 }
 
-impl Hand {
+impl FakeTransfer {
     async fn work(
         &self,
         artifact: &Arc<crate::store::Artifact>,
         cancel: &CancellationToken,
     ) -> Result<(), TaskFailure> {
         self.started.fetch_add(1, Ordering::SeqCst);
-        let at_work = self.at_work.fetch_add(1, Ordering::SeqCst) + 1;
-        self.most_at_work.fetch_max(at_work, Ordering::SeqCst);
+        let running = self.running.fetch_add(1, Ordering::SeqCst) + 1;
+        self.max_running.fetch_max(running, Ordering::SeqCst);
         let blocks = blocks_of(artifact.manifest());
-        // One block at once, the rest behind the gate.
+        // Write one block immediately, and the rest when the gate opens.
         if !artifact.has(0) {
             artifact.write_own_block(0, &blocks[0]).unwrap();
         }
@@ -125,7 +125,7 @@ impl Hand {
         };
         if result.is_ok() {
             let damaged = self
-                .wrong
+                .corrupt_runs
                 .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1))
                 .is_ok();
             if artifact.have_count() == artifact.blocks().len() {
@@ -139,52 +139,52 @@ impl Hand {
                 }
             }
         }
-        self.at_work.fetch_sub(1, Ordering::SeqCst);
+        self.running.fetch_sub(1, Ordering::SeqCst);
         result
     }
 }
 
-impl Transfer for Arc<Hand> {
+impl Transfer for Arc<FakeTransfer> {
     fn acquire(&self, job: AcquireJob, cancel: CancellationToken) -> Boxed<Result<Seal, TaskFailure>> {
-        let hand = self.clone();
+        let transfer = self.clone();
         Box::pin(async move {
-            hand.work(&job.artifact, &cancel).await?;
+            transfer.work(&job.artifact, &cancel).await?;
             Ok(job.artifact.seal_if_whole().expect("all blocks were written"))
         })
     }
 
     fn fetch(&self, job: FetchJob, cancel: CancellationToken) -> Boxed<Result<(), TaskFailure>> {
-        let (hand, mut peers) = (self.clone(), job.peers.clone());
-        hand.peers.send_replace(peers.borrow_and_update().len());
-        let seen = hand.clone();
+        let (transfer, mut peers) = (self.clone(), job.peers.clone());
+        transfer.peers.send_replace(peers.borrow_and_update().len());
+        let seen = transfer.clone();
         tokio::spawn(async move {
             while peers.changed().await.is_ok() {
                 seen.peers.send_replace(peers.borrow_and_update().len());
             }
         });
-        Box::pin(async move { hand.work(&job.artifact, &cancel).await })
+        Box::pin(async move { transfer.work(&job.artifact, &cancel).await })
     }
 }
 
-struct Bench {
-    hand: Arc<Hand>,
+struct Fixture {
+    transfer: Arc<FakeTransfer>,
     executor: Executor,
     store: Store,
 }
 
-impl Bench {
+impl Fixture {
     fn new(folder: &tempfile::TempDir) -> Self {
         let store = Store::open(StoreConfig::new(folder.path().join("models"))).unwrap();
-        let hand = Arc::new(Hand::default());
-        let executor = Executor::new(store.clone(), Arc::new(hand.clone()), Arc::default());
+        let transfer = Arc::new(FakeTransfer::default());
+        let executor = Executor::new(store.clone(), Arc::new(transfer.clone()), Arc::default());
         Self {
-            hand,
+            transfer,
             executor,
             store,
         }
     }
 
-    fn order(&self, manifest: &Manifest, attempt: u64, what: What) {
+    fn submit(&self, manifest: &Manifest, attempt: u64, what: What) {
         let model = manifest.model.clone();
         self.executor.submit(Order {
             model,
@@ -195,7 +195,7 @@ impl Bench {
         });
     }
 
-    /// The report of `model` once `is` holds.
+    /// Waits for a report that satisfies `is`.
     async fn report(&self, is: impl Fn(&pb::TaskReport) -> bool) -> pb::TaskReport {
         let mut changed = self.executor.reports().changed();
         let mut cursor = Cursor::default();
@@ -217,10 +217,10 @@ impl Bench {
         self.report(|r| r.outcome() == outcome).await
     }
 
-    /// Until the current task moves bytes.
+    /// Waits until `times` transfers have started and the first block is written.
     async fn started(&self, times: usize, manifest: &Manifest) {
         let search = async {
-            while self.hand.started.load(Ordering::SeqCst) < times
+            while self.transfer.started.load(Ordering::SeqCst) < times
                 || self.store.find(&manifest.model).is_none_or(|a| !a.has(0))
             {
                 tokio::task::yield_now().await;
@@ -240,7 +240,7 @@ fn layout(manifest: &Manifest) -> Layout {
     }
 }
 
-fn acquire(manifest: &Manifest) -> What {
+fn download(manifest: &Manifest) -> What {
     What::Acquire(AcquireOrder {
         layout: layout(manifest),
         sources: Secretive(Sources(vec!["/nowhere".into()]).encode().into()),
@@ -262,15 +262,15 @@ fn replicate(manifest: &Manifest, seal: Option<Seal>) -> What {
 }
 
 #[tokio::test]
-async fn acquired_then_sealed_then_staged() {
+async fn download_is_staged_only_after_the_seal() {
     let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::new(&folder);
+    let fixture = Fixture::new(&folder);
     let m = plain("a");
-    bench.order(&m, 1, acquire(&m));
-    bench.started(1, &m).await;
-    assert!(bench.executor.wants(&m.model));
-    bench.hand.gate.send_replace(true);
-    let acquired = bench.outcome(pb::TaskOutcome::Acquired).await;
+    fixture.submit(&m, 1, download(&m));
+    fixture.started(1, &m).await;
+    assert!(fixture.executor.wants(&m.model));
+    fixture.transfer.gate.send_replace(true);
+    let acquired = fixture.outcome(pb::TaskOutcome::Acquired).await;
     assert_eq!(acquired.seal, Some(seal_of(&m).into()));
     assert_eq!(
         (acquired.verified_bytes, acquired.verified_blocks),
@@ -278,12 +278,15 @@ async fn acquired_then_sealed_then_staged() {
     );
     assert!(acquired.checksum_verified);
     assert!(
-        matches!(bench.store.find(&m.model).unwrap().state(), ArtifactState::Whole),
+        matches!(
+            fixture.store.find(&m.model).unwrap().state(),
+            ArtifactState::Whole
+        ),
         "nothing is published before the seal"
     );
 
-    bench.order(&m, 1, What::Sealed(seal_of(&m)));
-    let staged = bench.outcome(pb::TaskOutcome::Staged).await;
+    fixture.submit(&m, 1, What::Sealed(seal_of(&m)));
+    let staged = fixture.outcome(pb::TaskOutcome::Staged).await;
     assert_eq!(staged.seal, Some(seal_of(&m).into()));
     assert_eq!(
         (staged.verified_bytes, staged.objects_done),
@@ -291,148 +294,165 @@ async fn acquired_then_sealed_then_staged() {
     );
     let file = std::path::Path::new(&staged.local_path).join("sub/model.bin");
     assert_eq!(std::fs::read(file).unwrap(), content());
-    assert!(!bench.executor.wants(&m.model));
+    assert!(!fixture.executor.wants(&m.model));
 
-    // The same order from the next leader: the outcome again, no new work.
-    bench.order(&m, 1, acquire(&m));
-    bench.outcome(pb::TaskOutcome::Staged).await;
-    assert_eq!(bench.hand.started.load(Ordering::SeqCst), 1);
+    // The next leader repeats the assignment, and gets the outcome without new work.
+    fixture.submit(&m, 1, download(&m));
+    fixture.outcome(pb::TaskOutcome::Staged).await;
+    assert_eq!(fixture.transfer.started.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
-async fn a_repeated_order_brings_the_peers_and_the_seal_without_a_restart() {
+async fn repeated_assignment_updates_peers_and_seal_without_a_restart() {
     let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::new(&folder);
+    let fixture = Fixture::new(&folder);
     let m = plain("a");
-    bench.order(&m, 1, replicate(&m, None));
-    bench.started(1, &m).await;
-    assert_eq!(*bench.hand.peers.borrow(), 1);
-    bench.order(&m, 1, What::PeersChanged(vec![pb::Peer::default(); 3]));
-    bench.hand.peers.subscribe().wait_for(|n| *n == 3).await.unwrap();
-    bench.order(&m, 1, replicate(&m, Some(seal_of(&m))));
-    bench.hand.peers.subscribe().wait_for(|n| *n == 1).await.unwrap();
-    bench.hand.gate.send_replace(true);
-    bench.outcome(pb::TaskOutcome::Staged).await;
-    assert_eq!(bench.hand.started.load(Ordering::SeqCst), 1);
+    fixture.submit(&m, 1, replicate(&m, None));
+    fixture.started(1, &m).await;
+    assert_eq!(*fixture.transfer.peers.borrow(), 1);
+    fixture.submit(&m, 1, What::PeersChanged(vec![pb::Peer::default(); 3]));
+    fixture
+        .transfer
+        .peers
+        .subscribe()
+        .wait_for(|n| *n == 3)
+        .await
+        .unwrap();
+    fixture.submit(&m, 1, replicate(&m, Some(seal_of(&m))));
+    fixture
+        .transfer
+        .peers
+        .subscribe()
+        .wait_for(|n| *n == 1)
+        .await
+        .unwrap();
+    fixture.transfer.gate.send_replace(true);
+    fixture.outcome(pb::TaskOutcome::Staged).await;
+    assert_eq!(fixture.transfer.started.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
 async fn a_later_attempt_starts_after_the_earlier_one_stopped_and_reuses_its_blocks() {
     let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::new(&folder);
+    let fixture = Fixture::new(&folder);
     let m = plain("a");
-    bench.order(&m, 1, acquire(&m));
-    bench.started(1, &m).await;
-    bench.order(&m, 2, replicate(&m, Some(seal_of(&m))));
-    bench.started(2, &m).await;
-    bench.hand.gate.send_replace(true);
-    let staged = bench.outcome(pb::TaskOutcome::Staged).await;
+    fixture.submit(&m, 1, download(&m));
+    fixture.started(1, &m).await;
+    fixture.submit(&m, 2, replicate(&m, Some(seal_of(&m))));
+    fixture.started(2, &m).await;
+    fixture.transfer.gate.send_replace(true);
+    let staged = fixture.outcome(pb::TaskOutcome::Staged).await;
     assert_eq!(staged.fence, Some(fence(2).into()));
     assert_eq!(staged.kind(), pb::TaskKind::Replicate);
-    assert_eq!(bench.hand.most_at_work.load(Ordering::SeqCst), 1);
+    assert_eq!(fixture.transfer.max_running.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
-async fn a_stale_order_is_refused_across_restarts() {
+async fn stale_assignment_is_refused_across_restarts() {
     let folder = tempfile::tempdir().unwrap();
     let m = plain("a");
-    let bench = Bench::new(&folder);
-    bench.order(&m, 3, acquire(&m));
-    bench.started(1, &m).await;
-    bench.order(&m, 2, replicate(&m, None));
-    let refused = bench.outcome(pb::TaskOutcome::Failed).await;
+    let fixture = Fixture::new(&folder);
+    fixture.submit(&m, 3, download(&m));
+    fixture.started(1, &m).await;
+    fixture.submit(&m, 2, replicate(&m, None));
+    let refused = fixture.outcome(pb::TaskOutcome::Failed).await;
     assert_eq!(
         (refused.fence, refused.failure.unwrap().code.as_str()),
         (Some(fence(2).into()), "stale_fence")
     );
-    bench
+    fixture
         .report(|r| r.outcome() == pb::TaskOutcome::Running && r.fence == Some(fence(3).into()))
         .await;
-    bench.executor.shutdown().await;
-    let Bench {
+    fixture.executor.shutdown().await;
+    let Fixture {
         executor,
         store,
-        hand,
-    } = bench;
-    drop((executor, store, hand));
+        transfer,
+    } = fixture;
+    drop((executor, store, transfer));
 
-    let bench = Bench::new(&folder);
-    bench.order(&m, 2, replicate(&m, None));
+    let fixture = Fixture::new(&folder);
+    fixture.submit(&m, 2, replicate(&m, None));
     assert_eq!(
-        bench.outcome(pb::TaskOutcome::Failed).await.failure.unwrap().code,
+        fixture
+            .outcome(pb::TaskOutcome::Failed)
+            .await
+            .failure
+            .unwrap()
+            .code,
         "stale_fence"
     );
-    assert_eq!(bench.hand.started.load(Ordering::SeqCst), 0);
-    // The attempt that was obeyed goes on.
-    bench.order(&m, 3, acquire(&m));
-    bench.started(1, &m).await;
-    bench.executor.shutdown().await;
+    assert_eq!(fixture.transfer.started.load(Ordering::SeqCst), 0);
+    // The accepted attempt resumes.
+    fixture.submit(&m, 3, download(&m));
+    fixture.started(1, &m).await;
+    fixture.executor.shutdown().await;
 }
 
 #[tokio::test]
 async fn revoke_keeps_blocks_and_delete_removes_them() {
     let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::new(&folder);
+    let fixture = Fixture::new(&folder);
     let m = plain("a");
-    bench.order(&m, 1, acquire(&m));
-    bench.started(1, &m).await;
-    bench.order(&m, 1, What::Revoke("canceled".into()));
-    bench.order(&m, 1, acquire(&m)); // late: refused
-    bench.order(&m, 2, acquire(&m));
-    bench.started(2, &m).await;
-    assert!(bench.store.find(&m.model).unwrap().has(0));
-    assert_eq!(bench.hand.started.load(Ordering::SeqCst), 2);
+    fixture.submit(&m, 1, download(&m));
+    fixture.started(1, &m).await;
+    fixture.submit(&m, 1, What::Revoke("canceled".into()));
+    fixture.submit(&m, 1, download(&m)); // late: refused
+    fixture.submit(&m, 2, download(&m));
+    fixture.started(2, &m).await;
+    assert!(fixture.store.find(&m.model).unwrap().has(0));
+    assert_eq!(fixture.transfer.started.load(Ordering::SeqCst), 2);
 
-    let mut changed = bench.store.changed();
-    bench.order(&m, 2, What::Delete("gone".into()));
-    while bench.store.find(&m.model).is_some() {
+    let mut changed = fixture.store.changed();
+    fixture.submit(&m, 2, What::Delete("gone".into()));
+    while fixture.store.find(&m.model).is_some() {
         changed.changed().await.unwrap();
     }
     assert_eq!(
-        bench.executor.reports().outcome(&m.model),
+        fixture.executor.reports().outcome(&m.model),
         None,
-        "nothing is said of a deleted artifact"
+        "nothing is reported for a deleted artifact"
     );
 }
 
 #[tokio::test]
 async fn a_copy_that_does_not_reproduce_the_seal_is_repaired() {
     let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::new(&folder);
+    let fixture = Fixture::new(&folder);
     let m = plain("a");
-    bench.hand.wrong.store(1, Ordering::SeqCst);
-    bench.hand.gate.send_replace(true);
-    bench.order(&m, 1, replicate(&m, Some(seal_of(&m))));
-    let failed = bench
+    fixture.transfer.corrupt_runs.store(1, Ordering::SeqCst);
+    fixture.transfer.gate.send_replace(true);
+    fixture.submit(&m, 1, replicate(&m, Some(seal_of(&m))));
+    let failed = fixture
         .report(|r| matches!(r.outcome(), pb::TaskOutcome::Staged | pb::TaskOutcome::Failed))
         .await;
     // Block 2 stays damaged in this fake: repaired in vain, and never published.
     assert_eq!(failed.failure.unwrap().code, "root_mismatch");
     assert_eq!(
-        bench.hand.started.load(Ordering::SeqCst),
+        fixture.transfer.started.load(Ordering::SeqCst),
         4,
         "once and three repairs"
     );
     assert!(!matches!(
-        bench.store.find(&m.model).unwrap().state(),
+        fixture.store.find(&m.model).unwrap().state(),
         ArtifactState::Staged { .. }
     ));
 }
 
 #[tokio::test]
-async fn another_seal_fails_the_acquisition() {
+async fn download_fails_if_the_committed_seal_differs() {
     let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::new(&folder);
+    let fixture = Fixture::new(&folder);
     let m = plain("a");
-    bench.hand.gate.send_replace(true);
-    bench.order(&m, 1, acquire(&m));
-    bench.outcome(pb::TaskOutcome::Acquired).await;
+    fixture.transfer.gate.send_replace(true);
+    fixture.submit(&m, 1, download(&m));
+    fixture.outcome(pb::TaskOutcome::Acquired).await;
     let other = Seal {
         root: Algorithm::Blake3.digest(b"other"),
         ..seal_of(&m)
     };
-    bench.order(&m, 1, What::Sealed(other));
-    let failure = bench.outcome(pb::TaskOutcome::Failed).await.failure.unwrap();
+    fixture.submit(&m, 1, What::Sealed(other));
+    let failure = fixture.outcome(pb::TaskOutcome::Failed).await.failure.unwrap();
     assert_eq!(
         (failure.code.as_str(), failure.retryable),
         ("source_changed", false)
@@ -440,9 +460,9 @@ async fn another_seal_fails_the_acquisition() {
 }
 
 #[tokio::test]
-async fn orders_that_cannot_be_carried_out_say_why() {
+async fn invalid_assignments_fail_with_their_error_code() {
     let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::new(&folder);
+    let fixture = Fixture::new(&folder);
     let (m, strict, odd) = (plain("a"), plain("strict"), plain("odd"));
     let unreadable = What::Replicate(ReplicateOrder {
         layout: Layout {
@@ -452,11 +472,11 @@ async fn orders_that_cannot_be_carried_out_say_why() {
         peers: Vec::new(),
         seal: None,
     });
-    bench.order(&m, 1, unreadable);
-    let What::Acquire(order) = acquire(&strict) else {
+    fixture.submit(&m, 1, unreadable);
+    let What::Acquire(order) = download(&strict) else {
         unreachable!()
     };
-    bench.order(
+    fixture.submit(
         &strict,
         1,
         What::Acquire(AcquireOrder {
@@ -464,14 +484,14 @@ async fn orders_that_cannot_be_carried_out_say_why() {
             ..order
         }),
     );
-    let What::Acquire(order) = acquire(&odd) else {
+    let What::Acquire(order) = download(&odd) else {
         unreachable!()
     };
     let odd_layout = Layout {
         block_size: 12345,
         ..layout(&odd)
     };
-    bench.order(
+    fixture.submit(
         &odd,
         1,
         What::Acquire(AcquireOrder {
@@ -487,7 +507,7 @@ async fn orders_that_cannot_be_carried_out_say_why() {
         let is = |r: &pb::TaskReport| {
             r.outcome() == pb::TaskOutcome::Failed && r.model == Some(m.model.clone().into())
         };
-        let failure = bench.report(is).await.failure.unwrap();
+        let failure = fixture.report(is).await.failure.unwrap();
         assert_eq!(
             (failure.code.as_str(), failure.retryable),
             (code, false),
@@ -495,41 +515,44 @@ async fn orders_that_cannot_be_carried_out_say_why() {
             failure.message
         );
     }
-    assert_eq!(bench.hand.started.load(Ordering::SeqCst), 0);
+    assert_eq!(fixture.transfer.started.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test]
 async fn shutdown_fails_nothing_and_starts_nothing() {
     let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::new(&folder);
+    let fixture = Fixture::new(&folder);
     let m = plain("a");
-    bench.order(&m, 1, acquire(&m));
-    bench.started(1, &m).await;
-    bench.executor.shutdown().await;
-    assert_eq!(bench.hand.at_work.load(Ordering::SeqCst), 0);
-    assert_eq!(bench.executor.reports().outcome(&m.model), Some(Outcome::Running));
-    bench.order(&m, 2, acquire(&m));
-    assert_eq!(bench.hand.started.load(Ordering::SeqCst), 1);
+    fixture.submit(&m, 1, download(&m));
+    fixture.started(1, &m).await;
+    fixture.executor.shutdown().await;
+    assert_eq!(fixture.transfer.running.load(Ordering::SeqCst), 0);
+    assert_eq!(
+        fixture.executor.reports().outcome(&m.model),
+        Some(Outcome::Running)
+    );
+    fixture.submit(&m, 2, download(&m));
+    assert_eq!(fixture.transfer.started.load(Ordering::SeqCst), 1);
 }
 
-/// A slot that idles makes room for others; what it knew is not lost with it.
+/// Dropping an idle worker does not lose its outcome or revocation.
 #[tokio::test]
-async fn an_order_of_long_ago_restarts_nothing() {
+async fn repeated_assignment_restarts_nothing_after_its_worker_was_dropped() {
     let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::new(&folder);
+    let fixture = Fixture::new(&folder);
     let (ended, revoked) = (plain("ended"), plain("revoked"));
-    bench.order(&revoked, 1, replicate(&revoked, None));
-    bench.started(1, &revoked).await;
-    bench.order(&revoked, 1, What::Revoke("canceled".into()));
-    bench.hand.gate.send_replace(true);
-    bench.order(&ended, 1, replicate(&ended, Some(seal_of(&ended))));
-    bench.outcome(pb::TaskOutcome::Staged).await;
-    for n in 0..2 * MAX_SLOTS {
-        bench.order(&plain(&n.to_string()), 1, What::PeersChanged(Vec::new()));
-        // Until it idles, so that it can make room.
-        while !bench
+    fixture.submit(&revoked, 1, replicate(&revoked, None));
+    fixture.started(1, &revoked).await;
+    fixture.submit(&revoked, 1, What::Revoke("canceled".into()));
+    fixture.transfer.gate.send_replace(true);
+    fixture.submit(&ended, 1, replicate(&ended, Some(seal_of(&ended))));
+    fixture.outcome(pb::TaskOutcome::Staged).await;
+    for n in 0..2 * MAX_WORKERS {
+        fixture.submit(&plain(&n.to_string()), 1, What::PeersChanged(Vec::new()));
+        // Only an idle worker can be dropped.
+        while !fixture
             .executor
-            .slots
+            .workers
             .lock()
             .by_model
             .values()
@@ -538,15 +561,15 @@ async fn an_order_of_long_ago_restarts_nothing() {
             tokio::task::yield_now().await;
         }
     }
-    let slots = |m: &Manifest| bench.executor.slots.lock().by_model.contains_key(&m.model);
-    assert!(!slots(&ended) && !slots(&revoked));
-    bench.order(&revoked, 1, replicate(&revoked, None));
-    bench.order(&ended, 1, replicate(&ended, Some(seal_of(&ended))));
-    let again = bench.outcome(pb::TaskOutcome::Staged).await;
+    let workers = |m: &Manifest| fixture.executor.workers.lock().by_model.contains_key(&m.model);
+    assert!(!workers(&ended) && !workers(&revoked));
+    fixture.submit(&revoked, 1, replicate(&revoked, None));
+    fixture.submit(&ended, 1, replicate(&ended, Some(seal_of(&ended))));
+    let again = fixture.outcome(pb::TaskOutcome::Staged).await;
     assert_eq!(again.model, Some(ended.model.clone().into()));
-    while !bench
+    while !fixture
         .executor
-        .slots
+        .workers
         .lock()
         .by_model
         .values()
@@ -555,25 +578,25 @@ async fn an_order_of_long_ago_restarts_nothing() {
         tokio::task::yield_now().await;
     }
     assert_eq!(
-        bench.hand.started.load(Ordering::SeqCst),
+        fixture.transfer.started.load(Ordering::SeqCst),
         2,
         "neither starts again"
     );
     // A later attempt does.
-    bench.order(&revoked, 2, replicate(&revoked, Some(seal_of(&revoked))));
-    bench
+    fixture.submit(&revoked, 2, replicate(&revoked, Some(seal_of(&revoked))));
+    fixture
         .report(|r| r.outcome() == pb::TaskOutcome::Staged && r.fence == Some(fence(2).into()))
         .await;
 }
 
 /// What was recorded before a restart may take hours to hash.
 #[tokio::test]
-async fn a_long_rehash_keeps_no_other_waiting_and_can_be_revoked() {
+async fn long_rehash_blocks_no_other_task_and_can_be_revoked() {
     let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::new(&folder);
-    bench.hand.gate.send_replace(true);
+    let fixture = Fixture::new(&folder);
+    fixture.transfer.gate.send_replace(true);
     let (m, small) = (plain("a"), plain("small"));
-    let first = bench
+    let first = fixture
         .store
         .begin(NewArtifact {
             model: m.model.clone(),
@@ -589,25 +612,25 @@ async fn a_long_rehash_keeps_no_other_waiting_and_can_be_revoked() {
     first.flush().unwrap();
     first.close("for the test");
     drop(first);
-    // Nobody gets on with hashing for now.
+    // Stall all rehashing.
     let all = MAX_REHASHES as u32;
-    let turns = bench.executor.shared.rehashes.acquire_many(all).await.unwrap();
+    let slots = fixture.executor.shared.rehashes.acquire_many(all).await.unwrap();
     for attempt in 1..=MAX_BEGINS as u64 + 1 {
-        bench.order(&m, attempt, replicate(&m, Some(seal_of(&m))));
+        fixture.submit(&m, attempt, replicate(&m, Some(seal_of(&m))));
     }
-    bench.order(&small, 1, replicate(&small, Some(seal_of(&small))));
-    let staged = bench.outcome(pb::TaskOutcome::Staged).await;
+    fixture.submit(&small, 1, replicate(&small, Some(seal_of(&small))));
+    let staged = fixture.outcome(pb::TaskOutcome::Staged).await;
     assert_eq!(
         staged.model,
         Some(small.model.clone().into()),
         "it has nothing to hash"
     );
-    bench.order(&m, 9, What::Revoke("canceled".into()));
-    let mut changed = bench.executor.reports().changed();
-    bench.order(&m, 10, replicate(&m, Some(seal_of(&m))));
+    fixture.submit(&m, 9, What::Revoke("canceled".into()));
+    let mut changed = fixture.executor.reports().changed();
+    fixture.submit(&m, 10, replicate(&m, Some(seal_of(&m))));
     let is_tenth = |r: &pb::TaskReport| r.fence == Some(fence(10).into());
     let search = async {
-        while !bench
+        while !fixture
             .executor
             .reports()
             .due(&mut Cursor::default())
@@ -621,7 +644,7 @@ async fn a_long_rehash_keeps_no_other_waiting_and_can_be_revoked() {
     tokio::time::timeout(std::time::Duration::from_secs(20), search)
         .await
         .expect("the revoked one ended");
-    let resumed = bench.store.find(&m.model).unwrap();
+    let resumed = fixture.store.find(&m.model).unwrap();
     let mut progress = resumed.progress();
     let fetched = progress.wait_for(|_| resumed.have_count() > 0);
     let fetched = tokio::time::timeout(std::time::Duration::from_secs(20), fetched)
@@ -629,24 +652,24 @@ async fn a_long_rehash_keeps_no_other_waiting_and_can_be_revoked() {
         .is_ok();
     assert!(fetched, "the fetch does not wait for the rehash");
     assert!(!resumed.rehashed() && !resumed.is_published());
-    drop(turns);
-    bench
+    drop(slots);
+    fixture
         .report(|r| r.outcome() == pb::TaskOutcome::Staged && is_tenth(r))
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_artifacts_at_once() {
+async fn stages_many_artifacts_concurrently() {
     let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::new(&folder);
-    bench.hand.gate.send_replace(true);
+    let fixture = Fixture::new(&folder);
+    fixture.transfer.gate.send_replace(true);
     let models: Vec<_> = (0..60).map(|n| plain(&n.to_string())).collect();
     for m in &models {
-        bench.order(m, 1, replicate(m, Some(seal_of(m))));
+        fixture.submit(m, 1, replicate(m, Some(seal_of(m))));
     }
     for m in &models {
         let wire = Some(m.model.clone().into());
-        bench
+        fixture
             .report(|r| r.outcome() == pb::TaskOutcome::Staged && r.model == wire)
             .await;
     }

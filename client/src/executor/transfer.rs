@@ -1,5 +1,4 @@
-//! What moves the bytes: the sources and the swarm, behind a trait so that the executor's rules can be tested
-//! without either.
+//! The executor's interface to the sources and the swarm. It is a trait so that tests need neither.
 
 use super::reports::Live;
 use crate::{store::Artifact, task::TaskFailure, transport::PeerAddress};
@@ -15,36 +14,35 @@ use tokio_util::sync::CancellationToken;
 /// A boxed future, so that the trait can be used as an object.
 pub type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Read everything that is missing from the sources.
+/// A download of all missing blocks from the source.
 pub struct AcquireJob {
-    /// Where the bytes go.
+    /// The artifact to write to.
     pub artifact: Arc<Artifact>,
-    /// Parallel to the manifest's files.
+    /// One source for each file, in the manifest's order.
     pub sources: Sources,
-    /// The result must reproduce it.
+    /// The seal that the download must reproduce.
     pub expected_seal: Option<Seal>,
-    /// Counts and complaints.
+    /// Receives progress and failed peers.
     pub live: Arc<Live>,
 }
 
-/// Fetch everything that is missing from peers.
+/// A replication of all missing blocks from peers.
 pub struct FetchJob {
-    /// Where the bytes go.
+    /// The artifact to write to.
     pub artifact: Arc<Artifact>,
-    /// Who may have blocks; changes as it goes on.
+    /// The nodes that may have blocks. The leader updates the list during the transfer.
     pub peers: watch::Receiver<Vec<PeerAddress>>,
-    /// Once committed.
+    /// The seal, once it is committed.
     pub seal: watch::Receiver<Option<Seal>>,
-    /// Counts and complaints.
+    /// Receives progress and failed peers.
     pub live: Arc<Live>,
 }
 
-/// Moves bytes into an artifact. Both end soon after `cancel`, and touch the artifact no more once they have
-/// returned.
+/// Fills an artifact. Transfers end soon after `cancel`, and do not touch the artifact after they return.
 pub trait Transfer: Send + Sync + 'static {
-    /// Every block held and every declared checksum checked: the seal of the copy.
+    /// Returns the copy's seal once it has every block and has verified every declared checksum.
     fn acquire(&self, job: AcquireJob, cancel: CancellationToken) -> Boxed<Result<Seal, TaskFailure>>;
-    /// Every block held and, where the seal is known, the copy reproduces it.
+    /// Succeeds once the copy has every block and, if the seal is known, reproduces it.
     fn fetch(&self, job: FetchJob, cancel: CancellationToken) -> Boxed<Result<(), TaskFailure>>;
     /// Reads these blocks from the source, as one of several seeds.
     fn download_blocks(
@@ -59,7 +57,7 @@ pub trait Transfer: Send + Sync + 'static {
     fn check_access(&self, _source: String) -> Boxed<Result<(), TaskFailure>> {
         no_sources()
     }
-    /// Continues the refusal of a source with what the node may read.
+    /// The sources that the node may read, as text to append to a refusal.
     #[doc(hidden)]
     fn allowed_sources(&self) -> String {
         String::new()

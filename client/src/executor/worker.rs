@@ -1,4 +1,4 @@
-//! One artifact on this node: its orders, one after the other, and its one task.
+//! The worker of one artifact: it handles assignments in sequence and runs at most one task.
 
 use super::{
     decide::{Action, Ask, Current, Head, Phase, Refusal, decide},
@@ -20,106 +20,104 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// What waits for a slot's worker.
 #[derive(Debug, Default)]
-struct Waiting {
+struct Queue {
     assignments: VecDeque<Assignment>,
-    /// The worker has no task and handles no order: the slot can be dropped.
+    /// The worker has no task and is handling no assignment, so it can be dropped.
     idle: bool,
 }
 
-/// The orders of one artifact.
+/// The assignments that wait for a worker.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     /// Held for a push or a pop only.
-    waiting: Mutex<Waiting>,
+    queue: Mutex<Queue>,
     pushed: Notify,
 }
 
 impl Inbox {
     pub(super) fn push(&self, assignment: Assignment) {
-        let stale = enqueue(&mut self.waiting.lock().assignments, assignment);
+        let stale = enqueue(&mut self.queue.lock().assignments, assignment);
         match stale {
-            Some(order) => log_stale(&order),
+            Some(assignment) => log_stale(&assignment),
             None => self.pushed.notify_one(),
         }
     }
 
-    /// Whether nothing would be lost by dropping the slot.
+    /// Whether the worker can be dropped without losing anything.
     pub(super) fn is_idle(&self) -> bool {
-        let waiting = self.waiting.lock();
-        waiting.idle && waiting.assignments.is_empty()
+        let queue = self.queue.lock();
+        queue.idle && queue.assignments.is_empty()
     }
 
-    /// The next order; `task`: whether one runs meanwhile.
-    async fn pop(&self, task: bool) -> Assignment {
+    /// Waits for the next assignment.
+    async fn pop(&self, has_task: bool) -> Assignment {
         loop {
             let pushed = self.pushed.notified();
             {
-                let mut waiting = self.waiting.lock();
-                if let Some(order) = waiting.assignments.pop_front() {
-                    waiting.idle = false;
-                    return order;
+                let mut queue = self.queue.lock();
+                if let Some(assignment) = queue.assignments.pop_front() {
+                    queue.idle = false;
+                    return assignment;
                 }
-                // Most slots never see another order: what the queue allocated is not kept for them.
-                waiting.assignments = VecDeque::new();
-                waiting.idle = !task;
+                // Most workers never get another assignment, so free the queue's memory.
+                queue.assignments = VecDeque::new();
+                queue.idle = !has_task;
             }
             pushed.await;
         }
     }
 }
 
-fn log_stale(order: &Assignment) {
+fn log_stale(assignment: &Assignment) {
     tracing::warn!(
-        model = %order.model, fence = %order.fence, term = order.term,
+        model = %assignment.model, fence = %assignment.fence, term = assignment.term,
         "refused an order: a later attempt was ordered before; it comes from a leader that was replaced"
     );
 }
 
-type Ending = Result<(Seal, PathBuf), Failure>;
+type TaskResult = Result<(Seal, PathBuf), Failure>;
 
-/// A task that runs.
 struct Running {
     cancel: CancellationToken,
     peers: watch::Sender<Vec<PeerAddress>>,
     seal: watch::Sender<Option<Seal>>,
-    handle: JoinHandle<Ending>,
+    handle: JoinHandle<TaskResult>,
 }
 
-pub(super) struct Slot {
+pub(super) struct Worker {
     shared: Arc<Shared>,
     model: ModelRef,
     inbox: Arc<Inbox>,
-    /// The parent of every task's token: process shutdown.
+    /// The parent of every task's cancellation token.
     stop: CancellationToken,
-    obeyed: Fence,
+    accepted_fence: Fence,
     current: Option<Current>,
     running: Option<Running>,
 }
 
-impl Slot {
+impl Worker {
     pub(super) fn new(
         shared: Arc<Shared>,
         model: ModelRef,
         inbox: Arc<Inbox>,
         stop: CancellationToken,
     ) -> Self {
-        // An earlier slot of the artifact may have been dropped.
+        // An earlier worker of the artifact may have been dropped.
         let current = shared.reports.settled(&model);
         Self {
             shared,
             model,
             inbox,
             stop,
-            obeyed: Fence::default(),
+            accepted_fence: Fence::default(),
             current,
             running: None,
         }
     }
 
-    /// Until shutdown, or until the slot is dropped for another one (its token ends).
-    pub(super) async fn work(mut self) {
+    /// Runs until shutdown, or until the executor drops this worker for another.
+    pub(super) async fn run(mut self) {
         loop {
             let busy = self.running.is_some();
             let inbox = self.inbox.clone();
@@ -129,59 +127,59 @@ impl Slot {
                     None => std::future::pending().await,
                 }
             };
-            // `pop` takes an order only when it is polled to its end, so that none is lost here.
+            // `pop` is cancel safe: it removes an assignment only when it completes.
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => break,
-                ending = ended => {
+                result = ended => {
                     self.running = None;
-                    self.ended(ending.unwrap_or_else(|e| Err(internal(&e.to_string()).into())));
+                    self.finish(result.unwrap_or_else(|e| Err(internal(&e.to_string()).into())));
                 }
-                order = inbox.pop(busy) => self.order(order).await,
+                assignment = inbox.pop(busy) => self.handle(assignment).await,
             }
         }
         // Every task's token is a child of `stop`.
         self.stop_running().await;
     }
 
-    async fn order(&mut self, order: Assignment) {
-        let head = order.head();
-        let action = decide(self.current.as_ref(), self.obeyed, &head);
-        tracing::debug!(model = %self.model, fence = %order.fence, ask = ?head.ask, ?action, "order");
-        if action.obeys() && !self.obey(&order).await {
+    async fn handle(&mut self, assignment: Assignment) {
+        let head = assignment.head();
+        let action = decide(self.current.as_ref(), self.accepted_fence, &head);
+        tracing::debug!(model = %self.model, fence = %assignment.fence, ask = ?head.ask, ?action, "order");
+        if action.obeys() && !self.persist_fence(&assignment).await {
             return;
         }
         if matches!(action, Action::Start | Action::Replace) {
-            return self.start(order).await;
+            return self.start(assignment).await;
         }
-        match (action, order.what) {
-            (Action::Update, What::Acquire(a)) => self.take_seal(a.expected_seal),
+        match (action, assignment.what) {
+            (Action::Update, What::Acquire(a)) => self.update_seal(a.expected_seal),
             (Action::Update, What::Replicate(r)) => {
-                self.take_peers(r.peers);
-                self.take_seal(r.seal);
+                self.update_peers(r.peers);
+                self.update_seal(r.seal);
                 self.shared.reports.repeat(&self.model);
             }
             (Action::Repeat, _) => self.shared.reports.repeat(&self.model),
-            (Action::TakePeers, What::PeersChanged(peers)) => self.take_peers(peers),
-            (Action::TakeSeal, What::Sealed(seal)) => self.take_seal(Some(seal)),
+            (Action::TakePeers, What::PeersChanged(peers)) => self.update_peers(peers),
+            (Action::TakeSeal, What::Sealed(seal)) => self.update_seal(Some(seal)),
             (Action::Stop, What::Revoke(reason)) => {
                 let was_running = self.stop_running().await;
-                self.revoked(order.fence);
+                self.revoked(assignment.fence);
                 if was_running {
-                    tracing::info!(model = %self.model, fence = %order.fence, "task revoked: {reason}; verified blocks are kept");
+                    tracing::info!(model = %self.model, fence = %assignment.fence, "task revoked: {reason}; verified blocks are kept");
                 } else {
-                    // A new leader makes sure; nothing ran.
-                    tracing::debug!(model = %self.model, fence = %order.fence, "revoked: {reason}");
+                    // A new leader revokes as a precaution, even if nothing is running.
+                    tracing::debug!(model = %self.model, fence = %assignment.fence, "revoked: {reason}");
                 }
             }
             (Action::Remove, What::Delete(reason)) => {
                 self.stop_running().await;
-                self.revoked(order.fence);
+                self.revoked(assignment.fence);
                 let (store, model) = (self.shared.store.clone(), self.model.clone());
-                let _turn = self.shared.removals.acquire().await.expect("never closed");
+                let _slot = self.shared.removals.acquire().await.expect("never closed");
                 match blocking(move || store.remove_staging(&model)).await {
                     Ok(Ok(())) => {
-                        tracing::info!(model = %self.model, fence = %order.fence, "staging removed: {reason}")
+                        tracing::info!(model = %self.model, fence = %assignment.fence, "staging removed: {reason}")
                     }
                     Ok(Err(error)) => {
                         tracing::warn!(model = %self.model, %error, "staging could not be removed")
@@ -192,35 +190,35 @@ impl Slot {
                 }
             }
             (Action::Refuse(refusal), _) => self.refuse(&head, refusal),
-            // Ignored; and pairs that `decide` does not make.
+            // `Ignore`, and pairs that `decide` never produces.
             _ => {}
         }
     }
 
-    /// Makes the order's fence durable. `false`: the order is not obeyed.
-    async fn obey(&mut self, order: &Assignment) -> bool {
-        let (store, model, fence) = (self.shared.store.clone(), self.model.clone(), order.fence);
-        let turn = self.shared.obeys.acquire().await.expect("never closed");
+    /// Persists the assignment's fencing token. Returns `false` if the assignment must not be carried out.
+    async fn persist_fence(&mut self, assignment: &Assignment) -> bool {
+        let (store, model, fence) = (self.shared.store.clone(), self.model.clone(), assignment.fence);
+        let slot = self.shared.fence_syncs.acquire().await.expect("never closed");
         let result = blocking(move || store.obey(&model, fence)).await;
-        drop(turn);
+        drop(slot);
         let failure = match result {
             Ok(Ok(())) => {
-                self.obeyed = self.obeyed.max(fence);
+                self.accepted_fence = self.accepted_fence.max(fence);
                 return true;
             }
             Ok(Err(FenceError::Stale { highest, .. })) => {
-                self.obeyed = self.obeyed.max(highest);
-                self.refuse(&order.head(), Refusal::StaleFence);
+                self.accepted_fence = self.accepted_fence.max(highest);
+                self.refuse(&assignment.head(), Refusal::StaleFence);
                 return false;
             }
             Ok(Err(FenceError::Store(e))) => super::run::store_failure(&e),
             Err(failure) => failure,
         };
         tracing::error!(model = %self.model, %fence, code = %failure.code, "the order's fence cannot be made durable: {}", failure.message);
-        if let Ask::Task(kind) = order.head().ask {
+        if let Ask::Task(kind) = assignment.head().ask {
             self.shared
                 .reports
-                .refuse(&self.model, order.generation, fence, kind, &failure);
+                .refuse(&self.model, assignment.generation, fence, kind, &failure);
         }
         false
     }
@@ -231,7 +229,9 @@ impl Slot {
             fence,
             ask,
         } = *head;
-        let floor = self.current.map_or(self.obeyed, |c| self.obeyed.max(c.fence));
+        let floor = self
+            .current
+            .map_or(self.accepted_fence, |c| self.accepted_fence.max(c.fence));
         let why = match refusal {
             Refusal::StaleFence => {
                 format!("its fence {fence} is below {floor}, which this node obeyed already")
@@ -244,7 +244,7 @@ impl Slot {
         tracing::warn!(model = %self.model, %fence, "refused an order: {why}");
         let code = match refusal {
             Refusal::StaleFence | Refusal::StaleGeneration => "stale_fence",
-            // The master has revoked it itself: there is nobody to tell.
+            // The master revoked the attempt itself, and expects no report.
             Refusal::Revoked => return,
         };
         if let Ask::Task(kind) = ask {
@@ -259,7 +259,7 @@ impl Slot {
     async fn start(&mut self, assignment: Assignment) {
         let (generation, fence) = (assignment.generation, assignment.fence);
         let work = match assignment.what {
-            What::Acquire(download) => Work::Acquire(download),
+            What::Acquire(download) => Work::Download(download),
             What::Replicate(replication) => Work::Replicate(replication),
             // `decide` starts nothing for these.
             _ => return,
@@ -269,7 +269,7 @@ impl Slot {
         }
         let kind = work.kind();
         let (peers, seal) = match &work {
-            Work::Acquire(a) => (Vec::new(), a.expected_seal),
+            Work::Download(a) => (Vec::new(), a.expected_seal),
             Work::Replicate(r) => (r.peers.iter().cloned().map(PeerAddress::from).collect(), r.seal),
         };
         let (peers, seal) = (watch::Sender::new(peers), watch::Sender::new(seal));
@@ -308,18 +308,18 @@ impl Slot {
         });
     }
 
-    fn ended(&mut self, ending: Ending) {
+    fn finish(&mut self, result: TaskResult) {
         let Some(current) = &mut self.current else { return };
         let (fence, kind) = (current.fence, current.kind.name());
         current.phase = Phase::Ended;
-        match ending {
+        match result {
             Ok((seal, path)) => {
                 tracing::info!(model = %self.model, %fence, kind, path = %path.display(), "staged");
                 self.shared
                     .reports
                     .record(&self.model, fence, Outcome::Staged(seal, path), "");
             }
-            // Only when something else of this process canceled it: say so, or the master waits for ever.
+            // Shutdown is not a failure. Any other cancellation must be reported, or the master would wait forever.
             Err(Failure { public, .. }) if public.is_canceled() && self.stop.is_cancelled() => {}
             Err(Failure {
                 public: failure,
@@ -334,7 +334,7 @@ impl Slot {
         }
     }
 
-    /// Stops what runs and waits for its end, so that nothing of it touches the artifact afterwards.
+    /// Stops the task and waits until it no longer touches the artifact. Returns whether one was running.
     async fn stop_running(&mut self) -> bool {
         let Some(running) = self.running.take() else {
             return false;
@@ -354,7 +354,7 @@ impl Slot {
         self.shared.reports.forget(&self.model, self.current);
     }
 
-    fn take_peers(&self, peers: Vec<mooncake_proto::pb::session::Peer>) {
+    fn update_peers(&self, peers: Vec<mooncake_proto::pb::session::Peer>) {
         let Some(running) = &self.running else { return };
         let peers: Vec<_> = peers.into_iter().map(PeerAddress::from).collect();
         running.peers.send_if_modified(|now| {
@@ -364,7 +364,7 @@ impl Slot {
         });
     }
 
-    fn take_seal(&self, seal: Option<Seal>) {
+    fn update_seal(&self, seal: Option<Seal>) {
         let (Some(running), Some(seal)) = (&self.running, seal) else {
             return;
         };
