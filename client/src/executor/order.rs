@@ -230,24 +230,13 @@ pub(super) fn enqueue(queue: &mut VecDeque<Assignment>, new: Assignment) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn model() -> ModelRef {
-        ModelRef {
-            model_id: "m".into(),
-            revision: "r".into(),
-            format: "f".into(),
-            provider: "p".into(),
-        }
-    }
+    use crate::executor::tests::{fence, model};
 
     fn assignment(attempt: u64, what: What) -> Assignment {
         Order {
-            model: model(),
+            model: model("m"),
             generation: 1,
-            fence: Fence {
-                recovery_epoch: 0,
-                attempt,
-            },
+            fence: fence(attempt),
             term: 1,
             what,
         }
@@ -300,7 +289,7 @@ mod tests {
             bases: Vec::new(),
             origin: String::new(),
             scope: None,
-            model: Some(model().into()),
+            model: Some(model("m").into()),
             generation: 7,
             fence: Some(pb::Fence {
                 recovery_epoch: 1,

@@ -528,23 +528,8 @@ impl Reports {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::executor::tests::{fence, model};
     use mooncake_proto::digest::Algorithm;
-
-    fn model(name: &str) -> ModelRef {
-        ModelRef {
-            model_id: name.into(),
-            revision: "r".into(),
-            format: "f".into(),
-            provider: "p".into(),
-        }
-    }
-
-    fn fence(attempt: u64) -> Fence {
-        Fence {
-            recovery_epoch: 0,
-            attempt,
-        }
-    }
 
     fn seal() -> Seal {
         Seal {

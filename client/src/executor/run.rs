@@ -9,11 +9,11 @@
 
 use super::{
     decide::TaskKind,
+    order::{AcquireOrder, Layout, ReplicateOrder},
     reclaim::Reclaimer,
     reports::{Live, Outcome, Reports},
     share::Share,
     transfer::{AcquireJob, FetchJob, Transfer},
-    work::{AcquireOrder, Layout, ReplicateOrder},
 };
 use crate::{
     catalog::Publisher,

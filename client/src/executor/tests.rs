@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 const BLOCK: u32 = 256 << 10;
 
-fn model(name: &str) -> ModelRef {
+pub(super) fn model(name: &str) -> ModelRef {
     ModelRef {
         model_id: name.into(),
         revision: "r".into(),
@@ -25,7 +25,7 @@ fn model(name: &str) -> ModelRef {
     }
 }
 
-fn fence(attempt: u64) -> Fence {
+pub(super) fn fence(attempt: u64) -> Fence {
     Fence {
         recovery_epoch: 0,
         attempt,
@@ -215,6 +215,13 @@ impl Fixture {
 
     async fn outcome(&self, outcome: pb::TaskOutcome) -> pb::TaskReport {
         self.report(|r| r.outcome() == outcome).await
+    }
+
+    async fn idle(&self) {
+        let workers = &self.executor.workers;
+        while !workers.lock().by_model.values().all(|h| h.inbox.is_idle()) {
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Waits until `times` transfers have started and the first block is written.
@@ -550,16 +557,7 @@ async fn repeated_assignment_restarts_nothing_after_its_worker_was_dropped() {
     for n in 0..2 * MAX_WORKERS {
         fixture.submit(&plain(&n.to_string()), 1, What::PeersChanged(Vec::new()));
         // Only an idle worker can be dropped.
-        while !fixture
-            .executor
-            .workers
-            .lock()
-            .by_model
-            .values()
-            .all(|h| h.inbox.is_idle())
-        {
-            tokio::task::yield_now().await;
-        }
+        fixture.idle().await;
     }
     let workers = |m: &Manifest| fixture.executor.workers.lock().by_model.contains_key(&m.model);
     assert!(!workers(&ended) && !workers(&revoked));
@@ -567,16 +565,7 @@ async fn repeated_assignment_restarts_nothing_after_its_worker_was_dropped() {
     fixture.submit(&ended, 1, replicate(&ended, Some(seal_of(&ended))));
     let again = fixture.outcome(pb::TaskOutcome::Staged).await;
     assert_eq!(again.model, Some(ended.model.clone().into()));
-    while !fixture
-        .executor
-        .workers
-        .lock()
-        .by_model
-        .values()
-        .all(|h| h.inbox.is_idle())
-    {
-        tokio::task::yield_now().await;
-    }
+    fixture.idle().await;
     assert_eq!(
         fixture.transfer.started.load(Ordering::SeqCst),
         2,
