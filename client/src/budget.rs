@@ -1,9 +1,8 @@
-//! Divides the node's memory budget among buffers, windows and source connections.
+//! Derives the node's limits from its memory budget, cores and descriptors.
 //!
 //! Every share assumes blocks of the largest size. The budget is a ceiling: buffers are allocated when needed. It
 //! does not cover the page cache, socket buffers or registered RDMA memory.
 
-use crate::source::limits::MAX_BUFFERS;
 use mooncake_program::units;
 use mooncake_proto::manifest::BLOCK_SIZE_RANGE;
 use std::{fs, path::Path, str::FromStr};
@@ -11,16 +10,20 @@ use std::{fs, path::Path, str::FromStr};
 const BLOCK_BYTES: u64 = *BLOCK_SIZE_RANGE.end() as u64;
 const MIN_BYTES: u64 = 128 << 20;
 const MAX_BYTES: u64 = 1 << 40;
-/// Gives one peer a window of 400 Gbit/s over about 15 ms.
-const MAX_DEFAULT_BYTES: u64 = 4 << 30;
-/// For code, stacks and the preallocated small buffers. A sixteenth of the budget is added for digest lists.
+/// For code and stacks. A sixteenth of the budget is added for digest lists.
 const RESERVED_BYTES: u64 = 38 << 20;
 /// One block, and the HTTP and TLS buffers.
 const CONNECTION_BYTES: u64 = BLOCK_BYTES + (1 << 20);
 /// Source connections that use the shared buffers and need none of their own.
 const POOLED_CONNECTIONS: usize = 6;
-/// Upper bound of [`MemoryBudget::source_scale`].
-pub(crate) const MAX_SOURCE_SCALE: usize = 8;
+/// Shared source buffers per unit of [`Limits::source_scale`].
+pub(crate) const SOURCE_BUFFERS: usize = 16;
+/// The least memory that compression works with: a block to encode, one to decode, and a small cache.
+pub(crate) const MIN_CODING_BYTES: u64 = 2 * BLOCK_BYTES + (2 << 20);
+/// Two of the largest blocks, or a transfer could not overlap receiving and writing.
+pub(crate) const MIN_WINDOW_BYTES: u64 = 2 * BLOCK_BYTES;
+/// Each upload may take a thread.
+pub(crate) const MAX_UPLOADS: usize = 256;
 
 /// The cores that this process may use.
 pub fn cores() -> usize {
@@ -42,58 +45,92 @@ impl FromStr for MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// A quarter of the RAM or of the cgroup limit, whichever is lower, within 128 MiB to 4 GiB.
+    /// A quarter of the RAM or of the cgroup limit, whichever is lower. At least 128 MiB, and at most 4 GiB or 128 MiB
+    /// per core, whichever is more.
     pub fn detect() -> Self {
-        Self::detect_below(Path::new("/"))
+        Self::detect_below(Path::new("/"), cores())
     }
 
-    fn detect_below(root: &Path) -> Self {
-        let available = cgroup_limits(root).into_iter().chain(ram_bytes(root)).min();
-        Self((available.unwrap_or(0) / 4).clamp(MIN_BYTES, MAX_DEFAULT_BYTES))
+    fn detect_below(root: &Path, cores: usize) -> Self {
+        // 4 GiB gives one peer a window of 400 Gbit/s over about 15 ms.
+        let max = (cores as u64 * MIN_BYTES).clamp(4 << 30, MAX_BYTES);
+        Self((memory_bytes(root, "MemTotal:").unwrap_or(0) / 4).clamp(MIN_BYTES, max))
     }
 
     /// The whole budget.
     pub fn bytes(self) -> u64 {
         self.0
     }
+}
 
-    /// Multiplier for the shared source buffers and the threads that read, hash and write them.
-    pub(crate) fn source_scale(self, cores: usize) -> usize {
-        (cores / 4)
-            .min((self.0 >> 29) as usize)
-            .clamp(1, MAX_SOURCE_SCALE)
-    }
-
-    /// What the three shares below divide among them.
-    fn transfer_bytes(self, cores: usize) -> u64 {
-        let shared_buffers = (self.source_scale(cores) * MAX_BUFFERS) as u64 * BLOCK_BYTES;
-        self.0 - self.0 / 16 - RESERVED_BYTES - shared_buffers
-    }
-
+/// How much of each shared resource a node may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Limits {
+    pub(crate) cores: usize,
+    /// Multiplies the shared source buffers, and the threads that read and hash them.
+    pub(crate) source_scale: usize,
+    pub(crate) source_connections: usize,
     /// For encoding, decoding and the cache of compressed blocks.
-    pub(crate) fn coding_bytes(self, cores: usize) -> u64 {
-        (self.transfer_bytes(cores) / 8).max(crate::swarm::coding::MIN_BYTES as u64)
+    pub(crate) coding_bytes: u64,
+    /// Requested from peers and not yet written.
+    pub(crate) window_bytes: u64,
+    /// Written and not yet journaled.
+    pub(crate) unjournaled_bytes: u64,
+    /// Concurrent block writes. One model may use half of them.
+    pub(crate) writers: usize,
+    /// Concurrent uploads, not counting those on lanes.
+    pub(crate) upload_slots: usize,
+    /// Additional TCP connections that the node opens, and as many that it accepts.
+    pub(crate) lanes: usize,
+}
+
+impl Limits {
+    /// For this process.
+    pub(crate) fn detect(budget: MemoryBudget) -> Self {
+        let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        Self::derive(budget, cores(), descriptors.unwrap_or(u64::MAX))
     }
 
-    /// Bytes requested from peers and not yet written.
-    pub(crate) fn window_bytes(self, cores: usize) -> u64 {
-        ((self.transfer_bytes(cores) - self.coding_bytes(cores)) / 2).max(2 * BLOCK_BYTES)
-    }
-
-    pub(crate) fn source_connections(self, cores: usize) -> usize {
-        let bytes = self.transfer_bytes(cores) - self.coding_bytes(cores) - self.window_bytes(cores);
-        POOLED_CONNECTIONS + (bytes / CONNECTION_BYTES) as usize
+    fn derive(MemoryBudget(budget): MemoryBudget, cores: usize, descriptors: u64) -> Self {
+        let source_scale = (cores / 4).min((budget >> 29) as usize).max(1);
+        let source_buffers = (source_scale * SOURCE_BUFFERS) as u64 * BLOCK_BYTES;
+        let transfer_bytes = budget - budget / 16 - RESERVED_BYTES - source_buffers;
+        let coding_bytes = (transfer_bytes / 8).max(MIN_CODING_BYTES);
+        let window_bytes = ((transfer_bytes - coding_bytes) / 2).max(MIN_WINDOW_BYTES);
+        let connection_bytes = transfer_bytes - coding_bytes - window_bytes;
+        Self {
+            cores,
+            source_scale,
+            source_connections: POOLED_CONNECTIONS + (connection_bytes / CONNECTION_BYTES) as usize,
+            coding_bytes,
+            window_bytes,
+            // A crash loses this much, so it grows only with the rate that the cores can reach.
+            unjournaled_bytes: window_bytes.clamp(64 << 20, (cores as u64 * (64 << 20)).max(512 << 20)),
+            // A writer mostly waits for the disk, so even a small node needs a deep queue.
+            writers: (4 * cores).max(32),
+            upload_slots: (cores / 2).clamp(16, MAX_UPLOADS),
+            lanes: (window_bytes / BLOCK_BYTES).min(descriptors / 8).max(28) as usize,
+        }
     }
 }
 
-fn ram_bytes(root: &Path) -> Option<u64> {
-    let text = fs::read_to_string(root.join("proc/meminfo")).ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    line.split_whitespace()
-        .next()?
-        .parse::<u64>()
-        .ok()?
-        .checked_mul(1024)
+/// Memory that the page cache can grow into. `None` if the system does not say.
+pub(crate) fn available_memory() -> Option<u64> {
+    memory_bytes(Path::new("/"), "MemAvailable:")
+}
+
+/// A field of `/proc/meminfo`, or the cgroup limit if that is lower.
+fn memory_bytes(root: &Path, field: &str) -> Option<u64> {
+    let text = fs::read_to_string(root.join("proc/meminfo")).unwrap_or_default();
+    let kib = |line: &str| {
+        line.strip_prefix(field)?
+            .split_whitespace()
+            .next()?
+            .parse::<u64>()
+            .ok()
+    };
+    let bytes = text.lines().find_map(kib).and_then(|kib| kib.checked_mul(1024));
+    cgroup_limits(root).into_iter().chain(bytes).min()
 }
 
 /// The limits of this process's cgroup and its ancestors, in cgroup v1 and v2.
@@ -143,7 +180,7 @@ mod tests {
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(file, text).unwrap();
             assert_eq!(
-                MemoryBudget::detect_below(root.path()).0 >> 20,
+                MemoryBudget::detect_below(root.path(), 8).0 >> 20,
                 expected_mib,
                 "{path}"
             );
@@ -151,19 +188,45 @@ mod tests {
     }
 
     #[test]
+    fn limits_grow_with_the_server() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("proc")).unwrap();
+        fs::write(root.path().join("proc/meminfo"), "MemTotal: 2147483648 kB\n").unwrap();
+        let [medium, large] = [64, 192].map(|cores| {
+            let limits = Limits::derive(MemoryBudget::detect_below(root.path(), cores), cores, 1 << 20);
+            let counts = [
+                limits.source_scale,
+                limits.writers,
+                limits.upload_slots,
+                limits.lanes,
+            ];
+            [
+                &counts.map(|count| count as u64)[..],
+                &[limits.window_bytes, limits.unjournaled_bytes],
+            ]
+            .concat()
+        });
+        assert!(
+            medium
+                .iter()
+                .zip(&large)
+                .all(|(medium, large)| *large > 2 * medium),
+            "{medium:?} {large:?}"
+        );
+    }
+
+    #[test]
     fn the_shares_fit_every_accepted_budget() {
         for text in ["128MiB", "200MB", "1GiB", "4GiB", "1TiB"] {
             let budget: MemoryBudget = text.parse().unwrap();
             for cores in [1, 8, 256] {
-                let window = budget.window_bytes(cores);
-                let buffers = budget.source_scale(cores) * MAX_BUFFERS + budget.source_connections(cores)
-                    - POOLED_CONNECTIONS;
-                assert!(window >= 2 * BLOCK_BYTES, "{text}");
-                assert!(
-                    RESERVED_BYTES + window + budget.coding_bytes(cores) + buffers as u64 * BLOCK_BYTES
-                        <= budget.0,
-                    "{text}"
-                );
+                let limits = Limits::derive(budget, cores, 1024);
+                let buffers =
+                    limits.source_scale * SOURCE_BUFFERS + limits.source_connections - POOLED_CONNECTIONS;
+                let shares = limits.window_bytes + limits.coding_bytes + buffers as u64 * BLOCK_BYTES;
+                assert!(limits.window_bytes >= MIN_WINDOW_BYTES, "{text}");
+                assert!(RESERVED_BYTES + shares <= budget.0, "{text}");
+                assert!(2 * limits.lanes <= 1024 / 4, "{text}");
             }
         }
         for text in ["512", "127MiB", "2TiB"] {

@@ -1,14 +1,22 @@
 //! The client's settings, validated before anything starts. [`mooncake_program::config`] loads them.
 
+mod auto;
+mod node;
 mod rdma;
-mod scrub;
 mod serving;
 
 pub use mooncake_program::logging::LogFormat;
+pub use node::NodeConfig;
 pub use rdma::{RdmaArgs, TransportChoice};
 pub use serving::ServingArgs;
 
-use crate::{budget::MemoryBudget, rate::Limit, source::AllowList, store::MinFree, swarm::Compression};
+use crate::{
+    budget::MemoryBudget,
+    rate::Limit,
+    source::AllowList,
+    store::{DirectIo, MinFree},
+    swarm::Compression,
+};
 use clap::{
     ArgAction, Parser,
     builder::{BoolishValueParser, RangedU64ValueParser},
@@ -113,8 +121,9 @@ pub struct Args {
     #[arg(long, value_name = "KEY=VALUE")]
     pub label: Vec<Label>,
 
-    /// Maximum concurrent block uploads to peers, 1 to 256
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = max_uploads)]
+    /// Maximum concurrent block uploads to peers, 1 to 256. auto is 16, or one per two cores if that is more, plus one
+    /// for each additional connection that a peer opens
+    #[arg(long, value_name = "N", default_value = auto::AUTO, value_parser = auto::max_uploads)]
     pub max_uploads: usize,
 
     /// Upload bandwidth limit, e.g. 500MiB/s or 10Gbit; at least 2MiB/s [default: unlimited]
@@ -135,7 +144,7 @@ pub struct Args {
     pub source_connections: Option<usize>,
 
     /// Memory ceiling that sizes transfer buffers, windows and source connections; at least 128MiB. Excludes
-    /// --rdma-memory [default: a quarter of the RAM or cgroup limit, at most 4GiB]
+    /// --rdma-memory [default: a quarter of the RAM or cgroup limit, at most 4GiB or 128MiB per core]
     #[arg(long, value_name = "SIZE")]
     pub memory_budget: Option<MemoryBudget>,
 
@@ -151,7 +160,7 @@ pub struct Args {
 
     /// Disk read rate of the background scrub, which verifies staged models; 0 disables it. auto is 32MiB, or what
     /// reads the whole store in half of --scrub-interval if that is more
-    #[arg(long, value_name = "RATE", default_value = scrub::AUTO, value_parser = scrub::rate)]
+    #[arg(long, value_name = "RATE", default_value = auto::AUTO, value_parser = auto::scrub_rate)]
     pub scrub_rate: u64,
 
     /// How often the scrub rereads each staged model
@@ -210,8 +219,19 @@ pub struct Options {
     )]
     pub compression: Compression,
 
+    /// Write models past the page cache. That takes less CPU, but an engine's first read then comes from the disk
+    #[arg(
+        long,
+        value_name = "MODE",
+        value_enum,
+        ignore_case = true,
+        default_value_t,
+        display_order = 22
+    )]
+    pub direct_io: DirectIo,
+
     #[command(flatten)]
-    pub(crate) scrub: scrub::Mode,
+    pub(crate) auto: auto::Auto,
 }
 
 #[allow(missing_docs)]
@@ -244,6 +264,12 @@ pub struct Flags {
 }
 
 impl Flags {
+    /// Validates the flags and derives the node's limits. Raise the open-file limit first.
+    pub fn into_config(self) -> Result<NodeConfig, String> {
+        let (options, access_log) = (self.options, self.access_log.clone());
+        Ok(NodeConfig::new(self.check()?, options, access_log))
+    }
+
     /// [`Args::check`] with all of the program's flags.
     pub fn check(self) -> Result<Settings, String> {
         let mut settings = self.args.check()?;
@@ -273,16 +299,6 @@ impl FromStr for Label {
             Some((key, value)) if !key.is_empty() && !value.is_empty() => Ok(Self(key.into(), value.into())),
             _ => Err("a label is KEY=VALUE".into()),
         }
-    }
-}
-
-/// Each upload takes a thread while it sends.
-const MAX_UPLOADS: usize = 256;
-
-fn max_uploads(text: &str) -> Result<usize, String> {
-    match text.parse() {
-        Ok(n) if (1..=MAX_UPLOADS).contains(&n) => Ok(n),
-        _ => Err(format!("give 1 to {MAX_UPLOADS}")),
     }
 }
 

@@ -88,11 +88,14 @@ pub struct Http {
     pub(crate) access_log: AccessLog,
     pub(crate) engines: Engines,
     pub(crate) push_secret: Bytes,
+    pub(crate) inboxes: crate::source::push::Inboxes,
 }
 
 struct Limits {
     objects: Arc<Semaphore>,
     looks: Arc<Semaphore>,
+    /// Pushes whose body is being read. Each holds one block.
+    uploads: Semaphore,
 }
 
 impl Http {
@@ -101,6 +104,7 @@ impl Http {
         let limits = Limits {
             objects: Arc::new(Semaphore::new(MAX_OBJECT_READS)),
             looks: Arc::new(Semaphore::new(MAX_LOOKS)),
+            uploads: Semaphore::new(crate::budget::SOURCE_BUFFERS * store.resources().limits.source_scale),
         };
         let status = metrics.status.clone();
         Self {
@@ -117,6 +121,7 @@ impl Http {
             access_log: AccessLog::default(),
             engines: Engines::default(),
             push_secret: Bytes::new(),
+            inboxes: Default::default(),
         }
     }
 

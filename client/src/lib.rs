@@ -19,6 +19,7 @@ pub mod metrics;
 pub mod node;
 mod policy;
 pub mod rate;
+mod resources;
 mod scrub;
 pub mod session;
 mod signatures;

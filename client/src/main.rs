@@ -1,10 +1,7 @@
 //! `mooncake_client`: see [`mooncake_client::config`] for its settings.
 
 use anyhow::Context;
-use mooncake_client::{
-    config::Flags,
-    node::{Node, blocking_calls},
-};
+use mooncake_client::{config::Flags, node::Node};
 use mooncake_program::{
     listen::wait_for_host,
     logging,
@@ -22,7 +19,7 @@ fn main() -> ExitCode {
     #[cfg(feature = "failpoints")]
     let _failpoints = fail::FailScenario::setup();
     let flags = Flags::read(std::env::args_os()).unwrap_or_else(|e| e.exit());
-    let (args, options) = (&flags.args, flags.options);
+    let args = &flags.args;
     if let Err(why) = logging::init(args.log_format, &args.log_level, "info") {
         return usage(&why);
     }
@@ -34,15 +31,14 @@ fn main() -> ExitCode {
             return failed(&anyhow::anyhow!(why));
         }
     }
-    let access_log = flags.access_log.clone();
-    let settings = match flags.check() {
-        Ok(settings) => settings,
+    raise_open_files();
+    let config = match flags.into_config() {
+        Ok(config) => config,
         Err(why) => return usage(&why),
     };
     tune_malloc();
-    raise_open_files();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .max_blocking_threads(blocking_calls(settings.max_uploads))
+        .max_blocking_threads(Node::blocking_threads(&config))
         .enable_all()
         .build()
     {
@@ -51,7 +47,7 @@ fn main() -> ExitCode {
     };
     let ended: anyhow::Result<Infallible> = runtime.block_on(async {
         let mut signals = Signals::new().context("cannot wait for signals")?;
-        let mut node = Node::start_logging(settings, options, access_log.as_deref()).await?;
+        let mut node = Node::new(config).await?;
         let fault = tokio::select! {
             _ = signals.next() => None,
             fault = node.failed() => Some(fault),

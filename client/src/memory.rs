@@ -1,163 +1,285 @@
-//! The memory that blocks pass through on their way to the disk, used again and again.
+//! Reusable block buffers, aligned for direct I/O, and blocks that carry their digest.
 //!
-//! A fresh allocation of a block costs a page fault for each of its pages, and memory that is taken and given back
-//! makes the size of the process depend on what happened to be under way at one moment. So what blocks of the
-//! smallest size need at most is taken once, at start ([`warm`]), and kept; what larger blocks need is kept while
-//! some of them are under way.
-//!
-//! This is a store, not a bound: how many blocks are under way is bounded by those who take memory for them
-//! ([`crate::transport::buffer`] for what peers send, [`crate::source`] for what is read from sources).
+//! A new allocation costs a page fault per page, so buffers are reused. The pool does not limit how many are in use:
+//! its callers pay for each from their share of the [memory budget](crate::budget).
 
-use mooncake_proto::manifest::BLOCK_SIZE_RANGE;
+pub use crate::compat::{Block, warm};
+
+use bytes::{Buf, BytesMut};
+use mooncake_proto::{
+    digest::{Algorithm, Digest, Hasher},
+    manifest::BLOCK_SIZE_RANGE,
+};
 use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
+    fmt,
     ops::{Deref, DerefMut},
+    sync::Arc,
 };
 
-/// The smallest piece: a block of the smallest size. Smaller files' blocks take one too.
-const SMALL_BYTES: usize = *BLOCK_SIZE_RANGE.start() as usize;
-/// Most bytes of idle larger pieces while none of them is in use: two of the largest, enough for a transfer that
-/// moves one block at a time.
-const MAX_RESTING_BYTES: usize = 2 * *BLOCK_SIZE_RANGE.end() as usize;
+/// Shorter buffers come from the heap and are not reused. Pooled ones are aligned to at least this, which is a
+/// multiple of every page and sector size.
+const MIN_POOLED_BYTES: usize = *BLOCK_SIZE_RANGE.start() as usize;
+/// Buffers are cut from regions of this size and alignment, which the kernel can back with one huge page. A direct
+/// write from a huge page takes a fraction of the CPU time.
+const REGION_BYTES: usize = 2 << 20;
+/// BLAKE3 is fastest on inputs that start and end at a multiple of this.
+const HASH_UNIT_BYTES: usize = 16 << 10;
 
 /// Blocks up to this size are read, sent and written in batches, to share the cost of switching threads.
 pub(crate) const BATCHED_BLOCK_BYTES: u32 = 32 << 10;
 
-static IDLE: Mutex<Idle> = Mutex::new(Idle::new());
+/// The block buffers of one node. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Pool(Arc<Mutex<Idle>>);
 
-/// Short sections: a push or a pop, and the look for a piece among few.
-#[derive(Debug)]
+#[derive(Default)]
 struct Idle {
-    /// Each of [`SMALL_BYTES`].
-    small: Vec<Vec<u8>>,
-    /// How many of them are kept.
-    keep: usize,
-    /// Those that were used last at the back: the ones to be kept.
-    large: VecDeque<Vec<u8>>,
-    /// Capacities of `large`.
-    large_bytes: usize,
-    large_in_use: usize,
+    /// The most recently used is last.
+    buffers: VecDeque<BytesMut>,
+    /// How many at the front have not been used since the last trim.
+    unused: usize,
+}
+
+impl fmt::Debug for Idle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} idle buffers", self.buffers.len())
+    }
 }
 
 impl Idle {
-    const fn new() -> Self {
-        Self {
-            small: Vec::new(),
-            keep: 0,
-            large: VecDeque::new(),
-            large_bytes: 0,
-            large_in_use: 0,
-        }
+    fn take(&mut self, size: usize) -> Option<BytesMut> {
+        let at = self.buffers.iter().rposition(|buffer| buffer.len() == size)?;
+        self.unused -= usize::from(at < self.unused);
+        self.buffers.remove(at)
     }
 
-    fn pop(&mut self, len: usize) -> Option<Vec<u8>> {
-        if len <= SMALL_BYTES {
-            return self.small.pop();
-        }
-        self.large_in_use += 1;
-        let found = self
-            .large
-            .iter()
-            .rposition(|b| b.capacity() == len.next_power_of_two())?;
-        let piece = self.large.remove(found).expect("just found");
-        self.large_bytes -= piece.capacity();
-        Some(piece)
+    /// Removes the oldest buffers, so that the caller can free them without the lock.
+    fn evict(&mut self, count: usize) -> Vec<BytesMut> {
+        self.unused = self.unused.saturating_sub(count);
+        self.buffers.drain(..count).collect()
     }
 
-    /// Takes a piece back; gives what is not kept, to be freed without the lock.
-    fn push(&mut self, bytes: Vec<u8>, small: bool) -> Vec<Vec<u8>> {
-        if small {
-            if bytes.capacity() != SMALL_BYTES || self.small.len() >= self.keep {
-                return vec![bytes];
-            }
-            self.small.push(bytes);
-            return Vec::new();
-        }
-        self.large_in_use -= 1;
-        self.large_bytes += bytes.capacity();
-        self.large.push_back(bytes);
-        match self.large_in_use {
-            0 => self.shrink_to(MAX_RESTING_BYTES),
-            _ => Vec::new(),
-        }
-    }
-
-    /// Evicts idle pieces of other sizes before `bytes` are allocated, so that the pool never holds more than its
-    /// users did at their peak.
-    fn make_room(&mut self, bytes: usize) -> Vec<Vec<u8>> {
-        self.shrink_to(self.large_bytes.saturating_sub(bytes))
-    }
-
-    fn shrink_to(&mut self, most: usize) -> Vec<Vec<u8>> {
-        let mut surplus = Vec::new();
-        while self.large_bytes > most
-            && let Some(piece) = self.large.pop_front()
-        {
-            self.large_bytes -= piece.capacity();
-            surplus.push(piece);
-        }
-        surplus
-    }
-}
-
-/// Takes the memory of `pieces` of the smallest blocks and keeps it from now on. To be called once, at start: a
-/// node that cannot have it says so then and not in the middle of a transfer.
-pub fn warm(pieces: usize) {
-    let touched = (0..pieces).map(|_| {
-        // Not zeroed memory of the system, which would become real only when it is first written.
-        let mut piece = vec![1; SMALL_BYTES];
-        piece.clear();
-        piece
-    });
-    let mut touched: Vec<_> = touched.collect();
-    let mut idle = IDLE.lock();
-    idle.keep += pieces;
-    idle.small.append(&mut touched);
-}
-
-/// Memory for one block; goes back when dropped.
-#[derive(Debug)]
-pub struct Block {
-    bytes: Vec<u8>,
-    small: bool,
-}
-
-impl Block {
-    /// Empty, with room for `len` bytes.
-    pub fn take(len: usize) -> Self {
-        let small = len <= SMALL_BYTES;
-        let found = IDLE.lock().pop(len);
-        // Powers of two: the last block of a file and the others can use each other's.
-        let bytes = found.unwrap_or_else(|| {
-            let capacity = len.next_power_of_two().max(SMALL_BYTES);
-            let evicted = IDLE.lock().make_room(capacity);
-            drop(evicted);
-            Vec::with_capacity(capacity)
+    /// Evicts as much as is about to be allocated, so that the pool never exceeds its users' peak.
+    fn make_room(&mut self, bytes: usize) -> Vec<BytesMut> {
+        let mut freed = 0;
+        let oldest = self.buffers.iter().take_while(|buffer| {
+            freed += buffer.len();
+            freed - buffer.len() < bytes
         });
-        Self { bytes, small }
+        let count = oldest.count();
+        self.evict(count)
     }
 }
 
-impl Deref for Block {
-    type Target = Vec<u8>;
-    fn deref(&self) -> &Vec<u8> {
-        &self.bytes
+impl Pool {
+    /// An empty buffer with room for `len` bytes.
+    pub(crate) fn take(&self, len: usize) -> Buffer {
+        let size = len.next_power_of_two();
+        let (memory, pool) = match size < MIN_POOLED_BYTES {
+            true => (BytesMut::zeroed(len), None),
+            false => {
+                let idle = self.0.lock().take(size);
+                (idle.unwrap_or_else(|| self.allocate(size)), Some(self.clone()))
+            }
+        };
+        Buffer { memory, len: 0, pool }
+    }
+
+    pub(crate) fn copy_of(&self, bytes: &[u8]) -> Buffer {
+        let mut buffer = self.take(bytes.len());
+        buffer.extend_from_slice(bytes);
+        buffer
+    }
+
+    /// Returns one buffer of a new region, and keeps the others.
+    fn allocate(&self, size: usize) -> BytesMut {
+        let bytes = size.max(REGION_BYTES);
+        let evicted = self.0.lock().make_room(bytes);
+        drop(evicted);
+        // The padding is never touched, so it takes no memory.
+        let mut region = BytesMut::zeroed(bytes + REGION_BYTES);
+        region.advance(region.as_ptr().align_offset(REGION_BYTES));
+        region.truncate(bytes);
+        // SAFETY: the range belongs to `region`, and this advice does not change its content. Without huge pages the
+        // call fails, which costs only speed.
+        unsafe { libc::madvise(region.as_mut_ptr().cast(), bytes, libc::MADV_HUGEPAGE) };
+        let first = region.split_to(size);
+        let others = (1..bytes / size).map(|_| region.split_to(size));
+        self.0.lock().buffers.extend(others);
+        first
+    }
+
+    /// Frees the buffers that nobody has used since the last call.
+    pub(crate) fn trim(&self) {
+        let mut idle = self.0.lock();
+        let count = idle.unused;
+        let evicted = idle.evict(count);
+        idle.unused = idle.buffers.len();
+        drop((idle, evicted));
     }
 }
 
-impl DerefMut for Block {
-    fn deref_mut(&mut self) -> &mut Vec<u8> {
-        &mut self.bytes
+/// Whether the bytes start at a page boundary, as direct I/O needs.
+pub(crate) fn is_aligned(bytes: &[u8]) -> bool {
+    // SAFETY: it only reads a constant.
+    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    bytes.as_ptr().addr().is_multiple_of(page_bytes as usize)
+}
+
+/// Memory for one block, with a fixed capacity. It dereferences to the filled part, and returns to its pool when dropped.
+pub(crate) struct Buffer {
+    memory: BytesMut,
+    len: usize,
+    pool: Option<Pool>,
+}
+
+impl Buffer {
+    pub(crate) fn capacity(&self) -> usize {
+        self.memory.len()
+    }
+
+    /// Lengthens the buffer to `len` and returns the new part. That holds stale bytes, which the caller must overwrite.
+    pub(crate) fn grow_to(&mut self, len: usize) -> &mut [u8] {
+        let start = std::mem::replace(&mut self.len, len);
+        &mut self.memory[start..len]
+    }
+
+    pub(crate) fn extend_from_slice(&mut self, bytes: &[u8]) {
+        self.grow_to(self.len + bytes.len()).copy_from_slice(bytes);
     }
 }
 
-impl Drop for Block {
+impl Deref for Buffer {
+    type Target = [u8];
+    fn deref(&self) -> &[u8] {
+        &self.memory[..self.len]
+    }
+}
+
+impl DerefMut for Buffer {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        &mut self.memory[..self.len]
+    }
+}
+
+impl fmt::Debug for Buffer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Buffer({} bytes)", self.len)
+    }
+}
+
+impl Drop for Buffer {
     fn drop(&mut self) {
-        let mut bytes = std::mem::take(&mut self.bytes);
-        bytes.clear();
-        let surplus = IDLE.lock().push(bytes, self.small);
-        drop(surplus);
+        if let Some(pool) = &self.pool {
+            pool.0.lock().buffers.push_back(std::mem::take(&mut self.memory));
+        }
+    }
+}
+
+/// A block's bytes on their way into the store.
+#[derive(Debug)]
+pub(crate) enum Payload<'a> {
+    /// With its digest, if an [`Incoming`] computed one.
+    Owned(Buffer, Option<KnownDigest>),
+    /// The store copies these bytes if it needs to keep or align them.
+    Borrowed(&'a [u8]),
+}
+
+/// Only this module can make one, so it is always the true digest of the buffer that it comes with.
+#[derive(Debug)]
+pub(crate) struct KnownDigest(Algorithm, Digest);
+
+impl Payload<'_> {
+    pub(crate) fn known_digest(&self, algorithm: Algorithm) -> Option<Digest> {
+        match self {
+            Self::Owned(_, Some(KnownDigest(used, digest))) if *used == algorithm => Some(*digest),
+            _ => None,
+        }
+    }
+
+    /// Hashes the bytes, unless that was done while they arrived.
+    pub(crate) fn digest(&self, algorithm: Algorithm) -> Digest {
+        self.known_digest(algorithm)
+            .unwrap_or_else(|| algorithm.digest(self))
+    }
+
+    pub(crate) fn into_owned(self, pool: &Pool) -> Payload<'static> {
+        match self {
+            Self::Owned(buffer, digest) => Payload::Owned(buffer, digest),
+            Self::Borrowed(bytes) => pool.copy_of(bytes).into(),
+        }
+    }
+
+    pub(crate) fn into_buffer(self, pool: &Pool) -> Buffer {
+        match self {
+            Self::Owned(buffer, _) => buffer,
+            Self::Borrowed(bytes) => pool.copy_of(bytes),
+        }
+    }
+}
+
+impl From<Buffer> for Payload<'_> {
+    fn from(buffer: Buffer) -> Self {
+        Self::Owned(buffer, None)
+    }
+}
+
+impl Deref for Payload<'_> {
+    type Target = [u8];
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Owned(buffer, _) => buffer,
+            Self::Borrowed(bytes) => bytes,
+        }
+    }
+}
+
+/// A block that is being received. Each piece is hashed as it arrives, while it is still in the CPU's cache.
+pub(crate) struct Incoming {
+    buffer: Buffer,
+    len: usize,
+    hasher: Option<(Algorithm, Hasher)>,
+    hashed: usize,
+}
+
+impl Incoming {
+    /// For a block of `len` bytes. `buffer` must be empty.
+    pub(crate) fn new(buffer: Buffer, len: usize, algorithm: Option<Algorithm>) -> Self {
+        Self {
+            buffer,
+            len,
+            hasher: algorithm.map(|algorithm| (algorithm, algorithm.hasher())),
+            hashed: 0,
+        }
+    }
+
+    pub(crate) fn remaining(&self) -> usize {
+        self.len - self.buffer.len
+    }
+
+    /// Where the next bytes go, at most `max` of them.
+    pub(crate) fn unfilled(&mut self, max: usize) -> &mut [u8] {
+        let (start, len) = (self.buffer.len, self.remaining().min(max));
+        &mut self.buffer.memory[start..start + len]
+    }
+
+    /// Records that `count` bytes were written to [`Self::unfilled`].
+    pub(crate) fn advance(&mut self, count: usize) {
+        self.buffer.len += count;
+        let end = self.buffer.len / HASH_UNIT_BYTES * HASH_UNIT_BYTES;
+        if let Some((_, hasher)) = &mut self.hasher {
+            hasher.update(&self.buffer[std::mem::replace(&mut self.hashed, end)..end]);
+        }
+    }
+
+    pub(crate) fn finish(self) -> Payload<'static> {
+        let digest = self.hasher.map(|(algorithm, mut hasher)| {
+            hasher.update(&self.buffer[self.hashed..]);
+            KnownDigest(algorithm, hasher.finish())
+        });
+        Payload::Owned(self.buffer, digest)
     }
 }
 
@@ -165,75 +287,60 @@ impl Drop for Block {
 mod tests {
     use super::*;
 
-    fn piece(len: usize) -> Vec<u8> {
-        Vec::with_capacity(len)
+    fn idle_bytes(pool: &Pool) -> usize {
+        pool.0.lock().buffers.iter().map(BytesMut::len).sum()
     }
 
     #[test]
-    fn small_pieces_are_kept_up_to_what_was_warmed() {
-        let mut idle = Idle::new();
-        idle.keep = 2;
-        assert!(idle.pop(1).is_none());
-        let kept: Vec<_> = (0..3)
-            .map(|_| idle.push(piece(SMALL_BYTES), true).len())
-            .collect();
-        assert_eq!(kept, [0, 0, 1]);
-        // One that its user made grow is not one of them any more.
-        assert_eq!(idle.pop(SMALL_BYTES).unwrap().capacity(), SMALL_BYTES);
-        assert_eq!(idle.push(piece(2 * SMALL_BYTES), true).len(), 1);
-        assert_eq!(idle.small.len(), 1);
-    }
-
-    #[test]
-    fn large_pieces_are_kept_while_some_are_in_use_and_few_afterwards() {
-        let largest = *BLOCK_SIZE_RANGE.end() as usize;
-        let mut idle = Idle::new();
-        let in_use = 24;
-        assert!((0..in_use).all(|_| idle.pop(largest).is_none()));
-        let freed: usize = (1..in_use).map(|_| idle.push(piece(largest), false).len()).sum();
-        assert_eq!((idle.large.len(), freed), (in_use - 1, 0));
-        assert_eq!(
-            idle.pop(largest - 1).unwrap().capacity(),
-            largest,
-            "the last block of a file fits"
-        );
-        for _ in 0..2 {
-            drop(idle.push(piece(largest), false));
+    fn block_sized_buffers_are_aligned_and_come_back_empty() {
+        let pool = Pool::default();
+        for len in [MIN_POOLED_BYTES - 1, MIN_POOLED_BYTES + 1, 1 << 20, 3 << 20] {
+            let mut buffers = [(); 9].map(|()| pool.take(len));
+            buffers.iter_mut().for_each(|buffer| buffer.grow_to(len).fill(7));
+            assert!(buffers.iter().all(|buffer| is_aligned(buffer)), "{len}");
+            let last = buffers[8].as_ptr();
+            drop(buffers);
+            let again = pool.take(len);
+            assert_eq!((again.len(), again.as_ptr()), (0, last));
         }
-        assert_eq!(idle.large_in_use, 0);
-        assert_eq!(idle.large_bytes, MAX_RESTING_BYTES);
-        assert_eq!(
-            idle.large_bytes,
-            idle.large.iter().map(Vec::capacity).sum::<usize>()
-        );
-    }
-
-    /// A transfer of blocks of one size must not be left with pieces of another one's.
-    #[test]
-    fn pieces_that_are_in_use_displace_those_of_an_earlier_size() {
-        let (small, large) = (1 << 20, 4 << 20);
-        let mut idle = Idle::new();
-        let in_use = 16;
-        assert!((0..in_use).all(|_| idle.pop(small).is_none()));
-        (1..in_use).for_each(|_| drop(idle.push(piece(small), false)));
-        assert!(idle.pop(large).is_none(), "none is large enough");
-        assert_eq!(idle.make_room(large).len(), 4, "as many bytes of the old ones");
-        assert!(idle.push(piece(large), false).is_empty());
-        assert!(
-            idle.pop(large / 2).is_none(),
-            "it would hold twice what it is charged"
-        );
-        assert_eq!(idle.pop(large).map(|p| p.capacity()), Some(large));
     }
 
     #[test]
-    fn a_block_has_room_and_comes_back_empty() {
-        for len in [1, SMALL_BYTES, SMALL_BYTES + 1, 3 << 20] {
-            let mut block = Block::take(len);
-            assert!(block.is_empty() && block.capacity() >= len);
-            block.resize(len, 7);
-            drop(block);
-            assert!(Block::take(len).is_empty());
+    fn trim_frees_only_buffers_that_stayed_idle() {
+        let pool = Pool::default();
+        drop([(); 4].map(|()| pool.take(4 << 20)));
+        pool.trim();
+        assert_eq!(idle_bytes(&pool), 16 << 20);
+        drop(pool.take(4 << 20));
+        pool.trim();
+        assert_eq!(idle_bytes(&pool), 4 << 20);
+        pool.trim();
+        assert_eq!(idle_bytes(&pool), 0);
+    }
+
+    #[test]
+    fn a_new_size_displaces_idle_buffers_of_another() {
+        let pool = Pool::default();
+        drop([(); 8].map(|()| pool.take(1 << 20)));
+        let _large = pool.take(4 << 20);
+        assert_eq!(idle_bytes(&pool), 4 << 20);
+    }
+
+    #[test]
+    fn digest_does_not_depend_on_how_the_block_arrives() {
+        let bytes = Vec::from_iter((0..300_001).map(|at| (at % 251) as u8));
+        for (algorithm, piece) in [(Algorithm::Blake3, 1448), (Algorithm::Sha256, 70_000)] {
+            let mut block = Incoming::new(Pool::default().take(bytes.len()), bytes.len(), Some(algorithm));
+            for part in bytes.chunks(piece) {
+                block.unfilled(piece).copy_from_slice(part);
+                block.advance(part.len());
+            }
+            let payload = block.finish();
+            assert_eq!(payload.known_digest(algorithm), Some(algorithm.digest(&bytes)));
+            assert_eq!(
+                payload.digest(Algorithm::Blake3),
+                Algorithm::Blake3.digest(&bytes)
+            );
         }
     }
 }

@@ -1,34 +1,38 @@
-//! The wiring of one node: store, swarm, executor, session, HTTP; start and stop.
+//! Builds a node from its configuration, and starts and stops its parts: store, swarm, executor, session and HTTP.
+
+mod mover;
+
+pub use crate::compat::blocking_calls;
 
 use crate::{
-    budget::{self, MemoryBudget},
+    access_log::AccessLog,
+    budget::Limits,
     catalog::{self, Publisher},
-    config::{Options, ServingArgs, Settings},
-    executor::{self, AcquireJob, Boxed, Executor, FetchJob, Reports, Transfer},
+    config::{NodeConfig, ServingArgs},
+    executor::{self, Executor, Reports},
     http::{self, Http},
     hub::{self, Hub},
-    memory, metrics,
+    metrics,
     policy::Policy,
     rate::Rate,
+    resources::Resources,
     scrub::{self, Scrubber},
     session::{Facts, Leader, Session, SessionConfig, Status},
     signatures::Verifier,
-    source::{self, AcquireTask, AllowList, SourceConfig},
-    store::{SpacePolicy, Store, StoreConfig},
-    swarm::{BadSource, BadSources, Swarm, SwarmConfig},
-    task::TaskFailure,
+    source::{self, SourceConfig},
+    store::Store,
+    swarm::{Swarm, SwarmConfig},
     transfers,
     transport::{rdma::Fabric, told::Told},
 };
 use anyhow::Context;
 use mooncake_proto::{
-    api::{ListSource, SourceListing},
     hello::{FEATURE_RDMA, HelloConfig},
-    manifest::Seal,
     pb::session as pb,
 };
 use mooncake_rdma::Rdma;
 use mooncake_tls::Identity;
+use mover::Mover;
 use std::{
     net::SocketAddr,
     sync::{
@@ -60,9 +64,6 @@ const SESSION_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// probe of a source path, storing the policy, the expiry of engines.
 const OWN_BLOCKING_CALLS: usize = 7;
 
-/// Caps what a crash loses and what one sync has to write, however large the memory budget.
-const MAX_UNJOURNALED_BYTES: u64 = 512 << 20;
-
 /// A running node.
 pub struct Node {
     node_id: String,
@@ -77,124 +78,10 @@ pub struct Node {
     vital: JoinSet<anyhow::Result<()>>,
 }
 
-/// Sources and swarm as the executor sees them.
-struct Mover {
-    swarm: Swarm,
-    allow: AllowList,
-    source_config: SourceConfig,
-}
-
-impl Mover {
-    fn task(&self, job: AcquireJob) -> AcquireTask {
-        AcquireTask {
-            artifact: job.artifact,
-            sources: job.sources,
-            allow: self.allow.clone().within(job.live.scope.clone()),
-            expected_seal: job.expected_seal,
-            counters: job.live.counters.clone(),
-        }
-    }
-}
-
-impl Transfer for Mover {
-    fn acquire(&self, job: AcquireJob, cancel: CancellationToken) -> Boxed<Result<Seal, TaskFailure>> {
-        Box::pin(source::acquire(
-            self.task(job),
-            self.source_config.clone(),
-            cancel,
-        ))
-    }
-
-    fn download_blocks(
-        &self,
-        job: AcquireJob,
-        blocks: std::ops::Range<u32>,
-        cancel: CancellationToken,
-    ) -> Boxed<Result<(), TaskFailure>> {
-        Box::pin(source::share::download(
-            self.task(job),
-            blocks,
-            self.source_config.clone(),
-            cancel,
-        ))
-    }
-
-    fn check_access(&self, source: String) -> Boxed<Result<(), TaskFailure>> {
-        Box::pin(source::access::check(source, self.allow.clone()))
-    }
-
-    fn allowed_sources(&self) -> String {
-        self.allow.summary()
-    }
-
-    fn read_signature(&self, source: String, size_bytes: u64) -> Boxed<Result<bytes::Bytes, TaskFailure>> {
-        let (allow, config) = (self.allow.clone(), self.source_config.clone());
-        Box::pin(async move { source::read_signature(&source, size_bytes, &allow, &config).await })
-    }
-
-    fn list_source(&self, request: ListSource) -> Boxed<Result<SourceListing, TaskFailure>> {
-        let (allow, config) = (self.allow.clone(), self.source_config.clone());
-        let allow = allow.within(request.scope.clone().map(Arc::new));
-        Box::pin(async move { source::list_source(request, &allow, &config).await })
-    }
-
-    fn fetch(&self, job: FetchJob, cancel: CancellationToken) -> Boxed<Result<(), TaskFailure>> {
-        let swarm = self.swarm.clone();
-        let live = job.live.clone();
-        let bad: BadSources = Arc::new(move |b: BadSource| live.bad_source(b.node_id, b.reason));
-        Box::pin(async move {
-            swarm
-                .fetch_with_savings(
-                    job.artifact,
-                    job.peers,
-                    job.seal,
-                    (job.live.counters.clone(), job.live.savings.clone()),
-                    bad,
-                    cancel,
-                )
-                .await
-        })
-    }
-}
-
-fn swarm_config(max_uploads: usize) -> SwarmConfig {
-    SwarmConfig {
-        max_uploads,
-        ..SwarmConfig::default()
-    }
-}
-
-/// Sets the process's source limits. Returns the swarm's share in bytes.
-fn apply_budget(memory: MemoryBudget, wanted_connections: Option<usize>) -> usize {
-    let cores = budget::cores();
-    let source_connections = wanted_connections
-        .unwrap_or(source::limits::DEFAULT_MAX_CONNECTIONS)
-        .min(memory.source_connections(cores));
-    if let Some(wanted) = wanted_connections.filter(|&wanted| wanted > source_connections) {
-        tracing::warn!(
-            "--source-connections {wanted} does not fit the memory budget; using {source_connections}. Raise --memory-budget"
-        );
-    }
-    source::set_max_connections(source_connections);
-    source::limits::set_scale(memory.source_scale(cores));
-    let window_bytes = memory.window_bytes(cores);
-    tracing::info!(
-        bytes = memory.bytes(),
-        window_bytes,
-        compression_bytes = memory.coding_bytes(cores),
-        source_connections,
-        cores,
-        "memory budget"
-    );
-    window_bytes as usize
-}
-
-/// Most blocking calls under way at once in a node that sends so many blocks at a time: as many threads the
-/// runtime needs for them, so that none of them starves another (a share that hangs must not stop what peers
-/// send). Each part bounds its own where they begin. Threads are made as they are needed, and idle ones end.
-pub fn blocking_calls(max_uploads: usize) -> usize {
-    swarm_config(max_uploads).blocking_calls()
-        + source::BLOCKING_CALLS * budget::MAX_SOURCE_SCALE
+/// The sum of every part's limit on blocking calls. With that many threads, no part can starve another.
+pub(crate) fn blocking_threads(limits: &Limits, max_uploads: Option<usize>) -> usize {
+    SwarmConfig::within(limits, max_uploads).blocking_calls()
+        + source::BLOCKING_CALLS * limits.source_scale
         + executor::BLOCKING_CALLS
         + http::BLOCKING_CALLS
         + hub::BLOCKING_CALLS
@@ -204,23 +91,21 @@ pub fn blocking_calls(max_uploads: usize) -> usize {
 }
 
 impl Node {
-    /// Starts everything. An error says which flag or folder is at fault.
-    pub async fn start(settings: Settings) -> anyhow::Result<Self> {
-        Self::start_with(settings, Options::default()).await
+    /// The limit on blocking threads that the node's runtime needs. They start when needed, and end when idle.
+    pub fn blocking_threads(config: &NodeConfig) -> usize {
+        blocking_threads(&config.limits, config.max_uploads())
     }
 
-    /// [`Node::start`] with the flags that later releases added.
-    pub async fn start_with(settings: Settings, options: Options) -> anyhow::Result<Self> {
-        Self::start_logging(settings, options, None).await
-    }
-
-    /// [`Node::start_with`] and `--access-log`.
-    pub async fn start_logging(
-        settings: Settings,
-        options: Options,
-        access_log: Option<&std::path::Path>,
-    ) -> anyhow::Result<Self> {
-        let access_log = crate::access_log::AccessLog::open(access_log).map_err(anyhow::Error::msg)?;
+    /// Starts everything. An error names the flag or directory that is at fault.
+    pub async fn new(config: NodeConfig) -> anyhow::Result<Self> {
+        let (store_options, max_uploads) = (config.store(), config.max_uploads());
+        let NodeConfig {
+            settings,
+            options,
+            access_log,
+            limits,
+        } = config;
+        let access_log = AccessLog::open(access_log.as_deref()).map_err(anyhow::Error::msg)?;
         // Ports first: a second client on the same ports must not touch the folder.
         let data = bind("--data-address", settings.data_listen).await?;
         let http_listener = bind("--http-address", settings.http_listen).await?;
@@ -239,19 +124,24 @@ impl Node {
                 .map_err(anyhow::Error::msg)?;
         }
 
-        let window_bytes = apply_budget(settings.memory_budget, settings.source_connections);
-        let mut config = StoreConfig::new(settings.root.clone());
-        config.unjournaled_limit_bytes = (window_bytes as u64)
-            .max(config.unjournaled_limit_bytes)
-            .min(MAX_UNJOURNALED_BYTES);
-        let policy = SpacePolicy {
-            max_bytes: settings.max_store_size,
-            evict: settings.evict,
+        tracing::info!(
+            bytes = settings.memory_budget.bytes(),
+            window_bytes = limits.window_bytes,
+            compression_bytes = limits.coding_bytes,
+            source_connections = limits.source_connections,
+            cores = limits.cores,
+            writers = limits.writers,
+            additional_connections = limits.lanes,
+            "memory budget"
+        );
+        let resources = Resources::new(limits);
+        let open = {
+            let resources = resources.clone();
+            move || Store::new(store_options, resources).inspect(Store::wait_for_rereads)
         };
-        let store =
-            tokio::task::spawn_blocking(move || Store::open_with_min_free(config, policy, options.min_free))
-                .await?
-                .with_context(|| format!("cannot use --root {}", settings.root.display()))?;
+        let store = tokio::task::spawn_blocking(open)
+            .await?
+            .with_context(|| format!("cannot use --root {}", settings.root.display()))?;
         tracing::info!(
             node = %node_id, store_id = %store.store_id(), root = %store.root().display(),
             data = %data_address, advertised = %advertise, http = %http_address, "node starts"
@@ -289,18 +179,19 @@ impl Node {
 
         let download = Arc::new(Rate::new(settings.download_limit));
         let swarm_config = SwarmConfig {
-            buffer_bytes: window_bytes,
             upload: settings.upload_limit,
             download: download.clone(),
             rack: settings.labels.get("rack").cloned(),
-            ..swarm_config(settings.max_uploads)
+            ..SwarmConfig::within(&limits, max_uploads)
         };
-        memory::warm(source::limits::MAX_BUFFERS + swarm_config.max_received);
-        let coding = (
+        let swarm = Swarm::start(
+            store.clone(),
+            hello.clone(),
+            swarm_config,
+            rdma.clone(),
             options.compression,
-            settings.memory_budget.coding_bytes(budget::cores()) as usize,
+            resources.clone(),
         );
-        let swarm = Swarm::with_compression(store.clone(), hello.clone(), swarm_config, rdma.clone(), coding);
         let (server, server_stop) = (swarm.clone(), stop.clone());
         vital.spawn(async move {
             server.serve(data, server_stop).await;
@@ -343,7 +234,9 @@ impl Node {
             tracing::info!(%key, "staging only models that a trusted key has signed");
         }
         let reports = Arc::new(Reports::default());
+        let sources = source::Shared::new(&resources);
         let mover = Arc::new(Mover {
+            sources: sources.clone(),
             swarm: swarm.clone(),
             allow: settings.allow,
             source_config: SourceConfig {
@@ -408,7 +301,7 @@ impl Node {
             leader.policy.clone(),
         );
         tokio::spawn(stop.clone().run_until_cancelled_owned(transfers));
-        http.access_log = access_log;
+        (http.access_log, http.inboxes) = (access_log, sources.inboxes.clone());
         (http.policy, http.engines, http.push_secret) = (leader.policy, leader.engines, leader.push_secret);
         http.catalog = publisher.catalog();
         http.allowed_sources = allowed_sources;
@@ -435,7 +328,7 @@ impl Node {
         let scrubber = Scrubber {
             store: store.clone(),
             bytes_per_second: settings.scrub_rate,
-            is_auto: options.scrub.is_auto,
+            is_auto: options.auto.scrub_rate,
             interval: settings.scrub_interval,
             sampler: Arc::default(),
             stop: stop.clone(),
@@ -622,12 +515,13 @@ async fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
     })
 }
 
-/// Samples the free space for heartbeats. Fails when the store is removed or replaced.
+/// Samples the free space for heartbeats, and frees idle buffers. Fails when the store is removed or replaced.
 async fn watch_store(store: Store, free_bytes: Arc<AtomicU64>) -> anyhow::Result<()> {
     let mut was_short = false;
     loop {
         let disk = store.clone();
         let sample = move || {
+            disk.resources().buffers.trim();
             disk.check_identity()?;
             // Nothing fits on a read-only store, so the leader should prefer any other.
             let available = disk

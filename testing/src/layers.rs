@@ -24,11 +24,12 @@ const MASTER: &[&str] = &[
 ];
 
 const CLIENT: &[&str] = &[
-    "activity bits checksum memory rate",
+    "activity bits budget checksum memory rate",
+    "resources",
     "store",
     "engines policy scrub task transport",
     "source",
-    "budget swarm",
+    "swarm",
     "access_log config signatures",
     "catalog",
     "executor",

@@ -1,10 +1,7 @@
 //! The routes that take a push. They need no token: only a job's owner gets their key, from the leader.
 
 use super::{Http, look, problem};
-use crate::{
-    memory::Block,
-    source::push::{Inbox, Refusal},
-};
+use crate::source::push::{Inbox, Refusal};
 use axum::{
     Json,
     body::Body,
@@ -16,14 +13,11 @@ use mooncake_proto::api::{BlockHeader, MAX_BASE_FILES, ProblemCode, UploadOffer}
 use std::{io, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
-    sync::Semaphore,
     time::timeout,
 };
 use tokio_stream::StreamExt;
 use tokio_util::io::StreamReader;
 
-/// Uploads that are read concurrently. Each holds one block.
-static UPLOADS: Semaphore = Semaphore::const_new(16);
 /// How long a request waits for its job to reach this node and take its space.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// For each piece of a body.
@@ -51,7 +45,7 @@ fn broken(error: impl std::fmt::Display) -> Response {
 
 async fn visit(http: &Http, key: &str) -> Result<(Arc<Inbox>, impl Send + use<>), Response> {
     let key = key.parse().map_err(|_| refuse(Refusal::Closed))?;
-    let visit = timeout(OPEN_TIMEOUT, Inbox::visit(&http.push_secret, key)).await;
+    let visit = timeout(OPEN_TIMEOUT, http.inboxes.visit(&http.push_secret, key)).await;
     visit.map_err(|_| refuse(Refusal::Closed))
 }
 
@@ -75,15 +69,20 @@ pub(super) async fn blocks(
     body: Body,
 ) -> Result<StatusCode, Response> {
     let (inbox, _visit) = visit(&http, &key).await?;
-    let _turn = UPLOADS.acquire().await;
+    let _slot = http.limits.uploads.acquire().await;
     let pieces = body.into_data_stream().timeout(IDLE_TIMEOUT);
     let pieces = pieces.map(|piece| piece.map_err(io::Error::other)?.map_err(io::Error::other));
     let mut body = std::pin::pin!(StreamReader::new(pieces));
     let decoder = Arc::new(parking_lot::Mutex::default());
     while let Some(header) = next_header(&mut body).await.map_err(broken)? {
-        let mut bytes = Block::take(inbox.check(header).map_err(refuse)?);
-        bytes.resize(header.len as usize, 0);
-        body.read_exact(&mut bytes).await.map_err(broken)?;
+        let mut bytes = http
+            .store
+            .resources()
+            .buffers
+            .take(inbox.check(header).map_err(refuse)?);
+        body.read_exact(bytes.grow_to(header.len as usize))
+            .await
+            .map_err(broken)?;
         inbox
             .deliver(header, bytes, decoder.clone())
             .await

@@ -1,22 +1,19 @@
 //! Tells the leader whether this node could seed a source, without any network request.
 
-use super::{AllowList, Location, hub};
+use super::{AllowList, Location, Shared, hub, limits};
 use crate::task::TaskFailure;
 use mooncake_proto::failure::Code;
-use tokio::sync::Semaphore;
-
-/// One path at a time, so that a hung mount occupies one thread.
-static PATH_PROBE: Semaphore = Semaphore::const_new(1);
+use std::sync::Arc;
 
 /// Succeeds if `allow` covers the source and, for a path, it exists on this node.
-pub(crate) async fn check(source: String, allow: AllowList) -> Result<(), TaskFailure> {
+pub(crate) async fn check(source: String, allow: AllowList, shared: Arc<Shared>) -> Result<(), TaskFailure> {
     let location = hub::recognize(Location::parse(source.trim())?, &allow, true);
     let refusal = allow.deny("", &location);
     let path = match location {
         Location::Url(url) => return allow.allows_url(&url).then_some(()).ok_or(refusal),
         Location::Path(path) => path,
     };
-    let permit = PATH_PROBE.acquire().await;
+    let permit = limits::permit(&shared.path_probe).await;
     let probe = move || {
         let _permit = permit;
         match path.canonicalize() {

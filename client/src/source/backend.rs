@@ -1,7 +1,7 @@
 //! The interface that every kind of source implements.
 
 use super::{
-    AllowList, Location, SourceConfig,
+    AllowList, Location, Shared, SourceConfig,
     bucket::Object,
     context::{Context, SourceFile},
     http::{Fetcher, Target, Web},
@@ -64,6 +64,7 @@ pub(super) struct Lister<'a> {
     pub(super) given: &'a ModelSpec,
     pub(super) allow: &'a AllowList,
     pub(super) config: SourceConfig,
+    pub(super) shared: &'a Shared,
     pub(super) fetcher: Fetcher,
     /// Read nothing of the files, and judge them by their names and sizes.
     pub(super) names_only: bool,

@@ -3,10 +3,10 @@
 //! Object stores cap each connection, so more connections help. On a saturated link they only delay each block,
 //! and with it the peers. So the limit is raised on trial, and kept only if throughput rises with it.
 
-use super::limits::{DEFAULT_MAX_CONNECTIONS, OWN_CONNECTIONS, SHARED_CONNECTIONS};
+use super::limits::{OWN_CONNECTIONS, SHARED_CONNECTIONS};
 use parking_lot::Mutex;
 use std::{
-    sync::{Arc, LazyLock, OnceLock},
+    sync::Arc,
     time::{Duration, Instant},
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -20,20 +20,24 @@ const MAX_HOLD: u32 = 64;
 /// Throttled responses within this time count as one signal.
 const THROTTLE_INTERVAL: Duration = Duration::from_millis(500);
 
-static MAX: OnceLock<usize> = OnceLock::new();
-static SHARED: LazyLock<Arc<Semaphore>> =
-    LazyLock::new(|| Arc::new(Semaphore::new(max().min(INITIAL) - OWN_CONNECTIONS)));
-static EXTRA: LazyLock<Arc<Semaphore>> =
-    LazyLock::new(|| Arc::new(Semaphore::new(max().saturating_sub(INITIAL))));
-
-/// Sets the process's limit on concurrent source requests, 1 to 4096. Each further concurrent download may add one.
-/// Has no effect after the first call or the first download.
-pub fn set_max_connections(limit: usize) {
-    MAX.get_or_init(|| limit.clamp(1, 4096));
+/// The node's limit on concurrent source requests. Each further concurrent download may add one of its own.
+#[derive(Clone, Debug)]
+pub(super) struct ConnectionSlots {
+    pub(super) max: usize,
+    /// For requests that use the shared buffers.
+    shared: Arc<Semaphore>,
+    /// For requests with a buffer of their own.
+    extra: Arc<Semaphore>,
 }
 
-pub(super) fn max() -> usize {
-    *MAX.get_or_init(|| DEFAULT_MAX_CONNECTIONS)
+impl ConnectionSlots {
+    pub(super) fn new(max: usize) -> Self {
+        Self {
+            max,
+            shared: Arc::new(Semaphore::new(max.min(INITIAL) - OWN_CONNECTIONS)),
+            extra: Arc::new(Semaphore::new(max.saturating_sub(INITIAL))),
+        }
+    }
 }
 
 /// Chooses the limit. Has no clock of its own.
@@ -123,6 +127,7 @@ impl Controller {
 /// The requests of one download.
 #[derive(Debug)]
 pub(super) struct Connections {
+    node: ConnectionSlots,
     own: Arc<Semaphore>,
     /// Admits waiters in order, so that files arrive front to back.
     queue: tokio::sync::Mutex<()>,
@@ -132,20 +137,10 @@ pub(super) struct Connections {
     active: watch::Sender<usize>,
 }
 
-impl Default for Connections {
-    fn default() -> Self {
-        Self {
-            own: Arc::new(Semaphore::new(OWN_CONNECTIONS)),
-            queue: tokio::sync::Mutex::default(),
-            controller: Mutex::new(Controller::new(max(), Instant::now())),
-            active: watch::Sender::new(0),
-        }
-    }
-}
-
 /// The right to have one request in progress.
 pub(super) struct Slot {
     permit: Arc<OwnedSemaphorePermit>,
+    is_extra: bool,
     active: watch::Sender<usize>,
 }
 
@@ -153,7 +148,7 @@ impl Slot {
     /// Slots beyond the initial ones have one buffer each and take none from the shared pool, so that they cannot
     /// starve other downloads. The buffer keeps this permit until it is written.
     pub(super) fn buffer_permit(&self) -> Option<Arc<OwnedSemaphorePermit>> {
-        Arc::ptr_eq(self.permit.semaphore(), &EXTRA).then(|| self.permit.clone())
+        self.is_extra.then(|| self.permit.clone())
     }
 }
 
@@ -164,6 +159,16 @@ impl Drop for Slot {
 }
 
 impl Connections {
+    pub(super) fn new(node: &ConnectionSlots) -> Self {
+        Self {
+            node: node.clone(),
+            own: Arc::new(Semaphore::new(OWN_CONNECTIONS)),
+            queue: tokio::sync::Mutex::default(),
+            controller: Mutex::new(Controller::new(node.max, Instant::now())),
+            active: watch::Sender::new(0),
+        }
+    }
+
     pub(super) async fn take(&self) -> Slot {
         let _first = self.queue.lock().await;
         drop(
@@ -175,12 +180,14 @@ impl Connections {
         let permit = tokio::select! {
             biased;
             own = self.own.clone().acquire_owned() => own,
-            shared = SHARED.clone().acquire_owned() => shared,
-            extra = EXTRA.clone().acquire_owned() => extra,
+            shared = self.node.shared.clone().acquire_owned() => shared,
+            extra = self.node.extra.clone().acquire_owned() => extra,
         };
         self.active.send_modify(|active| *active += 1);
+        let permit = permit.expect("never closed");
         Slot {
-            permit: Arc::new(permit.expect("never closed")),
+            is_extra: Arc::ptr_eq(permit.semaphore(), &self.node.extra),
+            permit: Arc::new(permit),
             active: self.active.clone(),
         }
     }

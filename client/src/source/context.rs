@@ -5,7 +5,7 @@ use super::{
     connections::Connections,
     hash,
     http::Fetcher,
-    limits::{self, Stuck},
+    limits::{self, Shared, Stuck},
     provenance::Records,
 };
 use crate::{
@@ -145,6 +145,7 @@ pub(super) struct Context {
     pub(super) allow: AllowList,
     pub(super) counters: Arc<TransferCounters>,
     pub(super) config: SourceConfig,
+    pub(super) shared: Arc<Shared>,
     pub(super) buffers: Arc<limits::Buffers>,
     pub(super) connections: Arc<Connections>,
     /// Whether the result will be compared with an existing seal.
@@ -171,15 +172,17 @@ impl Context {
         allow: AllowList,
         counters: Arc<TransferCounters>,
         config: SourceConfig,
+        shared: Arc<Shared>,
     ) -> Self {
-        let buffers = limits::Buffers::new(&artifact);
+        let buffers = limits::Buffers::new(&artifact, &shared);
         Self {
             artifact,
             allow,
             counters,
             config,
             buffers,
-            connections: Arc::default(),
+            connections: Arc::new(Connections::new(&shared.connections)),
+            shared,
             sealed: false,
             share: None,
             provenance: Mutex::default(),
@@ -214,7 +217,7 @@ impl Context {
     pub(super) fn fetcher(&self) -> Result<&Fetcher, TaskFailure> {
         self.fetcher
             .get_or_init(|| {
-                let mut fetcher = Fetcher::new(self.allow.clone(), &self.config)?;
+                let mut fetcher = Fetcher::new(self.allow.clone(), &self.config, &self.shared)?;
                 fetcher.activity = self.artifact.activity.clone();
                 Ok(fetcher)
             })
@@ -260,7 +263,7 @@ impl Context {
         work: impl FnOnce() -> Result<T, TaskFailure> + Send + 'static,
     ) -> Result<T, TaskFailure> {
         // Here and not in the task: who is canceled leaves the line.
-        let turn = limits::DISK_TURNS.acquire().await.expect("never closed");
+        let turn = limits::permit(&self.shared.disk_steps).await;
         let work = self.tracker.spawn_blocking(move || {
             let result = work();
             drop(turn);
@@ -272,15 +275,14 @@ impl Context {
     /// Hashes and writes one block; it needs nobody to wait for it. From here on only the own disk decides how long
     /// the buffer is needed: it does not count for its source any more.
     pub(super) fn write(&self, file: &Arc<SourceFile>, block: u32, mut buffer: limits::Buffer) -> Writing {
-        buffer.arrived();
+        self.buffers.filled(&mut buffer);
         let artifact = self.artifact.clone();
         let token = file.writes.token();
         let file = file.clone();
         self.spawn_write(move || {
-            // The whole buffer: a closure that captured only its bytes would release its permits early.
-            let (_token, buffer) = (token, buffer);
-            artifact
-                .write_own_block(block, &buffer.bytes)
+            let _token = token;
+            buffer
+                .consume(|bytes| artifact.write(block, bytes, None))
                 .map(drop)
                 .map_err(|e| match e {
                     WriteError::DigestMismatch { .. } => file.differs_from_seal(),
@@ -294,10 +296,11 @@ impl Context {
         &self,
         write: impl FnOnce() -> Result<(), TaskFailure> + Send + 'static,
     ) -> Writing {
+        let artifact = self.artifact.clone();
         let handle = self.tracker.spawn(async move {
-            let turn = limits::WRITE_TURNS.acquire().await.expect("never closed");
+            let slot = artifact.write_slot().await;
             let work = tokio::task::spawn_blocking(move || {
-                let _turn = turn;
+                let _slot = slot;
                 write()
             });
             finished(work.await)

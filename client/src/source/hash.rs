@@ -1,14 +1,16 @@
 //! The declared digest of a file, computed in file order.
 //!
-//! A source that delivers blocks in order has them [hashed from its buffers](absorb). All other blocks are read back
-//! as soon as those before them are hashed, normally from the page cache.
+//! A source that delivers blocks in order has them [hashed from its buffers](absorb). Any other block is hashed as
+//! soon as those before it are: from the store's recent blocks or the page cache, and failing that from the disk.
 
 use super::{
+    Location,
     context::{Context, SourceFile},
     limits::{self, Buffer},
 };
 use crate::{
     checksum::{Hasher, declared, hex},
+    store::Reader,
     task::TaskFailure,
 };
 use mooncake_proto::failure::Code;
@@ -44,7 +46,10 @@ pub(super) async fn absorb(
     let Some(mut prefix) = file.digest.lock().await.filter(|prefix| prefix.next == block) else {
         return Ok(buffer);
     };
-    let (permit, counters) = (limits::hasher().await, context.counters.clone());
+    let (permit, counters) = (
+        limits::permit(&context.shared.hashers).await,
+        context.counters.clone(),
+    );
     context
         .on_disk(move || {
             prefix.hasher.update(&buffer.bytes);
@@ -76,6 +81,9 @@ pub(super) async fn check(
     else {
         return Ok(());
     };
+    // A local source's blocks are hashed before they are written.
+    let _recent =
+        (!matches!(file.location, Location::Path(_))).then(|| context.artifact.keep_recent(Reader::Checksum));
     let next = file.blocks.start;
     *file.digest.0.lock().await = Some(Prefix { hasher, next });
     if file.blocks.len() == 1 {
@@ -133,7 +141,7 @@ pub(super) fn check_bytes(file: &SourceFile, bytes: &[u8]) -> Result<(), TaskFai
 async fn read_back(context: &Context, file: &SourceFile, mut prefix: Locked) -> Result<(), TaskFailure> {
     let (artifact, counters) = (context.artifact.clone(), context.counters.clone());
     let (end, path) = (file.blocks.end, file.path.clone());
-    let _permit = limits::hasher().await;
+    let _permit = limits::permit(&context.shared.hashers).await;
     context
         .on_disk(move || {
             let Prefix { hasher, next } = &mut *prefix;

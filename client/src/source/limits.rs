@@ -1,6 +1,14 @@
-//! The bounds of everything that reads sources, shared by all acquisitions of the process.
+//! The limits on reading sources, which all downloads of a node share. The constants suit four cores, and a larger
+//! node multiplies those on buffers, local reads and hashing.
 
-use crate::{memory::Block, rate::Rate, store::Artifact, task::DRAIN_TIMEOUT};
+use super::{connections::ConnectionSlots, push::Inboxes};
+use crate::{
+    memory::{self, Payload, Pool},
+    rate::Rate,
+    resources::Resources,
+    store::Artifact,
+    task::DRAIN_TIMEOUT,
+};
 use mooncake_proto::MAX_ACQUISITIONS;
 use parking_lot::Mutex;
 use std::{
@@ -8,39 +16,38 @@ use std::{
     path::PathBuf,
     pin::pin,
     sync::{
-        Arc, LazyLock, OnceLock, Weak,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Most block buffers at once, in the whole process: enough for every connection to fill one block while its
-/// last one is hashed and written. Of blocks of the largest size that is 64 MiB, small beside a node's memory;
-/// counting buffers and not bytes keeps many small models as modest as one large one.
-pub const MAX_BUFFERS: usize = 16;
+/// Shared block buffers: enough for every connection to fill one block while its previous one is hashed and written.
+/// Counting buffers instead of bytes keeps many small models as modest as one large one.
+pub const MAX_BUFFERS: usize = crate::budget::SOURCE_BUFFERS;
 /// Of these, most that sources on this machine may have: a read from a network share that hangs keeps its
 /// buffer until the kernel gives up, and the web must go on meanwhile.
 pub const MAX_LOCAL_BUFFERS: usize = 12;
 /// And most that the acquisitions of one artifact may have for them: four blocks keep a disk busy, and one share
 /// that hangs leaves the others theirs.
 pub const MAX_LOCAL_BUFFERS_PER_TASK: usize = 4;
-/// Most calls under way at once to sources on this machine (look, open, read), in the whole process: each takes a
+/// Most calls under way at once to sources on this machine (look, open, read): each takes a
 /// thread, for as long as a network share may hang.
 pub const SOURCE_CALLS: usize = 16;
 /// And most for one artifact, whatever became of the attempt that made them: shares of three models that hang
 /// leave room.
 pub const SOURCE_CALLS_PER_TASK: usize = 4;
-/// Most steps under way at once in what was staged (hashing, syncing, forgetting), in the whole process. Not of
+/// Most steps under way at once in what was staged (hashing, syncing, forgetting). Not of
 /// [`SOURCE_CALLS`]: a source that hangs must not stop what arrived.
 pub const DISK_STEPS: usize = 8;
-/// Most blocks being hashed and written at once, in the whole process.
+/// Concurrent writes of the blocks of one local file.
 pub const WRITES: usize = 8;
 /// HTTP requests that each acquisition may have under way whatever the others do: a slow source takes none from them.
 pub(super) const OWN_CONNECTIONS: usize = 1;
-/// Further HTTP requests that use the shared buffers, in the whole process.
+/// Further HTTP requests that use the shared buffers.
 pub(super) const SHARED_CONNECTIONS: usize = 5;
-/// Most HTTP requests that use the shared buffers, in the whole process.
+/// Most HTTP requests that use the shared buffers.
 pub const CONNECTIONS: usize = MAX_ACQUISITIONS * OWN_CONNECTIONS + SHARED_CONNECTIONS;
 const _: () = assert!(
     CONNECTIONS < MAX_BUFFERS,
@@ -61,7 +68,7 @@ pub(super) const MIN_PART_BYTES: u64 = 2 << 20;
 pub const CONNECTIONS_PER_FILE: usize = 4;
 /// Files of one model that are read concurrently at first: many small files cost one round trip each.
 pub const FILES_AT_ONCE: usize = 8;
-/// Most files whose SHA-256 is computed at once, in the whole process; each keeps one core busy.
+/// Most files whose SHA-256 is computed at once; each keeps one core busy.
 pub const HASHERS: usize = 4;
 /// Most bytes hashed between two looks at the cancel token.
 pub const HASH_STEP_BYTES: u64 = 16 << 20;
@@ -119,61 +126,79 @@ impl Default for SourceConfig {
     }
 }
 
-/// Between two looks of those who wait in any case.
-const SOME_TIME: Duration = Duration::from_secs(3600);
+/// What the downloads and listings of one node share.
+pub(crate) struct Shared {
+    pub(super) scale: usize,
+    pool: Pool,
+    buffers: Queue,
+    local_buffers: Queue,
+    /// Each filled buffer holds a clone, so the count tells whether any is waiting for this node's disk.
+    filled: Arc<()>,
+    local_calls: Queue,
+    /// By staging directory. A leaf lock.
+    quotas: Mutex<HashMap<PathBuf, Weak<Quota>>>,
+    pub(super) disk_steps: Arc<Semaphore>,
+    pub(super) hashers: Arc<Semaphore>,
+    pub(super) listings: Arc<Semaphore>,
+    /// Name lookups, each of which takes a thread.
+    pub(super) lookups: Arc<Semaphore>,
+    /// One path at a time, so that a hung mount occupies one thread.
+    pub(super) path_probe: Arc<Semaphore>,
+    pub(super) connections: ConnectionSlots,
+    pub(crate) inboxes: Inboxes,
+}
 
-static BUFFERS: LazyLock<Bound> = LazyLock::new(|| Bound::new(MAX_BUFFERS));
-static LOCAL_BUFFERS: LazyLock<Bound> = LazyLock::new(|| Bound::new(MAX_LOCAL_BUFFERS));
-static CALLS: LazyLock<Bound> = LazyLock::new(|| Bound::new(SOURCE_CALLS));
-/// By staging folder. Held for a look-up.
-static SHARES: LazyLock<Mutex<HashMap<PathBuf, Weak<Share>>>> = LazyLock::new(Mutex::default);
-/// For [`DISK_STEPS`].
-pub(super) static DISK_TURNS: Semaphore = Semaphore::const_new(DISK_STEPS);
-/// For [`WRITES`].
-pub(super) static WRITE_TURNS: Semaphore = Semaphore::const_new(WRITES);
-static HASHER_PERMITS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(HASHERS)));
+impl Shared {
+    pub(crate) fn new(resources: &Resources) -> Arc<Self> {
+        let (scale, slots) = (resources.limits.source_scale, |count| {
+            Arc::new(Semaphore::new(count))
+        });
+        Arc::new(Self {
+            scale,
+            pool: resources.buffers.clone(),
+            buffers: Queue::new(MAX_BUFFERS * scale),
+            local_buffers: Queue::new(MAX_LOCAL_BUFFERS * scale),
+            filled: Arc::default(),
+            local_calls: Queue::new(SOURCE_CALLS * scale),
+            quotas: Mutex::default(),
+            disk_steps: slots(DISK_STEPS * scale),
+            hashers: slots(HASHERS * scale),
+            listings: slots(LOCAL_LISTINGS),
+            lookups: slots(CONNECTIONS),
+            path_probe: slots(1),
+            connections: ConnectionSlots::new(resources.limits.source_connections),
+            inboxes: Inboxes::default(),
+        })
+    }
 
-static SCALE: OnceLock<usize> = OnceLock::new();
-
-/// Multiplies the limits on buffers, local reads, writes and hashing, whose constants suit four cores. Only the first
-/// call has an effect.
-pub(crate) fn set_scale(scale: usize) {
-    if SCALE.set(scale).is_ok() {
-        for (semaphore, base) in [
-            (&*BUFFERS.permits, MAX_BUFFERS),
-            (&*LOCAL_BUFFERS.permits, MAX_LOCAL_BUFFERS),
-            (&*CALLS.permits, SOURCE_CALLS),
-            (&DISK_TURNS, DISK_STEPS),
-            (&WRITE_TURNS, WRITES),
-            (&**HASHER_PERMITS, HASHERS),
-        ] {
-            semaphore.add_permits(base * (scale - 1));
+    fn quota(&self, artifact: &Artifact) -> Arc<Quota> {
+        let mut quotas = self.quotas.lock();
+        quotas.retain(|_, quota| quota.strong_count() > 0);
+        if let Some(quota) = quotas.get(artifact.staging_folder()).and_then(Weak::upgrade) {
+            return quota;
         }
+        let quota = Arc::new(Quota {
+            calls: Queue::new(SOURCE_CALLS_PER_TASK * self.scale),
+            buffers: Queue::new(MAX_LOCAL_BUFFERS_PER_TASK * self.scale),
+        });
+        quotas.insert(artifact.staging_folder().to_owned(), Arc::downgrade(&quota));
+        quota
     }
 }
 
-async fn permit(semaphore: &Arc<Semaphore>, n: u32) -> OwnedSemaphorePermit {
-    semaphore
-        .clone()
-        .acquire_many_owned(n)
-        .await
-        .expect("these semaphores are never closed")
+pub(super) async fn permit(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+    semaphore.clone().acquire_owned().await.expect("never closed")
 }
 
-/// Waits for the right to hash one step of a file.
-pub(super) async fn hasher() -> OwnedSemaphorePermit {
-    permit(&HASHER_PERMITS, 1).await
-}
-
-/// A number of things for which many wait in line.
+/// A semaphore whose waiters give up when it stalls.
 #[derive(Debug)]
-struct Bound {
+struct Queue {
     permits: Arc<Semaphore>,
-    /// How often one was given back.
+    /// Permits released so far.
     returned: Arc<AtomicU64>,
 }
 
-/// For as long as was waited, nobody gave anything back: whoever has it hangs.
+/// No permit was released for a whole timeout, so their holders hang.
 #[derive(Debug)]
 pub(super) struct Stuck;
 
@@ -189,32 +214,32 @@ impl Drop for Permit {
     }
 }
 
-impl Bound {
-    fn new(number: usize) -> Self {
+impl Queue {
+    fn new(permits: usize) -> Self {
         Self {
-            permits: Arc::new(Semaphore::new(number)),
+            permits: Arc::new(Semaphore::new(permits)),
             returned: Arc::default(),
         }
     }
 
-    /// Waits in line, however long, while the line moves; gives up once it stood still for `patience`.
-    async fn take(&self, patience: Duration) -> Result<Permit, Stuck> {
-        self.take_unless(patience, || false).await
+    /// Waits for as long as the queue advances, and fails once it has stalled for `timeout`.
+    async fn take(&self, timeout: Duration) -> Result<Permit, Stuck> {
+        self.take_unless(timeout, || false).await
     }
 
-    /// The same; but does not give up while there is an `excuse` for the line.
-    async fn take_unless(&self, patience: Duration, excuse: impl Fn() -> bool) -> Result<Permit, Stuck> {
-        let mut turn = pin!(permit(&self.permits, 1));
+    /// The same, but a stall does not count while `is_excused` holds.
+    async fn take_unless(&self, timeout: Duration, is_excused: impl Fn() -> bool) -> Result<Permit, Stuck> {
+        let mut waiting = pin!(permit(&self.permits));
         let mut seen = self.returned.load(Ordering::Relaxed);
         loop {
-            if let Ok(permit) = tokio::time::timeout(patience, turn.as_mut()).await {
+            if let Ok(permit) = tokio::time::timeout(timeout, waiting.as_mut()).await {
                 return Ok(Permit {
                     _permit: permit,
                     returned: self.returned.clone(),
                 });
             }
             let now = self.returned.load(Ordering::Relaxed);
-            if now == seen && !excuse() {
+            if now == seen && !is_excused() {
                 return Err(Stuck);
             }
             seen = now;
@@ -222,135 +247,116 @@ impl Bound {
     }
 }
 
-/// What calls to the sources of one artifact may take, over all its attempts: a call that hangs keeps its part when
-/// its attempt has ended, so that the next attempt does not take another one.
+/// What one artifact may take for local sources, over all its attempts. A call that hangs keeps its permit after its
+/// attempt has ended, so retries cannot use up the node's.
 #[derive(Debug)]
-struct Share {
-    calls: Bound,
-    buffers: Bound,
+struct Quota {
+    calls: Queue,
+    buffers: Queue,
 }
 
-impl Share {
-    fn of(artifact: &Artifact) -> Arc<Self> {
-        let mut shares = SHARES.lock();
-        shares.retain(|_, share| share.strong_count() > 0);
-        if let Some(share) = shares.get(artifact.staging_folder()).and_then(Weak::upgrade) {
-            return share;
-        }
-        let scale = SCALE.get().copied().unwrap_or(1);
-        let share = Arc::new(Self {
-            calls: Bound::new(SOURCE_CALLS_PER_TASK * scale),
-            buffers: Bound::new(MAX_LOCAL_BUFFERS_PER_TASK * scale),
-        });
-        shares.insert(artifact.staging_folder().to_owned(), Arc::downgrade(&share));
-        share
-    }
-}
-
-/// The right to have one call to a source on this machine under way.
+/// The right to have one call to a local source in progress.
 #[derive(Debug)]
 pub(super) struct Call {
     _permits: [Permit; 2],
-    _share: Arc<Share>,
+    _quota: Arc<Quota>,
 }
 
-/// Block buffers of one acquisition, counted against the process's [`MAX_BUFFERS`].
-#[derive(Debug)]
+/// One download's access to the shared buffers and local calls.
 pub(super) struct Buffers {
     block_size: usize,
-    share: Arc<Share>,
+    shared: Arc<Shared>,
+    quota: Arc<Quota>,
 }
 
 impl Buffers {
-    pub(super) fn new(artifact: &Artifact) -> Arc<Self> {
+    pub(super) fn new(artifact: &Artifact, shared: &Arc<Shared>) -> Arc<Self> {
         Arc::new(Self {
             block_size: artifact.blocks().block_size() as usize,
-            share: Share::of(artifact),
+            quota: shared.quota(artifact),
+            shared: shared.clone(),
         })
     }
 
-    /// Waits for the right to call a source on this machine.
-    pub(super) async fn call(&self, patience: Duration) -> Result<Call, Stuck> {
-        let own = self.share.calls.take(patience).await?;
+    /// Waits for the right to call a local source.
+    pub(super) async fn call(&self, timeout: Duration) -> Result<Call, Stuck> {
+        let own = self.quota.calls.take(timeout).await?;
         Ok(Call {
-            _permits: [own, CALLS.take(patience).await?],
-            _share: self.share.clone(),
+            _permits: [own, self.shared.local_calls.take(timeout).await?],
+            _quota: self.quota.clone(),
         })
     }
 
-    /// The same, however long it takes: for what has to be done some time.
-    pub(super) async fn call_some_time(&self) -> Call {
-        loop {
-            // Stuck or not, there is nothing else to do than to wait on.
-            if let Ok(call) = self.call(SOME_TIME).await {
-                return call;
-            }
-        }
+    /// The same without a timeout, for cleanup that has to happen eventually.
+    pub(super) async fn call_eventually(&self) -> Call {
+        self.call(Duration::MAX).await.expect("it never times out")
     }
 
-    /// An empty buffer with room for one block. Whoever waits here must not hold a buffer that only more
-    /// waiting could free.
-    pub(super) async fn take(&self, patience: Duration) -> Result<Buffer, Stuck> {
-        self.take_within(&[], patience).await
+    /// An empty buffer for one block. The caller must not hold a buffer that only more waiting could free.
+    pub(super) async fn take(&self, timeout: Duration) -> Result<Buffer, Stuck> {
+        self.take_within(&[], timeout).await
     }
 
-    /// The same, for a source on this machine. The narrower bound first: who waits for it takes nothing from the
-    /// others.
-    pub(super) async fn take_local(&self, patience: Duration) -> Result<Buffer, Stuck> {
-        self.take_within(&[&self.share.buffers, &LOCAL_BUFFERS], patience)
+    /// The same for a local source. The narrowest limit comes first, so that its waiters hold nothing that others need.
+    pub(super) async fn take_local(&self, timeout: Duration) -> Result<Buffer, Stuck> {
+        self.take_within(&[&self.quota.buffers, &self.shared.local_buffers], timeout)
             .await
     }
 
-    async fn take_within(&self, narrower: &[&Bound], patience: Duration) -> Result<Buffer, Stuck> {
-        let mut until_arrived = Vec::with_capacity(narrower.len());
-        for bound in narrower {
-            until_arrived.push(bound.take(patience).await?);
+    async fn take_within(&self, narrower: &[&Queue], timeout: Duration) -> Result<Buffer, Stuck> {
+        let mut while_reading = Vec::with_capacity(narrower.len());
+        for queue in narrower {
+            while_reading.push(queue.take(timeout).await?);
         }
-        // Where every writer or hasher is at work, it is the own disk that gives no buffer back: no source is to blame, and the
-        // masters notice an attempt that stands still.
-        let disk_is_busy = || {
-            [&WRITE_TURNS, &DISK_TURNS, &HASHER_PERMITS]
-                .iter()
-                .any(|turns| turns.available_permits() == 0)
-        };
-        let permit = BUFFERS.take_unless(patience, disk_is_busy).await?;
-        Ok(Buffer {
-            bytes: Block::take(self.block_size),
-            share: Some(self.share.clone()),
-            until_arrived,
-            _permit: Some(permit),
-            _connection: None,
-        })
+        // No source is to blame for this node's disk. The masters notice an attempt that stalls.
+        let waits_for_disk = || Arc::strong_count(&self.shared.filled) > 1;
+        let permit = self.shared.buffers.take_unless(timeout, waits_for_disk).await?;
+        let mut buffer = self.buffer(Charge::Shared(permit));
+        buffer.reading = Some((while_reading, self.quota.clone()));
+        Ok(buffer)
     }
 
     /// The buffer of a connection that has its own; see `Slot::buffer_permit`.
     pub(super) fn dedicated(&self, connection: Arc<OwnedSemaphorePermit>) -> Buffer {
+        self.buffer(Charge::Connection(connection))
+    }
+
+    fn buffer(&self, _charge: Charge) -> Buffer {
         Buffer {
-            bytes: Block::take(self.block_size),
-            share: None,
-            until_arrived: Vec::new(),
-            _permit: None,
-            _connection: Some(connection),
+            bytes: self.shared.pool.take(self.block_size),
+            reading: None,
+            filled: None,
+            _charge,
         }
     }
+
+    /// The source has filled `buffer`, so it no longer counts against the limits on local reads.
+    pub(super) fn filled(&self, buffer: &mut Buffer) {
+        (buffer.reading, buffer.filled) = (None, Some(self.shared.filled.clone()));
+    }
+}
+
+/// What pays for a buffer.
+#[derive(Debug)]
+#[expect(dead_code, reason = "the permits are only held")]
+enum Charge {
+    Shared(Permit),
+    Connection(Arc<OwnedSemaphorePermit>),
 }
 
 /// One block's bytes.
 #[derive(Debug)]
 pub(super) struct Buffer {
-    pub(super) bytes: Block,
-    /// Of the bounds on what one source, or all on this machine, may keep.
-    until_arrived: Vec<Permit>,
-    share: Option<Arc<Share>>,
-    _permit: Option<Permit>,
-    _connection: Option<Arc<OwnedSemaphorePermit>>,
+    pub(super) bytes: memory::Buffer,
+    reading: Option<(Vec<Permit>, Arc<Quota>)>,
+    filled: Option<Arc<()>>,
+    _charge: Charge,
 }
 
 impl Buffer {
-    /// Its source has filled it: others of its kind may be read meanwhile.
-    pub(super) fn arrived(&mut self) {
-        self.until_arrived.clear();
-        self.share = None;
+    /// Passes the bytes to `write`, and releases the permits afterwards.
+    pub(super) fn consume<T>(self, write: impl FnOnce(Payload<'_>) -> T) -> T {
+        write(self.bytes.into())
     }
 }
 
@@ -359,10 +365,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_line_that_moves_is_waited_in_and_one_that_stands_still_is_left() {
+    async fn waiter_stays_while_the_queue_advances_and_times_out_when_it_stalls() {
         // Each turn is a fraction of the patience; all of them are more.
         let (patience, held) = (Duration::from_secs(2), Duration::from_millis(500));
-        let bound = Bound::new(1);
+        let bound = Queue::new(1);
         let turn = async || {
             let _permit = bound.take(patience).await?;
             tokio::time::sleep(held).await;

@@ -1,7 +1,7 @@
 //! Turns a source into a manifest, without hashing its content.
 
 use super::{
-    AllowList, Location, SourceConfig,
+    AllowList, Location, Shared, SourceConfig,
     backend::{self, Lister, SourceError},
     context::SourceFile,
     http::Fetcher,
@@ -12,7 +12,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_files::{Declarations, Entry, Filter, Read, fingerprint, hub_revision};
 use mooncake_proto::{
     LISTING_TIMEOUT,
-    api::{ListRequest, ListSource, Listing, ModelSpec, SourceListing, Warning},
+    api::{ListSource, ModelSpec, SourceListing, Warning},
     failure::Code,
     manifest::Checksum,
     text::cut,
@@ -31,20 +31,6 @@ const READ_BUFFER_BYTES: u64 = 32 << 20;
 ///
 /// Fails with `source_not_allowed`, before any network request, if `allow` does not cover the source.
 /// Dropping the future cancels the listing.
-pub async fn list(
-    request: ListRequest,
-    allow: &AllowList,
-    config: &SourceConfig,
-) -> Result<Listing, TaskFailure> {
-    let mut source = ListSource::default();
-    source.request = request;
-    let SourceListing {
-        manifest, warnings, ..
-    } = list_source(source, allow, config).await?;
-    Ok(Listing { manifest, warnings })
-}
-
-/// [`list`], with a choice of weights and the names of a hub source.
 pub(crate) async fn list_source(
     ListSource {
         request,
@@ -57,6 +43,7 @@ pub(crate) async fn list_source(
     }: ListSource,
     allow: &AllowList,
     config: &SourceConfig,
+    shared: &Shared,
 ) -> Result<SourceListing, TaskFailure> {
     let format = weights.as_deref().map(str::parse).transpose();
     let format = format.map_err(|why: String| TaskFailure::fatal(Code::SourceInvalid, why))?;
@@ -76,6 +63,7 @@ pub(crate) async fn list_source(
         &request.model,
         allow,
         config,
+        shared,
     )?;
     lister.names_only = names_only;
     let source = backend::open(&location)?;
@@ -147,6 +135,7 @@ impl<'a> Lister<'a> {
         given: &'a ModelSpec,
         allow: &'a AllowList,
         config: &SourceConfig,
+        shared: &'a Shared,
     ) -> Result<Self, TaskFailure> {
         let config = SourceConfig {
             retries: config.retries.min(RETRIES),
@@ -157,7 +146,8 @@ impl<'a> Lister<'a> {
             subject,
             given,
             allow,
-            fetcher: Fetcher::new(allow.clone(), &config)?,
+            fetcher: Fetcher::new(allow.clone(), &config, shared)?,
+            shared,
             config,
             names_only: false,
             hub_files: Default::default(),

@@ -21,6 +21,7 @@ use mooncake_files::{Entry, Filter};
 use mooncake_proto::failure::Code;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use std::{
+    collections::VecDeque,
     fs::{File, Metadata},
     io,
     ops::Range,
@@ -29,10 +30,7 @@ use std::{
     sync::Arc,
     time::SystemTime,
 };
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-
-static LISTINGS: Semaphore = Semaphore::const_new(limits::LOCAL_LISTINGS);
 
 /// A file or directory on this node.
 pub(super) struct Local(pub(super) PathBuf);
@@ -40,7 +38,7 @@ pub(super) struct Local(pub(super) PathBuf);
 #[async_trait]
 impl backend::Source for Local {
     async fn list(&self, lister: &Lister<'_>, filter: Filter) -> Result<Tree, SourceError> {
-        let slot = LISTINGS.acquire().await.expect("never closed");
+        let slot = limits::permit(&lister.shared.listings).await;
         let (path, allow, subject) = (self.0.clone(), lister.allow.clone(), lister.subject.clone());
         let cancel = CancellationToken::new();
         let _stop_walking = cancel.clone().drop_guard();
@@ -80,18 +78,12 @@ impl backend::Source for Local {
         file: &SourceFile,
         range: Range<u64>,
     ) -> Result<Bytes, SourceError> {
-        let slot = LISTINGS.acquire().await.expect("never closed");
+        let slot = limits::permit(&lister.shared.listings).await;
         let (allow, file) = (lister.allow.clone(), file.clone());
         let work = tokio::task::spawn_blocking(move || {
-            let (_slot, (source, _), mut bytes) = (slot, open(&allow, &file)?, Vec::new());
-            read(
-                &source,
-                &file,
-                range.start,
-                (range.end - range.start) as usize,
-                &mut bytes,
-            )
-            .map(|()| bytes.into())
+            let (_slot, (source, _)) = (slot, open(&allow, &file)?);
+            let mut bytes = vec![0; (range.end - range.start) as usize];
+            read(&source, &file, range.start, &mut bytes).map(|()| bytes.into())
         });
         Ok(super::context::finished(work.await)?)
     }
@@ -226,7 +218,7 @@ impl Drop for Source {
         };
         let turns = self.turns.clone();
         runtime.spawn(async move {
-            let turn = turns.call_some_time().await;
+            let turn = turns.call_eventually().await;
             let closed = tokio::task::spawn_blocking(move || drop((file, turn)));
             // Nothing in it panics; and a runtime that shuts down leaves the file to the end of the process.
             let _ = closed.await;
@@ -251,22 +243,12 @@ fn check_unchanged(source: &File, file: &SourceFile, version: Version) -> Result
     }
 }
 
-/// Appends `len` bytes of the source to `buffer`. Blocking.
-fn read(
-    source: &File,
-    file: &SourceFile,
-    offset: u64,
-    len: usize,
-    buffer: &mut Vec<u8>,
-) -> Result<(), TaskFailure> {
-    let start = buffer.len();
-    buffer.resize(start + len, 0);
-    source
-        .read_exact_at(&mut buffer[start..], offset)
-        .map_err(|e| match e.kind() {
-            io::ErrorKind::UnexpectedEof => file.changed("it became shorter"),
-            _ => cannot_read(file, &e),
-        })
+/// Fills `bytes` from the source. Blocking.
+fn read(source: &File, file: &SourceFile, offset: u64, bytes: &mut [u8]) -> Result<(), TaskFailure> {
+    source.read_exact_at(bytes, offset).map_err(|e| match e.kind() {
+        io::ErrorKind::UnexpectedEof => file.changed("it became shorter"),
+        _ => cannot_read(file, &e),
+    })
 }
 
 /// Copies what is missing of one file.
@@ -290,8 +272,8 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
     provenance::bind(context, file, Some(validator)).await?;
     let mut missing = file.blocks.clone().filter(|&b| context.wants(b));
     let source = Arc::new(source);
-    // One block is read while the one before it is hashed, and the one before that is written.
-    let (mut arrived, mut writing) = (None, None);
+    // One block is read while the one before it is hashed, and several before that are written.
+    let (mut arrived, mut writing) = (None, VecDeque::new());
     // After a gap the hash reads back, and the transfer does not wait for it.
     let mut in_order = file.blocks.start;
     loop {
@@ -303,9 +285,10 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
             if block == in_order {
                 (buffer, in_order) = (hash::absorb(context, file, block, buffer).await?, block + 1);
             }
-            match writing.replace(context.write(file, block, buffer)) {
-                Some(earlier) => earlier.done().await,
-                None => Ok(()),
+            writing.push_back(context.write(file, block, buffer));
+            match writing.len() > limits::WRITES * context.shared.scale {
+                true => writing.pop_front().expect("not empty").done().await,
+                false => Ok(()),
             }
         };
         let read = async {
@@ -319,8 +302,8 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
             break;
         }
     }
-    if let Some(last) = writing {
-        last.done().await?;
+    for write in writing {
+        write.done().await?;
     }
     let what = file.clone();
     let after = context.call_source(file, move || {
@@ -352,13 +335,12 @@ async fn read_block(
             source.file(),
             &what,
             range.offset,
-            range.len as usize,
-            &mut buffer.bytes,
+            buffer.bytes.grow_to(range.len as usize),
         )?;
         Ok(buffer)
     });
     let mut buffer = read.await?;
-    buffer.arrived();
+    context.buffers.filled(&mut buffer);
     context.counters.add_fetched(range.len.into());
     Ok(buffer)
 }

@@ -17,7 +17,7 @@
 //! - A file whose checksum, size or version turned out wrong is forgotten as a whole, also if another file
 //!   fails first or the task is canceled: none of its blocks is offered again, and it is read from its start.
 //! - Bytes beyond a file's declared size and bodies of error answers are never written.
-//! - Memory in block buffers is bounded for the whole process ([`limits::MAX_BUFFERS`], plus one block for each
+//! - Memory in block buffers is bounded for the whole node ([`limits::MAX_BUFFERS`], plus one block for each
 //!   additional connection: see [`set_max_connections`]).
 //! - Canceling ends it within one operation of the own disk; verified blocks stay. A source that hangs is not waited
 //!   for, nor is the own disk for ever: then the artifact's handle ends, so that nothing which lands later counts.
@@ -54,11 +54,11 @@ mod signed;
 mod tests;
 mod trust;
 
+pub use crate::compat::{acquire, list, set_max_connections};
 pub use allow::{AllowList, Location, redact};
-pub use connections::set_max_connections;
 pub use limits::SourceConfig;
-pub use listing::list;
 pub(crate) use {
+    limits::Shared,
     listing::list_source,
     oci::fuzz_manifest,
     signed::read_signature,
@@ -99,9 +99,10 @@ pub struct AcquireTask {
 }
 
 /// Reads everything that is missing. See the module docs.
-pub async fn acquire(
+pub(crate) async fn download(
     task: AcquireTask,
     config: SourceConfig,
+    shared: Arc<Shared>,
     cancel: CancellationToken,
 ) -> Result<Seal, TaskFailure> {
     let AcquireTask {
@@ -112,7 +113,7 @@ pub async fn acquire(
         counters,
     } = task;
     let model = artifact.model().clone();
-    let mut context = Context::new(artifact, allow, counters, config);
+    let mut context = Context::new(artifact, allow, counters, config, shared);
     context.sealed = expected_seal.is_some();
     let context = Arc::new(context);
     let mut files = JoinSet::new();

@@ -8,7 +8,7 @@ use super::{
     context::{Context, SourceFile, disk_failure},
 };
 use crate::{
-    memory::Block,
+    memory::Buffer,
     store::{Artifact, Store},
     task::TaskFailure,
 };
@@ -23,17 +23,14 @@ use mooncake_proto::{
     manifest::Checksum,
 };
 use parking_lot::{Mutex, RwLock};
-use std::{
-    collections::HashMap,
-    ops::Range,
-    sync::{Arc, LazyLock},
-};
+use std::{collections::HashMap, ops::Range, sync::Arc};
 use tokio::sync::{Notify, watch};
 
 const FORM: SourceError = SourceError::Invalid("push:// cannot be listed or read. Use `mooncakectl push`");
 
-/// Those of the running acquisitions.
-static INBOXES: LazyLock<watch::Sender<Vec<Arc<Inbox>>>> = LazyLock::new(watch::Sender::default);
+/// The inboxes of a node's running downloads. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct Inboxes(watch::Sender<Vec<Arc<Inbox>>>);
 
 pub(super) struct Push;
 
@@ -91,12 +88,14 @@ pub(crate) enum Refusal {
 }
 
 /// Closes the inbox when it is dropped.
-struct Open(Arc<Inbox>);
+struct Open(Arc<Inbox>, Inboxes);
 
 impl Drop for Open {
     fn drop(&mut self) {
         *self.0.context.write() = None;
-        INBOXES.send_modify(|all| all.retain(|inbox| !Arc::ptr_eq(inbox, &self.0)));
+        self.1
+            .0
+            .send_modify(|all| all.retain(|inbox| !Arc::ptr_eq(inbox, &self.0)));
     }
 }
 
@@ -117,13 +116,13 @@ pub(super) fn receive(
         arrival: Notify::new(),
         failure: watch::Sender::default(),
     });
-    let patience = context.config.no_progress_timeout;
+    let (patience, inboxes) = (context.config.no_progress_timeout, context.shared.inboxes.clone());
     async move {
         if inbox.files.is_empty() {
             return std::future::pending().await;
         }
-        let _open = Open(inbox.clone());
-        INBOXES.send_modify(|all| all.push(inbox.clone()));
+        let _open = Open(inbox.clone(), inboxes.clone());
+        inboxes.0.send_modify(|all| all.push(inbox.clone()));
         let abandoned = async {
             loop {
                 inbox.visitors.closed().await;
@@ -151,12 +150,12 @@ pub(super) fn receive(
     }
 }
 
-impl Inbox {
+impl Inboxes {
     /// Waits until the inbox with this key is open. The push counts as alive until the second value is dropped.
-    pub(crate) async fn visit(secret: &[u8], key: Digest) -> (Arc<Self>, impl Send + use<>) {
-        let mut inboxes = INBOXES.subscribe();
+    pub(crate) async fn visit(&self, secret: &[u8], key: Digest) -> (Arc<Inbox>, impl Send + use<>) {
+        let mut inboxes = self.0.subscribe();
         loop {
-            let has_key = |inbox: &&Arc<Self>| upload_key(secret, &inbox.artifact.manifest_digest()) == key;
+            let has_key = |inbox: &&Arc<Inbox>| upload_key(secret, &inbox.artifact.manifest_digest()) == key;
             let found = inboxes.borrow_and_update().iter().find(has_key).cloned();
             if let Some(inbox) = found {
                 let visit = inbox.visitors.subscribe();
@@ -166,7 +165,9 @@ impl Inbox {
             let _ = inboxes.changed().await;
         }
     }
+}
 
+impl Inbox {
     fn missing(&self) -> Vec<MissingBlocks> {
         let files = self.files.iter().map(|(path, blocks)| {
             let mut file = MissingBlocks::default();
@@ -217,7 +218,7 @@ impl Inbox {
     pub(crate) async fn deliver(
         &self,
         header: BlockHeader,
-        bytes: Block,
+        bytes: Buffer,
         decoder: Arc<Mutex<Decoder>>,
     ) -> Result<(), Refusal> {
         let (len, artifact, base) = (
@@ -228,8 +229,8 @@ impl Inbox {
         let write = move || {
             let mut block = bytes;
             if block.len() < len {
-                let mut decoded = Block::take(len);
-                decoded.resize(len, 0);
+                let mut decoded = artifact.resources().buffers.take(len);
+                decoded.grow_to(len).fill(0);
                 let mut read_base = |at: Location, bytes: &mut [u8]| match base.get(at.file as usize) {
                     Some(Some((model, file))) => model.read_at(*file, at.offset, bytes),
                     _ => false,
@@ -241,7 +242,7 @@ impl Inbox {
             if crc32fast::hash(&block) != header.crc {
                 return Err(undecodable());
             }
-            let written = artifact.write_own_block(header.block, &block);
+            let written = artifact.write(header.block, block.into(), None);
             written.map(drop).map_err(|e| disk_failure(e.code(), &e))
         };
         let (context, writing) = {

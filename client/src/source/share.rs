@@ -3,7 +3,7 @@
 //! Seeds that read different versions of the source must not produce a mixture. So a file is shared only if it has a
 //! digest, which the main seed verifies over the blocks from all seeds, or is an object whose ETag every read checks.
 
-use super::{AcquireTask, SourceConfig, context::Context, finish, run};
+use super::{AcquireTask, Shared, SourceConfig, context::Context, finish, run};
 use crate::task::TaskFailure;
 use std::{ops::Range, sync::Arc};
 use tokio::task::JoinSet;
@@ -14,9 +14,10 @@ pub(crate) async fn download(
     task: AcquireTask,
     blocks: Range<u32>,
     config: SourceConfig,
+    shared: Arc<Shared>,
     cancel: CancellationToken,
 ) -> Result<(), TaskFailure> {
-    let mut context = Context::new(task.artifact, task.allow, task.counters, config);
+    let mut context = Context::new(task.artifact, task.allow, task.counters, config, shared);
     context.share = Some(blocks);
     let (context, mut files) = (Arc::new(context), JoinSet::new());
     let result = cancel

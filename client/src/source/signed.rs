@@ -1,7 +1,7 @@
 //! Reads a source's signature before its weights.
 
 use super::{
-    AllowList, Location, SourceConfig,
+    AllowList, Location, Shared, SourceConfig,
     backend::{self, Lister, Tree},
     context::SourceFile,
     hub,
@@ -26,6 +26,7 @@ pub(crate) async fn read_signature(
     size_bytes: u64,
     allow: &AllowList,
     config: &SourceConfig,
+    shared: &Shared,
 ) -> Result<Bytes, TaskFailure> {
     match size_bytes {
         0 => return Ok(Bytes::new()),
@@ -40,7 +41,7 @@ pub(crate) async fn read_signature(
         ..SourceFile::named(SIGNATURE_FILE, location)
     };
     let given = ModelSpec::default();
-    let lister = Lister::new(subject, &given, allow, config)?;
+    let lister = Lister::new(subject, &given, allow, config, shared)?;
     Ok(source.read(&lister, &lister.subject, 0..size_bytes).await?)
 }
 
@@ -89,7 +90,14 @@ async fn apply(
 ) -> Result<(), TaskFailure> {
     let entry = tree.entries.iter_mut().find(|entry| entry.path == SIGNATURE_FILE);
     let entry = entry.ok_or_else(|| refusal(Error::Missing))?;
-    let bytes = read_signature(&entry.url, entry.size_bytes, lister.allow, &lister.config).await?;
+    let bytes = read_signature(
+        &entry.url,
+        entry.size_bytes,
+        lister.allow,
+        &lister.config,
+        lister.shared,
+    )
+    .await?;
     let signature = Signature::parse(&bytes).map_err(refusal)?;
     if !Checksum::parse(entry.checksum.as_deref().unwrap_or_default()).is_digest() {
         entry.checksum = Some(format!("sha256:{}", Digest::sha256(&bytes)));

@@ -6,6 +6,7 @@
 
 use super::{
     Artifact, Pace, StoreError,
+    descriptors::Access,
     records::FolderIdentity,
     recover::{self, Fault},
     tree,
@@ -140,7 +141,10 @@ impl Artifact {
     pub(super) fn take_adopted_file(self: &Arc<Self>, index: usize, pace: Pace<'_>) -> Option<()> {
         let entry = &self.manifest.files[index];
         let (mut hasher, _, expected) = checksum::declared(&entry.checksum, entry.size_bytes)?;
-        let (file, mut bytes) = (self.descriptor(&*self.bind(index).ok()?, false).ok()?, Vec::new());
+        let (file, mut bytes) = (
+            self.descriptor(&*self.bind(index).ok()?, Access::Read).ok()?,
+            Vec::new(),
+        );
         let read = |block, bytes: &mut Vec<u8>| {
             let range = self.blocks.locate(block)?;
             pace(range.len.into()).then_some(())?;

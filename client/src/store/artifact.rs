@@ -24,11 +24,11 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::SystemTime,
 };
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 /// One model version on this node, shared as `Arc` by everyone who writes, serves or reports it.
 ///
@@ -58,7 +58,7 @@ pub struct Artifact {
     /// Set if `dir` was found at the final path, without a record.
     pub(super) adoption: Option<Adoption>,
     /// This process has found that every file has the digest that the model's signature gives it.
-    pub(crate) matches_signature: std::sync::atomic::AtomicBool,
+    pub(crate) matches_signature: AtomicBool,
     /// With [`Self::replacements`] at the time when it was read.
     pub(super) summary: Mutex<Option<(u64, mooncake_proto::api::ModelSummary)>>,
     /// A directory with links to its files. A lock on that is a lease on this copy. A leaf lock.
@@ -68,6 +68,10 @@ pub struct Artifact {
     pub(crate) activity: Arc<crate::activity::Activity>,
     /// First object of each file in `State::missing`.
     pub(crate) first_object: Vec<usize>,
+    /// Whether whole blocks bypass the page cache. Cleared if the file system refuses that, and by the commit.
+    pub(super) is_direct: AtomicBool,
+    /// This model's share of the node's write slots.
+    pub(super) write_slots: Arc<Semaphore>,
     /// Held for a whole commit.
     pub(super) committing: Mutex<()>,
     /// Held across the I/O of a flush, a forget, a rescan's end and a commit's renames, which so exclude each other:
@@ -264,6 +268,9 @@ impl Artifact {
                 missing.push(blocks.overlapping(f, file.chunk_range(chunk)).len() as u32);
             }
         }
+        let size_bytes = blocks.total_bytes();
+        let is_direct =
+            matches!(phase, Phase::Staging) && plumbing.direct_io.applies_in(&parts.dir, size_bytes);
         let state = State {
             phase,
             files: vec![Slot::default(); parts.manifest.files.len()],
@@ -300,12 +307,14 @@ impl Artifact {
         };
         Self {
             id: plumbing.next_id(),
+            is_direct: is_direct.into(),
+            write_slots: Arc::new(Semaphore::new(plumbing.resources.limits.writers / 2)),
             plumbing,
             model: parts.model,
             generation: AtomicU64::new(parts.generation),
             manifest: parts.manifest,
             manifest_digest: parts.manifest_digest,
-            size_bytes: blocks.total_bytes(),
+            size_bytes,
             blocks,
             algorithm: parts.algorithm,
             staging: parts.staging,

@@ -14,6 +14,7 @@ use super::{
     bulk::{self, bytes_of},
     crash::{broken, step},
     damage::Finding,
+    descriptors::Access,
     error::{PublishError, StoreError, io_error},
     recover::{self, Fault},
     version::{Stamp, Version},
@@ -162,7 +163,7 @@ impl Artifact {
         bulk::in_parallel(&copies, |(from, to, block), buffer| {
             self.proceed(*block, progress)?;
             let file = self
-                .descriptor(to, true)
+                .descriptor(to, Access::Write)
                 .map_err(|error| self.lost(to.index, error))?;
             let (range, mut written) = (self.block_range(*block), Ok(()));
             self.with_own_file(from, |from| {

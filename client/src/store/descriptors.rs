@@ -13,11 +13,20 @@ use std::{
 /// Over all artifacts: well under the usual limit of 1024 descriptors.
 const MAX_OPEN_FILES: usize = 256;
 
+/// What a descriptor is for. One that allows [`Access::Write`] also serves reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Access {
+    Read,
+    Write,
+    /// Writes with `O_DIRECT`.
+    Direct,
+}
+
 /// Files are opened and closed outside the lock, because closing a deleted file frees its space.
 #[derive(Debug, Default)]
 pub(crate) struct Descriptors {
-    /// By the id of the file's version.
-    open: Mutex<HashMap<u64, Open>>,
+    /// By the id of the file's version, and whether the descriptor is direct.
+    open: Mutex<HashMap<(u64, bool), Open>>,
     /// Gives ids and times of use.
     counter: AtomicU64,
 }
@@ -35,35 +44,37 @@ impl Descriptors {
         self.counter.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub(super) fn get(&self, version: u64, write: bool) -> Option<Arc<File>> {
+    pub(super) fn get(&self, version: u64, access: Access) -> Option<Arc<File>> {
         let mut all = self.open.lock();
-        let open = all.get_mut(&version).filter(|open| open.is_writable || !write)?;
+        let open = all.get_mut(&(version, access == Access::Direct));
+        let open = open.filter(|open| open.is_writable || access == Access::Read)?;
         open.used_at = self.next_id();
         Some(open.file.clone())
     }
 
-    pub(super) fn insert(&self, artifact: u64, version: u64, file: Arc<File>, is_writable: bool) {
+    pub(super) fn insert(&self, artifact: u64, version: u64, file: Arc<File>, access: Access) {
+        let key = (version, access == Access::Direct);
         let open = Open {
             file,
             artifact,
-            is_writable,
+            is_writable: access != Access::Read,
             used_at: self.next_id(),
         };
         let mut all = self.open.lock();
         // The descriptor that wrote the data is the surest to see a write-back error.
-        if all.get(&version).is_some_and(|known| known.is_writable) {
+        if all.get(&key).is_some_and(|known| known.is_writable) {
             return;
         }
-        let replaced = all.insert(version, open);
+        let replaced = all.insert(key, open);
         let oldest = (all.len() > MAX_OPEN_FILES).then(|| all.iter().min_by_key(|(_, open)| open.used_at));
-        let oldest = oldest.flatten().map(|(version, _)| *version);
-        let evicted = oldest.and_then(|version| all.remove(&version));
+        let oldest = oldest.flatten().map(|(key, _)| *key);
+        let evicted = oldest.and_then(|key| all.remove(&key));
         drop(all);
         drop((replaced, evicted));
     }
 
     pub(super) fn close_version(&self, version: u64) {
-        let closed = self.open.lock().remove(&version);
+        let closed = [false, true].map(|is_direct| self.open.lock().remove(&(version, is_direct)));
         drop(closed);
     }
 

@@ -2,13 +2,10 @@
 
 use super::{
     artifact::{Artifact, Phase},
-    bulk,
     crash::{broken, step},
     error::{StoreError, io_error},
     journal::{Entry, Journal},
-    plumbing::FLUSH_BATCH_BYTES,
 };
-use mooncake_proto::manifest::BlockRange;
 use std::{collections::BTreeSet, fs::File, io};
 
 impl Artifact {
@@ -113,17 +110,6 @@ impl Artifact {
         step("flush::after_sync_journal");
         self.plumbing.release(bytes);
         result.inspect_err(|e| self.fail(journal, e))
-    }
-
-    /// Starts the disk on a block that was just written, if it is among the last two batches' worth. Earlier batches are synced
-    /// while more arrives; the last one nothing hides, and the job waits for it. A hint: errors are the sync's to report.
-    pub(super) fn write_back_tail(&self, file: &File, range: BlockRange) {
-        let tail = (2 * FLUSH_BATCH_BYTES / u64::from(self.blocks.block_size())) as u32;
-        // Small models are left to one sync: a call for each of their blocks would cost more than it saves.
-        if self.have_count() < self.blocks.len().saturating_sub(tail).max(tail) {
-            return;
-        }
-        let _ = bulk::start_write_back(file, range);
     }
 
     fn sync_data(&self, batch: &[u32]) -> Result<(), StoreError> {

@@ -41,6 +41,7 @@ mod commit;
 pub(crate) mod crash;
 mod damage;
 mod descriptors;
+mod direct;
 pub(crate) mod durable;
 mod error;
 mod fences;
@@ -56,6 +57,7 @@ mod plumbing;
 mod publish;
 mod published_file;
 mod read;
+mod recent;
 mod records;
 mod recover;
 mod remove;
@@ -81,18 +83,22 @@ pub use crash::kill_at;
 pub use crash::{
     BEGIN_FAILPOINTS, DELETE_FAILPOINTS, FLUSH_FAILPOINTS, PUBLISH_FAILPOINTS, REPAIR_FAILPOINTS,
 };
+pub use direct::DirectIo;
 pub use error::{EpochError, FenceError, PublishError, StoreError, WriteError};
 pub(crate) use journal::fuzz as fuzz_journal;
 pub use min_free::MinFree;
 pub(crate) use published_file::{PIECE_BYTES, PublishedFile};
+pub(crate) use recent::Reader;
 pub use rescan::Rehash;
 pub(crate) use reuse::Reuse;
 pub(crate) use sample::Sampler;
+pub(crate) use types::StoreOptions;
 pub use types::{
     ArtifactState, FLUSH_INTERVAL, Fence, Holding, NewArtifact, ObjectRange, STAGING_MAX_AGE, SpacePolicy,
     StoreConfig, UNJOURNALED_LIMIT_BYTES,
 };
 
+use crate::resources::Resources;
 use artifact::{JOURNAL, Phase, RECORD};
 use checker::Reason;
 use error::io_error;
@@ -152,46 +158,17 @@ impl Drop for Inner {
 }
 
 impl Store {
-    /// Opens the store, alone, and recovers what the folder has: published models are checked by size and
-    /// time and are there at once; staging is re-hashed in the background. Blocking.
-    pub fn open(config: StoreConfig) -> Result<Store, StoreError> {
-        Self::open_with(config, SpacePolicy::default())
-    }
-
-    /// [`Store::open`] with a size limit or eviction.
-    pub fn open_with(config: StoreConfig, policy: SpacePolicy) -> Result<Store, StoreError> {
-        let store = Self::start(config, policy, MinFree::default(), workers())?;
-        for artifact in store.artifacts() {
-            // The store's threads retry a read that fails here.
-            let _ = artifact.work_off(artifact.checker.ticket(Reason::Doubt), &|_| true);
-        }
-        Ok(store)
-    }
-
-    /// Waits only briefly for the reread of files that changed while the store was closed. Until it ends, their
-    /// copies are not staged.
-    pub(crate) fn open_with_min_free(
-        config: StoreConfig,
-        policy: SpacePolicy,
-        min_free: MinFree,
-    ) -> Result<Store, StoreError> {
-        let store = Self::start(config, policy, min_free, workers())?;
-        let deadline = Instant::now() + OPEN_WAIT;
-        for artifact in store.artifacts() {
-            artifact
-                .checker
-                .wait_until(artifact.checker.ticket(Reason::Doubt), deadline);
-        }
-        Ok(store)
-    }
-
-    fn start(
-        config: StoreConfig,
-        policy: SpacePolicy,
-        min_free: MinFree,
-        checkers: usize,
-    ) -> Result<Store, StoreError> {
-        let (plumbing, store_id) = recover::open_folder(config)?;
+    /// Takes the directory's lock and recovers its content. Published models are checked by size and time. Staging,
+    /// and files that changed while the store was closed, are reread in the background. Blocking.
+    pub(crate) fn new(options: StoreOptions, resources: Arc<Resources>) -> Result<Store, StoreError> {
+        let StoreOptions {
+            config,
+            policy,
+            min_free,
+            direct_io,
+            checkers,
+        } = options;
+        let (plumbing, store_id) = recover::open_folder(config, direct_io, resources)?;
         let plumbing = Arc::new(plumbing);
         let fences = Fences::open(plumbing.own.join("fences")).map_err(StoreError::with_remedy)?;
         let artifacts = recover::artifacts(&plumbing)?;
@@ -234,6 +211,28 @@ impl Store {
                 threads,
             }),
         })
+    }
+
+    /// Waits briefly for the reread of files that changed while the store was closed. Until it ends, their copies are
+    /// not staged. Blocking.
+    pub(crate) fn wait_for_rereads(&self) {
+        let deadline = Instant::now() + OPEN_WAIT;
+        for artifact in self.artifacts() {
+            let ticket = artifact.checker.ticket(Reason::Doubt);
+            artifact.checker.wait_until(ticket, deadline);
+        }
+    }
+
+    /// Runs those rereads to their end on this thread.
+    pub(crate) fn finish_rereads(&self) {
+        for artifact in self.artifacts() {
+            // The store's threads retry a read that fails here.
+            let _ = artifact.work_off(artifact.checker.ticket(Reason::Doubt), &|_| true);
+        }
+    }
+
+    pub(crate) fn resources(&self) -> &Arc<Resources> {
+        &self.inner.plumbing.resources
     }
 
     /// The random id this folder got when it was first opened.

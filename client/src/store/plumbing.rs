@@ -1,7 +1,11 @@
-//! What every artifact of one store shares: the folder's lock, open files, and the budget of bytes that
-//! are not yet journaled, with the thread that works it off.
+//! What all artifacts of a store share: the directory's lock, open files, recent blocks, and the budget of bytes that
+//! are not yet journaled, with the thread that journals them.
 
-use super::{artifact::Artifact, checker::Checkers, descriptors::Descriptors, types::StoreConfig};
+use super::{
+    DirectIo, artifact::Artifact, bulk, checker::Checkers, descriptors::Descriptors, recent::RecentBlocks,
+    types::StoreConfig, writers::WriteWatches,
+};
+use crate::resources::Resources;
 use parking_lot::{Condvar, Mutex};
 use std::{
     fs::File,
@@ -14,9 +18,8 @@ use std::{
 };
 use tokio::sync::{Notify, watch};
 
-/// Pending bytes from which the flusher does not wait for the interval: large enough that a sync is shared
-/// by several blocks, and a quarter of the default budget, so that writers seldom wait.
-pub(super) const FLUSH_BATCH_BYTES: u64 = 16 << 20;
+/// A flush starts early once this part of the unjournaled limit is pending. Writers use the rest during the sync.
+const FLUSH_BATCH_DIVISOR: u64 = 8;
 /// How soon an artifact whose journal was in use (it is being published, say) is looked at again: often enough for
 /// writers that wait for its bytes, seldom enough to cost nothing.
 const LOCKED_RETRY: Duration = Duration::from_millis(20);
@@ -29,6 +32,10 @@ pub(crate) struct Plumbing {
     /// Holds the `flock`; released when the last artifact and the store are gone.
     pub(super) lock: File,
     pub(crate) descriptors: Arc<Descriptors>,
+    pub(super) resources: Arc<Resources>,
+    pub(super) direct_io: DirectIo,
+    pub(super) recent: Arc<RecentBlocks>,
+    pub(super) watches: WriteWatches,
     pub(super) checkers: Checkers,
     /// Short sections, never across I/O; nothing else is taken while it is held.
     budget: Mutex<Budget>,
@@ -64,8 +71,18 @@ impl Drop for Plumbing {
 }
 
 impl Plumbing {
-    pub(crate) fn new(config: StoreConfig, own: PathBuf, lock: File) -> Self {
+    pub(crate) fn new(
+        config: StoreConfig,
+        own: PathBuf,
+        lock: File,
+        direct_io: DirectIo,
+        resources: Arc<Resources>,
+    ) -> Self {
         Self {
+            recent: RecentBlocks::new(resources.window.clone(), resources.limits.window_bytes),
+            resources,
+            direct_io,
+            watches: WriteWatches::new(),
             config,
             own,
             lock,
@@ -136,7 +153,7 @@ impl Plumbing {
 
     /// Whether to flush without waiting for the interval.
     fn is_urgent(&self, budget: &Budget) -> bool {
-        let batch_bytes = FLUSH_BATCH_BYTES.min(self.config.unjournaled_limit_bytes / 4);
+        let batch_bytes = self.config.unjournaled_limit_bytes / FLUSH_BATCH_DIVISOR;
         budget.stopped || budget.waiting_writers > 0 || budget.unjournaled_bytes >= batch_bytes
     }
 
@@ -179,20 +196,10 @@ impl Plumbing {
                 self.work.wait_until(&mut budget, due);
                 continue;
             }
-            let mut dirty = std::mem::take(&mut budget.dirty);
+            let dirty = std::mem::take(&mut budget.dirty);
             budget.dirty_since = None;
             let stopped = budget.stopped;
-            parking_lot::MutexGuard::unlocked(&mut budget, || {
-                // A failure closed the artifact: whoever writes to it next is told. One whose journal is in use,
-                // for as long as a publish syncs its files, must not keep the others waiting.
-                dirty.retain(|artifact| {
-                    if stopped {
-                        let _ = artifact.flush();
-                        return false;
-                    }
-                    artifact.try_flush().is_none()
-                });
-            });
+            let dirty = parking_lot::MutexGuard::unlocked(&mut budget, || flush_all(dirty, stopped));
             if !dirty.is_empty() {
                 not_before = Instant::now() + LOCKED_RETRY;
                 budget.dirty_since.get_or_insert(not_before);
@@ -204,4 +211,19 @@ impl Plumbing {
             }
         }
     }
+}
+
+/// Flushes the artifacts concurrently, and returns those whose journal was in use: a long commit must not delay the
+/// others, unless this is the last flush. A failure closes its artifact, whose next writer gets the error.
+fn flush_all(artifacts: Vec<Arc<Artifact>>, is_last: bool) -> Vec<Arc<Artifact>> {
+    let skipped = Mutex::new(Vec::new());
+    let Ok(()) = bulk::in_parallel(&artifacts, |artifact, _| {
+        if is_last {
+            let _ = artifact.flush();
+        } else if artifact.try_flush().is_none() {
+            skipped.lock().push(artifact.clone());
+        }
+        Ok::<_, std::convert::Infallible>(())
+    });
+    skipped.into_inner()
 }

@@ -90,6 +90,7 @@ impl Artifact {
             self.note_use();
             tracing::info!(model = %self.model, path = %self.final_path.display(), root = %seal.root, "model staged");
         }
+        self.is_direct.store(false, std::sync::atomic::Ordering::Relaxed);
         // They were opened for writing.
         self.plumbing.descriptors.close_artifact(self.id);
         self.bump();

@@ -2,13 +2,17 @@
 
 use super::{
     artifact::{Artifact, DATA, Phase, Place},
-    bulk, recover, tree,
+    bulk,
+    descriptors::Access,
+    recent::{Reader, ReaderGuard},
+    recover, tree,
     types::ObjectRange,
     version::{Stamp, Version},
 };
+use bytes::Bytes;
 use mooncake_files::Declarations;
-use mooncake_proto::{api::ModelSummary, digest::Hasher};
-use rustix::fs::Advice;
+use mooncake_proto::{api::ModelSummary, digest::Hasher, manifest::BlockRange};
+use rustix::fs::{Advice, OFlags};
 use std::{fs::File, io, num::NonZeroU64, os::unix::fs::FileExt, path::PathBuf, sync::Arc};
 
 impl Artifact {
@@ -34,25 +38,49 @@ impl Artifact {
     }
 
     /// A shared descriptor of a version.
-    pub(super) fn descriptor(&self, version: &Version, write: bool) -> io::Result<Arc<File>> {
-        let descriptors = &self.plumbing.descriptors;
-        descriptors.get(version.id, write).map(Ok).unwrap_or_else(|| {
-            let writer =
-                write.then(|| version.open_writer(&self.staging, || self.open_version(version, false)));
-            let file = Arc::new(
-                writer
-                    .flatten()
-                    .map_or_else(|| self.open_version(version, write), Ok)?,
-            );
-            descriptors.insert(self.id, version.id, file.clone(), write);
-            Ok(file)
-        })
+    pub(super) fn descriptor(&self, version: &Version, access: Access) -> io::Result<Arc<File>> {
+        if let Some(file) = self.plumbing.descriptors.get(version.id, access) {
+            return Ok(file);
+        }
+        let write = access != Access::Read;
+        let writer = write.then(|| version.open_writer(&self.staging, || self.open_version(version, false)));
+        let file = writer
+            .flatten()
+            .map_or_else(|| self.open_version(version, write), Ok)?;
+        if access == Access::Direct {
+            rustix::fs::fcntl_setfl(&file, rustix::fs::fcntl_getfl(&file)? | OFlags::DIRECT)?;
+        }
+        Ok(self.share_descriptor(version, file, access))
+    }
+
+    pub(super) fn share_descriptor(&self, version: &Version, file: File, access: Access) -> Arc<File> {
+        if self.is_direct() {
+            // The kernel's read-ahead would cache blocks that are yet to be written past the cache.
+            let _ = rustix::fs::fadvise(&file, 0, None, Advice::Random);
+        }
+        let file = Arc::new(file);
+        self.plumbing
+            .descriptors
+            .insert(self.id, version.id, file.clone(), access);
+        file
     }
 
     /// A file in staging, for a test to damage.
     #[cfg(test)]
     pub(crate) fn file(&self, index: usize) -> io::Result<Arc<File>> {
-        self.descriptor(&*self.bind(index)?, true)
+        self.descriptor(&*self.bind(index)?, Access::Write)
+    }
+
+    /// Keeps directly written blocks in memory for `reader`, until the guard is dropped.
+    pub(crate) fn keep_recent(&self, reader: Reader) -> ReaderGuard {
+        self.plumbing.recent.add_reader(self.id, reader)
+    }
+
+    /// A verified block, if it is still in memory. Does not block.
+    pub(crate) fn recent(&self, block: u32, reader: Reader) -> Option<Bytes> {
+        self.plumbing
+            .recent
+            .get((self.id, block), self.digest(block)?, reader)
     }
 
     /// Where the data folder is now.
@@ -86,14 +114,21 @@ impl Artifact {
         })
     }
 
-    /// Passes a verified block to `consume`, in pieces that fit `scratch`.
+    /// Passes a verified block to a checksum: from memory, or else in pieces that fit `scratch`.
     pub(crate) fn read_pieces(
         &self,
         block: u32,
         scratch: &mut [u8],
         mut consume: impl FnMut(&[u8]),
     ) -> io::Result<()> {
+        if let Some(bytes) = self.recent(block, Reader::Checksum) {
+            consume(&bytes);
+            return Ok(());
+        }
         let (file, mut offset, len) = self.block_file(block)?;
+        if self.is_direct() {
+            self.read_ahead(block + 1);
+        }
         let end = offset + u64::from(len);
         while offset < end {
             let piece = scratch.len().min((end - offset) as usize);
@@ -106,6 +141,14 @@ impl Artifact {
 
     /// Where to read a verified block: the open file, offset and length. For `sendfile` and the like.
     pub fn block_file(&self, block: u32) -> io::Result<(Arc<File>, u64, u32)> {
+        let (file, range) = self.open_block(block)?;
+        if self.is_direct() {
+            bulk::read_ahead(&file, bulk::bytes_of(range));
+        }
+        Ok((file, range.offset, range.len))
+    }
+
+    fn open_block(&self, block: u32) -> io::Result<(Arc<File>, BlockRange)> {
         let not_held = || {
             let message = format!("block {block} of {} is not held here", self.model);
             io::Error::new(io::ErrorKind::NotFound, message)
@@ -116,13 +159,15 @@ impl Artifact {
             .versions()
             .find(|version| version.has(block))
             .ok_or_else(not_held)?;
-        Ok((self.descriptor(version, false)?, range.offset, range.len))
+        Ok((self.descriptor(version, Access::Read)?, range))
     }
 
     /// Has the disk start on a verified block that will be sent soon. Blocks only for metadata.
     pub(crate) fn read_ahead(&self, block: u32) {
-        if let Ok((file, offset, len)) = self.block_file(block) {
-            bulk::read_ahead(&file, offset..offset + u64::from(len));
+        if self.recent(block, Reader::Peer).is_none()
+            && let Ok((file, range)) = self.open_block(block)
+        {
+            bulk::read_ahead(&file, bulk::bytes_of(range));
         }
     }
 

@@ -15,6 +15,7 @@ use super::{
     records::{FolderIdentity, StagedRecord, StagingRecord},
     types::StoreConfig,
 };
+use crate::resources::Resources;
 use mooncake_proto::ids::ModelRef;
 use rustix::fs::FlockOperation;
 use std::{
@@ -39,7 +40,11 @@ const IDENTITY: Kind = Kind {
 };
 
 /// Creates or opens the folder, takes its lock, and gives the store's id.
-pub(crate) fn open_folder(mut config: StoreConfig) -> Result<(Plumbing, String), StoreError> {
+pub(crate) fn open_folder(
+    mut config: StoreConfig,
+    direct_io: super::DirectIo,
+    resources: Arc<Resources>,
+) -> Result<(Plumbing, String), StoreError> {
     let root = std::path::absolute(&config.root).map_err(io_error("find", &config.root))?;
     fs::create_dir_all(&root).map_err(io_error("create", &root))?;
     config.root = root.clone();
@@ -76,7 +81,7 @@ pub(crate) fn open_folder(mut config: StoreConfig) -> Result<(Plumbing, String),
             tracing::warn!(%error, "what is in the trash is removed at the next start");
         }
     }
-    Ok((Plumbing::new(config, own, lock), store_id))
+    Ok((Plumbing::new(config, own, lock, direct_io, resources), store_id))
 }
 
 fn lock(root: &Path, path: &Path) -> Result<File, StoreError> {

@@ -6,6 +6,7 @@
 use super::{
     artifact::{Artifact, Phase},
     bulk::{self, Buffer},
+    descriptors::Access,
     journal::{Entry, Recorded},
 };
 use std::collections::BTreeSet;
@@ -157,7 +158,7 @@ impl Artifact {
         let read = self.bind(range.file).and_then(|version| {
             // It may wait for a job for a long time after this.
             version.set_doubted(true);
-            buffer.read_cached(&*self.descriptor(&version, false)?, range, |_, piece| {
+            buffer.read_cached(&*self.descriptor(&version, Access::Read)?, range, |_, piece| {
                 hasher.update(piece)
             })?;
             Ok(version)

@@ -11,10 +11,10 @@ use super::{
     bulk::{self, bytes_of},
     check::Pace,
     checker::Reason,
+    descriptors::Access,
     journal::Recorded,
     version::Version,
 };
-use crate::memory;
 use mooncake_proto::{
     codec,
     digest::Digest,
@@ -127,7 +127,7 @@ pub(crate) struct Reuse {
 impl Reuse {
     /// Copies a few megabytes, and returns whether there may be more. Any number of threads may take part. Blocking.
     pub(crate) fn step(&self) -> bool {
-        let (mut bytes, mut done) = (memory::Block::take(self.artifact.blocks.block_size() as usize), 0);
+        let (mut bytes, mut done) = (Vec::new(), 0);
         while done < COPY_STEP_BYTES {
             let Some(&block) = self.blocks.get(self.next.fetch_add(1, Ordering::Relaxed)) else {
                 return false;
@@ -318,7 +318,7 @@ impl Artifact {
             .filter(|from| from.is_whole())?;
         let known = from.stamp();
         let is_pending = other.checker.covers(Reason::Doubt, from.blocks.clone());
-        let file = self.descriptor(to, true).ok()?;
+        let file = self.descriptor(to, Access::Write).ok()?;
         for start in bytes.clone().step_by(CLONE_STEP_BYTES as usize) {
             let step = start..bytes.end.min(start + CLONE_STEP_BYTES);
             pace(step.end - start).then_some(())?;

@@ -2,6 +2,7 @@
 
 use super::{
     artifact::Artifact,
+    descriptors::Access,
     error::{StoreError, io_error},
     version::Version,
 };
@@ -44,7 +45,7 @@ impl Artifact {
                 let file = self
                     .plumbing
                     .descriptors
-                    .get(version.id, false)
+                    .get(version.id, Access::Read)
                     .map_or_else(open, Ok);
                 file.and_then(|file| sync(&file))
                     .map_err(|error| io_error("sync", self.file_path(version.index))(error))

@@ -1,5 +1,6 @@
 //! Plain values of the store's interface.
 
+use super::{DirectIo, MinFree};
 use mooncake_proto::{
     digest::{Algorithm, Digest},
     ids::ModelRef,
@@ -36,6 +37,32 @@ impl StoreConfig {
             root: root.into(),
             unjournaled_limit_bytes: UNJOURNALED_LIMIT_BYTES,
             flush_interval: FLUSH_INTERVAL,
+        }
+    }
+}
+
+/// Everything that a store is opened with.
+#[derive(Clone, Debug)]
+pub(crate) struct StoreOptions {
+    pub(crate) config: StoreConfig,
+    pub(crate) policy: SpacePolicy,
+    pub(crate) min_free: MinFree,
+    pub(crate) direct_io: DirectIo,
+    /// Threads that reread published blocks.
+    pub(crate) checkers: usize,
+}
+
+impl From<StoreConfig> for StoreOptions {
+    fn from(config: StoreConfig) -> Self {
+        Self {
+            config,
+            policy: SpacePolicy::default(),
+            min_free: MinFree::default(),
+            direct_io: match super::crash::broken("store::direct_io") {
+                true => DirectIo::On,
+                false => DirectIo::Auto,
+            },
+            checkers: super::workers(),
         }
     }
 }

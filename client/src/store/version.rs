@@ -7,10 +7,10 @@
 use super::{
     descriptors::Descriptors,
     records::FolderIdentity,
-    writers::{self, WriteWatch},
+    writers::{self, WriteWatch, WriteWatches},
 };
 use crate::bits::Bits;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use std::{
     fs::{File, Metadata},
     io,
@@ -89,8 +89,8 @@ pub(super) struct Version {
     verified: Mutex<Bits>,
     /// Held across one `fstat`, so never taken under the state lock.
     watch: Mutex<Watch>,
-    /// Held for one write. Taken before `watch`.
-    writing: Mutex<Option<WriteWatch>>,
+    /// Shared by direct writes, and exclusive to a buffered one. Taken before `watch`.
+    writing: RwLock<Option<WriteWatch>>,
     descriptors: Arc<Descriptors>,
 }
 
@@ -139,7 +139,7 @@ impl Version {
                 writers: 0,
                 is_doubted: false,
             }),
-            writing: Mutex::default(),
+            writing: RwLock::default(),
             descriptors: descriptors.clone(),
         })
     }
@@ -192,13 +192,13 @@ impl Version {
     }
 
     /// Must precede the first write. Reading a single block again costs no more than watching it.
-    pub(super) fn watch_writers(&self, file: &File) {
-        *self.writing.lock() = (self.blocks.len() > 1).then(|| WriteWatch::start(file)).flatten();
+    pub(super) fn watch_writers(&self, file: &File, watches: &WriteWatches) {
+        *self.writing.write() = (self.blocks.len() > 1).then(|| watches.start(file)).flatten();
     }
 
     /// Ends the watch, and returns whether it shows that only this node has written to the file.
     pub(super) fn had_one_writer(&self) -> bool {
-        self.writing.lock().take().is_some_and(|mut watch| watch.end())
+        self.writing.write().take().is_some_and(|mut watch| watch.end())
     }
 
     /// If the file is watched, a descriptor for this node's own writes.
@@ -207,7 +207,7 @@ impl Version {
         staging: &Path,
         open: impl FnOnce() -> io::Result<File>,
     ) -> Option<File> {
-        let watch = self.writing.lock();
+        let watch = self.writing.write();
         watch.as_ref()?;
         let (file, dir, name) = (
             open().ok()?,
@@ -220,9 +220,16 @@ impl Version {
         (Stamp::of_open(&writer).ok()?.identity == self.identity).then_some(writer)
     }
 
-    /// Local filesystems take one buffered write per file at a time, and let the others spin. Here they sleep instead.
+    /// Writes through the page cache, one call at a time: local file systems would let the other writers spin. It also
+    /// excludes direct writes, because the kernel cannot invalidate a page that becomes dirty during one.
     pub(super) fn write(&self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let _turn = self.writing.lock();
+        let _exclusive = self.writing.write();
+        self.change(file, || file.write_all_at(bytes, offset))
+    }
+
+    /// Writes to a descriptor with `O_DIRECT`, in parallel with other such writes.
+    pub(super) fn write_direct(&self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let _shared = self.writing.read();
         self.change(file, || file.write_all_at(bytes, offset))
     }
 

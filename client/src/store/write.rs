@@ -6,46 +6,74 @@
 
 use super::{
     artifact::{Artifact, DATA, Phase, Place, State},
-    crash::step,
+    bulk,
+    crash::{broken, step},
+    descriptors::Access,
     error::{WriteError, io_code},
     journal::Recorded,
     recover, remove, tree,
     version::{Stamp, Version},
 };
+use crate::{
+    memory::{Payload, is_aligned},
+    resources::Resources,
+};
 use mooncake_proto::{digest::Digest, manifest::BlockRange};
 use parking_lot::MutexGuard;
-use std::{fs, io, sync::Arc};
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    sync::{Arc, atomic::Ordering},
+};
 
 impl Artifact {
-    /// Takes a block from a peer or a source: hashes the bytes, compares, writes, and only then shows it.
-    /// Blocks while too many bytes are unjournaled, or while another thread writes the same block. A block
-    /// that is already held with this digest is fine and is not written again.
+    /// Verifies a block from a peer against `expected`, writes it, and only then counts it as held. Blocks while too
+    /// many bytes are unjournaled, or while another thread writes the same block. A block that is already held with
+    /// this digest is not written again.
     pub fn write_block(
         self: &Arc<Self>,
         block: u32,
         expected: &Digest,
         bytes: &[u8],
     ) -> Result<(), WriteError> {
-        let range = self.check_length(block, bytes)?;
-        let actual = self.algorithm.digest(bytes);
-        if actual != *expected && !super::crash::broken("write::skip_digest_check") {
+        self.write(block, Payload::Borrowed(bytes), Some(*expected))
+            .map(drop)
+    }
+
+    /// Writes a block from the source, and returns its digest. The journal records where it came from (see
+    /// [`unproven`](Self::unproven)), unless a peer's copy was already held.
+    pub fn write_own_block(self: &Arc<Self>, block: u32, bytes: &[u8]) -> Result<Digest, WriteError> {
+        self.write(block, Payload::Borrowed(bytes), None)
+    }
+
+    /// Waits for the right to occupy a thread with one write. A model gets at most half of the node's slots.
+    pub(crate) async fn write_slot(&self) -> impl Send + use<> {
+        let own = self.write_slots.clone().acquire_owned().await;
+        (own, self.resources().write_slots.clone().acquire_owned().await)
+    }
+
+    pub(crate) fn resources(&self) -> &Resources {
+        &self.plumbing.resources
+    }
+
+    /// The one way in for all blocks. `expected` is the digest that a peer announced, and `None` for the source's bytes.
+    pub(crate) fn write(
+        self: &Arc<Self>,
+        block: u32,
+        bytes: Payload<'_>,
+        expected: Option<Digest>,
+    ) -> Result<Digest, WriteError> {
+        let range = self.check_length(block, &bytes)?;
+        let actual = bytes.digest(self.algorithm);
+        let (digest, own) = (expected.unwrap_or(actual), expected.is_none());
+        if actual != digest && !broken("write::skip_digest_check") {
             return Err(WriteError::DigestMismatch {
                 block,
-                expected: *expected,
+                expected: digest,
                 actual,
             });
         }
-        let (digest, own) = (*expected, false);
-        self.write_checked(block, range, Recorded { digest, own }, bytes)
-    }
-
-    /// Takes a block from the source, whose digest this node is the first to compute. That it came from there
-    /// is remembered across restarts (see [`unproven`](Self::unproven)), unless a peer's copy was held already.
-    pub fn write_own_block(self: &Arc<Self>, block: u32, bytes: &[u8]) -> Result<Digest, WriteError> {
-        let range = self.check_length(block, bytes)?;
-        let digest = self.algorithm.digest(bytes);
-        let own = true;
-        self.write_checked(block, range, Recorded { digest, own }, bytes)?;
+        self.write_verified(block, range, Recorded { digest, own }, bytes)?;
         Ok(digest)
     }
 
@@ -65,12 +93,12 @@ impl Artifact {
         Ok(range)
     }
 
-    fn write_checked(
+    fn write_verified(
         self: &Arc<Self>,
         block: u32,
         range: BlockRange,
         recorded: Recorded,
-        bytes: &[u8],
+        bytes: Payload<'_>,
     ) -> Result<(), WriteError> {
         let (_writing, len) = (self.activity.writing(), u64::from(range.len));
         if !self.plumbing.reserve(len) {
@@ -82,14 +110,16 @@ impl Artifact {
             self.plumbing.release(len);
             return claimed.map(drop);
         }
-        let is_adopted = self.is_adopted(range.file);
         let written = self.bind(range.file).and_then(|version| {
-            let file = self.descriptor(&version, !is_adopted)?;
-            if is_adopted {
-                self.compare_adopted(&file, range, bytes)?;
-            } else if !self.clone_block(&version, range, recorded.digest) {
-                version.write(&file, bytes, range.offset)?;
-                self.write_back_tail(&file, range);
+            if self.is_adopted(range.file) {
+                self.compare_adopted(&*self.descriptor(&version, Access::Read)?, range, &bytes)?;
+            } else if !self.clone_block(&version, range, recorded.digest)
+                && self.write_file(&version, range, &bytes)?
+            {
+                let buffer = || bytes.into_buffer(&self.resources().buffers);
+                self.plumbing
+                    .recent
+                    .insert((self.id, block), recorded.digest, buffer);
             }
             Ok(version)
         });
@@ -135,6 +165,36 @@ impl Artifact {
             self.plumbing.bump();
         }
         Ok(())
+    }
+
+    pub(super) fn is_direct(&self) -> bool {
+        self.is_direct.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the block bypassed the page cache.
+    fn write_file(&self, version: &Version, range: BlockRange, bytes: &[u8]) -> io::Result<bool> {
+        // Opened for direct writes too, because the sync uses it to see write-back errors.
+        let file = self.descriptor(version, Access::Write)?;
+        let is_large = range.len == self.blocks.block_size() && version.blocks.len() > 1;
+        if is_large && self.is_direct() {
+            let copy = (!is_aligned(bytes)).then(|| self.resources().buffers.copy_of(bytes));
+            let aligned = copy.as_deref().unwrap_or(bytes);
+            let direct = self.descriptor(version, Access::Direct);
+            match direct.and_then(|direct| version.write_direct(&direct, aligned, range.offset)) {
+                Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
+                    if self.is_direct.swap(false, Ordering::Relaxed) {
+                        tracing::warn!(model = %self.model, %error, "the file system refuses direct I/O; using the page cache");
+                    }
+                }
+                result => return result.map(|()| true),
+            }
+        }
+        version.write(&file, bytes, range.offset)?;
+        if is_large {
+            // Keeps the disk busy during and between syncs, which also report any error.
+            let _ = bulk::start_write_back(&file, range);
+        }
+        Ok(false)
     }
 
     /// The block's bytes are in `version`, and have the recorded digest.
@@ -211,7 +271,7 @@ impl Artifact {
         let (descriptors, blocks) = (&self.plumbing.descriptors, self.blocks.of_file(index));
         let version = Version::new(descriptors, index, blocks, Stamp::of_open(&file)?, is_merged);
         if !is_repair && place == Place::Staging {
-            version.watch_writers(&file);
+            version.watch_writers(&file, &self.plumbing.watches);
         }
         let mut state = self.state.lock();
         if let Some(first) = state.files[index].at(place).clone() {
@@ -220,11 +280,11 @@ impl Artifact {
         }
         let unused = self.swap_version(&mut state, place, index, Some(version.clone()));
         drop((state, unused));
-        descriptors.insert(
-            self.id,
-            version.id,
-            Arc::new(file),
-            is_repair && place == Place::Staging,
+        let is_writable = is_repair && place == Place::Staging;
+        self.share_descriptor(
+            &version,
+            file,
+            if is_writable { Access::Write } else { Access::Read },
         );
         Ok(version)
     }

@@ -12,47 +12,63 @@ use std::{
     fs::File,
     io,
     os::fd::{AsRawFd, OwnedFd},
-    sync::LazyLock,
+    sync::Arc,
 };
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// All of a user's programs share as few as 8,192 watches.
-static WATCHES: Semaphore = Semaphore::const_new(2048);
-static INOTIFY: LazyLock<Option<OwnedFd>> = LazyLock::new(|| {
-    inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)
-        .inspect_err(|error| {
-            tracing::warn!(%error, "cannot use inotify, so new files are read once more. Check fs.inotify.max_user_instances");
-        })
-        .ok()
-});
+const MAX_WATCHES: usize = 2048;
+
+/// The inotify instance of one store.
+#[derive(Debug)]
+pub(super) struct WriteWatches {
+    inotify: Option<Arc<OwnedFd>>,
+    slots: Arc<Semaphore>,
+}
 
 /// The kernel removes the watch at its first event, so there is no queue to keep up with.
 #[derive(Debug)]
 pub(super) struct WriteWatch {
+    inotify: Arc<OwnedFd>,
     id: Option<i32>,
-    _slot: SemaphorePermit<'static>,
+    _slot: OwnedSemaphorePermit,
 }
 
 fn path_of(file: &File) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
-impl WriteWatch {
-    pub(super) fn start(file: &File) -> Option<Self> {
-        let _slot = WATCHES.try_acquire().ok()?;
+impl WriteWatches {
+    pub(super) fn new() -> Self {
+        let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).inspect_err(|error| {
+            tracing::warn!(%error, "cannot use inotify, so new files are read once more. Check fs.inotify.max_user_instances");
+        });
+        Self {
+            inotify: inotify.ok().map(Arc::new),
+            slots: Arc::new(Semaphore::new(MAX_WATCHES)),
+        }
+    }
+
+    pub(super) fn start(&self, file: &File) -> Option<WriteWatch> {
+        let (inotify, _slot) = (
+            self.inotify.clone()?,
+            self.slots.clone().try_acquire_owned().ok()?,
+        );
         // A write through a mapping shows only when the file is closed.
         let events = WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE;
         let flags = WatchFlags::ONESHOT | WatchFlags::EXCL_UNLINK | WatchFlags::MASK_CREATE;
-        let id = Some(inotify::add_watch(INOTIFY.as_ref()?, path_of(file), events | flags).ok()?);
-        Some(Self { id, _slot })
+        let id = Some(inotify::add_watch(&inotify, path_of(file), events | flags).ok()?);
+        Some(WriteWatch { inotify, id, _slot })
     }
+}
 
+impl WriteWatch {
     /// Returns whether nobody else has written to the file since the start.
     pub(super) fn end(&mut self) -> bool {
-        self.id.take().zip(INOTIFY.as_ref()).is_some_and(|(id, inotify)| {
-            let was_there = inotify::remove_watch(inotify, id).is_ok();
+        self.id.take().is_some_and(|id| {
+            let was_there = inotify::remove_watch(&self.inotify, id).is_ok();
             // Frees the kernel's memory for events.
-            let _ = rustix::io::read(inotify, &mut [0; 1024]);
+            let _ = rustix::io::read(&self.inotify, &mut [0; 1024]);
             was_there
         })
     }
@@ -86,7 +102,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("file");
             let other = File::create(&path).unwrap();
-            let mut watch = WriteWatch::start(&other).unwrap();
+            let mut watch = WriteWatches::new().start(&other).unwrap();
             for _ in 0..2 {
                 let own = open_unwatched(&other, &File::open(&dir).unwrap(), "second").unwrap();
                 own.write_all_at(b"own", 0).unwrap();

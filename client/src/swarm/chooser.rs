@@ -210,7 +210,7 @@ impl Chooser {
         Self { window_bytes, ..self }
     }
 
-    /// Requests first copies at this many positions in the model, because writes to one file do not run in parallel.
+    /// Requests first copies at this many positions in the model, because buffered writes to one file do not run in parallel.
     pub(super) fn with_stripes(mut self, stripes: usize) -> Self {
         self.stripes = stripes.max(1) as u64;
         self
@@ -374,6 +374,18 @@ impl Chooser {
         for block in blocks {
             // Nothing to cancel: it declines what it has not.
             self.retract(peer, block);
+        }
+    }
+
+    /// A delivered block waits for the disk. Unless it or its peer is in doubt, it no longer counts against the peer's
+    /// window, which covers only the network. `is_intact` is `None` if the block has not been hashed yet.
+    pub(super) fn queued(&mut self, block: u32, is_intact: Option<bool>) {
+        let peer = self
+            .verifying_of
+            .get(&block)
+            .and_then(|peer| self.peers.get(peer));
+        if is_intact.unwrap_or(peer.is_some_and(|peer| peer.trusted)) {
+            self.verified(block, true);
         }
     }
 

@@ -11,7 +11,7 @@ mod writes;
 pub(super) use decoding::MAX_SUSPECTED_BLOCKS;
 
 use super::{
-    BUDGET_UNIT_BYTES, Inner,
+    Inner,
     bits::Bits,
     chooser::{Chooser, Decline, hash_id},
     coding::{Base, Savings},
@@ -20,6 +20,7 @@ use super::{
     words::{Change, PeerIndex, Words},
 };
 use crate::{
+    resources::ByteBudget,
     store::Artifact,
     task::{TaskFailure, TransferCounters, quiet},
     transport::{ConnectError, PeerAddress, RDMA, buffer::BlockBuffer},
@@ -30,7 +31,7 @@ use mooncake_proto::{api::WaitReason, digest::Digest, failure::Code, manifest::S
 use std::{
     collections::{BTreeMap, HashMap},
     io,
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 use tokio::{
@@ -72,6 +73,8 @@ pub(super) struct Session {
     pub(super) link: Arc<Link>,
     pub(super) subscription: u32,
     lanes: lanes::Lanes,
+    /// Bytes of blocks received over TCP so far, on all its connections.
+    arrived: Arc<AtomicU64>,
     /// By block.
     requests: HashMap<u32, Request>,
     coding: decoding::PeerCoding,
@@ -126,7 +129,7 @@ pub(super) struct Fetch {
     pub(super) sessions: BTreeMap<PeerIndex, Session>,
     listed: BTreeMap<String, Listed>,
     next_peer: PeerIndex,
-    tuner: tuner::Tuner,
+    widening: lanes::Widening,
     events: mpsc::Sender<Event>,
     /// Blocks that were taken before in this fetch, whatever became of them.
     taken: Bits,
@@ -135,7 +138,9 @@ pub(super) struct Fetch {
     pub(super) tasks: JoinSet<Done>,
     /// Blocking work that has begun, and goes on when its task is stopped.
     pub(super) on_disk: TaskTracker,
+    /// Blocks that are received and not yet written, and their bytes.
     pub(super) writing: usize,
+    writing_bytes: u64,
     batch: writes::Batch,
     decoding: decoding::Decoding,
     /// Blocks that are being rehashed, or copied from other local models.
@@ -168,7 +173,7 @@ impl Fetch {
             mean_block_bytes.max(1) as u32,
         )
         .with_window_bytes(swarm.config.buffer_bytes as u64 / 2)
-        .with_stripes(crate::budget::cores() / 2)
+        .with_stripes(swarm.resources.limits.cores / 2)
         .with_urgent(decoding::header_blocks(&artifact));
         let resumed = artifact.local_blocks();
         resumed.iter().for_each(|&block| chooser.verifying_locally(block));
@@ -183,7 +188,7 @@ impl Fetch {
             sessions: BTreeMap::new(),
             listed: BTreeMap::new(),
             next_peer: 0,
-            tuner: Default::default(),
+            widening: Default::default(),
             // Replaced in `run`, which keeps the other end.
             events: mpsc::channel(1).0,
             taken: Bits::new(blocks),
@@ -191,6 +196,7 @@ impl Fetch {
             tasks: JoinSet::new(),
             on_disk: TaskTracker::new(),
             writing: 0,
+            writing_bytes: 0,
             batch: Default::default(),
             resumed,
             list: ListState::default(),
@@ -295,7 +301,12 @@ impl Fetch {
         permit: &mut Option<OwnedSemaphorePermit>,
         waiting: &mut Option<BoxFuture<'static, OwnedSemaphorePermit>>,
     ) {
-        let units = self.artifact.blocks().block_size() / BUDGET_UNIT_BYTES;
+        let block_size = self.artifact.blocks().block_size() as usize;
+        if self.is_write_queue_full() {
+            // Other fetches may need the window meanwhile.
+            *permit = None;
+            return;
+        }
         loop {
             if permit.is_none() {
                 if waiting.is_some() || self.chooser.missing() == 0 || self.sessions.is_empty() {
@@ -304,22 +315,22 @@ impl Fetch {
                     }
                     return;
                 }
-                let budget = self.swarm.budget.clone();
+                let budget = self.swarm.resources.window.clone();
                 let download = self.swarm.config.download.clone();
                 let owed = match download.is_limited() {
                     true => u64::try_from(self.owed).unwrap_or(0),
                     false => 0,
                 };
                 let pays = owed > 0 || download.is_owed();
-                match (!pays).then(|| budget.clone().try_acquire_many_owned(units)) {
-                    Some(Ok(got)) => *permit = Some(got),
+                match (!pays).then(|| budget.try_take(block_size)) {
+                    Some(Some(got)) => *permit = Some(got),
                     _ => {
                         self.owed = self.owed.saturating_sub_unsigned(owed);
                         // From here on it is not this fetch's, which may end before it is settled.
                         let debt = download.debt(owed);
                         *waiting = Some(Box::pin(async move {
                             debt.settle().await;
-                            budget.acquire_many_owned(units).await.expect("never closed")
+                            budget.take(block_size).await
                         }));
                         return;
                     }
@@ -341,8 +352,7 @@ impl Fetch {
             let (len, (encoding, base)) = (self.block_len(pick.block), self.encoding(pick.peer, pick.block));
             let mut paid = permit.take().expect("just acquired");
             // Buffers come in powers of two.
-            let needed = len.next_power_of_two().div_ceil(BUDGET_UNIT_BYTES).min(units);
-            drop(paid.split((units - needed) as usize));
+            ByteBudget::shrink(&mut paid, len.next_power_of_two() as usize);
             let session = self
                 .sessions
                 .get_mut(&pick.peer)
@@ -441,6 +451,12 @@ impl Fetch {
                     self.counters.add_rdma(len);
                 } else {
                     self.count_arrival(peer, block, &bytes);
+                    let share = len as f64 / f64::from(self.artifact.blocks().block_size());
+                    if share >= 0.5 {
+                        self.widening
+                            .tuner
+                            .arrived(bytes.arrival_time().div_f64(share).as_micros() as u64);
+                    }
                 }
                 if !self.take(peer, block, bytes, permit) {
                     self.counters.add_duplicate(len);
@@ -515,6 +531,12 @@ impl Fetch {
             true => self.artifact.algorithm().digest(&bytes),
             false => promised,
         };
+        let is_intact = bytes
+            .known_digest(self.artifact.algorithm())
+            .map(|digest| digest == promised);
+        self.chooser.queued(block, is_intact);
+        self.writing += 1;
+        self.writing_bytes += u64::from(len);
         let received = writes::Received {
             peer,
             block,
@@ -542,7 +564,7 @@ impl Fetch {
     fn done(&mut self, done: Done) -> Result<(), TaskFailure> {
         match done {
             Done::Dialled { address, link } => self.dialled(address, link),
-            Done::Lane { peer, link } => self.lane_dialled(peer, link),
+            Done::Lane { peer, link } => self.lane_dialed(peer, link),
             Done::Written(outcome) => self.written(outcome)?,
             Done::BatchWritten(outcomes) => self.batch_written(outcomes)?,
             Done::Undecodable(failure) => self.decoding_failed(failure),

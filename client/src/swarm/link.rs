@@ -6,18 +6,23 @@
 
 mod links;
 
-pub(super) use links::{Links, MAX_LANES};
+pub(super) use links::Links;
 
 use super::{chooser::Decline, words::PeerIndex};
 use crate::{
+    memory::BATCHED_BLOCK_BYTES,
     store::Artifact,
     transport::{
-        BlockGate, Connection, Frame, FrameReceiver, FrameSender, PING_INTERVAL, RDMA, TCP,
+        BlockGate, Connection, FEATURE_MANY_LANES, Frame, FrameReceiver, FrameSender, PING_INTERVAL, RDMA,
+        TCP,
         buffer::BlockBuffer,
         frame::{Batch, Kind},
     },
 };
-use mooncake_proto::{digest::Digest, pb::peer as pb};
+use mooncake_proto::{
+    digest::{Algorithm, Digest},
+    pb::peer as pb,
+};
 use parking_lot::Mutex;
 use pb::peer_message::Body;
 use prost::{Message, bytes::Bytes};
@@ -99,7 +104,10 @@ enum Due {
 struct Subscription {
     peer: PeerIndex,
     blocks: u32,
+    algorithm: Algorithm,
     events: mpsc::Sender<Event>,
+    /// Counts the bytes of blocks as they arrive.
+    arrived: Arc<AtomicU64>,
 }
 
 #[derive(Debug, Default)]
@@ -113,6 +121,13 @@ struct State {
     dead: Option<String>,
     /// Of a lane: the peer has found the artifact, so it accepts requests.
     ready: bool,
+}
+
+impl State {
+    /// The subscription that made a request, unless it has ended.
+    fn requester(&self, id: u64) -> Option<&Subscription> {
+        self.subscriptions.get(&self.due.get(&id)?.0)
+    }
 }
 
 /// Blocks' bytes that came from peers, by transport.
@@ -148,6 +163,7 @@ struct Shared {
     role: Role,
     node_id: String,
     transport: &'static str,
+    takes_many_lanes: bool,
     received: Arc<Received>,
     /// Short sections, never across an await.
     state: Mutex<State>,
@@ -158,6 +174,16 @@ impl BlockGate for Shared {
         match self.state.lock().due.get(&id) {
             Some((_, Due::Block { len, .. })) => Some(*len),
             _ => None,
+        }
+    }
+
+    fn algorithm(&self, id: u64) -> Option<Algorithm> {
+        Some(self.state.lock().requester(id)?.algorithm)
+    }
+
+    fn arrived(&self, id: u64, bytes: usize) {
+        if let Some(subscription) = self.state.lock().requester(id) {
+            subscription.arrived.fetch_add(bytes as u64, Ordering::Relaxed);
         }
     }
 
@@ -205,6 +231,7 @@ impl Link {
             role,
             node_id: connection.peer.node_id.clone(),
             transport: connection.transport,
+            takes_many_lanes: connection.peer.features & FEATURE_MANY_LANES != 0,
             received,
             state: Mutex::default(),
         });
@@ -252,6 +279,10 @@ impl Link {
         state.ready && state.dead.is_none()
     }
 
+    pub(super) fn takes_many_lanes(&self) -> bool {
+        self.shared.takes_many_lanes
+    }
+
     /// Requests that have no response yet.
     pub(super) fn outstanding(&self) -> usize {
         self.shared.state.lock().due.len()
@@ -292,6 +323,7 @@ impl Link {
         bases: &[pb::Base],
         peer: PeerIndex,
         events: mpsc::Sender<Event>,
+        arrived: Arc<AtomicU64>,
     ) -> Result<u32, Closed> {
         let subscription = {
             let mut state = self.shared.state.lock();
@@ -305,7 +337,9 @@ impl Link {
                 Subscription {
                     peer,
                     blocks: artifact.blocks().len(),
+                    algorithm: artifact.algorithm(),
                     events,
+                    arrived,
                 },
             );
             id
@@ -447,8 +481,14 @@ async fn read(shared: &Shared, mut receiver: Box<dyn FrameReceiver>) -> io::Erro
     loop {
         let handled = match receiver.receive(shared).await {
             Ok(Frame::Block { id, bytes }) => {
-                shared.received.add(shared.transport, bytes.len());
-                shared.block(id, bytes).await
+                let len = bytes.len();
+                shared.received.add(shared.transport, len);
+                let handled = shared.block(id, bytes).await;
+                if len > BATCHED_BLOCK_BYTES as usize {
+                    // The fetch is woken on this thread. It should start the write and the next request now.
+                    tokio::task::yield_now().await;
+                }
+                handled
             }
             Ok(Frame::Control(bytes)) => match pb::PeerMessage::decode(bytes) {
                 Ok(message) => shared.control(message).await,

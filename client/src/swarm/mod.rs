@@ -18,8 +18,8 @@
 //!   against the root, and what differs is forgotten and fetched again.
 //! - When a fetch has returned, nothing of it touches the artifact any more.
 //! - The masters are not needed: with peers and seal known, or with the seal to come, a transfer goes on.
-//! - Memory: blocks requested or received and not yet written are within [`SwarmConfig::buffer_bytes`] for all
-//!   fetches of the node together; those in receive buffers are at most [`SwarmConfig::max_received`].
+//! - Memory: blocks that are requested and not yet written stay within the node's window, over all fetches.
+//! - A slow disk delays requests for blocks, but never the reading of a connection.
 //! - No block is asked of a node that is not the one that was named (the hello proves it, as far as the
 //!   cluster secret goes), and never of oneself.
 //!
@@ -52,11 +52,13 @@ pub use link::Received;
 pub use serve::ServeStats;
 
 use crate::{
+    budget::Limits,
     rate::{Limit, Rate},
+    resources::Resources,
     store::{Artifact, Store},
     task::{DRAIN_TIMEOUT, TaskFailure, TransferCounters},
     transport::{
-        FEATURE_BLOCKS_ONLY,
+        FEATURE_BLOCKS_ONLY, FEATURE_MANY_LANES,
         buffer::{BufferPool, MIN_RECEIVED},
         rdma::{self, Fabric},
         tcp::{self, Tcp},
@@ -76,9 +78,6 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Unit of the buffer budget.
-const BUDGET_UNIT_BYTES: u32 = 1024;
-
 /// The most that [`SwarmConfig::max_writers`] is by default, however many cores there are.
 pub const MAX_WRITERS: usize = 32;
 /// Digest lists being hashed or applied at once, over all fetches.
@@ -87,15 +86,13 @@ const MAX_PROOFS: usize = 4;
 /// How the swarm of a node behaves.
 #[derive(Clone, Debug)]
 pub struct SwarmConfig {
-    /// Most blocks sent at a time. Each takes a thread while it is sent; 16 keep any link busy and leave each
-    /// receiver a share in which a block still takes milliseconds.
+    /// Concurrent uploads. Each may take a thread.
     pub max_uploads: usize,
     /// Most bytes requested or received and not yet written, over all fetches.
     pub buffer_bytes: usize,
-    /// Most blocks being hashed and written at a time.
+    /// Received blocks may wait for the disk up to half this many per fetch.
     pub max_writers: usize,
-    /// Most blocks being received or waiting to be written, over all fetches. Blocks up to 32 KiB count only while
-    /// they are received.
+    /// Has no effect: `buffer_bytes` bounds the received blocks.
     pub max_received: usize,
     /// This node's rack, if racks are known (`rack` of its labels).
     pub rack: Option<String>,
@@ -138,7 +135,8 @@ impl Default for SwarmConfig {
 }
 
 impl SwarmConfig {
-    fn upload_slots(&self) -> usize {
+    /// The most upload slots. Under a small upload limit, each must still send a block in about a second.
+    fn max_slots(&self) -> usize {
         let largest = u64::from(*BLOCK_SIZE_RANGE.end());
         let within = self.upload.map_or(u64::MAX, |limit| limit.0 / largest);
         self.max_uploads
@@ -156,19 +154,27 @@ impl SwarmConfig {
             + tcp::MAX_LOOKUPS
             + rdma::MAX_KERNEL_CALLS
     }
+
+    /// The configuration within a node's limits. `max_uploads` is the operator's, if there is one.
+    pub(crate) fn within(limits: &Limits, max_uploads: Option<usize>) -> Self {
+        Self {
+            max_uploads: max_uploads.unwrap_or(limits.upload_slots + limits.lanes),
+            buffer_bytes: limits.window_bytes as usize,
+            max_writers: limits.writers,
+            ..Self::default()
+        }
+    }
 }
 
 struct Inner {
     hello: Arc<HelloConfig>,
     config: SwarmConfig,
+    resources: Arc<Resources>,
     /// Overrides [`SwarmConfig::rack`].
     assigned_rack: parking_lot::Mutex<Option<String>>,
     links: Arc<Links>,
     server: Arc<Server>,
     coding: Arc<Coding>,
-    /// In units of [`BUDGET_UNIT_BYTES`].
-    budget: Arc<Semaphore>,
-    writers: Arc<Semaphore>,
     /// Roots and lists being computed and applied: each hashes up to 32 MiB, or waits for the disk.
     proofs: Arc<Semaphore>,
 }
@@ -189,50 +195,42 @@ pub struct Swarm {
 }
 
 impl Swarm {
-    /// Serves from `store`, says `hello` on every connection. With `rdma` blocks go by it to and from peers that can, too;
-    /// `hello` shows the feature then.
-    pub fn new(
+    /// Serves from `store`. With `rdma`, blocks use it with peers that can, and `hello` must show that feature.
+    pub(crate) fn start(
         store: Store,
         hello: Arc<HelloConfig>,
         config: SwarmConfig,
         rdma: Option<Arc<Fabric>>,
+        compression: Compression,
+        resources: Arc<Resources>,
     ) -> Self {
-        Self::with_compression(store, hello, config, rdma, (Compression::Auto, coding::MIN_BYTES))
-    }
-
-    /// [`Swarm::new`] with `--compression`, and the memory for it.
-    pub(crate) fn with_compression(
-        store: Store,
-        hello: Arc<HelloConfig>,
-        config: SwarmConfig,
-        rdma: Option<Arc<Fabric>>,
-        (compression, coding_bytes): (Compression, usize),
-    ) -> Self {
-        let coding = Arc::new(Coding::new(compression, store.clone(), coding_bytes));
+        let limits = resources.limits;
+        let coding = Arc::new(Coding::new(
+            compression,
+            store.clone(),
+            limits.coding_bytes as usize,
+        ));
         let transport = Arc::new(Tcp::with_rdma(hello.clone(), rdma.clone()));
         let lanes = Arc::new(transport.blocks_only());
-        let buffers = Arc::new(BufferPool::new(config.max_received));
-        // Two of the largest blocks must fit, or a fetch could not move at all.
-        let least = 2 * *BLOCK_SIZE_RANGE.end() as usize;
-        let budget = config.buffer_bytes.max(least) / BUDGET_UNIT_BYTES as usize;
+        let buffers = Arc::new(BufferPool::from(resources.buffers.clone()));
+        let server_hello = Arc::new(HelloConfig {
+            features: hello.features | FEATURE_BLOCKS_ONLY | FEATURE_MANY_LANES,
+            ..HelloConfig::clone(&hello)
+        });
         Self {
             inner: Arc::new(Inner {
-                links: Links::new(transport, lanes, rdma.clone(), buffers.clone()),
+                links: Links::new(transport, lanes, limits.lanes, rdma.clone(), buffers.clone()),
                 server: Arc::new(Server::new(
                     store,
-                    Arc::new(HelloConfig {
-                        features: hello.features | FEATURE_BLOCKS_ONLY,
-                        ..HelloConfig::clone(&hello)
-                    }),
+                    server_hello,
                     buffers,
                     rdma,
-                    config.upload_slots(),
-                    Rate::new(config.upload),
+                    &config,
+                    &limits,
                     coding.clone(),
                 )),
                 coding,
-                budget: Arc::new(Semaphore::new(budget)),
-                writers: Arc::new(Semaphore::new(config.max_writers.max(1))),
+                resources,
                 proofs: Arc::new(Semaphore::new(MAX_PROOFS)),
                 hello,
                 config,
@@ -277,22 +275,8 @@ impl Swarm {
     /// Fetches what `artifact` misses from `peers`, whose list may change at any time, and proves it by
     /// `seal`, which may come at any time: returns `Ok` once every block is held and the digest list
     /// reproduces the seal. Fails only for local reasons (disk, cancellation). What was verified stays.
-    pub async fn fetch(
-        &self,
-        artifact: Arc<Artifact>,
-        peers: watch::Receiver<Vec<PeerAddress>>,
-        seal: watch::Receiver<Option<Seal>>,
-        counters: Arc<TransferCounters>,
-        bad_sources: BadSources,
-        cancel: CancellationToken,
-    ) -> Result<(), TaskFailure> {
-        let counters = (counters, Arc::default());
-        self.fetch_with_savings(artifact, peers, seal, counters, bad_sources, cancel)
-            .await
-    }
-
-    /// [`Swarm::fetch`] that accepts deltas against the candidates in its [`Savings`].
-    pub(crate) async fn fetch_with_savings(
+    /// It accepts deltas against the candidates in `savings`.
+    pub(crate) async fn replicate(
         &self,
         artifact: Arc<Artifact>,
         peers: watch::Receiver<Vec<PeerAddress>>,

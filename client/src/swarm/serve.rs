@@ -12,19 +12,21 @@ mod answers;
 mod batch;
 mod encoded;
 mod queue;
-mod turns;
+mod slot_queue;
 mod waits;
 
 pub(super) use answers::ANNOUNCE_INTERVAL;
 pub(super) use encoded::MAX_EARLY_ENCODINGS;
 
 use super::{
+    SwarmConfig,
     coding::{Base, Coding, ModelEncoder},
     fetch::MAX_SUSPECTED_BLOCKS,
     sent::{ConnectionId, SentLog},
     slots::next_of,
 };
 use crate::{
+    budget::Limits,
     rate::Rate,
     store::{Artifact, Store},
     transport::{
@@ -43,6 +45,7 @@ use parking_lot::Mutex;
 use pb::peer_message::Body;
 use prost::{Message, bytes::Bytes};
 use queue::{Active, Promise, Queued, Upload, unreadable};
+use slot_queue::{Slot, SlotQueue};
 use std::{
     collections::{HashMap, VecDeque},
     io,
@@ -58,13 +61,12 @@ use tokio::{
     task::JoinSet,
 };
 use tokio_util::sync::CancellationToken;
-use turns::{Turn, Turns};
 use waits::{Balance, room};
 
-/// Most data connections that are served: every node of the largest cluster dials at most one or two.
+/// Data connections that are served, not counting lanes. Each peer dials one or two.
 const MAX_CONNECTIONS: usize = 2048;
-/// Most data connections of one node: its lanes, its primary link, and a few more while it restarts.
-const MAX_CONNECTIONS_PER_NODE: usize = super::link::MAX_LANES + 8;
+/// Connections of one peer besides its lanes: its primary link, and a few more while it restarts.
+const MAX_LINKS_PER_NODE: usize = 8;
 /// Connections whose hello is not done: strangers that stay silent must not use up the process.
 const MAX_HANDSHAKES: usize = 256;
 /// Most subscriptions on one connection: each costs a task. 4,096 artifacts in flight at once between two
@@ -105,7 +107,12 @@ pub(super) struct Server {
     hello: Arc<HelloConfig>,
     buffers: Arc<BufferPool>,
     rdma: Option<Arc<Fabric>>,
-    uploads: Arc<Turns>,
+    uploads: Arc<SlotQueue>,
+    next_ticket: AtomicU64,
+    /// Counted apart from other connections, so that they never keep a peer out.
+    lanes: Semaphore,
+    max_connections_per_node: usize,
+    early_encodings: Arc<Semaphore>,
     rate: Rate,
     coding: Arc<Coding>,
     seals: Arc<Semaphore>,
@@ -132,6 +139,8 @@ struct Served {
 /// One connection, as its tasks share it.
 struct Peer {
     id: ConnectionId,
+    /// Of its latest request for an upload slot.
+    ticket: AtomicU64,
     node_id: String,
     /// Whether its blocks go by RDMA.
     by_rdma: bool,
@@ -184,8 +193,8 @@ impl Server {
         hello: Arc<HelloConfig>,
         buffers: Arc<BufferPool>,
         rdma: Option<Arc<Fabric>>,
-        max_uploads: usize,
-        rate: Rate,
+        config: &SwarmConfig,
+        limits: &Limits,
         coding: Arc<Coding>,
     ) -> Self {
         Self {
@@ -193,8 +202,12 @@ impl Server {
             hello,
             buffers,
             rdma,
-            uploads: Arc::new(Turns::new(max_uploads)),
-            rate,
+            uploads: Arc::new(SlotQueue::new(limits.upload_slots, config.max_slots())),
+            next_ticket: AtomicU64::new(1),
+            lanes: Semaphore::new(limits.lanes),
+            max_connections_per_node: MAX_LINKS_PER_NODE + limits.lanes,
+            early_encodings: Arc::new(Semaphore::new(MAX_EARLY_ENCODINGS)),
+            rate: Rate::new(config.upload),
             coding,
             seals: Arc::new(Semaphore::new(MAX_SEALS)),
             logs: Mutex::default(),
@@ -254,10 +267,9 @@ impl Server {
                     };
                     let (server, stop) = (self.clone(), cancel.child_token());
                     tasks.spawn(async move {
-                        let _slot = slot;
                         tokio::select! {
                             () = stop.cancelled() => {}
-                            () = server.greet(stream, from, handshake) => {}
+                            () = server.greet(stream, from, slot, handshake) => {}
                         }
                     });
                 }
@@ -275,6 +287,7 @@ impl Server {
         self: Arc<Self>,
         stream: TcpStream,
         from: std::net::SocketAddr,
+        slot: OwnedSemaphorePermit,
         handshake: OwnedSemaphorePermit,
     ) {
         let connection =
@@ -287,11 +300,22 @@ impl Server {
             };
         drop(handshake);
         let node_id = connection.peer.node_id.clone();
+        let (_slot, _lane) = match connection.peer.features & FEATURE_BLOCKS_ONLY {
+            0 => (Some(slot), None),
+            _ => {
+                drop(slot);
+                let Ok(lane) = self.lanes.try_acquire() else {
+                    tracing::debug!(node = %node_id, "refused an additional connection: too many are open");
+                    return;
+                };
+                (None, Some((lane, self.uploads.add_lane())))
+            }
+        };
         {
             let mut nodes = self.nodes.lock();
             let count = nodes.entry(node_id.clone()).or_default();
-            if *count >= MAX_CONNECTIONS_PER_NODE {
-                tracing::warn!(node = %node_id, limit = MAX_CONNECTIONS_PER_NODE, "refused a data connection: this node has too many open");
+            if *count >= self.max_connections_per_node {
+                tracing::warn!(node = %node_id, limit = self.max_connections_per_node, "refused a data connection: this node has too many open");
                 return;
             }
             *count += 1;
@@ -315,6 +339,7 @@ impl Server {
         let (control, control_queue) = mpsc::channel(CONTROL_QUEUE);
         let peer = Arc::new(Peer {
             id: self.next_connection.fetch_add(1, Ordering::Relaxed),
+            ticket: AtomicU64::new(0),
             node_id: info.node_id,
             by_rdma: transport == RDMA,
             blocks_only: info.features & FEATURE_BLOCKS_ONLY != 0,
@@ -433,12 +458,17 @@ impl Server {
 
     async fn write(
         self: &Arc<Self>,
-        peer: &Peer,
+        peer: &Arc<Peer>,
         mut sender: Box<dyn FrameSender>,
         mut control: mpsc::Receiver<Bytes>,
     ) -> io::Result<()> {
         let mut balance: Balance = 0;
+        // Uploads that run beside this loop. The transport's room and the slots bound them.
+        let mut forked = JoinSet::<io::Result<()>>::new();
         loop {
+            while let Some(ended) = forked.try_join_next() {
+                ended??;
+            }
             // What is said goes before what is sent: it is small, and others wait for it.
             while let Ok(message) = control.try_recv() {
                 sender.send_control(message).await?;
@@ -450,6 +480,7 @@ impl Server {
                         Some(message) => sender.send_control(message).await?,
                         None => return Ok(()),
                     },
+                    Some(ended) = forked.join_next() => ended??,
                     () = peer.pushed.notified() => {}
                 }
                 continue;
@@ -457,7 +488,7 @@ impl Server {
             // Before a slot, which others wait for.
             let room = room(peer, &mut sender, &mut control).await?;
             let slot = match &room {
-                Some(_) => self.slot(peer.id, rank, &mut sender, &mut control).await?,
+                Some(_) => self.slot(peer, rank, &mut sender, &mut control).await?,
                 None => None,
             };
             if slot.is_some() {
@@ -483,8 +514,15 @@ impl Server {
                         }
                         Err(Fallback::Raw) => {
                             balance -= Balance::from(next.len());
-                            let room = room.unwrap_or_default();
-                            self.upload(peer, &mut sender, next, (active, room)).await?;
+                            let held = (active, room.unwrap_or_default());
+                            if let Some(mut sender) = sender.fork() {
+                                let (server, peer) = (self.clone(), peer.clone());
+                                forked.spawn(
+                                    async move { server.upload(&peer, &mut sender, next, held).await },
+                                );
+                            } else {
+                                self.upload(peer, &mut sender, next, held).await?;
+                            }
                         }
                         Err(Fallback::Busy) => {
                             let request = next.request;

@@ -89,6 +89,19 @@ impl UploadSlots {
     /// `who` is done with its slot; whom it goes to now.
     pub fn give_back(&mut self, who: ConnectionId) -> Option<ConnectionId> {
         assert!(self.taken.remove(&who), "connection {who} had no slot");
+        self.admit()
+    }
+
+    /// Changes the number of slots. Uploads that are running keep theirs.
+    pub(super) fn resize(&mut self, max: usize) {
+        self.max = max;
+    }
+
+    /// Gives a free slot, if there is one, to the first waiter.
+    pub(super) fn admit(&mut self) -> Option<ConnectionId> {
+        if self.taken.len() >= self.max {
+            return None;
+        }
         let (_, _, next) = self.waiting.pop_first()?;
         self.waits.remove(&next);
         self.taken.insert(next);

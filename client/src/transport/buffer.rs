@@ -1,23 +1,22 @@
-//! The bound on blocks that were received and are not yet written, over all connections of a node.
+//! Memory for received blocks.
 
-use crate::memory::Block;
+use crate::memory::{self, Payload, Pool};
+use mooncake_proto::digest::{Algorithm, Digest};
 use mooncake_rdma::Lease;
 use std::{ops::Deref, sync::Arc, time::Duration};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The least that [`BufferPool::new`] allows: a peer that sends slowly keeps one until it is given up, and a node
-/// with few cores must not be held up by a few such peers.
+/// The least that [`BufferPool::new`] allows.
 pub const MIN_RECEIVED: usize = 16;
 
-/// The right to have blocks in memory. Whoever is about to receive a block waits here for its turn (first come,
-/// first served) and meanwhile reads nothing, so that the sender waits too.
+/// Where a connection gets the memory for blocks that arrive over TCP.
 ///
-/// Guaranteed: never more blocks than allowed, whatever their size (the swarm's budget bounds their bytes), and no
-/// deadlock: who waits holds no turn, and whoever has one either gets the block within
-/// [`block_time`](super::block_time) or fails, and then needs nothing but the disk to be rid of it.
+/// A node's pool has no limit of its own, because each block is paid for when it is requested. So its connections keep
+/// reading however slow the disk is, and control messages never wait behind a write.
 #[derive(Debug)]
 pub struct BufferPool {
-    turns: Arc<Semaphore>,
+    memory: Pool,
+    limit: Option<Arc<Semaphore>>,
 }
 
 impl Default for BufferPool {
@@ -26,69 +25,90 @@ impl Default for BufferPool {
     }
 }
 
+impl From<Pool> for BufferPool {
+    fn from(memory: Pool) -> Self {
+        Self { memory, limit: None }
+    }
+}
+
 impl BufferPool {
-    /// At most `received` blocks (at least [`MIN_RECEIVED`]).
+    /// A pool whose users queue once `received` blocks, or [`MIN_RECEIVED`] if that is more, are in memory.
     pub fn new(received: usize) -> Self {
         Self {
-            turns: Arc::new(Semaphore::new(received.max(MIN_RECEIVED))),
+            memory: Pool::default(),
+            limit: Some(Arc::new(Semaphore::new(received.max(MIN_RECEIVED)))),
         }
     }
 
-    /// Waits for a turn: an empty buffer with room for `len` bytes.
+    /// An empty buffer with room for `len` bytes.
     pub async fn take(&self, len: usize) -> BlockBuffer {
-        let turn = self.turn().await;
-        BlockBuffer {
-            bytes: Memory::Own(Block::take(len)),
-            _turn: turn,
+        let (buffer, slot) = self.reserve(len).await;
+        BlockBuffer::received(buffer.into(), slot, Duration::ZERO)
+    }
+
+    pub(super) async fn reserve(&self, len: usize) -> (memory::Buffer, Option<OwnedSemaphorePermit>) {
+        let slot = match &self.limit {
+            Some(limit) => limit.clone().acquire_owned().await.ok(),
+            None => None,
+        };
+        (self.memory.take(len), slot)
+    }
+}
+
+#[derive(Debug)]
+enum Memory {
+    Received(Payload<'static>),
+    /// A slab that a network card wrote, and the length of the block in it.
+    Registered(Lease, usize),
+}
+
+/// One received block.
+#[derive(Debug)]
+pub struct BlockBuffer {
+    bytes: Memory,
+    _slot: Option<OwnedSemaphorePermit>,
+    arrival_time: Duration,
+}
+
+impl BlockBuffer {
+    pub(super) fn received(
+        bytes: Payload<'static>,
+        slot: Option<OwnedSemaphorePermit>,
+        arrival_time: Duration,
+    ) -> Self {
+        Self {
+            bytes: Memory::Received(bytes),
+            _slot: slot,
+            arrival_time,
+        }
+    }
+
+    pub(super) fn registered(slab: Lease, len: usize) -> Self {
+        Self {
+            bytes: Memory::Registered(slab, len),
+            _slot: None,
             arrival_time: Duration::ZERO,
         }
     }
 
-    /// Waits for a turn only: for a transport that has memory of its own.
-    pub(super) async fn turn(&self) -> Turn {
-        self.turns.clone().acquire_owned().await.expect("never closed")
-    }
-}
-
-/// The right to one block in memory.
-pub(super) type Turn = OwnedSemaphorePermit;
-
-#[derive(Debug)]
-enum Memory {
-    Own(Block),
-    /// A slab that a network card wrote, and how many bytes of it.
-    Registered(Lease, usize),
-}
-
-/// One block's bytes, and its turn until it is dropped.
-#[derive(Debug)]
-pub struct BlockBuffer {
-    // Before its turn is over: fields are dropped in this order, and the next one finds the memory.
-    bytes: Memory,
-    _turn: Turn,
-    pub(super) arrival_time: Duration,
-}
-
-impl BlockBuffer {
     /// From its first byte to its last, over TCP.
     pub(crate) fn arrival_time(&self) -> Duration {
         self.arrival_time
     }
 
-    /// A block of `len` bytes that was read into a slab.
-    pub(super) fn registered(slab: Lease, len: usize, turn: Turn) -> Self {
-        Self {
-            bytes: Memory::Registered(slab, len),
-            _turn: turn,
-            arrival_time: Duration::ZERO,
+    /// Its digest, if that was computed while it arrived.
+    pub(crate) fn known_digest(&self, algorithm: Algorithm) -> Option<Digest> {
+        match &self.bytes {
+            Memory::Received(payload) => payload.known_digest(algorithm),
+            Memory::Registered(..) => None,
         }
     }
 
-    /// To be filled; of a buffer that [`BufferPool::take`] gave.
-    pub(super) fn own(&mut self) -> &mut Vec<u8> {
-        match &mut self.bytes {
-            Memory::Own(block) => block,
-            Memory::Registered(..) => unreachable!("a network card fills registered memory"),
+    /// Passes the bytes to `write`. Registered memory is only lent, because the card needs it back.
+    pub(crate) fn consume<T>(self, write: impl FnOnce(Payload<'_>) -> T) -> T {
+        match self.bytes {
+            Memory::Received(payload) => write(payload),
+            Memory::Registered(slab, len) => write(Payload::Borrowed(slab.bytes(len))),
         }
     }
 }
@@ -97,7 +117,7 @@ impl Deref for BlockBuffer {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
         match &self.bytes {
-            Memory::Own(block) => block,
+            Memory::Received(payload) => payload,
             Memory::Registered(slab, len) => slab.bytes(*len),
         }
     }
@@ -109,7 +129,7 @@ mod tests {
     use futures_util::FutureExt;
 
     #[tokio::test]
-    async fn blocks_in_memory_are_bounded_and_take_turns() {
+    async fn limited_pool_serves_waiters_in_order() {
         let pool = BufferPool::new(0);
         let mut held = Vec::new();
         for _ in 0..MIN_RECEIVED {

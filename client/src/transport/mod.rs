@@ -21,7 +21,10 @@ pub mod told;
 
 use buffer::{BlockBuffer, BufferPool};
 use futures_util::future::BoxFuture;
-use mooncake_proto::hello::{HelloError, PeerInfo};
+use mooncake_proto::{
+    digest::Algorithm,
+    hello::{HelloError, PeerInfo},
+};
 use prost::bytes::Bytes;
 use std::{collections::BTreeMap, fs::File, io, sync::Arc, time::Duration};
 
@@ -43,6 +46,9 @@ pub fn block_time(len: u32) -> Duration {
 /// Handshake feature bit: the dialling node wants no `Have` messages on this connection, because it gets them on
 /// another. Older nodes ignore the bit and send them anyway.
 pub(crate) const FEATURE_BLOCKS_ONLY: u64 = 1 << 8;
+/// Handshake feature bit: the accepting node takes as many such connections as its own limits allow. Older nodes refuse
+/// more than a few per peer.
+pub(crate) const FEATURE_MANY_LANES: u64 = 1 << 9;
 
 pub use mooncake_proto::transport::{RDMA, TCP};
 
@@ -116,6 +122,10 @@ pub enum ConnectError {
 pub trait BlockSource: Send {
     /// File, offset and length of the block; an error if it is not held (any more).
     fn open(&self) -> io::Result<(Arc<File>, u64, u32)>;
+    /// The block's bytes, if they are in memory. Must not block.
+    fn in_memory(&self) -> Option<Bytes> {
+        None
+    }
 }
 
 /// What became of [`FrameSender::send_block`].
@@ -155,6 +165,10 @@ pub trait FrameSender: Send {
         block: Box<dyn BlockSource>,
         room: Room,
     ) -> BoxFuture<'_, io::Result<Sent>>;
+    /// Another handle to this connection, if its transport can send several blocks concurrently.
+    fn fork(&self) -> Option<Box<dyn FrameSender>> {
+        None
+    }
     /// Sends several frames in one write. Only [`TCP`] connections support it.
     fn send_batch(&mut self, _batch: frame::Batch) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
@@ -183,6 +197,12 @@ pub trait BlockGate: Send + Sync {
     fn accepts_compressed(&self, _id: u64) -> bool {
         false
     }
+    /// The algorithm to hash the raw block with while it arrives.
+    fn algorithm(&self, _id: u64) -> Option<Algorithm> {
+        None
+    }
+    /// Called for each piece of the block that arrives over TCP.
+    fn arrived(&self, _id: u64, _bytes: usize) {}
 }
 
 /// A gate that lets no block in: for the side that serves.

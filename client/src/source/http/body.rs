@@ -2,6 +2,7 @@
 
 use super::{fetcher::Trouble, marks_its_end};
 use crate::{
+    memory::Buffer,
     rate::Rate,
     source::{
         connections::Connections,
@@ -138,7 +139,7 @@ impl Body {
     }
 
     /// Appends bytes until `buffer` holds `len`.
-    pub(super) async fn fill(&mut self, buffer: &mut Vec<u8>, len: usize) -> Result<(), Trouble> {
+    pub(super) async fn fill(&mut self, buffer: &mut Buffer, len: usize) -> Result<(), Trouble> {
         while buffer.len() < len {
             self.more().await?;
             let take = self.rest.len().min(len - buffer.len());

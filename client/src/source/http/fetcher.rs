@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     source::{
-        AllowList, SourceConfig, bucket::Stores, connections, context::SourceFile, hub, limits, oci, redact,
+        AllowList, Shared, SourceConfig, bucket::Stores, context::SourceFile, hub, limits, oci, redact,
     },
     task::TaskFailure,
 };
@@ -90,10 +90,14 @@ pub(in crate::source) struct Fetcher {
 }
 
 impl Fetcher {
-    pub(in crate::source) fn new(allow: AllowList, config: &SourceConfig) -> Result<Self, TaskFailure> {
+    pub(in crate::source) fn new(
+        allow: AllowList,
+        config: &SourceConfig,
+        shared: &Shared,
+    ) -> Result<Self, TaskFailure> {
         // An error says that one is installed already.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let resolver = Resolver::default();
+        let resolver = Resolver::new(shared.lookups.clone());
         let builder = || {
             Client::builder()
                 .user_agent(concat!("mooncake_client/", env!("CARGO_PKG_VERSION")))
@@ -102,7 +106,7 @@ impl Fetcher {
                 .connect_timeout(config.connect_timeout)
                 .dns_resolver(Arc::new(resolver.clone()))
                 .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-                .pool_max_idle_per_host(connections::max())
+                .pool_max_idle_per_host(shared.connections.max)
         };
         // A node without CA certificates can still acquire over plain HTTP; whoever wants TLS of it is told that no
         // certificate is trusted.
@@ -494,7 +498,12 @@ mod tests {
         ))
         .unwrap();
         let file = SourceFile::named("f", Location::Url(url.clone()));
-        let fetcher = Fetcher::new(AllowList::default(), &SourceConfig::default()).unwrap();
+        let fetcher = Fetcher::new(
+            AllowList::default(),
+            &SourceConfig::default(),
+            &crate::compat::source_limits(),
+        )
+        .unwrap();
         let public = Url::parse("https://1.1.1.1/x").unwrap();
         assert_eq!(
             fetcher.check_redirect(&public, &url, Scope::Public),

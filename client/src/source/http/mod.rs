@@ -23,11 +23,11 @@ mod web;
 
 use super::{
     bucket::Object,
-    connections::{self, Slot},
+    connections::Slot,
     context::{Context, SourceFile, Writing},
     limits, oci, provenance,
 };
-use crate::task::TaskFailure;
+use crate::{memory::Buffer, task::TaskFailure};
 use body::Body;
 use futures_util::{TryStreamExt, stream::FuturesUnordered};
 use head::{ContentRange, Version, content_length};
@@ -82,7 +82,7 @@ pub(super) async fn fetch(
     let Some(first) = queue.pop_front() else {
         return Ok(());
     };
-    let helpers = queue.len().min(connections::max() - 1);
+    let helpers = queue.len().min(context.shared.connections.max - 1);
     *transfer.queue.lock() = queue;
     let (known, ranges) = watch::channel(false);
     let lead = transfer.lead(first, known);
@@ -96,7 +96,7 @@ fn parts(context: &Context, file: &SourceFile, endpoint: &Endpoint<'_>) -> VecDe
         // A registry authorizes each request and reads megabytes ahead for it.
         Endpoint::Blob(_) => u64::MAX,
         // Several parts per connection, so that all of them stay busy until the end.
-        _ => context.artifact.manifest().total_size_bytes / (4 * connections::max() as u64),
+        _ => context.artifact.manifest().total_size_bytes / (4 * context.shared.connections.max as u64),
     };
     let part_bytes = share.max(limits::MIN_PART_BYTES).min(context.config.part_bytes);
     let longest = (part_bytes / u64::from(context.artifact.blocks().block_size())).max(1) as u32;
@@ -339,7 +339,7 @@ impl Transfer<'_> {
     }
 
     /// Reads the first of `blocks` into `buffer`. Where a short range ends, requests the rest of `blocks`.
-    async fn fill(&self, body: &mut Body, buffer: &mut Vec<u8>, blocks: Range<u32>) -> Result<(), Trouble> {
+    async fn fill(&self, body: &mut Body, buffer: &mut Buffer, blocks: Range<u32>) -> Result<(), Trouble> {
         let (first, last) = self.bytes(blocks.start..blocks.start + 1);
         for _ in 0..MAX_REQUESTS_PER_BLOCK {
             let end = body

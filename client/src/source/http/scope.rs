@@ -12,6 +12,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
 };
+use tokio::sync::Semaphore;
 
 /// Most names that redirects of one acquisition may lead to.
 const MAX_NAMES: usize = 1024;
@@ -88,13 +89,19 @@ impl Scope {
 pub(super) struct ScopeRefused(String);
 
 /// Resolves names, and holds those that redirects led to to their scope.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct Resolver {
+    lookups: Arc<Semaphore>,
     /// Names reached only by redirects. A leaf lock, never held across an await.
     narrowest: Arc<Mutex<HashMap<String, Scope>>>,
 }
 
 impl Resolver {
+    pub(super) fn new(lookups: Arc<Semaphore>) -> Self {
+        let narrowest = Arc::default();
+        Self { lookups, narrowest }
+    }
+
     /// From now on `name` resolves only to addresses of at least `scope`. False: there are too many names.
     pub(super) fn restrict(&self, name: &str, scope: Scope) -> bool {
         let mut names = self.narrowest.lock();
@@ -110,11 +117,9 @@ impl Resolver {
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
         let narrowest = self.narrowest.lock().get(name.as_str()).copied();
+        let lookups = self.lookups.clone();
         Box::pin(async move {
-            // Each look-up takes a blocking thread.
-            static LOOKUPS: tokio::sync::Semaphore =
-                tokio::sync::Semaphore::const_new(crate::source::limits::CONNECTIONS);
-            let _slot = LOOKUPS.acquire().await?;
+            let _slot = lookups.acquire().await?;
             let found: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
             let allowed: Vec<SocketAddr> = match narrowest {
                 None => found,
@@ -186,7 +191,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_is_held_to_its_scope_when_it_is_resolved() {
-        let resolver = Resolver::default();
+        let resolver = Resolver::new(Arc::new(Semaphore::new(1)));
         let resolve = |r: &Resolver| r.resolve("localhost".parse().unwrap());
         assert!(resolve(&resolver).await.unwrap().count() > 0);
         assert!(resolver.restrict("localhost", Scope::Public));

@@ -290,7 +290,13 @@ impl Source for HubPath {
         let bundle = tree.files.iter().find(|file| file.path == SIGNATURE_FILE);
         if let Some(file) = bundle.filter(|_| !filter.is_signature(SIGNATURE_FILE)) {
             let url = self.file(&sha, SIGNATURE_FILE).url();
-            let read = signed::read_signature(url.as_str(), file.size_bytes, lister.allow, &lister.config);
+            let read = signed::read_signature(
+                url.as_str(),
+                file.size_bytes,
+                lister.allow,
+                &lister.config,
+                lister.shared,
+            );
             if let Some(signature) = read.await.ok().and_then(|bytes| Signature::parse(&bytes).ok()) {
                 signed::note_ignored(&mut tree, &signature);
             }

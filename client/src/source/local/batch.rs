@@ -82,7 +82,12 @@ pub(in crate::source) async fn copy(
             file.check_listed_version(&timestamp(version.modified))?;
         }
         let start = buffer.bytes.len();
-        read(&source, &file, 0, file.size_bytes as usize, &mut buffer.bytes)?;
+        read(
+            &source,
+            &file,
+            0,
+            buffer.bytes.grow_to(start + file.size_bytes as usize),
+        )?;
         context.counters.add_fetched(file.size_bytes);
         check_unchanged(&source, &file, version)?;
         hash::check_bytes(&file, &buffer.bytes[start..])?;
@@ -93,7 +98,7 @@ pub(in crate::source) async fn copy(
         Ok(())
     })
     .await?;
-    buffer.arrived();
+    context.buffers.filled(&mut buffer);
     let artifact = context.artifact.clone();
     let write = context.spawn_write(move || {
         let written = blocks

@@ -301,7 +301,13 @@ impl Source for Reference {
         let (session, given) = (Session::of(context.fetcher()?, self), ModelSpec::default());
         let mut last = session.archive.lock().await;
         let unpack = async {
-            let lister = Lister::new(SourceFile::clone(file), &given, &context.allow, &context.config)?;
+            let lister = Lister::new(
+                SourceFile::clone(file),
+                &given,
+                &context.allow,
+                &context.config,
+                &context.shared,
+            )?;
             self.unpack(&lister, layer, archive::MAX_BYTES).await
         };
         let member = member(&mut last, layer, wanted, unpack).await?;

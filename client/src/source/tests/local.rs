@@ -1,6 +1,7 @@
 //! From folders.
 
 use super::*;
+use crate::compat::source_limits;
 use crate::store::held::{HeldJournal, writers_wait};
 use std::{fs, os::unix::fs::symlink, path::Path};
 
@@ -475,7 +476,13 @@ async fn shares_that_hang_stop_neither_others_nor_their_own_tasks_for_ever() {
             ..quick()
         };
         let (artifact, allow) = (node.artifact.clone(), AllowList::parse(&[&root]).unwrap());
-        Arc::new(Context::new(artifact, allow, node.counters.clone(), config))
+        Arc::new(Context::new(
+            artifact,
+            allow,
+            node.counters.clone(),
+            config,
+            source_limits(),
+        ))
     };
     let hung = [Node::with_file(&data), Node::with_file(&data)];
     let (most, mut release, mut stuck) = (limits::SOURCE_CALLS_PER_TASK, Vec::new(), Vec::new());
@@ -527,7 +534,9 @@ async fn who_waits_for_the_disk_can_be_canceled() {
     let data = noise(2 * BLOCK, 1);
     let path = source(&root, "f", &data);
     let node = Node::with_file(&data);
-    let turns = limits::DISK_TURNS
+    let shared = source_limits();
+    let turns = shared
+        .disk_steps
         .acquire_many(limits::DISK_STEPS as u32)
         .await
         .unwrap();
@@ -583,8 +592,10 @@ async fn a_stall_of_the_own_disk_is_no_fault_of_the_source() {
         no_progress_timeout: patience,
         ..quick()
     };
-    let writers = limits::WRITE_TURNS
-        .acquire_many(limits::WRITES as u32)
+    let resources = node.store.as_ref().unwrap().resources();
+    let writers = resources
+        .write_slots
+        .acquire_many(resources.limits.writers as u32)
         .await
         .unwrap();
     let sources: Vec<_> = paths.iter().map(String::as_str).collect();
@@ -637,7 +648,7 @@ async fn what_lands_after_the_end_does_not_count() {
 async fn a_source_that_is_left_is_closed_in_its_turn() {
     let data = noise(BLOCK, 1);
     let node = Node::with_file(&data);
-    let turns = limits::Buffers::new(&node.artifact);
+    let turns = limits::Buffers::new(&node.artifact, &source_limits());
     let mut calls = Vec::new();
     for _ in 0..limits::SOURCE_CALLS_PER_TASK {
         calls.push(turns.call(Duration::from_secs(60)).await.unwrap());

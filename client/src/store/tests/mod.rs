@@ -647,3 +647,12 @@ fn check_folder_bytes(artifact: &Artifact) {
         );
     }
 }
+
+fn open_without_checkers(root: &Path, direct_io: DirectIo) -> Store {
+    let options = StoreOptions {
+        direct_io,
+        checkers: 0,
+        ..StoreConfig::new(root).into()
+    };
+    Store::new(options, Resources::new(crate::compat::default_limits())).unwrap()
+}

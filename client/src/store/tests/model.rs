@@ -37,6 +37,7 @@ fn ensure(holds: bool, promise: &str) -> Outcome {
 
 struct World {
     random: StdRng,
+    direct_io: DirectIo,
     root: tempfile::TempDir,
     manifest: Arc<Manifest>,
     /// Of each file.
@@ -56,6 +57,7 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut world = Self {
             random: StdRng::seed_from_u64(seed),
+            direct_io: [DirectIo::Off, DirectIo::On][seed as usize % 2],
             root: tempfile::tempdir().unwrap(),
             manifest: manifest("m", &FILES),
             truth: Vec::from_iter(
@@ -94,8 +96,7 @@ impl World {
     /// Without checker threads, so that the seed decides when blocks are checked.
     fn restart(&mut self) {
         (self.task, self.reader, self.store) = (None, None, None);
-        let config = StoreConfig::new(self.root.path());
-        self.store = Some(Store::start(config, SpacePolicy::default(), MinFree::default(), 0).unwrap());
+        self.store = Some(open_without_checkers(self.root.path(), self.direct_io));
         self.store()
             .artifacts()
             .iter()

@@ -53,15 +53,7 @@ fn a_reader_during_an_abandoned_repair_does_not_spoil_the_next() {
 #[test]
 fn a_restart_does_not_forget_a_reread_that_is_pending() {
     let dir = tempfile::tempdir().unwrap();
-    let start = || {
-        Store::start(
-            StoreConfig::new(dir.path()),
-            Default::default(),
-            Default::default(),
-            0,
-        )
-        .unwrap()
-    };
+    let start = || open_without_checkers(dir.path(), DirectIo::Auto);
     let store = start();
     let artifact = publish(&store, &usual());
     let (path, new) = (artifact.file_path(0), dir.path().join("new"));

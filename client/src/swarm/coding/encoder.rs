@@ -1,7 +1,10 @@
 //! Encodes the blocks of one model, or finds them among those that arrived encoded.
 
 use super::{Base, Cache, Pool, SMALL_DELTA_SHARE, base::read_header};
-use crate::{store::Artifact, swarm::sent::SentLog};
+use crate::{
+    store::{Artifact, Reader},
+    swarm::sent::SentLog,
+};
 use mooncake_codec::{Encoder, Tensors};
 use mooncake_proto::{digest::Digest, manifest::BlockRange};
 use parking_lot::Mutex;
@@ -124,14 +127,24 @@ impl ModelEncoder {
         out: &mut Vec<u8>,
     ) -> Option<()> {
         let BlockRange { file, offset, len } = artifact.blocks().locate(block)?;
-        let (len, (data, start, _)) = (len as usize, artifact.block_file(block).ok()?);
+        let (len, recent) = (len as usize, artifact.recent(block, Reader::Peer));
+        let on_disk = recent
+            .is_none()
+            .then(|| artifact.block_file(block))
+            .transpose()
+            .ok()?;
         let encoded = match self.header(artifact, file) {
             Header::Awaits(_) => return None,
             Header::Unusable => None,
             Header::Known(tensors) => {
                 let spans = tensors.spans(offset, len, base.map(Base::index));
-                let mut read =
-                    |at: usize, bytes: &mut [u8]| data.read_exact_at(bytes, start + at as u64).is_ok();
+                let mut read = |at: usize, bytes: &mut [u8]| match &on_disk {
+                    Some((data, start, _)) => data.read_exact_at(bytes, start + at as u64).is_ok(),
+                    None => {
+                        let part = recent.as_ref().and_then(|block| block.get(at..at + bytes.len()));
+                        part.map(|part| bytes.copy_from_slice(part)).is_some()
+                    }
+                };
                 let mut read_base = |at, bytes: &mut [u8]| base.is_some_and(|base| base.read(at, bytes));
                 let limit = len - len.div_ceil(MIN_SAVING_DIVISOR);
                 out.reserve_exact(len);

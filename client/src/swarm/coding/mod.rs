@@ -29,10 +29,6 @@ use std::{
 
 /// The least memory for encoding, and for decoding: one block each.
 const MIN_POOL_BYTES: usize = *BLOCK_SIZE_RANGE.end() as usize;
-/// A relay cannot encode a block that arrives before its file's header. Unless the cache has it, it goes on raw.
-const MIN_CACHE_BYTES: usize = 2 << 20;
-/// The least memory that compression works with.
-pub(crate) const MIN_BYTES: usize = 2 * MIN_POOL_BYTES + MIN_CACHE_BYTES;
 /// A relay forwards most blocks within seconds, so a larger cache would hold nothing useful.
 const MAX_CACHE_BYTES: usize = 256 << 20;
 /// While deltas are at most this share of their blocks, nodes with the base and nodes without it get separate first

@@ -14,7 +14,7 @@ use mooncake_program::backoff;
 use mooncake_proto::{api::WaitReason, hello::HelloError};
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 
@@ -178,9 +178,16 @@ impl Fetch {
             return; // the list changed meanwhile
         }
         let seed = listed.address.seed;
+        let arrived = Arc::new(AtomicU64::new(0));
         let subscribed = match link {
             Ok(link) => {
-                match link.subscribe(&self.artifact, &self.decoding.offers, peer, self.events.clone()) {
+                match link.subscribe(
+                    &self.artifact,
+                    &self.decoding.offers,
+                    peer,
+                    self.events.clone(),
+                    arrived.clone(),
+                ) {
                     Ok(subscription) => Ok((link, subscription)),
                     Err(_) => Err((
                         WaitReason::PeerConnection,
@@ -218,6 +225,7 @@ impl Fetch {
             seed,
             link,
             subscription,
+            arrived,
             lanes: Default::default(),
             requests: HashMap::new(),
             coding: Default::default(),
@@ -234,6 +242,7 @@ impl Fetch {
             return;
         };
         session.link.unsubscribe(session.subscription);
+        self.widening.left(&session);
         self.chooser.remove_peer(peer);
         let changes = self.words.leave(peer, broken);
         for (block, change) in changes {

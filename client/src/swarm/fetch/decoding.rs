@@ -5,7 +5,6 @@
 
 use super::{Done, Fetch, Inner, PeerIndex, Session, writes::Received};
 use crate::{
-    memory::Block,
     store::{Artifact, WriteError},
     swarm::coding::{
         Base, Coding, Compression, LinkSpeed, ModelEncoder, Savings, are_small_deltas, has_tensors,
@@ -89,7 +88,7 @@ impl Decoding {
             bases,
             savings,
             encoder: swarm.coding.encoder(artifact),
-            link_speed: LinkSpeed::new(crate::budget::cores(), artifact.manifest().total_size_bytes),
+            link_speed: LinkSpeed::new(swarm.resources.limits.cores, artifact.manifest().total_size_bytes),
             delta_share: None,
             retries: HashMap::new(),
         }
@@ -213,7 +212,6 @@ impl Fetch {
             base,
         };
         let (decoders, len) = (job.coding.decoders.clone(), job.len);
-        self.writing += 1;
         self.spawn_write(
             async move { decoders.reserve(decoders.bytes_for(len)).await },
             move |artifact| job.run(artifact, received, &encoded),
@@ -227,7 +225,7 @@ impl Fetch {
             base,
             base_blocks,
         } = failure;
-        self.writing -= 1;
+        self.dequeue(block);
         self.chooser.failed(block);
         self.swarm.coding.failures.fetch_add(1, Ordering::Relaxed);
         let next = if base.is_some() {
@@ -265,8 +263,11 @@ struct Job {
 
 impl Job {
     fn run(self, artifact: &Arc<Artifact>, received: Received, encoded: &[u8]) -> Done {
-        let (mut bytes, mut base_blocks) = (Block::take(self.len as usize), BTreeSet::new());
-        bytes.resize(self.len as usize, 0);
+        let (mut bytes, mut base_blocks) = (
+            artifact.resources().buffers.take(self.len as usize),
+            BTreeSet::new(),
+        );
+        bytes.grow_to(self.len as usize).fill(0);
         let mut read_base = |at, bytes: &mut [u8]| {
             self.base.as_ref().is_some_and(|base| {
                 let room = MAX_SUSPECTED_BLOCKS - base_blocks.len();
@@ -277,7 +278,7 @@ impl Job {
         let decoders = &self.coding.decoders;
         let decoded = decoders.with(|decoder| decoder.decode(encoded, &mut read_base, &mut bytes));
         let (peer, block, digest) = (received.peer, received.block, received.digest);
-        match decoded.map(|()| received.write(artifact, &bytes)) {
+        match decoded.map(|()| received.write(artifact, bytes.into())) {
             Ok((.., Err(WriteError::DigestMismatch { .. }))) | Err(_) => Done::Undecodable(Failure {
                 peer,
                 block,

@@ -1,8 +1,8 @@
-//! Verifies and writes received blocks on blocking threads.
+//! Writes received blocks on blocking threads, several at a time.
 
 use super::{Done, Fetch, PeerIndex};
 use crate::{
-    memory::BATCHED_BLOCK_BYTES,
+    memory::{BATCHED_BLOCK_BYTES, Payload},
     store::{Artifact, WriteError},
     task::TaskFailure,
     transport::buffer::BlockBuffer,
@@ -25,11 +25,11 @@ pub(super) struct Received {
 pub(in crate::swarm) type Outcome = (PeerIndex, u32, Result<(), WriteError>);
 
 impl Received {
-    pub(super) fn write(self, artifact: &Arc<Artifact>, bytes: &[u8]) -> Outcome {
+    pub(super) fn write(self, artifact: &Arc<Artifact>, bytes: Payload<'_>) -> Outcome {
         (
             self.peer,
             self.block,
-            artifact.write_block(self.block, &self.digest, bytes),
+            artifact.write(self.block, bytes, Some(self.digest)).map(drop),
         )
     }
 }
@@ -37,19 +37,31 @@ impl Received {
 /// Short blocks collect here while earlier ones are written. The peer window bounds their bytes.
 #[derive(Default)]
 pub(super) struct Batch {
-    queued: Vec<(Received, Vec<u8>)>,
+    queued: Vec<(Received, Payload<'static>)>,
     running: usize,
 }
 
 impl Fetch {
+    /// Whether the disk is so far behind that no more blocks should be requested.
+    pub(super) fn is_write_queue_full(&self) -> bool {
+        let depth = self.swarm.config.max_writers.div_ceil(2).max(1) as u64;
+        self.writing_bytes >= depth * u64::from(self.artifact.blocks().block_size())
+    }
+
+    /// A block has left the write queue, whatever became of it.
+    pub(super) fn dequeue(&mut self, block: u32) {
+        self.writing -= 1;
+        self.writing_bytes -= u64::from(self.block_len(block));
+    }
+
     pub(super) fn write(&mut self, received: Received, bytes: BlockBuffer) {
-        self.writing += 1;
         if bytes.len() <= BATCHED_BLOCK_BYTES as usize {
-            // The copy frees the receive buffer, of which there are few.
-            self.batch.queued.push((received, bytes.to_vec()));
+            // A short block must not keep a whole slab of registered memory.
+            let owned = bytes.consume(|bytes| bytes.into_owned(&self.swarm.resources.buffers));
+            self.batch.queued.push((received, owned));
         } else {
             self.spawn_write(async {}, move |artifact| {
-                Done::Written(received.write(artifact, &bytes))
+                Done::Written(bytes.consume(|bytes| received.write(artifact, bytes)))
             });
         }
     }
@@ -66,7 +78,7 @@ impl Fetch {
             self.spawn_write(async {}, move |artifact| {
                 let outcomes = blocks
                     .into_iter()
-                    .map(|(received, bytes)| received.write(artifact, &bytes));
+                    .map(|(received, bytes)| received.write(artifact, bytes));
                 Done::BatchWritten(outcomes.collect())
             });
         }
@@ -78,11 +90,10 @@ impl Fetch {
         memory: impl Future<Output: Send + 'static> + Send + 'static,
         write: impl FnOnce(&Arc<Artifact>) -> Done + Send + 'static,
     ) {
-        let (artifact, writers) = (self.artifact.clone(), self.swarm.writers.clone());
-        let on_disk = self.on_disk.clone();
+        let (artifact, on_disk) = (self.artifact.clone(), self.on_disk.clone());
         self.tasks.spawn(async move {
             let memory = memory.await;
-            let slot = writers.acquire_owned().await.expect("never closed");
+            let slot = artifact.write_slot().await;
             let write = on_disk.spawn_blocking(move || {
                 let _held = (slot, memory);
                 write(&artifact)
@@ -97,7 +108,7 @@ impl Fetch {
     }
 
     pub(super) fn written(&mut self, (peer, block, result): Outcome) -> Result<(), TaskFailure> {
-        self.writing -= 1;
+        self.dequeue(block);
         match result {
             Ok(()) | Err(WriteError::AlreadyHeld { .. }) => {
                 self.chooser.obtained(block);

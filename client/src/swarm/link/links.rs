@@ -14,8 +14,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Most connections that this node dials, to all peers: one per peer of each fetch, shared by fetches.
 const MAX_LINKS: usize = 1024;
-/// Most lanes of this node: enough for two transfers from one peer each.
-pub(in crate::swarm) const MAX_LANES: usize = 28;
 /// How often it is looked whether this node can use RDMA again, and how long a peer is left alone that cannot be dialled a
 /// second time.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,6 +29,7 @@ pub(in crate::swarm) struct Links {
     transport: Arc<dyn Transport>,
     lane_transport: Arc<dyn Transport>,
     lanes: Arc<Semaphore>,
+    max_lanes: usize,
     rdma: Option<Arc<Fabric>>,
     buffers: Arc<BufferPool>,
     /// By node id and address. The outer lock is held for the look-up only, a slot's lock across a dial, so
@@ -44,12 +43,14 @@ impl Links {
     pub(in crate::swarm) fn new(
         transport: Arc<dyn Transport>,
         lane_transport: Arc<dyn Transport>,
+        max_lanes: usize,
         rdma: Option<Arc<Fabric>>,
         buffers: Arc<BufferPool>,
     ) -> Arc<Self> {
         Arc::new(Self {
             lane_transport,
-            lanes: Arc::new(Semaphore::new(MAX_LANES)),
+            lanes: Arc::new(Semaphore::new(max_lanes)),
+            max_lanes,
             transport,
             rdma,
             buffers,
@@ -119,7 +120,9 @@ impl Links {
     /// Dials an additional TCP connection that only the caller uses.
     pub(in crate::swarm) async fn lane(&self, peer: &PeerAddress) -> Result<Arc<Link>, ConnectError> {
         let permit = self.lanes.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| ConnectError::TooMany { limit: MAX_LANES })?;
+        let permit = permit.map_err(|_| ConnectError::TooMany {
+            limit: self.max_lanes,
+        })?;
         let connection = self.lane_transport.connect(peer, self.buffers.clone()).await?;
         Ok(Link::start(connection, Role::Lane, permit, self.received.clone()))
     }

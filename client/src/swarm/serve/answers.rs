@@ -2,7 +2,7 @@
 
 use super::{Peer, decline, encode};
 use crate::{
-    store::Artifact,
+    store::{Artifact, Reader},
     swarm::link::{DIGESTS_PER_FRAME, parse_digests},
 };
 use mooncake_proto::{digest::Digest, pb::peer as pb};
@@ -110,6 +110,7 @@ impl Peer {
         artifact: &Arc<Artifact>,
         seals: &Arc<Semaphore>,
     ) -> io::Result<()> {
+        let _recent = artifact.keep_recent(Reader::Peer);
         let mut progress = artifact.progress();
         let mut told = 0;
         let mut state = None;

@@ -1,7 +1,7 @@
 //! Sends queued short blocks with one upload slot, one blocking call and one write.
 
 use super::{
-    Peer, Server, Turn, decline,
+    Peer, Server, Slot, decline,
     queue::{Active, Queued, holds, unreadable},
 };
 use crate::{
@@ -30,7 +30,7 @@ impl Server {
         peer: &Peer,
         sender: &mut Box<dyn FrameSender>,
         first: Queued,
-        slot: Turn,
+        slot: Slot,
     ) -> io::Result<()> {
         let (mut requests, active) = (gather(peer, first), Active::new(self, slot));
         let read = tokio::task::spawn_blocking(move || {

@@ -17,13 +17,12 @@ use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use std::sync::Arc;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit},
+    sync::OwnedSemaphorePermit,
     task::{JoinHandle, spawn_blocking},
 };
 
 /// Threads that encode blocks which have no upload slot yet.
 pub(in crate::swarm) const MAX_EARLY_ENCODINGS: usize = 8;
-static EARLY_ENCODINGS: Semaphore = Semaphore::const_new(MAX_EARLY_ENCODINGS);
 
 /// How to encode one requested block.
 pub(super) struct Encoding {
@@ -103,7 +102,7 @@ impl Server {
                     Some(expected),
                 ) if encoder.pays(base.is_some()) && encoder.cached(expected, base.as_deref()).is_none() => {
                     let memory = self.coding.encoders.reserve_spare(next.len());
-                    let thread = EARLY_ENCODINGS.try_acquire().ok();
+                    let thread = self.early_encodings.clone().try_acquire_owned().ok();
                     memory
                         .filter(|_| thread.is_some())
                         .map(|memory| self.start(next, encoding, memory, thread))
@@ -119,7 +118,7 @@ impl Server {
         next: &Queued,
         encoding: &Encoding,
         memory: OwnedSemaphorePermit,
-        thread: Option<SemaphorePermit<'static>>,
+        thread: Option<OwnedSemaphorePermit>,
     ) -> Work {
         let (encoders, artifact) = (self.coding.encoders.clone(), next.artifact.clone());
         let (encoder, base) = (encoding.encoder.clone(), encoding.base.clone());

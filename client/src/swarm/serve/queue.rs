@@ -1,8 +1,8 @@
 //! What a peer asked for, until it has gone out.
 
-use super::{Peer, Server, encoded::Encoding, turns::Turn};
+use super::{Peer, Server, encoded::Encoding, slot_queue::Slot};
 use crate::{
-    store::Artifact,
+    store::{Artifact, Reader},
     swarm::{
         sent::{ConnectionId, SentLog},
         slots::Rank,
@@ -11,6 +11,7 @@ use crate::{
 };
 use mooncake_proto::{digest::Digest, pb::peer as pb};
 use parking_lot::Mutex;
+use prost::bytes::Bytes;
 use std::{
     fs::File,
     io,
@@ -71,7 +72,7 @@ impl Server {
             encoding,
         });
         drop(queue);
-        self.uploads.improve(peer.id, rank);
+        self.uploads.improve(peer.ticket.load(Ordering::Relaxed), rank);
         peer.pushed.notify_one();
         Ok(())
     }
@@ -153,11 +154,11 @@ pub(super) struct Upload {
 /// Holds an upload slot and counts as an active upload.
 pub(super) struct Active {
     server: Arc<Server>,
-    _slot: Turn,
+    _slot: Slot,
 }
 
 impl Active {
-    pub(super) fn new(server: &Arc<Server>, slot: Turn) -> Self {
+    pub(super) fn new(server: &Arc<Server>, slot: Slot) -> Self {
         let active = server.stats.uploads_active.fetch_add(1, Ordering::Relaxed) + 1;
         server.stats.uploads_peak.fetch_max(active, Ordering::Relaxed);
         Self {
@@ -176,6 +177,11 @@ impl BlockSource for Upload {
             .iter()
             .for_each(|(artifact, block)| artifact.read_ahead(*block));
         self.artifact.block_file(self.block)
+    }
+
+    fn in_memory(&self) -> Option<Bytes> {
+        let bytes = self.artifact.recent(self.block, Reader::Peer);
+        bytes.filter(|_| holds(&self.artifact, self.block, self.expected))
     }
 }
 

@@ -1,8 +1,8 @@
 //! What a block waits for before it goes out: room, a slot, the rate. Control messages go out meanwhile.
 
-use super::{BUSY_AFTER, Peer, Server, Turn, decline};
+use super::{BUSY_AFTER, Peer, Server, Slot, decline};
 use crate::{
-    swarm::{sent::ConnectionId, slots::Rank},
+    swarm::slots::Rank,
     transport::{FrameSender, Room},
 };
 use mooncake_proto::pb::peer as pb;
@@ -46,12 +46,14 @@ impl Server {
     /// An upload slot, in turn; `None` if that takes too long. Control messages go out meanwhile.
     pub(super) async fn slot(
         &self,
-        who: ConnectionId,
+        peer: &Peer,
         rank: Rank,
         sender: &mut Box<dyn FrameSender>,
         control: &mut mpsc::Receiver<Bytes>,
-    ) -> io::Result<Option<Turn>> {
-        let slot = self.uploads.clone().take(who, rank);
+    ) -> io::Result<Option<Slot>> {
+        let ticket = self.next_ticket.fetch_add(1, Ordering::Relaxed);
+        peer.ticket.store(ticket, Ordering::Relaxed);
+        let slot = self.uploads.clone().take(ticket, rank);
         let deadline = tokio::time::sleep(BUSY_AFTER);
         tokio::pin!(slot, deadline);
         loop {

@@ -84,7 +84,6 @@ async fn uploads_and_buffers_are_bounded() {
     let (_p, peers) = watch::channel(vec![a.peer(false)]);
     let (_s, seal_rx) = sealed(Some(seal));
     let tasks: Vec<_> = nodes.iter().map(|n| n.fetch(&peers, &seal_rx).0).collect();
-    let whole = (8 << 20) / BUDGET_UNIT_BYTES as usize;
     for task in tasks {
         finish(task).await.unwrap();
     }
@@ -92,7 +91,7 @@ async fn uploads_and_buffers_are_bounded() {
     for n in &nodes {
         n.assert_equals(&bytes);
         // All that was reserved came back; more than the budget cannot be reserved (a semaphore).
-        assert_eq!(n.swarm.inner.budget.available_permits(), whole);
+        assert_eq!(n.swarm.inner.resources.window.available(), 8 << 20);
     }
 }
 
@@ -101,12 +100,8 @@ async fn a_budget_that_others_hold_delays_and_does_not_stop() {
     let (m, bytes, seal) = model_of(4);
     let (a, b) = (Node::start("a", &m).await, Node::start("b", &m).await);
     a.fill(&bytes, a.all());
-    let budget = b.swarm.inner.budget.clone();
-    let held = budget
-        .clone()
-        .acquire_many_owned(budget.available_permits() as u32)
-        .await
-        .unwrap();
+    let window = &b.swarm.inner.resources.window;
+    let held = window.take(window.available()).await;
     let (_p, peers) = watch::channel(vec![a.peer(true)]);
     let (_s, seal_rx) = sealed(Some(seal));
     let (task, _) = b.fetch(&peers, &seal_rx);

@@ -116,7 +116,7 @@ async fn lanes_keep_the_agreed_base_and_the_cache_ends_with_the_transfer() {
 
     let (_p, peers) = watch::channel(vec![address]);
     let (_s, seal) = sealed(Some(seal));
-    let fetch = b.swarm.fetch_with_savings(
+    let fetch = b.swarm.replicate(
         b.artifact.clone(),
         peers,
         seal,

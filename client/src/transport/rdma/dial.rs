@@ -97,7 +97,6 @@ impl Fabric {
                 node_id.clone(),
                 (frames, writer),
                 (rails, said.depth),
-                buffers,
             )),
             peer,
         })

@@ -6,10 +6,7 @@
 use super::{
     super::{
         BlockGate, BlockSource, Frame, FrameReceiver, FrameSender, NO_PROGRESS_TIMEOUT, Room, Sent,
-        block_time,
-        buffer::{BlockBuffer, BufferPool, Turn},
-        frame::Kind,
-        tcp::stalled,
+        block_time, buffer::BlockBuffer, frame::Kind, tcp::stalled,
     },
     Fabric,
     frames::{Frames, Writer},
@@ -86,7 +83,7 @@ async fn next_read(rails: &mut [Rail]) -> (Result<Lease, ReaderError>, usize) {
     (read, rail)
 }
 
-type Memory = io::Result<(Turn, Lease)>;
+type Memory = io::Result<Lease>;
 
 /// The half that fetches.
 pub(super) struct Fetching {
@@ -95,14 +92,13 @@ pub(super) struct Fetching {
     frames: Frames,
     writer: Arc<Writer>,
     rails: Vec<Rail>,
-    buffers: Arc<BufferPool>,
     /// Granted and not begun; the peer grants no more than the depth.
     granted: VecDeque<Granted>,
     depth: usize,
     /// Memory for the first of `granted`.
     memory: Option<BoxFuture<'static, Memory>>,
     /// Under way, in order, and since when.
-    reading: VecDeque<(Granted, Turn, Instant)>,
+    reading: VecDeque<(Granted, Instant)>,
     since: Instant,
     /// When a read ended last.
     arrived: Instant,
@@ -116,7 +112,6 @@ impl Fetching {
         node_id: String,
         (frames, writer): (Frames, Arc<Writer>),
         (rails, depth): (Vec<Rail>, u32),
-        buffers: Arc<BufferPool>,
     ) -> Self {
         Self {
             fabric,
@@ -124,7 +119,6 @@ impl Fetching {
             frames,
             writer,
             rails,
-            buffers,
             granted: VecDeque::new(),
             depth: depth as usize,
             memory: None,
@@ -210,15 +204,10 @@ impl Fetching {
         Ok(())
     }
 
-    /// A turn and a slab. Until there is room the peer's grants wait, and with them the peer.
+    /// A slab. Until one is free the peer's grants wait, but control messages do not.
     fn memory_for(&self, Granted { len, rail, .. }: Granted) -> BoxFuture<'static, Memory> {
-        let (buffers, fabric, device) = (
-            self.buffers.clone(),
-            self.fabric.clone(),
-            self.rails[rail].reader.device().clone(),
-        );
+        let (fabric, device) = (self.fabric.clone(), self.rails[rail].reader.device().clone());
         Box::pin(async move {
-            let turn = buffers.turn().await;
             let room = tokio::time::timeout(MEMORY_TIMEOUT, fabric.rdma.receiving().room(len as usize));
             let room = room.await.map_err(|_| {
                 io::Error::other(format!(
@@ -227,24 +216,23 @@ impl Fetching {
                     MEMORY_TIMEOUT.as_secs()
                 ))
             })?;
-            let lease = fabric.take(room, &device).await.map_err(io::Error::other)?;
-            Ok((turn, lease))
+            fabric.take(room, &device).await.map_err(io::Error::other)
         })
     }
 
-    fn begin(&mut self, (turn, slab): (Turn, Lease)) -> io::Result<()> {
+    fn begin(&mut self, slab: Lease) -> io::Result<()> {
         let next = self.granted.pop_front().expect("memory is for the first one");
         let begun = self.rails[next.rail]
             .reader
             .begin(slab, next.len, next.at, block_time(next.len));
         begun.map_err(|e| self.broken(e.into()))?;
-        self.reading.push_back((next, turn, Instant::now()));
+        self.reading.push_back((next, Instant::now()));
         Ok(())
     }
 
     async fn arrived(&mut self, rail: usize, slab: Lease) -> io::Result<Frame> {
         let oldest = self.reading.iter().position(|(block, ..)| block.rail == rail);
-        let (block, turn, _) = oldest
+        let (block, _) = oldest
             .and_then(|at| self.reading.remove(at))
             .expect("one for each read that is under way");
         self.arrived = Instant::now();
@@ -252,7 +240,7 @@ impl Fetching {
         self.writer.write(Kind::Done, block.id, &[]).await?;
         Ok(Frame::Block {
             id: block.id,
-            bytes: BlockBuffer::registered(slab, block.len as usize, turn),
+            bytes: BlockBuffer::registered(slab, block.len as usize),
         })
     }
 

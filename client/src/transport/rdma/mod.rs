@@ -49,10 +49,8 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Concurrent driver calls, for set-ups and for memory.
 const MAX_DRIVER_CALLS: usize = 8;
-/// Threads that help to fill slabs, in addition to one per upload.
-const MAX_FILL_THREADS: usize = 8;
 /// Calls that may block in the kernel concurrently: each takes a thread.
-pub const MAX_KERNEL_CALLS: usize = MAX_DRIVER_CALLS + MAX_FILL_THREADS;
+pub const MAX_KERNEL_CALLS: usize = MAX_DRIVER_CALLS;
 /// What is read before a connection is used. Several packets, of the largest size that the ports bear: what is wrong with a
 /// network is often that it drops those.
 const TRIAL_BYTES: u32 = 64 << 10;
@@ -76,21 +74,18 @@ pub struct Fabric {
     /// Counts, per peer, the recent set-ups in which no rail connected.
     failed_pairings: Mutex<Rests>,
     kernel: Arc<Semaphore>,
-    fill_threads: Arc<Semaphore>,
     fallbacks: AtomicU64,
 }
 
 impl Fabric {
     /// For all connections of a node.
     pub fn new(rdma: Arc<Rdma>) -> Arc<Self> {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Arc::new(Self {
             rdma,
             rests: Mutex::default(),
             own_rests: Mutex::default(),
             kernel: Arc::new(Semaphore::new(MAX_DRIVER_CALLS)),
             failed_pairings: Mutex::default(),
-            fill_threads: Arc::new(Semaphore::new((cores - 1).min(MAX_FILL_THREADS))),
             fallbacks: AtomicU64::new(0),
         })
     }

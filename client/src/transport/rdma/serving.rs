@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use prost::{Message, bytes::Bytes};
 use std::{
     io,
+    os::unix::fs::FileExt,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -33,8 +34,6 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a peer that has nothing granted waits while no memory is lent to anybody, before its blocks go over TCP: as long
 /// as whoever holds the memory has at least to read it ([`block_time`]).
 const MAX_DROUGHT: Duration = NO_PROGRESS_TIMEOUT;
-/// The least that is worth another thread when a slab is filled.
-const FILL_PART_BYTES: u32 = 512 << 10;
 
 /// What one peer may have granted at a time: so many blocks, and so many bytes.
 #[derive(Clone, Debug)]
@@ -84,6 +83,7 @@ pub struct GrantRoom {
     credit: Credit,
     slab: Lease,
     rail: usize,
+    _filling: Arc<()>,
 }
 
 /// The serving end of one rail.
@@ -92,6 +92,8 @@ pub(super) struct Rail {
     mbps: u32,
     /// The peer's trial read failed.
     failed: AtomicBool,
+    /// Each block that is being prepared for this rail holds a clone.
+    filling: Arc<()>,
 }
 
 impl Rail {
@@ -100,12 +102,14 @@ impl Rail {
             server,
             mbps,
             failed: AtomicBool::new(false),
+            filling: Arc::default(),
         }
     }
 
     /// Proportional to the time in which it would deliver one more block.
     fn cost(&self) -> u64 {
-        ((self.server.granted() as u64 + 1) << 32) / u64::from(self.mbps.max(1))
+        (((self.server.granted() + Arc::strong_count(&self.filling)) as u64) << 32)
+            / u64::from(self.mbps.max(1))
     }
 }
 
@@ -117,6 +121,8 @@ pub(super) struct Serving {
     /// Rotates among rails of equal cost.
     turn: AtomicUsize,
     credits: Credits,
+    /// Makes the check for a reused request id and the grant one step.
+    granting: Mutex<()>,
     since: Instant,
     /// How many slabs had been lent when it was looked last, and when that became so. Short sections.
     lent: Mutex<(u64, tokio::time::Instant)>,
@@ -132,6 +138,7 @@ impl Serving {
             rails,
             turn: AtomicUsize::new(0),
             credits,
+            granting: Mutex::default(),
             since: Instant::now(),
             lent: Mutex::new((0, tokio::time::Instant::now())),
             over: OnceLock::new(),
@@ -206,11 +213,17 @@ impl Serving {
         let credit = self.credits.take(len).await;
         let room = self.place(len).await?;
         let rail = self.choose_rail()?;
+        let _filling = self.rails[rail].filling.clone();
         // On its own: a driver may take longer than anybody waits here, and what it comes to must not be lost.
         let slab = tokio::spawn(self.register(room, rail))
             .await
             .map_err(io::Error::other)??;
-        Ok(GrantRoom { credit, slab, rail })
+        Ok(GrantRoom {
+            credit,
+            slab,
+            rail,
+            _filling,
+        })
     }
 
     /// The pool is everybody's, and who waits is served in turn. So if none of it changes hands for long, it is lost, or held by
@@ -252,7 +265,8 @@ impl Serving {
     }
 }
 
-/// The half that grants.
+/// The half that grants. Its clones fill slabs concurrently.
+#[derive(Clone)]
 pub(super) struct Granting {
     serving: Arc<Serving>,
     writer: Arc<Writer>,
@@ -261,33 +275,33 @@ pub(super) struct Granting {
 impl Granting {
     async fn block(&mut self, id: u64, source: Box<dyn BlockSource>, room: Room) -> io::Result<Sent> {
         let serving = &self.serving;
-        let Some(GrantRoom { credit, slab, rail }) = room.0 else {
+        let Some(GrantRoom {
+            credit,
+            mut slab,
+            rail,
+            _filling,
+        }) = room.0
+        else {
             return Ok(Sent::NoRoom);
         };
-        if serving.servers().any(|server| server.grants(id)) {
-            return Err(invalid(format!(
-                "asked again under {id}, which it was granted already"
-            )));
-        }
-        // The source holds the upload slot, which covers the fill too.
-        let (opened, source) = tokio::task::spawn_blocking(move || (source.open(), source)).await?;
-        let (file, offset, len) = match opened {
-            Ok((.., len)) if len as usize > slab.len() => return Ok(Sent::NoRoom),
-            Ok(opened) => opened,
-            Err(error) => return Ok(Sent::Unreadable(error)),
-        };
-        let helpers: Vec<_> = (1..len / FILL_PART_BYTES)
-            .map_while(|_| serving.fabric.fill_threads.clone().try_acquire_owned().ok())
-            .collect();
-        let filled = slab.fill(file, offset, len as usize, 1 + helpers.len(), (helpers, source));
-        let mut slab = match filled.await {
-            Ok(slab) => slab,
-            Err(error) => return Ok(Sent::Unreadable(error)),
+        // The source holds the upload slot, which bounds these threads.
+        let filled = tokio::task::spawn_blocking(move || fill(&mut slab, &*source).map(|len| (slab, len)));
+        let (mut slab, len) = match filled.await? {
+            Ok(filled) => filled,
+            Err(sent) => return Ok(sent),
         };
         damage(slab.bytes_mut(len as usize));
-        let at = serving.rails[rail]
-            .server
-            .grant(id, slab, block_time(len), Box::new(credit));
+        let at = {
+            let _granting = serving.granting.lock();
+            if serving.servers().any(|server| server.grants(id)) {
+                return Err(invalid(format!(
+                    "asked again under {id}, which it was granted already"
+                )));
+            }
+            serving.rails[rail]
+                .server
+                .grant(id, slab, block_time(len), Box::new(credit))
+        };
         let grant = pb::RdmaGrant {
             address: at.address,
             key: told(at.key),
@@ -299,6 +313,20 @@ impl Granting {
             .await?;
         Ok(Sent::Done)
     }
+}
+
+/// Copies the block into the slab, and returns its length. Blocking.
+fn fill(slab: &mut Lease, source: &dyn BlockSource) -> Result<u32, Sent> {
+    if let Some(bytes) = source.in_memory().filter(|bytes| bytes.len() <= slab.len()) {
+        slab.bytes_mut(bytes.len()).copy_from_slice(&bytes);
+        return Ok(bytes.len() as u32);
+    }
+    let (file, offset, len) = source.open().map_err(Sent::Unreadable)?;
+    if len as usize > slab.len() {
+        return Err(Sent::NoRoom);
+    }
+    let read = file.read_exact_at(slab.bytes_mut(len as usize), offset);
+    read.map(|()| len).map_err(Sent::Unreadable)
 }
 
 /// The key that the peer is told; another one where a test wants to see what comes of it.
@@ -319,6 +347,10 @@ fn damage(_bytes: &mut [u8]) {
 impl FrameSender for Granting {
     fn send_control(&mut self, message: Bytes) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move { self.writer.write(Kind::Control, 0, &message).await })
+    }
+
+    fn fork(&self) -> Option<Box<dyn FrameSender>> {
+        Some(Box::new(self.clone()))
     }
 
     fn room(&self, len: u32) -> BoxFuture<'static, io::Result<Room>> {

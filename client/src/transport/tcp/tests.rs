@@ -1,8 +1,12 @@
 //! Two ends over loopback, in one process.
 
 use super::*;
-use crate::transport::buffer::MIN_RECEIVED;
+use crate::transport::{
+    BlockGate, BlockSource, Frame, FrameReceiver, FrameSender, Room, Sent, buffer::MIN_RECEIVED, frame::Kind,
+};
+use prost::bytes::Bytes;
 use std::io::Write;
+use tokio::io::AsyncReadExt;
 
 fn hello(node: &str) -> HelloConfig {
     HelloConfig {

@@ -1,0 +1,61 @@
+//! The one configuration that a node is built from.
+
+use super::{Options, Settings};
+use crate::{
+    budget::Limits,
+    source::limits::DEFAULT_MAX_CONNECTIONS,
+    store::{SpacePolicy, StoreConfig, StoreOptions},
+};
+use std::path::PathBuf;
+
+/// Everything that [`Node::new`](crate::node::Node::new) needs, validated. [`Flags::into_config`](super::Flags::into_config)
+/// makes one.
+#[derive(Clone, Debug)]
+pub struct NodeConfig {
+    pub(crate) settings: Settings,
+    pub(crate) options: Options,
+    pub(crate) access_log: Option<PathBuf>,
+    pub(crate) limits: Limits,
+}
+
+impl NodeConfig {
+    pub(crate) fn new(settings: Settings, options: Options, access_log: Option<PathBuf>) -> Self {
+        let mut limits = Limits::detect(settings.memory_budget);
+        let (wanted, fitting) = (settings.source_connections, limits.source_connections);
+        if let Some(wanted) = wanted.filter(|&wanted| wanted > fitting) {
+            tracing::warn!(
+                "--source-connections {wanted} does not fit the memory budget; using {fitting}. Raise --memory-budget"
+            );
+        }
+        limits.source_connections = wanted.unwrap_or(DEFAULT_MAX_CONNECTIONS).clamp(1, fitting);
+        let mut config = Self {
+            settings,
+            options,
+            access_log,
+            limits,
+        };
+        config.limits.upload_slots = config.max_uploads().unwrap_or(limits.upload_slots);
+        config
+    }
+
+    /// The operator's limit, unless that is `auto`.
+    pub(crate) fn max_uploads(&self) -> Option<usize> {
+        (!self.options.auto.max_uploads).then_some(self.settings.max_uploads.max(1))
+    }
+
+    pub(crate) fn store(&self) -> StoreOptions {
+        let config = StoreConfig {
+            unjournaled_limit_bytes: self.limits.unjournaled_bytes,
+            ..StoreConfig::new(&self.settings.root)
+        };
+        StoreOptions {
+            policy: SpacePolicy {
+                max_bytes: self.settings.max_store_size,
+                evict: self.settings.evict,
+            },
+            min_free: self.options.min_free,
+            direct_io: self.options.direct_io,
+            ..config.into()
+        }
+    }
+}

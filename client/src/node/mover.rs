@@ -1,0 +1,108 @@
+//! Connects the executor to the sources and the swarm.
+
+use crate::{
+    executor::{AcquireJob, Boxed, FetchJob, Transfer},
+    source::{self, AcquireTask, AllowList, SourceConfig},
+    swarm::{BadSource, BadSources, Swarm},
+    task::TaskFailure,
+};
+use mooncake_proto::{
+    api::{ListSource, SourceListing},
+    manifest::Seal,
+};
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+pub(super) struct Mover {
+    pub(super) swarm: Swarm,
+    pub(super) allow: AllowList,
+    pub(super) source_config: SourceConfig,
+    pub(super) sources: Arc<source::Shared>,
+}
+
+impl Mover {
+    fn task(&self, job: AcquireJob) -> AcquireTask {
+        AcquireTask {
+            artifact: job.artifact,
+            sources: job.sources,
+            allow: self.allow.clone().within(job.live.scope.clone()),
+            expected_seal: job.expected_seal,
+            counters: job.live.counters.clone(),
+        }
+    }
+}
+
+impl Transfer for Mover {
+    fn acquire(&self, job: AcquireJob, cancel: CancellationToken) -> Boxed<Result<Seal, TaskFailure>> {
+        Box::pin(source::download(
+            self.task(job),
+            self.source_config.clone(),
+            self.sources.clone(),
+            cancel,
+        ))
+    }
+
+    fn download_blocks(
+        &self,
+        job: AcquireJob,
+        blocks: std::ops::Range<u32>,
+        cancel: CancellationToken,
+    ) -> Boxed<Result<(), TaskFailure>> {
+        Box::pin(source::share::download(
+            self.task(job),
+            blocks,
+            self.source_config.clone(),
+            self.sources.clone(),
+            cancel,
+        ))
+    }
+
+    fn check_access(&self, source: String) -> Boxed<Result<(), TaskFailure>> {
+        Box::pin(source::access::check(
+            source,
+            self.allow.clone(),
+            self.sources.clone(),
+        ))
+    }
+
+    fn allowed_sources(&self) -> String {
+        self.allow.summary()
+    }
+
+    fn read_signature(&self, source: String, size_bytes: u64) -> Boxed<Result<bytes::Bytes, TaskFailure>> {
+        let (allow, config, shared) = (
+            self.allow.clone(),
+            self.source_config.clone(),
+            self.sources.clone(),
+        );
+        Box::pin(async move { source::read_signature(&source, size_bytes, &allow, &config, &shared).await })
+    }
+
+    fn list_source(&self, request: ListSource) -> Boxed<Result<SourceListing, TaskFailure>> {
+        let (allow, config, shared) = (
+            self.allow.clone(),
+            self.source_config.clone(),
+            self.sources.clone(),
+        );
+        let allow = allow.within(request.scope.clone().map(Arc::new));
+        Box::pin(async move { source::list_source(request, &allow, &config, &shared).await })
+    }
+
+    fn fetch(&self, job: FetchJob, cancel: CancellationToken) -> Boxed<Result<(), TaskFailure>> {
+        let swarm = self.swarm.clone();
+        let live = job.live.clone();
+        let bad: BadSources = Arc::new(move |b: BadSource| live.bad_source(b.node_id, b.reason));
+        Box::pin(async move {
+            swarm
+                .replicate(
+                    job.artifact,
+                    job.peers,
+                    job.seal,
+                    (job.live.counters.clone(), job.live.savings.clone()),
+                    bad,
+                    cancel,
+                )
+                .await
+        })
+    }
+}

@@ -1,0 +1,225 @@
+//! Keeps the latest directly written blocks in memory, for those who are about to read them.
+//!
+//! A direct write leaves nothing in the page cache, so a relay or a file's checksum would read each block back from the
+//! disk. Blocks are kept only while their model has such a reader. The cache borrows up to half of the node's window,
+//! and evicts the oldest block first.
+
+use crate::{memory::Buffer, resources::ByteBudget};
+use bytes::Bytes;
+use mooncake_proto::digest::Digest;
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
+use tokio::sync::OwnedSemaphorePermit;
+
+/// An artifact's id and a block number.
+type Key = (u64, u32);
+
+/// Who reads a model's blocks soon after they are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reader {
+    /// A subscribed peer, which may ask for any block at any time.
+    Peer,
+    /// A file's declared checksum, which needs each block once.
+    Checksum,
+}
+
+#[derive(Debug)]
+pub(super) struct RecentBlocks {
+    window: ByteBudget,
+    /// The part of the window that the cache may borrow.
+    share: ByteBudget,
+    /// A leaf lock.
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    entries: BTreeMap<Key, Entry>,
+    /// By [`Entry::age`].
+    order: BTreeMap<u64, Key>,
+    inserted: u64,
+    /// By artifact, how many of each kind of [`Reader`] it has.
+    readers: HashMap<u64, [usize; 2]>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    age: u64,
+    digest: Digest,
+    bytes: Bytes,
+}
+
+/// An upload may outlast the entry, so the permits stay with the bytes.
+struct Charged {
+    buffer: Buffer,
+    _permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.buffer
+    }
+}
+
+impl State {
+    fn remove(&mut self, key: Key) -> Option<Bytes> {
+        let entry = self.entries.remove(&key)?;
+        self.order.remove(&entry.age);
+        Some(entry.bytes)
+    }
+}
+
+impl RecentBlocks {
+    pub(super) fn new(window: ByteBudget, window_bytes: u64) -> Arc<Self> {
+        Arc::new(Self {
+            window,
+            share: ByteBudget::new(window_bytes / 2),
+            state: Mutex::default(),
+        })
+    }
+
+    pub(super) fn add_reader(self: &Arc<Self>, artifact: u64, reader: Reader) -> ReaderGuard {
+        self.state.lock().readers.entry(artifact).or_default()[reader as usize] += 1;
+        ReaderGuard {
+            cache: self.clone(),
+            artifact,
+            reader,
+        }
+    }
+
+    /// Keeps a block if its model has a reader and there is memory for it. Only then is `buffer` called.
+    pub(super) fn insert(&self, key: Key, digest: Digest, buffer: impl FnOnce() -> Buffer) {
+        if !self.state.lock().readers.contains_key(&key.0) {
+            return;
+        }
+        let buffer = buffer();
+        let mut state = self.state.lock();
+        state.remove(key);
+        // The last reader may have left meanwhile.
+        if !state.readers.contains_key(&key.0) {
+            return;
+        }
+        let size = buffer.capacity();
+        let _permits = loop {
+            if let Some(permits) = self.share.try_take(size).zip(self.window.try_take(size)) {
+                break permits;
+            }
+            let Some((_, &oldest)) = state.order.first_key_value() else {
+                return;
+            };
+            state.remove(oldest);
+        };
+        state.inserted += 1;
+        let (age, bytes) = (state.inserted, Bytes::from_owner(Charged { buffer, _permits }));
+        state.order.insert(age, key);
+        state.entries.insert(key, Entry { age, digest, bytes });
+    }
+
+    /// The block, if it is here with this digest. A checksum takes it out unless a peer may still ask for it.
+    pub(super) fn get(&self, key: Key, digest: Digest, reader: Reader) -> Option<Bytes> {
+        let mut state = self.state.lock();
+        let entry = state.entries.get(&key).filter(|entry| entry.digest == digest)?;
+        match reader == Reader::Checksum && state.readers.get(&key.0)?[Reader::Peer as usize] == 0 {
+            true => state.remove(key),
+            false => Some(entry.bytes.clone()),
+        }
+    }
+}
+
+/// Counts as a reader of one model until it is dropped.
+#[derive(Debug)]
+pub(crate) struct ReaderGuard {
+    cache: Arc<RecentBlocks>,
+    artifact: u64,
+    reader: Reader,
+}
+
+impl Drop for ReaderGuard {
+    fn drop(&mut self) {
+        let mut state = self.cache.state.lock();
+        let counts = state
+            .readers
+            .get_mut(&self.artifact)
+            .expect("it counts this guard");
+        counts[self.reader as usize] -= 1;
+        if *counts == [0; 2] {
+            state.readers.remove(&self.artifact);
+            let blocks = state
+                .entries
+                .range((self.artifact, 0)..=(self.artifact, u32::MAX));
+            for key in Vec::from_iter(blocks.map(|(key, _)| *key)) {
+                state.remove(key);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory::Pool;
+
+    const BLOCK: usize = 4096;
+    const DIGEST: Digest = Digest::new([1; 32]);
+
+    /// A cache for two blocks.
+    fn cache() -> (Arc<RecentBlocks>, ByteBudget) {
+        let window = ByteBudget::new(4 * BLOCK as u64);
+        (RecentBlocks::new(window.clone(), 4 * BLOCK as u64), window)
+    }
+
+    fn insert(cache: &RecentBlocks, block: u32) {
+        cache.insert((1, block), DIGEST, || {
+            Pool::default().copy_of(&[block as u8; BLOCK])
+        });
+    }
+
+    fn held(cache: &RecentBlocks) -> Vec<u8> {
+        let blocks = (0..9).filter_map(|block| cache.get((1, block), DIGEST, Reader::Peer));
+        blocks.map(|bytes| bytes[0]).collect()
+    }
+
+    #[test]
+    fn keeps_the_newest_blocks_only_while_there_is_a_reader() {
+        let (cache, window) = cache();
+        let _other_model = cache.add_reader(2, Reader::Peer);
+        insert(&cache, 0);
+        assert_eq!(held(&cache), [0; 0]);
+        let reader = cache.add_reader(1, Reader::Peer);
+        (1..=3).for_each(|block| insert(&cache, block));
+        assert_eq!((held(&cache), window.available()), (vec![2, 3], 2 * BLOCK));
+        assert!(cache.get((1, 3), Digest::new([2; 32]), Reader::Peer).is_none());
+        drop(reader);
+        assert_eq!((held(&cache), window.available()), (vec![], 4 * BLOCK));
+    }
+
+    #[test]
+    fn evicted_block_counts_until_its_upload_ends() {
+        let (cache, _window) = cache();
+        let _reader = cache.add_reader(1, Reader::Peer);
+        insert(&cache, 0);
+        let upload = cache.get((1, 0), DIGEST, Reader::Peer);
+        (1..=2).for_each(|block| insert(&cache, block));
+        assert_eq!(held(&cache), [2]);
+        drop(upload);
+        insert(&cache, 3);
+        assert_eq!(held(&cache), [2, 3]);
+    }
+
+    #[test]
+    fn checksum_frees_a_block_unless_a_peer_may_want_it() {
+        let (cache, _window) = cache();
+        let (_checksum, peer) = (
+            cache.add_reader(1, Reader::Checksum),
+            cache.add_reader(1, Reader::Peer),
+        );
+        (0..2).for_each(|block| insert(&cache, block));
+        assert!(cache.get((1, 0), DIGEST, Reader::Checksum).is_some());
+        drop(peer);
+        assert!(cache.get((1, 1), DIGEST, Reader::Checksum).is_some());
+        assert_eq!(held(&cache), [0]);
+    }
+}

@@ -1,0 +1,178 @@
+//! Lets tasks wait for upload slots, in the order that [`UploadSlots`] decides.
+//!
+//! Few slots make blocks leave one after the other, so that each reaches the next node sooner. But a peer keeps a lane
+//! only if parallel flows are faster, so each lane adds a slot, up to a maximum.
+
+use crate::swarm::slots::{Rank, UploadSlots};
+use parking_lot::Mutex;
+use std::{collections::HashMap, sync::Arc};
+use tokio::sync::oneshot;
+
+/// Identifies one request for a slot.
+pub(super) type Ticket = u64;
+
+struct State {
+    slots: UploadSlots,
+    lanes: usize,
+    waiters: HashMap<Ticket, oneshot::Sender<Slot>>,
+}
+
+/// The upload slots of one node.
+pub(super) struct SlotQueue {
+    /// Without lanes.
+    base: usize,
+    max: usize,
+    /// A [`Slot`] is never dropped under this lock.
+    state: Mutex<State>,
+}
+
+/// An upload slot, until it is dropped.
+pub(super) struct Slot {
+    queue: Arc<SlotQueue>,
+    ticket: Ticket,
+}
+
+/// Adds a slot until it is dropped.
+pub(super) struct LaneSlot(Arc<SlotQueue>);
+
+impl SlotQueue {
+    pub(super) fn new(base: usize, max: usize) -> Self {
+        Self {
+            base,
+            max,
+            state: Mutex::new(State {
+                slots: UploadSlots::new(base.min(max)),
+                lanes: 0,
+                waiters: HashMap::new(),
+            }),
+        }
+    }
+
+    pub(super) async fn take(self: Arc<Self>, ticket: Ticket, rank: Rank) -> Slot {
+        let granted = {
+            let mut state = self.state.lock();
+            if state.slots.ask(ticket, rank) {
+                drop(state);
+                return Slot { queue: self, ticket };
+            }
+            let (waiter, granted) = oneshot::channel();
+            state.waiters.insert(ticket, waiter);
+            granted
+        };
+        let _waiting = Waiting { queue: &self, ticket };
+        granted
+            .await
+            .expect("a waiter is removed only to get a slot, or by its own guard")
+    }
+
+    /// Raises the rank of a waiter that now has a more urgent block to send.
+    pub(super) fn improve(&self, ticket: Ticket, rank: Rank) {
+        self.state.lock().slots.improve(ticket, rank);
+    }
+
+    pub(super) fn add_lane(self: &Arc<Self>) -> LaneSlot {
+        self.change_lanes(1);
+        LaneSlot(self.clone())
+    }
+
+    fn change_lanes(self: &Arc<Self>, by: isize) {
+        self.grant(|state| {
+            state.lanes = state.lanes.saturating_add_signed(by);
+            state.slots.resize((self.base + state.lanes).min(self.max));
+            state.slots.admit()
+        });
+    }
+
+    /// Wakes the waiter that `change` admits.
+    fn grant(self: &Arc<Self>, change: impl FnOnce(&mut State) -> Option<Ticket>) {
+        let mut state = self.state.lock();
+        let Some(ticket) = change(&mut state) else { return };
+        let waiter = state.waiters.remove(&ticket).expect("it was waiting");
+        drop(state);
+        // If the waiter has just given up, dropping the slot passes it on.
+        let queue = self.clone();
+        let _ = waiter.send(Slot { queue, ticket });
+    }
+}
+
+/// Leaves the queue when dropped.
+struct Waiting<'a> {
+    queue: &'a SlotQueue,
+    ticket: Ticket,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let mut state = self.queue.state.lock();
+        state.slots.withdraw(self.ticket);
+        state.waiters.remove(&self.ticket);
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.queue.grant(|state| state.slots.give_back(self.ticket));
+    }
+}
+
+impl Drop for LaneSlot {
+    fn drop(&mut self) {
+        self.0.change_lanes(-1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+
+    #[test]
+    fn each_lane_adds_a_slot_up_to_the_maximum() {
+        let queue = Arc::new(SlotQueue::new(1, 2));
+        let [mut first, mut second, mut third] =
+            [1, 2, 3].map(|ticket| Box::pin(queue.clone().take(ticket, Rank::First)));
+        let first = first.as_mut().now_or_never().expect("free");
+        assert!(second.as_mut().now_or_never().is_none() && third.as_mut().now_or_never().is_none());
+        let lanes = [queue.add_lane(), queue.add_lane()];
+        let second = second.now_or_never().expect("the lane's slot");
+        drop((lanes, first));
+        assert!(third.as_mut().now_or_never().is_none(), "one slot again");
+        drop(second);
+        assert!(third.now_or_never().is_some());
+    }
+
+    #[test]
+    fn waiters_are_served_by_rank_then_in_order() {
+        let queue = Arc::new(SlotQueue::new(1, 1));
+        let first = queue.clone().take(1, Rank::Again).now_or_never().expect("free");
+        let mut second = Box::pin(queue.clone().take(2, Rank::Again));
+        let mut third = Box::pin(queue.clone().take(3, Rank::Again));
+        let mut fourth = Box::pin(queue.clone().take(4, Rank::Again));
+        assert!(second.as_mut().now_or_never().is_none());
+        assert!(third.as_mut().now_or_never().is_none());
+        assert!(fourth.as_mut().now_or_never().is_none());
+        // One gives up while it waits, and one after it was granted the slot.
+        drop(second);
+        drop(first);
+        drop(third);
+        let fourth = fourth.as_mut().now_or_never().expect("the only one left");
+        assert_eq!(queue.state.lock().slots.taken(), 1);
+        // A first copy overtakes.
+        let mut fifth = Box::pin(queue.clone().take(5, Rank::Again));
+        let mut sixth = Box::pin(queue.clone().take(6, Rank::Again));
+        let mut seventh = Box::pin(queue.clone().take(7, Rank::First));
+        assert!(fifth.as_mut().now_or_never().is_none());
+        assert!(sixth.as_mut().now_or_never().is_none());
+        assert!(seventh.as_mut().now_or_never().is_none());
+        drop(fourth);
+        drop(seventh.as_mut().now_or_never().expect("a first copy"));
+        let fifth = fifth.as_mut().now_or_never().expect("the next in turn");
+        queue.improve(6, Rank::First);
+        let mut eighth = Box::pin(queue.clone().take(8, Rank::First));
+        assert!(eighth.as_mut().now_or_never().is_none());
+        drop(fifth);
+        drop(sixth.as_mut().now_or_never().expect("it waits for longer"));
+        drop(eighth.as_mut().now_or_never().expect("the last"));
+        assert_eq!(queue.state.lock().slots.taken(), 0);
+    }
+}

@@ -1,0 +1,267 @@
+//! Sends blocks over TCP: a recent one from memory, and any other from its file.
+//!
+//! Reading a file may wait for the disk, so it runs on a blocking thread, with `sendfile` or, for TLS, piece by piece.
+//! The upload slots bound these threads.
+
+use super::{progress, too_slow, write_all, write_frame};
+use crate::transport::{
+    BlockSource, FrameSender, Room, Sent,
+    frame::{Batch, HEADER_BYTES, Header, Kind, MAX_CONTROL_BYTES},
+};
+use futures_util::{FutureExt, future::BoxFuture};
+use mooncake_tls::WriteHalf;
+use prost::bytes::Bytes;
+use rustix::{io::Errno, net::SendFlags};
+use std::{
+    io,
+    os::{fd::AsRawFd, unix::fs::FileExt},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncWriteExt, Interest},
+    net::TcpStream,
+    time::{Instant, timeout},
+};
+
+/// Bytes read from the file per TLS write: what rustls buffers.
+const TLS_PIECE_BYTES: usize = 64 << 10;
+/// How long a sending thread waits for a full socket before it leaves the wait to the runtime. On a fast link that is
+/// cheaper than changing threads twice.
+const DRAIN_WAIT_MS: libc::c_int = 5;
+
+pub(super) struct TcpSender {
+    /// `None` while a block is being sent, and after an error.
+    pub(super) half: Option<WriteHalf>,
+    /// The time limit for a block of this length.
+    pub(super) block_time: fn(u32) -> Duration,
+}
+
+impl TcpSender {
+    async fn control(&mut self, message: Bytes) -> io::Result<()> {
+        assert!(
+            message.len() <= MAX_CONTROL_BYTES as usize,
+            "control message of {} bytes",
+            message.len()
+        );
+        let half = self.half.as_mut().ok_or(io::ErrorKind::NotConnected)?;
+        let header = Header {
+            kind: Kind::Control,
+            len: message.len() as u32,
+            id: 0,
+        };
+        write_frame(half, &header, &message).await
+    }
+
+    fn within_block_time<F: Future<Output = io::Result<()>>>(
+        &self,
+        len: u32,
+        write: F,
+    ) -> impl Future<Output = io::Result<()>> + use<F> {
+        let limit = (self.block_time)(len);
+        timeout(limit, write).map(move |result| result.unwrap_or_else(|_| Err(too_slow("took", len, limit))))
+    }
+
+    async fn block(&mut self, id: u64, source: Box<dyn BlockSource>) -> io::Result<Sent> {
+        let mut half = self.half.take().ok_or(io::ErrorKind::NotConnected)?;
+        if let Some(bytes) = source.in_memory() {
+            let (kind, len) = (Kind::Block, bytes.len() as u32);
+            let write = async {
+                write_all(&mut half, &Header { kind, len, id }.encode()).await?;
+                write_all(&mut half, &bytes).await
+            };
+            self.within_block_time(len, write).await?;
+            self.half = Some(half);
+            return Ok(Sent::Done);
+        }
+        let mut upload = Upload {
+            half,
+            id,
+            source,
+            open: None,
+        };
+        let started = Instant::now();
+        loop {
+            let pushed = tokio::task::spawn_blocking(move || {
+                let result = upload.push();
+                (upload, result)
+            });
+            let result;
+            (upload, result) = pushed.await.map_err(io::Error::other)?;
+            match result? {
+                Pushed::Full => {
+                    let len = upload.open.as_ref().map_or(0, |o| o.len);
+                    let most = (self.block_time)(len);
+                    if started.elapsed() >= most {
+                        return Err(too_slow("took", len, most));
+                    }
+                    match &mut upload.half {
+                        WriteHalf::Plain(half) => progress(half.writable()).await?,
+                        WriteHalf::Tls(half) => progress(half.flush()).await?,
+                    }
+                }
+                Pushed::Done(sent) => {
+                    progress(upload.half.flush()).await?;
+                    self.half = Some(upload.half);
+                    return Ok(sent);
+                }
+            }
+        }
+    }
+}
+
+impl FrameSender for TcpSender {
+    fn send_control(&mut self, message: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(self.control(message))
+    }
+    fn send_block(
+        &mut self,
+        id: u64,
+        block: Box<dyn BlockSource>,
+        _room: Room,
+    ) -> BoxFuture<'_, io::Result<Sent>> {
+        Box::pin(self.block(id, block))
+    }
+    fn send_batch(&mut self, batch: Batch) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let mut half = self.half.take().ok_or(io::ErrorKind::NotConnected)?;
+            self.within_block_time(batch.0.len() as u32, write_all(&mut half, &batch.0))
+                .await?;
+            self.half = Some(half);
+            Ok(())
+        })
+    }
+}
+
+/// A block that is being sent from its file. A slow receiver does not keep it on a thread.
+struct Upload {
+    half: WriteHalf,
+    id: u64,
+    source: Box<dyn BlockSource>,
+    open: Option<Open>,
+}
+
+struct Open {
+    file: Arc<std::fs::File>,
+    header: [u8; HEADER_BYTES],
+    header_sent: usize,
+    len: u32,
+    at: u64,
+    end: u64,
+}
+
+impl Open {
+    /// Writes what a TLS connection takes without waiting. Blocking.
+    fn encrypt(&mut self, half: &mut WriteHalf) -> io::Result<Pushed> {
+        let mut buffer = [0; TLS_PIECE_BYTES];
+        while self.header_sent < HEADER_BYTES || self.at < self.end {
+            let header = &self.header[self.header_sent..];
+            let len = (header.len() + (self.end - self.at) as usize).min(TLS_PIECE_BYTES);
+            buffer[..header.len()].copy_from_slice(header);
+            self.file.read_exact_at(&mut buffer[header.len()..len], self.at)?;
+            let written = half.write(&buffer[..len]).now_or_never().unwrap_or(Ok(0))?;
+            self.at += written.saturating_sub(header.len()) as u64;
+            self.header_sent += written.min(header.len());
+            if written < len {
+                return Ok(Pushed::Full);
+            }
+        }
+        Ok(Pushed::Done(Sent::Done))
+    }
+}
+
+enum Pushed {
+    /// The socket takes no more for now.
+    Full,
+    Done(Sent),
+}
+
+impl Upload {
+    /// Sends what the socket takes: the header, then the block from the page cache without a copy through
+    /// this process. Blocking.
+    fn push(&mut self) -> io::Result<Pushed> {
+        if self.open.is_none() {
+            let (file, offset, len) = match self.source.open() {
+                Ok(opened) => opened,
+                Err(e) => return Ok(Pushed::Done(Sent::Unreadable(e))),
+            };
+            let header = Header {
+                kind: Kind::Block,
+                len,
+                id: self.id,
+            }
+            .encode();
+            self.open = Some(Open {
+                file,
+                header,
+                header_sent: 0,
+                len,
+                at: offset,
+                end: offset + u64::from(len),
+            });
+        }
+        let open = self.open.as_mut().expect("just set");
+        let socket: &TcpStream = match &self.half {
+            WriteHalf::Plain(half) => half.as_ref(),
+            WriteHalf::Tls(_) => return open.encrypt(&mut self.half),
+        };
+        let full = loop {
+            let rest = &open.header[open.header_sent..];
+            let step = if rest.is_empty() {
+                let left = (open.end - open.at) as usize;
+                if left == 0 {
+                    break false;
+                }
+                let sent = attempt(socket, || {
+                    rustix::fs::sendfile(socket, &open.file, Some(&mut open.at), left)
+                })?;
+                if sent == Some(0) {
+                    let what = "the file became shorter while a block of it was sent";
+                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, what));
+                }
+                sent
+            } else {
+                // MORE: header and first bytes of the block share a segment.
+                let flags = SendFlags::MORE | SendFlags::NOSIGNAL;
+                let sent = attempt(socket, || rustix::net::send(socket, rest, flags))?;
+                open.header_sent += sent.unwrap_or(0);
+                sent
+            };
+            if step.is_none() && !drains_soon(socket) {
+                break true;
+            }
+        };
+        Ok(if full {
+            Pushed::Full
+        } else {
+            Pushed::Done(Sent::Done)
+        })
+    }
+}
+
+/// Retries `call` if it is interrupted. `None`: the socket is full.
+fn attempt<T>(socket: &TcpStream, mut call: impl FnMut() -> Result<T, Errno>) -> io::Result<Option<T>> {
+    loop {
+        // Past the runtime, which does not know what `drains_soon` has seen. It must still learn that the socket is full.
+        let result = match call() {
+            Err(Errno::AGAIN) => socket.try_io(Interest::WRITABLE, || Ok(call()?)),
+            result => result.map_err(io::Error::from),
+        };
+        match result {
+            Ok(done) => return Ok(Some(done)),
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(None),
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+            Err(e) => return Err(e),
+        }
+    }
+}
+
+fn drains_soon(socket: &TcpStream) -> bool {
+    let mut wanted = libc::pollfd {
+        fd: socket.as_raw_fd(),
+        events: libc::POLLOUT,
+        revents: 0,
+    };
+    // SAFETY: the descriptor is open, and the call writes only to `wanted`.
+    unsafe { libc::poll(&mut wanted, 1, DRAIN_WAIT_MS) == 1 }
+}
