@@ -11,7 +11,7 @@ use mooncake_chaos::{
     },
     process,
     report::{exit_code, print_if_interrupted},
-    testbed::parse_rate,
+    testbed::{DirectIo, parse_rate},
 };
 use parking_lot::Mutex;
 use std::{
@@ -47,7 +47,11 @@ struct Arguments {
     /// The nodes' --compression.
     #[arg(long, default_value = "auto", value_parser = ["auto", "on", "off"])]
     compression: String,
-    /// Cap each TCP flow between nodes. The bound stays that of the whole link.
+    /// The nodes' --direct-io. With `on`, on a disk, each of several targets may read back at most 5% of the model.
+    #[arg(long, value_enum, default_value = "auto")]
+    direct_io: DirectIo,
+    /// Cap each TCP flow between nodes. The bound stays that of the whole link. The target is 1.176 times the bound, or
+    /// 1.25 for a cap of 1/40 of the link or less.
     #[arg(long, value_name = "RATE", value_parser = parse_rate, conflicts_with_all = ["slow", "seed_link"])]
     flow_limit: Option<u64>,
     /// Chunk sizes of the manifest; a row for each.
@@ -208,7 +212,8 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
         disk_bytes_per_s,
         memory,
     };
-    let report = Arc::new(Mutex::new(Report::new(setup.clone(), machine)));
+    let report = Report::new(setup.clone(), machine).with_direct_io(arguments.direct_io);
+    let report = Arc::new(Mutex::new(report));
     let json = arguments.json;
     print_if_interrupted({
         let (report, folder) = (Arc::clone(&report), folder.path().to_owned());
@@ -217,21 +222,27 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
             print(&report.lock(), json);
         }
     });
-    let done = all(setup, &model, memory, &report).await;
+    let done = all(setup, &model, memory, arguments.direct_io, &report).await;
     let report = report.lock();
     print(&report, json);
     done?;
     Ok(report.broken().is_empty())
 }
 
-async fn all(setup: Setup, folder: &Path, memory: bool, report: &Mutex<Report>) -> Result<()> {
+async fn all(
+    setup: Setup,
+    folder: &Path,
+    memory: bool,
+    direct_io: DirectIo,
+    report: &Mutex<Report>,
+) -> Result<()> {
     let rounds = setup.rounds();
     let steps: usize = rounds.iter().map(|round| round.subjects.len()).sum();
     let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {elapsed} {msg}")?;
     let bar = ProgressBar::new(steps as u64).with_style(style);
     bar.enable_steady_tick(Duration::from_secs(1));
     bar.set_message("making the file");
-    let benchmark = Benchmark::prepare(setup, folder, memory)?;
+    let benchmark = Benchmark::prepare(setup, folder, memory)?.with_direct_io(direct_io);
     for round in &rounds {
         bar.set_message(format!(
             "run {}, followers {}: testbed and plain stream",
@@ -241,11 +252,11 @@ async fn all(setup: Setup, folder: &Path, memory: bool, report: &Mutex<Report>) 
             let (run, followers) = (round.run, round.followers);
             bar.set_message(format!("run {run}, followers {followers}: {}", subject.name()));
         };
-        let measured = |measured| {
-            report.lock().add(measured);
+        let measured = |measured, usage| {
+            report.lock().add_with_usage(measured, usage);
             bar.inc(1);
         };
-        benchmark.round(round, begins, measured).await?;
+        benchmark.round_with_usage(round, begins, measured).await?;
     }
     bar.finish_and_clear();
     Ok(())

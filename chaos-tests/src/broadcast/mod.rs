@@ -18,17 +18,19 @@ mod peers;
 mod plan;
 mod report;
 pub(crate) mod stream;
+mod usage;
 mod weights;
 
 pub use plan::{Peer, Round, Setup, Slow, Subject, tools_are_there};
 pub use report::{Machine, Report};
 pub use stream::{available_memory, disk_rate};
+pub use usage::Usage;
 pub use weights::{WeightsArgs, Work};
 
 use crate::{
     model::{Model, Prepared},
     process::Process,
-    testbed::{Testbed, TestbedOptions, Traffic, client_host},
+    testbed::{DirectIo, Testbed, TestbedOptions, Traffic, client_host},
 };
 use anyhow::{Context, Result, ensure};
 use peers::{Delivery, Torrent, deliver};
@@ -87,6 +89,7 @@ pub struct Payload {
 pub struct Benchmark {
     setup: Setup,
     memory: bool,
+    direct_io: DirectIo,
     prepared: Prepared,
     /// The same model's earlier revision.
     base: Option<Prepared>,
@@ -101,6 +104,7 @@ struct Carried {
     traffic: BTreeMap<String, Traffic>,
     payload: Option<Payload>,
     elections: Option<u64>,
+    usage: Option<Usage>,
 }
 
 impl Benchmark {
@@ -127,6 +131,7 @@ impl Benchmark {
         Ok(Self {
             setup,
             memory,
+            direct_io: DirectIo::Auto,
             prepared: Prepared::of(model)?,
             base: base.transpose()?.map(|base| base.revised("r0")),
             torrent,
@@ -134,15 +139,31 @@ impl Benchmark {
         })
     }
 
+    /// Sets the nodes' `--direct-io`.
+    pub fn with_direct_io(self, direct_io: DirectIo) -> Self {
+        Self { direct_io, ..self }
+    }
+
     /// Makes the round's testbed and measures all of its subjects, each of which is told to `measured` at once.
     pub async fn round(
         &self,
         round: &Round,
-        mut begins: impl FnMut(Subject),
+        begins: impl FnMut(Subject),
         mut measured: impl FnMut(Measured),
     ) -> Result<()> {
+        self.round_with_usage(round, begins, |result, _| measured(result))
+            .await
+    }
+
+    /// Like [`Self::round`], and also reports the [`Usage`] of Mooncake's target nodes.
+    pub async fn round_with_usage(
+        &self,
+        round: &Round,
+        mut begins: impl FnMut(Subject),
+        mut measured: impl FnMut(Measured, Option<Usage>),
+    ) -> Result<()> {
         let setup = &self.setup;
-        let mut bed = Testbed::start(TestbedOptions {
+        let options = TestbedOptions {
             masters: 3,
             clients: setup.clients(round.followers),
             link: Some(setup.link_bits_per_s),
@@ -156,6 +177,10 @@ impl Benchmark {
                 .collect(),
             client_args: vec![format!("--compression={}", setup.compression)],
             ..Default::default()
+        };
+        let mut bed = Testbed::start_with(options, |bed| {
+            bed.set_direct_io(self.direct_io);
+            Ok(())
         })
         .await?;
         if let Some(rate) = setup.seed_link_bits_per_s {
@@ -187,7 +212,7 @@ impl Benchmark {
                 )
             })??;
             self.compare(&carried).await?;
-            measured(self.measured(round, subject, bound, &carried)?);
+            measured(self.measured(round, subject, bound, &carried)?, carried.usage);
             self.clear(&mut bed)?;
         }
         bed.finish();
@@ -254,6 +279,7 @@ impl Benchmark {
             traffic: since(&before, &bed.network.traffic()?),
             payload: None,
             elections: None,
+            usage: None,
         })
     }
 

@@ -1,6 +1,6 @@
 //! One distribution by Mooncake, watched by a caller who waits for each change.
 
-use super::{Benchmark, Carried, Payload, Round, since};
+use super::{Benchmark, Carried, Payload, Round, since, usage::Monitor};
 use crate::testbed::Testbed;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
@@ -56,6 +56,7 @@ pub(super) async fn run(
     }
     let term = bed.cluster.term().await?;
     let before = bed.network.traffic()?;
+    let monitor = Monitor::start(bed, round.followers)?;
     let began = Instant::now();
     bed.cluster.create(&body).await?;
     let mut disturb_at = disturbed_after.map(|after| began + after);
@@ -86,6 +87,7 @@ pub(super) async fn run(
         !disturbs || disturb_at.is_none(),
         "all had it before half of the bound ({bound:?}) was over: nothing was disturbed; take a larger --size"
     );
+    let usage = Some(monitor.finish());
     let traffic = since(&before, &bed.network.traffic()?);
     let mut read = Vec::new();
     for &client in watch
@@ -116,6 +118,7 @@ pub(super) async fn run(
         traffic,
         payload: Some(payload),
         elections: Some(bed.cluster.term().await? - term),
+        usage,
     })
 }
 

@@ -1,8 +1,11 @@
 //! What a run measured, as a table for people and as lines of JSON for programs, complete at every moment; and what of
 //! it is not as it must be.
 
-use super::{Measured, Payload, Peer, Setup, Subject};
-use crate::report::{cores, load_average, machine_line, median_and_worst, right, size_text, table};
+use super::{Measured, Payload, Peer, Setup, Subject, Usage};
+use crate::{
+    report::{cores, load_average, machine_line, median_and_worst, right, size_text, table},
+    testbed::DirectIo,
+};
 use comfy_table::{Cell, Table};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -25,6 +28,11 @@ const RECEIVED_COPIES: f64 = 1.02;
 const RATIO_SHARDED: f64 = 1.07;
 /// Share of the link that is used although each flow is capped.
 const CAPPED_FLOW_SHARE: f64 = 0.85;
+/// Median ratio when filling the link takes at least [`MANY_FLOWS`] capped flows.
+const RATIO_MANY_FLOWS: f64 = 1.25;
+const MANY_FLOWS: u64 = 40;
+/// Share of the model that a relay may read back from its disk with direct I/O.
+const DISK_READ_SHARE: f64 = 0.05;
 /// Speedup per seed: 3.3 with four.
 const SEED_EFFICIENCY: f64 = 0.825;
 /// Below this file size the file system is the bottleneck, so the reference is rsync instead of the link.
@@ -49,7 +57,8 @@ pub struct Report {
     machine: Machine,
     began: Instant,
     load_before: f64,
-    measured: Vec<Measured>,
+    direct_io: DirectIo,
+    measured: Vec<(Measured, Option<Usage>)>,
 }
 
 /// All runs of one kind.
@@ -58,6 +67,7 @@ struct Row<'a> {
     followers: usize,
     chunk_bytes: Option<u64>,
     runs: Vec<&'a Measured>,
+    usage: Vec<Usage>,
 }
 
 impl Report {
@@ -68,31 +78,43 @@ impl Report {
             machine,
             began: Instant::now(),
             load_before: load_average(),
+            direct_io: DirectIo::Auto,
             measured: Vec::new(),
         }
     }
 
+    /// Records the nodes' `--direct-io`, which selects the targets.
+    pub fn with_direct_io(self, direct_io: DirectIo) -> Self {
+        Self { direct_io, ..self }
+    }
+
     /// One more.
     pub fn add(&mut self, measured: Measured) {
-        self.measured.push(measured);
+        self.add_with_usage(measured, None);
+    }
+
+    /// Like [`Self::add`], with the usage of the target nodes.
+    pub fn add_with_usage(&mut self, measured: Measured, usage: Option<Usage>) {
+        self.measured.push((measured, usage));
     }
 
     /// By followers, so that subjects stand side by side.
     fn rows(&self) -> Vec<Row<'_>> {
         let key = |m: &Measured| (m.followers, m.subject, m.chunk_bytes);
-        let mut keys: Vec<_> = self.measured.iter().map(key).collect();
+        let mut keys: Vec<_> = self.measured.iter().map(|(m, _)| key(m)).collect();
         keys.sort_unstable();
         keys.dedup();
         keys.into_iter()
-            .map(|(followers, subject, chunk_bytes)| Row {
-                subject,
-                followers,
-                chunk_bytes,
-                runs: self
-                    .measured
-                    .iter()
-                    .filter(|m| key(m) == (followers, subject, chunk_bytes))
-                    .collect(),
+            .map(|(followers, subject, chunk_bytes)| {
+                let runs = self.measured.iter();
+                let runs = runs.filter(|(m, _)| key(m) == (followers, subject, chunk_bytes));
+                Row {
+                    subject,
+                    followers,
+                    chunk_bytes,
+                    runs: runs.clone().map(|(m, _)| m).collect(),
+                    usage: runs.filter_map(|(_, usage)| *usage).collect(),
+                }
             })
             .collect()
     }
@@ -106,7 +128,8 @@ impl Report {
             if self.setup.weights.is_some() {
                 check_beats_all(row, &rows, &mut broken);
             } else if row.subject == Subject::Mooncake {
-                if !self.has_small_files() {
+                // Under a flow cap, the number of peers determines how many flows a node starts with.
+                if !self.has_small_files() && self.setup.flow_bits_per_s.is_none() {
                     check_flat(row, &rows, &mut broken);
                 }
                 check_peers(row, &rows, &mut broken);
@@ -147,8 +170,12 @@ impl Report {
                     median,
                     1.0 / (SEED_EFFICIENCY * f64::from(setup.seeds)),
                 );
-            } else if setup.flow_bits_per_s.is_some() {
-                check("the median ratio", median, 1.0 / CAPPED_FLOW_SHARE);
+            } else if let Some(cap) = setup.flow_bits_per_s {
+                check(
+                    "the median ratio",
+                    median,
+                    capped_flow_limit(setup.link_bits_per_s, cap),
+                );
             } else if setup.slow.is_some() {
                 check(
                     "the median ratio of those with the usual link",
@@ -176,8 +203,24 @@ impl Report {
             let blocks = copies(|m| Some(m.payload?.received_bytes));
             check("the copies into a follower (blocks)", blocks, RECEIVED_COPIES);
         }
-        let link = copies(|m| Some(m.received_bytes)).filter(|_| !self.has_small_files());
-        check("the copies into a follower (link)", link, RECEIVED_COPIES);
+        // Small files and capped flows travel in small packets, whose headers alone exceed the limit.
+        if !self.has_small_files() && setup.flow_bits_per_s.is_none() {
+            let link = copies(|m| Some(m.received_bytes));
+            check("the copies into a follower (link)", link, RECEIVED_COPIES);
+        }
+        // A node has to read a base, and the blocks that a late target asks for.
+        let relays_from_memory = row.subject == Subject::Mooncake
+            && row.followers > 1
+            && setup.base().is_none()
+            && setup.slow.is_none();
+        if relays_from_memory && self.direct_io == DirectIo::On && !self.machine.memory {
+            let share = row.disk_read_share(size);
+            check(
+                "the share that a target read from its disk",
+                share,
+                DISK_READ_SHARE,
+            );
+        }
         let elections: u64 = row.runs.iter().filter_map(|m| m.elections).sum();
         if elections > 0 {
             broken.push(format!("{}: {elections} elections, none is wanted", row.name()));
@@ -195,13 +238,15 @@ impl Report {
         text += &format!(
             "bound: {bound}. s: median until the last follower has it. ratio, worst: to the bound, of the same run.\n\
              copies: bytes by size; link: as the links carried them, headers included; blocks: as the nodes count \
-             their payload.\n",
+             their payload.\n\
+             disk reads: the most that one target read from its disk, as a share of the size. connections: the most data \
+             connections that one target had open, in both directions.\n",
         );
         if setup.slow.is_some() {
             text += "slow ones: s until the last of those with a slower link has it; they are in no other column.\n";
         }
         text += &format!(
-            "size {} MiB; links {} Mbit/s; folders {}; the disk takes {:.0} MB/s.\n",
+            "size {} MiB; links {} Mbit/s; folders {}; direct I/O {}; the disk takes {:.0} MB/s.\n",
             setup.size_bytes >> 20,
             setup.link_bits_per_s / 1_000_000,
             if self.machine.memory {
@@ -209,6 +254,7 @@ impl Report {
             } else {
                 "on the disk"
             },
+            self.direct_io.name(),
             self.machine.disk_bytes_per_s / 1e6,
         );
         text += &machine_line(self.load_before, self.began);
@@ -235,6 +281,8 @@ impl Report {
             "out of seed, blocks",
             "into one, blocks",
             "elections",
+            "disk reads",
+            "connections",
         ];
         header.extend(slow.then_some("slow ones"));
         header.extend(joined.then_some("joined, ratio"));
@@ -270,6 +318,8 @@ impl Report {
                     true => "–".into(),
                     false => elections.iter().sum::<u64>().to_string(),
                 },
+                number(row.disk_read_share(size), 3),
+                row.peak_connections().map_or("–".into(), |n| n.to_string()),
             ];
             if slow {
                 numbers.push(number(row.median(|m| Some(m.slow?.as_secs_f64())), 2));
@@ -295,6 +345,7 @@ impl Report {
             "files": setup.files,
             "real_weights": setup.weights.is_some(),
             "compression": setup.compression,
+            "direct_io": self.direct_io.name(),
             "seeds": setup.seeds,
             "source_per_node": setup.source_per_node,
             "flow_bits_per_s": setup.flow_bits_per_s,
@@ -331,6 +382,8 @@ impl Report {
                 "seed_block_copies": row.worst(|m| Some(m.payload?.sent_bytes as f64 / size)),
                 "received_block_copies": row.worst(|m| Some(m.payload?.received_bytes as f64 / size)),
                 "elections": row.runs.iter().filter_map(|m| m.elections).reduce(|a, b| a + b),
+                "disk_read_share": row.disk_read_share(size),
+                "peak_connections": row.peak_connections(),
                 "slow_makespan_s": row.median(|m| Some(m.slow?.as_secs_f64())),
                 "joined_ratio": row.median(Measured::joined_ratio),
                 "all_bounds_s": each(&|m| Some(m.bound.as_secs_f64())),
@@ -348,6 +401,14 @@ impl Measured {
 
     fn joined_ratio(&self) -> Option<f64> {
         over(self.joined?, self.bound)
+    }
+}
+
+/// The highest median ratio to the bound when each flow is capped. Rates are in bits per second.
+fn capped_flow_limit(link: u64, cap: u64) -> f64 {
+    match cap.saturating_mul(MANY_FLOWS) <= link {
+        true => RATIO_MANY_FLOWS,
+        false => 1.0 / CAPPED_FLOW_SHARE,
     }
 }
 
@@ -372,6 +433,15 @@ impl Row<'_> {
 
     fn worst(&self, of: impl Fn(&Measured) -> Option<f64>) -> Option<f64> {
         median_and_worst(self.runs.iter().filter_map(|m| of(m))).map(|(_, worst)| worst)
+    }
+
+    fn disk_read_share(&self, size_bytes: f64) -> Option<f64> {
+        let most = self.usage.iter().map(|usage| usage.disk_read_bytes).max()?;
+        Some(most as f64 / size_bytes)
+    }
+
+    fn peak_connections(&self) -> Option<usize> {
+        self.usage.iter().map(|usage| usage.connections).max()
     }
 
     fn makespan(&self) -> Option<f64> {
@@ -534,8 +604,37 @@ mod tests {
             assert_eq!(failures, [0, 1], "{ratios:?}");
         };
         limit_between(|s| (s.files, s.size_bytes) = (128, 1 << 30), [1.06, 1.08]);
-        limit_between(|s| s.flow_bits_per_s = Some(1), [1.17, 1.18]);
+        limit_between(|s| s.flow_bits_per_s = Some(5_000_001), [1.17, 1.18]);
+        limit_between(|s| s.flow_bits_per_s = Some(5_000_000), [1.24, 1.26]);
         limit_between(|s| s.seeds = 4, [0.30, 0.31]);
+    }
+
+    #[test]
+    fn flow_cap_skips_the_comparison_with_one_target_and_header_overhead() {
+        let mut eight = measured(Subject::Mooncake, 8, 1.2);
+        eight.received_bytes = SIZE * 105 / 100;
+        let all = [measured(Subject::Mooncake, 1, 1.0), eight];
+        assert!(broken(|s| s.flow_bits_per_s = Some(5_000_000), &all).is_empty());
+    }
+
+    #[test]
+    fn disk_reads_are_limited_for_relays_with_direct_io() {
+        let failures = |direct_io, memory, followers, disk_read_bytes| {
+            let mut report = report(|_| {}).with_direct_io(direct_io);
+            report.machine.memory = memory;
+            let usage = Usage {
+                disk_read_bytes,
+                connections: 7,
+            };
+            report.add_with_usage(measured(Subject::Mooncake, followers, 1.0), Some(usage));
+            assert_eq!(report.json_lines()[1]["peak_connections"], 7);
+            report.broken().len()
+        };
+        assert_eq!(failures(DirectIo::On, false, 4, 50), 0);
+        assert_eq!(failures(DirectIo::On, false, 4, 51), 1);
+        assert_eq!(failures(DirectIo::On, false, 1, 51), 0);
+        assert_eq!(failures(DirectIo::On, true, 4, 51), 0);
+        assert_eq!(failures(DirectIo::Auto, false, 4, 51), 0);
     }
 
     #[test]

@@ -21,6 +21,7 @@
 //! CPUs or page caches. Two runs of one program take turns.
 
 mod balancer;
+mod direct_io;
 mod namespace;
 pub mod network;
 pub mod run;
@@ -29,6 +30,7 @@ pub mod tool;
 pub mod wire;
 
 pub use balancer::{Balancer, BalancerKind};
+pub use direct_io::DirectIo;
 pub use namespace::{Namespace, command};
 pub use network::{Host, Network, Rule, Traffic, parse_rate};
 pub use wire::{Wire, WireFault};
