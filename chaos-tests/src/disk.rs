@@ -4,10 +4,11 @@
 //! the image. Not covered: a device that lies about its own cache, torn sectors.
 
 use crate::testbed::command;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use std::{
     fs::{self, File},
     io::Write,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -15,6 +16,9 @@ use std::{
 const FS_IOC_SHUTDOWN: rustix::ioctl::Opcode = rustix::ioctl::opcode::read::<u32>(b'X', 125);
 /// Drops the journal that is not on the disk yet, too.
 const NO_LOG_FLUSH: u32 = 2;
+/// The root of the cgroup v1 block controller. Its limits also apply to the kernel's write-back threads.
+const BLKIO: &str = "/sys/fs/cgroup/blkio";
+const LOOP_MAJOR: u32 = 7;
 
 /// From now on nothing reaches the disk of this filesystem; what was never synced is lost.
 pub fn shut_down(mount: &Path) -> Result<()> {
@@ -30,6 +34,34 @@ pub fn shut_down(mount: &Path) -> Result<()> {
 /// Does nothing to a filesystem that is not frozen.
 pub(crate) fn thaw(mount: &Path) {
     let _ = command("fsfreeze", &["--unfreeze", &mount.to_string_lossy()], "");
+}
+
+/// The `MAJOR:MINOR` of the loop device under `mount`.
+fn loop_device(mount: &Path) -> Result<String> {
+    let device = fs::metadata(mount)?.dev();
+    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    ensure!(major == LOOP_MAJOR, "{} is not on a loop device", mount.display());
+    Ok(format!("{major}:{minor}"))
+}
+
+/// Limits the reads and the writes of the loop device under `mount`, each to `bytes_per_s`. Zero removes the limits.
+fn limit_rate(mount: &Path, bytes_per_s: u64) -> Result<()> {
+    let rule = format!("{} {bytes_per_s}", loop_device(mount)?);
+    for direction in ["read", "write"] {
+        let path = format!("{BLKIO}/blkio.throttle.{direction}_bps_device");
+        fs::write(&path, &rule).with_context(|| format!("cannot write to {path}"))?;
+    }
+    Ok(())
+}
+
+/// Call it before unmounting: the limits would outlast the mount and slow the device's next user.
+pub(crate) fn unthrottle(mount: &Path) {
+    let rules = fs::read_to_string(format!("{BLKIO}/blkio.throttle.read_bps_device")).unwrap_or_default();
+    if !rules.is_empty()
+        && loop_device(mount).is_ok_and(|device| rules.split_whitespace().any(|word| word == device))
+    {
+        let _ = limit_rate(mount, 0);
+    }
 }
 
 struct Frozen(PathBuf);
@@ -62,6 +94,37 @@ impl Disk {
     /// [`Self::create`] with XFS, which can clone files and needs 300 MiB.
     pub fn create_with_clones(dir: &Path, name: &str, size_bytes: u64) -> Result<Self> {
         Self::format(dir, name, size_bytes, "mkfs.xfs", &["-q", "-m", "reflink=1"])
+    }
+
+    /// [`Self::create`] with reads and writes each limited to `bytes_per_s`, whether they are buffered or direct.
+    pub(crate) fn create_throttled(
+        dir: &Path,
+        name: &str,
+        size_bytes: u64,
+        bytes_per_s: u64,
+    ) -> Result<Self> {
+        ensure!(
+            fs::read_to_string("/proc/self/cgroup")?
+                .lines()
+                .any(|line| line.ends_with(":blkio:/")),
+            "throttling a disk needs the cgroup v1 blkio controller, with this process in its root group"
+        );
+        // Lazy initialization would use up part of the rate.
+        let options = [
+            "-q",
+            "-F",
+            "-m0",
+            "-b4096",
+            "-Elazy_itable_init=0,lazy_journal_init=0",
+        ];
+        let disk = Self::format(dir, name, size_bytes, "mkfs.ext4", &options)?;
+        fs::remove_dir(disk.mount.join("lost+found"))?;
+        // Otherwise the page cache would hold everything a second time, as part of the image.
+        let device = fs::canonicalize(format!("/sys/dev/block/{}", loop_device(&disk.mount)?))?;
+        let device = Path::new("/dev").join(device.file_name().context("the loop device has no name")?);
+        command("losetup", &["--direct-io=on", &device.to_string_lossy()], "")?;
+        limit_rate(&disk.mount, bytes_per_s)?;
+        Ok(disk)
     }
 
     fn format(dir: &Path, name: &str, size_bytes: u64, mkfs: &str, options: &[&str]) -> Result<Self> {
@@ -124,6 +187,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
+        unthrottle(&self.mount);
         let mount = self.mount.display().to_string();
         if command("umount", &[&mount], "").is_err() {
             // Somebody still uses it; it goes when they do.

@@ -204,6 +204,7 @@ fn remove(number: u16, dir: &Path, keep: bool) -> Result<()> {
     }
     for mount in mounts_below(dir)? {
         crate::disk::thaw(&mount);
+        crate::disk::unthrottle(&mount);
         let path = mount.display().to_string();
         // Lazily, if a killed process is still on its way out.
         let unmounted = command("umount", &[&path], "").or_else(|_| command("umount", &["-l", &path], ""));

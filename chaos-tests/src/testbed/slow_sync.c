@@ -1,9 +1,48 @@
-/* Delays each sync by the milliseconds in the file $SYNC_DELAY_PREFIX<pid>, while it exists. */
+/* Delays each sync by the milliseconds in the file $SYNC_DELAY_PREFIX<pid>, while it exists.
+ * Delays each positioned write by $WRITE_DELAY_US, and adds its size to the counter in the file $WRITE_DELAY_COUNTER. */
+#define _GNU_SOURCE
+#include <fcntl.h>
 #include <limits.h>
+#include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/mman.h>
 #include <sys/syscall.h>
+#include <sys/uio.h>
 #include <unistd.h>
+
+static useconds_t write_delay_us;
+static uint64_t *delayed_bytes;
+
+__attribute__((constructor)) static void configure(void) {
+    const char *delay = getenv("WRITE_DELAY_US"), *counter = getenv("WRITE_DELAY_COUNTER");
+    if (!delay || !counter)
+        return;
+    int fd = open(counter, O_RDWR | O_CLOEXEC);
+    delayed_bytes = mmap(NULL, sizeof *delayed_bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    if (delayed_bytes == MAP_FAILED)
+        abort();
+    close(fd);
+    write_delay_us = strtoul(delay, NULL, 10);
+}
+
+static ssize_t delayed_write(long call, int fd, const void *data, size_t count, off64_t offset) {
+    if (write_delay_us)
+        usleep(write_delay_us);
+    /* The last argument is the upper half of pwritev's offset, which 64-bit kernels ignore. */
+    ssize_t written = syscall(call, fd, data, count, offset, 0L);
+    if (delayed_bytes && written > 0)
+        __atomic_fetch_add(delayed_bytes, written, __ATOMIC_RELAXED);
+    return written;
+}
+
+ssize_t pwrite64(int fd, const void *bytes, size_t len, off64_t offset) {
+    return delayed_write(SYS_pwrite64, fd, bytes, len, offset);
+}
+
+ssize_t pwritev64(int fd, const struct iovec *parts, int count, off64_t offset) {
+    return delayed_write(SYS_pwritev, fd, parts, count, offset);
+}
 
 static int delayed(long call, int fd) {
     char path[PATH_MAX];

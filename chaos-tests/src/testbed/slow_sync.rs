@@ -1,12 +1,16 @@
-//! Slow disks, simulated by a preloaded library that delays `fsync` and `fdatasync`.
+//! Slow disks, simulated by a preloaded library that delays `fsync`, `fdatasync`, `pwrite64` and `pwritev64`.
 
 use super::{Testbed, command};
 use crate::process::Process;
 use anyhow::{Context, Result, ensure};
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 const LIBRARY: &str = "slow_sync.so";
 const DELAY_PREFIX: &str = "sync-delay-";
+const WRITE_COUNTER: &str = "delayed-write-bytes";
 
 /// The directory that has the library and the delays.
 pub struct SlowSyncs(pub(crate) PathBuf);
@@ -28,6 +32,21 @@ impl SlowSyncs {
         let [library, prefix] = [LIBRARY, DELAY_PREFIX].map(|name| self.0.join(name).display().to_string());
         process.preload(&library);
         process.set_env("SYNC_DELAY_PREFIX", prefix);
+    }
+
+    /// Delays each of the process's positioned writes. Call it after [`Self::preload`], before starting the process.
+    pub(crate) fn delay_writes(&self, process: &mut Process, delay: Duration) -> Result<()> {
+        let counter = self.0.join(WRITE_COUNTER);
+        std::fs::write(&counter, 0u64.to_ne_bytes())?;
+        process.set_env("WRITE_DELAY_US", delay.as_micros().to_string());
+        process.set_env("WRITE_DELAY_COUNTER", counter.display().to_string());
+        Ok(())
+    }
+
+    /// The bytes written since [`Self::delay_writes`]. Writes that bypass the C library are neither delayed nor counted.
+    pub(crate) fn delayed_bytes(&self) -> Result<u64> {
+        let counter = std::fs::read(self.0.join(WRITE_COUNTER))?;
+        Ok(u64::from_ne_bytes(counter[..].try_into()?))
     }
 
     /// Delays the process's syncs until it exits or the returned file is removed.
