@@ -1,23 +1,26 @@
 //! `loopback`: what it costs a receiver to take a model in, beside the least that it could cost.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use indicatif::ProgressBar;
 use mooncake_chaos::{
-    arguments::parse_size,
-    loopback::{Loopback, Report, Setup, Side, floor, store},
+    arguments::{parse_duration, parse_size},
+    loopback::{Loopback, Options, Report, Setup, floor, store, xrootd},
     process,
     report::{cores, exit_code, print_if_interrupted},
+    testbed::DirectIo,
 };
 use parking_lot::Mutex;
-use std::{path::PathBuf, process::ExitCode, sync::Arc};
+use std::{path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
 /// Moves a model from one node to another over unshaped links, in turn with a floor that only reads, digests, writes and
 /// syncs, and compares CPU seconds per GiB of the receivers and throughput.
 ///
-/// Exit code 0: the receiver takes at most 256 MiB and 1.5 times the CPU of the floor, and has at least 0.9 times its throughput
-/// (with --memory: 1.15 times the CPU); 2: one of them does not hold; 1: it could not be measured. Needs root, Debian's iproute2 and nftables, and below the
-/// temporary folder (TMPDIR) twice the size, and once more per chunk size. Measure on a machine that does nothing else.
+/// Targets: at most 256 MiB RSS. With --direct-io on, at most 1.3 times the CPU and at least 0.95 times the throughput of
+/// the better floor, less CPU than Mooncake Store, and more throughput than xrdcp. Otherwise 1.5 and 0.9 times the buffered
+/// floor, or 1.15 and 0.9 with --memory. Exits with code 2 if a target is missed, and 1 on an error.
+///
+/// Needs root, Debian's iproute2 and nftables, and space in TMPDIR for two copies plus one per chunk size. Use an idle machine.
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {
@@ -33,7 +36,7 @@ struct Arguments {
     /// Of each side, in turn; medians are compared.
     #[arg(long, default_value_t = 5)]
     runs: usize,
-    /// Connections and threads of the floor; by default as many as there are cores.
+    /// Connections of the floor and xrdcp. The direct floor has four times as many [default: the number of cores]
     #[arg(long)]
     streams: Option<usize>,
     /// Nodes and floor write to memory instead of the disk.
@@ -42,6 +45,26 @@ struct Arguments {
     /// Also transfer over TLS. The target is 0.7 times the plaintext throughput.
     #[arg(long)]
     tls: bool,
+    /// The nodes' --direct-io [default: on; auto with --memory or --first-read]
+    #[arg(long, value_enum)]
+    direct_io: Option<DirectIo>,
+    /// Compare with another release instead of the floors: time each transfer until the staged files have been read once.
+    ///
+    /// RELEASE is a directory with that release's mooncake_client. The target is 1.05 times its time.
+    #[arg(long, value_name = "RELEASE", conflicts_with_all = ["tls", "write_delay", "sync_delay"])]
+    first_read: Option<PathBuf>,
+    /// Limit the reads and the writes of the receiver's disk, for example to 100MiB/s. Needs cgroup v1.
+    #[arg(long, value_name = "RATE", value_parser = parse_disk_rate, conflicts_with = "memory")]
+    disk_limit: Option<u64>,
+    /// Also transfer with this delay added to each of the receiver's writes. The target is 0.8 times the undelayed throughput.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    write_delay: Option<Duration>,
+    /// Like --write-delay, for each sync, in whole milliseconds. Both apply to the same transfer.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    sync_delay: Option<Duration>,
+    /// Also copy from disk to disk with XRootD's xrdcp. `auto` warns if it is not installed.
+    #[arg(long, default_value = "auto", value_parser = ["auto", "none"])]
+    xrdcp: String,
     /// Measure Mooncake Store's get over TCP beside, from memory into memory, without digests and files.
     ///
     /// auto: by the Python that scripts/mooncake-store.sh of the repository makes; where it cannot, that is said and
@@ -52,6 +75,61 @@ struct Arguments {
     /// JSON instead of the table: one object per line.
     #[arg(long)]
     json: bool,
+}
+
+fn parse_disk_rate(text: &str) -> Result<u64, String> {
+    parse_size(text.strip_suffix("/s").unwrap_or(text)).map_err(|e| e.to_string())
+}
+
+impl Arguments {
+    /// --first-read uses only the first chunk size.
+    fn chunks(&self) -> &[u64] {
+        match self.first_read {
+            Some(_) => &self.chunk[..1],
+            None => &self.chunk,
+        }
+    }
+
+    fn options(&self) -> Result<Options> {
+        let compares_disks = !self.memory && self.first_read.is_none();
+        let default_direct_io = if compares_disks {
+            DirectIo::On
+        } else {
+            DirectIo::Auto
+        };
+        let mut options = Options::default();
+        options.direct_io = self.direct_io.unwrap_or(default_direct_io);
+        options.tls = self.tls;
+        options.disk_bytes_per_s = self.disk_limit;
+        options.write_delay = self.write_delay.unwrap_or_default();
+        options.sync_delay = self.sync_delay.unwrap_or_default();
+        if let Some(release) = &self.first_read {
+            let program = release.join("mooncake_client");
+            let found = program.canonicalize();
+            options.baseline =
+                Some(found.with_context(|| format!("--first-read: cannot find {}", program.display()))?);
+        }
+        if compares_disks && self.xrdcp == "auto" {
+            let installed = xrootd::check_installed();
+            options.xrdcp = installed
+                .inspect_err(|e| eprintln!("WARNING: XRDCP IS NOT MEASURED: {e:#}"))
+                .is_ok();
+        }
+        Ok(options)
+    }
+
+    fn check_disk_space(&self) -> Result<()> {
+        let copies = self.chunks().len() as u64 + if self.memory { 0 } else { 2 };
+        let disk = rustix::fs::statvfs(std::env::temp_dir())?;
+        let (needed, free) = (copies * self.size, disk.f_bavail * disk.f_frsize);
+        ensure!(
+            needed <= free,
+            "{copies} copies need {} MiB, but TMPDIR has {} MiB free: give a single --chunk or a smaller --size",
+            needed >> 20,
+            free >> 20
+        );
+        Ok(())
+    }
 }
 
 #[derive(Clone)]
@@ -100,16 +178,22 @@ fn measure(arguments: &Arguments) -> Result<bool> {
     let cores = cores();
     let streams = arguments.streams.unwrap_or(cores);
     ensure!((1..=64).contains(&streams), "--streams: 1 to 64");
+    let options = arguments.options()?;
     process::build_product()?;
-    let store = arguments.mooncake_store.python()?;
+    arguments.check_disk_space()?;
+    let store = match options.baseline {
+        Some(_) => None,
+        None => arguments.mooncake_store.python()?,
+    };
     let setup = Setup {
         size_bytes: arguments.size,
-        chunks: arguments.chunk.clone(),
+        chunks: arguments.chunks().to_vec(),
         streams,
         memory: arguments.memory,
     };
     let folder = tempfile::Builder::new().prefix("mooncake-model-").tempdir()?;
-    let report = Arc::new(Mutex::new(Report::new(setup.clone(), arguments.runs)));
+    let report = Report::new(setup.clone(), arguments.runs).with_options(options.clone());
+    let report = Arc::new(Mutex::new(report));
     let json = arguments.json;
     print_if_interrupted({
         let (report, folder) = (Arc::clone(&report), folder.path().to_owned());
@@ -121,22 +205,20 @@ fn measure(arguments: &Arguments) -> Result<bool> {
     // A source per chunk size and two copies, twice over.
     mooncake_chaos::warm_memory(2 * setup.size_bytes * (setup.chunks.len() as u64 + 2))?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let loopback = Loopback::prepare_shards(setup, arguments.files, folder.path(), store)?;
-    let done = runtime.block_on(all(arguments.runs, arguments.tls, &loopback, &report));
+    let loopback =
+        Loopback::prepare_shards(setup, arguments.files, folder.path(), store)?.with_options(options);
+    let done = runtime.block_on(all(arguments.runs, &loopback, &report));
     let report = report.lock();
     print(&report, json);
     done?;
     Ok(report.broken().is_empty())
 }
 
-async fn all(runs: usize, tls: bool, loopback: &Loopback, report: &Mutex<Report>) -> Result<()> {
+async fn all(runs: usize, loopback: &Loopback, report: &Mutex<Report>) -> Result<()> {
     let bar = ProgressBar::new(runs as u64);
     for turn in 0..runs {
-        let mut measured = loopback.run(turn).await?;
-        if tls {
-            measured.insert(Side::Tls, loopback.run_tls().await?);
-        }
-        report.lock().add(measured);
+        let samples = loopback.run_all(turn).await?;
+        report.lock().add_all(samples);
         bar.inc(1);
     }
     bar.finish_and_clear();

@@ -18,11 +18,20 @@ pub struct Cpu {
 impl Cpu {
     /// So far.
     pub fn of(pid: u32) -> Result<Self> {
+        Self::read(pid, of_process)
+    }
+
+    /// The total of this process's children that have exited and been waited for.
+    pub(super) fn of_children() -> Result<Self> {
+        Self::read(std::process::id(), |stat| ticks(stat, 16))
+    }
+
+    fn read(pid: u32, parse: fn(&str) -> Option<(u64, u64)>) -> Result<Self> {
         // SAFETY: asks for a constant.
         let ticks_per_s = unsafe { libc::sysconf(libc::_SC_CLK_TCK) }.max(1) as f64;
         let process = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
         let machine = std::fs::read_to_string("/proc/stat")?;
-        let (user, system) = of_process(&process).context("/proc/PID/stat is not as expected")?;
+        let (user, system) = parse(&process).context("/proc/PID/stat is not as expected")?;
         let softirq = of_machine(&machine).context("/proc/stat is not as expected")?;
         Ok(Self {
             user_s: user as f64 / ticks_per_s,
@@ -51,7 +60,12 @@ impl Sub for Cpu {
 
 /// User and system ticks (proc_pid_stat(5): fields 14 and 15; the name may hold anything).
 fn of_process(stat: &str) -> Option<(u64, u64)> {
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
+    ticks(stat, 14)
+}
+
+/// The field with the number `first`, and the next one.
+fn ticks(stat: &str, first: usize) -> Option<(u64, u64)> {
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(first - 3);
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
 }
 

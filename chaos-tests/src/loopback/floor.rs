@@ -1,6 +1,6 @@
 //! The floor's two ends, each a process of its own: this program with [`FLAG`] first.
 
-use super::{Cpu, RECEIVER, SEED, Sample, Sender, Setup};
+use super::{Cpu, RECEIVER, SEED, Sample, Sender, Setup, files::SenderFile};
 use crate::{
     process::peak_memory_bytes,
     testbed::{
@@ -15,7 +15,7 @@ use std::{
     fs::File,
     io::{Read, Write},
     net::{SocketAddrV4, TcpListener, TcpStream},
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
     process::Stdio,
     time::Instant,
@@ -25,6 +25,11 @@ use tokio::io::AsyncReadExt;
 /// The first argument of an end; the second one is its order.
 pub const FLAG: &str = "--as-floor";
 const PORT: u16 = 7002;
+const HUGE_PAGE_BYTES: usize = 2 << 20;
+/// The minimum size of a direct write. Fewer and larger writes cost less CPU.
+const DIRECT_WRITE_BYTES: u64 = 4 << 20;
+/// A direct write blocks its thread, so more threads are needed to keep both the cores and the disk busy.
+pub(super) const DIRECT_STREAMS_FACTOR: usize = 4;
 
 /// What one end does.
 #[derive(Debug, Serialize, Deserialize)]
@@ -35,6 +40,18 @@ struct Order {
     size_bytes: u64,
     block_bytes: u64,
     streams: u64,
+    /// Whether the receiver writes with `O_DIRECT`.
+    direct: bool,
+}
+
+impl Order {
+    /// The unit that a stream carries and the receiver writes: one or more blocks.
+    fn write_bytes(&self) -> u64 {
+        match self.direct {
+            true => self.block_bytes.max(DIRECT_WRITE_BYTES),
+            false => self.block_bytes,
+        }
+    }
 }
 
 /// The whole life of one end. Each prints what it took.
@@ -50,7 +67,7 @@ pub fn main(order: Option<String>) -> Result<()> {
 }
 
 /// Moves the model's bytes, as one file, from the seed's host to the receiver's.
-pub(super) async fn transfer(bed: &Testbed, setup: &Setup, model: &Path) -> Result<Sample> {
+pub(super) async fn transfer(bed: &Testbed, setup: &Setup, model: &Path, direct: bool) -> Result<Sample> {
     let to = bed.network.host(&client_host(RECEIVER))?;
     let written = bed.cluster.roots[RECEIVER].join("floor.bin");
     let order = |receives, file: &Path| Order {
@@ -59,7 +76,8 @@ pub(super) async fn transfer(bed: &Testbed, setup: &Setup, model: &Path) -> Resu
         file: file.to_owned(),
         size_bytes: setup.size_bytes,
         block_bytes: block_size_for(setup.size_bytes).into(),
-        streams: setup.streams as u64,
+        streams: (setup.streams * if direct { DIRECT_STREAMS_FACTOR } else { 1 }) as u64,
+        direct,
     };
     let program = std::env::current_exe()?.display().to_string();
     let start = |client, name: &str, order: Order| {
@@ -74,20 +92,13 @@ pub(super) async fn transfer(bed: &Testbed, setup: &Setup, model: &Path) -> Resu
         })
     };
     // The product's seed sends from its store, and the cost of `sendfile` depends on the file system.
-    let stored = bed.cluster.roots[SEED].join("floor.bin");
-    let mut joined = File::create(&stored)?;
-    for shard in std::fs::read_dir(model)? {
-        std::io::copy(&mut File::open(shard?.path())?, &mut joined)?;
-    }
-    joined.sync_all()?;
-    drop(joined);
+    let stored = SenderFile::create(model, bed.cluster.roots[SEED].join("floor.bin"))?;
     let mut receiver = Tool::start(start(RECEIVER, "floor-receiver", order(true, &written))?)?;
     receiver.listens(PORT).await?;
-    let mut sender = Tool::start(start(SEED, "floor-sender", order(false, &stored))?)?;
+    let mut sender = Tool::start(start(SEED, "floor-sender", order(false, stored.path()))?)?;
     let mut sample: Sample = said(&mut receiver).await?;
     sample.sender = Some(said(&mut sender).await?);
     std::fs::remove_file(&written)?;
-    std::fs::remove_file(&stored)?;
     Ok(sample)
 }
 
@@ -101,7 +112,7 @@ async fn said<T: DeserializeOwned>(end: &mut Tool) -> Result<T> {
 
 /// Stream `i` of `n` carries the blocks `i`, `i + n`, … in this order.
 fn blocks(order: &Order, stream: u64) -> impl Iterator<Item = (u64, usize)> + use<> {
-    let (size, block, streams) = (order.size_bytes, order.block_bytes, order.streams);
+    let (size, block, streams) = (order.size_bytes, order.write_bytes(), order.streams);
     (stream..size.div_ceil(block))
         .step_by(streams as usize)
         .map(move |i| (i * block, block.min(size - i * block) as usize))
@@ -119,10 +130,18 @@ fn receive(order: &Order) -> Result<Sample> {
     if rustix::fs::fstatfs(&file)?.f_type != libc::TMPFS_MAGIC {
         let _ = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, order.size_bytes);
     }
+    let open_direct = || {
+        File::options()
+            .write(true)
+            .custom_flags(libc::O_DIRECT)
+            .open(&order.file)
+    };
+    let direct = order.direct.then(open_direct).transpose();
+    let direct = direct.context("cannot open a file with O_DIRECT; use --direct-io off")?;
     std::thread::scope(|scope| {
         let threads: Vec<_> = connections
             .into_iter()
-            .map(|connection| scope.spawn(|| take(order, connection, &file)))
+            .map(|connection| scope.spawn(|| take(order, connection, &file, direct.as_ref())))
             .collect();
         for thread in threads {
             thread.join().expect("the floor does not panic")?;
@@ -138,17 +157,26 @@ fn receive(order: &Order) -> Result<Sample> {
     })
 }
 
-/// One read into a block, its digest while it is hot, one write.
-fn take(order: &Order, mut connection: TcpStream, file: &File) -> Result<()> {
+/// Reads each block, hashes it while it is in the cache, and writes it. The tail never goes to `direct`.
+fn take(order: &Order, mut connection: TcpStream, file: &File, direct: Option<&File>) -> Result<()> {
     let mut number = [0; 8];
     connection.write_all(b"!")?;
     connection.read_exact(&mut number)?;
-    let mut block = vec![0; order.block_bytes as usize];
+    let write_bytes = order.write_bytes() as usize;
+    let mut memory = vec![0; write_bytes + HUGE_PAGE_BYTES];
+    let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
+    let buffer = &mut memory[start..start + write_bytes];
+    if order.direct {
+        // SAFETY: the range is the buffer, and this advice does not change its contents.
+        unsafe { libc::madvise(buffer.as_mut_ptr().cast(), buffer.len(), libc::MADV_HUGEPAGE) };
+    }
     for (at, len) in blocks(order, u64::from_le_bytes(number)) {
-        let block = &mut block[..len];
-        connection.read_exact(block)?;
-        std::hint::black_box(Algorithm::default().digest(block));
-        file.write_all_at(block, at)?;
+        for block in buffer[..len].chunks_mut(order.block_bytes as usize) {
+            connection.read_exact(block)?;
+            std::hint::black_box(Algorithm::default().digest(block));
+        }
+        let file = direct.filter(|_| len == write_bytes).unwrap_or(file);
+        file.write_all_at(&buffer[..len], at)?;
     }
     Ok(())
 }
@@ -201,6 +229,7 @@ mod tests {
                 size_bytes: size,
                 block_bytes: 10,
                 streams,
+                direct: false,
             };
             let mut all: Vec<_> = (0..streams).flat_map(|i| blocks(&order, i)).collect();
             all.sort_unstable();
@@ -215,9 +244,18 @@ mod tests {
 
     #[test]
     fn what_is_received_is_what_is_sent() {
+        copy(100_003, false);
+    }
+
+    #[test]
+    fn direct_floor_writes_whole_units_and_the_tail() {
+        copy(DIRECT_WRITE_BYTES + 100_003, true);
+    }
+
+    fn copy(size: u64, direct: bool) {
         let folder = tempfile::tempdir().unwrap();
         let (from, to) = (folder.path().join("from"), folder.path().join("to"));
-        let bytes: Vec<u8> = (0..100_003u32).map(|i| (i % 251) as u8).collect();
+        let bytes: Vec<u8> = (0..size).map(|i| (i % 251) as u8).collect();
         std::fs::write(&from, &bytes).unwrap();
         let address = crate::cluster::loopback().parse().unwrap();
         let order = |receives, file: &Path| Order {
@@ -227,6 +265,7 @@ mod tests {
             size_bytes: bytes.len() as u64,
             block_bytes: 4096,
             streams: 3,
+            direct,
         };
         let (receives, sends) = (order(true, &to), order(false, &from));
         std::thread::scope(|scope| {
@@ -237,6 +276,6 @@ mod tests {
             }
             receiver.join().unwrap().unwrap();
         });
-        assert_eq!(std::fs::read(&to).unwrap(), bytes);
+        assert!(std::fs::read(&to).unwrap() == bytes);
     }
 }

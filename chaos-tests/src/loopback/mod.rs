@@ -9,27 +9,33 @@
 //! place, and syncs at the end: one thread and one connection for each core, a sender with `sendfile`. It has no
 //! journal, asks nobody, and finds nothing wrong.
 //!
-//! Beside both, where it can be had, Mooncake Store ([`store`]).
+//! A second floor does the same with direct I/O. Mooncake Store ([`store`]) and XRootD ([`xrootd`]) are measured if they
+//! are installed. Every sender's files are read into the page cache before the clock starts.
 //!
 //! The sender's CPU is told beside, for all hosts share the cores of one machine: what it takes the receiver has not. Not
 //! measured: a machine for each host.
 
 mod cpu;
+mod files;
 pub mod floor;
+mod options;
 mod report;
 pub mod store;
 mod tls;
+pub mod xrootd;
 
 pub use cpu::Cpu;
-pub use report::{Measured, Report, Side};
+pub use options::{Options, Subject};
+pub use report::{Measured, Report, Samples, Side};
 
 use crate::{
     broadcast::mooncake::{WAIT, Watch},
+    disk::Disk,
     model::{Model, Prepared},
     process::peak_memory_bytes,
-    testbed::{Testbed, TestbedOptions},
+    testbed::{SlowSyncs, Testbed, TestbedOptions},
 };
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,6 +48,8 @@ const SEED: usize = 0;
 const RECEIVER: usize = 1;
 /// Room beside the models in a tmpfs.
 const MEMORY_SPARE_BYTES: u64 = 256 << 20;
+/// Capacity of a throttled disk beyond twice the model. Its image is sparse.
+const DISK_SPARE_BYTES: u64 = 1 << 30;
 /// One transfer is given up after so long for each GiB, and [`SPARE`].
 const PATIENCE_PER_GIB: Duration = Duration::from_secs(120);
 const SPARE: Duration = Duration::from_secs(120);
@@ -62,7 +70,8 @@ pub struct Setup {
 /// One transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sample {
-    /// From the request (the floor: from the first connection) until all is written and synced.
+    /// From the request (the floor: from the first connection) until all is written and synced. With
+    /// [`Options::baseline`], until it has also been read once.
     pub took_s: f64,
     /// Of the receiver meanwhile.
     pub cpu: Cpu,
@@ -94,6 +103,7 @@ impl Sender {
 /// The model, made once.
 pub struct Loopback {
     setup: Setup,
+    options: Options,
     /// By chunk size. Their contents differ, or the receiver would reuse its own copy instead of fetching.
     prepared: BTreeMap<u64, Prepared>,
     folder: PathBuf,
@@ -121,44 +131,128 @@ impl Loopback {
         }
         Ok(Self {
             setup,
+            options: Options::default(),
             prepared,
             folder: folder.to_owned(),
             store,
         })
     }
 
-    /// The floor, the product and whoever else, one after the other, on a testbed of their own. With each `turn` another
-    /// one is first: who comes later finds other caches.
-    pub async fn run(&self, turn: usize) -> Result<Measured> {
-        let size = self.setup.size_bytes;
-        let mut bed = Testbed::start(self.options()).await?;
-        let patience = self.patience();
-        let mut measured = Measured::new();
-        let any = self.prepared.values().next().context("--chunk needs a size")?;
-        let mut sides = Side::all(&self.setup, self.store.is_some());
-        let first = turn % sides.len();
-        sides.rotate_left(first);
-        for side in sides {
-            let transfer = async {
-                match side {
-                    Side::Floor => floor::transfer(&bed, &self.setup, &any.model.folder).await,
-                    Side::Product { chunk_bytes } => self.product(&mut bed, chunk_bytes, patience).await,
-                    Side::Tls => unreachable!("TLS has its own testbed: see `run_tls`"),
-                    Side::Store => {
-                        store::get(&bed, self.store.as_ref().expect("else it is no side"), size).await
-                    }
-                }
-            };
-            let sample = tokio::time::timeout(patience, transfer).await;
-            let sample = sample
-                .with_context(|| format!("{} does not end\n{}", side.name(), bed.cluster.log_tails()))??;
-            measured.insert(side, sample);
-        }
-        bed.finish();
-        Ok(measured)
+    /// Sets what is measured in addition, and the nodes' settings.
+    pub fn with_options(self, options: Options) -> Self {
+        Self { options, ..self }
     }
 
-    fn options(&self) -> TestbedOptions {
+    /// Like [`Self::run_all`], but only for the floor, the product and Mooncake Store.
+    pub async fn run(&self, turn: usize) -> Result<Measured> {
+        let sides = Side::all(&self.setup, self.store.is_some());
+        let subjects = sides.iter().map(|&side| side.into()).collect();
+        let samples = self.run_on_one_testbed(subjects, turn).await?;
+        Ok(sides
+            .into_iter()
+            .map(|side| (side, samples[&side.into()]))
+            .collect())
+    }
+
+    /// Transfers the model with the first chunk size, on a testbed whose nodes connect with TLS.
+    pub async fn run_tls(&self) -> Result<Sample> {
+        Ok(self.run_on_one_testbed(vec![Subject::Tls], 0).await?[&Subject::Tls])
+    }
+
+    /// Measures every subject once. The order rotates with `turn`, because later transfers find other caches.
+    pub async fn run_all(&self, turn: usize) -> Result<Samples> {
+        let mut testbeds = self
+            .options
+            .subjects_by_testbed(&self.setup, self.store.is_some());
+        let first = turn % testbeds.len();
+        testbeds.rotate_left(first);
+        let mut samples = Samples::new();
+        for subjects in testbeds {
+            samples.extend(self.run_on_one_testbed(subjects, turn).await?);
+        }
+        Ok(samples)
+    }
+
+    async fn run_on_one_testbed(&self, mut subjects: Vec<Subject>, turn: usize) -> Result<Samples> {
+        let first = turn % subjects.len();
+        subjects.rotate_left(first);
+        let mut bed =
+            Testbed::start_with(self.testbed_options(), |bed| self.configure(bed, subjects[0])).await?;
+        let mut samples = Samples::new();
+        for subject in subjects {
+            let sample = tokio::time::timeout(self.patience(), self.transfer(&mut bed, subject)).await;
+            let sample = sample
+                .with_context(|| format!("{} timed out\n{}", subject.name(), bed.cluster.log_tails()))??;
+            samples.insert(subject, sample);
+            // The next subject must not pay for deleting this one's files.
+            rustix::fs::syncfs(File::open(&bed.cluster.roots[RECEIVER])?)?;
+        }
+        bed.finish();
+        Ok(samples)
+    }
+
+    /// Prepares the nodes for `subject`, before they start.
+    fn configure(&self, bed: &mut Testbed, subject: Subject) -> Result<()> {
+        bed.set_direct_io(self.options.direct_io);
+        if let Some(rate) = self.options.disk_bytes_per_s {
+            let size = 2 * self.setup.size_bytes + DISK_SPARE_BYTES;
+            let disk = Disk::create_throttled(bed.dir(), &bed.cluster.clients[RECEIVER].name, size, rate)?;
+            ensure!(
+                disk.path() == bed.cluster.roots[RECEIVER],
+                "only a store on a disk can be throttled"
+            );
+            bed.client_disks.push(disk);
+        }
+        match (subject, &self.options.baseline) {
+            (Subject::Tls, _) => tls::enable_tls(bed)?,
+            (Subject::Delayed, _) => {
+                let slow = SlowSyncs::build(bed.dir())?;
+                let receiver = &mut bed.cluster.clients[RECEIVER];
+                slow.preload(receiver);
+                slow.delay_writes(receiver, self.options.write_delay)?;
+            }
+            (Subject::Baseline, Some(program)) => {
+                for client in &mut bed.cluster.clients {
+                    client.set_program(program.clone());
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn transfer(&self, bed: &mut Testbed, subject: Subject) -> Result<Sample> {
+        let setup = &self.setup;
+        let first_chunk = *setup.chunks.first().context("--chunk needs a size")?;
+        let model = &self.prepared[&first_chunk].model.folder;
+        match subject {
+            Subject::Floor => floor::transfer(bed, setup, model, false).await,
+            Subject::DirectFloor => floor::transfer(bed, setup, model, true).await,
+            Subject::Product { chunk_bytes } => self.product(bed, chunk_bytes).await,
+            Subject::Tls | Subject::Baseline => self.product(bed, first_chunk).await,
+            Subject::Xrdcp => xrootd::transfer(bed, setup, model).await,
+            Subject::Store => {
+                let python = self.store.as_ref().context("Mooncake Store is not installed")?;
+                store::get(bed, python, subject.size_bytes(setup)).await
+            }
+            Subject::Delayed => {
+                let slow = SlowSyncs(bed.dir().into());
+                slow.delay(
+                    &bed.cluster.clients[RECEIVER],
+                    self.options.sync_delay.as_millis() as u64,
+                )?;
+                let sample = self.product(bed, first_chunk).await?;
+                let (delayed, size) = (slow.delayed_bytes()?, setup.size_bytes);
+                ensure!(
+                    delayed >= size || self.options.write_delay.is_zero(),
+                    "only {delayed} of {size} bytes were delayed: the node bypasses the C library's pwrite64 and pwritev64"
+                );
+                Ok(sample)
+            }
+        }
+    }
+
+    fn testbed_options(&self) -> TestbedOptions {
         let size = self.setup.size_bytes;
         TestbedOptions {
             masters: 3,
@@ -171,11 +265,14 @@ impl Loopback {
     }
 
     fn patience(&self) -> Duration {
-        PATIENCE_PER_GIB * self.setup.size_bytes.div_ceil(1 << 30) as u32 + SPARE
+        let size = self.setup.size_bytes;
+        // A throttled disk writes the model once and may read it once.
+        let disk_s = self.options.disk_bytes_per_s.map_or(0, |rate| 2 * size / rate);
+        PATIENCE_PER_GIB * size.div_ceil(1 << 30) as u32 + Duration::from_secs(disk_s) + SPARE
     }
 
     /// The seed acquires the model first, which does not count.
-    async fn product(&self, bed: &mut Testbed, chunk_bytes: u64, patience: Duration) -> Result<Sample> {
+    async fn product(&self, bed: &mut Testbed, chunk_bytes: u64) -> Result<Sample> {
         let (acquire, receive) = (format!("acquire-{chunk_bytes}"), format!("receive-{chunk_bytes}"));
         let base = format!("file://{}/{chunk_bytes}", self.folder.display());
         let prepared = self.prepared[&chunk_bytes]
@@ -186,7 +283,10 @@ impl Loopback {
             prepared.request(job, &base, &nodes[SEED], std::slice::from_ref(&nodes[target]))
         };
         let (first, body) = (request(&acquire, SEED)?, request(&receive, RECEIVER)?);
-        bed.cluster.complete(&first, patience).await?;
+        let acquired = bed.cluster.complete(&first, self.patience()).await?;
+        let staged = bed.cluster.placement(&acquired, SEED)["local_path"].as_str();
+        files::evict(&prepared.model.folder)?;
+        files::reload(Path::new(staged.context("the seed has not staged the model")?))?;
         let pid = |client: usize| bed.cluster.clients[client].pid().context("a node does not run");
         let (seed, receiver) = (pid(SEED)?, pid(RECEIVER)?);
         let (seed_before, before) = (Cpu::of(seed)?, Cpu::of(receiver)?);
@@ -199,7 +299,11 @@ impl Loopback {
         let cpu = Cpu::of(receiver)? - before;
         let sender = Some(Sender::since(seed_before, seed)?);
         let peak_rss_bytes = peak_memory_bytes(receiver)?;
-        let (took, _) = watch.since(began).remove(&RECEIVER).context("just staged")?;
+        let (mut took, staged) = watch.since(began).remove(&RECEIVER).context("just staged")?;
+        if self.options.baseline.is_some() {
+            files::read(&staged)?;
+            took = began.elapsed();
+        }
         let name = format!("loopback@{chunk_bytes}");
         bed.cluster
             .operate(&["models", "delete", &name, "--all", "--yes", "--wait-timeout=10m"])

@@ -1,10 +1,13 @@
 //! CPU seconds per GiB and throughput, the product's by the floor's, for people and for programs.
 
-use super::{Sample, Setup};
-use crate::report::{cores, load_average, median_and_worst, right, size_text, table};
+use super::{Options, Sample, Setup, Subject, floor::DIRECT_STREAMS_FACTOR, store};
+use crate::{
+    report::{cores, load_average, median_and_worst, right, size_text, table},
+    testbed::DirectIo,
+};
 use comfy_table::Cell;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// CPU of the product's receiver by that of the floor's.
 const CPU: f64 = 1.5;
@@ -12,6 +15,12 @@ const CPU: f64 = 1.5;
 const THROUGHPUT: f64 = 0.9;
 /// Both limits with `--memory`.
 const IN_MEMORY: (f64, f64) = (1.15, THROUGHPUT);
+/// Both limits with direct I/O, relative to the better floor.
+const DIRECT: (f64, f64) = (1.3, 0.95);
+/// Throughput with delayed writes and syncs, relative to that without.
+const DELAYED_THROUGHPUT: f64 = 0.8;
+/// Time until the end of the first read, relative to the baseline release.
+const FIRST_READ: f64 = 1.05;
 /// Throughput with TLS, relative to plaintext.
 const TLS_THROUGHPUT: f64 = 0.7;
 /// Resident memory of the product's receiver, whatever the sizes of model and chunks.
@@ -43,41 +52,22 @@ impl Side {
         let all = std::iter::once(Self::Floor).chain(products);
         all.chain(with_store.then_some(Self::Store)).collect()
     }
-
-    fn tool(self) -> &'static str {
-        match self {
-            Self::Floor => "floor",
-            Self::Product { .. } => "mooncake",
-            Self::Store => "mooncake store",
-            Self::Tls => "mooncake over TLS",
-        }
-    }
-
-    fn chunk_bytes(self) -> Option<u64> {
-        match self {
-            Self::Product { chunk_bytes } => Some(chunk_bytes),
-            Self::Floor | Self::Store | Self::Tls => None,
-        }
-    }
-
-    pub(super) fn name(self) -> String {
-        match self.chunk_bytes() {
-            Some(bytes) => format!("{}, chunks of {}", self.tool(), size_text(bytes)),
-            None => self.tool().to_owned(),
-        }
-    }
 }
 
 /// One run.
 pub type Measured = BTreeMap<Side, Sample>;
 
+/// One run of all subjects.
+pub type Samples = BTreeMap<Subject, Sample>;
+
 /// Complete at every moment.
 #[derive(Debug)]
 pub struct Report {
     setup: Setup,
+    options: Options,
     runs: usize,
     load_before: f64,
-    measured: Vec<Measured>,
+    measured: Vec<Samples>,
 }
 
 impl Report {
@@ -85,61 +75,94 @@ impl Report {
     pub fn new(setup: Setup, runs: usize) -> Self {
         Self {
             setup,
+            options: Options::default(),
             runs,
             load_before: load_average(),
             measured: Vec::new(),
         }
     }
 
+    /// Records the options, which select the targets.
+    pub fn with_options(self, options: Options) -> Self {
+        Self { options, ..self }
+    }
+
     /// One more.
     pub fn add(&mut self, measured: Measured) {
-        self.measured.push(measured);
+        self.add_all(
+            measured
+                .into_iter()
+                .map(|(side, sample)| (side.into(), sample))
+                .collect(),
+        );
     }
 
-    fn gib(&self) -> f64 {
-        self.setup.size_bytes as f64 / GIB
+    /// Adds one run of all subjects.
+    pub fn add_all(&mut self, samples: Samples) {
+        self.measured.push(samples);
     }
 
-    fn products(&self) -> impl Iterator<Item = Side> {
-        self.sides()
-            .into_iter()
-            .filter(|side| side.chunk_bytes().is_some())
+    fn gib(&self, side: Subject) -> f64 {
+        side.size_bytes(&self.setup) as f64 / GIB
     }
 
-    fn sides(&self) -> Vec<Side> {
-        let has = |side: &Side| self.measured.iter().any(|m| m.contains_key(side));
-        let mut sides = Side::all(&self.setup, has(&Side::Store));
-        sides.extend(Some(Side::Tls).filter(has));
-        sides
+    fn products(&self) -> impl Iterator<Item = Subject> {
+        self.setup
+            .chunks
+            .iter()
+            .map(|&chunk_bytes| Subject::Product { chunk_bytes })
     }
 
-    /// CPU and throughput with TLS, relative to plaintext.
-    fn tls_ratios(&self) -> Option<(f64, f64)> {
-        self.ratios(Side::Tls, self.products().next()?)
+    fn sides(&self) -> BTreeSet<Subject> {
+        let planned = self.options.subjects_by_testbed(&self.setup, false).concat();
+        let measured = self.measured.iter().flat_map(|samples| samples.keys().copied());
+        measured.chain(planned).collect()
+    }
+
+    /// CPU and throughput of a variant of the product, relative to the product with the first chunk size.
+    fn variant_ratios(&self, variant: Subject) -> Option<(f64, f64)> {
+        self.ratios(variant, self.products().next()?)
+    }
+
+    /// The product's time until the end of the first read, relative to the baseline's.
+    fn first_read_ratio(&self) -> Option<f64> {
+        // The baseline's relative throughput is the product's relative time.
+        Some(self.variant_ratios(Subject::Baseline)?.1)
+    }
+
+    fn is_direct(&self) -> bool {
+        self.options.direct_io == DirectIo::On && !self.setup.memory
     }
 
     fn limits(&self) -> (f64, f64) {
         if self.setup.memory {
             IN_MEMORY
+        } else if self.is_direct() {
+            DIRECT
         } else {
             (CPU, THROUGHPUT)
         }
     }
 
-    fn median(&self, side: Side, of: impl Fn(&Sample) -> f64) -> Option<f64> {
+    fn median(&self, side: Subject, of: impl Fn(&Sample) -> f64) -> Option<f64> {
         let samples = self.measured.iter().filter_map(|m| m.get(&side));
         median_and_worst(samples.map(of)).map(|(median, _)| median)
     }
 
-    /// CPU of the one by that of the other, and its throughput by that of the other, of the medians; `None` where one was
-    /// not measured.
-    fn ratios(&self, side: Side, other: Side) -> Option<(f64, f64)> {
-        let cpu = |s: &Sample| s.cpu.total_s();
-        let took = |s: &Sample| s.took_s;
-        Some((
-            self.median(side, cpu)? / self.median(other, cpu)?,
-            self.median(other, took)? / self.median(side, took)?,
-        ))
+    /// Median CPU per GiB and throughput of `side`, relative to `other`. `None` if either was not measured.
+    fn ratios(&self, side: Subject, other: Subject) -> Option<(f64, f64)> {
+        let cpu = |side| self.median(side, |s| s.cpu.total_s() / self.gib(side));
+        let took = |side| self.median(side, |s| s.took_s / self.gib(side));
+        Some((cpu(side)? / cpu(other)?, took(other)? / took(side)?))
+    }
+
+    /// [`Self::ratios`] to the buffered floor. With direct I/O, each ratio is to the floor that is better in that respect.
+    fn floor_ratios(&self, side: Subject) -> Option<(f64, f64)> {
+        let (cpu, throughput) = self.ratios(side, Subject::Floor)?;
+        Some(match self.ratios(side, Subject::DirectFloor) {
+            Some(direct) if self.is_direct() => (cpu.max(direct.0), throughput.min(direct.1)),
+            _ => (cpu, throughput),
+        })
     }
 
     /// What is not as it must be.
@@ -147,9 +170,6 @@ impl Report {
         let (max_cpu, min_throughput) = self.limits();
         let mut broken = Vec::new();
         for side in self.products() {
-            let Some((cpu, throughput)) = self.ratios(side, Side::Floor) else {
-                continue;
-            };
             let name = side.name();
             let samples = self.measured.iter().filter_map(|m| m.get(&side));
             let rss_mib = samples.map(|s| s.peak_rss_bytes >> 20).max().unwrap_or(0);
@@ -158,6 +178,9 @@ impl Report {
                     "{name}: the receiver had {rss_mib} MiB resident, at most {RSS_MIB} is wanted"
                 ));
             }
+            let Some((cpu, throughput)) = self.floor_ratios(side) else {
+                continue;
+            };
             if cpu > max_cpu {
                 broken.push(format!(
                     "{name}: the receiver's CPU is {cpu:.2} times the floor's, at most {max_cpu} is wanted"
@@ -168,12 +191,42 @@ impl Report {
                     "{name}: the throughput is {throughput:.2} times the floor's, at least {min_throughput} is wanted"
                 ));
             }
+            if let Some((cpu, _)) = self.ratios(side, Subject::Store)
+                && self.is_direct()
+                && cpu >= 1.0
+            {
+                broken.push(format!(
+                    "{name}: the receiver's CPU is {cpu:.2} times Mooncake Store's; the target is below 1"
+                ));
+            }
+            if let Some((_, throughput)) = self.ratios(side, Subject::Xrdcp)
+                && self.is_direct()
+                && throughput <= 1.0
+            {
+                broken.push(format!(
+                    "{name}: the throughput is {throughput:.2} times xrdcp's; the target is above 1"
+                ));
+            }
         }
-        if let Some((_, throughput)) = self.tls_ratios()
+        if let Some((_, throughput)) = self.variant_ratios(Subject::Tls)
             && throughput < TLS_THROUGHPUT
         {
             broken.push(format!(
                 "TLS has {throughput:.2} times the plaintext throughput; the target is {TLS_THROUGHPUT}"
+            ));
+        }
+        if let Some((_, throughput)) = self.variant_ratios(Subject::Delayed)
+            && throughput < DELAYED_THROUGHPUT
+        {
+            broken.push(format!(
+                "with delays, the throughput is {throughput:.2} times the undelayed one; the target is {DELAYED_THROUGHPUT}"
+            ));
+        }
+        if let Some(ratio) = self.first_read_ratio()
+            && ratio > FIRST_READ
+        {
+            broken.push(format!(
+                "the first read ends after {ratio:.3} times the baseline's time; the target is {FIRST_READ}"
             ));
         }
         broken
@@ -194,9 +247,9 @@ impl Report {
             "sender's CPU",
             "RSS",
         ]);
-        let gib = self.gib();
         let number = |n: Option<f64>, digits: usize| n.map_or("–".into(), |n| format!("{n:.digits$}"));
         for side in self.sides() {
+            let gib = self.gib(side);
             let samples = || self.measured.iter().filter_map(|m| m.get(&side));
             let per_gib = |what: fn(&Sample) -> f64| number(self.median(side, what).map(|s| s / gib), 3);
             let mib = |bytes: Option<u64>| bytes.map_or("–".into(), |bytes| (bytes >> 20).to_string());
@@ -225,28 +278,44 @@ impl Report {
         let (max_cpu, min_throughput) = self.limits();
         let mut text = format!("{table}\n");
         for side in self.products() {
-            if let Some((cpu, throughput)) = self.ratios(side, Side::Floor) {
+            if let Some((cpu, throughput)) = self.floor_ratios(side) {
+                let floor = if self.is_direct() { "better floor" } else { "floor" };
                 text += &format!(
-                    "{} by the floor: CPU {cpu:.2} (at most {max_cpu} is wanted), throughput {throughput:.2} (at least \
+                    "{} by the {floor}: CPU {cpu:.2} (at most {max_cpu} is wanted), throughput {throughput:.2} (at least \
                      {min_throughput})\n",
                     side.name()
                 );
             }
-            if let Some((cpu, throughput)) = self.ratios(side, Side::Store) {
-                let (side, store) = (side.name(), Side::Store.tool());
-                text += &format!("{side} by {store}: CPU {cpu:.2}, throughput {throughput:.2}\n");
+            for peer in [Subject::Store, Subject::Xrdcp] {
+                if let Some((cpu, throughput)) = self.ratios(side, peer) {
+                    let (side, peer) = (side.name(), peer.tool());
+                    text += &format!("{side} by {peer}: CPU {cpu:.2}, throughput {throughput:.2}\n");
+                }
             }
         }
-        if let Some((cpu, throughput)) = self.tls_ratios() {
+        if let Some((_, throughput)) = self.variant_ratios(Subject::Delayed) {
+            text += &format!(
+                "with {:?} per write and {:?} per sync: throughput {throughput:.2} (at least {DELAYED_THROUGHPUT})\n",
+                self.options.write_delay, self.options.sync_delay
+            );
+        }
+        if let Some(ratio) = self.first_read_ratio() {
+            text += &format!(
+                "time until the end of the first read, relative to the baseline: {ratio:.3} (at most {FIRST_READ})\n"
+            );
+        }
+        if let Some((cpu, throughput)) = self.variant_ratios(Subject::Tls) {
             text += &format!(
                 "TLS relative to plaintext: CPU {cpu:.2}, throughput {throughput:.2} (at least {TLS_THROUGHPUT})\n"
             );
         }
         text += &format!(
             "medians, seconds of CPU per GiB; softirq is that of the whole machine; RSS is the largest of all runs. {} MiB; the \
-             floor has {} streams; folders {}.\n{} cores; load average {:.2} before, {:.2} after.\n",
+             floor has {} streams, the direct floor {}; direct I/O {}; folders {}.\n{} cores; load average {:.2} before, {:.2} after.\n",
             self.setup.size_bytes >> 20,
             self.setup.streams,
+            self.setup.streams * DIRECT_STREAMS_FACTOR,
+            self.options.direct_io.name(),
             if self.setup.memory {
                 "in memory"
             } else {
@@ -256,8 +325,14 @@ impl Report {
             self.load_before,
             load_average(),
         );
-        if self.sides().contains(&Side::Store) {
-            text += "mooncake store: its get over TCP from memory into memory; it checks no digest and writes no file.\n";
+        if let Some(rate) = self.options.disk_bytes_per_s {
+            text += &format!("the receiver's disk is throttled to {}/s.\n", size_text(rate));
+        }
+        if self.sides().contains(&Subject::Store) {
+            text += &format!(
+                "mooncake store: its get over TCP from memory into memory, of at most {}; it checks no digest and writes no file.\n",
+                size_text(store::MAX_BYTES)
+            );
         }
         for what in self.broken() {
             text += &format!("DOES NOT HOLD: {what}\n");
@@ -267,13 +342,14 @@ impl Report {
 
     /// For programs: one object per run and side, and one for each size of chunks that compares.
     pub fn json_lines(&self) -> Vec<Value> {
-        let gib = self.gib();
         let mut lines = Vec::new();
         for (side, sample) in self.measured.iter().flatten() {
+            let gib = self.gib(*side);
             lines.push(json!({
                 "kind": "loopback",
                 "tool": side.tool(),
                 "followers": 1,
+                "size_bytes": side.size_bytes(&self.setup),
                 "chunk_bytes": side.chunk_bytes(),
                 "user_s_per_gib": sample.cpu.user_s / gib,
                 "system_s_per_gib": sample.cpu.system_s / gib,
@@ -286,7 +362,8 @@ impl Report {
             }));
         }
         for side in self.products() {
-            let (floor, store) = (self.ratios(side, Side::Floor), self.ratios(side, Side::Store));
+            let (floor, store) = (self.floor_ratios(side), self.ratios(side, Subject::Store));
+            let throughput = |ratios: Option<(f64, f64)>| ratios.map(|(_, throughput)| throughput);
             lines.push(json!({
                 "kind": "compared",
                 "tool": side.tool(),
@@ -296,10 +373,17 @@ impl Report {
                 "streams": self.setup.streams,
                 "folders": if self.setup.memory { "memory" } else { "disk" },
                 "cpu_ratio": floor.map(|(cpu, _)| cpu),
-                "throughput_ratio": floor.map(|(_, throughput)| throughput),
+                "throughput_ratio": throughput(floor),
                 "cpu_ratio_to_store": store.map(|(cpu, _)| cpu),
-                "throughput_ratio_to_store": store.map(|(_, throughput)| throughput),
-                "tls_throughput_ratio": self.tls_ratios().map(|(_, throughput)| throughput),
+                "throughput_ratio_to_store": throughput(store),
+                "tls_throughput_ratio": throughput(self.variant_ratios(Subject::Tls)),
+                "throughput_ratio_to_xrdcp": throughput(self.ratios(side, Subject::Xrdcp)),
+                "delayed_throughput_ratio": throughput(self.variant_ratios(Subject::Delayed)),
+                "first_read_ratio": self.first_read_ratio(),
+                "direct_io": self.options.direct_io.name(),
+                "disk_limit_bytes_per_s": self.options.disk_bytes_per_s,
+                "write_delay_s": self.options.write_delay.as_secs_f64(),
+                "sync_delay_s": self.options.sync_delay.as_secs_f64(),
                 "cores": cores(),
                 "load_average_before": self.load_before,
                 "load_average_after": load_average(),
@@ -374,11 +458,51 @@ mod tests {
         assert!(report(&[]).text().contains("0 of 5"));
     }
 
+    /// The missed targets when the floor and the product each take 2 s and 2 CPU seconds.
+    fn missed(direct_io: DirectIo, size_gib: u64, other: Subject, took_s: f64, cpu_s: f64) -> Vec<String> {
+        let mut report = report(&[(sample(2.0, 1.0), sample(2.0, 1.0))]);
+        report.options.direct_io = direct_io;
+        report.setup.size_bytes = size_gib << 30;
+        report.measured[0].insert(other, sample(took_s, cpu_s - 1.0));
+        report.broken()
+    }
+
+    #[test]
+    fn direct_io_is_compared_with_the_better_floor() {
+        let missed = |mode, took_s, cpu_s| missed(mode, 2, Subject::DirectFloor, took_s, cpu_s);
+        assert!(missed(DirectIo::On, 1.91, 1.55).is_empty());
+        assert!(missed(DirectIo::On, 9.0, 1.5)[0].contains("CPU is 1.33"));
+        assert!(missed(DirectIo::On, 1.88, 9.0)[0].contains("throughput is 0.94"));
+        assert!(missed(DirectIo::Auto, 1.0, 1.0).is_empty());
+    }
+
+    #[test]
+    fn direct_io_must_beat_both_peers_per_gib() {
+        assert_eq!(missed(DirectIo::On, 2, Subject::Store, 1.0, 2.1).len(), 0);
+        assert_eq!(missed(DirectIo::On, 2, Subject::Store, 1.0, 1.9).len(), 1);
+        assert_eq!(missed(DirectIo::On, 20, Subject::Store, 1.0, 1.9).len(), 0);
+        assert_eq!(missed(DirectIo::On, 2, Subject::Xrdcp, 2.1, 1.0).len(), 0);
+        assert_eq!(missed(DirectIo::On, 2, Subject::Xrdcp, 1.9, 9.0).len(), 1);
+        assert_eq!(missed(DirectIo::Off, 2, Subject::Xrdcp, 1.9, 9.0).len(), 0);
+    }
+
+    #[test]
+    fn variants_are_compared_with_the_product() {
+        for (subject, passing_s, failing_s) in [
+            (Subject::Tls, 2.8, 2.9),
+            (Subject::Delayed, 2.4, 2.6),
+            (Subject::Baseline, 1.91, 1.9),
+        ] {
+            let failures = [passing_s, failing_s].map(|s| missed(DirectIo::Auto, 2, subject, s, 2.0).len());
+            assert_eq!(failures, [0, 1], "{subject:?}");
+        }
+    }
+
     #[test]
     fn each_size_of_chunks_is_judged() {
         let mut all = report(&[(sample(2.0, 1.0), sample(2.0, 1.0))]);
         all.setup.chunks.push(1 << 30);
-        let large = Side::Product { chunk_bytes: 1 << 30 };
+        let large = Subject::Product { chunk_bytes: 1 << 30 };
         let sender = Sender {
             cpu_s: 0.5,
             peak_rss_bytes: 77 << 20,
@@ -411,7 +535,7 @@ mod tests {
     fn who_was_asked_for_has_a_row_and_no_say() {
         let mut asked = report(&[(sample(2.0, 1.0), sample(2.0, 1.0))]);
         assert!(!asked.text().contains("mooncake store"));
-        asked.measured[0].insert(Side::Store, sample(0.5, 3.0));
+        asked.measured[0].insert(Subject::Store, sample(0.5, 3.0));
         let text = asked.text();
         assert!(
             text.contains("by mooncake store: CPU 0.50, throughput 0.25"),

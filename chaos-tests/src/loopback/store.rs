@@ -28,6 +28,8 @@ const METRICS_PORT: u16 = 7012;
 /// Size of an object, and how many are asked for at once: the quickest of those that were tried.
 const OBJECT_BYTES: u64 = 16 << 20;
 const BATCH: usize = 8;
+/// Larger models are measured with this size, because both ends hold several copies in memory.
+pub(super) const MAX_BYTES: u64 = 2 << 30;
 
 /// A Python that has it, by the repository's script, which says on stderr what it does and what it lacks.
 pub fn made() -> Result<PathBuf> {

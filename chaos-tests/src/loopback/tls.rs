@@ -1,31 +1,14 @@
 //! The product's transfer over TLS.
 
-use super::{Loopback, Sample};
 use crate::{
     process::{Process, binary_path},
     testbed::Testbed,
 };
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use std::process::Command;
 
-impl Loopback {
-    /// Transfers the model with the first chunk size, on a testbed whose nodes connect with TLS.
-    pub async fn run_tls(&self) -> Result<Sample> {
-        let chunk_bytes = *self.setup.chunks.first().context("--chunk needs a size")?;
-        let mut bed = Testbed::prepare(self.options()).await?;
-        enable_tls(&mut bed)?;
-        bed.cluster.start_all().await?;
-        let transfer = self.product(&mut bed, chunk_bytes, self.patience());
-        let sample = tokio::time::timeout(self.patience(), transfer)
-            .await
-            .context("the TLS transfer timed out")??;
-        bed.finish();
-        Ok(sample)
-    }
-}
-
 /// Mode `prefer` encrypts every connection within the cluster, and still accepts the benchmark's plaintext requests.
-fn enable_tls(bed: &mut Testbed) -> Result<()> {
+pub(super) fn enable_tls(bed: &mut Testbed) -> Result<()> {
     let (pki, cluster) = (bed.dir().join("pki"), &mut bed.cluster);
     let mut init = Command::new(binary_path("mooncakectl")?);
     init.args(["certs", "init", "--node", "*"]).arg(&pki);
