@@ -203,12 +203,9 @@ impl Report {
             let blocks = copies(|m| Some(m.payload?.received_bytes));
             check("the copies into a follower (blocks)", blocks, RECEIVED_COPIES);
         }
-        // Small files and capped flows travel in small packets, whose headers alone exceed the limit.
-        if !self.has_small_files() && setup.flow_bits_per_s.is_none() {
-            let link = copies(|m| Some(m.received_bytes));
-            check("the copies into a follower (link)", link, RECEIVED_COPIES);
-        }
-        // A node has to read a base, and the blocks that a late target asks for.
+        let link = copies(|m| Some(m.received_bytes)).filter(|_| !self.has_small_files());
+        check("the copies into a follower (link)", link, RECEIVED_COPIES);
+        // A node has to read its base from the disk, and also the blocks that a slow or late target asks for.
         let relays_from_memory = row.subject == Subject::Mooncake
             && row.followers > 1
             && setup.base().is_none()
@@ -610,9 +607,8 @@ mod tests {
     }
 
     #[test]
-    fn flow_cap_skips_the_comparison_with_one_target_and_header_overhead() {
-        let mut eight = measured(Subject::Mooncake, 8, 1.2);
-        eight.received_bytes = SIZE * 105 / 100;
+    fn flow_cap_skips_the_comparison_with_one_target() {
+        let eight = measured(Subject::Mooncake, 8, 1.2);
         let all = [measured(Subject::Mooncake, 1, 1.0), eight];
         assert!(broken(|s| s.flow_bits_per_s = Some(5_000_000), &all).is_empty());
     }
