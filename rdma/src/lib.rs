@@ -18,6 +18,7 @@
 //! - Secrecy.
 
 pub mod choice;
+mod compat;
 pub mod connection;
 pub mod device;
 mod events;

@@ -8,13 +8,14 @@ use crate::{
     pool::Pool,
     preflight::{Report, UsableWay},
     queue::Way,
-    rail::{self, MAX_RAILS, PortInfo, RailEnd},
+    rail::{self, MAX_RAILS, PairState, PortInfo, PortPair, RailEnd},
     reader::Offer,
     server::Server,
     slab::Purpose,
 };
 use parking_lot::Mutex;
 use std::{
+    cmp::Reverse,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -99,6 +100,13 @@ pub struct Pairing {
     peer: RailEnd,
     local: OpenWay,
     gid: Gid,
+}
+
+impl Pairing {
+    /// The peer's port and the local one.
+    pub fn ports(&self) -> PortPair {
+        PortPair::new(self.peer.port.position, self.local.info.position)
+    }
 }
 
 /// See the module.
@@ -209,17 +217,17 @@ impl Rdma {
         self.offer_on(self.next_way(&self.ways()?, failures))
     }
 
-    /// Like [`Rdma::offer`], followed by an offer on each other port with an equally good address; after a failure, on
-    /// every other port. Fails only if no port works.
+    /// An offer on every usable port, or on the fastest [`MAX_RAILS`]. `failures` with this peer vary which ports are
+    /// omitted. Fails only if no port works. Blocks; must be called in a runtime.
     pub fn offer_rails(&self, failures: u32) -> Result<Vec<Offer>, SetUpError> {
-        let ways = self.ways()?;
-        let first = self.next_way(&ways, failures);
-        let others = ways
-            .iter()
-            .filter(|w| w.info.position != first.info.position)
-            .filter(|w| failures > 0 || w.way.gid.rank() == first.way.gid.rank());
+        let mut ways = self.ways()?;
+        ways.sort_by_key(|w| (Reverse(w.info.mbps), w.way.gid.rank()));
+        let mut ways = rail::ports_to_offer(ways, failures);
+        // A peer without multi-rail support sees only the first offer.
+        let first = self.next_way(&ways, failures).info.position;
+        ways.sort_by_key(|w| w.info.position != first);
         let (mut offers, mut failure) = (Vec::new(), None);
-        for way in [first].into_iter().chain(others).take(MAX_RAILS) {
+        for way in &ways {
             match self.offer_on(way) {
                 Ok(offer) => offers.push(offer),
                 Err(error) => failure = Some(error),
@@ -260,8 +268,13 @@ impl Rdma {
         Ok((server, own.endpoint))
     }
 
-    /// Chooses a local port for as many of the offered ones as possible, at least one. Does not block.
-    pub fn pair(&self, offers: &[RailEnd]) -> Result<Vec<Pairing>, SetUpError> {
+    /// Chooses a local port for as many of the offered ones as possible, at least one. `state` gives the results of earlier
+    /// connections from this peer. Does not block.
+    pub fn choose_rails(
+        &self,
+        offers: &[RailEnd],
+        state: impl Fn(PortPair) -> PairState,
+    ) -> Result<Vec<Pairing>, SetUpError> {
         if !(1..=MAX_RAILS).contains(&offers.len()) {
             return Err(SetUpError::Peer(format!(
                 "{} ports, expected 1 to {MAX_RAILS}",
@@ -284,7 +297,7 @@ impl Rdma {
             .map(|at| (offers[*at].endpoint.gid, offers[*at].port))
             .collect();
         let local: Vec<_> = ways.iter().map(|w| (&w.way.gids[..], w.info)).collect();
-        let pairs = rail::pair(&offered, &local);
+        let pairs = rail::pair(&offered, &local, state);
         if pairs.is_empty() {
             return Err(SetUpError::NoMatch(offers[0].endpoint.gid));
         }

@@ -26,6 +26,32 @@ pub struct RailEnd {
     pub port: PortInfo,
 }
 
+/// The two ports of a rail, each by its [`PortInfo::position`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct PortPair {
+    dialling: u32,
+    serving: u32,
+}
+
+impl PortPair {
+    /// From the positions of the two ports.
+    pub fn new(dialling: u32, serving: u32) -> Self {
+        Self { dialling, serving }
+    }
+}
+
+/// What earlier connections showed about a [`PortPair`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PairState {
+    /// No recent result.
+    Untried,
+    /// Preferred to other pairs of the same speed.
+    Working,
+    /// Never chosen.
+    Failed,
+}
+
 /// Mbit/s from the `active_width` and `active_speed` codes of a port; 0 if either is unknown.
 pub(crate) fn link_mbps(width: u8, speed: u8) -> u32 {
     let lanes = match width {
@@ -49,44 +75,86 @@ pub(crate) fn link_mbps(width: u8, speed: u8) -> u32 {
     lanes * per_lane
 }
 
-/// The length of the network prefix that two addresses share; `None` if they cannot communicate.
-///
-/// GUIDs and MAC addresses say nothing about cabling. Netmasks are not known, so host bits are guessed to start at /24 or
-/// /64; they count only if `exact`.
-fn shared_network(ours: &Gid, theirs: &Gid, exact: bool) -> Option<u32> {
-    ours.rank()?;
-    let bits = ours.fits(theirs)?;
-    let limit = if ours.kind == GidKind::Infiniband || ours.is_link_local() {
+/// Chooses up to [`MAX_RAILS`] of `ports`, which are sorted best first. After `failures` failed connections the first half
+/// stays and the second half moves through the other ports, because the peer may be reachable only by one of those.
+pub(crate) fn ports_to_offer<T>(mut ports: Vec<T>, failures: u32) -> Vec<T> {
+    const KEPT: usize = MAX_RAILS / 2;
+    if ports.len() > MAX_RAILS {
+        let others = &mut ports[KEPT..];
+        others.rotate_left(failures as usize * (MAX_RAILS - KEPT) % others.len());
+        ports.truncate(MAX_RAILS);
+    }
+    ports
+}
+
+/// The number of leading address bits that are assumed to name the subnet, since netmasks are not known. GUIDs and MAC
+/// addresses say nothing about cabling.
+fn subnet_bits(gid: &Gid) -> u32 {
+    if gid.kind == GidKind::Infiniband || gid.is_link_local() {
         0
-    } else if exact {
-        128
-    } else if ours.is_ipv4() {
+    } else if gid.is_ipv4() {
         96 + 24
     } else {
         64
-    };
-    Some(bits.min(limit))
+    }
 }
 
-/// Pairs offered ports with local ones, one to one: by network, then speed, then position, then order in `local`.
+/// How promising a pair of ports is. Greater is better, and earlier fields outrank later ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Score {
+    /// The pair has worked, or its ports share a subnet.
+    reachable: bool,
+    /// Speed of the slower port.
+    mbps: u32,
+    working: bool,
+    same_speed: bool,
+    common_prefix_bits: u32,
+    same_position: bool,
+}
+
+/// Pairs offered ports with local ones, one to one, by [`Score`] and then by their order. Skips failed pairs.
 /// Returns the offer's index, the local index and the local GID of each pair, best first.
-pub(crate) fn pair(offered: &[(Gid, PortInfo)], local: &[(&[Gid], PortInfo)]) -> Vec<(usize, usize, Gid)> {
+pub(crate) fn pair(
+    offered: &[(Gid, PortInfo)],
+    local: &[(&[Gid], PortInfo)],
+    state: impl Fn(PortPair) -> PairState,
+) -> Vec<(usize, usize, Gid)> {
     let single = offered.len() == 1;
+    // An older peer offers one port without a speed. It sends no position, or expects a random pairing.
+    let anonymous = single && offered[0].1.mbps == 0;
     let mut candidates = Vec::new();
     for (offer, (their_gid, theirs)) in offered.iter().enumerate() {
         for (port, (gids, ours)) in local.iter().enumerate() {
-            for gid in *gids {
-                let Some(network) = shared_network(gid, their_gid, single) else {
+            let state = match anonymous {
+                true => PairState::Untried,
+                false => state(PortPair::new(theirs.position, ours.position)),
+            };
+            if state == PairState::Failed {
+                continue;
+            }
+            for gid in gids.iter().filter(|gid| gid.rank().is_some()) {
+                let Some(common) = gid.fits(their_gid) else {
                     continue;
                 };
-                let speed = (ours.mbps.min(theirs.mbps), ours.mbps == theirs.mbps);
-                // A lone port without a speed is from an older peer, or from one that wants a different pairing.
-                let aligned = (!single || theirs.mbps != 0) && ours.position == theirs.position;
-                candidates.push((Reverse((network, speed, aligned)), (offer, port, *gid)));
+                let (subnet, working) = (subnet_bits(gid), state == PairState::Working);
+                let score = Score {
+                    reachable: working || common >= subnet,
+                    mbps: ours.mbps.min(theirs.mbps),
+                    working,
+                    same_speed: ours.mbps == theirs.mbps,
+                    // Among several offers, host bits would outrank the position, which is the better hint.
+                    common_prefix_bits: if single && subnet > 0 {
+                        common
+                    } else {
+                        common.min(subnet)
+                    },
+                    same_position: !anonymous && ours.position == theirs.position,
+                };
+                candidates.push((score, (offer, port, *gid)));
             }
         }
     }
-    candidates.sort_by_key(|(score, _)| *score);
+    candidates.sort_by_key(|(score, _)| Reverse(*score));
     let mut pairs: Vec<(usize, usize, Gid)> = Vec::new();
     for (_, (offer, port, gid)) in candidates {
         if pairs.iter().all(|(o, p, _)| *o != offer && *p != port) {
@@ -105,6 +173,7 @@ mod tests {
         kind: GidKind,
         offered: &[(&str, u32, u32)],
         local: &[(&str, u32, u32)],
+        known: &[(u32, u32, PairState)],
     ) -> Vec<(usize, usize)> {
         let port = |&(address, gbps, position): &(&str, u32, u32)| {
             let raw = address.parse::<std::net::Ipv6Addr>().unwrap().octets();
@@ -120,7 +189,11 @@ mod tests {
             .iter()
             .map(|(gid, info)| (std::slice::from_ref(gid), *info))
             .collect();
-        let mut pairs: Vec<_> = pair(&offered, &local).iter().map(|p| (p.0, p.1)).collect();
+        let state = |ports| {
+            let found = known.iter().find(|k| PortPair::new(k.0, k.1) == ports);
+            found.map_or(PairState::Untried, |k| k.2)
+        };
+        let mut pairs: Vec<_> = pair(&offered, &local, state).iter().map(|p| (p.0, p.1)).collect();
         pairs.sort_unstable();
         pairs
     }
@@ -129,9 +202,12 @@ mod tests {
     fn infiniband_pairs_by_position_whatever_the_guids() {
         let offered = [("fe80::a:1", 400, 0), ("fe80::b:1", 400, 1)];
         let local = [("fe80::b:2", 400, 0), ("fe80::a:2", 400, 1)];
-        assert_eq!(paired(GidKind::Infiniband, &offered, &local), [(0, 0), (1, 1)]);
         assert_eq!(
-            paired(GidKind::Infiniband, &offered, &local[1..]),
+            paired(GidKind::Infiniband, &offered, &local, &[]),
+            [(0, 0), (1, 1)]
+        );
+        assert_eq!(
+            paired(GidKind::Infiniband, &offered, &local[1..], &[]),
             [(1, 0)],
             "the first port is down"
         );
@@ -141,7 +217,7 @@ mod tests {
     fn speed_outranks_position_and_host_bits() {
         let offered = [("::ffff:10.0.0.2", 25, 0), ("::ffff:10.0.0.130", 400, 1)];
         let local = [("::ffff:10.0.0.3", 400, 0), ("::ffff:10.0.0.131", 25, 1)];
-        assert_eq!(paired(GidKind::RoceV2, &offered, &local), [(0, 1), (1, 0)]);
+        assert_eq!(paired(GidKind::RoceV2, &offered, &local, &[]), [(0, 1), (1, 0)]);
     }
 
     #[test]
@@ -156,7 +232,41 @@ mod tests {
             ("::ffff:10.0.1.2", 400, 1),
             ("fe80::2", 400, 2),
         ];
-        assert_eq!(paired(GidKind::RoceV2, &offered, &local), [(0, 1), (1, 0)]);
+        assert_eq!(paired(GidKind::RoceV2, &offered, &local, &[]), [(0, 1), (1, 0)]);
+    }
+
+    #[test]
+    fn speed_outranks_a_longer_prefix_between_subnets() {
+        let offered = [("::ffff:10.1.0.1", 400, 0)];
+        let local = [("::ffff:10.0.0.2", 25, 0), ("::ffff:10.200.0.2", 400, 1)];
+        assert_eq!(paired(GidKind::RoceV2, &offered, &local, &[]), [(0, 1)]);
+    }
+
+    #[test]
+    fn failed_pairs_are_skipped_and_working_ones_yield_only_to_faster_ones() {
+        use PairState::{Failed, Working};
+        let ports = [("fe80::1", 400, 0), ("fe80::2", 400, 1), ("fe80::3", 25, 2)];
+        let with = |known: &[_]| paired(GidKind::Infiniband, &ports, &ports, known);
+        assert_eq!(with(&[(0, 1, Working)]), [(0, 1), (1, 0), (2, 2)]);
+        assert_eq!(with(&[(0, 0, Failed), (1, 1, Failed)]), [(0, 1), (1, 0), (2, 2)]);
+        assert_eq!(with(&[(0, 0, Failed), (2, 2, Working)]), [(1, 1), (2, 2)]);
+        assert_eq!(with(&[(0, 2, Working)]), [(0, 0), (1, 1), (2, 2)]);
+    }
+
+    #[test]
+    fn history_is_ignored_for_a_single_port_without_a_speed() {
+        let (offered, local) = ([("fe80::1", 0, 0)], [("fe80::2", 400, 0)]);
+        let known = [(0, 0, PairState::Failed)];
+        assert_eq!(paired(GidKind::Infiniband, &offered, &local, &known), [(0, 0)]);
+    }
+
+    #[test]
+    fn failures_rotate_through_the_ports_beyond_the_limit() {
+        let offered = |count, failures| ports_to_offer(Vec::from_iter(0..count), failures);
+        assert_eq!(offered(16, 3), Vec::from_iter(0..16));
+        assert_eq!(offered(30, 0), Vec::from_iter(0..16));
+        assert_eq!(offered(30, 1), Vec::from_iter((0..8).chain(16..24)));
+        assert_eq!(offered(30, 2), Vec::from_iter((0..8).chain(24..30).chain(8..10)));
     }
 
     #[test]
