@@ -1,7 +1,7 @@
 //! Connection set-up on the serving side: pair the offered ports with local ones and grant a trial read on each rail.
 
 use super::{
-    Fabric, Halves, TRIAL_BYTES, TRIAL_ID,
+    Fabric, Halves, TRIAL_BYTES, TRIAL_ID, endpoints,
     frames::{Frames, Writer},
     from_wire, plain,
     serving::{Credits, Rail, Serving},
@@ -10,7 +10,10 @@ use super::{
 use crate::transport::{Connection, RDMA, block_time, buffer::BufferPool, frame::Kind};
 use futures_util::future::join_all;
 use mooncake_proto::{hello::PeerInfo, pb::peer as pb};
-use mooncake_rdma::{Pairing, Room, SetUpError};
+use mooncake_rdma::{
+    Pairing, Room, SetUpError,
+    rail::{PortPair, RailEnd},
+};
 use prost::Message;
 use std::{
     io,
@@ -29,7 +32,7 @@ enum Refusal {
 }
 
 impl Fabric {
-    /// Goes on with a connection that a peer dialled, to serve it.
+    /// Sets up a connection that a peer dialled, after the handshake.
     pub(in crate::transport) async fn accepted(
         self: &Arc<Self>,
         (read, write): Halves,
@@ -76,7 +79,8 @@ impl Fabric {
         };
         let mut rails = Vec::new();
         match self.answer_rails(node_id, offered).await {
-            Ok(answered) => {
+            Ok((answered, some_failed)) => {
+                said.pairing_failed = some_failed;
                 for (rail, endpoint, trial) in answered {
                     if rails.is_empty() {
                         (said.endpoint, said.trial) = (Some(endpoint), trial);
@@ -96,32 +100,58 @@ impl Fabric {
         (rails, said)
     }
 
-    async fn answer_rails(&self, node_id: &str, offered: &pb::RdmaSetUp) -> Result<Vec<Answered>, Refusal> {
+    /// Records whether a rail of an accepted connection worked.
+    pub(super) fn record_accepted(&self, node_id: &str, ports: PortPair, worked: bool) {
+        let now = Instant::now();
+        self.accepted_rails
+            .lock()
+            .peer(node_id, now)
+            .record(ports, worked, now);
+    }
+
+    /// Pairs the offered ports by the peer's history, and starts over if every possible pair has failed.
+    fn choose_rails(&self, node_id: &str, offers: &[RailEnd]) -> Result<Vec<Pairing>, SetUpError> {
+        let (mut history, now) = (self.accepted_rails.lock(), Instant::now());
+        let peer = history.peer(node_id, now);
+        match self.rdma.choose_rails(offers, |ports| peer.state(ports, now)) {
+            Err(SetUpError::NoMatch(_)) => {
+                peer.forget_failures();
+                self.rdma.choose_rails(offers, |ports| peer.state(ports, now))
+            }
+            chosen => chosen,
+        }
+    }
+
+    /// The rails that could be connected, and whether others could not.
+    async fn answer_rails(
+        &self,
+        node_id: &str,
+        offered: &pb::RdmaSetUp,
+    ) -> Result<(Vec<Answered>, bool), Refusal> {
         if let Some((_, why)) = self.own_rests.lock().resting(node_id, Instant::now()) {
             return Err(Refusal::Unavailable(format!("it failed before: {why}")));
         }
-        let ends: Result<Vec<_>, _> = offered
-            .endpoint
-            .iter()
-            .chain(&offered.more_endpoints)
-            .map(from_wire)
-            .collect();
+        let ends: Result<Vec<_>, _> = endpoints(offered).map(from_wire).collect();
         let ends = ends.map_err(|why| Refusal::Unavailable(format!("the offer has {why}")))?;
-        let pairings = self.rdma.pair(&ends).map_err(|error| match error {
+        let pairings = self.choose_rails(node_id, &ends).map_err(|error| match error {
             SetUpError::Nothing(_) => Refusal::Unavailable(error.to_string()),
             _ => Refusal::Failed(error.to_string()),
         })?;
         let rooms = join_all(pairings.iter().map(|_| trial_room(self.rdma.serving()))).await;
         let rooms = working(node_id, rooms).map_err(Refusal::Unavailable)?;
-        let rails = pairings
-            .into_iter()
-            .zip(rooms)
-            .map(|(pairing, room)| self.answer_rail(pairing, offered.tries.then_some(room)));
-        working(node_id, join_all(rails).await).map_err(Refusal::Failed)
+        let rails = pairings.into_iter().zip(rooms).map(|(pairing, room)| async move {
+            let ports = pairing.ports();
+            let answered = self.answer_rail(pairing, offered.tries.then_some(room)).await;
+            answered.inspect_err(|_| self.record_accepted(node_id, ports, false))
+        });
+        let rails = join_all(rails).await;
+        let some_failed = rails.iter().any(Result::is_err);
+        Ok((working(node_id, rails).map_err(Refusal::Failed)?, some_failed))
     }
 
     async fn answer_rail(&self, pairing: Pairing, trial_room: Option<Room>) -> Result<Answered, String> {
         let (rdma, offer, mbps) = (self.rdma.clone(), pairing.offer as u32, pairing.mbps);
+        let ports = pairing.ports();
         let answered = self.blocking(move || rdma.answer_rail(&pairing)).await;
         let (server, own) = answered.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
         let mut trial = None;
@@ -139,6 +169,6 @@ impl Fabric {
             offer,
             ..to_wire(&own)
         };
-        Ok((Rail::new(server, mbps), endpoint, trial))
+        Ok((Rail::new(server, ports, mbps), endpoint, trial))
     }
 }

@@ -1,15 +1,17 @@
 //! Connection set-up on the fetching side: offer ports, connect the rails that the peer chose, and test each with a read.
 
 use super::{
-    Fabric, Halves, TRIAL_ID,
+    Fabric, Halves, TRIAL_ID, endpoints,
     fetching::{Asking, Fetching, Rail},
     frames::{Frames, Writer},
-    from_wire, plain, rests, set_up, shown, to_wire, trial_room, working,
+    from_wire,
+    history::FAILURE_LIFETIME,
+    plain, rests, set_up, shown, to_wire, trial_room, working,
 };
 use crate::transport::{Connection, RDMA, buffer::BufferPool, frame::Kind};
 use futures_util::future::join_all;
 use mooncake_proto::{hello::PeerInfo, pb::peer as pb};
-use mooncake_rdma::{Offer, Reader, Remote, Room, SetUpError};
+use mooncake_rdma::{Offer, Reader, Remote, Room, SetUpError, rail::PortPair};
 use prost::Message;
 use std::{
     io,
@@ -22,12 +24,23 @@ use tokio_util::sync::CancellationToken;
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// Longest wait for it once another rail works. Allows for one retransmission.
 const TRIAL_GRACE: Duration = Duration::from_secs(1);
+/// Pause before the next set-up of a search for rails, in which the peer reads the results of this one.
+const SEARCH_PAUSE: Duration = Duration::from_millis(250);
 
 /// An offered port, and memory for its trial read.
 type Offered = (Offer, Room);
 
+/// How long to wait before another set-up that may find more rails; `None` if every offered port has one.
+fn search_delay(new_failures: bool, unused_ports: bool) -> Option<Duration> {
+    match (new_failures, unused_ports) {
+        (true, _) => Some(SEARCH_PAUSE),
+        (false, true) => Some(FAILURE_LIFETIME + SEARCH_PAUSE),
+        (false, false) => None,
+    }
+}
+
 impl Fabric {
-    /// Goes on with a connection that this node dialled, to fetch by it.
+    /// Sets up a connection that this node dialled, after the handshake.
     pub(in crate::transport) async fn dialled(
         self: &Arc<Self>,
         (read, write): Halves,
@@ -48,16 +61,13 @@ impl Fabric {
             }
         };
         writer.write(Kind::SetUp, 0, &said.encode_to_vec()).await?;
-        // Whatever comes between: the next connection is to be a plain one.
+        // After any error here, the next connection uses TCP.
         let answer = set_up(&mut frames).await.inspect_err(|error| {
             self.failed(node_id, &error.to_string(), Duration::ZERO, true);
         })?;
         if answer.endpoint.is_none() {
             let why = format!("the peer says: {}", shown(&answer.why_not));
-            if answer.pairing_failed {
-                self.pairing_failed(node_id);
-            }
-            // Not a failure; but neither is it to be asked again and again.
+            // A refusal does not count as a fallback, but it starts a back-off.
             let until = self
                 .rests
                 .lock()
@@ -69,28 +79,40 @@ impl Fabric {
             .zip(&tried)
             .filter_map(|(n, rail)| rail.is_err().then_some(n))
             .collect();
+        let new_failures = self.record_dialled(node_id, &said, &answer, &failed_rails);
+        let reported = match failed_rails.is_empty() {
+            true => Ok(()),
+            false => {
+                let report = pb::RdmaSetUp {
+                    failed_rails,
+                    ..Default::default()
+                };
+                writer.write(Kind::SetUp, 0, &report.encode_to_vec()).await
+            }
+        };
+        // The peer has switched to RDMA, so this connection cannot fall back to TCP.
         let rails = working(node_id, tried).map_err(|why| {
-            // The other end believes in it: this connection cannot become a plain one any more.
-            self.pairing_failed(node_id);
-            self.failed(node_id, &why, Duration::ZERO, true);
+            // The back-off stays at its minimum while the peer has new pairs to try.
+            let lasted = if new_failures {
+                rests::FORGIVEN_AFTER
+            } else {
+                Duration::ZERO
+            };
+            self.failed(node_id, &why, lasted, true);
             io::Error::other(format!("cannot set up RDMA: {why}"))
         })?;
-        if !failed_rails.is_empty() {
-            let said = pb::RdmaSetUp {
-                failed_rails,
-                ..Default::default()
-            };
-            writer.write(Kind::SetUp, 0, &said.encode_to_vec()).await?;
-        }
+        reported?;
         if answer.trial.is_some() {
             writer.write(Kind::Done, TRIAL_ID, &[]).await?;
         }
         let (rails, ways): (Vec<_>, Vec<_>) = rails.into_iter().unzip();
         tracing::info!(node = %node_id, rails = rails.len(), by = %ways.join("; "), "fetching by RDMA");
+        let unused_ports = rails.len() < endpoints(&said).count();
+        let delay = search_delay(new_failures || answer.pairing_failed, unused_ports);
         let writer = Arc::new(writer);
         Ok(Connection {
             transport: RDMA,
-            better_from: None,
+            better_from: delay.map(|delay| Instant::now() + delay),
             sender: Box::new(Asking::new(writer.clone())),
             receiver: Box::new(Fetching::new(
                 self.clone(),
@@ -102,13 +124,33 @@ impl Fabric {
         })
     }
 
-    fn pairing_failed(&self, node_id: &str) {
-        self.failed_pairings
-            .lock()
-            .failed(node_id, "", Duration::ZERO, Instant::now());
+    /// Records the result of each rail that the peer chose. Returns whether any of them is a new failure.
+    fn record_dialled(
+        &self,
+        node_id: &str,
+        offered: &pb::RdmaSetUp,
+        answer: &pb::RdmaSetUp,
+        failed_rails: &[u32],
+    ) -> bool {
+        let (mut history, now) = (self.dialled_rails.lock(), Instant::now());
+        let peer = history.peer(node_id, now);
+        let (mut new_failures, mut mbps) = (false, 0);
+        for (number, theirs) in (0..).zip(endpoints(answer)) {
+            let Some(ours) = endpoints(offered).nth(theirs.offer as usize) else {
+                continue;
+            };
+            let worked = !failed_rails.contains(&number);
+            new_failures |= peer.record(PortPair::new(ours.position, theirs.position), worked, now);
+            if worked {
+                // A rail of unknown speed still counts for more than none.
+                mbps += u64::from(ours.mbps.min(theirs.mbps).max(1));
+            }
+        }
+        peer.latest_mbps = mbps;
+        new_failures
     }
 
-    /// The ports to offer and the message that offers them; or until when there are none, and why.
+    /// The ports to offer and the message that offers them. The error gives the time of the next attempt and the cause.
     async fn offer(&self, node_id: &str) -> Result<(Vec<Offered>, pb::RdmaSetUp), (Instant, String)> {
         let now = Instant::now();
         let failures = {
@@ -120,20 +162,13 @@ impl Fabric {
         };
         let soon = |why| (now + rests::FIRST, why);
         let failed = |why: String| (self.failed(node_id, &why, Duration::ZERO, true), why);
-        // Before a turn in the kernel is waited for: a driver that hangs keeps them all.
+        // Check before queueing a driver call, because a hung driver blocks the queue.
         self.rdma.check().map_err(|e| soon(e.to_string()))?;
-        // Pairing guesses the cabling, and guesses the same each time. If it was wrong, every second attempt offers a single
-        // port without its speed, which the peer pairs at random.
-        let wrong = self.failed_pairings.lock().failures(node_id, now);
-        let explore = wrong % 2 == 1;
         let rdma = self.rdma.clone();
-        let offers = self.blocking(move || match explore {
-            true => rdma.offer(wrong / 2).map(|offer| vec![offer]),
-            false => rdma.offer_rails(failures),
-        });
+        let offers = self.blocking(move || rdma.offer_rails(failures));
         let offers = match offers.await.map_err(|e| failed(e.to_string()))? {
             Ok(offers) => offers,
-            // Others have nothing to do with it, and it may be over soon.
+            // The cause is local and may be brief, so it does not extend the back-off for this peer.
             Err(error @ SetUpError::Nothing(_)) => return Err(soon(error.to_string())),
             Err(error) => return Err(failed(error.to_string())),
         };
@@ -144,9 +179,6 @@ impl Fabric {
             .iter()
             .map(|(offer, _)| to_wire(&offer.rail_end()))
             .collect();
-        if explore {
-            endpoints[0].mbps = 0;
-        }
         let said = pb::RdmaSetUp {
             endpoint: Some(endpoints.remove(0)),
             more_endpoints: endpoints,
@@ -167,7 +199,7 @@ impl Fabric {
         let mut trials = answer.trial.iter().chain(&answer.more_trials);
         let one_works = &CancellationToken::new();
         let mut rails = Vec::new();
-        for (number, end) in (0..).zip(answer.endpoint.iter().chain(&answer.more_endpoints)) {
+        for (number, end) in (0..).zip(endpoints(answer)) {
             let offered = offers.get_mut(end.offer as usize).and_then(Option::take);
             let trial = trials.next();
             rails.push(async move {
@@ -180,7 +212,7 @@ impl Fabric {
                 let mut reader = connected.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
                 // An earlier version offers no trial.
                 if let Some(trial) = trial {
-                    let tried = self.try_out(&mut reader, room, trial, one_works).await;
+                    let tried = self.trial_read(&mut reader, room, trial, one_works).await;
                     tried.map_err(|why| format!("a read to try it out, by {way}: {why}"))?;
                 }
                 one_works.cancel();
@@ -191,7 +223,7 @@ impl Fabric {
         join_all(rails).await
     }
 
-    async fn try_out(
+    async fn trial_read(
         &self,
         reader: &mut Reader,
         room: Room,

@@ -1,20 +1,20 @@
-//! Blocks by RDMA: the one who serves says where in its registered memory a block is, the one who fetches reads it from
-//! there (`peer.proto` has the messages, the crate `mooncake-rdma` the verbs).
+//! Block transfer by RDMA. The serving side grants access to a block in its registered memory, and the fetching side reads
+//! it. `peer.proto` defines the messages, and the `mooncake-rdma` crate wraps the verbs.
 //!
-//! A connection begins as one over TCP, with the same hello: only who passed it learns of a queue pair or a key. Both ends
-//! then say whether they can; if not, blocks go over the connection itself, so that a failed set-up costs one exchange.
-//! Before a connection by RDMA is used at all, the one who fetches reads something by it: a network that lets the set-up
-//! through and not the reads is found out then. After a failure RDMA rests with that peer, longer each time ([`rests`]), and
-//! connections in the meantime are plain ones.
+//! A connection starts over TCP with the usual handshake, so only authenticated peers learn a queue pair or a key. The two
+//! sides then exchange set-up messages; if either cannot use RDMA, blocks travel over the same TCP connection. The fetching
+//! side tests each rail (a pair of ports) with a trial read, and `history` keeps the results for later connections. After a
+//! failure, RDMA to that peer backs off ([`rests`]) and new connections use TCP.
 //!
-//! Guaranteed: a device that is missing, fails or is taken away costs a connection at most, never more: the next one goes
-//! over TCP. Registered memory stays within its bound, and one connection within [`Rdma::granted_bytes_per_peer`]. Not
-//! guaranteed: that a peer which answers pings reads what it asked for; after [`super::block_time`] its connection is closed.
+//! Guaranteed: a missing, failing or removed device costs at most one connection, and the next one uses TCP. Registered
+//! memory stays within its limit, and one connection within [`Rdma::granted_bytes_per_peer`]. Not guaranteed: that a peer
+//! which responds to pings reads the blocks it requested; its connection is closed after [`super::block_time`].
 
 mod accept;
 mod dial;
 mod fetching;
 mod frames;
+mod history;
 pub mod rests;
 mod serving;
 
@@ -22,6 +22,7 @@ pub(super) use serving::GrantRoom;
 
 use super::{Connection, buffer::BufferPool, frame::Kind, tcp};
 use frames::{Frames, Writer};
+use history::History;
 use mooncake_proto::{hello::PeerInfo, pb::peer as pb};
 use mooncake_rdma::{
     Endpoint, Gid, GidKind, Lease, Mtu, Pool, Rdma, Room as SlabRoom,
@@ -42,23 +43,21 @@ use std::{
 };
 use tokio::{sync::Semaphore, time::timeout};
 
-/// Longest wait for the peer's set up: it makes its end of the connection meanwhile, a few calls of its card's driver.
+/// Longest wait for the peer's set-up message, which takes it a few driver calls.
 const SET_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for a call of a card's driver, and for its turn. One that hangs must not keep a connection from being a plain
-/// one.
+/// Longest wait for a driver call, including its time in the queue. A hung driver must not prevent the fallback to TCP.
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Concurrent driver calls, for set-ups and for memory.
 const MAX_DRIVER_CALLS: usize = 8;
 /// Calls that may block in the kernel concurrently: each takes a thread.
 pub const MAX_KERNEL_CALLS: usize = MAX_DRIVER_CALLS;
-/// What is read before a connection is used. Several packets, of the largest size that the ports bear: what is wrong with a
-/// network is often that it drops those.
+/// Size of a trial read. It spans several packets of the largest MTU, which misconfigured networks often drop.
 const TRIAL_BYTES: u32 = 64 << 10;
-/// Longest wait for memory for it, of either end: at one that is busy others have their turn first.
+/// Longest wait for registered memory for a trial read, on either side.
 const TRIAL_ROOM_TIMEOUT: Duration = Duration::from_secs(1);
-/// The request that it answers: those of blocks begin with 1.
+/// Request id of the trial read. Block requests start at 1.
 const TRIAL_ID: u64 = 0;
-/// Longest reason of a peer that is shown.
+/// Maximum length of a peer's text in logs and errors.
 const MAX_SHOWN_CHARS: usize = 256;
 
 type Halves = (ReadHalf, WriteHalf);
@@ -67,12 +66,14 @@ type Halves = (ReadHalf, WriteHalf);
 #[derive(Debug)]
 pub struct Fabric {
     rdma: Arc<Rdma>,
-    /// Peers that this node fetches from. Short sections.
+    /// Back-off for peers that this node fetches from.
     rests: Mutex<Rests>,
-    /// Peers that this node serves, where the fault was this node's. Short sections.
+    /// Back-off for peers that this node serves, after a local failure.
     own_rests: Mutex<Rests>,
-    /// Counts, per peer, the recent set-ups in which no rail connected.
-    failed_pairings: Mutex<Rests>,
+    /// Rails of the connections that this node dialled.
+    dialled_rails: Mutex<History>,
+    /// Rails of the connections that this node accepted.
+    accepted_rails: Mutex<History>,
     kernel: Arc<Semaphore>,
     fallbacks: AtomicU64,
 }
@@ -84,8 +85,9 @@ impl Fabric {
             rdma,
             rests: Mutex::default(),
             own_rests: Mutex::default(),
+            dialled_rails: Mutex::default(),
+            accepted_rails: Mutex::default(),
             kernel: Arc::new(Semaphore::new(MAX_DRIVER_CALLS)),
-            failed_pairings: Mutex::default(),
             fallbacks: AtomicU64::new(0),
         })
     }
@@ -105,8 +107,7 @@ impl Fabric {
         self.fallbacks.load(Ordering::Relaxed)
     }
 
-    /// Runs what may block in the kernel, in turn; an error is of that, or of [`KERNEL_TIMEOUT`]. What comes after that is
-    /// dropped.
+    /// Runs a driver call on a blocking thread. Fails after [`KERNEL_TIMEOUT`], and drops a result that arrives later.
     async fn blocking<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         let kernel = self.kernel.clone();
         let done = async {
@@ -125,18 +126,26 @@ impl Fabric {
         })
     }
 
-    /// Until when RDMA is not to be tried with a peer that this node fetches from, if it is not.
+    /// The end of the current back-off for fetching from this peer, if there is one.
     pub fn rests_until(&self, node_id: &str) -> Option<Instant> {
         let rests = self.rests.lock();
         rests.resting(node_id, Instant::now()).map(|(until, _)| until)
     }
 
-    /// What was read from this peer is not what it should be: RDMA rests with it, as after any failure.
+    /// Combined speed in Mbit/s of the rails of the latest RDMA connection that this node dialled to the peer.
+    pub(crate) fn latest_mbps(&self, node_id: &str) -> u64 {
+        self.dialled_rails
+            .lock()
+            .peer(node_id, Instant::now())
+            .latest_mbps
+    }
+
+    /// Reports a corrupt block from this peer. RDMA backs off, as after any failure.
     pub fn damaged(&self, node_id: &str, why: &str) {
         self.failed(node_id, why, Duration::ZERO, true);
     }
 
-    /// RDMA with this peer failed on the way in (`fetching`) or out. Until when it rests.
+    /// Records a failure while `fetching` from the peer or serving it. Returns the end of the back-off.
     fn failed(&self, node_id: &str, why: &str, lasted: Duration, fetching: bool) -> Instant {
         let now = Instant::now();
         let rests = if fetching { &self.rests } else { &self.own_rests };
@@ -147,7 +156,7 @@ impl Fabric {
         until
     }
 
-    /// The slab that there is room for. Waits for the driver, but not for ever.
+    /// Turns reserved capacity into a slab, registering memory if no idle slab fits.
     async fn take(&self, room: SlabRoom, device: &Arc<Device>) -> Result<Lease, String> {
         let room = match room.take_idle(device) {
             Ok(slab) => return Ok(slab),
@@ -173,13 +182,13 @@ fn working<T>(node_id: &str, rails: Vec<Result<T, String>>) -> Result<Vec<T>, St
     Ok(rails.into_iter().flatten().collect())
 }
 
-/// Room for what a connection is tried out with.
+/// Reserves registered memory for a trial read.
 async fn trial_room(pool: &Arc<Pool>) -> Result<SlabRoom, String> {
     let room = timeout(TRIAL_ROOM_TIMEOUT, pool.room(TRIAL_BYTES as usize)).await;
     room.map_err(|_| "all of its registered memory is in use at the moment".to_owned())
 }
 
-/// The connection as it is, for blocks too.
+/// Continues the connection with blocks over TCP.
 fn plain(
     frames: Frames,
     writer: Writer,
@@ -211,6 +220,11 @@ async fn set_up(frames: &mut Frames) -> io::Result<pb::RdmaSetUp> {
     pb::RdmaSetUp::decode(body).map_err(|e| invalid(format!("the peer's set up cannot be read: {e}")))
 }
 
+/// All endpoints of a set-up message, in order.
+fn endpoints(set_up: &pb::RdmaSetUp) -> impl Iterator<Item = &pb::RdmaEndpoint> {
+    set_up.endpoint.iter().chain(&set_up.more_endpoints)
+}
+
 /// A peer's text, of bounded length and without control characters.
 fn shown(text: &str) -> String {
     let clean = text.chars().map(|c| if c.is_control() { ' ' } else { c });
@@ -233,13 +247,13 @@ fn to_wire(RailEnd { endpoint: e, port }: &RailEnd) -> pb::RdmaEndpoint {
     }
 }
 
-/// Checked; the text says what is wrong.
+/// Validates a peer's endpoint. The error names the invalid field.
 fn from_wire(e: &pb::RdmaEndpoint) -> Result<RailEnd, String> {
     let endpoint = Endpoint {
         queue_pair: e.queue_pair,
         first_packet: e.first_packet,
         gid: Gid {
-            // Where it is in the peer's table is the peer's matter.
+            // The index in the peer's GID table is not needed here.
             index: 0,
             kind: GidKind::from_number(e.gid_kind).ok_or_else(|| format!("a GID of kind {}", e.gid_kind))?,
             raw: e
@@ -261,7 +275,7 @@ fn from_wire(e: &pb::RdmaEndpoint) -> Result<RailEnd, String> {
     Ok(RailEnd { endpoint, port })
 }
 
-/// On a host without devices, or with some that are called otherwise.
+/// A fabric that finds no device, even on a host that has some.
 #[cfg(test)]
 pub(crate) fn without_device() -> Arc<Fabric> {
     let config = mooncake_rdma::fake::config("no such device");

@@ -1,4 +1,4 @@
-//! Which peers RDMA is not tried with for a while, because it failed there. Pure.
+//! Per-peer back-off after RDMA failures. No I/O and no clock.
 
 use mooncake_program::backoff;
 use std::{
@@ -6,13 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The first rest after a failure; doubles with each further one up to [`LONGEST`].
+/// The back-off after a first failure. It doubles with each further one, up to [`LONGEST`].
 pub const FIRST: Duration = Duration::from_secs(2);
-/// The longest rest: after that long without RDMA nobody should have to restart anything.
+/// The longest back-off.
 pub const LONGEST: Duration = Duration::from_secs(60);
-/// A connection that lasted for longer has shown that RDMA works there: what failed before it counts no more.
+/// Earlier failures are forgotten after a connection has lasted this long.
 pub const FORGIVEN_AFTER: Duration = Duration::from_secs(60);
-/// Most peers that are remembered: more than any node has links.
+/// Maximum peers remembered, which exceeds the number of links of a node.
 const MAX_PEERS: usize = 4096;
 
 #[derive(Debug)]
@@ -22,14 +22,14 @@ struct Rest {
     why: String,
 }
 
-/// See the module.
+/// The back-off of each peer with recent failures.
 #[derive(Debug, Default)]
 pub struct Rests {
     peers: HashMap<String, Rest>,
 }
 
 impl Rests {
-    /// RDMA with `peer` failed, after it had worked for `lasted`. Until when it rests.
+    /// Records the failure of a connection that had worked for `lasted`. Returns the end of the back-off.
     pub fn failed(&mut self, peer: &str, why: &str, lasted: Duration, now: Instant) -> Instant {
         if self.peers.len() >= MAX_PEERS && !self.peers.contains_key(peer) {
             self.make_room(now);
@@ -47,13 +47,13 @@ impl Rests {
         until
     }
 
-    /// How often RDMA with `peer` failed of late.
+    /// The number of recent failures with `peer`.
     pub fn failures(&self, peer: &str, now: Instant) -> u32 {
         let recent = self.peers.get(peer).filter(|r| now < r.until + FORGIVEN_AFTER);
         recent.map_or(0, |r| r.failures)
     }
 
-    /// Until when `peer` rests, if it does, and why.
+    /// The end and the cause of the current back-off, if there is one.
     pub fn resting(&self, peer: &str, now: Instant) -> Option<(Instant, &str)> {
         let rest = self.peers.get(peer).filter(|r| now < r.until)?;
         Some((rest.until, &rest.why))

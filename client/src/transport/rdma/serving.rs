@@ -15,6 +15,7 @@ use mooncake_rdma::{
     Lease, Rdma, Room as SlabRoom, Server,
     connection::NotGranted,
     pool::{MIN_SLAB_BYTES, slab_bytes},
+    rail::PortPair,
 };
 use parking_lot::Mutex;
 use prost::{Message, bytes::Bytes};
@@ -89,6 +90,7 @@ pub struct GrantRoom {
 /// The serving end of one rail.
 pub(super) struct Rail {
     pub(super) server: Server,
+    ports: PortPair,
     mbps: u32,
     /// The peer's trial read failed.
     failed: AtomicBool,
@@ -97,9 +99,10 @@ pub(super) struct Rail {
 }
 
 impl Rail {
-    pub(super) fn new(server: Server, mbps: u32) -> Self {
+    pub(super) fn new(server: Server, ports: PortPair, mbps: u32) -> Self {
         Self {
             server,
+            ports,
             mbps,
             failed: AtomicBool::new(false),
             filling: Arc::default(),
@@ -175,13 +178,24 @@ impl Serving {
                 .rails
                 .get(number as usize)
                 .ok_or_else(|| invalid(format!("reported unknown rail {number} as failed")))?;
-            rail.failed.store(true, Ordering::Relaxed);
+            if !rail.failed.swap(true, Ordering::Relaxed) {
+                self.fabric.record_accepted(&self.node_id, rail.ports, false);
+            }
         }
         Ok(())
     }
 
     /// Releases a grant. The trial is granted on every rail, a block on one.
     fn done(&self, id: u64) -> io::Result<()> {
+        if id == TRIAL_ID {
+            for rail in self
+                .rails
+                .iter()
+                .filter(|rail| !rail.failed.load(Ordering::Relaxed))
+            {
+                self.fabric.record_accepted(&self.node_id, rail.ports, true);
+            }
+        }
         match self.servers().filter(|server| server.done(id).is_ok()).count() {
             0 => Err(io::Error::new(io::ErrorKind::InvalidData, NotGranted(id))),
             _ => Ok(()),

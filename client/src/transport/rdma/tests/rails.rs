@@ -12,7 +12,10 @@ struct Host {
 
 impl Host {
     fn new(cards: impl IntoIterator<Item = Card>) -> Self {
-        let devices: Vec<_> = cards.into_iter().map(FakeDevice::with_card).collect();
+        Self::of(cards.into_iter().map(FakeDevice::with_card).collect())
+    }
+
+    fn of(devices: Vec<FakeDevice>) -> Self {
         let rdma = fake::start(&devices, |c| (c.depth, c.memory_bytes) = (16, 128 << 20));
         Self {
             devices,
@@ -22,22 +25,44 @@ impl Host {
 
     /// An InfiniBand card on each of these networks, which are not connected to each other.
     fn on(networks: &[u32]) -> Self {
-        Self::new(networks.iter().map(|&network| Card {
-            lid: Some(1),
-            network,
-            ..Card::default()
-        }))
+        Self::new(networks.iter().copied().map(infiniband))
+    }
+
+    /// A slow RoCE card with an IPv4 address, followed by the cards of [`Host::on`].
+    fn with_front_end(networks: &[u32]) -> Self {
+        Self::new(
+            [front_end()]
+                .into_iter()
+                .chain(networks.iter().copied().map(infiniband)),
+        )
     }
 
     /// The fetching and the serving end. Skips the back-off after earlier failures.
     async fn dial(&self, server: &Self) -> Option<(Connection, Connection)> {
         *self.fabric.rests.lock() = Rests::default();
         let (dialled, accepted) = connect(Some(self.fabric.clone()), Some(server.fabric.clone())).await;
-        let (mut dialled, mut accepted) = (dialled.ok()?, accepted.unwrap());
+        let mut accepted = accepted.unwrap();
+        let Ok(mut dialled) = dialled else {
+            // The server reads the list of failed rails, and then the end of the stream.
+            accepted.receiver.receive(&NoBlocks).await.unwrap_err();
+            return None;
+        };
         assert_eq!(dialled.transport, RDMA);
         dialled.sender.send_control(Bytes::new()).await.unwrap();
         accepted.receiver.receive(&NoBlocks).await.unwrap();
         Some((dialled, accepted))
+    }
+
+    /// Dials until a connection does not ask for an early retry. Returns the number of dials.
+    async fn settle(&self, server: &Self) -> usize {
+        for dials in 1..=32 {
+            let soon = Instant::now() + Duration::from_secs(60);
+            let dialled = self.dial(server).await;
+            if dialled.is_some_and(|(fetches, _)| fetches.better_from.is_none_or(|from| from > soon)) {
+                return dials;
+            }
+        }
+        panic!("the search for rails does not settle");
     }
 
     /// Fetches `count` blocks that are all granted first. Returns how many each card has read.
@@ -53,6 +78,22 @@ impl Host {
                 .map(|d| d.usage().bytes_read / u64::from(LEN))
                 .collect(),
         )
+    }
+}
+
+fn infiniband(network: u32) -> Card {
+    Card {
+        lid: Some(1),
+        network,
+        ..Card::default()
+    }
+}
+
+fn front_end() -> Card {
+    Card {
+        slow: true,
+        network: 99,
+        ..Card::default()
     }
 }
 
@@ -130,15 +171,85 @@ async fn a_stuck_rail_does_not_delay_others_and_its_removal_costs_one_connection
 }
 
 #[tokio::test]
-async fn retries_find_a_rail_when_cables_are_crossed() {
-    let (a, b) = (Host::on(&[0, 1]), Host::on(&[1, 0]));
-    assert!(a.fetch(&b, 1).await.is_none());
-    for _ in 0..100 {
-        if a.fetch(&b, 1).await.is_some() {
-            return;
-        }
+async fn fast_cards_are_used_whatever_their_address_type() {
+    for address in ["fd00::1", "fe80::1"] {
+        let address = address.parse::<std::net::Ipv6Addr>().unwrap().octets();
+        let host = || {
+            let fast = || FakeDevice::with_ports(&[address]);
+            Host::of(vec![FakeDevice::with_card(front_end()), fast(), fast()])
+        };
+        assert_eq!(host().fetch(&host(), 6).await.unwrap(), [0, 3, 3]);
     }
-    panic!("no rail was found");
+}
+
+#[tokio::test]
+async fn the_fastest_ports_are_offered_when_there_are_too_many() {
+    let host = || Host::with_front_end(&Vec::from_iter(0..16));
+    let read = host().fetch(&host(), 16).await.unwrap();
+    assert_eq!(read.split_at(1), (&[0][..], &[1; 16][..]));
+}
+
+#[tokio::test]
+async fn a_port_beyond_the_limit_is_offered_after_a_failure() {
+    let (a, b) = (
+        Host::with_front_end(&Vec::from_iter(0..16)),
+        Host::new([front_end()]),
+    );
+    let offers = a.fabric.rdma().offer_rails(1).unwrap();
+    let ends: Vec<_> = offers.iter().map(|offer| offer.rail_end()).collect();
+    assert_eq!(b.fabric.rdma().pair(&ends).unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn crossed_rails_are_found_and_remembered() {
+    let (a, b) = (Host::on(&[0, 1, 2, 3]), Host::on(&[1, 2, 3, 0]));
+    assert!(a.dial(&b).await.is_none());
+    assert!(a.settle(&b).await <= 7);
+    assert_eq!(a.settle(&b).await, 1);
+    assert_eq!(a.fetch(&b, 4).await.unwrap(), [1; 4]);
+}
+
+#[tokio::test]
+async fn crossed_rails_are_found_while_the_front_end_card_works() {
+    let (a, b) = (Host::with_front_end(&[0, 1, 2]), Host::with_front_end(&[2, 0, 1]));
+    assert!(a.settle(&b).await > 1);
+    assert_eq!(a.fetch(&b, 6).await.unwrap(), [0, 2, 2, 2]);
+}
+
+#[tokio::test]
+async fn a_port_that_the_server_cannot_connect_is_replaced() {
+    let (a, b) = (Host::with_front_end(&[0]), Host::with_front_end(&[0, 0]));
+    b.devices[1].refuse_memory(libc::EINVAL);
+    assert_eq!(a.settle(&b).await, 2);
+    assert_eq!(a.fetch(&b, 2).await.unwrap(), [0, 2]);
+}
+
+#[tokio::test]
+async fn a_dead_port_is_tried_once() {
+    let (a, b) = (Host::on(&[0, 1]), Host::on(&[0, 1]));
+    a.devices[1].deafen(true);
+    a.dial(&b).await.unwrap();
+    a.devices[1].deafen(false);
+    let (fetches, _serves) = a.dial(&b).await.unwrap();
+    assert_eq!(a.devices[1].usage().bytes_read, 0, "it had a second trial");
+    assert!(fetches.better_from.is_some(), "it is never tried again");
+}
+
+#[tokio::test]
+async fn the_search_starts_over_when_every_pair_has_failed() {
+    let (a, b) = (Host::on(&[0]), Host::on(&[0]));
+    a.devices[0].deafen(true);
+    assert!(a.dial(&b).await.is_none());
+    a.devices[0].deafen(false);
+    assert_eq!(a.fetch(&b, 1).await.unwrap(), [1]);
+}
+
+/// A released server keeps no history, and chooses the same pairs every time.
+#[tokio::test]
+async fn the_search_settles_with_a_server_that_repeats_failed_pairs() {
+    let a = Host::on(&[0, 1]);
+    assert!(a.settle(&Host::on(&[0, 9])).await > 1);
+    assert_eq!(a.settle(&Host::on(&[0, 9])).await, 1);
 }
 
 #[tokio::test]
