@@ -137,8 +137,8 @@ impl Links {
     }
 }
 
-/// Looks for a link by RDMA to a peer whose blocks come over TCP, for as long as they do. The peer is dialled beside the link
-/// that there is, which goes on: nobody leaves what works for what may not.
+/// Looks for a faster link to a peer: RDMA instead of TCP, or more rails. It dials in the background while the current link
+/// stays in use, and ends when that link closes or no better one is expected.
 struct Search {
     links: Arc<Links>,
     rdma: Arc<Fabric>,
@@ -148,27 +148,47 @@ struct Search {
 }
 
 impl Search {
-    async fn run(self, from: Instant) {
-        let Some(closed) = self.old.upgrade().map(|old| old.stop.clone()) else {
-            return;
-        };
-        let Some(better) = closed.run_until_cancelled(self.find(from)).await else {
-            return;
-        };
-        {
-            let mut open = self.slot.lock().await;
-            // Unless it was lost meanwhile, and the peer dialled anew.
-            let Some(old) = self.old.upgrade().filter(|_| open.ptr_eq(&self.old)) else {
+    async fn run(mut self, from: Instant) {
+        let mut next = Some(from);
+        while let Some(from) = next {
+            let Some((closed, transport)) = self.old.upgrade().map(|old| (old.stop.clone(), old.transport()))
+            else {
                 return;
             };
-            *open = Arc::downgrade(&better);
-            old.superseded.store(true, Ordering::Relaxed);
+            let mbps = (transport != TCP).then(|| self.rdma.latest_mbps(&self.peer.node_id));
+            let Some((connection, permit)) =
+                closed.run_until_cancelled(self.find(from, mbps)).await.flatten()
+            else {
+                return;
+            };
+            next = connection.better_from;
+            let better = Link::start(connection, Role::Primary, permit, self.links.received.clone());
+            if !self.replace(&better).await {
+                return;
+            }
+            // Keep the new link open until the users of the old one have moved to it.
+            tokio::spawn(async move {
+                closed.cancelled().await;
+                tokio::time::sleep(HAND_OVER).await;
+                drop(better);
+            });
         }
-        closed.cancelled().await;
-        tokio::time::sleep(HAND_OVER).await;
     }
 
-    async fn find(&self, mut from: Instant) -> Arc<Link> {
+    /// Makes `better` the peer's link. Returns `false` if the old link has been lost or replaced in the meantime.
+    async fn replace(&mut self, better: &Arc<Link>) -> bool {
+        let mut open = self.slot.lock().await;
+        let Some(old) = self.old.upgrade().filter(|_| open.ptr_eq(&self.old)) else {
+            return false;
+        };
+        self.old = Arc::downgrade(better);
+        *open = self.old.clone();
+        old.superseded.store(true, Ordering::Relaxed);
+        true
+    }
+
+    /// Dials until an RDMA connection is faster than `mbps`, which is `None` for TCP, or until none is expected.
+    async fn find(&self, mut from: Instant, mbps: Option<u64>) -> Option<(Connection, OwnedSemaphorePermit)> {
         let mut pause = LOOK_INTERVAL;
         loop {
             tokio::time::sleep_until(from.into()).await;
@@ -182,11 +202,16 @@ impl Search {
             }
             let Ok(permit) = self.links.permit() else { continue };
             match self.links.dial(&self.peer).await {
-                Ok(connection) if connection.transport != TCP => {
-                    return Link::start(connection, Role::Primary, permit, self.links.received.clone());
+                Ok(connection) if connection.transport == TCP => {
+                    from = connection.better_from.unwrap_or(from).max(from);
                 }
-                Ok(connection) => from = connection.better_from.unwrap_or(from).max(from),
-                // Whoever uses the old link finds out by itself if the peer is gone.
+                Ok(connection)
+                    if mbps.is_none_or(|mbps| self.rdma.latest_mbps(&self.peer.node_id) > mbps) =>
+                {
+                    return Some((connection, permit));
+                }
+                Ok(connection) => from = connection.better_from?.max(from),
+                // If the peer is gone, the users of the old link notice that themselves.
                 Err(error) => {
                     tracing::debug!(node = %self.peer.node_id, %error, "no link by RDMA");
                     from = Instant::now() + pause;

@@ -5,7 +5,7 @@ use crate::{
     rate::{Limit, Rate},
     transport::{RDMA, TCP, rdma::Fabric},
 };
-use mooncake_rdma::fake::FakeDevice;
+use mooncake_rdma::fake::{self, Card, FakeDevice};
 
 fn with_rdma(device: &FakeDevice) -> Options {
     Options {
@@ -53,6 +53,31 @@ async fn a_link_is_left_only_for_one_by_rdma() {
     assert_eq!(better.transport(), RDMA);
     // What went by it goes on until it is left.
     assert!(link.alive());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_link_is_replaced_when_the_search_finds_more_rails() {
+    let (m, _, _) = model_of(1);
+    let [ours, theirs] = [[0, 1, 2], [0, 2, 1]].map(|networks| {
+        networks.map(|network| {
+            FakeDevice::with_card(Card {
+                network,
+                ..Card::default()
+            })
+        })
+    });
+    let options = |devices| Options {
+        rdma: Some(Fabric::new(fake::start(devices, |_| {}))),
+        ..Default::default()
+    };
+    let a = Node::start_with("a", &m, options(&theirs)).await;
+    let b = Node::start_with("b", &m, options(&ours)).await;
+    let links = &b.swarm.inner.links;
+    let link = links.get(&a.peer(true)).await.unwrap();
+    assert_eq!(link.transport(), RDMA);
+    until("there is no better link", async || link.is_superseded()).await;
+    assert!(ours.iter().all(|device| device.usage().bytes_read > 0));
+    assert_eq!(links.get(&a.peer(true)).await.unwrap().transport(), RDMA);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
