@@ -330,12 +330,16 @@ impl Network {
     /// occasionally share one cap. Rates are in bits per second.
     pub fn cap_flows(&self, name: &str, link: u64, cap: u64) -> Result<()> {
         // Linux prefers even ephemeral ports.
-        self.cap_classes(
-            name,
-            link,
-            cap,
-            (0..256).map(|n| format!("dport {} 0x1fe", 2 * n)),
-        )
+        let ports = (0..256).map(|n| format!("dport {} 0x1fe", 2 * n));
+        self.cap_classes(name, link, cap, ports)?;
+        // The connections that it dials all have one destination port. Their requests and acknowledgments must not
+        // share a single flow's cap.
+        let port = super::DATA_PORT;
+        self.host(name)?.namespace.tc(&[
+            format!("class add dev eth0 parent 1:1 classid 1:fff htb rate {cap}bit ceil {link}bit quantum 65536"),
+            format!("filter add dev eth0 parent 1: protocol ip prio 1 u32 match ip dport {port} 0xffff flowid 1:fff"),
+        ])?;
+        Ok(())
     }
 
     /// Caps what a host sends to each other host. Rates are in bits per second.
@@ -369,7 +373,7 @@ impl Network {
         for (id, matched) in (2..).zip(matches) {
             commands.push(class("1:1", id, (link / 256).min(cap), cap));
             commands.push(format!(
-                "filter add dev eth0 parent 1: protocol ip prio 1 u32 match ip {matched} flowid 1:{id:x}"
+                "filter add dev eth0 parent 1: protocol ip prio 2 u32 match ip {matched} flowid 1:{id:x}"
             ));
         }
         self.host(name)?.namespace.tc(&commands)?;

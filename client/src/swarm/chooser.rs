@@ -50,6 +50,8 @@ pub use types::{Decline, Delivery, PeerTraits, Pick, Stall};
 pub const WINDOW_MAX_BYTES: u64 = 32 << 20;
 /// Most requests outstanding at one peer, however short the blocks.
 const WINDOW_MAX_REQUESTS: u64 = 512;
+/// A transfer is ending when it lacks at most this many blocks for each connection.
+const ENDING_BLOCKS_PER_CONNECTION: usize = 3;
 /// How long a block that a peer declined as `sent elsewhere` is not asked of it again: it usually is
 /// announced by the other one much earlier.
 const DEFER_US: u64 = 300_000;
@@ -231,8 +233,11 @@ impl Chooser {
 
     /// Keeps the peer's window large enough for this many parallel connections.
     pub fn set_connections(&mut self, peer: PeerIndex, connections: usize) {
+        let is_ending =
+            self.missing() as usize <= ENDING_BLOCKS_PER_CONNECTION * connections * self.peers.len();
         if let Some(p) = self.peers.get_mut(&peer) {
             p.pace.connections = connections as u32;
+            p.pace.is_ending = is_ending;
         }
     }
 

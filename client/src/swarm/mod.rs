@@ -205,6 +205,10 @@ impl Swarm {
         resources: Arc<Resources>,
     ) -> Self {
         let limits = resources.limits;
+        let hello = Arc::new(HelloConfig {
+            features: hello.features | FEATURE_MANY_LANES,
+            ..HelloConfig::clone(&hello)
+        });
         let coding = Arc::new(Coding::new(
             compression,
             store.clone(),
@@ -214,7 +218,7 @@ impl Swarm {
         let lanes = Arc::new(transport.blocks_only());
         let buffers = Arc::new(BufferPool::from(resources.buffers.clone()));
         let server_hello = Arc::new(HelloConfig {
-            features: hello.features | FEATURE_BLOCKS_ONLY | FEATURE_MANY_LANES,
+            features: hello.features | FEATURE_BLOCKS_ONLY,
             ..HelloConfig::clone(&hello)
         });
         Self {

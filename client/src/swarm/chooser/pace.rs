@@ -42,6 +42,9 @@ pub(super) struct Pace {
     window_max: u32,
     /// Parallel connections to the peer; each needs [`WINDOW_MIN`] requests to stay busy.
     pub(super) connections: u32,
+    /// Near the end, parallel connections get one request each. A block that is queued behind another would keep the
+    /// whole transfer waiting while other connections are idle.
+    pub(super) is_ending: bool,
     /// Bytes per microsecond.
     rate: f64,
     /// Shortest times from request to block, in this span and in the one before (see [`PROBE_US`]).
@@ -64,6 +67,7 @@ impl Pace {
             window: WINDOW_START.min(window_max),
             window_max,
             connections: 1,
+            is_ending: false,
             rate: 0.0,
             min_latency_us: [f64::INFINITY; 2],
             span_from_us: 0,
@@ -77,6 +81,9 @@ impl Pace {
 
     /// Most requests to have outstanding.
     pub(super) fn window(&self) -> u32 {
+        if self.is_ending && self.connections > 1 {
+            return self.connections.min(self.window_max);
+        }
         self.window
             .max(self.connections * WINDOW_MIN)
             .max(if self.probing {
@@ -140,7 +147,9 @@ impl Pace {
         self.measured_bytes += answer.bytes;
         let span = now_us - self.measured_from_us;
         let enough = self.measured_bytes as f64 >= MEASURE_BLOCKS * self.block_size || span > MEASURE_US;
-        if span >= MEASURE_LEAST_US && enough {
+        // Parallel connections finish their blocks together, which looks like a far higher rate over a shorter span.
+        let covers_a_block = self.connections == 1 || span as f64 >= self.base_latency_us().unwrap_or(0.0);
+        if span >= MEASURE_LEAST_US && enough && covers_a_block {
             let now_rate = self.measured_bytes as f64 / span as f64;
             // Up at once; down slowly, and only if there was enough asked to show what the path can do.
             let busy = answer.outstanding as u32 + 1 >= self.window / 2;

@@ -300,7 +300,7 @@ impl Fetch {
     /// What was asked of it is asked again.
     pub(super) fn renew(&mut self) {
         if let Some((&peer, session)) = self.sessions.iter().find(|(_, s)| s.link.is_superseded()) {
-            tracing::info!(model = %self.artifact.model(), node = %session.node_id, "leaving a connection over TCP for one by RDMA");
+            tracing::info!(model = %self.artifact.model(), node = %session.node_id, "switching to a faster RDMA connection");
             self.leave(peer, false);
         }
     }

@@ -4,8 +4,8 @@
 //! session: its requests are made again.
 
 use super::{
-    Done, Fetch, Session,
-    tuner::{Observed, Tuner},
+    Done, Fetch, Request, Session,
+    tuner::{Meter, Observed, Tuner},
 };
 use crate::{
     swarm::{link::Link, words::PeerIndex},
@@ -17,8 +17,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Lanes to a peer that does not take many: with the first connection, one less than its upload slots.
-const MAX_LANES_TO_OLD_PEER: usize = 14;
+/// Lanes to a peer that does not take many: fewer than its upload slots.
+const MAX_LANES_TO_OLD_PEER: usize = 15;
 /// How long no lane is opened to a peer after one was refused or lost.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 /// Lanes being dialed to one peer, which handles a limited number of handshakes at a time.
@@ -35,6 +35,7 @@ struct Lane {
 /// The lanes of one session.
 #[derive(Default)]
 pub(super) struct Lanes {
+    meter: Meter,
     open: Vec<Lane>,
     /// Lanes beyond this number get no new requests, and close when idle.
     allowed: usize,
@@ -43,6 +44,10 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
+    fn is_opening(&self) -> bool {
+        self.dialing > 0 || self.open.iter().any(|lane| !lane.link.is_ready_lane())
+    }
+
     /// Drops the lanes that are dead, idle or no longer allowed.
     fn prune(&mut self, now: Instant) {
         if self.open.extract_if(.., |lane| !lane.link.alive()).count() > 0 {
@@ -61,17 +66,25 @@ impl Lanes {
 }
 
 impl Session {
+    /// The connections that get requests. Beside several lanes, the first one carries only control messages, so that
+    /// announcements do not wait behind blocks.
     fn routes(&self) -> impl Iterator<Item = (&Arc<Link>, u32)> {
         let lanes = self.lanes.open.iter().take(self.lanes.allowed);
         let ready = lanes.filter(|lane| lane.link.is_ready_lane());
-        std::iter::once((&self.link, self.subscription))
+        let first = ready
+            .clone()
+            .nth(1)
+            .is_none()
+            .then_some((&self.link, self.subscription));
+        first
+            .into_iter()
             .chain(ready.map(|lane| (&lane.link, lane.subscription)))
     }
 
     /// The least loaded connection and its subscription.
     pub(super) fn route(&mut self) -> (Arc<Link>, u32) {
         let best = self.routes().min_by_key(|(link, _)| link.outstanding());
-        let (link, subscription) = best.expect("the first connection is always a route");
+        let (link, subscription) = best.expect("there is always a route");
         let link = link.clone();
         if let Some(lane) = self
             .lanes
@@ -86,7 +99,19 @@ impl Session {
 
     /// Requests that wait behind another on their connection.
     fn backlog(&self) -> usize {
-        self.requests.len().saturating_sub(1 + self.lanes.open.len())
+        self.requests.len().saturating_sub(self.busy())
+    }
+
+    /// Connections that have requests.
+    fn busy(&self) -> usize {
+        let lanes = self
+            .lanes
+            .open
+            .iter()
+            .filter(|lane| lane.link.outstanding() > 0)
+            .count();
+        let is_first = |request: &Request| request.link.as_ptr() == Arc::as_ptr(&self.link);
+        lanes + usize::from(self.requests.values().any(is_first))
     }
 
     fn arrived_bytes(&self) -> u64 {
@@ -108,24 +133,18 @@ impl Widening {
         self.departed_bytes += session.arrived_bytes();
     }
 
-    /// A seed with a backlog, or else the busiest peer with one. Once it has lanes it stays, unless it has no requests.
-    fn choose_lead<'a>(&mut self, sessions: &'a BTreeMap<PeerIndex, Session>) -> Option<&'a Session> {
-        let current = self.lead.and_then(|lead| sessions.get(&lead));
-        let stays = current.is_some_and(|lead| match lead.lanes.allowed {
-            0 => lead.seed && lead.backlog() > 0,
-            _ => !lead.requests.is_empty(),
-        });
-        let candidates = sessions
-            .iter()
-            .filter(|(_, s)| s.link.transport() == TCP && s.backlog() > 0);
-        let best = candidates.max_by_key(|(peer, s)| (s.seed, Some(**peer) == self.lead, s.arrived_bytes()));
-        match best {
-            Some((&peer, session)) if !stays && Some(peer) != self.lead => {
-                self.lead = Some(peer);
-                self.tuner.restart();
-                Some(session)
-            }
-            _ => current,
+    /// A seed with a backlog, or else the busiest peer with one. It stays during a trial.
+    fn choose_lead(&mut self, sessions: &BTreeMap<PeerIndex, Session>) {
+        if !self.lead.is_some_and(|lead| sessions.contains_key(&lead)) {
+            self.tuner.abort_trial();
+        }
+        if !self.tuner.is_in_trial() {
+            let candidates = sessions
+                .iter()
+                .filter(|(_, s)| s.link.transport() == TCP && s.backlog() > 0);
+            let best =
+                candidates.max_by_key(|(peer, s)| (s.seed, Some(**peer) == self.lead, s.arrived_bytes()));
+            self.lead = best.map(|(peer, _)| *peer);
         }
     }
 }
@@ -133,51 +152,47 @@ impl Widening {
 impl Fetch {
     /// Opens and closes lanes as the tuner allows.
     pub(super) fn tune_lanes(&mut self) {
-        let (now, limits) = (Instant::now(), self.swarm.resources.limits);
-        let (now_us, block_bytes) = (self.now_us(), f64::from(self.artifact.blocks().block_size()));
-        let Some(lead) = self.widening.choose_lead(&self.sessions) else {
-            return;
-        };
+        let (now, now_us, limits) = (Instant::now(), self.now_us(), self.swarm.resources.limits);
+        let (peers, block_bytes) = (
+            self.sessions.len(),
+            f64::from(self.artifact.blocks().block_size()),
+        );
         let total_bytes =
             self.widening.departed_bytes + self.sessions.values().map(Session::arrived_bytes).sum::<u64>();
         // A peer's window is half of the node's, and a connection needs two requests to stay busy.
-        let max_in_window = (limits.window_bytes as f64 / 4.0 / block_bytes) as usize;
-        self.widening.tuner.observe(Observed {
-            now_us,
-            total: total_bytes as f64 / block_bytes,
-            lead: lead.arrived_bytes() as f64 / block_bytes,
-            missing_blocks: self.chooser.missing(),
-            peers: self.sessions.len(),
-            connections: self
-                .sessions
-                .values()
-                .map(|session| session.routes().count())
-                .sum(),
-            max: max_in_window.clamp(1, limits.lanes / 2 + 1),
-            backlog: lead.backlog() > 0,
-            settling: lead.lanes.dialing > 0 || lead.lanes.open.len() > lead.lanes.allowed,
-        });
+        let max = ((limits.window_bytes as f64 / 4.0 / block_bytes) as usize).clamp(1, limits.lanes / 2);
+        self.widening.choose_lead(&self.sessions);
         for (&peer, session) in self
             .sessions
             .iter_mut()
             .filter(|(_, s)| s.link.transport() == TCP)
         {
-            // The lead gets its lanes all at once, so that a trial measures them. Others get one per queued request.
-            let (width, demand) = match Some(peer) == self.widening.lead {
-                true => (
-                    self.widening.tuner.width(),
-                    if session.requests.is_empty() { 0 } else { MAX_DIALS },
-                ),
-                false => (self.widening.tuner.width_of_others(), session.backlog()),
+            let seen = Observed {
+                now_us,
+                is_lead: Some(peer) == self.widening.lead,
+                received: session.arrived_bytes() as f64 / block_bytes,
+                total: total_bytes as f64 / block_bytes,
+                missing_blocks: self.chooser.missing(),
+                peers,
+                busy: session.busy(),
+                max,
+                backlog: session.backlog() > 0,
+                settling: session.lanes.is_opening()
+                    && 4 * session.routes().count() < 3 * session.lanes.allowed,
             };
             let lanes = &mut session.lanes;
-            lanes.allowed = match session.link.takes_many_lanes() {
-                true => width - 1,
-                false => (width - 1).min(MAX_LANES_TO_OLD_PEER),
+            let width = self.widening.tuner.observe(&mut lanes.meter, seen);
+            lanes.allowed = match width {
+                1 => 0,
+                _ if session.link.takes_many_lanes() => width,
+                _ => width.min(MAX_LANES_TO_OLD_PEER),
             };
+            // A lane that was closed as idle opens again only when the others are in use.
+            let is_needed = session.requests.len() > lanes.open.len();
             lanes.prune(now);
             while lanes.open.len() + lanes.dialing < lanes.allowed
-                && lanes.dialing < demand.min(MAX_DIALS)
+                && is_needed
+                && lanes.dialing < MAX_DIALS
                 && lanes.failed_at.is_none_or(|at| now - at >= RETRY_AFTER)
                 && let Some(listed) = self.listed.get(&session.node_id)
             {
@@ -221,7 +236,6 @@ impl Fetch {
                 subscription,
                 busy_at,
             });
-            self.chooser.set_connections(peer, 1 + lanes.open.len());
         } else {
             lanes.failed_at = Some(Instant::now());
         }

@@ -21,7 +21,8 @@ use tokio::{
 /// The longest read. It fits a core's cache until it is hashed.
 const PIECE_BYTES: usize = 256 << 10;
 /// The reader wakes at least this often per block, so that a slow connection's rate is known early.
-const MIN_WAKES: usize = 4;
+const MIN_WAKES: usize = 8;
+const MIN_WAKE_BYTES: usize = 32 << 10;
 
 pub(super) struct TcpReceiver {
     pub(super) half: ReadHalf,
@@ -81,7 +82,10 @@ impl FrameReceiver for TcpReceiver {
 
 /// Without TLS, it wakes once per piece instead of once per segment.
 async fn read_block(half: &mut ReadHalf, block: &mut Incoming, arrived: impl Fn(usize)) -> io::Result<()> {
-    let (wake_bytes, mut watermark) = ((block.remaining() / MIN_WAKES).clamp(1, PIECE_BYTES), 1);
+    let (wake_bytes, mut watermark) = (
+        (block.remaining() / MIN_WAKES).clamp(MIN_WAKE_BYTES, PIECE_BYTES),
+        1,
+    );
     while block.remaining() > 0 {
         let count = match half {
             ReadHalf::Plain(half) => match half.try_read(block.unfilled(PIECE_BYTES)) {
