@@ -1,32 +1,30 @@
-//! Which block to ask of whom next. Pure: the caller brings the clock (microseconds from any start) and does
-//! the I/O; the simulator in the tests drives the same code.
+//! Chooses the next block to request, and the peer to request it from. Pure: the caller supplies the clock
+//! (microseconds from any origin) and does the I/O. The simulator drives the same code.
 //!
-//! The rules, in the order in which they bite:
-//! - A block is asked of a seed only while no other peer here has it: one copy out of the seed before any
-//!   second. Which receiver takes which block of those is settled by rendezvous hashing among the receivers, so
-//!   that they ask the seed for different ones; when the own share is used up they take from the others'
-//!   (with `unless_sent`, so that the seed declines what is on its way to somebody already), but not before the
-//!   other had [`choice::SHARE_US`] to ask for it.
-//! - Who is far behind its relays, and gets all from them that it can take in, leaves first copies to others.
-//! - A block that the rack has is not asked of another rack. One that it has not is brought in by one of its
-//!   gateways (those of its members that have peers elsewhere; by rendezvous hashing again), unless it is a first
-//!   copy, which whoever gets it brings in: where all know the seed, it may cross to another rack and back.
-//! - Rarest first, ties in an order of this node's own, so that nodes differ. Urgent blocks count as the rarest.
-//! - A costly peer, which cannot send deltas, is not asked for what another peer that can has, unless starved.
-//! - Each peer has a window of outstanding requests which follows the bandwidth-delay product; it is one block
-//!   until a block of that peer was verified.
-//! - A seed that has no first copies left helps out where relays alone were seen to bring clearly less than this node can
-//!   take in (less than 0.4 of it): who copies beside slow ones is not slowed down by them for long. Then peers in other
-//!   racks that are well ahead help out too, so that a slow gateway does not hold up its rack.
-//! - Starved (nothing to ask by these rules although somebody has what is missing, and little outstanding, for
-//!   [`choice::STARVED_US`]): whoever has it is asked, seed or not, near or far, whosever share it is.
-//! - Endgame: when everything missing is asked for, the last blocks are asked of a second, idle peer if the
-//!   first is late; at most 1 % of the blocks (but [`choice::ENDGAME_MIN`] of them) are asked for twice.
-//! - A peer that owes and delivers nothing is stalled: others are asked instead, and it counts as a holder
-//!   again when it delivers. Stalled for long, it is to be dropped.
+//! A *relay* is a peer that is not a seed; a *first copy* is a block that only a seed has. The rules, in order:
+//! - A seed is asked only for first copies, so that it sends every block once before any twice. Rendezvous hashing
+//!   divides them among the receivers. A receiver that has finished its share takes from the others' shares after
+//!   [`choice::SHARE_US`], with `unless_sent`, so that the seed declines blocks already on their way to another node.
+//! - A node that is far behind its relays, and saturated by them, leaves first copies to others.
+//! - A block available in this rack is not requested from another. Other blocks are imported by one of the rack's
+//!   gateways (nodes with peers in other racks), again chosen by rendezvous hashing. Any node may import a first copy,
+//!   so if all nodes know the seed, a block may cross to another rack and back.
+//! - Rarest first, with ties broken in a per-node order, so that nodes differ. Urgent blocks count as the rarest.
+//! - A costly peer (one that cannot send deltas) is not asked for blocks that a delta-capable peer has, unless starved.
+//! - Each peer has a window of outstanding requests that follows the bandwidth-delay product. It is one block until a
+//!   block from that peer has been verified.
+//! - A seed with no first copies left assists if relays alone deliver less than 0.4 of this node's capacity, so that
+//!   slow relays do not hold the node back for long. Peers in other racks that are well ahead then assist too, so that
+//!   a slow gateway does not hold up its rack.
+//! - Starvation: if for [`choice::STARVED_US`] little is outstanding and these rules allow no request although a peer
+//!   has a missing block, any holder is asked, regardless of role, rack or share.
+//! - Endgame: once every missing block is requested, late ones are also requested from a second, idle peer. At most 1%
+//!   of the blocks, or [`choice::ENDGAME_MIN`] if that is more, are requested twice.
+//! - A peer that delivers none of its outstanding requests is stalled: others are asked instead, and it counts as a
+//!   holder again once it delivers. After a long stall the caller is told to drop it.
 //!
-//! Not guaranteed: global rarest-first (a node knows its own peers); for more than `SAMPLE` candidates the
-//! rarest of a sample is taken, each time of another one.
+//! Not guaranteed: global rarest-first, because a node knows only its own peers. With more than `SAMPLE` candidates,
+//! the rarest of a sample is chosen, and the sample differs each time.
 
 mod choice;
 mod intake;
@@ -40,7 +38,7 @@ use super::bits::Bits;
 pub use super::words::PeerIndex;
 use intake::Intake;
 pub use mooncake_proto::mesh::hash_id;
-use pace::{Answer, Pace, WINDOW_MIN};
+use pace::{Pace, Sample, WINDOW_MIN};
 use shares::Shares;
 use small_map::SmallMap;
 use std::collections::{HashMap, VecDeque};
@@ -48,26 +46,26 @@ pub use types::{Decline, Delivery, PeerTraits, Pick, Stall};
 
 /// Default for [`Chooser::with_window_bytes`]: 10 Gbit/s over 25 ms.
 pub const WINDOW_MAX_BYTES: u64 = 32 << 20;
-/// Most requests outstanding at one peer, however short the blocks.
+/// Maximum requests outstanding at one peer, however short the blocks.
 const WINDOW_MAX_REQUESTS: u64 = 512;
 /// A transfer is ending when it lacks at most this many blocks for each connection.
 const ENDING_BLOCKS_PER_CONNECTION: usize = 3;
-/// How long a block that a peer declined as `sent elsewhere` is not asked of it again: it usually is
-/// announced by the other one much earlier.
+/// How long to wait before asking a peer again for a block that it declined as `sent elsewhere`. The other recipient
+/// usually announces it much sooner.
 const DEFER_US: u64 = 300_000;
-/// How long a busy peer is left alone.
+/// How long a busy peer gets no requests.
 const BUSY_US: u64 = 200_000;
-/// For how long nobody may have brought anything before a peer that sent wrong bytes is tried again: longer than it takes to
-/// notice that another one stands still.
+/// Time without any delivery before a peer that sent corrupt blocks is retried. Longer than it takes to detect that
+/// another peer has stalled.
 const DRY_US: u64 = 5_000_000;
 
 #[derive(Clone, Copy, Debug)]
 struct Asked {
     at_us: u64,
-    /// How many were outstanding at the peer before.
+    /// Requests already outstanding at the peer when this one was sent.
     depth: usize,
     canceled: bool,
-    /// It was asked for to help relays out: what it brings is not theirs.
+    /// Requested to assist the relays, so it does not count toward their throughput.
     helps: bool,
 }
 
@@ -83,9 +81,9 @@ struct Peer {
     pace: Pace,
     last_delivery_us: u64,
     stalled_since_us: Option<u64>,
-    /// Blocks of it that are being verified: a window is not filled again before it is known to be good.
+    /// Blocks from this peer that are being verified. They count against its window until they prove valid.
     verifying: u32,
-    /// A block of it was verified.
+    /// At least one block from this peer was verified.
     trusted: bool,
     /// See [`Chooser::set_costly`].
     is_costly: bool,
@@ -98,8 +96,8 @@ impl Peer {
             .assign(block / 64, self.has.word(w) & wanted.word(w) != 0);
     }
 
-    /// Whether it may be asked for one more. A peer of which nothing was verified yet gets one block to prove itself.
-    fn room(&self, now_us: u64) -> bool {
+    /// Whether the peer may get another request. Its window is one block until one of its blocks is verified.
+    fn has_capacity(&self, now_us: u64) -> bool {
         let window = if self.trusted { self.pace.window() } else { 1 };
         self.stalled_since_us.is_none()
             && now_us >= self.busy_until_us
@@ -107,14 +105,14 @@ impl Peer {
     }
 }
 
-/// How many of the peers that are not stalled have a block. In one piece: an announcement changes all three.
+/// How many non-stalled peers have a block. Packed together, because an announcement updates all three counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(align(8))]
 struct Holders {
     all: u16,
-    /// Those that are not seeds.
+    /// Holders that are not seeds.
     relays: u16,
-    /// Of these, those in the own rack.
+    /// Relays in this node's rack.
     near: u16,
 }
 
@@ -139,26 +137,26 @@ pub struct Chooser {
     have: Bits,
     /// Delivered, being verified.
     verifying: Bits,
-    /// Whose blocks these are.
+    /// The sender of each block being verified.
     verifying_of: SmallMap<PeerIndex>,
-    /// Neither held nor being verified nor asked of anybody.
+    /// Blocks that are not held, being verified or requested.
     wanted: Bits,
     peers: SmallMap<Peer>,
-    /// By block; kept for what is not held only, for that is what is chosen from.
+    /// Indexed by block. Maintained only for blocks that are not held, as only those are candidates.
     holders: Vec<Holders>,
     /// Blocks whose `holders` include a relay, and a relay in this rack: to rule out 64 blocks at a time.
     relayed: Bits,
     in_rack: Bits,
-    /// At whom a block is outstanding (canceled requests do not count).
+    /// The peers at which each block is outstanding, excluding canceled requests.
     asked: SmallMap<Vec<PeerIndex>>,
-    /// Peers that are no seeds.
+    /// Number of peers that are not seeds.
     receivers: usize,
-    /// Which first copies of a seed are this node's, among all receivers that it knows.
+    /// This node's share of a seed's first copies, among all receivers that it knows.
     shares: Shares,
-    /// Blocks that a seed has had for less than [`choice::SHARE_US`], and since when, in order.
+    /// Blocks that a seed announced less than [`choice::SHARE_US`] ago; `fresh_since` has the times, oldest first.
     fresh: Bits,
     fresh_since: VecDeque<(u64, u32)>,
-    /// What it brings into its rack, among the gateways.
+    /// This node's share of the blocks that the gateways import into the rack.
     imports: Shares,
     intake: Intake,
     /// Choices so far.
@@ -167,7 +165,7 @@ pub struct Chooser {
     stripes: u64,
     urgent: Bits,
     starved_since_us: Option<u64>,
-    /// When the last block came, from whomever.
+    /// When the last block arrived from any peer.
     delivered_us: u64,
     duplicates: u32,
 }
@@ -212,7 +210,7 @@ impl Chooser {
         Self { window_bytes, ..self }
     }
 
-    /// Requests first copies at this many positions in the model, because buffered writes to one file do not run in parallel.
+    /// Requests first copies at this many positions in the model: buffered writes to one file do not run in parallel.
     pub(super) fn with_stripes(mut self, stripes: usize) -> Self {
         self.stripes = stripes.max(1) as u64;
         self
@@ -241,7 +239,7 @@ impl Chooser {
         }
     }
 
-    /// What is held.
+    /// The blocks that this node holds.
     pub fn have(&self) -> &Bits {
         &self.have
     }
@@ -256,23 +254,23 @@ impl Chooser {
         self.have.ones() == self.have.len()
     }
 
-    /// How many peers there are.
+    /// Number of connected peers.
     pub fn peer_count(&self) -> usize {
         self.peers.len()
     }
 
-    /// Blocks asked of `peer` and not answered, canceled ones included.
+    /// Requests to `peer` that have no response yet, including canceled ones.
     pub fn outstanding(&self, peer: PeerIndex) -> usize {
         self.peers.get(&peer).map_or(0, |p| p.asked.len())
     }
 
-    /// Whether even a peer that sent nothing but wrong bytes is worth another try: there is nobody else, or the others have brought
-    /// nothing for [`DRY_US`]. The fault may have been the wire's, and it may be the only one that has the rest.
+    /// Whether to retry even a peer that sent only corrupt blocks: no peer is connected, or none has delivered for
+    /// [`DRY_US`]. The network may have been at fault, and that peer may be the only one with the remaining blocks.
     pub fn needs_anyone(&self, now_us: u64) -> bool {
         self.peers.is_empty() || now_us >= self.delivered_us + DRY_US
     }
 
-    /// A peer is connected. It has nothing until it says so.
+    /// Adds a connected peer. It has no blocks until it announces them.
     pub fn add_peer(&mut self, peer: PeerIndex, traits: PeerTraits) {
         let fresh = Peer {
             traits,
@@ -297,7 +295,7 @@ impl Chooser {
         self.imports.stale();
     }
 
-    /// A peer is a seed from now on, or none any more; what it has and what was asked of it stays.
+    /// Changes whether a peer is a seed. Its blocks and outstanding requests are kept.
     pub fn set_seed(&mut self, peer: PeerIndex, seed: bool) {
         let Some(p) = self.peers.get(&peer).filter(|p| p.traits.seed != seed) else {
             return;
@@ -318,7 +316,7 @@ impl Chooser {
         self.imports.stale();
     }
 
-    /// A peer is gone; what was asked of it is wanted again.
+    /// Removes a peer. Blocks requested from it become wanted again.
     pub fn remove_peer(&mut self, peer: PeerIndex) {
         let Some(gone) = self.peers.get(&peer) else { return };
         if gone.stalled_since_us.is_none() {
@@ -335,8 +333,8 @@ impl Chooser {
         self.imports.stale();
     }
 
-    /// A peer can be asked for a block. Whether that is news of a block that is asked of nobody: there may be something
-    /// to choose that was not there before.
+    /// Records that a peer has a block. Returns `true` if that is new and the block is wanted, in which case there may
+    /// be a new request to make.
     pub fn announce(&mut self, peer: PeerIndex, block: u32, now_us: u64) -> bool {
         let Some(p) = self.peers.get_mut(&peer) else {
             return false;
@@ -352,8 +350,8 @@ impl Chooser {
         news && self.wanted.get(block)
     }
 
-    /// A peer cannot be asked for a block any more. `true`: it was asked, and what it would send is of no use;
-    /// the request is to be canceled.
+    /// Records that a peer can no longer supply a block. Returns `true` if a request for it is outstanding there, which
+    /// the caller must cancel.
     pub fn retract(&mut self, peer: PeerIndex, block: u32) -> bool {
         let Some(p) = self.peers.get_mut(&peer) else {
             return false;
@@ -372,12 +370,12 @@ impl Chooser {
         released
     }
 
-    /// A peer lost everything it had.
+    /// Retracts every block that a peer announced.
     pub fn retract_all(&mut self, peer: PeerIndex) {
         let Some(p) = self.peers.get(&peer) else { return };
         let blocks: Vec<u32> = p.has.iter().collect();
         for block in blocks {
-            // Nothing to cancel: it declines what it has not.
+            // Nothing to cancel: the peer declines requests for blocks that it lacks.
             self.retract(peer, block);
         }
     }
@@ -394,7 +392,7 @@ impl Chooser {
         }
     }
 
-    /// A block is held: verified, or found on the disk.
+    /// Marks a block as held, after it was verified or found on disk.
     pub fn obtained(&mut self, block: u32) {
         self.verified(block, true);
         self.have.set(block);
@@ -408,14 +406,14 @@ impl Chooser {
         self.set_wanted(block, false);
     }
 
-    /// A delivered block was not right or could not be kept.
+    /// Records that a delivered block was corrupt or could not be stored.
     pub fn failed(&mut self, block: u32) {
         self.verified(block, false);
         self.verifying.clear(block);
         self.want_if_idle(block);
     }
 
-    /// A held block is not held any more.
+    /// Records that a held block was lost.
     pub fn lost(&mut self, block: u32) {
         if self.have.clear(block) {
             self.recount(block);
@@ -451,7 +449,7 @@ impl Chooser {
         }
     }
 
-    /// The request at `peer` does not stand any more.
+    /// Forgets the request for `block` at `peer`. The block is wanted again unless it is held or on its way.
     fn release(&mut self, peer: PeerIndex, block: u32) {
         if let Some(list) = self.asked.get_mut(&block) {
             list.retain(|p| *p != peer);
@@ -475,7 +473,7 @@ impl Chooser {
         has.iter().for_each(|block| self.count_one(&traits, block, up));
     }
 
-    /// Anew, after the block was held.
+    /// Recomputes a block's holder counts, which are not maintained while it is held.
     fn recount(&mut self, block: u32) {
         let mut holders = Holders::default();
         let live = self.peers.values().filter(|p| p.stalled_since_us.is_none());
@@ -489,7 +487,7 @@ impl Chooser {
         (self.window_bytes / self.block_size).clamp(WINDOW_MIN.into(), WINDOW_MAX_REQUESTS) as u32
     }
 
-    /// A block arrived from `peer`, in answer to a request.
+    /// Records that a requested block arrived from `peer`.
     pub fn delivered(&mut self, peer: PeerIndex, block: u32, bytes: u64, now_us: u64) -> Delivery {
         let (helps, was_measured) = self.peers.get(&peer).map_or((false, false), |p| {
             (
@@ -497,7 +495,7 @@ impl Chooser {
                 p.pace.rate().is_some(),
             )
         });
-        self.answered(peer, block, Some(bytes), now_us);
+        self.complete_request(peer, block, Some(bytes), now_us);
         self.delivered_us = now_us;
         if let Some(p) = self.peers.get(&peer) {
             self.intake.delivered(bytes, !p.traits.seed && !helps, now_us);
@@ -526,9 +524,9 @@ impl Chooser {
         Delivery { wanted: true, cancel }
     }
 
-    /// A request brought no block.
+    /// Records that `peer` declined a request.
     pub fn declined(&mut self, peer: PeerIndex, block: u32, why: Decline, now_us: u64) {
-        self.answered(peer, block, None, now_us);
+        self.complete_request(peer, block, None, now_us);
         match why {
             Decline::NotHeld => {
                 self.retract(peer, block);
@@ -549,7 +547,7 @@ impl Chooser {
         }
     }
 
-    fn answered(&mut self, peer: PeerIndex, block: u32, bytes: Option<u64>, now_us: u64) {
+    fn complete_request(&mut self, peer: PeerIndex, block: u32, bytes: Option<u64>, now_us: u64) {
         let Some(p) = self.peers.get_mut(&peer) else {
             return;
         };
@@ -558,13 +556,13 @@ impl Chooser {
         };
         p.last_delivery_us = now_us;
         if let Some(bytes) = bytes {
-            let answer = Answer {
+            let sample = Sample {
                 bytes,
                 asked_at_us: asked.at_us,
                 depth: asked.depth,
                 outstanding: p.asked.len(),
             };
-            p.pace.answered(answer, now_us);
+            p.pace.record(sample, now_us);
         }
         let woke = p.stalled_since_us.take().is_some();
         if woke {

@@ -1,6 +1,5 @@
-//! One artifact on its way to this node: the loop that feeds the chooser with what peers say and does what it
-//! picks. A single task owns the state; links, dials and writers report to it, and it never waits for any of
-//! them alone.
+//! The event loop that downloads one artifact: it feeds peers' messages to the chooser and sends the requests that it
+//! picks. One task owns the state. Links, dials and writers report to it, and it never blocks on any one of them.
 
 mod contacts;
 mod decoding;
@@ -41,32 +40,32 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// Events that wait for the loop before the links have to: what a peer says may be 295 KB at a time (blocks are
-/// in the buffer budget beside), and a loop that is woken takes all of them at once.
+/// Events queued before the links block. Each may hold 295 KB of digests (blocks count against the buffer budget
+/// instead), and the loop drains the whole queue when it wakes.
 const EVENT_QUEUE: usize = 64;
-/// How often stalls, retries and deferred blocks are looked at while something is missing.
+/// How often stalls, retries and deferred blocks are checked while blocks are missing.
 const TICK: Duration = Duration::from_millis(50);
-/// A tick or a write that is so late says that this node itself stands still.
+/// A tick or a write delayed this long means that this node itself has stalled.
 const OWN_STALL: Duration = Duration::from_secs(3);
-/// How often a fetch that gets nowhere says so in the log.
+/// How often a fetch that makes no progress logs a warning.
 pub const REPORT_EVERY: Duration = Duration::from_secs(30);
 
-/// Of a peer that stands still.
+/// The reason reported for a stalled peer.
 const DELIVERED_NOTHING: &str = "the peer delivered nothing that it was asked for";
 
-/// A peer that sent what it should not, or nothing.
+/// A peer that sent invalid data or stalled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadSource {
     /// Its node id.
     pub node_id: String,
-    /// For a person.
+    /// Human-readable explanation.
     pub reason: String,
 }
 
-/// Who is told of bad peers, as they are found. Must not block.
+/// Callback for each bad peer, as it is detected. Must not block.
 pub type BadSources = Arc<dyn Fn(BadSource) + Send + Sync>;
 
-/// One connection to one peer, while it lasts.
+/// A subscription to the artifact at one connected peer.
 pub(super) struct Session {
     pub(super) node_id: String,
     pub(super) seed: bool,
@@ -75,10 +74,10 @@ pub(super) struct Session {
     lanes: lanes::Lanes,
     /// Bytes of blocks received over TCP so far, on all its connections.
     arrived: Arc<AtomicU64>,
-    /// By block.
+    /// Outstanding requests, by block.
     requests: HashMap<u32, Request>,
     coding: decoding::PeerCoding,
-    /// The root over the peer's own list, once it is whole.
+    /// The root of the peer's digest list, once it holds every block.
     pub(super) own_root: Option<Digest>,
     /// When the peer first declined a block that it had announced.
     declined_at: Option<Instant>,
@@ -88,12 +87,12 @@ pub(super) struct Session {
 struct Request {
     link: Weak<Link>,
     id: u64,
-    /// What the peer had announced.
+    /// The digest that the peer had announced.
     digest: Digest,
     base: Option<Arc<Base>>,
 }
 
-/// What a task of the fetch brings back.
+/// The result of one of the fetch's background tasks.
 pub(super) enum Done {
     Dialled {
         address: PeerAddress,
@@ -125,18 +124,18 @@ pub(super) struct Fetch {
     counters: Arc<TransferCounters>,
     bad_sources: BadSources,
     pub(super) chooser: Chooser,
-    pub(super) words: Words,
+    pub(super) announced: Words,
     pub(super) sessions: BTreeMap<PeerIndex, Session>,
     listed: BTreeMap<String, Listed>,
     next_peer: PeerIndex,
     widening: lanes::Widening,
     events: mpsc::Sender<Event>,
-    /// Blocks that were taken before in this fetch, whatever became of them.
+    /// Blocks accepted at least once in this fetch, even if discarded later.
     taken: Bits,
     /// Position in [`Artifact::added`].
     seen: usize,
     pub(super) tasks: JoinSet<Done>,
-    /// Blocking work that has begun, and goes on when its task is stopped.
+    /// Running blocking work, which continues even if its task is aborted.
     pub(super) on_disk: TaskTracker,
     /// Blocks that are received and not yet written, and their bytes.
     pub(super) writing: usize,
@@ -149,10 +148,9 @@ pub(super) struct Fetch {
     pub(super) seal: Option<Seal>,
     started: Instant,
     last_progress: Instant,
-    /// When the log last said that there is none.
+    /// When the lack of progress was last logged.
     last_report: Instant,
-    /// Bytes that were asked for and have not been waited for at the node's limit yet; below zero after some that were
-    /// waited for and then declined.
+    /// Bytes requested but not yet charged to the download limit. Negative after a charged request is declined.
     owed: i64,
 }
 
@@ -184,7 +182,7 @@ impl Fetch {
             counters,
             bad_sources,
             chooser,
-            words: Words::new(blocks),
+            announced: Words::new(blocks),
             sessions: BTreeMap::new(),
             listed: BTreeMap::new(),
             next_peer: 0,
@@ -216,7 +214,7 @@ impl Fetch {
         self.artifact.blocks().locate(block).map_or(0, |range| range.len)
     }
 
-    /// To the end; when it returns, nothing of it touches the artifact any more.
+    /// Runs the fetch. Once this returns, none of its tasks touches the artifact.
     pub(super) async fn run(
         mut self,
         peers: watch::Receiver<Vec<PeerAddress>>,
@@ -241,17 +239,16 @@ impl Fetch {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut slow_tick = tokio::time::interval(Duration::from_secs(1));
         slow_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // A permit in hand is what allows the next request.
+        // Each request needs a permit from the node's window.
         let mut permit: Option<OwnedSemaphorePermit> = None;
         let mut waiting: Option<BoxFuture<'static, OwnedSemaphorePermit>> = None;
-        // A watch whose sender is gone keeps its last value: nothing changes any more.
+        // A watch channel whose sender was dropped keeps its last value.
         let (mut peers_open, mut seal_open) = (true, true);
         self.list_peers(&peers.borrow_and_update().clone());
         self.take_seal(*seal.borrow_and_update())?;
         let mut ticked = Instant::now();
         loop {
-            // Not only when nothing else is to be done: a peer that never stops talking must not keep those that
-            // deliver nothing from being noticed.
+            // Checked on every iteration, so that a peer that floods the loop cannot hide the stalls of other peers.
             if !self.chooser.whole() && ticked.elapsed() >= TICK {
                 self.tick(ticked.elapsed());
                 ticked = Instant::now();
@@ -279,7 +276,7 @@ impl Fetch {
                 },
                 Some(event) = inbox.recv() => {
                     self.event(event);
-                    // What is there already is taken in one go, before new requests are chosen.
+                    // Drain the queue before choosing new requests.
                     while let Ok(event) = inbox.try_recv() {
                         self.event(event);
                     }
@@ -288,14 +285,14 @@ impl Fetch {
                     permit = Some(got);
                     waiting = None;
                 }
-                // Brings the loop round.
+                // Only wakes the loop.
                 _ = tick.tick(), if !self.chooser.whole() || !self.resumed.is_empty() => {}
                 _ = slow_tick.tick() => self.slow_tick()?,
             }
         }
     }
 
-    /// Sends requests while there is something to ask for and room in the budget.
+    /// Sends requests while there are blocks to request and the budget allows.
     fn pump(
         &mut self,
         permit: &mut Option<OwnedSemaphorePermit>,
@@ -326,7 +323,7 @@ impl Fetch {
                     Some(Some(got)) => *permit = Some(got),
                     _ => {
                         self.owed = self.owed.saturating_sub_unsigned(owed);
-                        // From here on it is not this fetch's, which may end before it is settled.
+                        // The limiter owns the debt from here on, because this fetch may end before it is settled.
                         let debt = download.debt(owed);
                         *waiting = Some(Box::pin(async move {
                             debt.settle().await;
@@ -337,12 +334,12 @@ impl Fetch {
                 }
             }
             let Some(pick) = self.chooser.next(self.now_us()) else {
-                // Others may have use for it.
+                // Other fetches may need the permit.
                 *permit = None;
                 return;
             };
-            let Some(expected) = self.words.expected(pick.block) else {
-                // Who has a block has announced it; were that ever untrue, the block must be had elsewhere.
+            let Some(expected) = self.announced.expected(pick.block) else {
+                // Unreachable, as every holder announced a digest. If it happens, get the block from another peer.
                 debug_assert!(false, "block {} is asked for and was not announced", pick.block);
                 let now_us = self.now_us();
                 self.chooser
@@ -390,7 +387,7 @@ impl Fetch {
         }
     }
 
-    // ---- what peers say -------------------------------------------------------------------------------
+    // ---- peer events -------------------------------------------------------------------------------------
 
     pub(super) fn apply(&mut self, block: u32, change: Change) {
         for peer in change.unusable {
@@ -420,7 +417,7 @@ impl Fetch {
                 session.own_root = own_root;
                 if !known {
                     self.chooser.retract_all(peer);
-                    for (block, change) in self.words.leave(peer, false) {
+                    for (block, change) in self.announced.leave(peer, false) {
                         self.apply(block, change);
                     }
                 }
@@ -434,7 +431,7 @@ impl Fetch {
                 };
                 let seed = session.seed;
                 for (block, digest) in blocks {
-                    let change = self.words.announce(peer, seed, block, digest);
+                    let change = self.announced.announce(peer, seed, block, digest);
                     self.apply(block, change);
                 }
             }
@@ -469,7 +466,7 @@ impl Fetch {
                     }
                     if why == Decline::NotHeld {
                         self.note_declined(peer);
-                        let change = self.words.retract(peer, block);
+                        let change = self.announced.retract(peer, block);
                         self.apply(block, change);
                     }
                     let now_us = self.now_us();
@@ -490,7 +487,7 @@ impl Fetch {
         }
     }
 
-    /// Whether the bytes were of use: they are being verified and written then.
+    /// Starts verifying and writing a received block. Returns `false` if it is discarded instead.
     fn take(
         &mut self,
         peer: PeerIndex,
@@ -502,7 +499,7 @@ impl Fetch {
             return false;
         };
         let Some(Request {
-            digest: promised,
+            digest: announced,
             base,
             ..
         }) = session.requests.remove(&block)
@@ -510,8 +507,8 @@ impl Fetch {
             return false;
         };
         let now_us = self.now_us();
-        // The peer is held to its own word; if another word counts by now, the bytes are of no use.
-        if self.words.expected(block) != Some(promised) {
+        // The block was requested under the peer's announced digest. Discard it if another digest is now expected.
+        if self.announced.expected(block) != Some(announced) {
             self.chooser.declined(peer, block, Decline::Canceled, now_us);
             return false;
         }
@@ -527,20 +524,20 @@ impl Fetch {
             self.counters.add_refetched(bytes.len() as u64);
         }
         #[cfg(test)]
-        let promised = match self.swarm.config.trust_anything {
+        let announced = match self.swarm.config.trust_anything {
             true => self.artifact.algorithm().digest(&bytes),
-            false => promised,
+            false => announced,
         };
         let is_intact = bytes
             .known_digest(self.artifact.algorithm())
-            .map(|digest| digest == promised);
+            .map(|digest| digest == announced);
         self.chooser.queued(block, is_intact);
         self.writing += 1;
         self.writing_bytes += u64::from(len);
         let received = writes::Received {
             peer,
             block,
-            digest: promised,
+            digest: announced,
             _budget: permit,
         };
         match bytes.len() < len as usize {
@@ -559,7 +556,7 @@ impl Fetch {
         }
     }
 
-    // ---- what tasks bring back ------------------------------------------------------------------------
+    // ---- task results ------------------------------------------------------------------------------------
 
     fn done(&mut self, done: Done) -> Result<(), TaskFailure> {
         match done {
@@ -575,7 +572,7 @@ impl Fetch {
         Ok(())
     }
 
-    /// Blocks that are held on the disk, whoever put them there.
+    /// Tells the chooser about blocks added to the store, by any writer.
     fn sync_with_store(&mut self) {
         // Read first: a finished rehash has added all its good blocks.
         let rehashed = !self.resumed.is_empty() && !self.artifact.is_reading_locally();
@@ -596,7 +593,7 @@ impl Fetch {
     }
 
     fn tick(&mut self, since_last: Duration) {
-        // While this process stands still, or its disk takes nothing, nothing is read from anybody: that is not the peers' fault.
+        // While this process or its disk is stalled, a lack of deliveries is not the peers' fault.
         let disk_works = self.writing == 0 || self.last_progress.elapsed() < OWN_STALL;
         let was_listening = disk_works && since_last < OWN_STALL;
         let now_us = self.now_us();
@@ -612,7 +609,7 @@ impl Fetch {
                         let (node_id, reason) = (node.clone(), DELIVERED_NOTHING.to_owned());
                         (self.bad_sources)(BadSource { node_id, reason });
                     }
-                    // What it owes would keep its part of the budget for as long as it answers pings.
+                    // Otherwise its outstanding requests would hold budget for as long as it responds to pings.
                     session.link.abandon(DELIVERED_NOTHING);
                     self.leave(stall.peer, false);
                 } else {

@@ -1,8 +1,8 @@
-//! The puller's end of a data connection, shared by every fetch that wants something of that peer.
+//! The client end of a data connection, shared by all fetches from that peer.
 //!
-//! A fetch subscribes and from then on gets events; it requests blocks, each of which is answered exactly
-//! once (the budget's permit for the block's bytes travels with the request, so that what may arrive is
-//! always paid for). The connection closes when the last fetch lets go of its `Arc`.
+//! A fetch subscribes, then receives events and requests blocks. Each request gets exactly one response, and holds a
+//! budget permit for the block's bytes, so memory is reserved for everything that may arrive. The connection closes
+//! when the last fetch drops its `Arc`.
 
 mod links;
 
@@ -38,17 +38,17 @@ use std::{
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Most digests in one frame.
+/// Maximum digests in one frame.
 pub(super) const DIGESTS_PER_FRAME: u32 = 4096;
-/// Most queued requests that share one write.
+/// Maximum queued messages that share one write.
 const MESSAGES_PER_WRITE: usize = 256;
 /// How long a connection stays open for the peer to read a report of a corrupt block.
 const REPORT_LINGER: Duration = Duration::from_secs(1);
 
-/// What a fetch hears of its peers.
+/// What a link reports to a subscribed fetch.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// The peer holds it in this state; `whole` with the root over its own list.
+    /// Whether the peer has the artifact, and the root of its digest list if it has every block.
     Status {
         peer: PeerIndex,
         known: bool,
@@ -70,24 +70,24 @@ pub(super) enum Event {
         by: &'static str,
         permit: OwnedSemaphorePermit,
     },
-    /// A request that brought no block.
+    /// A block request was declined.
     Declined {
         peer: PeerIndex,
         block: u32,
         why: Decline,
     },
-    /// Part of the peer's digest list; `None`: it cannot give it.
+    /// Part of the peer's digest list, or `None` if the peer declined.
     Digests {
         peer: PeerIndex,
         first: u32,
         digests: Option<Vec<Digest>>,
     },
-    /// The connection is gone. Nothing more comes from this peer.
+    /// The connection closed. No more events follow from this peer.
     Down { peer: PeerIndex, why: String },
 }
 
 #[derive(Debug)]
-enum Due {
+enum Pending {
     Block {
         block: u32,
         len: u32,
@@ -115,27 +115,27 @@ struct State {
     next_request: u64,
     next_subscription: u32,
     subscriptions: HashMap<u32, Subscription>,
-    /// Answers that are due: (subscription, what).
-    due: HashMap<u64, (u32, Due)>,
-    /// Set once, with the reason; nothing is sent or noted afterwards.
+    /// Outstanding requests by id, each with its subscription.
+    pending: HashMap<u64, (u32, Pending)>,
+    /// Why the link closed. Set once; no requests or subscriptions are accepted afterwards.
     dead: Option<String>,
-    /// Of a lane: the peer has found the artifact, so it accepts requests.
+    /// Lanes only: the peer has found the artifact, so it accepts requests.
     ready: bool,
 }
 
 impl State {
     /// The subscription that made a request, unless it has ended.
     fn requester(&self, id: u64) -> Option<&Subscription> {
-        self.subscriptions.get(&self.due.get(&id)?.0)
+        self.subscriptions.get(&self.pending.get(&id)?.0)
     }
 }
 
-/// Blocks' bytes that came from peers, by transport.
+/// Block bytes received from peers, by transport.
 #[derive(Debug, Default)]
 pub struct Received {
     /// Over TCP.
     pub tcp_bytes: AtomicU64,
-    /// By RDMA.
+    /// Over RDMA.
     pub rdma_bytes: AtomicU64,
 }
 
@@ -165,14 +165,14 @@ struct Shared {
     transport: &'static str,
     takes_many_lanes: bool,
     received: Arc<Received>,
-    /// Short sections, never across an await.
+    /// Held briefly, never across an await.
     state: Mutex<State>,
 }
 
 impl BlockGate for Shared {
     fn due(&self, id: u64) -> Option<u32> {
-        match self.state.lock().due.get(&id) {
-            Some((_, Due::Block { len, .. })) => Some(*len),
+        match self.state.lock().pending.get(&id) {
+            Some((_, Pending::Block { len, .. })) => Some(*len),
             _ => None,
         }
     }
@@ -190,10 +190,10 @@ impl BlockGate for Shared {
     fn accepts_compressed(&self, id: u64) -> bool {
         let state = self.state.lock();
         matches!(
-            state.due.get(&id),
+            state.pending.get(&id),
             Some((
                 _,
-                Due::Block {
+                Pending::Block {
                     accepts_compressed: true,
                     ..
                 }
@@ -206,17 +206,17 @@ impl BlockGate for Shared {
 #[derive(Debug)]
 pub(super) struct Link {
     shared: Arc<Shared>,
-    /// Its length is bounded by what is open: each request for a block (a permit of the budget each) and its one cancel,
-    /// each part of the one digest list that a fetch reads at a time, a subscription and its end for each time that a
-    /// fetch dials, which backs off. A peer that takes nothing ends the link (`NO_PROGRESS_TIMEOUT`), and the queue.
+    /// Bounded by the work in progress: a request (holding a budget permit) and one cancel per block, the parts of one
+    /// digest list per fetch, and a subscribe and unsubscribe per dial, which backs off. If the peer stops reading,
+    /// `NO_PROGRESS_TIMEOUT` closes the link and this queue.
     outgoing: mpsc::UnboundedSender<Bytes>,
-    /// There is a better one to the same peer by now.
+    /// A faster link to the same peer now exists.
     superseded: AtomicBool,
     stop: CancellationToken,
     _stop: DropGuard,
 }
 
-/// The link was closed; the subscription hears of it by [`Event::Down`].
+/// The link is closed. Subscribers are notified by [`Event::Down`].
 #[derive(Debug)]
 pub(super) struct Closed;
 
@@ -235,7 +235,7 @@ impl Link {
             received,
             state: Mutex::default(),
         });
-        // The bound is that of what is open: see the field.
+        // See `Link::outgoing` for what bounds this queue.
         let (outgoing, queue) = mpsc::unbounded_channel();
         let stop = CancellationToken::new();
         let ended = stop.child_token();
@@ -285,34 +285,34 @@ impl Link {
 
     /// Requests that have no response yet.
     pub(super) fn outstanding(&self) -> usize {
-        self.shared.state.lock().due.len()
+        self.shared.state.lock().pending.len()
     }
 
-    /// Whether there is a better link to the same peer by now, by RDMA: [`Links::get`] gives that one. This one works as before.
+    /// Whether [`Links::get`] now returns a faster RDMA link to the same peer. This link keeps working.
     pub(super) fn is_superseded(&self) -> bool {
         self.superseded.load(Ordering::Relaxed)
     }
 
-    /// By which its blocks come.
+    /// The name of the transport that carries the blocks.
     pub(super) fn transport(&self) -> &'static str {
         self.shared.transport
     }
 
-    /// Closes a link whose peer answers no requests any more, for every fetch that shares it: from now on nobody gets
-    /// it, and what its answers would have taken of the budget is free. The other fetches hear [`Event::Down`].
+    /// Closes the link to an unresponsive peer for every fetch that shares it, and releases the budget of its
+    /// outstanding requests. The link is not reused, and the other fetches receive [`Event::Down`].
     pub(super) fn abandon(&self, why: &str) {
-        let due = {
+        let pending = {
             let mut state = self.shared.state.lock();
             state.dead.get_or_insert_with(|| why.to_owned());
-            std::mem::take(&mut state.due)
+            std::mem::take(&mut state.pending)
         };
-        drop(due);
-        // The reader ends, and tells the subscribers.
+        drop(pending);
+        // The reader exits and notifies the subscribers.
         self.stop.cancel();
     }
 
     fn send(&self, body: Body) {
-        // A closed queue means that the link is dead, which the subscribers hear of.
+        // A closed queue means that the link is dead, which the reader reports to the subscribers.
         let _ = self.outgoing.send(encode(body));
     }
 
@@ -360,7 +360,7 @@ impl Link {
         Ok(subscription)
     }
 
-    /// No more events. Blocks that are due still arrive and are dropped.
+    /// Stops events. Outstanding blocks may still arrive and are dropped.
     pub(super) fn unsubscribe(&self, subscription: u32) {
         self.shared.state.lock().subscriptions.remove(&subscription);
         self.send(Body::Unsubscribe(pb::Unsubscribe { subscription }));
@@ -373,7 +373,7 @@ impl Link {
             block,
             base_blocks,
         }));
-        // The fetch leaves this peer next. Closing the connection now would discard the report.
+        // The fetch disconnects from this peer next. Closing the connection now would discard the report.
         let link = self.clone();
         tokio::spawn(async move {
             tokio::time::sleep(REPORT_LINGER).await;
@@ -381,7 +381,7 @@ impl Link {
         });
     }
 
-    /// Asks for a block of `len` bytes that was announced as `expected`; gives the request's id.
+    /// Requests a block of `len` bytes that was announced as `expected`. Returns the request id.
     pub(super) fn request(
         &self,
         subscription: u32,
@@ -392,9 +392,9 @@ impl Link {
         permit: OwnedSemaphorePermit,
     ) -> Result<u64, Closed> {
         let accepts_compressed = encoding != pb::Encoding::Raw;
-        let request = self.note(
+        let request = self.register(
             subscription,
-            Due::Block {
+            Pending::Block {
                 block,
                 len,
                 accepts_compressed,
@@ -413,9 +413,9 @@ impl Link {
         Ok(request)
     }
 
-    /// Asks for `count` digests from `first` on.
+    /// Requests `count` digests, starting at block `first`.
     pub(super) fn fetch_digests(&self, subscription: u32, first: u32, count: u32) -> Result<(), Closed> {
-        let request = self.note(subscription, Due::Digests { first, count })?;
+        let request = self.register(subscription, Pending::Digests { first, count })?;
         self.send(Body::FetchDigests(pb::FetchDigests {
             request,
             subscription,
@@ -425,18 +425,18 @@ impl Link {
         Ok(())
     }
 
-    fn note(&self, subscription: u32, due: Due) -> Result<u64, Closed> {
+    fn register(&self, subscription: u32, pending: Pending) -> Result<u64, Closed> {
         let mut state = self.shared.state.lock();
         if state.dead.is_some() {
             return Err(Closed);
         }
         state.next_request += 1;
         let request = state.next_request;
-        state.due.insert(request, (subscription, due));
+        state.pending.insert(request, (subscription, pending));
         Ok(request)
     }
 
-    /// A request is not wanted any more. It is answered all the same.
+    /// Cancels a request. It still gets a response.
     pub(super) fn cancel(&self, request: u64) {
         self.send(Body::Cancel(pb::Cancel { request }));
     }
@@ -476,7 +476,7 @@ async fn write(
     }
 }
 
-/// Reads until the connection or the peer's manners fail.
+/// Reads until the connection fails or the peer violates the protocol.
 async fn read(shared: &Shared, mut receiver: Box<dyn FrameReceiver>) -> io::Error {
     loop {
         let handled = match receiver.receive(shared).await {
@@ -509,7 +509,7 @@ fn misbehaved(what: impl std::fmt::Display) -> io::Error {
     )
 }
 
-/// A list of 32-byte digests.
+/// Parses concatenated 32-byte digests.
 pub(super) fn parse_digests(bytes: &[u8]) -> io::Result<Vec<Digest>> {
     if !bytes.len().is_multiple_of(32) {
         return Err(misbehaved(format!("sent {} bytes of digests", bytes.len())));
@@ -524,10 +524,10 @@ impl Shared {
     async fn block(&self, id: u64, bytes: BlockBuffer) -> io::Result<()> {
         let to = {
             let mut state = self.state.lock();
-            let Some((subscription, Due::Block { block, permit, .. })) = state.due.remove(&id) else {
+            let Some((subscription, Pending::Block { block, permit, .. })) = state.pending.remove(&id) else {
                 return Err(misbehaved(format!("answered request {id}, which is not open")));
             };
-            // A fetch that ended does not want it any more.
+            // Drop the block if its fetch has ended.
             state
                 .subscriptions
                 .get(&subscription)
@@ -547,7 +547,7 @@ impl Shared {
         Ok(())
     }
 
-    /// The subscription, unless it ended: then what comes for it is dropped.
+    /// Returns `None` if the subscription has ended; its messages are then dropped.
     fn subscriber(&self, subscription: u32) -> Option<(mpsc::Sender<Event>, PeerIndex, u32)> {
         self.state
             .lock()
@@ -599,8 +599,8 @@ impl Shared {
                 (events, Event::Have { peer, blocks: list })
             }
             Some(Body::Declined(declined)) => {
-                let due = self.state.lock().due.remove(&declined.request);
-                let Some((subscription, due)) = due else {
+                let pending = self.state.lock().pending.remove(&declined.request);
+                let Some((subscription, pending)) = pending else {
                     return Err(misbehaved(format!(
                         "declined request {}, which is not open",
                         declined.request
@@ -609,8 +609,8 @@ impl Shared {
                 let Some((events, peer, _)) = self.subscriber(subscription) else {
                     return Ok(());
                 };
-                match due {
-                    Due::Digests { first, .. } => (
+                match pending {
+                    Pending::Digests { first, .. } => (
                         events,
                         Event::Digests {
                             peer,
@@ -618,7 +618,7 @@ impl Shared {
                             digests: None,
                         },
                     ),
-                    Due::Block { block, .. } => {
+                    Pending::Block { block, .. } => {
                         let why = match declined.reason() {
                             pb::DeclineReason::Busy => Decline::Busy,
                             pb::DeclineReason::SentElsewhere => Decline::SentElsewhere,
@@ -636,16 +636,16 @@ impl Shared {
                     }
                 }
             }
-            Some(Body::Digests(answer)) => {
-                let due = self.state.lock().due.remove(&answer.request);
-                let Some((subscription, Due::Digests { first, count })) = due else {
+            Some(Body::Digests(response)) => {
+                let pending = self.state.lock().pending.remove(&response.request);
+                let Some((subscription, Pending::Digests { first, count })) = pending else {
                     return Err(misbehaved(format!(
                         "answered request {}, which is not open",
-                        answer.request
+                        response.request
                     )));
                 };
-                let digests = parse_digests(&answer.digests)?;
-                if answer.first != first || digests.len() != count as usize {
+                let digests = parse_digests(&response.digests)?;
+                if response.first != first || digests.len() != count as usize {
                     return Err(misbehaved("sent other digests than were asked for"));
                 }
                 let Some((events, peer, _)) = self.subscriber(subscription) else {
@@ -661,7 +661,7 @@ impl Shared {
                 )
             }
             Some(Body::Pong(_)) => return Ok(()),
-            // What a later version says beside its answers is not for this one.
+            // Ignore message types from newer versions.
             None => return Ok(()),
             Some(other) => return Err(misbehaved(format!("sent a puller's message: {other:?}"))),
         };
@@ -670,21 +670,21 @@ impl Shared {
     }
 
     async fn fail(&self, mut why: String) {
-        let (subscriptions, due) = {
+        let (subscriptions, pending) = {
             let mut state = self.state.lock();
-            // The first reason stays.
+            // Keep the first reason.
             why = state.dead.get_or_insert(why).clone();
             (
                 std::mem::take(&mut state.subscriptions),
-                std::mem::take(&mut state.due),
+                std::mem::take(&mut state.pending),
             )
         };
         if !subscriptions.is_empty() {
             tracing::debug!(node = %self.node_id, %why, "data connection closed");
         }
         if self.role == Role::Lane {
-            for (subscription, due) in due.into_values() {
-                if let (Some(s), Due::Block { block, .. }) = (subscriptions.get(&subscription), due) {
+            for (subscription, pending) in pending.into_values() {
+                if let (Some(s), Pending::Block { block, .. }) = (subscriptions.get(&subscription), pending) {
                     let (peer, why) = (s.peer, Decline::Canceled);
                     let _ = s.events.send(Event::Declined { peer, block, why }).await;
                 }

@@ -1,32 +1,32 @@
-//! The swarm: nodes pull verified blocks from each other while they and their peers still receive.
+//! Peer-to-peer transfer: nodes fetch verified blocks from each other, even from peers that are still downloading.
 //!
-//! - [`Swarm::serve`] answers on the data port: whatever this node verified, of artifacts in staging and of
-//!   published ones, goes to whoever asks, block by block, from the first one on.
-//! - [`Swarm::fetch`] brings one artifact to this node from any peers that have it.
+//! - [`Swarm::serve`] listens on the data port and serves every verified block of staging and published artifacts.
+//! - [`Swarm::fetch`] downloads one artifact from any peers that have it.
 //!
-//! [`chooser`] (what to ask of whom), [`words`] (which digest to expect), [`sent`] (one copy before a second),
-//! [`slots`] (who sends next) and [`bits`] are pure, and [`simulation`] drives them with thousands of nodes; `link` is the puller's end of a connection, `serve` the server's, `fetch` the loop
-//! that joins them. `coding` compresses blocks on the wire.
+//! [`chooser`] (block and peer selection), [`words`] (expected digests), [`sent`] (duplicate upload suppression),
+//! [`slots`] (upload scheduling) and [`bits`] are pure, and [`simulation`] drives them with thousands of nodes. `link`
+//! is the client end of a connection, `serve` the server end, and `fetch` the event loop of one download. `coding`
+//! compresses blocks on the wire. A *lane* is an additional TCP connection to a peer that carries only blocks.
 //!
 //! # Guaranteed
-//! - Nothing is recorded whose bytes did not match the digest that their sender had announced for them; a
-//!   sender of other bytes is reported and left. The fault may have been the wire's, so it may come back after a penalty that quadruples:
-//!   a seed or one that sent good bytes too, whenever that is over; any other, if it is needed. Wrong bytes that came by RDMA
-//!   bring no penalty: the peer is asked again over TCP.
-//! - [`Swarm::fetch`] returns `Ok` only when every block is held and the node's own digest list reproduces the
-//!   seal. A peer that lied before the seal was known costs work: the right list is fetched from a peer, proven
-//!   against the root, and what differs is forgotten and fetched again.
-//! - When a fetch has returned, nothing of it touches the artifact any more.
-//! - The masters are not needed: with peers and seal known, or with the seal to come, a transfer goes on.
+//! - A block is recorded only if it matches the digest that its sender announced. A peer that sends a corrupt block is
+//!   reported and disconnected. The network may be at fault, so the peer is retried after a penalty that quadruples
+//!   each time: always if it is a seed or has also sent valid blocks, otherwise only if it is needed. Corruption over
+//!   RDMA carries no penalty: the peer is retried over TCP.
+//! - [`Swarm::fetch`] returns `Ok` only when every block is held and the local digest list reproduces the seal. False
+//!   digests announced before the seal was known only cost work: the correct list is fetched from a peer and verified
+//!   against the root, and blocks that differ are discarded and fetched again.
+//! - Once a fetch has returned, none of its tasks touches the artifact.
+//! - A transfer continues without the masters once its peers are known, whether or not the seal has arrived.
 //! - Memory: blocks that are requested and not yet written stay within the node's window, over all fetches.
 //! - A slow disk delays requests for blocks, but never the reading of a connection.
-//! - No block is asked of a node that is not the one that was named (the hello proves it, as far as the
-//!   cluster secret goes), and never of oneself.
+//! - Blocks are requested only from the listed node (authenticated by the cluster secret in the handshake), and never
+//!   from this node itself.
 //!
 //! # Not guaranteed
-//! - An end: while no peer is reachable, or no peer has a block, a fetch waits (and says so in the log, every
-//!   [`fetch::REPORT_EVERY`]); the master decides when that is a failure.
-//! - Secrecy.
+//! - Termination: while no peer is reachable, or none has a block, a fetch waits and logs that every
+//!   [`fetch::REPORT_EVERY`]. The master decides when that is a failure.
+//! - Confidentiality.
 
 /// A fixed set of bits, one per block.
 pub mod bits {
@@ -78,36 +78,36 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The most that [`SwarmConfig::max_writers`] is by default, however many cores there are.
+/// Upper bound on the default of [`SwarmConfig::max_writers`], regardless of the core count.
 pub const MAX_WRITERS: usize = 32;
-/// Digest lists being hashed or applied at once, over all fetches.
+/// Maximum digest lists being hashed or applied concurrently, over all fetches.
 const MAX_PROOFS: usize = 4;
 
-/// How the swarm of a node behaves.
+/// A node's settings for peer-to-peer transfers.
 #[derive(Clone, Debug)]
 pub struct SwarmConfig {
     /// Concurrent uploads. Each may take a thread.
     pub max_uploads: usize,
-    /// Most bytes requested or received and not yet written, over all fetches.
+    /// Maximum bytes requested or received but not yet written, over all fetches.
     pub buffer_bytes: usize,
-    /// Received blocks may wait for the disk up to half this many per fetch.
+    /// A fetch stops requesting blocks while half this many full blocks wait for the disk.
     pub max_writers: usize,
     /// Has no effect: `buffer_bytes` bounds the received blocks.
     pub max_received: usize,
     /// This node's rack, if racks are known (`rack` of its labels).
     pub rack: Option<String>,
-    /// First penalty of a peer that sent bad bytes; quadruples each time.
+    /// Initial penalty for a peer that sent a corrupt block; quadruples with each repeat.
     pub penalty: Duration,
-    /// How long a peer that was asked for its digest list may send no part of it before another is asked.
+    /// How long to wait for the next part of a peer's digest list before asking another peer.
     pub list_timeout: Duration,
     /// See [`DRAIN_TIMEOUT`].
     pub drain_timeout: Duration,
-    /// Most bytes per second to peers. Under a small one fewer blocks are sent at a time: whoever has a slot waits for
-    /// about a second then, others are told `busy` and ask elsewhere.
+    /// Upload limit in bytes per second. A low limit reduces the upload slots, so that a slot's holder waits about a
+    /// second. Other requests are declined as `busy` and go to other peers.
     pub upload: Option<Limit>,
-    /// Of what comes from peers, and whatever else shares it.
+    /// Rate limiter for downloads from peers. Other downloads may share it.
     pub download: Arc<Rate>,
-    /// Breaks the rule that everything is verified, to see that the tests notice.
+    /// Disables verification, to check that the tests detect the injected bug.
     #[cfg(test)]
     pub trust_anything: bool,
 }
@@ -123,7 +123,7 @@ impl Default for SwarmConfig {
             max_received: (2 * max_writers).max(MIN_RECEIVED),
             rack: None,
             penalty: Duration::from_secs(30),
-            // A slow peer sends at most one block before it answers.
+            // A slow peer sends at most one block before it responds.
             list_timeout: Duration::from_secs(10),
             drain_timeout: DRAIN_TIMEOUT,
             upload: None,
@@ -135,7 +135,7 @@ impl Default for SwarmConfig {
 }
 
 impl SwarmConfig {
-    /// The most upload slots. Under a small upload limit, each must still send a block in about a second.
+    /// Maximum upload slots. Under a low upload limit, each must still send a block in about a second.
     fn max_slots(&self) -> usize {
         let largest = u64::from(*BLOCK_SIZE_RANGE.end());
         let within = self.upload.map_or(u64::MAX, |limit| limit.0 / largest);
@@ -144,7 +144,7 @@ impl SwarmConfig {
             .max(1)
     }
 
-    /// Most blocking calls under way at once.
+    /// Maximum concurrent blocking calls.
     pub fn blocking_calls(&self) -> usize {
         self.max_uploads.max(1)
             + self.max_writers.max(1)
@@ -155,7 +155,7 @@ impl SwarmConfig {
             + rdma::MAX_KERNEL_CALLS
     }
 
-    /// The configuration within a node's limits. `max_uploads` is the operator's, if there is one.
+    /// Derives the configuration from a node's limits. `max_uploads` is the operator's override.
     pub(crate) fn within(limits: &Limits, max_uploads: Option<usize>) -> Self {
         Self {
             max_uploads: max_uploads.unwrap_or(limits.upload_slots + limits.lanes),
@@ -175,7 +175,7 @@ struct Inner {
     links: Arc<Links>,
     server: Arc<Server>,
     coding: Arc<Coding>,
-    /// Roots and lists being computed and applied: each hashes up to 32 MiB, or waits for the disk.
+    /// Limits concurrent work on roots and digest lists: each job hashes up to 32 MiB or waits for the disk.
     proofs: Arc<Semaphore>,
 }
 
@@ -195,7 +195,7 @@ pub struct Swarm {
 }
 
 impl Swarm {
-    /// Serves from `store`. With `rdma`, blocks use it with peers that can, and `hello` must show that feature.
+    /// Serves from `store`. With `rdma`, `hello` must advertise that feature; peers that support it then use RDMA.
     pub(crate) fn start(
         store: Store,
         hello: Arc<HelloConfig>,
@@ -243,7 +243,7 @@ impl Swarm {
         }
     }
 
-    /// Follows the node's label `rack`, which callers can change. Never returns.
+    /// Tracks the node's `rack` label, which can change at run time. Never returns.
     pub(crate) async fn follow_rack(self, policy: crate::policy::Policy) {
         let mut updates = policy.subscribe();
         loop {
@@ -262,12 +262,12 @@ impl Swarm {
         self.inner.server.clone().run(listener, cancel).await;
     }
 
-    /// What the serving side did so far.
+    /// Cumulative upload counters.
     pub fn stats(&self) -> &ServeStats {
         &self.inner.server.stats
     }
 
-    /// What came from peers so far, whatever became of it.
+    /// Bytes received from peers so far, including discarded ones.
     pub fn received(&self) -> &Received {
         self.inner.links.received()
     }
@@ -276,10 +276,9 @@ impl Swarm {
         &self.inner.coding
     }
 
-    /// Fetches what `artifact` misses from `peers`, whose list may change at any time, and proves it by
-    /// `seal`, which may come at any time: returns `Ok` once every block is held and the digest list
-    /// reproduces the seal. Fails only for local reasons (disk, cancellation). What was verified stays.
-    /// It accepts deltas against the candidates in `savings`.
+    /// Fetches the missing blocks of `artifact` from `peers`, accepting deltas against the candidates in `savings`. The
+    /// peer list may change and `seal` may arrive at any time. Returns `Ok` once every block is held and the digest
+    /// list reproduces the seal. Fails only for local reasons (disk, cancellation), and keeps the verified blocks.
     pub(crate) async fn replicate(
         &self,
         artifact: Arc<Artifact>,

@@ -96,8 +96,8 @@ impl Fetch {
             match self.list.own {
                 Some(own) if own == seal => return Ok(true),
                 // Blocks that were on their way to the disk when the list came, or that somebody else wrote.
-                Some(_) if self.words.proven() => {
-                    let wrong = self.differing(|fetch, block| fetch.words.expected(block));
+                Some(_) if self.announced.proven() => {
+                    let wrong = self.differing(|fetch, block| fetch.announced.expected(block));
                     self.list.own = None;
                     if !wrong.is_empty() {
                         self.forget(wrong);
@@ -115,7 +115,7 @@ impl Fetch {
                 }
             }
         }
-        if !self.words.proven() && self.list.fetch.is_none() && !self.list.applying {
+        if !self.announced.proven() && self.list.fetch.is_none() && !self.list.applying {
             self.start_list(&seal);
         }
         Ok(false)
@@ -178,7 +178,7 @@ impl Fetch {
                 );
             }
         }
-        let Some(seal) = self.seal.filter(|_| !self.words.proven()) else {
+        let Some(seal) = self.seal.filter(|_| !self.announced.proven()) else {
             return;
         };
         if self.list.fetch.is_some() || self.list.applying {
@@ -243,7 +243,7 @@ impl Fetch {
             );
             return;
         }
-        for (block, change) in self.words.prove(&list) {
+        for (block, change) in self.announced.prove(&list) {
             self.apply(block, change);
         }
         let wrong = self.differing(|_, block| Some(list[block as usize]));

@@ -1,64 +1,64 @@
-//! What a node sent of one artifact, and to whom: so that each block leaves it once before it leaves it
-//! twice. Pure; the caller brings the clock.
+//! Tracks which blocks of one artifact this node sent to whom, so that every block is uploaded once before any is
+//! uploaded twice. Pure; the caller supplies the clock.
 //!
-//! A puller that asks for a block which only this node has sets `unless_sent`: if another puller has it from
-//! here, or is about to, the answer is no, and the block is soon to be had there. The promise lapses when the
-//! other one disconnects, or when it had [`HOLD_MS`] since the block went out and still somebody asks.
+//! A peer sets `unless_sent` when it requests a block that only this node has. If the block is queued for another peer,
+//! or was just sent to one, the request is declined, because that peer can soon forward it. This reservation expires
+//! when the other peer disconnects, or [`HOLD_MS`] after the block was sent.
 
 use super::slots::Rank;
 use std::collections::{HashMap, HashSet, VecDeque, hash_map::Entry};
 
-/// How long a puller that got a block has to announce it, before another one is served the same block: many
-/// times what a verification and a batch of announcements take, yet short against a stalled transfer.
+/// How long a block's recipient has to announce it before the block is served to another peer. Much longer than
+/// verification plus a batch of announcements, but short compared with a stalled transfer.
 pub const HOLD_MS: u64 = 1000;
 
-/// One connection of this node, in either direction of time unique.
+/// Identifies one connection of this node. Never reused.
 pub type ConnectionId = u64;
 
 #[derive(Clone, Copy, Debug)]
-enum Fate {
-    /// Asked for and queued.
-    Due,
-    /// The last byte went out then.
+enum UploadState {
+    /// Requested and not yet sent.
+    Queued,
+    /// `at_ms` is when the last byte was sent.
     Sent { at_ms: u64 },
 }
 
-/// The record of one artifact.
+/// The upload log of one artifact.
 #[derive(Debug, Default)]
 pub struct SentLog {
-    blocks: HashMap<u32, (ConnectionId, Fate)>,
+    blocks: HashMap<u32, (ConnectionId, UploadState)>,
     connected: HashSet<ConnectionId>,
-    /// What was sent, in order, as far as it still matters.
+    /// Time and block of recent uploads, oldest first.
     order: VecDeque<(u64, u32)>,
-    /// By block: copies that went out or are due.
+    /// Copies sent or queued, indexed by block.
     copies: Vec<u16>,
 }
 
 impl SentLog {
-    /// A puller subscribed.
+    /// Records that a peer subscribed.
     pub fn connect(&mut self, who: ConnectionId) {
         self.connected.insert(who);
     }
 
-    /// It is gone, and with it what it was to pass on.
+    /// Records that a peer disconnected, which voids its reservations.
     pub fn disconnect(&mut self, who: ConnectionId) {
         self.connected.remove(&who);
     }
 
-    /// Whether `who` may have `block`; if so it is noted as due to it.
+    /// Reserves `block` for `who` and returns its rank, or `None` if another peer is expected to forward it.
     pub fn admit(&mut self, who: ConnectionId, block: u32, unless_sent: bool, now_ms: u64) -> Option<Rank> {
         if unless_sent
-            && let Some((other, fate)) = self.blocks.get(&block)
+            && let Some((other, state)) = self.blocks.get(&block)
             && *other != who
             && self.connected.contains(other)
         {
-            match fate {
-                Fate::Due => return None,
-                Fate::Sent { at_ms } if now_ms < at_ms + HOLD_MS => return None,
-                Fate::Sent { .. } => {}
+            match state {
+                UploadState::Queued => return None,
+                UploadState::Sent { at_ms } if now_ms < at_ms + HOLD_MS => return None,
+                UploadState::Sent { .. } => {}
             }
         }
-        self.blocks.insert(block, (who, Fate::Due));
+        self.blocks.insert(block, (who, UploadState::Queued));
         let at = block as usize;
         if self.copies.len() <= at {
             self.copies.resize(at + 1, 0);
@@ -71,21 +71,22 @@ impl SentLog {
         })
     }
 
-    /// The block went out to `who`.
+    /// Records that the block was sent to `who`.
     pub fn sent(&mut self, who: ConnectionId, block: u32, now_ms: u64) {
         self.forget(now_ms);
-        self.blocks.insert(block, (who, Fate::Sent { at_ms: now_ms }));
+        self.blocks
+            .insert(block, (who, UploadState::Sent { at_ms: now_ms }));
         self.order.push_back((now_ms, block));
     }
 
-    /// Who sent what when is of no use after a while.
+    /// Removes uploads older than [`HOLD_MS`].
     fn forget(&mut self, now_ms: u64) {
         while let Some((at_ms, block)) = self.order.front().copied()
             && now_ms >= at_ms + HOLD_MS
         {
             self.order.pop_front();
             if let Entry::Occupied(entry) = self.blocks.entry(block)
-                && let (_, Fate::Sent { at_ms }) = entry.get()
+                && let (_, UploadState::Sent { at_ms }) = entry.get()
                 && now_ms >= at_ms + HOLD_MS
             {
                 entry.remove();
@@ -93,12 +94,12 @@ impl SentLog {
         }
     }
 
-    /// The block will not go out to `who` after all.
+    /// Cancels the reservation of a block that will not be sent to `who`.
     pub fn dropped(&mut self, who: ConnectionId, block: u32) {
         if let Some(copies) = self.copies.get_mut(block as usize) {
             *copies = copies.saturating_sub(1);
         }
-        if matches!(self.blocks.get(&block), Some((w, Fate::Due)) if *w == who) {
+        if matches!(self.blocks.get(&block), Some((w, UploadState::Queued)) if *w == who) {
             self.blocks.remove(&block);
         }
     }
@@ -109,28 +110,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_copy_before_a_second() {
+    fn reserved_block_is_declined_until_the_hold_expires() {
         let mut log = SentLog::default();
         (1..=3).for_each(|c| log.connect(c));
         assert!(log.admit(1, 7, true, 0).is_some());
-        assert!(log.admit(2, 7, true, 1).is_none(), "due to 1");
+        assert!(log.admit(2, 7, true, 1).is_none(), "queued for 1");
         assert!(log.admit(1, 7, true, 1).is_some(), "1 itself may ask again");
         log.sent(1, 7, 10);
         assert!(
             log.admit(2, 7, true, 10 + HOLD_MS - 1).is_none(),
             "1 will announce it"
         );
-        assert!(log.admit(2, 7, true, 10 + HOLD_MS).is_some(), "1 had its time");
+        assert!(log.admit(2, 7, true, 10 + HOLD_MS).is_some(), "the hold expired");
         log.dropped(2, 7);
         assert!(log.admit(3, 7, true, 11 + HOLD_MS).is_some(), "2 will not get it");
         assert!(
             log.admit(2, 7, false, 12 + HOLD_MS).is_some(),
-            "who does not say `unless` is served"
+            "served without `unless_sent`"
         );
     }
 
     #[test]
-    fn a_puller_that_left_passes_nothing_on() {
+    fn disconnect_voids_a_reservation() {
         let mut log = SentLog::default();
         log.connect(1);
         log.connect(2);

@@ -1,12 +1,11 @@
-//! The server's end of data connections: announces what this node verified, and sends it.
+//! The server end of data connections: announces and sends the blocks that this node has verified.
 //!
-//! Guaranteed: only verified blocks leave this node; every request is answered once; at most `max_uploads`
-//! blocks are being sent at a time, first copies before others ([`super::slots`]), connections taking turns block by
-//! block (a batch of short blocks counts as one);
-//! no block keeps its slot for longer than [`crate::transport::block_time`] allows, and what a person's limit makes it wait
-//! before;
-//! a request that gets no slot in [`BUSY_AFTER`] is told `busy`. Not guaranteed: that the disk still gives back
-//! what was verified (the receiver checks).
+//! Guaranteed: only verified blocks are sent, and every request gets one response. At most `max_uploads` blocks are
+//! sent concurrently, first copies before others ([`super::slots`]), with connections alternating block by block (a
+//! batch of short blocks counts as one). A block holds its slot for at most [`crate::transport::block_time`] plus its
+//! wait for the upload limit. A request that gets no slot within [`BUSY_AFTER`] is declined as `busy`.
+//!
+//! Not guaranteed: that the disk still returns the bytes that were verified. The receiver checks them.
 
 mod answers;
 mod batch;
@@ -44,7 +43,7 @@ use mooncake_proto::{
 use parking_lot::Mutex;
 use pb::peer_message::Body;
 use prost::{Message, bytes::Bytes};
-use queue::{Active, Promise, Queued, Upload, unreadable};
+use queue::{Active, Queued, Reservation, Upload, unreadable};
 use slot_queue::{Slot, SlotQueue};
 use std::{
     collections::{HashMap, VecDeque},
@@ -63,37 +62,37 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use waits::{Balance, room};
 
-/// Data connections that are served, not counting lanes. Each peer dials one or two.
+/// Maximum data connections, not counting lanes. Each peer opens one or two.
 const MAX_CONNECTIONS: usize = 2048;
-/// Connections of one peer besides its lanes: its primary link, and a few more while it restarts.
+/// Maximum connections per peer besides its lanes: its primary link, and a few more while it restarts.
 const MAX_LINKS_PER_NODE: usize = 8;
-/// Connections whose hello is not done: strangers that stay silent must not use up the process.
+/// Maximum pending handshakes, so that silent, unauthenticated clients cannot exhaust the process's resources.
 const MAX_HANDSHAKES: usize = 256;
-/// Most subscriptions on one connection: each costs a task. 4,096 artifacts in flight at once between two
-/// nodes are far beyond what a node's session orders.
+/// Maximum subscriptions per connection, as each costs a task. The master assigns a node far fewer concurrent
+/// transfers.
 const MAX_SUBSCRIPTIONS: usize = 4096;
-/// Control messages that wait on one connection before those who make them have to wait.
+/// Control messages queued per connection before their senders block.
 const CONTROL_QUEUE: usize = 64;
 /// Queued blocks of one connection that are read from the disk in advance.
 const READ_AHEAD_BLOCKS: usize = 3;
 /// How long a request waits for an upload slot before it is declined as busy.
 pub(super) const BUSY_AFTER: Duration = Duration::from_secs(2);
 
-/// Roots of whole artifacts being computed at once, for all subscriptions: each hashes up to 32 MiB.
+/// Maximum roots of complete artifacts computed concurrently, over all subscriptions. Each hashes up to 32 MiB.
 pub(super) const MAX_SEALS: usize = 2;
 
 /// Counters of a server.
 #[derive(Debug, Default)]
 pub struct ServeStats {
-    /// Blocks' bytes sent.
+    /// Block bytes sent.
     pub uploaded_bytes: AtomicU64,
-    /// Of these, those that peers were given to read by RDMA.
+    /// The part of `uploaded_bytes` offered to peers for RDMA reads.
     pub uploaded_by_rdma_bytes: AtomicU64,
     /// Blocks sent.
     pub uploaded_blocks: AtomicU64,
     /// Blocks being sent now.
     pub uploads_active: AtomicUsize,
-    /// The most blocks that were ever being sent at once.
+    /// Peak number of concurrent uploads.
     pub uploads_peak: AtomicUsize,
     /// Requests declined as busy.
     pub declined_busy: AtomicU64,
@@ -101,7 +100,7 @@ pub struct ServeStats {
 
 type Logs = Mutex<HashMap<Digest, Weak<Mutex<SentLog>>>>;
 
-/// What serves this node's blocks.
+/// Serves this node's blocks to its peers.
 pub(super) struct Server {
     store: Store,
     hello: Arc<HelloConfig>,
@@ -109,61 +108,60 @@ pub(super) struct Server {
     rdma: Option<Arc<Fabric>>,
     uploads: Arc<SlotQueue>,
     next_ticket: AtomicU64,
-    /// Counted apart from other connections, so that they never keep a peer out.
+    /// Limited separately from other connections, so that lanes never keep a peer out.
     lanes: Semaphore,
     max_connections_per_node: usize,
     early_encodings: Arc<Semaphore>,
     rate: Rate,
     coding: Arc<Coding>,
     seals: Arc<Semaphore>,
-    /// By manifest. Short sections, never across an await; so too the logs themselves.
+    /// By manifest digest. This lock and each log's lock are held briefly, never across an await.
     logs: Logs,
-    /// Connections per node id. Short sections.
+    /// Open connections per node id.
     nodes: Mutex<HashMap<String, usize>>,
     next_connection: AtomicU64,
     started: Instant,
     pub(super) stats: ServeStats,
 }
 
-/// What a subscription is served from; none while the artifact is not here.
+/// The state of one subscription. `artifact` is `None` while this node does not have it.
 struct Served {
     artifact: Option<Arc<Artifact>>,
     log: Arc<Mutex<SentLog>>,
     stop: CancellationToken,
     /// The base that both ends have, and its number in the subscription.
     base: Option<(u32, Arc<Base>)>,
-    /// Of `artifact`, once a request has needed it.
+    /// The encoder for `artifact`, created by the first request that needs it.
     encoder: Option<Arc<ModelEncoder>>,
 }
 
-/// One connection, as its tasks share it.
+/// The state shared by one connection's tasks. Its locks are held briefly, never across an await.
 struct Peer {
     id: ConnectionId,
-    /// Of its latest request for an upload slot.
+    /// Identifies the connection's latest request for an upload slot.
     ticket: AtomicU64,
     node_id: String,
-    /// Whether its blocks go by RDMA.
+    /// Whether blocks are sent over RDMA.
     by_rdma: bool,
     /// See [`FEATURE_BLOCKS_ONLY`].
     blocks_only: bool,
     control: mpsc::Sender<Bytes>,
-    /// Short sections, never across an await.
+    /// Block requests waiting to be served.
     queue: Mutex<VecDeque<Queued>>,
-    /// With `queue`: something was pushed.
+    /// Notified when a request is added to `queue`.
     pushed: Notify,
-    /// Short sections, never across an await.
     subscriptions: Mutex<HashMap<u32, Served>>,
 }
 
 impl Peer {
-    /// Length of what is to be sent next; 0: nothing is.
+    /// Length of the next block to send, or 0 if the queue is empty.
     fn next_len(&self) -> u32 {
         let queue = self.queue.lock();
         let next = next_of(queue.iter().map(|q| q.rank));
         next.and_then(|at| queue.get(at)).map_or(0, Queued::len)
     }
 
-    /// Queues checks of a block that arrived wrong, and of the parts of the base that it was encoded against.
+    /// Queues checks of a block reported as corrupt, and of the base blocks that it was encoded against.
     fn check(&self, bad: &pb::BadBlock) {
         let subscriptions = self.subscriptions.lock();
         let Some(served) = subscriptions.get(&bad.subscription) else {
@@ -179,7 +177,7 @@ impl Peer {
         }
     }
 
-    /// Takes what is to be sent next out of the queue.
+    /// Dequeues the next request to serve.
     fn next(&self) -> Option<Queued> {
         let mut queue = self.queue.lock();
         let at = next_of(queue.iter().map(|q| q.rank))?;
@@ -269,12 +267,12 @@ impl Server {
                     tasks.spawn(async move {
                         tokio::select! {
                             () = stop.cancelled() => {}
-                            () = server.greet(stream, from, slot, handshake) => {}
+                            () = server.accept(stream, from, slot, handshake) => {}
                         }
                     });
                 }
                 Err(error) => {
-                    // Out of file descriptors or a connection that died in the queue: neither ends the port.
+                    // Out of file descriptors, or a connection reset in the backlog. Neither is fatal for the listener.
                     tracing::warn!(%error, "cannot accept a data connection");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
@@ -283,7 +281,7 @@ impl Server {
         tasks.shutdown().await;
     }
 
-    async fn greet(
+    async fn accept(
         self: Arc<Self>,
         stream: TcpStream,
         from: std::net::SocketAddr,
@@ -320,7 +318,7 @@ impl Server {
             }
             *count += 1;
         }
-        let counted = Counted {
+        let counted = ConnectionCount {
             server: &self,
             node_id: &node_id,
         };
@@ -348,8 +346,8 @@ impl Server {
             pushed: Notify::new(),
             subscriptions: Mutex::default(),
         });
-        let _leaving = Leaving(&peer);
-        // Announcers end with this set.
+        let _disconnect = DisconnectGuard(&peer);
+        // Dropping this set aborts the announcers.
         let mut announcers = JoinSet::new();
         let result = tokio::select! {
             result = self.read(&peer, receiver, &mut announcers) => result,
@@ -394,12 +392,12 @@ impl Server {
                 }
                 Some(Body::FetchDigests(fetch)) => match peer.digests(&fetch) {
                     Some(digests) => {
-                        let answer = pb::Digests {
+                        let response = pb::Digests {
                             request: fetch.request,
                             first: fetch.first,
                             digests,
                         };
-                        peer.send(Body::Digests(answer)).await?;
+                        peer.send(Body::Digests(response)).await?;
                     }
                     None => peer.decline(fetch.request, pb::DeclineReason::NotHeld).await?,
                 },
@@ -410,7 +408,7 @@ impl Server {
                     }))
                     .await?
                 }
-                // From a later version: it does not need an answer.
+                // A message type from a newer version. It needs no response.
                 None => {}
                 Some(_) => return Err(misbehaved("sent a server's message")),
             }
@@ -449,7 +447,7 @@ impl Server {
         announcers.spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                // An error is the closed connection, which its reader sees too.
+                // An error means that the connection closed, which its reader also detects.
                 _ = server.announce(&peer, subscribe.subscription, wanted) => {}
             }
         });
@@ -463,13 +461,13 @@ impl Server {
         mut control: mpsc::Receiver<Bytes>,
     ) -> io::Result<()> {
         let mut balance: Balance = 0;
-        // Uploads that run beside this loop. The transport's room and the slots bound them.
+        // Uploads running concurrently with this loop, bounded by the transport's capacity and the upload slots.
         let mut forked = JoinSet::<io::Result<()>>::new();
         loop {
             while let Some(ended) = forked.try_join_next() {
                 ended??;
             }
-            // What is said goes before what is sent: it is small, and others wait for it.
+            // Control messages go before blocks: they are small, and the peer is waiting for them.
             while let Ok(message) = control.try_recv() {
                 sender.send_control(message).await?;
             }
@@ -485,7 +483,7 @@ impl Server {
                 }
                 continue;
             };
-            // Before a slot, which others wait for.
+            // Reserve transport capacity first, so as not to hold a contended slot while waiting for it.
             let room = room(peer, &mut sender, &mut control).await?;
             let slot = match &room {
                 Some(_) => self.slot(peer, rank, &mut sender, &mut control).await?,
@@ -495,7 +493,7 @@ impl Server {
                 self.wait_for_rate(peer, &mut balance, &mut sender, &mut control)
                     .await?;
             }
-            // Now, for a better one may have come, or this one be canceled.
+            // Dequeue only now: during the waits, the request may have been canceled or outranked.
             let Some(mut next) = peer.next() else { continue };
             match slot {
                 Some(slot) if self.can_batch(peer, &next) => {
@@ -510,7 +508,7 @@ impl Server {
                             sender.send_batch(encoded.frame).await?;
                             let saved = &self.coding.sent_saved_bytes;
                             saved.fetch_add((next.len() - encoded.len).into(), Ordering::Relaxed);
-                            self.count_sent(peer, next.promise, encoded.len);
+                            self.count_sent(peer, next.reservation, encoded.len);
                         }
                         Err(Fallback::Raw) => {
                             balance -= Balance::from(next.len());
@@ -553,7 +551,7 @@ impl Server {
             block,
             expected,
             artifact,
-            promise,
+            reservation,
             ..
         } = next;
         let ahead = |queued: &Queued| (queued.artifact.clone(), queued.block);
@@ -578,24 +576,24 @@ impl Server {
         }
         match sent? {
             Sent::Done => {
-                self.count_sent(peer, promise, len);
+                self.count_sent(peer, reservation, len);
                 Ok(())
             }
-            // A larger block than the one which was next when room was made: rare, and asked for again.
+            // The block is larger than the one that capacity was reserved for. This is rare, and the peer retries.
             Sent::NoRoom => {
-                drop(promise);
+                drop(reservation);
                 self.busy(sender, request).await
             }
             Sent::Unreadable(error) => {
-                drop(promise);
+                drop(reservation);
                 let reason = unreadable(&artifact, block, expected, &error);
                 sender.send_control(decline(request, reason)).await
             }
         }
     }
 
-    fn count_sent(&self, peer: &Peer, promise: Promise, len: u32) {
-        promise.keep(self.now_ms());
+    fn count_sent(&self, peer: &Peer, reservation: Reservation, len: u32) {
+        reservation.mark_sent(self.now_ms());
         self.stats.uploaded_bytes.fetch_add(len.into(), Ordering::Relaxed);
         if peer.by_rdma {
             let bytes = &self.stats.uploaded_by_rdma_bytes;
@@ -604,7 +602,7 @@ impl Server {
         self.stats.uploaded_blocks.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Tells the peer what is here of an artifact and what gets verified, for as long as it is subscribed.
+    /// Announces an artifact's state and its verified blocks for as long as the peer is subscribed.
     async fn announce(&self, peer: &Peer, subscription: u32, wanted: Wanted) -> io::Result<()> {
         let mut changed = self.store.changed();
         loop {
@@ -625,13 +623,13 @@ impl Server {
     }
 }
 
-/// Undoes the count of a node's connections.
-struct Counted<'a> {
+/// Decrements a node's connection count on drop.
+struct ConnectionCount<'a> {
     server: &'a Server,
     node_id: &'a str,
 }
 
-impl Drop for Counted<'_> {
+impl Drop for ConnectionCount<'_> {
     fn drop(&mut self) {
         let mut nodes = self.server.nodes.lock();
         if let Some(count) = nodes.get_mut(self.node_id) {
@@ -643,21 +641,21 @@ impl Drop for Counted<'_> {
     }
 }
 
-/// A connection that ends, however it ends, is struck from the logs.
-struct Leaving<'a>(&'a Peer);
+/// Removes a connection from the upload logs on drop, however it ends.
+struct DisconnectGuard<'a>(&'a Peer);
 
-impl Drop for Leaving<'_> {
+impl Drop for DisconnectGuard<'_> {
     fn drop(&mut self) {
         for served in self.0.subscriptions.lock().values() {
             served.log.lock().disconnect(self.0.id);
         }
-        // What waited will not go out: said now, not when the last task lets go of the connection.
+        // Release the queued blocks' reservations now, not when the last task drops the connection.
         let waited = std::mem::take(&mut *self.0.queue.lock());
         drop(waited);
     }
 }
 
-/// What a subscription is about.
+/// The artifact that a subscription asks for.
 struct Wanted {
     model: ModelRef,
     manifest_digest: Digest,

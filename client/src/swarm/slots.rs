@@ -1,13 +1,12 @@
-//! Who sends next: upload slots. Pure.
+//! Upload slot scheduling. Pure.
 //!
-//! What would be the first copy of a block to leave this node goes before what was sent already: what is new spreads
-//! before what others have is sent once more. (The half of BitTorrent's super-seeding that needs no lies about what
-//! one has, for every node; its choking, which picks peers by what they give, is of no use among nodes of one owner.)
-//! Within each of the two it goes by turns.
+//! The first copy of a block to leave this node has priority over repeat copies, so that new blocks spread first.
+//! Requests of equal rank are served in FIFO order. This is the part of BitTorrent's super-seeding that does not hide
+//! blocks, applied on every node. Choking, which rewards peers for uploading, is useless among one owner's nodes.
 //!
-//! Guaranteed: at most `max` slots are taken; a connection takes or waits for one at a time. Not guaranteed: that a
-//! further copy gets a slot at all while first ones keep coming; the server declines it after a while, and its block
-//! is elsewhere by then.
+//! Guaranteed: at most `max` slots are taken; a connection holds or waits for one at a time. Not guaranteed: that a
+//! repeat copy gets a slot while first copies keep arriving. The server declines it after a timeout, and by then other
+//! peers have the block.
 
 use super::sent::ConnectionId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,24 +16,24 @@ use std::collections::{BTreeMap, BTreeSet};
 pub enum Rank {
     /// The first one to leave this node.
     First,
-    /// Another one.
+    /// A repeat copy.
     Again,
 }
 
-/// The slots of one node.
+/// The upload slots of one node.
 #[derive(Debug)]
 pub struct UploadSlots {
     max: usize,
     taken: BTreeSet<ConnectionId>,
-    /// By rank, then in the order in which they asked.
+    /// Ordered by rank, then by arrival.
     waiting: BTreeSet<(Rank, u64, ConnectionId)>,
     waits: BTreeMap<ConnectionId, (Rank, u64)>,
-    /// How many asked.
+    /// Sequence number of the latest queued request.
     asked: u64,
 }
 
 impl UploadSlots {
-    /// `max` slots.
+    /// Creates `max` free slots.
     pub fn new(max: usize) -> Self {
         Self {
             max,
@@ -45,13 +44,13 @@ impl UploadSlots {
         }
     }
 
-    /// How many are taken.
+    /// Number of slots in use.
     pub fn taken(&self) -> usize {
         self.taken.len()
     }
 
-    /// `who` has a block of this rank to send. Whether it may begin; else it waits, and a later
-    /// [`UploadSlots::give_back`] names it.
+    /// Requests a slot for `who`. Returns `true` if one was free. Otherwise `who` is queued until
+    /// [`UploadSlots::give_back`] returns it.
     pub fn ask(&mut self, who: ConnectionId, rank: Rank) -> bool {
         assert!(
             !self.taken.contains(&who) && !self.waits.contains_key(&who),
@@ -67,7 +66,7 @@ impl UploadSlots {
         false
     }
 
-    /// `who`, if it waits, has something of a lower rank to send by now.
+    /// Promotes `who` to `rank`, if it is queued with a lower priority.
     pub fn improve(&mut self, who: ConnectionId, rank: Rank) {
         if let Some((before, asked)) = self.waits.get_mut(&who)
             && rank < *before
@@ -78,7 +77,7 @@ impl UploadSlots {
         }
     }
 
-    /// `who` waits no longer. Whether it did.
+    /// Removes `who` from the queue. Returns whether it was queued.
     pub fn withdraw(&mut self, who: ConnectionId) -> bool {
         let Some((rank, asked)) = self.waits.remove(&who) else {
             return false;
@@ -86,7 +85,7 @@ impl UploadSlots {
         self.waiting.remove(&(rank, asked, who))
     }
 
-    /// `who` is done with its slot; whom it goes to now.
+    /// Releases the slot of `who`. Returns the connection that gets it next.
     pub fn give_back(&mut self, who: ConnectionId) -> Option<ConnectionId> {
         assert!(self.taken.remove(&who), "connection {who} had no slot");
         self.admit()
@@ -109,7 +108,7 @@ impl UploadSlots {
     }
 }
 
-/// Where the next one to send is in a queue of these ranks: the first of the lowest.
+/// The index of the next request to serve: the first one with the lowest rank.
 pub fn next_of(ranks: impl Iterator<Item = Rank>) -> Option<usize> {
     let lowest = ranks.enumerate().min_by_key(|(at, rank)| (*rank, *at));
     lowest.map(|(at, _)| at)

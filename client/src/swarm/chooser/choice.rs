@@ -62,7 +62,7 @@ impl Chooser {
         if let Some(pick) = pick {
             let p = self.peers.get_mut(&pick.peer).expect("chosen among the peers");
             if p.asked.is_empty() {
-                p.pace.begins(now_us);
+                p.pace.resume(now_us);
             }
             let depth = p.asked.len();
             p.asked.insert(
@@ -139,7 +139,7 @@ impl Chooser {
             let open = self
                 .peers
                 .iter()
-                .filter(|(_, p)| p.offers.ones() > 0 && p.room(now_us) && is_open(p));
+                .filter(|(_, p)| p.offers.ones() > 0 && p.has_capacity(now_us) && is_open(p));
             let ranked = open.map(|(i, p)| (self.preference(*i, p, mode), *i));
             let next = ranked.filter(|r| tried.is_none_or(|t| *r > t)).min()?;
             if let Some(pick) = self.best_of(next.1, now_us, mode) {
@@ -335,7 +335,7 @@ impl Chooser {
         late.sort_unstable();
         for (_, block, slow) in late {
             let idle = |(i, p): &(&PeerIndex, &Peer)| {
-                **i != slow && p.asked.is_empty() && p.room(now_us) && p.has.get(block)
+                **i != slow && p.asked.is_empty() && p.has_capacity(now_us) && p.has.get(block)
             };
             let peer = self
                 .peers

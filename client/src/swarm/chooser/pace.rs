@@ -1,40 +1,40 @@
-//! How much is asked of one peer at a time: a window of outstanding requests that follows the bandwidth-delay
-//! product of the path to it. Pure; the caller brings the clock.
+//! Sizes the window of outstanding requests to one peer from the path's bandwidth-delay product. Pure; the caller
+//! supplies the clock.
 //!
-//! Guaranteed: the window stays within [`WINDOW_MIN`] and the most it was made with. A latency counts for at most two
-//! spans of [`PROBE_US`], so that a window never grows with a queue of this node's own making.
+//! Guaranteed: the window stays between [`WINDOW_MIN`] and the configured maximum. A latency sample expires after two
+//! periods of [`PROBE_US`], and the window never grows because of queueing that this node causes.
 
-/// Outstanding requests at a peer of which nothing is known yet.
+/// Initial window, in requests.
 const WINDOW_START: u32 = 4;
-/// Fewest outstanding requests: one being sent while the next one waits.
+/// Minimum window: one block being sent while the next one waits.
 pub(super) const WINDOW_MIN: u32 = 2;
 /// A window covers at least two full blocks of the smallest size, however short the model's files are.
 const WINDOW_MIN_BYTES: f64 = (512 << 10) as f64;
-/// How long a measured latency counts. After it the window goes down for one round trip to measure again.
+/// Period of latency measurement. After each, the window shrinks for one round trip to measure the unloaded latency.
 const PROBE_US: u64 = 10_000_000;
-/// Blocks, and time, over which a rate is measured: so many blocks, but not what a busy node took in at one go.
+/// A rate sample covers this many blocks or `MEASURE_US`, and at least `MEASURE_MIN_US` to smooth out bursts.
 const MEASURE_BLOCKS: f64 = 4.0;
-const MEASURE_LEAST_US: u64 = 5_000;
+const MEASURE_MIN_US: u64 = 5_000;
 const MEASURE_US: u64 = 100_000;
-/// What the window covers beside the path: how long the tasks at both ends may take to get round to a block. On a path
-/// whose latency is small beside it, the window would else be empty whenever one of them waits for a core.
+/// Allowance for task scheduling at both ends. Without it, the window of a low-latency path would drain whenever a task
+/// waits for a core.
 const HOPS_US: f64 = 5_000.0;
-/// Weight of the newest in the usual latency.
+/// Weight of the newest sample in the smoothed latency.
 const SMOOTHING: f64 = 0.2;
 
-/// A request that was answered with a block.
+/// Measurements of one request that returned a block.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Answer {
+pub(super) struct Sample {
     /// Length of the block.
     pub(super) bytes: u64,
-    /// When it was asked for.
+    /// When the request was sent.
     pub(super) asked_at_us: u64,
-    /// Requests outstanding at the peer before it, and after the answer.
+    /// Requests outstanding at the peer before this one was sent; `outstanding` is the count after its response.
     pub(super) depth: usize,
     pub(super) outstanding: usize,
 }
 
-/// The pace of one peer.
+/// The rate, latency and window estimates for one peer.
 #[derive(Debug)]
 pub(super) struct Pace {
     block_size: f64,
@@ -47,16 +47,16 @@ pub(super) struct Pace {
     pub(super) is_ending: bool,
     /// Bytes per microsecond.
     rate: f64,
-    /// Shortest times from request to block, in this span and in the one before (see [`PROBE_US`]).
+    /// Minimum time from request to block, in the current and the previous period (see [`PROBE_US`]).
     min_latency_us: [f64; 2],
     span_from_us: u64,
-    /// Time from request to block, queues and all, smoothed; none came yet: 0.
+    /// Smoothed time from request to block, including queueing; 0 until a block arrives.
     usual_latency_us: f64,
-    /// The window is at its least until a request that met no queue of our own is answered.
+    /// The window stays at its minimum until a request completes that did not queue behind this node's others.
     probing: bool,
     measured_bytes: u64,
     measured_from_us: u64,
-    /// Since when nothing is outstanding, if a block was the last that was.
+    /// When a delivery left no requests outstanding.
     idle_since_us: Option<u64>,
 }
 
@@ -79,7 +79,7 @@ impl Pace {
         }
     }
 
-    /// Most requests to have outstanding.
+    /// Maximum outstanding requests.
     pub(super) fn window(&self) -> u32 {
         if self.is_ending && self.connections > 1 {
             return self.connections.min(self.window_max);
@@ -94,65 +94,65 @@ impl Pace {
             .min(self.window_max)
     }
 
-    /// Bytes per microsecond, once enough came to say.
+    /// Bytes per microsecond, once there is a sample.
     pub(super) fn rate(&self) -> Option<f64> {
         (self.rate > 0.0).then_some(self.rate)
     }
 
-    /// Time from request to block without a queue of our own making, if any block came.
+    /// Time from request to block without self-induced queueing, once a block has arrived.
     pub(super) fn base_latency_us(&self) -> Option<f64> {
         let base = self.min_latency_us[0].min(self.min_latency_us[1]);
         base.is_finite().then_some(base)
     }
 
-    /// Time from request to block as it usually is, with all that is before it in the queue, if any block came.
+    /// Smoothed time from request to block, including queueing, once a block has arrived.
     pub(super) fn usual_latency_us(&self) -> Option<f64> {
         (self.usual_latency_us > 0.0).then_some(self.usual_latency_us)
     }
 
-    /// Nothing is outstanding and something is asked for: what lies between is no measure of the path.
-    pub(super) fn begins(&mut self, now_us: u64) {
+    /// Called on a request to an idle peer, to exclude the idle time from the rate sample.
+    pub(super) fn resume(&mut self, now_us: u64) {
         match self.idle_since_us.take() {
             Some(since_us) => self.measured_from_us += now_us - since_us,
             None => (self.measured_bytes, self.measured_from_us) = (0, now_us),
         }
     }
 
-    /// The peer has no room.
+    /// Backs off after the peer declined a request as busy.
     pub(super) fn halve(&mut self) {
         self.window = (self.window / 2).max(WINDOW_MIN);
     }
 
-    /// The peer stands still: from the least on.
+    /// Restarts from the minimum window after the peer stalled.
     pub(super) fn reset(&mut self) {
         self.window = WINDOW_MIN;
     }
 
-    /// A block came.
-    pub(super) fn answered(&mut self, answer: Answer, now_us: u64) {
-        let latency = (now_us - answer.asked_at_us).max(1) as f64;
+    /// Updates the estimates and the window after a block arrived.
+    pub(super) fn record(&mut self, sample: Sample, now_us: u64) {
+        let latency = (now_us - sample.asked_at_us).max(1) as f64;
         self.usual_latency_us = match self.usual_latency_us() {
             Some(usual) => usual + SMOOTHING * (latency - usual),
             None => latency,
         };
         if now_us > self.span_from_us + PROBE_US {
-            // What was measured long ago counts no more; and what is measured behind a queue of our own would let
-            // the window, and with it the queue, grow for ever.
+            // Expire old samples and probe. Latency measured behind this node's own queue would let the window, and
+            // with it the queue, grow without bound.
             self.probing = self.span_from_us > 0;
             self.min_latency_us = [f64::INFINITY, self.min_latency_us[0]];
             self.span_from_us = now_us;
         }
         self.min_latency_us[0] = self.min_latency_us[0].min(latency);
-        self.probing &= answer.depth > 1;
-        self.measured_bytes += answer.bytes;
+        self.probing &= sample.depth > 1;
+        self.measured_bytes += sample.bytes;
         let span = now_us - self.measured_from_us;
         let enough = self.measured_bytes as f64 >= MEASURE_BLOCKS * self.block_size || span > MEASURE_US;
         // Parallel connections finish their blocks together, which looks like a far higher rate over a shorter span.
         let covers_a_block = self.connections == 1 || span as f64 >= self.base_latency_us().unwrap_or(0.0);
-        if span >= MEASURE_LEAST_US && enough && covers_a_block {
+        if span >= MEASURE_MIN_US && enough && covers_a_block {
             let now_rate = self.measured_bytes as f64 / span as f64;
-            // Up at once; down slowly, and only if there was enough asked to show what the path can do.
-            let busy = answer.outstanding as u32 + 1 >= self.window / 2;
+            // Rise immediately. Fall slowly, and only if enough was outstanding to show the path's capacity.
+            let busy = sample.outstanding as u32 + 1 >= self.window / 2;
             if now_rate > self.rate {
                 self.rate = now_rate;
             } else if busy {
@@ -160,7 +160,7 @@ impl Pace {
             }
             (self.measured_bytes, self.measured_from_us) = (0, now_us);
         }
-        self.idle_since_us = (answer.outstanding == 0).then_some(now_us);
+        self.idle_since_us = (sample.outstanding == 0).then_some(now_us);
         if self.probing {
             self.window = WINDOW_MIN;
         } else if self.rate > 0.0

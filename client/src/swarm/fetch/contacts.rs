@@ -1,4 +1,4 @@
-//! The peers of a fetch: who is on the list, who is dialled and when, who is left and for how long.
+//! The peer list of a fetch: dialling, disconnecting, back-off and penalties.
 
 use super::{BadSource, Done, Fetch, Session};
 use crate::{
@@ -18,16 +18,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Most peers that one fetch is connected to: enough that every block is near, few enough that what they say
-/// costs nothing. The master's peer sets are smaller where clusters are large.
+/// Maximum peers connected to one fetch: enough to find every block nearby, few enough that their announcements are
+/// cheap. In large clusters the master's peer sets are smaller.
 const MAX_PEERS: usize = 64;
 /// First wait before a peer is dialled again; doubles up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_millis(200);
 /// Longest wait before a peer is dialled again.
 const RETRY_MAX: Duration = Duration::from_secs(10);
-/// Verified blocks of a peer that make up for bad ones: one in so many costs less than doing without the peer.
+/// Verified blocks that cancel one strike. One corrupt block in this many costs less than losing the peer.
 const FORGIVEN_AFTER: u32 = 256;
-/// Longest penalty of a peer that sent bad bytes.
+/// Longest penalty for a peer that sent corrupt blocks.
 const PENALTY_MAX: Duration = Duration::from_secs(3600);
 /// Shortest and longest wait before a peer that declined a block is asked again what it has.
 const RESUBSCRIBE_MIN: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ const RESUBSCRIBE_MAX: Duration = Duration::from_secs(30);
 enum Contact {
     Connected(PeerIndex),
     Dialling,
-    /// To be dialled from then on.
+    /// May be dialled from this time on.
     Waiting(Instant),
 }
 
@@ -45,24 +45,24 @@ enum Contact {
 pub(super) struct Listed {
     pub(super) address: PeerAddress,
     contact: Contact,
-    /// Dials in a row without success.
+    /// Consecutive failed dials and lost connections.
     pub(super) failures: u32,
-    /// Times it sent bad bytes, less those that were made up for.
+    /// Times it sent a corrupt block, minus those forgiven (see [`FORGIVEN_AFTER`]).
     strikes: u32,
-    /// A block of it was verified, ever.
+    /// At least one of its blocks was verified.
     proved: bool,
-    /// It was given the benefit of the doubt.
+    /// It has used its one exemption (see [`Fetch::excuse`]).
     excused: bool,
-    /// Blocks that were verified since it was last forgiven something.
+    /// Blocks verified since the last strike was forgiven.
     verified: u32,
     /// Why it is not connected.
     pub(super) last_error: Option<(WaitReason, String)>,
 }
 
 impl Listed {
-    /// Whether it may be dialled by now. One that sent wrong bytes and never good ones has to be needed for it
-    /// ([`Chooser::needs_anyone`](crate::swarm::chooser::Chooser::needs_anyone)): else each of its neighbours would take
-    /// another wrong block of a liar whenever its penalty is over. A seed is always needed.
+    /// Whether the peer may be dialled now. One that sent only corrupt blocks must also be needed
+    /// ([`Chooser::needs_anyone`](crate::swarm::chooser::Chooser::needs_anyone)), or each of its neighbours would fetch
+    /// another corrupt block whenever its penalty expires. A seed is always needed.
     fn is_due(&self, now: Instant, needs_anyone: bool) -> bool {
         matches!(self.contact, Contact::Waiting(from) if from <= now)
             && (self.strikes == 0 || self.proved || self.address.seed || needs_anyone)
@@ -79,20 +79,20 @@ impl Fetch {
                 continue;
             }
             let known = self.listed.remove(&address.node_id);
-            // Once it has all, and another one too, a seed is none any more for those who begin then. For this fetch it
-            // stays the one from which all copies come, unless another takes its place.
+            // Once the seed and another node have every block, new peer lists no longer mark it as a seed. This fetch
+            // still treats it as the origin of all copies, unless the list names another seed.
             let still = !names_a_seed && known.as_ref().is_some_and(|k| k.address.seed);
             let address = PeerAddress {
                 seed: address.seed || still,
                 ..address.clone()
             };
             let entry = match known {
-                Some(known) if is_but_for_seed(&known.address, &address) => {
+                Some(known) if eq_ignoring_seed(&known.address, &address) => {
                     if let Contact::Connected(peer) = known.contact
                         && known.address.seed != address.seed
                     {
                         self.chooser.set_seed(peer, address.seed);
-                        self.words.set_seed(peer, address.seed);
+                        self.announced.set_seed(peer, address.seed);
                         self.sessions.entry(peer).and_modify(|s| s.seed = address.seed);
                     }
                     Listed { address, ..known }
@@ -134,7 +134,7 @@ impl Fetch {
         self.swarm.is_near(address.labels.get("rack"))
     }
 
-    /// Dials who is due, seed and own rack first, within the bound.
+    /// Dials the peers whose back-off has expired, seeds and this rack first, up to [`MAX_PEERS`].
     pub(super) fn dial_due(&mut self) {
         let now = Instant::now();
         let needs_anyone = self.chooser.needs_anyone(self.now_us());
@@ -150,7 +150,7 @@ impl Fetch {
             .filter(|l| l.is_due(now, needs_anyone))
             .map(|l| {
                 let a = &l.address;
-                // Beyond the bound each node takes others, by a hash of both.
+                // Hashing both ids makes nodes choose different peers when there are too many.
                 ((!a.seed, !self.near(a), hash_id(&a.node_id) ^ own), a.clone())
             })
             .collect();
@@ -174,7 +174,7 @@ impl Fetch {
         let Some(listed) = self.listed.get_mut(&address.node_id) else {
             return;
         };
-        if listed.contact != Contact::Dialling || !is_but_for_seed(&listed.address, &address) {
+        if listed.contact != Contact::Dialling || !eq_ignoring_seed(&listed.address, &address) {
             return; // the list changed meanwhile
         }
         let seed = listed.address.seed;
@@ -235,8 +235,8 @@ impl Fetch {
         self.sessions.insert(peer, session);
     }
 
-    /// Ends a session; the peer stays on the list and is dialled again in its time. `broken`: it sent bad
-    /// bytes, so that its word is worth nothing.
+    /// Ends a session. The peer stays listed and is redialled after a back-off. `broken` means that it sent corrupt
+    /// data, so it is penalized and its announced digests are discarded.
     pub(in crate::swarm) fn leave(&mut self, peer: PeerIndex, broken: bool) {
         let Some(session) = self.sessions.remove(&peer) else {
             return;
@@ -244,7 +244,7 @@ impl Fetch {
         session.link.unsubscribe(session.subscription);
         self.widening.left(&session);
         self.chooser.remove_peer(peer);
-        let changes = self.words.leave(peer, broken);
+        let changes = self.announced.leave(peer, broken);
         for (block, change) in changes {
             self.apply(block, change);
         }
@@ -265,9 +265,9 @@ impl Fetch {
         }
     }
 
-    /// Whether bad bytes of this peer may be nobody's fault. Until the seal a seed reads a file anew whose checksum did
-    /// not hold, and a block of the old one may have been on its way when it found out. Then what it says is heard
-    /// anew, over another subscription; once, or it would be no different from a liar.
+    /// Excuses a corrupt block from a seed before the seal is known, and returns whether it did. A seed downloads a
+    /// file again if its checksum fails, and a block of the old copy may already be in flight. The fetch resubscribes
+    /// to get the new digests. This is allowed only once, or a seed could send corrupt blocks indefinitely.
     pub(in crate::swarm) fn excuse(&mut self, peer: PeerIndex, reason: &str) -> bool {
         let Some(session) = self.sessions.get(&peer).filter(|s| s.seed && self.seal.is_none()) else {
             return false;
@@ -281,8 +281,8 @@ impl Fetch {
         true
     }
 
-    /// Whether bad bytes of this peer came by RDMA, so that they may be a device's fault: that is reported, and the peer is
-    /// dialled anew without a penalty, over TCP.
+    /// If a corrupt block arrived over RDMA, a device may be at fault: reports that, redials the peer over TCP without
+    /// a penalty, and returns `true`.
     pub(super) fn fall_back(&mut self, peer: PeerIndex, reason: &str) -> bool {
         let session = self.sessions.get(&peer);
         let Some(session) = session.filter(|s| self.swarm.links.fall_back(&s.link, reason)) else {
@@ -296,8 +296,8 @@ impl Fetch {
         true
     }
 
-    /// Leaves one peer to which there is a connection by RDMA by now: it is dialled anew, and that is the one which it gets.
-    /// What was asked of it is asked again.
+    /// Disconnects one peer whose link is superseded, so that redialling picks up the faster RDMA link. Its outstanding
+    /// blocks are requested again.
     pub(super) fn renew(&mut self) {
         if let Some((&peer, session)) = self.sessions.iter().find(|(_, s)| s.link.is_superseded()) {
             tracing::info!(model = %self.artifact.model(), node = %session.node_id, "switching to a faster RDMA connection");
@@ -317,10 +317,10 @@ impl Fetch {
         }
     }
 
-    /// A peer announces a block once, so after a passing read error it would never be asked for that block again. When the
-    /// fetch has nothing else to request, this leaves such peers. They are dialled again and announce what they have now.
+    /// Reconnects to peers that declined a block, once the fetch has nothing else to request, so that they announce
+    /// their blocks again. A block is announced only once, so a transient read error would otherwise be permanent.
     pub(super) fn resubscribe(&mut self) {
-        if self.chooser.missing() == 0 || self.writing > 0 || self.is_owed() {
+        if self.chooser.missing() == 0 || self.writing > 0 || self.has_outstanding() {
             return;
         }
         let idle = self.last_progress.elapsed();
@@ -336,11 +336,11 @@ impl Fetch {
     }
 
     /// Whether a request has no response yet.
-    fn is_owed(&self) -> bool {
+    fn has_outstanding(&self) -> bool {
         self.sessions.values().any(|session| !session.requests.is_empty())
     }
 
-    /// A block of this peer was verified.
+    /// Credits the peer with a verified block.
     pub(in crate::swarm) fn credit(&mut self, peer: PeerIndex) {
         let node = self.sessions.get(&peer).map(|s| &s.node_id);
         let Some(listed) = node.and_then(|node| self.listed.get_mut(node)) else {
@@ -355,7 +355,7 @@ impl Fetch {
         }
     }
 
-    /// A peer broke its word: report it and leave it.
+    /// Reports, disconnects and penalizes a peer that sent invalid data.
     pub(in crate::swarm) fn blame(&mut self, peer: PeerIndex, reason: String) {
         let Some(session) = self.sessions.get(&peer) else {
             return;
@@ -381,11 +381,11 @@ impl Fetch {
             // What a connected peer declined no longer matters once every block is here.
             .filter(|listed| self.chooser.missing() > 0 || !matches!(listed.contact, Contact::Connected(_)));
         let absent = absent.min_by_key(|listed| (!listed.address.seed, listed.last_error.is_none()));
-        // While a connected peer owes blocks, the absent ones are not the cause.
-        let is_owed = self.is_owed();
-        let Some(listed) = absent
-            .filter(|_| !is_owed && !self.swarm.config.download.is_reached() || self.sessions.is_empty())
-        else {
+        // While requests are outstanding at a connected peer, the absent ones are not the cause.
+        let has_outstanding = self.has_outstanding();
+        let Some(listed) = absent.filter(|_| {
+            !has_outstanding && !self.swarm.config.download.is_reached() || self.sessions.is_empty()
+        }) else {
             return self.artifact.activity.set_peer_obstacle(None);
         };
         let PeerAddress {
@@ -421,8 +421,8 @@ fn reason(error: &ConnectError) -> WaitReason {
     }
 }
 
-/// Whether it is the same peer at the same place, seed or not.
-fn is_but_for_seed(known: &PeerAddress, now: &PeerAddress) -> bool {
+/// Whether the addresses are equal apart from the `seed` flag.
+fn eq_ignoring_seed(known: &PeerAddress, now: &PeerAddress) -> bool {
     let seed = known.seed;
     *known == PeerAddress { seed, ..now.clone() }
 }
@@ -432,7 +432,7 @@ fn should_resubscribe(since_declined: Duration, idle: Duration) -> bool {
     since_declined.min(idle) >= (idle / 2).clamp(RESUBSCRIBE_MIN, RESUBSCRIBE_MAX)
 }
 
-/// Exponential, with a jitter of half the wait, so that nodes do not dial in step.
+/// Exponential back-off with a jitter of half the wait, so that nodes do not dial in lockstep.
 fn retry_after(failures: u32, noise: u64) -> Duration {
     let whole = backoff::delay(failures, RETRY_MIN, RETRY_MAX);
     whole / 2 + (whole / 2).mul_f64((noise % 1024) as f64 / 1024.0)
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn who_sent_nothing_but_wrong_bytes_has_to_be_needed() {
+    fn peer_that_sent_only_corrupt_blocks_is_redialled_only_if_needed() {
         let now = Instant::now();
         let listed = |strikes, proved| Listed {
             address: PeerAddress {
@@ -472,11 +472,7 @@ mod tests {
         };
         let due = |strikes, proved| [false, true].map(|needed| listed(strikes, proved).is_due(now, needed));
         assert_eq!(due(0, false), [true, true]);
-        assert_eq!(
-            due(1, true),
-            [true, true],
-            "one wrong block among good ones is no liar's"
-        );
+        assert_eq!(due(1, true), [true, true], "it also sent valid blocks");
         assert_eq!(due(1, false), [false, true]);
         let mut seed = listed(1, false);
         seed.address.seed = true;

@@ -48,7 +48,7 @@ impl Fetch {
         self.writing_bytes >= depth * u64::from(self.artifact.blocks().block_size())
     }
 
-    /// A block has left the write queue, whatever became of it.
+    /// Removes a block from the write queue's counters, whether or not its write succeeded.
     pub(super) fn dequeue(&mut self, block: u32) {
         self.writing -= 1;
         self.writing_bytes -= u64::from(self.block_len(block));
@@ -84,7 +84,7 @@ impl Fetch {
         }
     }
 
-    /// Holds what `memory` gives until the write has ended.
+    /// Runs `write` on a blocking thread, holding the reservation that `memory` yields until it ends.
     pub(super) fn spawn_write(
         &mut self,
         memory: impl Future<Output: Send + 'static> + Send + 'static,

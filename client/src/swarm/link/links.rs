@@ -1,4 +1,4 @@
-//! The open links of this node, one for each peer, and the search for better ones.
+//! This node's pool of outgoing links, one per peer, and their upgrade to faster ones.
 
 use super::{Link, Received, Role};
 use crate::transport::{
@@ -12,19 +12,18 @@ use std::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Most connections that this node dials, to all peers: one per peer of each fetch, shared by fetches.
+/// Maximum outgoing primary links. All fetches from a peer share one.
 const MAX_LINKS: usize = 1024;
-/// How often it is looked whether this node can use RDMA again, and how long a peer is left alone that cannot be dialled a
-/// second time.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest time between two attempts to dial a peer a second time: the pause doubles with each that fails.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-/// How long a better link is kept for those who have left the old one and have not dialled again.
-const HAND_OVER: Duration = Duration::from_secs(10);
+/// How often to check whether RDMA is usable again, and the initial back-off after a failed upgrade dial.
+const UPGRADE_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum back-off between upgrade dials. It doubles with each failure.
+const UPGRADE_BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// How long a new link stays open after the old one closes, for fetches that have not redialled yet.
+const UPGRADE_LINGER: Duration = Duration::from_secs(10);
 
 type Slot = Arc<tokio::sync::Mutex<Weak<Link>>>;
 
-/// See the module.
+/// The pool of outgoing links.
 pub(in crate::swarm) struct Links {
     transport: Arc<dyn Transport>,
     lane_transport: Arc<dyn Transport>,
@@ -32,8 +31,8 @@ pub(in crate::swarm) struct Links {
     max_lanes: usize,
     rdma: Option<Arc<Fabric>>,
     buffers: Arc<BufferPool>,
-    /// By node id and address. The outer lock is held for the look-up only, a slot's lock across a dial, so
-    /// that fetches that want the same peer share it.
+    /// By node id and address. The outer lock covers only the lookup. A slot's lock is held across a dial, so that
+    /// concurrent fetches from one peer share the connection.
     slots: Mutex<HashMap<(String, String), Slot>>,
     open: Arc<Semaphore>,
     received: Arc<Received>,
@@ -64,8 +63,8 @@ impl Links {
         &self.received
     }
 
-    /// Wrong bytes came by `link`. If it is one by RDMA the fault may be a device's: it is closed, the next one goes over TCP,
-    /// and the answer is `true`.
+    /// Handles a corrupt block received on `link`. If it uses RDMA, a device may be at fault: closes the link, makes
+    /// the next one use TCP, and returns `true`.
     pub(in crate::swarm) fn fall_back(&self, link: &Link, why: &str) -> bool {
         let Some(rdma) = self.rdma.as_ref().filter(|_| link.transport() != TCP) else {
             return false;
@@ -97,7 +96,7 @@ impl Links {
         let rest = || self.rdma.as_ref()?.rests_until(&peer.node_id);
         let before = rest();
         let connection = match self.dial(peer).await {
-            // RDMA failed, not the peer: while it rests the connection is a plain one.
+            // RDMA failed, not the peer. During the RDMA back-off, a second dial uses TCP.
             Err(_) if rest() > before => self.dial(peer).await?,
             dialled => dialled?,
         };
@@ -137,8 +136,8 @@ impl Links {
     }
 }
 
-/// Looks for a faster link to a peer: RDMA instead of TCP, or more rails. It dials in the background while the current link
-/// stays in use, and ends when that link closes or no better one is expected.
+/// Looks for a faster link to a peer: RDMA instead of TCP, or more rails. It dials in the background while the current
+/// link stays in use, and ends when that link closes or no better one is expected.
 struct Search {
     links: Arc<Links>,
     rdma: Arc<Fabric>,
@@ -169,7 +168,7 @@ impl Search {
             // Keep the new link open until the users of the old one have moved to it.
             tokio::spawn(async move {
                 closed.cancelled().await;
-                tokio::time::sleep(HAND_OVER).await;
+                tokio::time::sleep(UPGRADE_LINGER).await;
                 drop(better);
             });
         }
@@ -189,10 +188,10 @@ impl Search {
 
     /// Dials until an RDMA connection is faster than `mbps`, which is `None` for TCP, or until none is expected.
     async fn find(&self, mut from: Instant, mbps: Option<u64>) -> Option<(Connection, OwnedSemaphorePermit)> {
-        let mut pause = LOOK_INTERVAL;
+        let mut pause = UPGRADE_INTERVAL;
         loop {
             tokio::time::sleep_until(from.into()).await;
-            from = Instant::now() + LOOK_INTERVAL;
+            from = Instant::now() + UPGRADE_INTERVAL;
             if !self.rdma.is_usable() {
                 continue;
             }
@@ -215,7 +214,7 @@ impl Search {
                 Err(error) => {
                     tracing::debug!(node = %self.peer.node_id, %error, "no link by RDMA");
                     from = Instant::now() + pause;
-                    pause = (2 * pause).min(LONGEST_PAUSE);
+                    pause = (2 * pause).min(UPGRADE_BACKOFF_MAX);
                 }
             }
         }

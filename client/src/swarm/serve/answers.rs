@@ -1,4 +1,4 @@
-//! What the server says to one peer, beside blocks: what is here, and that a request is declined.
+//! The server's control messages to one peer: status, block announcements, digests and declines.
 
 use super::{Peer, decline, encode};
 use crate::{
@@ -11,8 +11,8 @@ use prost::bytes::Bytes;
 use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 use tokio::sync::Semaphore;
 
-/// Pause between two announcements of one artifact on one connection: bounds the messages per second however
-/// fast blocks come in, and is short against a block's way through the swarm.
+/// Minimum interval between announcements of one artifact on one connection. It bounds the message rate however fast
+/// blocks arrive, and is short compared with a block's propagation through the swarm.
 pub(in crate::swarm) const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Peer {
@@ -80,7 +80,7 @@ impl Peer {
         Ok(())
     }
 
-    /// The digests asked for, if all these blocks are held.
+    /// The requested digests, if all those blocks are held.
     pub(super) fn digests(&self, fetch: &pb::FetchDigests) -> Option<Bytes> {
         if fetch.count == 0 || fetch.count > DIGESTS_PER_FRAME {
             return None;
@@ -103,7 +103,7 @@ impl Peer {
         Some(out.into())
     }
 
-    /// Until the artifact's handle is closed.
+    /// Announces the artifact's blocks and state until its handle is closed.
     pub(super) async fn announce_artifact(
         &self,
         subscription: u32,
@@ -112,7 +112,7 @@ impl Peer {
     ) -> io::Result<()> {
         let _recent = artifact.keep_recent(Reader::Peer);
         let mut progress = artifact.progress();
-        let mut told = 0;
+        let mut announced = 0;
         let mut state = None;
         while artifact.closed().is_none() {
             progress.borrow_and_update();
@@ -123,9 +123,9 @@ impl Peer {
             let fresh = if self.blocks_only {
                 Vec::new()
             } else {
-                artifact.added(told)
+                artifact.added(announced)
             };
-            told += fresh.len();
+            announced += fresh.len();
             for part in fresh.chunks(DIGESTS_PER_FRAME as usize) {
                 let runs = runs(artifact, part);
                 if !runs.is_empty() {
@@ -134,10 +134,10 @@ impl Peer {
             }
             let root = if artifact.have_count() == artifact.blocks().len() {
                 let artifact = artifact.clone();
-                let turn = seals.clone().acquire_owned().await.map_err(io::Error::other)?;
+                let permit = seals.clone().acquire_owned().await.map_err(io::Error::other)?;
                 let seal = tokio::task::spawn_blocking(move || {
                     let seal = artifact.seal_if_whole();
-                    drop(turn);
+                    drop(permit);
                     seal
                 });
                 seal.await.map_err(io::Error::other)?.map(|s| s.root)
@@ -146,14 +146,14 @@ impl Peer {
             };
             if state != Some(root) {
                 state = Some(root);
-                let word = if root.is_some() {
+                let holding = if root.is_some() {
                     pb::HoldingState::Whole
                 } else {
                     pb::HoldingState::Partial
                 };
-                self.status(subscription, word, root).await?;
+                self.status(subscription, holding, root).await?;
             }
-            // At once after a quiet time, in batches otherwise.
+            // Announces immediately after an idle period, and in batches otherwise.
             tokio::time::sleep(ANNOUNCE_INTERVAL).await;
             if progress.changed().await.is_err() {
                 return Ok(());
@@ -163,7 +163,7 @@ impl Peer {
     }
 }
 
-/// Blocks as runs of consecutive numbers with their digests; those not held any more are left out.
+/// Groups blocks into runs of consecutive numbers with their digests, skipping those no longer held.
 fn runs(artifact: &Artifact, blocks: &[u32]) -> Vec<pb::Run> {
     let mut sorted = blocks.to_vec();
     sorted.sort_unstable();

@@ -19,7 +19,7 @@ const MAX_BYTES: u32 = 256 << 10;
 const MAX_BLOCKS: usize = 32;
 
 impl Server {
-    /// `--upload-limit` is enforced block by block.
+    /// Batching is off under `--upload-limit`, which is enforced block by block.
     pub(super) fn can_batch(&self, peer: &Peer, next: &Queued) -> bool {
         next.len() <= BATCHED_BLOCK_BYTES && !peer.by_rdma && !self.rate.is_limited()
     }
@@ -42,7 +42,7 @@ impl Server {
         sender.send_batch(batch).await?;
         for request in requests {
             let len = request.len();
-            self.count_sent(peer, request.promise, len);
+            self.count_sent(peer, request.reservation, len);
         }
         Ok(())
     }

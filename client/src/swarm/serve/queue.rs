@@ -1,4 +1,4 @@
-//! What a peer asked for, until it has gone out.
+//! A peer's block requests, from admission until they are sent.
 
 use super::{Peer, Server, encoded::Encoding, slot_queue::Slot};
 use crate::{
@@ -18,11 +18,11 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-/// Most requests that wait on one connection: the full windows of 16 transfers.
+/// Maximum queued requests per connection: the full windows of 16 transfers.
 const MAX_QUEUED_REQUESTS: usize = 8192;
 
 impl Server {
-    /// Puts a request into the queue, or says why not.
+    /// Queues a request, or returns the reason to decline it.
     pub(super) fn admit(&self, peer: &Peer, request: &pb::Request) -> Result<(), pb::DeclineReason> {
         let (artifact, log, is_separate, encoding) = {
             let mut subscriptions = peer.subscriptions.lock();
@@ -34,7 +34,7 @@ impl Server {
                 .encoding(served, &artifact, request)
                 .filter(|_| !peer.by_rdma);
             let separate = served.separate_log(encoding.as_ref());
-            // A receiver is never disconnected there. Its promises lapse all the same.
+            // Peers are never disconnected from a separate log, but their reservations still expire.
             separate.iter().for_each(|log| log.lock().connect(peer.id));
             let is_separate = separate.is_some();
             (
@@ -57,8 +57,8 @@ impl Server {
         if queue.len() >= MAX_QUEUED_REQUESTS {
             return Err(pb::DeclineReason::Busy);
         }
-        let promised = Promise::make(log, (peer.id, request.block), request.unless_sent, self.now_ms());
-        let (promise, rank) = promised.ok_or(pb::DeclineReason::SentElsewhere)?;
+        let reserved = Reservation::new(log, (peer.id, request.block), request.unless_sent, self.now_ms());
+        let (reservation, rank) = reserved.ok_or(pb::DeclineReason::SentElsewhere)?;
         let rank = if is_separate { Rank::Again } else { rank };
         let (request, subscription, block) = (request.request, request.subscription, request.block);
         queue.push_back(Queued {
@@ -68,7 +68,7 @@ impl Server {
             block,
             expected,
             artifact,
-            promise,
+            reservation,
             encoding,
         });
         drop(queue);
@@ -78,52 +78,52 @@ impl Server {
     }
 }
 
-/// A block that the log has as due to a peer. However its request ends without it having gone out - canceled,
-/// declined, unreadable, with its connection -, it is struck from the log when this is dropped.
-pub(super) struct Promise {
+/// A block reserved for a peer in the [`SentLog`]. Dropping it unsent (canceled, declined, unreadable or disconnected)
+/// removes the reservation.
+pub(super) struct Reservation {
     log: Arc<Mutex<SentLog>>,
     who: ConnectionId,
     block: u32,
-    kept: bool,
+    is_sent: bool,
 }
 
-impl Promise {
-    /// Notes that `block` is due to `who`, and says how it ranks; `None` if another puller is to pass it on.
-    pub(super) fn make(
+impl Reservation {
+    /// Reserves `block` for `who` and returns its rank, or `None` if another peer is expected to forward it.
+    pub(super) fn new(
         log: Arc<Mutex<SentLog>>,
         (who, block): (ConnectionId, u32),
         unless_sent: bool,
         now_ms: u64,
     ) -> Option<(Self, Rank)> {
         let rank = log.lock().admit(who, block, unless_sent, now_ms)?;
-        let kept = false;
+        let is_sent = false;
         Some((
             Self {
                 log,
                 who,
                 block,
-                kept,
+                is_sent,
             },
             rank,
         ))
     }
 
-    /// The block went out.
-    pub(super) fn keep(mut self, now_ms: u64) {
-        self.kept = true;
+    /// Records that the block was sent.
+    pub(super) fn mark_sent(mut self, now_ms: u64) {
+        self.is_sent = true;
         self.log.lock().sent(self.who, self.block, now_ms);
     }
 }
 
-impl Drop for Promise {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        if !self.kept {
+        if !self.is_sent {
             self.log.lock().dropped(self.who, self.block);
         }
     }
 }
 
-/// A request that waits for its turn.
+/// A request waiting for an upload slot.
 pub(super) struct Queued {
     pub(super) rank: Rank,
     pub(super) request: u64,
@@ -131,7 +131,7 @@ pub(super) struct Queued {
     pub(super) block: u32,
     pub(super) expected: Option<Digest>,
     pub(super) artifact: Arc<Artifact>,
-    pub(super) promise: Promise,
+    pub(super) reservation: Reservation,
     pub(super) encoding: Option<Encoding>,
 }
 
@@ -141,7 +141,7 @@ impl Queued {
     }
 }
 
-/// One block on its way out. Holds the upload slot until the sending thread is done with it.
+/// A block being sent. Holds the upload slot until the sending thread is done with it.
 pub(super) struct Upload {
     pub(super) artifact: Arc<Artifact>,
     pub(super) block: u32,
@@ -191,8 +191,8 @@ impl Drop for Active {
     }
 }
 
-/// Whether the block is here, and still the one that the puller was told of. What was read from a source may be
-/// condemned and read again while requests wait.
+/// Whether the block is held and still has the digest announced to the peer. Data from a source may fail its checksum
+/// and be downloaded again while requests are queued.
 pub(super) fn holds(artifact: &Artifact, block: u32, expected: Option<Digest>) -> bool {
     artifact
         .digest(block)
@@ -220,16 +220,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_did_not_go_out_is_no_copy() {
+    fn unsent_block_does_not_count_as_a_copy() {
         let log = Arc::new(Mutex::new(SentLog::default()));
-        let ask = |who, at| Promise::make(log.clone(), (who, 7), false, at);
+        let ask = |who, at| Reservation::new(log.clone(), (who, 7), false, at);
         (1..=3).for_each(|who| log.lock().connect(who));
-        // Its connection ends while the request waits.
+        // The connection closes while the request is queued.
         drop(ask(1, 0).expect("nobody has it"));
         log.lock().disconnect(1);
         let (second, rank) = ask(2, 1).expect("served");
         assert_eq!(rank, Rank::First, "it is the first copy that leaves");
-        second.keep(2);
+        second.mark_sent(2);
         let (_, rank) = ask(3, 3).expect("served");
         assert_eq!(rank, Rank::Again);
     }

@@ -1,4 +1,4 @@
-//! What a block waits for before it goes out: room, a slot, the rate. Control messages go out meanwhile.
+//! Waits before an upload: for transport capacity, a slot and the rate limit. Control messages flow during each.
 
 use super::{BUSY_AFTER, Peer, Server, Slot, decline};
 use crate::{
@@ -10,12 +10,12 @@ use prost::bytes::Bytes;
 use std::{io, sync::atomic::Ordering};
 use tokio::sync::mpsc;
 
-/// What a connection has waited for at the rate, less what it has sent since. Below zero after a block that was longer
-/// than the one which was to be sent when it waited.
+/// Bytes that a connection has been granted by the rate limiter, minus those it has sent. Negative after a block that
+/// was longer than the one it waited for.
 pub(super) type Balance = i64;
 
-/// Room for the next block, where the transport sets some aside; `None` if that takes too long: others may have the block.
-/// Control messages go out meanwhile, what the peer waits for among them.
+/// Reserves transport capacity for the next block, if the transport needs that. Returns `None` after [`BUSY_AFTER`], as
+/// other peers may have the block. Keeps sending control messages, which the peer may be waiting for.
 pub(super) async fn room(
     peer: &Peer,
     sender: &mut Box<dyn FrameSender>,
@@ -35,7 +35,7 @@ pub(super) async fn room(
 }
 
 impl Server {
-    /// Declines a request: its puller asks again, or somebody else.
+    /// Declines a request as busy. The peer retries, here or elsewhere.
     pub(super) async fn busy(&self, sender: &mut Box<dyn FrameSender>, request: u64) -> io::Result<()> {
         self.stats.declined_busy.fetch_add(1, Ordering::Relaxed);
         sender
@@ -43,7 +43,7 @@ impl Server {
             .await
     }
 
-    /// An upload slot, in turn; `None` if that takes too long. Control messages go out meanwhile.
+    /// Waits for an upload slot. Returns `None` after [`BUSY_AFTER`].
     pub(super) async fn slot(
         &self,
         peer: &Peer,
@@ -66,8 +66,7 @@ impl Server {
         }
     }
 
-    /// Until the next block may go out, if a person has set a limit. Control messages go out meanwhile; and the block
-    /// stays in the queue, where it can be canceled.
+    /// Waits until the upload limit, if any, allows the next block. The block stays queued, so it can be canceled.
     pub(super) async fn wait_for_rate(
         &self,
         peer: &Peer,

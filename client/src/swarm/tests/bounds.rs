@@ -1,12 +1,12 @@
-//! What is bounded, and how a fetch ends.
+//! Resource limits, and how a fetch ends.
 
 use super::*;
 use crate::rate::{LEAST, Rate};
 use std::time::Instant;
 
-/// What a fetch has asked for last and not waited for, others wait for, however it ends.
+/// However a fetch ends, later fetches pay its remaining debt to the rate limiter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_small_models_keep_to_the_download_limit() {
+async fn download_limit_holds_across_many_small_fetches() {
     let (m, bytes, seal) = model_of(1);
     let rate = Arc::new(Rate::new(Some(LEAST)));
     let under_limit = || Options {
@@ -30,14 +30,14 @@ async fn many_small_models_keep_to_the_download_limit() {
         finish(node.fetch(&peers, &seal_rx).0).await.unwrap();
     }
     let assert_paid = async |began: Instant, blocks: u32| {
-        // This waits for whatever is still owed.
+        // This waits for any remaining debt.
         rate.wait(1).await;
         let least = Duration::from_secs_f64(f64::from(blocks * BLOCK) / LEAST.0 as f64);
         assert!(began.elapsed() >= least.mul_f64(0.99), "{:?}", began.elapsed());
     };
     assert_paid(began, 4).await;
 
-    // Canceled while it waits for what it has.
+    // Cancel a fetch while it waits for the limiter.
     let (m, bytes, seal) = model_of(12);
     let (a, b) = (
         Node::start("a", &m).await,
@@ -90,13 +90,13 @@ async fn uploads_and_buffers_are_bounded() {
     assert_eq!(a.swarm.stats().uploads_peak.load(Ordering::Relaxed), 1);
     for n in &nodes {
         n.assert_equals(&bytes);
-        // All that was reserved came back; more than the budget cannot be reserved (a semaphore).
+        // Every permit was returned. The semaphore prevents reserving more than the budget.
         assert_eq!(n.swarm.inner.resources.window.available(), 8 << 20);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_budget_that_others_hold_delays_and_does_not_stop() {
+async fn fetch_waits_for_an_exhausted_budget_and_resumes() {
     let (m, bytes, seal) = model_of(4);
     let (a, b) = (Node::start("a", &m).await, Node::start("b", &m).await);
     a.fill(&bytes, a.all());
@@ -105,7 +105,7 @@ async fn a_budget_that_others_hold_delays_and_does_not_stop() {
     let (_p, peers) = watch::channel(vec![a.peer(true)]);
     let (_s, seal_rx) = sealed(Some(seal));
     let (task, _) = b.fetch(&peers, &seal_rx);
-    // It is connected (the server knows it), and asks for nothing.
+    // The fetch connects, but requests nothing.
     let connected = async {
         while a.swarm.inner.server.connected() == 0 {
             tokio::task::yield_now().await;
@@ -119,18 +119,18 @@ async fn a_budget_that_others_hold_delays_and_does_not_stop() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn local_reasons_end_a_fetch() {
+async fn fetch_fails_on_seal_mismatch_or_closed_staging() {
     let (m, _, seal) = model_of(2);
     let b = Node::start("b", &m).await;
     let (_p, peers) = watch::channel(vec![]);
-    // A seal that this order cannot reproduce.
+    // A seal that this task's block size cannot reproduce.
     let (_s, wrong) = sealed(Some(Seal {
         block_size_bytes: 2 * BLOCK,
         ..seal
     }));
     let e = finish(b.fetch(&peers, &wrong).0).await.unwrap_err();
     assert_eq!((e.code.as_str(), e.retryable), ("seal_mismatch", false), "{e}");
-    // Staging that goes away.
+    // The staging directory is removed during the fetch.
     let (_s, seal_rx) = sealed(Some(seal));
     let (task, _) = b.fetch(&peers, &seal_rx);
     let (store, model) = (b.store.clone(), m.model.clone());
@@ -141,13 +141,13 @@ async fn local_reasons_end_a_fetch() {
     assert_eq!((e.code.as_str(), e.retryable), ("staging_closed", true), "{e}");
 }
 
-/// A write that waits for the journal is under way when the fetch is canceled.
+/// The fetch is canceled while a write waits for the journal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_written_after_a_fetch_has_returned() {
     let (m, bytes, seal) = model_of(12);
     let a = Node::start("a", &m).await;
     a.fill(&bytes, a.all());
-    // Room for two blocks that are not journaled.
+    // Allow two unjournaled blocks.
     let b = Node::start_with_store("b", &m, Options::default(), |config| {
         config.unjournaled_limit_bytes = 2 * u64::from(BLOCK);
     })
@@ -156,12 +156,11 @@ async fn nothing_is_written_after_a_fetch_has_returned() {
     let (_p, peers) = watch::channel(vec![a.peer(true)]);
     let (_s, seal_rx) = sealed(Some(seal));
     let (task, cancel) = b.fetch(&peers, &seal_rx);
-    b.wait_for("what there is room for", |x| x.have_count() == 2)
-        .await;
-    // The third one is in the store, and waits.
+    b.wait_for("two blocks", |x| x.have_count() == 2).await;
+    // The third write has reached the store and is blocked.
     writers_wait(&b.store, true).await;
     cancel.cancel();
-    // On its own task it would return at once, if it did not wait.
+    // Give the fetch time to return, which it would if it did not wait for the write.
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
@@ -174,9 +173,9 @@ async fn nothing_is_written_after_a_fetch_has_returned() {
     assert_eq!(b.artifact.have_count(), held);
 }
 
-/// As above, but the write that hangs outlasts what is waited for it.
+/// As above, but the blocked write outlasts the drain timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_written_after_a_fetch_has_given_up_waiting_does_not_count() {
+async fn write_that_outlasts_the_drain_timeout_is_not_recorded() {
     let (m, bytes, seal) = model_of(12);
     let a = Node::start("a", &m).await;
     a.fill(&bytes, a.all());
@@ -201,7 +200,7 @@ async fn what_is_written_after_a_fetch_has_given_up_waiting_does_not_count() {
     assert!(b.artifact.closed().is_some(), "nothing counts any more");
     let counted = b.artifact.have_count();
     journal.release();
-    // Another attempt takes another handle, once nobody writes through the old one.
+    // A retry gets a new handle, once all writes through the old one have ended.
     let new = NewArtifact {
         model: m.model.clone(),
         generation: 1,

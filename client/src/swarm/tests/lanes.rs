@@ -16,7 +16,7 @@ async fn proxy(
     before_lanes: impl Fn(),
 ) {
     for number in 0..u32::MAX {
-        let (mut requests, mut puller) = listener.accept().await.unwrap().0.into_split();
+        let (mut requests, mut client) = listener.accept().await.unwrap().0.into_split();
         if number == 1 {
             before_lanes();
         }
@@ -26,7 +26,7 @@ async fn proxy(
         tokio::spawn(async move {
             let (mut buffer, mut carried) = (vec![0; 32 << 10], 0);
             while let Ok(n @ 1..) = responses.read(&mut buffer).await
-                && puller.write_all(&buffer[..n]).await.is_ok()
+                && client.write_all(&buffer[..n]).await.is_ok()
             {
                 carried += n;
                 if number == 0 {
@@ -44,7 +44,7 @@ async fn proxy(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_capped_flow_gets_lanes_and_losing_them_loses_no_block() {
+async fn throttled_flow_opens_lanes_and_survives_their_loss() {
     let (m, bytes, seal) = model_of(200);
     let a = Node::start("a", &m).await;
     a.fill(&bytes, a.all());
