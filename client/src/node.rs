@@ -44,24 +44,24 @@ use std::{
 use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
-/// What this program calls itself in hellos and registrations.
+/// The software name and version sent in handshakes and registrations.
 pub const SOFTWARE: &str = concat!("mooncake_client ", env!("CARGO_PKG_VERSION"));
 /// How often the store's identity is checked and its free space is sampled.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
-/// How often expired staging is looked for, at most.
+/// Maximum interval between scans for expired staging.
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(600);
-/// How long a master must have had this node before staging expires: it needs time to send its orders, and
-/// without them nobody here knows what is wanted.
+/// How long the node must have been registered before staging expires. The master needs time to send its task
+/// assignments, without which the node cannot tell which staging is still needed.
 const EXPIRE_AFTER_REGISTERED: Duration = Duration::from_secs(60);
-/// For tasks to stop when the process stops: one disk operation each. After it the process goes anyway; what
-/// was journaled is kept.
+/// How long each shutdown step waits. A task needs one disk operation to stop. After the timeout, shutdown continues
+/// anyway, and journaled blocks are kept.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// For the goodbye to the master, which takes a second at most, and the end of the session's thread.
+/// How long shutdown waits for the session to notify the master (at most a second) and for its thread to exit.
 const SESSION_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The session's look at the holdings, the sample of free space, the look for expired staging, the last flush, a
-/// probe of a source path, storing the policy, the expiry of engines.
+/// One each for: the session's inventory scan, sampling free space, expiring staging, the final flush, probing a source
+/// path, storing the policy, and expiring engines.
 const OWN_BLOCKING_CALLS: usize = 7;
 
 /// A running node.
@@ -74,7 +74,7 @@ pub struct Node {
     session: Option<Session>,
     http: Http,
     stop: CancellationToken,
-    /// What must not end by itself.
+    /// Tasks that must run until shutdown. The node fails if one exits early.
     vital: JoinSet<anyhow::Result<()>>,
 }
 
@@ -106,7 +106,7 @@ impl Node {
             limits,
         } = config;
         let access_log = AccessLog::open(access_log.as_deref()).map_err(anyhow::Error::msg)?;
-        // Ports first: a second client on the same ports must not touch the folder.
+        // Bind the ports first, so that a second client on the same ports fails before it touches the store.
         let data = bind("--data-address", settings.data_listen).await?;
         let http_listener = bind("--http-address", settings.http_listen).await?;
         let hub_listener = match settings.serving.hub_address {
@@ -162,7 +162,7 @@ impl Node {
             tracing::warn!("TLS does not cover blocks sent by RDMA. Set --transport tcp to encrypt them");
         }
         let transports = Told::new(devices.as_deref());
-        // Without the library nothing can change before the next start: other nodes need not ask.
+        // A missing library cannot appear before a restart, so do not advertise RDMA to other nodes.
         let rdma = devices
             .filter(|rdma| rdma.report().hindrance() != Some("library"))
             .map(Fabric::new);
@@ -347,17 +347,17 @@ impl Node {
         })
     }
 
-    /// Its id.
+    /// The node's id.
     pub fn node_id(&self) -> &str {
         &self.node_id
     }
 
-    /// Where it listens for peers.
+    /// The address on which the node listens for peers.
     pub fn data_address(&self) -> SocketAddr {
         self.data_address
     }
 
-    /// Where it serves HTTP.
+    /// The address on which the node serves HTTP.
     pub fn http_address(&self) -> SocketAddr {
         self.http_address
     }
@@ -372,7 +372,7 @@ impl Node {
         self.session.as_ref().map(Session::status)
     }
 
-    /// Ends when a part that must run has ended by itself, with the reason.
+    /// Waits until an essential task exits unexpectedly, and returns the reason.
     pub async fn failed(&mut self) -> anyhow::Error {
         let session = async {
             match &mut self.session {
@@ -391,16 +391,16 @@ impl Node {
         }
     }
 
-    /// [`Node::stop`], and lets go of everything: that waits for the store's threads, however long they hang.
+    /// Calls [`Node::stop`] and drops the node. Dropping waits for the store's threads, without a timeout.
     pub async fn shutdown(mut self) {
         self.stop().await;
     }
 
-    /// Not ready, goodbye to the master, tasks stopped, journals flushed, ports closed; each in bounded time.
+    /// Reports not ready, ends the session, stops tasks, flushes journals and closes the ports. Each wait is bounded.
     pub async fn stop(&mut self) {
         tracing::info!(node = %self.node_id, "stopping");
         self.http.draining.store(true, Ordering::Relaxed);
-        // First: the master gives this node's work to others while the tasks end here.
+        // End the session first, so that the master reassigns this node's work while its tasks stop.
         if let Some(session) = self.session.take()
             && tokio::time::timeout(SESSION_STOP_TIMEOUT, session.stop())
                 .await
@@ -474,7 +474,7 @@ async fn until(stop: CancellationToken, part: impl Future<Output = ()>) -> anyho
     Ok(())
 }
 
-/// What looks after this node's RDMA devices, also if there are none: one may come.
+/// Starts the RDMA device monitor, even if there are no devices: one may be added later.
 async fn start_rdma(config: mooncake_rdma::Config, required: bool) -> anyhow::Result<Arc<Rdma>> {
     let started = tokio::task::spawn_blocking(move || Rdma::start(config));
     let rdma = started
@@ -493,7 +493,7 @@ async fn start_rdma(config: mooncake_rdma::Config, required: bool) -> anyhow::Re
     Ok(rdma)
 }
 
-/// Where others reach a port that listens on every address: at the host of the advertised address.
+/// The address at which others reach a listener. A wildcard IP is replaced by the advertised host.
 fn reachable(listens: SocketAddr, advertise: &str) -> String {
     match advertise.rsplit_once(':') {
         Some((host, _)) if listens.ip().is_unspecified() => format!("{host}:{}", listens.port()),
@@ -552,14 +552,14 @@ async fn expire(store: Store, executor: Executor, max_age: Duration, mut status:
             continue;
         }
         let (store, executor) = (store.clone(), executor.clone());
-        // It logs what it removes.
+        // `expire_staging` logs what it removes.
         let _ =
             tokio::task::spawn_blocking(move || store.expire_staging(max_age, |model| executor.wants(model)))
                 .await;
     }
 }
 
-/// Whether the session does not change for this long.
+/// Whether the node is registered and its session status stays unchanged for `time`.
 async fn stays_registered(status: &mut watch::Receiver<Status>, time: Duration) -> bool {
     let registered = matches!(*status.borrow_and_update(), Status::Registered { .. });
     registered && tokio::time::timeout(time, status.changed()).await.is_err()

@@ -1,4 +1,4 @@
-//! What the parts of one acquisition share, and their way to the disk.
+//! State shared by the tasks of one download from a source, and their access to the disk.
 
 use super::{
     AllowList, Location, SourceConfig,
@@ -27,15 +27,15 @@ use tokio_util::task::TaskTracker;
 /// One file to read.
 #[derive(Clone)]
 pub(super) struct SourceFile {
-    /// In the manifest; for messages. Empty for a source that is being listed.
+    /// The path in the manifest, for messages. Empty for a source that is being listed.
     pub(super) path: String,
     pub(super) size_bytes: u64,
     pub(super) checksum: Checksum,
     pub(super) location: Location,
     pub(super) blocks: Range<u32>,
-    /// Whether some blocks were there already, from an earlier acquisition or from peers.
+    /// Whether some blocks were already held, from an earlier download or from peers.
     pub(super) carried_over: bool,
-    /// Writes of this file under way.
+    /// This file's writes in progress.
     pub(super) writes: TaskTracker,
     pub(super) digest: hash::Running,
 }
@@ -47,7 +47,7 @@ impl Display for SourceFile {
 }
 
 impl SourceFile {
-    /// Stands for a source in error messages, where there is no manifest.
+    /// A placeholder that names a source in error messages when there is no manifest.
     pub(super) fn named(name: &str, location: Location) -> Self {
         Self {
             path: name.into(),
@@ -61,7 +61,7 @@ impl SourceFile {
         }
     }
 
-    /// The remedy for a failure that passes.
+    /// The remedy to suggest for a transient failure.
     pub(super) fn retry_advice(&self) -> &'static str {
         match self.blocks.is_empty() {
             true => "Try again",
@@ -87,7 +87,7 @@ impl SourceFile {
         matches!(&self.location, Location::Url(url) if self.checksum.pins_object(url.as_str()))
     }
 
-    /// The size of the source is not the manifest's.
+    /// The failure for a source whose size differs from the manifest's.
     pub(super) fn size_mismatch(&self, found: impl Display) -> TaskFailure {
         TaskFailure::fatal(
             Code::SizeMismatch,
@@ -98,7 +98,7 @@ impl SourceFile {
         )
     }
 
-    /// It was not read: others have everything that is needed for it, and do not give it back.
+    /// The failure for a file that was not read because other reads hold all of a shared resource and have stalled.
     pub(super) fn no_room(&self, what: &str, limit: Duration) -> TaskFailure {
         TaskFailure::transient(
             Code::SourceUnavailable,
@@ -117,7 +117,7 @@ impl SourceFile {
         TaskFailure::fatal(Code::SourceChanged, message)
     }
 
-    /// The source is not what it was when this acquisition began.
+    /// The failure for a source that changed during this download.
     pub(super) fn changed(&self, how: impl Display) -> TaskFailure {
         TaskFailure::transient(
             Code::SourceChanged,
@@ -132,8 +132,8 @@ impl SourceFile {
 /// A failure of this node's disk.
 pub(super) fn disk_failure(code: &str, error: &dyn std::error::Error) -> TaskFailure {
     let failure = TaskFailure::permanent(code, error.to_string());
-    // Closed staging is somebody else's decision, and a new attempt begins it again. A block that somebody else wrote
-    // meanwhile is one that a new attempt finds there, and checks.
+    // Both are retryable. A new attempt reopens staging that another task closed, and finds and verifies a block that
+    // another task wrote in the meantime.
     TaskFailure {
         retryable: matches!(code, "staging_closed" | "block_conflict"),
         ..failure
@@ -152,17 +152,17 @@ pub(super) struct Context {
     pub(super) sealed: bool,
     /// Set if only these blocks are to be read: see [`super::share`].
     pub(super) share: Option<Range<u32>>,
-    /// As last saved. A leaf lock.
+    /// The provenance records as last saved. A leaf lock.
     pub(super) provenance: Mutex<Records>,
     /// Held while the records are saved.
     pub(super) provenance_writer: Mutex<()>,
     /// Validator changes that were left to the checksum to judge, by the file's first block. A leaf lock.
     pub(super) validator_changes: Mutex<HashMap<u32, String>>,
-    /// Made for the first file that needs it.
+    /// Created on first use.
     fetcher: OnceLock<Result<Fetcher, TaskFailure>>,
     /// Files whose blocks proved wrong and may not have been forgotten yet. A leaf lock.
     condemned: Mutex<Vec<Range<u32>>>,
-    /// Everything under way that may touch the artifact. Calls to sources do not.
+    /// Tracks all work that may touch the artifact, which excludes calls to sources.
     tracker: TaskTracker,
 }
 
@@ -225,8 +225,8 @@ impl Context {
             .map_err(TaskFailure::clone)
     }
 
-    /// Calls a source on this machine where it may block. A network share that hangs must not hang the job for
-    /// ever: the call keeps its turn for as long as it takes, but nobody waits for it any more.
+    /// Runs a call to a local source on a blocking thread, with a timeout so that a hung network share cannot hang the
+    /// job. A call that times out keeps its permit until it returns.
     pub(super) async fn call_source<T: Send + 'static>(
         &self,
         file: &SourceFile,
@@ -249,20 +249,20 @@ impl Context {
         }
     }
 
-    /// A buffer for a block of a source on this machine.
+    /// A buffer for one block of a local source.
     pub(super) async fn local_buffer(&self, file: &SourceFile) -> Result<limits::Buffer, TaskFailure> {
         let limit = self.config.no_progress_timeout;
         let taken = self.buffers.take_local(limit).await;
         taken.map_err(|Stuck| file.no_room("buffers", limit))
     }
 
-    /// Works on what is staged, where it may block. Once begun it goes on to its end even if nobody waits for it any
-    /// more; `drain` does.
+    /// Runs `work` on staging, on a blocking thread. Once started, it runs to completion even if the caller is
+    /// canceled, and `drain` waits for it.
     pub(super) async fn on_disk<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, TaskFailure> + Send + 'static,
     ) -> Result<T, TaskFailure> {
-        // Here and not in the task: who is canceled leaves the line.
+        // Wait outside the task, so that a canceled caller leaves the queue.
         let turn = limits::permit(&self.shared.disk_steps).await;
         let work = self.tracker.spawn_blocking(move || {
             let result = work();
@@ -272,8 +272,8 @@ impl Context {
         finished(work.await)
     }
 
-    /// Hashes and writes one block; it needs nobody to wait for it. From here on only the own disk decides how long
-    /// the buffer is needed: it does not count for its source any more.
+    /// Hashes and writes one block in the background. From here on only the local disk determines how long the buffer
+    /// is held, so it no longer counts against its source's limits.
     pub(super) fn write(&self, file: &Arc<SourceFile>, block: u32, mut buffer: limits::Buffer) -> Writing {
         self.buffers.filled(&mut buffer);
         let artifact = self.artifact.clone();
@@ -308,22 +308,22 @@ impl Context {
         Writing(handle)
     }
 
-    /// From now on these blocks are wrong, whatever becomes of the task that found out: noted at once, without
-    /// waiting for anything.
+    /// Marks blocks as wrong. This takes effect immediately, so that the mark survives cancellation of the task that
+    /// detected the problem.
     pub(super) fn condemn(&self, blocks: &Range<u32>) {
         self.condemned.lock().push(blocks.clone());
     }
 
-    /// Forgets a file that was condemned. Its writes must have ended: one that lands later would bring a block
-    /// back.
+    /// Forgets the blocks of a condemned file. Its writes must have finished, because a later one would mark a block as
+    /// held again.
     pub(super) async fn forget_condemned(&self, blocks: &Range<u32>) -> Result<(), TaskFailure> {
         self.forget(blocks.clone()).await?;
         self.condemned.lock().retain(|b| b != blocks);
         Ok(())
     }
 
-    /// Forgets what the files' own tasks could not: they were stopped. For the end, when nothing is written
-    /// any more.
+    /// Forgets the condemned blocks of files whose tasks were stopped before they could. Call it at the end, after all
+    /// writes have finished.
     pub(super) async fn forget_all_condemned(&self) -> Result<(), TaskFailure> {
         let left = std::mem::take(&mut *self.condemned.lock());
         for blocks in left {
@@ -332,7 +332,7 @@ impl Context {
         Ok(())
     }
 
-    /// Durably gives blocks up, except those that were checked against their sealed digest.
+    /// Durably discards blocks, except those that were verified against their sealed digest.
     pub(super) async fn forget(&self, blocks: Range<u32>) -> Result<(), TaskFailure> {
         let held = blocks
             .filter(|&b| self.artifact.has(b) && self.artifact.sealed_digest(b).is_none())
@@ -340,7 +340,7 @@ impl Context {
         self.give_up(held).await
     }
 
-    /// The same, for blocks that are held.
+    /// Durably discards the given held blocks.
     pub(super) async fn give_up(&self, held: Vec<u32>) -> Result<(), TaskFailure> {
         if held.is_empty() {
             return Ok(());
@@ -358,17 +358,17 @@ impl Context {
         .await
     }
 
-    /// Waits until nothing of this acquisition touches the artifact, or gives up waiting.
+    /// Waits until no work of this download touches the artifact, or until the drain timeout.
     pub(super) async fn drain(&self) {
         quiet(&self.tracker, &self.artifact, self.config.drain_timeout).await;
     }
 }
 
-/// A write under way; it goes on if this is dropped.
+/// A write in progress. It continues if this handle is dropped.
 pub(super) struct Writing(JoinHandle<Result<(), TaskFailure>>);
 
 impl Writing {
-    /// Its end.
+    /// Waits for the write to finish.
     pub(super) async fn done(self) -> Result<(), TaskFailure> {
         finished(self.0.await)
     }

@@ -1,5 +1,5 @@
-//! The limits on reading sources, which all downloads of a node share. The constants suit four cores, and a larger
-//! node multiplies those on buffers, local reads and hashing.
+//! Limits on reading sources, shared by all downloads of a node. The constants suit four cores. A larger node scales up
+//! the limits on buffers, local reads and hashing.
 
 use super::{connections::ConnectionSlots, push::Inboxes};
 use crate::{
@@ -24,30 +24,30 @@ use std::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Shared block buffers: enough for every connection to fill one block while its previous one is hashed and written.
-/// Counting buffers instead of bytes keeps many small models as modest as one large one.
+/// The limit counts buffers instead of bytes, so that many small models use no more than one large model.
 pub const MAX_BUFFERS: usize = crate::budget::SOURCE_BUFFERS;
-/// Of these, most that sources on this machine may have: a read from a network share that hangs keeps its
-/// buffer until the kernel gives up, and the web must go on meanwhile.
+/// Maximum shared buffers that local sources may hold. A read from a hung network share keeps its buffer until the
+/// kernel times out, and HTTP downloads must continue in the meantime.
 pub const MAX_LOCAL_BUFFERS: usize = 12;
-/// And most that the acquisitions of one artifact may have for them: four blocks keep a disk busy, and one share
-/// that hangs leaves the others theirs.
+/// Maximum buffers that one artifact may hold for local sources. Four blocks keep a disk busy, and one hung share
+/// leaves buffers for the others.
 pub const MAX_LOCAL_BUFFERS_PER_TASK: usize = 4;
-/// Most calls under way at once to sources on this machine (look, open, read): each takes a
-/// thread, for as long as a network share may hang.
+/// Maximum concurrent calls to local sources (stat, open, read). Each occupies a thread for as long as a network share
+/// hangs.
 pub const SOURCE_CALLS: usize = 16;
-/// And most for one artifact, whatever became of the attempt that made them: shares of three models that hang
-/// leave room.
+/// Maximum concurrent calls to local sources for one artifact, including those of attempts that have ended. Hung shares
+/// of three models still leave capacity for others.
 pub const SOURCE_CALLS_PER_TASK: usize = 4;
-/// Most steps under way at once in what was staged (hashing, syncing, forgetting). Not of
-/// [`SOURCE_CALLS`]: a source that hangs must not stop what arrived.
+/// Maximum concurrent operations on staging (hashing, syncing, forgetting). Separate from [`SOURCE_CALLS`], so that a
+/// hung source does not block work on data that has already arrived.
 pub const DISK_STEPS: usize = 8;
 /// Concurrent writes of the blocks of one local file.
 pub const WRITES: usize = 8;
-/// HTTP requests that each acquisition may have under way whatever the others do: a slow source takes none from them.
+/// Concurrent HTTP requests reserved for each download, so that a slow source cannot starve the others.
 pub(super) const OWN_CONNECTIONS: usize = 1;
 /// Further HTTP requests that use the shared buffers.
 pub(super) const SHARED_CONNECTIONS: usize = 5;
-/// Most HTTP requests that use the shared buffers.
+/// Maximum concurrent HTTP requests that use the shared buffers.
 pub const CONNECTIONS: usize = MAX_ACQUISITIONS * OWN_CONNECTIONS + SHARED_CONNECTIONS;
 const _: () = assert!(
     CONNECTIONS < MAX_BUFFERS,
@@ -55,11 +55,11 @@ const _: () = assert!(
 );
 /// Default for [`set_max_connections`](super::set_max_connections).
 pub const DEFAULT_MAX_CONNECTIONS: usize = 128;
-/// Most pages of one listing; a page usually has 1,000 entries.
+/// Maximum pages in one listing. A page usually has 1,000 entries.
 pub(super) const MAX_PAGES: usize = 10_000;
 /// Largest page of a listing.
 pub(super) const MAX_PAGE_BYTES: usize = 32 << 20;
-/// Most local directories being listed concurrently; each takes a thread.
+/// Maximum concurrent listings of local directories. Each occupies a thread.
 pub(super) const LOCAL_LISTINGS: usize = 4;
 /// Smallest request into which a file is split.
 pub(super) const MIN_PART_BYTES: u64 = 2 << 20;
@@ -68,43 +68,43 @@ pub(super) const MIN_PART_BYTES: u64 = 2 << 20;
 pub const CONNECTIONS_PER_FILE: usize = 4;
 /// Files of one model that are read concurrently at first: many small files cost one round trip each.
 pub const FILES_AT_ONCE: usize = 8;
-/// Most files whose SHA-256 is computed at once; each keeps one core busy.
+/// Maximum files whose SHA-256 is computed concurrently. Each keeps one core busy.
 pub const HASHERS: usize = 4;
-/// Most bytes hashed between two looks at the cancel token.
+/// Maximum bytes hashed between two checks for cancellation.
 pub const HASH_STEP_BYTES: u64 = 16 << 20;
-/// Bytes read at once to be hashed: they fit a core's cache, and the call costs nothing beside their hash.
+/// Size of one read for hashing. It fits a core's cache, and the system call is cheap compared with the hash.
 pub const HASH_PIECE_BYTES: usize = 64 << 10;
-/// Most bytes asked for in one request: few requests per model, yet the file's front stays close to its back, so
-/// that the file hasher keeps up.
+/// Maximum bytes per request. Large enough that a model needs few requests, and small enough that a file arrives
+/// roughly in order, so that the file hasher keeps up.
 pub const PART_BYTES: u64 = 32 << 20;
-/// Most redirects followed for one request.
+/// Maximum redirects followed for one request.
 pub const MAX_REDIRECTS: usize = 10;
-/// Times a source that does not honour ranges is read again from its start without getting any further.
+/// Maximum restarts from the beginning without progress, for a source that does not support range requests.
 pub const RESTARTS_WITHOUT_PROGRESS: u32 = 3;
 
-/// Time-outs and retries; the defaults are for production, tests shorten them.
+/// Timeouts and retries. The defaults are for production, and tests shorten them.
 #[derive(Clone, Debug)]
 pub struct SourceConfig {
-    /// To a TCP (and TLS) connection.
+    /// Timeout for establishing a TCP connection, including TLS.
     pub connect_timeout: Duration,
-    /// Without a byte, on any connection or file.
+    /// How long a connection or file may deliver no bytes.
     pub no_progress_timeout: Duration,
-    /// Fewest bytes that a connection must bring in that time: one that trickles keeps a buffer and a connection for
-    /// nothing.
+    /// Minimum bytes that a connection must deliver per `no_progress_timeout`. A slower one wastes a buffer and a
+    /// connection slot.
     pub floor_bytes: u64,
-    /// The first pause before a retry; doubles, with jitter.
+    /// The delay before the first retry. It doubles with each retry, with jitter.
     pub backoff_min: Duration,
-    /// The longest pause before a retry that the server did not ask for.
+    /// The maximum delay before a retry, unless the server asks for a longer one.
     pub backoff_max: Duration,
-    /// Retries in a row that brought no verified block.
+    /// Maximum consecutive retries that yield no verified block.
     pub retries: u32,
-    /// The longest `Retry-After` that is waited for; a longer one ends the attempt.
+    /// The longest `Retry-After` that is honored. A longer one fails the attempt.
     pub retry_after_max: Duration,
     /// See [`PART_BYTES`].
     pub part_bytes: u64,
     /// See [`DRAIN_TIMEOUT`](crate::task::DRAIN_TIMEOUT).
     pub drain_timeout: Duration,
-    /// Shared with what comes from peers.
+    /// The download rate limit, shared with transfers from peers.
     pub download: Arc<Rate>,
 }
 
@@ -198,7 +198,7 @@ struct Queue {
     returned: Arc<AtomicU64>,
 }
 
-/// No permit was released for a whole timeout, so their holders hang.
+/// No permit was released for a whole timeout, so the holders are presumed hung.
 #[derive(Debug)]
 pub(super) struct Stuck;
 
@@ -227,7 +227,7 @@ impl Queue {
         self.take_unless(timeout, || false).await
     }
 
-    /// The same, but a stall does not count while `is_excused` holds.
+    /// Like [`Self::take`], but ignores a stall while `is_excused` returns true.
     async fn take_unless(&self, timeout: Duration, is_excused: impl Fn() -> bool) -> Result<Permit, Stuck> {
         let mut waiting = pin!(permit(&self.permits));
         let mut seen = self.returned.load(Ordering::Relaxed);
@@ -247,15 +247,15 @@ impl Queue {
     }
 }
 
-/// What one artifact may take for local sources, over all its attempts. A call that hangs keeps its permit after its
-/// attempt has ended, so retries cannot use up the node's.
+/// One artifact's limits for local sources, across all its attempts. A hung call keeps its permit after its attempt has
+/// ended, so retries cannot exhaust the node's permits.
 #[derive(Debug)]
 struct Quota {
     calls: Queue,
     buffers: Queue,
 }
 
-/// The right to have one call to a local source in progress.
+/// Permits for one call to a local source.
 #[derive(Debug)]
 pub(super) struct Call {
     _permits: [Permit; 2],
@@ -278,7 +278,7 @@ impl Buffers {
         })
     }
 
-    /// Waits for the right to call a local source.
+    /// Waits for the permits to call a local source.
     pub(super) async fn call(&self, timeout: Duration) -> Result<Call, Stuck> {
         let own = self.quota.calls.take(timeout).await?;
         Ok(Call {
@@ -287,7 +287,7 @@ impl Buffers {
         })
     }
 
-    /// The same without a timeout, for cleanup that has to happen eventually.
+    /// Like [`Self::call`] without a timeout, for cleanup that has to happen eventually.
     pub(super) async fn call_eventually(&self) -> Call {
         self.call(Duration::MAX).await.expect("it never times out")
     }
@@ -297,7 +297,7 @@ impl Buffers {
         self.take_within(&[], timeout).await
     }
 
-    /// The same for a local source. The narrowest limit comes first, so that its waiters hold nothing that others need.
+    /// A buffer for a local source. Takes the narrowest limit first, so that its waiters hold nothing others need.
     pub(super) async fn take_local(&self, timeout: Duration) -> Result<Buffer, Stuck> {
         self.take_within(&[&self.quota.buffers, &self.shared.local_buffers], timeout)
             .await
@@ -308,7 +308,7 @@ impl Buffers {
         for queue in narrower {
             while_reading.push(queue.take(timeout).await?);
         }
-        // No source is to blame for this node's disk. The masters notice an attempt that stalls.
+        // Waiting for this node's disk is not a source failure. The masters detect an attempt that stalls.
         let waits_for_disk = || Arc::strong_count(&self.shared.filled) > 1;
         let permit = self.shared.buffers.take_unless(timeout, waits_for_disk).await?;
         let mut buffer = self.buffer(Charge::Shared(permit));
@@ -336,7 +336,7 @@ impl Buffers {
     }
 }
 
-/// What pays for a buffer.
+/// The permit that a buffer counts against.
 #[derive(Debug)]
 #[expect(dead_code, reason = "the permits are only held")]
 enum Charge {
@@ -366,7 +366,7 @@ mod tests {
 
     #[tokio::test]
     async fn waiter_stays_while_the_queue_advances_and_times_out_when_it_stalls() {
-        // Each turn is a fraction of the patience; all of them are more.
+        // Each waiter holds the permit for less than the timeout, but together they exceed it.
         let (patience, held) = (Duration::from_secs(2), Duration::from_millis(500));
         let bound = Queue::new(1);
         let turn = async || {

@@ -1,4 +1,4 @@
-//! One model version on this node: its blocks, from the first written one to the published folder.
+//! One model version on this node, from its first written block to its published directory.
 
 use super::{
     adopt::Adoption,
@@ -30,13 +30,12 @@ use std::{
 };
 use tokio::sync::{Semaphore, watch};
 
-/// One model version on this node, shared as `Arc` by everyone who writes, serves or reports it.
+/// One model version on this node, shared by the tasks that write, serve or report it.
 ///
-/// Guaranteed: a block is seen by [`has`](Self::has) and the like only after its bytes matched their
-/// digest and were written; the bytes of a held block are not written again until it is forgotten; a kill
-/// loses at most the configured bytes of verified blocks. Not guaranteed: that the disk gives back what
-/// was written (readers check digests); that a digest given to [`write_block`](Self::write_block) is the
-/// sealed one ([`publish`](Self::publish) checks that).
+/// Guaranteed: [`has`](Self::has) and similar methods report a block only after its bytes matched their digest and were
+/// written. A held block is not rewritten until it is forgotten. Killing the process loses at most the configured
+/// number of verified bytes. Not guaranteed: that the disk returns what was written (readers check digests), or that a
+/// digest passed to [`write_block`](Self::write_block) is the sealed one ([`publish`](Self::publish) checks that).
 #[derive(Debug)]
 pub struct Artifact {
     pub(crate) id: u64,
@@ -53,20 +52,20 @@ pub struct Artifact {
     pub(crate) staging: PathBuf,
     /// `<root>/<provider>/<model_id>/<revision>/<format>`.
     pub(crate) final_path: PathBuf,
-    /// The data folder, under whichever name.
+    /// The open data directory. The handle stays valid when the directory is renamed.
     pub(crate) dir: File,
     /// Set if `dir` was found at the final path, without a record.
     pub(super) adoption: Option<Adoption>,
-    /// This process has found that every file has the digest that the model's signature gives it.
+    /// Whether this process has verified every file against the digests in the model's signature.
     pub(crate) matches_signature: AtomicBool,
-    /// With [`Self::replacements`] at the time when it was read.
+    /// The cached summary, with the value of [`Self::replacements`] when it was computed.
     pub(super) summary: Mutex<Option<(u64, mooncake_proto::api::ModelSummary)>>,
-    /// A directory with links to its files. A lock on that is a lease on this copy. A leaf lock.
+    /// A directory of links to this copy's files. Locking that directory leases the copy. A leaf lock.
     pub(crate) commit_dir: Mutex<Option<PathBuf>>,
     /// See `Holding.refused_pins`. A leaf lock.
     refused_pins: Mutex<std::collections::BTreeSet<String>>,
     pub(crate) activity: Arc<crate::activity::Activity>,
-    /// First object of each file in `State::missing`.
+    /// For each file, the index of its first object in `State::missing`.
     pub(crate) first_object: Vec<usize>,
     /// Whether whole blocks bypass the page cache. Cleared if the file system refuses that, and by the commit.
     pub(super) is_direct: AtomicBool,
@@ -74,41 +73,40 @@ pub struct Artifact {
     pub(super) write_slots: Arc<Semaphore>,
     /// Held for a whole commit.
     pub(super) committing: Mutex<()>,
-    /// Held across the I/O of a flush, a forget, a rescan's end and a commit's renames, which so exclude each other:
-    /// what is in the journal is in the order in which it became true. `None` once published or closed.
-    /// Taken before `state`, never after.
+    /// Serializes the I/O of flushing, forgetting, finishing a rescan and a commit's renames, so that the journal
+    /// records events in the order they happened. `None` once published or closed. Lock it before `state`.
     pub(crate) journal: Mutex<Option<Journal>>,
-    /// Held while a file of the final directory is compared with its version or replaced, and while the record is written.
+    /// Held while a published file is compared with its version or replaced, and while the record is written.
     pub(super) directory: Mutex<()>,
     pub(super) checker: Checker,
-    /// What is true now. Short sections, never across I/O.
+    /// Held briefly, and never across I/O.
     pub(crate) state: Mutex<State>,
-    /// Held while the root over all digests is computed, which takes a copy of the list (up to 32 MiB): many
-    /// callers at once wait for one. Taken before `state`, after `journal`.
+    /// Held while computing the root digest, which copies the digest list (up to 32 MiB), so that concurrent callers
+    /// share one computation. Lock it after `journal` and before `state`.
     sealing: Mutex<()>,
     /// Read-locked while the node has a published file open for its own purposes, one block at a time. Write-locked
     /// while it probes whether the model is in use.
     pub(super) probe: RwLock<Probe>,
-    /// With `state`: a writer or the rescan is done with a block, or the rescan with all.
+    /// Condition variable for `state`. Signaled when a writer or the rescan releases a block, and when the rescan ends.
     pub(crate) idle: Condvar,
     progress: watch::Sender<u64>,
     #[cfg(test)]
     pub(crate) roots_computed: AtomicU64,
 }
 
-/// Which life a copy is in.
+/// The lifecycle stage of a local copy.
 #[derive(Debug)]
 pub(crate) enum Phase {
     Staging,
     Staged,
-    /// Removed, replaced or failed: this handle does nothing any more.
+    /// Removed, replaced or failed, with the reason. The handle is no longer usable.
     Closed(String),
 }
 
-/// Where a version of a file is.
+/// The location of a file version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// It is being written, for the first copy or for a repair.
+    /// Being written, for the first copy or for a repair.
     Staging,
     /// In the final directory.
     Final,
@@ -123,7 +121,7 @@ impl Slot {
         &self.0[place as usize]
     }
 
-    /// The one in staging first.
+    /// Yields the version in staging first.
     pub(super) fn versions(&self) -> impl Iterator<Item = &Arc<Version>> {
         self.0.iter().flatten()
     }
@@ -134,59 +132,59 @@ pub(crate) struct State {
     pub(crate) phase: Phase,
     /// Parallel to the manifest's files.
     pub(super) files: Vec<Slot>,
-    /// How often a file in the final directory has been replaced.
+    /// The number of times a file in the final directory has been replaced.
     replacements: u64,
     /// One bit per block: whether a current version has it verified.
     have: Vec<u64>,
-    /// One bit per block: of those held, which this node read from their source.
+    /// One bit per block: whether it is held and this node read it from the source.
     own: Vec<u64>,
-    /// Parallel to the blocks; in staging, meaningless where `have` has no bit.
+    /// Indexed by block. In staging, an entry is valid only if its bit in `have` is set.
     pub(crate) digests: Vec<Digest>,
     added: Vec<u32>,
     have_count: u32,
     pub(crate) verified_bytes: u64,
-    /// For each object how many of its blocks are missing.
+    /// The number of missing blocks of each object.
     pub(super) missing: Vec<u32>,
     objects_done: u64,
-    /// Blocks being written or re-hashed: one at a time each.
+    /// Blocks being written or rehashed, each by one thread at a time.
     pub(crate) busy: HashSet<u32>,
-    /// Verified, not journaled.
+    /// Blocks that are verified but not yet journaled.
     pub(crate) pending: Vec<u32>,
     pub(crate) pending_bytes: u64,
-    /// What the journal knew at start and nobody has begun to re-hash.
+    /// Blocks that the journal listed at startup and whose rehash has not started.
     pub(crate) recorded: BTreeMap<u32, Recorded>,
-    /// The blocks that `recorded` had at first, until the rehash ends.
+    /// The initial keys of `recorded`, kept until the rehash ends.
     pub(super) resumed: Vec<u32>,
-    /// Blocks of it that are being re-hashed.
+    /// The number of recorded blocks that are being rehashed.
     pub(crate) rehashing: usize,
-    /// Blocks of it that are not what was recorded.
+    /// Recorded blocks that failed their rehash.
     pub(crate) damaged: BTreeSet<u32>,
-    /// The recorded blocks were re-hashed (or there were none).
+    /// Whether all recorded blocks, if any, have been rehashed.
     pub(crate) rescanned: bool,
-    /// The tree is there and its space is taken.
+    /// Whether the file tree exists and its space is reserved.
     pub(crate) prepared: bool,
-    /// Bytes the filesystem could not allocate beforehand, less those written since.
+    /// Bytes that the file system could not preallocate, minus those written since.
     pub(crate) unallocated_bytes: u64,
-    /// Root over the own digests, once computed; gone when one is forgotten.
+    /// The cached root of `digests`. Cleared when a block is no longer held.
     seal: Option<Seal>,
     /// By file, the published file with the same content that it is copied from.
     pub(super) donors: BTreeMap<usize, Donor>,
-    /// The blocks that are being copied from them, in ascending order.
+    /// The blocks that are being copied from `donors`, in ascending order.
     pub(super) reusing: Vec<u32>,
-    /// By file, the one at its path in another version of the model, with which it may share blocks.
+    /// By file, the file at the same path in another version of the model, which may have blocks in common with it.
     pub(super) predecessors: BTreeMap<usize, Donor>,
     /// Set while a published copy needs repair.
     pub(super) damage: Option<Damage>,
     /// Blocks that a reader could not read or found corrupt.
     pub(super) reported: BTreeSet<u32>,
-    /// Of these, the ones that the checker has not yet found intact.
+    /// The reported blocks that the checker has not yet found intact.
     pub(super) suspects: BTreeSet<u32>,
-    /// Blocks that went bad, which clones of their files may share.
+    /// Blocks that became corrupt on disk. Clones of their files may share the damage.
     pub(super) rotten: BTreeSet<u32>,
     /// The final directory is not the one that was published, and is not yet known to hold the model.
     pub(super) is_foreign: bool,
     pub(super) record: RecordState,
-    /// When this process last wrote or read every byte. For clones, when it did that of their origin.
+    /// When this process last wrote or read every byte. A clone inherits the time of its origin.
     pub(super) reread_at: Option<SystemTime>,
 }
 
@@ -205,7 +203,7 @@ impl State {
         self.own[block as usize / 64] >> (block % 64) & 1 == 1
     }
 
-    /// What the journal is to say of a held block.
+    /// The journal entry for a held block.
     pub(crate) fn recorded_of(&self, block: u32) -> Recorded {
         Recorded {
             digest: self.digests[block as usize],
@@ -214,7 +212,7 @@ impl State {
     }
 }
 
-/// What an artifact is made from.
+/// The inputs for constructing an [`Artifact`].
 pub(crate) struct Parts {
     pub(crate) model: ModelRef,
     pub(crate) generation: u64,
@@ -228,7 +226,7 @@ pub(crate) struct Parts {
 }
 
 impl Artifact {
-    /// In staging, with what its journal recorded (to be re-hashed).
+    /// Creates an artifact in staging. The `recorded` blocks from its journal still have to be rehashed.
     pub(crate) fn staging(
         plumbing: Arc<Plumbing>,
         parts: Parts,
@@ -245,7 +243,7 @@ impl Artifact {
         artifact
     }
 
-    /// Published, with its sealed digests. It holds nothing until [`Self::load`].
+    /// Creates a published artifact with its sealed digests. It holds no blocks until [`Self::load`].
     pub(crate) fn staged(plumbing: Arc<Plumbing>, parts: Parts, digests: &[Digest]) -> Self {
         let artifact = Self::new(plumbing, parts, None, Phase::Staged);
         let mut state = artifact.state.lock();
@@ -341,17 +339,17 @@ impl Artifact {
         }
     }
 
-    /// Which model version.
+    /// The model version.
     pub fn model(&self) -> &ModelRef {
         &self.model
     }
 
-    /// As last begun.
+    /// The generation passed to the latest [`Store::begin`](super::Store::begin).
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Relaxed)
     }
 
-    /// What it consists of.
+    /// The manifest that lists the model's files.
     pub fn manifest(&self) -> &Arc<Manifest> {
         &self.manifest
     }
@@ -361,22 +359,22 @@ impl Artifact {
         self.manifest_digest
     }
 
-    /// How it is cut.
+    /// How the files are divided into blocks.
     pub fn blocks(&self) -> &BlockMap {
         &self.blocks
     }
 
-    /// Of block digests and root.
+    /// The hash algorithm of the block digests and the root.
     pub fn algorithm(&self) -> Algorithm {
         self.algorithm
     }
 
-    /// Where its work in progress is or was: one folder per model of a store.
+    /// The staging directory, which may no longer exist. Unique per model within a store.
     pub fn staging_folder(&self) -> &Path {
         &self.staging
     }
 
-    /// How far it is. A closed one is `Partial`: it holds nothing that counts. So is a damaged one.
+    /// The state of this copy. A closed or damaged copy is `Partial`.
     pub fn state(&self) -> ArtifactState {
         let state = self.state.lock();
         match state.phase {
@@ -389,8 +387,8 @@ impl Artifact {
         }
     }
 
-    /// Why the handle does nothing any more, if that is so: the staging was removed, replaced, or a write
-    /// or sync failed. [`Store::begin`](super::Store::begin) gives a new one.
+    /// The reason why this handle is closed, if it is: its staging was removed or replaced, or a write or sync failed.
+    /// [`Store::begin`](super::Store::begin) returns a new handle.
     pub fn closed(&self) -> Option<String> {
         match &self.state.lock().phase {
             Phase::Closed(why) => Some(why.clone()),
@@ -398,7 +396,7 @@ impl Artifact {
         }
     }
 
-    /// Fails where [`closed`](Self::closed) is something.
+    /// Fails if the handle is [`closed`](Self::closed).
     pub fn check_open(&self) -> Result<(), StoreError> {
         self.closed().map_or(Ok(()), |why| {
             Err(StoreError::Closed {
@@ -422,14 +420,14 @@ impl Artifact {
         self.state.lock().has(block)
     }
 
-    /// Of these blocks, those that are held and were only compared with what peers announced: this node did
-    /// not read them from their source, in this life of the process or an earlier one.
+    /// The held blocks in `blocks` that were verified only against digests announced by peers: this node did not read
+    /// them from the source, either before or since its last restart.
     pub fn unproven(&self, blocks: std::ops::Range<u32>) -> Vec<u32> {
         let state = self.state.lock();
         blocks.filter(|&b| state.has(b) && !state.is_own(b)).collect()
     }
 
-    /// Counts those of these blocks that are held as read from the source. A restart may undo that.
+    /// Marks the held blocks among `blocks` as read from the source. The mark may be lost in a restart.
     pub(crate) fn take_as_own(&self, blocks: &[u32]) {
         let mut state = self.state.lock();
         blocks.iter().for_each(|&block| state.set_own(block));
@@ -469,14 +467,14 @@ impl Artifact {
         self.is_whole(&state).then(|| state.digests.clone())
     }
 
-    /// Verified blocks in the order in which they were verified, from position `from` on: append-only while
-    /// the process lives. A block that was forgotten is named again once it is verified again.
+    /// Blocks in the order they were verified, starting at position `from`. The list is append-only for the life of the
+    /// process, so a block that is forgotten and verified again appears again.
     pub fn added(&self, from: usize) -> Vec<u32> {
         let state = self.state.lock();
         state.added.get(from..).map(<[u32]>::to_vec).unwrap_or_default()
     }
 
-    /// Counts up whenever a block was verified or forgotten, or the state changed.
+    /// A counter that increases when a block is verified or forgotten, or the state changes.
     pub fn progress(&self) -> watch::Receiver<u64> {
         self.progress.subscribe()
     }
@@ -520,8 +518,8 @@ impl Artifact {
         self.state.lock().replacements
     }
 
-    /// The only way in which a block becomes held, or stops being so, besides [`Self::swap_version`]. A version that is
-    /// no longer current affects nothing.
+    /// Marks a block as held or not held. Only this and [`Self::swap_version`] change that. It has no effect on the
+    /// artifact if `version` is no longer current.
     pub(super) fn set_verified(&self, state: &mut State, version: &Version, block: u32, is_verified: bool) {
         version.set(block, is_verified);
         self.recount(state, version.index, block);
@@ -549,7 +547,7 @@ impl Artifact {
         old
     }
 
-    /// A version has been moved from staging into the final directory.
+    /// Records that `version` has moved from staging into the final directory.
     pub(super) fn promote(&self, version: &Arc<Version>) {
         let mut state = self.state.lock();
         let old = self.swap_version(&mut state, Place::Final, version.index, Some(version.clone()));
@@ -584,8 +582,8 @@ impl Artifact {
         }
     }
 
-    /// A published copy takes no more blocks: what only writing needs goes. (`added` stays: those who follow it
-    /// may not have seen its end yet.)
+    /// Frees the state that only staging needs, once the copy is published. `added` is kept because its readers may not
+    /// have reached its end.
     pub(crate) fn shrink(state: &mut State) {
         state.busy = HashSet::new();
         state.pending = Vec::new();
@@ -604,7 +602,7 @@ impl Artifact {
         base + first as usize..base + last as usize + 1
     }
 
-    /// The root over the node's own digest list, once every block is verified.
+    /// The root of this node's digest list, once every block is verified.
     pub fn seal_if_whole(&self) -> Option<Seal> {
         {
             let state = self.state.lock();
@@ -630,7 +628,7 @@ impl Artifact {
             root: own,
         };
         let mut state = self.state.lock();
-        // Forgotten and written again meanwhile? Then the root is not this list's.
+        // The root is stale if a block was forgotten or rewritten in the meantime.
         if self.is_whole(&state) && state.digests == digests {
             state.seal = Some(seal);
             Some(seal)
@@ -640,9 +638,7 @@ impl Artifact {
     }
 }
 
-/// The data folder's name in staging.
+// Names of the entries in a staging directory.
 pub(crate) const DATA: &str = "data";
-/// The journal's.
 pub(crate) const JOURNAL: &str = "journal";
-/// The record's.
 pub(crate) const RECORD: &str = "record";

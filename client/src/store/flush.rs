@@ -1,4 +1,4 @@
-//! How verified blocks become durable, how digests are taken back, and how a handle ends.
+//! Makes verified blocks durable, forgets blocks whose digests proved wrong, and closes artifacts.
 
 use super::{
     artifact::{Artifact, Phase},
@@ -9,9 +9,9 @@ use super::{
 use std::{collections::BTreeSet, fs::File, io};
 
 impl Artifact {
-    /// The blocks' digests were proved wrong: they are not held any more, durably so.
+    /// Durably marks blocks as no longer held, after their digests proved wrong.
     pub fn forget(&self, blocks: &[u32]) -> io::Result<()> {
-        // The journal first: no flush can be under way that would record them after their tombstones.
+        // Lock the journal first, so that no concurrent flush records these blocks after their tombstones.
         let mut journal = self.journal.lock();
         let journal_ref = journal.as_mut().ok_or_else(|| {
             io::Error::other(format!(
@@ -71,7 +71,7 @@ impl Artifact {
         self.flush_locked(&mut journal)
     }
 
-    /// The same, unless the journal is in use.
+    /// Like [`Self::flush`], but returns `None` if the journal is locked.
     pub(crate) fn try_flush(&self) -> Option<Result<(), StoreError>> {
         let mut journal = self.journal.try_lock()?;
         Some(self.flush_locked(&mut journal))
@@ -136,16 +136,16 @@ impl Artifact {
         Ok(())
     }
 
-    /// A write-back or journal error: what is on disk is now unknown except for what the journal had, and
-    /// the page cache may claim otherwise. So this handle ends, and the next `begin` starts from the journal.
+    /// Closes the handle after a write-back or journal error. Only journaled blocks are then known to be on disk,
+    /// whatever the page cache shows, so the next `begin` resumes from the journal.
     pub(crate) fn fail(&self, journal: &mut Option<Journal>, error: &StoreError) {
         tracing::error!(model = %self.model, %error, "staging failed; it can be begun again from its journal");
         *journal = None;
         self.close_state(error.to_string());
     }
 
-    /// Ends this handle: waits for writers, and refuses all that comes later. Gives back whether it was in
-    /// staging (a published one is left as it is).
+    /// Closes the handle, waits for current writers and rejects later ones. Returns `false` for a published copy, which
+    /// is left unchanged.
     pub(crate) fn close(&self, why: &str) -> bool {
         let mut journal = self.journal.lock();
         if matches!(self.state.lock().phase, Phase::Staged) {
@@ -160,8 +160,8 @@ impl Artifact {
         true
     }
 
-    /// Ends this handle without waiting for its writers, which may hang: what they write from now on does not count.
-    /// Whoever opens the staging again waits for them ([`close`](Self::close)). A published copy is left as it is.
+    /// Closes the handle without waiting for its writers, which may hang. Their writes no longer count, and reopening
+    /// the staging waits for them in [`close`](Self::close). A published copy is left unchanged.
     pub(crate) fn abandon(&self, why: &str) {
         if !matches!(self.state.lock().phase, Phase::Staged) {
             self.close_state(why.to_owned());

@@ -1,11 +1,11 @@
 //! The models on this node: staging, journal, publishing, inventory.
 //!
 //! ```text
-//! <root>/<provider>/<model_id>/<revision>/<format>/…   published models: plain folders, read-only files
+//! <root>/<provider>/<model_id>/<revision>/<format>/…   published models: plain directories, read-only files
 //! <root>/.mooncake/lock                                 one process per store
 //! <root>/.mooncake/store                                the store's random id
 //! <root>/.mooncake/location                             that directory's inode and birth time, which a copy changes
-//! <root>/.mooncake/fences                               highest fence obeyed per artifact
+//! <root>/.mooncake/fences                               highest fencing token accepted per artifact
 //! <root>/.mooncake/staging/<key>/{record,journal,data/} work in progress
 //! <root>/.mooncake/staged/<key>                         per published model: manifest, seal, digest list
 //! <root>/.mooncake/quarantine/                          files that a repair replaced, unreadable records
@@ -13,23 +13,23 @@
 //! ```
 //!
 //! # Guaranteed
-//! - A folder under a final name was complete, durable, and proven by a seal, before it got that name; a
-//!   crash at any instant leaves no final folder or a complete one; only a repair replaces files in it.
-//!   A folder without a record is adopted if its files match, and is otherwise left alone.
-//! - A block counts as held only after its bytes matched their digest. What was held before a restart is
-//!   re-hashed before it is offered or published again. That evidence belongs to one inode: see `version`.
-//! - A kill loses at most [`UNJOURNALED_LIMIT_BYTES`] of verified blocks, whatever the number of models.
-//! - Two transfers that fit alone cannot overflow the disk together: space is allocated (or, where the
-//!   filesystem cannot do that, booked) before the first byte is fetched.
-//! - One process per folder; an order older than one that was obeyed is refused, across restarts too.
+//! - A directory gets its final name only when it is complete, durable and verified against a seal (the committed root
+//!   digest). A crash leaves either no final directory or a complete one, and only a repair replaces files in it. A
+//!   directory without a record is adopted if its files match, and is otherwise left alone.
+//! - A block counts as held only after its bytes matched their digest. Blocks held before a restart are rehashed before
+//!   they are offered or published again. A verification applies to one inode: see `version`.
+//! - Killing the process loses at most [`UNJOURNALED_LIMIT_BYTES`] of verified blocks, across all models.
+//! - Two transfers that each fit cannot overflow the disk together: space is preallocated (or only accounted for, if
+//!   the file system cannot preallocate) before the first byte is fetched.
+//! - One process uses a store at a time. An assignment older than an accepted one is rejected, even after a restart.
 //!
 //! # Locks
-//! In this order, each explained at its field: `Inner::models`, `Inner::space`, then an artifact's `committing`, `journal`,
-//! `directory`, `probe` and `state`. No bytes of a model are read or written under a lock that another model needs.
+//! Lock order: `Inner::models`, `Inner::space`, then an artifact's `committing`, `journal`, `directory`, `probe` and
+//! `state`. Model data is never read or written under a lock that another model needs.
 //!
 //! # Not guaranteed
-//! - That a published folder stays as it is: whoever owns it can change it. [`Store::check`] finds that.
-//! - That a staging folder survives damage of its record: it is then fetched again.
+//! - That a published directory stays unchanged: its owner can modify it. [`Store::check`] detects that.
+//! - That a staging directory survives damage to its record: the model is then fetched again.
 
 mod adopt;
 mod artifact;
@@ -117,7 +117,7 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// The store's own folder below the root. No model's folder can have this name.
+/// The store's internal directory under the root. No model directory can have this name.
 const OWN: &str = ".mooncake";
 const STAGING: &str = "staging";
 const STAGED: &str = "staged";
@@ -126,7 +126,7 @@ const TRASH: &str = "trash";
 /// How long a node's start waits for rereads.
 const OPEN_WAIT: Duration = Duration::from_secs(2);
 
-/// The store: a handle, cheap to clone. The last one to go flushes what is pending and ends its threads.
+/// A cheaply cloned handle to the store. Dropping the last one flushes pending blocks and stops the store's threads.
 #[derive(Clone, Debug)]
 pub struct Store {
     inner: Arc<Inner>,
@@ -139,11 +139,11 @@ struct Inner {
     policy: SpacePolicy,
     min_free: MinFree,
     fences: Fences,
-    /// What there is. Short sections, never across I/O.
+    /// Held briefly, and never across I/O.
     artifacts: Mutex<BTreeMap<ModelRef, Arc<Artifact>>>,
-    /// Held by whatever creates or removes a model's folders.
+    /// Held while a model's directories are created or removed.
     models: ModelLocks,
-    /// Makes checking for space and taking it one step.
+    /// Makes checking for space and reserving it atomic.
     space: Mutex<()>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -223,7 +223,7 @@ impl Store {
         }
     }
 
-    /// Runs those rereads to their end on this thread.
+    /// Completes the rereads of [`Self::wait_for_rereads`] on this thread.
     pub(crate) fn finish_rereads(&self) {
         for artifact in self.artifacts() {
             // The store's threads retry a read that fails here.
@@ -235,17 +235,17 @@ impl Store {
         &self.inner.plumbing.resources
     }
 
-    /// The random id this folder got when it was first opened.
+    /// The random id that the store was given when it was first opened.
     pub fn store_id(&self) -> &str {
         &self.inner.store_id
     }
 
-    /// The folder, absolute.
+    /// The absolute path of the store's directory.
     pub fn root(&self) -> &Path {
         &self.inner.plumbing.config.root
     }
 
-    /// Free for us on the filesystem, now.
+    /// Bytes currently available to this process on the file system.
     pub fn free_bytes(&self) -> io::Result<u64> {
         space::free_bytes(self.root())
     }
@@ -255,18 +255,18 @@ impl Store {
         space::capacity_bytes(self.root())
     }
 
-    /// The highest fence ever obeyed, over all artifacts.
+    /// The highest fencing token ever accepted, across all artifacts.
     pub fn highest_fence(&self) -> Fence {
         self.inner.fences.highest()
     }
 
-    /// Takes the recovery epoch of a master that this node has a session with: durable when it returns. From then on
-    /// masters and orders of a lower one are refused. Blocking.
+    /// Durably records the recovery epoch of a master that this node has a session with. Masters and task assignments
+    /// from a lower epoch are rejected afterwards. Blocking.
     pub fn enter_epoch(&self, epoch: u64) -> Result<(), EpochError> {
         self.inner.fences.enter_epoch(epoch)
     }
 
-    /// Takes an order's fence: durable when it returns; the same again is fine, a lower one is refused.
+    /// Durably records a task assignment's fencing token. Accepts the same token again and rejects a lower one.
     pub fn obey(&self, model: &ModelRef, fence: Fence) -> Result<(), FenceError> {
         self.inner.fences.obey(model, fence)
     }
@@ -278,7 +278,7 @@ impl Store {
         artifacts
     }
 
-    /// Everything held here.
+    /// The local inventory.
     pub fn holdings(&self) -> Vec<Holding> {
         let artifacts = self.artifacts();
         artifacts
@@ -288,13 +288,13 @@ impl Store {
             .collect()
     }
 
-    /// One artifact's line of the inventory; `None` where nothing is held.
+    /// The inventory entry for `model`, if there is one.
     pub fn holding(&self, model: &ModelRef) -> Option<Holding> {
         self.find(model).map(|a| self.holding_of(&a))
     }
 
     fn holding_of(&self, artifact: &Artifact) -> Holding {
-        // First: when it has ended, what is read afterwards is all there is.
+        // Read this first: if the rehash has ended, the values read below include all of its results.
         let rehashing = !artifact.rehashed();
         Holding {
             model: artifact.model().clone(),
@@ -324,12 +324,12 @@ impl Store {
         self.inner.plumbing.waiting_writers()
     }
 
-    /// Counts up when holdings change: an artifact came, went, became whole or staged, or lost blocks.
+    /// A counter that increases when an artifact is added or removed, becomes whole or staged, or loses blocks.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.inner.plumbing.changed.subscribe()
     }
 
-    /// Stops holding an artifact whose files are gone or about to go. The caller holds the model's lock.
+    /// Closes and unlists an artifact whose files are deleted or about to be. The caller holds the model's lock.
     fn unlist(&self, artifact: &Artifact, why: &str) {
         let locks = (artifact.journal.lock(), artifact.directory.lock());
         let was_published = artifact.is_published();
@@ -342,7 +342,7 @@ impl Store {
         self.inner.plumbing.bump();
     }
 
-    /// Removes what is in staging of a model. A published model, or none, is left as it is.
+    /// Removes a model's staging. Does nothing if the model is published or unknown.
     pub fn remove_staging(&self, model: &ModelRef) -> Result<(), StoreError> {
         let _model = self.inner.models.lock(model);
         let Some(artifact) = self.inner.artifacts.lock().get(model).cloned() else {
@@ -356,7 +356,7 @@ impl Store {
         Ok(())
     }
 
-    /// Removes staging that nobody wants and that was not written for `max_age`. Gives what was removed.
+    /// Removes staging that is not `wanted` and has not been written for `max_age`. Returns the removed models.
     pub fn expire_staging(&self, max_age: Duration, wanted: impl Fn(&ModelRef) -> bool) -> Vec<ModelRef> {
         let artifacts = self.artifacts();
         let mut removed = Vec::new();
@@ -371,7 +371,7 @@ impl Store {
                     .ok()
             };
             let last = touched(JOURNAL).into_iter().chain(touched(RECORD)).max();
-            // A clock that went backwards makes it young, not old.
+            // If the clock went backwards, treat the staging as recent.
             let age = last.and_then(|at| SystemTime::now().duration_since(at).ok());
             if age.is_none_or(|age| age < max_age) {
                 continue;
@@ -399,7 +399,7 @@ impl Artifact {
     }
 }
 
-/// Creates one folder; it may be there.
+/// Creates a directory unless it already exists.
 fn create_dir(path: &Path) -> Result<(), StoreError> {
     match fs::create_dir(path) {
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => Err(io_error("create", path)(e)),

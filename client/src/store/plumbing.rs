@@ -18,10 +18,10 @@ use std::{
 };
 use tokio::sync::{Notify, watch};
 
-/// A flush starts early once this part of the unjournaled limit is pending. Writers use the rest during the sync.
+/// A flush starts early once the unjournaled limit divided by this is pending. Writers use the rest during the sync.
 const FLUSH_BATCH_DIVISOR: u64 = 8;
-/// How soon an artifact whose journal was in use (it is being published, say) is looked at again: often enough for
-/// writers that wait for its bytes, seldom enough to cost nothing.
+/// The delay before retrying a flush whose journal was locked, for example by a commit. Short enough for writers that
+/// wait for the budget, and long enough that polling costs next to nothing.
 const LOCKED_RETRY: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
@@ -37,11 +37,11 @@ pub(crate) struct Plumbing {
     pub(super) recent: Arc<RecentBlocks>,
     pub(super) watches: WriteWatches,
     pub(super) checkers: Checkers,
-    /// Short sections, never across I/O; nothing else is taken while it is held.
+    /// A leaf lock. Held briefly, and never across I/O.
     budget: Mutex<Budget>,
-    /// With `budget`: bytes were journaled.
+    /// Condition variable for `budget`. Signaled when reserved bytes are released.
     freed: Condvar,
-    /// With `budget`: the flusher has something to do.
+    /// Condition variable for `budget`. Wakes the flusher.
     work: Condvar,
     pub(crate) changed: watch::Sender<u64>,
     next_id: AtomicU64,
@@ -109,8 +109,8 @@ impl Plumbing {
         self.changed.send_modify(|n| *n += 1);
     }
 
-    /// Waits until `bytes` more may be unjournaled. One block larger than the whole budget goes alone.
-    /// `false`: the store is shutting down, nobody would journal them.
+    /// Waits until `bytes` fit in the unjournaled budget, and reserves them. A block larger than the whole budget waits
+    /// until nothing else is reserved. Returns `false` if the store is shutting down and would not journal them.
     #[must_use]
     pub(crate) fn reserve(&self, bytes: u64) -> bool {
         let mut budget = self.budget.lock();
@@ -129,7 +129,7 @@ impl Plumbing {
         !budget.stopped
     }
 
-    /// `bytes` of a reservation were journaled, or not written after all.
+    /// Releases reserved bytes that were journaled, or not written after all.
     pub(crate) fn release(&self, bytes: u64) {
         if bytes > 0 {
             self.budget.lock().unjournaled_bytes -= bytes;
@@ -137,7 +137,7 @@ impl Plumbing {
         }
     }
 
-    /// `artifact` has verified blocks to journal.
+    /// Queues `artifact` for the flusher, because it has verified blocks to journal.
     pub(crate) fn dirty(&self, artifact: &Arc<Artifact>) {
         let mut budget = self.budget.lock();
         // Otherwise the flusher already waits for the right deadline.
@@ -157,13 +157,13 @@ impl Plumbing {
         budget.stopped || budget.waiting_writers > 0 || budget.unjournaled_bytes >= batch_bytes
     }
 
-    /// Writers that wait for others' bytes to be journaled.
+    /// The number of writers that are waiting for the budget.
     #[cfg(test)]
     pub(crate) fn waiting_writers(&self) -> usize {
         self.budget.lock().waiting_writers
     }
 
-    /// Ends the flusher after it has worked off what is pending.
+    /// Stops the checkers, and the flusher once it has flushed all pending blocks.
     pub(crate) fn stop(&self) {
         self.budget.lock().stopped = true;
         self.work.notify_all();

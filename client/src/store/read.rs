@@ -28,7 +28,7 @@ impl Artifact {
                 )),
             }
         };
-        // In the order in which a file moves, so that it is found during the move.
+        // Files move from staging to the final directory, so searching in that order finds one during its move.
         let in_staging = || open(&recover::open_dir(&self.staging.join(DATA))?);
         match version.is_merged.then(in_staging) {
             Some(Err(error)) if !write && error.kind() == io::ErrorKind::NotFound => open(&self.dir),
@@ -55,7 +55,7 @@ impl Artifact {
 
     pub(super) fn share_descriptor(&self, version: &Version, file: File, access: Access) -> Arc<File> {
         if self.is_direct() {
-            // The kernel's read-ahead would cache blocks that are yet to be written past the cache.
+            // The kernel's read-ahead would cache blocks that will later be written with direct I/O.
             let _ = rustix::fs::fadvise(&file, 0, None, Advice::Random);
         }
         let file = Arc::new(file);
@@ -83,7 +83,7 @@ impl Artifact {
             .get((self.id, block), self.digest(block)?, reader)
     }
 
-    /// Where the data folder is now.
+    /// The current path of the data directory.
     pub(crate) fn folder(&self) -> PathBuf {
         match self.state.lock().phase {
             Phase::Staged => self.final_path.clone(),
@@ -99,7 +99,7 @@ impl Artifact {
         folder.join(&self.manifest.files[index].path)
     }
 
-    /// The bytes of a verified block, from staging or from the published folder.
+    /// Reads a verified block from staging or from the published directory.
     pub fn read_block(&self, block: u32) -> io::Result<Vec<u8>> {
         let (file, offset, len) = self.block_file(block)?;
         let mut bytes = vec![0; len as usize];
@@ -107,7 +107,7 @@ impl Artifact {
         Ok(bytes)
     }
 
-    /// Adds a verified block's bytes to `hasher`, a piece at a time: no more of it than `scratch` is in memory.
+    /// Feeds a verified block to `hasher`, reading at most `scratch.len()` bytes at a time.
     pub fn hash_block(&self, block: u32, hasher: &mut Hasher, scratch: &mut [u8]) -> io::Result<()> {
         self.read_pieces(block, scratch, |piece| {
             hasher.update(piece);
@@ -139,7 +139,7 @@ impl Artifact {
         Ok(())
     }
 
-    /// Where to read a verified block: the open file, offset and length. For `sendfile` and the like.
+    /// The open file, offset and length of a verified block, for calls such as `sendfile`.
     pub fn block_file(&self, block: u32) -> io::Result<(Arc<File>, u64, u32)> {
         let (file, range) = self.open_block(block)?;
         if self.is_direct() {
@@ -162,7 +162,7 @@ impl Artifact {
         Ok((self.descriptor(version, Access::Read)?, range))
     }
 
-    /// Has the disk start on a verified block that will be sent soon. Blocks only for metadata.
+    /// Starts read-ahead for a verified block that will be sent soon. Blocks only on metadata.
     pub(crate) fn read_ahead(&self, block: u32) {
         if self.recent(block, Reader::Peer).is_none()
             && let Ok((file, range)) = self.open_block(block)
@@ -171,7 +171,7 @@ impl Artifact {
         }
     }
 
-    /// [`Self::read_block`] for a reader that checks nothing itself. A bad block is reported.
+    /// Like [`Self::read_block`], but verifies the digest. Reports an unreadable or corrupt block to the checker.
     pub(crate) fn read_verified(&self, block: u32) -> io::Result<Vec<u8>> {
         let is_intact = |bytes: &[u8]| self.digest(block) == Some(self.algorithm.digest(bytes));
         let verify = |bytes: Vec<u8>| {
@@ -189,7 +189,7 @@ impl Artifact {
         io::Error::new(io::ErrorKind::InvalidData, message)
     }
 
-    /// Fills `bytes` from a published file without verifying them, and returns whether it could. Not a use of the model.
+    /// Fills `bytes` from a published file, unverified, and returns whether it could. Does not mark the model as used.
     pub(crate) fn read_at(&self, index: usize, offset: u64, bytes: &mut [u8]) -> bool {
         let read = |file: &File| {
             // A file that is opened for each read gets no read-ahead from the kernel.
@@ -207,7 +207,7 @@ impl Artifact {
         matches!(result, Some(Ok(Some(()))))
     }
 
-    /// Reads a block of a published file into `bytes`, and returns whether it is intact. Not a use of the model.
+    /// Reads a published block into `bytes`, and returns whether it is intact. Does not mark the model as used.
     pub(crate) fn read_published(&self, block: u32, bytes: &mut Vec<u8>) -> bool {
         let range = self.block_range(block);
         bytes.resize(range.len as usize, 0);
@@ -221,7 +221,7 @@ impl Artifact {
         files.map(|file| (&*file.path, file.size_bytes)).collect()
     }
 
-    /// What the documents and headers of a published copy say. `None` while it is damaged. Blocking.
+    /// Summarizes a published copy from its metadata files and headers. `None` while it is damaged. Blocking.
     pub(crate) fn summary(&self) -> Option<ModelSummary> {
         self.damage().is_none().then_some(())?;
         let (mut known, replacements) = (self.summary.lock(), self.replacements());

@@ -1,4 +1,4 @@
-//! Plain values of the store's interface.
+//! Data types of the store's API.
 
 use super::{DirectIo, MinFree};
 use mooncake_proto::{
@@ -10,19 +10,19 @@ use mooncake_proto::{
 use serde::{Deserialize, Serialize};
 use std::{fmt, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
-/// Default bound of bytes that are verified but not yet journaled: what a kill of the process may cost
-/// (DESIGN §9 allows 64 MiB per node).
+/// Default limit on bytes that are verified but not yet journaled, and so can be lost if the process is killed (DESIGN
+/// §9 allows 64 MiB per node).
 pub const UNJOURNALED_LIMIT_BYTES: u64 = 64 << 20;
-/// Default longest time a verified block waits for the journal while less than a batch is pending. Long
-/// enough to share one sync between many blocks, short enough that a slow transfer loses next to nothing.
+/// Default maximum time before a verified block is journaled, while less than a batch is pending. Long enough for many
+/// blocks to share one sync, and short enough that a slow transfer loses very little in a crash.
 pub const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
-/// Default age after which staging that nobody wants is removed.
+/// Default age at which staging that no task needs is removed.
 pub const STAGING_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// Where the store lives and how it behaves.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
-    /// The folder: models appear below it, the store's own files in `.mooncake`. Created if missing.
+    /// The directory that holds the models, and the store's own files in `.mooncake`. Created if missing.
     pub root: PathBuf,
     /// See [`UNJOURNALED_LIMIT_BYTES`].
     pub unjournaled_limit_bytes: u64,
@@ -76,12 +76,12 @@ pub struct SpacePolicy {
     pub evict: bool,
 }
 
-/// Orders the attempts on one artifact: compared by recovery epoch, then attempt.
+/// A fencing token. Orders the attempts on one artifact by recovery epoch, then by attempt number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fence {
     /// Raised by a restore or a forced new cluster.
     pub recovery_epoch: u64,
-    /// Counts up per artifact.
+    /// The attempt number, which increases per artifact.
     pub attempt: u64,
 }
 
@@ -109,22 +109,22 @@ impl From<Fence> for pb::session::Fence {
     }
 }
 
-/// What [`Store::begin`](super::Store::begin) is asked for.
+/// The arguments of [`Store::begin`](super::Store::begin).
 #[derive(Clone, Debug)]
 pub struct NewArtifact {
-    /// Which model version; equal to the manifest's.
+    /// The model version. Must equal the manifest's.
     pub model: ModelRef,
-    /// The generation the order names.
+    /// The generation in the task assignment.
     pub generation: u64,
-    /// What it consists of.
+    /// The manifest that lists the model's files.
     pub manifest: Arc<Manifest>,
     /// A power of two within [`mooncake_proto::manifest::BLOCK_SIZE_RANGE`].
     pub block_size: u32,
-    /// Of block digests and root.
+    /// The hash algorithm of the block digests and the root.
     pub algorithm: Algorithm,
 }
 
-/// How far an artifact is on this node.
+/// The state of an artifact on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ArtifactState {
     /// In staging, some blocks verified.
@@ -133,31 +133,31 @@ pub enum ArtifactState {
     Whole,
     /// Published.
     Staged {
-        /// The final folder.
+        /// The final directory.
         local_path: PathBuf,
     },
 }
 
-/// One line of the node's inventory.
+/// One entry in the node's local inventory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holding {
-    /// Which model version.
+    /// The model version.
     pub model: ModelRef,
-    /// As last begun.
+    /// The generation passed to the latest [`Store::begin`](super::Store::begin).
     pub generation: u64,
     /// [`Manifest::digest`].
     pub manifest_digest: Digest,
-    /// How far.
+    /// Whether the copy is partial, whole or staged.
     pub state: ArtifactState,
     /// Sum of the verified blocks' lengths.
     pub verified_bytes: u64,
     /// Number of verified blocks.
     pub verified_blocks: u32,
-    /// Of a staged or whole copy: what its own digest list reproduces.
+    /// The seal computed from the local digest list, if the copy is whole or staged.
     pub seal: Option<Seal>,
-    /// Highest fence obeyed for this artifact.
+    /// The highest fencing token accepted for this artifact.
     pub fence: Fence,
-    /// What was recorded before a restart is still being checked: there may be more than is named here.
+    /// Whether blocks journaled before a restart are still being rehashed, so that the counts here may be too low.
     pub rehashing: bool,
 }
 
@@ -166,7 +166,7 @@ pub struct Holding {
 pub struct ObjectRange {
     /// Index of the file.
     pub file: usize,
-    /// Its bytes within the file.
+    /// The object's byte range within the file.
     pub range: Range<u64>,
     /// The blocks that overlap it.
     pub blocks: Range<u32>,

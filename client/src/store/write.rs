@@ -46,7 +46,7 @@ impl Artifact {
         self.write(block, Payload::Borrowed(bytes), None)
     }
 
-    /// Waits for the right to occupy a thread with one write. A model gets at most half of the node's slots.
+    /// Waits for a slot to run one write on a blocking thread. A model gets at most half of the node's slots.
     pub(crate) async fn write_slot(&self) -> impl Send + use<> {
         let own = self.write_slots.clone().acquire_owned().await;
         (own, self.resources().write_slots.clone().acquire_owned().await)
@@ -56,7 +56,8 @@ impl Artifact {
         &self.plumbing.resources
     }
 
-    /// The one way in for all blocks. `expected` is the digest that a peer announced, and `None` for the source's bytes.
+    /// The entry point for all writes. `expected` is the digest that a peer announced, or `None` for the source's
+    /// bytes.
     pub(crate) fn write(
         self: &Arc<Self>,
         block: u32,
@@ -197,7 +198,7 @@ impl Artifact {
         Ok(false)
     }
 
-    /// The block's bytes are in `version`, and have the recorded digest.
+    /// Records that `version` contains the block, with the digest in `recorded`.
     pub(super) fn accept(&self, state: &mut State, version: &Version, block: u32, recorded: Recorded) {
         state.digests[block as usize] = recorded.digest;
         self.set_verified(state, version, block, true);
@@ -210,7 +211,7 @@ impl Artifact {
         }
     }
 
-    /// Makes the caller the block's only writer. `false`: it is held already, with this digest.
+    /// Makes the caller the block's only writer. Returns `false` if the block is already held with this digest.
     fn claim(
         &self,
         state: &mut MutexGuard<'_, State>,
@@ -244,7 +245,7 @@ impl Artifact {
         }
     }
 
-    /// The version of a file that takes its blocks. The first call ties it to the inode that is at its path.
+    /// The version of a file that blocks are written to. The first call binds it to the inode at the file's path.
     pub(super) fn bind(&self, index: usize) -> io::Result<Arc<Version>> {
         let place = if self.is_adopted(index) {
             Place::Final

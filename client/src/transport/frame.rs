@@ -3,44 +3,44 @@
 use mooncake_proto::manifest::BLOCK_SIZE_RANGE;
 use std::io;
 
-/// Bytes of a header.
+/// The size of an encoded header.
 pub const HEADER_BYTES: usize = 20;
-/// Largest control message: 4096 digests of 32 bytes, twice over.
+/// Maximum size of a control message: twice the size of 4096 digests of 32 bytes.
 pub const MAX_CONTROL_BYTES: u32 = 256 << 10;
-/// Largest set up: an endpoint, or a reason.
+/// Maximum size of a set-up message, which carries an endpoint or the reason for a refusal.
 pub const MAX_SET_UP_BYTES: u32 = 4 << 10;
-/// Largest grant: three numbers.
+/// Maximum size of a grant, which holds only a few integers.
 const MAX_GRANT_BYTES: u32 = 64;
 const MAGIC: [u8; 4] = *b"MKPF";
 
-/// What follows a header.
+/// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// One `PeerMessage`.
     Control,
     /// One block.
     Block,
-    /// How blocks will go: first on a connection, before anything else.
+    /// Negotiates how blocks are transferred. The first frame on a connection that may use RDMA.
     SetUp,
-    /// Where in the sender's registered memory a block is.
+    /// The location of a block in the sender's registered memory.
     Granted,
-    /// The block was read from there.
+    /// Acknowledges that a granted block has been read.
     Done,
 }
 
 /// A frame's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// What follows.
+    /// The frame's type.
     pub kind: Kind,
-    /// How many bytes follow.
+    /// The length of the body in bytes.
     pub len: u32,
-    /// Of a block: the request that it answers.
+    /// For a block, the id of the request that it responds to.
     pub id: u64,
 }
 
 impl Header {
-    /// Its bytes.
+    /// Encodes the header in its wire format.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut out = [0; HEADER_BYTES];
         out[..4].copy_from_slice(&MAGIC);
@@ -56,7 +56,7 @@ impl Header {
         out
     }
 
-    /// Reads and checks a header: nothing larger than the bounds gets past here.
+    /// Decodes and validates a header. Rejects a length above the limit for the frame's type.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> io::Result<Self> {
         let bad = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
         if bytes[..4] != MAGIC || bytes[5..8] != [0; 3] {

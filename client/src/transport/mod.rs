@@ -1,17 +1,16 @@
-//! How bytes get from node to node: connections that carry control messages and blocks.
+//! Connections between nodes, which carry control messages and blocks.
 //!
-//! A [`Transport`] makes a [`Connection`] to a peer; the swarm neither knows nor cares which one. Frames keep
-//! their order. A connection is two halves that work at the same time: the [`FrameSender`] is fed by one task,
-//! the [`FrameReceiver`] is drained by another; that is what pipelining needs.
+//! A [`Transport`] opens a [`Connection`] to a peer, and the swarm works with any transport. Frames keep their order. A
+//! connection has two halves that run concurrently, which allows pipelining: one task feeds the [`FrameSender`] while
+//! another drains the [`FrameReceiver`].
 //!
-//! TCP ([`tcp`]) is the transport that always works. Where both ends can, a TCP connection becomes one whose blocks go by
-//! RDMA ([`rdma`]), and stays what it was for everything else: `send_block` says where in registered memory the block is,
-//! `receive` reads from there straight into the buffer and says when it is done.
+//! TCP ([`tcp`]) is always available. If both ends support RDMA ([`rdma`]), blocks use it and everything else stays on
+//! the TCP connection: `send_block` sends the block's address in registered memory, and `receive` reads it straight
+//! into its buffer and acknowledges the read.
 //!
-//! Guaranteed: the other end passed the hello (purpose `Data`) and is the node that was asked for; frames
-//! are bounded before anything is allocated for them; a half that makes no progress for
-//! [`NO_PROGRESS_TIMEOUT`] fails, and so does one that sends a block more slowly than [`block_time`]. Not guaranteed: that bytes arrive undamaged (receivers check digests), and
-//! secrecy without TLS or over RDMA.
+//! Guaranteed: the peer passed the handshake (purpose `Data`) and is the requested node. Frame sizes are checked before
+//! memory is allocated. A half fails if it stalls for [`NO_PROGRESS_TIMEOUT`], or if sending a block takes longer than
+//! [`block_time`]. Not guaranteed: integrity (receivers check digests), or confidentiality without TLS or over RDMA.
 
 pub mod buffer;
 pub mod frame;
@@ -28,17 +27,17 @@ use mooncake_proto::{
 use prost::bytes::Bytes;
 use std::{collections::BTreeMap, fs::File, io, sync::Arc, time::Duration};
 
-/// Longest time without a single byte in a direction in which bytes are due. Pings go every
-/// [`PING_INTERVAL`], so that three of them may get lost in a stall before a connection is given up.
+/// How long a connection may transfer nothing in a direction where bytes are expected. Pings are sent every
+/// [`PING_INTERVAL`], so three can be missed before the connection is closed.
 pub const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often the dialling end pings: twice within the 10 s after which common middleboxes and the design's
-/// failure detection get nervous.
+/// How often the dialing end pings: twice within the 10 s after which common middleboxes and failure detection may
+/// treat a connection as dead.
 pub const PING_INTERVAL: Duration = Duration::from_secs(4);
 
-/// Slowest sending of a block that is borne: a receiver that takes less holds an upload slot which others need.
+/// The minimum rate for sending a block. A slower receiver occupies an upload slot that other peers need.
 pub const LEAST_BYTES_PER_S: u64 = 1 << 20;
 
-/// Longest time for a block of `len` bytes to go out: a stall, and the rest at the least rate.
+/// The time limit for sending a block of `len` bytes: one stall, plus the transfer at the minimum rate.
 pub fn block_time(len: u32) -> Duration {
     NO_PROGRESS_TIMEOUT + Duration::from_secs_f64(f64::from(len) / LEAST_BYTES_PER_S as f64)
 }
@@ -52,17 +51,17 @@ pub(crate) const FEATURE_MANY_LANES: u64 = 1 << 9;
 
 pub use mooncake_proto::transport::{RDMA, TCP};
 
-/// Where a peer is and what it is to us, as the master's order says.
+/// A peer's address and role, from the master's task assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAddress {
-    /// The id that its hello must show.
+    /// The node id that the peer must present in the handshake.
     pub node_id: String,
     /// `host:port` of its data port.
     pub data_address: String,
-    /// `rack`, `zone` and the like.
+    /// Labels such as `rack` and `zone`.
     pub labels: BTreeMap<String, String>,
-    /// Whether all copies start from it: it acquires from outside, or is the only one that has all. Its digests count
-    /// before those of others.
+    /// Whether the peer is a seed: it downloads from the source, or has the only complete copy. Its digests take
+    /// precedence over those of other peers.
     pub seed: bool,
 }
 
@@ -77,50 +76,50 @@ impl From<mooncake_proto::pb::session::Peer> for PeerAddress {
     }
 }
 
-/// Why there is no connection to a peer.
+/// Why connecting to a peer failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// Nobody answers there.
+    /// The connection could not be established.
     #[error("cannot connect to {node_id} at {address}: {source}")]
     Dial {
-        /// The peer.
+        /// The peer's node id.
         node_id: String,
-        /// Where it should be.
+        /// The address that was dialed.
         address: String,
-        /// As the system said it.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The hello failed.
+    /// The handshake failed.
     #[error("{node_id} at {address}: {source}")]
     Hello {
-        /// The peer.
+        /// The peer's node id.
         node_id: String,
-        /// Where it is.
+        /// The address that was dialed.
         address: String,
-        /// As the hello said it.
+        /// The handshake error.
         source: HelloError,
     },
-    /// Somebody else is there: the address is stale, or it is our own.
+    /// The wrong node responded: the address is stale, or is this node's own.
     #[error("{address} should be {node_id} but says that it is {found}: the address is out of date")]
     WrongNode {
-        /// The peer.
+        /// The expected node id.
         node_id: String,
-        /// Where it should be.
+        /// The address that was dialed.
         address: String,
-        /// Who is there.
+        /// The node id in the handshake.
         found: String,
     },
-    /// The node's own bound.
+    /// This node has reached its limit on data connections.
     #[error("this node has {limit} data connections open already")]
     TooMany {
-        /// The bound.
+        /// The maximum number of connections.
         limit: usize,
     },
 }
 
-/// A block as the sending side knows it. Opened on the thread that sends it, for it may wait for the disk.
+/// A block to be sent. It is opened on the sending thread, because opening may wait for the disk.
 pub trait BlockSource: Send {
-    /// File, offset and length of the block; an error if it is not held (any more).
+    /// The block's file, offset and length. Fails if the block is not held.
     fn open(&self) -> io::Result<(Arc<File>, u64, u32)>;
     /// The block's bytes, if they are in memory. Must not block.
     fn in_memory(&self) -> Option<Bytes> {
@@ -128,18 +127,18 @@ pub trait BlockSource: Send {
     }
 }
 
-/// What became of [`FrameSender::send_block`].
+/// The outcome of [`FrameSender::send_block`].
 #[derive(Debug)]
 pub enum Sent {
-    /// All of it went out.
+    /// The whole block was sent.
     Done,
-    /// The block could not be opened; nothing went out and the connection is fine.
+    /// The block could not be opened. Nothing was sent, and the connection is still usable.
     Unreadable(io::Error),
-    /// What was set aside is too small for it; nothing went out and the connection is fine.
+    /// The reserved capacity is too small for the block. Nothing was sent, and the connection is still usable.
     NoRoom,
 }
 
-/// What a transport has set aside for one block, until it is used or dropped. TCP needs nothing.
+/// Capacity reserved for sending one block, until it is used or dropped. TCP needs none.
 #[derive(Default)]
 pub struct Room(Option<rdma::GrantRoom>);
 
@@ -149,16 +148,16 @@ impl std::fmt::Debug for Room {
     }
 }
 
-/// The sending half of a connection. After an error the connection is of no use any more.
+/// The sending half of a connection. The connection is unusable after an error.
 pub trait FrameSender: Send {
     /// Sends one encoded `PeerMessage`.
     fn send_control(&mut self, message: Bytes) -> BoxFuture<'_, io::Result<()>>;
-    /// Waits until a block of `len` bytes can be sent without waiting for the peer. Apart from the sending, so that control
-    /// messages can go out meanwhile: what the peer waits for may be among them.
+    /// Reserves capacity to send a block of `len` bytes without waiting for the peer. This is separate from sending so
+    /// that control messages, which the peer may be waiting for, can be sent in the meantime.
     fn room(&self, _len: u32) -> BoxFuture<'static, io::Result<Room>> {
         Box::pin(std::future::ready(Ok(Room::default())))
     }
-    /// Sends one block as the answer to request `id`. Where blocks go by RDMA it is the peer's turn to fetch it then.
+    /// Sends one block in response to request `id`. Over RDMA, this grants the block and the peer then reads it.
     fn send_block(
         &mut self,
         id: u64,
@@ -182,16 +181,16 @@ pub enum Frame {
     Control(Bytes),
     /// A block's bytes.
     Block {
-        /// The request that it answers.
+        /// The id of the request that this block responds to.
         id: u64,
-        /// The bytes.
+        /// The block's content.
         bytes: BlockBuffer,
     },
 }
 
-/// Decides whether a block frame is welcome before memory is spent on it.
+/// Decides whether to accept a block frame before memory is allocated for it.
 pub trait BlockGate: Send + Sync {
-    /// The exact length due for request `id`; `None` if nothing is due under this id.
+    /// The exact length expected for request `id`, or `None` if no such request is outstanding.
     fn due(&self, id: u64) -> Option<u32>;
     /// Whether the request allows a compressed block, which is shorter.
     fn accepts_compressed(&self, _id: u64) -> bool {
@@ -205,7 +204,7 @@ pub trait BlockGate: Send + Sync {
     fn arrived(&self, _id: u64, _bytes: usize) {}
 }
 
-/// A gate that lets no block in: for the side that serves.
+/// A gate that rejects all blocks, for the serving side.
 #[derive(Debug)]
 pub struct NoBlocks;
 
@@ -215,19 +214,19 @@ impl BlockGate for NoBlocks {
     }
 }
 
-/// The receiving half of a connection. After an error the connection is of no use any more.
+/// The receiving half of a connection. The connection is unusable after an error.
 pub trait FrameReceiver: Send {
-    /// The next frame. Not cancel safe: a future that is dropped half-way leaves half a frame behind.
+    /// Receives the next frame. Not cancel safe: dropping the future can leave a frame partly read.
     fn receive<'a>(&'a mut self, gate: &'a dyn BlockGate) -> BoxFuture<'a, io::Result<Frame>>;
 }
 
-/// An open connection whose hello was accepted.
+/// An open connection that has passed the handshake.
 pub struct Connection {
-    /// Who is at the other end.
+    /// The peer's identity and features, from the handshake.
     pub peer: PeerInfo,
     /// Which transport carries its blocks: [`TCP`] or [`RDMA`].
     pub transport: &'static str,
-    /// If it is not the best one that both ends have: when that one may be tried again, by a new connection.
+    /// If both ends support a better transport, the time from which a new connection may try it again.
     pub better_from: Option<std::time::Instant>,
     /// The sending half.
     pub sender: Box<dyn FrameSender>,
@@ -246,7 +245,7 @@ impl std::fmt::Debug for Connection {
 
 /// Makes connections.
 pub trait Transport: Send + Sync {
-    /// Dials `peer` and says hello.
+    /// Dials `peer` and performs the handshake.
     fn connect<'a>(
         &'a self,
         peer: &'a PeerAddress,

@@ -25,7 +25,7 @@ use tokio::{io::AsyncWriteExt, net::TcpStream, sync::Semaphore, time::timeout};
 /// Longest wait for a TCP connection inside a cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Names looked up at once: each takes a thread, for as long as a name server may hang.
+/// Maximum concurrent DNS lookups. Each occupies a thread for as long as the name server hangs.
 pub const MAX_LOOKUPS: usize = 8;
 
 /// Dials over TCP.
@@ -37,12 +37,12 @@ pub struct Tcp {
 }
 
 impl Tcp {
-    /// Says `hello` on every connection.
+    /// Creates a dialer that uses `hello` for every handshake.
     pub fn new(hello: Arc<HelloConfig>) -> Self {
         Self::with_rdma(hello, None)
     }
 
-    /// Like [`Tcp::new`]; blocks go by RDMA where the other end can, too. `hello` shows the feature then.
+    /// Like [`Tcp::new`], but uses `rdma` with peers that support it. `hello` must then advertise the feature.
     pub fn with_rdma(hello: Arc<HelloConfig>, rdma: Option<Arc<Fabric>>) -> Self {
         debug_assert_eq!(rdma.is_some(), hello.features & FEATURE_RDMA != 0);
         Self {
@@ -76,7 +76,7 @@ impl Tcp {
             .await
             .map_err(io::Error::other)?;
         let name = address.to_owned();
-        // Not tokio's: a look-up that hangs keeps its turn, though nobody waits for it any more.
+        // Unlike with tokio's resolver, a hung lookup keeps its permit after the caller has stopped waiting.
         let found = tokio::task::spawn_blocking(move || {
             let found = name.to_socket_addrs().map(Vec::from_iter);
             drop(turn);
@@ -132,7 +132,7 @@ impl Transport for Tcp {
     }
 }
 
-/// The accepting side: demands the hello of a data connection.
+/// Performs the accepting side of a data connection's handshake.
 pub async fn accept(
     stream: TcpStream,
     config: &HelloConfig,
@@ -147,7 +147,7 @@ pub async fn accept(
     }
 }
 
-/// A connection whose blocks go over it.
+/// Builds a connection that carries its blocks over TCP.
 pub(super) fn connection(
     (read, write): (ReadHalf, WriteHalf),
     peer: PeerInfo,
@@ -169,7 +169,7 @@ pub(super) fn connection(
     }
 }
 
-/// A header and what follows it, in one write if the socket takes it.
+/// Writes a header and its body, in one call if the socket buffer has space.
 pub(super) async fn write_frame(half: &mut WriteHalf, header: &Header, body: &[u8]) -> io::Result<()> {
     let mut frame = Vec::with_capacity(HEADER_BYTES + body.len());
     frame.extend_from_slice(&header.encode());

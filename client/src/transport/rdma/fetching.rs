@@ -1,6 +1,6 @@
-//! The halves of a connection by which this node fetches.
+//! The fetching end of an RDMA connection.
 //!
-//! What the peer grants waits for memory, is read, and is given back at once; several blocks are under way at a time, each
+//! Each granted block waits for memory, is read, and is acknowledged immediately. Several reads run concurrently, each
 //! on the rail that its grant names. Rails complete independently of each other.
 
 use super::{
@@ -22,16 +22,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A connection that is closed while reads are under way and none has ended for so long was closed because of that: others
-/// have noticed that nothing comes (a firewall, say, that lets TCP through and not RoCE's packets) before the card gave up.
+/// If a connection closes after its pending reads have stalled for this long, RDMA is blamed: a higher layer noticed
+/// the stall before the NIC timed out. One cause is a firewall that passes TCP but drops RoCE packets.
 const SUSPECT_AFTER: Duration = Duration::from_secs(3);
-/// How often it is looked whether the peer has fallen silent.
+/// How often to check for a silent peer.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest wait for registered memory. Less than the peer waits for a read ([`block_time`]), so that the failure is noted at the
-/// node whose it is.
+/// Maximum wait for registered memory. Shorter than the peer's wait for a read ([`block_time`]), so that the failure is
+/// recorded on the node that caused it.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The half that asks: control messages only.
+/// The sending half, which sends only control messages.
 pub(super) struct Asking {
     writer: Arc<Writer>,
 }
@@ -72,7 +72,7 @@ struct Granted {
 
 /// A rail that passed its trial read.
 pub(super) struct Rail {
-    /// As the peer's grants name it.
+    /// The rail's number in the peer's grants.
     pub(super) number: u32,
     pub(super) reader: Reader,
 }
@@ -85,24 +85,24 @@ async fn next_read(rails: &mut [Rail]) -> (Result<Lease, ReaderError>, usize) {
 
 type Memory = io::Result<Lease>;
 
-/// The half that fetches.
+/// The receiving half, which reads granted blocks.
 pub(super) struct Fetching {
     fabric: Arc<Fabric>,
     node_id: String,
     frames: Frames,
     writer: Arc<Writer>,
     rails: Vec<Rail>,
-    /// Granted and not begun; the peer grants no more than the depth.
+    /// Grants whose reads have not started. The peer may have at most `depth` grants outstanding.
     granted: VecDeque<Granted>,
     depth: usize,
-    /// Memory for the first of `granted`.
+    /// The pending allocation for the first entry of `granted`.
     memory: Option<BoxFuture<'static, Memory>>,
-    /// Under way, in order, and since when.
+    /// Reads in progress with their start times, oldest first.
     reading: VecDeque<(Granted, Instant)>,
     since: Instant,
-    /// When a read ended last.
+    /// When a read last completed.
     arrived: Instant,
-    /// RDMA failed, which is noted already.
+    /// Whether an RDMA failure has already been recorded.
     broken: bool,
 }
 
@@ -147,7 +147,7 @@ impl Fetching {
             } = self;
             tokio::select! {
                 biased;
-                // Also while nothing is under way: it ends when the device is taken away.
+                // Polled even with no read in progress, because it also reports the removal of a device.
                 (read, rail) = next_read(rails) => {
                     let slab = read.map_err(|e| self.broken(e.into()))?;
                     return self.arrived(rail, slab).await;
@@ -204,7 +204,7 @@ impl Fetching {
         Ok(())
     }
 
-    /// A slab. Until one is free the peer's grants wait, but control messages do not.
+    /// Allocates a slab for a grant. Later grants wait until one is free, but control messages do not.
     fn memory_for(&self, Granted { len, rail, .. }: Granted) -> BoxFuture<'static, Memory> {
         let (fabric, device) = (self.fabric.clone(), self.rails[rail].reader.device().clone());
         Box::pin(async move {
@@ -236,7 +236,7 @@ impl Fetching {
             .and_then(|at| self.reading.remove(at))
             .expect("one for each read that is under way");
         self.arrived = Instant::now();
-        // Before anybody looks at the bytes: the peer waits for its memory.
+        // Acknowledge before the block is verified, because the peer is waiting to reuse its memory.
         self.writer.write(Kind::Done, block.id, &[]).await?;
         Ok(Frame::Block {
             id: block.id,
@@ -244,7 +244,7 @@ impl Fetching {
         })
     }
 
-    /// RDMA is what failed: it rests with this peer.
+    /// Records an RDMA failure, which starts a back-off for this peer.
     fn broken(&mut self, error: io::Error) -> io::Error {
         self.broken = true;
         self.fabric

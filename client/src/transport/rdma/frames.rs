@@ -1,5 +1,5 @@
-//! Frames of a connection whose blocks go by RDMA: what goes over it is small. Unlike a plain connection's, the reading may
-//! be given up and taken up at any point, for it waits together with the network card; and both halves write.
+//! Framing for a connection whose blocks use RDMA, so that all frames are small. Unlike on a plain connection, reading
+//! is cancel safe, because it is polled together with the NIC, and both halves write.
 
 use crate::transport::{
     frame::{HEADER_BYTES, Header, Kind},
@@ -19,7 +19,7 @@ pub(super) struct Frames {
     half: ReadHalf,
     header: [u8; HEADER_BYTES],
     filled: usize,
-    /// Once the header is whole.
+    /// Set once the header has been read completely.
     parsed: Option<Header>,
     body: Vec<u8>,
     last_byte: Instant,
@@ -37,7 +37,7 @@ impl Frames {
         }
     }
 
-    /// The half, between two frames.
+    /// Returns the underlying half. Panics if a frame is partly read.
     pub(super) fn into_half(self) -> ReadHalf {
         assert!(
             self.filled == 0 && self.parsed.is_none(),
@@ -46,17 +46,17 @@ impl Frames {
         self.half
     }
 
-    /// How long nothing has come, as long as somebody waited for it.
+    /// The time since the last received byte or the last [`Self::reset_idle_timer`].
     pub(super) fn silent_for(&self) -> Duration {
         self.last_byte.elapsed()
     }
 
-    /// Somebody waits from now on.
+    /// Called when a wait for frames starts, so that earlier silence does not count.
     pub(super) fn listen(&mut self) {
         self.last_byte = Instant::now();
     }
 
-    /// The next frame that is not a block. Cancel safe.
+    /// Reads the next frame, and fails if it is a block. Cancel safe.
     pub(super) async fn next(&mut self) -> io::Result<(Header, Bytes)> {
         loop {
             let got = match self.parsed {
@@ -91,7 +91,7 @@ impl Frames {
     }
 }
 
-/// Writes frames, each as a whole, for both halves of a connection.
+/// Writes frames for both halves of a connection without interleaving them.
 #[derive(Debug)]
 pub(super) struct Writer(Mutex<WriteHalf>);
 
@@ -104,7 +104,7 @@ impl Writer {
         self.0.into_inner()
     }
 
-    /// Not cancel safe: who gives up half-way has to close the connection.
+    /// Not cancel safe: a caller that cancels it must close the connection.
     pub(super) async fn write(&self, kind: Kind, id: u64, body: &[u8]) -> io::Result<()> {
         let header = Header {
             kind,
@@ -149,14 +149,14 @@ mod tests {
         let mut got = Vec::new();
         for byte in bytes {
             peer.write_all(&[byte]).await.unwrap();
-            // Given up after every byte.
+            // Cancel the read after every byte.
             let wait = Duration::from_millis(2);
             if let Ok(frame) = tokio::time::timeout(wait, frames.next()).await {
                 let (header, body) = frame.unwrap();
                 got.push((header.kind, header.id, body));
             }
         }
-        // What a busy machine did not bring in time.
+        // Collect the frames that arrived late on a busy machine.
         while got.len() < 3 {
             let (header, body) = frames.next().await.unwrap();
             got.push((header.kind, header.id, body));

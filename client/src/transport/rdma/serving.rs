@@ -1,5 +1,5 @@
-//! The halves of a connection by which this node serves: blocks are filled into registered slabs from the page cache, and
-//! kept there until the peer is done.
+//! The serving end of an RDMA connection. Blocks are copied into slabs of registered memory, and stay there until the
+//! peer has read them.
 
 use super::{
     super::{
@@ -30,13 +30,13 @@ use std::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// How often it is looked whether the peer is overdue with something, or silent.
+/// How often to check for expired grants, a silent peer and a stalled pool.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a peer that has nothing granted waits while no memory is lent to anybody, before its blocks go over TCP: as long
-/// as whoever holds the memory has at least to read it ([`block_time`]).
+/// How long a peer without grants waits on a pool that lends no memory, before it falls back to TCP. This equals the
+/// minimum time that the holder of a slab is given to read it ([`block_time`]).
 const MAX_DROUGHT: Duration = NO_PROGRESS_TIMEOUT;
 
-/// What one peer may have granted at a time: so many blocks, and so many bytes.
+/// Limits one peer's outstanding grants, in blocks and in bytes.
 #[derive(Clone, Debug)]
 pub(super) struct Credits {
     blocks: Arc<Semaphore>,
@@ -72,14 +72,14 @@ impl Credits {
     }
 }
 
-/// The right to one grant, until the peer is done with it.
+/// Permission for one grant, held until the peer has read the block.
 #[derive(Debug)]
 struct Credit {
     _block: OwnedSemaphorePermit,
     _units: OwnedSemaphorePermit,
 }
 
-/// A credit of the peer's and registered memory.
+/// The capacity reserved for one grant: one of the peer's credits, and a slab of registered memory.
 pub struct GrantRoom {
     credit: Credit,
     slab: Lease,
@@ -109,14 +109,14 @@ impl Rail {
         }
     }
 
-    /// Proportional to the time in which it would deliver one more block.
+    /// Proportional to the time this rail would need to deliver one more block.
     fn cost(&self) -> u64 {
         (((self.server.granted() + Arc::strong_count(&self.filling)) as u64) << 32)
             / u64::from(self.mbps.max(1))
     }
 }
 
-/// What both halves share.
+/// State shared by both halves of the connection.
 pub(super) struct Serving {
     fabric: Arc<Fabric>,
     node_id: String,
@@ -124,12 +124,12 @@ pub(super) struct Serving {
     /// Rotates among rails of equal cost.
     turn: AtomicUsize,
     credits: Credits,
-    /// Makes the check for a reused request id and the grant one step.
+    /// Makes the check for a reused request id atomic with the grant.
     granting: Mutex<()>,
     since: Instant,
-    /// How many slabs had been lent when it was looked last, and when that became so. Short sections.
+    /// The pool's count of slabs ever lent, as last observed, and when it was seen to change. Held briefly.
     lent: Mutex<(u64, tokio::time::Instant)>,
-    /// Why RDMA failed, once it has: for whoever was not waiting when it did.
+    /// Why RDMA failed, if it has. Kept for callers that were not waiting at the time.
     over: OnceLock<String>,
 }
 
@@ -208,9 +208,9 @@ impl Serving {
         &self.rails[rail].server.device().name().name
     }
 
-    /// RDMA is what failed, at this end.
+    /// Records an RDMA failure at this end, and returns it as an error.
     fn broken(&self, why: &str) -> io::Error {
-        // Both halves, and what nobody waits for any more, may find out: it is one failure.
+        // Both halves and detached tasks may detect the same failure. Record it only once.
         if self.over.set(why.to_owned()).is_ok() {
             self.fabric
                 .failed(&self.node_id, why, self.since.elapsed(), false);
@@ -218,8 +218,8 @@ impl Serving {
         io::Error::new(io::ErrorKind::ConnectionAborted, why.to_owned())
     }
 
-    /// A credit and memory for a block of `len` bytes. Whoever waits for it holds nothing that others wait for, and may give
-    /// up at any time.
+    /// Reserves a credit and memory for a block of `len` bytes. A waiting caller holds nothing that other peers need.
+    /// Cancel safe.
     async fn room(self: Arc<Self>, len: u32) -> io::Result<GrantRoom> {
         if let Some(why) = self.over.get() {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why.clone()));
@@ -228,7 +228,7 @@ impl Serving {
         let room = self.place(len).await?;
         let rail = self.choose_rail()?;
         let _filling = self.rails[rail].filling.clone();
-        // On its own: a driver may take longer than anybody waits here, and what it comes to must not be lost.
+        // Use a separate task: the driver may take longer than the caller waits, and its result must not be lost.
         let slab = tokio::spawn(self.register(room, rail))
             .await
             .map_err(io::Error::other)??;
@@ -240,12 +240,12 @@ impl Serving {
         })
     }
 
-    /// The pool is everybody's, and who waits is served in turn. So if none of it changes hands for long, it is lost, or held by
-    /// peers that do not read, and this one is better off without RDMA than with being told `busy` for ever.
+    /// Reserves memory in the pool that all peers share in FIFO order. If the pool lends nothing for long, its memory
+    /// is leaked or held by peers that do not read, and falling back to TCP is better than responding `busy` forever.
     async fn place(&self, len: u32) -> io::Result<SlabRoom> {
         let pool = self.fabric.rdma.serving();
         let stuck = async {
-            // While something is granted to it, the peer itself may be what is slow.
+            // While the peer has outstanding grants, it may be the cause of the delay itself.
             while self.servers().any(|s| s.granted() > 0) || self.last_lent().elapsed() < MAX_DROUGHT {
                 tokio::time::sleep(LOOK_INTERVAL).await;
             }
@@ -263,7 +263,7 @@ impl Serving {
         }
     }
 
-    /// When memory was last lent to anybody, as far as this connection has looked.
+    /// When this connection last saw the pool lend memory to any peer.
     fn last_lent(&self) -> tokio::time::Instant {
         let (count, _) = self.fabric.rdma.serving().lent();
         let mut lent = self.lent.lock();
@@ -279,7 +279,7 @@ impl Serving {
     }
 }
 
-/// The half that grants. Its clones fill slabs concurrently.
+/// The sending half, which grants blocks. Its clones fill slabs concurrently.
 #[derive(Clone)]
 pub(super) struct Granting {
     serving: Arc<Serving>,
@@ -343,13 +343,13 @@ fn fill(slab: &mut Lease, source: &dyn BlockSource) -> Result<u32, Sent> {
     read.map(|()| len).map_err(Sent::Unreadable)
 }
 
-/// The key that the peer is told; another one where a test wants to see what comes of it.
+/// The remote key to send to the peer. A failpoint can corrupt it.
 fn told(key: u32) -> u32 {
     fail::fail_point!("rdma::wrong_key", |_| key ^ 0x5a5a_5a00);
     key
 }
 
-/// Nothing, unless a test wants to see that a damaged block is noticed.
+/// A failpoint that corrupts a block, to test that the receiver detects it.
 fn damage(_bytes: &mut [u8]) {
     fail::fail_point!("rdma::damage", |_| {
         if let Some(first) = _bytes.first_mut() {
@@ -382,7 +382,7 @@ impl FrameSender for Granting {
     }
 }
 
-/// The half that hears what the peer is done with.
+/// The receiving half, which releases grants as the peer acknowledges them.
 pub(super) struct Released {
     serving: Arc<Serving>,
     frames: Frames,

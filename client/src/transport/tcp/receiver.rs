@@ -18,7 +18,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// The longest read. It fits a core's cache until it is hashed.
+/// Maximum size of one read, so that the bytes stay in a core's cache until they are hashed.
 const PIECE_BYTES: usize = 256 << 10;
 /// The reader wakes at least this often per block, so that a slow connection's rate is known early.
 const MIN_WAKES: usize = 8;
@@ -80,7 +80,7 @@ impl FrameReceiver for TcpReceiver {
     }
 }
 
-/// Without TLS, it wakes once per piece instead of once per segment.
+/// Reads a block's body. Without TLS, the task wakes once per piece instead of once per TCP segment.
 async fn read_block(half: &mut ReadHalf, block: &mut Incoming, arrived: impl Fn(usize)) -> io::Result<()> {
     let (wake_bytes, mut watermark) = (
         (block.remaining() / MIN_WAKES).clamp(MIN_WAKE_BYTES, PIECE_BYTES),
@@ -113,7 +113,7 @@ async fn read_block(half: &mut ReadHalf, block: &mut Incoming, arrived: impl Fn(
     Ok(())
 }
 
-/// Linux signals readiness again if `bytes` are already queued. A system without the option just wakes more often.
+/// Sets `SO_RCVLOWAT`. Linux signals readiness again if `bytes` are already queued. Without it, reads wake more often.
 fn set_low_watermark(socket: &TcpStream, bytes: usize) {
     let (value, size) = (bytes as libc::c_int, size_of::<libc::c_int>() as libc::socklen_t);
     // SAFETY: the descriptor is open, and the kernel only reads `size` bytes of `value`.

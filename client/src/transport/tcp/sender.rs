@@ -26,8 +26,8 @@ use tokio::{
 
 /// Bytes read from the file per TLS write: what rustls buffers.
 const TLS_PIECE_BYTES: usize = 64 << 10;
-/// How long a sending thread waits for a full socket before it leaves the wait to the runtime. On a fast link that is
-/// cheaper than changing threads twice.
+/// How long a sending thread polls a full socket before it leaves the wait to the runtime. On a fast link, polling is
+/// cheaper than switching threads twice.
 const DRAIN_WAIT_MS: libc::c_int = 5;
 
 pub(super) struct TcpSender {
@@ -133,7 +133,7 @@ impl FrameSender for TcpSender {
     }
 }
 
-/// A block that is being sent from its file. A slow receiver does not keep it on a thread.
+/// A block that is being sent from its file. It releases its thread while it waits for a slow receiver.
 struct Upload {
     half: WriteHalf,
     id: u64,
@@ -151,7 +151,7 @@ struct Open {
 }
 
 impl Open {
-    /// Writes what a TLS connection takes without waiting. Blocking.
+    /// Writes as much as the TLS connection accepts without waiting. Blocks on file reads.
     fn encrypt(&mut self, half: &mut WriteHalf) -> io::Result<Pushed> {
         let mut buffer = [0; TLS_PIECE_BYTES];
         while self.header_sent < HEADER_BYTES || self.at < self.end {
@@ -171,14 +171,14 @@ impl Open {
 }
 
 enum Pushed {
-    /// The socket takes no more for now.
+    /// The socket's send buffer is full.
     Full,
     Done(Sent),
 }
 
 impl Upload {
-    /// Sends what the socket takes: the header, then the block from the page cache without a copy through
-    /// this process. Blocking.
+    /// Sends as much of the header and the block as the socket accepts. Without TLS, the block goes from the page cache
+    /// to the socket with no copy through this process. Blocking.
     fn push(&mut self) -> io::Result<Pushed> {
         if self.open.is_none() {
             let (file, offset, len) = match self.source.open() {
@@ -239,10 +239,11 @@ impl Upload {
     }
 }
 
-/// Retries `call` if it is interrupted. `None`: the socket is full.
+/// Retries `call` if it is interrupted. Returns `None` if the socket is full.
 fn attempt<T>(socket: &TcpStream, mut call: impl FnMut() -> Result<T, Errno>) -> io::Result<Option<T>> {
     loop {
-        // Past the runtime, which does not know what `drains_soon` has seen. It must still learn that the socket is full.
+        // Bypass the runtime's readiness, which `drains_soon` does not update. `try_io` clears it if the socket is
+        // full.
         let result = match call() {
             Err(Errno::AGAIN) => socket.try_io(Interest::WRITABLE, || Ok(call()?)),
             result => result.map_err(io::Error::from),

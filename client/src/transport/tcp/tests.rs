@@ -1,4 +1,4 @@
-//! Two ends over loopback, in one process.
+//! Tests both ends of a connection in one process, over loopback.
 
 use super::*;
 use crate::transport::{
@@ -83,7 +83,7 @@ async fn the_largest_block_between_two_control_messages() {
             matches!(missing, Sent::Unreadable(_)),
             "nothing went out, the connection is fine"
         );
-        // Larger than the socket's buffers, so that it goes in pieces.
+        // Larger than the socket's buffers, so that it is sent in pieces.
         let sent = sender
             .send_block(7, Box::new(Part(source, 50, LEN as u32)), Room::default())
             .await
@@ -131,14 +131,14 @@ async fn a_receiver_that_takes_a_block_too_slowly_loses_its_slot() {
     let dialled = TcpStream::connect(listener.local_addr().unwrap());
     let (dialled, accepted) = tokio::join!(dialled, listener.accept());
     let (mut slow, stream) = (dialled.unwrap(), accepted.unwrap().0);
-    // No slower than at once; a real block has 15 s more.
+    // Time out as soon as the socket is full. The real limit is at least 15 s.
     let mut sender = TcpSender {
         half: Some(mooncake_tls::Stream::from(stream).into_split().1),
         block_time: |_| Duration::ZERO,
     };
     let source = file(&vec![1; LEN as usize]);
     let trickle = async {
-        // It makes progress all the time, but can never keep the socket's buffers from filling up.
+        // The receiver never stalls, but reads too slowly to keep the socket's buffers from filling.
         while slow.read_u8().await.is_ok() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -162,7 +162,7 @@ async fn a_sender_of_a_block_that_is_too_slow_gives_back_its_turn() {
     let mut receiver = TcpReceiver {
         half: mooncake_tls::Stream::from(stream).into_split().0,
         buffers: buffers.clone(),
-        // A real block has 15 s more.
+        // The real limit is at least 15 s.
         block_time: |_| Duration::from_millis(50),
     };
     let trickle = async {
@@ -172,7 +172,7 @@ async fn a_sender_of_a_block_that_is_too_slow_gives_back_its_turn() {
             id: 7,
         };
         slow.write_all(&header.encode()).await.unwrap();
-        // It makes progress all the time.
+        // The sender is slow but never stalls.
         while slow.write_all(&[1]).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -226,7 +226,7 @@ async fn literals_need_no_look_up() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let tcp = Tcp::new(Arc::new(hello("a:1")));
-    // Every look-up hangs.
+    // Simulate hung lookups by taking every permit.
     let _all = tcp
         .lookups
         .clone()
