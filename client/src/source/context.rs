@@ -99,7 +99,7 @@ impl SourceFile {
     }
 
     /// The failure for a file that was not read because other reads hold all of a shared resource and have stalled.
-    pub(super) fn no_room(&self, what: &str, limit: Duration) -> TaskFailure {
+    pub(super) fn starved(&self, what: &str, limit: Duration) -> TaskFailure {
         TaskFailure::transient(
             Code::SourceUnavailable,
             format!(
@@ -233,11 +233,11 @@ impl Context {
         work: impl FnOnce() -> Result<T, TaskFailure> + Send + 'static,
     ) -> Result<T, TaskFailure> {
         let limit = self.config.no_progress_timeout;
-        let turn = self.buffers.call(limit).await;
-        let turn = turn.map_err(|Stuck| file.no_room("turns", limit))?;
+        let permit = self.buffers.call(limit).await;
+        let permit = permit.map_err(|Stuck| file.starved("turns", limit))?;
         let call = tokio::task::spawn_blocking(move || {
             let result = work();
-            drop(turn);
+            drop(permit);
             result
         });
         match tokio::time::timeout(limit, call).await {
@@ -253,7 +253,7 @@ impl Context {
     pub(super) async fn local_buffer(&self, file: &SourceFile) -> Result<limits::Buffer, TaskFailure> {
         let limit = self.config.no_progress_timeout;
         let taken = self.buffers.take_local(limit).await;
-        taken.map_err(|Stuck| file.no_room("buffers", limit))
+        taken.map_err(|Stuck| file.starved("buffers", limit))
     }
 
     /// Runs `work` on staging, on a blocking thread. Once started, it runs to completion even if the caller is
@@ -263,10 +263,10 @@ impl Context {
         work: impl FnOnce() -> Result<T, TaskFailure> + Send + 'static,
     ) -> Result<T, TaskFailure> {
         // Wait outside the task, so that a canceled caller leaves the queue.
-        let turn = limits::permit(&self.shared.disk_steps).await;
+        let permit = limits::permit(&self.shared.disk_steps).await;
         let work = self.tracker.spawn_blocking(move || {
             let result = work();
-            drop(turn);
+            drop(permit);
             result
         });
         finished(work.await)
@@ -337,11 +337,11 @@ impl Context {
         let held = blocks
             .filter(|&b| self.artifact.has(b) && self.artifact.sealed_digest(b).is_none())
             .collect();
-        self.give_up(held).await
+        self.forget_held(held).await
     }
 
     /// Durably discards the given held blocks.
-    pub(super) async fn give_up(&self, held: Vec<u32>) -> Result<(), TaskFailure> {
+    pub(super) async fn forget_held(&self, held: Vec<u32>) -> Result<(), TaskFailure> {
         if held.is_empty() {
             return Ok(());
         }

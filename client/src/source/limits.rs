@@ -367,20 +367,20 @@ mod tests {
     #[tokio::test]
     async fn waiter_stays_while_the_queue_advances_and_times_out_when_it_stalls() {
         // Each waiter holds the permit for less than the timeout, but together they exceed it.
-        let (patience, held) = (Duration::from_secs(2), Duration::from_millis(500));
+        let (timeout, held) = (Duration::from_secs(2), Duration::from_millis(500));
         let bound = Queue::new(1);
-        let turn = async || {
-            let _permit = bound.take(patience).await?;
+        let waiter = async || {
+            let _permit = bound.take(timeout).await?;
             tokio::time::sleep(held).await;
             Ok::<_, Stuck>(())
         };
-        let turns = futures_util::future::join_all((0..6).map(|_| turn())).await;
-        assert!(turns.iter().all(Result::is_ok), "{turns:?}");
+        let results = futures_util::future::join_all((0..6).map(|_| waiter())).await;
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
 
-        let patience = Duration::from_millis(1);
-        let hangs = bound.take(patience).await.unwrap();
-        assert!(bound.take(patience).await.is_err());
+        let timeout = Duration::from_millis(1);
+        let hangs = bound.take(timeout).await.unwrap();
+        assert!(bound.take(timeout).await.is_err());
         drop(hangs);
-        assert!(bound.take(patience).await.is_ok());
+        assert!(bound.take(timeout).await.is_ok());
     }
 }

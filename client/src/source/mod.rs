@@ -267,7 +267,7 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
         }
     }
     local::look(context, local_files).await?;
-    context.give_up(unusable).await?;
+    context.forget_held(unusable).await?;
     for file in &mut files {
         file.carried_over = file.blocks.clone().any(|b| context.artifact.has(b));
     }
@@ -346,7 +346,7 @@ async fn seal(
         // A peer's block that landed while its file was read is no more proven than one from before.
         let unproven = artifact.unproven(artifact.blocks().of_file(index));
         if expected.is_none() && !file.checksum.is_digest() && !unproven.is_empty() {
-            context.give_up(unproven).await?;
+            context.forget_held(unproven).await?;
             return Err(blocks_lost(&artifact));
         }
     }

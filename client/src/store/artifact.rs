@@ -6,7 +6,7 @@ use super::{
     damage::{Damage, RecordState},
     error::StoreError,
     journal::{Journal, Recorded},
-    plumbing::Plumbing,
+    plumbing::StoreContext,
     reuse::Donor,
     types::ArtifactState,
     usage::Probe,
@@ -39,7 +39,7 @@ use tokio::sync::{Semaphore, watch};
 #[derive(Debug)]
 pub struct Artifact {
     pub(crate) id: u64,
-    pub(crate) plumbing: Arc<Plumbing>,
+    pub(crate) plumbing: Arc<StoreContext>,
     pub(crate) model: ModelRef,
     pub(crate) generation: AtomicU64,
     pub(crate) manifest: Arc<Manifest>,
@@ -228,7 +228,7 @@ pub(crate) struct Parts {
 impl Artifact {
     /// Creates an artifact in staging. The `recorded` blocks from its journal still have to be rehashed.
     pub(crate) fn staging(
-        plumbing: Arc<Plumbing>,
+        plumbing: Arc<StoreContext>,
         parts: Parts,
         journal: Journal,
         recorded: BTreeMap<u32, Recorded>,
@@ -244,7 +244,7 @@ impl Artifact {
     }
 
     /// Creates a published artifact with its sealed digests. It holds no blocks until [`Self::load`].
-    pub(crate) fn staged(plumbing: Arc<Plumbing>, parts: Parts, digests: &[Digest]) -> Self {
+    pub(crate) fn staged(plumbing: Arc<StoreContext>, parts: Parts, digests: &[Digest]) -> Self {
         let artifact = Self::new(plumbing, parts, None, Phase::Staged);
         let mut state = artifact.state.lock();
         state
@@ -256,7 +256,7 @@ impl Artifact {
         artifact
     }
 
-    fn new(plumbing: Arc<Plumbing>, parts: Parts, journal: Option<Journal>, phase: Phase) -> Self {
+    fn new(plumbing: Arc<StoreContext>, parts: Parts, journal: Option<Journal>, phase: Phase) -> Self {
         let blocks = BlockMap::new(&parts.manifest, parts.block_size);
         let mut first_object = Vec::with_capacity(parts.manifest.files.len());
         let mut missing = Vec::with_capacity(parts.manifest.object_count() as usize);

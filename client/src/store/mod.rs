@@ -106,7 +106,7 @@ use fences::Fences;
 use model_locks::ModelLocks;
 use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
-use plumbing::Plumbing;
+use plumbing::StoreContext;
 use std::{
     collections::BTreeMap,
     fs, io,
@@ -134,7 +134,7 @@ pub struct Store {
 
 #[derive(Debug)]
 struct Inner {
-    plumbing: Arc<Plumbing>,
+    plumbing: Arc<StoreContext>,
     store_id: String,
     policy: SpacePolicy,
     min_free: MinFree,
@@ -168,7 +168,7 @@ impl Store {
             direct_io,
             checkers,
         } = options;
-        let (plumbing, store_id) = recover::open_folder(config, direct_io, resources)?;
+        let (plumbing, store_id) = recover::open_root(config, direct_io, resources)?;
         let plumbing = Arc::new(plumbing);
         let fences = Fences::open(plumbing.own.join("fences")).map_err(StoreError::with_remedy)?;
         let artifacts = recover::artifacts(&plumbing)?;

@@ -25,7 +25,7 @@ const FLUSH_BATCH_DIVISOR: u64 = 8;
 const LOCKED_RETRY: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
-pub(crate) struct Plumbing {
+pub(crate) struct StoreContext {
     pub(crate) config: StoreConfig,
     /// `<root>/.mooncake`.
     pub(crate) own: PathBuf,
@@ -63,14 +63,14 @@ struct Budget {
     stopped: bool,
 }
 
-impl Drop for Plumbing {
+impl Drop for StoreContext {
     /// Closing is not enough: a child process shares the descriptor until its exec.
     fn drop(&mut self) {
         let _ = self.lock.unlock();
     }
 }
 
-impl Plumbing {
+impl StoreContext {
     pub(crate) fn new(
         config: StoreConfig,
         own: PathBuf,

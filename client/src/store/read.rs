@@ -92,11 +92,11 @@ impl Artifact {
     }
 
     pub(crate) fn file_path(&self, index: usize) -> PathBuf {
-        let folder = match self.is_adopted(index) {
+        let dir = match self.is_adopted(index) {
             true => self.final_path.clone(),
             false => self.folder(),
         };
-        folder.join(&self.manifest.files[index].path)
+        dir.join(&self.manifest.files[index].path)
     }
 
     /// Reads a verified block from staging or from the published directory.

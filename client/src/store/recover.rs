@@ -11,7 +11,7 @@ use super::{
     error::{RESTORE_OR_EMPTY, StoreError, io_error},
     journal::{Binding, Journal},
     naming,
-    plumbing::Plumbing,
+    plumbing::StoreContext,
     records::{FolderIdentity, StagedRecord, StagingRecord},
     types::StoreConfig,
 };
@@ -40,11 +40,11 @@ const IDENTITY: Kind = Kind {
 };
 
 /// Creates or opens the folder, takes its lock, and gives the store's id.
-pub(crate) fn open_folder(
+pub(crate) fn open_root(
     mut config: StoreConfig,
     direct_io: super::DirectIo,
     resources: Arc<Resources>,
-) -> Result<(Plumbing, String), StoreError> {
+) -> Result<(StoreContext, String), StoreError> {
     let root = std::path::absolute(&config.root).map_err(io_error("find", &config.root))?;
     fs::create_dir_all(&root).map_err(io_error("create", &root))?;
     config.root = root.clone();
@@ -81,7 +81,8 @@ pub(crate) fn open_folder(
             tracing::warn!(%error, "what is in the trash is removed at the next start");
         }
     }
-    Ok((Plumbing::new(config, own, lock, direct_io, resources), store_id))
+    let context = StoreContext::new(config, own, lock, direct_io, resources);
+    Ok((context, store_id))
 }
 
 fn lock(root: &Path, path: &Path) -> Result<File, StoreError> {
@@ -133,7 +134,9 @@ pub(super) fn list(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
 /// Everything the folder has: published models first, then staging. One bad entry never hides the others, nor
 /// does one that cannot be read now: it is neither offered nor moved, and the next order for its model looks
 /// at it again.
-pub(crate) fn artifacts(plumbing: &Arc<Plumbing>) -> Result<BTreeMap<ModelRef, Arc<Artifact>>, StoreError> {
+pub(crate) fn artifacts(
+    plumbing: &Arc<StoreContext>,
+) -> Result<BTreeMap<ModelRef, Arc<Artifact>>, StoreError> {
     let mut found = BTreeMap::new();
     let mut unknown = BTreeSet::new();
     let own = FolderIdentity::of(&plumbing.own.metadata().map_err(unexamined(&plumbing.own))?);
@@ -196,7 +199,7 @@ pub(crate) fn artifacts(plumbing: &Arc<Plumbing>) -> Result<BTreeMap<ModelRef, A
 }
 
 /// What a staging folder has; `None` where it never got a record, or is left over from a publish.
-fn staging(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Artifact>, StoreError> {
+fn staging(plumbing: &Arc<StoreContext>, path: &Path) -> Result<Option<Artifact>, StoreError> {
     let record_path = path.join(RECORD);
     let Some((record, manifest)) = StagingRecord::read(&record_path)? else {
         return Ok(None);
@@ -242,7 +245,7 @@ fn staging(plumbing: &Arc<Plumbing>, path: &Path) -> Result<Option<Artifact>, St
 /// The published model of a record; `None` where it is not (or not any more) published. `new_location` identifies the
 /// store's own directory, if the store was copied there.
 pub(crate) fn staged(
-    plumbing: &Arc<Plumbing>,
+    plumbing: &Arc<StoreContext>,
     path: &Path,
     new_location: Option<FolderIdentity>,
 ) -> Result<Option<Artifact>, StoreError> {
@@ -383,7 +386,7 @@ pub(super) fn is_in_place(artifact: &Artifact, path: &Path) -> Result<(), Fault>
     Ok(())
 }
 
-pub(super) fn move_to_quarantine(plumbing: &Plumbing, record: &Path) -> Result<(), StoreError> {
+pub(super) fn move_to_quarantine(plumbing: &StoreContext, record: &Path) -> Result<(), StoreError> {
     let to = plumbing.own.join(QUARANTINE).join(unique(record));
     create_dir(&to)?;
     match fs::rename(record, to.join(RECORD)) {
@@ -394,12 +397,12 @@ pub(super) fn move_to_quarantine(plumbing: &Plumbing, record: &Path) -> Result<(
 }
 
 /// Removes a folder of the store's own: out of the way in one step, then for good.
-pub(crate) fn discard(plumbing: &Plumbing, path: &Path) -> Result<(), StoreError> {
+pub(crate) fn discard(plumbing: &StoreContext, path: &Path) -> Result<(), StoreError> {
     discard_as(plumbing, path, path)
 }
 
 /// [`discard`], with the name in the trash taken from `name`.
-pub(super) fn discard_as(plumbing: &Plumbing, path: &Path, name: &Path) -> Result<(), StoreError> {
+pub(super) fn discard_as(plumbing: &StoreContext, path: &Path, name: &Path) -> Result<(), StoreError> {
     // Someone may have removed it to free space.
     let _ = fs::create_dir(plumbing.own.join(TRASH));
     let to = plumbing.own.join(TRASH).join(unique(name));

@@ -56,8 +56,7 @@ impl Artifact {
         &self.plumbing.resources
     }
 
-    /// The entry point for all writes. `expected` is the digest that a peer announced, or `None` for the source's
-    /// bytes.
+    /// All writes go through here. `expected` is the digest that a peer announced, or `None` for the source's bytes.
     pub(crate) fn write(
         self: &Arc<Self>,
         block: u32,

@@ -69,7 +69,7 @@ impl Tcp {
         if let Ok(literal) = address.parse::<SocketAddr>() {
             return TcpStream::connect(literal).await;
         }
-        let turn = self
+        let permit = self
             .lookups
             .clone()
             .acquire_owned()
@@ -79,7 +79,7 @@ impl Tcp {
         // Unlike with tokio's resolver, a hung lookup keeps its permit after the caller has stopped waiting.
         let found = tokio::task::spawn_blocking(move || {
             let found = name.to_socket_addrs().map(Vec::from_iter);
-            drop(turn);
+            drop(permit);
             found
         });
         let found = found.await.map_err(io::Error::other)??;
@@ -196,12 +196,12 @@ pub(super) fn stalled() -> io::Error {
     )
 }
 
-pub(super) fn too_slow(did: &str, len: u32, most: Duration) -> io::Error {
+pub(super) fn too_slow(did: &str, len: u32, limit: Duration) -> io::Error {
     io::Error::new(
         io::ErrorKind::TimedOut,
         format!(
             "the peer {did} less than a block of {len} bytes in {} s",
-            most.as_secs()
+            limit.as_secs()
         ),
     )
 }

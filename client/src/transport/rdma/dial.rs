@@ -2,7 +2,7 @@
 
 use super::{
     Fabric, Halves, TRIAL_ID, endpoints,
-    fetching::{Asking, Fetching, Rail},
+    fetching::{BlockReceiver, Rail, RequestSender},
     frames::{Frames, Writer},
     from_wire,
     history::FAILURE_LIFETIME,
@@ -113,8 +113,8 @@ impl Fabric {
         Ok(Connection {
             transport: RDMA,
             better_from: delay.map(|delay| Instant::now() + delay),
-            sender: Box::new(Asking::new(writer.clone())),
-            receiver: Box::new(Fetching::new(
+            sender: Box::new(RequestSender::new(writer.clone())),
+            receiver: Box::new(BlockReceiver::new(
                 self.clone(),
                 node_id.clone(),
                 (frames, writer),

@@ -26,23 +26,23 @@ use std::{
 /// the stall before the NIC timed out. One cause is a firewall that passes TCP but drops RoCE packets.
 const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 /// How often to check for a silent peer.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum wait for registered memory. Shorter than the peer's wait for a read ([`block_time`]), so that the failure is
 /// recorded on the node that caused it.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The sending half, which sends only control messages.
-pub(super) struct Asking {
+pub(super) struct RequestSender {
     writer: Arc<Writer>,
 }
 
-impl Asking {
+impl RequestSender {
     pub(super) fn new(writer: Arc<Writer>) -> Self {
         Self { writer }
     }
 }
 
-impl FrameSender for Asking {
+impl FrameSender for RequestSender {
     fn send_control(&mut self, message: Bytes) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move { self.writer.write(Kind::Control, 0, &message).await })
     }
@@ -66,7 +66,7 @@ struct Granted {
     id: u64,
     len: u32,
     at: Remote,
-    /// Index into [`Fetching::rails`].
+    /// Index into [`BlockReceiver::rails`].
     rail: usize,
 }
 
@@ -86,7 +86,7 @@ async fn next_read(rails: &mut [Rail]) -> (Result<Lease, ReaderError>, usize) {
 type Memory = io::Result<Lease>;
 
 /// The receiving half, which reads granted blocks.
-pub(super) struct Fetching {
+pub(super) struct BlockReceiver {
     fabric: Arc<Fabric>,
     node_id: String,
     frames: Frames,
@@ -106,7 +106,7 @@ pub(super) struct Fetching {
     broken: bool,
 }
 
-impl Fetching {
+impl BlockReceiver {
     pub(super) fn new(
         fabric: Arc<Fabric>,
         node_id: String,
@@ -130,8 +130,8 @@ impl Fetching {
     }
 
     async fn frame(&mut self, gate: &dyn BlockGate) -> io::Result<Frame> {
-        self.frames.listen();
-        let mut look = tokio::time::interval(LOOK_INTERVAL);
+        self.frames.reset_idle_timer();
+        let mut check = tokio::time::interval(CHECK_INTERVAL);
         loop {
             if self.memory.is_none()
                 && let Some(next) = self.granted.front()
@@ -165,7 +165,7 @@ impl Fetching {
                         other => return Err(invalid(format!("sent a {other:?} frame to the end that fetches"))),
                     }
                 }
-                _ = look.tick() => {
+                _ = check.tick() => {
                     if self.frames.silent_for() >= NO_PROGRESS_TIMEOUT {
                         return Err(stalled());
                     }
@@ -253,7 +253,7 @@ impl Fetching {
     }
 }
 
-impl Drop for Fetching {
+impl Drop for BlockReceiver {
     fn drop(&mut self) {
         let Some((.., began)) = self.reading.front() else {
             return;
@@ -272,7 +272,7 @@ fn invalid(what: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the peer {what}"))
 }
 
-impl FrameReceiver for Fetching {
+impl FrameReceiver for BlockReceiver {
     fn receive<'a>(&'a mut self, gate: &'a dyn BlockGate) -> BoxFuture<'a, io::Result<Frame>> {
         Box::pin(self.frame(gate))
     }

@@ -52,7 +52,7 @@ impl Frames {
     }
 
     /// Called when a wait for frames starts, so that earlier silence does not count.
-    pub(super) fn listen(&mut self) {
+    pub(super) fn reset_idle_timer(&mut self) {
         self.last_byte = Instant::now();
     }
 
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reading_that_is_given_up_loses_nothing() {
+    async fn canceled_read_loses_no_bytes() {
         let (mut frames, mut peer) = pair().await;
         let mut bytes = Vec::new();
         for (kind, id, body) in [

@@ -31,10 +31,10 @@ use std::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// How often to check for expired grants, a silent peer and a stalled pool.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a peer without grants waits on a pool that lends no memory, before it falls back to TCP. This equals the
 /// minimum time that the holder of a slab is given to read it ([`block_time`]).
-const MAX_DROUGHT: Duration = NO_PROGRESS_TIMEOUT;
+const POOL_STALL_TIMEOUT: Duration = NO_PROGRESS_TIMEOUT;
 
 /// Limits one peer's outstanding grants, in blocks and in bytes.
 #[derive(Clone, Debug)]
@@ -122,7 +122,7 @@ pub(super) struct Serving {
     node_id: String,
     rails: Vec<Rail>,
     /// Rotates among rails of equal cost.
-    turn: AtomicUsize,
+    next_rail: AtomicUsize,
     credits: Credits,
     /// Makes the check for a reused request id atomic with the grant.
     granting: Mutex<()>,
@@ -130,7 +130,7 @@ pub(super) struct Serving {
     /// The pool's count of slabs ever lent, as last observed, and when it was seen to change. Held briefly.
     lent: Mutex<(u64, tokio::time::Instant)>,
     /// Why RDMA failed, if it has. Kept for callers that were not waiting at the time.
-    over: OnceLock<String>,
+    failure: OnceLock<String>,
 }
 
 impl Serving {
@@ -139,22 +139,22 @@ impl Serving {
             fabric,
             node_id,
             rails,
-            turn: AtomicUsize::new(0),
+            next_rail: AtomicUsize::new(0),
             credits,
             granting: Mutex::default(),
             since: Instant::now(),
             lent: Mutex::new((0, tokio::time::Instant::now())),
-            over: OnceLock::new(),
+            failure: OnceLock::new(),
         }
     }
 
-    pub(super) fn halves(self, frames: Frames, writer: Arc<Writer>) -> (Granting, Released) {
+    pub(super) fn halves(self, frames: Frames, writer: Arc<Writer>) -> (GrantSender, AckReceiver) {
         let serving = Arc::new(self);
-        let granting = Granting {
+        let sender = GrantSender {
             serving: serving.clone(),
             writer,
         };
-        (granting, Released { serving, frames })
+        (sender, AckReceiver { serving, frames })
     }
 
     fn servers(&self) -> impl Iterator<Item = &Server> {
@@ -162,9 +162,9 @@ impl Serving {
     }
 
     fn choose_rail(&self) -> io::Result<usize> {
-        let (turn, count) = (self.turn.fetch_add(1, Ordering::Relaxed), self.rails.len());
+        let (first, count) = (self.next_rail.fetch_add(1, Ordering::Relaxed), self.rails.len());
         (0..count)
-            .map(|i| (turn + i) % count)
+            .map(|i| (first + i) % count)
             .filter(|at| !self.rails[*at].failed.load(Ordering::Relaxed))
             .min_by_key(|at| self.rails[*at].cost())
             .ok_or_else(|| invalid("reported every rail as failed".into()))
@@ -211,7 +211,7 @@ impl Serving {
     /// Records an RDMA failure at this end, and returns it as an error.
     fn broken(&self, why: &str) -> io::Error {
         // Both halves and detached tasks may detect the same failure. Record it only once.
-        if self.over.set(why.to_owned()).is_ok() {
+        if self.failure.set(why.to_owned()).is_ok() {
             self.fabric
                 .failed(&self.node_id, why, self.since.elapsed(), false);
         }
@@ -220,12 +220,12 @@ impl Serving {
 
     /// Reserves a credit and memory for a block of `len` bytes. A waiting caller holds nothing that other peers need.
     /// Cancel safe.
-    async fn room(self: Arc<Self>, len: u32) -> io::Result<GrantRoom> {
-        if let Some(why) = self.over.get() {
+    async fn reserve(self: Arc<Self>, len: u32) -> io::Result<GrantRoom> {
+        if let Some(why) = self.failure.get() {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why.clone()));
         }
         let credit = self.credits.take(len).await;
-        let room = self.place(len).await?;
+        let room = self.reserve_memory(len).await?;
         let rail = self.choose_rail()?;
         let _filling = self.rails[rail].filling.clone();
         // Use a separate task: the driver may take longer than the caller waits, and its result must not be lost.
@@ -242,19 +242,19 @@ impl Serving {
 
     /// Reserves memory in the pool that all peers share in FIFO order. If the pool lends nothing for long, its memory
     /// is leaked or held by peers that do not read, and falling back to TCP is better than responding `busy` forever.
-    async fn place(&self, len: u32) -> io::Result<SlabRoom> {
+    async fn reserve_memory(&self, len: u32) -> io::Result<SlabRoom> {
         let pool = self.fabric.rdma.serving();
         let stuck = async {
             // While the peer has outstanding grants, it may be the cause of the delay itself.
-            while self.servers().any(|s| s.granted() > 0) || self.last_lent().elapsed() < MAX_DROUGHT {
-                tokio::time::sleep(LOOK_INTERVAL).await;
+            while self.servers().any(|s| s.granted() > 0) || self.last_lent().elapsed() < POOL_STALL_TIMEOUT {
+                tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
         tokio::select! {
             biased;
             room = pool.room(len as usize) => Ok(room),
             () = stuck => {
-                let (s, all) = (MAX_DROUGHT.as_secs(), pool.max_bytes() >> 10);
+                let (s, all) = (POOL_STALL_TIMEOUT.as_secs(), pool.max_bytes() >> 10);
                 Err(self.broken(&format!(
                     "none of the {all} KiB of registered memory to serve from was free for {s} s: other peers hold it, or a \
                      device did not give it back; give this node more --rdma-memory, or restart it"
@@ -281,12 +281,12 @@ impl Serving {
 
 /// The sending half, which grants blocks. Its clones fill slabs concurrently.
 #[derive(Clone)]
-pub(super) struct Granting {
+pub(super) struct GrantSender {
     serving: Arc<Serving>,
     writer: Arc<Writer>,
 }
 
-impl Granting {
+impl GrantSender {
     async fn block(&mut self, id: u64, source: Box<dyn BlockSource>, room: Room) -> io::Result<Sent> {
         let serving = &self.serving;
         let Some(GrantRoom {
@@ -318,7 +318,7 @@ impl Granting {
         };
         let grant = pb::RdmaGrant {
             address: at.address,
-            key: told(at.key),
+            key: advertised_key(at.key),
             length: len,
             rail: rail as u32,
         };
@@ -344,7 +344,7 @@ fn fill(slab: &mut Lease, source: &dyn BlockSource) -> Result<u32, Sent> {
 }
 
 /// The remote key to send to the peer. A failpoint can corrupt it.
-fn told(key: u32) -> u32 {
+fn advertised_key(key: u32) -> u32 {
     fail::fail_point!("rdma::wrong_key", |_| key ^ 0x5a5a_5a00);
     key
 }
@@ -358,7 +358,7 @@ fn damage(_bytes: &mut [u8]) {
     });
 }
 
-impl FrameSender for Granting {
+impl FrameSender for GrantSender {
     fn send_control(&mut self, message: Bytes) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move { self.writer.write(Kind::Control, 0, &message).await })
     }
@@ -369,7 +369,7 @@ impl FrameSender for Granting {
 
     fn room(&self, len: u32) -> BoxFuture<'static, io::Result<Room>> {
         let serving = self.serving.clone();
-        Box::pin(async move { Ok(Room(Some(serving.room(len).await?))) })
+        Box::pin(async move { Ok(Room(Some(serving.reserve(len).await?))) })
     }
 
     fn send_block(
@@ -383,16 +383,16 @@ impl FrameSender for Granting {
 }
 
 /// The receiving half, which releases grants as the peer acknowledges them.
-pub(super) struct Released {
+pub(super) struct AckReceiver {
     serving: Arc<Serving>,
     frames: Frames,
 }
 
-impl Released {
+impl AckReceiver {
     async fn frame(&mut self) -> io::Result<Frame> {
-        self.frames.listen();
+        self.frames.reset_idle_timer();
         let serving = &self.serving;
-        let mut look = tokio::time::interval(LOOK_INTERVAL);
+        let mut check = tokio::time::interval(CHECK_INTERVAL);
         loop {
             tokio::select! {
                 biased;
@@ -408,7 +408,7 @@ impl Released {
                 device = serving.removed_device() => {
                     return Err(self.serving.broken(&format!("{device} was taken away")));
                 }
-                _ = look.tick() => {
+                _ = check.tick() => {
                     if self.frames.silent_for() >= NO_PROGRESS_TIMEOUT {
                         return Err(stalled());
                     }
@@ -425,7 +425,7 @@ fn invalid(what: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the peer {what}"))
 }
 
-impl FrameReceiver for Released {
+impl FrameReceiver for AckReceiver {
     fn receive<'a>(&'a mut self, _gate: &'a dyn BlockGate) -> BoxFuture<'a, io::Result<Frame>> {
         Box::pin(self.frame())
     }
@@ -437,7 +437,7 @@ mod tests {
     use futures_util::FutureExt;
 
     #[tokio::test]
-    async fn a_peer_has_so_many_blocks_and_so_many_bytes() {
+    async fn credits_limit_blocks_and_bytes_per_peer() {
         let (small, large) = (MIN_SLAB_BYTES as u32, 4 * MIN_SLAB_BYTES as u32);
         let credits = Credits::of(3, 6 * MIN_SLAB_BYTES);
         let first = credits.take(large).await;

@@ -91,9 +91,9 @@ impl TcpSender {
             match result? {
                 Pushed::Full => {
                     let len = upload.open.as_ref().map_or(0, |o| o.len);
-                    let most = (self.block_time)(len);
-                    if started.elapsed() >= most {
-                        return Err(too_slow("took", len, most));
+                    let limit = (self.block_time)(len);
+                    if started.elapsed() >= limit {
+                        return Err(too_slow("took", len, limit));
                     }
                     match &mut upload.half {
                         WriteHalf::Plain(half) => progress(half.writable()).await?,
@@ -242,8 +242,7 @@ impl Upload {
 /// Retries `call` if it is interrupted. Returns `None` if the socket is full.
 fn attempt<T>(socket: &TcpStream, mut call: impl FnMut() -> Result<T, Errno>) -> io::Result<Option<T>> {
     loop {
-        // Bypass the runtime's readiness, which `drains_soon` does not update. `try_io` clears it if the socket is
-        // full.
+        // Bypass tokio's readiness, which `drains_soon` does not update. `try_io` clears it if the socket is full.
         let result = match call() {
             Err(Errno::AGAIN) => socket.try_io(Interest::WRITABLE, || Ok(call()?)),
             result => result.map_err(io::Error::from),

@@ -67,7 +67,7 @@ fn file(bytes: &[u8]) -> Arc<std::fs::File> {
 }
 
 #[tokio::test]
-async fn the_largest_block_between_two_control_messages() {
+async fn largest_block_arrives_in_order_between_control_messages() {
     const LEN: usize = 4 << 20;
     let bytes: Vec<u8> = (0..LEN + 100).map(|i| (i * 31 / 7) as u8).collect();
     let source = file(&bytes);
@@ -104,7 +104,7 @@ async fn the_largest_block_between_two_control_messages() {
 }
 
 #[tokio::test]
-async fn a_block_that_nobody_asked_for_ends_the_connection() {
+async fn unrequested_block_fails_the_connection() {
     let (a, b) = pair().await;
     let (mut sender, mut receiver) = (a.sender, b.receiver);
     let source = file(&[1; 100]);
@@ -125,7 +125,7 @@ async fn a_block_that_nobody_asked_for_ends_the_connection() {
 }
 
 #[tokio::test]
-async fn a_receiver_that_takes_a_block_too_slowly_loses_its_slot() {
+async fn send_times_out_when_receiver_is_too_slow() {
     const LEN: u32 = 16 << 20;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dialled = TcpStream::connect(listener.local_addr().unwrap());
@@ -152,7 +152,7 @@ async fn a_receiver_that_takes_a_block_too_slowly_loses_its_slot() {
 }
 
 #[tokio::test]
-async fn a_sender_of_a_block_that_is_too_slow_gives_back_its_turn() {
+async fn receive_times_out_and_frees_its_slot_when_sender_is_too_slow() {
     const LEN: u32 = 1 << 20;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dialled = TcpStream::connect(listener.local_addr().unwrap());
@@ -188,7 +188,7 @@ async fn a_sender_of_a_block_that_is_too_slow_gives_back_its_turn() {
 }
 
 #[tokio::test]
-async fn a_block_waits_for_its_turn_and_then_comes_whole() {
+async fn block_waits_for_a_buffer_slot_and_arrives_intact() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dialled = TcpStream::connect(listener.local_addr().unwrap());
     let (dialled, accepted) = tokio::join!(dialled, listener.accept());
@@ -211,7 +211,7 @@ async fn a_block_waits_for_its_turn_and_then_comes_whole() {
         let mut receive = receiver.receive(&gate);
         assert!(
             timeout(Duration::from_millis(20), &mut receive).await.is_err(),
-            "no turn is free"
+            "no slot is free"
         );
         drop(others);
         receive.await.unwrap()
@@ -222,7 +222,7 @@ async fn a_block_waits_for_its_turn_and_then_comes_whole() {
 }
 
 #[tokio::test]
-async fn literals_need_no_look_up() {
+async fn ip_literals_skip_dns_lookup() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let tcp = Tcp::new(Arc::new(hello("a:1")));
@@ -236,13 +236,13 @@ async fn literals_need_no_look_up() {
     tcp.stream(&address.to_string()).await.unwrap();
     let named = format!("localhost:{}", address.port());
     let waits = timeout(Duration::from_millis(20), tcp.stream(&named)).await;
-    assert!(waits.is_err(), "it takes its turn");
+    assert!(waits.is_err(), "a name waits for a lookup permit");
     drop(_all);
     tcp.stream(&named).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_file_that_became_shorter_ends_the_connection() {
+async fn truncated_file_fails_the_connection() {
     let (a, _b) = pair().await;
     let mut sender = a.sender;
     let source = file(&[1; 100]);
