@@ -32,7 +32,7 @@ add shellcheck shellcheck
 add python3-venv lint e2e quickstart readme engines openapi deploy kubernetes
 add "e2fsprogs mount iproute2 nftables openssl" crash sabotage e2e chaos deploy kubernetes
 add "haproxy nginx-light libfaketime" e2e chaos deploy
-add "docker-registry xfsprogs" e2e
+add "btrfs-progs docker-registry util-linux-extra xfsprogs" e2e
 scripts/setup.sh "${packages[@]}"
 
 ! selected fmt >/dev/null || cargo fmt --version &>/dev/null || rustup component add rustfmt

@@ -80,8 +80,10 @@ pub(crate) struct Limits {
     pub(crate) writers: usize,
     /// Concurrent uploads, not counting those on lanes.
     pub(crate) upload_slots: usize,
-    /// Additional TCP connections that the node opens, and as many that it accepts.
+    /// Additional TCP connections that the node opens. Each needs a part of the window.
     pub(crate) lanes: usize,
+    /// Those that it accepts, which cost only a descriptor.
+    pub(crate) accepted_lanes: usize,
 }
 
 impl Limits {
@@ -106,12 +108,17 @@ impl Limits {
             window_bytes,
             // A crash loses this much, so it grows only with the rate that the cores can reach.
             unjournaled_bytes: window_bytes.clamp(64 << 20, (cores as u64 * (64 << 20)).max(512 << 20)),
-            // A writer mostly waits for the disk, so even a small node needs a deep queue.
-            writers: (4 * cores).max(32),
+            writers: writers(cores),
             upload_slots: (cores / 2).clamp(16, MAX_UPLOADS),
             lanes: (window_bytes / BLOCK_BYTES).min(descriptors / 8).max(28) as usize,
+            accepted_lanes: (descriptors / 4).clamp(64, 1 << 16) as usize,
         }
     }
+}
+
+/// A writer mostly waits for the disk, so even a small node needs a deep queue.
+pub(crate) fn writers(cores: usize) -> usize {
+    (4 * cores).max(32)
 }
 
 /// Memory that the page cache can grow into. `None` if the system does not say.
@@ -226,7 +233,7 @@ mod tests {
                 let shares = limits.window_bytes + limits.coding_bytes + buffers as u64 * BLOCK_BYTES;
                 assert!(limits.window_bytes >= MIN_WINDOW_BYTES, "{text}");
                 assert!(RESERVED_BYTES + shares <= budget.0, "{text}");
-                assert!(2 * limits.lanes <= 1024 / 4, "{text}");
+                assert!(limits.lanes + limits.accepted_lanes < 1024 / 2, "{text}");
             }
         }
         for text in ["512", "127MiB", "2TiB"] {

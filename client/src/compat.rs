@@ -116,9 +116,11 @@ impl Node {
     /// [`Node::start_with`] and `--access-log`.
     pub async fn start_logging(
         mut settings: Settings,
-        options: Options,
+        mut options: Options,
         access_log: Option<&Path>,
     ) -> anyhow::Result<Self> {
+        // The caller may have changed the number that stood for `auto`.
+        options.auto.max_uploads &= settings.max_uploads == crate::config::LEAST_AUTO_UPLOADS;
         settings.source_connections = MAX_CONNECTIONS.get().copied().or(settings.source_connections);
         Self::new(NodeConfig::new(settings, options, access_log.map(Path::to_owned))).await
     }
@@ -179,15 +181,18 @@ impl Swarm {
         bad_sources: BadSources,
         cancel: CancellationToken,
     ) -> Result<(), TaskFailure> {
-        self.replicate(
-            artifact,
-            peers,
-            seal,
-            (counters, Arc::default()),
-            bad_sources,
-            cancel,
-        )
-        .await
+        let result = self
+            .replicate(
+                artifact,
+                peers,
+                seal,
+                (counters, Arc::default()),
+                bad_sources,
+                cancel,
+            )
+            .await;
+        self.resources().buffers.release();
+        result
     }
 }
 
@@ -218,7 +223,10 @@ pub async fn acquire(
     config: SourceConfig,
     cancel: CancellationToken,
 ) -> Result<Seal, TaskFailure> {
-    source::download(task, config, source_limits(), cancel).await
+    let shared = source_limits();
+    let result = source::download(task, config, shared.clone(), cancel).await;
+    shared.pool.release();
+    result
 }
 
 /// Lists a source. The manifest pins the listed version and depends only on the request and the source.

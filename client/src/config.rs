@@ -5,6 +5,7 @@ mod node;
 mod rdma;
 mod serving;
 
+pub(crate) use auto::LEAST_AUTO_UPLOADS;
 pub use mooncake_program::logging::LogFormat;
 pub use node::NodeConfig;
 pub use rdma::{RdmaArgs, TransportChoice};

@@ -53,6 +53,8 @@ use tokio_util::sync::CancellationToken;
 const MAX_OBJECT_READS: usize = 16;
 /// Requests for which a disk is asked (holdings, metrics) at once.
 const MAX_LOOKS: usize = 4;
+/// Pushes whose body is being read. Each holds one block.
+const MAX_UPLOADS: usize = 16;
 /// Most blocking calls under way at once.
 pub const BLOCKING_CALLS: usize = MAX_OBJECT_READS + MAX_LOOKS;
 /// Of an engine's report, and of the reason in it. All reports of a node must fit into one session frame.
@@ -94,7 +96,6 @@ pub struct Http {
 struct Limits {
     objects: Arc<Semaphore>,
     looks: Arc<Semaphore>,
-    /// Pushes whose body is being read. Each holds one block.
     uploads: Semaphore,
 }
 
@@ -104,7 +105,7 @@ impl Http {
         let limits = Limits {
             objects: Arc::new(Semaphore::new(MAX_OBJECT_READS)),
             looks: Arc::new(Semaphore::new(MAX_LOOKS)),
-            uploads: Semaphore::new(crate::budget::SOURCE_BUFFERS * store.resources().limits.source_scale),
+            uploads: Semaphore::new(MAX_UPLOADS),
         };
         let status = metrics.status.clone();
         Self {

@@ -12,7 +12,7 @@ use mooncake_proto::{
 };
 use parking_lot::Mutex;
 use std::{
-    collections::VecDeque,
+    collections::{HashMap, VecDeque},
     fmt,
     ops::{Deref, DerefMut},
     sync::Arc,
@@ -55,14 +55,26 @@ impl Idle {
         self.buffers.remove(at)
     }
 
-    /// Removes the oldest buffers, so that the caller can free them without the lock.
-    fn evict(&mut self, count: usize) -> Vec<BytesMut> {
-        self.unused = self.unused.saturating_sub(count);
-        self.buffers.drain(..count).collect()
+    /// Removes the oldest `count` buffers, so that the caller can free them without the lock. A region is freed only as a
+    /// whole, so its buffers go together, and stay while one of them is in use.
+    fn evict(&mut self, count: usize) -> VecDeque<BytesMut> {
+        let region = |buffer: &BytesMut| buffer.as_ptr().addr() / REGION_BYTES;
+        let mut regions = HashMap::new();
+        for (at, buffer) in self.buffers.iter().enumerate() {
+            regions.entry(region(buffer)).or_insert((at, 0)).1 += buffer.len();
+        }
+        let is_due = |buffer: &BytesMut| {
+            let (oldest, idle_bytes) = regions[&region(buffer)];
+            oldest < count && idle_bytes >= REGION_BYTES
+        };
+        let evicted: VecDeque<_>;
+        (evicted, self.buffers) = self.buffers.drain(..).partition(is_due);
+        self.unused = self.unused.saturating_sub(evicted.len());
+        evicted
     }
 
     /// Evicts as much as is about to be allocated, so that the pool never exceeds its users' peak.
-    fn make_room(&mut self, bytes: usize) -> Vec<BytesMut> {
+    fn make_room(&mut self, bytes: usize) -> VecDeque<BytesMut> {
         let mut freed = 0;
         let oldest = self.buffers.iter().take_while(|buffer| {
             freed += buffer.len();
@@ -109,6 +121,12 @@ impl Pool {
         let others = (1..bytes / size).map(|_| region.split_to(size));
         self.0.lock().buffers.extend(others);
         first
+    }
+
+    /// Frees all idle buffers.
+    pub(crate) fn release(&self) {
+        let evicted = self.0.lock().evict(usize::MAX);
+        drop(evicted);
     }
 
     /// Frees the buffers that nobody has used since the last call.
@@ -324,6 +342,14 @@ mod tests {
         drop([(); 8].map(|()| pool.take(1 << 20)));
         let _large = pool.take(4 << 20);
         assert_eq!(idle_bytes(&pool), 4 << 20);
+    }
+
+    #[test]
+    fn alternating_sizes_fill_their_regions() {
+        let pool = Pool::default();
+        let buffers = Vec::from_iter((0..16).map(|index| pool.take(MIN_POOLED_BYTES << (index % 2))));
+        let regions = buffers.iter().map(|buffer| buffer.as_ptr().addr() / REGION_BYTES);
+        assert_eq!(std::collections::HashSet::<_>::from_iter(regions).len(), 3);
     }
 
     #[test]

@@ -521,7 +521,7 @@ async fn watch_store(store: Store, free_bytes: Arc<AtomicU64>) -> anyhow::Result
     loop {
         let disk = store.clone();
         let sample = move || {
-            disk.resources().buffers.trim();
+            disk.trim_memory();
             disk.check_identity()?;
             // Nothing fits on a read-only store, so the leader should prefer any other.
             let available = disk

@@ -6,7 +6,7 @@ use clap::{ArgMatches, Command};
 
 pub(super) const AUTO: &str = "auto";
 const LEAST_AUTO_SCRUB_RATE: u64 = 32 << 20;
-const LEAST_AUTO_UPLOADS: usize = 16;
+pub(crate) const LEAST_AUTO_UPLOADS: usize = 16;
 
 pub(super) fn scrub_rate(text: &str) -> Result<u64, String> {
     match text.eq_ignore_ascii_case(AUTO) {

@@ -129,7 +129,7 @@ impl Default for SourceConfig {
 /// What the downloads and listings of one node share.
 pub(crate) struct Shared {
     pub(super) scale: usize,
-    pool: Pool,
+    pub(crate) pool: Pool,
     buffers: Queue,
     local_buffers: Queue,
     /// Each filled buffer holds a clone, so the count tells whether any is waiting for this node's disk.

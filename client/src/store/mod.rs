@@ -231,6 +231,12 @@ impl Store {
         }
     }
 
+    /// Frees the recent blocks and buffers that are no longer used. Call it every few seconds.
+    pub(crate) fn trim_memory(&self) {
+        self.inner.plumbing.recent.expire(Instant::now());
+        self.resources().buffers.trim();
+    }
+
     pub(crate) fn resources(&self) -> &Arc<Resources> {
         &self.inner.plumbing.resources
     }

@@ -54,7 +54,7 @@ impl Artifact {
     }
 
     pub(super) fn share_descriptor(&self, version: &Version, file: File, access: Access) -> Arc<File> {
-        if self.is_direct() {
+        if self.is_direct() && !self.is_adopted(version.index) {
             // The kernel's read-ahead would cache blocks that will later be written with direct I/O.
             let _ = rustix::fs::fadvise(&file, 0, None, Advice::Random);
         }

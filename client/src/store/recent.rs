@@ -2,17 +2,21 @@
 //!
 //! A direct write leaves nothing in the page cache, so a relay or a file's checksum would read each block back from the
 //! disk. Blocks are kept only while their model has such a reader. The cache borrows up to half of the node's window,
-//! and evicts the oldest block first.
+//! evicts the oldest block first, and keeps none for long.
 
-use crate::{memory::Buffer, resources::ByteBudget};
+use crate::{budget::MIN_WINDOW_BYTES, memory::Buffer, resources::ByteBudget};
 use bytes::Bytes;
 use mooncake_proto::digest::Digest;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, HashMap},
     sync::Arc,
+    time::{Duration, Instant},
 };
 use tokio::sync::OwnedSemaphorePermit;
+
+/// A reader that is further behind reads from the disk, so that a paused transfer gives the window back.
+const MAX_AGE: Duration = Duration::from_secs(10);
 
 /// An artifact's id and a block number.
 type Key = (u64, u32);
@@ -38,8 +42,8 @@ pub(super) struct RecentBlocks {
 #[derive(Debug, Default)]
 struct State {
     entries: BTreeMap<Key, Entry>,
-    /// By [`Entry::age`].
-    order: BTreeMap<u64, Key>,
+    /// By [`Entry::number`], with the time of insertion.
+    order: BTreeMap<u64, (Key, Instant)>,
     inserted: u64,
     /// By artifact, how many of each kind of [`Reader`] it has.
     readers: HashMap<u64, [usize; 2]>,
@@ -47,7 +51,7 @@ struct State {
 
 #[derive(Debug)]
 struct Entry {
-    age: u64,
+    number: u64,
     digest: Digest,
     bytes: Bytes,
 }
@@ -67,7 +71,7 @@ impl AsRef<[u8]> for Charged {
 impl State {
     fn remove(&mut self, key: Key) -> Option<Bytes> {
         let entry = self.entries.remove(&key)?;
-        self.order.remove(&entry.age);
+        self.order.remove(&entry.number);
         Some(entry.bytes)
     }
 }
@@ -76,7 +80,7 @@ impl RecentBlocks {
     pub(super) fn new(window: ByteBudget, window_bytes: u64) -> Arc<Self> {
         Arc::new(Self {
             window,
-            share: ByteBudget::new(window_bytes / 2),
+            share: ByteBudget::new((window_bytes / 2).min(window_bytes.saturating_sub(MIN_WINDOW_BYTES))),
             state: Mutex::default(),
         })
     }
@@ -107,15 +111,31 @@ impl RecentBlocks {
             if let Some(permits) = self.share.try_take(size).zip(self.window.try_take(size)) {
                 break permits;
             }
-            let Some((_, &oldest)) = state.order.first_key_value() else {
+            let Some((_, &(oldest, _))) = state.order.first_key_value() else {
                 return;
             };
             state.remove(oldest);
         };
         state.inserted += 1;
-        let (age, bytes) = (state.inserted, Bytes::from_owner(Charged { buffer, _permits }));
-        state.order.insert(age, key);
-        state.entries.insert(key, Entry { age, digest, bytes });
+        let (number, bytes) = (state.inserted, Bytes::from_owner(Charged { buffer, _permits }));
+        state.order.insert(number, (key, Instant::now()));
+        state.entries.insert(
+            key,
+            Entry {
+                number,
+                digest,
+                bytes,
+            },
+        );
+    }
+
+    pub(super) fn expire(&self, now: Instant) {
+        let mut state = self.state.lock();
+        while let Some((_, &(oldest, inserted))) = state.order.first_key_value()
+            && now >= inserted + MAX_AGE
+        {
+            state.remove(oldest);
+        }
     }
 
     /// The block, if it is here with this digest. A checksum takes it out unless a peer may still ask for it.
@@ -162,7 +182,7 @@ mod tests {
     use super::*;
     use crate::memory::Pool;
 
-    const BLOCK: usize = 4096;
+    const BLOCK: usize = 4 << 20;
     const DIGEST: Digest = Digest::new([1; 32]);
 
     /// A cache for two blocks.
@@ -173,7 +193,7 @@ mod tests {
 
     fn insert(cache: &RecentBlocks, block: u32) {
         cache.insert((1, block), DIGEST, || {
-            Pool::default().copy_of(&[block as u8; BLOCK])
+            Pool::default().copy_of(&vec![block as u8; BLOCK])
         });
     }
 
@@ -194,6 +214,17 @@ mod tests {
         assert!(cache.get((1, 3), Digest::new([2; 32]), Reader::Peer).is_none());
         drop(reader);
         assert_eq!((held(&cache), window.available()), (vec![], 4 * BLOCK));
+    }
+
+    #[test]
+    fn paused_transfer_gives_the_window_back() {
+        let (cache, window) = cache();
+        let _reader = cache.add_reader(1, Reader::Peer);
+        insert(&cache, 0);
+        cache.expire(Instant::now());
+        assert_eq!(held(&cache), [0]);
+        cache.expire(Instant::now() + MAX_AGE);
+        assert_eq!(window.available(), 4 * BLOCK);
     }
 
     #[test]

@@ -158,9 +158,11 @@ impl Artifact {
         let read = self.bind(range.file).and_then(|version| {
             // It may wait for a job for a long time after this.
             version.set_doubted(true);
-            buffer.read_cached(&*self.descriptor(&version, Access::Read)?, range, |_, piece| {
-                hasher.update(piece)
-            })?;
+            let file = self.descriptor(&version, Access::Read)?;
+            if self.is_direct() {
+                super::bulk::read_ahead(&file, super::bulk::bytes_of(range));
+            }
+            buffer.read_cached(&file, range, |_, piece| hasher.update(piece))?;
             Ok(version)
         });
         let good = read.is_ok() && hasher.finish() == recorded.digest;

@@ -147,7 +147,7 @@ impl SwarmConfig {
     /// Maximum concurrent blocking calls.
     pub fn blocking_calls(&self) -> usize {
         self.max_uploads.max(1)
-            + self.max_writers.max(1)
+            + crate::budget::writers(crate::budget::cores())
             + MAX_PROOFS
             + serve::MAX_SEALS
             + serve::MAX_EARLY_ENCODINGS
@@ -270,6 +270,10 @@ impl Swarm {
     /// Bytes received from peers so far, including discarded ones.
     pub fn received(&self) -> &Received {
         self.inner.links.received()
+    }
+
+    pub(crate) fn resources(&self) -> &Resources {
+        &self.inner.resources
     }
 
     pub(crate) fn coding(&self) -> &Coding {

@@ -132,7 +132,14 @@ fn truth() -> Truth {
     }
 }
 
+/// Set, in the test's own environment: every store writes directly.
+const ENV_DIRECT_IO: &str = "STORE_CRASH_DIRECT_IO";
+
+/// Unless all do, every other process writes directly, so that each kind resumes the other's work.
 fn open(root: &Path) -> Store {
+    if std::env::var_os(ENV_DIRECT_IO).is_some() || std::process::id().is_multiple_of(2) {
+        fail::cfg("store::direct_io", "return").unwrap();
+    }
     let config = StoreConfig {
         unjournaled_limit_bytes: UNJOURNALED,
         flush_interval: Duration::from_millis(20),

@@ -322,6 +322,7 @@ async fn what_was_condemned_is_forgotten_whatever_comes_first() {
         AllowList::default(),
         node.counters.clone(),
         quick(),
+        source_limits(),
     ));
     let file = Arc::new(SourceFile {
         path: "f".into(),

@@ -1,6 +1,7 @@
 //! What the store promises, seen from outside, in one process. Crashes are in `tests/store_crash.rs`.
 
 mod adopt;
+mod direct;
 mod folder;
 mod history;
 mod model;

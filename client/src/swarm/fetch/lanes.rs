@@ -23,6 +23,8 @@ const MAX_LANES_TO_OLD_PEER: usize = 15;
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 /// Lanes being dialed to one peer, which handles a limited number of handshakes at a time.
 const MAX_DIALS: usize = 24;
+/// Lanes are opened ahead of demand, but not without any.
+const MAX_LANES_PER_REQUEST: usize = 8;
 /// A lane that has had no request for this long is closed.
 const MAX_IDLE: Duration = Duration::from_secs(5);
 
@@ -160,16 +162,21 @@ impl Fetch {
         let total_bytes =
             self.widening.departed_bytes + self.sessions.values().map(Session::arrived_bytes).sum::<u64>();
         // A peer's window is half of the node's, and a connection needs two requests to stay busy.
-        let max = ((limits.window_bytes as f64 / 4.0 / block_bytes) as usize).clamp(1, limits.lanes / 2);
+        let max_in_window = (limits.window_bytes as f64 / 4.0 / block_bytes) as usize;
         self.widening.choose_lead(&self.sessions);
         for (&peer, session) in self
             .sessions
             .iter_mut()
             .filter(|(_, s)| s.link.transport() == TCP)
         {
+            // The lead may take half of the node's lanes, and the others share the rest.
+            let is_lead = Some(peer) == self.widening.lead;
+            let max = max_in_window
+                .min(limits.lanes / 2 / if is_lead || session.seed { 1 } else { peers })
+                .max(1);
             let seen = Observed {
                 now_us,
-                is_lead: Some(peer) == self.widening.lead,
+                is_lead,
                 received: session.arrived_bytes() as f64 / block_bytes,
                 total: total_bytes as f64 / block_bytes,
                 missing_blocks: self.chooser.missing(),
@@ -181,25 +188,28 @@ impl Fetch {
                     && 4 * session.routes().count() < 3 * session.lanes.allowed,
             };
             let lanes = &mut session.lanes;
-            let width = self.widening.tuner.observe(&mut lanes.meter, seen);
+            let width = self.widening.tuner.observe(&mut lanes.meter, seen).min(max);
             lanes.allowed = match width {
                 1 => 0,
                 _ if session.link.takes_many_lanes() => width,
                 _ => width.min(MAX_LANES_TO_OLD_PEER),
             };
             // A lane that was closed as idle opens again only when the others are in use.
-            let is_needed = session.requests.len() > lanes.open.len();
+            let wanted = match session.requests.len() > lanes.open.len() {
+                true => lanes.allowed.min(MAX_LANES_PER_REQUEST * session.requests.len()),
+                false => 0,
+            };
             lanes.prune(now);
-            while lanes.open.len() + lanes.dialing < lanes.allowed
-                && is_needed
+            while lanes.open.len() + lanes.dialing < wanted
                 && lanes.dialing < MAX_DIALS
                 && lanes.failed_at.is_none_or(|at| now - at >= RETRY_AFTER)
                 && let Some(listed) = self.listed.get(&session.node_id)
+                && let Some(permit) = self.swarm.links.lane_permit(&session.link)
             {
                 lanes.dialing += 1;
                 let (links, address) = (self.swarm.links.clone(), listed.address.clone());
                 self.tasks.spawn(async move {
-                    let link = links.lane(&address).await;
+                    let link = links.lane(&address, permit).await;
                     let link = link
                         .inspect_err(|error| tracing::debug!(%error, "no additional connection"))
                         .ok();

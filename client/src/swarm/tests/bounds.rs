@@ -218,3 +218,49 @@ async fn write_that_outlasts_the_drain_timeout_is_not_recorded() {
     finish(b.fetch(&peers, &seal_rx).0).await.unwrap();
     b.assert_equals(&bytes);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_disk_stops_requests_but_not_another_models_messages() {
+    let ((large, bytes, seal), (small, small_bytes, small_seal)) = (model_of(200), small_model());
+    let (a, b) = (Node::start("a", &large).await, Node::start("b", &large).await);
+    a.fill(&bytes, a.all());
+    let resources = b.store.resources();
+    let disk = resources
+        .write_slots
+        .acquire_many(resources.limits.writers as u32)
+        .await;
+    let (_p, peers) = watch::channel(vec![a.peer(true)]);
+    let (task, _) = b.fetch(&peers, &sealed(Some(seal)).1);
+    let fetched = async |counters: &TransferCounters, blocks: u32| {
+        let arrived = async {
+            while counters.load().0 <= u64::from(blocks * BLOCK) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(PATIENCE, arrived).await.unwrap();
+    };
+    fetched(&b.counters, 1).await;
+
+    let mut other = Manifest::clone(&small);
+    other.model.revision = "r2".into();
+    let [from, to] = [&a, &b].map(|node| node.store.begin(new_artifact(&Arc::new(other.clone()))).unwrap());
+    from.write_own_block(0, &small_bytes[0]).unwrap();
+    let (counters, cancel) = (Arc::<TransferCounters>::default(), CancellationToken::new());
+    let fetch = b.swarm.fetch(
+        to,
+        peers.clone(),
+        sealed(Some(small_seal)).1,
+        counters.clone(),
+        Arc::new(drop),
+        cancel.clone(),
+    );
+    let (ended, ()) = tokio::join!(fetch, async {
+        fetched(&counters, 0).await;
+        cancel.cancel();
+    });
+    assert!(ended.unwrap_err().is_canceled());
+    assert!(b.counters.load().0 < large.total_size_bytes && b.artifact.have_count() == 0);
+    drop(disk);
+    finish(task).await.unwrap();
+    b.assert_equals(&bytes);
+}

@@ -165,7 +165,9 @@ async fn what_is_another_block_by_now_is_declined() {
     a.fill(&bytes, a.all());
     let link = b.swarm.inner.links.get(&a.peer(true)).await.unwrap();
     let (events, mut heard) = tokio::sync::mpsc::channel(8);
-    let subscription = link.subscribe(&b.artifact, &[], 1, events).unwrap();
+    let subscription = link
+        .subscribe(&b.artifact, &[], 1, events, Arc::default())
+        .unwrap();
     let budget = Arc::new(Semaphore::new(2));
     let mut ask = async |expected: &Digest| {
         // It is served from when it has been announced.

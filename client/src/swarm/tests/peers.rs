@@ -273,8 +273,11 @@ async fn what_an_abandoned_link_owed_is_free_and_nobody_gets_it_again() {
     });
     let link = b.swarm.inner.links.get(&silent).await.unwrap();
     let (events, mut heard) = tokio::sync::mpsc::channel(8);
-    let subscription = link.subscribe(&b.artifact, &[], 1, events.clone()).unwrap();
-    link.subscribe(&b.artifact, &[], 2, events).unwrap();
+    let subscription = link
+        .subscribe(&b.artifact, &[], 1, events.clone(), Arc::default())
+        .unwrap();
+    link.subscribe(&b.artifact, &[], 2, events, Arc::default())
+        .unwrap();
     let budget = Arc::new(Semaphore::new(1));
     let permit = budget.clone().try_acquire_owned().unwrap();
     let any = Algorithm::Blake3.digest(b"");
@@ -332,7 +335,7 @@ async fn a_link_is_shared_for_as_long_as_no_better_one_can_be_had() {
         }
     });
     let transport: Arc<dyn Transport> = Arc::new(tcp::Tcp::with_rdma(ours, Some(fabric.clone())));
-    let links = link::Links::new(transport.clone(), transport, Some(fabric), Arc::default());
+    let links = link::Links::new(transport.clone(), transport, 0, Some(fabric), Arc::default());
     let link = links.get(&peer).await.unwrap();
     tokio::time::sleep(rdma::rests::FIRST + Duration::from_millis(200)).await;
     let again = links.get(&peer).await.unwrap();

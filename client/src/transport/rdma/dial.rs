@@ -49,7 +49,7 @@ impl Fabric {
     ) -> io::Result<Connection> {
         let (mut frames, writer) = (Frames::new(read), Writer::new(write));
         let node_id = &peer.node_id.clone();
-        let (offers, said) = match self.offer(node_id).await {
+        let (offers, said) = match self.offer(&peer).await {
             Ok(offered) => offered,
             Err((until, why)) => {
                 let said = pb::RdmaSetUp {
@@ -151,8 +151,8 @@ impl Fabric {
     }
 
     /// The ports to offer and the message that offers them. The error gives the time of the next attempt and the cause.
-    async fn offer(&self, node_id: &str) -> Result<(Vec<Offered>, pb::RdmaSetUp), (Instant, String)> {
-        let now = Instant::now();
+    async fn offer(&self, peer: &PeerInfo) -> Result<(Vec<Offered>, pb::RdmaSetUp), (Instant, String)> {
+        let (node_id, now) = (&*peer.node_id, Instant::now());
         let failures = {
             let rests = self.rests.lock();
             if let Some((until, why)) = rests.resting(node_id, now) {
@@ -165,7 +165,14 @@ impl Fabric {
         // Check before queueing a driver call, because a hung driver blocks the queue.
         self.rdma.check().map_err(|e| soon(e.to_string()))?;
         let rdma = self.rdma.clone();
-        let offers = self.blocking(move || rdma.offer_rails(failures));
+        // A peer from before that feature has no history, and repeats a wrong pairing. It pairs a single port without a
+        // speed at random.
+        let is_random =
+            peer.features & crate::transport::FEATURE_MANY_LANES == 0 && failures >= 2 && failures % 2 == 0;
+        let offers = self.blocking(move || match is_random {
+            true => rdma.offer(failures / 2).map(|offer| vec![offer]),
+            false => rdma.offer_rails(failures),
+        });
         let offers = match offers.await.map_err(|e| failed(e.to_string()))? {
             Ok(offers) => offers,
             // The cause is local and may be brief, so it does not extend the back-off for this peer.
@@ -179,6 +186,9 @@ impl Fabric {
             .iter()
             .map(|(offer, _)| to_wire(&offer.rail_end()))
             .collect();
+        if is_random {
+            endpoints[0].mbps = 0;
+        }
         let said = pb::RdmaSetUp {
             endpoint: Some(endpoints.remove(0)),
             more_endpoints: endpoints,

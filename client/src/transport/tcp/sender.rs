@@ -205,6 +205,7 @@ impl Upload {
             WriteHalf::Plain(half) => half.as_ref(),
             WriteHalf::Tls(_) => return open.encrypt(&mut self.half),
         };
+        let mut was_full = false;
         let full = loop {
             let rest = &open.header[open.header_sent..];
             let step = if rest.is_empty() {
@@ -227,9 +228,11 @@ impl Upload {
                 open.header_sent += sent.unwrap_or(0);
                 sent
             };
-            if step.is_none() && !drains_soon(socket) {
+            // Under memory pressure, a socket can be writable and still take nothing.
+            if step.is_none() && (was_full || !drains_soon(socket)) {
                 break true;
             }
+            was_full = step.is_none();
         };
         Ok(if full {
             Pushed::Full

@@ -236,3 +236,38 @@ async fn nothing_is_left_of_a_thousand_connections() {
     let waited = timeout(Duration::from_secs(30), buried).await;
     assert!(waited.is_ok(), "{:?} objects, not {expected:?}", objects());
 }
+
+/// Opens only when another block is being opened too.
+struct Together(Part, Arc<std::sync::Barrier>);
+
+impl BlockSource for Together {
+    fn open(&self) -> io::Result<(Arc<File>, u64, u32)> {
+        self.1.wait();
+        self.0.open()
+    }
+}
+
+#[tokio::test]
+async fn one_peers_blocks_are_filled_concurrently() {
+    let nodes = Pair::new();
+    let (serves, _fetches) = nodes.serving().await;
+    let (file, barrier) = (
+        tempfile::tempfile().unwrap(),
+        Arc::new(std::sync::Barrier::new(2)),
+    );
+    file.set_len(LARGE.into()).unwrap();
+    let file = Arc::new(file);
+    let send = async |id| {
+        let mut sender = serves.sender.fork().unwrap();
+        let room = sender.room(LARGE).await.unwrap();
+        let block = Together(Part(file.clone(), LARGE), barrier.clone());
+        sender.send_block(id, Box::new(block), room).await
+    };
+    assert!(matches!(
+        tokio::join!(send(1), send(2)),
+        (Ok(Sent::Done), Ok(Sent::Done))
+    ));
+    // A peer that reuses an id ends its connection, however the fills interleave.
+    let (first, second) = tokio::join!(send(3), send(3));
+    assert_ne!(first.is_ok(), second.is_ok());
+}

@@ -1,0 +1,124 @@
+//! `--direct-io on`: whole blocks bypass the page cache where the file system allows it, and work where it does not.
+
+use crate::bed::{BLOCK_BYTES, Bed};
+use anyhow::{Context, Result};
+use mooncake_chaos::{ClusterOptions, testbed::command};
+use std::{fs, path::Path};
+
+const LARGE_BYTES: u64 = 64 * BLOCK_BYTES;
+const FILES: [(&str, u64); 4] = [
+    ("large.bin", LARGE_BYTES + 1000),
+    ("exact.bin", 2 * BLOCK_BYTES),
+    ("config.json", 700),
+    ("empty", 0),
+];
+
+/// A mount point, which is unmounted on drop.
+struct Mount(String);
+
+impl Mount {
+    fn new(dir: &Path, kind: &str) -> Result<Self> {
+        let path = |name: &str| format!("{}/{kind}-{name}", dir.display());
+        let (target, image) = (path("mount"), path("image"));
+        fs::create_dir(&target)?;
+        match kind {
+            "xfs" | "btrfs" => {
+                fs::File::create(&image)?.set_len(320 << 20)?;
+                command(&format!("mkfs.{kind}"), &["-q", &image], "")?;
+                command("mount", &["-o", "loop", &image, &target], "")?
+            }
+            "overlay" => {
+                let layers = ["lowerdir", "upperdir", "workdir"];
+                layers.iter().try_for_each(|layer| fs::create_dir(path(layer)))?;
+                let options = layers.map(|layer| format!("{layer}={}", path(layer))).join(",");
+                command("mount", &["-t", kind, "-o", &options, kind, &target], "")?
+            }
+            _ => command("mount", &["-t", kind, kind, &target], "")?,
+        };
+        Ok(Self(target))
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        let _ = command("umount", &["-l", &self.0], "");
+    }
+}
+
+fn cached_bytes(file: &str) -> Result<u64> {
+    let resident = command("fincore", &["--bytes", "--noheadings", "--output=RES", file], "")?;
+    Ok(resident.trim().parse()?)
+}
+
+fn disk_reads(pid: u32) -> Result<u64> {
+    let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
+    let line = io.lines().find_map(|line| line.strip_prefix("read_bytes: "));
+    Ok(line.context("no read_bytes")?.parse()?)
+}
+
+#[tokio::test]
+async fn every_file_system_stages_true_copies() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let kinds = ["xfs", "btrfs", "tmpfs", "overlay"];
+    let mounts = kinds.iter().map(|kind| Mount::new(dir.path(), kind));
+    let mounts = mounts.collect::<Result<Vec<_>>>()?;
+    let options = ClusterOptions {
+        masters: 1,
+        clients: kinds.len(),
+        client_roots: Vec::from_iter(mounts.iter().map(|mount| Some(Path::new(&mount.0).join("store")))),
+        client_args: vec!["--direct-io=on".into()],
+        ..ClusterOptions::calm()
+    };
+    let mut bed = Bed::start_with("m", &FILES, None, options).await?;
+    bed.cluster.create(&bed.request("job", 0, &[0, 1, 2, 3])?).await?;
+    bed.finish("job").await?;
+    for (kind, client) in kinds.iter().zip(&bed.cluster.clients) {
+        assert!(
+            !client.log().contains("refuses direct I/O"),
+            "{kind}: {}",
+            client.log_tail()
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn download_checksum_and_relays_use_neither_page_cache_nor_disk_reads() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mount = Mount::new(dir.path(), "xfs")?;
+    let options = ClusterOptions {
+        masters: 1,
+        client_roots: Vec::from_iter((0..3).map(|node| Some(Path::new(&mount.0).join(node.to_string())))),
+        client_args: vec!["--direct-io=on".into()],
+        ..ClusterOptions::calm()
+    };
+    // Slow enough that the targets subscribe before most blocks are written.
+    let mut bed = Bed::start_with("m", &FILES, Some(LARGE_BYTES / 3), options).await?;
+    let pids = bed
+        .cluster
+        .clients
+        .iter()
+        .map(|client| client.pid().context("not running"));
+    let pids = pids.collect::<Result<Vec<_>>>()?;
+    let before = pids
+        .iter()
+        .map(|pid| disk_reads(*pid))
+        .collect::<Result<Vec<_>>>()?;
+    bed.post_to_all("job").await?;
+    let done = bed.completed("job").await?;
+    for (node, (pid, before)) in pids.iter().zip(before).enumerate() {
+        let path = bed.cluster.placement(&done, node)["local_path"]
+            .as_str()
+            .context("local_path")?;
+        let (cached, read) = (
+            cached_bytes(&format!("{path}/large.bin"))?,
+            disk_reads(*pid)? - before,
+        );
+        assert!(
+            cached.max(read) < LARGE_BYTES / 2,
+            "node {node}: {cached} bytes cached, {read} read"
+        );
+        bed.assert_staged(&done, node)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,56 @@
+//! Writes that bypass the page cache.
+
+use super::*;
+use crate::store::Reader;
+
+/// A file of eight blocks and a tail, and a file of one block.
+fn begin(store: &Store) -> Arc<Artifact> {
+    let files = [("large", 8 * u64::from(BLOCK) + 1000), ("small", BLOCK.into())];
+    let artifact = store.begin(new(&manifest("m", &files))).unwrap();
+    // Where the temporary directory is a tmpfs, the store would not write directly.
+    artifact.is_direct.store(true, Ordering::Relaxed);
+    artifact
+}
+
+#[test]
+fn readers_never_see_stale_pages_while_blocks_are_written_in_parallel() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_without_checkers(dir.path(), DirectIo::On);
+    let artifact = begin(&store);
+    let (path, blocks) = (artifact.file_path(0), 0..artifact.blocks().len());
+    for variant in 0..20 {
+        artifact.forget(&Vec::from_iter(blocks.clone())).unwrap();
+        std::thread::scope(|scope| {
+            // Another program's read-ahead caches blocks that are about to be written.
+            scope.spawn(|| fs::read(&path).unwrap());
+            for block in blocks.clone() {
+                let (artifact, bytes) = (&artifact, bytes(&artifact, block, variant));
+                scope.spawn(move || {
+                    artifact.write_own_block(block, &bytes).unwrap();
+                    assert!(artifact.read_block(block).unwrap() == bytes, "block {block}");
+                });
+            }
+        });
+    }
+    let published = artifact.publish(&artifact.seal_if_whole().unwrap()).unwrap();
+    let expected = Vec::from_iter((0..9).flat_map(|block| bytes(&artifact, block, 19)));
+    assert!(fs::read(published.join("large")).unwrap() == expected);
+}
+
+#[test]
+fn only_held_direct_blocks_are_served_from_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_without_checkers(dir.path(), DirectIo::On);
+    let artifact = begin(&store);
+    let _reader = artifact.keep_recent(Reader::Peer);
+    fill(&artifact);
+    artifact.forget(&[0]).unwrap();
+    let in_memory = |block: &u32| {
+        artifact
+            .recent(*block, Reader::Peer)
+            .is_some_and(|got| got == bytes(&artifact, *block, 0))
+    };
+    // A file system may refuse direct I/O, after which the page cache has everything.
+    let expected = if artifact.is_direct() { 1..8 } else { 0..0 };
+    assert!((0..10).filter(in_memory).eq(expected));
+}
