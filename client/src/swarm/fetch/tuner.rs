@@ -22,8 +22,8 @@ const AT_CAP: f64 = 0.85;
 const SINGLE_SUFFICES: f64 = 1.25;
 /// Connections for each that the throughput needs. Flows share paths, and pause between blocks.
 const HEADROOM: f64 = 1.4;
-/// The width quadruples while that gives at most this many connections over all peers.
-const MAX_QUADRUPLED: usize = 96;
+/// The most connections, over all peers, that are opened before throughput shows a need for them.
+const MAX_UNMEASURED: usize = 96;
 /// The pause after a failed trial quadruples between these bounds.
 const MIN_PAUSE_US: u64 = 2_000_000;
 const MAX_PAUSE_US: u64 = 60_000_000;
@@ -180,9 +180,10 @@ impl Tuner {
                 if now.peer >= MIN_GAIN * before.peer && (kept_rate || now.total >= MIN_GAIN * before.total) {
                     tracing::debug!(?before, ?now, "flows are capped; opening more connections");
                     meter.width = Some(follow(before.flow, width, now, seen));
+                    let least = ((HEADROOM * width as f64) as usize).min(MAX_UNMEASURED / seen.peers.max(1));
                     Phase::Capped {
                         cap: before.flow,
-                        width: ((HEADROOM * width as f64) as usize).min(seen.max),
+                        width: least.clamp(1, seen.max),
                         until_us: seen.now_us + CAP_SAMPLES * before.took_us,
                     }
                 } else {
@@ -249,7 +250,7 @@ fn is_steady(mut rates: Vec<f64>) -> Option<bool> {
 fn follow(cap: f64, width: usize, now: Sample, seen: Observed) -> usize {
     // New connections start with a burst, which says nothing about the link.
     let needed = (HEADROOM * (now.peer / cap).min(width as f64)).ceil() as usize;
-    let next = if now.flow >= AT_CAP * cap && 4 * width * seen.peers <= MAX_QUADRUPLED {
+    let next = if now.flow >= AT_CAP * cap && 4 * width * seen.peers <= MAX_UNMEASURED {
         4 * width
     } else if needed > width || 5 * needed < 4 * width {
         // One slow sample must not close most of the connections.
