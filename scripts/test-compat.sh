@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
-releases=(493085f 200ef75)
+releases=(493085f 200ef75 fd15eed)
 checker_version=0.51.0
 checker=$mooncake_cache/cargo-semver-checks-$checker_version
 work=$CARGO_TARGET_DIR/compat
