@@ -84,6 +84,8 @@ pub(crate) struct Limits {
     pub(crate) lanes: usize,
     /// Those that it accepts, which cost only a descriptor.
     pub(crate) accepted_lanes: usize,
+    /// Data files that the store keeps open between uses.
+    pub(crate) open_files: usize,
 }
 
 impl Limits {
@@ -112,6 +114,7 @@ impl Limits {
             upload_slots: (cores / 2).clamp(16, MAX_UPLOADS),
             lanes: (window_bytes / BLOCK_BYTES).min(descriptors / 8).max(28) as usize,
             accepted_lanes: (descriptors / 4).clamp(64, 1 << 16) as usize,
+            open_files: (descriptors / 4).clamp(8, 256) as usize,
         }
     }
 }

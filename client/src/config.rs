@@ -145,7 +145,8 @@ pub struct Args {
     pub source_connections: Option<usize>,
 
     /// Memory ceiling that sizes transfer buffers, windows and source connections; at least 128MiB. Excludes
-    /// --rdma-memory [default: a quarter of the RAM or cgroup limit, at most 4GiB or 128MiB per core]
+    /// --rdma-memory [default: a quarter of the RAM or cgroup limit, at most 4GiB, or 128MiB per
+    /// core above 32 cores]
     #[arg(long, value_name = "SIZE")]
     pub memory_budget: Option<MemoryBudget>,
 

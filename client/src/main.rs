@@ -32,6 +32,9 @@ fn main() -> ExitCode {
         }
     }
     raise_open_files();
+    // A write past `ulimit -f` then fails its transfer, and does not kill the node.
+    // SAFETY: ignoring a signal runs no code.
+    unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
     let config = match flags.into_config() {
         Ok(config) => config,
         Err(why) => return usage(&why),

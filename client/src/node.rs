@@ -131,7 +131,12 @@ impl Node {
             source_connections = limits.source_connections,
             cores = limits.cores,
             writers = limits.writers,
+            unjournaled_bytes = limits.unjournaled_bytes,
+            upload_slots = limits.upload_slots,
             additional_connections = limits.lanes,
+            accepted_connections = limits.accepted_lanes,
+            open_files = limits.open_files,
+            direct_io = ?store_options.direct_io,
             "memory budget"
         );
         let resources = Resources::new(limits);

@@ -2,7 +2,7 @@
 
 use crate::bed::{BLOCK_BYTES, Bed};
 use anyhow::{Context, Result};
-use mooncake_chaos::{ClusterOptions, testbed::command};
+use mooncake_chaos::{ClusterOptions, Model, process::binary_path, testbed::command};
 use std::{fs, path::Path};
 
 const LARGE_BYTES: u64 = 64 * BLOCK_BYTES;
@@ -59,7 +59,7 @@ fn disk_reads(pid: u32) -> Result<u64> {
 #[tokio::test]
 async fn every_file_system_stages_true_copies() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let kinds = ["xfs", "btrfs", "tmpfs", "overlay"];
+    let kinds = ["xfs", "btrfs", "tmpfs", "ramfs", "overlay"];
     let mounts = kinds.iter().map(|kind| Mount::new(dir.path(), kind));
     let mounts = mounts.collect::<Result<Vec<_>>>()?;
     let options = ClusterOptions {
@@ -70,7 +70,9 @@ async fn every_file_system_stages_true_copies() -> Result<()> {
         ..ClusterOptions::calm()
     };
     let mut bed = Bed::start_with("m", &FILES, None, options).await?;
-    bed.cluster.create(&bed.request("job", 0, &[0, 1, 2, 3])?).await?;
+    bed.cluster
+        .create(&bed.request("job", 0, &[0, 1, 2, 3, 4])?)
+        .await?;
     bed.finish("job").await?;
     for (kind, client) in kinds.iter().zip(&bed.cluster.clients) {
         assert!(
@@ -120,5 +122,39 @@ async fn download_checksum_and_relays_use_neither_page_cache_nor_disk_reads() ->
         );
         bed.assert_staged(&done, node)?;
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_node_stays_within_low_process_limits_and_survives_a_file_that_exceeds_them() -> Result<()> {
+    let names = Vec::from_iter((0..150).map(|shard| format!("{shard}.bin")));
+    let files = Vec::from_iter(names.iter().map(|name| (name.as_str(), BLOCK_BYTES + 1)));
+    let dir = tempfile::tempdir()?;
+    let base = dir.path().display().to_string();
+    let options = ClusterOptions {
+        allow_sources: vec![base.clone()],
+        masters: 1,
+        clients: 2,
+        client_args: vec!["--direct-io=on".into()],
+        ..ClusterOptions::calm()
+    };
+    let mut bed = Bed::start_with("m", &files, None, options).await?;
+    let target = &mut bed.cluster.clients[1];
+    target.kill();
+    let program = binary_path("mooncake_client")?.display().to_string();
+    let limits = ["--nofile=256".into(), "--fsize=8000000".into(), program];
+    target.args_mut().splice(..0, limits);
+    target.set_program("prlimit".into());
+    target.start()?;
+    bed.cluster.wait_client_ready(1).await?;
+    bed.cluster.create(&bed.request("job", 0, &[0, 1])?).await?;
+    bed.finish("job").await?;
+
+    let large = Model::create(dir.path(), "large", &FILES)?;
+    let nodes = &bed.cluster.nodes;
+    let request = large.request("large", &format!("file://{base}"), &nodes[0], &[&nodes[1]])?;
+    let ended = bed.end_of(&request).await?;
+    assert!(ended.to_string().contains("ulimit -f"), "{ended:#}");
+    assert!(bed.cluster.clients[1].is_running());
     Ok(())
 }

@@ -269,6 +269,9 @@ impl Artifact {
         let size_bytes = blocks.total_bytes();
         let is_direct =
             matches!(phase, Phase::Staging) && plumbing.direct_io.applies_in(&parts.dir, size_bytes);
+        if is_direct {
+            tracing::info!(model = %parts.model, size_bytes, "writing with direct I/O");
+        }
         let state = State {
             phase,
             files: vec![Slot::default(); parts.manifest.files.len()],

@@ -10,9 +10,6 @@ use std::{
     },
 };
 
-/// Over all artifacts: well under the usual limit of 1024 descriptors.
-const MAX_OPEN_FILES: usize = 256;
-
 /// What a descriptor is for. One that allows [`Access::Write`] also serves reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Access {
@@ -23,8 +20,10 @@ pub(super) enum Access {
 }
 
 /// Files are opened and closed outside the lock, because closing a deleted file frees its space.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Descriptors {
+    /// Over all artifacts.
+    max_open: usize,
     /// By the id of the file's version, and whether the descriptor is direct.
     open: Mutex<HashMap<(u64, bool), Open>>,
     /// Gives ids and times of use.
@@ -40,6 +39,14 @@ struct Open {
 }
 
 impl Descriptors {
+    pub(super) fn new(max_open: usize) -> Arc<Self> {
+        Arc::new(Self {
+            max_open,
+            open: Mutex::default(),
+            counter: AtomicU64::new(0),
+        })
+    }
+
     pub(super) fn next_id(&self) -> u64 {
         self.counter.fetch_add(1, Ordering::Relaxed)
     }
@@ -66,7 +73,7 @@ impl Descriptors {
             return;
         }
         let replaced = all.insert(key, open);
-        let oldest = (all.len() > MAX_OPEN_FILES).then(|| all.iter().min_by_key(|(_, open)| open.used_at));
+        let oldest = (all.len() > self.max_open).then(|| all.iter().min_by_key(|(_, open)| open.used_at));
         let oldest = oldest.flatten().map(|(key, _)| *key);
         let evicted = oldest.and_then(|key| all.remove(&key));
         drop(all);

@@ -43,8 +43,14 @@ fn io_advice(error: &io::Error) -> &'static str {
         return "";
     }
     match io_code(error) {
+        _ if error.raw_os_error() == Some(libc::EFBIG) => {
+            "; check `ulimit -f` and the filesystem's largest file size"
+        }
         "disk_full" => "; free space on this filesystem, what was verified so far is kept",
         "disk_not_writable" => "; check owner, mode and mount options of the data folder",
+        _ if error.raw_os_error() == Some(libc::EMFILE) => {
+            "; raise the hard limit on open files (`ulimit -Hn`)"
+        }
         _ => "; check the disk and the kernel log",
     }
 }

@@ -80,13 +80,13 @@ impl StoreContext {
     ) -> Self {
         Self {
             recent: RecentBlocks::new(resources.window.clone(), resources.limits.window_bytes),
+            descriptors: Descriptors::new(resources.limits.open_files),
             resources,
             direct_io,
             watches: WriteWatches::new(),
             config,
             own,
             lock,
-            descriptors: Arc::default(),
             checkers: Checkers::default(),
             budget: Mutex::default(),
             freed: Condvar::new(),

@@ -8,6 +8,8 @@ use super::{
 };
 use std::{io, path::Path};
 
+const RAMFS_MAGIC: u32 = 0x8584_58f6;
+
 /// For folders, inodes and the store's own files. A transfer that leaves less than this free would fail at
 /// the very end, in a rename or a record, which is the worst place.
 const METADATA_BYTES: u64 = 1 << 20;
@@ -49,6 +51,10 @@ impl Space {
 
 pub(crate) fn free_bytes(root: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(root)?;
+    // ramfs reports no size, and grows into the memory.
+    if stat.f_blocks == 0 && rustix::fs::statfs(root)?.f_type as u32 == RAMFS_MAGIC {
+        return Ok(crate::budget::available_memory().unwrap_or(0));
+    }
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 

@@ -294,7 +294,13 @@ mod tests {
     fn only_changes_by_others_raise_doubt() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(100).unwrap();
-        let version = Version::new(&Arc::default(), 0, 0..1, Stamp::of_open(&file).unwrap(), false);
+        let version = Version::new(
+            &Descriptors::new(8),
+            0,
+            0..1,
+            Stamp::of_open(&file).unwrap(),
+            false,
+        );
         let write = || version.change(&file, || file.write_all_at(b"own", 0));
         version.change(&file, write).unwrap();
         write().unwrap();
