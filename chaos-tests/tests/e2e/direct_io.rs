@@ -75,8 +75,9 @@ async fn every_file_system_stages_true_copies() -> Result<()> {
         .await?;
     bed.finish("job").await?;
     for (kind, client) in kinds.iter().zip(&bed.cluster.clients) {
-        assert!(
-            !client.log().contains("refuses direct I/O"),
+        assert_eq!(
+            client.log().contains("refuses direct I/O"),
+            *kind == "ramfs",
             "{kind}: {}",
             client.log_tail()
         );

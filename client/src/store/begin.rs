@@ -192,7 +192,7 @@ impl Store {
         crash::step("begin::before_tree");
         let (data, files) = artifact.staging_tree();
         let unallocated = tree::create(data, files).map_err(|(what, path, e)| {
-            if error::io_code(&e) == "disk_full" {
+            if error::io_code(&e) == "disk_full" && e.kind() != std::io::ErrorKind::FileTooLarge {
                 return self.disk_full(artifact, needed_bytes, self.free_bytes().unwrap_or(0));
             }
             io_error(what, artifact.folder().join(path))(e)
