@@ -16,7 +16,7 @@ pub(super) struct SenderFile(PathBuf);
 impl SenderFile {
     pub(super) fn create(model: &Path, path: PathBuf) -> Result<Self> {
         let shards = list(model)?;
-        if shards.len() > 1 || fs::hard_link(&shards[0], &path).is_err() {
+        if shards.len() != 1 || fs::hard_link(&shards[0], &path).is_err() {
             let mut joined = File::create(&path)?;
             for shard in shards {
                 std::io::copy(&mut File::open(shard)?, &mut joined)?;

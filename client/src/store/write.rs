@@ -190,7 +190,7 @@ impl Artifact {
             }
         }
         version.write(&file, bytes, range.offset)?;
-        if is_large {
+        if is_large && !broken("flush::skip_sync") {
             // Keeps the disk busy during and between syncs, which also report any error.
             let _ = bulk::start_write_back(&file, range);
         }

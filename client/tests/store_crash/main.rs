@@ -137,7 +137,10 @@ const ENV_DIRECT_IO: &str = "STORE_CRASH_DIRECT_IO";
 
 /// Unless all do, every other process writes directly, so that each kind resumes the other's work.
 fn open(root: &Path) -> Store {
-    if std::env::var_os(ENV_DIRECT_IO).is_some() || std::process::id().is_multiple_of(2) {
+    let is_direct = std::env::var_os(ENV_DIRECT_IO).is_some() || std::process::id().is_multiple_of(2);
+    // A loop device has no volatile cache, so only a buffered write shows a missing sync.
+    let skips_sync = std::env::var(ENV_BREAK).is_ok_and(|rules| rules.contains("skip_sync"));
+    if is_direct && !skips_sync {
         fail::cfg("store::direct_io", "return").unwrap();
     }
     let config = StoreConfig {
