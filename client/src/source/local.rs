@@ -183,6 +183,10 @@ fn cannot_read(file: &SourceFile, error: &io::Error) -> TaskFailure {
             Code::SourceForbidden,
             format!("{what}; let the user of the client read it"),
         ),
+        _ if error.raw_os_error() == Some(libc::EMFILE) => TaskFailure::transient(
+            Code::SourceUnavailable,
+            format!("{what}; raise the hard limit on open files (`ulimit -Hn`)"),
+        ),
         _ => TaskFailure::transient(
             Code::SourceUnavailable,
             format!("{what}; check the disk or the network share"),
@@ -343,4 +347,21 @@ async fn read_block(
     context.buffers.filled(&mut buffer);
     context.counters.add_fetched(range.len.into());
     Ok(buffer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_out_of_descriptors_names_the_limit() {
+        let file = SourceFile::named("f", crate::source::Location::Path("/f".into()));
+        for (errno, advice) in [(libc::EMFILE, "ulimit -Hn"), (libc::EIO, "check the disk")] {
+            let failure = cannot_read(&file, &io::Error::from_raw_os_error(errno));
+            assert!(
+                failure.retryable && failure.message.contains(advice),
+                "{failure:?}"
+            );
+        }
+    }
 }
