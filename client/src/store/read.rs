@@ -142,10 +142,15 @@ impl Artifact {
     /// The open file, offset and length of a verified block, for calls such as `sendfile`.
     pub fn block_file(&self, block: u32) -> io::Result<(Arc<File>, u64, u32)> {
         let (file, range) = self.open_block(block)?;
-        if self.is_direct() {
-            bulk::read_ahead(&file, bulk::bytes_of(range));
-        }
+        self.prefetch(&file, range);
         Ok((file, range.offset, range.len))
+    }
+
+    /// Starts reading a whole block where [`Self::share_descriptor`] has turned the kernel's read-ahead off.
+    pub(super) fn prefetch(&self, file: &File, range: BlockRange) {
+        if self.is_direct() {
+            bulk::read_ahead(file, bulk::bytes_of(range));
+        }
     }
 
     fn open_block(&self, block: u32) -> io::Result<(Arc<File>, BlockRange)> {

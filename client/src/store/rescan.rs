@@ -159,9 +159,7 @@ impl Artifact {
             // It may wait for a job for a long time after this.
             version.set_doubted(true);
             let file = self.descriptor(&version, Access::Read)?;
-            if self.is_direct() {
-                super::bulk::read_ahead(&file, super::bulk::bytes_of(range));
-            }
+            self.prefetch(&file, range);
             buffer.read_cached(&file, range, |_, piece| hasher.update(piece))?;
             Ok(version)
         });

@@ -93,6 +93,11 @@ pub(super) struct Meter {
 }
 
 impl Meter {
+    /// The peer's width under a cap that gives every peer at least `least`.
+    fn capped_width(&self, least: usize) -> usize {
+        self.width.unwrap_or(least).max(least)
+    }
+
     /// Returns a sample whenever one is complete. One that is not `is_valid` throughout is discarded.
     fn sample(&mut self, seen: Observed, is_valid: bool) -> Option<Sample> {
         if !is_valid {
@@ -102,13 +107,8 @@ impl Meter {
         let start = *self.start.get_or_insert(seen);
         let (took_us, blocks) = (seen.now_us - start.now_us, seen.received - start.received);
         let flows = ((start.busy + seen.busy) as f64 / 2.0).max(1.0);
-        if took_us
-            < if blocks >= AT_CAP * flows {
-                MIN_SAMPLE_US
-            } else {
-                MAX_SAMPLE_US
-            }
-        {
+        let has_enough_blocks = blocks >= AT_CAP * flows;
+        if took_us < MIN_SAMPLE_US || (took_us < MAX_SAMPLE_US && !has_enough_blocks) {
             return None;
         }
         self.start = None;
@@ -165,7 +165,7 @@ impl Tuner {
             }
             (Phase::Capped { until_us, .. }, _) if seen.now_us >= until_us => Phase::Single,
             (Phase::Capped { cap, width, .. }, Some(now)) => {
-                meter.width = Some(follow(cap, meter.width.unwrap_or(width).max(width), now, seen));
+                meter.width = Some(follow(cap, meter.capped_width(width), now, seen));
                 self.phase
             }
             (
@@ -197,7 +197,7 @@ impl Tuner {
             tracing::trace!(?sample, ?meter.width, phase = ?self.phase, "measured a peer");
         }
         if let Phase::Capped { width, .. } = self.phase {
-            return meter.width.unwrap_or(width).max(width);
+            return meter.capped_width(width);
         }
         if meter.width.take().is_some() {
             meter.start = None;
