@@ -275,13 +275,23 @@ impl Process {
 
 /// Peak resident memory of a process so far, in bytes (`VmHWM`).
 pub fn peak_memory_bytes(pid: u32) -> Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status
+    Ok(proc_number(pid, "status", "VmHWM:")? << 10)
+}
+
+/// The bytes that a process has read from disks so far, as opposed to the page cache.
+pub fn disk_read_bytes(pid: u32) -> Result<u64> {
+    proc_number(pid, "io", "read_bytes:")
+}
+
+/// The number after `label` in a file of `/proc/PID`.
+pub(crate) fn proc_number(pid: u32, file: &str, label: &str) -> Result<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/{file}"))?;
+    let number = text
         .lines()
-        .find_map(|l| l.strip_prefix("VmHWM:"))
-        .context("no VmHWM")?;
-    let kib: u64 = line.trim().trim_end_matches(" kB").trim().parse()?;
-    Ok(kib << 10)
+        .find_map(|line| line.strip_prefix(label)?.split_whitespace().next());
+    Ok(number
+        .with_context(|| format!("/proc/{pid}/{file} has no {label}"))?
+        .parse()?)
 }
 
 /// Variables of whoever runs the tests that the processes under test would obey.

@@ -253,10 +253,10 @@ async fn all(
             bar.set_message(format!("run {run}, followers {followers}: {}", subject.name()));
         };
         let measured = |measured, usage| {
-            report.lock().add_with_usage(measured, usage);
+            report.lock().record(measured, usage);
             bar.inc(1);
         };
-        benchmark.round_with_usage(round, begins, measured).await?;
+        benchmark.measure(round, begins, measured).await?;
     }
     bar.finish_and_clear();
     Ok(())

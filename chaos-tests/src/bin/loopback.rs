@@ -217,8 +217,8 @@ fn measure(arguments: &Arguments) -> Result<bool> {
 async fn all(runs: usize, loopback: &Loopback, report: &Mutex<Report>) -> Result<()> {
     let bar = ProgressBar::new(runs as u64);
     for turn in 0..runs {
-        let samples = loopback.run_all(turn).await?;
-        report.lock().add_all(samples);
+        let samples = loopback.measure(turn).await?;
+        report.lock().record(samples);
         bar.inc(1);
     }
     bar.finish_and_clear();

@@ -13,6 +13,7 @@
 //! network. The kernel's counters of the links have frames' headers in them and what was sent again; those of the
 //! payload are the nodes' own.
 
+mod compat;
 pub(crate) mod mooncake;
 mod peers;
 mod plan;
@@ -144,19 +145,9 @@ impl Benchmark {
         Self { direct_io, ..self }
     }
 
-    /// Makes the round's testbed and measures all of its subjects, each of which is told to `measured` at once.
-    pub async fn round(
-        &self,
-        round: &Round,
-        begins: impl FnMut(Subject),
-        mut measured: impl FnMut(Measured),
-    ) -> Result<()> {
-        self.round_with_usage(round, begins, |result, _| measured(result))
-            .await
-    }
-
-    /// Like [`Self::round`], and also reports the [`Usage`] of Mooncake's target nodes.
-    pub async fn round_with_usage(
+    /// Starts the round's testbed and measures its subjects. `measured` gets each result at once, for Mooncake with the
+    /// [`Usage`] of its target nodes.
+    pub async fn measure(
         &self,
         round: &Round,
         mut begins: impl FnMut(Subject),

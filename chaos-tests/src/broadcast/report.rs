@@ -88,13 +88,8 @@ impl Report {
         Self { direct_io, ..self }
     }
 
-    /// One more.
-    pub fn add(&mut self, measured: Measured) {
-        self.add_with_usage(measured, None);
-    }
-
-    /// Like [`Self::add`], with the usage of the target nodes.
-    pub fn add_with_usage(&mut self, measured: Measured, usage: Option<Usage>) {
+    /// Adds a result, with the usage of the target nodes if it is known.
+    pub fn record(&mut self, measured: Measured, usage: Option<Usage>) {
         self.measured.push((measured, usage));
     }
 
@@ -622,7 +617,7 @@ mod tests {
                 disk_read_bytes,
                 connections: 7,
             };
-            report.add_with_usage(measured(Subject::Mooncake, followers, 1.0), Some(usage));
+            report.record(measured(Subject::Mooncake, followers, 1.0), Some(usage));
             assert_eq!(report.json_lines()[1]["peak_connections"], 7);
             report.broken().len()
         };

@@ -1,6 +1,9 @@
 //! The disk reads and data connections of the target nodes during a transfer.
 
-use crate::testbed::Testbed;
+use crate::{
+    process::{disk_read_bytes, proc_number},
+    testbed::Testbed,
+};
 use anyhow::{Context, Result};
 use std::{
     sync::mpsc::{self, RecvTimeoutError},
@@ -40,7 +43,7 @@ impl Monitor {
             let pid = client.pid().context("a node is not running")?;
             nodes.push(Target {
                 pid,
-                read_before: disk_read_bytes(pid).context("/proc/PID/io has no read_bytes")?,
+                read_before: disk_read_bytes(pid)?,
                 peak_sockets: 0,
             });
         }
@@ -69,10 +72,10 @@ impl Monitor {
 
 impl Target {
     fn sample(&mut self, port: u16, usage: &mut Usage) -> Option<()> {
-        let read = disk_read_bytes(self.pid)? - self.read_before;
+        let read = disk_read_bytes(self.pid).ok()? - self.read_before;
         usage.disk_read_bytes = usage.disk_read_bytes.max(read);
         // Listing sockets scans a hash table of the whole machine, so do it only when their number has a new peak.
-        let sockets = number_after(self.pid, "net/sockstat", "TCP: inuse")?;
+        let sockets = proc_number(self.pid, "net/sockstat", "TCP: inuse").ok()?;
         if sockets > self.peak_sockets {
             self.peak_sockets = sockets;
             let table = std::fs::read_to_string(format!("/proc/{}/net/tcp", self.pid)).ok()?;
@@ -80,16 +83,6 @@ impl Target {
         }
         Some(())
     }
-}
-
-fn disk_read_bytes(pid: u32) -> Option<u64> {
-    number_after(pid, "io", "read_bytes:")
-}
-
-fn number_after(pid: u32, file: &str, label: &str) -> Option<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
-    let rest = text.lines().find_map(|line| line.strip_prefix(label))?;
-    rest.split_whitespace().next()?.parse().ok()
 }
 
 /// Counts the connections in `/proc/net/tcp` that have `port` at either end and are established or being opened.

@@ -15,6 +15,7 @@
 //! The sender's CPU is told beside, for all hosts share the cores of one machine: what it takes the receiver has not. Not
 //! measured: a machine for each host.
 
+mod compat;
 mod cpu;
 mod files;
 pub mod floor;
@@ -143,24 +144,8 @@ impl Loopback {
         Self { options, ..self }
     }
 
-    /// Like [`Self::run_all`], but only for the floor, the product and Mooncake Store.
-    pub async fn run(&self, turn: usize) -> Result<Measured> {
-        let sides = Side::all(&self.setup, self.store.is_some());
-        let subjects = sides.iter().map(|&side| side.into()).collect();
-        let samples = self.run_on_one_testbed(subjects, turn).await?;
-        Ok(sides
-            .into_iter()
-            .map(|side| (side, samples[&side.into()]))
-            .collect())
-    }
-
-    /// Transfers the model with the first chunk size, on a testbed whose nodes connect with TLS.
-    pub async fn run_tls(&self) -> Result<Sample> {
-        Ok(self.run_on_one_testbed(vec![Subject::Tls], 0).await?[&Subject::Tls])
-    }
-
     /// Measures every subject once. The order rotates with `turn`, because later transfers find other caches.
-    pub async fn run_all(&self, turn: usize) -> Result<Samples> {
+    pub async fn measure(&self, turn: usize) -> Result<Samples> {
         let mut testbeds = self
             .options
             .subjects_by_testbed(&self.setup, self.store.is_some());

@@ -87,18 +87,8 @@ impl Report {
         Self { options, ..self }
     }
 
-    /// One more.
-    pub fn add(&mut self, measured: Measured) {
-        self.add_all(
-            measured
-                .into_iter()
-                .map(|(side, sample)| (side.into(), sample))
-                .collect(),
-        );
-    }
-
     /// Adds one run of all subjects.
-    pub fn add_all(&mut self, samples: Samples) {
+    pub fn record(&mut self, samples: Samples) {
         self.measured.push(samples);
     }
 

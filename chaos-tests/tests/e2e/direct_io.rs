@@ -2,7 +2,11 @@
 
 use crate::bed::{BLOCK_BYTES, Bed};
 use anyhow::{Context, Result};
-use mooncake_chaos::{ClusterOptions, Model, process::binary_path, testbed::command};
+use mooncake_chaos::{
+    ClusterOptions, Model,
+    process::{binary_path, disk_read_bytes},
+    testbed::command,
+};
 use std::{fs, path::Path};
 
 const LARGE_BYTES: u64 = 64 * BLOCK_BYTES;
@@ -48,12 +52,6 @@ impl Drop for Mount {
 fn cached_bytes(file: &str) -> Result<u64> {
     let resident = command("fincore", &["--bytes", "--noheadings", "--output=RES", file], "")?;
     Ok(resident.trim().parse()?)
-}
-
-fn disk_reads(pid: u32) -> Result<u64> {
-    let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
-    let line = io.lines().find_map(|line| line.strip_prefix("read_bytes: "));
-    Ok(line.context("no read_bytes")?.parse()?)
 }
 
 #[tokio::test]
@@ -105,7 +103,7 @@ async fn download_checksum_and_relays_use_neither_page_cache_nor_disk_reads() ->
     let pids = pids.collect::<Result<Vec<_>>>()?;
     let before = pids
         .iter()
-        .map(|pid| disk_reads(*pid))
+        .map(|pid| disk_read_bytes(*pid))
         .collect::<Result<Vec<_>>>()?;
     bed.post_to_all("job").await?;
     let done = bed.completed("job").await?;
@@ -115,7 +113,7 @@ async fn download_checksum_and_relays_use_neither_page_cache_nor_disk_reads() ->
             .context("local_path")?;
         let (cached, read) = (
             cached_bytes(&format!("{path}/large.bin"))?,
-            disk_reads(*pid)? - before,
+            disk_read_bytes(*pid)? - before,
         );
         assert!(
             cached.max(read) < LARGE_BYTES / 2,
