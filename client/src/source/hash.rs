@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     checksum::{Hasher, declared, hex},
-    store::Reader,
+    store::{Reader, ReaderGuard},
     task::TaskFailure,
 };
 use mooncake_proto::failure::Code;
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 
-/// A file's digest so far. Empty unless [`check`] computes one.
+/// A file's digest so far. Empty unless a [`Check`] computes one.
 #[derive(Clone, Default)]
 pub(super) struct Running(Arc<Mutex<Option<Prefix>>>);
 
@@ -61,68 +61,79 @@ pub(super) async fn absorb(
         .await
 }
 
-/// Returns once the whole file is hashed and its checksum, if one was declared, is right.
-/// `fetched` tells that no more blocks of the file will come.
-pub(super) async fn check(
-    context: &Arc<Context>,
-    file: &SourceFile,
-    fetched: &CancellationToken,
-) -> Result<(), TaskFailure> {
-    // A repair checks every block against its sealed digest.
-    let repair = context.artifact.sealed_digest(file.blocks.start).is_some();
-    let index = context
-        .artifact
-        .blocks()
-        .locate(file.blocks.start)
-        .map(|range| range.file);
-    let is_proven = repair || index.is_some_and(|index| context.artifact.is_proven_by_donor(index));
-    let Some((hasher, name, expected)) =
-        declared(&file.checksum, file.size_bytes).filter(|_| !is_proven && context.share.is_none())
-    else {
-        return Ok(());
-    };
-    // A local source's blocks are hashed before they are written.
-    let _recent =
-        (!matches!(file.location, Location::Path(_))).then(|| context.artifact.keep_recent(Reader::Checksum));
-    let next = file.blocks.start;
-    *file.digest.0.lock().await = Some(Prefix { hasher, next });
-    if file.blocks.len() == 1 {
-        // Nothing to overlap, and progress would wake this task for the blocks of every other file.
-        fetched.cancelled().await;
+/// The verification of one file's declared digest.
+pub(super) struct Check {
+    /// The algorithm's prefix in messages.
+    name: &'static str,
+    expected: String,
+    _recent: Option<ReaderGuard>,
+}
+
+impl Check {
+    /// Returns `None` if there is nothing to verify. Must precede the file's transfer, or its first blocks are read back.
+    pub(super) async fn start(context: &Context, file: &SourceFile) -> Option<Self> {
+        let (artifact, next) = (&context.artifact, file.blocks.start);
+        // A repair checks every block against its sealed digest.
+        let is_repair = artifact.sealed_digest(next).is_some();
+        let first = artifact.blocks().locate(next);
+        let is_proven = is_repair || first.is_some_and(|range| artifact.is_proven_by_donor(range.file));
+        let (hasher, name, expected) =
+            declared(&file.checksum, file.size_bytes).filter(|_| !is_proven && context.share.is_none())?;
+        *file.digest.0.lock().await = Some(Prefix { hasher, next });
+        // A local source's blocks are hashed before they are written.
+        let is_local = matches!(file.location, Location::Path(_));
+        Some(Self {
+            name,
+            expected,
+            _recent: (!is_local).then(|| artifact.keep_recent(Reader::Checksum)),
+        })
     }
-    let mut progress = context.artifact.progress();
-    let actual = loop {
-        let no_more = fetched.is_cancelled();
-        progress.borrow_and_update();
-        let prefix = file.digest.lock().await.expect("set above");
-        if prefix.next == file.blocks.end {
-            break hex(prefix.hasher.clone());
-        } else if context.artifact.has(prefix.next) {
-            read_back(context, file, prefix).await?;
-        } else if no_more {
-            return Err(super::blocks_lost(&context.artifact));
-        } else {
-            drop(prefix);
-            tokio::select! {
-                changed = progress.changed() => if changed.is_err() {
-                    let message = format!("the staging of {} was closed", context.artifact.model());
-                    return Err(TaskFailure::transient(Code::StagingClosed, message));
-                },
-                () = fetched.cancelled() => {}
-            }
+
+    /// Returns once the whole file is hashed and its digest is right. `fetched` signals that no more blocks will come.
+    pub(super) async fn finish(
+        self,
+        context: &Context,
+        file: &SourceFile,
+        fetched: &CancellationToken,
+    ) -> Result<(), TaskFailure> {
+        if file.blocks.len() == 1 {
+            // Nothing to overlap, and progress would wake this task for the blocks of every other file.
+            fetched.cancelled().await;
         }
-    };
-    if actual == expected {
-        return Ok(());
+        let mut progress = context.artifact.progress();
+        let actual = loop {
+            let no_more = fetched.is_cancelled();
+            progress.borrow_and_update();
+            let prefix = file.digest.lock().await.expect("set by `start`");
+            if prefix.next == file.blocks.end {
+                break hex(prefix.hasher.clone());
+            } else if context.artifact.has(prefix.next) {
+                read_back(context, file, prefix).await?;
+            } else if no_more {
+                return Err(super::blocks_lost(&context.artifact));
+            } else {
+                drop(prefix);
+                tokio::select! {
+                    changed = progress.changed() => if changed.is_err() {
+                        let message = format!("the staging of {} was closed", context.artifact.model());
+                        return Err(TaskFailure::transient(Code::StagingClosed, message));
+                    },
+                    () = fetched.cancelled() => {}
+                }
+            }
+        };
+        if actual == self.expected {
+            return Ok(());
+        }
+        // The transfer may yet find that the source has changed, which explains more.
+        fetched.cancelled().await;
+        Err(
+            match context.validator_changes.lock().remove(&file.blocks.start) {
+                Some(how) => file.changed(format!("{how}, and the checksum does not match")),
+                None => mismatch(file, self.name, &self.expected, &actual),
+            },
+        )
     }
-    // The transfer may yet find that the source has changed, which explains more.
-    fetched.cancelled().await;
-    Err(
-        match context.validator_changes.lock().remove(&file.blocks.start) {
-            Some(how) => file.changed(format!("{how}, and the checksum does not match")),
-            None => mismatch(file, name, &expected, &actual),
-        },
-    )
 }
 
 /// Checks the declared digest, if there is one, of a file that is in memory.

@@ -309,7 +309,13 @@ async fn one_file(context: Arc<Context>, file: Arc<SourceFile>) -> Result<(), Ta
 
 /// Transfers one file and, behind it, computes its checksum.
 async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
-    let fetched = CancellationToken::new();
+    let (check, fetched) = (hash::Check::start(context, file).await, CancellationToken::new());
+    let verify = async {
+        match check {
+            Some(check) => check.finish(context, file, &fetched).await,
+            None => Ok(()),
+        }
+    };
     let fetch = async {
         // Blocks may have been lost since the plan found the file complete.
         if context.needs_source(file) {
@@ -319,7 +325,7 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
         fetched.cancel();
         Ok(())
     };
-    let result = tokio::try_join!(fetch, hash::check(context, file, &fetched)).map(drop);
+    let result = tokio::try_join!(fetch, verify).map(drop);
     if let Err(failure) = &result
         && failure.is_any(&CONDEMNS_FILE)
         && context.share.is_none()

@@ -88,7 +88,7 @@ pub use error::{EpochError, FenceError, PublishError, StoreError, WriteError};
 pub(crate) use journal::fuzz as fuzz_journal;
 pub use min_free::MinFree;
 pub(crate) use published_file::{PIECE_BYTES, PublishedFile};
-pub(crate) use recent::Reader;
+pub(crate) use recent::{Reader, ReaderGuard};
 pub use rescan::Rehash;
 pub(crate) use reuse::Reuse;
 pub(crate) use sample::Sampler;
