@@ -113,7 +113,15 @@ async fn a_copy_that_cannot_be_repaired_stays_in_place_and_is_not_staged() -> Re
 
     bed.cluster.clients[0].kill();
     bed.start_client(0).await?;
-    assert_eq!(bed.verify("after-restart").await?["status"], "failed");
+    // The leader learns of a damaged copy from the node's inventory, which follows its registration.
+    let request = json!({"model": bed.name(), "job_id": "after-restart"});
+    eventually("the verification is accepted", async || {
+        let (status, _) = bed.call("POST", "models/verify", request.clone()).await?;
+        Ok((status < 300).then_some(()))
+    })
+    .await?;
+    let ended = bed.cluster.wait_ended("after-restart", crate::JOB).await?;
+    assert_eq!(ended["status"], "failed");
     let models = bed.cluster.get("/api/v1/models").await?;
     assert_ne!(models["models"][0]["placements"][0]["state"], "staged");
     assert!(bed.folder(0).join("weights.bin").exists());
