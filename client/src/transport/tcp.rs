@@ -162,7 +162,7 @@ pub(super) fn connection(
             block_time,
         }),
         receiver: Box::new(TcpReceiver {
-            half: read,
+            reader: read.into(),
             buffers,
             block_time,
         }),

@@ -23,9 +23,11 @@ const PIECE_BYTES: usize = 256 << 10;
 /// The reader wakes at least this often per block, so that a slow connection's rate is known early.
 const MIN_WAKES: usize = 8;
 const MIN_WAKE_BYTES: usize = 32 << 10;
+/// The low watermark while the reader is behind. Otherwise each segment would wake an idle worker thread for nothing.
+const BUSY_WATERMARK_BYTES: usize = 8 << 20;
 
 pub(super) struct TcpReceiver {
-    pub(super) half: ReadHalf,
+    pub(super) reader: Reader,
     pub(super) buffers: Arc<BufferPool>,
     /// The time limit for a block of this length.
     pub(super) block_time: fn(u32) -> Duration,
@@ -34,12 +36,12 @@ pub(super) struct TcpReceiver {
 impl TcpReceiver {
     async fn frame(&mut self, gate: &dyn BlockGate) -> io::Result<Frame> {
         let mut header = [0; HEADER_BYTES];
-        read_exact(&mut self.half, &mut header).await?;
+        self.reader.read_exact(&mut header).await?;
         let header = Header::decode(&header)?;
         match header.kind {
             Kind::Control => {
                 let mut bytes = vec![0; header.len as usize];
-                read_exact(&mut self.half, &mut bytes).await?;
+                self.reader.read_exact(&mut bytes).await?;
                 Ok(Frame::Control(bytes.into()))
             }
             Kind::Block => {
@@ -59,7 +61,9 @@ impl TcpReceiver {
                 let (buffer, slot) = self.buffers.reserve(len).await;
                 let mut block = Incoming::new(buffer, len, gate.algorithm(id).filter(|_| !is_compressed));
                 let (limit, started) = ((self.block_time)(header.len), Instant::now());
-                let read = read_block(&mut self.half, &mut block, |count| gate.arrived(id, count));
+                let read = self
+                    .reader
+                    .read_block(&mut block, |count| gate.arrived(id, count));
                 timeout(limit, read)
                     .await
                     .unwrap_or_else(|_| Err(too_slow("sent", header.len, limit)))?;
@@ -80,37 +84,67 @@ impl FrameReceiver for TcpReceiver {
     }
 }
 
-/// Reads a block's body. Without TLS, the task wakes once per piece instead of once per TCP segment.
-async fn read_block(half: &mut ReadHalf, block: &mut Incoming, arrived: impl Fn(usize)) -> io::Result<()> {
-    let (wake_bytes, mut watermark) = (
-        (block.remaining() / MIN_WAKES).clamp(MIN_WAKE_BYTES, PIECE_BYTES),
-        1,
-    );
-    while block.remaining() > 0 {
-        let count = match half {
-            ReadHalf::Plain(half) => match half.try_read(block.unfilled(PIECE_BYTES)) {
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                    if watermark != block.remaining().min(wake_bytes) {
-                        watermark = block.remaining().min(wake_bytes);
-                        set_low_watermark(half.as_ref(), watermark);
+/// The read half of a connection. Without TLS, it wakes its task once per piece instead of once per TCP segment.
+pub(super) struct Reader {
+    half: ReadHalf,
+    /// The socket's `SO_RCVLOWAT`.
+    watermark: usize,
+}
+
+impl From<ReadHalf> for Reader {
+    fn from(half: ReadHalf) -> Self {
+        Self { half, watermark: 1 }
+    }
+}
+
+impl Reader {
+    /// Reads at least one byte. If none is queued, it waits for `wake_bytes`, which the peer must be about to send.
+    async fn read(&mut self, buffer: &mut [u8], wake_bytes: usize) -> io::Result<usize> {
+        let count = match &mut self.half {
+            ReadHalf::Tls(half) => progress(half.read(buffer)).await?,
+            ReadHalf::Plain(half) => {
+                let mut set_watermark = |bytes| {
+                    if std::mem::replace(&mut self.watermark, bytes) != bytes {
+                        set_low_watermark(half.as_ref(), bytes);
+                    }
+                };
+                let count = loop {
+                    match half.try_read(buffer) {
+                        Err(e) if e.kind() == io::ErrorKind::WouldBlock => set_watermark(wake_bytes),
+                        result => break result?,
                     }
                     progress(half.readable()).await?;
-                    continue;
+                };
+                if count == PIECE_BYTES {
+                    set_watermark(BUSY_WATERMARK_BYTES);
                 }
-                result => result?,
-            },
-            ReadHalf::Tls(half) => progress(half.read(block.unfilled(PIECE_BYTES))).await?,
+                count
+            }
         };
-        if count == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+        match count {
+            0 => Err(io::ErrorKind::UnexpectedEof.into()),
+            _ => Ok(count),
         }
-        block.advance(count);
-        arrived(count);
     }
-    if let (ReadHalf::Plain(half), 2..) = (half, watermark) {
-        set_low_watermark(half.as_ref(), 1);
+
+    async fn read_exact(&mut self, mut rest: &mut [u8]) -> io::Result<()> {
+        while !rest.is_empty() {
+            let count = self.read(rest, 1).await?;
+            rest = &mut rest[count..];
+        }
+        Ok(())
     }
-    Ok(())
+
+    async fn read_block(&mut self, block: &mut Incoming, arrived: impl Fn(usize)) -> io::Result<()> {
+        let wake_bytes = (block.remaining() / MIN_WAKES).clamp(MIN_WAKE_BYTES, PIECE_BYTES);
+        while block.remaining() > 0 {
+            let wake_bytes = wake_bytes.min(block.remaining());
+            let count = self.read(block.unfilled(PIECE_BYTES), wake_bytes).await?;
+            block.advance(count);
+            arrived(count);
+        }
+        Ok(())
+    }
 }
 
 /// Sets `SO_RCVLOWAT`. Linux signals readiness again if `bytes` are already queued. Without it, reads wake more often.
@@ -126,14 +160,4 @@ fn set_low_watermark(socket: &TcpStream, bytes: usize) {
             size,
         )
     };
-}
-
-async fn read_exact(half: &mut ReadHalf, mut rest: &mut [u8]) -> io::Result<()> {
-    while !rest.is_empty() {
-        match progress(half.read(rest)).await? {
-            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            count => rest = &mut rest[count..],
-        }
-    }
-    Ok(())
 }

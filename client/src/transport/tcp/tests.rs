@@ -160,7 +160,7 @@ async fn receive_times_out_and_frees_its_slot_when_sender_is_too_slow() {
     let (mut slow, stream) = (dialled.unwrap(), accepted.unwrap().0);
     let buffers = Arc::new(BufferPool::default());
     let mut receiver = TcpReceiver {
-        half: mooncake_tls::Stream::from(stream).into_split().0,
+        reader: mooncake_tls::Stream::from(stream).into_split().0.into(),
         buffers: buffers.clone(),
         // The real limit is at least 15 s.
         block_time: |_| Duration::from_millis(50),
@@ -194,7 +194,10 @@ async fn block_waits_for_a_buffer_slot_and_arrives_intact() {
     let (dialled, accepted) = tokio::join!(dialled, listener.accept());
     let buffers = Arc::new(BufferPool::default());
     let mut receiver = TcpReceiver {
-        half: mooncake_tls::Stream::from(accepted.unwrap().0).into_split().0,
+        reader: mooncake_tls::Stream::from(accepted.unwrap().0)
+            .into_split()
+            .0
+            .into(),
         buffers: buffers.clone(),
         block_time,
     };
@@ -219,6 +222,32 @@ async fn block_waits_for_a_buffer_slot_and_arrives_intact() {
     let (sent, got) = tokio::join!(sending, receiving);
     assert!(matches!(sent, Sent::Done));
     assert!(matches!(got, Frame::Block { id: 7, bytes: got } if *got == *bytes));
+}
+
+#[tokio::test]
+async fn short_message_wakes_a_reader_that_has_caught_up() {
+    const LEN: u32 = 4 << 20;
+    let (a, b) = pair().await;
+    let (mut sender, mut receiver) = (a.sender, b.receiver);
+    let source = file(&vec![9; LEN as usize]);
+    let pause = || tokio::time::sleep(Duration::from_millis(20));
+    // The socket's buffer grows with each round, until whole pieces queue in it.
+    for _ in 0..4 {
+        let block = Box::new(Part(source.clone(), 0, LEN));
+        let sending = async {
+            sender.send_block(7, block, Room::default()).await.unwrap();
+            pause().await;
+            pause().await;
+            sender.send_control(Bytes::from_static(b"x")).await.unwrap();
+        };
+        let receiving = async {
+            pause().await;
+            receiver.receive(&Due(7, LEN)).await.unwrap();
+            receiver.receive(&Due(7, LEN)).await.unwrap()
+        };
+        let ((), frame) = tokio::join!(sending, receiving);
+        assert!(matches!(frame, Frame::Control(bytes) if bytes == "x"));
+    }
 }
 
 #[tokio::test]
