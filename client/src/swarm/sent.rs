@@ -3,14 +3,17 @@
 //!
 //! A peer sets `unless_sent` when it requests a block that only this node has. If the block is queued for another peer,
 //! or was just sent to one, the request is declined, because that peer can soon forward it. This reservation expires
-//! when the other peer disconnects, or [`HOLD_MS`] after the block was sent.
+//! when the other peer disconnects, or [`HOLD_MS`] after the block should have arrived.
 
 use super::slots::Rank;
-use std::collections::{HashMap, HashSet, VecDeque, hash_map::Entry};
+use std::collections::{HashMap, VecDeque, hash_map::Entry};
 
 /// How long a block's recipient has to announce it before the block is served to another peer. Much longer than
 /// verification plus a batch of announcements, but short compared with a stalled transfer.
 pub const HOLD_MS: u64 = 1000;
+/// A block is sent once the socket has taken it. On a slow connection it then waits for the one before it, so it arrives
+/// after twice the connection's time per block. This bounds that estimate.
+const MAX_TRANSIT_MS: u64 = 2000;
 
 /// Identifies one connection of this node. Never reused.
 pub type ConnectionId = u64;
@@ -19,16 +22,17 @@ pub type ConnectionId = u64;
 enum UploadState {
     /// Requested and not yet sent.
     Queued,
-    /// `at_ms` is when the last byte was sent.
-    Sent { at_ms: u64 },
+    /// `until_ms` is when the reservation expires.
+    Sent { until_ms: u64 },
 }
 
 /// The upload log of one artifact.
 #[derive(Debug, Default)]
 pub struct SentLog {
     blocks: HashMap<u32, (ConnectionId, UploadState)>,
-    connected: HashSet<ConnectionId>,
-    /// Time and block of recent uploads, oldest first.
+    /// When each connection last sent a block.
+    connected: HashMap<ConnectionId, Option<u64>>,
+    /// Expiry and block of recent uploads, in the order that they were sent.
     order: VecDeque<(u64, u32)>,
     /// Copies sent or queued, indexed by block.
     copies: Vec<u16>,
@@ -37,7 +41,7 @@ pub struct SentLog {
 impl SentLog {
     /// Records that a peer subscribed.
     pub fn connect(&mut self, who: ConnectionId) {
-        self.connected.insert(who);
+        self.connected.entry(who).or_default();
     }
 
     /// Records that a peer disconnected, which voids its reservations.
@@ -50,11 +54,11 @@ impl SentLog {
         if unless_sent
             && let Some((other, state)) = self.blocks.get(&block)
             && *other != who
-            && self.connected.contains(other)
+            && self.connected.contains_key(other)
         {
             match state {
                 UploadState::Queued => return None,
-                UploadState::Sent { at_ms } if now_ms < at_ms + HOLD_MS => return None,
+                UploadState::Sent { until_ms } if now_ms < *until_ms => return None,
                 UploadState::Sent { .. } => {}
             }
         }
@@ -74,20 +78,22 @@ impl SentLog {
     /// Records that the block was sent to `who`.
     pub fn sent(&mut self, who: ConnectionId, block: u32, now_ms: u64) {
         self.forget(now_ms);
-        self.blocks
-            .insert(block, (who, UploadState::Sent { at_ms: now_ms }));
-        self.order.push_back((now_ms, block));
+        let previous_ms = self.connected.get_mut(&who).and_then(|last| last.replace(now_ms));
+        let transit_ms = 2 * previous_ms.map_or(0, |then| now_ms.saturating_sub(then));
+        let until_ms = now_ms + transit_ms.min(MAX_TRANSIT_MS) + HOLD_MS;
+        self.blocks.insert(block, (who, UploadState::Sent { until_ms }));
+        self.order.push_back((until_ms, block));
     }
 
-    /// Removes uploads older than [`HOLD_MS`].
+    /// Removes expired reservations.
     fn forget(&mut self, now_ms: u64) {
-        while let Some((at_ms, block)) = self.order.front().copied()
-            && now_ms >= at_ms + HOLD_MS
+        while let Some((until_ms, block)) = self.order.front().copied()
+            && now_ms >= until_ms
         {
             self.order.pop_front();
             if let Entry::Occupied(entry) = self.blocks.entry(block)
-                && let (_, UploadState::Sent { at_ms }) = entry.get()
-                && now_ms >= at_ms + HOLD_MS
+                && let (_, UploadState::Sent { until_ms }) = entry.get()
+                && now_ms >= *until_ms
             {
                 entry.remove();
             }
@@ -128,6 +134,19 @@ mod tests {
             log.admit(2, 7, false, 12 + HOLD_MS).is_some(),
             "served without `unless_sent`"
         );
+    }
+
+    #[test]
+    fn slow_connection_holds_a_block_until_it_should_have_arrived() {
+        for (gap_ms, transit_ms) in [(1, 2), (600, 1200), (60_000, MAX_TRANSIT_MS)] {
+            let mut log = SentLog::default();
+            log.connect(1);
+            log.sent(1, 0, 0);
+            log.sent(1, 7, gap_ms);
+            let expiry_ms = gap_ms + transit_ms + HOLD_MS;
+            assert!(log.admit(2, 7, true, expiry_ms - 1).is_none());
+            assert!(log.admit(2, 7, true, expiry_ms).is_some());
+        }
     }
 
     #[test]
