@@ -109,7 +109,7 @@ pub(super) struct Server {
     uploads: Arc<SlotQueue>,
     next_ticket: AtomicU64,
     /// Limited separately from other connections, so that lanes never keep a peer out.
-    lanes: Semaphore,
+    pub(super) lanes: Semaphore,
     max_connections_per_node: usize,
     early_encodings: Arc<Semaphore>,
     rate: Rate,

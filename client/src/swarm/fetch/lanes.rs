@@ -163,6 +163,7 @@ impl Fetch {
             self.widening.departed_bytes + self.sessions.values().map(Session::arrived_bytes).sum::<u64>();
         // A peer's window is half of the node's, and a connection needs two requests to stay busy.
         let max_in_window = (limits.window_bytes as f64 / 4.0 / block_bytes) as usize;
+        let served_lanes = limits.accepted_lanes - self.swarm.server.lanes.available_permits();
         self.widening.choose_lead(&self.sessions);
         for (&peer, session) in self
             .sessions
@@ -181,6 +182,7 @@ impl Fetch {
                 total: total_bytes as f64 / block_bytes,
                 missing_blocks: self.chooser.missing(),
                 peers,
+                served_lanes,
                 busy: session.busy(),
                 max,
                 backlog: session.backlog() > 0,

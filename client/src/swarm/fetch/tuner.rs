@@ -5,7 +5,8 @@
 //! 1. A trial widens one peer, the *lead*, which is the seed if that has requests queued. It succeeds if the whole
 //!    transfer gets faster, since bandwidth taken from other flows is no gain. One of many peers adds too little for
 //!    that. So the trial also succeeds if blocks arrived at one steady rate before it, and each connection keeps that
-//!    rate. Either way, it has found a cap and its rate.
+//!    rate. Either way, it has found a cap and its rate. A node that is late to its trial finds the seed saturated by
+//!    the others' connections. So if its peers have already widened, the trial widens all of them.
 //! 2. From then on, each peer's width follows its throughput. It grows while the connections run at the cap, and
 //!    shrinks when they run far below it.
 
@@ -34,6 +35,8 @@ const MIN_REMAINING_US: f64 = 1_000_000.0;
 const MIN_REMAINING_BLOCKS: u32 = 128;
 /// With this many peers, blocks at unsteady rates count as a failed trial, until the pause is at its longest.
 const MANY_PEERS: usize = 8;
+/// Additional connections per peer, opened to this node, which show that the peers have found a cap.
+const WIDENED_LANES: usize = 3;
 /// Blocks whose rates are compared.
 const TIMED_BLOCKS: std::ops::Range<usize> = 4..32;
 
@@ -47,6 +50,8 @@ pub(super) struct Observed {
     pub(super) total: f64,
     pub(super) missing_blocks: u32,
     pub(super) peers: usize,
+    /// Additional connections that other nodes have open to this one.
+    pub(super) served_lanes: usize,
     /// Connections that have requests.
     pub(super) busy: usize,
     /// Upper bound on the width.
@@ -203,7 +208,9 @@ impl Tuner {
             meter.start = None;
         }
         match self.phase {
-            Phase::Trial { width, .. } if seen.is_lead => width,
+            Phase::Trial { width, .. } if seen.is_lead || seen.served_lanes >= WIDENED_LANES * seen.peers => {
+                width
+            }
             _ => 1,
         }
     }
@@ -215,7 +222,8 @@ impl Tuner {
             return Phase::Single;
         }
         match is_steady(self.block_rates.iter().copied().collect()) {
-            None if needs_sign => Phase::Single,
+            // A few blocks may have one rate by chance.
+            _ if needs_sign && self.block_rates.len() < MANY_PEERS => Phase::Single,
             Some(false) if needs_sign => self.pause(seen),
             was_steady => Phase::Trial {
                 before: now,
@@ -285,6 +293,7 @@ mod tests {
                     total,
                     missing_blocks: 1 << 20,
                     peers,
+                    served_lanes: 0,
                     busy: *width,
                     max: 256,
                     backlog,
@@ -322,6 +331,40 @@ mod tests {
         let counts = simulate(8, true, |_| 1);
         assert!(counts[..2000].iter().all(|&count| count == 8) && counts.iter().all(|&count| count <= 12));
         assert!(simulate(1, false, |_| 8).iter().all(|&count| count == 1));
+    }
+
+    #[test]
+    fn trial_widens_every_peer_once_they_have_widened() {
+        let before = Sample {
+            total: 8e-6,
+            peer: 1e-6,
+            flow: 1e-6,
+            took_us: 1_000_000,
+        };
+        for (served_lanes, expected) in [(0, 1), (10, 1), (49, 5)] {
+            let mut tuner = Tuner {
+                phase: Phase::Trial {
+                    before,
+                    was_steady: true,
+                    width: 5,
+                },
+                ..Default::default()
+            };
+            let seen = Observed {
+                now_us: 0,
+                is_lead: false,
+                received: 0.0,
+                total: 0.0,
+                missing_blocks: 1 << 20,
+                peers: 8,
+                served_lanes,
+                busy: 1,
+                max: 256,
+                backlog: true,
+                settling: false,
+            };
+            assert_eq!(tuner.observe(&mut Meter::default(), seen), expected);
+        }
     }
 
     #[test]
