@@ -208,8 +208,9 @@ impl Tuner {
             meter.start = None;
         }
         match self.phase {
-            Phase::Trial { width, .. } if seen.is_lead || seen.served_lanes >= WIDENED_LANES * seen.peers => {
-                width
+            Phase::Trial { width, .. } if seen.is_lead => width,
+            Phase::Trial { width, .. } if seen.served_lanes >= WIDENED_LANES * seen.peers => {
+                width.min(MAX_UNMEASURED / seen.peers.max(1)).max(1)
             }
             _ => 1,
         }

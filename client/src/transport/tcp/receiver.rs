@@ -24,6 +24,7 @@ const PIECE_BYTES: usize = 256 << 10;
 const MIN_WAKES: usize = 8;
 const MIN_WAKE_BYTES: usize = 32 << 10;
 /// The low watermark while the reader is behind. Otherwise each segment would wake an idle worker thread for nothing.
+/// Linux raises the socket's buffer limit to match, within `tcp_rmem`. The request window still bounds what is queued.
 const BUSY_WATERMARK_BYTES: usize = 8 << 20;
 
 pub(super) struct TcpReceiver {
@@ -35,6 +36,8 @@ pub(super) struct TcpReceiver {
 
 impl TcpReceiver {
     async fn frame(&mut self, gate: &dyn BlockGate) -> io::Result<Frame> {
+        // `try_read` does not yield, so a stream of frames would keep the thread.
+        tokio::task::coop::consume_budget().await;
         let mut header = [0; HEADER_BYTES];
         self.reader.read_exact(&mut header).await?;
         let header = Header::decode(&header)?;
@@ -108,14 +111,16 @@ impl Reader {
                         set_low_watermark(half.as_ref(), bytes);
                     }
                 };
+                let mut has_waited = false;
                 let count = loop {
                     match half.try_read(buffer) {
                         Err(e) if e.kind() == io::ErrorKind::WouldBlock => set_watermark(wake_bytes),
                         result => break result?,
                     }
                     progress(half.readable()).await?;
+                    has_waited = true;
                 };
-                if count == PIECE_BYTES {
+                if count == PIECE_BYTES && !has_waited {
                     set_watermark(BUSY_WATERMARK_BYTES);
                 }
                 count
