@@ -152,7 +152,7 @@ struct Opening {
 
 impl Opening {
     async fn run(mut self) {
-        self.ctx.consensus.health().heard_node();
+        self.ctx.consensus.health().heard_node(&self.peer.node_id);
         let first = tokio::time::timeout(REGISTER_TIMEOUT, self.inbound.message()).await;
         let register = match first {
             Ok(Ok(Some(wire::NodeFrame {
@@ -336,7 +336,7 @@ impl Opening {
                 frame = self.inbound.message(), if backlog.len() < MAX_BACKLOG && closed.is_none() => match frame {
                     Ok(Some(frame)) => {
                         heard = Instant::now();
-                        health.heard_node();
+                        health.heard_node(&self.peer.node_id);
                         if let Some(node_frame::Body::Heartbeat(beat)) = &frame.body && !health.is_in_doubt() {
                             // The node measures the round trip. Where the queue is full it hears from us anyway.
                             let _ = self.heartbeats.try_send(Body::Heartbeat(pb::Heartbeat {

@@ -5,7 +5,7 @@ use anyhow::Result;
 use mooncake_chaos::{
     ClusterOptions, Nemesis, Testbed, TestbedOptions, Who,
     nemesis::{Patient::*, Sickness::*},
-    testbed::{Rule, master_host},
+    testbed::{Rule, client_host, master_host},
 };
 use std::{path::PathBuf, time::Duration};
 
@@ -88,6 +88,30 @@ async fn jobs_complete_during_every_sickness_and_none_is_lost() -> Result<()> {
             "completed"
         );
     }
+    bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_leader_resigns_if_most_nodes_reach_only_the_others() -> Result<()> {
+    let mut bed = Testbed::start(TestbedOptions {
+        clients: 4,
+        balancer: None,
+        master_args: ClusterOptions::calm().timer_args(),
+        ..Default::default()
+    })
+    .await?;
+    let (term, leader) = (whole(&mut bed).await?, bed.cluster.leader().await?);
+    for client in [1, 2] {
+        bed.network.cut(&client_host(client), &master_host(leader))?;
+    }
+    // Longer than the nodes' search and the leader's patience.
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert_eq!(bed.cluster.term().await?, term, "half of the nodes reach it");
+
+    bed.network.cut(&client_host(3), &master_host(leader))?;
+    leader_among(&bed, &[1, 2].map(|step| (leader + step) % 3)).await?;
+    bed.cluster.wait_ready().await?;
     bed.finish();
     Ok(())
 }

@@ -20,6 +20,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// A slower response shows a distant or overloaded master.
 const PROMPT: Duration = Duration::from_millis(Timers::DEFAULT.heartbeat_ms);
+/// The response metadata that says how many nodes reach the master. The released `HealthReport` cannot gain a field.
+const NODES_KEY: &str = "mooncake-nodes";
 
 pub(crate) async fn run(handle: Handle) {
     let mut checks = BTreeMap::<NodeId, JoinHandle<()>>::new();
@@ -59,13 +61,22 @@ async fn check(handle: Handle, term: u64, id: NodeId, node: Node, is_leader: boo
     if is_leader && now - started > PROMPT && (report.is_some() || state.in_term(term).is_some()) {
         state.slow = Some(now);
     }
-    if let (Some(state), Some(report)) = (state.in_term(term), report) {
-        state.peers.entry(id).or_default().report = Some((report, now));
+    if let (Some(state), Some(response)) = (state.in_term(term), report) {
+        let (peer, report) = (state.peers.entry(id).or_default(), *response.get_ref());
+        let nodes = response.metadata().get(NODES_KEY);
+        let nodes = nodes.and_then(|value| value.to_str().ok()?.parse().ok());
+        peer.nodes = nodes.unwrap_or_else(|| super::reach::least_count(&report));
+        peer.report = Some((report, now));
     }
 }
 
 /// An older master counts as healthy if it responds.
-pub(crate) async fn ask(handle: &Handle, term: u64, id: NodeId, node: &Node) -> Option<HealthReport> {
+pub(crate) async fn ask(
+    handle: &Handle,
+    term: u64,
+    id: NodeId,
+    node: &Node,
+) -> Option<Response<HealthReport>> {
     let inner = &handle.inner;
     let lost = handle.health().with_peer(term, id, |peer| peer.lost);
     let request = HealthRequest {
@@ -77,8 +88,8 @@ pub(crate) async fn ask(handle: &Handle, term: u64, id: NodeId, node: &Node) -> 
         .peers
         .channel(id, &inner.shared.rpc_address(id, node), Lane::Control);
     match HealthClient::new(channel).check(request).await {
-        Ok(response) => Some(response.into_inner()),
-        Err(status) => (status.code() == Code::Unimplemented).then(HealthReport::default),
+        Ok(response) => Some(response),
+        Err(status) => (status.code() == Code::Unimplemented).then(|| Response::new(HealthReport::default())),
     }
 }
 
@@ -107,9 +118,13 @@ impl health_server::Health for Service {
         }
         let state = shared.health.0.lock();
         let caller = route.and_then(|route| state.peers.get(&route.from_id));
-        Ok(Response::new(HealthReport {
+        let mut response = Response::new(HealthReport {
             http_failing_ms: caller.map_or(0, super::Peer::http_failing_ms),
             ..state.own
-        }))
+        });
+        response
+            .metadata_mut()
+            .insert(NODES_KEY, state.nodes.count().into());
+        Ok(response)
     }
 }

@@ -4,6 +4,7 @@
 //! None of it affects safety: a leader resigns by sending nothing, which to Raft is a network failure.
 
 pub(super) mod exchange;
+mod reach;
 mod rules;
 pub(super) mod watchdog;
 
@@ -47,7 +48,7 @@ struct State {
     work: Vec<Weak<Instant>>,
     /// Each with its latest probe.
     runtimes: Vec<(tokio::runtime::Handle, Weak<Instant>)>,
-    node_heard: Option<Instant>,
+    nodes: reach::HeardNodes,
     /// When a forwarded request last got a response.
     forwarded: Option<Instant>,
     /// When a leader was last slow to respond.
@@ -67,6 +68,8 @@ struct State {
 struct Peer {
     disk_id: String,
     report: Option<(HealthReport, Instant)>,
+    /// How many nodes reached it, as of that report.
+    nodes: usize,
     acknowledged: Option<LogId>,
     /// An acknowledged entry that it lacks.
     lost: Option<LogId>,
@@ -157,8 +160,8 @@ impl Health {
         self.0.lock().runtimes.push((runtime, Weak::new()));
     }
 
-    pub(crate) fn heard_node(&self) {
-        self.0.lock().node_heard = Some(Instant::now());
+    pub(crate) fn heard_node(&self, node: &str) {
+        self.0.lock().nodes.record(node, Instant::now());
     }
 
     pub(crate) fn forwarded(&self) {

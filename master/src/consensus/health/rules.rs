@@ -17,9 +17,6 @@ const SICK_MS: u64 = crate::consensus::PROPOSE_DEADLINE.as_millis() as u64;
 pub(super) const STUCK_MS: u64 = 10_000;
 /// A successor's stalls must be shorter than the leader's by this factor.
 const MARGIN: u64 = 4;
-/// A node sends heartbeats more often than the first. Without a session, it tries every master within the second.
-const NODE_SILENCE_MS: u64 = 3_000;
-const NODE_ROUND_MS: u64 = 8_000;
 
 /// Measures how long one piece of work has been pending. It counts samples, so a frozen process blames none of its parts.
 pub(super) struct Stall<T>(Option<T>, u64);
@@ -97,12 +94,6 @@ pub(super) struct Standing<'a> {
 }
 
 impl Standing<'_> {
-    /// Whether nodes reach another voter, and none reaches the leader.
-    pub fn is_bypassed(&self) -> bool {
-        let within = |report: &HealthReport, limit| report.node_silence_ms.is_some_and(|ms| ms < limit);
-        !within(&self.own, NODE_SILENCE_MS) && self.others.values().any(|other| within(other, NODE_ROUND_MS))
-    }
-
     /// What the leader has failed to do, if a quorum that does much better can replace it without its vote.
     pub fn reason_to_resign(&self, limit_ms: u64, bypassed_ms: u64) -> Option<(&'static str, u64)> {
         let http_ms = self.others.values().map(|other| other.http_failing_ms).min()?;
@@ -169,21 +160,6 @@ mod tests {
         ] {
             let reason = standing(own, others, voters).reason_to_resign(RESIGN_MS, 0);
             assert_eq!(reason.is_some(), resigns, "{own:?} {others:?} {voters:?}");
-        }
-    }
-
-    #[test]
-    fn a_leader_without_nodes_is_bypassed_only_if_another_voter_has_them() {
-        for (own, other, bypassed) in [
-            (None, None, false),
-            (Some(900), Some(0), false),
-            (None, Some(60_000), false),
-            (Some(5_000), Some(4_000), true),
-        ] {
-            let mut standing = standing([0; 3], &[0], &[]);
-            standing.own.node_silence_ms = own;
-            standing.others.get_mut(&2).unwrap().node_silence_ms = other;
-            assert_eq!(standing.is_bypassed(), bypassed, "{own:?} {other:?}");
         }
     }
 

@@ -114,7 +114,10 @@ impl Watchdog {
                 state.own.recent_stall_ms,
                 disk_stall_ms.max(apply_stall_ms).max(work_stall_ms),
             ),
-            node_silence_ms: state.node_heard.map(|at| at.elapsed().as_millis() as u64),
+            node_silence_ms: state
+                .nodes
+                .expire(Instant::now())
+                .map(|silence| silence.as_millis() as u64),
         };
         let limit = QUORUM_WITHIN.max(inner.election_timeout);
         state.is_in_doubt = leadership.is_serving && silence.is_none_or(|silence| silence > limit);
@@ -141,9 +144,9 @@ impl Watchdog {
             others: membership.voter_ids().filter_map(report).collect(),
             voters: membership.get_joint_config(),
         };
-        let bypassed_ms = self
-            .bypassed
-            .sample(standing.is_bypassed().then_some(metrics.current_term));
+        let most_nodes = standing.others.keys().map(|id| state.peers[id].nodes).max();
+        let is_bypassed = most_nodes.is_some_and(|other| state.nodes.is_bypassed(other, Instant::now()));
+        let bypassed_ms = self.bypassed.sample(is_bypassed.then_some(metrics.current_term));
         // Never sooner than a frozen leader would be replaced.
         let limit_ms = RESIGN_MS.max(2 * election_timeout.as_millis() as u64);
         if state
