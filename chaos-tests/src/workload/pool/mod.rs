@@ -119,6 +119,7 @@ impl Pool {
     pub async fn settle(&self) -> Result<()> {
         self.settle_nodes().await?;
         for pin in &PINS {
+            self.retry_wrong_content(pin).await?;
             self.check_pin(pin, true).await?;
         }
         self.audit(None).await

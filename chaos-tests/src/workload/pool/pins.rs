@@ -132,6 +132,22 @@ impl Pool {
         Ok(())
     }
 
+    /// Does what an operator must after repairing a source: a pin that got the wrong content twice waits for ten minutes.
+    pub(super) async fn retry_wrong_content(&self, pin: &Pin) -> Result<()> {
+        let Some(view) = self.pin(pin).await? else {
+            return Ok(());
+        };
+        let mut failures = view.pending.unwrap_or(view.current).failures.into_iter();
+        let failure =
+            failures.find(|failure| failure.failed_jobs >= 2 && failure.error.contains("declared checksum"));
+        if let Some(job) = failure.map(|failure| failure.job_id) {
+            let request = json!({"job_id": format!("retry-{job}")});
+            let path = format!("model-distribution/jobs/{job}/retry");
+            self.scene.call(&path, Some(&request)).await?;
+        }
+        Ok(())
+    }
+
     /// Succeeds if the pin is ready with the wanted version, and its nodes link to that version's bytes. Unless the
     /// pool is `healthy`, nodes may be out of service, and those may have other links.
     pub(super) async fn check_pin(&self, pin: &Pin, healthy: bool) -> Result<()> {
