@@ -62,6 +62,13 @@ pub(super) struct Observed {
     pub(super) settling: bool,
 }
 
+impl Observed {
+    /// This peer's share of [`MAX_UNMEASURED`].
+    fn max_unmeasured(&self) -> usize {
+        MAX_UNMEASURED / self.peers.max(1)
+    }
+}
+
 /// Rates in blocks per microsecond: of all peers, of this one, and of one of its connections.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
@@ -185,7 +192,7 @@ impl Tuner {
                 if now.peer >= MIN_GAIN * before.peer && (kept_rate || now.total >= MIN_GAIN * before.total) {
                     tracing::debug!(?before, ?now, "flows are capped; opening more connections");
                     meter.width = Some(follow(before.flow, width, now, seen));
-                    let least = ((HEADROOM * width as f64) as usize).min(MAX_UNMEASURED / seen.peers.max(1));
+                    let least = ((HEADROOM * width as f64) as usize).min(seen.max_unmeasured());
                     Phase::Capped {
                         cap: before.flow,
                         width: least.clamp(1, seen.max),
@@ -210,7 +217,7 @@ impl Tuner {
         match self.phase {
             Phase::Trial { width, .. } if seen.is_lead => width,
             Phase::Trial { width, .. } if seen.served_lanes >= WIDENED_LANES * seen.peers => {
-                width.min(MAX_UNMEASURED / seen.peers.max(1)).max(1)
+                width.min(seen.max_unmeasured()).max(1)
             }
             _ => 1,
         }
