@@ -116,7 +116,11 @@ async fn a_copy_that_cannot_be_repaired_stays_in_place_and_is_not_staged() -> Re
     // The leader learns of a damaged copy from the node's inventory, which follows its registration.
     let request = json!({"model": bed.name(), "job_id": "after-restart"});
     eventually("the verification is accepted", async || {
-        let (status, _) = bed.call("POST", "models/verify", request.clone()).await?;
+        let (status, response) = bed.call("POST", "models/verify", request.clone()).await?;
+        assert!(
+            status < 300 || response["code"] == "no_matching_nodes",
+            "{response:#}"
+        );
         Ok((status < 300).then_some(()))
     })
     .await?;

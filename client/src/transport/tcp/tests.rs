@@ -230,22 +230,21 @@ async fn short_message_wakes_a_reader_that_has_caught_up() {
     let (a, b) = pair().await;
     let (mut sender, mut receiver) = (a.sender, b.receiver);
     let source = file(&vec![9; LEN as usize]);
-    let pause = || tokio::time::sleep(Duration::from_millis(20));
+    let gate = Due(7, LEN);
     // The socket's buffer grows with each round, until whole pieces queue in it.
     for _ in 0..4 {
         let block = Box::new(Part(source.clone(), 0, LEN));
-        let sending = async {
-            sender.send_block(7, block, Room::default()).await.unwrap();
-            pause().await;
-            pause().await;
-            sender.send_control(Bytes::from_static(b"x")).await.unwrap();
-        };
         let receiving = async {
-            pause().await;
-            receiver.receive(&Due(7, LEN)).await.unwrap();
-            receiver.receive(&Due(7, LEN)).await.unwrap()
+            // Nothing signals that the sender has filled the socket.
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            receiver.receive(&gate).await
         };
-        let ((), frame) = tokio::join!(sending, receiving);
+        tokio::try_join!(sender.send_block(7, block, Room::default()), receiving).unwrap();
+
+        let mut receiving = receiver.receive(&gate);
+        assert!(futures_util::FutureExt::now_or_never(&mut receiving).is_none());
+        sender.send_control(Bytes::from_static(b"x")).await.unwrap();
+        let frame = receiving.await.unwrap();
         assert!(matches!(frame, Frame::Control(bytes) if bytes == "x"));
     }
 }
