@@ -179,6 +179,14 @@ impl Dialer {
         self.short_sessions = self.short_sessions.saturating_add(1);
     }
 
+    /// Records the duration of an attempt that got no session. It counts as skipped rounds, so that a slow address does
+    /// not keep the node away from a lost leader that has recovered.
+    pub(super) fn failed_after(&mut self, elapsed: Duration) {
+        if let Some((_, skips)) = &mut self.suspect {
+            *skips = skips.saturating_sub(elapsed.div_duration_f64(LONGEST_PAUSE_IN_ELECTION) as u32);
+        }
+    }
+
     /// What came of it.
     pub fn ended(&mut self, ended: &Ended) {
         match ended {
@@ -373,6 +381,20 @@ mod tests {
             d.ended(&Ended::Unreachable);
         }
         assert!(paused_ms <= 150, "{paused_ms}");
+    }
+
+    #[test]
+    fn address_that_times_out_does_not_prolong_skipping_the_lost_leader() {
+        let mut d = dialer();
+        next(&mut d);
+        d.registered("a:1", &[]);
+        d.ended(&Ended::Lost);
+        assert_eq!(next(&mut d).0, "b:1");
+        d.ended(&Ended::Redirected("a:1".into()));
+        assert_eq!(next(&mut d).0, "c:1");
+        d.failed_after(Duration::from_secs(2));
+        d.ended(&Ended::Unreachable);
+        assert_eq!(next(&mut d).0, "a:1");
     }
 
     #[test]

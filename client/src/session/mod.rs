@@ -195,9 +195,11 @@ async fn run(fixed: &Fixed, status: &watch::Sender<Status>) {
                 incarnation: welcome.incarnation,
             });
         });
+        let dialed = Instant::now();
         let end = end.await;
-        if let Some(at) = welcomed {
-            dialer.lasted(at.elapsed());
+        match welcomed {
+            Some(at) => dialer.lasted(at.elapsed()),
+            None => dialer.failed_after(dialed.elapsed()),
         }
         match end {
             LinkEnd::Stopped => return,

@@ -3,6 +3,7 @@
 use mooncake_proto::pb::raft::HealthReport;
 use std::{
     collections::HashMap,
+    hash::BuildHasher,
     time::{Duration, Instant},
 };
 
@@ -15,16 +16,15 @@ const MAX_NODES: usize = 1 << 16;
 /// Another voter must be reached by more than this multiple of the leader's nodes, so that an even split causes no elections.
 const MARGIN: usize = 2;
 
-/// When each node last reached this master.
+/// When each node last reached this master, by a hash of its id, which is not validated yet and may be long.
 #[derive(Default)]
-pub(super) struct HeardNodes(HashMap<String, Instant>);
+pub(super) struct HeardNodes(HashMap<u64, Instant>);
 
 impl HeardNodes {
     pub(super) fn record(&mut self, node: &str, now: Instant) {
-        if let Some(at) = self.0.get_mut(node) {
-            *at = now;
-        } else if self.0.len() < MAX_NODES {
-            self.0.insert(node.to_owned(), now);
+        let key = self.0.hasher().hash_one(node);
+        if self.0.len() < MAX_NODES || self.0.contains_key(&key) {
+            self.0.insert(key, now);
         }
     }
 
