@@ -11,7 +11,7 @@ cd "$(dirname "$0")"
 
 default=(fmt core)
 ci=(clippy shellcheck lint crash sabotage simulation tiers e2e chaos quickstart readme rdma)
-long=(engines ui monitoring openapi deploy kubernetes upgrade compat fuzz year)
+long=(engines ui monitoring openapi deploy kubernetes upgrade replay compat fuzz year)
 is_step() { [[ " ${default[*]} ${ci[*]} ${long[*]} " == *" $1 "* ]]; }
 only=()
 for name in "${@:-default}"; do
@@ -125,7 +125,7 @@ cores=$((cores < 4 ? cores : 4))
 step fmt cargo fmt --check
 step core cargo_test core $((2 * cores))
 step clippy cargo clippy --quiet --workspace --lib --bins --examples --tests --test e2e --test chaos -- -D warnings
-step shellcheck shellcheck -x scripts/test-{compat,deploy,engines,monitoring,openapi,readme,sources,tiers,ui,upgrade}.sh \
+step shellcheck shellcheck -x scripts/test-{compat,deploy,engines,monitoring,openapi,readme,replay,sources,tiers,ui,upgrade}.sh \
     scripts/{bench-hub,bench-push,bench-sources,fuzz,lint,prerequisites,release-bin,training-tools}.sh fuzz/instrument.sh \
     deploy/{package.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
 step lint scripts/lint.sh
@@ -150,6 +150,7 @@ step openapi built scripts/test-openapi.sh "$bin"
 step deploy built scripts/test-deploy.sh
 step kubernetes built scripts/test-deploy.sh kubernetes
 step upgrade scripts/test-upgrade.sh
+step replay scripts/test-replay.sh
 step compat scripts/test-compat.sh
 step fuzz scripts/fuzz.sh
 collect year

@@ -269,10 +269,7 @@ fn compile(patterns: &[String]) -> Result<Vec<(Pattern, bool)>, Error> {
 
 /// The options as they are typed on the command line, each kind before the repetitions of any.
 pub fn describe_filters(include: &[String], exclude: &[String], weights: Option<&str>) -> Vec<String> {
-    let mut options = Vec::from_iter(weights.map(|format| format!("--weights {format}")));
-    for at in 0..include.len().max(exclude.len()) {
-        options.extend(include.get(at).map(|pattern| format!("--include {pattern:?}")));
-        options.extend(exclude.get(at).map(|pattern| format!("--exclude {pattern:?}")));
-    }
-    options
+    mooncake_proto::api::SourceOptions::new(None, weights, include, exclude)
+        .text()
+        .to_vec()
 }

@@ -2,17 +2,17 @@
 
 use crate::context::MasterContext;
 use mooncake_proto::{ids::NodeId, text::cut};
-use mooncake_state::{Command, DeleteScope, Operation, PlacementChange, PolicyChange, State};
+use mooncake_state::{DeleteScope, State, log::Mutation};
 use serde_json::{Value, json};
 
 /// Nodes listed in an entry.
 const MAX_NODES: usize = 16;
 
 /// Records a command that has taken effect, if it changes what a node stores or serves.
-pub(crate) fn applied(ctx: &MasterContext, command: &Command) {
+pub(crate) fn applied(ctx: &MasterContext, mutation: &Mutation) {
     let Some(log) = ctx.audit.get() else { return };
     let state = ctx.consensus.state();
-    if let Some((event, caller, target)) = describe(&state, command) {
+    if let Some((event, caller, target)) = describe(&state, mutation) {
         let entry = json!({
             "master": ctx.consensus.identity().node_id,
             "event": event,
@@ -37,8 +37,8 @@ pub(crate) fn pull_denied(ctx: &MasterContext, caller: Option<&str>, model_id: &
     drop(log.append(entry, true));
 }
 
-fn describe(state: &State, command: &Command) -> Option<(&'static str, Option<String>, Value)> {
-    if let Some(create) = command.created() {
+fn describe(state: &State, mutation: &Mutation) -> Option<(&'static str, Option<String>, Value)> {
+    if let Some(create) = mutation.created() {
         let origin = state.job_origin(&create.job);
         let nodes = Vec::from_iter(create.targets.iter().take(MAX_NODES));
         let target = json!({
@@ -46,28 +46,18 @@ fn describe(state: &State, command: &Command) -> Option<(&'static str, Option<St
         });
         return Some(("job_created", origin.created_by, target));
     }
-    let (event, model, node) = match command {
-        Command::Lifecycle {
-            operation:
-                Operation::DeleteModel {
-                    model,
-                    scope: DeleteScope::Evict { node, .. },
-                    ..
-                },
+    let (event, model, node) = match mutation {
+        Mutation::DeleteModel {
+            model,
+            scope: DeleteScope::Evict { node, .. },
             ..
-        } => ("copy_evicted", model, node),
-        Command::Placement { change, .. } => match &**change {
-            PlacementChange::EvictExpendable { model, node, .. } => ("copy_evicted", model, node),
-            PlacementChange::AdoptModel { model, node, .. } => ("model_adopted", model, node),
-            PlacementChange::ForgetModel { model, .. } => {
-                return Some(("model_forgotten", None, json!({"model": model})));
-            }
-            _ => return None,
-        },
-        Command::Policy { change, .. } => {
-            let PolicyChange::SwitchPin { name, model, .. } = &**change else {
-                return None;
-            };
+        }
+        | Mutation::EvictExpendable { model, node, .. } => ("copy_evicted", model, node),
+        Mutation::AdoptModel { model, node, .. } => ("model_adopted", model, node),
+        Mutation::ForgetModel { model, .. } => {
+            return Some(("model_forgotten", None, json!({"model": model})));
+        }
+        Mutation::SwitchPin { name, model, .. } => {
             let origins = state.version_origins(name, state.pin(name)?);
             let caller = origins
                 .into_iter()

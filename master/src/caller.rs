@@ -9,7 +9,7 @@ use mooncake_proto::{
     text::cut,
     time::rfc3339,
 };
-use mooncake_state::{Author, Cause, Command, Member, Membership, Restriction, State};
+use mooncake_state::{Author, Cause, Member, Membership, Restriction, State, log::Entry};
 use parking_lot::Mutex;
 use std::sync::{
     Arc,
@@ -252,8 +252,11 @@ impl Access {
         ApiError::new(ProblemCode::Forbidden, format!("token '{}' {what}", cut(name)))
     }
 
-    /// The command, on this caller's behalf.
-    pub fn sign(&self, state: &State, command: Command) -> Command {
-        state.attributed(command, self.author.as_deref())
+    /// The entry, on this caller's behalf.
+    pub fn sign(&self, entry: Entry) -> Entry {
+        Entry {
+            author: self.author.as_deref().cloned(),
+            ..entry
+        }
     }
 }

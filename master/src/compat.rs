@@ -3,12 +3,8 @@
 use crate::request::ManifestJob;
 use axum::{body::to_bytes, http::header, response::Response};
 use mooncake_files::signature;
-use mooncake_proto::{
-    api::{CreateJobRequest, Warning},
-    failure::Code,
-    scope,
-};
-use mooncake_state::{Cause, PRIORITY_CLUSTER_VERSION};
+use mooncake_proto::{api::CreateJobRequest, failure::Code, scope};
+use mooncake_state::Cause;
 use serde_json::Value;
 
 /// The fields that the released validator checks.
@@ -25,24 +21,6 @@ impl From<ManifestJob> for CreateJobRequest {
             priority: job.priority,
         }
     }
-}
-
-/// What the cluster can keep of a priority, and what the caller is told if that is not all. As long as a master runs a
-/// version that knows no priorities, none of them may be given a job that has one; a master of that version would say that
-/// it ignores the member.
-pub(crate) fn kept_priority(cluster_version: u32, priority: i8) -> (i8, Option<Warning>) {
-    if priority == 0 || cluster_version >= PRIORITY_CLUSTER_VERSION {
-        return (priority, None);
-    }
-    let warning = Warning {
-        code: "priority_ignored".into(),
-        pointer: Some("/priority".into()),
-        detail: format!(
-            "the cluster is at version {cluster_version}: jobs have priorities from version {PRIORITY_CLUSTER_VERSION} on, \
-             which it reaches by itself when every master runs a program that supports it"
-        ),
-    };
-    (0, Some(warning))
 }
 
 /// Whether a node's trusted keys refused the model. Errors from before cluster version 8 have only their text.

@@ -123,6 +123,14 @@ impl Metrics {
             "Highest cluster version that this master supports",
             ConstGauge::new(i64::from(supported_version())),
         );
+        if let Some(version) = crate::consensus::version_hold() {
+            let help = "This master's --max-cluster-version, if it is set";
+            registry.register(
+                "master_max_cluster_version",
+                help,
+                ConstGauge::new(i64::from(version)),
+            );
+        }
         macro_rules! metric {
             ($name:literal, $help:literal, $metric:expr) => {{
                 let metric = $metric;

@@ -3,7 +3,7 @@
 
 use std::process::ExitCode;
 
-use crate::config::{Config, ConfigError};
+use crate::config::{ConfigError, Settings};
 use crate::{consensus, offline, server};
 use mooncake_program::{listen::wait_for_host, logging, process::raise_open_files};
 
@@ -19,8 +19,11 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
     if offline::is_command(&arguments) {
         return offline::run(arguments);
     }
-    let config = match Config::load(arguments) {
-        Ok(config) => config,
+    let Settings {
+        config,
+        max_cluster_version,
+    } = match Settings::load(arguments) {
+        Ok(settings) => settings,
         // Help and version go to stdout and are no failure; clap knows which is which.
         Err(ConfigError::Usage(error)) => error.exit(),
         Err(ConfigError::Invalid(reason)) => {
@@ -38,6 +41,10 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
             tracing::error!("{reason}");
             return ExitCode::FAILURE;
         }
+    }
+    if let Some(version) = max_cluster_version {
+        tracing::info!(version, "holding the cluster version (--max-cluster-version)");
+        consensus::set_version_hold(version);
     }
     raise_open_files();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {

@@ -4,7 +4,8 @@ use crate::{consensus::ProposeError, context::MasterContext, problem::ApiError};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_proto::api::{NodeStatus, ProblemCode};
 use mooncake_state::{
-    Command, DeleteScope, Failure, Operation, PlacementChange, PolicyChange, Reply, blob_parts,
+    DeleteScope, Failure, Reply,
+    log::{Entry, Mutation},
 };
 use std::collections::BTreeMap;
 
@@ -17,11 +18,11 @@ pub(crate) struct Outcome {
     /// Committed and not refused.
     pub effective: usize,
     /// Of which nothing is known, or which found no room.
-    pub unsettled: Vec<Command>,
+    pub unsettled: Vec<Entry>,
 }
 
 /// Proposes chains side by side, each one in order.
-pub(crate) async fn propose_all(ctx: &MasterContext, commands: Vec<Command>) -> Outcome {
+pub(crate) async fn propose_all(ctx: &MasterContext, commands: Vec<Entry>) -> Outcome {
     let chains = stream::iter(chains(commands).into_values());
     let outcomes: Vec<Outcome> = chains
         .map(|chain| propose_chain(ctx, chain))
@@ -40,15 +41,15 @@ pub(crate) async fn propose_all(ctx: &MasterContext, commands: Vec<Command>) -> 
 }
 
 /// Proposes one command. Returns whether it took effect.
-pub(crate) async fn propose(ctx: &MasterContext, command: Command) -> bool {
+pub(crate) async fn propose(ctx: &MasterContext, command: Entry) -> bool {
     propose_chain(ctx, vec![command]).await.effective > 0
 }
 
 /// Stores a manifest or source list, in as many log entries as it takes.
 pub(crate) async fn put_blob(ctx: &MasterContext, bytes: &[u8]) -> Result<(), ApiError> {
-    stream::iter(blob_parts(bytes, ctx.now_ms()))
+    stream::iter(Vec::from_iter(Mutation::put_blob(bytes)))
         .map(|part| async move {
-            match ctx.consensus.propose(&part).await?.reply {
+            match ctx.consensus.commit(&part.at(ctx.now_ms())).await? {
                 Reply::Done => Ok(()),
                 Reply::Overloaded { detail } => Err(ApiError::new(ProblemCode::Overloaded, detail)),
                 other => {
@@ -62,24 +63,24 @@ pub(crate) async fn put_blob(ctx: &MasterContext, bytes: &[u8]) -> Result<(), Ap
         .await
 }
 
-pub(crate) async fn propose_chain(ctx: &MasterContext, chain: Vec<Command>) -> Outcome {
+pub(crate) async fn propose_chain(ctx: &MasterContext, chain: Vec<Entry>) -> Outcome {
     let mut outcome = Outcome {
         effective: 0,
         unsettled: Vec::new(),
     };
     let mut chain = chain.into_iter();
     while let Some(command) = chain.next() {
-        let name = command.name();
-        match ctx.consensus.propose(&command).await {
-            Ok(proposed) if proposed.reply.is_refusal() => {
+        let name = command.mutation.name();
+        match ctx.consensus.commit(&command).await {
+            Ok(reply) if reply.is_refusal() => {
                 ctx.metrics.proposal(name, "refused");
-                log_refusal(&command, &proposed.reply);
+                log_refusal(&command.mutation, &reply);
             }
             Ok(_) => {
                 ctx.metrics.proposal(name, "applied");
                 outcome.effective += 1;
-                log_applied(ctx, &command);
-                crate::audit::applied(ctx, &command);
+                log_applied(ctx, &command.mutation);
+                crate::audit::applied(ctx, &command.mutation);
             }
             Err(error @ ProposeError::TooLarge { .. }) => {
                 ctx.metrics.proposal(name, "too_large");
@@ -107,13 +108,13 @@ pub(crate) async fn propose_chain(ctx: &MasterContext, chain: Vec<Command>) -> O
 
 /// What is reported of an attempt whose own report does not fit into the log. `None`: it was no such report, or it is
 /// this one already.
-fn too_large(command: &Command, error: &str) -> Option<Command> {
-    let report = match command.inner() {
-        Command::Seal { report, .. } | Command::ReportStaged { report, .. } => report,
-        Command::ReportFailed { report, failure, .. } if failure.code != REPORT_TOO_LARGE => report,
+fn too_large(command: &Entry, error: &str) -> Option<Entry> {
+    let report = match &command.mutation {
+        Mutation::Seal { report, .. } | Mutation::ReportStaged { report, .. } => report,
+        Mutation::ReportFailed { report, failure, .. } if failure.code != REPORT_TOO_LARGE => report,
         _ => return None,
     };
-    Some(Command::ReportFailed {
+    Some(Mutation::ReportFailed {
         failure: Failure {
             code: REPORT_TOO_LARGE.into(),
             message: format!(
@@ -124,14 +125,13 @@ fn too_large(command: &Command, error: &str) -> Option<Command> {
         },
         report: report.clone(),
         verified_bytes: 0,
-        now_ms: command.now_ms(),
-    })
+    }.at(command.now_ms))
 }
 
 /// [`Failure::code`].
 const REPORT_TOO_LARGE: &str = "report_too_large";
 
-fn log_refusal(command: &Command, reply: &Reply) {
+fn log_refusal(command: &Mutation, reply: &Reply) {
     match reply {
         Reply::ModelNotFound => tracing::debug!(command = command.name(), "the model was deleted"),
         Reply::NodeDraining(node) => tracing::debug!(command = command.name(), %node, "the node is draining"),
@@ -146,20 +146,20 @@ fn log_refusal(command: &Command, reply: &Reply) {
     }
 }
 
-fn log_applied(ctx: &MasterContext, command: &Command) {
+fn log_applied(ctx: &MasterContext, command: &Mutation) {
     if let Some(create) = command.created() {
         tracing::info!(job = %create.job, model = %create.model, seed = %create.seed, targets = create.targets.len(), "job created");
     }
-    match command.inner() {
+    match command {
         // A node that says goodbye is only suspected if a job has come to need it meanwhile.
-        Command::SetNodeStatus { node, reason, .. } => {
+        Mutation::SetNodeStatus { node, reason, .. } => {
             match ctx.consensus.state().node(node).map(|n| n.status) {
                 Some(NodeStatus::Suspected) => tracing::info!(%node, reason, "node suspected"),
                 Some(NodeStatus::Down) => tracing::warn!(%node, reason, "node down"),
                 Some(NodeStatus::Up) | None => {}
             }
         }
-        Command::AuthoriseAcquire {
+        Mutation::AuthoriseAcquire {
             model,
             node,
             attempt,
@@ -168,7 +168,7 @@ fn log_applied(ctx: &MasterContext, command: &Command) {
         } => {
             tracing::info!(%model, %node, attempt, %job, "download authorised");
         }
-        Command::AuthoriseReplicate {
+        Mutation::AuthoriseReplicate {
             model,
             first_attempt,
             nodes,
@@ -176,81 +176,66 @@ fn log_applied(ctx: &MasterContext, command: &Command) {
         } => {
             tracing::info!(%model, first_attempt, nodes = nodes.len(), "copies authorised");
         }
-        Command::Seal { report, .. } => {
+        Mutation::Seal { report, .. } => {
             tracing::info!(model = %report.model, node = %report.node, "artifact sealed")
         }
-        Command::ReportStaged {
+        Mutation::ReportStaged {
             report, local_path, ..
         } => {
             tracing::info!(model = %report.model, node = %report.node, local_path, "model staged");
         }
-        Command::ReportFailed { report, failure, .. } => {
+        Mutation::ReportFailed { report, failure, .. } => {
             tracing::warn!(model = %report.model, node = %report.node, code = failure.code, reason = failure.message,
                 retryable = failure.retryable, "task failed");
         }
-        Command::Lifecycle {
-            operation: Operation::ReportDamage { report, reason },
-            ..
+        Mutation::ReportLost {
+            report,
+            damage: Some(reason),
         } => {
             tracing::warn!(model = %report.model, node = %report.node, reason, "a staged model is damaged");
         }
-        Command::Lifecycle {
-            operation:
-                Operation::DeleteModel {
-                    model,
-                    scope: DeleteScope::Evict { node, keeper },
-                    ..
-                },
+        Mutation::ReportLost { report, .. } => {
+            tracing::warn!(model = %report.model, node = %report.node, "a staged model is gone from its node");
+        }
+        Mutation::DeleteModel {
+            model,
+            scope: DeleteScope::Evict { node, keeper },
             ..
         } => tracing::info!(%model, %node, %keeper, "evicting the least recently used model"),
-        Command::Policy { change, .. } => {
-            if let PolicyChange::SwitchPin { name, model, .. } = &**change {
-                tracing::info!(pin = name, %model, "switched a pin to its update");
-            }
+        Mutation::SwitchPin { name, model, .. } => {
+            tracing::info!(pin = name, %model, "switched a pin to its update")
         }
-        Command::Placement { change, .. } => match &**change {
-            PlacementChange::EvictExpendable { model, node, .. } => {
-                tracing::info!(%model, %node, "evicting an old version of a pin")
-            }
-            PlacementChange::AdoptModel { model, node, .. } => {
-                tracing::info!(%model, %node, "recorded a model that the masters did not know")
-            }
-            PlacementChange::ForgetModel { model, .. } => {
-                tracing::info!(%model, "forgot a model that no node has")
-            }
-            PlacementChange::SkipUpdate { name, .. } => {
-                tracing::info!(pin = name, "dropped a failing update in favor of the next one")
-            }
-            _ => {}
-        },
-        Command::ReportLost { report, .. } => {
-            tracing::warn!(model = %report.model, node = %report.node, "a staged model is gone from its node");
+        Mutation::EvictExpendable { model, node, .. } => {
+            tracing::info!(%model, %node, "evicting an old version of a pin")
+        }
+        Mutation::AdoptModel { model, node, .. } => {
+            tracing::info!(%model, %node, "recorded a model that the masters did not know")
+        }
+        Mutation::ForgetModel { model, .. } => tracing::info!(%model, "forgot a model that no node has"),
+        Mutation::SkipUpdate { name, .. } => {
+            tracing::info!(pin = name, "dropped a failing update in favor of the next one")
         }
         _ => {}
     }
 }
 
 /// What must stay in order among itself: the commands of one artifact, those of one node, the rest.
-fn chains(commands: Vec<Command>) -> BTreeMap<String, Vec<Command>> {
-    let mut chains: BTreeMap<String, Vec<Command>> = BTreeMap::new();
+fn chains(commands: Vec<Entry>) -> BTreeMap<String, Vec<Entry>> {
+    let mut chains: BTreeMap<String, Vec<Entry>> = BTreeMap::new();
     for command in commands {
-        let key = match command.inner() {
-            Command::AuthoriseAcquire { model, .. } | Command::AuthoriseReplicate { model, .. } => {
+        let key = match &command.mutation {
+            Mutation::AuthoriseAcquire { model, .. } | Mutation::AuthoriseReplicate { model, .. } => {
                 format!("m {model}")
             }
             // It follows a committed seal, and nothing else depends on its place in the log.
-            Command::ReportStaged { report, .. } => format!("s {} {}", report.model, report.node),
-            Command::Seal { report, .. }
-            | Command::ReportFailed { report, .. }
-            | Command::ReportHeld { report, .. }
-            | Command::Lifecycle {
-                operation: Operation::ReportDamage { report, .. },
-                ..
-            }
-            | Command::ReportLost { report, .. } => format!("m {}", report.model),
-            Command::RegisterNode { node, .. }
-            | Command::SetNodeStatus { node, .. }
-            | Command::SetNodeFree { node, .. } => format!("n {node}"),
+            Mutation::ReportStaged { report, .. } => format!("s {} {}", report.model, report.node),
+            Mutation::Seal { report, .. }
+            | Mutation::ReportFailed { report, .. }
+            | Mutation::ReportHeld { report, .. }
+            | Mutation::ReportLost { report, .. } => format!("m {}", report.model),
+            Mutation::RegisterNode { node, .. }
+            | Mutation::SetNodeStatus { node, .. }
+            | Mutation::SetNodeFree { node, .. } => format!("n {node}"),
             _ => "upkeep".to_owned(),
         };
         chains.entry(key).or_default().push(command);
@@ -278,7 +263,7 @@ mod tests {
             incarnation: 1,
             fence: Fence::default(),
         };
-        let huge = Command::ReportFailed {
+        let huge = Mutation::ReportFailed {
             report: report.clone(),
             failure: Failure {
                 code: "x".into(),
@@ -286,22 +271,22 @@ mod tests {
                 retryable: true,
             },
             verified_bytes: 1,
-            now_ms: 7,
-        };
-        let error = huge.encode().unwrap_err().to_string();
+        }
+        .at(7);
+        let error = format!("{:?}", huge.encode(1).unwrap_err());
         let instead = too_large(&huge, &error).unwrap();
-        assert!(instead.encode().is_ok());
-        let Command::ReportFailed {
+        assert!(instead.encode(1).is_ok());
+        let Mutation::ReportFailed {
             report: about,
             failure,
             ..
-        } = &instead
+        } = &instead.mutation
         else {
             panic!("{instead:?}")
         };
         assert_eq!((about, failure.code.as_str()), (&report, REPORT_TOO_LARGE));
         assert_eq!(too_large(&instead, &error), None, "once is enough");
-        assert_eq!(too_large(&Command::Tick { now_ms: 0 }, &error), None);
+        assert_eq!(too_large(&Mutation::Prune {}.at(0), &error), None);
     }
 
     #[test]
@@ -313,35 +298,37 @@ mod tests {
             provider: "p".into(),
         };
         let node = NodeId::parse("a:1").unwrap();
-        let failed = |id: &str, attempt: u64| Command::ReportFailed {
-            report: ReportId {
-                model: model(id),
-                generation: 1,
-                node: node.clone(),
-                incarnation: 1,
-                fence: Fence {
-                    recovery_epoch: 0,
-                    attempt,
+        let failed = |id: &str, attempt: u64| {
+            Mutation::ReportFailed {
+                report: ReportId {
+                    model: model(id),
+                    generation: 1,
+                    node: node.clone(),
+                    incarnation: 1,
+                    fence: Fence {
+                        recovery_epoch: 0,
+                        attempt,
+                    },
                 },
-            },
-            failure: Failure {
-                code: "x".into(),
-                message: String::new(),
-                retryable: true,
-            },
-            verified_bytes: 0,
-            now_ms: 0,
+                failure: Failure {
+                    code: "x".into(),
+                    message: String::new(),
+                    retryable: true,
+                },
+                verified_bytes: 0,
+            }
+            .at(0)
         };
-        let replicate = Command::AuthoriseReplicate {
+        let replicate = Mutation::AuthoriseReplicate {
             model: model("a"),
             generation: 1,
             first_attempt: 3,
             nodes: Vec::new(),
-            now_ms: 0,
-        };
+        }
+        .at(0);
         let commands = vec![
             failed("a", 1),
-            Command::Tick { now_ms: 0 },
+            Mutation::Prune {}.at(0),
             failed("b", 1),
             failed("a", 2),
             replicate.clone(),
@@ -352,7 +339,7 @@ mod tests {
             [
                 vec![failed("a", 1), failed("a", 2), replicate],
                 vec![failed("b", 1)],
-                vec![Command::Tick { now_ms: 0 }]
+                vec![Mutation::Prune {}.at(0)]
             ]
         );
     }

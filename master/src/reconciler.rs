@@ -16,7 +16,10 @@ use crate::{
     threads::thread_time,
 };
 use mooncake_proto::ids::{ModelRef, NodeId};
-use mooncake_state::Command;
+use mooncake_state::{
+    Command,
+    log::{Entry, Mutation},
+};
 use std::{
     collections::BTreeSet,
     sync::Arc,
@@ -128,14 +131,7 @@ async fn set_limits(ctx: &MasterContext) {
     let limits = ctx.options.limits;
     let differs = *ctx.consensus.state().limits() != limits;
     if differs {
-        propose_chain(
-            ctx,
-            vec![Command::SetLimits {
-                limits,
-                now_ms: ctx.now_ms(),
-            }],
-        )
-        .await;
+        propose_chain(ctx, vec![Mutation::SetLimits { limits }.at(ctx.now_ms())]).await;
     }
 }
 
@@ -209,13 +205,13 @@ async fn cycle(
 
 /// Hands the orders to their sessions; the commands are left. Where an order found no room, those behind it for the
 /// same artifact and node are kept back too: they are about what it would have begun.
-async fn hand_out(ctx: &MasterContext, intents: Vec<Intent>, now_ms: u64) -> Vec<Command> {
+async fn hand_out(ctx: &MasterContext, intents: Vec<Intent>, now_ms: u64) -> Vec<Entry> {
     let (mut commands, mut orders) = (Vec::new(), 0);
     let mut kept_back: BTreeSet<(NodeId, ModelRef)> = BTreeSet::new();
     for intent in intents {
         match intent {
             Intent::Propose(Command::Tick { now_ms }) => commands.push(expire(ctx, now_ms)),
-            Intent::Propose(command) => commands.push(command),
+            Intent::Propose(command) => commands.extend(Entry::try_from(command)),
             Intent::Send { node, order } => {
                 let about = (node, order.model.clone());
                 if kept_back.contains(&about) {
@@ -236,15 +232,12 @@ async fn hand_out(ctx: &MasterContext, intents: Vec<Intent>, now_ms: u64) -> Vec
 }
 
 /// Fails the overdue jobs, each with what it was waiting for.
-fn expire(ctx: &MasterContext, now_ms: u64) -> Command {
+fn expire(ctx: &MasterContext, now_ms: u64) -> Entry {
     /// Their causes must fit into one log entry.
     const MAX_EXPLAINED: usize = 512;
     const MAX_CAUSE_BYTES: usize = 600;
     let facts = ctx.sessions.facts();
     let state = ctx.consensus.state();
-    if !state.has_access() {
-        return Command::Tick { now_ms };
-    }
     let mut waits = crate::leader::Waits::new(&state, Some(&facts), now_ms);
     let causes = state.overdue_jobs(now_ms).take(MAX_EXPLAINED).filter_map(|id| {
         let wait = waits.main(state.job(id)?)?;
@@ -255,7 +248,7 @@ fn expire(ctx: &MasterContext, now_ms: u64) -> Command {
         Some((id.clone(), cause))
     });
     let causes = causes.collect();
-    Command::Expire { causes, now_ms }
+    Mutation::ExpireJobs { causes }.at(now_ms)
 }
 
 #[cfg(test)]

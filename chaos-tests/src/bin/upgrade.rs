@@ -27,6 +27,7 @@ const PIN: &str = "chat";
 /// Upgrades a cluster one process at a time while a job is running: once masters first, once clients first.
 ///
 /// If the old release has pins and tokens, the cluster uses TLS and tokens, and a pin is updated after every step.
+/// From 0.2.0, a third run returns to the old masters under --max-cluster-version.
 #[derive(Parser)]
 struct Args {
     /// Directory with the old mooncake_master, mooncake_client and mooncakectl
@@ -48,6 +49,16 @@ async fn main() -> Result<()> {
         let result = roll(&mut bed, &args.old, order).await;
         result.inspect_err(|_| eprintln!("{}", bed.cluster.log_tails()))?;
         println!("passed: {} first", order[0]);
+    }
+    if has_scopes(&args.old) {
+        let mut options = ClusterOptions::calm();
+        options
+            .master_args
+            .extend(["--snapshot-every=10", "--snapshot-keep=1"].map(String::from));
+        let mut bed = Bed::start(&args.old, options).await?;
+        let result = hold_and_return(&mut bed, &args.old).await;
+        result.inspect_err(|_| eprintln!("{}", bed.cluster.log_tails()))?;
+        println!("passed: the return under --max-cluster-version");
     }
     Ok(())
 }
@@ -446,6 +457,47 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         .await?;
     }
     Ok(())
+}
+
+/// Upgrades the masters with the cluster version held, and downgrades them again. Each step writes several snapshots.
+async fn hold_and_return(bed: &mut Bed, old: &Path) -> Result<()> {
+    let new = binary_path("")?;
+    bed.create_tokens(old).await?;
+    bed.ctl(old, &["token", "revoke", "revoked"])?;
+    bed.pin(old, 1, 3).await?;
+    let version = bed.cluster_version().await?.context("no cluster version")?;
+    let hold = format!("--max-cluster-version={version}");
+    let steps = [&new, old].map(|binaries| (0..3).map(move |index| (binaries, index)));
+    for (number, (binaries, index)) in (2..).zip(steps.into_iter().flatten()) {
+        let master = bed.process(MASTER, index);
+        master.terminate(DEADLINE).await?;
+        master.set_program(binaries.join(MASTER));
+        master.args_mut().retain(|arg| *arg != hold);
+        master.args_mut().extend((binaries == new).then(|| hold.clone()));
+        master.start()?;
+        bed.cluster.wait_ready().await?;
+        bed.ctl(&new, &["cluster", "transfer", &(index + 1).to_string()])?;
+        bed.pin(&new, number, 3).await?;
+        bed.distribute(&format!("job-{number}"), &format!("job-{number}"), 0)
+            .await?;
+        bed.check_tokens(&new)?;
+        ensure!(bed.cluster_version().await? == Some(version), "the version rose");
+        wait_for("equal digests", async || {
+            let mut digests = Vec::new();
+            for endpoint in &bed.cluster.endpoints {
+                let request = bed
+                    .cluster
+                    .http
+                    .get(format!("{endpoint}/api/v1/cluster?digest=true"));
+                let status: Value = request.send().await?.error_for_status()?.json().await?;
+                digests.push(status["state_digest"].as_str().context("no digest")?.to_owned());
+            }
+            Ok(digests.iter().all(|digest| *digest == digests[0]))
+        })
+        .await?;
+    }
+    bed.ctl(old, &["pin", "rollback", PIN])?;
+    bed.wait_links(6, 3).await
 }
 
 async fn write_fixture(old: &Path, archive: &str) -> Result<()> {

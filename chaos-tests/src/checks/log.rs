@@ -7,7 +7,11 @@ use anyhow::{Context, Result};
 use mooncake_raft_store::{LogId, Offline, OpenOptions, Store};
 use mooncake_state::{Command, State};
 use openraft::{EntryPayload, storage::RaftLogReader, storage::RaftLogStorage};
-use std::path::Path;
+use std::{
+    fs::File,
+    io::{BufWriter, Write},
+    path::Path,
+};
 
 /// Arguments of a master that never removes an entry from its log.
 pub const KEEP_THE_LOG: [&str; 2] = ["--snapshot-every", "1000000000"];
@@ -126,6 +130,25 @@ pub struct Merged {
     pub entries: Vec<LogEntry>,
     /// Where masters differ up to the committed end.
     pub conflicts: Vec<String>,
+}
+
+impl Merged {
+    /// Appends the log to a file for `scripts/test-replay.sh`.
+    pub(super) fn append_to(&self, path: &Path) -> Result<()> {
+        let mut file = BufWriter::new(File::options().create(true).append(true).open(path)?);
+        let hex = |bytes: Vec<u8>| String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
+        let (first, state) = self
+            .base
+            .as_ref()
+            .map_or((0, State::new()), |base| (base.index + 1, base.state.clone()));
+        writeln!(file, "snapshot {}", hex(state.encode_snapshot()))?;
+        for entry in self.entries.iter().filter(|entry| entry.index >= first) {
+            if let Some(command) = &entry.command {
+                writeln!(file, "{} {}", entry.index, hex(command.encode()?))?;
+            }
+        }
+        Ok(file.flush()?)
+    }
 }
 
 /// The log that holds everything committed: of those read, the one with the newest end, as in an election, with what

@@ -233,11 +233,14 @@ impl Evidence {
         let (committed, asked) = (self.applied_index(), self.asks());
         let replay = tokio::task::spawn_blocking(move || {
             let merged = log::merge(logs, committed);
+            if let Some(file) = std::env::var_os("MOONCAKE_SAVE_LOGS") {
+                merged.append_to(file.as_ref())?;
+            }
             let mut replay = Replay::of(merged.base, &merged.entries, committed, &asked);
             replay.log_conflicts = merged.conflicts;
-            replay
+            anyhow::Ok(replay)
         });
-        self.replay = Some(replay.await?);
+        self.replay = Some(replay.await??);
         Ok(())
     }
 

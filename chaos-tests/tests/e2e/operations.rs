@@ -321,6 +321,60 @@ async fn leadership_goes_where_it_is_sent() -> Result<()> {
 }
 
 #[tokio::test]
+async fn one_master_holds_the_cluster_version_until_it_restarts_without_the_flag() -> Result<()> {
+    const HELD: u32 = mooncake_state::TEAMS_CLUSTER_VERSION;
+    const NEWEST: u32 = mooncake_state::SUPPORTED_CLUSTER_VERSION;
+    let flag = format!("--max-cluster-version={HELD}");
+    let mut cluster = Cluster::prepare(&ClusterOptions {
+        clients: 0,
+        ..ClusterOptions::default()
+    })?;
+    cluster.masters[2].args_mut().push(flag.clone());
+    cluster.start_all().await?;
+    let holds = serde_json::json!([{"id": 3, "max_cluster_version": HELD}]);
+    let until = async |cluster: &Cluster, version: u32, holds: &serde_json::Value| {
+        eventually("the version and its holds", async || {
+            let status = ctl(cluster, &[0], &["cluster", "status"]).await?;
+            Ok((status["cluster_version"] == version && status["version_holds"] == *holds).then_some(()))
+        })
+        .await
+    };
+    // The version rises in one step and never falls, so reaching this one shows the hold.
+    for leader in ["1", "3"] {
+        ctl(&cluster, &[0], &["cluster", "transfer", leader]).await?;
+        until(&cluster, HELD, &holds).await?;
+    }
+    let report = ctl(&cluster, &[0], &["doctor"])
+        .await
+        .map_or_else(|error| error.to_string(), |report| report.to_string());
+    assert!(report.contains("version_held"), "{report}");
+
+    cluster.masters[2].terminate(PATIENCE).await?;
+    cluster.masters[2].args_mut().pop();
+    cluster.masters[2].start()?;
+    cluster.wait_ready().await?;
+    until(&cluster, NEWEST, &serde_json::Value::Null).await?;
+
+    // A hold that comes too late neither lowers the version nor keeps its master out.
+    let four = cluster.add_master()?;
+    cluster.masters[four].args_mut().push(flag);
+    cluster.masters[four].start()?;
+    listens(&cluster, four).await?;
+    ctl(
+        &cluster,
+        &[0],
+        &["cluster", "add", &cluster.rpc_addresses[four], "--promote"],
+    )
+    .await?;
+    until(
+        &cluster,
+        NEWEST,
+        &serde_json::json!([{"id": 4, "max_cluster_version": HELD}]),
+    )
+    .await
+}
+
+#[tokio::test]
 async fn the_cluster_version_rises_when_all_support_it_and_keeps_old_programs_out() -> Result<()> {
     const NEW: &str = "examples/next_cluster_version";
     const NOW: u32 = mooncake_state::SUPPORTED_CLUSTER_VERSION;

@@ -89,6 +89,8 @@ master:
   bootstrap: true
   # Set it to `date +%s` to restore a backup: each master then waits for the file. See docs/kubernetes.md.
   restoreEpoch: 0
+  # Holds the cluster version, so that `helm rollback` can return to the previous release. 0 is no hold. See docs/upgrades.md.
+  maxClusterVersion: 0
   # "preferred" lets masters share a node, which can then take the quorum down with it.
   antiAffinity: required
   topologyKey: kubernetes.io/hostname

@@ -107,15 +107,31 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-impl Config {
+/// A [`Config`], and the settings that its released form has no field for.
+pub(crate) struct Settings {
+    pub config: Config,
+    pub max_cluster_version: Option<u32>,
+}
+
+impl Settings {
     /// From command line, environment and file.
     pub fn load(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, ConfigError> {
-        let mut loaded = config::load(arguments, ENV_PREFIX).map_err(ConfigError::Usage)?;
+        let mut loaded = config::load::<Flags>(arguments, ENV_PREFIX).map_err(ConfigError::Usage)?;
         // Falling back to the default id or data directory could start a second cluster.
-        match loaded.empty_keys.pop() {
-            Some(message) => Err(ConfigError::Invalid(message)),
-            None => Self::checked(loaded.flags),
+        if let Some(message) = loaded.empty_keys.pop() {
+            return Err(ConfigError::Invalid(message));
         }
+        Ok(Self {
+            max_cluster_version: loaded.flags.max_cluster_version,
+            config: Config::checked(loaded.flags)?,
+        })
+    }
+}
+
+impl Config {
+    /// From command line, environment and file. `--max-cluster-version` takes effect only through [`crate::program::main`].
+    pub fn load(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, ConfigError> {
+        Ok(Settings::load(arguments)?.config)
     }
 
     fn checked(flags: Flags) -> Result<Self, ConfigError> {

@@ -7,7 +7,10 @@ use std::time::{Duration, Instant};
 
 use mooncake_proto::{MAX_COMMAND_BYTES, api::ALIVE_WITHIN};
 use mooncake_raft_store::{Command as RawCommand, NodeId, SnapshotMeta, TypeConfig};
-use mooncake_state::{Command, Reply, State};
+use mooncake_state::{
+    Command, Reply, State,
+    log::{EncodeError, Entry},
+};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, ForwardToLeader, RaftError};
 use openraft::{Instant as _, ServerState};
@@ -243,7 +246,18 @@ pub struct Cluster {
 }
 
 impl Handle {
-    /// Proposes a command and waits until it is committed and applied here, at most [`PROPOSE_DEADLINE`].
+    /// Proposes an entry in the form that the cluster version allows, and waits until it is committed and applied here, at
+    /// most [`PROPOSE_DEADLINE`]. One that needs a later version is refused without being appended.
+    pub(crate) async fn commit(&self, entry: &Entry) -> Result<Reply, ProposeError> {
+        let version = self.inner.reader.read().machine.state().cluster_version();
+        match entry.encode(version) {
+            Ok(bytes) => Ok(self.append(bytes, PROPOSE_DEADLINE).await?.reply),
+            Err(EncodeError::Refused(reply)) => Ok(reply),
+            Err(EncodeError::TooLarge { bytes }) => Err(ProposeError::TooLarge { bytes }),
+        }
+    }
+
+    /// Proposes a released command and waits until it is committed and applied here, at most [`PROPOSE_DEADLINE`].
     pub async fn propose(&self, command: &Command) -> Result<Proposed, ProposeError> {
         self.propose_within(command, PROPOSE_DEADLINE).await
     }
@@ -257,6 +271,10 @@ impl Handle {
         let bytes = command.encode().map_err(|error| match error {
             mooncake_state::CommandError::TooLarge { bytes } => ProposeError::TooLarge { bytes },
         })?;
+        self.append(bytes, deadline).await
+    }
+
+    async fn append(&self, bytes: Vec<u8>, deadline: Duration) -> Result<Proposed, ProposeError> {
         let inner = &self.inner;
         let weight = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         let slot = Arc::clone(&inner.proposals)

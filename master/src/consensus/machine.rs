@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use mooncake_proto::codec;
 use mooncake_proto::ids::JobId;
 use mooncake_raft_store::{LogId, StateMachine};
-use mooncake_state::{Command, Reply, State};
+use mooncake_state::{Reply, State};
 use tokio::sync::broadcast;
 
 use super::version;
@@ -86,16 +86,15 @@ impl StateMachine for Machine {
         mooncake_raft_store::sabotage::stall("apply");
         let index = log_id.index();
         // The record's checksum held, so these are the bytes that were proposed.
-        let command = Command::decode(command).map_err(|error| {
+        let applied = self.state.apply_encoded(index, command).map_err(|error| {
             self.give_up(format!(
                 "log entry {log_id} cannot be read by this program ({error}): it was written by a newer version; \
                  start that version on this master"
             ))
         })?;
-        let applied = self.state.apply(index, &command);
         version::check(self.state.cluster_version())
             .map_err(|why| self.give_up(format!("log entry {log_id}: {why}")))?;
-        tracing::trace!(index, command = command.name(), reply = ?applied.reply, "applied");
+        tracing::trace!(index, reply = ?applied.reply, "applied");
         if !applied.jobs.is_empty() {
             // Nobody listening is fine.
             let _ = self.changes.send(Change::Jobs(applied.jobs.into()));
@@ -134,6 +133,7 @@ impl StateMachine for Machine {
 mod tests {
     use super::*;
     use mooncake_raft_store::log_id;
+    use mooncake_state::Command;
 
     fn tick(now_ms: u64) -> Vec<u8> {
         Command::Tick { now_ms }.encode().unwrap()

@@ -268,8 +268,9 @@ impl Handle {
             let answer = self
                 .inner
                 .peers
-                .ask_to_reach(&from.rpc_address, PROBE_TIMEOUT, addresses)
+                .probe(&from.rpc_address, PROBE_TIMEOUT, addresses)
                 .await
+                .map(tonic::Response::into_inner)
                 .map_err(|why| {
                     ChangeError::Behind(format!(
                         "master {} does not say whether it reaches {}: {why}",

@@ -66,7 +66,8 @@ pub use mooncake_raft_store::Identity;
 pub(crate) use removal::check_note as check_removal_note;
 pub use transfer::TransferError;
 pub(crate) use version::{
-    check as check_version, set_supported as set_supported_version, supported as supported_version,
+    check as check_version, hold as version_hold, set_hold as set_version_hold,
+    set_supported as set_supported_version, supported as supported_version,
 };
 
 use crate::{clock::Clock, config::MemberAddress, threads::Threads};

@@ -492,7 +492,7 @@ impl raft_server::Raft for Service {
         let reach = self.reach(request.into_inner().reach_addresses, membership).await;
         let last_log_id = self.shared.log_end.last();
         let identity = &self.shared.identity;
-        Ok(Response::new(pb::ProbeResponse {
+        Ok(super::version::response(pb::ProbeResponse {
             node_id: identity.node_id,
             disk_id: identity.disk_id.clone(),
             cluster_id: identity.cluster_id.clone(),

@@ -1,11 +1,11 @@
 //! What a leader does for the cluster itself, beside the jobs: completes a membership change that its predecessor
-//! left in half, and raises the cluster's version when every master supports a newer one.
+//! left in half, and raises the cluster's version when every master supports and allows a newer one.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use mooncake_raft_store::NodeId;
-use mooncake_state::Command;
+use mooncake_state::log::Mutation;
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
@@ -57,7 +57,8 @@ async fn raise_version(handle: &Handle) {
     let Ok(current) = tokio::task::spawn_blocking(move || reader.state().cluster_version()).await else {
         return;
     };
-    if current >= version::supported() {
+    let own_limit = version::limit(version::supported(), version::hold());
+    if current >= own_limit {
         return;
     }
     let at = handle.membership_at();
@@ -67,9 +68,14 @@ async fn raise_version(handle: &Handle) {
         .iter()
         .filter(|member| member.id != cluster.me.node_id);
     let answers = futures_util::future::join_all(others.map(async |member| {
-        let answer = handle.inner.peers.ask(&member.rpc_address, PROBE_TIMEOUT).await;
-        let same = |answer: &mooncake_proto::pb::raft::ProbeResponse| answer.disk_id == member.disk_id;
-        answer.ok().filter(same).map(|answer| version::of_probe(&answer))
+        let response = handle
+            .inner
+            .peers
+            .probe(&member.rpc_address, PROBE_TIMEOUT, Vec::new())
+            .await
+            .ok()?;
+        let (answer, hold) = (response.get_ref(), version::hold_of(&response));
+        (answer.disk_id == member.disk_id).then(|| version::limit(version::of_probe(answer), hold))
     }))
     .await;
     // Every master has to be asked: one that is away may come back as what it was.
@@ -80,7 +86,7 @@ async fn raise_version(handle: &Handle) {
         );
         return;
     };
-    let version = answers.into_iter().fold(version::supported(), u32::min);
+    let version = answers.into_iter().fold(own_limit, u32::min);
     if version <= current {
         return;
     }
@@ -94,7 +100,7 @@ async fn raise_version(handle: &Handle) {
     }
     let now_ms = handle.state().time_ms();
     match handle
-        .propose(&Command::SetClusterVersion { version, now_ms })
+        .commit(&Mutation::SetClusterVersion { version }.at(now_ms))
         .await
     {
         Ok(_) => tracing::info!(

@@ -4,7 +4,13 @@ use std::sync::OnceLock;
 
 use mooncake_proto::pb::raft as pb;
 use mooncake_state::SUPPORTED_CLUSTER_VERSION;
+use tonic::Response;
 
+/// The response metadata that carries a master's hold. The released responses cannot gain a field.
+const HOLD_KEY: &str = "mooncake-max-cluster-version";
+
+/// This process's `--max-cluster-version`.
+static HOLD: OnceLock<u32> = OnceLock::new();
 /// What this build supports, if its `main` said so.
 static SUPPORTED: OnceLock<u32> = OnceLock::new();
 
@@ -16,6 +22,34 @@ pub(crate) fn set_supported(version: u32) {
 /// The newest cluster version that this program can run under.
 pub(crate) fn supported() -> u32 {
     SUPPORTED.get().copied().unwrap_or(SUPPORTED_CLUSTER_VERSION)
+}
+
+/// Keeps the cluster from rising above this version while this process is a member.
+pub(crate) fn set_hold(version: u32) {
+    let _ = HOLD.set(version);
+}
+
+pub(crate) fn hold() -> Option<u32> {
+    HOLD.get().copied()
+}
+
+/// A response that also carries this master's hold.
+pub(crate) fn response<T>(message: T) -> Response<T> {
+    let mut response = Response::new(message);
+    if let Some(version) = hold() {
+        response.metadata_mut().insert(HOLD_KEY, version.into());
+    }
+    response
+}
+
+/// The hold of the master that responded.
+pub(crate) fn hold_of<T>(response: &Response<T>) -> Option<u32> {
+    response.metadata().get(HOLD_KEY)?.to_str().ok()?.parse().ok()
+}
+
+/// The highest version that a master with this hold lets the cluster rise to.
+pub(crate) fn limit(supported: u32, hold: Option<u32>) -> u32 {
+    hold.map_or(supported, |hold| hold.min(supported))
 }
 
 /// What the master that answered supports. A program from before the field says nothing, which means 1.

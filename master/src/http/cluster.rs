@@ -90,7 +90,9 @@ fn cluster_report(ctx: &MasterContext, with_digest: bool) -> ClusterReport {
         status: cluster_status(ctx, with_digest),
         has_quorum: Some(ctx.consensus.has_quorum()),
     };
-    ClusterReport::new(health, ctx.consensus.problems())
+    let mut report = ClusterReport::new(health, ctx.consensus.problems());
+    report.version_holds = ctx.consensus.version_holds();
+    report
 }
 
 fn cluster_status(ctx: &MasterContext, with_digest: bool) -> ClusterStatus {

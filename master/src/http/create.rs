@@ -8,7 +8,7 @@ mod pin;
 mod push;
 mod source;
 
-pub(super) use pin::{MODEL_ID_OPTION, ResolvedPin};
+pub(super) use pin::ResolvedPin;
 
 use super::{
     auth::scoped,

@@ -17,7 +17,7 @@ use mooncake_proto::{
     ids::JobId,
     text::cut,
 };
-use mooncake_state::{Command, Live, Reply, State as Replicated};
+use mooncake_state::{Live, Reply, State as Replicated, log::Mutation};
 use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use utoipa_axum::routes;
@@ -306,17 +306,17 @@ async fn cancel(
                 .collect(),
         }
     };
-    let command = Command::CancelJob {
+    let command = Mutation::CancelJob {
         job: id.clone(),
         progress,
-        now_ms: ctx.now_ms(),
-    };
-    let committed = ctx
+    }
+    .at(ctx.now_ms());
+    let reply = ctx
         .consensus
-        .propose(&command)
+        .commit(&command)
         .await
         .map_err(|e| ApiError::from(e).with_job(id.as_str()))?;
-    match committed.reply {
+    match reply {
         Reply::JobNotFound => Err(not_found(&id)),
         Reply::JobTerminal { status } => Err(terminal(&id, status)),
         // Also where another cancel came between the look and the command.

@@ -5,7 +5,7 @@ use super::{
     error::ApiError,
     forward::{Kind, Prepared},
     json_at,
-    lifecycle::{body, propose},
+    lifecycle::body,
     nodes::node_id,
     params::{Params, Segment},
     routes::Routes,
@@ -22,7 +22,7 @@ use mooncake_proto::{
     ids::NodeId,
     text::cut,
 };
-use mooncake_state::{MetadataChange, Reply};
+use mooncake_state::{Reply, log::Mutation};
 use std::sync::Arc;
 use utoipa_axum::routes;
 
@@ -77,12 +77,12 @@ async fn change(
     for (key, value) in managed.iter().flatten() {
         check(key, value).map_err(|why| ApiError::invalid("/managed", why))?;
     }
-    let change = MetadataChange::LabelNode {
+    let change = Mutation::LabelNode {
         node: node.clone(),
         assigned,
         managed,
     };
-    match propose(&ctx, change.at(ctx.now_ms())).await? {
+    match ctx.consensus.commit(&change.at(ctx.now_ms())).await? {
         Reply::Done => show(&ctx, node),
         Reply::Conflict { detail } => Err(ApiError::invalid("", detail)),
         refusal => Err(ApiError::refused(refusal)),

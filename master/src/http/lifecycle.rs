@@ -29,7 +29,10 @@ use mooncake_proto::{
     manifest::MAX_TARGETS,
     text::cut,
 };
-use mooncake_state::{BlobRef, Command, CreateJob, DeleteScope, JobIntent, JobOptions, Operation, Reply};
+use mooncake_state::{
+    BlobRef, CreateJob, DeleteScope, JobOptions, Reply,
+    log::{Entry, JobRequest, Mutation},
+};
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeSet, sync::Arc};
 use utoipa_axum::routes;
@@ -117,7 +120,10 @@ async fn verify(
         &ctx,
         &access,
         &id,
-        state.create_command(create, 0, options, JobIntent::default()),
+        JobRequest {
+            options,
+            ..JobRequest::new(create)
+        },
     )
     .await
 }
@@ -237,7 +243,12 @@ async fn retry(
         &ctx,
         &access,
         &id,
-        state.create_command(create, job.priority, options, intent),
+        JobRequest {
+            priority: job.priority,
+            options,
+            intent,
+            ..JobRequest::new(create)
+        },
     )
     .await
 }
@@ -324,7 +335,7 @@ async fn delete(
     if !dry_run {
         commit(
             &ctx,
-            Operation::DeleteModel {
+            Mutation::DeleteModel {
                 model: model.clone(),
                 generation,
                 scope,
@@ -378,10 +389,9 @@ async fn start_job(
     ctx: &MasterContext,
     access: &Access,
     id: &JobId,
-    command: Command,
+    request: JobRequest,
 ) -> Result<Response, ApiError> {
-    let command = access.sign(&ctx.consensus.state(), command);
-    let reply = commit(ctx, command)
+    let reply = commit(ctx, access.sign(request.into()))
         .await
         .map_err(|error| error.with_job(id.as_str()))?;
     let created = reply == Reply::Job { created: true };
@@ -392,22 +402,12 @@ async fn start_job(
     answer(ctx, access, id, created)
 }
 
-/// Like [`propose`], but a refusal is an error.
-pub(super) async fn commit(ctx: &MasterContext, command: Command) -> Result<Reply, ApiError> {
-    match propose(ctx, command).await? {
+/// Commits the entry. A refusal is an error.
+pub(super) async fn commit(ctx: &MasterContext, command: Entry) -> Result<Reply, ApiError> {
+    match ctx.consensus.commit(&command).await? {
         reply if reply.is_refusal() => Err(ApiError::refused(reply)),
         reply => Ok(reply),
     }
-}
-
-/// Proposes a command if the cluster version allows it.
-pub(super) async fn propose(ctx: &MasterContext, command: Command) -> Result<Reply, ApiError> {
-    let required = command.required_version();
-    // An older master could not even decode the entry.
-    if ctx.consensus.state().cluster_version() < required {
-        return Err(ApiError::refused(Reply::Gated { required }));
-    }
-    Ok(ctx.consensus.propose(&command).await?.reply)
 }
 
 pub(super) fn body<T: DeserializeOwned>(headers: &HeaderMap, prepared: &Prepared) -> Result<T, ApiError> {

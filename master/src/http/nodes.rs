@@ -16,7 +16,7 @@ use mooncake_proto::{
     manifest::Faults,
     text::cut,
 };
-use mooncake_state::Operation;
+use mooncake_state::log::Mutation;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use utoipa_axum::routes;
 
@@ -80,13 +80,13 @@ async fn remove_node(State(ctx): Context, Segment(node): Segment, uri: Uri) -> R
     let (force, dry_run) = (params.flag("force")?, params.flag("dry_run")?);
     let state = ctx.consensus.state();
     let lost: Vec<_> = state.only_copies(&node).cloned().collect();
-    let removal = Operation::RemoveNode {
+    let removal = Mutation::RemoveNode {
         node: node.clone(),
         force,
     };
     // Never proposed unchecked, because the node may be down by the time that the command is applied.
     let reply = mooncake_state::State::clone(&state)
-        .apply(state.applied_index + 1, &removal.clone().at(ctx.now_ms()))
+        .apply_entry(state.applied_index + 1, removal.clone().at(ctx.now_ms()))
         .reply;
     if reply.is_refusal() {
         return Err(ApiError::refused(reply));
@@ -130,7 +130,7 @@ async fn remove_node(State(ctx): Context, Segment(node): Segment, uri: Uri) -> R
 
 async fn set_draining(ctx: &MasterContext, node: &NodeId, draining: bool) -> Result<(), ApiError> {
     let node = node.clone();
-    commit(ctx, Operation::SetDraining { node, draining }.at(ctx.now_ms()))
+    commit(ctx, Mutation::SetDraining { node, draining }.at(ctx.now_ms()))
         .await
         .map(drop)
 }

@@ -2,11 +2,11 @@
 
 use super::{
     auth::scoped,
-    create::{MODEL_ID_OPTION, ResolvedPin},
+    create::ResolvedPin,
     error::ApiError,
     forward::{Kind, Prepared},
     json_at,
-    lifecycle::{body, model_not_found, propose},
+    lifecycle::{body, model_not_found},
     params::{Consistency, Params, Segment},
     routes::Routes,
 };
@@ -33,8 +33,8 @@ use mooncake_proto::{
     text::cut,
 };
 use mooncake_state::{
-    Command, MetadataChange, NameChange, PLACEMENT_CLUSTER_VERSION, POLICY_CLUSTER_VERSION, Pin,
-    PlacementChange, PolicyChange, ROLLOUT_CLUSTER_VERSION, RefName, Reply, State as Replicated,
+    POLICY_CLUSTER_VERSION, Pin, RefName, Reply, State as Replicated,
+    log::{Entry, Mutation},
 };
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -248,26 +248,28 @@ async fn put(
         let state = ctx.consensus.state();
         request.check_access(&state, access)?;
         check_owner(&state, name, request.owner.as_deref())?;
-        let keep_last_copy = request
-            .keep_last_copy
-            .filter(|keep| *keep != state.keeps_last_copy(name));
-        if keep_last_copy.is_some() && !state.has_placement() {
-            let required = PLACEMENT_CLUSTER_VERSION;
-            return Err(ApiError::refused(Reply::Gated { required }));
-        }
+        let change = Box::new(request.change(&state));
+        let entry = Mutation::PutPin { change }.at(ctx.now_ms());
+        let entry = entry
+            .for_version(state.cluster_version())
+            .map_err(ApiError::refused)?;
+        let Mutation::PutPin { change } = &entry.mutation else {
+            unreachable!("only fields are left out")
+        };
         let terms = request.terms(&state);
-        if terms != Default::default() && !state.has_rollouts() {
-            let required = ROLLOUT_CLUSTER_VERSION;
-            return Err(ApiError::refused(Reply::Gated { required }));
-        }
-        let naming = request.naming().filter(|_| state.has_placement());
-        let is_renamed = naming.zip(content.as_ref()).is_some_and(|(naming, content)| {
-            state.pinned_as(name, &content.model) != Some((&naming.name, &naming.filters))
-        });
+        let is_renamed = change
+            .naming
+            .as_ref()
+            .zip(content.as_ref())
+            .is_some_and(|(naming, content)| {
+                state.pin_request(name, &content.model) != Some((&naming.name, &change.options))
+            });
         let (outcome, generation) = match state.pin(name) {
             Some(pin)
                 if pin.is_unchanged_by(settings, content.as_ref())
-                    && keep_last_copy.is_none()
+                    && request
+                        .keep_last_copy
+                        .is_none_or(|keep| keep == state.keeps_last_copy(name))
                     && state.has_terms(name, terms) =>
             {
                 if !is_renamed {
@@ -293,48 +295,7 @@ async fn put(
             return Ok((outcome, preview));
         }
         request.store_blobs(ctx).await?;
-        let command = {
-            let keep_last_copy = keep_last_copy.unwrap_or(state.keeps_last_copy(name));
-            let (name, settings, content) = (name.clone(), settings.clone(), content.clone());
-            if state.has_placement() || request.owner.is_some() {
-                let change = match state.has_rollouts() {
-                    true => PlacementChange::PutPinWithTerms {
-                        name,
-                        generation,
-                        settings,
-                        content,
-                        keep_last_copy,
-                        terms,
-                    },
-                    false => PlacementChange::PutPin {
-                        name,
-                        generation,
-                        settings,
-                        content,
-                        keep_last_copy,
-                    },
-                };
-                match (request.owner.clone(), naming.cloned()) {
-                    (Some(owner), naming) => MetadataChange::PutOwnedPin {
-                        owner,
-                        change,
-                        naming,
-                    }
-                    .at(ctx.now_ms()),
-                    (None, Some(naming)) => NameChange::Request { change, naming }.at(ctx.now_ms()),
-                    (None, None) => change.at(ctx.now_ms()),
-                }
-            } else {
-                PolicyChange::PutPin {
-                    name,
-                    generation,
-                    settings,
-                    content,
-                }
-                .at(ctx.now_ms())
-            }
-        };
-        if commit(ctx, access, name, command).await? {
+        if commit(ctx, access, name, entry).await? {
             return Ok((
                 outcome,
                 find(&ctx.consensus.state(), access, name)
@@ -381,14 +342,14 @@ async fn rollback(
             return Err(ApiError::new(ProblemCode::PinConflict, detail));
         }
         let moves_name = state
-            .pinned_as(&name, &to)
+            .pin_request(&name, &to)
             .is_none_or(|(name, _)| *name != RefName::Commit);
         if !is_current && moves_name && hub_commit(&to).is_none() && access.only_uses(&state, &to.model_id) {
             let remedy = "Update the pin to that version with model://ID@REVISION, which moves no name";
             return Err(access.shared_denied(&to.model_id, remedy));
         }
         check_generation(&name, if_generation, pin.generation)?;
-        let change = PolicyChange::SwitchPin {
+        let change = Mutation::SwitchPin {
             name: name.clone(),
             generation: pin.generation,
             model: to.clone(),
@@ -427,7 +388,7 @@ async fn set_use(
         .map(|version| (&version.model_ref, &version.nodes));
     let in_use = state.known_uses(find(&state, &access, &name)?, reported);
     if in_use != state.rollout(&name).in_use || !state.has_rollouts() {
-        let change = PlacementChange::UsePin {
+        let change = Mutation::UsePin {
             name: name.clone(),
             in_use,
         };
@@ -462,20 +423,19 @@ async fn delete(
         return Err(access.denied("is scoped, and cannot delete a pin that has an owner. Delete it there"));
     }
     let deleted = view(&state, &access, &name, pin);
-    let command = match params.get("owner") {
-        Some(owner) => {
-            check_owner(&state, &name, Some(owner))?;
-            let generation = params.number("if_generation")?.unwrap_or(deleted.generation);
-            let (owner, name) = (owner.to_owned(), name.clone());
-            MetadataChange::DeleteOwnedPin {
-                owner,
-                name,
-                generation,
-            }
-            .at(ctx.now_ms())
-        }
-        None => PolicyChange::DeletePin { name: name.clone() }.at(ctx.now_ms()),
-    };
+    let mut owned = None;
+    if let Some(owner) = params.get("owner") {
+        check_owner(&state, &name, Some(owner))?;
+        owned = Some((
+            owner.to_owned(),
+            params.number("if_generation")?.unwrap_or(deleted.generation),
+        ));
+    }
+    let command = Mutation::DeletePin {
+        name: name.clone(),
+        owned,
+    }
+    .at(ctx.now_ms());
     if !commit(&ctx, &access, &name, command).await? {
         return Err(changed(&name));
     }
@@ -508,15 +468,11 @@ fn with_engines(
 pub(super) fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin) -> PinDetails {
     let mut details = PinDetails::new(view(state, access, name, pin), state.keeps_last_copy(name));
     let latest = &pin.latest().content.model;
-    let options = state
-        .pinned_as(name, latest)
-        .into_iter()
-        .flat_map(|(_, options)| options);
-    details.filters.extend(
-        options
-            .filter(|option| !option.starts_with(MODEL_ID_OPTION))
-            .cloned(),
-    );
+    if let Some((_, options)) = state.pin_request(name, latest) {
+        details
+            .filters
+            .extend(options.filters().map(|(_, text)| text.to_owned()));
+    }
     details.rollout = pin_rollout(state, access, pin, &details.pin);
     details.owner = state.pin_owner(name).map(str::to_owned);
     details.versions = state.version_origins(name, pin);
@@ -554,11 +510,11 @@ pub(super) async fn commit(
     ctx: &MasterContext,
     access: &Access,
     name: &str,
-    command: Command,
+    command: Entry,
 ) -> Result<bool, ApiError> {
-    let command = access.sign(&ctx.consensus.state(), command);
-    let change = command.name();
-    match propose(ctx, command).await? {
+    let command = access.sign(command);
+    let change = command.mutation.name();
+    match ctx.consensus.commit(&command).await? {
         Reply::Done => {
             tracing::info!(pin = name, change, "pin changed");
             Ok(true)

@@ -21,7 +21,7 @@ use mooncake_proto::{
     api::{PinTransferred, ProblemCode, Role, SetQuota, TeamList, TeamView, TransferPin, Warning},
     text::cut,
 };
-use mooncake_state::{AccessChange, Pin, State as Replicated};
+use mooncake_state::{Pin, State as Replicated, log::Mutation};
 use std::{cmp::Reverse, sync::Arc};
 use utoipa_axum::routes;
 
@@ -68,7 +68,7 @@ async fn set_quota(
 ) -> Result<Response, ApiError> {
     let SetQuota { quota_bytes, .. } = body(&headers, &prepared)?;
     check_known(&ctx.consensus.state(), &team)?;
-    let change = AccessChange::SetQuota {
+    let change = Mutation::SetQuota {
         team: team.clone(),
         bytes: quota_bytes,
     };
@@ -97,7 +97,7 @@ async fn transfer(
     if let Some(team) = &team {
         check_known(&state, team)?;
     }
-    let change = AccessChange::TransferPin {
+    let change = Mutation::TransferPin {
         name: name.clone(),
         team,
     };

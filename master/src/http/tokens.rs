@@ -5,7 +5,7 @@ use super::{
     error::ApiError,
     forward::{Kind, Prepared},
     json_at,
-    lifecycle::{body, propose},
+    lifecycle::body,
     params::{Params, Segment},
     routes::Routes,
 };
@@ -25,7 +25,7 @@ use mooncake_proto::{
     scope::Scope,
     time::rfc3339,
 };
-use mooncake_state::{AccessChange, MAX_TOKENS, Membership, PolicyChange, Reply, Restriction};
+use mooncake_state::{MAX_TOKENS, Membership, Reply, Restriction, log::Mutation};
 use std::sync::Arc;
 use utoipa_axum::routes;
 
@@ -219,27 +219,15 @@ async fn store(
         return Err(ApiError::new(ProblemCode::LimitReached, detail));
     }
     let name = name.to_owned();
-    let command = match membership {
-        Some(membership) => AccessChange::CreateTeamToken {
-            name,
-            role,
-            sha256,
-            restriction,
-            membership,
-        }
-        .at(ctx.now_ms()),
-        None if restriction == Restriction::default() => {
-            PolicyChange::CreateToken { name, role, sha256 }.at(ctx.now_ms())
-        }
-        None => AccessChange::CreateToken {
-            name,
-            role,
-            sha256,
-            restriction,
-        }
-        .at(ctx.now_ms()),
-    };
-    match propose(ctx, command).await? {
+    let command = Mutation::CreateToken {
+        name,
+        role,
+        sha256,
+        restriction,
+        membership,
+    }
+    .at(ctx.now_ms());
+    match ctx.consensus.commit(&command).await? {
         Reply::Done => Ok(true),
         Reply::Conflict { detail } => conflict(detail),
         other => Err(ApiError::refused(other)),
@@ -259,7 +247,11 @@ async fn revoke_token(
 ) -> Result<Json<TokenDetails>, ApiError> {
     Params::parse(uri.query())?.none()?;
     let view = find(&ctx, &name)?;
-    match propose(&ctx, PolicyChange::RevokeToken { name }.at(ctx.now_ms())).await? {
+    match ctx
+        .consensus
+        .commit(&Mutation::RevokeToken { name }.at(ctx.now_ms()))
+        .await?
+    {
         Reply::Done | Reply::NotFound => Ok(Json(view)),
         other => Err(ApiError::refused(other)),
     }

@@ -3,7 +3,7 @@
 use super::{Inline, PARSE_LARGE, Parsed, command};
 use crate::{caller::Access, context::MasterContext, problem::ApiError, work::at_most};
 use mooncake_proto::{api::JobPreview, ids::JobId, manifest::Manifest};
-use mooncake_state::{Reply, blob_parts};
+use mooncake_state::{Reply, log::Mutation};
 
 /// Applies the job's commands to a copy of the state, and returns the reply to the job or the first refusal.
 pub(super) async fn apply_to_copy(
@@ -13,7 +13,7 @@ pub(super) async fn apply_to_copy(
     parsed: &Parsed,
 ) -> Result<Reply, ApiError> {
     let mut copy = ctx.consensus.state();
-    let create = access.sign(&copy, command(ctx, job, parsed, Inline::Nothing));
+    let create = access.sign(command(ctx, job, parsed, Inline::Nothing));
     let tree = parsed.name.as_ref().and_then(|name| name.tree.as_ref());
     let blobs = [&parsed.manifest, &parsed.sources].into_iter().chain(tree);
     let missing = blobs.filter(|blob| copy.blob(&blob.digest).is_none());
@@ -22,9 +22,12 @@ pub(super) async fn apply_to_copy(
         ctx.now_ms(),
     );
     let apply = move || {
-        let parts = missing.iter().flat_map(|bytes| blob_parts(bytes, now_ms));
+        let parts = missing
+            .iter()
+            .flat_map(|bytes| Mutation::put_blob(bytes))
+            .map(|part| part.at(now_ms));
         let commands = (copy.applied_index + 1..).zip(parts.chain([create]));
-        let mut replies = commands.map(|(index, command)| copy.state.apply(index, &command).reply);
+        let mut replies = commands.map(|(index, command)| copy.state.apply_entry(index, command).reply);
         replies.find(|reply| *reply != Reply::Done).unwrap_or(Reply::Done)
     };
     at_most(&PARSE_LARGE, "dry run", apply).await

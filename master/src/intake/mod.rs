@@ -17,8 +17,8 @@ pub(crate) use slow_listings::{Caller, REQUEST_WAIT, SlowListings, list_or_join}
 pub(crate) use staged::Staged;
 
 use crate::{
-    caller::Access, compat::kept_priority, consensus::ProposeError, context::MasterContext,
-    placement::is_available, problem::ApiError, proposals::put_blob, work::at_most,
+    caller::Access, consensus::ProposeError, context::MasterContext, placement::is_available,
+    problem::ApiError, proposals::put_blob, work::at_most,
 };
 use mooncake_proto::{
     api::{CreateJobRequest, ProblemCode, Warning},
@@ -27,8 +27,8 @@ use mooncake_proto::{
     manifest::{Examined, Faults, Manifest, Sources, ValidJob, ValidateOptions, block_size_for, examine},
 };
 use mooncake_state::{
-    AccessChange, BlobRef, Command, CreateJob, JobIntent, JobOptions, NameChange, PlacementChange, Purpose,
-    Reply, State as Replicated,
+    BlobRef, CreateJob, JobIntent, JobOptions, Purpose, Reply, State as Replicated,
+    log::{Entry, JobRequest},
 };
 use tokio::sync::Semaphore;
 
@@ -193,11 +193,6 @@ pub(crate) async fn submit(
     }
     {
         let state = ctx.consensus.state();
-        if parsed.options.extra_seeds > 0 && !state.has_lifecycle() {
-            return Err(ApiError::refused(Reply::Gated {
-                required: mooncake_state::LIFECYCLE_CLUSTER_VERSION,
-            }));
-        }
         let mut faults = parsed.policy_faults.clone();
         unknown_nodes(
             &state,
@@ -227,10 +222,9 @@ pub(crate) async fn submit(
         .map_err(|e| e.with_job(job.as_str()))?;
     let mut put_again = false;
     loop {
-        let command = command(ctx, job, &parsed, inline);
-        let command = access.sign(&ctx.consensus.state(), command);
-        let reply = match ctx.consensus.propose(&command).await {
-            Ok(committed) => committed.reply,
+        let command = access.sign(command(ctx, job, &parsed, inline));
+        let reply = match ctx.consensus.commit(&command).await {
+            Ok(reply) => reply,
             // Two blobs that are small each, and many targets: without the blobs it fits.
             Err(ProposeError::TooLarge { .. }) if inline == Inline::Small => {
                 inline = Inline::Nothing;
@@ -255,7 +249,7 @@ pub(crate) async fn submit(
                         targets = parsed.valid.targets.len(), "job created");
                     ctx.metrics.jobs_created.inc();
                     if parsed.intent.purpose == Purpose::Pull {
-                        crate::audit::applied(ctx, &command);
+                        crate::audit::applied(ctx, &command.mutation);
                     }
                 }
                 Ok(created)
@@ -325,9 +319,8 @@ impl Inline {
     }
 }
 
-fn command(ctx: &MasterContext, job: &JobId, parsed: &Parsed, inline: Inline) -> Command {
+fn command(ctx: &MasterContext, job: &JobId, parsed: &Parsed, inline: Inline) -> Entry {
     let valid = &parsed.valid;
-    let (priority, ignored) = kept_priority(ctx.consensus.state().cluster_version(), valid.priority);
     let blob = |blob: &Blob| match inline.takes(blob) {
         true => BlobRef::Inline(blob.bytes.clone().into()),
         false => BlobRef::Stored(blob.digest),
@@ -348,35 +341,18 @@ fn command(ctx: &MasterContext, job: &JobId, parsed: &Parsed, inline: Inline) ->
         deadline_ms: valid
             .deadline_s
             .map(|s| now_ms.saturating_add(s.saturating_mul(1000))),
-        warnings: valid.warnings.iter().cloned().chain(ignored).collect(),
+        warnings: valid.warnings.clone(),
         now_ms,
     });
-    let state = ctx.consensus.state();
-    let options = state.has_lifecycle().then(|| parsed.options.clone());
-    if let Some(name) = parsed.name.as_ref().filter(|_| state.has_placement()) {
-        let change = PlacementChange::CreateJob {
-            create,
-            priority,
-            options: parsed.options.clone(),
-            intent: parsed.intent.clone(),
-        };
-        let naming = name.naming.clone();
-        let command = NameChange::Request { change, naming }.at(now_ms);
-        return match &parsed.push {
-            Some(Push { pin }) => AccessChange::Push {
-                pin: pin.clone(),
-                command: Box::new(command),
-            }
-            .at(now_ms),
-            None => command,
-        };
-    }
-    state.create_command(
+    Entry::from(JobRequest {
         create,
-        priority,
-        options.unwrap_or_default(),
-        parsed.intent.clone(),
-    )
+        priority: valid.priority,
+        options: parsed.options.clone(),
+        intent: parsed.intent.clone(),
+        naming: parsed.name.as_ref().map(|name| name.naming.clone()),
+        is_push: parsed.push.is_some(),
+        push_pin: parsed.push.as_ref().and_then(|push| push.pin.clone()),
+    })
 }
 
 /// Puts what does not fit into the command; what the state has already is put only if `again`.

@@ -30,7 +30,10 @@ use mooncake_proto::{
     pb::session::{self as pb, PullKind, request},
     wire::session::{self as wire, master_frame},
 };
-use mooncake_state::{Cause, JobIntent, NameChange, Purpose, State};
+use mooncake_state::{
+    Cause, JobIntent, Purpose, State,
+    log::{Entry, JobRequest, Mutation},
+};
 use parking_lot::Mutex;
 use plan::Found;
 use std::{
@@ -327,7 +330,7 @@ impl Pull {
             if let Some(blob) = &name.tree {
                 put_blob(ctx, &blob.bytes).await?;
             }
-            let change = NameChange::Resolve {
+            let change = Mutation::ResolveName {
                 model_id: self.request.repo.clone(),
                 commit: tree.commit.clone(),
                 naming: name.naming,
@@ -403,12 +406,14 @@ impl Pull {
         {
             create.seed = self.node.clone();
         }
-        let command = self.access.sign(
-            &state,
-            state.create_command(create, 0, options, Purpose::Pull.into()),
-        );
+        let request = JobRequest {
+            options,
+            intent: Purpose::Pull.into(),
+            ..JobRequest::new(create)
+        };
+        let command = self.access.sign(request.into());
         self.commit(command.clone()).await?;
-        crate::audit::applied(&self.ctx, &command);
+        crate::audit::applied(&self.ctx, &command.mutation);
         self.ctx.metrics.jobs_created.inc();
         Ok(id)
     }
@@ -433,8 +438,8 @@ impl Pull {
         Ok(id)
     }
 
-    async fn commit(&self, command: mooncake_state::Command) -> Result<(), ApiError> {
-        match self.ctx.consensus.propose(&command).await?.reply {
+    async fn commit(&self, command: Entry) -> Result<(), ApiError> {
+        match self.ctx.consensus.commit(&command).await? {
             reply if reply.is_refusal() => Err(ApiError::refused(reply)),
             _ => Ok(()),
         }

@@ -3,7 +3,10 @@
 use super::{PARSE_LARGE, Parsed, encode, name::Name};
 use crate::{caller::Access, context::MasterContext, problem::ApiError, work::at_most};
 use mooncake_proto::{
-    api::{CreateJobRequest, FileSpec, MODEL_SCHEME, ManifestSpec, ModelSpec, PIN_SCHEME, ProblemCode},
+    api::{
+        CreateJobRequest, FileSpec, MODEL_SCHEME, ManifestSpec, ModelSpec, PIN_SCHEME, ProblemCode,
+        SourceOptions,
+    },
     digest::Digest,
     ids::{ModelRef, NodeId},
     manifest::{Faults, Sources, ValidateOptions, examine},
@@ -21,7 +24,7 @@ pub(crate) struct Staged {
     pub size_bytes: u64,
     /// The branch or tag that a pin on it moves, and the options that selected its files.
     pub name: RefName,
-    pub filters: Vec<String>,
+    pub options: SourceOptions,
     pub listed_by: Option<NodeId>,
     manifest: Digest,
     /// Where it can be downloaded again.
@@ -68,14 +71,15 @@ impl Staged {
             .map(|(_, content)| content.sources)
             .or(state.origin_sources(model));
         let default = hub_commit(model).map_or(RefName::Default, |_| RefName::Commit);
-        let (name, filters) = pin
-            .and_then(|(name, _)| state.pinned_as(name, model))
-            .unwrap_or((&default, &[]));
+        let request = pin.and_then(|(name, _)| state.pin_request(name, model));
+        let (name, options) = request
+            .map(|(name, options)| (name.clone(), options.clone()))
+            .unzip();
         Ok(Some(Self {
             model: model.clone(),
             size_bytes: artifact.total_size_bytes,
-            name: name.clone(),
-            filters: filters.to_vec(),
+            name: name.unwrap_or(default),
+            options: options.unwrap_or_default(),
             listed_by: pin.and_then(|(_, content)| content.listed_by.clone()),
             manifest: artifact.manifest,
             // Sources are read with the rights of whoever named them, which must not pass to this caller or from it.

@@ -16,7 +16,10 @@ use mooncake_proto::{
     ids::{ModelRef, NodeId},
     pb::session as pb,
 };
-use mooncake_state::{Command, Fence, Live, LiveProgress, NodeTransports, State, Transfers};
+use mooncake_state::{
+    Fence, Live, LiveProgress, NodeTransports, State, Transfers,
+    log::{Entry, Mutation},
+};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     num::NonZeroU32,
@@ -35,7 +38,7 @@ pub(crate) struct Facts {
     pub(crate) observed: Observed,
     connected: BTreeMap<NodeId, Connected>,
     tasks: BTreeMap<NodeId, BTreeMap<ModelRef, Task>>,
-    pending: VecDeque<Command>,
+    pending: VecDeque<Entry>,
     /// Nodes that said goodbye. Bounded by those that were connected in this term.
     left: BTreeSet<NodeId>,
     next_number: u64,
@@ -325,14 +328,16 @@ impl Facts {
         };
         let past = [status, NodeStatus::Down];
         if let Some(record) = state.node(node).filter(|n| !past.contains(&n.status)) {
-            self.pending.push_back(Command::SetNodeStatus {
-                node: node.clone(),
-                incarnation: record.incarnation,
-                seen_since_ms: record.since_ms,
-                status,
-                reason: format!("it left: {}", convert::bounded(reason.to_owned())),
-                now_ms,
-            });
+            self.pending.push_back(
+                Mutation::SetNodeStatus {
+                    node: node.clone(),
+                    incarnation: record.incarnation,
+                    seen_since_ms: record.since_ms,
+                    status,
+                    reason: format!("it left: {}", convert::bounded(reason.to_owned())),
+                }
+                .at(now_ms),
+            );
         }
     }
 
@@ -366,12 +371,12 @@ impl Facts {
     }
 
     /// Takes the reports that wait for the log.
-    pub(crate) fn take_pending(&mut self) -> Vec<Command> {
+    pub(crate) fn take_pending(&mut self) -> Vec<Entry> {
         self.pending.drain(..).collect()
     }
 
     /// Puts back what found no way into the log, before what came since.
-    pub(crate) fn put_back(&mut self, commands: Vec<Command>) {
+    pub(crate) fn put_back(&mut self, commands: Vec<Entry>) {
         commands
             .into_iter()
             .rev()

@@ -14,7 +14,7 @@ mod restore;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use mooncake_state::{Command, Reply, State};
+use mooncake_state::{Reply, State, log::Mutation};
 
 use cli::{EpochFlags, Offline};
 
@@ -82,7 +82,7 @@ fn now_ms() -> u64 {
 }
 
 fn raise_epoch(state: &mut State, index: u64, epoch: u64, now_ms: u64) -> Result<(), String> {
-    let applied = state.apply(index, &Command::RaiseRecoveryEpoch { epoch, now_ms });
+    let applied = state.apply_entry(index, Mutation::RaiseRecoveryEpoch { epoch }.at(now_ms));
     match applied.reply {
         Reply::Done => Ok(()),
         other => Err(format!("the state refuses the recovery epoch {epoch}: {other:?}")),

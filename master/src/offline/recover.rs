@@ -9,7 +9,7 @@ use mooncake_raft_store::{
     Entry, LogId, Membership, NewLife, Node, NodeId, Offline, OpenError, SnapshotMeta, StoredMembership,
     Vote, log_id,
 };
-use mooncake_state::{Command, State};
+use mooncake_state::State;
 use openraft::EntryPayload;
 use openraft::vote::RaftLeaderId as _;
 
@@ -192,12 +192,11 @@ fn read(folder: &Offline) -> Result<Life, ReadError> {
         match entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Normal(command) => {
-                let command = Command::decode(&command.0).map_err(|error| {
+                life.state.apply_encoded(at.index(), &command.0).map_err(|error| {
                     ReadError::Entry(format!(
                         "log entry {at} cannot be read by this program ({error}): use the version that wrote it"
                     ))
                 })?;
-                life.state.apply(at.index(), &command);
                 check_version(life.state.cluster_version()).map_err(ReadError::Entry)?;
             }
             EntryPayload::Membership(membership) => {

@@ -7,7 +7,8 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
 };
 use mooncake_state::{
-    BlobRef, Command, CreateJob, JobOptions, Operation, PolicyChange, Purpose, ReportId, State, Tombstone,
+    BlobRef, CreateJob, JobOptions, Purpose, ReportId, State, Tombstone,
+    log::{Entry, JobRequest, Mutation},
 };
 
 /// Jobs that one log entry confirms or fails.
@@ -43,7 +44,7 @@ pub(super) enum Action {
         model: ModelRef,
     },
     /// Proposes the commands in order.
-    Commit(Vec<Command>),
+    Commit(Vec<Entry>),
     Start(Vec<NewJob>),
     /// Responds to a request for space.
     Respond {
@@ -75,10 +76,10 @@ pub(super) struct Check {
 
 impl Check {
     /// What the node's response means. The outcome holds if the operations take effect.
-    pub fn conclude(self, result: Result<(), CallError>) -> (Vec<Operation>, Outcome) {
+    pub fn conclude(self, result: Result<(), CallError>) -> (Vec<Mutation>, Outcome) {
         let Self { copy, reread, jobs } = self;
         let confirm = |checked| {
-            per_entry(&jobs, |jobs| Operation::ConfirmCopy {
+            per_entry(&jobs, |jobs| Mutation::ConfirmCopy {
                 report: copy.clone(),
                 jobs,
                 checked,
@@ -88,9 +89,9 @@ impl Check {
             Ok(()) => (confirm(true), Outcome::Done),
             Err(CallError::Disconnected) => (Vec::new(), Outcome::Interrupted),
             Err(CallError::Failed { message, cause }) if cause.is(Code::CopyLost) => {
-                let operation = Operation::ReportDamage {
+                let operation = Mutation::ReportLost {
                     report: copy,
-                    reason: message,
+                    damage: Some(message),
                 };
                 (vec![operation], Outcome::Interrupted)
             }
@@ -116,8 +117,8 @@ pub(super) struct Purge {
 
 impl Purge {
     /// Removes the tombstone.
-    pub fn confirmation(self) -> Operation {
-        Operation::ConfirmDeletion {
+    pub fn confirmation(self) -> Mutation {
+        Mutation::ConfirmDeletion {
             node: self.node,
             model: self.model,
             attempt: self.tombstone.attempt,
@@ -125,7 +126,7 @@ impl Purge {
     }
 
     /// Like [`Check::conclude`]. A deletion that fails also fails the jobs that wait for it.
-    pub fn conclude(self, state: &State, result: Result<(), CallError>) -> (Vec<Operation>, Outcome) {
+    pub fn conclude(self, state: &State, result: Result<(), CallError>) -> (Vec<Mutation>, Outcome) {
         let (node, model) = (self.node.clone(), self.model.clone());
         let reason = match result {
             Ok(()) => return (vec![self.confirmation()], Outcome::Done),
@@ -143,15 +144,15 @@ impl Purge {
     }
 }
 
-fn fail_placements(node: &NodeId, jobs: &[JobId], reason: &str) -> Vec<Operation> {
-    per_entry(jobs, |jobs| Operation::FailPlacements {
+fn fail_placements(node: &NodeId, jobs: &[JobId], reason: &str) -> Vec<Mutation> {
+    per_entry(jobs, |jobs| Mutation::FailPlacements {
         node: node.clone(),
         jobs,
         reason: reason.to_owned(),
     })
 }
 
-fn per_entry(jobs: &[JobId], operation: impl Fn(Vec<JobId>) -> Operation) -> Vec<Operation> {
+fn per_entry(jobs: &[JobId], operation: impl Fn(Vec<JobId>) -> Mutation) -> Vec<Mutation> {
     jobs.chunks(MAX_JOBS_PER_ENTRY)
         .map(<[_]>::to_vec)
         .map(operation)
@@ -187,7 +188,7 @@ impl NewJob {
     }
 
     /// `seeds` are the candidates that have access. With none, a download fails and records the reason.
-    pub fn command(mut self, state: &State, seeds: Vec<NodeId>) -> Command {
+    pub fn command(mut self, seeds: Vec<NodeId>) -> Entry {
         let mut seeds = self.candidates.arrange(seeds);
         if !self.keep_seed && !seeds.is_empty() {
             self.create.seed = seeds.remove(0);
@@ -200,10 +201,14 @@ impl NewJob {
         self.options.spare_seeds = seeds;
         let now_ms = self.create.now_ms;
         match self.owner {
-            Owner::Planner(purpose) => {
-                state.create_command(self.create, self.priority, self.options, purpose.into())
+            Owner::Planner(purpose) => JobRequest {
+                priority: self.priority,
+                options: self.options,
+                intent: purpose.into(),
+                ..JobRequest::new(self.create)
             }
-            Owner::Pin(name, generation) => PolicyChange::StartPinJob {
+            .into(),
+            Owner::Pin(name, generation) => Mutation::StartPinJob {
                 name,
                 generation,
                 create: self.create,

@@ -12,7 +12,10 @@ use mooncake_proto::{
     ids::{ModelRef, NodeId},
     labels::spread,
 };
-use mooncake_state::{Command, Node, Pin, PinVersion, PlacementChange, PolicyChange};
+use mooncake_state::{
+    Node, Pin, PinVersion,
+    log::{Entry, Mutation},
+};
 use std::collections::BTreeSet;
 
 /// A node is unfit after this many consecutive jobs failed on it although the model was available.
@@ -56,7 +59,7 @@ enum Choice {
 
 /// The result of [`Round::place`].
 pub(super) struct Placing {
-    pub change: Option<Command>,
+    pub change: Option<Entry>,
     /// Neither sessions nor the time can change the pin's nodes.
     pub is_settled: bool,
 }
@@ -85,22 +88,14 @@ impl<'a> Round<'a> {
         let (state, generation, now_ms) = (self.state, pin.generation, self.now_ms);
         let leaving = &state.rollout(name).leaving;
         let place = |chosen, released| {
-            let name = name.to_owned();
-            match state.has_rollouts() {
-                true => PlacementChange::PlacePin {
-                    name,
-                    generation,
-                    chosen,
-                    released,
-                }
-                .at(now_ms),
-                false => PolicyChange::ChoosePinNodes {
-                    name,
-                    generation,
-                    nodes: chosen,
-                }
-                .at(now_ms),
+            let (name, released) = (name.to_owned(), Some(released));
+            Mutation::PlacePin {
+                name,
+                generation,
+                chosen,
+                released,
             }
+            .at(now_ms)
         };
         let change = match self.choose(name, pin) {
             Choice::Stays => {

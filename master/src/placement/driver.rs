@@ -15,7 +15,10 @@ use mooncake_proto::{
     ids::{ModelRef, NodeId},
     pb::session::{self as pb, request::Body},
 };
-use mooncake_state::{Cause, Command, Operation, PlacementChange, State};
+use mooncake_state::{
+    Cause, State,
+    log::{Entry, Mutation},
+};
 use std::{
     collections::BTreeMap,
     panic::resume_unwind,
@@ -195,7 +198,8 @@ impl Driver {
         {
             // The store has moved. The copy is recorded again, with its new path.
             let (report, now_ms) = (check.copy, ctx.now_ms());
-            self.commit(Command::ReportLost { report, now_ms }).await;
+            self.commit(Mutation::ReportLost { report, damage: None }.at(now_ms))
+                .await;
             return Outcome::Interrupted;
         }
         let request = Body::Check(pb::Check {
@@ -257,7 +261,7 @@ impl Driver {
             Err(CallError::Disconnected) => return Ok(Outcome::Interrupted),
             other => other.map_err(|error| error.to_string())?,
         };
-        let change = PlacementChange::AdoptModel {
+        let change = Mutation::AdoptModel {
             model: model.clone(),
             node: node.clone(),
             manifest: Digest::sha256(&info.manifest),
@@ -285,21 +289,23 @@ impl Driver {
                     .0;
             }
         }
-        self.commit(job.command(state, seeds)).await
+        self.commit(job.command(seeds)).await
     }
 
     async fn conclude(
         &self,
-        (operations, outcome): (Vec<Operation>, Outcome),
+        (operations, outcome): (Vec<Mutation>, Outcome),
         cause: Option<Cause>,
     ) -> Outcome {
         let mut committed = true;
         for operation in operations {
-            let mut command = operation.at(self.ctx.now_ms());
-            if let (Outcome::Failed(_), Some(cause)) = (&outcome, &cause) {
-                command = self.ctx.consensus.state().with_cause(command, cause.clone());
-            }
-            committed &= self.commit(command).await;
+            let cause = cause.clone().filter(|_| matches!(outcome, Outcome::Failed(_)));
+            committed &= self
+                .commit(Entry {
+                    cause,
+                    ..operation.at(self.ctx.now_ms())
+                })
+                .await;
         }
         if committed || outcome != Outcome::Done {
             outcome
@@ -309,7 +315,7 @@ impl Driver {
     }
 
     /// Returns whether the command took effect.
-    async fn commit(&self, command: Command) -> bool {
+    async fn commit(&self, command: Entry) -> bool {
         let _permit = self.proposals.acquire().await;
         propose(&self.ctx, command).await
     }

@@ -12,7 +12,10 @@ use mooncake_proto::{
     failure::Code,
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Command, DeleteScope, Failure, Operation, PlacementChange, State};
+use mooncake_state::{
+    DeleteScope, Failure, State,
+    log::{Entry, Mutation},
+};
 use std::collections::BTreeMap;
 
 /// Last copies that a refusal names.
@@ -137,12 +140,14 @@ impl<'a> Round<'a> {
         let (lane, now_ms) = (Lane::Space(node.clone()), self.now_ms);
         self.start(
             lane.clone(),
-            Action::Commit(vec![Command::ReportFailed {
-                report,
-                failure,
-                verified_bytes: 0,
-                now_ms,
-            }]),
+            Action::Commit(vec![
+                Mutation::ReportFailed {
+                    report,
+                    failure,
+                    verified_bytes: 0,
+                }
+                .at(now_ms),
+            ]),
         );
         self.memory.paused.insert(lane, now_ms + WITHDRAWAL_MS);
         true
@@ -153,7 +158,7 @@ impl<'a> Round<'a> {
         &mut self,
         node: &'a NodeId,
         request: &'a SpaceRequest,
-        commands: &mut BTreeMap<&'a ModelRef, Vec<Command>>,
+        commands: &mut BTreeMap<&'a ModelRef, Vec<Entry>>,
     ) {
         let (mut removals, mut missing_bytes, mut uncertain_bytes) = (Vec::new(), request.needed_bytes, 0u64);
         let mut last_copies = Vec::new();
@@ -198,7 +203,7 @@ impl<'a> Round<'a> {
         for (name, removal) in removals {
             let (model, node) = (name.clone(), node.clone());
             let command = match removal {
-                Removal::Expendable(generation) => PlacementChange::EvictExpendable {
+                Removal::Expendable(generation) => Mutation::EvictExpendable {
                     model,
                     generation,
                     node,
@@ -207,7 +212,7 @@ impl<'a> Round<'a> {
                 Removal::Covered(generation, Cover::Verified(keeper)) => {
                     let keeper = keeper.clone();
                     let scope = DeleteScope::Evict { node, keeper };
-                    Operation::DeleteModel {
+                    Mutation::DeleteModel {
                         model,
                         generation,
                         scope,

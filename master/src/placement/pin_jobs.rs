@@ -14,7 +14,7 @@ use mooncake_proto::{
     manifest::{MAX_TARGETS_BYTES, PRIORITY_RANGE, block_size_for},
 };
 use mooncake_state::{
-    BlobRef, CreateJob, JobOptions, Pin, PinContent, PinVersion, PlacementChange, State, TaskKind,
+    BlobRef, CreateJob, JobOptions, Pin, PinContent, PinVersion, State, TaskKind, log::Mutation,
 };
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -36,7 +36,7 @@ pub(super) fn amendments(
     pin: &Pin,
     version: &PinVersion,
     urgent: &BTreeSet<&JobId>,
-) -> Vec<PlacementChange> {
+) -> Vec<Mutation> {
     let content = &version.content;
     let mut changes = Vec::new();
     for (id, job) in state.live_jobs_of(&content.model) {
@@ -71,7 +71,7 @@ pub(super) fn amendments(
             .any(|old| old.content.model == content.model);
         let priority = priority(pin, !is_previous || urgent.contains(id));
         if !released.is_empty() || priority != job.priority {
-            changes.push(PlacementChange::AmendPinJob {
+            changes.push(Mutation::AmendPinJob {
                 name: name.to_owned(),
                 generation: pin.generation,
                 job: id.clone(),

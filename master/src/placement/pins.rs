@@ -11,7 +11,10 @@ use mooncake_proto::{
     api::JobKind,
     ids::{JobId, NodeId},
 };
-use mooncake_state::{Command, Pin, PinVersion, PlacementChange, PolicyChange, State};
+use mooncake_state::{
+    Pin, PinVersion, State,
+    log::{Entry, Mutation},
+};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -50,7 +53,6 @@ impl Settled {
         };
         state.has_same_nodes(&self.state)
             && self.state.pin(name).is_some_and(|earlier| ptr::eq(earlier, pin))
-            && ptr::eq(self.state.rollout(name), state.rollout(name))
             && pin.versions().all(is_same)
     }
 }
@@ -144,12 +146,12 @@ impl<'a> Round<'a> {
         pin: &Pin,
         targets: &[&NodeId],
         unavailable: &[&NodeId],
-    ) -> Option<Command> {
+    ) -> Option<Entry> {
         let (state, name, generation, now_ms) = (self.state, name.to_owned(), pin.generation, self.now_ms);
         let rollout = state.rollout(&name);
         let switch_to = |version: &PinVersion| {
             let (name, model) = (name.clone(), version.content.model.clone());
-            PolicyChange::SwitchPin {
+            Mutation::SwitchPin {
                 name,
                 generation,
                 model,
@@ -184,7 +186,7 @@ impl<'a> Round<'a> {
         }
         let gives_way =
             pin.queued().is_some() && (quorum.has_failed || has_fault!(self, UpdatesAlwaysReplace));
-        gives_way.then(|| PlacementChange::SkipUpdate { name, generation }.at(now_ms))
+        gives_way.then(|| Mutation::SkipUpdate { name, generation }.at(now_ms))
     }
 
     /// Also records the links of nodes that fall back to an earlier version.

@@ -11,7 +11,7 @@ use mooncake_proto::{
     api::{JobStatus, PUSHED_COPIES},
     ids::{JobId, NodeId},
 };
-use mooncake_state::{DeleteScope, Job, Operation, State};
+use mooncake_state::{DeleteScope, Job, State, log::Mutation};
 
 /// How far a push is from having enough copies.
 pub(crate) struct Copies<'a> {
@@ -63,7 +63,7 @@ impl Round<'_> {
                     .is_some_and(|ms| self.has_passed(ms.saturating_add(keep_ms)))
                     && state.plan_deletion(model, generation, &scope).is_ok()
                 {
-                    let delete = Operation::DeleteModel {
+                    let delete = Mutation::DeleteModel {
                         model: model.clone(),
                         generation,
                         scope,

@@ -20,7 +20,7 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
     manifest::PRIORITY_RANGE,
 };
-use mooncake_state::{Artifact, PlacementChange, Purpose, State, Tombstone};
+use mooncake_state::{Artifact, Purpose, State, Tombstone, log::Mutation};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The delay after a failed repair doubles from the first value up to the second, which also follows a cancellation.
@@ -209,7 +209,7 @@ impl Round<'_> {
                 };
                 if let Some(report) = state.report_id(model, node) {
                     let reason = reason.to_owned();
-                    let change = PlacementChange::RecordUnusableCopy { report, reason };
+                    let change = Mutation::RecordUnusableCopy { report, reason };
                     unusable.entry(model).or_default().push(change.at(self.now_ms));
                 }
             }
@@ -382,7 +382,7 @@ impl Round<'_> {
                     .any(|report| report.unsettled.contains_key(model))
                 && (state.is_expendable(model) || artifact.unwanted_since_ms.is_some_and(expired))
             {
-                let change = PlacementChange::ForgetModel {
+                let change = Mutation::ForgetModel {
                     model: model.clone(),
                     generation: artifact.generation,
                 };

@@ -8,7 +8,7 @@ use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES, digest::Digest, failure::Code, ids::NodeId, pb::session as pb,
     wire::session::master_frame::Body,
 };
-use mooncake_state::{Command, Failure};
+use mooncake_state::{Failure, log::Mutation};
 use std::{collections::HashSet, sync::Arc};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -102,12 +102,12 @@ impl OrderSender {
             retryable: matches!(order.body, OrderBody::Replicate { .. }),
         };
         let (verified_bytes, now_ms) = (0, self.ctx.now_ms());
-        let command = Command::ReportFailed {
+        let command = Mutation::ReportFailed {
             report,
             failure,
             verified_bytes,
-            now_ms,
-        };
+        }
+        .at(now_ms);
         self.ctx.sessions.facts_mut().put_back(vec![command]);
         self.ctx.wake.notify_one();
         None

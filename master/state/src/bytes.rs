@@ -52,7 +52,7 @@ impl<'de> Deserialize<'de> for Bytes {
 }
 
 /// A shared value, copied when it is changed while a clone of the state is alive. Encoded as the value.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Shared<T>(Arc<T>);
 
 impl<T> Shared<T> {

@@ -2,10 +2,9 @@
 //! state and [`check_command`] (or [`check_step`]) on a state and its successor.
 
 use crate::{
-    Operation, PlacementChange,
-    command::{Command, PRIORITY_CLUSTER_VERSION, Reply},
-    state::{Index, State},
-    types::{BlobContent, Job, TaskKind},
+    BlobContent, Command, Job, PRIORITY_CLUSTER_VERSION, Reply, State, TaskKind,
+    index::Index,
+    log::{Entry, Mutation},
 };
 use mooncake_proto::{
     api::{JobStatus, PlacementState},
@@ -19,6 +18,10 @@ type Check = Result<(), Broken>;
 
 fn ensure(holds: bool, what: impl FnOnce() -> String) -> Check {
     if holds { Ok(()) } else { Err(what()) }
+}
+
+fn mutation_of(command: &Command) -> Option<Mutation> {
+    Some(Entry::try_from(command.clone()).ok()?.mutation)
 }
 
 /// All invariants of one state.
@@ -35,11 +38,10 @@ pub fn check(state: &State) -> Check {
     incarnations_match(state)?;
     priorities_can_be_kept(state)?;
     deleted_copies_are_unplaced(state)?;
-    planner_tables_have_subjects(state)?;
     names_have_subjects(state)?;
-    metadata_has_subjects(state)?;
-    access_has_subjects(state)?;
-    rollouts_have_subjects(state)?;
+    causes_have_errors(state)?;
+    labels_are_merged(state)?;
+    pins_are_consistent(state)?;
     blobs_are_right(state)
 }
 
@@ -301,23 +303,6 @@ pub fn deleted_copies_are_unplaced(state: &State) -> Check {
     Ok(())
 }
 
-/// An entry that outlived its job, model, pin or node would grow the state, and apply to the next one of that name.
-fn planner_tables_have_subjects(state: &State) -> Check {
-    let planning = &state.data.planning;
-    let holds = planning.intents.keys().all(|id| state.job(id).is_some())
-        && planning
-            .provenance
-            .keys()
-            .all(|model| state.artifact(model).is_some())
-        && planning
-            .keep_last_copy
-            .keys()
-            .chain(planning.forgotten.keys())
-            .all(|name| state.pin(name).is_some())
-        && planning.joined.keys().all(|node| state.node(node).is_some());
-    ensure(holds, || format!("an entry has no subject: {planning:?}"))
-}
-
 /// A name that outlived its versions would grow the state, and hide the commit that had it before.
 fn names_have_subjects(state: &State) -> Check {
     let names = &state.data.names;
@@ -331,89 +316,55 @@ fn names_have_subjects(state: &State) -> Check {
     }) && names
         .former_ids
         .values()
-        .all(|(_, id)| names.of(id).next().is_some())
-        && names
-            .pins
-            .keys()
-            .all(|(pin, model)| state.pin(pin).is_some_and(|pin| pin.version(model).is_some()));
+        .all(|(_, id)| names.of(id).next().is_some());
     ensure(holds, || format!("a name has no subject: {names:?}"))
 }
 
-/// Limits, creators and histories go with their tokens, jobs and pins, and a download's scope with its model.
-fn access_has_subjects(state: &State) -> Check {
-    for (id, node) in state.data.causes.0.keys() {
-        let error = state.job(id).and_then(|job| match node {
-            Some(node) => job.views[job.position(node)?].last_error.as_ref(),
-            None => job.last_error.as_ref(),
-        });
-        ensure(error.is_some(), || {
-            format!("job {id} has a cause without an error on {node:?}")
+/// Each cause belongs to an error.
+fn causes_have_errors(state: &State) -> Check {
+    for (id, record) in &state.data.jobs {
+        let job = &record.job;
+        let has_error = |node| {
+            job.position(node)
+                .is_some_and(|at| job.views[at].last_error.is_some())
+        };
+        let holds =
+            (record.cause.is_none() || job.last_error.is_some()) && record.node_causes.keys().all(has_error);
+        ensure(holds, || {
+            format!("job {id} has a cause without an error: {record:?}")
         })?;
     }
-    let access = &state.data.access;
-    let has_version =
-        |(pin, model): &(String, _)| state.pin(pin).is_some_and(|pin| pin.version(model).is_some());
-    let holds = access.restrictions.keys().all(|name| state.token(name).is_some())
-        && access.jobs.keys().all(|id| state.job(id).is_some())
-        && access
-            .downloads
-            .keys()
-            .all(|model| state.artifact(model).is_some())
-        && access.versions.keys().all(has_version)
-        && access
-            .history
-            .keys()
-            .chain(access.teams.keys())
-            .all(|pin| state.pin(pin).is_some());
-    ensure(holds, || {
-        format!("a limit, creator or history is out of date: {access:?}")
-    })?;
-    let teams = &state.data.teams;
-    let mut models = teams.models.keys().chain(state.pushed_models());
-    let holds = teams.tokens.keys().all(|name| state.restriction(name).is_some())
-        && teams.pins.keys().all(|name| state.pin(name).is_some())
-        && teams.jobs.keys().all(|id| state.job(id).is_some())
-        && models.all(|model| state.artifact(model).is_some());
-    ensure(holds, || {
-        format!("a team's record or a push is out of date: {teams:?}")
-    })
+    Ok(())
 }
 
-/// Labels and owners belong to nodes and pins that exist, and each node has the labels that its layers give.
-fn metadata_has_subjects(state: &State) -> Check {
-    let metadata = &state.data.metadata;
-    let holds = metadata.owners.keys().all(|pin| state.pin(pin).is_some())
-        && metadata.labels.iter().all(|(id, layers)| {
-            state
-                .node(id)
-                .is_some_and(|node| node.about.labels == layers.merged())
-        });
-    ensure(holds, || {
-        format!("labels or an owner are out of date: {metadata:?}")
-    })
+/// Each node has the labels that its layers give.
+fn labels_are_merged(state: &State) -> Check {
+    for (id, record) in &state.data.nodes {
+        let holds = record
+            .labels
+            .iter()
+            .all(|layers| layers.merged() == record.node.about.labels);
+        ensure(holds, || {
+            format!("the labels of {id} are out of date: {record:?}")
+        })?;
+    }
+    Ok(())
 }
 
-/// A rollout names only its pin's versions and registered nodes, and only a pending update is held or followed.
-fn rollouts_have_subjects(state: &State) -> Check {
-    let rollouts = &state.data.rollouts;
-    let fits = |(name, rollout): (&String, &crate::bytes::Shared<crate::Rollout>)| {
+/// A pin's record names only its versions and registered nodes, and only a pending update is held or followed.
+fn pins_are_consistent(state: &State) -> Check {
+    for (name, record) in &state.data.pins {
+        let (pin, rollout) = (&record.pin, &record.rollout);
         let mut nodes = rollout.leaving.iter().chain(rollout.in_use.values().flatten());
-        nodes.all(|node| state.node(node).is_some())
-            && state.pin(name).is_some_and(|pin| {
-                (pin.pending.is_some() || !rollout.terms.hold)
-                    && rollout.in_use.keys().all(|model| pin.version(model).is_some())
-            })
-    };
-    let mut others = state
-        .pins()
-        .flat_map(|(_, pin)| pin.previous.iter().chain([&pin.current]).chain(pin.queued()));
-    let holds = rollouts.pins.iter().all(fits)
-        && rollouts
-            .faults
-            .keys()
-            .all(|model| state.artifact(model).is_some())
-        && others.all(|version| version.next.is_none());
-    ensure(holds, || format!("a rollout is out of date: {rollouts:?}"))
+        let mut models = rollout.in_use.keys().chain(record.versions.keys());
+        let mut others = pin.previous.iter().chain([&pin.current]).chain(pin.queued());
+        let holds = nodes.all(|node| state.node(node).is_some())
+            && models.all(|model| pin.version(model).is_some())
+            && (pin.pending.is_some() || !rollout.terms.hold)
+            && others.all(|version| version.next.is_none());
+        ensure(holds, || format!("pin {name} is inconsistent: {record:?}"))?;
+    }
+    Ok(())
 }
 
 /// Nodes check what they are sent by its digest: a wrong blob would fail every job that uses it.
@@ -541,12 +492,15 @@ pub fn live_jobs_stay(before: &State, after: &State) -> Check {
 pub fn check_command(before: &State, command: &Command, reply: &Reply, after: &State) -> Check {
     check_step(before, after)?;
     stale_reports_change_nothing(before, command, after)?;
+    let deleted = match mutation_of(command) {
+        Some(Mutation::DeleteModel { model, .. } | Mutation::ForgetModel { model, .. }) => Some(model),
+        _ => None,
+    };
     for (model, _) in before.artifacts().filter(|(_, a)| a.seal.is_some()) {
-        let deleted = matches!(command, Command::Lifecycle { operation: Operation::DeleteModel { model: named, .. }, .. } if named == model);
-        let forgotten = matches!(command, Command::Placement { change, .. } if matches!(&**change, PlacementChange::ForgetModel { model: named, .. } if named == model));
-        ensure(deleted || forgotten || after.artifact(model).is_some(), || {
-            format!("{} removed the sealed {model}", command.name())
-        })?;
+        ensure(
+            deleted.as_ref() == Some(model) || after.artifact(model).is_some(),
+            || format!("{} removed the sealed {model}", command.name()),
+        )?;
     }
     ensure(!reply.is_refusal() || before.digest() == after.digest(), || {
         format!("{} was refused ({reply:?}) but changed the state", command.name())
@@ -556,15 +510,15 @@ pub fn check_command(before: &State, command: &Command, reply: &Reply, after: &S
 /// A cut-off node may still work and report: unless artifact, generation, node, incarnation and attempt match,
 /// what it says changes nothing.
 pub fn stale_reports_change_nothing(before: &State, command: &Command, after: &State) -> Check {
-    let (Command::Seal { report, .. }
-    | Command::ReportStaged { report, .. }
-    | Command::ReportFailed { report, .. }
-    | Command::ReportHeld { report, .. }
-    | Command::ReportLost { report, .. }
-    | Command::Lifecycle {
-        operation: Operation::ConfirmCopy { report, .. } | Operation::ReportDamage { report, .. },
-        ..
-    }) = command.inner()
+    use Mutation::*;
+    let Some(
+        Seal { report, .. }
+        | ReportStaged { report, .. }
+        | ReportFailed { report, .. }
+        | ReportHeld { report, .. }
+        | ReportLost { report, .. }
+        | ConfirmCopy { report, .. },
+    ) = mutation_of(command)
     else {
         return Ok(());
     };

@@ -21,49 +21,68 @@
 #[cfg(all(feature = "sabotage", not(debug_assertions)))]
 compile_error!("the feature `sabotage` breaks the product on purpose: it exists in debug builds only");
 
-mod access;
+#[macro_use]
+mod format;
+
 mod apply;
 mod bases;
+mod blob;
 mod bytes;
-mod causes;
-mod command;
-mod compat;
+mod deletion;
+mod index;
 pub mod invariants;
-mod lifecycle;
-mod metadata;
+mod job;
+#[doc(hidden)]
+pub mod log;
+mod model;
 mod names;
+mod node;
+mod pin;
 mod placement;
-mod policy;
-mod rollouts;
+mod reply;
+mod rollout;
 pub mod rules;
-mod snapshot;
 mod state;
-mod teams;
-pub mod types;
+mod team;
+mod token;
+mod version;
 pub mod views;
 
-pub use access::{ACCESS_CLUSTER_VERSION, AccessChange, Author, Restriction};
+/// The parts of jobs, models and nodes. They are also exported from the crate's root.
+pub mod types {
+    pub use crate::{
+        blob::{Blob, BlobContent},
+        job::{Job, PastJob, View},
+        model::Artifact,
+        node::{Node, NodeAbout},
+        placement::{Failure, Fence, Placement, TaskKind},
+        state::Limits,
+    };
+}
+
+pub use blob::BlobRef;
 pub use bytes::Bytes;
-pub use causes::{CAUSES_CLUSTER_VERSION, Cause};
-pub use command::*;
-pub use lifecycle::{DeleteScope, Deletion, JobOptions, LIFECYCLE_CLUSTER_VERSION, Operation, Tombstone};
-pub use metadata::{METADATA_CLUSTER_VERSION, MetadataChange};
-pub use names::{HubFacts, NameChange, Naming, RefName};
-pub use placement::{
-    JobIntent, PLACEMENT_CLUSTER_VERSION, PlacementChange, Provenance, Purpose, REBUILD_CLUSTER_VERSION,
+pub use deletion::{DeleteScope, Deletion, Tombstone};
+pub use format::{
+    COMMAND_VERSION, CommandError, SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SNAPSHOT_VERSION_3,
+    SNAPSHOT_VERSION_4, SNAPSHOT_VERSION_5, SNAPSHOT_VERSION_6, SNAPSHOT_VERSION_7, SNAPSHOT_VERSION_8,
+    SNAPSHOT_VERSION_9, SNAPSHOT_VERSION_10,
+    commands::{AccessChange, Command, MetadataChange, NameChange, Operation, PlacementChange, PolicyChange},
+    convert::blob_parts,
 };
-pub use policy::{
-    MAX_PINS, MAX_TOKENS, POLICY_CLUSTER_VERSION, Pin, PinContent, PinJob, PinSettings, PinVersion,
-    PolicyChange, Role, Token,
-};
-pub use rollouts::{PinTerms, ROLLOUT_CLUSTER_VERSION, Rollout, SourceFault};
-pub use snapshot::{
-    SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SNAPSHOT_VERSION_3, SNAPSHOT_VERSION_4, SNAPSHOT_VERSION_5,
-    SNAPSHOT_VERSION_6, SNAPSHOT_VERSION_7, SNAPSHOT_VERSION_8, SNAPSHOT_VERSION_9, SNAPSHOT_VERSION_10,
-};
-pub use state::{SUPPORTED_CLUSTER_VERSION, State};
-pub use teams::{Member, Membership, TEAMS_CLUSTER_VERSION};
+pub use job::{Cause, JobIntent, JobOptions, Purpose};
+pub use log::{CreateJob, MAX_AUTHORISE_NODES, MAX_BLOB_PART_BYTES};
+pub use model::{Provenance, SourceFault};
+pub use names::{HubFacts, Naming, RefName};
+pub use pin::{MAX_PINS, Pin, PinContent, PinJob, PinSettings, PinVersion};
+pub use placement::{ReplicateTo, ReportId};
+pub use reply::{Applied, Reply};
+pub use rollout::{PinTerms, Rollout};
+pub use state::State;
+pub use team::{Member, Membership};
+pub use token::{Author, MAX_TOKENS, Restriction, Role, Token};
 pub use types::*;
+pub use version::*;
 pub use views::{Live, LiveProgress, NodeTransports, Transfers};
 
 #[cfg(test)]

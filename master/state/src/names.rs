@@ -1,14 +1,13 @@
 //! Which commit each branch and tag refers to. [`mooncake_proto::names`] resolves these records.
-//!
-//! The order of fields and variants is frozen: these types are in the Raft log and in snapshots.
 
-use crate::{Command, PlacementChange, State, bytes::map};
+use crate::{State, bytes::map};
 use imbl::{OrdMap, ordmap::DiffItem};
 use mooncake_proto::{
     catalog::MAIN,
     digest::Digest,
     ids::{ModelRef, NodeId},
     names::{self, Repository, Revision},
+    scope::Scope,
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -18,22 +17,6 @@ use std::{
 
 /// Branches and tags of one commit. Beyond this the oldest is forgotten.
 pub(crate) const MAX_NAMES: usize = 256;
-
-/// The payload of [`Command::Names`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the variants describe their fields")]
-#[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
-#[non_exhaustive]
-pub enum NameChange {
-    /// A caller's job or pin. A job's name moves when its model is sealed, and a pin's when the version is current.
-    Request { change: PlacementChange, naming: Naming },
-    /// Pull-through asked the hub about `model_id`. A name that already refers to a commit does not move.
-    Resolve {
-        model_id: String,
-        commit: String,
-        naming: Naming,
-    },
-}
 
 /// How a caller named a model version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,24 +59,28 @@ pub struct HubFacts {
     pub library_name: String,
 }
 
-/// What the cluster knows about one commit. [`Revision`] describes the fields that nodes get.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
-    pub(crate) model_id: String,
-    pub(crate) order: u64,
-    pub(crate) names: BTreeMap<String, u64>,
-    pub(crate) main_by_default: bool,
-    /// By version: the names that jobs asked for, which it gets once it is sealed.
-    pub(crate) promised: BTreeMap<ModelRef, Vec<Claim>>,
-    /// One of its versions has been sealed.
-    pub(crate) sealed: bool,
-    /// When pull-through resolved it. Such a record outlives the eviction of its versions.
-    pub(crate) resolved: Option<u64>,
-    pub(crate) hub: Option<HubFacts>,
-    /// The latest that a caller named. It may be gone.
-    pub(crate) base: Option<ModelRef>,
-    /// Each has an artifact, or belongs to a pin.
-    pub(crate) versions: BTreeSet<ModelRef>,
+record! {
+    /// What the cluster knows about one commit. [`Revision`] describes the fields that nodes get.
+    #[derive(Default)]
+    pub(crate) struct CommitRecord {
+        default {
+            1 => model_id: String,
+            2 => order: u64,
+            3 => names: BTreeMap<String, u64>,
+            4 => main_by_default: bool,
+            /// By version: the names that jobs asked for, which it gets once it is sealed.
+            5 => promised: BTreeMap<ModelRef, Vec<Claim>>,
+            /// One of its versions has been sealed.
+            6 => sealed: bool,
+            /// When pull-through resolved it. Such a record outlives the eviction of its versions.
+            7 => resolved: Option<u64>,
+            8 => hub: Option<HubFacts>,
+            /// The latest delta base that a caller named. It may be gone.
+            9 => base: Option<ModelRef>,
+            /// Each has a model record, or belongs to a pin.
+            10 => versions: BTreeSet<ModelRef>,
+        }
+    }
 }
 
 /// One request by a name.
@@ -105,46 +92,17 @@ pub(crate) struct Claim {
     pub(crate) by_default: bool,
 }
 
-/// The part of snapshot version 5 that holds names. A repository's key is its id in lower case.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Names {
-    /// The latest order.
-    pub(crate) order: u64,
-    /// By repository and [`names::target`].
-    #[serde(with = "map")]
-    pub(crate) records: OrdMap<(String, String), Record>,
-    /// By former id in lower case: its spelling, and its repository.
-    #[serde(with = "map")]
-    pub(crate) former_ids: OrdMap<String, (String, String)>,
-    /// By pin and version: the name and filters of the request.
-    #[serde(with = "map")]
-    pub(crate) pins: OrdMap<(String, ModelRef), (RefName, Vec<String>)>,
-}
-
-impl NameChange {
-    /// The command, with the proposer's clock.
-    pub fn at(self, now_ms: u64) -> Command {
-        Command::Names {
-            change: Box::new(self),
-            now_ms,
-        }
-    }
-
-    pub(crate) const fn required_version(&self) -> u32 {
-        match self {
-            Self::Request { change, .. } => change.required_version(),
-            Self::Resolve { .. } => crate::PLACEMENT_CLUSTER_VERSION,
-        }
-    }
-
-    pub(crate) const fn name(&self) -> &'static str {
-        match self {
-            Self::Request {
-                change: PlacementChange::PutPin { .. } | PlacementChange::PutPinWithTerms { .. },
-                ..
-            } => "put_named_pin",
-            Self::Request { .. } => "create_named_job",
-            Self::Resolve { .. } => "resolve_name",
+record! {
+    /// The names of all repositories. A repository's key is its id in lower case.
+    #[derive(Default)]
+    pub(crate) struct Names {
+        default {
+            /// The latest request's place in the cluster's order.
+            1 => order: u64,
+            /// By repository and [`names::target`].
+            2 => records: OrdMap<(String, String), CommitRecord> as "map",
+            /// By former id in lower case: its spelling, and its repository.
+            3 => former_ids: OrdMap<String, (String, String)> as "map",
         }
     }
 }
@@ -165,17 +123,17 @@ impl Names {
     pub(crate) fn of<'a: 'b, 'b>(
         &'a self,
         repository: &'b str,
-    ) -> impl Iterator<Item = (&'a String, &'a Record)> + use<'a, 'b> {
+    ) -> impl Iterator<Item = (&'a String, &'a CommitRecord)> + use<'a, 'b> {
         let records = self.records.range((repository.to_owned(), String::new())..);
         records.map_while(move |((id, target), record)| (id == repository).then_some((target, record)))
     }
 
     pub(crate) fn blobs(&self) -> impl Iterator<Item = Digest> {
-        self.records.values().filter_map(Record::tree)
+        self.records.values().filter_map(CommitRecord::tree)
     }
 }
 
-impl Record {
+impl CommitRecord {
     /// Takes the name, unless a later request already has.
     pub(crate) fn take(&mut self, claim: &Claim) {
         let order = self.names.entry(claim.name.clone()).or_default();
@@ -269,7 +227,7 @@ impl State {
         }
         // A version from before cluster version 5 has no record, and its id may be spelled in any way.
         let mut last = ("", false);
-        for (model, artifact) in &self.data.artifacts {
+        for (model, artifact) in self.artifacts() {
             if last.0 != model.model_id {
                 let is_changed =
                     |state: &Self| changed.contains(&state.data.names.repository(&model.model_id));
@@ -282,24 +240,17 @@ impl State {
         nodes
     }
 
-    /// The versions with exactly this id.
-    pub(crate) fn artifacts_of<'a>(
-        &'a self,
-        id: &'a str,
-    ) -> impl Iterator<Item = (&'a ModelRef, &'a crate::Artifact)> {
-        let [revision, format, provider] = [const { String::new() }; 3];
-        let first = ModelRef {
-            model_id: id.to_owned(),
-            revision,
-            format,
-            provider,
-        };
-        let later = self
+    /// Whether a model id is in scope. After a rename on the hub, so must be the current id and all versions.
+    pub fn is_name_in_scope(&self, scope: &Scope, model_id: &str) -> bool {
+        let repository = self.data.names.repository(model_id);
+        let mut versions = self
             .data
-            .artifacts
-            .range(first..)
-            .map(|(model, artifact)| (model, &**artifact));
-        later.take_while(move |(model, _)| model.model_id == id)
+            .names
+            .of(&repository)
+            .flat_map(|(_, record)| &record.versions);
+        scope.has_model(model_id)
+            && scope.has_model(&repository)
+            && versions.all(|version| scope.has_model(&version.model_id))
     }
 
     /// The versions that were requested as parts of a commit.
@@ -314,13 +265,7 @@ impl State {
         self.blob(&self.record(model_id, target)?.tree()?)
     }
 
-    /// The name and filters by which a pin's version was requested. `None` if an earlier release stored it.
-    pub fn pinned_as(&self, pin: &str, model: &ModelRef) -> Option<(&RefName, &[String])> {
-        let (name, filters) = self.data.names.pins.get(&(pin.to_owned(), model.clone()))?;
-        Some((name, filters))
-    }
-
-    pub(crate) fn record(&self, model_id: &str, target: &str) -> Option<&Record> {
+    pub(crate) fn record(&self, model_id: &str, target: &str) -> Option<&CommitRecord> {
         let names = &self.data.names;
         names
             .records

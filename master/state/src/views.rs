@@ -257,7 +257,7 @@ impl State {
         use std::ops::Bound::{Excluded, Unbounded};
         let start = after.map_or(Unbounded, Excluded);
         self.data
-            .artifacts
+            .models
             .range::<_, ModelRef>((start, Unbounded))
             .map(|(model, _)| model)
     }

@@ -33,6 +33,8 @@ const SNAPSHOT_7: &str = "snapshot_v7.hex";
 const SNAPSHOT_8: &str = "snapshot_v8.hex";
 const SNAPSHOT_9: &str = "snapshot_v9.hex";
 const SNAPSHOT_10: &str = "snapshot_v10.hex";
+/// The directory with the same commands and states in the encoding of cluster version 12.
+const NUMBERED: &str = "numbered";
 
 fn model() -> ModelRef {
     ModelRef {
@@ -210,6 +212,7 @@ fn every_command_has_a_golden_file() {
             SNAPSHOT_8,
             SNAPSHOT_9,
             SNAPSHOT_10,
+            NUMBERED,
         ]
         .map(str::to_owned),
     );
@@ -339,17 +342,38 @@ fn prioritised() -> State {
     state
 }
 
-fn check_snapshot(name: &str, state: &State) -> State {
+fn check_file(name: &str, encoded: &[u8]) {
     let path = folder().join(name);
-    let encoded = state.encode_snapshot();
     if std::env::var_os("MOONCAKE_WRITE_GOLDEN").is_some() && !path.exists() {
-        std::fs::write(&path, hex(&encoded)).unwrap();
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, hex(encoded)).unwrap();
     }
     let golden = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-    assert_eq!(hex(&encoded), golden, "the encoding of snapshots changed");
-    let read = State::decode_snapshot(&unhex(&golden)).unwrap();
-    assert_eq!(read.digest(), state.digest());
-    read
+    assert_eq!(hex(encoded), golden, "the encoding of {name} changed");
+}
+
+/// Also checks what the state becomes at cluster version 12.
+fn check_snapshot(name: &str, state: &State) -> State {
+    let reread = |name: &str, state: &State| {
+        check_file(name, &state.encode_snapshot());
+        let read = State::decode_snapshot(&state.encode_snapshot()).unwrap();
+        assert_eq!(format!("{read:?}"), format!("{state:?}"));
+        read
+    };
+    let (mut upgraded, version) = (state.clone(), RECORDS_CLUSTER_VERSION);
+    upgraded.apply(1000, &Command::SetClusterVersion { version, now_ms: 0 });
+    reread(&format!("{NUMBERED}/{name}"), &upgraded);
+    reread(name, state)
+}
+
+#[test]
+fn entries_with_numbered_fields_are_frozen() {
+    for (name, command) in commands() {
+        let entry = log::Entry::try_from(command).unwrap();
+        let bytes = entry.encode(RECORDS_CLUSTER_VERSION).unwrap();
+        check_file(&format!("{NUMBERED}/{name}.hex"), &bytes);
+        assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(entry), "{name}");
+    }
 }
 
 /// A snapshot of each version stays readable, and is read as what it was.

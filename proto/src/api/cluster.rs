@@ -61,12 +61,40 @@ pub struct ClusterReport {
     /// Losses of redundancy. The leader reports on every master, and a follower only on itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<MasterProblem>,
+    /// The masters that run with `--max-cluster-version`. The leader reports on every master, and a follower on itself and
+    /// the leader.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub version_holds: Vec<VersionHold>,
+}
+
+/// A master that keeps the cluster version from rising.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct VersionHold {
+    /// The master's id.
+    pub id: u64,
+    /// The highest version that it allows.
+    pub max_cluster_version: u32,
+}
+
+impl VersionHold {
+    /// From its fields.
+    pub fn new(id: u64, max_cluster_version: u32) -> Self {
+        Self {
+            id,
+            max_cluster_version,
+        }
+    }
 }
 
 impl ClusterReport {
     /// From its fields.
     pub fn new(health: ClusterHealth, problems: Vec<MasterProblem>) -> Self {
-        Self { health, problems }
+        Self {
+            health,
+            problems,
+            version_holds: Vec::new(),
+        }
     }
 }
 

@@ -13,6 +13,7 @@ mod push;
 mod request;
 mod rollouts;
 mod source;
+mod source_options;
 mod teams;
 mod tokens;
 mod transfer;
@@ -36,6 +37,7 @@ pub use request::{
 };
 pub use rollouts::*;
 pub use source::*;
+pub use source_options::*;
 pub use teams::*;
 pub use tokens::*;
 pub use transfer::*;

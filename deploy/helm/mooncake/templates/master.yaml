@@ -131,6 +131,10 @@ spec:
           command: [mooncake_master, "--config=/etc/mooncake/config/$(POD_NAME).yaml"]
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            {{- with $master.maxClusterVersion }}
+            # Older masters ignore this variable, whereas they would refuse the key in their file.
+            - {name: MOONCAKE_MASTER_MAX_CLUSTER_VERSION, value: {{ int64 . | quote }}}
+            {{- end }}
             # For `kubectl exec POD -- mooncakectl`.
             - {name: MOONCAKE_ENDPOINTS, value: "https://127.0.0.1:9003"}
             - {name: MOONCAKE_CA_FILE, value: /etc/mooncake/tls/ca.crt}

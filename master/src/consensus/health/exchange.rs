@@ -4,7 +4,7 @@ use crate::consensus::{
     Handle, Timers,
     peers::Lane,
     service::{Caller, Service},
-    wire,
+    version, wire,
 };
 use mooncake_proto::pb::raft::{HealthReport, HealthRequest, health_client::HealthClient, health_server};
 use mooncake_raft_store::{Node, NodeId};
@@ -66,6 +66,7 @@ async fn check(handle: Handle, term: u64, id: NodeId, node: Node, is_leader: boo
         let nodes = response.metadata().get(NODES_KEY);
         let nodes = nodes.and_then(|value| value.to_str().ok()?.parse().ok());
         peer.nodes = nodes.unwrap_or_else(|| super::reach::least_count(&report));
+        peer.hold = version::hold_of(&response);
         peer.report = Some((report, now));
     }
 }
@@ -118,7 +119,7 @@ impl health_server::Health for Service {
         }
         let state = shared.health.0.lock();
         let caller = route.and_then(|route| state.peers.get(&route.from_id));
-        let mut response = Response::new(HealthReport {
+        let mut response = version::response(HealthReport {
             http_failing_ms: caller.map_or(0, super::Peer::http_failing_ms),
             ..state.own
         });

@@ -10,7 +10,7 @@ pub(super) mod watchdog;
 
 use super::{Handle, Member};
 use mooncake_proto::{
-    api::{ALIVE_WITHIN, MasterProblem, MasterProblemCode as Code},
+    api::{ALIVE_WITHIN, MasterProblem, MasterProblemCode as Code, VersionHold},
     pb::raft::HealthReport,
 };
 use mooncake_raft_store::{LogId, NodeId};
@@ -70,6 +70,8 @@ struct Peer {
     report: Option<(HealthReport, Instant)>,
     /// How many nodes reached it, as of that report.
     nodes: usize,
+    /// Its `--max-cluster-version`, as of that report.
+    hold: Option<u32>,
     acknowledged: Option<LogId>,
     /// An acknowledged entry that it lacks.
     lost: Option<LogId>,
@@ -323,6 +325,21 @@ impl Handle {
             problems.push(MasterProblem::new(me, Code::TooFewVoters, cause.into()));
         }
         problems
+    }
+
+    /// The members' `--max-cluster-version`, as far as this master knows.
+    pub(crate) fn version_holds(&self) -> Vec<VersionHold> {
+        let (me, members) = (self.identity().node_id, self.cluster().members);
+        let state = self.health().0.lock();
+        let hold = |id| match id == me {
+            true => super::version::hold(),
+            false => state.peers.get(&id)?.hold,
+        };
+        Vec::from_iter(
+            members
+                .iter()
+                .filter_map(|member| Some(VersionHold::new(member.id, hold(member.id)?))),
+        )
     }
 }
 

@@ -13,15 +13,15 @@ use bytes::Bytes;
 use mooncake_files::lost_in_update;
 use mooncake_proto::{
     api::{
-        CreateJobRequest, ListRequest, ListSource, ManifestSpec, MinReady, ModelSummary, PinSpec, Warning,
-        parse_pin_name,
+        CreateJobRequest, ListRequest, ListSource, ManifestSpec, MinReady, ModelSummary, OptionKind, PinSpec,
+        SourceOptions, Warning, parse_pin_name,
     },
     ids::{ModelRef, NodeId},
     manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
     names::is_subset,
     text::cut,
 };
-use mooncake_state::{Naming, PinContent, PinSettings, PinTerms, State};
+use mooncake_state::{PinContent, PinSettings, PinTerms, State, log::PinChange};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
@@ -31,13 +31,9 @@ const MAX_KEEP: u32 = 10;
 const MAX_NODES: u32 = 1024;
 const MAX_OWNER_BYTES: usize = 512;
 const MAX_SELECTOR_BYTES: usize = 4096;
-/// Filters that are remembered for a version.
-const MAX_FILTERS: usize = 32;
 /// Nodes that are asked in turn whether their copy is complete, and how long each may take.
 const MAX_INSPECTED: usize = 3;
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The option that is remembered with the filters, so that an update can warn if it drops it.
-pub(in crate::http) const MODEL_ID_OPTION: &str = "--model-id";
 /// Job validation requires a seed and a target, but a pin's nodes are chosen later.
 const PLACEHOLDER_NODE: &str = "pin:1";
 
@@ -54,6 +50,7 @@ pub(in crate::http) struct ResolvedPin {
     pub content: Option<PinContent>,
     pub warnings: Vec<Warning>,
     parsed: Option<Parsed>,
+    options: SourceOptions,
 }
 
 impl ResolvedPin {
@@ -79,6 +76,7 @@ impl ResolvedPin {
             content: None,
             warnings: Vec::new(),
             parsed: None,
+            options: SourceOptions::default(),
         };
         pin.check_access(&ctx.consensus.state(), access)?;
         let matching = pin.check_nodes(ctx)?;
@@ -92,17 +90,13 @@ impl ResolvedPin {
         let weights = source::check_weights(request.weights)?;
         source::check_signature(request.signature.as_deref())?;
         let filters = match request.source {
-            Some(_) => {
-                let filters =
-                    mooncake_files::describe_filters(&options.include, &options.exclude, weights.as_deref());
-                let id = options
-                    .model
-                    .model_id
-                    .iter()
-                    .map(|id| format!("{MODEL_ID_OPTION} {id}"));
-                id.chain(filters).collect()
-            }
-            None => request.filters,
+            Some(_) => SourceOptions::new(
+                options.model.model_id.as_deref(),
+                weights.as_deref(),
+                &options.include,
+                &options.exclude,
+            ),
+            None => SourceOptions::parse(request.filters),
         };
         let invalid = |detail: &str| Err(ApiError::invalid("/source", detail));
         let has_options =
@@ -121,7 +115,7 @@ impl ResolvedPin {
                     parsed,
                     request.base,
                     staged.listed_by,
-                    staged.filters,
+                    staged.options,
                 );
                 // Its files are whatever they are, and no option was forgotten.
                 pin.warnings.retain(|warning| !warning.code.ends_with("_dropped"));
@@ -338,9 +332,20 @@ impl ResolvedPin {
         None
     }
 
-    /// What the command records about the version's name and filters.
-    pub fn naming(&self) -> Option<&Naming> {
-        Some(&self.parsed.as_ref()?.name.as_ref()?.naming)
+    /// The change that this request makes to the pin as it is in `state`.
+    pub fn change(&self, state: &State) -> PinChange {
+        let name = self.parsed.as_ref().and_then(|parsed| parsed.name.as_ref());
+        PinChange {
+            name: self.name.clone(),
+            generation: state.pin(&self.name).map_or(0, |pin| pin.generation),
+            settings: self.settings.clone(),
+            content: self.content.clone(),
+            naming: name.map(|name| name.naming.clone()),
+            options: name.map(|_| self.options.clone()).unwrap_or_default(),
+            keep_last_copy: Some(self.keep_last_copy.unwrap_or(state.keeps_last_copy(&self.name))),
+            terms: Some(self.terms(state)),
+            owner: self.owner.clone(),
+        }
     }
 
     /// Takes a version that the caller may use.
@@ -351,25 +356,18 @@ impl ResolvedPin {
         mut parsed: Parsed,
         base: Option<ModelRef>,
         listed_by: Option<NodeId>,
-        filters: Vec<String>,
+        mut options: SourceOptions,
     ) {
         parsed.set_base(&ctx.consensus.state(), access, base);
-        let filters = Vec::from_iter(
-            filters
-                .iter()
-                .take(MAX_FILTERS)
-                .map(|filter| cut(filter).into_owned()),
-        );
+        options.truncate();
         let state = ctx.consensus.state();
         let model = &parsed.valid.manifest.model;
         self.warnings
-            .extend(dropped_filters(&state, &self.name, model, &filters));
+            .extend(dropped_filters(&state, &self.name, model, &options));
         self.warnings
-            .extend(dropped_model_id(&state, &self.name, model, &filters));
+            .extend(dropped_model_id(&state, &self.name, model, &options));
         self.warnings.extend(leaves_scope(&state, &self.name, model));
-        if let Some(name) = &mut parsed.name {
-            name.naming.filters = filters;
-        }
+        self.options = options;
         self.warnings.append(&mut parsed.valid.warnings);
         self.content = Some(PinContent {
             model: parsed.valid.manifest.model.clone(),
@@ -399,20 +397,16 @@ fn placeholder() -> CreateJobRequest {
 }
 
 /// Warns if an update to another version omits an option that selected the files of the pin's latest one.
-fn dropped_filters(state: &State, name: &str, model: &ModelRef, filters: &[String]) -> Option<Warning> {
+fn dropped_filters(state: &State, name: &str, model: &ModelRef, options: &SourceOptions) -> Option<Warning> {
     let pin = state.pin(name)?;
     let latest = Some(&pin.latest().content.model).filter(|latest| *latest != model)?;
-    let option = |filter: &String| filter.split(' ').next().map(str::to_owned);
-    let is_dropped = |earlier: &&String| {
-        !earlier.starts_with(MODEL_ID_OPTION)
-            && !filters.iter().any(|filter| option(filter) == option(earlier))
-    };
-    let dropped = match state.pinned_as(name, latest) {
-        Some((_, earlier)) => Vec::from_iter(earlier.iter().filter(is_dropped).cloned()).join(" "),
-        // An earlier release did not record them.
-        None if is_subset(latest) && filters.iter().all(|filter| filter.starts_with(MODEL_ID_OPTION)) => {
-            "--include or --exclude".into()
+    let dropped = match state.pin_request(name, latest) {
+        Some((_, earlier)) => {
+            let dropped = earlier.filters().filter(|(kind, _)| !options.has(*kind));
+            Vec::from_iter(dropped.map(|(_, text)| text)).join(" ")
         }
+        // An earlier release did not record them.
+        None if is_subset(latest) && options.filters().next().is_none() => "--include or --exclude".into(),
         None => String::new(),
     };
     (!dropped.is_empty()).then(|| Warning {
@@ -425,16 +419,15 @@ fn dropped_filters(state: &State, name: &str, model: &ModelRef, filters: &[Strin
 }
 
 /// Warns if the update gets another id because it omits the option that named the pin's latest version.
-fn dropped_model_id(state: &State, name: &str, model: &ModelRef, filters: &[String]) -> Option<Warning> {
+fn dropped_model_id(state: &State, name: &str, model: &ModelRef, options: &SourceOptions) -> Option<Warning> {
     let latest = &state.pin(name)?.latest().content.model;
-    let is_named = |filters: &[String]| filters.iter().any(|filter| filter.starts_with(MODEL_ID_OPTION));
-    let is_dropped =
-        is_named(state.pinned_as(name, latest)?.1) && !is_named(filters) && latest.model_id != model.model_id;
+    let was_named = state.pin_request(name, latest)?.1.has(OptionKind::ModelId);
+    let is_dropped = was_named && !options.has(OptionKind::ModelId) && latest.model_id != model.model_id;
     is_dropped.then(|| Warning {
         code: "model_id_dropped".into(),
         pointer: None,
         detail: format!(
-            "pin {name}: this update has the model id {}, so engines that load {1} keep the old version. Repeat {MODEL_ID_OPTION} {1} with each source",
+            "pin {name}: this update has the model id {}, so engines that load {1} keep the old version. Repeat --model-id {1} with each source",
             cut(&model.model_id),
             cut(&latest.model_id)
         ),

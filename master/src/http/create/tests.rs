@@ -1,7 +1,7 @@
 //! Bodies of requests: what is refused, and how it is said.
 
 use super::*;
-use crate::{compat::kept_priority, request::json::MAX_UNKNOWN_MEMBERS};
+use crate::request::json::MAX_UNKNOWN_MEMBERS;
 use mooncake_proto::api::ProblemCode;
 
 fn json_error(body: &[u8]) -> String {
@@ -124,19 +124,6 @@ fn a_policy_is_no_part_of_what_a_request_means() {
     };
     let codes: Vec<_> = refused.faults.into_vec().into_iter().map(|f| f.code).collect();
     assert_eq!(codes, ["path_escapes", "checksum_required"]);
-}
-
-#[test]
-fn a_priority_waits_for_masters_that_know_it() {
-    for (version, given, kept, warns) in [
-        (1, 0, 0, false),
-        (1, 3, 0, true),
-        (2, 3, 3, false),
-        (3, -10, -10, false),
-    ] {
-        let (priority, warning) = kept_priority(version, given);
-        assert_eq!((priority, warning.is_some()), (kept, warns), "{version} {given}");
-    }
 }
 
 #[test]

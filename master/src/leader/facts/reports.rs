@@ -10,7 +10,10 @@ use mooncake_proto::{
     pb::session as pb,
     wire::session as wire,
 };
-use mooncake_state::{Cause, Command, Failure, Fence, ReportId, State};
+use mooncake_state::{
+    Cause, Failure, Fence, ReportId, State,
+    log::{Entry, Mutation},
+};
 use std::time::Instant;
 
 /// Reports that wait for the log, over all nodes: each is a task's end, so this is the number of tasks that may
@@ -198,11 +201,7 @@ impl Facts {
                 if placement.is_some_and(|p| p.whole && p.fence == fence) {
                     return Ok(());
                 }
-                Command::Seal {
-                    report: id,
-                    seal,
-                    now_ms,
-                }
+                Mutation::Seal { report: id, seal }.at(now_ms)
             }
             pb::TaskOutcome::Staged => {
                 let seal = seal.ok_or_else(|| missing("a seal"))?;
@@ -219,13 +218,13 @@ impl Facts {
                     tasks.remove(&model);
                 }
                 let checksum_verified = report.checksum_verified;
-                Command::ReportStaged {
+                Mutation::ReportStaged {
                     report: id,
                     seal,
                     local_path,
                     checksum_verified,
-                    now_ms,
                 }
+                .at(now_ms)
             }
             pb::TaskOutcome::Failed => {
                 let failure = report.failure.ok_or_else(|| missing("a reason"))?;
@@ -242,13 +241,16 @@ impl Facts {
                     message: convert::bounded(failure.message),
                     retryable: failure.retryable,
                 };
-                let command = Command::ReportFailed {
+                let command = Mutation::ReportFailed {
                     report: id,
                     failure,
                     verified_bytes,
-                    now_ms,
-                };
-                state.with_cause(command, cause)
+                }
+                .at(now_ms);
+                Entry {
+                    cause: Some(cause),
+                    ..command
+                }
             }
         };
         if self.pending.len() >= MAX_PENDING_REPORTS {

@@ -4,6 +4,7 @@ use super::{
 };
 use crate::metrics::Metrics;
 use mooncake_proto::wire::session as wire;
+use mooncake_state::Command;
 
 fn node() -> NodeId {
     NodeId::parse("127.0.0.1:25001").unwrap()
@@ -169,8 +170,8 @@ fn with_job() -> (Facts, State, u64) {
 
 #[test]
 fn a_goodbye_only_costs_the_grace_when_it_costs_nobody_a_job() {
-    let status = |command: &Command| match command {
-        Command::SetNodeStatus { status, reason, .. } => {
+    let status = |entry: &Entry| match &entry.mutation {
+        Mutation::SetNodeStatus { status, reason, .. } => {
             assert!(reason.contains("it left: restarted"), "{reason}");
             *status
         }
@@ -372,7 +373,11 @@ fn reports_are_checked_and_ends_wait_for_the_log_in_order() {
         ..with(pb::TaskOutcome::Staged)
     })
     .unwrap();
-    let names: Vec<_> = facts.take_pending().iter().map(Command::name).collect();
+    let names: Vec<_> = facts
+        .take_pending()
+        .iter()
+        .map(|entry| entry.mutation.name())
+        .collect();
     assert_eq!(names, ["seal", "report_staged"]);
     assert!(facts.take_pending().is_empty());
     // Of a session that was replaced nothing counts.

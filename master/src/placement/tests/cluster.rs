@@ -19,7 +19,8 @@ use mooncake_proto::{
 };
 use mooncake_state::{
     BlobRef, Command, CreateJob, NameChange, Naming, NodeAbout, Operation, PinContent, PinSettings, PinTerms,
-    PlacementChange, PolicyChange, Purpose, Reply, SUPPORTED_CLUSTER_VERSION, State, blob_parts,
+    PlacementChange, Purpose, Reply, SUPPORTED_CLUSTER_VERSION, State, blob_parts,
+    log::{self, Mutation},
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::collections::{BTreeMap, BTreeSet};
@@ -188,15 +189,17 @@ impl Sim {
     }
 
     /// Returns whether the command took effect.
-    pub fn commit(&mut self, command: Command) -> bool {
+    pub fn commit(&mut self, entry: impl TryInto<log::Entry, Error: std::fmt::Debug>) -> bool {
+        let entry = entry.try_into().unwrap();
+        let placed = match &entry.mutation {
+            Mutation::PlacePin { name, .. } if self.state.has_rollouts() => Some(name.clone()),
+            _ => None,
+        };
         // While a clone lives, each change copies what it touches.
-        let (index, before) = (
-            self.next_number(),
-            (command.name() == "place_pin").then(|| self.state.clone()),
-        );
-        let reply = self.state.apply(index, &command).reply;
-        if let Some(before) = before {
-            self.expect_links(&before, &command);
+        let (index, before) = (self.next_number(), placed.map(|name| (self.state.clone(), name)));
+        let reply = self.state.apply_entry(index, entry).reply;
+        if let Some((before, name)) = before {
+            self.expect_links(&before, &name);
         }
         matches!(reply, Reply::Done | Reply::Registered { .. } | Reply::Job { .. })
     }
@@ -448,13 +451,7 @@ impl Sim {
     }
 
     /// No change of a pin's nodes by the planner takes a link away while the pin has too few.
-    fn expect_links(&mut self, before: &State, command: &Command) {
-        let Command::Placement { change, .. } = command else {
-            return;
-        };
-        let PlacementChange::PlacePin { name, .. } = &**change else {
-            return;
-        };
+    fn expect_links(&mut self, before: &State, name: &str) {
         let linked = |state: &State| {
             let pin = state.pin(name)?;
             let nodes = self.observed.sessions.keys().filter(|id| {
@@ -525,8 +522,7 @@ impl Sim {
         // The driver would be asleep, apart from the sweep.
         let is_asleep =
             !is_busy && self.leader.planned_at == Some(self.counter) && now_ms < self.leader.wake_ms;
-        let is_sweep =
-            |action: &Action| matches!(action, Action::Commit(all) if all[0].name() == "forget_model");
+        let is_sweep = |action: &Action| matches!(action, Action::Commit(all) if all[0].mutation.name() == "forget_model");
         let early = plan
             .actions
             .iter()
@@ -592,7 +588,7 @@ impl Sim {
 
     fn perform(&mut self, action: Action) -> Outcome {
         let (mut outcome, now_ms) = (Outcome::Done, self.now_ms);
-        let mut conclude = |(operations, concluded): (Vec<Operation>, Outcome)| {
+        let mut conclude = |(operations, concluded): (Vec<Mutation>, Outcome)| {
             outcome = concluded;
             Vec::from_iter(operations.into_iter().map(|operation| operation.at(now_ms)))
         };
@@ -612,7 +608,7 @@ impl Sim {
             Action::Adopt { node, model } => {
                 let (manifest, seal) = (self.put_blob(&manifest(&model)), seal());
                 vec![
-                    PlacementChange::AdoptModel {
+                    Mutation::AdoptModel {
                         model,
                         node,
                         manifest,
@@ -648,7 +644,7 @@ impl Sim {
         outcome
     }
 
-    fn command(&self, job: NewJob) -> Option<Command> {
+    fn command(&self, job: NewJob) -> Option<log::Entry> {
         if self.fault == Some(Fault::DrainsStartNoJobs) && matches!(job.owner, Owner::Planner(Purpose::Drain))
         {
             return None;
@@ -666,15 +662,12 @@ impl Sim {
             .take(MAX_SEED_CANDIDATES)
             .cloned()
             .collect();
-        Some(job.command(&self.state, seeds))
+        Some(job.command(seeds))
     }
 
     /// Whether the fault keeps this switch of a pin from happening.
-    fn withholds(&self, command: &Command) -> bool {
-        let Command::Policy { change, .. } = command else {
-            return false;
-        };
-        let PolicyChange::SwitchPin { name, model, .. } = &**change else {
+    fn withholds(&self, entry: &log::Entry) -> bool {
+        let Mutation::SwitchPin { name, model, .. } = &entry.mutation else {
             return false;
         };
         let (state, pin) = (&self.state, self.state.pin(name).unwrap());

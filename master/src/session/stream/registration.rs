@@ -7,7 +7,7 @@ use crate::{
     plan::{Order, Space},
 };
 use mooncake_proto::{api::NodeStatus, ids::NodeId, pb::session as pb};
-use mooncake_state::{Command, Fence, NodeAbout, PlacementChange, REBUILD_CLUSTER_VERSION, Reply};
+use mooncake_state::{Fence, NodeAbout, Reply, log::Mutation};
 use std::{
     num::NonZeroU32,
     time::{Duration, Instant},
@@ -162,16 +162,13 @@ impl Opening {
                 "this new cluster takes over the nodes of another only once all its masters respond. Start or remove the missing ones",
             ));
         }
-        // It is being upgraded, and has merely forgotten the node.
-        if consensus.state().cluster_version() < REBUILD_CLUSTER_VERSION {
-            return Ok(());
-        }
-        let command = PlacementChange::RaiseAttempts {
+        // A cluster whose version refuses this is being upgraded, and has merely forgotten the node.
+        let command = Mutation::RaiseAttempts {
             floor: highest.attempt,
         }
         .at(self.ctx.now_ms());
         consensus
-            .propose(&command)
+            .commit(&command)
             .await
             .map(drop)
             .map_err(|_| NoSession::Redirect)
@@ -206,15 +203,15 @@ impl Opening {
                 Err(_) => Err(NoSession::Redirect),
             };
         }
-        let command = Command::RegisterNode {
+        let command = Mutation::RegisterNode {
             node: node.clone(),
             store_id: store_id.to_owned(),
             expected_incarnation: known.map_or(0, |(incarnation, _)| incarnation),
             about,
-            now_ms: self.ctx.now_ms(),
-        };
-        match self.ctx.consensus.propose(&command).await {
-            Ok(proposed) => match proposed.reply {
+        }
+        .at(self.ctx.now_ms());
+        match self.ctx.consensus.commit(&command).await {
+            Ok(reply) => match reply {
                 Reply::Registered { incarnation } => Ok(incarnation),
                 Reply::NodeIdTaken { .. } => Err(refused(
                     "node_id_taken",

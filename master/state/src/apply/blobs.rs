@@ -1,11 +1,7 @@
 //! Manifests and source lists.
 
 use super::Apply;
-use crate::{
-    bytes::Bytes,
-    command::{BlobRef, Reply},
-    types::{Blob, BlobContent},
-};
+use crate::{Blob, BlobContent, BlobRef, Bytes, Reply};
 use mooncake_proto::{digest::Digest, manifest::MAX_BODY_BYTES};
 use std::collections::BTreeMap;
 
@@ -14,6 +10,9 @@ use std::collections::BTreeMap;
 const MAX_BLOB_BYTES: u64 = 2 * MAX_BODY_BYTES as u64;
 /// Most bytes in blobs that nothing refers to yet: eight of the largest requests at once.
 const MAX_PENDING_BYTES: u64 = 8 * MAX_BODY_BYTES as u64;
+/// Most bytes of manifests and source lists that are kept. A manifest takes a few kilobytes, unless it names a million
+/// objects one by one: there is room for dozens of those.
+const MAX_KEPT_BLOB_BYTES: u64 = 2 << 30;
 
 /// A blob's digest and its bytes.
 pub(super) type Resolved = (Digest, Bytes);
@@ -81,6 +80,18 @@ impl Apply<'_> {
         let since_ms = now;
         self.state.put_blob(*digest, Blob { content, since_ms });
         Reply::Done
+    }
+
+    pub(super) fn check_blob_room(&self) -> Result<(), Reply> {
+        let blob_bytes = self.state.index.blob_bytes;
+        if blob_bytes > MAX_KEPT_BLOB_BYTES {
+            let detail = format!(
+                "the manifests of {} model versions take {blob_bytes} bytes, above the limit of {MAX_KEPT_BLOB_BYTES}; larger chunks, or object ids that are derived from the prefix, make smaller manifests",
+                self.state.data.models.len()
+            );
+            return Err(Reply::Overloaded { detail });
+        }
+        Ok(())
     }
 
     /// Bytes of blobs that nothing refers to.

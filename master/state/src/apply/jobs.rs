@@ -1,346 +1,23 @@
-//! Jobs: creation, evaluation, their ends.
+//! Advances jobs and their placements, and ends them.
 
 use super::Apply;
-use super::blobs::Resolved;
 use crate::{
-    Cause, JobOptions, Provenance, Purpose, State,
-    bytes::Shared,
-    command::{CreateJob, Reply},
+    CAUSES_CLUSTER_VERSION, Cause, Job, Reply, State, TaskKind, View,
     rules::{self, JobFacts},
-    types::{Artifact, Job, TaskKind, View},
 };
 use mooncake_proto::{
-    api::{JobStatus, NodeStatus, PlacementState},
+    api::{JobStatus, NodeStatus, PlacementState, Warning},
     ids::{JobId, ModelRef, NodeId},
-    manifest::{BLOCK_SIZE_RANGE, MAX_TARGETS, Manifest, PRIORITY_RANGE, Sources},
 };
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Most jobs that are not finished: each costs every plan some work, and every master some kilobytes.
-const MAX_LIVE_JOBS: usize = 10_000;
-/// Most bytes of manifests and source lists that are kept. A manifest takes a few kilobytes, unless it names a million
-/// objects one by one: there is room for dozens of those.
-const MAX_KEPT_BLOB_BYTES: u64 = 2 << 30;
+/// Warnings of one kind that a job collects while it runs.
+const MAX_WARNINGS_PER_CODE: usize = 32;
 
 impl Apply<'_> {
-    pub(super) fn create_job(&mut self, create: &CreateJob, priority: i8, options: &JobOptions) -> Reply {
-        self.create_job_for(Purpose::Requested, None, create, priority, options)
-    }
-
-    /// `pin` is set if the planner starts the job for that pin.
-    pub(super) fn create_job_for(
-        &mut self,
-        purpose: Purpose,
-        pin: Option<&str>,
-        create: &CreateJob,
-        priority: i8,
-        options: &JobOptions,
-    ) -> Reply {
-        if let Some(job) = self.state.job(&create.job) {
-            return match job.request_digest == create.request_digest {
-                true => Reply::Job { created: false },
-                false => Reply::JobConflict,
-            };
-        }
-        if let Some(past) = self.state.past_job(&create.job) {
-            return match past.request_digest == create.request_digest {
-                true => Reply::JobForgotten,
-                false => Reply::JobConflict,
-            };
-        }
-        if !PRIORITY_RANGE.contains(&priority) {
-            let detail = "the priority is out of range".into();
-            return Reply::Invalid { detail };
-        }
-        let checked = self
-            .check_create(create)
-            .and_then(|()| self.check_options(create, options));
-        let room = match purpose {
-            Purpose::Requested | Purpose::Pull => self.check_room(),
-            // The planner bounds these, and they add no manifest.
-            Purpose::Repair | Purpose::Drain => Ok(()),
-        };
-        if let Err(reply) = checked.and(room) {
-            return reply;
-        }
-        let blobs = match self.create_blobs(create) {
-            Ok(blobs) => blobs,
-            Err(reply) => return reply,
-        };
-        let (manifest, (manifest_digest, manifest_bytes), (sources, sources_bytes)) = blobs;
-        if let Some(detail) = self.state.pin_conflict(&create.model, manifest_digest, None) {
-            return Reply::ArtifactConflict { detail };
-        }
-        let is_known = self
-            .state
-            .artifact(&create.model)
-            .is_some_and(|known| known.manifest == manifest_digest);
-        match self.state.artifact(&create.model) {
-            Some(_) if is_known => {}
-            Some(artifact) => {
-                if let Some(detail) = self.state.content_conflict(&create.model, artifact) {
-                    return Reply::ArtifactConflict { detail };
-                }
-                self.put_artifact(
-                    &manifest,
-                    (manifest_digest, manifest_bytes),
-                    create.block_size_bytes,
-                    create.algorithm,
-                );
-            }
-            None => self.put_artifact(
-                &manifest,
-                (manifest_digest, manifest_bytes),
-                create.block_size_bytes,
-                create.algorithm,
-            ),
-        }
-        self.refer(sources, &sources_bytes);
-        if options.generation.is_none() {
-            self.break_promises(&create.model);
-        }
-        self.insert_job(create, priority, &manifest, manifest_digest, sources);
-        self.record_job(&create.job, pin, options.generation.is_some());
-        if *options != JobOptions::default() {
-            self.state
-                .data
-                .lifecycle
-                .options
-                .insert(create.job.clone(), options.clone());
-        }
-        if self.state.has_lifecycle() && options.generation.is_none() {
-            self.note_source(&create.job);
-            if purpose == Purpose::Requested && pin.is_none() {
-                self.charge(&create.model, is_known);
-            }
-            match purpose {
-                Purpose::Pull if is_known => {}
-                Purpose::Pull => self.set_provenance(&create.model, Some(Provenance::Pulled)),
-                _ => self.set_provenance(&create.model, None),
-            }
-        }
-        match purpose {
-            Purpose::Drain => self.version_moved(&create.model),
-            _ => self.add_version(&create.model),
-        }
-        Reply::Job { created: true }
-    }
-
-    /// What a valid request satisfies and what the cluster must know.
-    fn check_create(&self, create: &CreateJob) -> Result<(), Reply> {
-        let invalid = |detail: &str| {
-            Err(Reply::Invalid {
-                detail: detail.into(),
-            })
-        };
-        if create.targets.is_empty() || create.targets.len() > MAX_TARGETS {
-            return invalid("a job has at least one target, and no more than the limit");
-        }
-        let mut seen = BTreeSet::new();
-        if !create.targets.iter().all(|t| seen.insert(t)) {
-            return invalid("a target is named twice");
-        }
-        if create.max_attempts == 0 {
-            return invalid("max_attempts is 0");
-        }
-        if !create.block_size_bytes.is_power_of_two() || !BLOCK_SIZE_RANGE.contains(&create.block_size_bytes)
-        {
-            return invalid("the block size is out of range");
-        }
-        seen.insert(&create.seed);
-        let unknown: Vec<NodeId> = seen
-            .into_iter()
-            .filter(|n| self.state.node(n).is_none())
-            .cloned()
-            .collect();
-        if !unknown.is_empty() {
-            return Err(Reply::UnknownNodes(unknown));
-        }
-        Ok(())
-    }
-
-    /// What the cluster holds must fit into every master's memory, and into a snapshot.
-    fn check_room(&self) -> Result<(), Reply> {
-        let live = self.state.data.jobs.len() - self.state.index.terminal.len();
-        if live >= MAX_LIVE_JOBS {
-            let detail =
-                format!("{live} jobs are not finished yet, which is the limit; wait for some to end");
-            return Err(Reply::Overloaded { detail });
-        }
-        self.check_blob_room()
-    }
-
-    pub(super) fn check_blob_room(&self) -> Result<(), Reply> {
-        let blob_bytes = self.state.index.blob_bytes;
-        if blob_bytes > MAX_KEPT_BLOB_BYTES {
-            let detail = format!(
-                "the manifests of {} model versions take {blob_bytes} bytes, above the limit of {MAX_KEPT_BLOB_BYTES}; larger chunks, or object ids that are derived from the prefix, make smaller manifests",
-                self.state.data.artifacts.len()
-            );
-            return Err(Reply::Overloaded { detail });
-        }
-        Ok(())
-    }
-
-    /// The manifest, its encoding and that of the sources, each with its digest.
-    fn create_blobs(&self, create: &CreateJob) -> Result<(Manifest, Resolved, Resolved), Reply> {
-        let (manifest_digest, manifest_bytes) = self.resolve(&create.manifest)?;
-        let (sources_digest, sources_bytes) = self.resolve(&create.sources)?;
-        let manifest = Manifest::decode(&manifest_bytes).map_err(|e| Reply::Invalid {
-            detail: format!("the manifest cannot be read: {e}"),
-        })?;
-        let sources = Sources::decode(&sources_bytes).map_err(|e| Reply::Invalid {
-            detail: format!("the sources cannot be read: {e}"),
-        })?;
-        if manifest.model != create.model || sources.0.len() != manifest.files.len() {
-            let detail = "manifest, sources and model do not belong together".into();
-            return Err(Reply::Invalid { detail });
-        }
-        Ok((
-            manifest,
-            (manifest_digest, manifest_bytes),
-            (sources_digest, sources_bytes),
-        ))
-    }
-
-    /// A new artifact, or a new generation of one that was never sealed and that nobody wants.
-    pub(super) fn put_artifact(
-        &mut self,
-        manifest: &Manifest,
-        (digest, bytes): Resolved,
-        block_size_bytes: u32,
-        algorithm: mooncake_proto::digest::Algorithm,
-    ) {
-        let model = &manifest.model;
-        let (mut generation, mut attempts) =
-            (self.state.data.floor_generation, self.state.data.floor_attempt);
-        if let Some(old) = self.state.data.artifacts.remove(model) {
-            generation = generation.max(old.generation);
-            attempts = attempts.max(old.attempts);
-            for node in old.placements.keys() {
-                self.state.index.remove_placement(model, node);
-            }
-            if let Some(at) = old.unwanted_since_ms {
-                self.state.index.unwanted.remove(&(at, model.clone()));
-            }
-            self.release(&old.manifest);
-            self.set_origin(model, None);
-            self.state.data.access.downloads.remove(model);
-            self.state.data.rollouts.faults.remove(model);
-            self.state.data.pushed.remove(model);
-        }
-        self.recall_version(digest);
-        self.refer(digest, &bytes);
-        let artifact = Artifact {
-            generation: generation + 1,
-            manifest: digest,
-            total_size_bytes: manifest.total_size_bytes,
-            files: manifest.files.len() as u64,
-            objects: manifest.object_count(),
-            block_size_bytes,
-            algorithm,
-            attempts,
-            seal: None,
-            acquiring: None,
-            placements: BTreeMap::new(),
-            unwanted_since_ms: None,
-        };
-        self.state
-            .data
-            .artifacts
-            .insert(model.clone(), Shared::new(artifact));
-    }
-
-    fn insert_job(
-        &mut self,
-        create: &CreateJob,
-        priority: i8,
-        manifest: &Manifest,
-        manifest_digest: mooncake_proto::digest::Digest,
-        sources: mooncake_proto::digest::Digest,
-    ) {
-        let now = self.now;
-        let artifact = &self.state.data.artifacts[&create.model];
-        let mut job = Job {
-            request_digest: create.request_digest,
-            model: create.model.clone(),
-            generation: artifact.generation,
-            manifest: manifest_digest,
-            sources,
-            seed: create.seed.clone(),
-            targets: create.targets.clone(),
-            target_replica_count: create.target_replica_count,
-            max_attempts: create.max_attempts,
-            deadline_ms: create.deadline_ms,
-            warnings: create.warnings.clone(),
-            total_size_bytes: manifest.total_size_bytes,
-            objects: manifest.object_count(),
-            status: JobStatus::Planned,
-            last_error: None,
-            transitions: BTreeMap::from([(JobStatus::Planned, now)]),
-            seeded: false,
-            views: Vec::new(),
-            version: self.index,
-            priority,
-        };
-        let views = create.targets.len() + usize::from(!create.targets.contains(&create.seed));
-        job.views = vec![View::new(now); views];
-        // `refer` was called for the sources: the index must not count them twice.
-        self.state.index.add_job(&create.job, &job);
-        self.state.index.release(&sources);
-        self.state.data.jobs.insert(create.job.clone(), Shared::new(job));
-        self.set_unwanted_since(&create.model, None);
-        self.touch(&create.job);
-        self.join_placements(&create.job);
-        // A job that joins a staged model changes nothing for its other jobs. Older masters evaluate them regardless.
-        let is_staged = self.state.is_available(&self.state.data.artifacts[&create.model]);
-        if is_staged
-            && create.targets.contains(&create.seed)
-            && self.state.cluster_version() >= crate::REBUILD_CLUSTER_VERSION
-        {
-            self.joined.push(create.job.clone());
-        } else {
-            self.mark(&create.model);
-        }
-    }
-
-    /// The new job sees what is there already: copies that are staged, tasks that run, nodes that are down.
-    fn join_placements(&mut self, id: &JobId) {
-        let job = self.state.data.jobs[id].clone();
-        for node in job.nodes() {
-            let record = &self.state.data.nodes[node];
-            if record.status == NodeStatus::Down {
-                let reason = record.reason.clone().unwrap_or_default();
-                let message =
-                    format!("node {node} is down: {reason}; bring it back, then create another job");
-                self.fail_view(id, node, &message, None);
-                continue;
-            }
-            let artifact = &self.state.data.artifacts[&job.model];
-            let Some(placement) = artifact
-                .placements
-                .get(node)
-                .filter(|p| p.incarnation == record.incarnation)
-            else {
-                continue;
-            };
-            let placement = placement.clone();
-            match placement.state {
-                // The node checks its copy first: see `Operation::ConfirmCopy`.
-                PlacementState::Staged if self.state.has_lifecycle() => {}
-                PlacementState::Staged => self.count_staged(id, node),
-                PlacementState::Acquiring => {
-                    self.begin_view(id, node, placement.fence.attempt, placement.kind)
-                }
-                PlacementState::Planned | PlacementState::Failed => {}
-            }
-        }
-    }
-
     /// An attempt runs for this view.
     pub(super) fn begin_view(&mut self, id: &JobId, node: &NodeId, attempt: u64, kind: TaskKind) {
         let now = self.now;
-        let job = &self.state.data.jobs[id];
+        let job = &self.state.data.jobs[id].job;
         let Some(at) = job
             .position(node)
             .filter(|at| job.is_live() && !job.views[*at].is_finished())
@@ -367,7 +44,7 @@ impl Apply<'_> {
     ) -> Option<usize> {
         debug_assert!(matches!(state, PlacementState::Staged | PlacementState::Failed));
         let now = self.now;
-        let job = &self.state.data.jobs[id];
+        let job = &self.state.data.jobs[id].job;
         let at = job
             .position(node)
             .filter(|at| job.is_live() && !job.views[*at].is_finished())?;
@@ -380,10 +57,22 @@ impl Apply<'_> {
         view.finished_ms = Some(now);
         with(view);
         if state == PlacementState::Staged {
-            self.state.set_cause(id, Some(node), None);
+            self.set_cause(id, Some(node), None);
         }
         self.touch(id);
         Some(at)
+    }
+
+    /// Counts the node's staged placement for the job.
+    pub(super) fn count_staged(&mut self, id: &JobId, node: &NodeId) {
+        let artifact = &self.state.data.models[&self.state.data.jobs[id].job.model].artifact;
+        let (total, placement) = (artifact.total_size_bytes, artifact.placements[node].clone());
+        self.finish_view(id, node, PlacementState::Staged, |view| {
+            view.attempt = view.attempt.max(placement.fence.attempt);
+            view.staged_bytes = total;
+            view.local_path = placement.local_path;
+            view.checksum_verified = placement.checksum_verified;
+        });
     }
 
     /// Replaces the error of the job's view number `at`, together with its cause.
@@ -391,7 +80,25 @@ impl Apply<'_> {
         let job = self.job_mut(id);
         job.views[at].last_error = Some(error.to_owned());
         let node = job.targets.get(at).unwrap_or(&job.seed).clone();
-        self.state.set_cause(id, Some(&node), cause);
+        self.set_cause(id, Some(&node), cause);
+    }
+
+    /// Sets the cause of the job's error, or of its error on `node`.
+    pub(super) fn set_cause(&mut self, id: &JobId, node: Option<&NodeId>, cause: Option<&Cause>) {
+        let cause = cause.filter(|_| self.state.cluster_version() >= CAUSES_CLUSTER_VERSION);
+        self.job_record(id).set_cause(node, cause.cloned());
+    }
+
+    pub(super) fn warn(&mut self, id: &JobId, code: &str, detail: String) {
+        let warnings = &mut self.job_mut(id).warnings;
+        if warnings.iter().filter(|w| w.code == code).count() < MAX_WARNINGS_PER_CODE {
+            warnings.push(Warning {
+                code: code.into(),
+                pointer: None,
+                detail,
+            });
+            self.touch(id);
+        }
     }
 
     pub(super) fn fail_view(&mut self, id: &JobId, node: &NodeId, error: &str, cause: Option<&Cause>) {
@@ -408,7 +115,7 @@ impl Apply<'_> {
         let available = self.state.is_available(artifact);
         let acquiring = artifact.acquiring.clone();
         for id in jobs {
-            if available && !self.state.data.jobs[&id].seeded {
+            if available && !self.state.data.jobs[&id].job.seeded {
                 let job = self.job_mut(&id);
                 job.seeded = true;
                 // A copy that runs on a seed beside the targets (another job had asked for it) is wanted no more.
@@ -416,7 +123,7 @@ impl Apply<'_> {
                 self.release_placement(model, &seed);
             }
             // Not a clone, which would make the next change copy the job: most jobs do not change.
-            let job = &self.state.data.jobs[&id];
+            let job = &self.state.data.jobs[&id].job;
             let seeded = job.seeded;
             let follows = acquiring.as_ref().is_some_and(|node| *node != job.seed);
             // Without a copy to take from and without a seed to make one, nothing can go on.
@@ -465,7 +172,7 @@ impl Apply<'_> {
 
     /// Fails a live job for a reason that is not a placement's.
     pub(super) fn fail_job(&mut self, id: &JobId, error: &str, cause: Option<&Cause>) {
-        let nodes: Vec<NodeId> = self.state.data.jobs[id].nodes().cloned().collect();
+        let nodes: Vec<NodeId> = self.state.data.jobs[id].job.nodes().cloned().collect();
         for node in nodes {
             self.fail_view(id, &node, error, cause);
         }
@@ -474,7 +181,7 @@ impl Apply<'_> {
 
     /// Placements that had begun have failed; those that had not stay `planned` and say why.
     fn stop_views(&mut self, id: &JobId, reason: &str, cause: Option<&Cause>) {
-        let job = &self.state.data.jobs[id];
+        let job = &self.state.data.jobs[id].job;
         let views: Vec<_> = job
             .nodes()
             .cloned()
@@ -492,7 +199,7 @@ impl Apply<'_> {
     /// Moves a job along the RFC's diagram; a terminal status lets go of what it wanted.
     fn end_or_advance(&mut self, id: &JobId, next: JobStatus, error: Option<(String, Option<Cause>)>) {
         let now = self.now;
-        let job = &self.state.data.jobs[id];
+        let job = &self.state.data.jobs[id].job;
         let path = rules::job_path(job.status, next, job.seeded);
         if path.is_empty() {
             return;
@@ -504,7 +211,7 @@ impl Apply<'_> {
         }
         if let Some((error, cause)) = error {
             job.last_error = Some(error);
-            self.state.set_cause(id, None, cause.as_ref());
+            self.set_cause(id, None, cause.as_ref());
         }
         self.touch(id);
         if next.is_terminal() {
@@ -514,8 +221,8 @@ impl Apply<'_> {
 
     /// A job has just become terminal.
     fn ended(&mut self, id: &JobId) {
-        let job = self.state.data.jobs[id].clone();
-        self.state.index.end_job(id, &job);
+        let job = &self.state.data.jobs[id].clone().job;
+        self.state.index.end_job(id, job);
         self.release(&job.sources);
         if !self.state.index.live_by_model.contains_key(&job.model) {
             let now = self.now;
@@ -528,12 +235,12 @@ impl Apply<'_> {
         self.mark(&job.model);
     }
 
-    fn set_unwanted_since(&mut self, model: &ModelRef, since: Option<u64>) {
-        let Some(artifact) = self.state.data.artifacts.get_mut(model) else {
+    pub(super) fn set_unwanted_since(&mut self, model: &ModelRef, since: Option<u64>) {
+        let Some(record) = self.state.data.models.get_mut(model) else {
             return;
         };
-        let before = std::mem::replace(&mut artifact.make_mut().unwanted_since_ms, since);
-        let artifact = &self.state.data.artifacts[model];
+        let artifact = &mut record.make_mut().artifact;
+        let before = std::mem::replace(&mut artifact.unwanted_since_ms, since);
         self.state.index.set_unwanted(model, before, artifact);
     }
 
@@ -563,12 +270,12 @@ impl Apply<'_> {
     }
 
     /// Deadlines.
-    pub(super) fn tick(&mut self, causes: &[(JobId, String)]) -> Reply {
+    pub(super) fn expire_jobs(&mut self, causes: &[(JobId, String)]) -> Reply {
         while let Some((at, id)) = self.state.index.deadlines.get_min().cloned() {
             if at > self.now {
                 break;
             }
-            let job = &self.state.data.jobs[&id];
+            let job = &self.state.data.jobs[&id].job;
             let after_s = at.saturating_sub(job.created_ms()) / 1000;
             let error = format!("the deadline of {after_s} s passed before every placement was staged");
             self.fail_job(&id, &error, None);
@@ -579,22 +286,24 @@ impl Apply<'_> {
         }
         Reply::Done
     }
-}
 
-impl State {
-    /// Why other content under this key is refused; `None`: the old content is replaced.
-    pub(crate) fn content_conflict(&self, model: &ModelRef, artifact: &Artifact) -> Option<String> {
-        if artifact.seal.is_some() {
-            return Some(format!(
-                "{model} is sealed with other content (manifest {}); use another revision, or delete the model first",
-                artifact.manifest
-            ));
+    pub(super) fn fail_placements(&mut self, node: &NodeId, jobs: &[JobId], reason: &str) -> Reply {
+        let cause = self.cause.take();
+        for id in jobs {
+            let Some(job) = self.state.job(id).filter(|job| job.is_live()) else {
+                continue;
+            };
+            let model = job.model.clone();
+            let artifact = &self.state.data.models[&model].artifact;
+            if job.seed == *node && artifact.acquiring.is_none() && !self.state.is_available(artifact) {
+                self.fail_job(id, &format!("seed {node} failed: {reason}"), cause.as_ref());
+            } else {
+                self.fail_view(id, node, reason, cause.as_ref());
+                self.release_placement(&model, node);
+                self.mark(&model);
+            }
         }
-        let (job, _) = self.live_jobs_of(model).next()?;
-        Some(format!(
-            "job {job} is distributing {model} with other content (manifest {}); wait for it or cancel it",
-            artifact.manifest
-        ))
+        Reply::Done
     }
 }
 

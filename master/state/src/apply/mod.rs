@@ -1,38 +1,42 @@
-//! Commands change the state here and nowhere else.
+//! Applies log entries. Nothing else changes the state.
 
-mod access;
 mod blobs;
+mod deletions;
 mod jobs;
-mod lifecycle;
-mod metadata;
+mod models;
 mod names;
 mod nodes;
-mod placement;
-mod policy;
-pub(crate) mod prune;
-mod pushes;
+mod pin_jobs;
+mod pin_updates;
+mod pins;
+mod prune;
 mod recovery;
+mod requests;
 mod retention;
 mod rollouts;
 mod seeds;
 mod tasks;
 mod teams;
+mod tokens;
 
 use crate::{
-    Author, Cause, JobOptions, PLACEMENT_CLUSTER_VERSION,
-    command::{Applied, Command, Reply},
-    state::State,
+    Applied, Artifact, Author, Cause, Job, PLACEMENT_CLUSTER_VERSION, Reply, State,
+    job::JobRecord,
+    log::{Entry, Mutation},
+    model::ModelRecord,
+    node::NodeRecord,
+    pin::PinRecord,
 };
-use mooncake_proto::ids::{JobId, ModelRef};
+use mooncake_proto::ids::{JobId, ModelRef, NodeId};
 use std::collections::BTreeSet;
 
 /// One command being applied.
-pub(crate) struct Apply<'a> {
-    pub(crate) state: &'a mut State,
+struct Apply<'a> {
+    state: &'a mut State,
     /// Its log index: the version of every job that it changes.
-    pub(crate) index: u64,
+    index: u64,
     /// Its time, never before that of an earlier command.
-    pub(crate) now: u64,
+    now: u64,
     /// The caller on whose behalf it acts.
     author: Option<Author>,
     /// The named team on whose behalf it acts.
@@ -48,38 +52,30 @@ pub(crate) struct Apply<'a> {
 }
 
 impl State {
-    /// Applies the command at log index `index`. Total: every command has an answer, whatever the state.
-    ///
-    /// A refused command changes nothing, not even the time, so that the digest stays the same.
-    pub fn apply(&mut self, index: u64, command: &Command) -> Applied {
-        let required = command.required_version();
-        if required > self.data.cluster_version {
-            return Applied {
-                reply: Reply::Gated { required },
-                jobs: Vec::new(),
-            };
-        }
-        let now = self.data.time_ms.max(command.now_ms());
+    /// Applies the entry at log index `index`. Every entry gets a reply, whatever the state. One that is refused changes
+    /// nothing, not even the time.
+    pub(crate) fn execute(&mut self, index: u64, entry: &Entry) -> Applied {
+        let now = self.data.time_ms.max(entry.now_ms);
+        let membership = entry
+            .author
+            .as_ref()
+            .and_then(|author| self.membership(&author.name));
         let mut apply = Apply {
+            team: membership.map(|membership| membership.team.clone()),
             state: self,
             index,
             now,
-            author: None,
-            team: None,
-            cause: None,
+            author: entry.author.clone(),
+            cause: entry.cause.clone(),
             touched: BTreeSet::new(),
             dirty: BTreeSet::new(),
             joined: Vec::new(),
         };
-        let reply = apply.command(command);
+        let reply = apply.within_quota(&entry.mutation);
         apply.settle();
-        let jobs: Vec<_> = std::mem::take(&mut apply.touched).into_iter().collect();
+        let jobs = Vec::from_iter(apply.touched);
         if reply.is_refusal() {
-            debug_assert!(
-                jobs.is_empty(),
-                "{} was refused but changed {jobs:?}",
-                command.name()
-            );
+            debug_assert!(jobs.is_empty(), "{entry:?} was refused but changed {jobs:?}");
         } else {
             self.data.time_ms = now;
         }
@@ -88,60 +84,57 @@ impl State {
 }
 
 impl Apply<'_> {
-    fn command(&mut self, command: &Command) -> Reply {
-        match command {
-            Command::RegisterNode {
+    fn mutate(&mut self, mutation: &Mutation) -> Reply {
+        use Mutation::*;
+        let done = |result: Result<(), Reply>| result.err().unwrap_or(Reply::Done);
+        match mutation {
+            RegisterNode {
                 node,
                 store_id,
                 expected_incarnation,
                 about,
-                now_ms: _,
             } => self.register_node(node, store_id, *expected_incarnation, about),
-            Command::SetNodeStatus {
+            SetNodeStatus {
                 node,
                 incarnation,
                 seen_since_ms,
                 status,
                 reason,
-                now_ms: _,
             } => self.set_node_status(node, *incarnation, *seen_since_ms, *status, reason),
-            Command::SetNodeFree {
+            SetNodeFree {
                 node,
                 incarnation,
                 capacity_bytes,
                 free_bytes,
                 measured_ms,
-                now_ms: _,
             } => self.set_node_free(node, *incarnation, *capacity_bytes, *free_bytes, *measured_ms),
-            Command::PutBlobPart {
+            LabelNode {
+                node,
+                assigned,
+                managed,
+            } => done(self.label_node(node, assigned, managed.as_ref())),
+            SetDraining { node, .. } | RemoveNode { node, .. } if self.state.node(node).is_none() => {
+                Reply::UnknownNodes(vec![node.clone()])
+            }
+            SetDraining { node, draining } => self.set_draining(node, *draining),
+            RemoveNode { node, force } => self.remove_node(node, *force),
+            PutBlobPart {
                 digest,
                 index,
                 count,
                 total_bytes,
                 bytes,
-                now_ms: _,
             } => self.put_blob_part(digest, *index, *count, *total_bytes, bytes),
-            Command::CreateJob(create) => self.create_job(create, 0, &JobOptions::default()),
-            Command::CreateJobWithPriority { create, priority } => {
-                self.create_job(create, *priority, &JobOptions::default())
-            }
-            Command::Lifecycle { operation, now_ms: _ } => self.operation(operation),
-            Command::Policy { change, now_ms: _ } => self.policy_change(change).err().unwrap_or(Reply::Done),
-            Command::Placement { change, now_ms: _ } => {
-                self.placement_change(change).unwrap_or_else(|refusal| refusal)
-            }
-            Command::Names { change, now_ms: _ } => {
-                self.name_change(change).unwrap_or_else(|refusal| refusal)
-            }
-            Command::Metadata { change, now_ms: _ } => {
-                self.metadata_change(change).err().unwrap_or(Reply::Done)
-            }
-            Command::CancelJob {
-                job,
-                progress,
-                now_ms: _,
-            } => self.cancel_job(job, progress),
-            Command::AuthoriseAcquire {
+            CreateJob { request } => self.create_requested_job(request),
+            CancelJob { job, progress } => self.cancel_job(job, progress),
+            ConfirmCopy {
+                report,
+                jobs,
+                checked,
+            } => self.confirm_copy(report, jobs, *checked),
+            FailPlacements { node, jobs, reason } => self.fail_placements(node, jobs, reason),
+            ExpireJobs { causes } => self.expire_jobs(causes),
+            AuthoriseAcquire {
                 model,
                 generation,
                 attempt,
@@ -149,7 +142,6 @@ impl Apply<'_> {
                 incarnation,
                 job,
                 reserve_bytes,
-                now_ms: _,
             } => self.authorise_acquire(
                 model,
                 *generation,
@@ -158,71 +150,131 @@ impl Apply<'_> {
                 job,
                 *reserve_bytes,
             ),
-            Command::AuthoriseReplicate {
+            AuthoriseReplicate {
                 model,
                 generation,
                 first_attempt,
                 nodes,
-                now_ms: _,
             } => self.authorise_replicate(model, *generation, *first_attempt, nodes),
-            Command::Seal {
-                report,
-                seal,
-                now_ms: _,
-            } => self.seal(report, seal),
-            Command::ReportStaged {
+            Seal { report, seal } => self.seal(report, seal),
+            ReportStaged {
                 report,
                 seal,
                 local_path,
                 checksum_verified,
-                now_ms: _,
             } => self.report_staged(report, seal, local_path, *checksum_verified),
-            Command::ReportFailed {
+            ReportFailed {
                 report,
                 failure,
                 verified_bytes,
-                now_ms: _,
             } => self.report_failed(report, failure, *verified_bytes),
-            Command::ReportHeld {
+            ReportHeld {
                 report,
                 seal,
                 local_path,
-                now_ms: _,
             } => self.report_held(report, seal, local_path),
-            Command::ReportLost { report, now_ms: _ } => self.report_lost(report),
-            Command::Tick { now_ms: _ } => self.tick(&[]),
-            Command::Expire { causes, now_ms: _ } => self.tick(causes),
-            Command::Access { change, now_ms: _ } => self.access_change(change),
-            Command::Prune { now_ms: _ } => self.prune(),
-            Command::RaiseRecoveryEpoch { epoch, now_ms: _ } => self.raise_recovery_epoch(*epoch),
-            Command::SetClusterVersion { version, now_ms: _ } => {
-                let current = &mut self.state.data.cluster_version;
-                if *version < *current {
-                    return Reply::Stale {
-                        detail: format!("the cluster version is {current} and never goes back"),
-                    };
-                }
-                if std::mem::replace(current, *version) < PLACEMENT_CLUSTER_VERSION {
-                    self.name_pins();
-                }
-                Reply::Done
-            }
-            Command::SetLimits { limits, now_ms: _ } => {
+            ReportLost { report, damage } => match damage {
+                Some(reason) => self.report_damage(report, reason),
+                None => self.report_lost(report),
+            },
+            RecordUnusableCopy { report, reason } => done(self.record_unusable_copy(report, reason)),
+            DeleteModel {
+                model,
+                generation,
+                scope,
+            } => done(self.delete_model(model, *generation, scope)),
+            EvictExpendable {
+                model,
+                generation,
+                node,
+            } => done(self.evict_expendable(model, *generation, node)),
+            ConfirmDeletion { node, model, attempt } => self.confirm_deletion(node, model, *attempt),
+            ForgetModel { model, generation } => done(self.forget_unused_model(model, *generation)),
+            AdoptModel {
+                model,
+                node,
+                manifest,
+                seal,
+            } => done(self.adopt_model(model, node, *manifest, seal)),
+            ResolveName {
+                model_id,
+                commit,
+                naming,
+            } => done(self.resolve_name(model_id, commit, naming)),
+            PutPin { change } => done(self.put_pin(change)),
+            SwitchPin {
+                name,
+                generation,
+                model,
+            } => done(self.switch_pin(name, *generation, model)),
+            DeletePin { name, owned } => done(self.delete_pin(name, owned.as_ref())),
+            TransferPin { name, team } => self.transfer_pin(name, team.as_ref()),
+            PlacePin {
+                name,
+                generation,
+                chosen,
+                released,
+            } => done(match released {
+                Some(released) => self.place_pin(name, *generation, chosen, released),
+                None => self.choose_nodes(name, *generation, chosen),
+            }),
+            StartPinJob {
+                name,
+                generation,
+                create,
+                priority,
+                options,
+            } => done(self.start_pin_job(name, *generation, create, *priority, options)),
+            AmendPinJob {
+                name,
+                generation,
+                job,
+                priority,
+                released,
+            } => done(self.amend_pin_job(name, *generation, job, *priority, released)),
+            SkipUpdate { name, generation } => done(self.skip_update(name, *generation)),
+            UsePin { name, in_use } => done(self.use_pin(name, in_use)),
+            CreateToken {
+                name,
+                role,
+                sha256,
+                restriction,
+                membership,
+            } => done(self.create_token(name, *role, *sha256, restriction, membership.as_ref())),
+            RevokeToken { name } => done(self.revoke_token(name)),
+            SetQuota { team, bytes } => self.set_quota(team, *bytes),
+            Prune {} => self.prune(),
+            SetLimits { limits } => {
                 self.state.data.limits = *limits;
                 Reply::Done
             }
+            RaiseRecoveryEpoch { epoch } => self.raise_recovery_epoch(*epoch),
+            RaiseAttempts { floor } => self.raise_attempts(*floor),
+            SetClusterVersion { version } => self.set_cluster_version(*version),
         }
     }
 
+    fn set_cluster_version(&mut self, version: u32) -> Reply {
+        let current = self.state.cluster_version();
+        if version < current {
+            return stale(format!("the cluster version is {current} and never goes back"));
+        }
+        self.state.data.cluster_version = version;
+        if current < PLACEMENT_CLUSTER_VERSION {
+            self.name_pins();
+        }
+        Reply::Done
+    }
+
     /// Marks a job as visibly changed.
-    pub(crate) fn touch(&mut self, id: &JobId) {
+    fn touch(&mut self, id: &JobId) {
         self.touched.insert(id.clone());
         let index = self.index;
         self.job_mut(id).version = index;
     }
 
     /// Marks an artifact's jobs for evaluation at the end of the command.
-    pub(crate) fn mark(&mut self, model: &ModelRef) {
+    fn mark(&mut self, model: &ModelRef) {
         self.dirty.insert(model.clone());
     }
 
@@ -239,17 +291,8 @@ impl Apply<'_> {
         }
     }
 
-    pub(crate) fn job_mut(&mut self, id: &JobId) -> &mut crate::types::Job {
-        self.state
-            .data
-            .jobs
-            .get_mut(id)
-            .expect("an indexed job exists")
-            .make_mut()
-    }
-
     /// Ids of the live jobs that want this artifact.
-    pub(crate) fn live_jobs(&self, model: &ModelRef) -> Vec<JobId> {
+    fn live_jobs(&self, model: &ModelRef) -> Vec<JobId> {
         self.state
             .index
             .live_by_model
@@ -259,9 +302,35 @@ impl Apply<'_> {
             .cloned()
             .collect()
     }
+
+    // These panic if the record is missing: their callers have found it.
+
+    fn job_record(&mut self, id: &JobId) -> &mut JobRecord {
+        self.state.data.jobs[id].make_mut()
+    }
+
+    fn model_record(&mut self, model: &ModelRef) -> &mut ModelRecord {
+        self.state.data.models[model].make_mut()
+    }
+
+    fn node_record(&mut self, id: &NodeId) -> &mut NodeRecord {
+        self.state.data.nodes[id].make_mut()
+    }
+
+    fn pin_record(&mut self, name: &str) -> &mut PinRecord {
+        self.state.data.pins[name].make_mut()
+    }
+
+    fn job_mut(&mut self, id: &JobId) -> &mut Job {
+        &mut self.job_record(id).job
+    }
+
+    fn artifact_mut(&mut self, model: &ModelRef) -> &mut Artifact {
+        &mut self.model_record(model).artifact
+    }
 }
 
-pub(crate) fn stale(detail: impl Into<String>) -> Reply {
+fn stale(detail: impl Into<String>) -> Reply {
     Reply::Stale {
         detail: detail.into(),
     }

@@ -1,9 +1,9 @@
-//! Applies [`NameChange`]s, and keeps the names in step with models and pins.
+//! Keeps branches and tags in step with models and pins.
 
 use super::Apply;
 use crate::{
-    NameChange, Naming, PlacementChange, RefName, Reply,
-    names::{Claim, MAX_NAMES, Record},
+    Naming, RefName, Reply,
+    names::{Claim, CommitRecord, MAX_NAMES},
 };
 use mooncake_proto::{catalog::MAIN, ids::ModelRef, names::MOVED_ORDER};
 
@@ -13,70 +13,20 @@ const MAX_RESOLVED: usize = 4096;
 type Key = (String, String);
 
 impl Apply<'_> {
-    pub(super) fn name_change(&mut self, change: &NameChange) -> Result<Reply, Reply> {
-        let (NameChange::Request { naming, .. } | NameChange::Resolve { naming, .. }) = change;
-        let tree = naming.hub.as_ref().and_then(|hub| hub.tree);
-        if let Some(digest) = tree.filter(|digest| self.state.blob(digest).is_none()) {
-            return Err(Reply::BlobMissing { digest });
-        }
-        match change {
-            NameChange::Resolve { model_id, commit, .. } => self.resolve_name(model_id, commit, naming),
-            NameChange::Request { change, .. } => match change {
-                PlacementChange::CreateJob { create, .. } => {
-                    let reply = self.placement_change(change)?;
-                    if reply == (Reply::Job { created: true }) {
-                        self.describe(&create.model, naming);
-                        self.claim(&create.model, &naming.name, true);
-                    }
-                    Ok(reply)
-                }
-                PlacementChange::PutPin {
-                    name,
-                    content: Some(content),
-                    ..
-                }
-                | PlacementChange::PutPinWithTerms {
-                    name,
-                    content: Some(content),
-                    ..
-                } => self.put_named_pin(change, name, &content.model, naming),
-                _ => Err(Reply::Invalid {
-                    detail: "only a job or a pin's version has a name".into(),
-                }),
-            },
-        }
+    /// Fails if the listing of the commit is not stored.
+    pub(super) fn check_listing(&self, naming: Option<&Naming>) -> Result<(), Reply> {
+        let tree = naming.and_then(|naming| naming.hub.as_ref()?.tree);
+        let missing = tree.filter(|digest| self.state.blob(digest).is_none());
+        missing.map_or(Ok(()), |digest| Err(Reply::BlobMissing { digest }))
     }
 
-    fn put_named_pin(
+    pub(super) fn resolve_name(
         &mut self,
-        change: &PlacementChange,
-        pin: &str,
-        model: &ModelRef,
+        model_id: &str,
+        commit: &str,
         naming: &Naming,
-    ) -> Result<Reply, Reply> {
-        // The name must be in place when the version becomes current, which can be at once. So try on a copy first.
-        let mut trial = self.state.clone();
-        let reply = trial.apply(self.index, &change.clone().at(self.now)).reply;
-        if reply.is_refusal() {
-            return Err(reply);
-        }
-        let request = (naming.name.clone(), naming.filters.clone());
-        let key = (pin.to_owned(), model.clone());
-        let is_new = self.state.data.names.pins.insert(key, request.clone()) != Some(request);
-        self.describe(model, naming);
-        let is_current = self
-            .state
-            .pin(pin)
-            .is_some_and(|pin| pin.current.content.model == *model);
-        if is_new && is_current {
-            self.claim(model, &naming.name, false);
-        } else if is_new {
-            self.claim(model, &RefName::Commit, false);
-        }
-        self.placement_change(change)
-    }
-
-    fn resolve_name(&mut self, model_id: &str, commit: &str, naming: &Naming) -> Result<Reply, Reply> {
+    ) -> Result<(), Reply> {
+        self.check_listing(Some(naming))?;
         self.check_blob_room()?;
         self.note_former_id(model_id, naming);
         let key = (self.state.data.names.repository(model_id), commit.to_owned());
@@ -87,7 +37,7 @@ impl Apply<'_> {
                 .is_some_and(|known| known.named(name, |_| false).is_some())
         };
         let name = match &naming.name {
-            RefName::Named(name) if is_taken(name) => return Ok(Reply::Done),
+            RefName::Named(name) if is_taken(name) => return Ok(()),
             RefName::Named(name) => Some(name.clone()),
             RefName::Default | RefName::Commit => None,
         };
@@ -108,7 +58,7 @@ impl Apply<'_> {
         {
             self.remove_record(&key);
         }
-        Ok(Reply::Done)
+        Ok(())
     }
 
     /// Follows what the hub last said: a rename joins two repositories, and the reuse of a former id parts them.
@@ -160,13 +110,13 @@ impl Apply<'_> {
         }
     }
 
-    fn records_of(&self, repository: &str) -> Vec<(String, Record)> {
+    fn records_of(&self, repository: &str) -> Vec<(String, CommitRecord)> {
         let records = self.state.data.names.of(repository);
         Vec::from_iter(records.map(|(target, record)| (target.clone(), record.clone())))
     }
 
     /// Adds all that `other` says to the record with this key.
-    fn absorb(&mut self, key: &Key, model_id: &str, other: Record) {
+    fn absorb(&mut self, key: &Key, model_id: &str, other: CommitRecord) {
         let naming = Naming {
             hub: other.hub,
             base: other.base,
@@ -188,7 +138,7 @@ impl Apply<'_> {
         }
     }
 
-    fn describe(&mut self, model: &ModelRef, naming: &Naming) {
+    pub(super) fn describe(&mut self, model: &ModelRef, naming: &Naming) {
         self.note_former_id(&model.model_id, naming);
         self.set_facts(&self.state.data.names.key(model), &model.model_id, naming);
         self.add_version(model);
@@ -217,7 +167,7 @@ impl Apply<'_> {
     }
 
     /// Records a request for the version, by this name.
-    fn claim(&mut self, model: &ModelRef, name: &RefName, by_job: bool) {
+    pub(super) fn claim(&mut self, model: &ModelRef, name: &RefName, by_job: bool) {
         self.describe(model, &Naming::default());
         let (order, key) = (self.next_order(), self.state.data.names.key(model));
         let is_sealed = self.state.is_sealed(model);
@@ -264,7 +214,7 @@ impl Apply<'_> {
     /// The pin has a new current version. One that an earlier release pinned is `main`, as it was then.
     pub(super) fn pin_switched(&mut self, pin: &str, model: &ModelRef) {
         if self.state.has_placement() {
-            let name = self.state.pinned_as(pin, model).map(|(name, _)| name.clone());
+            let name = self.state.pin_request(pin, model).map(|(name, _)| name.clone());
             self.claim(model, &name.unwrap_or_default(), false);
         }
     }
@@ -293,7 +243,7 @@ impl Apply<'_> {
         let sealed = self.state.is_sealed(model);
         let names = &mut self.state.data.names;
         let key = names.key(model);
-        let is_news = |record: &Record| {
+        let is_news = |record: &CommitRecord| {
             !record.versions.contains(model)
                 || (sealed && (!record.sealed || record.promised.contains_key(model)))
         };
@@ -345,7 +295,7 @@ impl Apply<'_> {
         tree.iter().for_each(|tree| self.release(tree));
     }
 
-    fn record_mut(&mut self, key: &Key) -> &mut Record {
+    fn record_mut(&mut self, key: &Key) -> &mut CommitRecord {
         self.state.data.names.records.entry(key.clone()).or_default()
     }
 

@@ -1,16 +1,12 @@
-//! Nodes: registration, silence, space.
+//! Nodes: registration, status, free space, labels, draining and removal.
 
 use super::{Apply, stale};
-use crate::{
-    Cause,
-    command::Reply,
-    rollouts::NODE_DOWN,
-    types::{Failure, Node, NodeAbout},
-};
+use crate::{Cause, Failure, Node, NodeAbout, Reply, bytes::Shared, job::NODE_DOWN, node::NodeRecord};
 use mooncake_proto::{
-    api::NodeStatus,
+    api::{Labels, NodeStatus},
     ids::{ModelRef, NodeId},
 };
+use std::collections::BTreeMap;
 
 impl Apply<'_> {
     pub(super) fn register_node(
@@ -44,9 +40,6 @@ impl Apply<'_> {
                 && node.status != NodeStatus::Down
                 && node.about.labels == about.labels
         });
-        if !stayed {
-            self.note_join(id);
-        }
         let node = Node {
             store_id: store.to_owned(),
             incarnation,
@@ -56,14 +49,24 @@ impl Apply<'_> {
             free_at_ms: now,
             reason: None,
         };
-        self.state.data.nodes.insert(id.clone(), node);
+        match self.state.data.nodes.get_mut(id) {
+            Some(record) => record.make_mut().node = node,
+            None => drop(
+                self.state
+                    .data
+                    .nodes
+                    .insert(id.clone(), Shared::new(NodeRecord::new(node))),
+            ),
+        }
+        if !stayed {
+            self.note_join(id);
+        }
         self.mark_models_on(id);
         Reply::Registered { incarnation }
     }
 
     /// The node came back with another disk: what the old one held or was doing is gone. Frozen views stay.
     fn forget_incarnation(&mut self, id: &NodeId) {
-        self.forget_tombstones(id);
         self.forget_roles(id);
         let models: Vec<ModelRef> = self.state.models_on(id).cloned().collect();
         let failure = Failure {
@@ -89,7 +92,7 @@ impl Apply<'_> {
         reason: &str,
     ) -> Reply {
         let now = self.now;
-        let Some(node) = self.state.data.nodes.get_mut(id) else {
+        let Some(node) = self.state.node(id) else {
             return stale("the node is not registered");
         };
         if node.incarnation != incarnation {
@@ -117,9 +120,7 @@ impl Apply<'_> {
             true => NodeStatus::Suspected,
             false => status,
         };
-        let Some(node) = self.state.data.nodes.get_mut(id) else {
-            return stale("the node is not registered");
-        };
+        let node = &mut self.node_record(id).node;
         node.status = status;
         // Another time than the one the verdict saw, so that the same verdict again is stale.
         node.since_ms = now.max(seen_since_ms.saturating_add(1));
@@ -132,7 +133,7 @@ impl Apply<'_> {
     }
 
     /// What runs on the node has failed, and so has what was to run there.
-    pub(super) fn node_went_down(&mut self, id: &NodeId, reason: &str) {
+    fn node_went_down(&mut self, id: &NodeId, reason: &str) {
         self.replace_seed(id);
         let message = format!("node {id} is down: {reason}");
         let failure = Failure {
@@ -160,8 +161,9 @@ impl Apply<'_> {
         measured_ms: u64,
     ) -> Reply {
         let now = self.now;
-        match self.state.data.nodes.get_mut(id) {
+        match self.state.node(id) {
             Some(node) if node.incarnation == incarnation => {
+                let node = &mut self.node_record(id).node;
                 // A clock that ran ahead must not hide reservations that are still to come.
                 node.free_at_ms = measured_ms.min(now);
                 node.about.capacity_bytes = capacity_bytes;
@@ -173,7 +175,7 @@ impl Apply<'_> {
     }
 
     /// Holders may have come or gone with the node.
-    pub(super) fn mark_models_on(&mut self, id: &NodeId) {
+    fn mark_models_on(&mut self, id: &NodeId) {
         let models: Vec<ModelRef> = self.state.models_on(id).cloned().collect();
         let wanted: Vec<ModelRef> = self
             .state
@@ -182,6 +184,127 @@ impl Apply<'_> {
             .collect();
         for model in models.iter().chain(&wanted) {
             self.mark(model);
+        }
+    }
+
+    pub(super) fn label_node(
+        &mut self,
+        id: &NodeId,
+        assigned: &BTreeMap<String, Option<String>>,
+        managed: Option<&Labels>,
+    ) -> Result<(), Reply> {
+        let before = self.state.layers(id);
+        let before = before.ok_or_else(|| Reply::UnknownNodes(vec![id.clone()]))?;
+        let mut layers = before.clone();
+        for (key, value) in assigned {
+            match value {
+                Some(value) => layers.assigned.insert(key.clone(), value.clone()),
+                None => layers.assigned.remove(key),
+            };
+        }
+        if let Some(managed) = managed {
+            layers.managed.clone_from(managed);
+        }
+        layers.check_size().map_err(|detail| Reply::Conflict { detail })?;
+        if layers == before {
+            return Ok(());
+        }
+        layers.version = self.index;
+        let (old, new) = (before.merged(), layers.merged());
+        // An update that is pending does not wait for a node that enters its pin, but must for one that was in it.
+        let pins = || self.state.pins().map(|(_, pin)| pin);
+        if pins().any(|pin| pin.settings.matches(id, &new) && !pin.settings.matches(id, &old))
+            && !pins().any(|pin| pin.pending.is_some() && pin.selects(id, &old))
+        {
+            self.note_join(id);
+        }
+        let record = self.node_record(id);
+        (record.node.about.labels, record.labels) = (new, Some(layers));
+        Ok(())
+    }
+
+    /// Records the labels that a node registers with, and returns all of its labels.
+    fn configure_labels(&mut self, id: &NodeId, configured: &Labels) -> Labels {
+        let record = self.state.data.nodes.get_mut(id);
+        let Some(layers) = record.and_then(|record| record.make_mut().labels.as_mut()) else {
+            return configured.clone();
+        };
+        if layers.configured != *configured {
+            (layers.configured, layers.version) = (configured.clone(), self.index);
+        }
+        layers.merged()
+    }
+
+    pub(super) fn set_draining(&mut self, id: &NodeId, draining: bool) -> Reply {
+        if std::mem::replace(&mut self.node_record(id).is_draining, draining) && !draining {
+            self.note_join(id);
+        }
+        Reply::Done
+    }
+
+    /// The node enters service. Updates that are already pending do not wait for it.
+    fn note_join(&mut self, id: &NodeId) {
+        if self.state.has_placement() {
+            self.node_record(id).joined_revision = Some(self.state.policy_revision());
+        }
+    }
+
+    pub(super) fn remove_node(&mut self, id: &NodeId, force: bool) -> Reply {
+        let status = self.state.data.nodes[id].node.status;
+        let mut jobs = self.state.live_jobs_on(id);
+        let job = jobs
+            .find(|(_, job)| !self.state.has_rollouts() || job.waits_for(id))
+            .map(|(job, _)| job.clone());
+        drop(jobs);
+        let detail = if status == NodeStatus::Up {
+            format!("node {id} is up and would register again. Drain it and stop its client first")
+        } else if let Some(job) = job {
+            format!("job {job} involves node {id}. Wait for the job to end, or cancel it")
+        } else if let Some(model) = self.state.only_copies(id).next().filter(|_| !force) {
+            let has_it = |other: &&NodeId| *other != id && self.state.is_staged(model, other);
+            match self.state.data.models[model]
+                .artifact
+                .placements
+                .keys()
+                .find(has_it)
+            {
+                Some(other) => format!(
+                    "node {id} has a copy of {model}, and no node in service has one. Return {other} to service, or force the removal"
+                ),
+                None => format!(
+                    "node {id} has the only copy of {model}. Start and drain the node, or force the removal"
+                ),
+            }
+        } else {
+            self.node_went_down(id, "it was removed");
+            self.mark_models_on(id);
+            self.forget_node(id);
+            return Reply::Done;
+        };
+        Reply::NodeInUse { detail }
+    }
+
+    pub(super) fn forget_node(&mut self, id: &NodeId) {
+        self.forget_roles(id);
+        for model in Vec::from_iter(self.state.models_on(id).cloned()) {
+            self.artifact_mut(&model).placements.remove(id);
+            self.state.index.remove_placement(&model, id);
+        }
+        let data = &mut self.state.data;
+        let record = data.nodes.remove(id).expect("the caller found the node");
+        data.floor_incarnation = data.floor_incarnation.max(record.node.incarnation);
+    }
+
+    /// Removes what the next disk under this node id must not inherit.
+    fn forget_roles(&mut self, id: &NodeId) {
+        let tombstones = &mut self.state.data.tombstones;
+        for key in Vec::from_iter(tombstones.keys().filter(|(node, _)| node == id).cloned()) {
+            tombstones.remove(&key);
+        }
+        if self.state.has_placement() {
+            let record = self.node_record(id);
+            *record = NodeRecord::new(record.node.clone());
+            self.leave_pins(id);
         }
     }
 }

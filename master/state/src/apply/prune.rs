@@ -1,16 +1,8 @@
-//! Retention.
+//! Removes jobs, models, blobs and nodes that have exceeded their retention limits.
 
 use super::Apply;
-use crate::{
-    command::Reply,
-    state::State,
-    types::{Node, PastJob},
-};
-use mooncake_proto::{
-    api::NodeStatus,
-    digest::Digest,
-    ids::{ModelRef, NodeId},
-};
+use crate::{Node, PastJob, Reply, State};
+use mooncake_proto::{api::NodeStatus, digest::Digest, ids::NodeId};
 
 /// A time to live of zero would make a second prune at the same instant find what the first one released.
 fn is_over(since_ms: u64, ttl_ms: u64, now_ms: u64) -> bool {
@@ -24,31 +16,32 @@ fn is_forgotten(state: &State, id: &NodeId, node: &Node, now_ms: u64) -> bool {
         && (state.has_placement() || !state.tombstones().any(|(node, ..)| node == id))
 }
 
-pub(crate) fn is_due(state: &State, now_ms: u64) -> bool {
-    let limits = state.limits();
-    let index = &state.index;
-    index.terminal.len() as u64 > limits.max_terminal_jobs
-        || index.past.len() as u64 > limits.max_ids
-        || index
-            .terminal
-            .get_min()
-            .is_some_and(|(at, _)| is_over(*at, limits.job_ttl_ms, now_ms))
-        || index
-            .past
-            .get_min()
-            .is_some_and(|(at, _)| is_over(*at, limits.id_ttl_ms, now_ms))
-        || index
-            .unwanted
-            .get_min()
-            .is_some_and(|(at, _)| is_over(*at, limits.unsealed_ttl_ms, now_ms))
-        || state
-            .unreferenced_blobs()
-            .any(|(_, blob)| is_over(blob.since_ms, limits.blob_ttl_ms, now_ms))
-        || state
-            .data
-            .nodes
-            .iter()
-            .any(|(id, node)| is_forgotten(state, id, node, now_ms))
+impl State {
+    /// Whether pruning would remove something.
+    pub fn prune_due(&self, now_ms: u64) -> bool {
+        let limits = self.limits();
+        let index = &self.index;
+        index.terminal.len() as u64 > limits.max_terminal_jobs
+            || index.past.len() as u64 > limits.max_ids
+            || index
+                .terminal
+                .get_min()
+                .is_some_and(|(at, _)| is_over(*at, limits.job_ttl_ms, now_ms))
+            || index
+                .past
+                .get_min()
+                .is_some_and(|(at, _)| is_over(*at, limits.id_ttl_ms, now_ms))
+            || index
+                .unwanted
+                .get_min()
+                .is_some_and(|(at, _)| is_over(*at, limits.unsealed_ttl_ms, now_ms))
+            || self
+                .unreferenced_blobs()
+                .any(|(_, blob)| is_over(blob.since_ms, limits.blob_ttl_ms, now_ms))
+            || self
+                .nodes()
+                .any(|(id, node)| is_forgotten(self, id, node, now_ms))
+    }
 }
 
 impl Apply<'_> {
@@ -62,20 +55,13 @@ impl Apply<'_> {
                 break;
             }
             state.index.terminal.remove_min();
-            let job = state.data.jobs.remove(&id).expect("an indexed job exists");
-            state.index.created.remove(&(job.created_ms(), id.clone()));
-            state.data.lifecycle.options.remove(&id);
-            state.data.planning.intents.remove(&id);
-            state.data.access.jobs.remove(&id);
-            state.data.teams.jobs.remove(&id);
-            for node in job.nodes().map(Some).chain([None]) {
-                state.set_cause(&id, node, None);
-            }
+            let record = state.data.jobs.remove(&id).expect("an indexed job exists");
+            state.index.created.remove(&(record.job.created_ms(), id.clone()));
             state.index.past.insert((at, id.clone()));
             state.data.past_jobs.insert(
                 id,
                 PastJob {
-                    request_digest: job.request_digest,
+                    request_digest: record.job.request_digest,
                     finished_ms: at,
                 },
             );
@@ -95,7 +81,7 @@ impl Apply<'_> {
                 break;
             }
 
-            self.forget_artifact(&model);
+            self.forget_model(&model);
         }
 
         let state = &mut *self.state;
@@ -105,58 +91,12 @@ impl Apply<'_> {
         over.iter().for_each(|digest| state.remove_blob(digest));
 
         let forgotten = state
-            .data
-            .nodes
-            .iter()
+            .nodes()
             .filter(|(id, node)| is_forgotten(state, id, node, now));
         let forgotten: Vec<NodeId> = forgotten.map(|(id, _)| id.clone()).collect();
         for id in forgotten {
             self.forget_node(&id);
         }
         Reply::Done
-    }
-
-    pub(super) fn forget_node(&mut self, id: &NodeId) {
-        let node = self
-            .state
-            .data
-            .nodes
-            .remove(id)
-            .expect("the caller found the node");
-        let floor = &mut self.state.data.floor_incarnation;
-        *floor = (*floor).max(node.incarnation);
-        let models: Vec<ModelRef> = self.state.models_on(id).cloned().collect();
-        for model in models {
-            self.artifact_mut(&model).placements.remove(id);
-            self.state.index.remove_placement(&model, id);
-        }
-        self.state.data.lifecycle.draining.remove(id);
-        self.forget_tombstones(id);
-        self.forget_roles(id);
-    }
-
-    /// An artifact that nobody wants. Its numbers live on in the floors, since nodes remember fences.
-    pub(super) fn forget_artifact(&mut self, model: &ModelRef) {
-        let Some(artifact) = self.state.data.artifacts.remove(model) else {
-            return;
-        };
-        let data = &mut self.state.data;
-        data.access.downloads.remove(model);
-        data.rollouts.faults.remove(model);
-        data.teams.models.remove(model);
-        data.pushed.remove(model);
-        data.floor_attempt = data.floor_attempt.max(artifact.attempts);
-        data.floor_generation = data.floor_generation.max(artifact.generation);
-        for node in artifact.placements.keys() {
-            self.state.index.remove_placement(model, node);
-        }
-        self.release(&artifact.manifest);
-        self.set_origin(model, None);
-        self.remember_version(model, artifact.manifest);
-        self.set_provenance(model, None);
-        self.release_version(model, false);
-        if let Some(at) = artifact.unwanted_since_ms {
-            self.state.index.unwanted.remove(&(at, model.clone()));
-        }
     }
 }

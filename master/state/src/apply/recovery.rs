@@ -8,16 +8,17 @@ use mooncake_proto::{api::PlacementState, ids::ModelRef};
 const MAX_ATTEMPT_FLOOR: u64 = 1 << 48;
 
 impl Apply<'_> {
-    pub(super) fn raise_attempts(&mut self, floor: u64) {
+    pub(super) fn raise_attempts(&mut self, floor: u64) -> Reply {
         let (data, floor) = (&mut self.state.data, floor.min(MAX_ATTEMPT_FLOOR));
         data.floor_attempt = data.floor_attempt.max(floor);
         let lower = data
-            .artifacts
+            .models
             .iter()
-            .filter(|(_, artifact)| artifact.attempts < floor);
+            .filter(|(_, record)| record.artifact.attempts < floor);
         for model in Vec::from_iter(lower.map(|(model, _)| model.clone())) {
             self.artifact_mut(&model).attempts = floor;
         }
+        Reply::Done
     }
 
     /// Running attempts get fences of the new epoch: nodes may have obeyed higher ones of the old epoch that the
@@ -32,9 +33,9 @@ impl Apply<'_> {
         self.state.data.recovery_epoch = epoch;
         if self.state.has_placement() {
             // The node may have been given the model again since. A copy that is still there gets recorded.
-            self.state.data.lifecycle.tombstones.clear();
+            self.state.data.tombstones.clear();
         }
-        let models: Vec<ModelRef> = self.state.data.artifacts.keys().cloned().collect();
+        let models: Vec<ModelRef> = self.state.data.models.keys().cloned().collect();
         for model in models {
             let artifact = self.artifact_mut(&model);
             let mut renewed = Vec::new();
@@ -56,7 +57,7 @@ impl Apply<'_> {
             for (node, kind, attempt, whole) in renewed {
                 for id in &jobs {
                     self.begin_view(id, &node, attempt, kind);
-                    let job = &self.state.data.jobs[id];
+                    let job = &self.state.data.jobs[id].job;
                     if let Some(at) = job
                         .position(&node)
                         .filter(|at| whole && !job.views[*at].is_finished())

@@ -26,11 +26,28 @@ impl Apply<'_> {
     }
 
     fn set_payer(&mut self, model: &ModelRef, team: Option<String>) {
-        let models = &mut self.state.data.teams.models;
-        match team {
-            Some(team) => models.insert(model.clone(), team),
-            None => models.remove(model),
-        };
+        if self.state.team_of_model(model) != team.as_ref() {
+            self.model_record(model).payer = team;
+        }
+    }
+
+    pub(super) fn set_provenance(&mut self, model: &ModelRef, provenance: Option<Provenance>) {
+        if self.state.has_placement() && self.state.provenance(model) != provenance.as_ref() {
+            self.model_record(model).provenance = provenance;
+        }
+    }
+
+    /// The versions that only this pin has asked for, and has dropped.
+    fn old_versions(&self, name: &str) -> Vec<ModelRef> {
+        let (models, superseded) = (
+            self.state.data.models.iter(),
+            Some(Provenance::Superseded(name.to_owned())),
+        );
+        Vec::from_iter(
+            models
+                .filter(|(_, record)| record.provenance == superseded)
+                .map(|(model, _)| model.clone()),
+        )
     }
 
     /// The pin's team, also while it creates or deletes the pin.
@@ -38,22 +55,10 @@ impl Apply<'_> {
         self.state.team_of_pin(pin).or(self.team.as_ref()).cloned()
     }
 
-    pub(super) fn set_keep_last_copy(&mut self, name: &str, keep: bool) {
-        let pins = &mut self.state.data.planning.keep_last_copy;
-        if !keep {
-            pins.remove(name);
-        } else if pins.insert(name.to_owned(), ()).is_none() {
-            self.charge_old_versions(name);
-        }
-    }
-
     /// The pin's team pays for what its `keep_last_copy` protects.
     pub(super) fn charge_old_versions(&mut self, name: &str) {
-        let superseded = Provenance::Superseded(name.to_owned());
-        for (model, provenance) in self.state.data.planning.provenance.clone() {
-            if provenance == superseded {
-                self.set_payer(&model, self.acting_team(name));
-            }
+        for model in self.old_versions(name) {
+            self.set_payer(&model, self.acting_team(name));
         }
         // If a job has asked for one since, only the history says that it was the pin's.
         for event in Vec::from_iter(self.state.pin_history(name)) {
@@ -68,14 +73,10 @@ impl Apply<'_> {
         }
     }
 
-    /// The pin was deleted. The old versions that it protected stay protected.
-    pub(super) fn forget_retention(&mut self, name: &str) {
-        let planning = &mut self.state.data.planning;
-        planning.forgotten.remove(name);
-        if planning.keep_last_copy.remove(name).is_some() {
-            let superseded = Provenance::Superseded(name.to_owned());
-            let others = planning.provenance.clone().into_iter();
-            planning.provenance = others.filter(|(_, why)| *why != superseded).collect();
+    /// A pin with `keep_last_copy` was deleted. The old versions that it protected stay protected.
+    pub(super) fn protect_old_versions(&mut self, name: &str) {
+        for model in self.old_versions(name) {
+            self.set_provenance(&model, None);
         }
     }
 
@@ -90,15 +91,17 @@ impl Apply<'_> {
     }
 
     /// The pin no longer lists `model`. Only moving on makes a version expendable; deleting the pin does not.
-    pub(super) fn version_dropped(&mut self, name: &str, model: &ModelRef, has_moved_on: bool) {
+    /// `keeps` is its `keep_last_copy`.
+    pub(super) fn version_dropped(&mut self, name: &str, model: &ModelRef, keeps: bool, has_moved_on: bool) {
         let (state, team) = (&*self.state, self.acting_team(name));
-        let keeps = state.keeps_last_copy(name);
         let asks = keeps || !has_moved_on;
         let is_foreign = |pin: &String| pin != name && state.team_of_pin(pin) != team.as_ref();
         match state.provenance(model) {
             None if asks => self.share(model, team),
             None | Some(Provenance::Adopted(_)) => {}
-            Some(Provenance::Superseded(other)) if state.keeps_last_copy(other) => {
+            Some(Provenance::Superseded(other))
+                if (keeps && other == name) || state.keeps_last_copy(other) =>
+            {
                 if asks && is_foreign(other) {
                     self.share(model, team);
                     self.set_provenance(model, None);

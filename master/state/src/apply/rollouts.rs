@@ -1,37 +1,27 @@
-//! Keeps the [`Rollout`]s in step with their pins, and records the faults of sources.
+//! Keeps each pin's [`Rollout`] in step with its versions and nodes.
 
 use super::{Apply, stale};
-use crate::{
-    Failure, Pin, PinTerms, PinVersion, Reply, Rollout, SourceFault, State, bytes::Shared,
-    rollouts::MAX_LEAVING,
-};
-use mooncake_proto::{
-    digest::Digest,
-    failure::Code,
-    ids::{JobId, ModelRef, NodeId},
-    manifest::PRIORITY_RANGE,
-};
+use crate::{Pin, PinTerms, Reply, Rollout, State, pin::PinRecord, rollout::MAX_LEAVING};
+use mooncake_proto::ids::{ModelRef, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Apply<'_> {
+    /// Copies the pin's record only if that changes it, so that the planner can skip the pin otherwise.
     fn set_rollout(&mut self, name: &str, rollout: Rollout) {
-        let pins = &mut self.state.data.rollouts.pins;
-        if rollout == Rollout::default() {
-            pins.remove(name);
-        } else if pins.get(name).is_none_or(|old| **old != rollout) {
-            pins.insert(name.to_owned(), Shared::new(rollout));
+        if *self.state.rollout(name) != rollout {
+            self.pin_record(name).rollout = rollout;
         }
     }
 
-    /// The pin has a new generation, or was deleted.
-    pub(super) fn record_rollout(&mut self, name: &str, old: Option<&Pin>, terms: Option<PinTerms>) {
+    /// The pin has a new generation.
+    pub(super) fn update_rollout(&mut self, name: &str, old: Option<&Pin>, terms: PinTerms) {
         let state = &*self.state;
         let Some(new) = state.pin(name).filter(|_| state.has_rollouts()) else {
-            return self.set_rollout(name, Rollout::default());
+            return;
         };
         let before = state.rollout(name);
         let mut rollout = before.clone();
-        rollout.terms = terms.unwrap_or(before.terms);
+        rollout.terms = terms;
         rollout.terms.hold &= new.pending.is_some();
         let Some(old) = old else {
             return self.set_rollout(name, rollout);
@@ -72,7 +62,7 @@ impl Apply<'_> {
         if only_queues {
             let Pin {
                 generation, pending, ..
-            } = self.pin_mut(name);
+            } = &mut self.pin_record(name).pin;
             let jobs = &mut pending.as_mut().expect("it has a queued update").jobs;
             for (node, _) in jobs
                 .clone()
@@ -92,7 +82,7 @@ impl Apply<'_> {
         released: &BTreeSet<NodeId>,
     ) -> Result<(), Reply> {
         let (old, before) = (
-            self.state.pin_at(name, generation)?.clone(),
+            self.state.pin_at(name, generation)?.pin.clone(),
             self.state.rollout(name).clone(),
         );
         if chosen.iter().any(|node| self.state.node(node).is_none()) {
@@ -109,12 +99,12 @@ impl Apply<'_> {
         if new.chosen == old.chosen && leaving == before.leaving {
             return Ok(());
         }
-        self.state.data.policy.revision += 1;
+        self.state.data.policy_revision += 1;
         let placed_revision = match new.chosen == old.chosen {
             true => before.placed_revision,
             false => self.state.policy_revision(),
         };
-        *self.pin_mut(name) = new;
+        self.pin_record(name).pin = new;
         self.set_rollout(
             name,
             Rollout {
@@ -126,62 +116,17 @@ impl Apply<'_> {
         Ok(())
     }
 
-    pub(super) fn amend_pin_job(
+    /// [`Self::place_pin`] before cluster version 10.
+    pub(super) fn choose_nodes(
         &mut self,
         name: &str,
         generation: u64,
-        id: &JobId,
-        priority: i8,
-        released: &BTreeSet<NodeId>,
+        chosen: &BTreeSet<NodeId>,
     ) -> Result<(), Reply> {
-        let pin = self.state.pin_at(name, generation)?;
-        let is_own = |version: &PinVersion| version.jobs.values().any(|job| job.id == *id);
-        let job = self
-            .state
-            .job(id)
-            .filter(|job| job.is_live() && pin.version(&job.model).is_some_and(is_own));
-        let job = job.filter(|_| PRIORITY_RANGE.contains(&priority));
-        let job = job.ok_or_else(|| stale("the pin has no such live job"))?.clone();
-        let open = job
-            .targets
-            .iter()
-            .zip(&job.views)
-            .filter(|(_, view)| !view.is_finished());
-        let (gone, staying): (Vec<_>, Vec<_>) = open
-            .map(|(node, _)| node)
-            .partition(|node| released.contains(*node));
-        if staying.is_empty() {
-            self.cancel_job(id, &[]);
-        } else {
-            for node in &gone {
-                self.fail_view(id, node, &format!("pin {name} no longer needs this copy"), None);
-                self.release_placement(&job.model, node);
-                self.mark(&job.model);
-            }
-            if job.priority != priority {
-                self.job_mut(id).priority = priority;
-                self.touch(id);
-            }
+        if self.state.pin_at(name, generation)?.pin.chosen != *chosen {
+            self.pin_record(name).pin.chosen.clone_from(chosen);
+            self.state.data.policy_revision += 1;
         }
-        // These nodes have not failed, and get their next job without a delay.
-        for version in self.pin_mut(name).versions_mut() {
-            for node in &gone {
-                if version.job_on(node).is_some_and(|job| job.id == *id) {
-                    version.jobs.remove(*node);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    pub(super) fn skip_update(&mut self, name: &str, generation: u64) -> Result<(), Reply> {
-        let mut pin = self.state.pin_at(name, generation)?.clone();
-        let next = pin
-            .queued()
-            .cloned()
-            .ok_or_else(|| stale("no update is queued"))?;
-        pin.set_pending(Some(next));
-        self.replace_pin(name, Some(pin), true, None);
         Ok(())
     }
 
@@ -203,75 +148,31 @@ impl Apply<'_> {
     }
 
     /// The node is gone, or has a new disk.
-    pub(super) fn leave_rollouts(&mut self, node: &NodeId) {
-        for (name, rollout) in self.state.data.rollouts.pins.clone() {
-            let mut rollout = Rollout::clone(&rollout);
+    pub(super) fn leave_pins(&mut self, node: &NodeId) {
+        for (name, record) in &self.state.data.pins.clone() {
+            let PinRecord { pin, rollout, .. } = &**record;
+            let is_mentioned = pin.chosen.contains(node)
+                || pin.versions().any(|version| version.job_on(node).is_some())
+                || rollout.leaving.contains(node)
+                || rollout.in_use.values().any(|nodes| nodes.contains(node));
+            if !is_mentioned {
+                continue;
+            }
+            let PinRecord { pin, rollout, .. } = self.pin_record(name);
+            pin.chosen.remove(node);
+            for version in pin.versions_mut() {
+                version.jobs.remove(node);
+            }
             rollout.leaving.remove(node);
             rollout.in_use.retain(|_, nodes| {
                 nodes.remove(node);
                 !nodes.is_empty()
             });
-            self.set_rollout(&name, rollout);
         }
-    }
-
-    /// The node's download has failed. `has_read`: the source gave it some bytes.
-    pub(super) fn note_source_fault(
-        &mut self,
-        model: &ModelRef,
-        node: &NodeId,
-        sources: Digest,
-        failure: &Failure,
-        has_read: bool,
-    ) {
-        let code = Code::parse(&failure.code);
-        let is_wrong = matches!(code, Some(Code::ChecksumMismatch | Code::SourceChanged));
-        let is_of_source = is_wrong
-            || matches!(code, Some(Code::SizeMismatch | Code::SourceNotFound))
-            || (has_read && failure.code.starts_with("source_"));
-        let job = self.state.data.artifacts[model].placements[node].job.clone();
-        let Some(job) = job.filter(|_| is_of_source && self.state.has_rollouts()) else {
-            return;
-        };
-        let wrong_content = match self.state.source_fault(model, &sources) {
-            _ if !is_wrong => 0,
-            Some(earlier) if earlier.job == job => earlier.wrong_content.max(1),
-            earlier => earlier
-                .map_or(0, |earlier| earlier.wrong_content)
-                .saturating_add(1),
-        };
-        let fault = SourceFault {
-            sources,
-            node: node.clone(),
-            job,
-            message: failure.message.clone(),
-            at_ms: self.now,
-            wrong_content,
-        };
-        self.state.data.rollouts.faults.insert(model.clone(), fault);
     }
 }
 
 impl State {
-    /// Whether a further update waits until the version that the pin is staging has become current.
-    pub(super) fn protects_update(&self, name: &str, pin: &Pin) -> bool {
-        let (rollout, version) = (self.rollout(name), pin.pending.as_ref().unwrap_or(&pin.current));
-        let is_running = || {
-            version
-                .jobs
-                .values()
-                .any(|job| self.job(&job.id).is_some_and(|job| job.is_live()))
-        };
-        let is_staged = || {
-            self.artifact(&version.content.model)
-                .is_some_and(|artifact| self.is_available(artifact))
-        };
-        rollout.has_overtaken
-            && !rollout.terms.holds(pin)
-            && (is_running() || is_staged())
-            && !self.is_scaled_to_zero(&pin.settings)
-    }
-
     /// Those of the `linked` nodes that the pin no longer selects, and that have a version to link.
     fn leaving<'a>(&self, pin: &Pin, linked: impl Iterator<Item = &'a NodeId>) -> BTreeSet<NodeId> {
         let leaving = linked.filter(|node| {

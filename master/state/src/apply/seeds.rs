@@ -49,7 +49,7 @@ impl Apply<'_> {
 
     /// The job's seed has used its last attempt. Returns whether a spare seed takes over.
     pub(super) fn replace_failed_seed(&mut self, id: &JobId, failure: &Failure) -> bool {
-        let job = self.state.data.jobs[id].clone();
+        let job = &self.state.data.jobs[id].clone().job;
         let replaced = job.warnings.iter().filter(|w| w.code == SEED_REPLACED).count();
         // The next seed may have other trusted keys, or none.
         let is_untrusted = failure.code == Code::SignatureRefused.name()
@@ -59,7 +59,7 @@ impl Apply<'_> {
         // What a target refuses is worth downloading only for another target.
         if is_untrusted
             && job.is_target(&job.seed)
-            && let Some(options) = self.state.data.lifecycle.options.get_mut(id)
+            && let Some(options) = &mut self.job_record(id).options
         {
             options.spare_seeds.retain(|spare| job.is_target(spare));
         }
@@ -71,7 +71,7 @@ impl Apply<'_> {
         if let Some(at) = job.position(&failed).filter(|at| !job.views[*at].is_finished()) {
             self.job_mut(id).views[at].failures = 0;
         }
-        if let Some(options) = self.state.data.lifecycle.options.get_mut(id) {
+        if let Some(options) = &mut self.job_record(id).options {
             options.spare_seeds.retain(|spare| *spare != failed);
         }
         let detail = format!(
@@ -83,7 +83,7 @@ impl Apply<'_> {
     }
 
     fn spare_seed(&self, id: &JobId) -> Option<NodeId> {
-        let (state, job) = (&*self.state, &self.state.data.jobs[id]);
+        let (state, job) = (&*self.state, &self.state.data.jobs[id].job);
         let usable = |node: &&NodeId| {
             **node != job.seed && state.is_in_service(node) && (job.is_open(node) || !job.is_target(node))
         };
@@ -93,10 +93,12 @@ impl Apply<'_> {
     fn set_seed(&mut self, id: &JobId, seed: NodeId, why: String) {
         let now = self.now;
         self.warn(id, SEED_REPLACED, why);
-        self.state.index.remove_job_nodes(id, &self.state.data.jobs[id]);
-        let job = &self.state.data.jobs[id];
+        self.state
+            .index
+            .remove_job_nodes(id, &self.state.data.jobs[id].job);
+        let job = &self.state.data.jobs[id].job;
         if let Some(outsider) = Some(job.seed.clone()).filter(|seed| !job.is_target(seed)) {
-            self.state.set_cause(id, Some(&outsider), None);
+            self.set_cause(id, Some(&outsider), None);
         }
         let job = self.job_mut(id);
         job.views.truncate(job.targets.len());
@@ -105,7 +107,7 @@ impl Apply<'_> {
         }
         job.seed = seed;
         let model = job.model.clone();
-        self.state.index.add_job_nodes(id, &self.state.data.jobs[id]);
+        self.state.index.add_job_nodes(id, &self.state.data.jobs[id].job);
         self.touch(id);
         self.mark(&model);
     }

@@ -2,10 +2,8 @@
 
 use super::{Apply, stale};
 use crate::{
-    Cause,
-    command::{ReplicateTo, Reply, ReportId},
+    Artifact, Cause, Failure, Fence, MAX_AUTHORISE_NODES, Placement, ReplicateTo, Reply, ReportId, TaskKind,
     rules::{self, Outcome},
-    types::{Artifact, Failure, Fence, Placement, TaskKind},
 };
 use mooncake_proto::{
     api::{NodeStatus, PlacementState},
@@ -15,15 +13,6 @@ use mooncake_proto::{
 };
 
 impl Apply<'_> {
-    pub(super) fn artifact_mut(&mut self, model: &ModelRef) -> &mut Artifact {
-        self.state
-            .data
-            .artifacts
-            .get_mut(model)
-            .expect("the caller found the artifact")
-            .make_mut()
-    }
-
     pub(super) fn placement_mut(&mut self, model: &ModelRef, node: &NodeId) -> &mut Placement {
         self.artifact_mut(model)
             .placements
@@ -84,7 +73,7 @@ impl Apply<'_> {
         if seed_done && !job.seeded {
             return stale("the seed has failed for this job");
         }
-        let artifact = &self.state.data.artifacts[model];
+        let artifact = &self.state.data.models[model].artifact;
         if let Some(other) = &artifact.acquiring {
             return stale(format!("a download runs on {other}"));
         }
@@ -118,7 +107,7 @@ impl Apply<'_> {
         if let Err(reply) = self.check_attempt(model, generation, first_attempt) {
             return reply;
         }
-        if nodes.is_empty() || nodes.len() > crate::command::MAX_AUTHORISE_NODES {
+        if nodes.is_empty() || nodes.len() > MAX_AUTHORISE_NODES {
             return Reply::Invalid {
                 detail: format!("{} nodes in one command", nodes.len()),
             };
@@ -143,7 +132,7 @@ impl Apply<'_> {
 
     /// A live job waits for a copy on this node, and nothing runs there.
     fn wants_copy(&self, model: &ModelRef, node: &NodeId) -> bool {
-        let artifact = &self.state.data.artifacts[model];
+        let artifact = &self.state.data.models[model].artifact;
         let idle = artifact
             .placements
             .get(node)
@@ -257,7 +246,7 @@ impl Apply<'_> {
     /// A report on an attempt: there must be one.
     fn check_task_report(&self, report: &ReportId) -> Result<&Placement, Reply> {
         self.check_report(report)?;
-        let artifact = &self.state.data.artifacts[&report.model];
+        let artifact = &self.state.data.models[&report.model].artifact;
         artifact
             .placements
             .get(&report.node)
@@ -272,7 +261,7 @@ impl Apply<'_> {
         if placement.kind != TaskKind::Acquire {
             return stale("the attempt is no download");
         }
-        let artifact = &self.state.data.artifacts[&report.model];
+        let artifact = &self.state.data.models[&report.model].artifact;
         if placement.whole && artifact.seal == Some(*seal) {
             return Reply::Done;
         }
@@ -285,7 +274,7 @@ impl Apply<'_> {
             return Reply::Done;
         }
         self.downloaded(model, node);
-        self.state.data.rollouts.faults.remove(model);
+        self.model_record(model).source_fault = None;
         let artifact = self.artifact_mut(model);
         artifact.seal = Some(*seal);
         artifact.acquiring = None;
@@ -293,7 +282,7 @@ impl Apply<'_> {
         self.placement_mut(model, node).whole = true;
         self.add_version(model);
         for id in self.live_jobs(model) {
-            let job = &self.state.data.jobs[&id];
+            let job = &self.state.data.jobs[&id].job;
             let Some(at) = job.position(node).filter(|at| !job.views[*at].is_finished()) else {
                 continue;
             };
@@ -320,7 +309,7 @@ impl Apply<'_> {
         if state == PlacementState::Staged {
             return Reply::Done;
         }
-        let artifact = &self.state.data.artifacts[&report.model];
+        let artifact = &self.state.data.models[&report.model].artifact;
         if artifact.seal.is_none() {
             return stale("the artifact is not sealed: nothing can have been published under it");
         }
@@ -373,7 +362,7 @@ impl Apply<'_> {
             return reply;
         }
         let (model, node) = (&report.model, &report.node);
-        let artifact = &self.state.data.artifacts[model];
+        let artifact = &self.state.data.models[model].artifact;
         if artifact.seal != Some(*seal) {
             return stale("the artifact is not sealed with this root");
         }
@@ -423,10 +412,82 @@ impl Apply<'_> {
         Reply::Done
     }
 
+    pub(super) fn report_damage(&mut self, report: &ReportId, reason: &str) -> Reply {
+        let (model, node) = (&report.model, &report.node);
+        let was_staged = self.state.is_staged(model, node);
+        let reply = self.report_lost(report);
+        if reply.is_refusal() || !was_staged {
+            return reply;
+        }
+        self.placement_mut(model, node).last_error = Some(reason.to_owned());
+        for id in self.live_jobs(model) {
+            self.warn(&id, "copy_damaged", format!("node {node}: {reason}"));
+            let job = self.job_mut(&id);
+            // A copy that is damaged again after this job wrote it uses up an attempt, which bounds repair loops.
+            let rewritten = |at: &usize| job.views[*at].state == PlacementState::Acquiring;
+            if let Some(at) = job.position(node).filter(rewritten) {
+                job.views[at].failures += 1;
+                if job.views[at].failures >= job.max_attempts {
+                    let error = format!("the copy was damaged again after repair: {reason}. Check the disk");
+                    self.fail_view(&id, node, &error, None);
+                }
+                self.touch(&id);
+            }
+        }
+        Reply::Done
+    }
+
+    pub(super) fn confirm_copy(&mut self, report: &ReportId, jobs: &[JobId], checked: bool) -> Reply {
+        let (model, node) = (&report.model, &report.node);
+        if let Err(reply) = self.check_report(report) {
+            return reply;
+        }
+        if !self.state.is_staged(model, node) {
+            return stale("the copy is no longer staged");
+        }
+        for id in jobs {
+            let job = self.state.job(id);
+            if !job.is_some_and(|job| job.is_live() && job.model == *model && job.is_open(node)) {
+                continue;
+            }
+            if !checked {
+                let detail =
+                    format!("node {node} did not check its existing copy. Upgrade its mooncake_client");
+                self.warn(id, "copy_not_checked", detail);
+            }
+            self.count_staged(id, node);
+        }
+        self.mark(model);
+        Reply::Done
+    }
+
+    pub(super) fn record_unusable_copy(&mut self, report: &ReportId, reason: &str) -> Result<(), Reply> {
+        self.check_report(report)?;
+        let (model, node) = (&report.model, &report.node);
+        if self.state.is_deleting(model, node)
+            || self.state.data.models[model]
+                .artifact
+                .placements
+                .contains_key(node)
+        {
+            return Err(stale("the copy is already recorded, or is being deleted"));
+        }
+        let placement = Placement {
+            state: PlacementState::Failed,
+            last_error: Some(reason.to_owned()),
+            ..Placement::new(report.incarnation)
+        };
+        self.artifact_mut(model)
+            .placements
+            .insert(node.clone(), placement);
+        self.state.index.add_placement(model, node);
+        Ok(())
+    }
+
     /// Ends the node's download, if it has one, and records where the sealed content came from.
     fn downloaded(&mut self, model: &ModelRef, node: &NodeId) {
         if let Some(sources) = self.placement_mut(model, node).sources {
-            self.set_origin(model, Some((sources, node)));
+            self.set_origin(model, sources, node);
         }
         self.set_sources(model, node, None);
     }
@@ -457,7 +518,7 @@ impl Apply<'_> {
         for id in self.live_jobs(model) {
             // Any other report may describe a time before the job existed, so the job waits for a check.
             let proven = by_attempt
-                && self.state.data.jobs[&id].created_ms() <= authorised_ms
+                && self.state.data.jobs[&id].job.created_ms() <= authorised_ms
                 && !self.state.rereads(&id);
             if proven || !self.state.has_lifecycle() {
                 self.count_staged(&id, node);
@@ -475,10 +536,10 @@ impl Apply<'_> {
         failure: &Failure,
         verified_bytes: u64,
     ) {
-        let Some(artifact) = self.state.data.artifacts.get_mut(model) else {
+        let Some(record) = self.state.data.models.get_mut(model) else {
             return;
         };
-        let artifact = artifact.make_mut();
+        let artifact = &mut record.make_mut().artifact;
         let Some(placement) = artifact
             .placements
             .get_mut(node)
@@ -500,11 +561,11 @@ impl Apply<'_> {
             self.release(&sources);
         }
         let downloading = kind == TaskKind::Acquire && !whole;
-        let available = self.state.is_available(&self.state.data.artifacts[model]);
+        let available = self.state.is_available(&self.state.data.models[model].artifact);
         let cause = self.cause.take().unwrap_or_else(|| Cause::new(&failure.code, ""));
         let mut again = false;
         for id in self.live_jobs(model) {
-            let job = &self.state.data.jobs[&id];
+            let job = &self.state.data.jobs[&id].job;
             let Some(at) = job.position(node) else { continue };
             let (view, is_seed, max_attempts) = (&job.views[at], job.seed == *node, job.max_attempts);
             let seeded = job.seeded;
@@ -532,7 +593,7 @@ impl Apply<'_> {
                 && rules::placement_state(before, kind, is_seed || whole, outcome, failures, max_attempts)
                     == Some(PlacementState::Failed);
             if failed && downloading && self.replace_failed_seed(&id, failure) {
-                again |= self.state.data.jobs[&id].is_open(node);
+                again |= self.state.data.jobs[&id].job.is_open(node);
                 continue;
             }
             if open {
@@ -578,8 +639,8 @@ impl Apply<'_> {
             .state
             .live_jobs_of(model)
             .any(|(_, job)| job.position(node).is_some());
-        let artifact = self.state.data.artifacts.get_mut(model).filter(|_| !waited_for);
-        if let Some(placement) = artifact.and_then(|a| a.make_mut().placements.get_mut(node)) {
+        let record = self.state.data.models.get_mut(model).filter(|_| !waited_for);
+        if let Some(placement) = record.and_then(|r| r.make_mut().artifact.placements.get_mut(node)) {
             // The next job begins at once.
             placement.failures = 0;
             placement.not_before_ms = 0;

@@ -1,17 +1,17 @@
 //! Records what belongs to which team, and holds teams to their quotas.
 
 use super::Apply;
-use crate::{Command, MAX_TOKENS, Reply, teams::Owner};
-use mooncake_proto::{api::PinAction, ids::JobId};
+use crate::{MAX_TOKENS, Reply, log::Mutation, team::TeamRecord};
+use mooncake_proto::api::PinAction;
 
 impl Apply<'_> {
-    /// Applies the command of a team's token, unless it takes the team beyond its quota.
-    pub(super) fn within_quota(&mut self, command: &Command) -> Reply {
+    /// Applies the mutation, unless it takes its author's team beyond its quota.
+    pub(super) fn within_quota(&mut self, mutation: &Mutation) -> Reply {
         let Some(team) = self.team.clone().filter(|team| self.state.quota(team).is_some()) else {
-            return self.command(command);
+            return self.mutate(mutation);
         };
         let before = self.state.clone();
-        let reply = self.command(command);
+        let reply = self.mutate(mutation);
         match before.check_quota(&team, self.state.used_bytes(&team)) {
             Ok(()) => reply,
             Err(detail) => {
@@ -23,15 +23,15 @@ impl Apply<'_> {
     }
 
     pub(super) fn set_quota(&mut self, team: &str, bytes: Option<u64>) -> Reply {
-        let quotas = &mut self.state.data.teams.quotas;
+        let teams = &mut self.state.data.teams;
         match bytes {
-            Some(_) if quotas.len() >= MAX_TOKENS && !quotas.contains_key(team) => {
+            Some(_) if teams.len() >= MAX_TOKENS && !teams.contains_key(team) => {
                 let detail =
                     format!("{MAX_TOKENS} teams have a quota, which is the limit. Remove unused ones");
                 return Reply::Conflict { detail };
             }
-            Some(bytes) => quotas.insert(team.to_owned(), bytes),
-            None => quotas.remove(team),
+            Some(_) => teams.insert(team.to_owned(), TeamRecord { quota_bytes: bytes }),
+            None => teams.remove(team),
         };
         Reply::Done
     }
@@ -42,25 +42,14 @@ impl Apply<'_> {
         };
         let model = pin.latest().content.model.clone();
         if self.state.team_of_pin(name) != team || self.state.pin_creator(name).is_some() {
-            self.record_event(name, PinAction::Transferred, model, self.author_name());
+            let event = self.event(PinAction::Transferred, model);
+            self.pin_record(name).add_event(event);
         }
-        let data = &mut self.state.data;
-        data.access.teams.remove(name);
-        match team {
-            Some(team) => data.teams.pins.insert(name.to_owned(), team.clone()),
-            None => data.teams.pins.remove(name),
-        };
+        let record = self.pin_record(name);
+        (record.creator, record.team) = (None, team.cloned());
         if self.state.keeps_last_copy(name) {
             self.charge_old_versions(name);
         }
         Reply::Done
-    }
-
-    pub(super) fn record_job_owner(&mut self, id: &JobId) {
-        let scope = self.author.as_ref().and_then(|author| author.scope.clone());
-        let owner = self.team.clone().map(Owner::Team).or(scope.map(Owner::Models));
-        if let Some(owner) = owner.filter(|_| self.state.has_teams()) {
-            self.state.data.teams.jobs.insert(id.clone(), owner);
-        }
     }
 }

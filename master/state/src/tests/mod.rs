@@ -1,5 +1,6 @@
 //! Tests of the whole state machine. [`World`] applies commands and checks every invariant after each.
 
+mod formats;
 mod properties;
 mod prove_the_checker;
 mod scenarios;

@@ -3,6 +3,7 @@
 //! gives the same digest.
 
 mod changes;
+mod requests;
 
 use super::*;
 use changes::{operation, placement};
@@ -101,6 +102,12 @@ pub(crate) enum Op {
         at: At,
         job: usize,
     },
+    /// A caller's command, chosen by `kind`, with its details in `dice`.
+    Request {
+        kind: u8,
+        at: At,
+        dice: u64,
+    },
     /// An earlier command comes again.
     Again {
         which: usize,
@@ -167,6 +174,10 @@ pub(crate) fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
+pub(crate) fn request_op() -> impl Strategy<Value = Op> {
+    (0u8..44, at(), any::<u64>()).prop_map(|(kind, at, dice)| Op::Request { kind, at, dice })
+}
+
 fn bits(mask: u8) -> Vec<usize> {
     (0..NODES).filter(|i| mask & (1 << i) != 0).collect()
 }
@@ -219,6 +230,7 @@ pub(crate) fn resolve(op: &Op, state: &State, history: &[Command], now_ms: u64) 
             operation(state, *kind, at, *job, *nodes, now_ms)?.at(now_ms)
         }
         Op::Placement { kind, at, job } => placement(state, *kind, at, *job, now_ms)?,
+        Op::Request { kind, at, dice } => requests::request(state, *kind, at, *dice, now_ms)?,
         Op::Register { i, store, stale } => Command::RegisterNode {
             node: node(*i),
             store_id: format!("store {store}"),
@@ -394,7 +406,7 @@ fn proceed(state: &State, m: usize, root: usize, now_ms: u64) -> Option<Command>
     }
     if !state.is_available(artifact) {
         let (id, _) = state.live_jobs_of(&model(m)).next()?;
-        let job = (0..JOBS).find(|j| job_id(*j) == *id)?;
+        let job = id.as_str().strip_prefix("job-")?.parse().ok()?;
         return resolve(
             &Op::Acquire {
                 job,

@@ -58,13 +58,13 @@ fn every_invariant_notices_its_breach() {
     type Break = fn(&mut State);
     type Invariant = fn(&State) -> Result<(), String>;
     fn artifact(s: &mut State) -> &mut Artifact {
-        s.data.artifacts.get_mut(&model(0)).unwrap().make_mut()
+        &mut s.data.models[&model(0)].make_mut().artifact
     }
     fn placement(s: &mut State, i: usize) -> &mut Placement {
         artifact(s).placements.get_mut(&node(i)).unwrap()
     }
     fn job(s: &mut State, i: usize) -> &mut Job {
-        s.data.jobs.get_mut(&job_id(i)).unwrap().make_mut()
+        &mut s.data.jobs[&job_id(i)].make_mut().job
     }
     // Job 0 on model 0: under way, before the seal, on nodes 0 (seed), 1, 2. Job 1 on model 1: completed.
     let sound = || {
@@ -126,11 +126,11 @@ fn every_invariant_notices_its_breach() {
             "waits for a node that is down",
             invariants::live_jobs_can_end,
             |s| {
-                s.data.nodes.get_mut(&node(1)).unwrap().status = NodeStatus::Down;
+                s.data.nodes[&node(1)].make_mut().node.status = NodeStatus::Down;
             },
         ),
         ("its sources are gone", invariants::live_jobs_can_end, |s| {
-            let sources = s.data.jobs[&job_id(0)].sources;
+            let sources = s.data.jobs[&job_id(0)].job.sources;
             s.data.blobs.remove(&sources);
         }),
         ("nobody will acquire", invariants::live_jobs_can_end, |s| {
@@ -155,7 +155,7 @@ fn every_invariant_notices_its_breach() {
             "an older incarnation's copy",
             invariants::incarnations_match,
             |s| {
-                s.data.nodes.get_mut(&node(1)).unwrap().incarnation = 2;
+                s.data.nodes[&node(1)].make_mut().node.incarnation = 2;
             },
         ),
         (
@@ -191,17 +191,17 @@ fn every_invariant_notices_its_breach() {
         }),
         ("a priority changes", |s| job(s, 0).priority = 1),
         ("a seal is replaced", |s| {
-            s.data.artifacts.get_mut(&model(1)).unwrap().make_mut().seal = Some(seal(9))
+            s.data.models[&model(1)].make_mut().artifact.seal = Some(seal(9))
         }),
         ("a seal is taken back", |s| {
-            s.data.artifacts.get_mut(&model(1)).unwrap().make_mut().seal = None
+            s.data.models[&model(1)].make_mut().artifact.seal = None
         }),
         ("attempts go back", |s| artifact(s).attempts = 0),
         ("an artifact is forgotten with its attempts", |s| {
-            s.data.artifacts.remove(&model(0));
+            s.data.models.remove(&model(0));
         }),
         ("an incarnation goes back", |s| {
-            s.data.nodes.get_mut(&node(0)).unwrap().incarnation = 0
+            s.data.nodes[&node(0)].make_mut().node.incarnation = 0
         }),
         ("a live job is pruned", |s| {
             s.data.jobs.remove(&job_id(0));

@@ -1,0 +1,147 @@
+//! Which copies of a model may be deleted, and the deletions that nodes have yet to confirm.
+
+use crate::{Artifact, Reply, State};
+use mooncake_proto::{
+    api::PlacementState,
+    ids::{ModelRef, NodeId},
+};
+use serde::{Deserialize, Serialize};
+
+/// Which copies to delete.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DeleteScope {
+    /// Every copy.
+    All,
+    /// The copies on these nodes.
+    Nodes(Vec<NodeId>),
+    /// One copy, to free space.
+    Evict {
+        /// The node that is short of space.
+        node: NodeId,
+        /// Another node, which has just confirmed its copy.
+        keeper: NodeId,
+    },
+}
+
+/// A deletion that its node has not confirmed. Until it does, no task for the model starts there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tombstone {
+    /// Fencing token: above all earlier attempts of the model, and below all later ones.
+    pub attempt: u64,
+    /// The node keeps the copy if it is in use.
+    pub eviction: bool,
+}
+
+/// The effect of a deletion.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Deletion {
+    /// The nodes that get a tombstone.
+    pub nodes: Vec<NodeId>,
+    /// No placement remains, so the model is forgotten.
+    pub frees_name: bool,
+}
+
+impl State {
+    /// Unconfirmed deletions, by node and model.
+    pub fn tombstones(&self) -> impl Iterator<Item = (&NodeId, &ModelRef, &Tombstone)> {
+        let all = self.data.tombstones.iter();
+        all.map(|((node, model), tombstone)| (node, model, tombstone))
+    }
+
+    /// Whether the node still has to delete its copy of the model.
+    pub fn is_deleting(&self, model: &ModelRef, node: &NodeId) -> bool {
+        let tombstones = &self.data.tombstones;
+        !tombstones.is_empty() && tombstones.contains_key(&(node.clone(), model.clone()))
+    }
+
+    /// What a deletion would do, or why it would be refused.
+    pub fn plan_deletion(
+        &self,
+        model: &ModelRef,
+        generation: u64,
+        scope: &DeleteScope,
+    ) -> Result<Deletion, Reply> {
+        let artifact = self.artifact(model).filter(|a| a.generation == generation);
+        let artifact = artifact.ok_or(Reply::ModelNotFound)?;
+        let mut nodes: Vec<_> = match scope {
+            DeleteScope::All => artifact.placements.keys().cloned().collect(),
+            DeleteScope::Nodes(nodes) => nodes.clone(),
+            DeleteScope::Evict { node, keeper } => {
+                if !self.other_copies(model, node).any(|other| other == keeper) {
+                    let detail = format!("{node} may have the last copy of {model}");
+                    return Err(Reply::ModelInUse { detail });
+                }
+                vec![node.clone()]
+            }
+        };
+        nodes.sort();
+        nodes.dedup();
+        self.check_deletion(model, artifact, nodes, *scope == DeleteScope::All)
+    }
+
+    /// What evicting an expendable copy would do, or why it would be refused.
+    pub fn plan_expendable_eviction(
+        &self,
+        model: &ModelRef,
+        generation: u64,
+        node: &NodeId,
+    ) -> Result<Deletion, Reply> {
+        let artifact = self.artifact(model).filter(|a| a.generation == generation);
+        let artifact = artifact.ok_or(Reply::ModelNotFound)?;
+        if !self.is_expendable(model) {
+            let detail = format!("{node} may have the last copy of {model}");
+            return Err(Reply::ModelInUse { detail });
+        }
+        // The name stays until the node confirms, because it keeps a copy that is in use.
+        Ok(Deletion {
+            frees_name: false,
+            ..self.check_deletion(model, artifact, vec![node.clone()], false)?
+        })
+    }
+
+    /// `nodes` is sorted.
+    fn check_deletion(
+        &self,
+        model: &ModelRef,
+        artifact: &Artifact,
+        nodes: Vec<NodeId>,
+        all: bool,
+    ) -> Result<Deletion, Reply> {
+        let unknown: Vec<_> = nodes
+            .iter()
+            .filter(|node| self.node(node).is_none())
+            .cloned()
+            .collect();
+        if !unknown.is_empty() {
+            return Err(Reply::UnknownNodes(unknown));
+        }
+        let deleted = |node: &NodeId| nodes.binary_search(node).is_ok();
+        let supply_remains = match &artifact.acquiring {
+            Some(seed) => !deleted(seed),
+            None => !self.holders(artifact).all(deleted),
+        };
+        let mut frees_name = artifact.placements.keys().all(deleted);
+        // A failed copy is of no use to a pin, and may be what keeps the right one off the node.
+        let failed = |node| {
+            artifact
+                .placements
+                .get(node)
+                .is_some_and(|p| p.state == PlacementState::Failed && !p.whole)
+        };
+        let only_failed = self.has_placement() && !all && nodes.iter().all(failed);
+        frees_name &= !only_failed || self.pins_of(model).next().is_none();
+        let pin = self.pins_of(model).find(|(name, pin)| {
+            !only_failed && (frees_name || nodes.iter().any(|node| self.keeps_on(name, pin, node)))
+        });
+        if let Some((name, _)) = pin {
+            let detail = format!("pin {name} keeps {model}. Update or delete the pin first");
+            return Err(Reply::ModelInUse { detail });
+        }
+        let mut jobs = self.live_jobs_of(model);
+        if let Some((id, _)) = jobs.find(|(_, job)| !supply_remains || job.nodes().any(deleted)) {
+            let detail = format!("job {id} needs {model}. Wait for the job to end, or cancel it");
+            return Err(Reply::ModelInUse { detail });
+        }
+        Ok(Deletion { nodes, frees_name })
+    }
+}

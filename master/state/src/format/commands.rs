@@ -1,0 +1,733 @@
+//! The released commands, which the log holds up to cluster version 11.
+//!
+//! Encoding: a version byte, then postcard, which goes by position. So these types never change, and `tests/golden/` holds
+//! the encoding of each variant. New commands and fields belong in [`crate::log`].
+
+use crate::{log::Entry, *};
+use mooncake_proto::{
+    api::{Labels, NodeStatus},
+    digest::Digest,
+    ids::{JobId, ModelRef, NodeId},
+    manifest::Seal,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One entry of the log. Every command carries the proposer's wall clock as `now_ms`; the state machine
+/// never lets its time go back.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "fields without a remark are what their names say")]
+pub enum Command {
+    /// #0: A node opened a session: it is up. The same id with another store id is a new incarnation, which
+    /// holds nothing of the old one; refused unless `expected_incarnation` is the current one, so that of two
+    /// clients under one new id only one gets in.
+    RegisterNode {
+        node: NodeId,
+        store_id: String,
+        /// What the proposer saw (0: no such node); only looked at when the store id differs.
+        expected_incarnation: u64,
+        about: NodeAbout,
+        now_ms: u64,
+    },
+    /// #1: A session was lost (`Suspected`), the grace is over (`Down`), or the node left (`Down` from `Up`).
+    SetNodeStatus {
+        node: NodeId,
+        incarnation: u64,
+        /// [`crate::Node::since_ms`] as the proposer saw it: a verdict on an older silence does not count.
+        seen_since_ms: u64,
+        status: NodeStatus,
+        /// For a person.
+        reason: String,
+        now_ms: u64,
+    },
+    /// #2: A newer measurement of a node's free space, proposed when the registered one would refuse an attempt.
+    SetNodeFree {
+        node: NodeId,
+        incarnation: u64,
+        capacity_bytes: u64,
+        free_bytes: u64,
+        /// When it was measured, by the proposer's clock.
+        measured_ms: u64,
+        now_ms: u64,
+    },
+    /// #3: A part of a manifest or source list that does not fit into [`Command::CreateJob`].
+    PutBlobPart {
+        /// SHA-256 of the whole.
+        digest: Digest,
+        index: u32,
+        count: u32,
+        total_bytes: u64,
+        bytes: Bytes,
+        now_ms: u64,
+    },
+    /// #4: A job. Idempotent by its id.
+    CreateJob(Box<CreateJob>),
+    /// #5: The caller canceled a job.
+    CancelJob {
+        job: JobId,
+        /// Verified bytes as the leader saw them, so that frozen views show them, by the view's place in
+        /// [`crate::Job::views`]: a command has room for every view of the largest job, whatever the nodes' names.
+        progress: Vec<(u32, u64)>,
+        now_ms: u64,
+    },
+    /// #6: The one download attempt of an artifact begins.
+    AuthoriseAcquire {
+        model: ModelRef,
+        generation: u64,
+        /// Must be the artifact's next attempt.
+        attempt: u64,
+        /// The seed of `job`.
+        node: NodeId,
+        incarnation: u64,
+        /// Whose sources are read.
+        job: JobId,
+        /// Space that the attempt may take on the node.
+        reserve_bytes: u64,
+        now_ms: u64,
+    },
+    /// #7: Copies begin: the first node's attempt is `first_attempt`, the next one's one more, …
+    AuthoriseReplicate {
+        model: ModelRef,
+        generation: u64,
+        /// Must be the artifact's next attempt.
+        first_attempt: u64,
+        nodes: Vec<ReplicateTo>,
+        now_ms: u64,
+    },
+    /// #8: The download attempt holds every byte and every declared checksum held.
+    Seal {
+        report: ReportId,
+        seal: Seal,
+        now_ms: u64,
+    },
+    /// #9: The attempt published the final folder.
+    ReportStaged {
+        report: ReportId,
+        /// What the node's own digest list reproduces.
+        seal: Seal,
+        local_path: String,
+        checksum_verified: bool,
+        now_ms: u64,
+    },
+    /// #10: The attempt failed.
+    ReportFailed {
+        report: ReportId,
+        failure: Failure,
+        verified_bytes: u64,
+        now_ms: u64,
+    },
+    /// #11: The node has the final folder although no running attempt reported it. `report.fence` is the
+    /// placement's fence as the proposer saw it (default: no placement).
+    ReportHeld {
+        report: ReportId,
+        seal: Seal,
+        local_path: String,
+        now_ms: u64,
+    },
+    /// #12: The node no longer has what the state believes it holds. `report.fence` as in `ReportHeld`.
+    ReportLost { report: ReportId, now_ms: u64 },
+    /// #13: Deadlines that passed fail their jobs.
+    Tick { now_ms: u64 },
+    /// #14: What is past its [`Limits`] goes.
+    Prune { now_ms: u64 },
+    /// #15: After restore or recovery: above what any node has obeyed. Attempts under way get new fences.
+    RaiseRecoveryEpoch { epoch: u64, now_ms: u64 },
+    /// #16: All masters can read this version's commands.
+    SetClusterVersion { version: u32, now_ms: u64 },
+    /// #17: Retention.
+    SetLimits { limits: Limits, now_ms: u64 },
+    /// #18, since cluster version 2: a job whose priority is not 0.
+    CreateJobWithPriority {
+        create: Box<CreateJob>,
+        /// The higher, the sooner; see [`crate::Job::priority`].
+        priority: i8,
+    },
+    /// #19, since cluster version 3.
+    Lifecycle { operation: Operation, now_ms: u64 },
+    /// #20, since cluster version 4.
+    Policy { change: Box<PolicyChange>, now_ms: u64 },
+    /// #21, since cluster version 5.
+    Placement {
+        change: Box<PlacementChange>,
+        now_ms: u64,
+    },
+    /// #22, since cluster version 5.
+    Names { change: Box<NameChange>, now_ms: u64 },
+    /// #23, since cluster version 6.
+    Metadata {
+        change: Box<MetadataChange>,
+        now_ms: u64,
+    },
+    /// #24, since cluster version 7.
+    Access { change: Box<AccessChange>, now_ms: u64 },
+    /// #25, since cluster version 7: [`Command::Tick`], with what each overdue job was waiting for.
+    Expire {
+        causes: Vec<(JobId, String)>,
+        now_ms: u64,
+    },
+}
+
+impl Command {
+    /// The lowest cluster version under which this command may be proposed.
+    pub const fn required_version(&self) -> u32 {
+        match self {
+            Self::RegisterNode { .. }
+            | Self::SetNodeStatus { .. }
+            | Self::SetNodeFree { .. }
+            | Self::PutBlobPart { .. }
+            | Self::CreateJob(_)
+            | Self::CancelJob { .. }
+            | Self::AuthoriseAcquire { .. }
+            | Self::AuthoriseReplicate { .. }
+            | Self::Seal { .. }
+            | Self::ReportStaged { .. }
+            | Self::ReportFailed { .. }
+            | Self::ReportHeld { .. }
+            | Self::ReportLost { .. }
+            | Self::Tick { .. }
+            | Self::Prune { .. }
+            | Self::RaiseRecoveryEpoch { .. }
+            | Self::SetClusterVersion { .. }
+            | Self::SetLimits { .. } => 1,
+            Self::CreateJobWithPriority { .. } => PRIORITY_CLUSTER_VERSION,
+            Self::Lifecycle { .. } => LIFECYCLE_CLUSTER_VERSION,
+            Self::Policy { .. } => POLICY_CLUSTER_VERSION,
+            Self::Placement { change, .. } => change.required_version(),
+            Self::Names { change, .. } => change.required_version(),
+            Self::Metadata { change, .. } => change.required_version(),
+            Self::Access { change, .. } => change.required_version(),
+            Self::Expire { .. } => ACCESS_CLUSTER_VERSION,
+        }
+    }
+
+    /// The proposer's clock.
+    pub const fn now_ms(&self) -> u64 {
+        match self {
+            Self::CreateJob(create) | Self::CreateJobWithPriority { create, .. } => create.now_ms,
+            Self::RegisterNode { now_ms, .. }
+            | Self::SetNodeStatus { now_ms, .. }
+            | Self::SetNodeFree { now_ms, .. }
+            | Self::PutBlobPart { now_ms, .. }
+            | Self::CancelJob { now_ms, .. }
+            | Self::AuthoriseAcquire { now_ms, .. }
+            | Self::AuthoriseReplicate { now_ms, .. }
+            | Self::Seal { now_ms, .. }
+            | Self::ReportStaged { now_ms, .. }
+            | Self::ReportFailed { now_ms, .. }
+            | Self::ReportHeld { now_ms, .. }
+            | Self::ReportLost { now_ms, .. }
+            | Self::Tick { now_ms }
+            | Self::Prune { now_ms }
+            | Self::RaiseRecoveryEpoch { now_ms, .. }
+            | Self::SetClusterVersion { now_ms, .. }
+            | Self::Lifecycle { now_ms, .. }
+            | Self::Policy { now_ms, .. }
+            | Self::Placement { now_ms, .. }
+            | Self::Names { now_ms, .. }
+            | Self::Metadata { now_ms, .. }
+            | Self::Access { now_ms, .. }
+            | Self::Expire { now_ms, .. }
+            | Self::SetLimits { now_ms, .. } => *now_ms,
+        }
+    }
+
+    /// A short name for logs and metrics.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::RegisterNode { .. } => "register_node",
+            Self::SetNodeStatus { .. } => "set_node_status",
+            Self::SetNodeFree { .. } => "set_node_free",
+            Self::PutBlobPart { .. } => "put_blob_part",
+            Self::CreateJob(_) => "create_job",
+            Self::CancelJob { .. } => "cancel_job",
+            Self::AuthoriseAcquire { .. } => "authorise_acquire",
+            Self::AuthoriseReplicate { .. } => "authorise_replicate",
+            Self::Seal { .. } => "seal",
+            Self::ReportStaged { .. } => "report_staged",
+            Self::ReportFailed { .. } => "report_failed",
+            Self::ReportHeld { .. } => "report_held",
+            Self::ReportLost { .. } => "report_lost",
+            Self::Tick { .. } | Self::Expire { .. } => "tick",
+            Self::Prune { .. } => "prune",
+            Self::RaiseRecoveryEpoch { .. } => "raise_recovery_epoch",
+            Self::SetClusterVersion { .. } => "set_cluster_version",
+            Self::SetLimits { .. } => "set_limits",
+            Self::CreateJobWithPriority { .. } => "create_job_with_priority",
+            Self::Lifecycle { operation, .. } => operation.name(),
+            Self::Policy { change, .. } => change.name(),
+            Self::Placement { change, .. } => change.name(),
+            Self::Names { change, .. } => change.name(),
+            Self::Metadata { change, .. } => change.name(),
+            Self::Access { change, .. } => change.name(),
+        }
+    }
+
+    /// The command without any author, cause or push around it.
+    pub fn inner(&self) -> &Self {
+        match self {
+            Self::Access { change, .. } => match &**change {
+                AccessChange::By { command, .. }
+                | AccessChange::Because { command, .. }
+                | AccessChange::Push { command, .. }
+                | AccessChange::Extended { command, .. } => command.inner(),
+                _ => self,
+            },
+            _ => self,
+        }
+    }
+
+    /// The job that it creates.
+    pub fn created(&self) -> Option<&CreateJob> {
+        match self.inner() {
+            Self::CreateJob(create)
+            | Self::CreateJobWithPriority { create, .. }
+            | Self::Lifecycle {
+                operation: Operation::CreateJob { create, .. },
+                ..
+            } => Some(create),
+            Self::Policy { change, .. } => match &**change {
+                PolicyChange::StartPinJob { create, .. } => Some(create),
+                _ => None,
+            },
+            Self::Placement { change, .. } => match &**change {
+                PlacementChange::CreateJob { create, .. } => Some(create),
+                _ => None,
+            },
+            Self::Names { change, .. } => match &**change {
+                NameChange::Request {
+                    change: PlacementChange::CreateJob { create, .. },
+                    ..
+                } => Some(create),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+}
+
+/// The later of two cluster versions. `max` is not `const`.
+const fn later(a: u32, b: u32) -> u32 {
+    if a > b { a } else { b }
+}
+
+/// The payload of [`Command::Lifecycle`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+pub enum Operation {
+    /// Creates a job with options.
+    CreateJob {
+        create: Box<CreateJob>,
+        priority: i8,
+        options: JobOptions,
+    },
+    /// The node found its copy intact after `jobs` were created. `checked` is false for a client that is too old
+    /// to check, whose inventory is trusted instead.
+    ConfirmCopy {
+        report: ReportId,
+        jobs: Vec<JobId>,
+        checked: bool,
+    },
+    /// [`Command::ReportLost`] with a reason.
+    ReportDamage { report: ReportId, reason: String },
+    /// The node cannot check or delete a copy, which `jobs` are waiting for.
+    FailPlacements {
+        node: NodeId,
+        jobs: Vec<JobId>,
+        reason: String,
+    },
+    /// Forgets placements and records a [`Tombstone`] for each.
+    DeleteModel {
+        model: ModelRef,
+        generation: u64,
+        scope: DeleteScope,
+    },
+    /// The node carried out the tombstone with this attempt.
+    ConfirmDeletion {
+        node: NodeId,
+        model: ModelRef,
+        attempt: u64,
+    },
+    /// Stops or resumes accepting jobs that target the node.
+    SetDraining { node: NodeId, draining: bool },
+    /// Forgets a node that is not up. `force` allows losing the only copy of a model.
+    RemoveNode { node: NodeId, force: bool },
+}
+
+impl Operation {
+    /// The command, with the proposer's clock.
+    pub fn at(self, now_ms: u64) -> Command {
+        Command::Lifecycle {
+            operation: self,
+            now_ms,
+        }
+    }
+
+    pub(crate) const fn name(&self) -> &'static str {
+        match self {
+            Self::CreateJob { .. } => "create_job_with_options",
+            Self::ConfirmCopy { .. } => "confirm_copy",
+            Self::ReportDamage { .. } => "report_damage",
+            Self::FailPlacements { .. } => "fail_placements",
+            Self::DeleteModel { .. } => "delete_model",
+            Self::ConfirmDeletion { .. } => "confirm_deletion",
+            Self::SetDraining { .. } => "set_draining",
+            Self::RemoveNode { .. } => "remove_node",
+        }
+    }
+}
+
+/// The payload of [`Command::Policy`]. A change with a `generation` applies only to that [`Pin::generation`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+#[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
+pub enum PolicyChange {
+    /// Adds a token.
+    CreateToken {
+        name: String,
+        role: Role,
+        sha256: Digest,
+    },
+    /// Removes a token.
+    RevokeToken { name: String },
+    /// Creates a pin (`generation` 0) or changes it. Without `content` its versions stay.
+    PutPin {
+        name: String,
+        generation: u64,
+        settings: PinSettings,
+        content: Option<PinContent>,
+    },
+    /// Makes one of the pin's versions current. Unless it is the pending one, all updates are abandoned.
+    SwitchPin {
+        name: String,
+        generation: u64,
+        model: ModelRef,
+    },
+    /// Removes a pin and cancels its jobs. The copies stay.
+    DeletePin { name: String },
+    /// Records the nodes chosen for a pin that has a count.
+    ChoosePinNodes {
+        name: String,
+        generation: u64,
+        nodes: BTreeSet<NodeId>,
+    },
+    /// Creates a job for one of the pin's versions.
+    StartPinJob {
+        name: String,
+        generation: u64,
+        create: Box<CreateJob>,
+        priority: i8,
+        options: JobOptions,
+    },
+}
+
+impl PolicyChange {
+    /// The command, with the proposer's clock.
+    pub fn at(self, now_ms: u64) -> Command {
+        Command::Policy {
+            change: Box::new(self),
+            now_ms,
+        }
+    }
+
+    pub(crate) const fn name(&self) -> &'static str {
+        match self {
+            Self::CreateToken { .. } => "create_token",
+            Self::RevokeToken { .. } => "revoke_token",
+            Self::PutPin { .. } => "put_pin",
+            Self::SwitchPin { .. } => "switch_pin",
+            Self::DeletePin { .. } => "delete_pin",
+            Self::ChoosePinNodes { .. } => "choose_pin_nodes",
+            Self::StartPinJob { .. } => "start_pin_job",
+        }
+    }
+}
+
+/// The payload of [`Command::Placement`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+#[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
+#[non_exhaustive]
+pub enum PlacementChange {
+    /// Creates a job and records its intent.
+    CreateJob {
+        create: Box<CreateJob>,
+        priority: i8,
+        options: JobOptions,
+        intent: JobIntent,
+    },
+    /// [`crate::PolicyChange::PutPin`], and whether the last copies of the pin's old versions stay protected.
+    PutPin {
+        name: String,
+        generation: u64,
+        settings: PinSettings,
+        content: Option<PinContent>,
+        keep_last_copy: bool,
+    },
+    /// Evicts a copy of an [expendable](State::is_expendable) model, even the last one.
+    EvictExpendable {
+        model: ModelRef,
+        generation: u64,
+        node: NodeId,
+    },
+    /// Forgets a model that has no copy and that nothing refers to.
+    ForgetModel { model: ModelRef, generation: u64 },
+    /// Records a model that `node` has and the cluster does not know. `manifest` is a stored blob.
+    AdoptModel {
+        model: ModelRef,
+        node: NodeId,
+        manifest: Digest,
+        seal: Seal,
+    },
+    /// Records a damaged or conflicting copy that has no placement, so that it can be listed and removed.
+    RecordUnusableCopy { report: ReportId, reason: String },
+    /// Makes every later fencing token exceed `floor`, which a node has obeyed under other masters.
+    RaiseAttempts { floor: u64 },
+    /// [`Self::PutPin`], and when the update becomes current.
+    PutPinWithTerms {
+        name: String,
+        generation: u64,
+        settings: PinSettings,
+        content: Option<PinContent>,
+        keep_last_copy: bool,
+        terms: PinTerms,
+    },
+    /// Replaces the pin's chosen nodes. Those that it drops keep their link until they are `released`.
+    PlacePin {
+        name: String,
+        generation: u64,
+        chosen: BTreeSet<NodeId>,
+        released: BTreeSet<NodeId>,
+    },
+    /// Sets the priority of a pin's job and ends it on the `released` targets. If no others are open, cancels it.
+    AmendPinJob {
+        name: String,
+        generation: u64,
+        job: JobId,
+        priority: i8,
+        released: BTreeSet<NodeId>,
+    },
+    /// Drops the pin's pending update in favor of the queued one.
+    SkipUpdate { name: String, generation: u64 },
+    /// Replaces [`crate::Rollout::in_use`].
+    UsePin {
+        name: String,
+        in_use: BTreeMap<ModelRef, BTreeSet<NodeId>>,
+    },
+}
+
+impl PlacementChange {
+    /// The command, with the proposer's clock.
+    pub fn at(self, now_ms: u64) -> Command {
+        Command::Placement {
+            change: Box::new(self),
+            now_ms,
+        }
+    }
+
+    pub(crate) const fn required_version(&self) -> u32 {
+        match self {
+            Self::CreateJob { .. }
+            | Self::PutPin { .. }
+            | Self::EvictExpendable { .. }
+            | Self::ForgetModel { .. }
+            | Self::AdoptModel { .. }
+            | Self::RecordUnusableCopy { .. } => PLACEMENT_CLUSTER_VERSION,
+            Self::RaiseAttempts { .. } => REBUILD_CLUSTER_VERSION,
+            Self::PutPinWithTerms { .. }
+            | Self::PlacePin { .. }
+            | Self::AmendPinJob { .. }
+            | Self::SkipUpdate { .. }
+            | Self::UsePin { .. } => ROLLOUT_CLUSTER_VERSION,
+        }
+    }
+
+    pub(crate) const fn name(&self) -> &'static str {
+        match self {
+            Self::CreateJob { .. } => "create_job_with_intent",
+            Self::PutPin { .. } => "put_pin_with_retention",
+            Self::EvictExpendable { .. } => "evict_expendable",
+            Self::ForgetModel { .. } => "forget_model",
+            Self::AdoptModel { .. } => "adopt_model",
+            Self::RecordUnusableCopy { .. } => "record_unusable_copy",
+            Self::RaiseAttempts { .. } => "raise_attempts",
+            Self::PutPinWithTerms { .. } => "put_pin_with_terms",
+            Self::PlacePin { .. } => "place_pin",
+            Self::AmendPinJob { .. } => "amend_pin_job",
+            Self::SkipUpdate { .. } => "skip_update",
+            Self::UsePin { .. } => "use_pin",
+        }
+    }
+}
+
+/// The payload of [`Command::Names`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+#[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
+#[non_exhaustive]
+pub enum NameChange {
+    /// A caller's job or pin. A job's name moves when its model is sealed, and a pin's when the version is current.
+    Request { change: PlacementChange, naming: Naming },
+    /// Pull-through asked the hub about `model_id`. A name that already refers to a commit does not move.
+    Resolve {
+        model_id: String,
+        commit: String,
+        naming: Naming,
+    },
+}
+
+impl NameChange {
+    /// The command, with the proposer's clock.
+    pub fn at(self, now_ms: u64) -> Command {
+        Command::Names {
+            change: Box::new(self),
+            now_ms,
+        }
+    }
+
+    pub(crate) const fn required_version(&self) -> u32 {
+        match self {
+            Self::Request { change, .. } => change.required_version(),
+            Self::Resolve { .. } => PLACEMENT_CLUSTER_VERSION,
+        }
+    }
+
+    pub(crate) const fn name(&self) -> &'static str {
+        match self {
+            Self::Request {
+                change: PlacementChange::PutPin { .. } | PlacementChange::PutPinWithTerms { .. },
+                ..
+            } => "put_named_pin",
+            Self::Request { .. } => "create_named_job",
+            Self::Resolve { .. } => "resolve_name",
+        }
+    }
+}
+
+/// The payload of [`Command::Metadata`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+#[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
+#[non_exhaustive]
+pub enum MetadataChange {
+    /// Sets or removes some of the assigned labels, and replaces all of the managed ones.
+    LabelNode {
+        node: NodeId,
+        assigned: BTreeMap<String, Option<String>>,
+        managed: Option<Labels>,
+    },
+    /// [`PlacementChange::PutPin`] for a pin that is new or has this owner.
+    PutOwnedPin {
+        owner: String,
+        change: PlacementChange,
+        naming: Option<Naming>,
+    },
+    /// [`crate::PolicyChange::DeletePin`] for a pin that has this owner and generation. Its versions count as old ones.
+    DeleteOwnedPin {
+        owner: String,
+        name: String,
+        generation: u64,
+    },
+}
+
+impl MetadataChange {
+    /// The command, with the proposer's clock.
+    pub fn at(self, now_ms: u64) -> Command {
+        Command::Metadata {
+            change: Box::new(self),
+            now_ms,
+        }
+    }
+
+    pub(crate) const fn required_version(&self) -> u32 {
+        match self {
+            Self::PutOwnedPin { change, .. } => later(METADATA_CLUSTER_VERSION, change.required_version()),
+            Self::LabelNode { .. } | Self::DeleteOwnedPin { .. } => METADATA_CLUSTER_VERSION,
+        }
+    }
+
+    pub(crate) const fn name(&self) -> &'static str {
+        match self {
+            Self::LabelNode { .. } => "label_node",
+            Self::PutOwnedPin { .. } => "put_owned_pin",
+            Self::DeleteOwnedPin { .. } => "delete_owned_pin",
+        }
+    }
+}
+
+/// The payload of [`Command::Access`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+#[non_exhaustive]
+pub enum AccessChange {
+    /// [`crate::PolicyChange::CreateToken`] for a token with limits.
+    CreateToken {
+        name: String,
+        role: Role,
+        sha256: Digest,
+        restriction: Restriction,
+    },
+    /// A command that creates a job or changes a pin, and the caller who asked for it.
+    By { author: Author, command: Box<Command> },
+    /// Since cluster version 8: a command that fails placements, and the cause that its own fields cannot hold.
+    Because { cause: Cause, command: Box<Command> },
+    /// Since cluster version 11, like the following: [`Self::CreateToken`] for a team's token.
+    CreateTeamToken {
+        name: String,
+        role: Role,
+        sha256: Digest,
+        restriction: Restriction,
+        membership: Membership,
+    },
+    /// Sets or removes a team's quota.
+    SetQuota { team: String, bytes: Option<u64> },
+    /// Gives a pin to a team, or to none.
+    TransferPin { name: String, team: Option<String> },
+    /// A command that creates a job whose files the caller uploads, and the pin that the caller will update.
+    Push {
+        pin: Option<String>,
+        command: Box<Command>,
+    },
+    /// What [`Command::decode`] makes of an entry that has fields which `command` cannot hold.
+    #[doc(hidden)]
+    #[serde(skip)]
+    Extended {
+        entry: Box<Entry>,
+        command: Box<Command>,
+    },
+}
+
+impl AccessChange {
+    /// The command, with the proposer's clock.
+    pub fn at(self, now_ms: u64) -> Command {
+        Command::Access {
+            change: Box::new(self),
+            now_ms,
+        }
+    }
+
+    pub(crate) const fn required_version(&self) -> u32 {
+        match self {
+            Self::CreateToken { .. } => ACCESS_CLUSTER_VERSION,
+            Self::By { command, .. } => later(ACCESS_CLUSTER_VERSION, command.required_version()),
+            Self::Because { command, .. } => later(CAUSES_CLUSTER_VERSION, command.required_version()),
+            Self::CreateTeamToken { .. } | Self::SetQuota { .. } | Self::TransferPin { .. } => {
+                TEAMS_CLUSTER_VERSION
+            }
+            Self::Push { command, .. } => later(TEAMS_CLUSTER_VERSION, command.required_version()),
+            Self::Extended { .. } => RECORDS_CLUSTER_VERSION,
+        }
+    }
+
+    pub(crate) const fn name(&self) -> &'static str {
+        match self {
+            Self::CreateToken { .. } => "create_limited_token",
+            Self::By { command, .. } | Self::Because { command, .. } | Self::Extended { command, .. } => {
+                command.name()
+            }
+            Self::CreateTeamToken { .. } => "create_team_token",
+            Self::SetQuota { .. } => "set_quota",
+            Self::TransferPin { .. } => "transfer_pin",
+            Self::Push { .. } => "push",
+        }
+    }
+}

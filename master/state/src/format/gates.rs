@@ -1,0 +1,150 @@
+//! What each cluster version can store. A new field gets its line here.
+
+use crate::{
+    log::{Entry, JobRequest, Mutation, PinChange},
+    *,
+};
+use mooncake_proto::api::Warning;
+
+impl Entry {
+    /// The entry as a cluster at this version can store it. Fields that only describe the request are left out if they
+    /// are newer. If it needs newer behavior, the error is [`Reply::Gated`].
+    pub fn for_version(mut self, version: u32) -> Result<Self, Reply> {
+        if version >= SUPPORTED_CLUSTER_VERSION {
+            return Ok(self);
+        }
+        self.author.take_if(|_| version < ACCESS_CLUSTER_VERSION);
+        self.cause.take_if(|_| version < CAUSES_CLUSTER_VERSION);
+        match &mut self.mutation {
+            Mutation::CreateJob { request } => request.reduce_to(version),
+            Mutation::PutPin { change } => change.reduce_to(version),
+            Mutation::ExpireJobs { causes } if version < ACCESS_CLUSTER_VERSION => causes.clear(),
+            Mutation::ReportLost { damage, .. } if version < LIFECYCLE_CLUSTER_VERSION => *damage = None,
+            Mutation::PlacePin { released, .. } if version < ROLLOUT_CLUSTER_VERSION => *released = None,
+            _ => {}
+        }
+        match Command::from(self.clone()).required_version() {
+            required if required > version => Err(Reply::Gated { required }),
+            _ => Ok(self),
+        }
+    }
+}
+
+impl JobRequest {
+    fn reduce_to(&mut self, version: u32) {
+        if version < PLACEMENT_CLUSTER_VERSION {
+            (self.intent, self.naming) = Default::default();
+        }
+        if version < LIFECYCLE_CLUSTER_VERSION {
+            self.options.spare_seeds.clear();
+        }
+        if version < PRIORITY_CLUSTER_VERSION && std::mem::take(&mut self.priority) != 0 {
+            self.create.warnings.push(Warning {
+                code: "priority_ignored".into(),
+                pointer: Some("/priority".into()),
+                detail: format!(
+                    "the cluster is at version {version}: jobs have priorities from version {PRIORITY_CLUSTER_VERSION} on, \
+                     which it reaches by itself when every master runs a program that supports it"
+                ),
+            });
+        }
+    }
+}
+
+impl PinChange {
+    fn reduce_to(&mut self, version: u32) {
+        self.terms
+            .take_if(|terms| version < ROLLOUT_CLUSTER_VERSION && *terms == PinTerms::default());
+        if version < PLACEMENT_CLUSTER_VERSION {
+            (self.naming, self.options) = Default::default();
+            self.keep_last_copy.take_if(|keep| !*keep);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{create_command, model, node};
+
+    fn job(change: impl FnOnce(&mut JobRequest)) -> Entry {
+        let mut request = JobRequest::new(Box::new(create_command(0, 0, 0, 0, &[0])));
+        change(&mut request);
+        request.into()
+    }
+
+    fn pin(change: impl FnOnce(&mut PinChange)) -> Entry {
+        let mut pin = Box::new(PinChange::new("p".into(), 0, PinSettings::default()));
+        let (manifest, sources) = [b"m", b"s"]
+            .map(|text| mooncake_proto::digest::Digest::sha256(text))
+            .into();
+        pin.content = Some(PinContent {
+            model: model(0),
+            manifest,
+            sources,
+            total_size_bytes: 1,
+            listed_by: None,
+        });
+        (pin.naming, pin.keep_last_copy, pin.terms) =
+            (Some(Naming::default()), Some(false), Some(PinTerms::default()));
+        change(&mut pin);
+        Mutation::PutPin { change: pin }.at(0)
+    }
+
+    #[test]
+    fn only_new_behavior_needs_a_new_version() {
+        let described = job(|job| {
+            (job.intent, job.naming, job.options.spare_seeds) =
+                (Purpose::Pull.into(), Some(Naming::default()), vec![node(1)])
+        });
+        for (required, entry) in [
+            (1, described),
+            (LIFECYCLE_CLUSTER_VERSION, job(|job| job.options.extra_seeds = 1)),
+            (TEAMS_CLUSTER_VERSION, job(|job| job.is_push = true)),
+            (POLICY_CLUSTER_VERSION, pin(|_| {})),
+            (
+                PLACEMENT_CLUSTER_VERSION,
+                pin(|pin| pin.keep_last_copy = Some(true)),
+            ),
+            (METADATA_CLUSTER_VERSION, pin(|pin| pin.owner = Some("o".into()))),
+            (
+                ROLLOUT_CLUSTER_VERSION,
+                pin(|pin| {
+                    pin.terms = Some(PinTerms {
+                        hold: true,
+                        ..PinTerms::default()
+                    })
+                }),
+            ),
+        ] {
+            let entry = Entry {
+                author: Some(Author::default()),
+                ..entry
+            };
+            for version in 1..=SUPPORTED_CLUSTER_VERSION {
+                match entry.clone().for_version(version) {
+                    Ok(_) => assert!(version >= required, "{version} {entry:?}"),
+                    Err(reply) => assert!(
+                        version < required && reply == Reply::Gated { required },
+                        "{version} {entry:?}"
+                    ),
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn priority_becomes_a_warning_before_version_2() {
+        let at = |version| match job(|job| job.priority = 5).for_version(version).unwrap().mutation {
+            Mutation::CreateJob { request } => (
+                request.priority,
+                Vec::from_iter(request.create.warnings.into_iter().map(|w| w.code)),
+            ),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(
+            [at(1), at(2)],
+            [(0, vec!["priority_ignored".into()]), (5, Vec::new())]
+        );
+    }
+}

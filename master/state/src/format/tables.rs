@@ -1,0 +1,284 @@
+//! Snapshots 1 to 10. Each version appends tables to the one before, and most tables hold one field of one kind of record.
+
+use crate::{
+    bytes::Shared, job::JobRecord, model::ModelRecord, names::CommitRecord, node::NodeRecord, pin::PinRecord,
+    state::Data, team::TeamRecord, token::TokenRecord, *,
+};
+use imbl::OrdMap;
+use mooncake_proto::{
+    api::SourceOptions,
+    codec::CodecError,
+    ids::{JobId, ModelRef, NodeId},
+};
+use serde::{Serialize, de::DeserializeOwned};
+
+struct Writer(Vec<u8>);
+
+impl Writer {
+    fn value(&mut self, value: impl Serialize) {
+        self.0 = postcard::to_extend(&value, std::mem::take(&mut self.0)).expect("plain data always encodes");
+    }
+
+    fn rows(&mut self, rows: impl IntoIterator<Item: Serialize>) {
+        self.value(Vec::from_iter(rows));
+    }
+
+    /// A row for each record that has the field.
+    fn column<'a, K: Ord + Serialize, R, V: Serialize>(
+        &mut self,
+        records: &'a OrdMap<K, R>,
+        field: impl Fn(&'a R) -> Option<V>,
+    ) {
+        self.rows(
+            records
+                .iter()
+                .filter_map(|(key, record)| Some((key, field(record)?))),
+        );
+    }
+}
+
+pub(super) fn encode(data: &Data, version: u8) -> Vec<u8> {
+    let Data {
+        nodes,
+        models,
+        jobs,
+        pins,
+        tokens,
+        names,
+        ..
+    } = data;
+    let pin_versions = || {
+        pins.iter().flat_map(|(pin, record)| {
+            record
+                .versions
+                .iter()
+                .map(move |(model, version)| ((pin, model), version))
+        })
+    };
+    let mut out = Writer(vec![version]);
+    out.value((
+        data.time_ms,
+        data.cluster_version,
+        data.recovery_epoch,
+        data.limits,
+    ));
+    out.value((data.floor_incarnation, data.floor_attempt, data.floor_generation));
+    out.column(nodes, |r| Some(&r.node));
+    out.rows(&data.blobs);
+    out.column(models, |r| Some(&r.artifact));
+    out.column(jobs, |r| Some(&r.job));
+    out.rows(&data.past_jobs);
+    if version >= 2 {
+        out.column(jobs, |r| (r.job.priority != 0).then_some(r.job.priority));
+    }
+    if version >= 3 {
+        out.column(jobs, |r| r.options.as_ref());
+        out.column(models, |r| r.origin.as_ref());
+        out.rows(&data.tombstones);
+        out.column(nodes, |r| r.is_draining.then_some(()));
+    }
+    if version >= 4 {
+        out.value(data.policy_revision);
+        out.column(tokens, |r| Some(&r.token));
+        out.column(pins, |r| Some(&r.pin));
+    }
+    if version >= 5 {
+        out.column(jobs, |r| r.intent.as_ref());
+        out.column(models, |r| r.provenance.as_ref());
+        out.column(pins, |r| r.keep_last_copy.then_some(()));
+        out.column(nodes, |r| r.joined_revision);
+        out.column(pins, |r| r.forgotten.as_ref());
+        out.value(names.order);
+        out.column(&names.records, |r| {
+            let naming = (&r.model_id, r.order, &r.names, r.main_by_default, &r.promised);
+            Some((naming, (r.sealed, r.resolved, &r.hub, &r.base, &r.versions)))
+        });
+        out.rows(&names.former_ids);
+        out.rows(pin_versions().filter_map(|(key, r)| Some((key, r.name.as_ref()?, r.options.text()))));
+    }
+    if version >= 6 {
+        out.column(nodes, |r| r.labels.as_ref());
+        out.column(pins, |r| r.owner.as_ref());
+    }
+    if version >= 7 {
+        out.column(tokens, |r| r.restriction.as_ref());
+        out.column(jobs, |r| r.creator.as_ref());
+        out.column(models, |r| {
+            (!r.source_scopes.is_empty()).then_some(&r.source_scopes)
+        });
+        out.rows(pin_versions().filter_map(|(key, r)| Some((key, &r.author, r.created_ms?))));
+        out.column(pins, |r| (!r.history.is_empty()).then_some(&r.history));
+        out.column(pins, |r| r.creator.as_ref());
+    }
+    if version >= 8 {
+        out.rows(jobs.iter().flat_map(|(id, r)| {
+            let of_nodes = r
+                .node_causes
+                .iter()
+                .map(move |(node, cause)| (id, Some(node), cause));
+            r.cause.iter().map(move |cause| (id, None, cause)).chain(of_nodes)
+        }));
+    }
+    if version >= 9 {
+        out.column(pins, |r| (r.rollout != Rollout::default()).then_some(&r.rollout));
+        out.column(models, |r| r.source_fault.as_ref());
+        out.column(pins, |r| r.pin.queued());
+    }
+    if version >= 10 {
+        out.column(tokens, |r| r.membership.as_ref());
+        out.column(pins, |r| r.team.as_ref());
+        out.column(jobs, |r| r.owner.as_ref());
+        out.column(models, |r| r.payer.as_ref());
+        out.column(&data.teams, |r| r.quota_bytes);
+        out.column(models, |r| r.is_pushed.then_some(()));
+    }
+    out.0
+}
+
+struct Reader<'a>(&'a [u8]);
+
+impl Reader<'_> {
+    fn value<T: DeserializeOwned>(&mut self) -> Result<T, CodecError> {
+        let (value, rest) =
+            postcard::take_from_bytes(self.0).map_err(|error| CodecError::Damaged(error.to_string()))?;
+        self.0 = rest;
+        Ok(value)
+    }
+
+    fn rows<K: DeserializeOwned, V: DeserializeOwned>(&mut self) -> Result<Vec<(K, V)>, CodecError> {
+        self.value()
+    }
+
+    fn table<K, V, R>(&mut self, record: impl Fn(V) -> R) -> Result<OrdMap<K, R>, CodecError>
+    where
+        K: Ord + Clone + DeserializeOwned,
+        V: DeserializeOwned,
+        R: Clone,
+    {
+        Ok(self
+            .rows::<K, V>()?
+            .into_iter()
+            .map(|(key, value)| (key, record(value)))
+            .collect())
+    }
+
+    /// A row without a record describes nothing, and is skipped.
+    fn column<K, V, R>(
+        &mut self,
+        records: &mut OrdMap<K, Shared<R>>,
+        set: impl Fn(&mut R, V),
+    ) -> Result<(), CodecError>
+    where
+        K: Ord + Clone + DeserializeOwned,
+        V: DeserializeOwned,
+        R: Clone,
+    {
+        for (key, value) in self.rows::<K, V>()? {
+            if let Some(record) = records.get_mut(&key) {
+                set(record.make_mut(), value);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// `bytes` follow the version byte.
+pub(super) fn decode(bytes: &[u8], version: u8) -> Result<Data, CodecError> {
+    let (mut input, mut data) = (Reader(bytes), State::new().data);
+    let (nodes, models, jobs) = (&mut data.nodes, &mut data.models, &mut data.jobs);
+    let (pins, tokens, names) = (&mut data.pins, &mut data.tokens, &mut data.names);
+    (
+        data.time_ms,
+        data.cluster_version,
+        data.recovery_epoch,
+        data.limits,
+    ) = input.value()?;
+    (data.floor_incarnation, data.floor_attempt, data.floor_generation) = input.value()?;
+    *nodes = input.table(|node| Shared::new(NodeRecord::new(node)))?;
+    data.blobs = input.table(|blob| blob)?;
+    *models = input.table(|artifact| Shared::new(ModelRecord::new(artifact)))?;
+    *jobs = input.table(|job| Shared::new(JobRecord::new(job)))?;
+    data.past_jobs = input.table(|job| job)?;
+    if version >= 2 {
+        for (id, priority) in input.rows::<JobId, i8>()? {
+            let missing = || CodecError::Damaged(format!("a priority of job {id}, which is not there"));
+            jobs.get_mut(&id).ok_or_else(missing)?.make_mut().job.priority = priority;
+        }
+    }
+    if version >= 3 {
+        input.column(jobs, |r, options| r.options = Some(options))?;
+        input.column(models, |r, origin| r.origin = Some(origin))?;
+        data.tombstones = input.table(|tombstone| tombstone)?;
+        input.column(nodes, |r, ()| r.is_draining = true)?;
+    }
+    if version >= 4 {
+        data.policy_revision = input.value()?;
+        *tokens = input.table(|token| Shared::new(TokenRecord::new(token)))?;
+        *pins = input.table(|pin| Shared::new(PinRecord::new(pin)))?;
+    }
+    if version >= 5 {
+        input.column(jobs, |r, intent| r.intent = Some(intent))?;
+        input.column(models, |r, provenance| r.provenance = Some(provenance))?;
+        input.column(pins, |r, ()| r.keep_last_copy = true)?;
+        input.column(nodes, |r, revision| r.joined_revision = Some(revision))?;
+        input.column(pins, |r, versions| r.forgotten = Some(versions))?;
+        names.order = input.value()?;
+        names.records = input.table(|(naming, content)| {
+            let mut r = CommitRecord::new();
+            (r.model_id, r.order, r.names, r.main_by_default, r.promised) = naming;
+            (r.sealed, r.resolved, r.hub, r.base, r.versions) = content;
+            r
+        })?;
+        names.former_ids = input.table(|repository| repository)?;
+        input.column(pins, |r, (model, name, filters): (ModelRef, _, _)| {
+            let version = r.versions.entry(model).or_default();
+            (version.name, version.options) = (Some(name), SourceOptions::parse(filters));
+        })?;
+    }
+    if version >= 6 {
+        input.column(nodes, |r, labels| r.labels = Some(labels))?;
+        input.column(pins, |r, owner| r.owner = Some(owner))?;
+    }
+    if version >= 7 {
+        input.column(tokens, |r, restriction| r.restriction = Some(restriction))?;
+        input.column(jobs, |r, creator| r.creator = Some(creator))?;
+        input.column(models, |r, scopes| r.source_scopes = scopes)?;
+        input.column(pins, |r, (model, author, created_ms): (ModelRef, _, _)| {
+            let version = r.versions.entry(model).or_default();
+            (version.author, version.created_ms) = (author, Some(created_ms));
+        })?;
+        input.column(pins, |r, history| r.history = history)?;
+        input.column(pins, |r, creator| r.creator = Some(creator))?;
+    }
+    if version >= 8 {
+        input.column(jobs, |r, (node, cause): (Option<NodeId>, _)| {
+            r.set_cause(node.as_ref(), Some(cause))
+        })?;
+    }
+    if version >= 9 {
+        input.column(pins, |r, rollout| r.rollout = rollout)?;
+        input.column(models, |r, fault| r.source_fault = Some(fault))?;
+        for (name, queued) in input.rows::<String, _>()? {
+            let pending = pins
+                .get_mut(&name)
+                .and_then(|r| r.make_mut().pin.pending.as_mut());
+            let missing =
+                || CodecError::Damaged(format!("pin {name} has a queued update, but no pending one"));
+            pending.ok_or_else(missing)?.next = Some(queued);
+        }
+    }
+    if version >= 10 {
+        input.column(tokens, |r, membership| r.membership = Some(membership))?;
+        input.column(pins, |r, team| r.team = Some(team))?;
+        input.column(jobs, |r, owner| r.owner = Some(owner))?;
+        input.column(models, |r, team| r.payer = Some(team))?;
+        data.teams = input.table(|bytes| TeamRecord {
+            quota_bytes: Some(bytes),
+        })?;
+        input.column(models, |r, ()| r.is_pushed = true)?;
+    }
+    match input.0.len() {
+        0 => Ok(data),
+        left => Err(CodecError::Damaged(format!("{left} bytes left over"))),
+    }
+}

@@ -1,0 +1,196 @@
+//! Indexes that are derived from the state's tables.
+
+use crate::{Artifact, Blob, Job, state::Data};
+use imbl::{OrdMap, OrdSet};
+use mooncake_proto::{
+    digest::Digest,
+    ids::{JobId, ModelRef, NodeId},
+};
+
+/// Derived from [`Data`]; rebuilt when a snapshot is read, never encoded.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Index {
+    /// Live jobs by what they want.
+    pub(crate) live_by_model: OrdMap<ModelRef, OrdSet<JobId>>,
+    /// Live jobs by the nodes they name, the seed included.
+    pub(crate) live_by_node: OrdMap<NodeId, OrdSet<JobId>>,
+    /// Artifacts with a placement on the node.
+    pub(crate) models_by_node: OrdMap<NodeId, OrdSet<ModelRef>>,
+    /// The placements that have reserved space: when they were authorised, and the bytes.
+    pub(crate) reservations: OrdMap<NodeId, OrdMap<ModelRef, (u64, u64)>>,
+    /// Deadlines of live jobs.
+    pub(crate) deadlines: OrdSet<(u64, JobId)>,
+    /// Terminal jobs by when they ended.
+    pub(crate) terminal: OrdSet<(u64, JobId)>,
+    /// All jobs by when they were created.
+    pub(crate) created: OrdSet<(u64, JobId)>,
+    /// Pruned jobs by when they ended.
+    pub(crate) past: OrdSet<(u64, JobId)>,
+    /// References to blobs: artifacts to manifests, live jobs and running downloads to sources.
+    pub(crate) blob_refs: OrdMap<Digest, u32>,
+    /// Blobs that nothing refers to: they wait for their jobs, or for their end.
+    pub(crate) unreferenced: OrdSet<Digest>,
+    /// Sum over all blobs.
+    pub(crate) blob_bytes: u64,
+    /// Unsealed artifacts that nobody wants, by since when.
+    pub(crate) unwanted: OrdSet<(u64, ModelRef)>,
+}
+
+fn insert<K: Ord + Clone, V: Ord + Clone>(map: &mut OrdMap<K, OrdSet<V>>, key: &K, value: &V) {
+    match map.get_mut(key) {
+        Some(set) => {
+            set.insert(value.clone());
+        }
+        None => {
+            map.insert(key.clone(), OrdSet::unit(value.clone()));
+        }
+    }
+}
+
+fn remove<K: Ord + Clone, V: Ord + Clone>(map: &mut OrdMap<K, OrdSet<V>>, key: &K, value: &V) {
+    if let Some(set) = map.get_mut(key) {
+        set.remove(value);
+        if set.is_empty() {
+            map.remove(key);
+        }
+    }
+}
+
+impl Index {
+    pub(crate) fn of(data: &Data) -> Self {
+        let mut index = Self::default();
+        for (id, record) in &data.jobs {
+            index.add_job(id, &record.job);
+        }
+        for (model, record) in &data.models {
+            let artifact = &record.artifact;
+            index.refer(artifact.manifest);
+            for (node, placement) in &artifact.placements {
+                insert(&mut index.models_by_node, node, model);
+                index.set_reservation(model, node, placement.authorised_ms, placement.reserved_bytes);
+                if let Some(sources) = placement.sources {
+                    index.refer(sources);
+                }
+            }
+            index.set_unwanted(model, None, artifact);
+            if let Some(origin) = &record.origin {
+                index.refer(origin.sources);
+            }
+        }
+        for digest in data
+            .pins
+            .values()
+            .flat_map(|record| record.pin.blobs())
+            .chain(data.names.blobs())
+        {
+            index.refer(digest);
+        }
+        for (id, past) in &data.past_jobs {
+            index.past.insert((past.finished_ms, id.clone()));
+        }
+        for (digest, blob) in &data.blobs {
+            index.add_blob(digest, blob);
+        }
+        index
+    }
+
+    /// One more reference.
+    pub(crate) fn refer(&mut self, digest: Digest) {
+        *self.blob_refs.entry(digest).or_default() += 1;
+        self.unreferenced.remove(&digest);
+    }
+
+    /// One reference less; whether it was the last one.
+    pub(crate) fn release(&mut self, digest: &Digest) -> bool {
+        let refs = self.blob_refs.get_mut(digest);
+        let refs = refs.expect("a released blob was referred to");
+        *refs -= 1;
+        let last = *refs == 0;
+        if last {
+            self.blob_refs.remove(digest);
+            self.unreferenced.insert(*digest);
+        }
+        last
+    }
+
+    pub(crate) fn add_blob(&mut self, digest: &Digest, blob: &Blob) {
+        self.blob_bytes += blob.content.len();
+        if !self.blob_refs.contains_key(digest) {
+            self.unreferenced.insert(*digest);
+        }
+    }
+
+    pub(crate) fn add_job(&mut self, id: &JobId, job: &Job) {
+        self.created.insert((job.created_ms(), id.clone()));
+        if let Some(at) = job.finished_ms() {
+            self.terminal.insert((at, id.clone()));
+            return;
+        }
+        insert(&mut self.live_by_model, &job.model, id);
+        self.add_job_nodes(id, job);
+        if let Some(at) = job.deadline_ms {
+            self.deadlines.insert((at, id.clone()));
+        }
+        self.refer(job.sources);
+    }
+
+    /// A job that was live has just become terminal.
+    pub(crate) fn end_job(&mut self, id: &JobId, job: &Job) {
+        remove(&mut self.live_by_model, &job.model, id);
+        self.remove_job_nodes(id, job);
+        if let Some(at) = job.deadline_ms {
+            self.deadlines.remove(&(at, id.clone()));
+        }
+        self.terminal
+            .insert((job.finished_ms().expect("the job is terminal"), id.clone()));
+    }
+
+    pub(crate) fn add_job_nodes(&mut self, id: &JobId, job: &Job) {
+        for node in job.nodes() {
+            insert(&mut self.live_by_node, node, id);
+        }
+    }
+
+    pub(crate) fn remove_job_nodes(&mut self, id: &JobId, job: &Job) {
+        for node in job.nodes() {
+            remove(&mut self.live_by_node, node, id);
+        }
+    }
+
+    pub(crate) fn add_placement(&mut self, model: &ModelRef, node: &NodeId) {
+        insert(&mut self.models_by_node, node, model);
+    }
+
+    pub(crate) fn remove_placement(&mut self, model: &ModelRef, node: &NodeId) {
+        remove(&mut self.models_by_node, node, model);
+        self.set_reservation(model, node, 0, 0);
+    }
+
+    pub(crate) fn set_reservation(
+        &mut self,
+        model: &ModelRef,
+        node: &NodeId,
+        authorised_ms: u64,
+        bytes: u64,
+    ) {
+        if bytes > 0 {
+            let models = self.reservations.entry(node.clone()).or_default();
+            models.insert(model.clone(), (authorised_ms, bytes));
+        } else if let Some(models) = self.reservations.get_mut(node) {
+            models.remove(model);
+            if models.is_empty() {
+                self.reservations.remove(node);
+            }
+        }
+    }
+
+    /// Keeps `unwanted` in step: `before` is the artifact's old `unwanted_since_ms`.
+    pub(crate) fn set_unwanted(&mut self, model: &ModelRef, before: Option<u64>, artifact: &Artifact) {
+        if let Some(at) = before {
+            self.unwanted.remove(&(at, model.clone()));
+        }
+        if let (Some(at), None) = (artifact.unwanted_since_ms, artifact.seal) {
+            self.unwanted.insert((at, model.clone()));
+        }
+    }
+}

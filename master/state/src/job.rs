@@ -1,0 +1,500 @@
+//! Jobs: requests to stage one model version on some nodes.
+
+use crate::{BlobRef, CreateJob, State, TaskKind};
+use mooncake_proto::{
+    api::{JobKind, JobOrigin, JobStatus, NodeStatus, PIN_JOB_PREFIX, PlacementState, Warning},
+    digest::Digest,
+    failure::Code,
+    ids::{JobId, ModelRef, NodeId},
+    manifest::Sources,
+    scope::Scope,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Attempts per placement in jobs that the cluster derives from a model.
+const DERIVED_JOB_ATTEMPTS: u32 = 3;
+/// The code of a failure that a node's absence caused.
+pub(crate) const NODE_DOWN: &str = "node_down";
+
+record! {
+    /// All that is stored about a job, until it is pruned.
+    pub(crate) struct JobRecord {
+        1 => job: Job as "crate::format::job_with_priority",
+        default {
+            2 => options: Option<JobOptions>,
+            3 => intent: Option<JobIntent>,
+            /// `None` if the job predates cluster version 7.
+            4 => creator: Option<Creator>,
+            /// Set if a scoped token created the job.
+            5 => owner: Option<Owner>,
+            /// The cause of the job's error.
+            6 => cause: Option<Cause>,
+            /// The causes of its placements' errors.
+            7 => node_causes: BTreeMap<NodeId, Cause>,
+        }
+    }
+}
+
+impl JobRecord {
+    /// Sets the cause of the job's error, or of its error on `node`.
+    pub(crate) fn set_cause(&mut self, node: Option<&NodeId>, cause: Option<Cause>) {
+        match (node, cause) {
+            (None, cause) => self.cause = cause,
+            (Some(node), Some(cause)) => drop(self.node_causes.insert(node.clone(), cause)),
+            (Some(node), None) => drop(self.node_causes.remove(node)),
+        }
+    }
+}
+
+/// One request to stage one model version on some nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Job {
+    /// By which "the same body" is decided.
+    pub request_digest: Digest,
+    /// The artifact.
+    pub model: ModelRef,
+    /// Its generation.
+    pub generation: u64,
+    /// The manifest's digest.
+    pub manifest: Digest,
+    /// Blob: where the seed reads each file. Kept while the job is live.
+    pub sources: Digest,
+    /// Who acquires from outside.
+    pub seed: NodeId,
+    /// The targets in the caller's order; if the seed is not among them it comes last in `views`.
+    pub targets: Vec<NodeId>,
+    /// As given.
+    pub target_replica_count: u64,
+    /// Attempts per placement.
+    pub max_attempts: u32,
+    /// When it fails if it is still live.
+    pub deadline_ms: Option<u64>,
+    /// What the caller should know.
+    pub warnings: Vec<Warning>,
+    /// Of the manifest.
+    pub total_size_bytes: u64,
+    /// Of the manifest.
+    pub objects: u64,
+    /// Its status.
+    pub status: JobStatus,
+    /// Why it failed, or `canceled`.
+    pub last_error: Option<String>,
+    /// When each status was reached.
+    pub transitions: BTreeMap<JobStatus, u64>,
+    /// The artifact was once sealed and held by a live node while this job ran: the seed counts no more.
+    pub seeded: bool,
+    /// Its placements as it sees them: the targets, then the seed if it is not a target.
+    pub views: Vec<View>,
+    /// The log index of the last change that a caller can see.
+    pub version: u64,
+    /// Where not all can be served at once, jobs of a higher one go first; 0 unless the caller gave another. Not among the
+    /// encoded fields, which are those of snapshots of version 1: see [`crate::State::encode_snapshot`].
+    #[serde(skip)]
+    pub priority: i8,
+}
+
+/// One placement as one job sees it. Frozen once `finished_ms` is set or the job is terminal.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct View {
+    /// Its state for this job; never goes back.
+    pub state: PlacementState,
+    /// The attempt last seen; 0: none.
+    pub attempt: u64,
+    /// What that attempt does; none: there was nothing to do.
+    pub kind: Option<TaskKind>,
+    /// The download's bytes were sealed: that task is done although its publication may not be.
+    pub acquired: bool,
+    /// Attempts that failed while this job wanted them.
+    pub failures: u32,
+    /// Verified bytes known to the log; while the task runs the leader knows better.
+    pub staged_bytes: u64,
+    /// The final folder, once staged.
+    pub local_path: Option<String>,
+    /// The node itself checked every byte.
+    pub checksum_verified: bool,
+    /// Why it failed (or why the last attempt did).
+    pub last_error: Option<String>,
+    /// When it was `planned`.
+    pub planned_ms: u64,
+    /// When it became `acquiring`.
+    pub acquiring_ms: Option<u64>,
+    /// When it became `staged` or `failed`.
+    pub finished_ms: Option<u64>,
+}
+
+impl Job {
+    /// The nodes of `views`, in order.
+    pub fn nodes(&self) -> impl Iterator<Item = &NodeId> {
+        self.targets
+            .iter()
+            .chain((self.views.len() > self.targets.len()).then_some(&self.seed))
+    }
+
+    /// Whether the node is among its targets, or its seed, and has come to no end there yet.
+    pub fn is_open(&self, node: &NodeId) -> bool {
+        self.position(node)
+            .is_some_and(|at| !self.views[at].is_finished())
+    }
+
+    /// Whether it waits for the model to be on the node: as a target, or as the seed of the first copy.
+    pub fn waits_for(&self, node: &NodeId) -> bool {
+        self.is_open(node) && (!self.seeded || self.is_target(node))
+    }
+
+    /// Whether the node is one that the caller asked for.
+    pub fn is_target(&self, node: &NodeId) -> bool {
+        self.position(node).is_some_and(|at| self.is_requested(at))
+    }
+
+    /// Whether its seed may download for it: for the first copy, or again when all copies are gone.
+    pub fn may_download(&self) -> bool {
+        self.seeded || self.is_open(&self.seed)
+    }
+
+    /// Where `node` is in `views`.
+    pub fn position(&self, node: &NodeId) -> Option<usize> {
+        self.nodes().position(|n| n == node)
+    }
+
+    /// Whether view `at` is a target's, not that of a seed beside the targets.
+    pub fn is_requested(&self, at: usize) -> bool {
+        at < self.targets.len()
+    }
+
+    /// Whether it can still change.
+    pub fn is_live(&self) -> bool {
+        !self.status.is_terminal()
+    }
+
+    /// When it was created.
+    pub fn created_ms(&self) -> u64 {
+        self.transitions
+            .get(&JobStatus::Planned)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// When it became terminal.
+    pub fn finished_ms(&self) -> Option<u64> {
+        self.status
+            .is_terminal()
+            .then(|| self.transitions.get(&self.status).copied())
+            .flatten()
+    }
+}
+
+impl View {
+    /// Whether its state is final.
+    pub fn is_finished(&self) -> bool {
+        matches!(self.state, PlacementState::Staged | PlacementState::Failed)
+    }
+}
+
+/// What stays of a job after it was pruned, so that a repeated request is still recognised.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PastJob {
+    /// Of its request.
+    pub request_digest: Digest,
+    /// When it ended.
+    pub finished_ms: u64,
+}
+
+/// Options of a job, kept until it is pruned.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobOptions {
+    /// Targets reread every byte before they count as staged.
+    pub reread: bool,
+    /// Set for verification and repair. The job is refused if a target's copy was deleted in the meantime.
+    pub existing_copies: bool,
+    /// The job is refused unless the model still has this generation.
+    pub generation: Option<u64>,
+    /// Nodes that take over, in this order, if the seed goes down.
+    pub spare_seeds: Vec<NodeId>,
+    /// This many of the spare seeds that are targets download a share of the source each.
+    pub extra_seeds: u32,
+}
+
+/// Why a job exists and how its nodes were chosen. Kept until the job is pruned.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct JobIntent {
+    /// Who wants it.
+    pub purpose: Purpose,
+    /// The labels that its targets were selected by. `None`: they were named.
+    pub selector: Option<BTreeMap<String, String>>,
+    /// The number of matching nodes to select. `None`: all of them.
+    pub count: Option<u32>,
+    /// The caller did not name the seed.
+    pub any_seed: bool,
+    /// The node that listed its source, or else the first target that the caller named.
+    pub preferred_seed: Option<NodeId>,
+}
+
+impl From<Purpose> for JobIntent {
+    fn from(purpose: Purpose) -> Self {
+        Self {
+            purpose,
+            ..Self::default()
+        }
+    }
+}
+
+/// Who wants a job. Limits on new jobs do not apply to repairs and drains.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Purpose {
+    /// A caller or a pin.
+    #[default]
+    Requested,
+    /// The planner, to repair a damaged copy.
+    Repair,
+    /// The planner, to preserve a model that a draining node has.
+    Drain,
+    /// An engine, through a node's hub endpoint.
+    Pull,
+}
+
+/// Who started a job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Creator {
+    /// The token's name.
+    pub(crate) by: Option<String>,
+    /// The pin that the job stages or uploads a version for.
+    pub(crate) pin: Option<String>,
+}
+
+/// Whom a job belongs to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Owner {
+    Team(String),
+    /// The scope of a token without a team.
+    Models(Scope),
+}
+
+/// What is known about an error besides its message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Cause {
+    /// The name of a [`Code`], which may be from a later release.
+    pub code: String,
+    /// Continues the message, and can name any team's models or sources.
+    pub private_detail: String,
+}
+
+impl Cause {
+    /// Whether a node's absence is behind the failure.
+    pub fn is_node_down(&self) -> bool {
+        self.code == NODE_DOWN
+    }
+
+    /// From its fields.
+    pub fn new(code: impl Into<String>, private_detail: impl Into<String>) -> Self {
+        Self {
+            code: code.into(),
+            private_detail: private_detail.into(),
+        }
+    }
+
+    /// Whether it has this code.
+    pub fn is(&self, code: Code) -> bool {
+        self.code == code.name()
+    }
+}
+
+impl State {
+    /// A job.
+    pub fn job(&self, id: &JobId) -> Option<&Job> {
+        self.data.jobs.get(id).map(|record| &record.job)
+    }
+
+    /// All jobs, by id.
+    pub fn jobs(&self) -> impl Iterator<Item = (&JobId, &Job)> {
+        self.data.jobs.iter().map(|(id, record)| (id, &record.job))
+    }
+
+    /// What is kept of a job that was pruned.
+    pub fn past_job(&self, id: &JobId) -> Option<&PastJob> {
+        self.data.past_jobs.get(id)
+    }
+
+    /// Jobs, newest first, that come after `(created_ms, id)` in this order (none: from the newest).
+    pub fn jobs_newest_first(&self, after: Option<(u64, JobId)>) -> impl Iterator<Item = (&JobId, &Job)> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let end = after.map_or(Unbounded, Excluded);
+        self.index
+            .created
+            .range((Unbounded, end))
+            .rev()
+            .map(|(_, id)| (id, &self.data.jobs[id].job))
+    }
+
+    /// Live jobs that want this artifact, by id.
+    pub fn live_jobs_of(&self, model: &ModelRef) -> impl Iterator<Item = (&JobId, &Job)> {
+        let ids = self.index.live_by_model.get(model).into_iter().flatten();
+        ids.map(|id| (id, &self.data.jobs[id].job))
+    }
+
+    /// Live jobs that name the node.
+    pub fn live_jobs_on(&self, node: &NodeId) -> impl Iterator<Item = (&JobId, &Job)> {
+        let ids = self.index.live_by_node.get(node).into_iter().flatten();
+        ids.map(|id| (id, &self.data.jobs[id].job))
+    }
+
+    /// Number of live jobs.
+    pub fn live_job_count(&self) -> usize {
+        self.data.jobs.len() - self.index.terminal.len()
+    }
+
+    /// The earliest deadline of a live job: propose [`crate::Command::Tick`] then.
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        self.index.deadlines.get_min().map(|(at, _)| *at)
+    }
+
+    /// Jobs by status.
+    pub fn count_jobs(&self) -> BTreeMap<JobStatus, u64> {
+        let mut counts = BTreeMap::new();
+        for (_, job) in self.jobs() {
+            *counts.entry(job.status).or_default() += 1;
+        }
+        counts
+    }
+
+    /// The live jobs that a [`crate::Command::Tick`] would fail.
+    pub fn overdue_jobs(&self, now_ms: u64) -> impl Iterator<Item = &JobId> {
+        let deadlines = self.index.deadlines.iter();
+        deadlines.map_while(move |(at, id)| (*at <= now_ms).then_some(id))
+    }
+
+    /// Jobs that have ended since `earlier`.
+    pub fn jobs_ended_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = (&'a JobId, &'a Job)> {
+        let newest_first = self.index.terminal.iter().rev();
+        newest_first
+            .take_while(|(at, _)| *at >= earlier.time_ms())
+            .filter(|entry| !earlier.index.terminal.contains(*entry))
+            .map(|(_, id)| (id, &self.data.jobs[id].job))
+    }
+
+    /// The live jobs that could not finish without the node: it is an open target, the seed, or the only supplier.
+    pub fn jobs_relying_on<'a>(&'a self, node: &'a NodeId) -> impl Iterator<Item = (&'a JobId, &'a Job)> {
+        self.live_jobs_on(node).filter(move |(_, job)| {
+            job.waits_for(node)
+                || (self.is_staged(&job.model, node) && self.other_copies(&job.model, node).next().is_none())
+        })
+    }
+
+    /// The job's options, if it was created with any.
+    pub fn job_options(&self, id: &JobId) -> Option<&JobOptions> {
+        self.data.jobs.get(id)?.options.as_ref()
+    }
+
+    /// Whether the job's targets must reread every byte.
+    pub fn rereads(&self, id: &JobId) -> bool {
+        self.job_options(id).is_some_and(|options| options.reread)
+    }
+
+    /// The job's intent, if it was created with one.
+    pub fn job_intent(&self, id: &JobId) -> Option<&JobIntent> {
+        self.data.jobs.get(id)?.intent.as_ref()
+    }
+
+    fn creator(&self, id: &JobId) -> Option<&Creator> {
+        self.data.jobs.get(id)?.creator.as_ref()
+    }
+
+    /// Why the job exists.
+    pub fn job_kind(&self, id: &JobId) -> JobKind {
+        let is_of_pin = match self.creator(id) {
+            Some(record) => record.pin.is_some(),
+            // Earlier cluster versions recorded nothing but the id.
+            None => id.as_str().starts_with(PIN_JOB_PREFIX),
+        };
+        match self
+            .job_intent(id)
+            .map_or(Purpose::Requested, |intent| intent.purpose)
+        {
+            Purpose::Repair => JobKind::Repair,
+            Purpose::Drain => JobKind::Drain,
+            Purpose::Pull => JobKind::Pull,
+            Purpose::Requested if is_of_pin => JobKind::Pin,
+            Purpose::Requested if self.rereads(id) => JobKind::Verify,
+            Purpose::Requested => JobKind::Distribute,
+        }
+    }
+
+    /// The job's kind and creator.
+    pub fn job_origin(&self, id: &JobId) -> JobOrigin {
+        let mut origin = JobOrigin::default();
+        origin.kind = Some(self.job_kind(id));
+        if let Some(record) = self.creator(id) {
+            (origin.created_by, origin.pin) = (record.by.clone(), record.pin.clone());
+        }
+        origin
+    }
+
+    /// The cause of the job's `last_error`, or of that of its placement on `node`. `None` unless it goes back to a failed
+    /// task or check, at cluster version 8 or later.
+    pub fn cause(&self, job: &JobId, node: Option<&NodeId>) -> Option<&Cause> {
+        let record = self.data.jobs.get(job)?;
+        node.map_or(record.cause.as_ref(), |node| record.node_causes.get(node))
+    }
+
+    /// Whether the job failed on the node only because that node, or the seed, went down.
+    pub fn was_interrupted(&self, job: &JobId, node: &NodeId) -> bool {
+        self.cause(job, Some(node)).is_some_and(Cause::is_node_down)
+    }
+
+    /// The nodes that have yet to check an existing copy for a live job, each with whether it is a target.
+    pub fn pending_checks<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = (&'a NodeId, bool)> {
+        let views = job.nodes().zip(&job.views).enumerate();
+        views
+            .filter(|(_, (node, view))| !view.is_finished() && self.is_staged(&job.model, node))
+            .map(|(at, (node, _))| (node, job.is_requested(at)))
+    }
+
+    /// A job for a model that the cluster already knows, using the sources it was downloaded from.
+    pub fn derive_job(
+        &self,
+        job: JobId,
+        request_digest: Digest,
+        model: &ModelRef,
+        targets: Vec<NodeId>,
+        now_ms: u64,
+    ) -> Option<(Box<CreateJob>, JobOptions)> {
+        let artifact = self.artifact(model)?;
+        let origin = self.origin(model);
+        let is_up = |node: &&NodeId| self.node(node).is_some_and(|n| n.status == NodeStatus::Up);
+        // The original seed is known to have access, but must not get back a copy that was deleted.
+        let seed = origin.map(|origin| &origin.seed).filter(is_up);
+        let seed = seed.filter(|seed| artifact.placements.contains_key(*seed));
+        let create = CreateJob {
+            job,
+            request_digest,
+            model: model.clone(),
+            manifest: BlobRef::Stored(artifact.manifest),
+            sources: match origin {
+                Some(origin) => BlobRef::Stored(origin.sources),
+                // Staged before cluster version 3: only peers can supply it.
+                None => BlobRef::Inline(
+                    Sources(vec![String::new(); artifact.files as usize])
+                        .encode()
+                        .into(),
+                ),
+            },
+            block_size_bytes: artifact.block_size_bytes,
+            algorithm: artifact.algorithm,
+            seed: seed.or(targets.first())?.clone(),
+            target_replica_count: targets.len() as u64,
+            targets,
+            max_attempts: DERIVED_JOB_ATTEMPTS,
+            deadline_ms: None,
+            warnings: Vec::new(),
+            now_ms,
+        };
+        let options = JobOptions {
+            generation: Some(artifact.generation),
+            ..JobOptions::default()
+        };
+        Some((Box::new(create), options))
+    }
+}

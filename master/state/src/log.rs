@@ -1,0 +1,362 @@
+//! The entries of the Raft log: one [`Mutation`] per intent, with its preconditions as fields.
+//!
+//! These types gain fields and variants, so they are not part of the released API. [`crate::Command`] is, and converts.
+
+use crate::*;
+use mooncake_proto::{
+    api::{Labels, NodeStatus, SourceOptions, Warning},
+    digest::{Algorithm, Digest},
+    ids::{JobId, ModelRef, NodeId},
+    manifest::Seal,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub use crate::format::EncodeError;
+
+/// Leaves room for an entry's other fields.
+pub const MAX_BLOB_PART_BYTES: usize = mooncake_proto::MAX_COMMAND_BYTES - 4096;
+/// Most nodes that one entry authorizes to replicate. With the longest ids they fill half of it.
+pub const MAX_AUTHORISE_NODES: usize = 512;
+
+record! {
+    /// One entry of the log.
+    pub struct Entry {
+        1 => mutation: Mutation,
+        /// The proposer's clock. The state's time never goes back.
+        2 => now_ms: u64,
+        default {
+            /// The caller on whose behalf it acts.
+            3 => author: Option<Author>,
+            /// The cause of the failure that it reports.
+            4 => cause: Option<Cause>,
+        }
+    }
+}
+
+variants! {
+    /// A change of the state. One with a `generation` applies only while its pin or model has that generation, and one with a
+    /// `report` only while all of that matches.
+    #[allow(missing_docs, reason = "the variants describe their fields")]
+    pub enum Mutation {
+        /// A node opened a session. With another store id it is a new incarnation, which holds nothing of the old one.
+        1 => RegisterNode("register_node") {
+            1 => node: NodeId,
+            2 => store_id: String,
+            /// Must be the current one if the store id differs, so that only one of two clients with one id gets in.
+            3 => expected_incarnation: u64,
+            4 => about: NodeAbout,
+        }
+        /// A session was lost, the grace period ended, or the node left.
+        2 => SetNodeStatus("set_node_status") {
+            1 => node: NodeId,
+            2 => incarnation: u64,
+            /// [`Node::since_ms`] as the proposer saw it, so that a verdict on an earlier silence is stale.
+            3 => seen_since_ms: u64,
+            4 => status: NodeStatus,
+            5 => reason: String,
+        }
+        /// A newer measurement of free space, proposed when the recorded one would refuse an attempt.
+        3 => SetNodeFree("set_node_free") {
+            1 => node: NodeId,
+            2 => incarnation: u64,
+            3 => capacity_bytes: u64,
+            4 => free_bytes: u64,
+            5 => measured_ms: u64,
+        }
+        /// Sets or removes some of the assigned labels, and replaces all of the managed ones.
+        4 => LabelNode("label_node") {
+            1 => node: NodeId,
+            2 => assigned: BTreeMap<String, Option<String>>,
+            3 => managed: Option<Labels>,
+        }
+        /// Stops or resumes accepting jobs that target the node.
+        5 => SetDraining("set_draining") { 1 => node: NodeId, 2 => draining: bool, }
+        /// Forgets a node that is not up. `force` allows losing the only copy of a model.
+        6 => RemoveNode("remove_node") { 1 => node: NodeId, 2 => force: bool, }
+
+        /// Stores a part of a blob. `digest` is the SHA-256 of the whole.
+        7 => PutBlobPart("put_blob_part") {
+            1 => digest: Digest,
+            2 => index: u32,
+            3 => count: u32,
+            4 => total_bytes: u64,
+            5 => bytes: Bytes,
+        }
+        /// Creates a job, unless its id is taken.
+        8 => CreateJob("create_job") { 1 => request: Box<JobRequest>, }
+        /// Cancels a job.
+        9 => CancelJob("cancel_job") {
+            1 => job: JobId,
+            /// The verified bytes that the leader last saw, by index in [`Job::views`], which is shorter than a node id.
+            2 => progress: Vec<(u32, u64)>,
+        }
+        /// The node found its copy intact after `jobs` were created. `checked` is false for a client that is too old to
+        /// check, whose inventory is trusted instead.
+        10 => ConfirmCopy("confirm_copy") { 1 => report: ReportId, 2 => jobs: Vec<JobId>, 3 => checked: bool, }
+        /// The node cannot check or delete a copy, which `jobs` are waiting for.
+        11 => FailPlacements("fail_placements") { 1 => node: NodeId, 2 => jobs: Vec<JobId>, 3 => reason: String, }
+        /// Fails the jobs whose deadlines have passed.
+        12 => ExpireJobs("tick") {
+            default {
+                /// What each was waiting for.
+                1 => causes: Vec<(JobId, String)>,
+            }
+        }
+
+        /// Starts the model's only download, on the seed of `job` and from its sources. `attempt` must be the next one.
+        13 => AuthoriseAcquire("authorise_acquire") {
+            1 => model: ModelRef,
+            2 => generation: u64,
+            3 => attempt: u64,
+            4 => node: NodeId,
+            5 => incarnation: u64,
+            6 => job: JobId,
+            7 => reserve_bytes: u64,
+        }
+        /// Starts replication to `nodes`, with consecutive attempts. `first_attempt` must be the next one.
+        14 => AuthoriseReplicate("authorise_replicate") {
+            1 => model: ModelRef,
+            2 => generation: u64,
+            3 => first_attempt: u64,
+            4 => nodes: Vec<ReplicateTo>,
+        }
+        /// The download has every byte, and every declared checksum matched.
+        15 => Seal("seal") { 1 => report: ReportId, 2 => seal: Seal, }
+        /// The attempt published the final directory.
+        16 => ReportStaged("report_staged") {
+            1 => report: ReportId,
+            2 => seal: Seal,
+            3 => local_path: String,
+            4 => checksum_verified: bool,
+        }
+        /// The attempt failed.
+        17 => ReportFailed("report_failed") { 1 => report: ReportId, 2 => failure: Failure, 3 => verified_bytes: u64, }
+        /// The node has the final directory, although no running attempt reported it.
+        18 => ReportHeld("report_held") { 1 => report: ReportId, 2 => seal: Seal, 3 => local_path: String, }
+        /// The node no longer has an intact copy.
+        19 => ReportLost("report_lost") {
+            1 => report: ReportId,
+            default {
+                /// What is wrong with the copy, if it is still there.
+                2 => damage: Option<String>,
+            }
+        }
+        /// Records a damaged or conflicting copy that has no placement, so that it can be listed and removed.
+        20 => RecordUnusableCopy("record_unusable_copy") { 1 => report: ReportId, 2 => reason: String, }
+
+        /// Forgets placements and records a [`Tombstone`] for each.
+        21 => DeleteModel("delete_model") { 1 => model: ModelRef, 2 => generation: u64, 3 => scope: DeleteScope, }
+        /// Evicts a copy of an [expendable](State::is_expendable) model, even the last one.
+        22 => EvictExpendable("evict_expendable") { 1 => model: ModelRef, 2 => generation: u64, 3 => node: NodeId, }
+        /// The node carried out the tombstone with this attempt.
+        23 => ConfirmDeletion("confirm_deletion") { 1 => node: NodeId, 2 => model: ModelRef, 3 => attempt: u64, }
+        /// Forgets a model that has no copy and that nothing refers to.
+        24 => ForgetModel("forget_model") { 1 => model: ModelRef, 2 => generation: u64, }
+        /// Records a model that `node` has and the cluster does not know. `manifest` is a stored blob.
+        25 => AdoptModel("adopt_model") { 1 => model: ModelRef, 2 => node: NodeId, 3 => manifest: Digest, 4 => seal: Seal, }
+        /// Pull-through asked the hub about `model_id`. A name that already refers to a commit does not move.
+        26 => ResolveName("resolve_name") { 1 => model_id: String, 2 => commit: String, 3 => naming: Naming, }
+
+        /// Creates or updates a pin.
+        27 => PutPin("put_pin") { 1 => change: Box<PinChange>, }
+        /// Makes one of the pin's versions current. Unless it is the pending one, all updates are abandoned.
+        28 => SwitchPin("switch_pin") { 1 => name: String, 2 => generation: u64, 3 => model: ModelRef, }
+        /// Removes a pin and cancels its jobs. The copies stay.
+        29 => DeletePin("delete_pin") {
+            1 => name: String,
+            default {
+                /// The owner and the generation that the pin must have. Its versions then count as old ones.
+                2 => owned: Option<(String, u64)>,
+            }
+        }
+        /// Gives a pin to a team, or to none.
+        30 => TransferPin("transfer_pin") { 1 => name: String, 2 => team: Option<String>, }
+        /// Replaces the pin's chosen nodes. Those that it drops keep their link until they are `released`.
+        31 => PlacePin("place_pin") {
+            1 => name: String,
+            2 => generation: u64,
+            3 => chosen: BTreeSet<NodeId>,
+            /// `None` before cluster version 10, where no node keeps its link.
+            4 => released: Option<BTreeSet<NodeId>>,
+        }
+        /// Creates a job for one of the pin's versions.
+        32 => StartPinJob("start_pin_job") {
+            1 => name: String,
+            2 => generation: u64,
+            3 => create: Box<CreateJob>,
+            4 => priority: i8,
+            5 => options: JobOptions,
+        }
+        /// Sets the priority of a pin's job and ends it on the `released` targets. If no others are open, cancels it.
+        33 => AmendPinJob("amend_pin_job") {
+            1 => name: String,
+            2 => generation: u64,
+            3 => job: JobId,
+            4 => priority: i8,
+            5 => released: BTreeSet<NodeId>,
+        }
+        /// Drops the pin's pending update in favor of the queued one.
+        34 => SkipUpdate("skip_update") { 1 => name: String, 2 => generation: u64, }
+        /// Replaces [`Rollout::in_use`].
+        35 => UsePin("use_pin") { 1 => name: String, 2 => in_use: BTreeMap<ModelRef, BTreeSet<NodeId>>, }
+
+        /// Adds a token.
+        36 => CreateToken("create_token") {
+            1 => name: String,
+            2 => role: Role,
+            3 => sha256: Digest,
+            default {
+                4 => restriction: Restriction,
+                5 => membership: Option<Membership>,
+            }
+        }
+        /// Removes a token.
+        37 => RevokeToken("revoke_token") { 1 => name: String, }
+        /// Sets or removes a team's quota.
+        38 => SetQuota("set_quota") { 1 => team: String, 2 => bytes: Option<u64>, }
+
+        /// Removes what has exceeded its [`Limits`].
+        39 => Prune("prune") {}
+        /// Sets the retention limits.
+        40 => SetLimits("set_limits") { 1 => limits: Limits, }
+        /// Follows a restore or recovery. Running attempts get new fencing tokens.
+        41 => RaiseRecoveryEpoch("raise_recovery_epoch") { 1 => epoch: u64, }
+        /// Makes every later fencing token exceed `floor`, which a node has obeyed under other masters.
+        42 => RaiseAttempts("raise_attempts") { 1 => floor: u64, }
+        /// All masters can read this version's entries.
+        43 => SetClusterVersion("set_cluster_version") { 1 => version: u32, }
+    }
+}
+
+record! {
+    /// A job of a caller, or of the planner for a repair or a drain.
+    pub struct JobRequest {
+        /// What to stage, and where.
+        1 => create: Box<CreateJob>,
+        default {
+            /// See [`Job::priority`].
+            2 => priority: i8,
+            /// Checks and spare seeds.
+            3 => options: JobOptions,
+            /// Who wants it, and how its nodes were chosen.
+            4 => intent: JobIntent,
+            /// The name that moves to the model when it is sealed.
+            5 => naming: Option<Naming>,
+            /// The caller uploads the files.
+            6 => is_push: bool,
+            /// The pin that the caller will update after its upload.
+            7 => push_pin: Option<String>,
+        }
+    }
+}
+
+record! {
+    /// The wanted settings and version of a pin.
+    pub struct PinChange {
+        /// The pin's name.
+        1 => name: String,
+        /// The generation that it must have, or 0 if it must not exist.
+        2 => generation: u64,
+        /// Replaces all settings.
+        3 => settings: PinSettings,
+        default {
+            /// `None` keeps its versions.
+            4 => content: Option<PinContent>,
+            /// The name that moves to `content` when that is current. Its `filters` are empty: see `options`.
+            5 => naming: Option<Naming>,
+            /// The options that selected and named the files of `content`. They are recorded with `naming`.
+            6 => options: SourceOptions,
+            /// `None` only before cluster version 5.
+            7 => keep_last_copy: Option<bool>,
+            /// `None` only before cluster version 10.
+            8 => terms: Option<PinTerms>,
+            /// The owner that a new pin gets, and that an existing one must have.
+            9 => owner: Option<String>,
+        }
+    }
+}
+
+/// What a new job stages, and where.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreateJob {
+    /// Its id.
+    pub job: JobId,
+    /// See [`mooncake_proto::manifest::ValidJob::request_digest`].
+    pub request_digest: Digest,
+    /// The artifact's key; the manifest must name the same.
+    pub model: ModelRef,
+    /// [`mooncake_proto::manifest::Manifest::encode`].
+    pub manifest: BlobRef,
+    /// [`mooncake_proto::manifest::Sources::encode`].
+    pub sources: BlobRef,
+    /// Used if the artifact is new.
+    pub block_size_bytes: u32,
+    /// Used if the artifact is new.
+    pub algorithm: Algorithm,
+    /// Who acquires from outside.
+    pub seed: NodeId,
+    /// Distinct, in the caller's order.
+    pub targets: Vec<NodeId>,
+    /// As given.
+    pub target_replica_count: u64,
+    /// Attempts per placement.
+    pub max_attempts: u32,
+    /// When it fails if it is still live.
+    pub deadline_ms: Option<u64>,
+    /// What the caller should know.
+    pub warnings: Vec<Warning>,
+    /// The proposer's clock.
+    pub now_ms: u64,
+}
+
+impl Mutation {
+    /// The entry, with the proposer's clock.
+    pub fn at(self, now_ms: u64) -> Entry {
+        Entry::new(self, now_ms)
+    }
+
+    /// A short name for logs and metrics.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::CreateJob { request } if request.intent != JobIntent::default() => "create_job_with_intent",
+            Self::ReportLost { damage: Some(_), .. } => "report_damage",
+            _ => self.label(),
+        }
+    }
+
+    /// The job that it creates.
+    pub fn created(&self) -> Option<&CreateJob> {
+        match self {
+            Self::CreateJob { request } => Some(&request.create),
+            Self::StartPinJob { create, .. } => Some(create),
+            _ => None,
+        }
+    }
+
+    /// The mutations that store a blob.
+    pub fn put_blob(bytes: &[u8]) -> impl Iterator<Item = Self> {
+        let (digest, total_bytes) = (Digest::sha256(bytes), bytes.len() as u64);
+        let count = bytes.len().div_ceil(MAX_BLOB_PART_BYTES).max(1) as u32;
+        (0..count).map(move |index| {
+            let start = index as usize * MAX_BLOB_PART_BYTES;
+            let bytes = bytes[start..bytes.len().min(start + MAX_BLOB_PART_BYTES)]
+                .to_vec()
+                .into();
+            Self::PutBlobPart {
+                digest,
+                index,
+                count,
+                total_bytes,
+                bytes,
+            }
+        })
+    }
+}
+
+impl From<JobRequest> for Entry {
+    fn from(request: JobRequest) -> Self {
+        let (now_ms, request) = (request.create.now_ms, Box::new(request));
+        Mutation::CreateJob { request }.at(now_ms)
+    }
+}

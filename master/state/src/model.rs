@@ -1,0 +1,297 @@
+//! Model versions: their content, their sources, and why the cluster has them.
+
+use crate::{PinContent, Placement, State};
+use mooncake_proto::{
+    digest::{Algorithm, Digest},
+    ids::{JobId, ModelRef, NodeId},
+    manifest::Seal,
+    scope::Scope,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+record! {
+    /// All that is stored about a model version.
+    pub(crate) struct ModelRecord {
+        1 => artifact: Artifact,
+        default {
+            2 => origin: Option<Origin>,
+            3 => provenance: Option<Provenance>,
+            /// By source list. See [`State::source_scope`].
+            4 => source_scopes: BTreeMap<Digest, Scope>,
+            5 => source_fault: Option<SourceFault>,
+            /// The team whose request keeps it in the cluster.
+            6 => payer: Option<String>,
+            /// A caller uploaded it.
+            7 => is_pushed: bool,
+        }
+    }
+}
+
+/// One model version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Artifact {
+    /// Counts up when an unsealed version is replaced by other content.
+    pub generation: u64,
+    /// Blob: the manifest; also its identity.
+    pub manifest: Digest,
+    /// Sum of the files' sizes.
+    pub total_size_bytes: u64,
+    /// Files in the manifest.
+    pub files: u64,
+    /// Objects in the manifest.
+    pub objects: u64,
+    /// Fixed for this generation.
+    pub block_size_bytes: u32,
+    /// Fixed for this generation.
+    pub algorithm: Algorithm,
+    /// The last attempt authorised. Never goes back, not even from one generation to the next.
+    pub attempts: u64,
+    /// Once every declared checksum held on a seed.
+    pub seal: Option<Seal>,
+    /// Where the one authorised download runs.
+    pub acquiring: Option<NodeId>,
+    /// What is known of it on each node.
+    pub placements: BTreeMap<NodeId, Placement>,
+    /// Since when no live job wants it.
+    pub unwanted_since_ms: Option<u64>,
+}
+
+/// Where a model was downloaded from, for repairs when no peer has an intact copy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    pub(crate) sources: Digest,
+    pub(crate) seed: NodeId,
+}
+
+/// How a model came into the cluster, unless a caller's job asked for it or an earlier release stored it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Provenance {
+    /// Only pins have asked for it.
+    Pinned,
+    /// Only pins have asked for it, and this one has moved on to other versions.
+    Superseded(String),
+    /// It was found on this node.
+    Adopted(NodeId),
+    /// Only pull-through has asked for it.
+    Pulled,
+}
+
+/// A model's latest download that failed because of its source, rather than its seed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SourceFault {
+    /// The source list that was read.
+    pub sources: Digest,
+    /// The seed.
+    pub node: NodeId,
+    /// Its job, which may have been pruned.
+    pub job: JobId,
+    /// The error.
+    pub message: String,
+    /// When it failed.
+    pub at_ms: u64,
+    /// Consecutive jobs to which these sources gave the wrong content. 0 for any other failure.
+    pub wrong_content: u32,
+}
+
+impl State {
+    /// The model version with this name.
+    pub fn artifact(&self, model: &ModelRef) -> Option<&Artifact> {
+        self.data.models.get(model).map(|record| &record.artifact)
+    }
+
+    /// All model versions, by name.
+    pub fn artifacts(&self) -> impl Iterator<Item = (&ModelRef, &Artifact)> {
+        self.data
+            .models
+            .iter()
+            .map(|(model, record)| (model, &record.artifact))
+    }
+
+    /// The versions with exactly this id.
+    pub(crate) fn artifacts_of<'a>(
+        &'a self,
+        id: &'a str,
+    ) -> impl Iterator<Item = (&'a ModelRef, &'a Artifact)> {
+        let [revision, format, provider] = [const { String::new() }; 3];
+        let first = ModelRef {
+            model_id: id.to_owned(),
+            revision,
+            format,
+            provider,
+        };
+        let later = self
+            .data
+            .models
+            .range(first..)
+            .map(|(model, record)| (model, &record.artifact));
+        later.take_while(move |(model, _)| model.model_id == id)
+    }
+
+    /// Whether the model has a committed root digest.
+    pub fn is_sealed(&self, model: &ModelRef) -> bool {
+        self.artifact(model)
+            .is_some_and(|artifact| artifact.seal.is_some())
+    }
+
+    /// Artifacts that live jobs want.
+    pub fn wanted_models(&self) -> impl Iterator<Item = &ModelRef> {
+        self.index.live_by_model.keys()
+    }
+
+    /// The next fencing token of every model, known or not, is above this.
+    pub fn attempt_floor(&self) -> u64 {
+        self.artifacts()
+            .map(|(_, artifact)| artifact.attempts)
+            .fold(self.data.floor_attempt, u64::min)
+    }
+
+    pub(crate) fn origin(&self, model: &ModelRef) -> Option<&Origin> {
+        self.data.models.get(model)?.origin.as_ref()
+    }
+
+    /// The source list that the model was downloaded from.
+    pub fn origin_sources(&self, model: &ModelRef) -> Option<Digest> {
+        Some(self.origin(model)?.sources)
+    }
+
+    /// Why the model could not be downloaded from these sources, unless it has been downloaded since.
+    pub fn source_fault(&self, model: &ModelRef, sources: &Digest) -> Option<&SourceFault> {
+        let fault = self.data.models.get(model)?.source_fault.as_ref();
+        fault.filter(|fault| fault.sources == *sources)
+    }
+
+    /// [`State::first_source`] of the sources that the model was downloaded from.
+    pub fn origin_source(&self, model: &ModelRef) -> Option<String> {
+        self.first_source(&self.origin(model)?.sources)
+    }
+
+    /// The source that selects the node's trusted keys: that of its job, or else of the model's download. It has no
+    /// query, which may hold a signature, and is empty if there is none.
+    pub fn origin_for_trust(&self, model: &ModelRef, node: &NodeId) -> String {
+        let mut jobs = self.live_jobs_of(model).filter(|(_, job)| job.is_open(node));
+        let of_job = jobs.find_map(|(_, job)| self.first_source(&job.sources));
+        without_query(of_job.or_else(|| self.origin_source(model)))
+    }
+
+    /// [`State::origin_for_trust`] for the jobs of a pin's version. A long one loses its last components, so that those
+    /// of all pins fit into one session frame.
+    pub fn pin_origin_for_trust(&self, content: &PinContent) -> String {
+        const MAX_BYTES: usize = 512;
+        let source = self.first_source(&content.sources);
+        let mut origin = without_query(source.or_else(|| self.origin_source(&content.model)));
+        while origin.len() > MAX_BYTES {
+            origin.truncate(origin.rfind('/').unwrap_or(0));
+        }
+        origin
+    }
+
+    /// The scope of the token that named these sources for the model. It applies to every download from them, whichever
+    /// job starts it.
+    pub fn source_scope(&self, model: &ModelRef, sources: &Digest) -> Option<&Scope> {
+        self.data.models.get(model)?.source_scopes.get(sources)
+    }
+
+    /// The scope of a token that asked for a model that is not sealed yet. Until a source has supplied its bytes, nodes
+    /// must not take them from models outside that scope.
+    pub fn download_scope(&self, model: &ModelRef) -> Option<&Scope> {
+        let record = self.data.models.get(model);
+        let record =
+            record.filter(|record| record.artifact.seal.is_none() && !record.source_scopes.is_empty())?;
+        let origin = record.origin.iter().map(|origin| &origin.sources);
+        let mut in_use = self
+            .live_jobs_of(model)
+            .map(|(_, job)| &job.sources)
+            .chain(origin);
+        in_use.find_map(|sources| record.source_scopes.get(sources))
+    }
+
+    /// See [`Provenance`].
+    pub fn provenance(&self, model: &ModelRef) -> Option<&Provenance> {
+        self.data.models.get(model)?.provenance.as_ref()
+    }
+
+    /// Whether even the last copy may go: no pin has the model, and only pull-through asked for it, or pins that have
+    /// moved on without opting out.
+    pub fn is_expendable(&self, model: &ModelRef) -> bool {
+        let is_unwanted = match self.provenance(model) {
+            Some(Provenance::Superseded(pin)) => !self.keeps_last_copy(pin),
+            other => other == Some(&Provenance::Pulled),
+        };
+        is_unwanted && self.pins_of(model).next().is_none()
+    }
+
+    /// Whether the model's last copy stays, whatever the pins that list it do.
+    pub(crate) fn is_protected(&self, model: &ModelRef) -> bool {
+        match self.provenance(model) {
+            None | Some(Provenance::Adopted(_)) => true,
+            Some(Provenance::Pinned) => self.pins_of(model).next().is_none(),
+            Some(Provenance::Superseded(pin)) => self.keeps_last_copy(pin),
+            Some(Provenance::Pulled) => false,
+        }
+    }
+
+    /// Whether a caller uploaded the model, which therefore has no source to return to.
+    pub fn is_pushed(&self, model: &ModelRef) -> bool {
+        self.data.models.get(model).is_some_and(|record| record.is_pushed)
+    }
+
+    /// All such models.
+    pub fn pushed_models(&self) -> impl Iterator<Item = &ModelRef> {
+        let pushed = self.data.models.iter().filter(|(_, record)| record.is_pushed);
+        pushed.map(|(model, _)| model)
+    }
+
+    /// The protected models that were once staged, of which no intact copy is left and that nothing will fetch again.
+    pub fn lost_models(&self) -> impl Iterator<Item = &ModelRef> {
+        let sealed = self.artifacts().filter(|(_, artifact)| artifact.seal.is_some());
+        let models = sealed.map(|(model, _)| model);
+        models.filter(|model| self.can_forget(model) && !self.is_expendable(model))
+    }
+
+    /// Whether [`crate::PlacementChange::AdoptModel`] may record this manifest under the name.
+    pub fn can_adopt(&self, model: &ModelRef, manifest: Digest) -> bool {
+        self.has_placement()
+            && self.pin_conflict(model, manifest, None).is_none()
+            && self
+                .artifact(model)
+                .is_none_or(|artifact| self.content_conflict(model, artifact).is_none())
+    }
+
+    /// Whether no job, pin, copy or pending deletion refers to the model.
+    pub fn can_forget(&self, model: &ModelRef) -> bool {
+        let mut placements = self
+            .artifact(model)
+            .into_iter()
+            .flat_map(|a| a.placements.values());
+        !placements.any(|placement| placement.whole)
+            && self.live_jobs_of(model).next().is_none()
+            && self.pins_of(model).next().is_none()
+            && !self.tombstones().any(|(_, other, _)| other == model)
+    }
+
+    /// Why other content under this key is refused; `None`: the old content is replaced.
+    pub(crate) fn content_conflict(&self, model: &ModelRef, artifact: &Artifact) -> Option<String> {
+        if artifact.seal.is_some() {
+            return Some(format!(
+                "{model} is sealed with other content (manifest {}); use another revision, or delete the model first",
+                artifact.manifest
+            ));
+        }
+        let (job, _) = self.live_jobs_of(model).next()?;
+        Some(format!(
+            "job {job} is distributing {model} with other content (manifest {}); wait for it or cancel it",
+            artifact.manifest
+        ))
+    }
+}
+
+fn without_query(source: Option<String>) -> String {
+    let mut source = source.unwrap_or_default();
+    if !source.starts_with('/') {
+        source.truncate(source.find(['?', '#']).unwrap_or(source.len()));
+    }
+    source
+}

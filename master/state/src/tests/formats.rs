@@ -1,0 +1,121 @@
+//! Long generated histories with every released command, through each format.
+
+use super::{
+    properties::{Op, op, request_op, resolve},
+    *,
+};
+use crate::log::Entry;
+use proptest::{prelude::*, strategy::ValueTree, test_runner::TestRunner};
+use std::{collections::BTreeSet, fmt::Write as _};
+
+const NODES: usize = 4;
+
+/// Histories that start at a cluster version from 1 to `newest`, and may rise to it.
+fn histories(count: u32, newest: u32) -> impl Iterator<Item = Vec<Command>> {
+    let ops = prop::collection::vec((prop_oneof![op(), request_op()], 0u64..20_000), 300);
+    let mut runner = TestRunner::deterministic();
+    (0..count).map(move |number| {
+        let version = if number % 2 == 0 {
+            newest
+        } else {
+            1 + number / 2 % newest
+        };
+        let nodes = (0..NODES).map(|i| Op::Register {
+            i,
+            store: 0,
+            stale: false,
+        });
+        let start = nodes.chain([Op::Version { version }]).map(|op| (op, 1));
+        let (mut state, mut history, mut now_ms) = (State::new(), Vec::new(), START_MS);
+        for (op, pause_ms) in start.chain(ops.new_tree(&mut runner).unwrap().current()) {
+            now_ms += pause_ms;
+            let is_allowed = !matches!(op, Op::Version { version } if version > newest);
+            if let Some(command) = resolve(&op, &state, &history, now_ms).filter(|_| is_allowed) {
+                state.apply(history.len() as u64 + 1, &command);
+                history.push(command);
+            }
+        }
+        history
+    })
+}
+
+/// The numbers of the command's variant and of its payload's.
+fn variant(command: &Command) -> (u8, Option<u8>) {
+    let bytes = command.encode().unwrap();
+    (bytes[1], (19..=24).contains(&bytes[1]).then(|| bytes[2]))
+}
+
+/// `scripts/test-replay.sh` sets the variable, and replays the file through the last release.
+#[test]
+fn histories_apply_every_released_command() {
+    let file = std::env::var_os("MOONCAKE_WRITE_HISTORIES");
+    let (mut applied, mut text) = (BTreeSet::new(), String::new());
+    for history in histories(if file.is_some() { 400 } else { 100 }, TEAMS_CLUSTER_VERSION) {
+        let mut state = State::new();
+        writeln!(text, "snapshot {}", hex(&state.encode_snapshot())).unwrap();
+        for (index, command) in (1..).zip(&history) {
+            if !state.apply(index, command).reply.is_refusal() {
+                applied.insert(variant(command));
+            }
+            writeln!(text, "{index} {}", hex(&command.encode().unwrap())).unwrap();
+        }
+    }
+    let plain = (0..19).chain([25]).map(|number| (number, None));
+    let payloads = (19..).zip([8, 7, 12, 2, 3, 7]);
+    let nested = payloads.flat_map(|(number, variants)| (0..variants).map(move |at| (number, Some(at))));
+    assert_eq!(applied, BTreeSet::from_iter(plain.chain(nested)));
+    if let Some(file) = file {
+        std::fs::write(file, text).unwrap();
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")))
+}
+
+#[test]
+fn entries_and_snapshots_of_every_version_lose_nothing() {
+    for history in histories(44, SUPPORTED_CLUSTER_VERSION) {
+        let (mut released, mut logged) = (State::new(), State::new());
+        for (index, command) in (1..).zip(&history) {
+            let version = released.cluster_version();
+            let expected = released.apply(index, command);
+            if command.required_version() > version {
+                continue;
+            }
+            let entry = Entry::try_from(command.clone()).unwrap();
+            let bytes = entry.encode(version).unwrap();
+            assert_eq!(bytes[0] == COMMAND_VERSION, version < RECORDS_CLUSTER_VERSION);
+            let decoded = Command::decode(&bytes).unwrap();
+            assert!(decoded.required_version() <= version, "{decoded:?}");
+            assert_eq!(Entry::try_from(decoded).as_ref(), Ok(&entry));
+            assert_eq!(logged.apply_encoded(index, &bytes), Ok(expected), "{command:?}");
+            if index % 10 == 0 {
+                invariants::check(&logged).unwrap();
+                logged = State::decode_snapshot(&logged.encode_snapshot()).unwrap();
+            }
+            assert_eq!(logged.data, released.data, "{command:?}");
+        }
+    }
+}
+
+#[test]
+fn unknown_field_in_a_snapshot_of_a_later_cluster_version_asks_for_a_newer_program() {
+    use mooncake_proto::codec::CodecError;
+    let decode = |version| {
+        let mut state = State::new();
+        state.apply(1, &Command::SetClusterVersion { version, now_ms: 0 });
+        let mut bytes = state.encode_snapshot();
+        bytes[1] += 1;
+        bytes.extend([99, 1]);
+        State::decode_snapshot(&bytes).unwrap_err()
+    };
+    assert!(matches!(
+        decode(SUPPORTED_CLUSTER_VERSION),
+        CodecError::Damaged(_)
+    ));
+    assert!(matches!(
+        decode(SUPPORTED_CLUSTER_VERSION + 1),
+        CodecError::UnknownVersion { .. }
+    ));
+}

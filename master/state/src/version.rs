@@ -1,0 +1,55 @@
+//! Cluster versions. Each one allows commands that masters of the version before cannot read.
+
+use crate::State;
+
+pub use mooncake_proto::api::ROLLOUT_CLUSTER_VERSION;
+
+/// The cluster version that introduces job priorities.
+pub const PRIORITY_CLUSTER_VERSION: u32 = 2;
+/// The cluster version that introduces checks of existing copies, deletion, draining and spare seeds.
+pub const LIFECYCLE_CLUSTER_VERSION: u32 = 3;
+/// The cluster version that introduces tokens and pins.
+pub const POLICY_CLUSTER_VERSION: u32 = 4;
+/// The cluster version that introduces names, expendable versions and the intents of jobs.
+pub const PLACEMENT_CLUSTER_VERSION: u32 = 5;
+/// The cluster version that introduces node labels and pin owners.
+pub const METADATA_CLUSTER_VERSION: u32 = 6;
+/// The cluster version that introduces restricted tokens and the authors of jobs and pins.
+pub const ACCESS_CLUSTER_VERSION: u32 = 7;
+/// The cluster version that introduces [`crate::Cause`].
+pub const CAUSES_CLUSTER_VERSION: u32 = 8;
+/// The cluster version that can raise all fencing tokens after the masters were rebuilt.
+pub const REBUILD_CLUSTER_VERSION: u32 = 9;
+/// The cluster version that introduces named teams and pushes.
+pub const TEAMS_CLUSTER_VERSION: u32 = 11;
+/// The cluster version from which records and log entries have numbered fields.
+pub const RECORDS_CLUSTER_VERSION: u32 = 12;
+/// The newest cluster version that this build can run under.
+pub const SUPPORTED_CLUSTER_VERSION: u32 = RECORDS_CLUSTER_VERSION;
+
+impl State {
+    /// Whether the cluster version is at least [`LIFECYCLE_CLUSTER_VERSION`].
+    pub fn has_lifecycle(&self) -> bool {
+        self.cluster_version() >= LIFECYCLE_CLUSTER_VERSION
+    }
+
+    /// Whether the cluster version is at least [`PLACEMENT_CLUSTER_VERSION`].
+    pub fn has_placement(&self) -> bool {
+        self.cluster_version() >= PLACEMENT_CLUSTER_VERSION
+    }
+
+    /// Whether the cluster version is at least [`ACCESS_CLUSTER_VERSION`].
+    pub fn has_access(&self) -> bool {
+        self.cluster_version() >= ACCESS_CLUSTER_VERSION
+    }
+
+    /// Whether the cluster version is at least [`ROLLOUT_CLUSTER_VERSION`].
+    pub fn has_rollouts(&self) -> bool {
+        self.cluster_version() >= ROLLOUT_CLUSTER_VERSION
+    }
+
+    /// Whether the cluster version is at least [`TEAMS_CLUSTER_VERSION`].
+    pub fn has_teams(&self) -> bool {
+        self.cluster_version() >= TEAMS_CLUSTER_VERSION
+    }
+}
