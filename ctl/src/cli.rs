@@ -5,6 +5,7 @@
 mod cluster;
 mod lifecycle;
 
+pub use crate::compat::{Cli, Command};
 pub use cluster::*;
 pub use lifecycle::{
     DeleteArgs, Group, ModelFilter, ModelName, ModelsCommand, NewJobArgs, NodesCommand, RemoveArgs,
@@ -40,7 +41,15 @@ Failed requests are retried at the other endpoints. Retries never create a secon
 /// Manages a Mooncake distribution cluster: distributes, verifies and deletes models.
 #[derive(Debug, Parser)]
 #[command(name = "mooncakectl", version = mooncake_program::version(), after_help = EXAMPLES, after_long_help = EXAMPLES)]
-pub struct Cli {
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    pub globals: Globals,
+    #[command(subcommand)]
+    pub action: Action,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Globals {
     /// HTTP address of a master or load balancer; repeatable or comma-separated [default: http://127.0.0.1:9003]
     #[arg(
         long = "endpoint",
@@ -59,15 +68,12 @@ pub struct Cli {
     pub json: bool,
     #[command(flatten)]
     pub(crate) credentials: CredentialFlags,
-    /// What to do
-    #[command(subcommand)]
-    pub command: Command,
 }
 
 /// Where a master on this machine listens unless told otherwise.
 const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:9003";
 
-impl Cli {
+impl Globals {
     /// A client for the endpoints.
     pub fn api(&self) -> Result<Api, Failure> {
         self.api_at(&self.endpoints())
@@ -75,7 +81,11 @@ impl Cli {
 
     /// A client for other addresses, with the same token and certificate authority.
     pub fn api_at(&self, endpoints: &[Url]) -> Result<Api, Failure> {
-        Api::with_credentials(endpoints, self.timeout, self.credentials.get()?)
+        Ok(Api(mooncake_api::Client::new(
+            endpoints,
+            self.timeout,
+            self.credentials.get()?,
+        )?))
     }
 
     pub(crate) fn format(&self, args: &OutputArgs) -> Format {
@@ -102,33 +112,22 @@ impl Cli {
     }
 }
 
-/// Every command.
+/// Every command, in the order of the help text.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Action {
     /// Create manifests
     #[command(subcommand)]
     Manifest(ManifestCommand),
     /// Distribute a model from a URL, directory, file or manifest
-    #[command(name = "distribute", after_help = DISTRIBUTE_EXAMPLES)]
-    DistributeWeights(Box<WithWeights<DistributeArgs>>),
-    /// `distribute` without `--weights`, for programs that construct a command.
-    #[command(skip)]
-    Distribute(Box<DistributeArgs>),
+    #[command(after_help = DISTRIBUTE_EXAMPLES)]
+    Distribute(Box<WithWeights<DistributeArgs>>),
     /// List, watch, retry and cancel jobs
     #[command(subcommand)]
     Jobs(JobsCommand),
     /// List, show, label, drain and remove nodes
-    #[command(name = "nodes")]
-    NodesGroup(Group<NodesCommand>),
-    /// `nodes list`, for programs that construct a command.
-    #[command(skip)]
-    Nodes(OutputArgs),
+    Nodes(Group<NodesCommand>),
     /// List, verify and delete models
-    #[command(name = "models")]
-    ModelsGroup(Group<ModelsCommand>),
-    /// `models list`, for programs that construct a command.
-    #[command(skip)]
-    Models(OutputArgs),
+    Models(Group<ModelsCommand>),
     /// Manage the masters: status, membership and backups
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -138,11 +137,17 @@ pub enum Command {
     #[command(flatten)]
     Pins(crate::pins::Command),
     #[command(flatten)]
-    Wait(crate::command_groups::Engines),
+    Push(crate::push::Command),
+    #[command(flatten)]
+    Wait(crate::wait::Command),
+    #[command(flatten)]
+    Follow(crate::follow::Command),
     #[command(flatten)]
     Signature(crate::signature::Command),
     #[command(flatten)]
-    Tokens(crate::command_groups::Access),
+    Tokens(crate::tokens::Command),
+    #[command(flatten)]
+    Teams(crate::teams::Command),
     #[command(flatten)]
     Doctor(crate::doctor::Command),
     #[command(flatten)]

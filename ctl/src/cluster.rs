@@ -6,15 +6,15 @@ use crate::{
     error::Failure,
     output,
 };
+use mooncake_api::Error;
 use mooncake_program::process::Signals;
 use mooncake_proto::{
     api::{
-        ALIVE_WITHIN, AddMember, ClusterHealth, ClusterReport, ClusterStatus, MemberId, MemberView,
-        MembershipAnswer, ProblemCode, SetAddress, TransferLeadership,
+        ALIVE_WITHIN, AddMember, ClusterHealth, ClusterReport, ClusterStatus, MemberView, MembershipAnswer,
+        ProblemCode, SetAddress, TransferLeadership,
     },
     backup::{self, BackupInfo},
 };
-use serde::Serialize;
 use std::{
     fs::File,
     io::{BufReader, Write},
@@ -23,7 +23,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-const CLUSTER: [&str; 3] = ["api", "v1", "cluster"];
 /// The role of a member without a vote.
 const LEARNER: &str = "learner";
 /// The role of the one that leads.
@@ -54,7 +53,7 @@ pub async fn run(
                 rpc_address: rpc_address.clone(),
                 http_address: http_address.clone(),
             };
-            let answer = post(&api()?, "set-address", &body).await?;
+            let answer = api()?.set_address(&body).await?;
             output::print(format(output), &answer, output::membership);
             Ok(())
         }
@@ -73,12 +72,12 @@ pub async fn run(
             Ok(())
         }
         ClusterCommand::Promote { id, output } => {
-            let answer = post(&api()?, "promote", &MemberId { id: *id }).await?;
+            let answer = api()?.promote_member(*id).await?;
             output::print(format(output), &answer, output::membership);
             Ok(())
         }
         ClusterCommand::Remove { id, output } => {
-            let answer = post(&api()?, "remove", &MemberId { id: *id }).await?;
+            let answer = api()?.remove_member(*id).await?;
             output::print(format(output), &answer, output::membership);
             Ok(())
         }
@@ -97,9 +96,11 @@ pub async fn run(
             // Named, so that a repeated request does not move leadership twice.
             let from = match to {
                 Some(_) => None,
-                None => Some(leader(&api).await?),
+                None => Some(members(&api).await?.served_by),
             };
-            let answer = post(&api, "transfer", &TransferLeadership { to: *to, from }).await?;
+            let answer = api
+                .transfer_leadership(&TransferLeadership { to: *to, from })
+                .await?;
             output::print(format(output), &answer, output::membership);
             Ok(())
         }
@@ -117,7 +118,7 @@ pub async fn run(
 }
 
 async fn print_status(api: &Api, format: Format, check: bool) -> Result<(), Failure> {
-    let local: ClusterReport = api.get(&CLUSTER, &[]).await?;
+    let local = api.cluster().await?;
     let report = best_report(api, local, check).await;
     output::print(format, &report, output::cluster_report);
     if !check {
@@ -142,10 +143,7 @@ async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> Clus
         return local;
     }
     // A linearizable read proves a quorum, even on masters too old to report one.
-    match api
-        .get::<ClusterReport>(&[&CLUSTER[..], &["members"]].concat(), &[])
-        .await
-    {
+    match api.members().await {
         Ok(mut report) => {
             report.health.has_quorum = Some(true);
             // An older leader reports none.
@@ -159,21 +157,13 @@ async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> Clus
             local
         }
         // The failed read may have taken a while.
-        Err(_) => api.get(&CLUSTER, &[]).await.unwrap_or(local),
+        Err(_) => api.cluster().await.unwrap_or(local),
     }
 }
 
 /// As the leader knows it.
 async fn members(api: &Api) -> Result<ClusterStatus, Failure> {
-    api.get(&[&CLUSTER[..], &["members"]].concat(), &[]).await
-}
-
-async fn leader(api: &Api) -> Result<u64, Failure> {
-    Ok(members(api).await?.served_by)
-}
-
-async fn post(api: &Api, what: &str, body: &impl Serialize) -> Result<MembershipAnswer, Failure> {
-    api.post(&[&CLUSTER[..], &[what]].concat(), Some(body)).await
+    Ok(api.members().await?.health.status)
 }
 
 async fn add(api: &Api, rpc_address: &str, id: Option<u64>) -> Result<MembershipAnswer, Failure> {
@@ -181,7 +171,7 @@ async fn add(api: &Api, rpc_address: &str, id: Option<u64>) -> Result<Membership
         rpc_address: rpc_address.to_owned(),
         id,
     };
-    post(api, "add", &body).await
+    Ok(api.add_member(&body).await?)
 }
 
 /// Promotes once the master has the log.
@@ -189,8 +179,8 @@ async fn caught_up(api: &Api, id: u64, wait: Duration) -> Result<MembershipAnswe
     let until = Instant::now() + wait;
     let mut said: Option<Instant> = None;
     loop {
-        match post(api, "promote", &MemberId { id }).await {
-            Err(Failure::Refused(problem))
+        match api.promote_member(id).await {
+            Err(Error::Refused(problem))
                 if matches!(
                     problem.code,
                     ProblemCode::MemberBehind | ProblemCode::ChangeInProgress
@@ -205,7 +195,7 @@ async fn caught_up(api: &Api, id: u64, wait: Duration) -> Result<MembershipAnswe
                 }
                 tokio::time::sleep(PROMOTE_INTERVAL).await;
             }
-            other => return other,
+            other => return Ok(other?),
         }
     }
 }
@@ -226,7 +216,7 @@ async fn replace(
     }
     step(&added);
     step(&caught_up(api, added.id, wait).await?);
-    post(api, "remove", &MemberId { id: old }).await
+    Ok(api.remove_member(old).await?)
 }
 
 /// The old one has to be there, or everything has to be done: a mistyped id must not add a master and remove none.
@@ -276,19 +266,11 @@ async fn save(api: &Api, path: &Path, stale: bool) -> Result<BackupInfo, Failure
         name.to_string_lossy(),
         std::process::id()
     )));
-    let query = match stale {
-        true => vec![("consistency", "stale".to_owned())],
-        false => vec![],
-    };
-    let path_of = [&CLUSTER[..], &["snapshot"]].concat();
-    let file = api
-        .download(
-            &path_of,
-            &query,
-            || partial.create().map_err(cannot),
-            |file, piece| file.write_all(piece).map_err(cannot),
-        )
-        .await?;
+    let (begin, take) = (
+        || partial.create().map_err(cannot),
+        |file: &mut File, piece: &[u8]| file.write_all(piece).map_err(cannot),
+    );
+    let file = api.download_backup(stale, begin, take).await?;
     file.sync_all().map_err(cannot)?;
     drop(file);
     // What is on the disk is checked, not what was in memory.

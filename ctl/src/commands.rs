@@ -1,10 +1,8 @@
 //! What each command does.
 
 use crate::{
-    cli::{Cli, Command, ManifestCommand},
-    cluster,
-    command_groups::{Access, Engines},
-    distribute,
+    cli::{Action, Arguments, Cli, ManifestCommand},
+    cluster, distribute,
     error::Failure,
     manifest, models, nodes, output,
 };
@@ -12,10 +10,11 @@ use clap::CommandFactory;
 
 /// Runs the command line.
 pub async fn run(cli: Cli) -> Result<(), Failure> {
+    let Arguments { globals: cli, action } = cli.into();
     let format = |args| cli.format(args);
     let api = || cli.api();
-    match &cli.command {
-        Command::Manifest(ManifestCommand::Create {
+    match &action {
+        Action::Manifest(ManifestCommand::Create {
             folder,
             model,
             filter,
@@ -34,49 +33,34 @@ pub async fn run(cli: Cli) -> Result<(), Failure> {
             }
             Ok(())
         }
-        Command::Distribute(args) => {
-            distribute::run(&api()?, args, (None, None, None), format(&args.output)).await
+        Action::Distribute(command) => {
+            let options = (
+                command.weights.as_ref(),
+                command.base.as_deref(),
+                command.signature.as_deref(),
+            );
+            distribute::run(&api()?, &command.args, options, format(&command.args.output)).await
         }
-        Command::DistributeWeights(command) => {
-            let format = format(&command.args.output);
-            distribute::run(
-                &api()?,
-                &command.args,
-                (
-                    command.weights.as_ref(),
-                    command.base.as_deref(),
-                    command.signature.as_deref(),
-                ),
-                format,
-            )
-            .await
-        }
-        Command::Jobs(command) => crate::jobs::run(&cli, command).await,
-        Command::Nodes(output) => nodes::run(&api()?, None, format(output)).await,
-        Command::NodesGroup(group) => {
-            nodes::run(&api()?, group.command.as_ref(), format(&group.output)).await
-        }
-        Command::Models(output) => models::run(&api()?, None, format(output)).await,
-        Command::ModelsGroup(group) => {
-            models::run(&api()?, group.command.as_ref(), format(&group.output)).await
-        }
-        Command::Completion { shell } => {
+        Action::Jobs(command) => crate::jobs::run(&cli, command).await,
+        Action::Nodes(group) => nodes::run(&api()?, group.command.as_ref(), format(&group.output)).await,
+        Action::Models(group) => models::run(&api()?, group.command.as_ref(), format(&group.output)).await,
+        Action::Completion { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(*shell, &mut Cli::command(), "mooncakectl", &mut script);
+            clap_complete::generate(*shell, &mut Arguments::command(), "mooncakectl", &mut script);
             print!("{}", String::from_utf8_lossy(&script));
             Ok(())
         }
-        Command::Pins(command) => crate::pins::run(&cli, command).await,
-        Command::Wait(Engines::Push(command)) => crate::push::run(&cli, command).await,
-        Command::Wait(Engines::Follow(command)) => crate::follow::run(&cli, command).await,
-        Command::Tokens(Access::Teams(command)) => crate::teams::run(&cli, command).await,
-        Command::Wait(Engines::Wait(command)) => crate::wait::run(&cli, command).await,
-        Command::Signature(command) => crate::signature::run(&cli, command),
-        Command::Tokens(Access::Tokens(command)) => crate::tokens::run(&cli, command).await,
-        Command::Doctor(command) => crate::doctor::run(&cli, command).await,
-        Command::Dev(command) => crate::dev::run(&cli, command).await,
-        Command::Man(command) => crate::man::run(&cli, command).await,
-        Command::Certs(command) => crate::certs::run(command, cli.json),
-        Command::Cluster(command) => cluster::run(command, api, cli.json).await,
+        Action::Pins(command) => crate::pins::run(&cli, command).await,
+        Action::Push(command) => crate::push::run(&cli, command).await,
+        Action::Follow(command) => crate::follow::run(&cli, command).await,
+        Action::Teams(command) => crate::teams::run(&cli, command).await,
+        Action::Wait(command) => crate::wait::run(&cli, command).await,
+        Action::Signature(command) => crate::signature::run(&cli, command),
+        Action::Tokens(command) => crate::tokens::run(&cli, command).await,
+        Action::Doctor(command) => crate::doctor::run(&cli, command).await,
+        Action::Dev(command) => crate::dev::run(&cli, command).await,
+        Action::Man(command) => crate::man::run(&cli, command).await,
+        Action::Certs(command) => crate::certs::run(command, cli.json),
+        Action::Cluster(command) => cluster::run(command, api, cli.json).await,
     }
 }

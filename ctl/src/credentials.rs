@@ -1,12 +1,8 @@
 //! The authority that `mooncakectl` trusts and the token that it sends.
 
 use crate::error::Failure;
+use mooncake_api::Credentials;
 use mooncake_program::input;
-use reqwest::{
-    Certificate, ClientBuilder,
-    header::{AUTHORIZATION, HeaderMap, HeaderValue},
-};
-use rustls::pki_types::{CertificateDer, pem::PemObject};
 use std::{path::PathBuf, sync::OnceLock};
 
 const TOKEN_VARIABLE: &str = "MOONCAKE_TOKEN";
@@ -83,65 +79,5 @@ impl CredentialFlags {
         let token = input::read_text(&path, MAX_TOKEN_FILE_BYTES)
             .map_err(|e| Failure::usage(format!("cannot read {origin}: {e}")))?;
         Ok(Some((token, origin)))
-    }
-}
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Credentials {
-    authorities: Vec<CertificateDer<'static>>,
-    /// The server is a node, whose certificate need not name its address.
-    is_for_upload: bool,
-    pub headers: HeaderMap,
-}
-
-impl Credentials {
-    pub fn new(authorities: &str, token: &str) -> Result<Self, Failure> {
-        let mut credentials = Self {
-            authorities: Result::from_iter(CertificateDer::pem_slice_iter(authorities.as_bytes()))
-                .map_err(Failure::usage)?,
-            ..Self::default()
-        };
-        credentials.set_token(token, "the token's text")?;
-        Ok(credentials)
-    }
-
-    fn set_token(&mut self, token: &str, origin: &str) -> Result<(), Failure> {
-        // An admin token file can hold comments, and a second token during a rotation.
-        let token = token
-            .lines()
-            .map(str::trim)
-            .find(|line| !line.is_empty() && !line.starts_with('#'))
-            .unwrap_or_default();
-        let mut header = HeaderValue::from_str(&format!("Bearer {token}"))
-            .ok()
-            .filter(|_| !token.is_empty() && token.bytes().all(|b| b.is_ascii_graphic()))
-            .ok_or_else(|| {
-                Failure::usage(format!(
-                    "{origin} holds no token. Put the token alone on the first line"
-                ))
-            })?;
-        header.set_sensitive(true);
-        self.headers.insert(AUTHORIZATION, header);
-        Ok(())
-    }
-
-    pub fn for_upload(&self) -> Self {
-        Self {
-            is_for_upload: true,
-            ..self.clone()
-        }
-    }
-
-    pub fn trust(&self, builder: ClientBuilder) -> ClientBuilder {
-        if self.authorities.is_empty() {
-            return builder;
-        }
-        match self
-            .is_for_upload
-            .then(|| mooncake_tls::node_caller(self.authorities.clone()))
-        {
-            Some(Ok(tls)) => builder.tls_backend_preconfigured(tls),
-            _ => builder.tls_certs_only(self.authorities.iter().flat_map(|der| Certificate::from_der(der))),
-        }
     }
 }

@@ -2,7 +2,7 @@
 
 mod process;
 
-use crate::{atomic_file, cli::Cli, error::Failure};
+use crate::{atomic_file, cli::Globals, error::Failure};
 use mooncake_program::process::Signals;
 use mooncake_proto::text::escape;
 use process::{Process, Spec};
@@ -91,7 +91,7 @@ impl Args {
     }
 }
 
-pub async fn run(cli: &Cli, Command::Dev(args): &Command) -> Result<(), Failure> {
+pub async fn run(cli: &Globals, Command::Dev(args): &Command) -> Result<(), Failure> {
     let mut signals = Signals::new().map_err(Failure::usage)?;
     let mut hangup = signal(SignalKind::hangup()).map_err(Failure::usage)?;
     let dir = absolute(&args.dir)?;
@@ -112,7 +112,7 @@ pub async fn run(cli: &Cli, Command::Dev(args): &Command) -> Result<(), Failure>
 
 /// Starts the cluster and reports the processes that exit. Returns only on failure.
 async fn serve(
-    cli: &Cli,
+    cli: &Globals,
     args: &Args,
     dir: &Path,
     specs: Vec<Spec>,

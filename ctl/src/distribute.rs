@@ -5,7 +5,7 @@ mod dry_run;
 pub(crate) mod targets;
 
 use crate::{
-    api::{Api, JOBS},
+    api::Api,
     cli::{DistributeArgs, FilterArgs, Format, ModelArgs},
     error::Failure,
     manifest, models, output,
@@ -15,17 +15,14 @@ use crate::{
 use mooncake_files::{Filter, METADATA_SKIPPED, Tree, Weights, derive_revision};
 use mooncake_proto::{
     api::{
-        ChosenBy, CreateJobRequest, JobPolicy, MODEL_SCHEME, ManifestSpec, ProblemCode, SourceJobRequest,
-        Warning,
+        ChosenBy, CreateJobRequest, JobPolicy, MODEL_SCHEME, ManifestJob, ManifestSpec, ProblemCode,
+        SourceJob, Warning,
     },
     ids::{JobId, ModelRef, NodeId},
     manifest::SIGNATURE_FILE,
 };
 use std::{path::Path, time::Duration};
 use targets::Targets;
-
-/// The master responds only after a node has listed the source.
-pub const LISTING_TIME: Duration = Duration::from_secs(120);
 
 /// A SOURCE argument, and the options that select its files and name it.
 pub(crate) struct Input<'a> {
@@ -117,44 +114,28 @@ async fn from_source(
         return Err(targets::missing());
     }
     let id = args.job_id.clone().unwrap_or_else(JobId::generate);
-    let request = SourceJobRequest {
-        job_id: Some(id.to_string()),
-        source: source.into(),
-        include: args.filter.include.clone(),
-        exclude: args.filter.exclude.clone(),
-        keep_metadata: args.filter.keep_metadata,
-        model: args.model.name(),
-        seed_node_id: args.seed.as_ref().map(NodeId::to_string),
-        target_nodes: selector
-            .is_none()
-            .then(|| args.to.iter().map(NodeId::to_string).collect()),
-        selector,
-        count: args.count,
-        seeds: args.seeds,
-        policy: policy(args.max_attempts, args.deadline, None),
-        priority: args.priority,
-        dry_run: args.dry_run,
-    };
-    let mut request = serde_json::json!(request);
-    // Older masters refuse these fields.
-    if let Some(signature) = input.signature {
-        request["signature"] = signature.text.as_str().into();
-    }
-    if let Some(weights) = input.weights {
-        request["weights"] = weights.to_string().into();
-    }
-    if let Some(base) = base {
-        request["base"] = serde_json::json!(base);
-    }
+    let mut request = SourceJob::default();
+    (request.job_id, request.source) = (Some(id.to_string()), source.into());
+    (request.include, request.exclude) = (args.filter.include.clone(), args.filter.exclude.clone());
+    (request.keep_metadata, request.model) = (args.filter.keep_metadata, args.model.name());
+    request.weights = input.weights.map(Weights::to_string);
+    request.signature = input.signature.map(|signature| signature.text.clone());
+    request.seed_node_id = args.seed.as_ref().map(NodeId::to_string);
+    request.target_nodes = selector
+        .is_none()
+        .then(|| args.to.iter().map(NodeId::to_string).collect());
+    (request.selector, request.count, request.seeds) = (selector, args.count, args.seeds);
+    request.policy = policy(args.max_attempts, args.deadline, None);
+    (request.priority, request.dry_run, request.base) = (args.priority, args.dry_run, base);
     if output::is_live() {
         output::note("listing the source");
     }
     if args.dry_run {
-        let preview = api.post_slow(&JOBS, &request, LISTING_TIME).await?;
+        let preview = api.create_source_job(&request).await?;
         output::print(format, &preview, output::preview);
         return Ok(());
     }
-    let response = api.post_slow(&JOBS, &request, LISTING_TIME).await;
+    let response = api.create_source_job(&request).await;
     watch::created(api, &id, response, args.watch, format).await
 }
 
@@ -195,26 +176,22 @@ async fn from_path(
     request.job_id = Some(id.to_string());
     request.policy = policy(args.max_attempts, args.deadline, request.policy);
     request.priority = args.priority.or(request.priority);
-    if args.dry_run && !dry_run::is_supported(api).await? {
+    if args.dry_run && !api.supports_dry_runs().await? {
         output::print(format, &dry_run::preview_locally(request)?, output::preview);
         return Ok(());
     }
-    let body = ManifestRequest {
-        request,
-        chosen_by: Some(chosen_by).filter(|chosen_by| *chosen_by != ChosenBy::default()),
-        seeds: args.seeds,
-        base,
-        dry_run: args.dry_run,
-    };
+    let mut request = ManifestJob::from(request);
+    request.chosen_by = Some(chosen_by).filter(|chosen_by| *chosen_by != ChosenBy::default());
+    (request.seeds, request.base, request.dry_run) = (args.seeds, base, args.dry_run.then_some(true));
     if args.dry_run {
-        let preview: mooncake_proto::api::JobPreview = body.post(api).await?;
+        let preview: mooncake_proto::api::JobPreview = create(api, request).await?;
         // A person has already seen the local warnings.
         let mut whole = preview.clone();
         whole.warnings.extend(warnings);
         output::print(format, &whole, |_| output::preview(&preview));
         return Ok(());
     }
-    watch::created(api, &id, body.post(api).await, args.watch, format).await
+    watch::created(api, &id, create(api, request).await, args.watch, format).await
 }
 
 fn reject_local_options(args: &Input<'_>) -> Result<(), Failure> {
@@ -242,7 +219,7 @@ pub(crate) fn policy(
 pub(crate) async fn hash_local(api: &Api, args: &Input<'_>) -> Result<(ManifestSpec, Vec<Warning>), Failure> {
     let is_signed = args.signature.is_none()
         && args.what.join(SIGNATURE_FILE).is_file()
-        && signature::is_wanted(api).await?;
+        && api.requires_signatures().await?;
     let filter = args.filter(args.filter)?.with_signature(is_signed);
     let mut tree = manifest::list(args.what, filter.clone(), args.model)?;
     let mut existing = None;
@@ -293,7 +270,7 @@ async fn existing_with_metadata(
         whole.files.iter().map(|f| f.size_bytes).sum(),
     );
     let id = args.model.model_id.as_ref().unwrap_or(&tree.name);
-    let versions = models::list(api, Some(id)).await?.models;
+    let versions = api.models(Some(id)).await?.models;
     if whole.files.len() == tree.files.len()
         || !versions.iter().any(|v| (v.files, v.total_size_bytes) == shape)
     {
@@ -307,35 +284,22 @@ async fn existing_with_metadata(
         .then_some(spec))
 }
 
-#[derive(serde::Serialize)]
-struct ManifestRequest {
-    #[serde(flatten)]
-    request: CreateJobRequest,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    seeds: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    chosen_by: Option<ChosenBy>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    base: Option<ModelRef>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    dry_run: bool,
-}
-
-impl ManifestRequest {
-    async fn post<T: serde::de::DeserializeOwned>(mut self, api: &Api) -> Result<T, Failure> {
-        let first_target = self.request.target_nodes.iter().flatten().next().cloned();
-        let is_any_seed = self
-            .chosen_by
-            .as_ref()
-            .is_some_and(|chosen_by| chosen_by.any_seed);
-        let may_be_replaced = is_any_seed && self.request.seed_node_id != first_target;
-        match api.post(&JOBS, Some(&self)).await {
-            // A rerun names the existing job's seed. If the cluster chose that one, the original request named the first target.
-            Err(error) if may_be_replaced && error.is(ProblemCode::JobConflict) => {
-                self.request.seed_node_id = first_target;
-                api.post(&JOBS, Some(&self)).await
-            }
-            response => response,
+async fn create<T: serde::de::DeserializeOwned>(
+    api: &Api,
+    mut request: ManifestJob,
+) -> mooncake_api::Result<T> {
+    let first_target = request.target_nodes.iter().flatten().next().cloned();
+    let is_any_seed = request
+        .chosen_by
+        .as_ref()
+        .is_some_and(|chosen_by| chosen_by.any_seed);
+    let may_be_replaced = is_any_seed && request.seed_node_id != first_target;
+    match api.create_manifest_job(&request).await {
+        // A rerun names the existing job's seed. If the cluster chose that one, the original request named the first target.
+        Err(error) if may_be_replaced && error.is(ProblemCode::JobConflict) => {
+            request.seed_node_id = first_target;
+            api.create_manifest_job(&request).await
         }
+        response => response,
     }
 }

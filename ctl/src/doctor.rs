@@ -11,7 +11,7 @@ mod versions;
 mod work;
 
 use crate::{
-    cli::{Cli, OutputArgs},
+    cli::{Globals, OutputArgs},
     error::Failure,
     output,
 };
@@ -48,7 +48,7 @@ const CHECKS: [(&str, Inspect); 13] = [
 ];
 
 /// Runs every check and prints the report.
-pub async fn run(cli: &Cli, Command::Doctor(args): &Command) -> Result<(), Failure> {
+pub async fn run(cli: &Globals, Command::Doctor(args): &Command) -> Result<(), Failure> {
     let api = cli.api()?;
     let endpoints = survey::endpoints(cli, &api).await;
     let survey = Survey::collect(cli, &api, &endpoints).await?;

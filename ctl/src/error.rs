@@ -1,6 +1,7 @@
 //! How a command fails, and with which exit code. The codes are part of the interface: never renumber.
 
 use crate::output;
+use mooncake_api::{Error, describe_faults, describe_problem};
 use mooncake_proto::{
     api::{Problem, ProblemCode},
     manifest::Fault,
@@ -46,6 +47,18 @@ pub enum Failure {
     Interrupted(i32),
 }
 
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Refused(problem) => Self::Refused(problem),
+            Error::Unreachable(_) => Self::Unreachable(format!(
+                "{error}\nAre the masters running, and are these their HTTP addresses (--endpoint, MOONCAKE_ENDPOINTS)?"
+            )),
+            _ => Self::Usage(error.to_string()),
+        }
+    }
+}
+
 impl From<mooncake_files::Error> for Failure {
     fn from(error: mooncake_files::Error) -> Self {
         Self::usage(error)
@@ -60,7 +73,7 @@ impl Failure {
 
     /// Validation errors that were found without asking a master.
     pub(crate) fn invalid(faults: &[Fault]) -> Self {
-        Self::Usage(format!("this cannot be distributed:{}", fault_lines(faults)))
+        Self::Usage(format!("this cannot be distributed:{}", describe_faults(faults)))
     }
 
     /// Whether a master rejected the request with `code`.
@@ -112,49 +125,26 @@ impl Failure {
 }
 
 fn problem_text(problem: &Problem) -> String {
-    let detail = match problem.code {
+    let remedy = match problem.code {
         _ if problem.errors.iter().any(|fault| fault.code == "unknown_member") => {
-            " the masters may be too old for this option. See `mooncakectl cluster`".into()
+            ". See `mooncakectl cluster`"
         }
-        // Their detail only repeats or counts the errors.
-        ProblemCode::InvalidRequest | ProblemCode::InvalidJson if !problem.errors.is_empty() => String::new(),
-        ProblemCode::Unauthenticated => format!(
-            " {}. Pass a valid token with --token-file FILE, or set MOONCAKE_TOKEN_FILE or MOONCAKE_TOKEN",
-            escape(&problem.detail)
-        ),
+        ProblemCode::Unauthenticated => {
+            ". Pass a valid token with --token-file FILE, or set MOONCAKE_TOKEN_FILE or MOONCAKE_TOKEN"
+        }
         // The wording of masters up to 0.2.0, which give no remedy for this refusal.
-        ProblemCode::Forbidden if problem.detail.contains("has the role") => format!(
-            " {}. An admin can issue another token with 'mooncakectl token create NAME --role ROLE'",
-            escape(&problem.detail)
-        ),
-        _ => format!(" {}", escape(&problem.detail)),
+        ProblemCode::Forbidden if problem.detail.contains("has the role") => {
+            ". An admin can issue another token with 'mooncakectl token create NAME --role ROLE'"
+        }
+        _ => "",
     };
-    let text = format!(
-        "{} ({}):{detail}{}",
-        escape(&problem.title),
-        problem.status,
-        fault_lines(&problem.errors)
-    );
+    let text = describe_problem(problem, remedy);
     COMMANDS.iter().fold(text, |text, (path, command)| {
         text.replace(
             &format!("GET /api/v1/{path}"),
             &format!("`mooncakectl {command}`"),
         )
     })
-}
-
-fn fault_lines(faults: &[Fault]) -> String {
-    let mut text = String::new();
-    for fault in faults {
-        let at = if fault.pointer.is_empty() {
-            "the request"
-        } else {
-            &fault.pointer
-        };
-        text += "\n  ";
-        text += &escape(&format!("{at}: {} [{}]", fault.detail, fault.code));
-    }
-    text
 }
 
 #[cfg(test)]

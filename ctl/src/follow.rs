@@ -7,13 +7,14 @@ mod version;
 
 use crate::{
     api::Api,
-    cli::Cli,
+    cli::Globals,
     error::Failure,
     output::{note, waiting::without_digits},
     wait::{self, Source},
 };
 use engine::Engine;
 use follower::Follower;
+use mooncake_api::{Client, Error};
 use mooncake_program::{input, process::Signals, units};
 use mooncake_proto::{
     api::{ENGINE_REPORT_INTERVAL, EngineReport, parse_pin_name},
@@ -100,7 +101,7 @@ fn parse_server(text: &str) -> Result<Url, String> {
     Ok(url)
 }
 
-pub async fn run(cli: &Cli, Command::Follow(args): &Command) -> Result<(), Failure> {
+pub async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), Failure> {
     let node = || cli.api_at(std::slice::from_ref(&args.node));
     let source = match &args.root {
         Some(root) => Source::Root(std::path::absolute(root).map_err(Failure::usage)?),
@@ -139,14 +140,14 @@ pub async fn run(cli: &Cli, Command::Follow(args): &Command) -> Result<(), Failu
 
 /// Reads the node's catalog again and again.
 struct Reader<'a> {
-    cli: &'a Cli,
+    cli: &'a Globals,
     source: Source,
     latest: Option<Store>,
     problem: Problem,
 }
 
 impl<'a> Reader<'a> {
-    fn new(cli: &'a Cli, source: Source) -> Self {
+    fn new(cli: &'a Globals, source: Source) -> Self {
         Self {
             cli,
             source,
@@ -177,13 +178,13 @@ impl<'a> Reader<'a> {
 }
 
 /// The token may have been replaced in its file.
-fn renew(cli: &Cli, url: &Url, api: &mut Api) {
+fn renew(cli: &Globals, url: &Url, api: &mut Api) {
     let renewed = cli
         .credentials
         .renewed()
-        .map(|now| Api::with_credentials(std::slice::from_ref(url), cli.timeout, &now));
+        .map(|now| Client::new(std::slice::from_ref(url), cli.timeout, &now));
     if let Some(Ok(renewed)) = renewed {
-        *api = renewed;
+        *api = Api(renewed);
     }
 }
 
@@ -218,7 +219,7 @@ async fn print_versions(mut reader: Reader<'_>, pin: &str, as_json: bool) -> Inf
 }
 
 async fn report(
-    cli: &Cli,
+    cli: &Globals,
     url: &Url,
     mut node: Api,
     mut reports: watch::Receiver<Option<EngineReport>>,
@@ -227,16 +228,14 @@ async fn report(
     loop {
         let report = reports.borrow_and_update().clone();
         if let Some(report) = report {
-            let sent = node
-                .post::<serde_json::Value>(&["api", "v1", "engines"], Some(&report))
-                .await;
-            if matches!(sent, Err(Failure::Refused(_))) {
+            let sent = node.report_engine(&report).await;
+            if matches!(sent, Err(Error::Refused(_))) {
                 renew(cli, url, &mut node);
             }
             problem.set(sent.err().map(|error| {
-                let cause = match &error {
-                    Failure::Unreachable(text) => wait::cause_of(text).to_owned(),
-                    other => other.to_string(),
+                let cause = match error {
+                    Error::Unreachable(errors) => errors.concat(),
+                    other => Failure::from(other).to_string(),
                 };
                 format!("warning: cannot report to the node, so `pin get` does not show this engine: {}. Check --node, and that it runs 0.3.0 or later", escape(&cause))
             }));

@@ -10,7 +10,7 @@ use crate::{
     },
 };
 use mooncake_proto::{
-    api::{ClusterStatus, LabelNode, NodeLabels, ROLLOUT_CLUSTER_VERSION},
+    api::{LabelNode, NodeLabels},
     ids::NodeId,
     labels::{CORDONED, is_cordoned},
     text::escape,
@@ -69,16 +69,15 @@ pub(crate) async fn run(api: &Api, command: &Command, format: Format) -> Result<
 }
 
 async fn label(api: &Api, args: &LabelArgs, format: Format) -> Result<(), Failure> {
-    let path = ["api", "v1", "nodes", args.node.as_str(), "labels"];
     let mut request = LabelNode::default();
     for (key, value) in &args.changes {
         if request.assigned.insert(key.clone(), value.clone()).is_some() {
             return Err(Failure::usage(format!("the label {key:?} is given twice")));
         }
     }
-    let labels: NodeLabels = match request.assigned.is_empty() {
-        true => api.get(&path, &[]).await?,
-        false => api.post(&path, Some(&request)).await?,
+    let labels = match request.assigned.is_empty() {
+        true => api.labels(&args.node).await?,
+        false => api.label_node(&args.node, &request).await?,
     };
     for (key, _) in args.changes.iter().filter(|(_, value)| value.is_none()) {
         if labels.labels.contains_key(key) {
@@ -94,20 +93,7 @@ async fn label(api: &Api, args: &LabelArgs, format: Format) -> Result<(), Failur
 }
 
 async fn cordon(api: &Api, node: &NodeId, cordoned: bool, format: Format) -> Result<(), Failure> {
-    // An older leader would accept the label and ignore it.
-    let ClusterStatus { cluster_version, .. } = api.get(&["api", "v1", "cluster"], &[]).await?;
-    if cordoned && cluster_version < ROLLOUT_CLUSTER_VERSION {
-        return Err(Failure::usage(format!(
-            "a cordon needs cluster version {ROLLOUT_CLUSTER_VERSION}, and the cluster has {cluster_version}. Upgrade all masters"
-        )));
-    }
-    let mut request = LabelNode::default();
-    request
-        .assigned
-        .insert(CORDONED.into(), cordoned.then(|| "true".into()));
-    let labels: NodeLabels = api
-        .post(&["api", "v1", "nodes", node.as_str(), "labels"], Some(&request))
-        .await?;
+    let labels = api.set_cordon(node, cordoned).await?;
     if is_cordoned(&labels.labels) != cordoned {
         let origin = origin(&labels, CORDONED);
         return Err(Failure::usage(format!(

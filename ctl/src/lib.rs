@@ -10,12 +10,11 @@
 
 pub mod api;
 pub mod atomic_file;
-pub mod authority;
 mod certs;
 pub mod cli;
 pub mod cluster;
-mod command_groups;
 pub mod commands;
+mod compat;
 mod credentials;
 mod dev;
 mod digest_cache;
@@ -38,6 +37,9 @@ mod tokens;
 mod wait;
 pub mod watch;
 
-pub use distribute::LISTING_TIME;
 pub use models::find_base;
+pub use mooncake_tls::authority;
 pub use pins::wanted;
+
+/// How much longer a request may take if a node must first list its source.
+pub const LISTING_TIME: std::time::Duration = mooncake_api::LISTING_TIME;

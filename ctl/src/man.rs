@@ -1,6 +1,6 @@
 //! `mooncakectl man`: manual pages, generated from the command-line definition.
 
-use crate::{cli::Cli, error::Failure};
+use crate::{cli::Globals, error::Failure};
 use clap::CommandFactory;
 use std::path::PathBuf;
 
@@ -14,8 +14,8 @@ pub enum Command {
     },
 }
 
-pub async fn run(_cli: &Cli, Command::Man { dir }: &Command) -> Result<(), Failure> {
+pub async fn run(_cli: &Globals, Command::Man { dir }: &Command) -> Result<(), Failure> {
     std::fs::create_dir_all(dir)
-        .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
+        .and_then(|()| clap_mangen::generate_to(crate::cli::Arguments::command(), dir))
         .map_err(|e| Failure::usage(format!("cannot write manual pages to {}: {e}", dir.display())))
 }

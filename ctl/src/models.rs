@@ -4,7 +4,7 @@ mod name;
 
 pub use name::find_base;
 
-pub(crate) use name::{find, source_of, staged_source};
+pub(crate) use name::{source_of, staged_source};
 
 use crate::{
     api::Api,
@@ -14,10 +14,7 @@ use crate::{
     watch,
 };
 use mooncake_proto::{
-    api::{
-        DeleteModel, DeletionList, ModelDeleted, ModelDetails, ModelList, NodeStatus, ProblemCode,
-        VerifyModel,
-    },
+    api::{DeleteModel, ModelDeleted, ModelDetails, NodeStatus, ProblemCode, VerifyModel},
     ids::{JobId, ModelRef, NodeId},
     names::Reading,
 };
@@ -27,33 +24,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-const DELETE: [&str; 4] = ["api", "v1", "models", "delete"];
-const DELETIONS: [&str; 4] = ["api", "v1", "models", "deletions"];
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> Result<(), Failure> {
     match command {
         None | Some(ModelsCommand::List) => {
-            output::print(format, &list(api, None).await?, output::model_list)
+            output::print(format, &api.models(None).await?, output::model_list)
         }
         Some(ModelsCommand::ListMatching(filter)) => {
             let list = match &filter.node {
-                Some(node) => on_node(api, &crate::nodes::get(api, node).await?.node_id).await?,
-                None => list(api, None).await?,
+                Some(node) => api.models_on(&api.node(node).await?.node_id).await?,
+                None => api.models(None).await?,
             };
             output::print(format, &list, output::model_list)
         }
         Some(ModelsCommand::Get(name)) => {
             let view = resolve(api, name).await?;
-            let query = view
-                .model_ref
-                .components()
-                .map(|(name, value)| (name, value.to_owned()));
-            let details = match api.get(&["api", "v1", "models", "copies"], &query).await {
-                // Older masters do not explain copies.
-                Err(error) if error.is(ProblemCode::NotFound) => ModelDetails::new(view, Vec::new()),
-                other => other?,
-            };
+            let details = api.model_details(&view.model_ref).await?;
+            let details = details.unwrap_or_else(|| ModelDetails::new(view, Vec::new()));
             output::print(format, &details, output::model_details)
         }
         Some(ModelsCommand::Verify { name, on, job }) => {
@@ -63,68 +51,25 @@ pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> 
                 nodes: on.clone(),
                 job_id: Some(id.to_string()),
             };
-            let response = api.post(&["api", "v1", "models", "verify"], Some(&request)).await;
+            let response = api.verify_model(&request).await;
             watch::created(api, &id, response, job.watch, format).await?;
         }
         Some(ModelsCommand::Delete(args)) => delete(api, args, format).await?,
         Some(ModelsCommand::Refs { model }) => {
             let list = match model {
                 Some(text) => name::refs_of(api, text).await?,
-                None => name::refs(api, None).await?,
+                None => api.refs(None).await?,
             };
             output::print(format, &list, output::refs)
         }
-        Some(ModelsCommand::Deletions) => {
-            output::print(format, &api.get(&DELETIONS, &[]).await?, output::deletions)
-        }
+        Some(ModelsCommand::Deletions) => output::print(format, &api.deletions().await?, output::deletions),
     }
     Ok(())
 }
 
-/// Every version of `model_id`, or of all models.
-pub async fn list(api: &Api, model_id: Option<&str>) -> Result<ModelList, Failure> {
-    pages(api, model_id.map(|id| ("model_id", id))).await
-}
-
-/// The versions with a placement on `node`.
-pub async fn on_node(api: &Api, node: &NodeId) -> Result<ModelList, Failure> {
-    match pages(api, Some(("node", node.as_str()))).await {
-        // Older masters lack the filter.
-        Err(error) if error.is(ProblemCode::InvalidParameter) => {
-            let mut all = list(api, None).await?;
-            all.models
-                .retain(|model| model.placements.iter().any(|p| p.node_id == *node));
-            Ok(all)
-        }
-        other => other,
-    }
-}
-
-async fn pages(api: &Api, filter: Option<(&str, &str)>) -> Result<ModelList, Failure> {
-    let mut all = ModelList {
-        models: Vec::new(),
-        next_page_token: None,
-    };
-    loop {
-        let mut query = vec![("limit", crate::api::PAGE.to_string())];
-        query.extend(filter.map(|(name, value)| (name, value.to_owned())));
-        query.extend(all.next_page_token.take().map(|t| ("page_token", t)));
-        let page: ModelList = api.get(&["api", "v1", "models"], &query).await?;
-        all.models.extend(page.models);
-        all.next_page_token = page.next_page_token;
-        if all.next_page_token.is_none() {
-            return Ok(all);
-        }
-    }
-}
-
 /// A node that lags behind its pin links a version that the pin no longer keeps. This is advisory.
 async fn warn_of_links(api: &Api, plan: &ModelDeleted) {
-    let query = plan
-        .model_ref
-        .components()
-        .map(|(name, value)| (name, value.to_owned()));
-    let Ok(ModelDetails { copies, .. }) = api.get(&["api", "v1", "models", "copies"], &query).await else {
+    let Ok(Some(ModelDetails { copies, .. })) = api.model_details(&plan.model_ref).await else {
         return;
     };
     let linked = copies.iter().filter(|copy| {
@@ -153,7 +98,7 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
         generation: Some(view.generation),
         dry_run: true,
     };
-    let plan: ModelDeleted = api.post(&DELETE, Some(&request)).await?;
+    let plan = api.delete_model(&request).await?;
     let without_copy = Vec::from_iter(args.from.iter().filter(|node| !plan.nodes.contains(node)));
     if !without_copy.is_empty() {
         note(format!(
@@ -179,7 +124,7 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
         )));
     }
     request.dry_run = false;
-    let deleted = match api.post(&DELETE, Some(&request)).await {
+    let deleted = match api.delete_model(&request).await {
         // It existed for the dry run, so an attempt whose response was lost has deleted it.
         Err(e) if e.is(ProblemCode::ModelNotFound) => ModelDeleted {
             dry_run: false,
@@ -229,7 +174,7 @@ fn confirm(plan: &ModelDeleted) -> Result<(), Failure> {
 async fn report_pending(api: &Api, model: &ModelRef, timeout: Duration) -> Result<Vec<NodeId>, Failure> {
     let start = Instant::now();
     loop {
-        let mut pending: DeletionList = api.get(&DELETIONS, &[]).await?;
+        let mut pending = api.deletions().await?;
         pending.deletions.retain(|d| d.model_ref == *model);
         if pending.deletions.is_empty() {
             return Ok(Vec::new());

@@ -9,8 +9,7 @@ use crate::{
 use jiff::Timestamp;
 use mooncake_proto::{
     api::{
-        DrainProgress, DrainStatus, JobStatus, NodeList, NodeStatus, NodeView, PinList, ProblemCode,
-        STILL_CHECKING,
+        DrainProgress, DrainStatus, JobStatus, NodeStatus, NodeView, PinList, ProblemCode, STILL_CHECKING,
     },
     ids::NodeId,
     text::escape,
@@ -23,12 +22,12 @@ const MAX_FAILED_ROUNDS: u32 = 3;
 
 pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> Result<(), Failure> {
     match command {
-        None | Some(NodesCommand::List) => output::print(format, &list(api).await?, output::node_list),
+        None | Some(NodesCommand::List) => output::print(format, &api.nodes().await?, output::node_list),
         Some(NodesCommand::Get { node }) => {
             let details = output::NodeDetails {
-                node: get(api, node).await?,
-                models: crate::models::on_node(api, node).await?.models,
-                jobs: crate::jobs::unfinished(api, Some(node.as_str())).await?,
+                node: api.node(node).await?,
+                models: api.models_on(node).await?.models,
+                jobs: api.unfinished_jobs(Some(node.as_str())).await?,
             };
             output::print(format, &details, output::node_details);
         }
@@ -37,7 +36,7 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
             wait,
             wait_timeout,
         }) => {
-            let mut progress = post(api, node, "drain").await?;
+            let mut progress = api.drain(node).await?;
             if *wait {
                 progress = wait_for_drain(api, progress, *wait_timeout).await?;
             }
@@ -58,7 +57,7 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
             }
         }
         Some(NodesCommand::Undrain { node }) => {
-            output::print(format, &post(api, node, "undrain").await?.status, output::drain)
+            output::print(format, &api.undrain(node).await?.status, output::drain)
         }
         Some(NodesCommand::Label(command)) => crate::labels::run(api, command, format).await?,
         Some(NodesCommand::Remove { node, force }) => {
@@ -81,23 +80,9 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
     Ok(())
 }
 
-pub async fn list(api: &Api) -> Result<NodeList, Failure> {
-    api.get(&["api", "v1", "nodes"], &[]).await
-}
-
-pub async fn get(api: &Api, node: &NodeId) -> Result<NodeView, Failure> {
-    api.get(&["api", "v1", "nodes", node.as_str()], &[]).await
-}
-
-async fn post(api: &Api, node: &NodeId, action: &str) -> Result<DrainProgress, Failure> {
-    api.post(&["api", "v1", "nodes", node.as_str(), action], None::<&()>)
-        .await
-}
-
 /// A drain does not wait for a replacement that does not exist, because then no pool could shrink. This is advisory.
 async fn warn_of_short_pins(api: &Api, node: &NodeId) {
-    let (Ok(PinList { pins }), Ok(view)) = (api.get(&["api", "v1", "pins"], &[]).await, get(api, node).await)
-    else {
+    let (Ok(PinList { pins }), Ok(view)) = (api.pins().await, api.node(node).await) else {
         return;
     };
     for pin in pins.iter().filter(|pin| pin.unavailable_nodes > 0) {
@@ -149,7 +134,7 @@ async fn wait_for_drain(
             )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        progress = post(api, &status.node_id, "drain").await?;
+        progress = api.drain(&status.node_id).await?;
         let jobs = &progress.status.jobs;
         let has_new_job = jobs.iter().any(|id| !shown.contains(id));
         // Newer masters report a drain that is blocked.
@@ -174,7 +159,7 @@ async fn remove_one(
     timeout: Duration,
     format: Format,
 ) -> Result<(), Failure> {
-    let existed = list(api).await?.nodes.iter().any(|n| n.node_id == *node);
+    let existed = api.nodes().await?.nodes.iter().any(|n| n.node_id == *node);
     let status = remove(api, node, force, existed, Instant::now() + timeout).await?;
     output::print(format, &status, removed);
     Ok(())
@@ -190,7 +175,8 @@ async fn remove_down(
 ) -> Result<(), Failure> {
     let (now, deadline) = (Timestamp::now(), Instant::now() + timeout);
     let (mut done, mut refused) = (Vec::new(), Vec::new());
-    for node in list(api)
+    for node in api
+        .nodes()
         .await?
         .nodes
         .iter()
@@ -228,13 +214,9 @@ async fn remove(
     existed: bool,
     deadline: Instant,
 ) -> Result<DrainStatus, Failure> {
-    let query = force.then(|| ("force", "true".to_owned()));
     let mut noted = false;
     loop {
-        match api
-            .delete(&["api", "v1", "nodes", node.as_str()], query.as_slice())
-            .await
-        {
+        match api.remove_node(node, force, false).await {
             // An attempt whose response was lost has removed it.
             Err(e) if existed && e.is(ProblemCode::NodeNotFound) => {
                 return Ok(DrainStatus {
@@ -244,10 +226,7 @@ async fn remove(
                     only_copies: Vec::new(),
                 });
             }
-            Err(Failure::Refused(problem))
-                if problem.errors.iter().any(|error| error.code == STILL_CHECKING)
-                    && Instant::now() < deadline =>
-            {
+            Err(error) if error.has_fault(STILL_CHECKING) && Instant::now() < deadline => {
                 if !std::mem::replace(&mut noted, true) {
                     note(format!(
                         "waiting for other nodes to check the models that {node} had"
@@ -255,7 +234,7 @@ async fn remove(
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            other => return other,
+            other => return Ok(other?),
         }
     }
 }

@@ -488,6 +488,12 @@ pub(crate) fn cluster_report(report: &ClusterReport) -> String {
             escape(&problem.remedy)
         );
     }
+    for hold in &report.version_holds {
+        text += &format!(
+            "\n\nHELD: master {} allows cluster versions up to {} (--max-cluster-version).",
+            hold.id, hold.max_cluster_version
+        );
+    }
     text
 }
 

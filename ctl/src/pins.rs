@@ -13,19 +13,19 @@ pub use pushed::{PushedPin, find_for_push};
 
 use crate::{
     api::Api,
-    cli::{Cli, Format},
-    distribute::{Input, LISTING_TIME},
+    cli::{Format, Globals},
+    distribute::Input,
     error::Failure,
     models,
     output::{names, note, print, waiting::Reported, warn},
     signature::Detached,
 };
 use args::{ChangeArgs, PinCommand};
-use mooncake_files::{check_model, describe_filters, is_incomplete};
+use mooncake_files::{check_model, is_incomplete};
 use mooncake_proto::{
     api::{
-        ApplyPin, MinReady, PinApplied, PinDetails, PinList, PinOutcome, PinSpec, PinStatus, PinTransferred,
-        PinView, ProblemCode, RollbackPin, TransferPin, Wait, Warning,
+        PinApplied, PinDetails, PinOutcome, PinRequest, PinSpec, PinStatus, PinView, ProblemCode,
+        RollbackPin, SourceOptions, TransferPin, Wait, Warning,
     },
     ids::ModelRef,
     text::escape,
@@ -35,7 +35,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-const PINS: [&str; 3] = ["api", "v1", "pins"];
 /// The pause between two looks at a watched pin grows from the first to the second, which is shorter than the first retry
 /// delay, so that `--watch` sees a failure.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -47,7 +46,7 @@ const MAX_TRIES: usize = 3;
 /// Jobs of one pin whose reasons are read.
 const MAX_JOBS: usize = 16;
 
-pub async fn run(cli: &Cli, command: &Command) -> Result<(), Failure> {
+pub async fn run(cli: &Globals, command: &Command) -> Result<(), Failure> {
     let api = &cli.api()?;
     let (Command::Pin { output, .. } | Command::Apply { output, .. }) = command;
     let format = cli.format(output);
@@ -62,29 +61,22 @@ pub async fn run(cli: &Cli, command: &Command) -> Result<(), Failure> {
 async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Failure> {
     match command {
         PinCommand::List => {
-            let list: PinList = api.get(&PINS, &[]).await?;
+            let list = api.pins().await?;
             let has_jobs = |pin| output::versions(pin).any(|(_, version)| !version.jobs.is_empty());
             // The reasons are advisory, and only the table has them.
             let jobs = match format == Format::Table && list.pins.iter().any(has_jobs) {
-                true => crate::jobs::unfinished(api, None).await.unwrap_or_default(),
+                true => api.unfinished_jobs(None).await.unwrap_or_default(),
                 false => Vec::new(),
             };
             print(format, &list, |list| output::list(list, &jobs));
         }
         PinCommand::Get { name } => {
-            let details = get(api, name).await?;
+            let details = api.pin(name).await?;
             let waiting = reasons(api, &details.pin).await;
             print(format, &output::Status { details, waiting }, output::get);
         }
         PinCommand::History { name } => {
-            let history = match api.get(&["api", "v1", "pins", name, "history"], &[]).await {
-                Err(error) if error.is(ProblemCode::NotFound) => {
-                    return Err(Failure::usage(
-                        "the masters keep no history of pins. Upgrade them to 0.2.0 or later",
-                    ));
-                }
-                other => other?,
-            };
+            let history = api.pin_history(name).await?;
             print(format, &history, output::history);
         }
         PinCommand::Create {
@@ -105,7 +97,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             change,
         } => {
             // Hashing can take hours: check the name first, and read the settings again afterwards.
-            let earlier = get(api, name).await?.pin;
+            let earlier = api.pin(name).await?.pin;
             args.settings(earlier.settings.clone())?;
             let (mut request, pin) = request(api, name, source.as_deref(), args, change.dry_run).await?;
             let pin = pin.unwrap_or(earlier);
@@ -129,14 +121,12 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             to_revision,
             watch,
         } => {
-            let pin = get(api, name).await?.pin;
+            let pin = api.pin(name).await?.pin;
             let request = RollbackPin {
                 to: rollback_target(api, &pin, to_revision.as_deref()).await?,
                 if_generation: Some(pin.generation),
             };
-            let mut pin: PinView = api
-                .post(&["api", "v1", "pins", name, "rollback"], Some(&request))
-                .await?;
+            let mut pin = api.rollback_pin(name, &request).await?;
             let PinView { current, nodes, .. } = &pin;
             if current.staged_nodes < *nodes {
                 note(format!(
@@ -154,9 +144,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
         PinCommand::Transfer { name, team, .. } => {
             let mut request = TransferPin::default();
             request.team.clone_from(team);
-            let transferred: PinTransferred = api
-                .post(&["api", "v1", "pins", name, "transfer"], Some(&request))
-                .await?;
+            let transferred = api.transfer_pin(name, &request).await?;
             warn(&transferred.warnings);
             print(format, &transferred, |it| match &it.pin.team_name {
                 Some(team) => format!("pin {name} belongs to team {}", escape(team)),
@@ -164,7 +152,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             });
         }
         PinCommand::Delete { name } => {
-            let pin = delete(api, get(api, name).await?.pin).await?;
+            let pin = delete(api, api.pin(name).await?.pin).await?;
             print(format, &pin, |_| {
                 format!("pin {name} deleted. Its models stay staged: see `mooncakectl models`")
             });
@@ -173,20 +161,9 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
     Ok(())
 }
 
-async fn get(api: &Api, name: &str) -> Result<PinDetails, Failure> {
-    api.get(&["api", "v1", "pins", name], &[]).await
-}
-
-async fn find(api: &Api, name: &str) -> Result<Option<PinDetails>, Failure> {
-    match get(api, name).await {
-        Err(error) if error.is(ProblemCode::PinNotFound) => Ok(None),
-        other => other.map(Some),
-    }
-}
-
 /// Lifts the hold. Without one there is nothing to do, so the command is safe to rerun.
 async fn promote(api: &Api, name: &str, revision: Option<&str>) -> Result<PinView, Failure> {
-    let PinDetails { pin, rollout, .. } = get(api, name).await?;
+    let PinDetails { pin, rollout, .. } = api.pin(name).await?;
     let latest = &output::wanted(&pin).model_ref;
     if let Some(revision) = revision
         && matching(api, &[latest], revision).await?.is_empty()
@@ -199,16 +176,14 @@ async fn promote(api: &Api, name: &str, revision: Option<&str>) -> Result<PinVie
         note(format!("pin {name} has no held update"));
         return Ok(pin);
     }
-    let request = serde_json::json!({"name": name, "settings": pin.settings, "if_generation": pin.generation, "hold": false});
-    Ok(api.post::<PinApplied>(&PINS, Some(&request)).await?.pin)
+    let mut request = PinRequest::default();
+    (request.name, request.settings) = (pin.name, pin.settings);
+    (request.if_generation, request.hold) = (Some(pin.generation), Some(false));
+    Ok(api.apply_pin(&request).await?.pin)
 }
 
 async fn delete(api: &Api, pin: PinView) -> Result<PinView, Failure> {
-    match api.delete(&["api", "v1", "pins", &pin.name], &[]).await {
-        // A try whose response was lost has deleted it.
-        Err(e) if e.is(ProblemCode::PinNotFound) => Ok(pin),
-        other => other,
-    }
+    Ok(api.delete_pin(&pin.name, None).await?.unwrap_or(pin))
 }
 
 /// What the pin's jobs are waiting for. It is advisory, so a job that cannot be read is skipped.
@@ -218,43 +193,23 @@ async fn reasons(api: &Api, pin: &PinView) -> Vec<Wait> {
         .flat_map(|(_, version)| &version.jobs)
         .take(MAX_JOBS)
     {
-        match crate::watch::details(api, id).await {
+        match api.job(id).await {
             Ok(job) => waits.extend(job.waiting),
-            Err(Failure::Unreachable(_)) => break,
+            Err(mooncake_api::Error::Unreachable(_)) => break,
             Err(_) => {}
         }
     }
     waits
 }
 
-/// Older masters refuse the added fields, so they are sent only if they matter.
-#[derive(serde::Serialize)]
+/// A request, and what `send` needs to know about it.
 struct Request {
-    #[serde(flatten)]
-    pin: ApplyPin,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    allow_incomplete: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    keep_last_copy: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    min_ready: Option<MinReady>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    hold: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    weights: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    signature: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    base: Option<mooncake_proto::ids::ModelRef>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    filters: Vec<String>,
-    #[serde(skip)]
+    pin: PinRequest,
+    /// The pin's settings before it.
     earlier: Option<PinSpec>,
     /// About local files. They have been printed.
-    #[serde(skip)]
     warnings: Vec<Warning>,
     /// Another request follows, which prints the warnings.
-    #[serde(skip)]
     is_quiet: bool,
 }
 
@@ -276,13 +231,13 @@ async fn request(
 ) -> Result<(Request, Option<PinView>), Failure> {
     let signature = args.signature.as_deref().map(Detached::read).transpose()?;
     let content = content(api, name, source, args, signature.as_ref(), dry_run).await?;
-    request_for(api, content, find(api, name).await?, source, args, signature).await
+    request_for(api, content, api.find_pin(name).await?, source, args, signature).await
 }
 
 /// [`request`] for the result of [`content`], and the pin as it is now.
 async fn request_for(
     api: &Api,
-    (pin, warnings): (ApplyPin, Vec<Warning>),
+    (mut pin, warnings): (PinRequest, Vec<Warning>),
     existing: Option<PinDetails>,
     source: Option<&Path>,
     args: &PinArgs,
@@ -327,25 +282,26 @@ async fn request_for(
         && !warnings.iter().any(is_incomplete)
         && check_model(files, |_| None).iter().any(is_incomplete);
     let weights = args.weights.as_ref().map(ToString::to_string);
-    let filters = describe_filters(&args.filter.include, &args.filter.exclude, weights.as_deref());
-    let id = args.model.model_id.iter().map(|id| format!("--model-id {id}"));
-    let filters = Vec::from_iter(id.chain(filters));
+    if pin.manifest.is_some() {
+        let options = SourceOptions::new(
+            args.model.model_id.as_deref(),
+            weights.as_deref(),
+            &args.filter.include,
+            &args.filter.exclude,
+        );
+        pin.filters = options.text().to_vec();
+    }
+    if pin.source.is_some() {
+        (pin.weights, pin.signature) = (weights, signature.map(|detached| detached.text));
+    }
+    pin.base = models::find_base(api, args.base.as_deref()).await?;
+    pin.allow_incomplete = args.allow_incomplete || is_vouched_for;
+    // Older masters refuse these fields, so they are set only if they change something.
+    pin.min_ready = args.min_ready.filter(|wanted| *wanted != min_ready);
+    pin.keep_last_copy = args.keep_last_copy.filter(|keep| *keep != keeps_last_copy);
+    pin.hold = args.hold.then_some(true);
     let request = Request {
-        min_ready: args.min_ready.filter(|wanted| *wanted != min_ready),
-        hold: args.hold,
-        base: crate::models::find_base(api, args.base.as_deref()).await?,
-        weights: weights.filter(|_| pin.source.is_some()),
-        signature: signature
-            .map(|detached| detached.text)
-            .filter(|_| pin.source.is_some()),
-        filters: if pin.manifest.is_some() {
-            filters
-        } else {
-            Vec::new()
-        },
         pin,
-        allow_incomplete: args.allow_incomplete || is_vouched_for,
-        keep_last_copy: args.keep_last_copy.filter(|keep| *keep != keeps_last_copy),
         earlier: existing.as_ref().map(|pin| pin.settings.clone()),
         warnings,
         is_quiet: false,
@@ -361,19 +317,13 @@ async fn content(
     args: &PinArgs,
     signature: Option<&Detached>,
     dry_run: bool,
-) -> Result<(ApplyPin, Vec<Warning>), Failure> {
+) -> Result<(PinRequest, Vec<Warning>), Failure> {
     let PinArgs { model, filter, .. } = args;
-    let bare = ApplyPin {
-        name: name.to_owned(),
-        ..Default::default()
-    };
-    let listed = ApplyPin {
-        include: filter.include.clone(),
-        exclude: filter.exclude.clone(),
-        keep_metadata: filter.keep_metadata,
-        model: model.name(),
-        ..bare.clone()
-    };
+    let mut bare = PinRequest::default();
+    bare.name = name.to_owned();
+    let mut listed = bare.clone();
+    (listed.include, listed.exclude) = (filter.include.clone(), filter.exclude.clone());
+    (listed.keep_metadata, listed.model) = (filter.keep_metadata, model.name());
     let Some(what) = source else {
         if listed != bare
             || model.url_prefix.is_some()
@@ -396,39 +346,37 @@ async fn content(
         dry_run,
         signature,
     };
-    if let source @ Some(_) = input.url(api).await? {
-        return Ok((ApplyPin { source, ..listed }, Vec::new()));
+    listed.source = input.url(api).await?;
+    if listed.source.is_some() {
+        return Ok((listed, Vec::new()));
     }
-    let (manifest, warnings) = input.manifest(api).await?;
-    Ok((ApplyPin { manifest, ..bare }, warnings))
+    let warnings;
+    (bare.manifest, warnings) = input.manifest(api).await?;
+    Ok((bare, warnings))
 }
 
 async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<(PinApplied, Change), Failure> {
     request.pin.dry_run = change.dry_run;
     let mut tries = 1;
     let mut applied: PinApplied = loop {
-        match api.post_slow(&PINS, &request, LISTING_TIME).await {
-            // An older master does not remember filters.
-            Err(error) if error.is(ProblemCode::InvalidJson) && !request.filters.is_empty() => {
-                request.filters.clear()
-            }
+        match api.apply_pin(&request.pin).await {
             // The generation guards the settings, but it also changes when an earlier update becomes current.
             Err(error)
                 if error.is(ProblemCode::PinConflict)
                     && request.pin.if_generation > Some(0)
                     && tries < MAX_TRIES =>
             {
-                let pin = get(api, &request.pin.name).await?.pin;
+                let pin = api.pin(&request.pin.name).await?.pin;
                 if Some(pin.generation) == request.pin.if_generation || Some(pin.settings) != request.earlier
                 {
-                    return Err(error);
+                    return Err(error.into());
                 }
                 (request.pin.if_generation, tries) = (Some(pin.generation), tries + 1);
             }
             other => break other?,
         }
     };
-    if request.hold
+    if request.pin.hold == Some(true)
         && !request.is_quiet
         && applied.outcome != PinOutcome::Unchanged
         && applied.pin.pending.is_none()
@@ -501,7 +449,7 @@ async fn matching<'a>(
     let qualified = format!("{}@{revision}", versions[0].model_id);
     for text in [&qualified, revision] {
         if matching.is_empty() {
-            let named = models::find(api, text).await?.0;
+            let named = api.find_models(text).await?.0;
             matching.extend(
                 versions
                     .iter()
@@ -525,7 +473,7 @@ async fn wait(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failur
     let (mut shown, mut reported, mut asked) = (String::new(), Reported::default(), Instant::now());
     let (is_update, mut pause) = (pin.pending.is_some(), FIRST_POLL_INTERVAL);
     loop {
-        let PinDetails { pin, rollout, .. } = get(api, name).await?;
+        let PinDetails { pin, rollout, .. } = api.pin(name).await?;
         // A later update may be queued behind this one.
         if is_update && pin.current.model_ref == *model && pin.pending.is_some() {
             return Ok(pin);

@@ -7,7 +7,7 @@ mod upload;
 
 use crate::{
     api::Api,
-    cli::{Cli, Format, OutputArgs},
+    cli::{Format, Globals, OutputArgs},
     distribute::{self, Input, targets},
     error::Failure,
     models,
@@ -34,7 +34,6 @@ use std::{
 use tokio::time::sleep;
 use upload::Uploader;
 
-const PUSHES: [&str; 3] = ["api", "v1", "pushes"];
 /// The pause between two looks at the job doubles while nothing changes.
 const FIRST_POLL: Duration = Duration::from_millis(10);
 const MAX_POLL: Duration = Duration::from_millis(500);
@@ -96,7 +95,7 @@ struct Pushed {
     pin: Option<String>,
 }
 
-pub async fn run(cli: &Cli, Command::Push(args): &Command) -> Result<(), Failure> {
+pub async fn run(cli: &Globals, Command::Push(args): &Command) -> Result<(), Failure> {
     let (api, format, options) = (&cli.api()?, cli.format(&args.output), &args.options);
     check_options(args)?;
     // Hashing can take hours, so find the pin first.
@@ -150,7 +149,7 @@ pub async fn run(cli: &Cli, Command::Push(args): &Command) -> Result<(), Failure
         pin.apply_to(&mut request);
     }
     if args.dry_run {
-        let preview: JobPreview = post(api, &request).await?;
+        let preview: JobPreview = api.create_push(&request).await?;
         output::print(format, &preview, output::preview);
         return Ok(());
     }
@@ -229,21 +228,9 @@ async fn request(api: &Api, args: &PushArgs, manifest: ManifestSpec) -> Result<P
     Ok(request)
 }
 
-/// The refusal of masters that know no pushes.
-pub(crate) fn too_old() -> Failure {
-    Failure::usage("the masters take no pushes. Upgrade them to 0.3.0 or later")
-}
-
-async fn post<T: serde::de::DeserializeOwned>(api: &Api, request: &PushRequest) -> Result<T, Failure> {
-    match api.post(&PUSHES, Some(request)).await {
-        Err(error) if error.is(ProblemCode::NotFound) => Err(too_old()),
-        other => other,
-    }
-}
-
 async fn create(api: &Api, request: &mut PushRequest) -> Result<JobId, Failure> {
     request.job_id = Some(format!("push-{}", JobId::generate()));
-    let mut job: JobSnapshot = post(api, request).await?;
+    let mut job: JobSnapshot = api.create_push(request).await?;
     job.warnings.retain(|warning| warning.code != "source_not_read");
     output::warn(&job.warnings);
     Ok(job.job_id)
@@ -298,11 +285,10 @@ impl Push<'_> {
 
     /// Returns once there are enough copies, or an error. An upload continues while no master responds.
     async fn poll(&self, enough: impl Fn(&PushStatus) -> u64) -> Result<PushStatus, Failure> {
-        let path = [&PUSHES[..], &[self.job.as_str()]].concat();
         let (mut heard, mut quiet, mut reported) = (Instant::now(), 0, Reported::default());
         let (mut sent_bytes, mut shown) = (0, Instant::now());
         loop {
-            match self.api.get::<PushStatus>(&path, &[]).await {
+            match self.api.push_status(&self.job).await.map_err(Failure::from) {
                 Ok(status) if status.copies >= enough(&status) || status.error.is_some() => {
                     return Ok(status);
                 }
@@ -361,8 +347,7 @@ impl Push<'_> {
     /// Files that cannot be read will not come later either.
     async fn cancel(&self, failure: &Failure) {
         if matches!(failure, Failure::Usage(_)) {
-            let path = [&crate::api::JOBS[..], &[self.job.as_str(), "cancel"]].concat();
-            let _ = self.api.post::<JobSnapshot>(&path, None::<&()>).await;
+            let _ = self.api.cancel_job(&self.job).await;
         }
     }
 }

@@ -1,13 +1,13 @@
 //! `verify-signature`, and the signature of a model that is distributed from a local path or a manifest.
 
-use crate::{api::Api, cli::Cli, error::Failure, manifest, output};
+use crate::{cli::Globals, error::Failure, manifest, output};
 use mooncake_files::{
     Filter, LocalFile, Tree,
     signature::{self, Error, Key, REFUSAL, Signature},
 };
 use mooncake_program::input;
 use mooncake_proto::{
-    api::{ChunkLayout, FileSpec, Fleet, ManifestSpec},
+    api::{ChunkLayout, FileSpec, ManifestSpec},
     manifest::{Checksum, MAX_DETACHED_SIGNATURE_BYTES, SIGNATURE_FILE},
     text::escape,
 };
@@ -38,7 +38,7 @@ fn read(path: &Path, max_bytes: u64) -> Result<String, Failure> {
         .map_err(|why| Failure::usage(format!("cannot read {}: {why}", path.display())))
 }
 
-pub fn run(cli: &Cli, Command::VerifySignature { dir, key, signature }: &Command) -> Result<(), Failure> {
+pub fn run(cli: &Globals, Command::VerifySignature { dir, key, signature }: &Command) -> Result<(), Failure> {
     let mut keys = Vec::new();
     for file in key {
         let found = Key::from_pem(file, &read(file, signature::MAX_KEY_FILE_BYTES)?);
@@ -173,15 +173,6 @@ impl Detached {
         let sizes = files.iter().filter_map(|file| file.size_bytes);
         manifest.total_size_bytes = Some(sizes.fold(0, u64::saturating_add));
         Ok(())
-    }
-}
-
-/// Whether some node will ask for a signature.
-pub(crate) async fn is_wanted(api: &Api) -> Result<bool, Failure> {
-    match api.get::<Fleet>(&["api", "v1", "fleet"], &[]).await {
-        // Older masters lack the route.
-        Err(error) if error.is(mooncake_proto::api::ProblemCode::NotFound) => Ok(false),
-        other => Ok(other?.requires_signatures),
     }
 }
 

@@ -1,14 +1,14 @@
 //! `team …`.
 
 use crate::{
-    cli::{Cli, OutputArgs},
+    cli::{Globals, OutputArgs},
     error::Failure,
     output::{
         self, bytes, names,
         table::{cell, render, table},
     },
 };
-use mooncake_proto::api::{SetQuota, TeamList, TeamView};
+use mooncake_proto::api::{SetQuota, TeamView};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -44,17 +44,15 @@ fn parse_quota(text: &str) -> Result<SetQuota, String> {
     Ok(quota)
 }
 
-pub async fn run(cli: &Cli, Command::Team { command, output }: &Command) -> Result<(), Failure> {
+pub async fn run(cli: &Globals, Command::Team { command, output }: &Command) -> Result<(), Failure> {
     let (api, format) = (cli.api()?, cli.format(output));
     match command {
         None | Some(TeamCommand::List) => {
-            let list: TeamList = api.get(&["api", "v1", "teams"], &[]).await?;
+            let list = api.teams().await?;
             output::print(format, &list, |list| team_table(&list.teams));
         }
         Some(TeamCommand::Quota { name, size }) => {
-            let team: TeamView = api
-                .post(&["api", "v1", "teams", name, "quota"], Some(size))
-                .await?;
+            let team = api.set_quota(name, size).await?;
             output::print(format, &team, |team| team_table(std::slice::from_ref(team)));
         }
     }

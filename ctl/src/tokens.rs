@@ -2,7 +2,7 @@
 
 use crate::{
     api::Api,
-    cli::{Cli, OutputArgs},
+    cli::{Globals, OutputArgs},
     error::Failure,
     output::{
         self, note,
@@ -12,15 +12,13 @@ use crate::{
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use mooncake_proto::{
     api::{
-        CallerDetails, CreateToken, NewToken, ProblemCode, Role, TokenDetails, TokenLimits, TokenRequest,
-        Tokens, generate_token, hub_spelling,
+        CallerDetails, CreateToken, NewToken, Role, TokenDetails, TokenLimits, TokenRequest, Tokens,
+        generate_token, hub_spelling,
     },
     digest::Digest,
     text::escape,
 };
 use std::time::Duration;
-
-const TOKENS: [&str; 3] = ["api", "v1", "tokens"];
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -86,7 +84,7 @@ fn lifetime(text: &str) -> Result<Duration, String> {
     }
 }
 
-pub async fn run(cli: &Cli, Command::Token { command, output }: &Command) -> Result<(), Failure> {
+pub async fn run(cli: &Globals, Command::Token { command, output }: &Command) -> Result<(), Failure> {
     let api = cli.api()?;
     let format = cli.format(output);
     match command {
@@ -111,7 +109,7 @@ pub async fn run(cli: &Cli, Command::Token { command, output }: &Command) -> Res
             (request.models, request.sources) = (models.as_ref().map(trimmed), sources.as_ref().map(trimmed));
             (request.team, request.shared_models) = (team.clone(), trimmed(shared_models));
             request.expires_in_s = expires.map(|lifetime| lifetime.as_secs().max(1));
-            let details = create(&api, &request).await?;
+            let details = api.create_token(&request).await?;
             let secret = if *hf { hub_spelling(&secret) } else { secret };
             let created = NewToken::new(details, Some(secret.clone()));
             output::print(format, &created, |_| secret);
@@ -124,69 +122,29 @@ pub async fn run(cli: &Cli, Command::Token { command, output }: &Command) -> Res
             if models.is_none() && sources.is_some() && team.is_none() {
                 note("warning: without --models, the token has every team's models");
             }
-            if whoami(&api).await.is_ok_and(|caller| !caller.who.tokens_enabled) {
+            if api.whoami().await.is_ok_and(|caller| !caller.who.tokens_enabled) {
                 note("tokens are not enforced until the masters run with --admin-token-file");
             }
         }
-        TokenCommand::List => output::print(format, &api.get(&TOKENS, &[]).await?, token_table),
+        TokenCommand::List => output::print(format, &api.tokens().await?, token_table),
         TokenCommand::Revoke { name } => {
             output::print(format, &revoke(&api, name).await?, |token| {
                 format!("revoked {}", escape(&token.view.name))
             });
         }
-        TokenCommand::Whoami => output::print(format, &whoami(&api).await?, caller_text),
+        TokenCommand::Whoami => output::print(format, &api.whoami().await?, caller_text),
     }
     Ok(())
 }
 
-pub(crate) async fn whoami(api: &Api) -> Result<CallerDetails, Failure> {
-    api.get(&["api", "v1", "whoami"], &[]).await
-}
-
-async fn create(api: &Api, request: &TokenRequest) -> Result<TokenDetails, Failure> {
-    let too_old = |outcome: &str| {
-        let (options, release) = match request.team {
-            Some(_) => ("--team", "0.3.0"),
-            None => ("--models, --sources or --expires", "0.2.0"),
-        };
-        Failure::usage(format!(
-            "the masters do not support {options}. Upgrade every master to {release} or later. {outcome}"
-        ))
-    };
-    let token: TokenDetails = match api.post(&TOKENS, Some(request)).await {
-        Err(Failure::Refused(problem))
-            if problem.errors.iter().any(|fault| fault.code == "unknown_member") =>
-        {
-            return Err(too_old("No token was created"));
-        }
-        other => other?,
-    };
-    // Released masters refuse unknown fields. Should one be dropped nevertheless, nobody gets to see the secret.
-    let is_scoped = request.models.is_some() || request.sources.is_some();
-    if (is_scoped && token.limits.scope.is_none())
-        || request.team != token.limits.team
-        || (request.expires_in_s.is_some() && token.limits.expires_at.is_none())
-    {
-        return Err(too_old(match revoke(api, &request.name).await {
-            Ok(_) => "They stored the token without its limits, so it was revoked",
-            Err(_) => "They stored the token without its limits, and its secret was discarded. Revoke it",
-        }));
-    }
-    Ok(token)
-}
-
 async fn revoke(api: &Api, name: &str) -> Result<TokenDetails, Failure> {
-    let Tokens { tokens, .. } = api.get(&TOKENS, &[]).await?;
+    let Tokens { tokens, .. } = api.tokens().await?;
     // The argument is neither sent nor echoed until it is known to be a name and not a secret.
     let token = tokens
         .into_iter()
         .find(|token| token.view.name == name)
         .ok_or_else(|| Failure::usage("no token has this name. 'mooncakectl token list' shows the names"))?;
-    match api.delete(&["api", "v1", "tokens", name], &[]).await {
-        // An attempt whose response was lost has revoked it.
-        Err(error) if error.is(ProblemCode::TokenNotFound) => Ok(token),
-        other => other,
-    }
+    Ok(api.revoke_token(name).await?.unwrap_or(token))
 }
 
 /// Its models, sources, expiry and team.

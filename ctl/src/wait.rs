@@ -4,7 +4,7 @@ mod reason;
 
 use crate::{
     api::Api,
-    cli::{Cli, ModelName},
+    cli::{Globals, ModelName},
     error::Failure,
     output::waiting::without_digits,
 };
@@ -74,7 +74,7 @@ enum Lookup {
     Failed(String),
 }
 
-pub async fn run(cli: &Cli, Command::Wait(args): &Command) -> Result<(), Failure> {
+pub async fn run(cli: &Globals, Command::Wait(args): &Command) -> Result<(), Failure> {
     let source = match (&args.root, args.node.clone()) {
         (Some(root), None) => Source::Root(std::path::absolute(root).map_err(Failure::usage)?),
         (_, node) => {
@@ -138,11 +138,6 @@ impl Source {
     }
 }
 
-/// The address and the cause in the text of [`Failure::Unreachable`]. Its other lines are about masters.
-pub(crate) fn cause_of(text: &str) -> &str {
-    text.lines().nth(1).unwrap_or(text).trim()
-}
-
 fn read(root: &Path) -> Result<Read, Failure> {
     let file = root.join(catalog::FILE);
     let catalog = match std::fs::read(&file) {
@@ -161,20 +156,20 @@ fn read(root: &Path) -> Result<Read, Failure> {
 }
 
 async fn ask(url: &Url, api: &Api, limit: Duration) -> Result<Read, Failure> {
-    let request = api.get::<NodeCatalog>(&["api", "v1", "catalog"], &[]);
+    let request = api.catalog();
     let cause = match tokio::time::timeout(limit.max(MIN_REQUEST_TIME), request).await {
         Ok(Ok(catalog)) => {
             let root = PathBuf::from(&catalog.root);
             return Ok(Ok((catalog, root)));
         }
-        Ok(Err(Failure::Unreachable(text))) => {
-            let cause = cause_of(&text);
+        Ok(Err(mooncake_api::Error::Unreachable(errors))) => {
+            let cause = errors.concat();
             if api.is_untrusted() {
                 return Err(Failure::Unreachable(format!("cannot trust the node at {cause}")));
             }
-            cause.to_owned()
+            cause
         }
-        Ok(Err(failure)) => return Err(failure),
+        Ok(Err(error)) => return Err(error.into()),
         Err(_) => format!("{url}: no response"),
     };
     Ok(Err(format!(

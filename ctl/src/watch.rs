@@ -30,23 +30,18 @@ const BAR_REASONS: usize = 4;
 
 /// One look at a job.
 pub async fn get(api: &Api, id: &JobId) -> Result<JobSnapshot, Failure> {
-    Ok(details(api, id).await?.job)
-}
-
-pub(crate) async fn details(api: &Api, id: &JobId) -> Result<JobDetails, Failure> {
-    api.get(&["api", "v1", "model-distribution", "jobs", id.as_str()], &[])
-        .await
+    Ok(api.job(id).await?.job)
 }
 
 /// Prints or follows the job that a request with job id `id` has created.
 pub(crate) async fn created(
     api: &Api,
     id: &JobId,
-    response: Result<JobSnapshot, Failure>,
+    response: Result<JobSnapshot, impl Into<Failure>>,
     watch: bool,
     format: Format,
 ) -> Result<(), Failure> {
-    let job = response.map_err(|failure| match failure {
+    let job = response.map_err(|failure| match failure.into() {
         Failure::Unreachable(why) => Failure::Unreachable(format!(
             "{why}\nThe job may have been created. Check with `mooncakectl jobs get {id}`, or rerun the command with --job-id {id}"
         )),
@@ -59,7 +54,7 @@ pub(crate) async fn created(
             output::names(&job.target_nodes)
         ));
         output::warn(&job.warnings);
-        let last = until_finished(api, details(api, id).await?, format).await?;
+        let last = until_finished(api, api.job(id).await?, format).await?;
         return finish(&last, &job.warnings, format);
     }
     if job.status == JobStatus::Failed {
@@ -81,16 +76,12 @@ fn finish(details: &JobDetails, shown: &[Warning], format: Format) -> Result<(),
 
 /// Follows `id`; the last snapshot is printed in `format`. Fails if the job did not complete.
 pub async fn follow(api: &Api, id: &JobId, format: Format) -> Result<(), Failure> {
-    follow_from(api, details(api, id).await?, format).await
+    follow_from(api, api.job(id).await?, format).await
 }
 
 /// Like [`follow`], but prints nothing on standard output.
 pub(crate) async fn until_completed(api: &Api, id: &JobId) -> Result<(), Failure> {
-    outcome(
-        &until_finished(api, details(api, id).await?, Format::Json)
-            .await?
-            .job,
-    )
+    outcome(&until_finished(api, api.job(id).await?, Format::Json).await?.job)
 }
 
 pub(crate) async fn follow_from(api: &Api, job: JobDetails, format: Format) -> Result<(), Failure> {
@@ -111,13 +102,11 @@ async fn until_finished(api: &Api, mut latest: JobDetails, format: Format) -> Re
         if job.status.is_terminal() {
             break;
         }
-        let wait = view.wait();
-        let query = [
-            ("wait", format!("{}s", wait.as_secs())),
-            ("since", job.version.to_string()),
-        ];
-        let path = ["api", "v1", "model-distribution", "jobs", id.as_str()];
-        match api.poll(&path, &query, wait).await {
+        match api
+            .wait_for_job(&id, job.version, view.wait())
+            .await
+            .map_err(Failure::from)
+        {
             Ok(next) => {
                 latest = next;
                 silent_since = None;

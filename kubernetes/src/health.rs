@@ -1,9 +1,8 @@
 //! Probes and metrics over plain HTTP. They name no pin, model or source.
 
 use anyhow::Context;
-use futures_util::{StreamExt, stream};
-use hyper::{Response, StatusCode, header::CONTENT_TYPE, server::conn::http1, service::service_fn};
-use hyper_util::rt::TokioIo;
+use hyper::{Request, Response, StatusCode, header::CONTENT_TYPE};
+use mooncake_proto::http;
 use parking_lot::Mutex;
 use prometheus_client::{
     encoding::text::encode,
@@ -12,19 +11,21 @@ use prometheus_client::{
 use std::{
     convert::Infallible,
     net::SocketAddr,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
-use tokio::{
-    net::TcpListener,
-    time::{Instant, sleep, timeout},
-};
+use tokio::{net::TcpListener, time::Instant};
 
 /// `/livez` fails when the main loop has not come round for this long.
 const MAX_SILENCE: Duration = Duration::from_secs(120);
-const MAX_CONNECTIONS: usize = 64;
-const CONNECTION_TIME: Duration = Duration::from_secs(5);
-const ACCEPT_RETRY: Duration = Duration::from_secs(1);
+const LIMITS: http::Limits = http::Limits {
+    connections: 64,
+    head: Duration::from_secs(5),
+    write: Duration::from_secs(5),
+};
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 pub struct Health {
@@ -78,27 +79,17 @@ impl Health {
     }
 
     /// Returns only if it cannot listen.
-    pub async fn serve(&self, address: Option<SocketAddr>) -> anyhow::Result<()> {
+    pub async fn serve(self: Arc<Self>, address: Option<SocketAddr>) -> anyhow::Result<()> {
         let Some(address) = address else {
             return std::future::pending().await;
         };
         let listener = TcpListener::bind(address).await;
         let listener =
             listener.with_context(|| format!("cannot listen on {address}. Change --http-address"))?;
-        let connections = stream::repeat(()).then(|()| listener.accept());
-        let serve = connections.for_each_concurrent(MAX_CONNECTIONS, async |accepted| {
-            let Ok((socket, _)) = accepted else {
-                return sleep(ACCEPT_RETRY).await;
-            };
-            let service = service_fn(|request| {
-                std::future::ready(Ok::<_, Infallible>(self.respond(request.uri().path())))
-            });
-            let connection = http1::Builder::new()
-                .keep_alive(false)
-                .serve_connection(TokioIo::new(socket), service);
-            let _ = timeout(CONNECTION_TIME, connection).await;
+        let service = tower::service_fn(move |request: Request<_>| {
+            std::future::ready(Ok::<_, Infallible>(self.respond(request.uri().path())))
         });
-        serve.await;
+        http::serve(listener, service, LIMITS, std::future::pending()).await;
         Ok(())
     }
 }
@@ -113,7 +104,7 @@ mod tests {
         let probes = || ["/livez", "/readyz"].map(|path| health.respond(path).status().as_u16());
         assert_eq!(probes(), [200, 503]);
         health.set_ready(true);
-        sleep(MAX_SILENCE).await;
+        tokio::time::sleep(MAX_SILENCE).await;
         assert_eq!(probes(), [503, 200]);
         health.beat();
         assert_eq!(probes(), [200, 200]);

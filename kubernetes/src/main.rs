@@ -52,7 +52,7 @@ async fn main() -> ExitCode {
     let health = Arc::new(Health::new());
     let result = tokio::select! {
         result = run(cli.command, health.clone()) => result,
-        result = health.serve(cli.http_address) => result,
+        result = health.clone().serve(cli.http_address) => result,
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

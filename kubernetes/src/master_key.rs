@@ -4,7 +4,7 @@ use crate::secrets::{self, text};
 use anyhow::Context;
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
-use mooncake_ctl::atomic_file;
+use mooncake_program::atomic_file;
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -84,7 +84,7 @@ fn write(dir: &Path, name: &str, content: &str) -> anyhow::Result<()> {
     if fs::read_to_string(dir.join(name)).is_ok_and(|old| old == content) {
         return Ok(());
     }
-    atomic_file::write(&dir.join(name), content, Some(0o600))?;
+    atomic_file::write(&dir.join(name), content, Some(0o600)).map_err(anyhow::Error::msg)?;
     tracing::info!(file = name, "copied from the Secret");
     Ok(())
 }

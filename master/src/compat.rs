@@ -1,27 +1,10 @@
 //! Conversions to and from what earlier releases define, store or send.
 
-use crate::request::ManifestJob;
 use axum::{body::to_bytes, http::header, response::Response};
 use mooncake_files::signature;
-use mooncake_proto::{api::CreateJobRequest, failure::Code, scope};
+use mooncake_proto::{failure::Code, scope};
 use mooncake_state::Cause;
 use serde_json::Value;
-
-/// The fields that the released validator checks.
-impl From<ManifestJob> for CreateJobRequest {
-    fn from(job: ManifestJob) -> Self {
-        Self {
-            job_id: job.job_id,
-            model: job.model,
-            manifest: job.manifest,
-            seed_node_id: job.seed_node_id,
-            target_nodes: job.target_nodes,
-            replica_policy: job.replica_policy,
-            policy: job.policy,
-            priority: job.priority,
-        }
-    }
-}
 
 /// Whether a node's trusted keys refused the model. Errors from before cluster version 8 have only their text.
 pub(crate) fn is_signature_refusal(cause: Option<&Cause>, error: &str) -> bool {

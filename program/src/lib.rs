@@ -1,5 +1,6 @@
 //! Configuration, units, logging and signals, shared by all programs.
 
+pub mod atomic_file;
 pub mod audit_log;
 pub mod backoff;
 pub mod config;

@@ -4,6 +4,8 @@
 //! the certificate chain here and the [`Identity`] in the handshake above, but no host name: a process keeps its
 //! certificate when its address changes. Established connections are not affected by a reload or by expiry.
 
+#[cfg(feature = "authority")]
+pub mod authority;
 mod identity;
 mod material;
 mod stream;

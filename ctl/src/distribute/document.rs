@@ -6,7 +6,6 @@ use crate::{
     cli::ModelArgs,
     error::Failure,
     output::{self, note},
-    signature,
 };
 use mooncake_files::Filter;
 use mooncake_program::input;
@@ -101,7 +100,7 @@ pub async fn read(api: &Api, args: &Input<'_>) -> Result<CreateJobRequest, Failu
     rename(&mut request, args.model);
     if let Some(manifest) = &mut request.manifest {
         let mut paths = manifest.files.iter().flatten().flat_map(|file| &file.path);
-        let keep_signature = paths.any(|path| path == SIGNATURE_FILE) && signature::is_wanted(api).await?;
+        let keep_signature = paths.any(|path| path == SIGNATURE_FILE) && api.requires_signatures().await?;
         select_files(manifest, args, keep_signature)?;
         if let Some(detached) = args.signature {
             detached.attach(manifest)?;

@@ -1,18 +1,10 @@
 //! `--dry-run` for a request with a manifest, on masters from before 0.2.0. Those refuse it, or even create the job.
 
-use crate::{api::Api, error::Failure, output};
+use crate::{error::Failure, output};
 use mooncake_proto::{
     api::{CreateJobRequest, JobPreview},
     manifest::{ValidateOptions, validate},
 };
-
-/// From this cluster version on, every master makes dry runs of manifests.
-const DRY_RUN_CLUSTER_VERSION: u64 = 7;
-
-pub async fn is_supported(api: &Api) -> Result<bool, Failure> {
-    let status: serde_json::Value = api.get(&["api", "v1", "cluster"], &[]).await?;
-    Ok(status["cluster_version"].as_u64() >= Some(DRY_RUN_CLUSTER_VERSION))
-}
 
 pub fn preview_locally(request: CreateJobRequest) -> Result<JobPreview, Failure> {
     let job = validate(request, ValidateOptions::default()).map_err(|faults| Failure::invalid(&faults))?;

@@ -1,6 +1,6 @@
 //! Chooses the nodes of a job that has a manifest. For a source job the master does this.
 
-use crate::{api::Api, cli::DistributeArgs, error::Failure, models, nodes, output::note, watch};
+use crate::{api::Api, cli::DistributeArgs, error::Failure, output::note, watch};
 use mooncake_proto::{
     api::{CreateJobRequest, ModelSpec, NodeStatus, NodeView, PlacementState, ProblemCode},
     ids::{JobId, NodeId},
@@ -53,7 +53,7 @@ pub async fn check_named(
         .as_ref()
         .map(NodeId::as_str)
         .or(request.seed_node_id.as_deref());
-    let known = nodes::list(api).await?.nodes;
+    let known = api.nodes().await?.nodes;
     for id in targets.iter().chain(&seed) {
         let why = match known.iter().find(|node| node.node_id.as_str() == *id) {
             None => "not registered",
@@ -159,7 +159,7 @@ impl Targets {
 }
 
 async fn candidates(api: &Api, labels: &Labels, count: Option<u32>) -> Result<Vec<NodeView>, Failure> {
-    let mut nodes = nodes::list(api).await?.nodes;
+    let mut nodes = api.nodes().await?.nodes;
     let total = nodes.len();
     let known = mooncake_proto::labels::advice(labels, nodes.iter().map(|node| &node.labels));
     nodes.retain(|n| labels.iter().all(|(key, value)| n.labels.get(key) == Some(value)));
@@ -183,7 +183,7 @@ async fn candidates(api: &Api, labels: &Labels, count: Option<u32>) -> Result<Ve
 /// The nodes that have the model or are receiving it.
 async fn holders(api: &Api, model: &ModelSpec) -> Result<BTreeSet<NodeId>, Failure> {
     let wanted = [&model.model_id, &model.revision, &model.format, &model.provider].map(Option::as_deref);
-    let versions = models::list(api, wanted[0]).await?.models.into_iter();
+    let versions = api.models(wanted[0]).await?.models.into_iter();
     Ok(versions
         .filter(|v| v.model_ref.components().map(|(_, value)| Some(value)) == wanted)
         .flat_map(|v| v.placements)

@@ -1,6 +1,6 @@
 //! Single requests to one address. Unlike those of [`Api`], they neither retry nor fail over, which would hide faults.
 
-use crate::{api::Api, cli::Cli};
+use crate::{api::Api, cli::Globals};
 use jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
 use mooncake_proto::{
     api::{HEADER_SERVED_BY, Problem},
@@ -21,12 +21,22 @@ const MAX_PROBE_BYTES: usize = 1 << 20;
 pub(super) enum ProbeError {
     #[error("{0}")]
     Unreachable(String),
-    #[error("invalid certificate: {0}")]
+    #[error("invalid certificate: {}", briefly(.0))]
     Certificate(CertificateError),
     #[error("{0}")]
     Token(String),
     #[error("{0}")]
     Unexpected(String),
+}
+
+/// Omits the list of a certificate's names, which is long, and the same for every host.
+fn briefly(error: &CertificateError) -> String {
+    match error {
+        CertificateError::NotValidForNameContext { expected, .. } => {
+            format!("certificate not valid for name {:?}", expected.to_str())
+        }
+        other => other.to_string(),
+    }
 }
 
 impl From<reqwest::Error> for ProbeError {
@@ -55,7 +65,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    pub(super) fn all(cli: &Cli, api: &Api) -> Vec<Self> {
+    pub(super) fn all(cli: &Globals, api: &Api) -> Vec<Self> {
         let timeout = cli.timeout.min(TIMEOUT);
         api.clients()
             .map(|(url, client)| Self {

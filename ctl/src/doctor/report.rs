@@ -104,13 +104,6 @@ impl Check {
         lines.extend(abridged(
             self.not_checked
                 .iter()
-                // The list of a certificate's names is long, and the same on every line.
-                .map(|reason| {
-                    reason
-                        .split("; certificate is only valid for")
-                        .next()
-                        .unwrap_or(reason)
-                })
                 .map(|reason| format!("not checked: {reason}")),
         ));
         lines

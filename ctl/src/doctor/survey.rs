@@ -1,7 +1,8 @@
 //! Collects what the checks look at.
 
 use super::probe::{ProbeError, Scrape, Target};
-use crate::{api::Api, cli::Cli, error::Failure, jobs::UNFINISHED, output::name};
+use crate::{api::Api, cli::Globals, error::Failure, output::name};
+use mooncake_api::UNFINISHED;
 use mooncake_proto::api::{
     CallerDetails, ClusterReport, ClusterStatus, DeletionList, Fleet, JobEntry, JobPage, MasterProblem,
     MemberView, NodeList, NodeStatus, NodeView, PinList, Role, TokenLimits, Tokens,
@@ -20,7 +21,7 @@ pub(super) struct Endpoint {
     pub(super) view: Result<ClusterReport, ProbeError>,
 }
 
-pub(super) async fn endpoints(cli: &Cli, api: &Api) -> Vec<Endpoint> {
+pub(super) async fn endpoints(cli: &Globals, api: &Api) -> Vec<Endpoint> {
     let mut endpoints = Vec::new();
     for target in Target::all(cli, api) {
         let view = target.read(api, "cluster").await;
@@ -72,7 +73,7 @@ pub(super) struct Survey {
 impl Survey {
     /// Returns `None` if no endpoint is usable.
     pub(super) async fn collect(
-        cli: &Cli,
+        cli: &Globals,
         api: &Api,
         endpoints: &[Endpoint],
     ) -> Result<Option<Self>, Failure> {
@@ -200,7 +201,7 @@ type Resolved = Result<Arc<Target>, ProbeError>;
 
 /// Probes every item at its HTTP address, concurrently. Keeps the order.
 async fn visit<T, F: Future<Output: Send> + Send + 'static>(
-    cli: &Cli,
+    cli: &Globals,
     scheme: &str,
     items: Vec<T>,
     address: fn(&T) -> &String,

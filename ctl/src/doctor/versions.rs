@@ -31,6 +31,11 @@ pub(super) fn compare(survey: &Survey, check: &mut Check) {
             .or_default()
             .push(&host.name);
         let supported = scrape.gauge("master_supported_cluster_version");
+        let hold = scrape.gauge("master_max_cluster_version");
+        if let Some(hold) = hold.filter(|hold| Some(*hold) < supported) {
+            check.warn("version_held", format!("{} allows cluster versions up to {hold}, and supports a newer one", host.name),
+                "Once the release has proved itself, restart each master without --max-cluster-version. New features stay off until then");
+        }
         formats
             .entry(supported.map_or("3 or lower".into(), |version| version.to_string()))
             .or_default()

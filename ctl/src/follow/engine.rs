@@ -4,7 +4,8 @@ use super::{
     FollowArgs,
     version::{Version, label},
 };
-use crate::{api, credentials::Credentials, error::Failure};
+use crate::error::Failure;
+use mooncake_api::{Credentials, http};
 use mooncake_program::input;
 use mooncake_proto::text::cut;
 use reqwest::{Client, RequestBuilder};
@@ -97,13 +98,13 @@ impl Engine {
                 .clone()
                 .map(|command| Self::Command(command, args.load_timeout)));
         };
-        let (direct, proxied) = api::clients(&Credentials::default(), url.scheme() == "https")?;
+        let (direct, proxied) = http::clients(&Credentials::default(), url.scheme() == "https")?;
         let admin_key = key(args.admin_key_file.as_deref(), "SGLANG_ADMIN_API_KEY")?;
         Ok(Some(Self::Server(Box::new(Server {
             is_vllm: args.vllm.is_some(),
             url: url.clone(),
             lora: args.lora.clone(),
-            client: if api::is_loopback(url) { direct } else { proxied },
+            client: if http::is_loopback(url) { direct } else { proxied },
             api_key: key(args.api_key_file.as_deref(), "MOONCAKE_ENGINE_API_KEY")?,
             admin_key: admin_key.filter(|_| args.sglang.is_some()),
             load_timeout: args.load_timeout,
@@ -323,7 +324,7 @@ impl Server {
             detail: format!(
                 "cannot reach the engine at {}: {}",
                 self.url,
-                api::describe(error)
+                http::describe(error)
             ),
         };
         let (mut response, mut bytes) = (request.send().await.map_err(broken)?, Vec::new());

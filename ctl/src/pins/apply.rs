@@ -1,11 +1,11 @@
 //! `apply`: makes the cluster's pins match a file.
 
 use super::{
-    Change, PINS,
+    Change,
     args::{ChangeArgs, PruneArgs},
     delete,
     file::{self, Entry, MAX_PINS},
-    get, output, request, send, wait,
+    output, request, send, wait,
 };
 use crate::{
     api::Api,
@@ -15,7 +15,7 @@ use crate::{
     output::{names, note, print},
 };
 use mooncake_proto::{
-    api::{PinApplied, PinList, PinOutcome, PinSpec, PinTeam, PinView, ProblemCode},
+    api::{PinApplied, PinList, PinOutcome, PinSpec, PinTeam, PinView},
     digest::Digest,
     ids::ModelRef,
 };
@@ -46,7 +46,7 @@ pub async fn run(
     };
     let (mut results, mut refused, mut planned) = (Vec::new(), Vec::new(), Planned::default());
     if change.dry_run {
-        planned.pins = api.get::<PinList>(&PINS, &[]).await?.pins.len();
+        planned.pins = api.pins().await?.pins.len();
     }
     for entry in entries {
         match apply(api, &entry, change, &mut planned).await {
@@ -120,23 +120,27 @@ async fn apply(
 
 /// The pin, unless it is gone, has an owner, or is not of the scoped token's team.
 async fn prunable(api: &Api, name: &str) -> Result<Option<PinView>, Failure> {
-    match get(api, name).await {
-        Err(error) if error.is(ProblemCode::PinNotFound) => Ok(None),
-        other => other.map(|details| {
-            if details.owner.is_none() && details.team == Some(PinTeam::Shared) {
-                note(format!(
-                    "pin {name} is not pruned, because a token with other models created it"
-                ));
-            }
-            let is_own = details.owner.is_none() && details.team.is_none_or(|team| team == PinTeam::Own);
-            is_own.then_some(details.pin)
-        }),
+    let Some(details) = api
+        .find_pin(name)
+        .await?
+        .filter(|details| details.owner.is_none())
+    else {
+        return Ok(None);
+    };
+    if details.team == Some(PinTeam::Shared) {
+        note(format!(
+            "pin {name} is not pruned, because a token with other models created it"
+        ));
     }
+    Ok(details
+        .team
+        .is_none_or(|team| team == PinTeam::Own)
+        .then_some(details.pin))
 }
 
 /// The pins to prune. A scoped token sees only those in its scope.
 async fn unlisted(api: &Api, entries: &[Entry], is_confirmed: bool) -> Result<Vec<String>, Failure> {
-    let PinList { pins } = api.get(&PINS, &[]).await?;
+    let PinList { pins } = api.pins().await?;
     let is_listed = |pin: &PinView| entries.iter().any(|entry| entry.name == pin.name);
     let mut unlisted = Vec::new();
     for pin in pins.iter().filter(|pin| !is_listed(pin)) {

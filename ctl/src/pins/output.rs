@@ -21,7 +21,7 @@ pub struct Status {
 
 /// The version that the pin has or is moving to.
 pub fn wanted(pin: &PinView) -> &PinVersionView {
-    pin.pending.as_ref().unwrap_or(&pin.current)
+    pin.wanted()
 }
 
 fn status(pin: &PinView) -> String {

@@ -3,18 +3,18 @@
 use super::{
     Change, Request,
     args::{ChangeArgs, PinArgs},
-    find, request_for, send, wait,
+    request_for, send, wait,
 };
-use crate::{api::Api, error::Failure, models, output::note, push};
+use crate::{api::Api, error::Failure, models, output::note};
 use mooncake_proto::{
-    api::{ApplyPin, ManifestSpec, PinDetails, PinSpec, PinView, PushRequest},
+    api::{ManifestSpec, PinDetails, PinRequest, PinSpec, PinView, PushRequest},
     ids::ModelRef,
 };
 use std::path::Path;
 
 /// `None` if the pin does not exist, and the options can create it.
 pub async fn find_for_push(api: &Api, name: &str, args: &PinArgs) -> Result<Option<PinDetails>, Failure> {
-    match (find(api, name).await?, args.settings(PinSpec::default())) {
+    match (api.find_pin(name).await?, args.settings(PinSpec::default())) {
         (None, Err(why)) => Err(Failure::usage(format!(
             "there is no pin {name}, and it cannot be created: {why}"
         ))),
@@ -41,44 +41,17 @@ impl<'a> PushedPin<'a> {
         args: &'a PinArgs,
         manifest: &ManifestSpec,
     ) -> Result<Self, Failure> {
-        let manifest = Some(manifest.clone());
-        let request = with_settings(
-            api,
-            name,
-            Some(path),
-            args,
-            ApplyPin {
-                manifest,
-                ..Default::default()
-            },
-        )
-        .await?;
-        let (settings, allow_incomplete) = (request.pin.settings.clone(), request.allow_incomplete);
+        let mut content = PinRequest::default();
+        content.manifest = Some(manifest.clone());
+        let mut request = with_settings(api, name, Some(path), args, content).await?;
+        let (settings, allow_incomplete) = (request.pin.settings.clone(), request.pin.allow_incomplete);
         let is_new = request.earlier.is_none();
         let change = ChangeArgs {
             dry_run: true,
             watch: false,
         };
-        let did = match send(
-            api,
-            Request {
-                is_quiet: true,
-                ..request
-            },
-            change,
-        )
-        .await
-        {
-            Err(Failure::Refused(problem))
-                if problem
-                    .errors
-                    .iter()
-                    .any(|error| error.code == "unsupported_scheme") =>
-            {
-                return Err(push::too_old());
-            }
-            other => other?.1,
-        };
+        request.is_quiet = true;
+        let (_, did) = send(api, request, change).await?;
         let has_new_targets = is_new || did == Change::Targets;
         Ok(Self {
             name,
@@ -101,19 +74,11 @@ impl<'a> PushedPin<'a> {
 
     /// Makes a staged version the pin's latest.
     pub async fn update(&self, api: &Api, model: &ModelRef) -> Result<Updated, Failure> {
-        let source = Some(models::source_of(model));
-        let mut request = with_settings(
-            api,
-            self.name,
-            None,
-            self.args,
-            ApplyPin {
-                source,
-                ..Default::default()
-            },
-        )
-        .await?;
-        (request.weights, request.base, request.allow_incomplete) = (None, None, self.allow_incomplete);
+        let mut content = PinRequest::default();
+        content.source = Some(models::source_of(model));
+        let mut request = with_settings(api, self.name, None, self.args, content).await?;
+        let pin = &mut request.pin;
+        (pin.weights, pin.base, pin.allow_incomplete) = (None, None, self.allow_incomplete);
         let (applied, did) = send(
             api,
             request,
@@ -145,12 +110,9 @@ async fn with_settings(
     name: &str,
     path: Option<&Path>,
     args: &PinArgs,
-    content: ApplyPin,
+    mut content: PinRequest,
 ) -> Result<Request, Failure> {
-    let content = ApplyPin {
-        name: name.to_owned(),
-        ..content
-    };
+    content.name = name.to_owned();
     let existing = find_for_push(api, name, args).await?;
     let (mut request, pin) = request_for(api, (content, Vec::new()), existing, path, args, None).await?;
     let (earlier, generation) = pin.map_or((PinSpec::default(), 0), |pin| (pin.settings, pin.generation));

@@ -5,7 +5,7 @@ use crate::{
     cli::{FilterArgs, ModelArgs},
     digest_cache::DigestCache,
     error::Failure,
-    manifest, tokens,
+    manifest,
 };
 use mooncake_codec::{Format, Tensors};
 use mooncake_files::{Filter, LocalFile, Weights};
@@ -35,7 +35,7 @@ pub(super) async fn default_model_id(
     existing: Option<&PinView>,
 ) -> Result<Option<String>, Failure> {
     // Under a hub's or another team's id, a fine-tune would reach everybody who asks for the original.
-    let limits = tokens::whoami(api).await?.limits;
+    let limits = api.whoami().await?.limits;
     let is_own = |id: &str| {
         let mut patterns = limits.scope.iter().flat_map(|scope| &scope.models);
         limits.team.is_none()

@@ -4,7 +4,7 @@ use super::{
     PATIENCE,
     files::{self, Base, Files},
 };
-use crate::{cli::Cli, error::Failure, output};
+use crate::{cli::Globals, error::Failure, output};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use mooncake_codec::{BaseIndex, Encoder, Location, Tensors};
@@ -79,8 +79,13 @@ pub(super) struct Uploader {
 }
 
 impl Uploader {
-    pub(super) fn new(cli: &Cli, files: Files, base: Option<Base>, size_bytes: u64) -> Result<Self, Failure> {
-        let (direct, proxied) = crate::api::clients(&cli.credentials.get()?.for_upload(), false)?;
+    pub(super) fn new(
+        cli: &Globals,
+        files: Files,
+        base: Option<Base>,
+        size_bytes: u64,
+    ) -> Result<Self, Failure> {
+        let (direct, proxied) = mooncake_api::http::clients(&cli.credentials.get()?.for_upload(), false)?;
         Ok(Self {
             direct,
             proxied,
@@ -190,7 +195,7 @@ impl Uploader {
 
     /// Asks the seed what it lacks, and sends that.
     async fn round(self: &Arc<Self>, url: &Url) -> Result<(), Interruption> {
-        let client = if crate::api::is_loopback(url) {
+        let client = if mooncake_api::http::is_loopback(url) {
             &self.direct
         } else {
             &self.proxied
@@ -365,8 +370,8 @@ impl Uploader {
 }
 
 fn network(error: reqwest::Error) -> Interruption {
-    let is_untrusted = crate::api::is_untrusted(&error);
-    let why = crate::api::describe(error);
+    let is_untrusted = mooncake_api::http::is_untrusted(&error);
+    let why = mooncake_api::http::describe(error);
     match is_untrusted {
         true => Interruption::Fatal(Failure::usage(format!(
             "cannot trust the node that takes the upload: {why}"

@@ -3,10 +3,8 @@
 use super::Source;
 use crate::{
     api::Api,
-    cli::{Cli, ModelName},
-    jobs,
+    cli::{Globals, ModelName},
     output::waiting,
-    watch,
 };
 use mooncake_proto::{
     api::{NO_PEER_SENDS, NodeTransfer, NodeTransfers, TRANSFERS_FILE, WaitReason},
@@ -39,7 +37,7 @@ impl Reason {
 }
 
 /// Keeps `reason` up to date.
-pub(super) async fn track(cli: &Cli, source: &Source, name: &ModelName, reason: &Reason) -> Infallible {
+pub(super) async fn track(cli: &Globals, source: &Source, name: &ModelName, reason: &Reason) -> Infallible {
     let describe = |own: &NodeTransfer| format!("{}: {}", own.model_ref, own.detail);
     let (mut masters, mut from_masters, mut ask_at) = (None, None, Instant::now());
     loop {
@@ -79,7 +77,7 @@ fn is_meant(name: &ModelName, model: &ModelRef, pins: &[String]) -> bool {
 async fn from_node(source: &Source, name: &ModelName) -> Option<NodeTransfer> {
     let NodeTransfers { transfers, .. } = match source {
         Source::Root(root) => serde_json::from_slice(&std::fs::read(root.join(TRANSFERS_FILE)).ok()?).ok()?,
-        Source::Node(_, api) => api.get(&["api", "v1", "transfers"], &[]).await.ok()?,
+        Source::Node(_, api) => api.transfers().await.ok()?,
     };
     let transfers = transfers
         .into_iter()
@@ -89,7 +87,7 @@ async fn from_node(source: &Source, name: &ModelName) -> Option<NodeTransfer> {
 
 async fn ask_masters(api: &Api, source: &Source, name: &ModelName) -> Option<String> {
     let node = node_id(source).await;
-    for entry in jobs::unfinished(api, node.as_deref()).await.ok()? {
+    for entry in api.unfinished_jobs(node.as_deref()).await.ok()? {
         if !is_meant(name, &entry.job.model_ref, entry.origin.pin.as_slice()) {
             continue;
         }
@@ -97,7 +95,7 @@ async fn ask_masters(api: &Api, source: &Source, name: &ModelName) -> Option<Str
         if let Some(node) = &node
             && waits.iter().any(|wait| wait.node_id.as_str() != node)
         {
-            let all = watch::details(api, id).await.ok()?.waiting;
+            let all = api.job(id).await.ok()?.waiting;
             let own = all.iter().find(|wait| wait.node_id.as_str() == node);
             let seed = own
                 .filter(|own| own.reason == WaitReason::Seed)

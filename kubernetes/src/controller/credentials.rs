@@ -6,7 +6,7 @@ use crate::{pin::digest, secrets::text};
 use anyhow::Context;
 use k8s_openapi::{ByteString, api::core::v1::Secret, jiff::Timestamp};
 use kube::{Api, Client, ResourceExt, api::PostParams};
-use mooncake_ctl::authority::{Authority, generate_key};
+use mooncake_tls::authority::{Authority, generate_key};
 use mooncake_tls::{ANY_NODE, Certificate, Identity};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use std::time::Duration;

@@ -25,7 +25,7 @@ use kube::{
         watcher,
     },
 };
-use mooncake_ctl::api::Api as Masters;
+use mooncake_api::{Client as Masters, Credentials};
 use mooncake_proto::{api::Fleet, text::escape};
 use prometheus_client::metrics::gauge::Gauge;
 use serde::de::DeserializeOwned;
@@ -253,7 +253,7 @@ async fn poll(ctx: &Context, connection: Option<Arc<Masters>>) -> anyhow::Result
         Some(masters) => masters,
         None => Arc::new(timeout(REQUEST_TIMEOUT, connect(ctx)).await??),
     };
-    let fleet = masters.get(&["api", "v1", "fleet"], &[]).await?;
+    let fleet = masters.fleet().await?;
     Ok((masters, fleet))
 }
 
@@ -273,7 +273,11 @@ async fn connect(Context { client, args }: &Context) -> anyhow::Result<Masters> 
         .iter()
         .map(|(_, host)| Url::parse(&format!("https://{host}:{API_PORT}")));
     let urls = urls.collect::<Result<Vec<_>, _>>()?;
-    Ok(Masters::with_token(&urls, REQUEST_TIMEOUT, &authorities, &token)?)
+    Ok(Masters::new(
+        &urls,
+        REQUEST_TIMEOUT,
+        &Credentials::new(&authorities, &token)?,
+    )?)
 }
 
 impl Context {

@@ -12,12 +12,11 @@ use kube::{
     core::PartialObjectMeta,
     runtime::events::EventType,
 };
-use mooncake_ctl::error::Failure;
 use mooncake_proto::{
     api::{
-        DrainStatus, Fleet, LabelNode, Labels, MAX_LABELS_BYTES, MAX_NODE_LABELS, NodeLabels, NodeStatus,
-        ProblemCode, STILL_CHECKING,
+        Fleet, LabelNode, Labels, MAX_LABELS_BYTES, MAX_NODE_LABELS, NodeStatus, ProblemCode, STILL_CHECKING,
     },
+    ids::NodeId,
     labels::CORDONED,
 };
 use serde::Deserialize;
@@ -212,11 +211,11 @@ async fn mark(ctx: Context, name: String, patch: Value) -> anyhow::Result<()> {
 }
 
 async fn copy(masters: Arc<Masters>, id: String, managed: Labels) -> anyhow::Result<()> {
-    let path = ["api", "v1", "nodes", &id, "labels"];
-    if masters.get::<NodeLabels>(&path, &[]).await?.managed != managed {
+    let node = NodeId(id.clone());
+    if masters.labels(&node).await?.managed != managed {
         let mut request = LabelNode::default();
         request.managed = Some(managed);
-        masters.post::<NodeLabels>(&path, Some(&request)).await?;
+        masters.label_node(&node, &request).await?;
         tracing::info!(node = id, "copied the Node's labels");
     }
     Ok(())
@@ -225,22 +224,14 @@ async fn copy(masters: Arc<Masters>, id: String, managed: Labels) -> anyhow::Res
 /// The disk is gone with the Node, so an only copy cannot hold up the removal. It is reported first.
 async fn remove(ctx: Context, masters: Arc<Masters>, name: String) -> anyhow::Result<()> {
     let id = node_id(&name);
-    let labels: NodeLabels = masters.get(&["api", "v1", "nodes", &id, "labels"], &[]).await?;
+    let node = NodeId(id.clone());
+    let labels = masters.labels(&node).await?;
     if !labels.labels.contains_key(MARKER) {
         return Ok(());
     }
-    let delete = async |flags: &[&'static str]| {
-        let query = Vec::from_iter(flags.iter().map(|flag| (*flag, "true".to_owned())));
-        masters
-            .delete::<DrainStatus>(&["api", "v1", "nodes", &id], &query)
-            .await
-    };
-    match delete(&[]).await {
-        Err(Failure::Refused(problem))
-            if problem.code == ProblemCode::NodeInUse
-                && problem.errors.iter().all(|e| e.code != STILL_CHECKING) =>
-        {
-            let lost = delete(&["force", "dry_run"]).await?.only_copies;
+    match masters.remove_node(&node, false, false).await {
+        Err(error) if error.is(ProblemCode::NodeInUse) && !error.has_fault(STILL_CHECKING) => {
+            let lost = masters.remove_node(&node, true, true).await?.only_copies;
             if !lost.is_empty() {
                 let models = Vec::from_iter(lost.iter().map(ToString::to_string)).join(", ");
                 let text = format!(
@@ -250,7 +241,7 @@ async fn remove(ctx: Context, masters: Arc<Masters>, name: String) -> anyhow::Re
                 ctx.event(&reference(name), EventType::Warning, "OnlyCopyLost", &text)
                     .await;
             }
-            delete(&["force"]).await?;
+            masters.remove_node(&node, true, false).await?;
         }
         other => drop(other?),
     }

@@ -3,16 +3,15 @@
 use super::{message, nodes::node_id, sources};
 use crate::pin::{self, Applied, Pin, Spec, digest};
 use kube::ResourceExt;
-use mooncake_ctl::wanted;
 use mooncake_files::Weights;
 use mooncake_program::units;
 use mooncake_proto::{
-    api::{JobPolicy, MODEL_SCHEME, MinReady, PIN_SCHEME, PinDetails, PinSpec},
+    api::{JobPolicy, MODEL_SCHEME, MinReady, ModelSpec, PIN_SCHEME, PinDetails, PinRequest, PinSpec},
     catalog::is_commit,
     ids::ModelRef,
 };
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::fmt;
 
 /// What an installation allows.
@@ -54,7 +53,7 @@ impl std::error::Error for Refusal {}
 /// A change to send to the masters.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Request {
-    pub body: Value,
+    pub body: PinRequest,
     /// To be resolved and added to `body`.
     pub base: Option<String>,
     /// The version that the masters have lost, and the source to send if the spec's no longer means that version.
@@ -166,40 +165,19 @@ impl Policy<'_> {
                 "removing the earlier source, which is no longer allowed",
             ));
         }
-        let mut body = json!({
-            "name": pin::cluster_name(pin),
-            "owner": owner(pin),
-            "if_generation": actual.map_or(0, |actual| actual.pin.generation),
-            "settings": settings(&spec)?,
-            "keep_last_copy": spec.keep_last_copy,
-        });
+        let mut body = PinRequest::default();
+        (body.name, body.owner) = (pin::cluster_name(pin), Some(owner(pin)));
+        body.if_generation = Some(actual.map_or(0, |actual| actual.pin.generation));
+        (body.settings, body.keep_last_copy) = (settings(&spec)?, Some(spec.keep_last_copy));
         // Masters of an earlier release refuse these fields, so they are sent only where they matter.
         let rollout = actual.map(|actual| actual.rollout.clone()).unwrap_or_default();
         let min_ready = spec.min_ready.unwrap_or_default();
-        if min_ready != rollout.min_ready {
-            body["min_ready"] = json!(min_ready);
-        }
-        if spec.hold || rollout.held {
-            body["hold"] = spec.hold.into();
-        }
-        let content = [
-            ("source", json!(spec.source)),
-            ("include", json!(spec.include)),
-            ("exclude", json!(spec.exclude)),
-            ("weights", json!(spec.weights)),
-            ("keep_metadata", json!(spec.keep_metadata)),
-            ("allow_incomplete", json!(spec.allow_incomplete)),
-            (
-                "model",
-                json!({"model_id": spec.model_id, "revision": spec.revision, "format": spec.format, "provider": spec.provider}),
-            ),
-        ];
-        let signature = spec.signature.iter().map(|text| ("signature", json!(text)));
-        let content = Vec::from_iter(content.into_iter().chain(signature));
-        let source_digest = digest(&(&content, &spec.refresh));
+        body.min_ready = (min_ready != rollout.min_ready).then_some(min_ready);
+        body.hold = (spec.hold || rollout.held).then_some(spec.hold);
+        let source_digest = source_digest(&spec);
         let same_version = applied(pin).zip(actual).filter(|(applied, actual)| {
             applied.source_digest == source_digest
-                && applied.model == wanted(&actual.pin).model_ref.to_string()
+                && applied.model == actual.pin.wanted().model_ref.to_string()
         });
         match same_version {
             Some((applied, actual)) => {
@@ -212,7 +190,17 @@ impl Policy<'_> {
                     return Ok(None);
                 }
             }
-            None => content.into_iter().for_each(|(field, value)| body[field] = value),
+            None => {
+                (body.source, body.signature) = (Some(spec.source.clone()), spec.signature);
+                (body.include, body.exclude, body.weights) = (spec.include, spec.exclude, spec.weights);
+                (body.keep_metadata, body.allow_incomplete) = (spec.keep_metadata, spec.allow_incomplete);
+                body.model = ModelSpec {
+                    model_id: spec.model_id,
+                    revision: spec.revision,
+                    format: spec.format,
+                    provider: spec.provider,
+                };
+            }
         }
         // The masters have lost the version. That must not move the Pin to whatever its branch means now.
         let lost =
@@ -229,6 +217,25 @@ impl Policy<'_> {
             source_digest,
         }))
     }
+}
+
+/// Identifies the fields that select a version. The result is stored in the status, so its input must not change.
+fn source_digest(spec: &Spec) -> String {
+    let content = [
+        ("source", json!(spec.source)),
+        ("include", json!(spec.include)),
+        ("exclude", json!(spec.exclude)),
+        ("weights", json!(spec.weights)),
+        ("keep_metadata", json!(spec.keep_metadata)),
+        ("allow_incomplete", json!(spec.allow_incomplete)),
+        (
+            "model",
+            json!({"model_id": spec.model_id, "revision": spec.revision, "format": spec.format, "provider": spec.provider}),
+        ),
+    ];
+    let signature = spec.signature.iter().map(|text| ("signature", json!(text)));
+    let content = Vec::from_iter(content.into_iter().chain(signature));
+    digest(&(&content, &spec.refresh))
 }
 
 /// An `hf://` source at this commit, or an `oci://` source at this digest. Other sources have neither.
@@ -292,13 +299,13 @@ fn settings(spec: &Spec) -> Result<PinSpec, Refusal> {
 impl Request {
     /// Whether a node must list the source.
     pub fn needs_node(&self) -> bool {
-        self.body.get("source").is_some()
+        self.body.source.is_some()
     }
 
     /// Records in the object that the masters accepted this request, with `actual` as the result. Returns a
     /// warning if the version has changed although the spec has not.
     pub fn record(self, pin: &mut Pin, actual: &PinDetails) -> Option<String> {
-        let model = &wanted(&actual.pin).model_ref;
+        let model = &actual.pin.wanted().model_ref;
         let moved = applied(pin)
             .filter(|old| old.source_digest == self.source_digest && old.model != model.to_string());
         let warning = moved.map(|old| {

@@ -6,7 +6,6 @@ use super::{
 };
 use crate::pin::{self, Applied, Kept, Pin, READY, STAGED, STAGING, Status, WAITING_FOR_NODES};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use mooncake_ctl::wanted;
 use mooncake_proto::api::{Labels, PinDetails, PinStatus, PinVersionView};
 use serde_json::json;
 
@@ -40,7 +39,7 @@ pub fn status(
     Status {
         current_model,
         nodes: actual.map_or(0, |actual| actual.pin.nodes),
-        staged_nodes: actual.map_or(0, |actual| wanted(&actual.pin).staged_nodes),
+        staged_nodes: actual.map_or(0, |actual| actual.pin.wanted().staged_nodes),
         applied: applied(pin).map(|applied| Applied {
             current_source: current.filter(|_| is_updating).map(|kept| kept.source),
             ..applied.clone()
@@ -64,7 +63,7 @@ pub fn mountable(policy: Policy<'_>, pin: &Pin, actual: Option<&PinDetails>) -> 
         let is_it = |version: &PinVersionView| version.model_ref.to_string() == kept.model;
         versions(actual).any(|model| model.to_string() == kept.model)
             && (is_it(&actual.pin.current)
-                || is_it(wanted(&actual.pin))
+                || is_it(actual.pin.wanted())
                 || policy.check_source(pin, &kept.source).is_ok())
     });
     all
@@ -75,12 +74,12 @@ fn earlier_failure<'a>(pin: &'a Pin, actual: &PinDetails) -> Option<&'a str> {
     let status = pin.status.as_ref()?;
     let ready = status.condition(READY)?;
     let is_unchanged = ready.observed_generation == pin.metadata.generation
-        && (status.nodes, status.staged_nodes) == (actual.pin.nodes, wanted(&actual.pin).staged_nodes);
+        && (status.nodes, status.staged_nodes) == (actual.pin.nodes, actual.pin.wanted().staged_nodes);
     (is_unchanged && ready.reason == FAILING).then_some(&ready.message)
 }
 
 fn progress(actual: &PinDetails, earlier_failure: Option<&str>) -> (&'static str, String) {
-    let (pin, version) = (&actual.pin, wanted(&actual.pin));
+    let (pin, version) = (&actual.pin, actual.pin.wanted());
     let settings = &pin.settings;
     let mut staged = format!(
         "{} is on {} of {} nodes",

@@ -14,7 +14,7 @@ use kube::{
     api::{Patch, PatchParams, PostParams},
     runtime::events::EventType,
 };
-use mooncake_ctl::{LISTING_TIME, error::Failure, wanted};
+use mooncake_api::Error;
 use mooncake_proto::api::{Fleet, Labels, NodeStatus, PinApplied, PinDetails, ProblemCode};
 use serde_json::json;
 use std::{
@@ -191,36 +191,34 @@ async fn apply(
     }
     let mut ignored_base = None;
     let send = async {
-        let base = mooncake_ctl::find_base(&masters, request.base.as_deref()).await?;
-        ignored_base = request.base.take_if(|_| base.is_none());
-        request.body["base"] = json!(base);
-        let post = async |body: &serde_json::Value| -> Result<PinApplied, Failure> {
-            masters
-                .post_slow(&["api", "v1", "pins"], body, LISTING_TIME)
-                .await
-        };
+        if let Some(base) = request.base.take() {
+            match &masters.find_bases(&base).await?[..] {
+                [] => ignored_base = Some(base),
+                [only] => request.body.base = Some(only.clone()),
+                several => {
+                    let versions = Vec::from_iter(several.iter().map(ToString::to_string)).join(", ");
+                    return Err(Error::Invalid(format!(
+                        "base {base:?} is ambiguous. Name one of {versions}"
+                    )));
+                }
+            }
+        }
         // A request by commit would leave the masters without the name of the branch or tag.
         if let Some((model, at_commit)) = request.lost.take() {
             let mut trial = request.body.clone();
-            trial["dry_run"] = true.into();
-            let is_same = |trial: PinApplied| wanted(&trial.pin).model_ref.to_string() == model;
-            if !post(&trial).await.is_ok_and(is_same) {
-                request.body["source"] = at_commit.into();
+            trial.dry_run = true;
+            let is_same = |trial: PinApplied| trial.pin.wanted().model_ref.to_string() == model;
+            if !masters.apply_pin(&trial).await.is_ok_and(is_same) {
+                request.body.source = Some(at_commit);
             }
         }
-        post(&request.body).await
+        masters.apply_pin(&request.body).await
     };
-    let applied = send.await.map_err(|failure| match failure {
+    let applied = send.await.map_err(|error| match error {
         // The pin changed after this round read it.
-        conflict if conflict.is(ProblemCode::PinConflict) => Refusal::new("Conflict", conflict),
-        Failure::Unreachable(_) => Refusal::new(UNAVAILABLE, failure),
-        _ => {
-            let cause = failure.to_string();
-            Refusal::new(
-                "Refused",
-                cause.replace("allow_incomplete (--allow-incomplete)", "allowIncomplete"),
-            )
-        }
+        _ if error.is(ProblemCode::PinConflict) => Refusal::new("Conflict", error),
+        Error::Unreachable(_) => Refusal::new(UNAVAILABLE, error),
+        _ => Refusal::new("Refused", error),
     })?;
     tracing::info!(pin = applied.pin.name, outcome = ?applied.outcome, "applied");
     // The status says that nodes are missing, for as long as they are.
@@ -235,7 +233,7 @@ async fn apply(
         let text = format!("the base {base:?} is ignored: there is no such model");
         notify(&ctx, &pin, EventType::Warning, "SourceWarning", &text).await;
     }
-    let mut actual = PinDetails::new(applied.pin, request.body["keep_last_copy"] == true);
+    let mut actual = PinDetails::new(applied.pin, request.body.keep_last_copy == Some(true));
     actual.owner = Some(owner(&pin));
     if let Some(change) = request.record(&mut pin, &actual) {
         notify(&ctx, &pin, EventType::Warning, "VersionChanged", &change).await;
@@ -286,13 +284,7 @@ async fn set_finalizers(ctx: &Context, pin: &Pin, finalizers: Vec<String>) -> an
 }
 
 async fn delete(masters: Arc<Masters>, name: String, owner: String, generation: u64) -> anyhow::Result<()> {
-    let (path, query) = (
-        ["api", "v1", "pins", &name],
-        [("owner", owner), ("if_generation", generation.to_string())],
-    );
-    match masters.delete::<serde_json::Value>(&path, &query).await {
-        Err(failure) if !failure.is(ProblemCode::PinNotFound) => return Err(failure.into()),
-        _ => tracing::info!(pin = name, "deleted"),
-    }
+    masters.delete_pin(&name, Some((&owner, generation))).await?;
+    tracing::info!(pin = name, "deleted");
     Ok(())
 }

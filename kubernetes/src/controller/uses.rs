@@ -177,8 +177,7 @@ fn request(in_use: &InUse<'_>) -> PinUse {
 }
 
 async fn post(masters: Arc<Masters>, name: String, request: PinUse) -> anyhow::Result<()> {
-    let path = ["api", "v1", "pins", &name, "use"];
-    masters.post::<PinDetails>(&path, Some(&request)).await?;
+    masters.set_pin_use(&name, &request).await?;
     Ok(())
 }
 

@@ -24,7 +24,7 @@ use crate::{
     caller::Access,
     context::MasterContext,
     intake::{self, PARSE_LARGE, Parsed, Refused, SlowListings, unknown_nodes},
-    request::{JobRequest, ManifestJob, SourceJob},
+    request::JobRequest,
     work::at_most,
 };
 use axum::{
@@ -35,7 +35,7 @@ use axum::{
 };
 use bytes::Bytes;
 use mooncake_proto::{
-    api::{JobDetails, Role, Warning},
+    api::{JobDetails, ManifestJob, Role, SourceJob, Warning},
     digest::Digest,
     ids::{JobId, NodeId},
     manifest::ValidateOptions,

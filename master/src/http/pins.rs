@@ -15,7 +15,6 @@ use crate::{
     context::MasterContext,
     intake::SlowListings,
     placement::{evictable_bytes, pin_preview, pin_rollout, pin_view as view, ready_pins},
-    request::PinRequest,
     work::at_most,
 };
 use axum::{
@@ -26,8 +25,8 @@ use axum::{
 };
 use mooncake_proto::{
     api::{
-        Fleet, FleetNode, MAX_PIN_USES, PinApplied, PinDetails, PinHistory, PinList, PinOutcome, PinUse,
-        PinView, ProblemCode, Role, RollbackPin, Warning,
+        Fleet, FleetNode, MAX_PIN_USES, PinApplied, PinDetails, PinHistory, PinList, PinOutcome, PinRequest,
+        PinUse, PinView, ProblemCode, Role, RollbackPin, Warning,
     },
     names::hub_commit,
     text::cut,

@@ -1,6 +1,7 @@
 //! The HTTP JSON types. Field names and lower-case states are the RFC's; what it does not name stands beside.
 
 mod access;
+mod bodies;
 mod cluster;
 mod engines;
 mod fleet;
@@ -21,6 +22,7 @@ mod views;
 mod waiting;
 
 pub use access::*;
+pub use bodies::*;
 pub use cluster::*;
 pub use engines::*;
 pub use fleet::*;

@@ -149,6 +149,13 @@ pub struct PinView {
     pub previous: Vec<PinVersionView>,
 }
 
+impl PinView {
+    /// The pending version, or else the current one.
+    pub fn wanted(&self) -> &PinVersionView {
+        self.pending.as_ref().unwrap_or(&self.current)
+    }
+}
+
 /// How far a pin is from its desired state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]

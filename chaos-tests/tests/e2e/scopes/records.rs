@@ -106,6 +106,34 @@ async fn jobs_and_pins_say_who_did_what_also_after_a_failover() -> Result<()> {
 }
 
 #[tokio::test]
+async fn pin_version_shows_its_source_without_secrets_and_only_within_the_scope() -> Result<()> {
+    let teams = Teams::start(1, &[""], &[]).await?;
+    let url = |team: &str| format!("{}/{team}/m/w.bin", teams.fleet.source.url);
+    let apply = async |name: &str, source: String| {
+        let model = json!({"model_id": format!("own/{name}")});
+        let body = json!({"name": name, "settings": {"selector": {}}, "source": source, "model": model});
+        anyhow::Ok(teams.ok(&teams.admin, "POST /api/v1/pins", &body).await?["outcome"].take())
+    };
+    let source = async |token: &str, name: &str| {
+        anyhow::Ok(teams.get(token, &format!("/api/v1/pins/{name}")).await?["versions"][0]["source"].take())
+    };
+    for (name, team) in [("inside", OWN), ("outside", FOREIGN)] {
+        Model::create(&teams.folder(&format!("{team}/m")), team, &[("w.bin", 1000)])?;
+        let signed = format!("{}?signature=hidden", url(team));
+        assert_eq!(apply(name, signed.clone()).await?, "created");
+        assert_eq!(apply(name, format!(" {signed}")).await?, "unchanged");
+        assert_eq!(source(&teams.admin, name).await?, url(team));
+    }
+    assert_eq!(source(&teams.token, "inside").await?, url(OWN));
+    assert_eq!(source(&teams.token, "outside").await?, Value::Null);
+
+    let settings = json!({"name": "inside", "settings": {"selector": {}, "keep": 3}});
+    teams.ok(&teams.token, "POST /api/v1/pins", &settings).await?;
+    assert_eq!(source(&teams.token, "inside").await?, url(OWN));
+    Ok(())
+}
+
+#[tokio::test]
 async fn pull_through_follows_the_scope_and_is_recorded() -> Result<()> {
     let upstream = std::sync::Arc::<parking_lot::Mutex<Upstream>>::default();
     let commit = upstream.lock().push("main", "config.json w.safetensors");

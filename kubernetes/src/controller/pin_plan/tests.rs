@@ -5,6 +5,7 @@ use crate::{
 };
 use k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp};
 use mooncake_proto::api::{MinReady, PinStatus};
+use serde_json::Value;
 
 fn status(pin: &Pin, actual: Option<&PinDetails>, refusal: Option<&Refusal>, now: &Time) -> Status {
     pin_status::status(pin, actual, refusal, |_| true, now)
@@ -40,7 +41,7 @@ fn on_masters(revision: &str) -> PinDetails {
 fn settled() -> (Pin, PinDetails) {
     let (mut pin, actual) = (object(json!({"source": "hf://org/m"})), on_masters("1"));
     let request = plan(&pin, None).unwrap().unwrap();
-    assert_eq!(request.body["if_generation"], 0);
+    assert_eq!(request.body.if_generation, Some(0));
     request.record(&mut pin, &actual);
     pin.status = Some(status(&pin, Some(&actual), None, &at(1)));
     (pin, actual)
@@ -86,8 +87,8 @@ fn only_a_change_of_the_content_lists_the_source_again() {
     ] {
         let (pin, actual) = settled();
         let request = plan(&edited(pin, field, value), Some(&actual)).unwrap().unwrap();
-        assert_eq!(request.body.get("source").is_some(), lists, "{field}");
-        assert_eq!((&request.body["if_generation"], request.base), (&json!(7), None));
+        assert_eq!(request.body.source.is_some(), lists, "{field}");
+        assert_eq!((request.body.if_generation, request.base), (Some(7), None));
     }
 }
 
@@ -101,7 +102,7 @@ fn a_restore_of_the_masters_is_corrected() {
         (Some(other_settings), false),
     ] {
         let request = plan(&pin, actual.as_ref()).unwrap().unwrap();
-        assert_eq!(request.body.get("source").is_some(), lists);
+        assert_eq!(request.body.source.is_some(), lists);
     }
 }
 
@@ -200,7 +201,10 @@ fn a_lost_pin_returns_with_its_commit() {
         assert_eq!(request.lost, Some((model, format!("hf://org/m@{commit}{path}"))));
         assert!(request.record(&mut pin.clone(), &on_masters("moved")).is_some());
         let request = plan(&edited(pin, "refresh", json!("1")), None).unwrap().unwrap();
-        assert_eq!((&request.body["source"], request.lost), (&json!(source), None));
+        assert_eq!(
+            (request.body.source.as_deref(), request.lost),
+            (Some(source), None)
+        );
     }
 }
 
@@ -253,7 +257,7 @@ fn a_team_cannot_name_a_staged_version() {
 #[test]
 fn hold_and_min_ready_are_sent_only_where_they_matter() {
     let terms = |pin: &Pin, actual: &PinDetails| {
-        let body = plan(pin, Some(actual)).unwrap()?.body;
+        let body = json!(plan(pin, Some(actual)).unwrap()?.body);
         Some((body.get("hold").cloned(), body.get("min_ready").cloned()))
     };
     let (plain, mut actual) = updating();

@@ -6,15 +6,15 @@ use crate::{
     context::MasterContext,
     http::error::ApiError,
     intake::{self, Caller, Inline, Parsed, Seeding, SlowListings, Staged, put_blobs},
-    request::{MAX_SOURCE_REQUEST_BYTES, PinRequest, json::read_json},
+    request::{MAX_SOURCE_REQUEST_BYTES, json::read_json},
     work::at_most,
 };
 use bytes::Bytes;
 use mooncake_files::lost_in_update;
 use mooncake_proto::{
     api::{
-        CreateJobRequest, ListRequest, ListSource, ManifestSpec, MinReady, ModelSummary, OptionKind, PinSpec,
-        SourceOptions, Warning, parse_pin_name,
+        CreateJobRequest, ListRequest, ListSource, ManifestSpec, MinReady, ModelSummary, OptionKind,
+        PinRequest, PinSpec, SourceOptions, Warning, parse_pin_name,
     },
     ids::{ModelRef, NodeId},
     manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
@@ -239,7 +239,7 @@ impl ResolvedPin {
         {
             Some(warning) if known.is_none_or(|known| known.content.manifest != content.manifest) => {
                 let detail = format!(
-                    "{} is incomplete: {}. To pin it anyway, set allow_incomplete (--allow-incomplete)",
+                    "{} is incomplete: {}. To pin it anyway, set allow_incomplete (--allow-incomplete, or a Pin's allowIncomplete)",
                     content.model, warning.detail
                 );
                 Err(ApiError::invalid("/source", detail))

@@ -10,7 +10,6 @@ use crate::{
     http::error::ApiError,
     intake::{self, Caller, Seeding, SlowListings, Staged},
     placement::{is_available, is_path},
-    request::SourceJob,
 };
 use axum::response::Response;
 use mooncake_files::{
@@ -18,7 +17,10 @@ use mooncake_files::{
     signature::{REFUSAL, Signature},
 };
 use mooncake_proto::{
-    api::{CreateJobRequest, JobPolicy, ListRequest, ListSource, MODEL_SCHEME, PIN_SCHEME, ProblemCode},
+    api::{
+        CreateJobRequest, JobPolicy, ListRequest, ListSource, MODEL_SCHEME, PIN_SCHEME, ProblemCode,
+        SourceJob,
+    },
     ids::{JobId, NodeId},
     manifest::{MAX_DETACHED_SIGNATURE_BYTES, MAX_URL_BYTES},
     text::cut,

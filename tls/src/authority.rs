@@ -1,6 +1,6 @@
 //! A certificate authority for one cluster.
 
-use mooncake_tls::Identity;
+use crate::Identity;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,

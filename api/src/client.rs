@@ -1,0 +1,370 @@
+//! Sends requests, with retries and failover.
+
+use crate::{
+    Credentials, Error, Result,
+    http::{clients, describe, is_loopback, is_untrusted},
+};
+use mooncake_program::backoff;
+use mooncake_proto::{
+    LISTING_TIMEOUT,
+    api::{Problem, ProblemCode, STILL_LISTING},
+    text::{chain, escape},
+};
+use reqwest::{Method, StatusCode};
+use serde::{Serialize, de::DeserializeOwned};
+use std::{
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
+    time::{Duration, Instant},
+};
+use url::Url;
+
+/// Passes over the endpoints: enough to outlast an election.
+const ROUNDS: u32 = 5;
+/// The pause after the first pass. It doubles with each.
+const ROUND_PAUSE: Duration = Duration::from_millis(200);
+/// The longest pause that a master may ask for.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// While a response is outstanding, the endpoint is probed this often, and has this long to respond to the probe.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// Far above any page of results.
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
+
+/// A client for the masters of one cluster, or for one node.
+pub struct Client {
+    endpoints: Vec<Endpoint>,
+    /// The endpoint that responded last.
+    preferred: AtomicUsize,
+    timeout: Duration,
+}
+
+struct Endpoint {
+    base: Url,
+    client: reqwest::Client,
+    /// The token, if any.
+    headers: reqwest::header::HeaderMap,
+    /// The last request failed on its certificate.
+    is_untrusted: AtomicBool,
+}
+
+/// The result of a request to one endpoint.
+enum Attempt<T> {
+    Success(T),
+    Refused(Error),
+    /// The error, and how long the server asks to wait.
+    Retry(String, Option<Duration>),
+}
+
+impl Client {
+    /// A client that tries these endpoints in order, each for `timeout`.
+    pub fn new(endpoints: &[Url], timeout: Duration, credentials: &Credentials) -> Result<Self> {
+        let (direct, proxied) = clients(credentials, endpoints.iter().any(|e| e.scheme() == "https"))?;
+        let endpoints = endpoints
+            .iter()
+            .map(|base| {
+                // A proxy never reaches this machine's loopback.
+                let client = if is_loopback(base) { &direct } else { &proxied };
+                Endpoint {
+                    base: base.clone(),
+                    client: client.clone(),
+                    headers: credentials.headers.clone(),
+                    is_untrusted: AtomicBool::new(false),
+                }
+            })
+            .collect();
+        Ok(Self {
+            endpoints,
+            preferred: AtomicUsize::new(0),
+            timeout,
+        })
+    }
+
+    /// Each endpoint's HTTP client, for single requests. It does not send the token.
+    pub fn clients(&self) -> impl Iterator<Item = (&Url, &reqwest::Client)> {
+        self.endpoints
+            .iter()
+            .map(|endpoint| (&endpoint.base, &endpoint.client))
+    }
+
+    /// Whether the last request to each endpoint failed on its certificate.
+    pub fn is_untrusted(&self) -> bool {
+        self.endpoints
+            .iter()
+            .all(|endpoint| endpoint.is_untrusted.load(Ordering::Relaxed))
+    }
+
+    /// Adds the token to a request.
+    pub fn authorize(&self, request: reqwest::RequestBuilder) -> reqwest::RequestBuilder {
+        match self.endpoints.first() {
+            Some(endpoint) => request.headers(endpoint.headers.clone()),
+            None => request,
+        }
+    }
+
+    /// Like [`Self::call`] for a POST that lists a source. It is repeated for as long as the listing continues.
+    #[doc(hidden)]
+    pub async fn post_listing<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        body: &impl Serialize,
+        extra: Duration,
+    ) -> Result<T> {
+        let began = Instant::now();
+        loop {
+            match self.call(Method::POST, path, &[], Some(body), extra).await {
+                // The leader gives up first, unless it changes.
+                Err(error) if error.has_fault(STILL_LISTING) && began.elapsed() < 2 * LISTING_TIMEOUT => {}
+                other => return other,
+            }
+        }
+    }
+
+    /// GETs `path` and passes the body to `take` in pieces. `begin` is called before each attempt.
+    #[doc(hidden)]
+    pub async fn download<W, E: From<Error>>(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+        mut begin: impl FnMut() -> Result<W, E>,
+        mut take: impl FnMut(&mut W, &[u8]) -> Result<(), E>,
+    ) -> Result<W, E> {
+        let mut errors = vec![String::new(); self.endpoints.len()];
+        for round in 0..ROUNDS {
+            for (endpoint, error) in self.endpoints.iter().zip(&mut errors) {
+                let mut into = begin()?;
+                match endpoint
+                    .receive(path, query, self.timeout, &mut |piece| take(&mut into, piece))
+                    .await?
+                {
+                    Attempt::Success(()) => return Ok(into),
+                    Attempt::Refused(error) => return Err(error.into()),
+                    Attempt::Retry(why, _) => *error = why,
+                }
+            }
+            if round + 1 < ROUNDS {
+                tokio::time::sleep(backoff::delay(round + 1, ROUND_PAUSE, PAUSE_MAX)).await;
+            }
+        }
+        Err(self.unreachable(&errors).into())
+    }
+
+    fn unreachable(&self, errors: &[String]) -> Error {
+        let endpoints = self.endpoints.iter().zip(errors);
+        Error::Unreachable(Vec::from_iter(
+            endpoints.map(|(endpoint, why)| format!("{}: {}", endpoint.base, escape(why))),
+        ))
+    }
+
+    /// Sends a request to any route. It may take `extra` longer than the client's timeout.
+    #[doc(hidden)]
+    pub async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &[&str],
+        query: &[(&str, String)],
+        body: Option<&impl Serialize>,
+        extra: Duration,
+    ) -> Result<T> {
+        let timeout = self.timeout + extra;
+        let body = body.map(|b| serde_json::to_vec(b).expect("plain data always encodes"));
+        let mut why = vec![String::new(); self.endpoints.len()];
+        let begin = Instant::now();
+        for round in 0..ROUNDS {
+            let first = self.preferred.load(Ordering::Relaxed);
+            let mut pause = backoff::delay(round + 1, ROUND_PAUSE, PAUSE_MAX);
+            for n in 0..self.endpoints.len() {
+                let index = (first + n) % self.endpoints.len();
+                // Once the others have failed too, a master that is only very slow gets its whole timeout.
+                let has_alternative = round == 0 && n + 1 < self.endpoints.len();
+                let endpoint = &self.endpoints[index];
+                let tried = tokio::select! {
+                    tried = endpoint.send(&method, path, query, body.as_deref(), timeout) => tried,
+                    () = endpoint.frozen(), if has_alternative => {
+                        Attempt::Retry("it does not respond, not even to /livez".into(), None)
+                    }
+                };
+                match tried {
+                    Attempt::Success(answer) => {
+                        self.preferred.store(index, Ordering::Relaxed);
+                        return Ok(answer);
+                    }
+                    Attempt::Refused(failure) => return Err(failure),
+                    Attempt::Retry(reason, after) => {
+                        why[index] = reason;
+                        pause = pause.max(after.unwrap_or_default());
+                    }
+                }
+            }
+            if begin.elapsed() >= timeout {
+                break;
+            }
+            if round + 1 < ROUNDS {
+                tokio::time::sleep(pause.min(PAUSE_MAX)).await;
+            }
+        }
+        Err(self.unreachable(&why))
+    }
+}
+
+impl Endpoint {
+    fn url(&self, path: &[&str]) -> Url {
+        let mut url = self.base.clone();
+        // Endpoints have a host, so that they can have segments.
+        if let Ok(mut segments) = url.path_segments_mut() {
+            segments.pop_if_empty().extend(path);
+        }
+        url
+    }
+
+    /// Returns once a probe times out. The kernel accepts connections for a frozen process, so only a response shows life.
+    async fn frozen(&self) {
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            let probe = self.client.get(self.url(&["livez"])).timeout(PROBE_INTERVAL);
+            if probe.send().await.is_err_and(|error| error.is_timeout()) {
+                return;
+            }
+        }
+    }
+
+    async fn send<T: DeserializeOwned>(
+        &self,
+        method: &Method,
+        path: &[&str],
+        query: &[(&str, String)],
+        body: Option<&[u8]>,
+        timeout: Duration,
+    ) -> Attempt<T> {
+        let mut request = self
+            .client
+            .request(method.clone(), self.url(path))
+            .query(query)
+            .headers(self.headers.clone())
+            .timeout(timeout);
+        if let Some(body) = body {
+            request = request
+                .header("content-type", "application/json")
+                .body(body.to_vec());
+        }
+        let sent = request.send().await;
+        self.is_untrusted
+            .store(sent.as_ref().is_err_and(is_untrusted), Ordering::Relaxed);
+        let mut response = match sent {
+            Ok(response) => response,
+            Err(e) => return Attempt::Retry(describe(e), None),
+        };
+        let status = response.status();
+        let after = response
+            .headers()
+            .get("retry-after")
+            .and_then(|v| v.to_str().ok()?.parse().ok());
+        let after = after.map(Duration::from_secs);
+        let mut bytes = Vec::new();
+        loop {
+            match response.chunk().await {
+                Ok(Some(chunk)) if bytes.len() + chunk.len() <= MAX_RESPONSE_BYTES => {
+                    bytes.extend_from_slice(&chunk)
+                }
+                Ok(Some(_)) => {
+                    return Attempt::Retry(format!("its answer is above {MAX_RESPONSE_BYTES} bytes"), None);
+                }
+                Ok(None) => break,
+                Err(e) => {
+                    return Attempt::Retry(
+                        format!("its answer broke off: {}", chain(&e.without_url())),
+                        None,
+                    );
+                }
+            }
+        }
+        classify(status, &bytes, after)
+    }
+
+    /// `timeout` applies to the head and to each piece.
+    async fn receive<E>(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+        timeout: Duration,
+        take: &mut impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<Attempt<()>, E> {
+        let late = || Attempt::Retry(format!("nothing came for {} s", timeout.as_secs()), None);
+        let request = self
+            .client
+            .get(self.url(path))
+            .query(query)
+            .headers(self.headers.clone());
+        let mut response = match tokio::time::timeout(timeout, request.send()).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(e)) => return Ok(Attempt::Retry(describe(e), None)),
+            Err(_) => return Ok(late()),
+        };
+        let status = response.status();
+        if !status.is_success() {
+            let body = tokio::time::timeout(timeout, response.bytes()).await;
+            return Ok(classify(
+                status,
+                &body.ok().and_then(Result::ok).unwrap_or_default(),
+                None,
+            ));
+        }
+        loop {
+            return Ok(match tokio::time::timeout(timeout, response.chunk()).await {
+                Ok(Ok(Some(piece))) => {
+                    take(&piece)?;
+                    continue;
+                }
+                Ok(Ok(None)) => Attempt::Success(()),
+                Ok(Err(e)) => {
+                    Attempt::Retry(format!("its answer broke off: {}", chain(&e.without_url())), None)
+                }
+                Err(_) => late(),
+            });
+        }
+    }
+}
+
+fn classify<T: DeserializeOwned>(status: StatusCode, body: &[u8], after: Option<Duration>) -> Attempt<T> {
+    if status.is_success() {
+        return match serde_json::from_slice(body) {
+            Ok(answer) => Attempt::Success(answer),
+            Err(e) => Attempt::Retry(
+                format!("answered {status}, but not as this API does ({e}): is it a master?"),
+                None,
+            ),
+        };
+    }
+    let problem: Option<Problem> = serde_json::from_slice(body).ok();
+    let code = problem.as_ref().map(|p| p.code);
+    let elsewhere = status.is_server_error()
+        || status == StatusCode::TOO_MANY_REQUESTS
+        || status == StatusCode::REQUEST_TIMEOUT;
+    match problem {
+        Some(problem) if is_still_listing(&problem) => Attempt::Refused(Error::Refused(Box::new(problem))),
+        // A retry settles an unknown outcome.
+        _ if elsewhere || code == Some(ProblemCode::OutcomeUnknown) => {
+            let detail = problem.map_or_else(String::new, |p| format!(": {}", p.detail));
+            Attempt::Retry(format!("answered {status}{detail}"), after)
+        }
+        Some(problem) => Attempt::Refused(Error::Refused(Box::new(problem))),
+        None => match detail_of(body) {
+            // A newer master may have codes that this program does not know.
+            Some(detail) => {
+                Attempt::Refused(Error::invalid(format!("the master answered {status}: {detail}")))
+            }
+            None => Attempt::Retry(
+                format!("answered {status}, but not as this API does: is it a master?"),
+                None,
+            ),
+        },
+    }
+}
+
+fn is_still_listing(problem: &Problem) -> bool {
+    problem.errors.iter().any(|error| error.code == STILL_LISTING)
+}
+
+/// The explanation in a problem document, whatever else is in it.
+fn detail_of(body: &[u8]) -> Option<String> {
+    let value: serde_json::Value = serde_json::from_slice(body).ok()?;
+    Some(value.get("detail")?.as_str()?.to_owned())
+}

@@ -1,0 +1,81 @@
+//! Plain HTTP clients, for the API and for other servers.
+
+use crate::{Credentials, Error, Result};
+use mooncake_proto::text::chain;
+use reqwest::Client;
+use std::{io, time::Duration};
+use url::Url;
+
+/// Short, so that a dead master does not delay the attempt at the next one.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// An HTTP client for this machine's loopback, and one that uses proxies. Neither sends the token.
+pub fn clients(credentials: &Credentials, needs_tls: bool) -> Result<(Client, Client)> {
+    // This fails only if a provider is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let client = |proxies: bool| {
+        let builder = || {
+            let builder = credentials
+                .trust(Client::builder())
+                .user_agent(concat!("mooncakectl/", env!("CARGO_PKG_VERSION")))
+                .connect_timeout(CONNECT_TIMEOUT)
+                .redirect(reqwest::redirect::Policy::none());
+            if proxies { builder } else { builder.no_proxy() }
+        };
+        // A host without CA certificates needs none for plain HTTP.
+        builder()
+            .build()
+            .or_else(|e| match needs_tls {
+                true => Err(e),
+                false => builder().tls_certs_only([]).build(),
+            })
+            .map_err(|e| {
+                Error::Invalid(format!(
+                    "cannot set up HTTP: {}; are the CA certificates of the system installed (or SSL_CERT_FILE \
+                     set), and the proxy variables valid?",
+                    chain(&e)
+                ))
+            })
+    };
+    Ok((client(false)?, client(true)?))
+}
+
+/// Whether the request failed on the server's certificate.
+pub fn is_untrusted(error: &reqwest::Error) -> bool {
+    matches!(tls_error(error), Some(rustls::Error::InvalidCertificate(_)))
+}
+
+/// Why a request failed, with the remedy for common TLS mistakes.
+pub fn describe(error: reqwest::Error) -> String {
+    use rustls::{CertificateError::*, Error::*, InvalidMessage::InvalidContentType};
+    let remedy = match tls_error(&error) {
+        Some(InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => {
+            ". Use a listed name, or add this one with `mooncakectl certs issue`"
+        }
+        Some(InvalidCertificate(Expired | ExpiredContext { .. })) => {
+            ". Renew it with `mooncakectl certs issue`"
+        }
+        Some(InvalidCertificate(_)) => ". Pass the cluster's ca.crt with --ca-file",
+        Some(InvalidMessage(InvalidContentType)) => ". This port does not use TLS; use http://",
+        _ => "",
+    };
+    chain(&error.without_url()) + remedy
+}
+
+fn tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
+    match error.downcast_ref::<io::Error>() {
+        // Its `source` skips the error that it wraps.
+        Some(wrapper) => tls_error(wrapper.get_ref()?),
+        None => error.downcast_ref().or_else(|| tls_error(error.source()?)),
+    }
+}
+
+/// Whether the URL names this machine, which a proxy cannot reach.
+pub fn is_loopback(url: &Url) -> bool {
+    match url.host() {
+        Some(url::Host::Ipv4(ip)) => ip.is_loopback(),
+        Some(url::Host::Ipv6(ip)) => ip.is_loopback(),
+        Some(url::Host::Domain(name)) => name == "localhost",
+        None => false,
+    }
+}

@@ -1,0 +1,409 @@
+//! One method per route. Those that need a fallback for older masters are in `older_masters`.
+
+use crate::{Client, Error, Result};
+use mooncake_proto::{
+    api::*,
+    ids::{JobId, NodeId},
+    names::NodeCatalog,
+};
+use reqwest::Method;
+use serde::{
+    Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
+use std::time::Duration;
+
+/// How much longer a request may take if a node must first list its source.
+pub const LISTING_TIME: Duration = Duration::from_secs(120);
+/// The statuses of jobs that have not ended.
+pub const UNFINISHED: [JobStatus; 3] = [JobStatus::Planned, JobStatus::Seeding, JobStatus::Replicating];
+/// Entries requested per page.
+const PAGE: u32 = 100;
+const NO_BODY: Option<&()> = None;
+
+/// Which jobs to list.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct JobFilter {
+    /// Their status.
+    pub status: Option<JobStatus>,
+    /// A node that they name.
+    pub node: Option<String>,
+    /// Their model's id.
+    pub model_id: Option<String>,
+    pub(crate) id_prefix: Option<String>,
+}
+
+pub(crate) fn v1<'a>(path: &[&'a str]) -> Vec<&'a str> {
+    [&["api", "v1"], path].concat()
+}
+
+/// The parameters that have a value.
+fn query<const N: usize>(parameters: [(&str, Option<String>); N]) -> Vec<(&str, String)> {
+    Vec::from_iter(
+        parameters
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?))),
+    )
+}
+
+fn flag(is_set: bool) -> Option<String> {
+    is_set.then(|| "true".into())
+}
+
+impl Client {
+    pub(crate) async fn get<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+    ) -> Result<T> {
+        self.call(Method::GET, &v1(path), query, NO_BODY, Duration::ZERO)
+            .await
+    }
+
+    pub(crate) async fn post<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        body: Option<&impl Serialize>,
+    ) -> Result<T> {
+        self.call(Method::POST, &v1(path), &[], body, Duration::ZERO)
+            .await
+    }
+
+    async fn delete<T: DeserializeOwned>(&self, path: &[&str], query: &[(&str, String)]) -> Result<T> {
+        self.call(Method::DELETE, &v1(path), query, NO_BODY, Duration::ZERO)
+            .await
+    }
+
+    /// The responding master's view of the cluster.
+    pub async fn cluster(&self) -> Result<ClusterReport> {
+        self.get(&["cluster"], &[]).await
+    }
+
+    /// The leader's view of the cluster.
+    pub async fn members(&self) -> Result<ClusterReport> {
+        self.get(&["cluster", "members"], &[]).await
+    }
+
+    /// Adds an empty master as a learner.
+    pub async fn add_member(&self, request: &AddMember) -> Result<MembershipAnswer> {
+        self.post(&["cluster", "add"], Some(request)).await
+    }
+
+    /// Makes a learner a voter.
+    pub async fn promote_member(&self, id: u64) -> Result<MembershipAnswer> {
+        self.post(&["cluster", "promote"], Some(&MemberId { id })).await
+    }
+
+    /// Removes a master.
+    pub async fn remove_member(&self, id: u64) -> Result<MembershipAnswer> {
+        self.post(&["cluster", "remove"], Some(&MemberId { id })).await
+    }
+
+    /// Changes a master's addresses.
+    pub async fn set_address(&self, request: &SetAddress) -> Result<MembershipAnswer> {
+        self.post(&["cluster", "set-address"], Some(request)).await
+    }
+
+    /// Transfers leadership.
+    pub async fn transfer_leadership(&self, request: &TransferLeadership) -> Result<MembershipAnswer> {
+        self.post(&["cluster", "transfer"], Some(request)).await
+    }
+
+    /// Passes a backup to `take` in pieces. `begin` is called before each attempt.
+    pub async fn download_backup<W, E: From<Error>>(
+        &self,
+        stale: bool,
+        begin: impl FnMut() -> Result<W, E>,
+        take: impl FnMut(&mut W, &[u8]) -> Result<(), E>,
+    ) -> Result<W, E> {
+        let query = query([("consistency", stale.then(|| "stale".into()))]);
+        self.download(&v1(&["cluster", "snapshot"]), &query, begin, take)
+            .await
+    }
+
+    /// Creates a job from a source. `T` is a [`JobSnapshot`], or a [`JobPreview`] for a dry run.
+    pub async fn create_source_job<T: DeserializeOwned>(&self, request: &SourceJob) -> Result<T> {
+        self.post_listing(&v1(&["model-distribution", "jobs"]), request, LISTING_TIME)
+            .await
+    }
+
+    /// Like [`Self::create_source_job`], from a manifest. A dry run requires [`Self::supports_dry_runs`].
+    pub async fn create_manifest_job<T: DeserializeOwned>(&self, request: &ManifestJob) -> Result<T> {
+        self.post(&["model-distribution", "jobs"], Some(request)).await
+    }
+
+    /// A job and what it is waiting for.
+    pub async fn job(&self, id: &JobId) -> Result<JobDetails> {
+        self.get(&["model-distribution", "jobs", id.as_str()], &[]).await
+    }
+
+    /// The job as soon as its version differs from `since`, or after `wait`.
+    pub async fn wait_for_job(&self, id: &JobId, since: u64, wait: Duration) -> Result<JobDetails> {
+        let query = [
+            ("wait", format!("{}s", wait.as_secs())),
+            ("since", since.to_string()),
+        ];
+        let path = v1(&["model-distribution", "jobs", id.as_str()]);
+        self.call(Method::GET, &path, &query, NO_BODY, wait).await
+    }
+
+    /// The newest `limit` jobs that match.
+    pub async fn jobs(&self, filter: &JobFilter, limit: u32) -> Result<JobPage> {
+        let status = filter
+            .status
+            .and_then(|status| serde_json::json!(status).as_str().map(String::from));
+        let mut all = JobPage::default();
+        loop {
+            let query = query([
+                ("status", status.clone()),
+                ("node", filter.node.clone()),
+                ("model_id", filter.model_id.clone()),
+                ("id_prefix", filter.id_prefix.clone()),
+                ("limit", Some(PAGE.min(limit - all.jobs.len() as u32).to_string())),
+                ("page_token", all.next_page_token.take()),
+            ]);
+            let page: JobPage = self.get(&["model-distribution", "jobs"], &query).await?;
+            all.jobs.extend(page.jobs);
+            all.jobs.truncate(limit as usize);
+            all.next_page_token = page.next_page_token;
+            if all.next_page_token.is_none() || all.jobs.len() as u32 >= limit {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// The unfinished jobs of one node, or of all.
+    pub async fn unfinished_jobs(&self, node: Option<&str>) -> Result<Vec<JobEntry>> {
+        let (mut jobs, mut filter) = (Vec::<JobEntry>::new(), JobFilter::default());
+        for status in UNFINISHED {
+            (filter.status, filter.node) = (Some(status), node.map(String::from));
+            let page = self.jobs(&filter, u32::MAX).await?;
+            // A job can advance between two requests.
+            jobs.retain(|old| page.jobs.iter().all(|new| new.job.job_id != old.job.job_id));
+            jobs.extend(page.jobs);
+        }
+        Ok(jobs)
+    }
+
+    /// Cancels a job. Canceling it again is no error.
+    pub async fn cancel_job(&self, id: &JobId) -> Result<JobDetails> {
+        self.post(&["model-distribution", "jobs", id.as_str(), "cancel"], NO_BODY)
+            .await
+    }
+
+    /// Creates a job that retries the job `id`.
+    pub async fn retry_job(&self, id: &JobId, request: &RetryJob) -> Result<JobSnapshot> {
+        self.post(
+            &["model-distribution", "jobs", id.as_str(), "retry"],
+            Some(request),
+        )
+        .await
+    }
+
+    /// Where to upload a push, and how many copies it has.
+    pub async fn push_status(&self, id: &JobId) -> Result<PushStatus> {
+        self.get(&["pushes", id.as_str()], &[]).await
+    }
+
+    /// Every version of `model_id`, or of all models.
+    pub async fn models(&self, model_id: Option<&str>) -> Result<ModelList> {
+        self.filtered_models("model_id", model_id).await
+    }
+
+    pub(crate) async fn filtered_models(&self, name: &str, value: Option<&str>) -> Result<ModelList> {
+        let mut all = ModelList {
+            models: Vec::new(),
+            next_page_token: None,
+        };
+        loop {
+            let page: ModelList = self.page(&["models"], (name, value), all.next_page_token).await?;
+            all.models.extend(page.models);
+            all.next_page_token = page.next_page_token;
+            if all.next_page_token.is_none() {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// The branches and tags of one model, or of all.
+    pub async fn refs(&self, model_id: Option<&str>) -> Result<RefList> {
+        let mut all = RefList::default();
+        loop {
+            let page: RefList = self
+                .page(&["models", "refs"], ("model_id", model_id), all.next_page_token)
+                .await?;
+            all.models.extend(page.models);
+            all.next_page_token = page.next_page_token;
+            if all.next_page_token.is_none() {
+                return Ok(all);
+            }
+        }
+    }
+
+    async fn page<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        (name, value): (&str, Option<&str>),
+        token: Option<String>,
+    ) -> Result<T> {
+        let (limit, value) = (Some(PAGE.to_string()), value.map(String::from));
+        self.get(
+            path,
+            &query([("limit", limit), (name, value), ("page_token", token)]),
+        )
+        .await
+    }
+
+    /// Creates a job that rereads copies.
+    pub async fn verify_model(&self, request: &VerifyModel) -> Result<JobSnapshot> {
+        self.post(&["models", "verify"], Some(request)).await
+    }
+
+    /// Deletes copies of a model.
+    pub async fn delete_model(&self, request: &DeleteModel) -> Result<ModelDeleted> {
+        self.post(&["models", "delete"], Some(request)).await
+    }
+
+    /// The deletions that nodes have not confirmed.
+    pub async fn deletions(&self) -> Result<DeletionList> {
+        self.get(&["models", "deletions"], &[]).await
+    }
+
+    /// All nodes.
+    pub async fn nodes(&self) -> Result<NodeList> {
+        self.get(&["nodes"], &[]).await
+    }
+
+    /// One node.
+    pub async fn node(&self, id: &NodeId) -> Result<NodeView> {
+        self.get(&["nodes", id.as_str()], &[]).await
+    }
+
+    /// Starts or continues to drain a node.
+    pub async fn drain(&self, id: &NodeId) -> Result<DrainProgress> {
+        self.post(&["nodes", id.as_str(), "drain"], NO_BODY).await
+    }
+
+    /// Returns a node to service.
+    pub async fn undrain(&self, id: &NodeId) -> Result<DrainProgress> {
+        self.post(&["nodes", id.as_str(), "undrain"], NO_BODY).await
+    }
+
+    /// Forgets a node that is down. `force` allows losing the only copy of a model.
+    pub async fn remove_node(&self, id: &NodeId, force: bool, dry_run: bool) -> Result<DrainStatus> {
+        self.delete(
+            &["nodes", id.as_str()],
+            &query([("force", flag(force)), ("dry_run", flag(dry_run))]),
+        )
+        .await
+    }
+
+    /// A node's labels, and where they come from.
+    pub async fn labels(&self, id: &NodeId) -> Result<NodeLabels> {
+        self.get(&["nodes", id.as_str(), "labels"], &[]).await
+    }
+
+    /// Changes a node's labels.
+    pub async fn label_node(&self, id: &NodeId, request: &LabelNode) -> Result<NodeLabels> {
+        self.post(&["nodes", id.as_str(), "labels"], Some(request)).await
+    }
+
+    /// All nodes and pins at one instant.
+    pub async fn fleet(&self) -> Result<Fleet> {
+        self.get(&["fleet"], &[]).await
+    }
+
+    /// All pins.
+    pub async fn pins(&self) -> Result<PinList> {
+        self.get(&["pins"], &[]).await
+    }
+
+    /// One pin.
+    pub async fn pin(&self, name: &str) -> Result<PinDetails> {
+        self.get(&["pins", name], &[]).await
+    }
+
+    /// Like [`Self::pin`], but a missing pin is no error.
+    pub async fn find_pin(&self, name: &str) -> Result<Option<PinDetails>> {
+        match self.pin(name).await {
+            Err(error) if error.is(ProblemCode::PinNotFound) => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
+    /// Switches a pin back to a kept version.
+    pub async fn rollback_pin(&self, name: &str, request: &RollbackPin) -> Result<PinView> {
+        self.post(&["pins", name, "rollback"], Some(request)).await
+    }
+
+    /// Gives a pin to a team, or to none.
+    pub async fn transfer_pin(&self, name: &str, request: &TransferPin) -> Result<PinTransferred> {
+        self.post(&["pins", name, "transfer"], Some(request)).await
+    }
+
+    /// Says on which nodes engines use a pin.
+    pub async fn set_pin_use(&self, name: &str, request: &PinUse) -> Result<PinDetails> {
+        self.post(&["pins", name, "use"], Some(request)).await
+    }
+
+    /// Deletes a pin, if it has the owner and generation in `owned`. `None` if it is gone, as after a lost response.
+    pub async fn delete_pin(&self, name: &str, owned: Option<(&str, u64)>) -> Result<Option<PinView>> {
+        let (owner, generation) = owned
+            .map(|(owner, generation)| (owner.into(), generation.to_string()))
+            .unzip();
+        match self
+            .delete(
+                &["pins", name],
+                &query([("owner", owner), ("if_generation", generation)]),
+            )
+            .await
+        {
+            Err(error) if error.is(ProblemCode::PinNotFound) => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
+    /// The caller's token and its limits.
+    pub async fn whoami(&self) -> Result<CallerDetails> {
+        self.get(&["whoami"], &[]).await
+    }
+
+    /// All tokens.
+    pub async fn tokens(&self) -> Result<Tokens> {
+        self.get(&["tokens"], &[]).await
+    }
+
+    /// Revokes a token. `None` if it is gone, as after a lost response.
+    pub async fn revoke_token(&self, name: &str) -> Result<Option<TokenDetails>> {
+        match self.delete(&["tokens", name], &[]).await {
+            Err(error) if error.is(ProblemCode::TokenNotFound) => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
+    /// All teams.
+    pub async fn teams(&self) -> Result<TeamList> {
+        self.get(&["teams"], &[]).await
+    }
+
+    /// Sets or removes a team's quota.
+    pub async fn set_quota(&self, team: &str, request: &SetQuota) -> Result<TeamView> {
+        self.post(&["teams", team, "quota"], Some(request)).await
+    }
+
+    /// From a node: its staged models and pins.
+    pub async fn catalog(&self) -> Result<NodeCatalog> {
+        self.get(&["catalog"], &[]).await
+    }
+
+    /// From a node: its running transfers.
+    pub async fn transfers(&self) -> Result<NodeTransfers> {
+        self.get(&["transfers"], &[]).await
+    }
+
+    /// Tells a node which version an engine has loaded.
+    pub async fn report_engine(&self, request: &EngineReport) -> Result<()> {
+        self.post(&["engines"], Some(request)).await.map(|IgnoredAny| ())
+    }
+}

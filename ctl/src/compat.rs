@@ -1,0 +1,197 @@
+//! The released form of the command line. It parses as [`Arguments`] does, and converts in both directions.
+
+use crate::{api::Api, cli::*, error::Failure};
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use std::time::Duration;
+use url::Url;
+
+/// A parsed command line.
+#[derive(Debug)]
+pub struct Cli {
+    /// `--timeout`.
+    pub timeout: Duration,
+    /// `--json`.
+    pub json: bool,
+    /// What to do.
+    pub command: Command,
+    globals: Globals,
+}
+
+/// A command. Those that came after the first release share the variants with an opaque payload.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "the variants are named after their commands")]
+pub enum Command {
+    Manifest(ManifestCommand),
+    DistributeWeights(Box<WithWeights<DistributeArgs>>),
+    /// `distribute` without `--weights`. The parser does not produce it.
+    Distribute(Box<DistributeArgs>),
+    Jobs(JobsCommand),
+    NodesGroup(Group<NodesCommand>),
+    /// `nodes list`. The parser does not produce it.
+    Nodes(OutputArgs),
+    ModelsGroup(Group<ModelsCommand>),
+    /// `models list`. The parser does not produce it.
+    Models(OutputArgs),
+    Cluster(ClusterCommand),
+    Certs(Opaque),
+    Pins(Opaque),
+    Wait(Opaque),
+    Signature(Opaque),
+    Tokens(Opaque),
+    Doctor(Opaque),
+    Dev(Opaque),
+    Man(Opaque),
+    Completion {
+        shell: clap_complete::Shell,
+    },
+}
+
+/// The arguments of a command whose types are private.
+#[derive(Debug)]
+pub struct Opaque(Box<Action>);
+
+impl Cli {
+    /// A client for the endpoints.
+    pub fn api(&self) -> Result<Api, Failure> {
+        self.api_at(&self.endpoints())
+    }
+
+    /// A client for other addresses, with the same token and certificate authority.
+    pub fn api_at(&self, endpoints: &[Url]) -> Result<Api, Failure> {
+        Ok(Api(mooncake_api::Client::new(
+            endpoints,
+            self.timeout,
+            self.globals.credentials.get()?,
+        )?))
+    }
+
+    /// The endpoints in order, or the default one.
+    pub fn endpoints(&self) -> Vec<Url> {
+        self.globals.endpoints()
+    }
+}
+
+impl From<Cli> for Arguments {
+    fn from(mut cli: Cli) -> Self {
+        use Command::*;
+        (cli.globals.timeout, cli.globals.json) = (cli.timeout, cli.json);
+        let action = match cli.command {
+            Manifest(command) => Action::Manifest(command),
+            DistributeWeights(command) => Action::Distribute(command),
+            Distribute(args) => Action::Distribute(Box::new(WithWeights {
+                args: *args,
+                weights: None,
+                base: None,
+                signature: None,
+            })),
+            Jobs(command) => Action::Jobs(command),
+            NodesGroup(group) => Action::Nodes(group),
+            Nodes(output) => Action::Nodes(Group {
+                command: None,
+                output,
+            }),
+            ModelsGroup(group) => Action::Models(group),
+            Models(output) => Action::Models(Group {
+                command: None,
+                output,
+            }),
+            Cluster(command) => Action::Cluster(command),
+            Completion { shell } => Action::Completion { shell },
+            Certs(it) | Pins(it) | Wait(it) | Signature(it) | Tokens(it) | Doctor(it) | Dev(it) | Man(it) => {
+                *it.0
+            }
+        };
+        Self {
+            globals: cli.globals,
+            action,
+        }
+    }
+}
+
+impl FromArgMatches for Command {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let action = Action::from_arg_matches(matches)?;
+        let variant = match action {
+            Action::Manifest(command) => return Ok(Self::Manifest(command)),
+            Action::Distribute(command) => return Ok(Self::DistributeWeights(command)),
+            Action::Jobs(command) => return Ok(Self::Jobs(command)),
+            Action::Nodes(group) => return Ok(Self::NodesGroup(group)),
+            Action::Models(group) => return Ok(Self::ModelsGroup(group)),
+            Action::Cluster(command) => return Ok(Self::Cluster(command)),
+            Action::Completion { shell } => return Ok(Self::Completion { shell }),
+            Action::Certs(_) => Self::Certs,
+            Action::Pins(_) => Self::Pins,
+            Action::Signature(_) => Self::Signature,
+            Action::Tokens(_) | Action::Teams(_) => Self::Tokens,
+            Action::Doctor(_) => Self::Doctor,
+            Action::Dev(_) => Self::Dev,
+            Action::Man(_) => Self::Man,
+            _ => Self::Wait,
+        };
+        Ok(variant(Opaque(Box::new(action))))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        if matches.subcommand().is_some() {
+            *self = Self::from_arg_matches(matches)?;
+        }
+        Ok(())
+    }
+}
+
+impl Subcommand for Command {
+    fn augment_subcommands(command: clap::Command) -> clap::Command {
+        Action::augment_subcommands(command)
+    }
+
+    fn augment_subcommands_for_update(command: clap::Command) -> clap::Command {
+        Action::augment_subcommands(command)
+    }
+
+    fn has_subcommand(name: &str) -> bool {
+        Action::has_subcommand(name)
+    }
+}
+
+impl FromArgMatches for Cli {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let (globals, command) = (
+            Globals::from_arg_matches(matches)?,
+            Command::from_arg_matches(matches)?,
+        );
+        Ok(Self {
+            timeout: globals.timeout,
+            json: globals.json,
+            command,
+            globals,
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.globals.update_from_arg_matches(matches)?;
+        (self.timeout, self.json) = (self.globals.timeout, self.globals.json);
+        self.command.update_from_arg_matches(matches)
+    }
+}
+
+impl Args for Cli {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        Arguments::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Arguments::augment_args_for_update(command)
+    }
+}
+
+impl CommandFactory for Cli {
+    fn command() -> clap::Command {
+        Arguments::command()
+    }
+
+    fn command_for_update() -> clap::Command {
+        Arguments::command_for_update()
+    }
+}
+
+impl Parser for Cli {}

@@ -1,0 +1,247 @@
+//! The bodies that create jobs and pins. Clients send these types, and masters derive their parser and `/openapi.json`
+//! from them. A field that some released master refuses is serialized only if it is set.
+
+use super::{
+    ChosenBy, CreateJobRequest, JobPolicy, ManifestSpec, MinReady, ModelSpec, PinSpec, ReplicaPolicy, at_most,
+};
+use crate::{digest::Digest, ids::ModelRef, manifest::MAX_TARGETS};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// A job whose files a node lists from a source.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[schema(as = SourceJobRequest)]
+#[non_exhaustive]
+pub struct SourceJob {
+    /// Makes the request safe to retry. Default: a new UUID.
+    pub job_id: Option<String>,
+    /// `hf://`, `oci://`, `s3://`, `gs://`, `az://`, an HTTP URL, a file or directory on the seed, or a staged version:
+    /// `model://ID@REVISION` or `pin://NAME`.
+    #[schema(required = true)]
+    pub source: String,
+    /// Glob patterns of files to distribute. Default: all files.
+    pub include: Vec<String>,
+    /// Glob patterns of files to skip; applied after `include`.
+    pub exclude: Vec<String>,
+    /// Keep `.git` and `.cache/huggingface`.
+    pub keep_metadata: bool,
+    /// Overrides parts of the name that is derived from the source.
+    pub model: ModelSpec,
+    /// Default: a node with access to the source, replaced if it goes down.
+    pub seed_node_id: Option<String>,
+    /// Nodes that each download a share of the source, 1 to 16. Default: 1.
+    pub seeds: Option<u32>,
+    /// Explicit targets. Cannot be combined with `selector` or `count`.
+    pub target_nodes: Option<Vec<String>>,
+    /// Targets the nodes in service that have all of these labels; `{}` matches every node.
+    pub selector: Option<BTreeMap<String, String>>,
+    /// Targets this many of the matching nodes.
+    pub count: Option<u32>,
+    /// Attempts and deadline.
+    pub policy: Option<JobPolicy>,
+    /// -10 to 10. Default: 0.
+    pub priority: Option<i64>,
+    /// Check the request and describe the job, but do not create it.
+    pub dry_run: bool,
+    /// Keep one format of weights: `auto`, a format such as `safetensors`, or `gguf:Q4_K_M`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub weights: Option<String>,
+    /// The text of a detached OpenSSF signature, at most 256 KiB. It is staged as `model.sig`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub signature: Option<String>,
+    /// The version to send deltas against. Default: another version of the model.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub base: Option<ModelRef>,
+}
+
+impl SourceJob {
+    /// Identifies the request rather than its listing, so a retry finds its job even if the source has changed. Fields
+    /// with default values are omitted, so adding a field keeps stored digests valid.
+    pub fn digest(&self) -> Digest {
+        const IGNORED: [&str; 3] = ["job_id", "dry_run", "base"];
+        let defaults = serde_json::json!(Self::default());
+        let mut fields = serde_json::json!(self);
+        fields
+            .as_object_mut()
+            .expect("a struct")
+            .retain(|name, value| defaults[name] != *value && !IGNORED.contains(&name.as_str()));
+        fields.sort_all_objects();
+        Digest::sha256(fields.to_string().as_bytes())
+    }
+}
+
+/// A job whose request lists the files.
+// Required fields are optional here, so that one response can name all that are missing.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(expecting = "an object")]
+#[schema(as = ManifestJobRequest)]
+#[non_exhaustive]
+pub struct ManifestJob {
+    /// Makes the request safe to retry. Default: a new UUID.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job_id: Option<String>,
+    /// The model version; must agree with the manifest.
+    #[schema(required = true, nullable = false)]
+    pub model: Option<ModelSpec>,
+    /// What is distributed.
+    #[schema(required = true, nullable = false)]
+    pub manifest: Option<ManifestSpec>,
+    /// The node that downloads from the source.
+    #[schema(required = true, nullable = false)]
+    pub seed_node_id: Option<String>,
+    /// Target node ids, at most 4,096.
+    #[serde(default, deserialize_with = "at_most::<MAX_TARGETS, _, _>")]
+    #[schema(required = true, nullable = false)]
+    pub target_nodes: Option<Vec<String>>,
+    /// Checked against the nodes named.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replica_policy: Option<ReplicaPolicy>,
+    /// Attempts and deadline.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub policy: Option<JobPolicy>,
+    /// -10 to 10. When transfers are queued, higher values start first. Default: 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub priority: Option<i64>,
+    /// Nodes that each download a share of the source. Default: 1.
+    #[schema(minimum = 1, maximum = 16)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seeds: Option<u32>,
+    /// How the caller chose the nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub chosen_by: Option<ChosenBy>,
+    /// The version to send deltas against. Default: another version of the model.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub base: Option<ModelRef>,
+    /// Check the request and describe the job, but do not create it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dry_run: Option<bool>,
+}
+
+/// The fields that the released validator checks.
+impl From<ManifestJob> for CreateJobRequest {
+    fn from(job: ManifestJob) -> Self {
+        Self {
+            job_id: job.job_id,
+            model: job.model,
+            manifest: job.manifest,
+            seed_node_id: job.seed_node_id,
+            target_nodes: job.target_nodes,
+            replica_policy: job.replica_policy,
+            policy: job.policy,
+            priority: job.priority,
+        }
+    }
+}
+
+impl From<CreateJobRequest> for ManifestJob {
+    fn from(job: CreateJobRequest) -> Self {
+        Self {
+            job_id: job.job_id,
+            model: job.model,
+            manifest: job.manifest,
+            seed_node_id: job.seed_node_id,
+            target_nodes: job.target_nodes,
+            replica_policy: job.replica_policy,
+            policy: job.policy,
+            priority: job.priority,
+            ..Self::default()
+        }
+    }
+}
+
+/// Creates or updates a pin. With neither `source` nor `manifest`, only the settings of an existing pin change.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = ApplyPin)]
+#[non_exhaustive]
+pub struct PinRequest {
+    /// 1 to 63 of `a-z 0-9 . _ -`, starting with a letter or digit.
+    #[schema(pattern = "^[a-z0-9][a-z0-9._-]{0,62}$")]
+    pub name: String,
+    /// Replaces all of the pin's settings.
+    pub settings: PinSpec,
+    /// A source as in a job. It is listed once, during this request.
+    pub source: Option<String>,
+    /// Glob patterns of the source's files to pin. Default: all files.
+    #[serde(default)]
+    pub include: Vec<String>,
+    /// Glob patterns of the source's files to skip.
+    #[serde(default)]
+    pub exclude: Vec<String>,
+    /// Keep one format of the source's weights: `auto`, a format such as `safetensors`, or `gguf:Q4_K_M`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub weights: Option<String>,
+    /// The text of a detached OpenSSF signature of the source, at most 256 KiB. It is staged as `model.sig`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub signature: Option<String>,
+    /// The version to send deltas against. Default: the pin's current version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub base: Option<ModelRef>,
+    /// The options that selected the files of `manifest`, such as `--weights auto`. An update warns if it drops them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filters: Vec<String>,
+    /// Keep the source's `.git` and `.cache/huggingface`.
+    #[serde(default)]
+    pub keep_metadata: bool,
+    /// Overrides parts of the name that is derived from the source.
+    #[serde(default)]
+    pub model: ModelSpec,
+    /// The files, instead of a source.
+    pub manifest: Option<ManifestSpec>,
+    /// Refuse a change unless the pin has this generation. 0 means that it must not exist.
+    pub if_generation: Option<u64>,
+    /// Report the outcome, and change nothing.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// Accept a version with missing shards or Git LFS pointers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_incomplete: bool,
+    /// Never evict the last copy of a version that fell out of `keep`. Default: unchanged, or false for a new pin.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_last_copy: Option<bool>,
+    /// How many nodes must have an update before it becomes current. Default: unchanged, or `100%` for a new pin.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub min_ready: Option<MinReady>,
+    /// Stage the update without switching to it. `false` promotes a held update. Default: false with a source or
+    /// manifest, and otherwise unchanged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hold: Option<bool>,
+    /// The program that manages the pin. It is set at creation, and every update must repeat it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::{ApplyPin, SourceJobRequest};
+
+    #[test]
+    fn every_released_field_is_still_read() {
+        fn check<Released: ToSchema, Current: ToSchema>() {
+            let [released, current] = [Released::schema(), Current::schema()].map(|s| serde_json::json!(s));
+            for (name, field) in released["properties"].as_object().unwrap() {
+                let now = current["properties"].get(name);
+                assert_eq!(now.map(|now| &now["type"]), Some(&field["type"]), "{name}");
+            }
+            assert_eq!(current["required"], released["required"]);
+        }
+        check::<SourceJobRequest, SourceJob>();
+        check::<CreateJobRequest, ManifestJob>();
+        check::<ApplyPin, PinRequest>();
+    }
+
+    #[test]
+    fn unset_fields_are_not_sent_to_masters_that_would_refuse_them() {
+        assert_eq!(
+            serde_json::json!(PinRequest::default()),
+            serde_json::json!(ApplyPin::default())
+        );
+        assert_eq!(
+            serde_json::json!(SourceJob::default()),
+            serde_json::json!(SourceJobRequest::default())
+        );
+    }
+}
