@@ -475,6 +475,11 @@ pub(super) fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin
     details.rollout = pin_rollout(state, access, pin, &details.pin);
     details.owner = state.pin_owner(name).map(str::to_owned);
     details.versions = state.version_origins(name, pin);
+    for version in &mut details.versions {
+        version
+            .source
+            .take_if(|source| access.scope().is_some_and(|scope| !scope.has_source(source)));
+    }
     (details.team, details.team_name) = (access.pin_team(state, name), state.team_of_pin(name).cloned());
     details
 }

@@ -273,6 +273,8 @@ record! {
             8 => terms: Option<PinTerms>,
             /// The owner that a new pin gets, and that an existing one must have.
             9 => owner: Option<String>,
+            /// The source of `content` as typed, without secrets.
+            10 => source: Option<String>,
         }
     }
 }

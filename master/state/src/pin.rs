@@ -51,6 +51,8 @@ record! {
             /// `None` if the version predates cluster version 7.
             3 => created_ms: Option<u64>,
             4 => author: Option<Author>,
+            /// See [`VersionOrigin::source`].
+            5 => source: Option<String>,
         }
     }
 }
@@ -368,6 +370,7 @@ impl State {
             if let Some(record) = self.version_record(name, &version.content.model) {
                 origin.created_by = record.author.as_ref().map(|author| author.name.clone());
                 origin.created_at = record.created_ms.map(rfc3339);
+                origin.source.clone_from(&record.source);
             }
             origin
         });

@@ -211,6 +211,10 @@ pub struct VersionOrigin {
     pub created_by: Option<String>,
     /// RFC 3339. Null for a version from before 0.2.0.
     pub created_at: Option<String>,
+    /// Its source as typed, without a URL's credentials, query and fragment. Absent for a manifest, outside the caller's
+    /// sources, and before cluster version 12.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
 }
 
 impl VersionOrigin {
@@ -221,6 +225,7 @@ impl VersionOrigin {
             kind,
             created_by: None,
             created_at: None,
+            source: None,
         }
     }
 }

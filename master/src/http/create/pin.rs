@@ -13,8 +13,8 @@ use bytes::Bytes;
 use mooncake_files::lost_in_update;
 use mooncake_proto::{
     api::{
-        CreateJobRequest, ListRequest, ListSource, ManifestSpec, MinReady, ModelSummary, OptionKind,
-        PinRequest, PinSpec, SourceOptions, Warning, parse_pin_name,
+        CreateJobRequest, ListRequest, ListSource, MODEL_SCHEME, ManifestSpec, MinReady, ModelSummary,
+        OptionKind, PinRequest, PinSpec, SourceOptions, Warning, parse_pin_name,
     },
     ids::{ModelRef, NodeId},
     manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
@@ -51,6 +51,7 @@ pub(in crate::http) struct ResolvedPin {
     pub warnings: Vec<Warning>,
     parsed: Option<Parsed>,
     options: SourceOptions,
+    source: Option<String>,
 }
 
 impl ResolvedPin {
@@ -77,6 +78,7 @@ impl ResolvedPin {
             warnings: Vec::new(),
             parsed: None,
             options: SourceOptions::default(),
+            source: request.source.as_deref().map(without_secrets),
         };
         pin.check_access(&ctx.consensus.state(), access)?;
         let matching = pin.check_nodes(ctx)?;
@@ -345,6 +347,7 @@ impl ResolvedPin {
             keep_last_copy: Some(self.keep_last_copy.unwrap_or(state.keeps_last_copy(&self.name))),
             terms: Some(self.terms(state)),
             owner: self.owner.clone(),
+            source: self.source.clone(),
         }
     }
 
@@ -377,6 +380,23 @@ impl ResolvedPin {
             listed_by,
         });
         self.parsed = Some(parsed);
+    }
+}
+
+/// The source without the parts of a URL that can hold a password or a signature, and of bounded length.
+fn without_secrets(source: &str) -> String {
+    let source = source.trim();
+    if source.starts_with('/') || source.starts_with(MODEL_SCHEME) {
+        return cut(source).into();
+    }
+    let source = source.split(['?', '#']).next().unwrap_or_default();
+    // In `hf://NAME@REVISION`, the name only looks like a user.
+    match url::Url::parse(source) {
+        Ok(mut url) if url.scheme() != "hf" && (!url.username().is_empty() || url.password().is_some()) => {
+            let _ = (url.set_username(""), url.set_password(None));
+            cut(url.as_str()).into()
+        }
+        _ => cut(source).into(),
     }
 }
 
@@ -531,5 +551,33 @@ fn settings(spec: PinSpec) -> Result<PinSettings, ApiError> {
     match faults.is_empty() {
         true => Ok(settings),
         false => Err(ApiError::faults(faults)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::without_secrets;
+
+    #[test]
+    fn recorded_source_loses_only_its_secrets() {
+        for kept in [
+            "hf://org/name@v3/onnx",
+            "hf://gpt2@v1",
+            "oci://host:5000/m@sha256:ab",
+            "/models/a?b#c",
+            "model://m@r?format=bin",
+        ] {
+            assert_eq!(without_secrets(&format!(" {kept}\n")), kept);
+        }
+        for source in [
+            "https://host/m?X-Amz-Signature=s",
+            "https://host/m#s",
+            "https://user:s@x@host/m",
+        ] {
+            assert_eq!(without_secrets(source), "https://host/m");
+        }
+        // Nodes accept these spellings too.
+        assert_eq!(without_secrets("https:/host/m?signature=s"), "https:/host/m");
+        assert_eq!(without_secrets("https:user:s@host/m"), "https://host/m");
     }
 }

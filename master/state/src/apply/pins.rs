@@ -79,6 +79,16 @@ impl Apply<'_> {
                 );
             }
         }
+        if let Some(content) = content
+            && (change.source.is_some() || record.versions.contains_key(&content.model))
+        {
+            record
+                .versions
+                .entry(content.model.clone())
+                .or_default()
+                .source
+                .clone_from(&change.source);
+        }
         if unchanged.is_some() {
             *self.pin_record(name) = record;
             return Ok(());

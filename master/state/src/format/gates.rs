@@ -53,6 +53,7 @@ impl JobRequest {
 
 impl PinChange {
     fn reduce_to(&mut self, version: u32) {
+        self.source.take_if(|_| version < RECORDS_CLUSTER_VERSION);
         self.terms
             .take_if(|terms| version < ROLLOUT_CLUSTER_VERSION && *terms == PinTerms::default());
         if version < PLACEMENT_CLUSTER_VERSION {
@@ -101,7 +102,10 @@ mod tests {
             (1, described),
             (LIFECYCLE_CLUSTER_VERSION, job(|job| job.options.extra_seeds = 1)),
             (TEAMS_CLUSTER_VERSION, job(|job| job.is_push = true)),
-            (POLICY_CLUSTER_VERSION, pin(|_| {})),
+            (
+                POLICY_CLUSTER_VERSION,
+                pin(|pin| pin.source = Some("hf://o/m".into())),
+            ),
             (
                 PLACEMENT_CLUSTER_VERSION,
                 pin(|pin| pin.keep_last_copy = Some(true)),
