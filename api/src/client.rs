@@ -18,7 +18,7 @@ use std::{
 };
 use url::Url;
 
-/// Passes over the endpoints: enough to outlast an election.
+/// The number of passes over the endpoints: enough to outlast an election.
 const ROUNDS: u32 = 5;
 /// The pause after the first pass. It doubles with each.
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
@@ -26,13 +26,13 @@ const ROUND_PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// While a response is outstanding, the endpoint is probed this often, and has this long to respond to the probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// Far above any page of results.
+/// The largest response body, far above any page of results.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 /// A client for the masters of one cluster, or for one node.
 pub struct Client {
     endpoints: Vec<Endpoint>,
-    /// The endpoint that responded last.
+    /// The index of the endpoint that last responded successfully.
     preferred: AtomicUsize,
     timeout: Duration,
 }
@@ -40,9 +40,9 @@ pub struct Client {
 struct Endpoint {
     base: Url,
     client: reqwest::Client,
-    /// The token, if any.
+    /// The header with the token, if there is one.
     headers: reqwest::header::HeaderMap,
-    /// The last request failed on its certificate.
+    /// The last request failed because the endpoint's certificate is not trusted.
     is_untrusted: AtomicBool,
 }
 
@@ -85,7 +85,7 @@ impl Client {
             .map(|endpoint| (&endpoint.base, &endpoint.client))
     }
 
-    /// Whether the last request to each endpoint failed on its certificate.
+    /// Whether the last request to every endpoint failed because its certificate is not trusted.
     pub fn is_untrusted(&self) -> bool {
         self.endpoints
             .iter()
@@ -100,7 +100,7 @@ impl Client {
         }
     }
 
-    /// Like [`Self::call`] for a POST that lists a source. It is repeated for as long as the listing continues.
+    /// Like [`Self::call`] for a POST that lists a source. It is retried for as long as the listing continues.
     #[doc(hidden)]
     pub async fn post_listing<T: DeserializeOwned>(
         &self,
@@ -111,7 +111,7 @@ impl Client {
         let began = Instant::now();
         loop {
             match self.call(Method::POST, path, &[], Some(body), extra).await {
-                // The leader gives up first, unless it changes.
+                // The leader's timeout expires before this one, unless leadership changes.
                 Err(error) if error.has_fault(STILL_LISTING) && began.elapsed() < 2 * LISTING_TIMEOUT => {}
                 other => return other,
             }
@@ -208,14 +208,14 @@ impl Client {
 impl Endpoint {
     fn url(&self, path: &[&str]) -> Url {
         let mut url = self.base.clone();
-        // Endpoints have a host, so that they can have segments.
+        // This cannot fail: an endpoint's URL has a host, so it can have path segments.
         if let Ok(mut segments) = url.path_segments_mut() {
             segments.pop_if_empty().extend(path);
         }
         url
     }
 
-    /// Returns once a probe times out. The kernel accepts connections for a frozen process, so only a response shows life.
+    /// Returns once a probe times out. Connecting proves nothing: the kernel accepts connections for a frozen process.
     async fn frozen(&self) {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
@@ -279,7 +279,7 @@ impl Endpoint {
         classify(status, &bytes, after)
     }
 
-    /// `timeout` applies to the head and to each piece.
+    /// Streams a GET's body to `take`. `timeout` applies to the response headers and to each piece of the body.
     async fn receive<E>(
         &self,
         path: &[&str],
@@ -363,7 +363,7 @@ fn is_still_listing(problem: &Problem) -> bool {
     problem.errors.iter().any(|error| error.code == STILL_LISTING)
 }
 
-/// The explanation in a problem document, whatever else is in it.
+/// The `detail` field of a problem document, even if the other fields are unknown.
 fn detail_of(body: &[u8]) -> Option<String> {
     let value: serde_json::Value = serde_json::from_slice(body).ok()?;
     Some(value.get("detail")?.as_str()?.to_owned())

@@ -9,19 +9,19 @@ use mooncake_state::{
 };
 use std::collections::BTreeMap;
 
-/// Chains of proposals under way at once: below what consensus takes, so that callers find room beside it.
+/// The most chains that are proposed concurrently. Below the consensus layer's limit, to leave capacity for API requests.
 const CHAINS_AT_ONCE: usize = 64;
-/// Parts of a blob proposed at once: keeps the log's pipeline busy without filling it.
+/// The most parts of a blob that are proposed concurrently: enough to keep the log's pipeline busy without filling it.
 const PARTS_AT_ONCE: usize = 4;
 
 pub(crate) struct Outcome {
-    /// Committed and not refused.
+    /// The number of commands that were committed and not refused.
     pub effective: usize,
-    /// Of which nothing is known, or which found no room.
+    /// The commands whose outcome is unknown, or that were not accepted for lack of capacity.
     pub unsettled: Vec<Entry>,
 }
 
-/// Proposes chains side by side, each one in order.
+/// Proposes independent chains of commands concurrently, each chain in order.
 pub(crate) async fn propose_all(ctx: &MasterContext, commands: Vec<Entry>) -> Outcome {
     let chains = stream::iter(chains(commands).into_values());
     let outcomes: Vec<Outcome> = chains
@@ -85,7 +85,7 @@ pub(crate) async fn propose_chain(ctx: &MasterContext, chain: Vec<Entry>) -> Out
             Err(error @ ProposeError::TooLarge { .. }) => {
                 ctx.metrics.proposal(name, "too_large");
                 tracing::error!(command = name, %error, "a command of this program does not fit into the log");
-                // A task's end must not get lost: its job would wait for ever.
+                // A task's result must not be lost, or its job would wait forever.
                 if let Some(failed) = too_large(&command, &error.to_string()) {
                     chain = std::iter::once(failed)
                         .chain(chain)
@@ -97,7 +97,7 @@ pub(crate) async fn propose_chain(ctx: &MasterContext, chain: Vec<Entry>) -> Out
                 ctx.metrics.proposal(name, "unsettled");
                 tracing::debug!(command = name, %error, "a command was not settled");
                 outcome.unsettled.push(command);
-                // Those after it must not overtake it.
+                // The rest of the chain must not overtake this command.
                 outcome.unsettled.extend(chain);
                 return outcome;
             }
@@ -106,8 +106,8 @@ pub(crate) async fn propose_chain(ctx: &MasterContext, chain: Vec<Entry>) -> Out
     outcome
 }
 
-/// What is reported of an attempt whose own report does not fit into the log. `None`: it was no such report, or it is
-/// this one already.
+/// The failure to report in place of an attempt's result that does not fit into the log. `None` if the command is not
+/// such a result, or is already this replacement.
 fn too_large(command: &Entry, error: &str) -> Option<Entry> {
     let report = match &command.mutation {
         Mutation::Seal { report, .. } | Mutation::ReportStaged { report, .. } => report,
@@ -128,7 +128,7 @@ fn too_large(command: &Entry, error: &str) -> Option<Entry> {
     }.at(command.now_ms))
 }
 
-/// [`Failure::code`].
+/// The [`Failure::code`] of that replacement.
 const REPORT_TOO_LARGE: &str = "report_too_large";
 
 fn log_refusal(command: &Mutation, reply: &Reply) {
@@ -151,7 +151,7 @@ fn log_applied(ctx: &MasterContext, command: &Mutation) {
         tracing::info!(job = %create.job, model = %create.model, seed = %create.seed, targets = create.targets.len(), "job created");
     }
     match command {
-        // A node that says goodbye is only suspected if a job has come to need it meanwhile.
+        // A node that announces its shutdown becomes suspected instead of down if a job has come to need it meanwhile.
         Mutation::SetNodeStatus { node, reason, .. } => {
             match ctx.consensus.state().node(node).map(|n| n.status) {
                 Some(NodeStatus::Suspected) => tracing::info!(%node, reason, "node suspected"),
@@ -219,7 +219,7 @@ fn log_applied(ctx: &MasterContext, command: &Mutation) {
     }
 }
 
-/// What must stay in order among itself: the commands of one artifact, those of one node, the rest.
+/// Groups commands into chains that must stay in order: one per artifact, one per node, and one for the rest.
 fn chains(commands: Vec<Entry>) -> BTreeMap<String, Vec<Entry>> {
     let mut chains: BTreeMap<String, Vec<Entry>> = BTreeMap::new();
     for command in commands {
@@ -250,7 +250,7 @@ mod tests {
     use mooncake_state::{Failure, Fence, ReportId};
 
     #[test]
-    fn an_end_that_does_not_fit_is_still_an_end() {
+    fn oversized_report_is_replaced_by_a_failure() {
         let report = ReportId {
             model: ModelRef {
                 model_id: "m".into(),

@@ -1,9 +1,8 @@
 //! The pure [`State`] behind the Raft store's [`StateMachine`].
 //!
-//! Guaranteed: every master applies the same commands in the same order and nothing else. An entry that this
-//! program cannot decode ends the process: skipping it would make its state differ from the others'. So does a cluster
-//! version above what this program supports. Both are said by [`Machine::too_old`]: starting this program again would
-//! change nothing.
+//! Guaranteed: every master applies the same commands in the same order, and nothing else. An entry that this build
+//! cannot decode ends the process, because skipping it would make the state diverge. So does an unsupported cluster
+//! version. [`Machine::too_old`] reports both cases, in which restarting the same build would not help.
 
 use std::sync::{Arc, OnceLock};
 
@@ -15,15 +14,15 @@ use tokio::sync::broadcast;
 
 use super::version;
 
-/// Version byte of a reply. It never leaves the process that applied the entry.
+/// The version byte of an encoded reply. Replies never leave the process that applied the entry.
 const REPLY_VERSION: u8 = 1;
-/// Changes that a slow listener may be behind before it is told to look at everything again.
+/// How many changes a slow subscriber may lag behind before it has to reread the whole state.
 const CHANGE_QUEUE: usize = 4096;
 
 /// What the last entries changed visibly.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// These jobs. Sent under the state's write lock: whoever reads the state afterwards sees the change.
+    /// These jobs changed. Sent under the state's write lock, so any later read of the state sees the change.
     Jobs(Arc<[JobId]>),
     /// A snapshot replaced the whole state: everything may have changed.
     Everything,
@@ -38,7 +37,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// An empty state, and where its changes are announced.
+    /// Creates a machine with an empty state, and the channel that announces its changes.
     pub(crate) fn new() -> (Self, broadcast::Sender<Change>) {
         let (changes, _) = broadcast::channel(CHANGE_QUEUE);
         let state = State::new();
@@ -58,12 +57,12 @@ impl Machine {
         )
     }
 
-    /// The state.
+    /// The state after the last applied entry.
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Why this program cannot go on with this log, if that is so.
+    /// Why this build is too old to continue with this log, if it is.
     pub fn too_old(&self) -> Option<&Arc<str>> {
         self.too_old.get()
     }
@@ -74,7 +73,7 @@ impl Machine {
     }
 }
 
-/// Reads the answer that [`Machine`] gave to a command.
+/// Decodes the reply that [`Machine`] returned for a command.
 pub(crate) fn decode_reply(bytes: &[u8]) -> Result<Reply, codec::CodecError> {
     codec::decode(REPLY_VERSION, bytes)
 }
@@ -85,7 +84,7 @@ impl StateMachine for Machine {
     fn apply(&mut self, log_id: LogId, command: &[u8]) -> Result<Vec<u8>, String> {
         mooncake_raft_store::sabotage::stall("apply");
         let index = log_id.index();
-        // The record's checksum held, so these are the bytes that were proposed.
+        // The log record's checksum matched, so these are the bytes that were proposed.
         let applied = self.state.apply_encoded(index, command).map_err(|error| {
             self.give_up(format!(
                 "log entry {log_id} cannot be read by this program ({error}): it was written by a newer version; \
@@ -96,7 +95,7 @@ impl StateMachine for Machine {
             .map_err(|why| self.give_up(format!("log entry {log_id}: {why}")))?;
         tracing::trace!(index, reply = ?applied.reply, "applied");
         if !applied.jobs.is_empty() {
-            // Nobody listening is fine.
+            // Sending fails only if there is no subscriber, which is fine.
             let _ = self.changes.send(Change::Jobs(applied.jobs.into()));
         }
         Ok(codec::encode(REPLY_VERSION, &applied.reply))
@@ -140,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn applies_answers_and_survives_a_snapshot() {
+    fn applies_an_entry_and_restores_it_from_a_snapshot() {
         let (mut machine, _changes) = Machine::new();
         let reply = machine.apply(log_id(1, 1), &tick(5_000)).unwrap();
         assert_eq!(decode_reply(&reply).unwrap(), Reply::Done);
@@ -164,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_a_newer_program_can_apply_is_refused_and_said() {
+    fn data_from_a_newer_release_is_refused_and_reported() {
         let (mut machine, _changes) = Machine::new();
         let why = machine.apply(log_id(1, 1), &[200, 1, 2, 3]).unwrap_err();
         assert!(why.contains("written by a newer version"), "{why}");

@@ -1,5 +1,5 @@
-//! What a leader does for the cluster itself, beside the jobs: completes a membership change that its predecessor
-//! left in half, and raises the cluster's version when every master supports and allows a newer one.
+//! The leader's cluster maintenance: completes a membership change that its predecessor left unfinished, and raises the
+//! cluster version when every master supports and allows a newer one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use super::handle::Handle;
 use super::version;
 
-/// Between two looks. Neither task is urgent: a joint membership works, it only needs both quorums.
+/// The time between two checks. Neither task is urgent: a joint membership works, and only needs both quorums.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How long one master may take to say which version it supports.
+/// How long a master may take to report which version it supports.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs until consensus is gone.
+/// Runs until consensus shuts down.
 pub(crate) async fn run(handle: Handle) {
     let mut leadership = handle.leadership();
     loop {
@@ -32,7 +32,7 @@ pub(crate) async fn run(handle: Handle) {
 
 async fn complete_change(handle: &Handle) {
     let inner = &handle.inner;
-    // A change that this very leader makes is joint for a moment too, and completes itself.
+    // This leader's own membership changes are briefly joint too, but they hold this lock and complete themselves.
     let Ok(_one) = Arc::clone(&inner.changing).try_lock_owned() else {
         return;
     };
@@ -52,7 +52,7 @@ async fn complete_change(handle: &Handle) {
 }
 
 async fn raise_version(handle: &Handle) {
-    // A stuck state machine must not take another of Raft's threads with it.
+    // Read on a blocking thread, so that a stuck state machine does not block another of Raft's threads.
     let reader = handle.clone();
     let Ok(current) = tokio::task::spawn_blocking(move || reader.state().cluster_version()).await else {
         return;
@@ -78,7 +78,7 @@ async fn raise_version(handle: &Handle) {
         (answer.disk_id == member.disk_id).then(|| version::limit(version::of_probe(answer), hold))
     }))
     .await;
-    // Every master has to be asked: one that is away may come back as what it was.
+    // Every master must respond, because one that is unreachable may return with its old release.
     let Some(answers) = answers.into_iter().collect::<Option<Vec<_>>>() else {
         tracing::debug!(
             current,
@@ -90,8 +90,8 @@ async fn raise_version(handle: &Handle) {
     if version <= current {
         return;
     }
-    // Nobody joins between the question and the answer that is in the log: who was added has been asked, or is asked
-    // under the new version. Not held while the questions are under way, which may take seconds.
+    // The lock and the membership check ensure that every member was probed. One that joins later is checked against the
+    // new version. The lock is not held during the probes, which may take seconds.
     let Ok(_one) = Arc::clone(&handle.inner.changing).try_lock_owned() else {
         return;
     };

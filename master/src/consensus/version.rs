@@ -1,4 +1,4 @@
-//! The newest cluster version that this program supports, and what others say of theirs.
+//! The newest cluster version that this build supports, and the versions that other masters report.
 
 use std::sync::OnceLock;
 
@@ -6,15 +6,15 @@ use mooncake_proto::pb::raft as pb;
 use mooncake_state::SUPPORTED_CLUSTER_VERSION;
 use tonic::Response;
 
-/// The response metadata that carries a master's hold. The released responses cannot gain a field.
+/// The metadata key for a master's hold (`--max-cluster-version`), because the released responses cannot gain a field.
 const HOLD_KEY: &str = "mooncake-max-cluster-version";
 
 /// This process's `--max-cluster-version`.
 static HOLD: OnceLock<u32> = OnceLock::new();
-/// What this build supports, if its `main` said so.
+/// The newest cluster version that this build supports, if its `main` set one.
 static SUPPORTED: OnceLock<u32> = OnceLock::new();
 
-/// Says which newest cluster version this build can run under. Later words change nothing.
+/// Sets the newest cluster version that this build can run under. Only the first call has an effect.
 pub(crate) fn set_supported(version: u32) {
     let _ = SUPPORTED.set(version);
 }
@@ -52,12 +52,12 @@ pub(crate) fn limit(supported: u32, hold: Option<u32>) -> u32 {
     hold.map_or(supported, |hold| hold.min(supported))
 }
 
-/// What the master that answered supports. A program from before the field says nothing, which means 1.
+/// The version that the probed master supports. A release that predates the field sends 0, which means version 1.
 pub(crate) fn of_probe(answer: &pb::ProbeResponse) -> u32 {
     answer.supported_cluster_version.max(1)
 }
 
-/// Whether this program may run on a state of this version; the refusal says what to do.
+/// Checks that this build can run under the cluster version. The error gives the remedy.
 pub(crate) fn check(cluster_version: u32) -> Result<(), String> {
     match cluster_version <= supported() {
         true => Ok(()),

@@ -3,7 +3,7 @@
 use mooncake_proto::{manifest::Manifest, text::cut};
 use std::collections::BTreeMap;
 
-/// Files that are named; the rest are counted.
+/// The most files that the message names. The rest are counted.
 const MAX_NAMED: usize = 10;
 
 pub(super) fn describe(known: &Manifest, requested: &Manifest) -> String {

@@ -34,7 +34,7 @@ pub(super) async fn apply_to_copy(
 }
 
 impl Parsed {
-    /// What the job would be.
+    /// Describes the job that the request would create.
     pub async fn preview(&self) -> Result<JobPreview, ApiError> {
         let encoded = self.manifest.bytes.clone();
         let list = move || {

@@ -1,4 +1,4 @@
-//! Has a node list a source.
+//! Asks a node to list a source.
 //!
 //! Being allowed to read a source does not mean that a node has the credentials or the route. So nodes are tried
 //! until one succeeds, and that one becomes the seed.
@@ -43,12 +43,12 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// While no node responds, the number of nodes that are asked doubles at this interval, up to the limit.
 const HEDGE_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_HEDGES: usize = 8;
-/// Nodes that try to list one source. A mistyped name fails on each of them, and hubs limit their callers' requests.
+/// The most nodes that try to list one source. A mistyped name fails on each of them, and hubs limit request rates.
 const MAX_LISTERS: usize = 256;
 
-/// Which nodes should list.
+/// Which nodes should list the source.
 pub(crate) struct Seeding<'a> {
-    /// The only node that may.
+    /// If set, the only node that may list it.
     pub named: Option<NodeId>,
     /// A node that is known to have read this source, or a related one.
     pub preferred: Option<NodeId>,
@@ -208,7 +208,7 @@ async fn ask_until_settled(
         }
         // A disconnected node either reconnects or stops being a candidate.
         if errors.iter().all(|(_, error)| *error != CallError::Disconnected) {
-            // A node that got as far as the signature has more to say than one without credentials.
+            // The error of a node that got as far as the signature is more useful than that of one without credentials.
             errors.sort_by_key(|(_, error)| error.is(Code::SignatureRefused));
             return Err(match errors.pop() {
                 Some((node, error)) => ListError::Node(node, error),
@@ -256,7 +256,7 @@ fn is_worth_more_nodes(errors: &[(NodeId, CallError)]) -> bool {
         && !errors.iter().any(is_final)
 }
 
-/// A signature that a target has refused is worth listing only for another target.
+/// Whether `node` may list after these errors. Once a target has refused the signature, only other targets may.
 fn may_follow(errors: &[(NodeId, CallError)], node: &NodeId, targets: &[NodeId]) -> bool {
     let is_verdict =
         |error: &(NodeId, CallError)| error.1.is(Code::SignatureRefused) && targets.contains(&error.0);
@@ -299,7 +299,7 @@ async fn ask(
                     }
                 }
             }
-            // One node that fails is an exception. If several do, most of the others will too.
+            // One failure is probably an exception. If several nodes fail, most of the others will too.
             if errors.len() == 1 {
                 continue;
             }

@@ -32,7 +32,7 @@ use mooncake_state::{
 };
 use tokio::sync::Semaphore;
 
-/// Blobs up to this size travel inside the create command; with both of them and every target there is room.
+/// Blobs up to this size are inlined in the entry that creates the job, which leaves space for both and for the targets.
 const INLINE_BLOB_BYTES: usize = 64 << 10;
 
 /// Large bodies and listings are parsed one at a time.
@@ -40,12 +40,12 @@ pub(crate) static PARSE_LARGE: Semaphore = Semaphore::const_new(1);
 
 /// A body that was parsed and validated, ready for the log.
 pub(crate) struct Parsed {
-    /// Its file and source lists are empty: they are in the blobs, and a million object ids are not kept twice.
+    /// The job with empty file and source lists. Those are in the blobs, so that a million object ids are not kept twice.
     pub valid: ValidJob,
     pub request_digest: Digest,
     pub manifest: Blob,
     pub sources: Blob,
-    /// What this site's policy has against it (`--require-checksums`): it holds for new jobs.
+    /// Violations of this site's policy (`--require-checksums`), which applies only to new jobs.
     pub(crate) policy_faults: Faults,
     options: JobOptions,
     pub intent: JobIntent,
@@ -53,13 +53,13 @@ pub(crate) struct Parsed {
     pub name: Option<name::Name>,
     /// The `base` of a request with a manifest, until [`Parsed::set_base`] has checked it.
     pub requested_base: Option<ModelRef>,
-    /// [`submit`] gives the same answer, and commits nothing.
+    /// [`submit`] returns the same result, but commits nothing.
     pub dry_run: bool,
     /// The source of one file, to ask nodes whether they may read it.
     first_source: Option<String>,
-    /// Several seeds can share every file.
+    /// Every file's download can be split among several seeds.
     can_share: bool,
-    /// A node listed it in the hub repository that has its id.
+    /// A node listed the model in the hub repository that has its id.
     is_from_hub: bool,
     /// Set if the caller uploads the files.
     pub push: Option<Push>,
@@ -88,8 +88,7 @@ impl Blob {
     }
 }
 
-/// What is wrong with the request itself, and the nodes it names, so that the answer can name those that are
-/// not known too.
+/// A request's validation errors, and the nodes that it names, so that the response can report unknown nodes too.
 pub(crate) struct Refused {
     pub faults: Faults,
     pub seed: Option<String>,
@@ -146,7 +145,7 @@ fn encode(mut valid: ValidJob, policy_faults: Faults) -> Parsed {
     }
 }
 
-/// Adds a fault for each node that is not registered.
+/// Adds a validation error for each node that is not registered.
 pub(crate) fn unknown_nodes(
     state: &Replicated,
     seed: Option<&NodeId>,
@@ -203,7 +202,7 @@ pub(crate) async fn submit(
         if !faults.is_empty() {
             return Err(ApiError::faults(faults));
         }
-        // An engine on the node is waiting for a pull.
+        // Pulls ignore cordons, because an engine on the node is waiting.
         if parsed.intent.purpose != Purpose::Pull {
             let (valid, model) = (&parsed.valid, &parsed.valid.manifest.model);
             let seed = (!is_available(&state, model)).then_some(&valid.seed);
@@ -225,7 +224,7 @@ pub(crate) async fn submit(
         let command = access.sign(command(ctx, job, &parsed, inline));
         let reply = match ctx.consensus.commit(&command).await {
             Ok(reply) => reply,
-            // Two blobs that are small each, and many targets: without the blobs it fits.
+            // Two small blobs and many targets can exceed the limit together. The entry fits without the blobs.
             Err(ProposeError::TooLarge { .. }) if inline == Inline::Small => {
                 inline = Inline::Nothing;
                 put_blobs(ctx, &parsed, inline, false)
@@ -233,7 +232,7 @@ pub(crate) async fn submit(
                     .map_err(|e| e.with_job(job.as_str()))?;
                 continue;
             }
-            // A valid job fits then: its targets' names and warnings are bounded.
+            // Without inline blobs a valid job should fit, because its target names and warnings are bounded.
             Err(error @ ProposeError::TooLarge { .. }) => {
                 let detail = format!("{error}: name fewer targets, or shorter names");
                 let mut faults = Faults::default();
@@ -254,7 +253,7 @@ pub(crate) async fn submit(
                 }
                 Ok(created)
             }
-            // Put long ago, and pruned between the look and the command.
+            // The blob was stored long ago, and was pruned between the check and the commit.
             Reply::BlobMissing { .. } if !put_again => {
                 put_again = true;
                 put_blobs(ctx, &parsed, inline, true)
@@ -355,7 +354,7 @@ fn command(ctx: &MasterContext, job: &JobId, parsed: &Parsed, inline: Inline) ->
     })
 }
 
-/// Puts what does not fit into the command; what the state has already is put only if `again`.
+/// Stores the blobs that are not inlined. Those that the state already has are stored only if `again` is set.
 pub(crate) async fn put_blobs(
     ctx: &MasterContext,
     parsed: &Parsed,

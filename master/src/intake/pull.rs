@@ -59,7 +59,7 @@ pub(crate) struct Listings {
     probes: Mutex<HashMap<String, Probe>>,
 }
 
-/// When it started, and whether the hub responded.
+/// When a probe of the hub started, and whether the hub responded.
 type Probe = (Instant, Arc<OnceCell<bool>>);
 
 impl Listings {
@@ -184,7 +184,7 @@ impl Pull {
         }
     }
 
-    /// The node has checked the token, but against a copy of the tokens that may be older.
+    /// Checks the token again, because the node's copy of the tokens may be out of date.
     fn authenticate(&mut self) -> Result<(), wire::Failure> {
         let Ok(sha256) = self.request.token_sha256[..].try_into() else {
             return Ok(());
@@ -230,7 +230,7 @@ impl Pull {
         }
     }
 
-    /// Asked only where the cluster could stand in for the hub, since a job takes minutes to give up on it.
+    /// Probes the hub. Used only where the cluster could replace the hub, since a job takes minutes to give up on it.
     async fn is_hub_up(&self, found: &Found) -> bool {
         let mut request = ListSource::default();
         (request.request.source, request.names_only) = (found.probe().unwrap_or_default(), true);
@@ -264,7 +264,7 @@ impl Pull {
         at_most(&PARSE_LARGE, "pull", find).await
     }
 
-    /// Completes what the cluster knows. While the hub is down, the files that are staged somewhere have to do.
+    /// Completes the cluster's listing from the hub. While the hub is down, falls back to the files that are staged.
     async fn ask_hub(&mut self, known: Option<Found>) -> Result<Found, wire::Failure> {
         let (repo, revision) = match &known {
             Some(found) => (&found.tree.repo, &found.tree.commit),
@@ -282,7 +282,7 @@ impl Pull {
             Some(found) if !found.tree.is_partial => return Ok(found),
             partial => partial,
         };
-        // What a node with trusted keys refuses, another may take.
+        // A node without trusted keys may accept what one with keys refuses, so they do not share a listing.
         let has_keys = self.ctx.sessions.requires_signatures([&self.node]);
         let key = format!("{has_keys} {:?} {source}", self.access.scope());
         let listing = self.listing.insert(self.listings.share(&key)).clone();
@@ -340,9 +340,9 @@ impl Pull {
         Ok(Arc::new(tree))
     }
 
-    /// Stages a version that has the file, or the whole commit. The first supply that fails gives way to the other.
+    /// Stages a version that has the file, or the whole commit. If one supply fails, the next is tried.
     ///
-    /// Returns the version, unless a caller's job was bringing it anyway: the node must not take that for a cache.
+    /// Returns the version, unless a caller's job was already staging it: the node must not treat that copy as a cache.
     async fn stage(&self, found: &Found, path: Option<&str>) -> Result<Option<ModelRef>, wire::Failure> {
         let mut last = failure(Code::SourceNotFound, "the commit has no such file");
         let mut supplies = found.supplies(path);

@@ -26,13 +26,13 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 /// How long one request waits; below the read timeout of the shipped load balancers.
 pub(crate) const REQUEST_WAIT: Duration = Duration::from_secs(50);
-/// How long a listing waits for the next request.
+/// How long a listing is kept for a retry to join.
 const RETRY_WAIT: Duration = Duration::from_secs(120);
 const MAX_LISTINGS: usize = 1024;
 /// Listings that run concurrently. Each can be as large as a request body.
 static SLOTS: Semaphore = Semaphore::const_new(8);
 
-/// Who asks, which decides whose listing a request may join.
+/// Identifies the requester, which decides which listing a request may join.
 #[derive(Clone, Copy)]
 pub(crate) enum Caller<'a> {
     Job(&'a JobId),
@@ -44,13 +44,13 @@ pub(crate) enum Caller<'a> {
 #[derive(Default)]
 pub(crate) struct SlowListings(Mutex<HashMap<Digest, Weak<Running>>>);
 
-/// The listing stops when the last reference goes.
+/// A listing in progress. It stops when the last reference is dropped.
 struct Running {
     answer: Shared<BoxFuture<'static, Result<Answer, ApiError>>>,
     delivered: CancellationToken,
 }
 
-/// Keeps the listing for a retry when it is dropped.
+/// A guard that, when dropped, keeps the listing alive for a retry.
 struct KeepForRetry(Arc<Running>);
 
 impl Drop for KeepForRetry {
@@ -74,7 +74,7 @@ pub(crate) async fn list_or_join(
     seeding: Seeding<'_>,
 ) -> Result<Listed, ApiError> {
     let running = join(ctx, listings, caller, &request, seeding)?;
-    // Without a job id, a caller who hangs up and comes back may have changed the source in between.
+    // Without a job id, a caller that disconnects and retries may have changed the source in between.
     let _keep = matches!(caller, Caller::Job(_)).then(|| KeepForRetry(running.clone()));
     let Ok(answer) = timeout(REQUEST_WAIT, running.answer.clone()).await else {
         drop(KeepForRetry(running));

@@ -16,7 +16,7 @@ use mooncake_proto::{
 use mooncake_state::{RefName, State};
 use percent_encoding::percent_decode_str;
 
-/// Versions that an error lists.
+/// The most versions that an error lists.
 const MAX_LISTED: usize = 5;
 
 pub(crate) struct Staged {
@@ -27,7 +27,7 @@ pub(crate) struct Staged {
     pub options: SourceOptions,
     pub listed_by: Option<NodeId>,
     manifest: Digest,
-    /// Where it can be downloaded again.
+    /// The digest of the source list from which the version can be downloaded again.
     sources: Option<Digest>,
 }
 

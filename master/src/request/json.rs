@@ -9,7 +9,7 @@ use mooncake_proto::{
 use serde::de::DeserializeOwned;
 use std::fmt::Write;
 
-/// Unknown members named in warnings; the rest is counted.
+/// The most unknown fields that warnings name. The rest are counted.
 pub(crate) const MAX_UNKNOWN_MEMBERS: usize = 20;
 
 /// Reads a small body. Errors name the field.
@@ -21,7 +21,7 @@ pub(crate) fn read_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError
     Ok(value)
 }
 
-/// Reads JSON; members that nobody knows become warnings.
+/// Parses JSON. Unknown fields become warnings.
 pub(super) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Vec<Warning>), ApiError> {
     let mut json = serde_json::Deserializer::from_slice(bytes);
     let mut track = serde_path_to_error::Track::new();
@@ -63,7 +63,7 @@ fn invalid_json(error: &serde_json::Error, pointer: &str) -> ApiError {
     } else {
         format!(" at {pointer}")
     };
-    // serde_json's words may repeat the caller's, and end with the line and the column.
+    // serde_json's message may quote the caller's input, and ends with the line and column.
     let text = error.to_string();
     let position = format!(" at line {} column {}", error.line(), error.column());
     let words = cut(text.strip_suffix(&position).unwrap_or(&text));
@@ -75,7 +75,7 @@ fn invalid_json(error: &serde_json::Error, pointer: &str) -> ApiError {
         return problem;
     }
     let mut pointer = pointer.into_owned();
-    // Which member it is stands in the words only; the place is that of the object which has it twice.
+    // Only the message names a duplicate field. The path points at the object that contains it.
     let twice = words
         .strip_prefix("duplicate field `")
         .and_then(|rest| rest.strip_suffix('`'));

@@ -1,4 +1,4 @@
-//! Which versions on a node another version can arrive as a delta against.
+//! Chooses delta bases: the versions on a node against which another version can be sent as a delta.
 
 use crate::State;
 use mooncake_proto::{
@@ -8,12 +8,12 @@ use mooncake_proto::{
 };
 use std::{cmp::Reverse, collections::BTreeMap};
 
-/// Versions whose sizes differ by at most this part probably have the same tensors.
+/// Versions whose sizes differ by at most 1/100 probably have the same tensors.
 const SIMILAR_SIZE_DIVISOR: u64 = 100;
 
 impl State {
-    /// The best first: the one that the caller `named`, the versions of the model's pins, and then the model's other
-    /// versions, those of a similar size and the latest first. Every node ranks them alike, so peers agree on one.
+    /// The model's delta bases on `node`, best first: the one that the caller `named`, the versions of the model's pins,
+    /// then its other versions, similar sizes and newest first. Every node ranks them alike, so peers agree on one.
     pub fn bases<'a>(
         &'a self,
         (model, size_bytes): (&'a ModelRef, u64),
@@ -58,8 +58,8 @@ impl State {
         bases
     }
 
-    /// How well each of these nodes could send deltas to the others: 0 without a base, and otherwise the higher, the more
-    /// of them have one of its bases and the better they rank it.
+    /// Scores each node as a sender of deltas to the others: 0 if it has no base. The score grows with the number of
+    /// nodes that have one of its bases, and with how highly they rank that base.
     pub fn base_ranks<'n>(
         &self,
         model: (&ModelRef, u64),

@@ -8,33 +8,33 @@ use mooncake_proto::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A manifest or source list.
+/// A manifest, source list or commit listing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blob {
-    /// Its bytes.
+    /// The bytes, or the parts received so far.
     pub content: BlobContent,
-    /// Since when it is unreferenced, or when its last part came.
+    /// When the blob lost its last reference or received its latest part. Its time to live starts then.
     pub since_ms: u64,
 }
 
 /// The bytes of a [`Blob`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlobContent {
-    /// Parts are missing.
+    /// Some parts are still missing.
     Partial {
-        /// How many parts there are.
+        /// The number of parts in the complete blob.
         count: u32,
-        /// Their sizes' sum.
+        /// The size of the complete blob.
         total_bytes: u64,
-        /// Those that came.
+        /// The parts received so far, by index.
         parts: BTreeMap<u32, Bytes>,
     },
-    /// All there; the digest holds.
+    /// The complete content, which matches the digest.
     Complete(Bytes),
 }
 
 impl BlobContent {
-    /// Bytes held.
+    /// The number of bytes stored.
     pub fn len(&self) -> u64 {
         match self {
             Self::Partial { parts, .. } => parts.values().map(|p| p.len() as u64).sum(),
@@ -42,18 +42,18 @@ impl BlobContent {
         }
     }
 
-    /// Whether no byte is held.
+    /// Whether no bytes are stored.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// A blob in a command.
+/// How a log entry supplies a blob.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlobRef {
-    /// Here.
+    /// The entry contains the bytes.
     Inline(Bytes),
-    /// Put before, by [`Command::PutBlobPart`].
+    /// Earlier `PutBlobPart` entries stored the blob under this digest.
     Stored(Digest),
 }
 
@@ -66,12 +66,12 @@ impl State {
         }
     }
 
-    /// A manifest. Decoding is linear in its size: callers that ask often keep it.
+    /// Decodes a stored manifest. That takes time linear in its size, so frequent callers should cache the result.
     pub fn manifest(&self, digest: &Digest) -> Option<Manifest> {
         Manifest::decode(self.blob(digest)?).ok()
     }
 
-    /// A source list. See [`State::manifest`].
+    /// Decodes a stored source list, at the same cost as [`State::manifest`].
     pub fn sources(&self, digest: &Digest) -> Option<Sources> {
         Sources::decode(self.blob(digest)?).ok()
     }
@@ -81,7 +81,7 @@ impl State {
         mooncake_proto::manifest::Sources::first(self.blob(sources)?).map(str::to_owned)
     }
 
-    /// Keeps a blob, in place of what there was under this digest.
+    /// Stores a blob, replacing any that has this digest.
     pub(crate) fn put_blob(&mut self, digest: Digest, blob: Blob) {
         self.remove_blob(&digest);
         self.index.add_blob(&digest, &blob);

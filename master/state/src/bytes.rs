@@ -1,4 +1,4 @@
-//! Shared values and maps: cloning a state (for a snapshot, a digest, a backup) copies none of it.
+//! Shared values and maps, so that cloning the state (for a snapshot, a digest or a backup) copies no data.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::{fmt, ops::Deref, sync::Arc};
@@ -51,7 +51,7 @@ impl<'de> Deserialize<'de> for Bytes {
     }
 }
 
-/// A shared value, copied when it is changed while a clone of the state is alive. Encoded as the value.
+/// A copy-on-write value: a change copies it only while a clone of the state shares it. Encoded as the plain value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Shared<T>(Arc<T>);
 
@@ -86,8 +86,8 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Shared<T> {
     }
 }
 
-/// `#[serde(with)]` for persistent maps: as standard ones are encoded. The map's own decoding makes room for as many
-/// entries as damaged bytes say there are.
+/// `#[serde(with)]` module that encodes persistent maps like standard ones. `OrdMap`'s own decoder preallocates for the
+/// stated number of entries, which corrupt input can make arbitrarily large.
 pub(crate) mod map {
     use imbl::OrdMap;
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser::SerializeMap as _};
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn persistent_maps_are_encoded_like_standard_ones() {
         for len in [0, 1, 16, 17, 1000] {
-            // Not in their order, and with some that are replaced: the tree has been through something.
+            // Insert out of order and overwrite keys, so that the tree's shape differs from a freshly built one.
             let entries = (0..len).map(|i| (format!("{}", i * 7919 % 1009), i));
             let standard: BTreeMap<String, u64> = entries.clone().chain(entries.clone()).collect();
             let persistent = Persistent(entries.clone().chain(entries).collect());

@@ -92,14 +92,14 @@ impl State {
             let detail = format!("{node} may have the last copy of {model}");
             return Err(Reply::ModelInUse { detail });
         }
-        // The name stays until the node confirms, because it keeps a copy that is in use.
+        // The model's record stays until the node confirms, because the node keeps a copy that is in use.
         Ok(Deletion {
             frees_name: false,
             ..self.check_deletion(model, artifact, vec![node.clone()], false)?
         })
     }
 
-    /// `nodes` is sorted.
+    /// `nodes` must be sorted.
     fn check_deletion(
         &self,
         model: &ModelRef,
@@ -121,7 +121,7 @@ impl State {
             None => !self.holders(artifact).all(deleted),
         };
         let mut frees_name = artifact.placements.keys().all(deleted);
-        // A failed copy is of no use to a pin, and may be what keeps the right one off the node.
+        // A failed copy is of no use to a pin, and may block the correct copy on that node.
         let failed = |node| {
             artifact
                 .placements

@@ -1,4 +1,4 @@
-//! Indexes that are derived from the state's tables.
+//! Indexes that are derived from the state's records.
 
 use crate::{Artifact, Blob, Job, state::Data};
 use imbl::{OrdMap, OrdSet};
@@ -10,13 +10,13 @@ use mooncake_proto::{
 /// Derived from [`Data`]; rebuilt when a snapshot is read, never encoded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Index {
-    /// Live jobs by what they want.
+    /// Live jobs by model version.
     pub(crate) live_by_model: OrdMap<ModelRef, OrdSet<JobId>>,
     /// Live jobs by the nodes they name, the seed included.
     pub(crate) live_by_node: OrdMap<NodeId, OrdSet<JobId>>,
     /// Artifacts with a placement on the node.
     pub(crate) models_by_node: OrdMap<NodeId, OrdSet<ModelRef>>,
-    /// The placements that have reserved space: when they were authorised, and the bytes.
+    /// Space reservations by node and model: when the attempt was authorized (ms), and the reserved bytes.
     pub(crate) reservations: OrdMap<NodeId, OrdMap<ModelRef, (u64, u64)>>,
     /// Deadlines of live jobs.
     pub(crate) deadlines: OrdSet<(u64, JobId)>,
@@ -26,13 +26,13 @@ pub(crate) struct Index {
     pub(crate) created: OrdSet<(u64, JobId)>,
     /// Pruned jobs by when they ended.
     pub(crate) past: OrdSet<(u64, JobId)>,
-    /// References to blobs: artifacts to manifests, live jobs and running downloads to sources.
+    /// Reference counts of blobs, from models, live jobs, running downloads, pins and commit records.
     pub(crate) blob_refs: OrdMap<Digest, u32>,
-    /// Blobs that nothing refers to: they wait for their jobs, or for their end.
+    /// Blobs that nothing refers to. Each waits for the job that will use it, or to be pruned.
     pub(crate) unreferenced: OrdSet<Digest>,
-    /// Sum over all blobs.
+    /// The total size of all blobs.
     pub(crate) blob_bytes: u64,
-    /// Unsealed artifacts that nobody wants, by since when.
+    /// Unsealed artifacts that no live job needs, by `unwanted_since_ms`.
     pub(crate) unwanted: OrdSet<(u64, ModelRef)>,
 }
 
@@ -94,13 +94,13 @@ impl Index {
         index
     }
 
-    /// One more reference.
+    /// Adds a reference to a blob.
     pub(crate) fn refer(&mut self, digest: Digest) {
         *self.blob_refs.entry(digest).or_default() += 1;
         self.unreferenced.remove(&digest);
     }
 
-    /// One reference less; whether it was the last one.
+    /// Removes a reference to a blob. Returns whether it was the last.
     pub(crate) fn release(&mut self, digest: &Digest) -> bool {
         let refs = self.blob_refs.get_mut(digest);
         let refs = refs.expect("a released blob was referred to");
@@ -134,7 +134,7 @@ impl Index {
         self.refer(job.sources);
     }
 
-    /// A job that was live has just become terminal.
+    /// Moves a job that has just become terminal out of the indexes of live jobs.
     pub(crate) fn end_job(&mut self, id: &JobId, job: &Job) {
         remove(&mut self.live_by_model, &job.model, id);
         self.remove_job_nodes(id, job);
@@ -184,7 +184,7 @@ impl Index {
         }
     }
 
-    /// Keeps `unwanted` in step: `before` is the artifact's old `unwanted_since_ms`.
+    /// Updates `unwanted`. `before` is the artifact's previous `unwanted_since_ms`.
     pub(crate) fn set_unwanted(&mut self, model: &ModelRef, before: Option<u64>, artifact: &Artifact) {
         if let Some(at) = before {
             self.unwanted.remove(&(at, model.clone()));

@@ -1,5 +1,5 @@
-//! What must hold after every command, one function each. Tests and the chaos checker call [`check`] on one
-//! state and [`check_command`] (or [`check_step`]) on a state and its successor.
+//! The invariants that must hold after every command, one function each. Tests and the chaos checker call [`check`] on
+//! one state, and [`check_command`] or [`check_step`] on a state and its successor.
 
 use crate::{
     BlobContent, Command, Job, PRIORITY_CLUSTER_VERSION, Reply, State, TaskKind,
@@ -12,7 +12,7 @@ use mooncake_proto::{
     manifest::PRIORITY_RANGE,
 };
 
-/// A broken invariant: which, and where.
+/// Describes which invariant was violated, and where.
 pub type Broken = String;
 type Check = Result<(), Broken>;
 
@@ -24,7 +24,7 @@ fn mutation_of(command: &Command) -> Option<Mutation> {
     Some(Entry::try_from(command.clone()).ok()?.mutation)
 }
 
-/// All invariants of one state.
+/// Checks all invariants of one state.
 pub fn check(state: &State) -> Check {
     indexes_match(state)?;
     one_download(state)?;
@@ -45,7 +45,7 @@ pub fn check(state: &State) -> Check {
     blobs_are_right(state)
 }
 
-/// All invariants of one step.
+/// Checks all invariants of one state transition.
 pub fn check_step(before: &State, after: &State) -> Check {
     time_is_monotone(before, after)?;
     terminal_jobs_absorb(before, after)?;
@@ -55,7 +55,7 @@ pub fn check_step(before: &State, after: &State) -> Check {
     live_jobs_stay(before, after)
 }
 
-/// The indexes are derived: a difference means that a snapshot's reader would behave differently.
+/// The indexes equal freshly rebuilt ones. Otherwise a master that loads a snapshot would behave differently.
 pub fn indexes_match(state: &State) -> Check {
     let rebuilt = Index::of(&state.data);
     ensure(rebuilt == state.index, || {
@@ -63,8 +63,8 @@ pub fn indexes_match(state: &State) -> Check {
     })
 }
 
-/// Each source byte is served once: at most one download runs per artifact, and the record of it is right. A
-/// sealed and acquired one (`whole`) reads nothing any more.
+/// At most one download runs per artifact, so that the source serves each byte once, and `acquiring` names its node. A
+/// download that is sealed (`whole`) no longer reads the source and does not count.
 pub fn one_download(state: &State) -> Check {
     for (model, artifact) in state.artifacts() {
         let running: Vec<_> = artifact
@@ -83,7 +83,7 @@ pub fn one_download(state: &State) -> Check {
     Ok(())
 }
 
-/// Callers map these states: every history is a path of the RFC's diagrams, in order of time.
+/// Every history is a path through the API's state diagrams, in time order, because callers depend on these states.
 pub fn histories_follow_the_diagram(state: &State) -> Check {
     use JobStatus as S;
     for (id, job) in state.jobs() {
@@ -126,7 +126,7 @@ pub fn histories_follow_the_diagram(state: &State) -> Check {
     Ok(())
 }
 
-/// `completed` is a promise: every requested placement is staged with every byte and its folder.
+/// A job is `completed` exactly when every target is staged, with all bytes and a final directory.
 pub fn completed_means_staged(state: &State) -> Check {
     for (id, job) in state.jobs() {
         let staged = requested(job).all(|v| {
@@ -148,7 +148,7 @@ fn requested(job: &Job) -> impl Iterator<Item = &crate::types::View> {
     job.views[..job.targets.len()].iter()
 }
 
-/// "failed" with no reason is what people hate.
+/// Every failed or canceled job and every failed placement has an error message.
 pub fn failed_says_why(state: &State) -> Check {
     for (id, job) in state.jobs() {
         let needs = matches!(job.status, JobStatus::Failed | JobStatus::Canceled);
@@ -169,7 +169,7 @@ pub fn failed_says_why(state: &State) -> Check {
     Ok(())
 }
 
-/// Nothing is published or called whole before the proof of the content is committed.
+/// No copy is staged or marked `whole` before the seal is committed.
 pub fn staged_is_sealed(state: &State) -> Check {
     for (model, artifact) in state.artifacts() {
         let held = artifact
@@ -194,8 +194,8 @@ pub fn staged_is_sealed(state: &State) -> Check {
     Ok(())
 }
 
-/// A live job waits for something that can come: an unfinished requested placement whose node is not down, and
-/// its artifact is there with the content that it was created for.
+/// Every live job can finish: it has an unfinished target whose node is not down, and its artifact exists with the
+/// content that the job was created for.
 pub fn live_jobs_can_end(state: &State) -> Check {
     use mooncake_proto::api::NodeStatus;
     for (id, job) in state.jobs().filter(|(_, j)| j.is_live()) {
@@ -204,7 +204,7 @@ pub fn live_jobs_can_end(state: &State) -> Check {
         })?;
         for (node, view) in job.nodes().zip(&job.views) {
             let down = state.node(node).is_none_or(|n| n.status == NodeStatus::Down);
-            // A node that came back up stays failed for this job; one that is down has failed.
+            // The view of a node that is down must have finished. It stays failed even if the node returns.
             ensure(!down || view.is_finished(), || {
                 format!("job {id} waits for {node}, which is down")
             })?;
@@ -228,8 +228,8 @@ pub fn live_jobs_can_end(state: &State) -> Check {
     Ok(())
 }
 
-/// What no live job wants does not run (the planner revokes it on the node), and a running view has a live task
-/// or will get another one.
+/// A task runs only while a live job needs it (the planner revokes it on the node otherwise), and only running or staged
+/// placements reserve space.
 pub fn tasks_are_wanted(state: &State) -> Check {
     for (model, artifact) in state.artifacts() {
         for (node, placement) in &artifact.placements {
@@ -246,7 +246,7 @@ pub fn tasks_are_wanted(state: &State) -> Check {
     Ok(())
 }
 
-/// Two attempts with one fence could not be told apart; none is above the artifact's count.
+/// An artifact's attempt numbers are distinct, so that fencing tokens identify attempts, and none exceeds its counter.
 pub fn attempts_are_distinct(state: &State) -> Check {
     for (model, artifact) in state.artifacts() {
         let mut seen = std::collections::BTreeSet::new();
@@ -263,7 +263,7 @@ pub fn attempts_are_distinct(state: &State) -> Check {
     Ok(())
 }
 
-/// What an older incarnation held or did is gone from the record.
+/// No placement belongs to an earlier incarnation of its node.
 pub fn incarnations_match(state: &State) -> Check {
     for (model, artifact) in state.artifacts() {
         for (node, placement) in &artifact.placements {
@@ -279,7 +279,7 @@ pub fn incarnations_match(state: &State) -> Check {
     Ok(())
 }
 
-/// What a snapshot of this cluster version cannot hold would be lost on who installs it.
+/// Priorities are in range, and exist only at cluster versions whose snapshots can store them without loss.
 pub fn priorities_can_be_kept(state: &State) -> Check {
     let can = state.cluster_version() >= PRIORITY_CLUSTER_VERSION;
     for (id, job) in state.jobs().filter(|(_, job)| job.priority != 0) {
@@ -303,7 +303,7 @@ pub fn deleted_copies_are_unplaced(state: &State) -> Check {
     Ok(())
 }
 
-/// A name that outlived its versions would grow the state, and hide the commit that had it before.
+/// No name outlives its versions. It would grow the state, and hide the commit that had the name before.
 fn names_have_subjects(state: &State) -> Check {
     let names = &state.data.names;
     let exists = |model| state.artifact(model).is_some() || state.pins_of(model).next().is_some();
@@ -337,7 +337,7 @@ fn causes_have_errors(state: &State) -> Check {
     Ok(())
 }
 
-/// Each node has the labels that its layers give.
+/// Each node's labels equal the merge of its label layers.
 fn labels_are_merged(state: &State) -> Check {
     for (id, record) in &state.data.nodes {
         let holds = record
@@ -367,7 +367,7 @@ fn pins_are_consistent(state: &State) -> Check {
     Ok(())
 }
 
-/// Nodes check what they are sent by its digest: a wrong blob would fail every job that uses it.
+/// Blobs match their digests, and referenced ones exist. Nodes verify blobs, so a wrong one would fail every job using it.
 pub fn blobs_are_right(state: &State) -> Check {
     for (digest, blob) in &state.data.blobs {
         if let BlobContent::Complete(bytes) = &blob.content {
@@ -394,7 +394,7 @@ pub fn blobs_are_right(state: &State) -> Check {
     Ok(())
 }
 
-/// Times in answers never go back, whichever master's clock they come from.
+/// The state's time never goes back, whichever master's clock it comes from.
 pub fn time_is_monotone(before: &State, after: &State) -> Check {
     ensure(before.time_ms() <= after.time_ms(), || {
         format!("{} → {}", before.time_ms(), after.time_ms())
@@ -412,7 +412,7 @@ pub fn terminal_jobs_absorb(before: &State, after: &State) -> Check {
     Ok(())
 }
 
-/// What a caller saw never goes back: status, state and attempt; a finished view is frozen.
+/// Status, state and attempt never go back as a caller sees them, and a finished view never changes.
 pub fn views_only_advance(before: &State, after: &State) -> Check {
     for (id, old) in before.jobs() {
         let Some(new) = after.job(id) else { continue };
@@ -444,7 +444,7 @@ pub fn views_only_advance(before: &State, after: &State) -> Check {
     Ok(())
 }
 
-/// A second root for the same content is refused; sealed content is never replaced.
+/// A seal never changes: a second root digest is refused, and sealed content is never replaced.
 pub fn seals_are_final(before: &State, after: &State) -> Check {
     for (model, old) in before.artifacts().filter(|(_, a)| a.seal.is_some()) {
         // `check_command` makes sure that only a deletion removes it.
@@ -456,8 +456,8 @@ pub fn seals_are_final(before: &State, after: &State) -> Check {
     Ok(())
 }
 
-/// Nodes refuse fences below what they obeyed: an attempt number that comes again would be refused for ever, or
-/// taken for the old one.
+/// Attempts, generations and incarnations never decrease. Nodes refuse fencing tokens below those that they have obeyed,
+/// so a reused attempt number would be refused forever, or mistaken for the old attempt.
 pub fn attempts_only_grow(before: &State, after: &State) -> Check {
     for (model, old) in before.artifacts() {
         let (attempts, generation) = match after.artifact(model) {
@@ -487,8 +487,8 @@ pub fn live_jobs_stay(before: &State, after: &State) -> Check {
     Ok(())
 }
 
-/// All invariants of one command: [`check_step`], and that what does not match the state changes nothing. The
-/// match is worked out here once more, from the state before, on purpose.
+/// Checks all invariants of one command: [`check_step`], and that a stale or refused command changes nothing. Staleness
+/// is deliberately recomputed here from `before`, independently of the code under test.
 pub fn check_command(before: &State, command: &Command, reply: &Reply, after: &State) -> Check {
     check_step(before, after)?;
     stale_reports_change_nothing(before, command, after)?;
@@ -507,8 +507,8 @@ pub fn check_command(before: &State, command: &Command, reply: &Reply, after: &S
     })
 }
 
-/// A cut-off node may still work and report: unless artifact, generation, node, incarnation and attempt match,
-/// what it says changes nothing.
+/// A report changes nothing unless its artifact, generation, node, incarnation and attempt all match, because a
+/// partitioned node may keep working and reporting.
 pub fn stale_reports_change_nothing(before: &State, command: &Command, after: &State) -> Check {
     use Mutation::*;
     let Some(

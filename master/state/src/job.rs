@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 /// Attempts per placement in jobs that the cluster derives from a model.
 const DERIVED_JOB_ATTEMPTS: u32 = 3;
-/// The code of a failure that a node's absence caused.
+/// The failure code for a node that is down.
 pub(crate) const NODE_DOWN: &str = "node_down";
 
 record! {
@@ -50,46 +50,46 @@ impl JobRecord {
 /// One request to stage one model version on some nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// By which "the same body" is decided.
+    /// The request's digest, which tells a retry from a different request with the same job id.
     pub request_digest: Digest,
-    /// The artifact.
+    /// The model version to stage.
     pub model: ModelRef,
-    /// Its generation.
+    /// The model's [`crate::Artifact::generation`] when the job was created.
     pub generation: u64,
     /// The manifest's digest.
     pub manifest: Digest,
-    /// Blob: where the seed reads each file. Kept while the job is live.
+    /// The digest of the source list, which says where the seed reads each file. That blob is kept while the job is live.
     pub sources: Digest,
-    /// Who acquires from outside.
+    /// The node that downloads from the source.
     pub seed: NodeId,
     /// The targets in the caller's order; if the seed is not among them it comes last in `views`.
     pub targets: Vec<NodeId>,
-    /// As given.
+    /// The replica count as the request stated it.
     pub target_replica_count: u64,
-    /// Attempts per placement.
+    /// The maximum number of attempts per placement.
     pub max_attempts: u32,
-    /// When it fails if it is still live.
+    /// The time at which the job fails if it is still live.
     pub deadline_ms: Option<u64>,
-    /// What the caller should know.
+    /// Warnings for the caller.
     pub warnings: Vec<Warning>,
-    /// Of the manifest.
+    /// The total size of the manifest's files.
     pub total_size_bytes: u64,
-    /// Of the manifest.
+    /// The number of objects (chunks) in the manifest.
     pub objects: u64,
-    /// Its status.
+    /// The job's current status.
     pub status: JobStatus,
-    /// Why it failed, or `canceled`.
+    /// Why the job failed, or `canceled`.
     pub last_error: Option<String>,
     /// When each status was reached.
     pub transitions: BTreeMap<JobStatus, u64>,
-    /// The artifact was once sealed and held by a live node while this job ran: the seed counts no more.
+    /// At some point during this job, the model was sealed and a live node had all of it. The job no longer needs its seed.
     pub seeded: bool,
-    /// Its placements as it sees them: the targets, then the seed if it is not a target.
+    /// The job's view of each placement: the targets, then the seed if it is not a target.
     pub views: Vec<View>,
     /// The log index of the last change that a caller can see.
     pub version: u64,
-    /// Where not all can be served at once, jobs of a higher one go first; 0 unless the caller gave another. Not among the
-    /// encoded fields, which are those of snapshots of version 1: see [`crate::State::encode_snapshot`].
+    /// When transfers are queued, jobs with higher values start first. Default: 0. This struct is encoded by position and
+    /// predates the field, so snapshots store it separately.
     #[serde(skip)]
     pub priority: i8,
 }
@@ -97,23 +97,23 @@ pub struct Job {
 /// One placement as one job sees it. Frozen once `finished_ms` is set or the job is terminal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// Its state for this job; never goes back.
+    /// The placement's state for this job. It never goes back.
     pub state: PlacementState,
-    /// The attempt last seen; 0: none.
+    /// The latest attempt number, or 0 if there was no attempt.
     pub attempt: u64,
-    /// What that attempt does; none: there was nothing to do.
+    /// Whether that attempt downloads or replicates. `None` if no task ran.
     pub kind: Option<TaskKind>,
-    /// The download's bytes were sealed: that task is done although its publication may not be.
+    /// The download was sealed, so its task counts as done even if the copy is not yet published.
     pub acquired: bool,
-    /// Attempts that failed while this job wanted them.
+    /// The number of attempts that failed while this job needed them.
     pub failures: u32,
-    /// Verified bytes known to the log; while the task runs the leader knows better.
+    /// Verified bytes as recorded in the log. While the task runs, the leader has a newer figure.
     pub staged_bytes: u64,
-    /// The final folder, once staged.
+    /// The final directory, once staged.
     pub local_path: Option<String>,
-    /// The node itself checked every byte.
+    /// The node itself verified every byte.
     pub checksum_verified: bool,
-    /// Why it failed (or why the last attempt did).
+    /// Why the placement, or its latest attempt, failed.
     pub last_error: Option<String>,
     /// When it was `planned`.
     pub planned_ms: u64,
@@ -131,43 +131,43 @@ impl Job {
             .chain((self.views.len() > self.targets.len()).then_some(&self.seed))
     }
 
-    /// Whether the node is among its targets, or its seed, and has come to no end there yet.
+    /// Whether the node is a target or the seed, and its placement has not finished.
     pub fn is_open(&self, node: &NodeId) -> bool {
         self.position(node)
             .is_some_and(|at| !self.views[at].is_finished())
     }
 
-    /// Whether it waits for the model to be on the node: as a target, or as the seed of the first copy.
+    /// Whether the job waits for the model to be on the node, as a target or as the seed of the first copy.
     pub fn waits_for(&self, node: &NodeId) -> bool {
         self.is_open(node) && (!self.seeded || self.is_target(node))
     }
 
-    /// Whether the node is one that the caller asked for.
+    /// Whether the node is one of the job's targets.
     pub fn is_target(&self, node: &NodeId) -> bool {
         self.position(node).is_some_and(|at| self.is_requested(at))
     }
 
-    /// Whether its seed may download for it: for the first copy, or again when all copies are gone.
+    /// Whether the job's seed may download: for the first copy, or again when all copies are gone.
     pub fn may_download(&self) -> bool {
         self.seeded || self.is_open(&self.seed)
     }
 
-    /// Where `node` is in `views`.
+    /// The node's index in `views`.
     pub fn position(&self, node: &NodeId) -> Option<usize> {
         self.nodes().position(|n| n == node)
     }
 
-    /// Whether view `at` is a target's, not that of a seed beside the targets.
+    /// Whether view `at` belongs to a target, rather than to a seed that is not a target.
     pub fn is_requested(&self, at: usize) -> bool {
         at < self.targets.len()
     }
 
-    /// Whether it can still change.
+    /// Whether the job has not ended.
     pub fn is_live(&self) -> bool {
         !self.status.is_terminal()
     }
 
-    /// When it was created.
+    /// When the job was created.
     pub fn created_ms(&self) -> u64 {
         self.transitions
             .get(&JobStatus::Planned)
@@ -175,7 +175,7 @@ impl Job {
             .unwrap_or_default()
     }
 
-    /// When it became terminal.
+    /// When the job ended, if it has.
     pub fn finished_ms(&self) -> Option<u64> {
         self.status
             .is_terminal()
@@ -185,18 +185,18 @@ impl Job {
 }
 
 impl View {
-    /// Whether its state is final.
+    /// Whether the placement is staged or failed, which is final.
     pub fn is_finished(&self) -> bool {
         matches!(self.state, PlacementState::Staged | PlacementState::Failed)
     }
 }
 
-/// What stays of a job after it was pruned, so that a repeated request is still recognised.
+/// What remains of a pruned job, so that a retry of its request is still recognized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastJob {
-    /// Of its request.
+    /// See [`Job::request_digest`].
     pub request_digest: Digest,
-    /// When it ended.
+    /// When the job ended.
     pub finished_ms: u64,
 }
 
@@ -219,7 +219,7 @@ pub struct JobOptions {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JobIntent {
-    /// Who wants it.
+    /// Who requested the job.
     pub purpose: Purpose,
     /// The labels that its targets were selected by. `None`: they were named.
     pub selector: Option<BTreeMap<String, String>>,
@@ -240,7 +240,7 @@ impl From<Purpose> for JobIntent {
     }
 }
 
-/// Who wants a job. Limits on new jobs do not apply to repairs and drains.
+/// Who requested a job. Limits on new jobs do not apply to repairs and drains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Purpose {
@@ -283,12 +283,12 @@ pub struct Cause {
 }
 
 impl Cause {
-    /// Whether a node's absence is behind the failure.
+    /// Whether the failure was caused by a node going down.
     pub fn is_node_down(&self) -> bool {
         self.code == NODE_DOWN
     }
 
-    /// From its fields.
+    /// Creates a cause from its code and private detail.
     pub fn new(code: impl Into<String>, private_detail: impl Into<String>) -> Self {
         Self {
             code: code.into(),
@@ -296,14 +296,14 @@ impl Cause {
         }
     }
 
-    /// Whether it has this code.
+    /// Whether the cause has this code.
     pub fn is(&self, code: Code) -> bool {
         self.code == code.name()
     }
 }
 
 impl State {
-    /// A job.
+    /// The job with this id.
     pub fn job(&self, id: &JobId) -> Option<&Job> {
         self.data.jobs.get(id).map(|record| &record.job)
     }
@@ -318,7 +318,7 @@ impl State {
         self.data.past_jobs.get(id)
     }
 
-    /// Jobs, newest first, that come after `(created_ms, id)` in this order (none: from the newest).
+    /// Jobs, newest first, starting after the cursor `(created_ms, id)`, or with the newest if there is no cursor.
     pub fn jobs_newest_first(&self, after: Option<(u64, JobId)>) -> impl Iterator<Item = (&JobId, &Job)> {
         use std::ops::Bound::{Excluded, Unbounded};
         let end = after.map_or(Unbounded, Excluded);
@@ -329,13 +329,13 @@ impl State {
             .map(|(_, id)| (id, &self.data.jobs[id].job))
     }
 
-    /// Live jobs that want this artifact, by id.
+    /// The live jobs for this model version, by id.
     pub fn live_jobs_of(&self, model: &ModelRef) -> impl Iterator<Item = (&JobId, &Job)> {
         let ids = self.index.live_by_model.get(model).into_iter().flatten();
         ids.map(|id| (id, &self.data.jobs[id].job))
     }
 
-    /// Live jobs that name the node.
+    /// The live jobs that have the node as a target or seed.
     pub fn live_jobs_on(&self, node: &NodeId) -> impl Iterator<Item = (&JobId, &Job)> {
         let ids = self.index.live_by_node.get(node).into_iter().flatten();
         ids.map(|id| (id, &self.data.jobs[id].job))
@@ -346,12 +346,12 @@ impl State {
         self.data.jobs.len() - self.index.terminal.len()
     }
 
-    /// The earliest deadline of a live job: propose [`crate::Command::Tick`] then.
+    /// The earliest deadline of a live job, which is when the leader must propose `ExpireJobs`.
     pub fn next_deadline_ms(&self) -> Option<u64> {
         self.index.deadlines.get_min().map(|(at, _)| *at)
     }
 
-    /// Jobs by status.
+    /// The number of jobs in each status.
     pub fn count_jobs(&self) -> BTreeMap<JobStatus, u64> {
         let mut counts = BTreeMap::new();
         for (_, job) in self.jobs() {
@@ -360,7 +360,7 @@ impl State {
         counts
     }
 
-    /// The live jobs that a [`crate::Command::Tick`] would fail.
+    /// The live jobs that `ExpireJobs` would fail at `now_ms`.
     pub fn overdue_jobs(&self, now_ms: u64) -> impl Iterator<Item = &JobId> {
         let deadlines = self.index.deadlines.iter();
         deadlines.map_while(move |(at, id)| (*at <= now_ms).then_some(id))

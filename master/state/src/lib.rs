@@ -1,22 +1,24 @@
-//! The replicated state machine of Mooncake distribution: jobs, placements, artifacts, nodes.
+//! The replicated state machine of Mooncake distribution: jobs, models, placements, nodes, pins, tokens and teams.
 //!
 //! Guaranteed:
-//! - **Pure.** No clock, no random numbers, no I/O, no iteration over hash maps: the same commands in the same
-//!   order give the same [`State::digest`] on every master, in every process.
-//! - **Idempotent.** Every command applied twice (even with others in between, where it is fenced) leaves what
-//!   once leaves.
-//! - **Absorbing.** Nothing changes a terminal job, or a view that is `staged` or `failed`.
-//! - **Fenced.** A report counts only if artifact, generation, node, incarnation and attempt match; else the
-//!   answer is [`Reply::Stale`] and the digest stays the same.
-//! - Every history of a job and of a placement view is a path of the RFC's state diagrams. States passed
-//!   through in one step are recorded with that step's time.
+//! - **Pure.** No clock, randomness, I/O or iteration over hash maps: the same commands in the same order give the same
+//!   [`State::digest`] on every master.
+//! - **Idempotent.** Applying a command twice equals applying it once, even with others in between if it is fenced.
+//! - **Final states.** Nothing changes a terminal job, or a job's [`View`] of a placement that is `staged` or `failed`.
+//! - **Fenced.** A report counts only if its artifact (model version), generation, node, incarnation and attempt all
+//!   match. Otherwise the reply is [`Reply::Stale`] and the digest stays the same.
+//! - Every history of a job or a view is a path through the API's state diagrams. States that are passed in one step all
+//!   get that step's time.
 //!
-//! Not guaranteed: that a node really has what it reported. The seal makes a wrong *publication* impossible, and
-//! `ReportLost` corrects the record once the node says so. Nor that a job ends by itself: that takes node
-//! verdicts, reports or a deadline, which the leader's planner proposes.
+//! Not guaranteed: that a node really has what it reported. The seal (the committed root digest) prevents publishing
+//! wrong content, and `ReportLost` corrects the record once the node reports a loss. Nor does a job end by itself: that
+//! takes a change of node status, a report or a deadline, which the leader proposes.
 //!
-//! Where things are: [`types`] what the state is made of; [`Command`] and [`Reply`]; [`rules`] the RFC's rules as
-//! one pure function each; [`views`] the API's answers; [`invariants`] what must hold after every command.
+//! Layout: one module per entity (`job`, `model`, `node`, `pin`, ...) holds its record and queries. `log` defines the log
+//! entries, `apply` applies them, and `format` has the stored encodings, including the released [`Command`]. [`rules`]
+//! has the status rules as pure functions, [`views`] builds API responses, and [`invariants`] checks the state.
+//!
+//! Stored types that only derive `Serialize` are encoded by position and must never change. Add new fields to a `record!`.
 
 #[cfg(all(feature = "sabotage", not(debug_assertions)))]
 compile_error!("the feature `sabotage` breaks the product on purpose: it exists in debug builds only");

@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use crate::format::EncodeError;
 
-/// Leaves room for an entry's other fields.
+/// The largest blob part in one entry. It leaves space for the entry's other fields.
 pub const MAX_BLOB_PART_BYTES: usize = mooncake_proto::MAX_COMMAND_BYTES - 4096;
-/// Most nodes that one entry authorizes to replicate. With the longest ids they fill half of it.
+/// The most nodes that one entry authorizes to replicate. With the longest ids they fill half of an entry.
 pub const MAX_AUTHORISE_NODES: usize = 512;
 
 record! {
@@ -26,9 +26,9 @@ record! {
         /// The proposer's clock. The state's time never goes back.
         2 => now_ms: u64,
         default {
-            /// The caller on whose behalf it acts.
+            /// The caller on whose behalf the entry acts.
             3 => author: Option<Author>,
-            /// The cause of the failure that it reports.
+            /// The cause of the failure that the entry reports.
             4 => cause: Option<Cause>,
         }
     }
@@ -43,7 +43,7 @@ variants! {
         1 => RegisterNode("register_node") {
             1 => node: NodeId,
             2 => store_id: String,
-            /// Must be the current one if the store id differs, so that only one of two clients with one id gets in.
+            /// Must be the current incarnation if the store id differs, so that only one of two clients with one id registers.
             3 => expected_incarnation: u64,
             4 => about: NodeAbout,
         }
@@ -51,7 +51,7 @@ variants! {
         2 => SetNodeStatus("set_node_status") {
             1 => node: NodeId,
             2 => incarnation: u64,
-            /// [`Node::since_ms`] as the proposer saw it, so that a verdict on an earlier silence is stale.
+            /// [`Node::since_ms`] as the proposer saw it, so that a decision about an earlier outage is stale.
             3 => seen_since_ms: u64,
             4 => status: NodeStatus,
             5 => reason: String,
@@ -99,7 +99,7 @@ variants! {
         /// Fails the jobs whose deadlines have passed.
         12 => ExpireJobs("tick") {
             default {
-                /// What each was waiting for.
+                /// What each overdue job was waiting for.
                 1 => causes: Vec<(JobId, String)>,
             }
         }
@@ -239,7 +239,7 @@ record! {
             2 => priority: i8,
             /// Checks and spare seeds.
             3 => options: JobOptions,
-            /// Who wants it, and how its nodes were chosen.
+            /// Who requested the job, and how its nodes were chosen.
             4 => intent: JobIntent,
             /// The name that moves to the model when it is sealed.
             5 => naming: Option<Naming>,
@@ -252,16 +252,16 @@ record! {
 }
 
 record! {
-    /// The wanted settings and version of a pin.
+    /// The desired settings and version of a pin.
     pub struct PinChange {
         /// The pin's name.
         1 => name: String,
-        /// The generation that it must have, or 0 if it must not exist.
+        /// The generation that the pin must have, or 0 if it must not exist.
         2 => generation: u64,
         /// Replaces all settings.
         3 => settings: PinSettings,
         default {
-            /// `None` keeps its versions.
+            /// The version to stage. `None` keeps the pin's versions.
             4 => content: Option<PinContent>,
             /// The name that moves to `content` when that is current. Its `filters` are empty: see `options`.
             5 => naming: Option<Naming>,
@@ -282,38 +282,38 @@ record! {
 /// What a new job stages, and where.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreateJob {
-    /// Its id.
+    /// The job's id.
     pub job: JobId,
     /// See [`mooncake_proto::manifest::ValidJob::request_digest`].
     pub request_digest: Digest,
-    /// The artifact's key; the manifest must name the same.
+    /// The model version to stage. The manifest must name the same one.
     pub model: ModelRef,
-    /// [`mooncake_proto::manifest::Manifest::encode`].
+    /// The output of [`mooncake_proto::manifest::Manifest::encode`].
     pub manifest: BlobRef,
-    /// [`mooncake_proto::manifest::Sources::encode`].
+    /// The output of [`mooncake_proto::manifest::Sources::encode`].
     pub sources: BlobRef,
-    /// Used if the artifact is new.
+    /// The block size, used only if the artifact is new.
     pub block_size_bytes: u32,
-    /// Used if the artifact is new.
+    /// The algorithm of the block digests, used only if the artifact is new.
     pub algorithm: Algorithm,
-    /// Who acquires from outside.
+    /// The node that downloads from the source.
     pub seed: NodeId,
-    /// Distinct, in the caller's order.
+    /// The nodes to stage the model on, without duplicates, in the caller's order.
     pub targets: Vec<NodeId>,
-    /// As given.
+    /// The replica count as the request stated it.
     pub target_replica_count: u64,
-    /// Attempts per placement.
+    /// The maximum number of attempts per placement.
     pub max_attempts: u32,
-    /// When it fails if it is still live.
+    /// The time at which the job fails if it is still live.
     pub deadline_ms: Option<u64>,
-    /// What the caller should know.
+    /// Warnings for the caller.
     pub warnings: Vec<Warning>,
     /// The proposer's clock.
     pub now_ms: u64,
 }
 
 impl Mutation {
-    /// The entry, with the proposer's clock.
+    /// Wraps the mutation in an entry, with the proposer's clock.
     pub fn at(self, now_ms: u64) -> Entry {
         Entry::new(self, now_ms)
     }
@@ -327,7 +327,7 @@ impl Mutation {
         }
     }
 
-    /// The job that it creates.
+    /// The job that the mutation creates, if any.
     pub fn created(&self) -> Option<&CreateJob> {
         match self {
             Self::CreateJob { request } => Some(&request.create),

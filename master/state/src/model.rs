@@ -17,7 +17,7 @@ record! {
         default {
             2 => origin: Option<Origin>,
             3 => provenance: Option<Provenance>,
-            /// By source list. See [`State::source_scope`].
+            /// The token scope of each source list, by its digest. See [`State::source_scope`].
             4 => source_scopes: BTreeMap<Digest, Scope>,
             5 => source_fault: Option<SourceFault>,
             /// The team whose request keeps it in the cluster.
@@ -31,29 +31,29 @@ record! {
 /// One model version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Artifact {
-    /// Counts up when an unsealed version is replaced by other content.
+    /// Increases when the name gets a new record, as when an unsealed version is replaced by other content.
     pub generation: u64,
-    /// Blob: the manifest; also its identity.
+    /// The digest of the manifest blob, which identifies the content.
     pub manifest: Digest,
     /// Sum of the files' sizes.
     pub total_size_bytes: u64,
-    /// Files in the manifest.
+    /// The number of files in the manifest.
     pub files: u64,
-    /// Objects in the manifest.
+    /// The number of objects (chunks) in the manifest.
     pub objects: u64,
-    /// Fixed for this generation.
+    /// The size of the blocks that peers transfer and verify. Fixed for this generation.
     pub block_size_bytes: u32,
-    /// Fixed for this generation.
+    /// The algorithm of the block digests. Fixed for this generation.
     pub algorithm: Algorithm,
-    /// The last attempt authorised. Never goes back, not even from one generation to the next.
+    /// The latest attempt number that was authorized. It never decreases, even across generations.
     pub attempts: u64,
-    /// Once every declared checksum held on a seed.
+    /// The committed root digest, set once a seed has verified every declared checksum.
     pub seal: Option<Seal>,
-    /// Where the one authorised download runs.
+    /// The node that runs the only authorized download.
     pub acquiring: Option<NodeId>,
-    /// What is known of it on each node.
+    /// The version's state on each node.
     pub placements: BTreeMap<NodeId, Placement>,
-    /// Since when no live job wants it.
+    /// Since when no live job has needed the version.
     pub unwanted_since_ms: Option<u64>,
 }
 
@@ -84,13 +84,13 @@ pub enum Provenance {
 pub struct SourceFault {
     /// The source list that was read.
     pub sources: Digest,
-    /// The seed.
+    /// The seed whose download failed.
     pub node: NodeId,
-    /// Its job, which may have been pruned.
+    /// The download's job, which may have been pruned.
     pub job: JobId,
-    /// The error.
+    /// The error message.
     pub message: String,
-    /// When it failed.
+    /// When the download failed.
     pub at_ms: u64,
     /// Consecutive jobs to which these sources gave the wrong content. 0 for any other failure.
     pub wrong_content: u32,
@@ -136,7 +136,7 @@ impl State {
             .is_some_and(|artifact| artifact.seal.is_some())
     }
 
-    /// Artifacts that live jobs want.
+    /// The model versions that have live jobs.
     pub fn wanted_models(&self) -> impl Iterator<Item = &ModelRef> {
         self.index.live_by_model.keys()
     }
@@ -213,8 +213,8 @@ impl State {
         self.data.models.get(model)?.provenance.as_ref()
     }
 
-    /// Whether even the last copy may go: no pin has the model, and only pull-through asked for it, or pins that have
-    /// moved on without opting out.
+    /// Whether even the last copy may be evicted: no pin has the model, and only pull-through asked for it, or pins that
+    /// have dropped it and do not set `keep_last_copy`.
     pub fn is_expendable(&self, model: &ModelRef) -> bool {
         let is_unwanted = match self.provenance(model) {
             Some(Provenance::Superseded(pin)) => !self.keeps_last_copy(pin),
@@ -238,7 +238,7 @@ impl State {
         self.data.models.get(model).is_some_and(|record| record.is_pushed)
     }
 
-    /// All such models.
+    /// The models that callers uploaded.
     pub fn pushed_models(&self) -> impl Iterator<Item = &ModelRef> {
         let pushed = self.data.models.iter().filter(|(_, record)| record.is_pushed);
         pushed.map(|(model, _)| model)
@@ -251,7 +251,7 @@ impl State {
         models.filter(|model| self.can_forget(model) && !self.is_expendable(model))
     }
 
-    /// Whether [`crate::PlacementChange::AdoptModel`] may record this manifest under the name.
+    /// Whether `AdoptModel` may record this manifest under the name.
     pub fn can_adopt(&self, model: &ModelRef, manifest: Digest) -> bool {
         self.has_placement()
             && self.pin_conflict(model, manifest, None).is_none()
@@ -272,7 +272,7 @@ impl State {
             && !self.tombstones().any(|(_, other, _)| other == model)
     }
 
-    /// Why other content under this key is refused; `None`: the old content is replaced.
+    /// Why different content under this name is refused. `None` if it may replace the old content.
     pub(crate) fn content_conflict(&self, model: &ModelRef, artifact: &Artifact) -> Option<String> {
         if artifact.seal.is_some() {
             return Some(format!(

@@ -15,7 +15,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-/// Branches and tags of one commit. Beyond this the oldest is forgotten.
+/// The most branches and tags per commit. Beyond this the oldest is forgotten.
 pub(crate) const MAX_NAMES: usize = 256;
 
 /// How a caller named a model version.
@@ -24,7 +24,7 @@ pub(crate) const MAX_NAMES: usize = 256;
 pub struct Naming {
     /// The branch or tag.
     pub name: RefName,
-    /// What a hub says about the commit.
+    /// The hub's description of the commit.
     pub hub: Option<HubFacts>,
     /// The options that selected a pin's files, as on the command line.
     pub filters: Vec<String>,
@@ -51,11 +51,11 @@ pub enum RefName {
 pub struct HubFacts {
     /// The repository's current id.
     pub repo: String,
-    /// Blob: a [`mooncake_proto::api::CommitTree`] in JSON. `None` if the commit has too many files.
+    /// The digest of a blob with a [`mooncake_proto::api::CommitTree`] in JSON. `None` if the commit has too many files.
     pub tree: Option<Digest>,
-    /// Empty if the description has none.
+    /// The hub's pipeline tag, or empty if it has none.
     pub pipeline_tag: String,
-    /// Likewise.
+    /// The hub's library name, or empty if it has none.
     pub library_name: String,
 }
 
@@ -83,7 +83,7 @@ record! {
     }
 }
 
-/// One request by a name.
+/// One request for a commit by a branch or tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Claim {
     pub(crate) name: String,
@@ -97,7 +97,7 @@ record! {
     #[derive(Default)]
     pub(crate) struct Names {
         default {
-            /// The latest request's place in the cluster's order.
+            /// The sequence number of the latest request.
             1 => order: u64,
             /// By repository and [`names::target`].
             2 => records: OrdMap<(String, String), CommitRecord> as "map",
@@ -134,7 +134,7 @@ impl Names {
 }
 
 impl CommitRecord {
-    /// Takes the name, unless a later request already has.
+    /// Gives the claimed name to this commit, unless a later request already has.
     pub(crate) fn take(&mut self, claim: &Claim) {
         let order = self.names.entry(claim.name.clone()).or_default();
         if claim.name == MAIN && claim.order > *order {

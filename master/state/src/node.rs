@@ -10,8 +10,8 @@ use mooncake_proto::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// How long after its authorisation an attempt may begin to take space on its node. A longer delay only makes
-/// the check less exact: the node itself checks its disk before it starts.
+/// How long after its authorization an attempt may begin to use space on its node. A longer delay only makes the space
+/// check less exact, because the node checks its own disk before it starts.
 const RESERVATION_LAG_MS: u64 = 10_000;
 
 record! {
@@ -28,42 +28,42 @@ record! {
     }
 }
 
-/// A node, by its `host:port`.
+/// A registered node. Its id is its `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Random, kept in the node's data folder.
+    /// A random id, kept in the node's data directory.
     pub store_id: String,
-    /// Counts up when the node id comes back with another store id.
+    /// Increases when the node id registers with a different store id.
     pub incarnation: u64,
-    /// What it told of itself.
+    /// What the node reported when it registered.
     pub about: NodeAbout,
-    /// Up, suspected, down.
+    /// Whether the node is up, suspected or down.
     pub status: NodeStatus,
-    /// Since when it has this status, or since its last registration: the grace of a suspected node runs from here,
-    /// whoever leads, and a verdict that was formed before a registration does not count after it.
+    /// When the status last changed or the node last registered. A suspected node's grace period runs from here under any
+    /// leader, and a status change that was decided before a registration is stale after it.
     pub since_ms: u64,
     /// When [`NodeAbout::free_bytes`] was measured.
     pub free_at_ms: u64,
-    /// Why it is suspected or down.
+    /// Why the node is suspected or down.
     pub reason: Option<String>,
 }
 
-/// What a node tells of itself when it registers.
+/// What a node reports about itself when it registers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAbout {
-    /// Where peers dial it.
+    /// The address that peers connect to.
     pub data_address: String,
-    /// Its own HTTP address.
+    /// The address of the node's HTTP port.
     pub http_address: String,
-    /// `tcp`, `rdma`.
+    /// The supported block transports: `tcp`, `rdma`.
     pub transports: Vec<String>,
-    /// E.g. `rack`, `zone`. In a [`Node`] they include the labels that callers have set.
+    /// Labels such as `rack` and `zone`. In a [`Node`] they include those that callers have set.
     pub labels: BTreeMap<String, String>,
-    /// Its software's version.
+    /// The node's software version.
     pub version: String,
-    /// Size of its filesystem; 0: unknown.
+    /// The size of the node's file system, or 0 if unknown.
     pub capacity_bytes: u64,
-    /// Free bytes when it registered.
+    /// Free space, as measured at [`Node::free_at_ms`].
     pub free_bytes: u64,
 }
 
@@ -151,7 +151,7 @@ impl State {
         self.index.models_by_node.get(node).into_iter().flatten()
     }
 
-    /// Downloads at work on the node. One that holds every byte and has only to publish is none any more.
+    /// The number of downloads running on the node. One that has every byte and only needs to publish does not count.
     pub fn downloads_on(&self, node: &NodeId) -> usize {
         let Some(record) = self.node(node) else { return 0 };
         self.models_on(node)
@@ -161,8 +161,8 @@ impl State {
             .count()
     }
 
-    /// Whether a live job would notice if this node went down now: something runs there or waits to, or it holds
-    /// what live jobs want.
+    /// Whether a live job would be affected if the node went down now: a task is running or waiting there, or the node
+    /// has a model that a live job needs.
     pub fn is_needed(&self, node: &NodeId) -> bool {
         let waited_for = self.live_jobs_on(node).any(|(_, job)| job.waits_for(node));
         waited_for
@@ -175,7 +175,7 @@ impl State {
             })
     }
 
-    /// Free bytes on the node that no attempt authorised since the measurement has taken; `None`: unknown.
+    /// The node's measured free bytes, less the reservations that the measurement does not yet reflect. `None` if unknown.
     pub fn unreserved_bytes(&self, node: &NodeId) -> Option<u64> {
         let record = self.node(node)?;
         if record.about.capacity_bytes == 0 {
@@ -188,8 +188,8 @@ impl State {
             .into_iter()
             .flat_map(OrdMap::values);
         let taken: u64 = reservations
-            // An attempt takes its space when its node begins with it, a moment after it was authorised: one that
-            // was authorised well before the measurement is in the measured value.
+            // An attempt allocates its space shortly after it is authorized, so the measurement already includes attempts
+            // that were authorized well before it.
             .filter(|(authorised_ms, _)| authorised_ms.saturating_add(RESERVATION_LAG_MS) > record.free_at_ms)
             .map(|(_, bytes)| bytes)
             .sum();

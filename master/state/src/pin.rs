@@ -15,7 +15,7 @@ use mooncake_proto::{
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most pins.
+/// The maximum number of pins in a cluster.
 pub const MAX_PINS: usize = 512;
 
 record! {
@@ -32,7 +32,7 @@ record! {
             6 => team: Option<String>,
             /// The name and scope of the token that created it, if that was scoped and had no team.
             7 => creator: Option<(String, Scope)>,
-            /// Oldest first.
+            /// The pin's events, oldest first.
             8 => history: Shared<Vec<Event>>,
             /// Its old versions that were forgotten, oldest first, in case a forgotten node returns with one.
             9 => forgotten: Option<Vec<Fingerprint>>,
@@ -124,11 +124,11 @@ pub struct PinSettings {
 /// Everything needed to download a version again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PinContent {
-    /// Its name.
+    /// The model version's name.
     pub model: ModelRef,
-    /// Blob: the manifest.
+    /// The digest of the manifest blob.
     pub manifest: Digest,
-    /// Blob: the source of each file.
+    /// The digest of the blob that lists each file's source.
     pub sources: Digest,
     /// Sum of the file sizes.
     pub total_size_bytes: u64,
@@ -144,12 +144,12 @@ pub struct PinVersion {
     /// The pin's latest job for each node.
     #[serde(with = "map")]
     pub(crate) jobs: OrdMap<NodeId, PinJob>,
-    /// Only of a pending version: the update that follows it. It is encoded after the pin.
+    /// The queued update, which only a pending version has. Snapshots store it separately from the pin.
     #[serde(skip)]
     pub(crate) next: Option<Box<PinVersion>>,
 }
 
-/// A job of a pin, as it concerns one node.
+/// A pin's job, as seen from one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PinJob {
     /// The job, which may have been pruned.

@@ -8,49 +8,48 @@ use mooncake_proto::{
 };
 use serde::{Deserialize, Serialize};
 
-/// One artifact on one node, shared by all jobs that want it there.
+/// One model version on one node, shared by all jobs that need it there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// Of the node: what another incarnation held does not count.
+    /// The node's incarnation. Copies of other incarnations do not count.
     pub incarnation: u64,
-    /// `Planned`: nothing runs, another attempt may come. `Acquiring`: the attempt of `fence` runs. `Staged`,
-    /// `Failed`: how the last attempt ended.
+    /// `Planned`: nothing runs, but another attempt may follow. `Acquiring`: the attempt in `fence` is running. `Staged`
+    /// or `Failed`: how the last attempt ended.
     pub state: PlacementState,
-    /// The last attempt authorised here.
+    /// The fencing token of the latest attempt authorized on this node.
     pub fence: Fence,
-    /// What that attempt does.
+    /// Whether that attempt downloads or replicates.
     pub kind: TaskKind,
-    /// For which job it was authorised (a download reads this job's sources).
+    /// The job for which a download was authorized, and whose sources it reads.
     pub job: Option<JobId>,
-    /// Blob: what the running download reads. Set exactly while it runs and is not `whole`, and kept for as long,
-    /// whatever becomes of its job: other jobs follow it.
+    /// The digest of the source list that the download reads. Set exactly while the download runs and is not `whole`. The
+    /// blob is kept that long even if the job ends, because other jobs share the download.
     pub sources: Option<Digest>,
-    /// Every block is verified on the node although it may not be published: true from the seal on for the
-    /// node that acquired it.
+    /// The node has verified every block, but may not have published the copy. For the seed, true from the seal on.
     pub whole: bool,
-    /// Failed attempts in a row.
+    /// The number of consecutive failed attempts.
     pub failures: u32,
-    /// No new attempt before.
+    /// The earliest time for the next attempt.
     pub not_before_ms: u64,
-    /// Space that the attempt may still take.
+    /// Disk space reserved for the attempt.
     pub reserved_bytes: u64,
-    /// When the last attempt was authorised.
+    /// When the latest attempt was authorized.
     pub authorised_ms: u64,
-    /// The final folder, while staged.
+    /// The final directory, while staged.
     pub local_path: Option<String>,
-    /// The node itself checked every byte.
+    /// The node itself verified every byte.
     pub checksum_verified: bool,
-    /// How the last attempt failed.
+    /// Why the latest attempt failed.
     pub last_error: Option<String>,
 }
 
-/// What fences orders and reports: compared epoch first. Attempts count up per artifact and are shared by
-/// acquire and replicate orders; the epoch is raised by restore and by recovery after quorum loss.
+/// The fencing token of task assignments and reports, ordered by epoch and then attempt. Downloads and replications share
+/// one attempt counter per artifact. A restore, or a recovery after quorum loss, raises the epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fence {
-    /// The recovery epoch in which the attempt was authorised.
+    /// The recovery epoch in which the attempt was authorized.
     pub recovery_epoch: u64,
-    /// The attempt; 0: none was ever authorised.
+    /// The attempt number, or 0 if none was ever authorized.
     pub attempt: u64,
 }
 
@@ -75,46 +74,46 @@ impl From<mooncake_proto::pb::session::Fence> for Fence {
 /// What an attempt does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TaskKind {
-    /// `MODEL_DOWNLOAD`: read the sources.
+    /// Downloads from the source (`MODEL_DOWNLOAD` in the API).
     Acquire,
-    /// The RFC's copy tasks: pull from peers.
+    /// Replicates from peers (a copy task in the API).
     Replicate,
 }
 
 /// Why an attempt failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// Stable, for programs, e.g. `checksum_mismatch`.
+    /// A stable code for programs, such as `checksum_mismatch`.
     pub code: String,
-    /// For a person: what failed, where, why, what to do next.
+    /// A message for people: what failed, where and why, and the remedy.
     pub message: String,
     /// Another attempt on the same node may succeed.
     pub retryable: bool,
 }
 
-/// One node of [`Command::AuthoriseReplicate`].
+/// One target node of an `AuthoriseReplicate` entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicateTo {
-    /// Where.
+    /// The node to replicate to.
     pub node: NodeId,
-    /// Its incarnation.
+    /// The node's incarnation.
     pub incarnation: u64,
-    /// Space that the attempt may take on the node.
+    /// Disk space to reserve on the node for the attempt.
     pub reserve_bytes: u64,
 }
 
-/// What a report is about; it counts only if every field matches the state.
+/// Identifies the attempt that a report is about. The report counts only if every field matches the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportId {
-    /// The artifact.
+    /// The model version.
     pub model: ModelRef,
-    /// Its generation.
+    /// The model's [`Artifact::generation`].
     pub generation: u64,
-    /// Who reports.
+    /// The reporting node.
     pub node: NodeId,
-    /// Its incarnation.
+    /// The node's incarnation.
     pub incarnation: u64,
-    /// The attempt.
+    /// The attempt's fencing token.
     pub fence: Fence,
 }
 
@@ -142,7 +141,7 @@ impl State {
             .filter(|model| !self.is_expendable(model))
     }
 
-    /// Identifies the placement as it is now, to fence a report about it.
+    /// Identifies the placement as it is now, so that a report about it is stale if it changes first.
     pub fn report_id(&self, model: &ModelRef, node: &NodeId) -> Option<ReportId> {
         let artifact = self.artifact(model)?;
         Some(ReportId {
@@ -154,8 +153,8 @@ impl State {
         })
     }
 
-    /// Whether the placement is on a live node that holds every byte of the artifact: staged, or acquired and
-    /// sealed. `Suspected` counts as live: the grace decides.
+    /// Whether the placement is on a live node that has every byte: staged, or downloaded and sealed. A `Suspected` node
+    /// counts as live until its grace period ends.
     pub fn is_holder(&self, node: &NodeId, placement: &Placement) -> bool {
         (placement.whole || placement.state == PlacementState::Staged)
             && self
@@ -172,14 +171,14 @@ impl State {
             .map(|(n, _)| n)
     }
 
-    /// Sealed, and some live node holds every byte: it is copied, not downloaded.
+    /// Whether the model is sealed and a live node has every byte, so that it is replicated rather than downloaded.
     pub fn is_available(&self, artifact: &Artifact) -> bool {
         artifact.seal.is_some() && self.holders(artifact).next().is_some()
     }
 
-    /// Whether the running task of this placement serves a live job. A download serves every live job of its
-    /// artifact, whoever asked for it first; once sealed it only has to publish, which is always wanted. A copy
-    /// serves the jobs that wait for this node.
+    /// Whether the placement's running task is still needed. A download serves every live job of its artifact, whichever
+    /// started it. Once sealed it only has to publish, which is always needed. A replication serves the jobs that wait
+    /// for this node.
     pub fn is_wanted(&self, model: &ModelRef, node: &NodeId, placement: &Placement) -> bool {
         match placement.kind {
             TaskKind::Acquire if placement.whole => true,
@@ -193,8 +192,8 @@ impl State {
         self.live_jobs_of(model).any(|(_, job)| job.waits_for(node))
     }
 
-    /// Whether the node is about to fetch bytes of the model: an attempt runs there, or the next one comes after a pause.
-    /// A node that holds every byte and has only to publish fetches nothing.
+    /// Whether an attempt is fetching the model on the node, or the next one will after its retry delay. A node that has
+    /// every byte and only needs to publish fetches nothing.
     pub fn is_under_way(&self, model: &ModelRef, node: &NodeId) -> bool {
         let Some(artifact) = self.artifact(model) else {
             return false;
@@ -216,14 +215,14 @@ impl State {
         same && !placement.whole && runs
     }
 
-    /// Whether a live job has the node among its targets, and no end for it yet.
+    /// Whether the node is an unfinished target of a live job.
     fn is_target(&self, model: &ModelRef, node: &NodeId) -> bool {
         let mut jobs = self.live_jobs_of(model);
         jobs.any(|(_, job)| job.is_target(node) && job.is_open(node))
     }
 
-    /// Whether the next download is this node's: it failed at one, nobody else downloads or has it, and it is the seed of
-    /// a live job, of one whose first copies are gone too.
+    /// Whether this node will retry the download: its last one failed, no other node downloads or has the model, and it
+    /// is the seed of a live job, which may be one that has lost its first copies.
     fn downloads_again(
         &self,
         model: &ModelRef,

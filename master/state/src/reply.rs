@@ -10,73 +10,73 @@ use serde::{Deserialize, Serialize};
 /// What [`crate::State::apply`] did.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// For whoever proposed the command.
+    /// The reply to the proposer.
     pub reply: Reply,
-    /// Jobs that changed visibly: wake their long polls.
+    /// The jobs that changed visibly, whose long polls must be woken.
     pub jobs: Vec<JobId>,
 }
 
-/// The answer to a command. It is exhaustive and released, so it gains no variant.
+/// The result of a command. This enum is exhaustive and released, so it cannot gain a variant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// Applied, or found to be applied already.
     Done,
-    /// It does not match the state (fence, incarnation, generation, order of attempts …) and changed nothing.
+    /// The command does not match the state (fencing token, incarnation, generation, next attempt) and changed nothing.
     Stale {
         /// What did not match.
         detail: String,
     },
-    /// [`crate::Command::RegisterNode`] was applied.
+    /// `RegisterNode` was applied.
     Registered {
         /// The node's incarnation.
         incarnation: u64,
     },
-    /// [`crate::Command::RegisterNode`]: another store has this node id.
+    /// `RegisterNode`: another store has this node id.
     NodeIdTaken {
-        /// The incarnation that has it.
+        /// The incarnation that has the id.
         incarnation: u64,
     },
-    /// [`crate::Command::CreateJob`]: there it is.
+    /// `CreateJob`: the job exists now.
     Job {
-        /// False: it was there before, with the same body.
+        /// False if the same request had already created it.
         created: bool,
     },
-    /// [`crate::Command::CreateJob`]: the same body was a job that is past its retention.
+    /// `CreateJob`: the same request created a job that has since been pruned.
     JobForgotten,
-    /// [`crate::Command::CreateJob`]: the id is taken by another body.
+    /// `CreateJob`: a different request has used this job id.
     JobConflict,
-    /// [`crate::Command::CreateJob`]: the model version is sealed with other content, or a live job wants other content.
+    /// `CreateJob`: the model version is sealed with different content, or a live job or a pin needs different content.
     ArtifactConflict {
-        /// For a person.
+        /// Cause and remedy.
         detail: String,
     },
-    /// [`crate::Command::CreateJob`] names nodes that are not registered.
+    /// The command names these nodes, which are not registered.
     UnknownNodes(Vec<NodeId>),
-    /// [`crate::Command::CreateJob`] refers to a blob that is not (completely) here: put its parts again.
+    /// The command refers to a blob that is missing or incomplete. The proposer must store its parts again.
     BlobMissing {
-        /// Which.
+        /// The blob's digest.
         digest: Digest,
     },
-    /// [`crate::Command::CancelJob`]: no such job.
+    /// `CancelJob`: there is no such job.
     JobNotFound,
-    /// [`crate::Command::CancelJob`]: it ended before.
+    /// `CancelJob`: the job has already ended.
     JobTerminal {
-        /// How.
+        /// The job's final status.
         status: JobStatus,
     },
-    /// The command is not well-formed; its proposer is at fault. It changed nothing.
+    /// The command is malformed, which is the proposer's fault. It changed nothing.
     Invalid {
         /// What is wrong.
         detail: String,
     },
-    /// Too much is pending; try again later. It changed nothing.
+    /// A limit on pending work was reached, so the proposer should retry later. The command changed nothing.
     Overloaded {
-        /// What is.
+        /// Which limit was reached.
         detail: String,
     },
-    /// The cluster's version does not allow this command yet. It changed nothing.
+    /// The cluster version does not allow this command yet. It changed nothing.
     Gated {
-        /// The version it needs.
+        /// The cluster version that the command needs.
         required: u32,
     },
     /// The model, or the generation or copy that the command names, does not exist.

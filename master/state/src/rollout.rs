@@ -11,16 +11,16 @@ use std::{
     sync::LazyLock,
 };
 
-/// Most nodes that wait for their replacements per pin. Their ids must fit into a log entry with the chosen ones.
+/// The most nodes per pin that wait for their replacements. Their ids must fit into a log entry with the chosen ones.
 pub(crate) const MAX_LEAVING: usize = 512;
 
 /// When a pin's update becomes current.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PinTerms {
-    /// Of the nodes that had the pin before the update.
+    /// How many of the nodes that had the pin before the update must stage it first.
     pub min_ready: MinReady,
-    /// Not until this is cleared. It is set only while an update is pending.
+    /// The update does not become current until this is cleared. It is set only while an update is pending.
     pub hold: bool,
 }
 
@@ -35,11 +35,11 @@ impl PinTerms {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Rollout {
-    /// As the caller set them.
+    /// The terms as the caller set them.
     pub terms: PinTerms,
     /// Since when an update has been pending without a switch or a promotion. `None` if it predates cluster version 10.
     pub pending_since_ms: Option<u64>,
-    /// The version that is being staged was promoted or took the place of an unfinished one, and so does not give way.
+    /// The version that is being staged was promoted or replaced an unfinished one, so later updates queue behind it.
     pub(crate) has_overtaken: bool,
     /// Nodes that are no longer selected, and keep their link until the planner releases them.
     pub leaving: BTreeSet<NodeId>,
@@ -63,7 +63,7 @@ impl Rollout {
 }
 
 impl State {
-    /// The pin's rollout. Its address changes with its content.
+    /// The pin's rollout, or the default if there is no such pin.
     pub fn rollout(&self, pin: &str) -> &Rollout {
         static DEFAULT: LazyLock<Rollout> = LazyLock::new(Rollout::default);
         self.data.pins.get(pin).map_or(&DEFAULT, |record| &record.rollout)

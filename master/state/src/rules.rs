@@ -1,4 +1,4 @@
-//! The RFC's rules, one pure function each.
+//! The rules for job status, placement state and retries, one pure function each.
 
 use crate::types::{Artifact, Fence, TaskKind};
 use mooncake_proto::{
@@ -7,27 +7,27 @@ use mooncake_proto::{
     manifest::Seal,
 };
 
-/// What the status of a job follows from.
+/// The inputs that determine a job's status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobFacts<'a> {
-    /// The status so far.
+    /// The current status.
     pub status: JobStatus,
-    /// The data is available inside the cluster (or was while this job ran).
+    /// The model is available in the cluster, or was at some point during this job.
     pub seeded: bool,
-    /// A download runs on a node other than the job's seed: the job follows it.
+    /// A download runs on a node other than the job's seed, and the job shares it.
     pub follows: bool,
     /// The seed's state for this job.
     pub seed: PlacementState,
-    /// The states of the requested placements.
+    /// The states of the targets' placements.
     pub requested: &'a [PlacementState],
 }
 
-/// Snapshot evaluation: placements → job status. Never goes back, and a terminal status absorbs.
+/// Derives a job's status from its placements. The status never goes back, and a terminal one never changes.
 ///
-/// - Before the data is available the seed decides: its failure is the job's, unless the job follows another
-///   job's download. After that, a seed that is no target counts no more.
-/// - The job ends when every requested placement has ended: `completed` if all are staged, else `failed`. So one
-///   failed follower does not keep the others from being staged.
+/// - Until the model is available, the seed's failure fails the job, unless the job shares another job's download. After
+///   that, a seed that is not a target no longer matters.
+/// - The job ends when every target's placement has ended: `completed` if all are staged, otherwise `failed`. So one
+///   failed target does not keep the others from being staged.
 pub fn job_status(facts: &JobFacts<'_>) -> JobStatus {
     use PlacementState as P;
     if facts.status.is_terminal() {
@@ -50,29 +50,28 @@ pub fn job_status(facts: &JobFacts<'_>) -> JobStatus {
     next.max(facts.status)
 }
 
-/// How an attempt ended.
+/// The progress or result of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was authorised.
+    /// The attempt was authorized.
     Started,
-    /// It goes on.
+    /// The attempt is still running.
     Running,
-    /// Download only: every byte is held and proven; publication follows.
+    /// Downloads only: every byte is stored and verified, and publication follows.
     Acquired,
-    /// Published.
+    /// The copy was published.
     Staged,
-    /// Failed.
+    /// The attempt failed.
     Failed {
         /// Another attempt may succeed.
         retryable: bool,
     },
 }
 
-/// Task outcome → placement state, for one job's view. `failures` counts this failure too. `None`: the outcome
-/// does not change this view.
+/// The new state of one job's view after a task's outcome, or `None` if unchanged. `failures` includes this failure.
 ///
-/// A failed *download* says nothing about jobs whose seed is another node: the node is then a follower to them,
-/// and their placement goes on.
+/// A failed *download* does not affect jobs whose seed is another node. For them the node is only a target, and its
+/// placement continues.
 pub fn placement_state(
     before: PlacementState,
     kind: TaskKind,
@@ -95,24 +94,24 @@ pub fn placement_state(
     (after != before).then_some(after)
 }
 
-/// What the seed is told to do: the RFC's download payload. The blobs named travel beside it.
+/// The seed's task assignment. The blobs that it names are sent separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DownloadPayload {
-    /// Blob: the manifest.
+    /// The digest of the manifest blob.
     pub manifest: Digest,
-    /// Blob: where each of its files is read.
+    /// The digest of the blob that lists each file's source.
     pub sources: Digest,
     /// The block size of the digest list.
     pub block_size_bytes: u32,
     /// The algorithm of the digest list.
     pub algorithm: Algorithm,
-    /// Set: the artifact was sealed before, and the download must reproduce this or fail `source_changed`.
+    /// The seal, if the artifact already has one. The download must reproduce it, or fail with `source_changed`.
     pub expected_seal: Option<Seal>,
-    /// Fences the order.
+    /// The assignment's fencing token.
     pub fence: Fence,
 }
 
-/// Manifest → download payload: content and form from the artifact, sources of the job whose attempt it is.
+/// Builds the download payload from the artifact's manifest and block format, and the sources of the attempt's job.
 pub fn download_payload(artifact: &Artifact, sources: Digest, fence: Fence) -> DownloadPayload {
     DownloadPayload {
         manifest: artifact.manifest,
@@ -124,19 +123,19 @@ pub fn download_payload(artifact: &Artifact, sources: Digest, fence: Fence) -> D
     }
 }
 
-/// First pause before another attempt on the same node.
+/// The delay before the first retry on the same node.
 const RETRY_FIRST_MS: u64 = 1_000;
-/// Longest pause.
+/// The longest delay between retries.
 const RETRY_MAX_MS: u64 = 30_000;
 
-/// How long to wait before another attempt, after `failures` in a row.
+/// The delay before the next attempt, after this many consecutive `failures`.
 pub fn retry_delay_ms(failures: u32) -> u64 {
     let doublings = failures.saturating_sub(1).min(16);
     (RETRY_FIRST_MS << doublings).min(RETRY_MAX_MS)
 }
 
-/// The statuses from `from` (exclusive) to `to` (inclusive) along the RFC's diagram: a job that was accepted and
-/// ended in one step passed through the phase in which it ended.
+/// The statuses from `from` (exclusive) to `to` (inclusive) along the state diagram. A job that is accepted and ends in
+/// one step still passes through the phase in which it ended.
 pub fn job_path(from: JobStatus, to: JobStatus, seeded: bool) -> Vec<JobStatus> {
     use JobStatus as S;
     let mut path = Vec::new();
@@ -161,9 +160,9 @@ mod tests {
     use JobStatus as J;
     use PlacementState as P;
 
-    /// Snapshot evaluation: (status, seeded, follows, seed, requested) → status.
+    /// Each row is (status, seeded, follows, seed, requested, expected status).
     #[test]
-    fn snapshot_evaluation() {
+    fn job_status_follows_from_placements() {
         let table: &[(J, bool, bool, P, &[P], J)] = &[
             // Nothing has begun.
             (
@@ -174,7 +173,7 @@ mod tests {
                 &[P::Planned, P::Planned],
                 J::Planned,
             ),
-            // The seed acquires; followers may do so at the same time.
+            // The seed downloads, and targets may replicate concurrently.
             (
                 J::Planned,
                 false,
@@ -191,9 +190,9 @@ mod tests {
                 &[P::Acquiring, P::Acquiring],
                 J::Seeding,
             ),
-            // A seed that is no target.
+            // The seed is not a target.
             (J::Planned, false, false, P::Acquiring, &[P::Planned], J::Seeding),
-            // Another job's seed acquires.
+            // Another job's seed downloads.
             (J::Planned, false, true, P::Planned, &[P::Planned], J::Seeding),
             // Between two attempts a job does not go back.
             (J::Seeding, false, false, P::Planned, &[P::Planned], J::Seeding),
@@ -241,7 +240,7 @@ mod tests {
                 &[P::Staged, P::Staged],
                 J::Completed,
             ),
-            // A follower failed: the others go on, then the job has failed.
+            // A target failed: the others continue, and then the job fails.
             (
                 J::Replicating,
                 true,
@@ -266,7 +265,7 @@ mod tests {
                 &[P::Acquiring, P::Failed],
                 J::Seeding,
             ),
-            // All targets failed before the seal: there is nobody left to seed for.
+            // All targets failed before the seal, so no node needs the download.
             (J::Seeding, false, false, P::Acquiring, &[P::Failed], J::Failed),
             // The seed failed.
             (
@@ -278,7 +277,7 @@ mod tests {
                 J::Failed,
             ),
             (J::Planned, false, false, P::Failed, &[P::Planned], J::Failed),
-            // … but the job follows another download, or the data was there already.
+            // The seed failed, but the job shares another download, or the model was already available.
             (J::Seeding, false, true, P::Failed, &[P::Acquiring], J::Seeding),
             (
                 J::Replicating,
@@ -298,7 +297,7 @@ mod tests {
                 &[P::Acquiring],
                 J::Replicating,
             ),
-            // Terminal absorbs.
+            // A terminal status never changes.
             (J::Canceled, true, false, P::Staged, &[P::Staged], J::Canceled),
             (J::Failed, true, false, P::Staged, &[P::Staged], J::Failed),
             (J::Completed, true, false, P::Failed, &[P::Failed], J::Completed),
@@ -315,7 +314,7 @@ mod tests {
         }
     }
 
-    /// Task outcome → placement state: (before, kind, is seed, outcome, failures, max) → change.
+    /// Each row is (before, kind, is_seed, outcome, failures, max_attempts, expected change).
     #[test]
     fn task_outcome_to_placement_state() {
         use Outcome::{Acquired, Failed, Running, Staged, Started};
@@ -327,13 +326,13 @@ mod tests {
             (P::Planned, Replicate, false, Started, 0, 3, Some(P::Acquiring)),
             (P::Planned, Replicate, false, Running, 0, 3, Some(P::Acquiring)),
             (P::Acquiring, Replicate, false, Running, 0, 3, None),
-            // Acquired is not staged: the folder is not published.
+            // Downloaded is not staged: the directory is not yet published.
             (P::Acquiring, Acquire, true, Acquired, 0, 3, None),
             (P::Acquiring, Acquire, true, Staged, 0, 3, Some(P::Staged)),
             (P::Acquiring, Replicate, false, Staged, 2, 3, Some(P::Staged)),
             // Found on the node without a task.
             (P::Planned, Replicate, false, Staged, 0, 3, Some(P::Staged)),
-            // Failures that another attempt may cure, and those that none can.
+            // Retryable and permanent failures.
             (P::Acquiring, Replicate, false, again, 1, 3, None),
             (P::Acquiring, Replicate, false, again, 2, 3, None),
             (P::Acquiring, Replicate, false, again, 3, 3, Some(P::Failed)),
@@ -342,9 +341,9 @@ mod tests {
             (P::Acquiring, Acquire, true, again, 1, 2, None),
             (P::Acquiring, Acquire, true, never, 1, 2, Some(P::Failed)),
             (P::Planned, Replicate, false, never, 1, 3, Some(P::Failed)),
-            // Another job's download failed here: to this job the node is a follower.
+            // Another job's download failed here. For this job the node is only a target.
             (P::Acquiring, Acquire, false, never, 3, 3, None),
-            // Frozen.
+            // A finished view never changes.
             (P::Staged, Replicate, false, never, 1, 1, None),
             (P::Failed, Replicate, false, Staged, 1, 1, None),
             (P::Failed, Replicate, false, Started, 1, 1, None),

@@ -63,22 +63,22 @@ record! {
     }
 }
 
-/// How long things are kept. Replicated, so that every master prunes the same.
+/// Retention limits. They are replicated, so that every master prunes the same records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Terminal jobs are kept this long …
+    /// How long a terminal job is kept.
     pub job_ttl_ms: u64,
-    /// … but at most this many.
+    /// The maximum number of terminal jobs.
     pub max_terminal_jobs: u64,
-    /// Ids of pruned jobs are kept this long after the job ended …
+    /// How long a pruned job's id is kept, from when the job ended.
     pub id_ttl_ms: u64,
-    /// … but at most this many.
+    /// The maximum number of ids of pruned jobs.
     pub max_ids: u64,
-    /// Unreferenced blobs, complete or not.
+    /// How long an unreferenced blob is kept, complete or not.
     pub blob_ttl_ms: u64,
-    /// Unsealed artifacts that no live job wants; nodes keep their staging as long.
+    /// How long an unsealed artifact without a live job is kept. Nodes keep its staging directory as long.
     pub unsealed_ttl_ms: u64,
-    /// Nodes that are down and named by no live job.
+    /// How long a node that is down is kept, if no live job names it.
     pub down_node_ttl_ms: u64,
 }
 
@@ -127,17 +127,17 @@ impl State {
         self.data.time_ms
     }
 
-    /// The gate for commands. A master whose [`SUPPORTED_CLUSTER_VERSION`] is lower must stop.
+    /// The version that gates commands and encodings. A master whose [`crate::SUPPORTED_CLUSTER_VERSION`] is lower must stop.
     pub fn cluster_version(&self) -> u32 {
         self.data.cluster_version
     }
 
-    /// The first half of every new fence.
+    /// The recovery epoch, which is the first part of every new fencing token.
     pub fn recovery_epoch(&self) -> u64 {
         self.data.recovery_epoch
     }
 
-    /// Retention.
+    /// The retention limits.
     pub fn limits(&self) -> &Limits {
         &self.data.limits
     }

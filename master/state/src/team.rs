@@ -33,7 +33,7 @@ pub struct Membership {
 pub struct Member<'a> {
     team: Option<&'a str>,
     scope: &'a Scope,
-    /// The patterns of its own models. Without a team, exact ids beside a `*` pattern are taken to be other people's.
+    /// The patterns of its own models. Without a team, exact ids listed along with a `*` pattern count as other people's.
     own: Vec<&'a str>,
 }
 
@@ -68,7 +68,7 @@ impl<'a> Member<'a> {
         }
     }
 
-    /// How it stands to something that a token without a team created.
+    /// The member's access to something that a token without a team created.
     fn access_to(&self, creator: &Scope) -> PinTeam {
         let creator = Member::new(creator, None);
         let sees_all = creator.own.iter().all(|pattern| self.scope.has_model(pattern));
@@ -162,7 +162,7 @@ impl State {
         }
     }
 
-    /// What an unscoped token made of a team's own models stays open to that team's tokens from before named teams.
+    /// Tokens that predate named teams may still change the pins and jobs that an unscoped token created for their models.
     fn may_change_unowned(&self, member: &Member<'_>, model: &ModelRef) -> bool {
         let id = &model.model_id;
         member.team.is_none() && member.claim(id).is_some() && !self.only_uses(member, id)

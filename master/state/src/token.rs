@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 pub use mooncake_proto::api::Role;
 
-/// Most tokens. All tokens and pins together must fit into one session frame.
+/// The maximum number of tokens. All tokens and pins together must fit into one session frame.
 pub const MAX_TOKENS: usize = 1024;
 /// The longest that a token counts as expiring soon.
 const EXPIRY_WARNING_MS: u64 = 7 * 24 * 3_600_000;
@@ -31,11 +31,11 @@ impl TokenRecord {
 /// An API token. The secret is not stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// What it allows.
+    /// What the token may do.
     pub role: Role,
     /// SHA-256 of the secret.
     pub sha256: Digest,
-    /// When it was created.
+    /// When the token was created.
     pub created_ms: u64,
 }
 
@@ -43,9 +43,9 @@ pub struct Token {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Restriction {
-    /// Its models and sources.
+    /// The models and sources that the token may use.
     pub scope: Option<Scope>,
-    /// When it stops working.
+    /// When the token expires.
     pub expires_ms: Option<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! The API's answers, built from the state and from what the leader observes live.
+//! Builds API responses from the state and from the reports that the leader keeps in memory.
 
 use crate::{state::State, types::*};
 use mooncake_proto::{
@@ -9,17 +9,17 @@ use mooncake_proto::{
 };
 use std::collections::BTreeMap;
 
-/// What the leader knows beyond the state; advisory. `()` knows nothing (followers).
+/// What nodes have reported to the leader, beyond the state. It is advisory. Followers use `()`, which reports nothing.
 pub trait Live {
-    /// What the node last said of the model.
+    /// The node's latest reported progress on the model.
     fn progress(&self, _model: &ModelRef, _node: &NodeId) -> Option<LiveProgress> {
         None
     }
-    /// By which transports the node's last copy of the model came from its peers.
+    /// The transports over which the node's latest copy of the model came from its peers.
     fn transports(&self, _model: &ModelRef, _node: &NodeId) -> Vec<&'static str> {
         Vec::new()
     }
-    /// What this attempt of the node took on the wire, if it fetched anything from peers.
+    /// The network traffic of this attempt, if the node fetched anything from peers.
     fn transfer(
         &self,
         _model: &ModelRef,
@@ -28,11 +28,11 @@ pub trait Live {
     ) -> Option<mooncake_proto::api::Transfer> {
         None
     }
-    /// Free bytes by the node's last heartbeat.
+    /// The free bytes in the node's latest heartbeat.
     fn free_bytes(&self, _node: &NodeId) -> Option<u64> {
         None
     }
-    /// How blocks can go to and from the node, as it said last.
+    /// The block transports that the node last reported.
     fn node_transports(&self, _node: &NodeId) -> Option<NodeTransports> {
         None
     }
@@ -44,26 +44,26 @@ pub trait Live {
 
 impl Live for () {}
 
-/// How blocks can go to and from a node.
+/// The transports over which a node can send and receive blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeTransports {
     /// As in [`NodeAbout::transports`](crate::types::NodeAbout::transports).
     pub names: Vec<String>,
-    /// What keeps one from being used that should be, each with what to do about it.
+    /// Why a transport that should be usable is not, each with its remedy.
     pub problems: Vec<String>,
 }
 
-/// What a node fetches at once.
+/// A node's concurrent transfers, and its limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Transfers {
-    /// Model versions that it fetches now.
+    /// The number of model versions that the node is fetching.
     pub running: usize,
-    /// Most that it wants to.
+    /// The most that the node fetches concurrently.
     pub most: usize,
 }
 
 impl Transfers {
-    /// Whether one more has to wait.
+    /// Whether another transfer would have to wait.
     pub fn is_full(&self) -> bool {
         self.running >= self.most
     }
@@ -72,18 +72,18 @@ impl Transfers {
 /// One placement's live progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LiveProgress {
-    /// Bytes whose digest held.
+    /// The bytes that matched their digests.
     pub verified_bytes: u64,
     /// Objects all of whose blocks are verified.
     pub objects_done: u64,
     /// Recent rate of `verified_bytes`.
     pub bytes_per_second: u64,
-    /// The node has shown a sign of life of this task in this session.
+    /// The node has reported activity on this task in its current session.
     pub running: bool,
 }
 
 impl State {
-    /// A job's snapshot.
+    /// A job's status, as the API returns it.
     pub fn job_snapshot(&self, id: &JobId, live: &dyn Live) -> Option<JobSnapshot> {
         let job = self.job(id)?;
         let placements: Vec<_> = job
@@ -113,7 +113,7 @@ impl State {
         })
     }
 
-    /// A node takes a number of downloads at once, and of transfers if it says so, whatever becomes of their jobs.
+    /// What the job is waiting for. A node's limits on concurrent downloads and transfers apply across all jobs.
     fn waits_for(&self, job: &Job, live: &dyn Live) -> Option<String> {
         let artifact = self.artifact(&job.model).filter(|_| job.is_live())?;
         if let Some(node) = job.nodes().find(|node| self.is_deleting(&job.model, node)) {
@@ -139,7 +139,7 @@ impl State {
     }
 
     fn waits_for_place(&self, job: &Job, node: &NodeId, what: &str, live: &dyn Live) -> Option<String> {
-        // Who has a place between two attempts waits for no other.
+        // A node keeps its slot between two attempts, so it does not wait for another.
         let full = live
             .transfers(self, node)
             .filter(|t| t.is_full() && !self.is_under_way(&job.model, node))?;
@@ -167,7 +167,7 @@ impl State {
         })
     }
 
-    /// A node.
+    /// A node, as the API returns it.
     pub fn node_view(&self, id: &NodeId, live: &dyn Live) -> Option<NodeView> {
         let node = self.node(id)?;
         let staged = self.models_on(id).filter(|m| {
@@ -199,7 +199,7 @@ impl State {
         })
     }
 
-    /// `GET /api/v1/nodes`.
+    /// The response to `GET /api/v1/nodes`.
     pub fn node_list(&self, live: &dyn Live) -> NodeList {
         NodeList {
             nodes: self
@@ -211,7 +211,7 @@ impl State {
         }
     }
 
-    /// A model version.
+    /// A model version, as the API returns it.
     pub fn model_view(&self, model: &ModelRef) -> Option<ModelView> {
         let artifact = self.artifact(model)?;
         Some(ModelView {
@@ -252,7 +252,7 @@ impl State {
         view
     }
 
-    /// Model versions by name, after `after` (none: from the first).
+    /// Model versions by name, starting after the cursor `after`, or with the first if there is no cursor.
     pub fn models_after(&self, after: Option<&ModelRef>) -> impl Iterator<Item = &ModelRef> {
         use std::ops::Bound::{Excluded, Unbounded};
         let start = after.map_or(Unbounded, Excluded);
@@ -263,7 +263,7 @@ impl State {
     }
 }
 
-/// What the leader sees of a view that can still change.
+/// The reported progress of a view that can still change.
 fn live_progress(job: &Job, at: usize, node: &NodeId, live: &dyn Live) -> Option<LiveProgress> {
     let view = &job.views[at];
     let running = job.is_live() && view.state == PlacementState::Acquiring;
@@ -316,7 +316,7 @@ fn progress(job: &Job, live: &dyn Live) -> Progress {
         let bytes = staged_bytes(job, at, node, live);
         progress.bytes_staged = progress.bytes_staged.saturating_add(bytes);
         progress.placements_staged += u64::from(job.views[at].state == PlacementState::Staged);
-        // What nodes say of themselves: no sum of it may bring a master down.
+        // Nodes report these rates, so the sum saturates: an overflow must not crash a master.
         let rate = live_progress(job, at, node, live).map_or(0, |l| l.bytes_per_second);
         progress.bytes_per_second = progress.bytes_per_second.saturating_add(rate);
     }

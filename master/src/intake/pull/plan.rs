@@ -22,9 +22,9 @@ use std::{
     sync::Arc,
 };
 
-/// A version in the cluster is preferred to the hub even if it has this much that nobody asked for.
+/// A version in the cluster is preferred to the hub even if it has up to this many bytes that were not requested.
 const SPARE_BYTES: u64 = 64 << 20;
-/// Versions of one name that are compared to find a whole one.
+/// The most versions of one name that are compared to find a complete one.
 const MAX_PARTS: usize = 8;
 
 /// A commit, and what the cluster has of it.
@@ -80,8 +80,8 @@ fn catalog(state: &State, repo: &str) -> NodeCatalog {
     catalog
 }
 
-/// Has a name pass over versions that are only parts of an earlier one, such as its tokenizer. Unlike the subsets of a
-/// hub commit, they cannot be completed.
+/// Makes name resolution skip versions that are only parts of an earlier one, such as its tokenizer. Unlike the subsets
+/// of a hub commit, they cannot be completed.
 fn skip_parts(state: &State, catalog: &mut NodeCatalog, repo: &str, revision: &str) {
     let mut later = Vec::<(usize, Vec<_>)>::new();
     while later.len() < MAX_PARTS {
@@ -124,7 +124,7 @@ fn skip_parts(state: &State, catalog: &mut NodeCatalog, repo: &str, revision: &s
 }
 
 impl Found {
-    /// Decodes manifests and a listing, which takes time.
+    /// Resolves the revision from the state. This is slow, because it decodes manifests and a listing.
     pub fn in_cluster(state: State, repo: &str, revision: &str) -> Option<Self> {
         if !state.has_placement() {
             return None;
@@ -171,7 +171,7 @@ impl Found {
         };
         let is_from_hub = stored.is_some() || models.is_empty() || models.iter().any(is_hub_version);
         tree.is_partial = !staged.as_ref().is_some_and(names::Commit::is_whole);
-        // A download that has not ended supplies its followers too.
+        // A download that is still running can also supply other nodes.
         models.extend(state.versions_of_commit(repo, &tree.commit));
         let (mut versions, mut files, mut resigned) = (Vec::new(), BTreeMap::new(), Vec::new());
         for model in models {
@@ -251,7 +251,7 @@ impl Found {
         let (unsigned, all) = (BTreeSet::from_iter(&tree.unsigned), tree.files.len());
         let is_unsigned = |path: &String| is_git_path(path) || unsigned.contains(path);
         tree.files.retain(|file| !is_unsigned(&file.path));
-        // Without the hub there is no other supply, and the node's refusal says more than a missing file.
+        // Without the hub there is no other supply, and the node's refusal is a clearer error than a missing file.
         self.versions.retain(|(_, has)| {
             !self.is_from_hub || (has.contains_key(SIGNATURE_FILE) && !has.keys().any(is_unsigned))
         });
@@ -292,7 +292,7 @@ impl Found {
                 .retain(|file| file.path != SIGNATURE_FILE && (!is_all || has.contains_key(&file.path)));
             let at = tree.files.partition_point(|file| *file.path < *SIGNATURE_FILE);
             tree.files.insert(at, signature.clone());
-            // Keeps nodes from storing it.
+            // Keeps nodes from storing this listing.
             tree.is_partial = true;
         }
         tree
@@ -422,7 +422,7 @@ fn is_worth_it(model: &ModelRef, files: &BTreeMap<String, u64>, needed_bytes: u6
         || (sets.len() == 1 && model.format != "gguf")
 }
 
-/// From an older node's listing of a whole commit.
+/// Builds the tree from an older node's listing of a whole commit.
 pub(super) fn tree_of(manifest: ManifestSpec) -> CommitTree {
     let (model, mut tree) = (model_of(&manifest), CommitTree::default());
     tree.commit = hub_commit(&model).unwrap_or_default().to_owned();

@@ -1,17 +1,17 @@
-//! Manifests and source lists.
+//! Stores blobs and counts their references.
 
 use super::Apply;
 use crate::{Blob, BlobContent, BlobRef, Bytes, Reply};
 use mooncake_proto::{digest::Digest, manifest::MAX_BODY_BYTES};
 use std::collections::BTreeMap;
 
-/// Largest blob: what is kept of a request cannot be much larger than its largest body. Twice, as the binary
-/// form of a list of short strings may exceed its JSON nowhere near that.
+/// The largest blob. A blob derives from one request body, and its binary form stays well below twice the size of the
+/// JSON, even for a list of short strings.
 const MAX_BLOB_BYTES: u64 = 2 * MAX_BODY_BYTES as u64;
-/// Most bytes in blobs that nothing refers to yet: eight of the largest requests at once.
+/// The limit on the total size of unreferenced blobs: enough for eight concurrent requests of the largest size.
 const MAX_PENDING_BYTES: u64 = 8 * MAX_BODY_BYTES as u64;
-/// Most bytes of manifests and source lists that are kept. A manifest takes a few kilobytes, unless it names a million
-/// objects one by one: there is room for dozens of those.
+/// The limit on the total size of all blobs. A manifest takes a few kilobytes, unless it lists a million objects
+/// individually. Dozens of those still fit.
 const MAX_KEPT_BLOB_BYTES: u64 = 2 << 30;
 
 /// A blob's digest and its bytes.
@@ -39,7 +39,7 @@ impl Apply<'_> {
             since_ms,
         }) = blobs.get_mut(digest)
         {
-            // Someone is about to refer to it: it must live as long as a new one.
+            // A job is about to refer to the blob, so restart its time to live.
             if !referenced {
                 *since_ms = now;
             }
@@ -50,7 +50,7 @@ impl Apply<'_> {
                 format!("{pending} bytes of manifests wait for their jobs, the limit is {MAX_PENDING_BYTES}");
             return Reply::Overloaded { detail };
         }
-        // Parts cut in another way (by another version of this program) replace what is there.
+        // Parts that were split differently, by another release, replace the stored ones.
         let mut parts = match blobs.get(digest).map(|b| &b.content) {
             Some(BlobContent::Partial {
                 count: c,
@@ -71,7 +71,7 @@ impl Apply<'_> {
             let mut whole = Vec::with_capacity(total_bytes as usize);
             parts.values().for_each(|part| whole.extend_from_slice(part));
             if whole.len() as u64 != total_bytes || Digest::sha256(&whole) != *digest {
-                // This part is not kept, so that the state is what it was; right parts replace wrong ones.
+                // Drop this part, so that the refusal changes nothing. A retry with correct parts overwrites the wrong ones.
                 let detail = format!("the {count} parts of blob {digest} do not add up to its digest");
                 return Reply::Invalid { detail };
             }
@@ -102,7 +102,7 @@ impl Apply<'_> {
             .sum()
     }
 
-    /// The bytes of a blob that a command brings or names.
+    /// The digest and bytes of a blob that an entry contains or refers to.
     pub(super) fn resolve(&self, blob: &BlobRef) -> Result<Resolved, Reply> {
         match blob {
             BlobRef::Inline(bytes) => Ok((Digest::sha256(bytes), bytes.clone())),
@@ -113,7 +113,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Keeps a blob from now on.
+    /// Adds a reference to a blob, and stores the blob if it is missing.
     pub(super) fn refer(&mut self, digest: Digest, bytes: &Bytes) {
         self.state.index.refer(digest);
         if self.state.blob(&digest).is_none() {
@@ -125,7 +125,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Takes one reference away; the last one starts the blob's time to live.
+    /// Removes a reference to a blob. Removing the last one starts the blob's time to live.
     pub(super) fn release(&mut self, digest: &Digest) {
         if self.state.index.release(digest)
             && let Some(blob) = self.state.data.blobs.get_mut(digest)

@@ -10,11 +10,11 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
 };
 
-/// Warnings of one kind that a job collects while it runs.
+/// The most warnings with one code that a job collects while it runs.
 const MAX_WARNINGS_PER_CODE: usize = 32;
 
 impl Apply<'_> {
-    /// An attempt runs for this view.
+    /// Records in the job's view of `node` that an attempt has started.
     pub(super) fn begin_view(&mut self, id: &JobId, node: &NodeId, attempt: u64, kind: TaskKind) {
         let now = self.now;
         let job = &self.state.data.jobs[id].job;
@@ -33,8 +33,8 @@ impl Apply<'_> {
         self.touch(id);
     }
 
-    /// Freezes a view as staged or failed. A state passed through is recorded with the same time. Returns its
-    /// number, unless it was frozen before.
+    /// Freezes a view as staged or failed, and records any skipped state with the same time. Returns the view's index,
+    /// unless it was already frozen.
     pub(super) fn finish_view(
         &mut self,
         id: &JobId,
@@ -107,7 +107,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Draws the conclusions for live jobs of an artifact, after its placements or nodes changed.
+    /// Recomputes the status of an artifact's live jobs after its placements or nodes changed.
     pub(super) fn evaluate(&mut self, model: &ModelRef, jobs: Vec<JobId>) {
         let Some(artifact) = self.state.artifact(model) else {
             return;
@@ -118,15 +118,15 @@ impl Apply<'_> {
             if available && !self.state.data.jobs[&id].job.seeded {
                 let job = self.job_mut(&id);
                 job.seeded = true;
-                // A copy that runs on a seed beside the targets (another job had asked for it) is wanted no more.
+                // If the seed is not a target, this job no longer needs a replication that another job started there.
                 let seed = job.seed.clone();
                 self.release_placement(model, &seed);
             }
-            // Not a clone, which would make the next change copy the job: most jobs do not change.
+            // Borrow the job: a clone would make the next change copy it, and most jobs do not change.
             let job = &self.state.data.jobs[&id].job;
             let seeded = job.seeded;
             let follows = acquiring.as_ref().is_some_and(|node| *node != job.seed);
-            // Without a copy to take from and without a seed to make one, nothing can go on.
+            // With no copy to replicate and no seed to download one, the job cannot continue.
             let lost = seeded && !available && acquiring.is_none() && self.is_down(&job.seed);
             if lost {
                 let error = format!(
@@ -179,7 +179,7 @@ impl Apply<'_> {
         self.end_or_advance(id, JobStatus::Failed, Some((error.to_owned(), cause.cloned())));
     }
 
-    /// Placements that had begun have failed; those that had not stay `planned` and say why.
+    /// Fails the placements that have started. The others stay `planned`, with the reason as their error.
     fn stop_views(&mut self, id: &JobId, reason: &str, cause: Option<&Cause>) {
         let job = &self.state.data.jobs[id].job;
         let views: Vec<_> = job
@@ -196,7 +196,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Moves a job along the RFC's diagram; a terminal status lets go of what it wanted.
+    /// Moves a job along the API's state diagram. A terminal status releases its sources and tasks.
     fn end_or_advance(&mut self, id: &JobId, next: JobStatus, error: Option<(String, Option<Cause>)>) {
         let now = self.now;
         let job = &self.state.data.jobs[id].job;
@@ -219,7 +219,7 @@ impl Apply<'_> {
         }
     }
 
-    /// A job has just become terminal.
+    /// Releases the sources and tasks of a job that has just become terminal.
     fn ended(&mut self, id: &JobId) {
         let job = &self.state.data.jobs[id].clone().job;
         self.state.index.end_job(id, job);
@@ -256,7 +256,7 @@ impl Apply<'_> {
         let total = job.total_size_bytes;
         let views = &mut self.job_mut(id).views;
         for (at, bytes) in progress {
-            // What a reader saw live just before is what stays: only what runs is shown live.
+            // Keep the progress that callers last saw. Only running placements show reported progress.
             let running = |v: &&mut View| v.state == PlacementState::Acquiring;
             if let Some(view) = views.get_mut(*at as usize).filter(running) {
                 view.staged_bytes = view.staged_bytes.max((*bytes).min(total));
@@ -269,7 +269,7 @@ impl Apply<'_> {
         Reply::Done
     }
 
-    /// Deadlines.
+    /// Fails the jobs whose deadlines have passed.
     pub(super) fn expire_jobs(&mut self, causes: &[(JobId, String)]) -> Reply {
         while let Some((at, id)) = self.state.index.deadlines.get_min().cloned() {
             if at > self.now {
@@ -279,7 +279,7 @@ impl Apply<'_> {
             let after_s = at.saturating_sub(job.created_ms()) / 1000;
             let error = format!("the deadline of {after_s} s passed before every placement was staged");
             self.fail_job(&id, &error, None);
-            // Not on the placements: it is about one of them.
+            // Only the job's error gets the cause, because it describes just one of the placements.
             if let Some((_, cause)) = causes.iter().find(|(job, _)| *job == id) {
                 self.job_mut(&id).last_error = Some(format!("{error}; {cause}"));
             }
@@ -307,7 +307,7 @@ impl Apply<'_> {
     }
 }
 
-/// The job's error when placements failed: the first by name, the others by number.
+/// The job's error when placements failed. It names the first and counts the others.
 fn failed_placements(state: &State, id: &JobId, job: &Job) -> (String, Option<Cause>) {
     let failed: Vec<_> = job
         .targets

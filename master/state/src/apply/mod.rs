@@ -30,22 +30,22 @@ use crate::{
 use mooncake_proto::ids::{JobId, ModelRef, NodeId};
 use std::collections::BTreeSet;
 
-/// One command being applied.
+/// The context in which one log entry is applied.
 struct Apply<'a> {
     state: &'a mut State,
-    /// Its log index: the version of every job that it changes.
+    /// The entry's log index, which becomes the version of every job that it changes.
     index: u64,
-    /// Its time, never before that of an earlier command.
+    /// The entry's time, never before that of an earlier entry.
     now: u64,
-    /// The caller on whose behalf it acts.
+    /// The caller on whose behalf the entry acts.
     author: Option<Author>,
-    /// The named team on whose behalf it acts.
+    /// The named team on whose behalf the entry acts.
     team: Option<String>,
-    /// The cause of the failure that it reports.
+    /// The cause of the failure that the entry reports.
     cause: Option<Cause>,
     /// Jobs that changed visibly.
     touched: BTreeSet<JobId>,
-    /// Artifacts whose jobs must be evaluated once the facts are in.
+    /// Artifacts whose jobs must be evaluated after the mutation.
     dirty: BTreeSet<ModelRef>,
     /// New jobs that must be evaluated even if their artifact is not.
     joined: Vec<JobId>,
@@ -273,12 +273,12 @@ impl Apply<'_> {
         self.job_mut(id).version = index;
     }
 
-    /// Marks an artifact's jobs for evaluation at the end of the command.
+    /// Marks an artifact's jobs for evaluation after the mutation.
     fn mark(&mut self, model: &ModelRef) {
         self.dirty.insert(model.clone());
     }
 
-    /// Evaluates what was marked until nothing is left: a job that ends may release tasks.
+    /// Evaluates marked jobs until none are left. A job that ends may release tasks, which marks more.
     fn settle(&mut self) {
         for id in std::mem::take(&mut self.joined) {
             let job = self.state.job(&id).filter(|job| !self.dirty.contains(&job.model));
@@ -291,7 +291,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Ids of the live jobs that want this artifact.
+    /// The ids of the artifact's live jobs.
     fn live_jobs(&self, model: &ModelRef) -> Vec<JobId> {
         self.state
             .index
@@ -303,7 +303,7 @@ impl Apply<'_> {
             .collect()
     }
 
-    // These panic if the record is missing: their callers have found it.
+    // These accessors panic if the record is missing, so callers must have looked it up.
 
     fn job_record(&mut self, id: &JobId) -> &mut JobRecord {
         self.state.data.jobs[id].make_mut()

@@ -23,7 +23,7 @@ fn fingerprint(manifest: Digest) -> Fingerprint {
 }
 
 impl Apply<'_> {
-    /// A new artifact, or a new generation of one that was never sealed and that nobody wants.
+    /// Creates an artifact, or a new generation of one that was never sealed and has no live job.
     pub(super) fn put_artifact(
         &mut self,
         manifest: &Manifest,
@@ -106,7 +106,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Its attempts and generation live on in the floors, because nodes remember fencing tokens.
+    /// Forgets the model, but keeps its attempt and generation numbers as floors, because nodes remember fencing tokens.
     pub(super) fn forget_model(&mut self, model: &ModelRef) {
         let Some(record) = self.remove_model(model) else {
             return;
@@ -166,7 +166,7 @@ impl Apply<'_> {
         }
     }
 
-    /// The node's download has failed. `has_read`: the source gave it some bytes.
+    /// Records the node's failed download if the source caused it. `has_read`: the source supplied some bytes.
     pub(super) fn note_source_fault(
         &mut self,
         model: &ModelRef,

@@ -7,7 +7,7 @@ use crate::{
 };
 use mooncake_proto::{catalog::MAIN, ids::ModelRef, names::MOVED_ORDER};
 
-/// Commits that only pull-through keeps known. Beyond this the oldest is forgotten, and its names are resolved again.
+/// The most commits that are known only to pull-through. Beyond this the oldest is forgotten, and later resolved again.
 const MAX_RESOLVED: usize = 4096;
 
 type Key = (String, String);
@@ -46,7 +46,7 @@ impl Apply<'_> {
             self.record_mut(&key).resolved = Some(self.next_order());
         }
         if let Some(name) = name.filter(|_| self.record_mut(&key).names.len() < MAX_NAMES) {
-            // Any request of a caller goes ahead of it.
+            // Sequence number 0, so that any caller's request takes precedence.
             self.record_mut(&key).names.entry(name).or_insert(0);
         }
         let records = self.state.data.names.records.iter();
@@ -61,7 +61,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Follows what the hub last said: a rename joins two repositories, and the reuse of a former id parts them.
+    /// Applies the hub's latest repository id: a rename merges two repositories, and the reuse of a former id splits them.
     fn note_former_id(&mut self, model_id: &str, naming: &Naming) {
         let Some(hub) = naming.hub.as_ref().filter(|hub| !hub.repo.is_empty()) else {
             return;
@@ -115,7 +115,7 @@ impl Apply<'_> {
         Vec::from_iter(records.map(|(target, record)| (target.clone(), record.clone())))
     }
 
-    /// Adds all that `other` says to the record with this key.
+    /// Merges `other` into the record with this key.
     fn absorb(&mut self, key: &Key, model_id: &str, other: CommitRecord) {
         let naming = Naming {
             hub: other.hub,
@@ -144,7 +144,7 @@ impl Apply<'_> {
         self.add_version(model);
     }
 
-    /// Creates the record if there is none.
+    /// Stores the model id, delta base and hub description in the commit's record, which it creates if necessary.
     fn set_facts(&mut self, key: &Key, model_id: &str, naming: &Naming) {
         let record = self.record_mut(key);
         if record.model_id.is_empty() {
@@ -200,7 +200,7 @@ impl Apply<'_> {
         claims.push(claim);
     }
 
-    /// The model gets a job that is no retry. Names that only its ended jobs asked for must not move when it is sealed.
+    /// For a new job that is not a retry: drops names that only ended jobs asked for, so that a seal does not move them.
     pub(super) fn break_promises(&mut self, model: &ModelRef) {
         let key = self.state.data.names.key(model);
         let record = self.state.data.names.records.get(&key);
@@ -211,7 +211,7 @@ impl Apply<'_> {
         }
     }
 
-    /// The pin has a new current version. One that an earlier release pinned is `main`, as it was then.
+    /// Moves the name of the pin's new current version. One that an earlier release pinned gets `main`, as it did then.
     pub(super) fn pin_switched(&mut self, pin: &str, model: &ModelRef) {
         if self.state.has_placement() {
             let name = self.state.pin_request(pin, model).map(|(name, _)| name.clone());
@@ -219,7 +219,7 @@ impl Apply<'_> {
         }
     }
 
-    /// The cluster starts to record names.
+    /// Records the names of existing pins, when the cluster version starts to support names.
     pub(super) fn name_pins(&mut self) {
         let state = self.state.clone();
         let mut pins = Vec::from_iter(state.pins());
@@ -238,7 +238,7 @@ impl Apply<'_> {
         }
     }
 
-    /// The model has a new job or was sealed. Does nothing unless its commit has a record.
+    /// Updates the commit's record, if there is one, after the model got a new job or was sealed.
     pub(super) fn add_version(&mut self, model: &ModelRef) {
         let sealed = self.state.is_sealed(model);
         let names = &mut self.state.data.names;

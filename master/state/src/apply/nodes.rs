@@ -65,7 +65,7 @@ impl Apply<'_> {
         Reply::Registered { incarnation }
     }
 
-    /// The node came back with another disk: what the old one held or was doing is gone. Frozen views stay.
+    /// Drops the copies and attempts of a node that returned with another disk. Frozen views stay.
     fn forget_incarnation(&mut self, id: &NodeId) {
         self.forget_roles(id);
         let models: Vec<ModelRef> = self.state.models_on(id).cloned().collect();
@@ -113,8 +113,8 @@ impl Apply<'_> {
         if node.status == NodeStatus::Down {
             return stale("a node that is down comes back by registering");
         }
-        // Up, it may say goodbye; but a job that names it may have been created since that was decided: then the
-        // grace runs, as after a crash.
+        // A node that is up may announce its shutdown. If a job has come to need it since the proposal, the grace period
+        // applies, as after a crash.
         let left = node.status == NodeStatus::Up && status == NodeStatus::Down;
         let status = match left && self.state.is_needed(id) {
             true => NodeStatus::Suspected,
@@ -122,7 +122,7 @@ impl Apply<'_> {
         };
         let node = &mut self.node_record(id).node;
         node.status = status;
-        // Another time than the one the verdict saw, so that the same verdict again is stale.
+        // Differs from the time that the proposer saw, so that a duplicate of this entry is stale.
         node.since_ms = now.max(seen_since_ms.saturating_add(1));
         node.reason = (status != NodeStatus::Up).then(|| reason.to_owned());
         if status == NodeStatus::Down {
@@ -132,7 +132,7 @@ impl Apply<'_> {
         Reply::Done
     }
 
-    /// What runs on the node has failed, and so has what was to run there.
+    /// Fails the node's running attempts, and the placements that were planned on it.
     fn node_went_down(&mut self, id: &NodeId, reason: &str) {
         self.replace_seed(id);
         let message = format!("node {id} is down: {reason}");
@@ -164,7 +164,7 @@ impl Apply<'_> {
         match self.state.node(id) {
             Some(node) if node.incarnation == incarnation => {
                 let node = &mut self.node_record(id).node;
-                // A clock that ran ahead must not hide reservations that are still to come.
+                // A clock that ran ahead must not hide later reservations.
                 node.free_at_ms = measured_ms.min(now);
                 node.about.capacity_bytes = capacity_bytes;
                 node.about.free_bytes = free_bytes;
@@ -174,7 +174,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Holders may have come or gone with the node.
+    /// Marks the node's models and jobs for evaluation, because its status decides whether its copies are available.
     fn mark_models_on(&mut self, id: &NodeId) {
         let models: Vec<ModelRef> = self.state.models_on(id).cloned().collect();
         let wanted: Vec<ModelRef> = self
@@ -211,7 +211,7 @@ impl Apply<'_> {
         }
         layers.version = self.index;
         let (old, new) = (before.merged(), layers.merged());
-        // An update that is pending does not wait for a node that enters its pin, but must for one that was in it.
+        // A pending update does not wait for a node that newly matches its pin, but must wait for one that already did.
         let pins = || self.state.pins().map(|(_, pin)| pin);
         if pins().any(|pin| pin.settings.matches(id, &new) && !pin.settings.matches(id, &old))
             && !pins().any(|pin| pin.pending.is_some() && pin.selects(id, &old))

@@ -25,7 +25,7 @@ impl Apply<'_> {
             .version(&create.model)
             .ok_or(Reply::ModelNotFound)?
             .clone();
-        // Unlike a caller's job, this one does not protect the model's last copy for good.
+        // Unlike a caller's job, this one does not protect the model's last copy permanently.
         let provenance = match self.state.artifact(&create.model) {
             Some(known) if known.manifest == version.content.manifest => {
                 self.state.provenance(&create.model).cloned()

@@ -90,7 +90,7 @@ impl State {
                 }
             }
         }
-        // An update that was held waited only for this. One that has failed to download still has to prove itself.
+        // Promote an update whose hold was just released. One that has failed to download must be sealed first.
         let promoted = pin.pending.as_ref().filter(|pending| {
             let model = &pending.content.model;
             self.rollout(name).terms.holds(&pin)
@@ -156,7 +156,7 @@ impl State {
 }
 
 impl Pin {
-    /// Those that can have jobs, which a queued update cannot.
+    /// The versions that can have jobs, which excludes a queued update.
     pub(super) fn versions_mut(&mut self) -> impl Iterator<Item = &mut PinVersion> {
         [&mut self.current]
             .into_iter()

@@ -4,7 +4,7 @@ use super::Apply;
 use crate::{Node, PastJob, Reply, State};
 use mooncake_proto::{api::NodeStatus, digest::Digest, ids::NodeId};
 
-/// A time to live of zero would make a second prune at the same instant find what the first one released.
+/// Whether a time to live has expired. Zero counts as 1 ms, or a repeated prune would remove what the first one released.
 fn is_over(since_ms: u64, ttl_ms: u64, now_ms: u64) -> bool {
     since_ms.saturating_add(ttl_ms.max(1)) <= now_ms
 }

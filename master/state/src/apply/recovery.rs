@@ -4,7 +4,7 @@ use super::{Apply, stale};
 use crate::{Fence, Reply, TaskKind};
 use mooncake_proto::{api::PlacementState, ids::ModelRef};
 
-/// No cluster counts this far. It keeps one faulty node from using up the tokens, or JSON's exact integers.
+/// No real cluster counts this far. The cap keeps a faulty node from exhausting the fencing tokens or JSON's exact integers.
 const MAX_ATTEMPT_FLOOR: u64 = 1 << 48;
 
 impl Apply<'_> {
@@ -21,8 +21,8 @@ impl Apply<'_> {
         Reply::Done
     }
 
-    /// Running attempts get fences of the new epoch: nodes may have obeyed higher ones of the old epoch that the
-    /// restored log does not know.
+    /// Gives running attempts fencing tokens of the new epoch, because nodes may have obeyed higher ones of the old epoch
+    /// that the restored log lacks.
     pub(super) fn raise_recovery_epoch(&mut self, epoch: u64) -> Reply {
         if epoch <= self.state.data.recovery_epoch {
             return stale(format!(

@@ -15,7 +15,7 @@ use mooncake_proto::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most jobs that are not finished: each costs every plan some work, and every master some kilobytes.
+/// The most unfinished jobs. Each adds work to every planning round, and takes some kilobytes on every master.
 const MAX_LIVE_JOBS: usize = 10_000;
 
 impl Apply<'_> {
@@ -139,7 +139,7 @@ impl Apply<'_> {
         Reply::Job { created: true }
     }
 
-    /// What a valid request satisfies and what the cluster must know.
+    /// Validates the request, and checks that its nodes are registered.
     fn check_create(&self, create: &CreateJob) -> Result<(), Reply> {
         let invalid = |detail: &str| {
             Err(Reply::Invalid {
@@ -187,7 +187,7 @@ impl Apply<'_> {
         }
     }
 
-    /// What the cluster holds must fit into every master's memory, and into a snapshot.
+    /// Refuses a job beyond the limits that let the state fit into every master's memory and into a snapshot.
     fn check_room(&self) -> Result<(), Reply> {
         let live = self.state.data.jobs.len() - self.state.index.terminal.len();
         if live >= MAX_LIVE_JOBS {
@@ -277,7 +277,7 @@ impl Apply<'_> {
         }
     }
 
-    /// The new job sees what is there already: copies that are staged, tasks that run, nodes that are down.
+    /// Initializes a new job's views from the staged copies, the running tasks and the nodes that are down.
     fn join_placements(&mut self, id: &JobId) {
         let job = &self.state.data.jobs[id].clone().job;
         for node in job.nodes() {
@@ -310,7 +310,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Records who created the job, and the scope that applies to its sources. `is_derived`: someone has named them before.
+    /// Records who created the job, and the scope of its sources. `is_derived`: the job reuses an earlier request's sources.
     fn record_creator(&mut self, id: &JobId, pin: Option<&str>, is_derived: bool) {
         let by = self.author.as_ref().map(|author| author.name.clone());
         let scope = self.author.as_ref().and_then(|author| author.scope.clone());

@@ -16,7 +16,7 @@ impl Apply<'_> {
         }
     }
 
-    /// The team, or a caller without one, asks for a model that is already protected.
+    /// Updates the payer when a team, or a caller without one, asks for a model that is already protected.
     fn share(&mut self, model: &ModelRef, team: Option<String>) {
         let defines = |team: &String| self.state.is_defined_by_team(team, &model.model_id);
         let payer = self.state.team_of_model(model);

@@ -6,14 +6,14 @@ use mooncake_proto::ids::{ModelRef, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Apply<'_> {
-    /// Copies the pin's record only if that changes it, so that the planner can skip the pin otherwise.
+    /// Writes the rollout only if it differs. The record is then not copied, so the planner can skip the unchanged pin.
     fn set_rollout(&mut self, name: &str, rollout: Rollout) {
         if *self.state.rollout(name) != rollout {
             self.pin_record(name).rollout = rollout;
         }
     }
 
-    /// The pin has a new generation.
+    /// Updates the rollout after the pin got a new generation.
     pub(super) fn update_rollout(&mut self, name: &str, old: Option<&Pin>, terms: PinTerms) {
         let state = &*self.state;
         let Some(new) = state.pin(name).filter(|_| state.has_rollouts()) else {
@@ -147,7 +147,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// The node is gone, or has a new disk.
+    /// Removes a node that is gone, or has a new disk, from all pins.
     pub(super) fn leave_pins(&mut self, node: &NodeId) {
         for (name, record) in &self.state.data.pins.clone() {
             let PinRecord { pin, rollout, .. } = &**record;

@@ -8,7 +8,7 @@ use mooncake_proto::{
 };
 
 const SEED_REPLACED: &str = "seed_replaced";
-/// Seeds that a job replaces because of failures that may be an outage of the source. Each uses all its attempts.
+/// The most seeds that a job replaces after failures that may be an outage of the source. Each uses all its attempts.
 const MAX_SLOW_REPLACEMENTS: usize = 3;
 
 /// Whether another node might succeed where a seed failed like this, after `replaced` earlier seeds.
@@ -56,7 +56,7 @@ impl Apply<'_> {
             && self.state.cluster_version() >= METADATA_CLUSTER_VERSION;
         let worthwhile =
             is_untrusted || (self.state.has_placement() && is_worth_another_seed(&failure.code, replaced));
-        // What a target refuses is worth downloading only for another target.
+        // If a target refused the signature, only another target is worth trying as the seed.
         if is_untrusted
             && job.is_target(&job.seed)
             && let Some(options) = &mut self.job_record(id).options
@@ -67,7 +67,7 @@ impl Apply<'_> {
             return false;
         };
         let failed = job.seed.clone();
-        // As a target it now replicates, with all its attempts.
+        // If the failed seed is a target, it now replicates, with its failure count reset.
         if let Some(at) = job.position(&failed).filter(|at| !job.views[*at].is_finished()) {
             self.job_mut(id).views[at].failures = 0;
         }

@@ -1,4 +1,4 @@
-//! Attempts: their authorisation, and what nodes report of them.
+//! Authorizes attempts, and applies the nodes' reports about them.
 
 use super::{Apply, stale};
 use crate::{
@@ -20,7 +20,7 @@ impl Apply<'_> {
             .expect("the caller found the placement")
     }
 
-    /// The artifact's generation and the next attempt, as the proposer saw them?
+    /// Checks that the artifact's generation and next attempt number are still those that the proposer saw.
     fn check_attempt(&self, model: &ModelRef, generation: u64, attempt: u64) -> Result<(), Reply> {
         let Some(artifact) = self.state.artifact(model) else {
             return Err(stale("there is no such artifact"));
@@ -40,7 +40,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// The node runs as this incarnation and is up?
+    /// Whether the node is up and has this incarnation.
     fn is_up(&self, node: &NodeId, incarnation: u64) -> bool {
         self.state
             .node(node)
@@ -113,7 +113,7 @@ impl Apply<'_> {
             };
         }
         for (attempt, to) in (first_attempt..).zip(nodes) {
-            // Used up even where the node is passed over: the command is then stale when it comes again.
+            // The number is consumed even if the node is skipped, so that a duplicate of this entry is stale.
             self.artifact_mut(model).attempts = attempt;
             if self.is_up(&to.node, to.incarnation) && self.wants_copy(model, &to.node) {
                 self.start(
@@ -130,7 +130,7 @@ impl Apply<'_> {
         Reply::Done
     }
 
-    /// A live job waits for a copy on this node, and nothing runs there.
+    /// Whether a live job waits for a copy on this node, and nothing runs there.
     fn wants_copy(&self, model: &ModelRef, node: &NodeId) -> bool {
         let artifact = &self.state.data.models[model].artifact;
         let idle = artifact
@@ -144,7 +144,7 @@ impl Apply<'_> {
             })
     }
 
-    /// An attempt begins; without room on the node it ends at once.
+    /// Starts an attempt. It fails immediately if the node lacks disk space.
     #[allow(clippy::too_many_arguments, reason = "one call per kind of task, right above")]
     fn start(
         &mut self,
@@ -206,7 +206,7 @@ impl Apply<'_> {
             .set_reservation(model, node, authorised_ms, bytes);
     }
 
-    /// Checks what fences a report, the attempt included (no placement: the default fence).
+    /// Checks a report's generation, incarnation and fencing token. Without a placement, the token must be the default.
     pub(super) fn check_report(&self, report: &ReportId) -> Result<(), Reply> {
         let Some(artifact) = self.state.artifact(&report.model) else {
             return Err(stale("there is no such artifact"));
@@ -243,7 +243,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// A report on an attempt: there must be one.
+    /// Like `check_report`, but the placement must exist.
     fn check_task_report(&self, report: &ReportId) -> Result<&Placement, Reply> {
         self.check_report(report)?;
         let artifact = &self.state.data.models[&report.model].artifact;
@@ -328,7 +328,7 @@ impl Apply<'_> {
             self.end_attempt(&report.model, &report.node, &failure, 0);
             return Reply::Done;
         }
-        // A fact even if the attempt was given up meanwhile (canceled, node down): the fence is the last one.
+        // Accepted even if the attempt was abandoned (job canceled, node down), because its fencing token is the latest.
         let by_attempt = state == PlacementState::Acquiring;
         self.staged(
             &report.model,
@@ -492,7 +492,7 @@ impl Apply<'_> {
         self.set_sources(model, node, None);
     }
 
-    /// The final folder is there. `by_attempt`: the running attempt reported it.
+    /// Records that the final directory exists. `by_attempt`: the running attempt reported it.
     fn staged(
         &mut self,
         model: &ModelRef,
@@ -527,8 +527,8 @@ impl Apply<'_> {
         self.mark(model);
     }
 
-    /// The running attempt of this placement, if there is one, has failed: for each job that waits for it either
-    /// another attempt may come, or its view has failed.
+    /// Fails the placement's running attempt, if there is one. Each job that waits for it either allows another attempt
+    /// or fails its view.
     pub(super) fn end_attempt(
         &mut self,
         model: &ModelRef,
@@ -550,7 +550,7 @@ impl Apply<'_> {
         placement.failures += 1;
         let read = placement.sources.take();
         let (kind, whole, in_a_row) = (placement.kind, placement.whole, placement.failures);
-        // So that the node does not count as running anything while its jobs are looked at.
+        // Set now, so that the node does not count as running a task while its jobs are evaluated.
         placement.state = PlacementState::Failed;
         if artifact.acquiring.as_ref() == Some(node) {
             artifact.acquiring = None;
@@ -574,8 +574,8 @@ impl Apply<'_> {
             if !concerned {
                 continue;
             }
-            // A failed download counts for jobs that this node seeds, and not once there is a copy to take. A failed
-            // copy on a job's own seed counts from the seal on: before it this node may be the next to download.
+            // A failed download counts only for jobs that this node seeds, and only while no copy is available. A failed
+            // replication on a job's own seed counts only after the seal, because until then that node may download next.
             let counts = match downloading {
                 true => is_seed && !available,
                 false => seeded || whole || !is_seed,
@@ -623,7 +623,7 @@ impl Apply<'_> {
             placement.state = PlacementState::Planned;
             placement.not_before_ms = now + rules::retry_delay_ms(in_a_row);
         } else {
-            // The pause is between the attempts of those who wait: the next job begins at once.
+            // The retry delay applies only to jobs that are waiting. The next job starts immediately.
             placement.state = PlacementState::Failed;
             placement.failures = 0;
             placement.not_before_ms = 0;
@@ -633,7 +633,7 @@ impl Apply<'_> {
         self.mark(model);
     }
 
-    /// Gives the running task up if no live job wants it any more. The planner revokes it on the node.
+    /// Abandons the running task if no live job needs it any more. The planner revokes it on the node.
     pub(super) fn release_placement(&mut self, model: &ModelRef, node: &NodeId) {
         let waited_for = self
             .state
@@ -641,7 +641,7 @@ impl Apply<'_> {
             .any(|(_, job)| job.position(node).is_some());
         let record = self.state.data.models.get_mut(model).filter(|_| !waited_for);
         if let Some(placement) = record.and_then(|r| r.make_mut().artifact.placements.get_mut(node)) {
-            // The next job begins at once.
+            // The next job starts without a retry delay.
             placement.failures = 0;
             placement.not_before_ms = 0;
         }
@@ -667,7 +667,7 @@ impl Apply<'_> {
         self.reserve(model, node, 0);
     }
 
-    /// What the placement's download reads from now on: kept until it reads no more.
+    /// Sets the source list that the placement's download reads, and keeps a reference to that blob meanwhile.
     fn set_sources(&mut self, model: &ModelRef, node: &NodeId, sources: Option<Digest>) {
         let before = std::mem::replace(&mut self.placement_mut(model, node).sources, sources);
         if let Some(sources) = sources {

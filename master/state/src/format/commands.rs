@@ -1,7 +1,7 @@
 //! The released commands, which the log holds up to cluster version 11.
 //!
-//! Encoding: a version byte, then postcard, which goes by position. So these types never change, and `tests/golden/` holds
-//! the encoding of each variant. New commands and fields belong in [`crate::log`].
+//! Encoding: a version byte, then postcard, which encodes by position. So these types must never change, and
+//! `tests/golden/` holds the encoding of each variant. New commands and fields belong in [`crate::log`].
 
 use crate::{log::Entry, *};
 use mooncake_proto::{
@@ -13,30 +13,30 @@ use mooncake_proto::{
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One entry of the log. Every command carries the proposer's wall clock as `now_ms`; the state machine
-/// never lets its time go back.
+/// A log entry in its released form. Every command carries the proposer's wall clock as `now_ms`, but the state's time
+/// never goes back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "fields without a remark are what their names say")]
 pub enum Command {
-    /// #0: A node opened a session: it is up. The same id with another store id is a new incarnation, which
-    /// holds nothing of the old one; refused unless `expected_incarnation` is the current one, so that of two
-    /// clients under one new id only one gets in.
+    /// #0: A node opened a session and is up. The same id with another store id is a new incarnation, which inherits
+    /// nothing. That is refused unless `expected_incarnation` is the current one, so that only one of two clients with
+    /// the same id registers.
     RegisterNode {
         node: NodeId,
         store_id: String,
-        /// What the proposer saw (0: no such node); only looked at when the store id differs.
+        /// The incarnation that the proposer saw, or 0 for an unknown node. Checked only if the store id differs.
         expected_incarnation: u64,
         about: NodeAbout,
         now_ms: u64,
     },
-    /// #1: A session was lost (`Suspected`), the grace is over (`Down`), or the node left (`Down` from `Up`).
+    /// #1: A session was lost (`Suspected`), the grace period ended (`Down`), or the node left (`Down` from `Up`).
     SetNodeStatus {
         node: NodeId,
         incarnation: u64,
-        /// [`crate::Node::since_ms`] as the proposer saw it: a verdict on an older silence does not count.
+        /// [`crate::Node::since_ms`] as the proposer saw it, so that a decision about an earlier outage is stale.
         seen_since_ms: u64,
         status: NodeStatus,
-        /// For a person.
+        /// Why the status changed, for people to read.
         reason: String,
         now_ms: u64,
     },
@@ -52,7 +52,7 @@ pub enum Command {
     },
     /// #3: A part of a manifest or source list that does not fit into [`Command::CreateJob`].
     PutBlobPart {
-        /// SHA-256 of the whole.
+        /// SHA-256 of the complete blob.
         digest: Digest,
         index: u32,
         count: u32,
@@ -60,17 +60,17 @@ pub enum Command {
         bytes: Bytes,
         now_ms: u64,
     },
-    /// #4: A job. Idempotent by its id.
+    /// #4: Creates a job. Idempotent by job id.
     CreateJob(Box<CreateJob>),
     /// #5: The caller canceled a job.
     CancelJob {
         job: JobId,
-        /// Verified bytes as the leader saw them, so that frozen views show them, by the view's place in
-        /// [`crate::Job::views`]: a command has room for every view of the largest job, whatever the nodes' names.
+        /// The verified bytes that the leader last saw, for the frozen views to show. Keyed by index in
+        /// [`crate::Job::views`], so that the largest job fits into one command however long its node ids are.
         progress: Vec<(u32, u64)>,
         now_ms: u64,
     },
-    /// #6: The one download attempt of an artifact begins.
+    /// #6: Starts the artifact's only download attempt.
     AuthoriseAcquire {
         model: ModelRef,
         generation: u64,
@@ -79,13 +79,13 @@ pub enum Command {
         /// The seed of `job`.
         node: NodeId,
         incarnation: u64,
-        /// Whose sources are read.
+        /// The job whose sources are read.
         job: JobId,
-        /// Space that the attempt may take on the node.
+        /// Disk space to reserve on the node for the attempt.
         reserve_bytes: u64,
         now_ms: u64,
     },
-    /// #7: Copies begin: the first node's attempt is `first_attempt`, the next one's one more, …
+    /// #7: Starts replication to `nodes`, with consecutive attempt numbers from `first_attempt`.
     AuthoriseReplicate {
         model: ModelRef,
         generation: u64,
@@ -94,16 +94,16 @@ pub enum Command {
         nodes: Vec<ReplicateTo>,
         now_ms: u64,
     },
-    /// #8: The download attempt holds every byte and every declared checksum held.
+    /// #8: The download has every byte, and every declared checksum matched.
     Seal {
         report: ReportId,
         seal: Seal,
         now_ms: u64,
     },
-    /// #9: The attempt published the final folder.
+    /// #9: The attempt published the final directory.
     ReportStaged {
         report: ReportId,
-        /// What the node's own digest list reproduces.
+        /// The seal that the node computed from its own digest list.
         seal: Seal,
         local_path: String,
         checksum_verified: bool,
@@ -116,30 +116,30 @@ pub enum Command {
         verified_bytes: u64,
         now_ms: u64,
     },
-    /// #11: The node has the final folder although no running attempt reported it. `report.fence` is the
-    /// placement's fence as the proposer saw it (default: no placement).
+    /// #11: The node has the final directory, although no running attempt reported it. `report.fence` is the placement's
+    /// fencing token as the proposer saw it, or the default if there is no placement.
     ReportHeld {
         report: ReportId,
         seal: Seal,
         local_path: String,
         now_ms: u64,
     },
-    /// #12: The node no longer has what the state believes it holds. `report.fence` as in `ReportHeld`.
+    /// #12: The node has lost a copy that the state records. `report.fence` is as in `ReportHeld`.
     ReportLost { report: ReportId, now_ms: u64 },
-    /// #13: Deadlines that passed fail their jobs.
+    /// #13: Fails the jobs whose deadlines have passed.
     Tick { now_ms: u64 },
-    /// #14: What is past its [`Limits`] goes.
+    /// #14: Removes what has exceeded its [`Limits`].
     Prune { now_ms: u64 },
-    /// #15: After restore or recovery: above what any node has obeyed. Attempts under way get new fences.
+    /// #15: After a restore or recovery, sets an epoch above any that nodes obeyed. Running attempts get new fencing tokens.
     RaiseRecoveryEpoch { epoch: u64, now_ms: u64 },
     /// #16: All masters can read this version's commands.
     SetClusterVersion { version: u32, now_ms: u64 },
-    /// #17: Retention.
+    /// #17: Sets the retention limits.
     SetLimits { limits: Limits, now_ms: u64 },
     /// #18, since cluster version 2: a job whose priority is not 0.
     CreateJobWithPriority {
         create: Box<CreateJob>,
-        /// The higher, the sooner; see [`crate::Job::priority`].
+        /// See [`crate::Job::priority`].
         priority: i8,
     },
     /// #19, since cluster version 3.
@@ -276,7 +276,7 @@ impl Command {
         }
     }
 
-    /// The job that it creates.
+    /// The job that the command creates, if any.
     pub fn created(&self) -> Option<&CreateJob> {
         match self.inner() {
             Self::CreateJob(create)
@@ -687,7 +687,7 @@ pub enum AccessChange {
         pin: Option<String>,
         command: Box<Command>,
     },
-    /// What [`Command::decode`] makes of an entry that has fields which `command` cannot hold.
+    /// How [`Command::decode`] represents an entry with fields that `command` cannot hold.
     #[doc(hidden)]
     #[serde(skip)]
     Extended {

@@ -403,7 +403,7 @@ fn pin_command(pin: PinChange, now_ms: u64) -> Command {
     }
 }
 
-/// Cuts a blob into the commands that store it.
+/// Splits a blob into the commands that store it.
 pub fn blob_parts(bytes: &[u8], now_ms: u64) -> Vec<Command> {
     Mutation::put_blob(bytes)
         .map(|part| part.at(now_ms).into())

@@ -1,4 +1,4 @@
-//! What each cluster version can store. A new field gets its line here.
+//! What each cluster version can store. Every new field of a log entry needs a rule here.
 
 use crate::{
     log::{Entry, JobRequest, Mutation, PinChange},

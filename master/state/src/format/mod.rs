@@ -52,12 +52,12 @@ const SNAPSHOT_VERSION_11: u8 = 11;
 /// Why a command cannot be put into the log.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum CommandError {
-    /// Over [`MAX_COMMAND_BYTES`].
+    /// The encoded command exceeds [`MAX_COMMAND_BYTES`].
     #[error(
         "the command has {bytes} bytes, the limit of one log entry is {MAX_COMMAND_BYTES}; name fewer or shorter nodes, or put blobs in parts"
     )]
     TooLarge {
-        /// Its size.
+        /// The encoded size.
         bytes: usize,
     },
 }
@@ -67,9 +67,9 @@ pub enum CommandError {
 pub enum EncodeError {
     /// The reply of [`Entry::for_version`].
     Refused(Reply),
-    /// It exceeds [`MAX_COMMAND_BYTES`].
+    /// The encoded entry exceeds [`MAX_COMMAND_BYTES`].
     TooLarge {
-        /// Its size.
+        /// The encoded size.
         bytes: usize,
     },
 }
@@ -98,8 +98,7 @@ impl Command {
         bounded(codec::encode(COMMAND_VERSION, self))
     }
 
-    /// Reads a log entry of any version, and loses nothing of it. An error means that a newer program wrote it, or that it
-    /// is damaged.
+    /// Decodes a log entry of any version losslessly. An error means that a newer release wrote it, or that it is damaged.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         if bytes.first() == Some(&COMMAND_VERSION) {
             return codec::decode(COMMAND_VERSION, bytes);

@@ -23,7 +23,7 @@ impl Writer {
         self.value(Vec::from_iter(rows));
     }
 
-    /// A row for each record that has the field.
+    /// Writes a row for each record that has the field.
     fn column<'a, K: Ord + Serialize, R, V: Serialize>(
         &mut self,
         records: &'a OrdMap<K, R>,
@@ -162,7 +162,7 @@ impl Reader<'_> {
             .collect())
     }
 
-    /// A row without a record describes nothing, and is skipped.
+    /// Reads one field into the records. A row without a record is skipped.
     fn column<K, V, R>(
         &mut self,
         records: &mut OrdMap<K, Shared<R>>,
