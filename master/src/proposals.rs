@@ -70,7 +70,7 @@ pub(crate) async fn propose_chain(ctx: &MasterContext, chain: Vec<Entry>) -> Out
     };
     let mut chain = chain.into_iter();
     while let Some(command) = chain.next() {
-        let name = command.mutation.name();
+        let name = command.mutation.metric_label(ctx.consensus.cluster_version());
         match ctx.consensus.commit(&command).await {
             Ok(reply) if reply.is_refusal() => {
                 ctx.metrics.proposal(name, "refused");

@@ -249,8 +249,7 @@ impl Handle {
     /// Proposes an entry in the form that the cluster version allows, and waits until it is committed and applied here, at
     /// most [`PROPOSE_DEADLINE`]. One that needs a later version is refused without being appended.
     pub(crate) async fn commit(&self, entry: &Entry) -> Result<Reply, ProposeError> {
-        let version = self.inner.reader.read().machine.state().cluster_version();
-        match entry.encode(version) {
+        match entry.encode(self.cluster_version()) {
             Ok(bytes) => Ok(self.append(bytes, PROPOSE_DEADLINE).await?.reply),
             Err(EncodeError::Refused(reply)) => Ok(reply),
             Err(EncodeError::TooLarge { bytes }) => Err(ProposeError::TooLarge { bytes }),
@@ -335,6 +334,10 @@ impl Handle {
             state: applied.machine.state().clone(),
             applied_index: applied.index(),
         }
+    }
+
+    pub(crate) fn cluster_version(&self) -> u32 {
+        self.inner.reader.read().machine.state().cluster_version()
     }
 
     /// A copy of the state with what a snapshot says of itself, all of one log index.

@@ -508,7 +508,11 @@ impl raft_server::Raft for Service {
             bootstrapping: *self.shared.bootstrapping.borrow(),
             rpc_address: self.shared.address.rpc.clone(),
             http_address: self.shared.address.http.clone(),
-            supported_cluster_version: super::version::supported(),
+            // An older leader does not read the hold. A master that has yet to join must not look too old for the cluster.
+            supported_cluster_version: super::version::limit(
+                super::version::supported(),
+                super::version::hold().filter(|_| knows_a_cluster(&metrics.membership_config)),
+            ),
             membership_index: metrics
                 .membership_config
                 .log_id()

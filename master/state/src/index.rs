@@ -34,6 +34,10 @@ pub(crate) struct Index {
     pub(crate) blob_bytes: u64,
     /// Unsealed artifacts that no live job needs, by `unwanted_since_ms`.
     pub(crate) unwanted: OrdSet<(u64, ModelRef)>,
+    /// The models that callers uploaded.
+    pub(crate) pushed: OrdSet<ModelRef>,
+    /// The models that each team pays for.
+    pub(crate) models_by_payer: OrdMap<String, OrdSet<ModelRef>>,
 }
 
 fn insert<K: Ord + Clone, V: Ord + Clone>(map: &mut OrdMap<K, OrdSet<V>>, key: &K, value: &V) {
@@ -73,6 +77,8 @@ impl Index {
                 }
             }
             index.set_unwanted(model, None, artifact);
+            index.pushed.extend(record.is_pushed.then(|| model.clone()));
+            index.set_payer(model, None, record.payer.as_ref());
             if let Some(origin) = &record.origin {
                 index.refer(origin.sources);
             }
@@ -155,6 +161,13 @@ impl Index {
         for node in job.nodes() {
             remove(&mut self.live_by_node, node, id);
         }
+    }
+
+    pub(crate) fn set_payer(&mut self, model: &ModelRef, old: Option<&String>, new: Option<&String>) {
+        old.into_iter()
+            .for_each(|team| remove(&mut self.models_by_payer, team, model));
+        new.into_iter()
+            .for_each(|team| insert(&mut self.models_by_payer, team, model));
     }
 
     pub(crate) fn add_placement(&mut self, model: &ModelRef, node: &NodeId) {

@@ -318,15 +318,6 @@ impl Mutation {
         Entry::new(self, now_ms)
     }
 
-    /// A short name for logs and metrics.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::CreateJob { request } if request.intent != JobIntent::default() => "create_job_with_intent",
-            Self::ReportLost { damage: Some(_), .. } => "report_damage",
-            _ => self.label(),
-        }
-    }
-
     /// The job that the mutation creates, if any.
     pub fn created(&self) -> Option<&CreateJob> {
         match self {

@@ -240,8 +240,7 @@ impl State {
 
     /// The models that callers uploaded.
     pub fn pushed_models(&self) -> impl Iterator<Item = &ModelRef> {
-        let pushed = self.data.models.iter().filter(|(_, record)| record.is_pushed);
-        pushed.map(|(model, _)| model)
+        self.index.pushed.iter()
     }
 
     /// The protected models that were once staged, of which no intact copy is left and that nothing will fetch again.

@@ -238,12 +238,8 @@ impl State {
                 .map(|(model, _)| model),
         );
         let members = Vec::from_iter(self.members(team));
-        let charged = self
-            .data
-            .models
-            .iter()
-            .filter(move |(_, record)| record.payer.as_deref() == Some(team));
-        charged.filter_map(move |(model, _)| {
+        let charged = self.index.models_by_payer.get(team).into_iter().flatten();
+        charged.filter_map(move |model| {
             let is_pinned = pinned.contains(model);
             // A version counts only if the team can delete it, or wait for its job to end.
             let counts = match self.live_jobs_of(model).next() {

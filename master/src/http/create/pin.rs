@@ -422,7 +422,16 @@ fn dropped_filters(state: &State, name: &str, model: &ModelRef, options: &Source
     let latest = Some(&pin.latest().content.model).filter(|latest| *latest != model)?;
     let dropped = match state.pin_request(name, latest) {
         Some((_, earlier)) => {
-            let dropped = earlier.filters().filter(|(kind, _)| !options.has(*kind));
+            // A caller's own option is known only by its first word.
+            let is_kept = |(kind, text): (_, &str)| {
+                let is_same = |other: &str| {
+                    kind != OptionKind::Other || other.split(' ').next() == text.split(' ').next()
+                };
+                options
+                    .filters()
+                    .any(|(other, text)| other == kind && is_same(text))
+            };
+            let dropped = earlier.filters().filter(|option| !is_kept(*option));
             Vec::from_iter(dropped.map(|(_, text)| text)).join(" ")
         }
         // An earlier release did not record them.

@@ -58,6 +58,7 @@ impl Apply<'_> {
         let mut record = ModelRecord::new(artifact);
         if let Some(old) = old {
             (record.provenance, record.payer) = (old.provenance.clone(), old.payer.clone());
+            self.state.index.set_payer(model, None, old.payer.as_ref());
         }
         self.state.data.models.insert(model.clone(), Shared::new(record));
     }
@@ -133,6 +134,8 @@ impl Apply<'_> {
         if let Some(at) = record.artifact.unwanted_since_ms {
             self.state.index.unwanted.remove(&(at, model.clone()));
         }
+        self.state.index.pushed.remove(model);
+        self.state.index.set_payer(model, record.payer.as_ref(), None);
         self.release(&record.artifact.manifest);
         record
             .origin

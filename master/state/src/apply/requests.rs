@@ -44,6 +44,7 @@ impl Apply<'_> {
         }
         if request.is_push && !was_sealed {
             self.model_record(model).is_pushed = true;
+            self.state.index.pushed.insert(model.clone());
         }
         if let Some(provenance) = provenance {
             self.set_provenance(model, provenance);

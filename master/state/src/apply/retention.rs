@@ -27,7 +27,8 @@ impl Apply<'_> {
 
     fn set_payer(&mut self, model: &ModelRef, team: Option<String>) {
         if self.state.team_of_model(model) != team.as_ref() {
-            self.model_record(model).payer = team;
+            let old = std::mem::replace(&mut self.model_record(model).payer, team.clone());
+            self.state.index.set_payer(model, old.as_ref(), team.as_ref());
         }
     }
 

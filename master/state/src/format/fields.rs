@@ -64,7 +64,8 @@ macro_rules! variants {
         }
 
         impl $name {
-            const fn label(&self) -> &'static str {
+            /// The variant's name for logs.
+            $vis const fn name(&self) -> &'static str {
                 match self { $(Self::$variant { .. } => $label,)* }
             }
         }

@@ -30,6 +30,19 @@ impl Entry {
     }
 }
 
+impl Mutation {
+    /// The label of a leader's own mutation in metrics, which is the name of the released command that carries it.
+    pub fn metric_label(&self, version: u32) -> &'static str {
+        match self {
+            Self::CreateJob { .. } if version < PLACEMENT_CLUSTER_VERSION => "create_job_with_options",
+            Self::CreateJob { .. } => "create_job_with_intent",
+            Self::PlacePin { .. } if version < ROLLOUT_CLUSTER_VERSION => "choose_pin_nodes",
+            Self::ReportLost { damage: Some(_), .. } => "report_damage",
+            _ => self.name(),
+        }
+    }
+}
+
 impl JobRequest {
     fn reduce_to(&mut self, version: u32) {
         if version < PLACEMENT_CLUSTER_VERSION {
