@@ -7,7 +7,7 @@ use mooncake_proto::{
     labels::CORDONED,
 };
 use serde::{Deserialize, de::DeserializeOwned};
-use std::time::Duration;
+use std::{borrow::Cow, time::Duration};
 
 /// From this cluster version on, every master makes dry runs of manifests.
 const DRY_RUN_CLUSTER_VERSION: u32 = 7;
@@ -115,14 +115,18 @@ impl Client {
                 .as_deref()
                 .is_some_and(|uri| uri.starts_with(PUSH_SOURCE))
         });
-        let response = match self.post_listing(&path, request, extra).await {
-            // An older master does not remember filters.
-            Err(error) if error.is(ProblemCode::InvalidJson) && !request.filters.is_empty() => {
-                let mut request = request.clone();
-                request.filters.clear();
-                self.post_listing(&path, &request, extra).await
+        // Older masters refuse the fields that only describe the request, so those are dropped, the newest first.
+        let mut request = Cow::Borrowed(request);
+        let response = loop {
+            let response = self.post_listing(&path, &request, extra).await;
+            match response
+                .as_ref()
+                .is_err_and(|error| error.is(ProblemCode::InvalidJson))
+            {
+                true if request.typed_source.is_some() => request.to_mut().typed_source = None,
+                true if !request.filters.is_empty() => request.to_mut().filters.clear(),
+                _ => break response,
             }
-            other => other,
         };
         response.map_err(|error| match is_push && error.has_fault("unsupported_scheme") {
             true => no_pushes(),

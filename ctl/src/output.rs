@@ -488,11 +488,17 @@ pub(crate) fn cluster_report(report: &ClusterReport) -> String {
             escape(&problem.remedy)
         );
     }
+    let version = report.health.status.cluster_version;
     for hold in &report.version_holds {
-        text += &format!(
-            "\n\nHELD: master {} allows cluster versions up to {} (--max-cluster-version).",
-            hold.id, hold.max_cluster_version
-        );
+        let (id, max) = (hold.id, hold.max_cluster_version);
+        if max <= version {
+            text += &format!(
+                "\n\nHELD: master {id} allows cluster versions up to {max} (--max-cluster-version)."
+            );
+        }
+        if max < version {
+            text += &format!("\nThe cluster is already at {version}: only a restore can return it to {max}.");
+        }
     }
     text
 }

@@ -347,12 +347,20 @@ async fn content(
         signature,
     };
     listed.source = input.url(api).await?;
-    if listed.source.is_some() {
+    if let Some(url) = &listed.source {
+        listed.typed_source = Some(what.to_string_lossy().into()).filter(|typed| typed != url);
         return Ok((listed, Vec::new()));
     }
+    bare.typed_source = Some(absolute(what));
     let warnings;
     (bare.manifest, warnings) = input.manifest(api).await?;
     Ok((bare, warnings))
+}
+
+/// A path as others can understand it.
+fn absolute(path: &Path) -> String {
+    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.into());
+    absolute.to_string_lossy().into()
 }
 
 async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<(PinApplied, Change), Failure> {

@@ -371,7 +371,12 @@ async fn one_master_holds_the_cluster_version_until_it_restarts_without_the_flag
         NEWEST,
         &serde_json::json!([{"id": 4, "max_cluster_version": HELD}]),
     )
-    .await
+    .await?;
+    for command in [&["cluster", "status"][..], &["doctor"]] {
+        let (_, out, _) = cluster.ctl(&[0], command).await?;
+        assert!(out.contains(&format!("is already at {NEWEST}")), "{out}");
+    }
+    Ok(())
 }
 
 #[tokio::test]

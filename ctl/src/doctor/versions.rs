@@ -33,8 +33,18 @@ pub(super) fn compare(survey: &Survey, check: &mut Check) {
         let supported = scrape.gauge("master_supported_cluster_version");
         let hold = scrape.gauge("master_max_cluster_version");
         if let Some(hold) = hold.filter(|hold| Some(*hold) < supported) {
-            check.warn("version_held", format!("{} allows cluster versions up to {hold}, and supports a newer one", host.name),
-                "Once the release has proved itself, restart each master without --max-cluster-version. New features stay off until then");
+            let (state, remedy) = match &survey.confirmed {
+                Ok(status) if i64::from(status.cluster_version) > hold => (
+                    format!("but the cluster is already at {}", status.cluster_version),
+                    "Only a restore can return to the older release. Restart each master without --max-cluster-version or its variable",
+                ),
+                _ => (
+                    "and supports a newer one".into(),
+                    "Once you trust this release, restart each master without --max-cluster-version or its variable. New features stay off until then",
+                ),
+            };
+            let cause = format!("{} allows cluster versions up to {hold}, {state}", host.name);
+            check.warn("version_held", cause, remedy);
         }
         formats
             .entry(supported.map_or("3 or lower".into(), |version| version.to_string()))

@@ -1,13 +1,13 @@
 //! The pin's side of `push --pin`: a dry run before the upload, and the update after it.
 
 use super::{
-    Change, Request,
+    Change, Request, absolute,
     args::{ChangeArgs, PinArgs},
     request_for, send, wait,
 };
 use crate::{api::Api, error::Failure, models, output::note};
 use mooncake_proto::{
-    api::{ManifestSpec, PinDetails, PinRequest, PinSpec, PinView, PushRequest},
+    api::{ManifestSpec, PUSH_SOURCE, PinDetails, PinRequest, PinSpec, PinView, PushRequest},
     ids::ModelRef,
 };
 use std::path::Path;
@@ -24,6 +24,7 @@ pub async fn find_for_push(api: &Api, name: &str, args: &PinArgs) -> Result<Opti
 
 pub struct PushedPin<'a> {
     name: &'a str,
+    path: &'a Path,
     args: &'a PinArgs,
     settings: PinSpec,
     has_new_targets: bool,
@@ -37,7 +38,7 @@ impl<'a> PushedPin<'a> {
     pub async fn check(
         api: &Api,
         name: &'a str,
-        path: &Path,
+        path: &'a Path,
         args: &'a PinArgs,
         manifest: &ManifestSpec,
     ) -> Result<Self, Failure> {
@@ -55,6 +56,7 @@ impl<'a> PushedPin<'a> {
         let has_new_targets = is_new || did == Change::Targets;
         Ok(Self {
             name,
+            path,
             args,
             settings,
             has_new_targets,
@@ -76,6 +78,7 @@ impl<'a> PushedPin<'a> {
     pub async fn update(&self, api: &Api, model: &ModelRef) -> Result<Updated, Failure> {
         let mut content = PinRequest::default();
         content.source = Some(models::source_of(model));
+        content.typed_source = Some(format!("{PUSH_SOURCE}{}", absolute(self.path)));
         let mut request = with_settings(api, self.name, None, self.args, content).await?;
         let pin = &mut request.pin;
         (pin.weights, pin.base, pin.allow_incomplete) = (None, None, self.allow_incomplete);

@@ -44,3 +44,25 @@ async fn missing_filters_and_routes_are_tolerated() {
     exits(&run(&fake, "jobs get ab").await, 2, &["there is no job"]);
     exits(&run(&fake, "pin history p").await, 2, &["Upgrade"]);
 }
+
+#[tokio::test]
+async fn descriptive_fields_of_a_pin_are_dropped_one_by_one() {
+    let fake = Fake::start(|r| match r.method.as_str() {
+        "POST" => problem(ProblemCode::InvalidJson, "unknown field"),
+        _ if r.path.contains("/pins/") => problem(ProblemCode::PinNotFound, "no pin"),
+        _ => friendly(r),
+    })
+    .await;
+    let dir = folder();
+    let path = dir.path().to_str().unwrap();
+    let output = run(&fake, &format!("pin create p {path} --all --model-id org/m")).await;
+    exits(&output, 2, &["unknown field"]);
+    let log = fake.log.lock().unwrap();
+    let posts = log.iter().filter(|r| r.method == "POST");
+    let sent = Vec::from_iter(posts.map(|r| json!([r.body["typed_source"], r.body["filters"]])));
+    let filters = ["--model-id org/m"];
+    assert_eq!(
+        json!(sent),
+        json!([[path, filters], [null, filters], [null, null]])
+    );
+}

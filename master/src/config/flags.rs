@@ -170,8 +170,8 @@ pub(super) struct Flags {
     #[arg(long, default_value_t = 2_000, help_heading = "Raft", value_name = "N")]
     pub(super) snapshot_keep: u64,
     /// Keep the cluster version at or below N, so that masters can return to the release that supports N. It never lowers
-    /// the version [default: the newest that all masters support]
-    #[arg(long, help_heading = "Raft", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    /// the version. 0 is no hold [default: the newest that all masters support]
+    #[arg(long, help_heading = "Raft", value_name = "N")]
     pub(super) max_cluster_version: Option<u32>,
     /// On shutdown, how long to report not ready before transferring leadership. Use about one load balancer
     /// health-check interval

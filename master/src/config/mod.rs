@@ -122,7 +122,7 @@ impl Settings {
             return Err(ConfigError::Invalid(message));
         }
         Ok(Self {
-            max_cluster_version: loaded.flags.max_cluster_version,
+            max_cluster_version: loaded.flags.max_cluster_version.filter(|version| *version != 0),
             config: Config::checked(loaded.flags)?,
         })
     }

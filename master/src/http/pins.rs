@@ -25,8 +25,8 @@ use axum::{
 };
 use mooncake_proto::{
     api::{
-        Fleet, FleetNode, MAX_PIN_USES, PinApplied, PinDetails, PinHistory, PinList, PinOutcome, PinRequest,
-        PinUse, PinView, ProblemCode, Role, RollbackPin, Warning,
+        Fleet, FleetNode, MAX_PIN_USES, MODEL_SCHEME, PIN_SCHEME, PinApplied, PinDetails, PinHistory,
+        PinList, PinOutcome, PinRequest, PinUse, PinView, ProblemCode, Role, RollbackPin, Warning,
     },
     names::hub_commit,
     text::cut,
@@ -475,10 +475,14 @@ pub(super) fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin
     details.rollout = pin_rollout(state, access, pin, &details.pin);
     details.owner = state.pin_owner(name).map(str::to_owned);
     details.versions = state.version_origins(name, pin);
+    let is_hidden = |source: &mut String| match (access.scope(), source.strip_prefix(PIN_SCHEME)) {
+        (None, _) => false,
+        (Some(_), Some(other)) => !access.sees_pin(state, other),
+        // A `model://` source names no more than the version itself.
+        (Some(scope), None) => !source.starts_with(MODEL_SCHEME) && !scope.has_source(source),
+    };
     for version in &mut details.versions {
-        version
-            .source
-            .take_if(|source| access.scope().is_some_and(|scope| !scope.has_source(source)));
+        version.source.take_if(is_hidden);
     }
     (details.team, details.team_name) = (access.pin_team(state, name), state.team_of_pin(name).cloned());
     details

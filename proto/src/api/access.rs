@@ -211,8 +211,8 @@ pub struct VersionOrigin {
     pub created_by: Option<String>,
     /// RFC 3339. Null for a version from before 0.2.0.
     pub created_at: Option<String>,
-    /// Its source as typed, without a URL's credentials, query and fragment. Absent for a manifest, outside the caller's
-    /// sources, and before cluster version 12.
+    /// Its source as typed, without a URL's credentials, query and fragment. Absent if it is unknown, outside the caller's
+    /// scope, and before cluster version 12.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
 }

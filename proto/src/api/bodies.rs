@@ -182,6 +182,9 @@ pub struct PinRequest {
     /// The options that selected the files of `manifest`, such as `--weights auto`. An update warns if it drops them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub filters: Vec<String>,
+    /// What the user typed, if the caller has turned it into `manifest` or another `source`. It is only shown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub typed_source: Option<String>,
     /// Keep the source's `.git` and `.cache/huggingface`.
     #[serde(default)]
     pub keep_metadata: bool,

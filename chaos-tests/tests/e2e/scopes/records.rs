@@ -130,6 +130,19 @@ async fn pin_version_shows_its_source_without_secrets_and_only_within_the_scope(
     let settings = json!({"name": "inside", "settings": {"selector": {}, "keep": 3}});
     teams.ok(&teams.token, "POST /api/v1/pins", &settings).await?;
     assert_eq!(source(&teams.token, "inside").await?, url(OWN));
+
+    // A request that changes nothing keeps the source too.
+    let mut copy = json!({"name": "copy", "settings": {"selector": {}}, "source": "pin://inside"});
+    eventually("a staged version", async || {
+        Ok(teams.ok(&teams.token, "POST /api/v1/pins", &copy).await.ok())
+    })
+    .await?;
+    copy["typed_source"] = json!("model://own/inside");
+    teams.ok(&teams.token, "POST /api/v1/pins", &copy).await?;
+    assert_eq!(source(&teams.token, "copy").await?, "pin://inside");
+    copy["settings"]["keep"] = json!(4);
+    teams.ok(&teams.token, "POST /api/v1/pins", &copy).await?;
+    assert_eq!(source(&teams.token, "copy").await?, "model://own/inside");
     Ok(())
 }
 

@@ -65,6 +65,7 @@ impl ResolvedPin {
         let request: PinRequest =
             at_most(parsers(body_bytes), "pin parser", move || read_json(&body)).await??;
         access.set_dry_run(request.dry_run);
+        let typed = request.typed_source.as_ref().or(request.source.as_ref());
         let mut pin = Self {
             name: parse_pin_name(&request.name).map_err(|why| ApiError::invalid("/name", why))?,
             if_generation: request.if_generation,
@@ -78,7 +79,7 @@ impl ResolvedPin {
             warnings: Vec::new(),
             parsed: None,
             options: SourceOptions::default(),
-            source: request.source.as_deref().map(without_secrets),
+            source: typed.map(|source| without_secrets(source)),
         };
         pin.check_access(&ctx.consensus.state(), access)?;
         let matching = pin.check_nodes(ctx)?;

@@ -79,19 +79,15 @@ impl Apply<'_> {
                 );
             }
         }
-        if let Some(content) = content
-            && (change.source.is_some() || record.versions.contains_key(&content.model))
-        {
-            record
-                .versions
-                .entry(content.model.clone())
-                .or_default()
-                .source
-                .clone_from(&change.source);
-        }
         if unchanged.is_some() {
             *self.pin_record(name) = record;
             return Ok(());
+        }
+        if let Some(content) = content
+            && (change.source.is_some() || record.versions.contains_key(&content.model))
+        {
+            let version = record.versions.entry(content.model.clone()).or_default();
+            version.source.clone_from(&change.source);
         }
         if !std::mem::replace(&mut record.keep_last_copy, keep_last_copy) && keep_last_copy {
             self.charge_old_versions(name);
