@@ -344,9 +344,8 @@ async fn one_master_holds_the_cluster_version_until_it_restarts_without_the_flag
         ctl(&cluster, &[0], &["cluster", "transfer", leader]).await?;
         until(&cluster, HELD, &holds).await?;
     }
-    let report = ctl(&cluster, &[0], &["doctor"])
-        .await
-        .map_or_else(|error| error.to_string(), |report| report.to_string());
+    // It fails, because there are no nodes.
+    let (_, report, _) = cluster.ctl(&[0], &["doctor", "--json"]).await?;
     assert!(report.contains("version_held"), "{report}");
 
     cluster.masters[2].terminate(PATIENCE).await?;

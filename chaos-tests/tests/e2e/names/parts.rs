@@ -29,6 +29,14 @@ impl Hubs {
     }
 }
 
+/// A node's record of its activity can still show a finished download for a moment, so this retries.
+async fn wait_fails(hubs: &Hubs, cause: &str) -> Result<()> {
+    eventually(cause, async || {
+        Ok(hubs.fleet.fails(&hubs.wait(0, REPO), 1, cause).await.ok())
+    })
+    .await
+}
+
 #[tokio::test]
 async fn a_pipeline_counts_only_with_all_of_its_components_and_then_has_one_directory() -> Result<()> {
     let mut hubs = Hubs::start(1, &[&format!("{PULLS} --evict")]).await?;
@@ -52,7 +60,7 @@ async fn a_pipeline_counts_only_with_all_of_its_components_and_then_has_one_dire
             .then_some(()))
     })
     .await?;
-    hubs.fleet.fails(&hubs.wait(0, REPO), 1, "vae/").await?;
+    wait_fails(&hubs, "vae/").await?;
     assert!(!hubs.cache(0).exists());
     hubs.upstream.lock().is_down = true;
     assert!(hubs.listed(0).await?.contains("vae"));
@@ -83,7 +91,7 @@ async fn a_pipeline_counts_only_with_all_of_its_components_and_then_has_one_dire
     )
     .await?;
     assert!(!dir.join(weights[1]).is_symlink());
-    hubs.fleet.fails(&hubs.wait(0, REPO), 1, "vae/").await
+    wait_fails(&hubs, "vae/").await
 }
 
 #[tokio::test]
@@ -101,7 +109,7 @@ async fn shards_with_any_names_come_together_and_voices_do_not_multiply_the_smal
     for (path, _) in small {
         hubs.download(0, "main", path, &commit).await?;
     }
-    hubs.fleet.fails(&hubs.wait(0, REPO), 1, "no weights").await?;
+    wait_fails(&hubs, "no weights").await?;
     hubs.download(0, "main", shards[0], &commit).await?;
     let dir = hubs.directory(0, REPO).await?;
     assert!(files.iter().all(|(path, _)| dir.join(path).is_file()));
