@@ -96,6 +96,9 @@ pub async fn round_with(options: &RoundOptions, secure: bool) -> Result<RoundRep
                     .short_grace
                     .then(|| format!("--node-grace-s={SHORT_GRACE_S}")),
             );
+            // The masters do not inherit the environment.
+            let hold = std::env::var("MOONCAKE_MASTER_MAX_CLUSTER_VERSION");
+            args.extend(hold.map(|version| format!("--max-cluster-version={version}")));
             args
         },
         ..Default::default()
