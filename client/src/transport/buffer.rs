@@ -19,6 +19,10 @@ pub struct BufferPool {
     limit: Option<Arc<Semaphore>>,
 }
 
+// It holds only spare buffers and permits, which a panic cannot leave half changed.
+impl std::panic::UnwindSafe for BufferPool {}
+impl std::panic::RefUnwindSafe for BufferPool {}
+
 impl Default for BufferPool {
     fn default() -> Self {
         Self::new(MIN_RECEIVED)
