@@ -8,7 +8,7 @@ use std::{ops::Deref, time::Duration};
 use url::Url;
 
 /// A client for the masters.
-pub struct Api(pub(crate) Client);
+pub struct Api(Client);
 
 impl Deref for Api {
     type Target = Client;
@@ -21,7 +21,15 @@ impl Deref for Api {
 impl Api {
     /// A client that tries these endpoints in order.
     pub fn new(endpoints: &[Url], timeout: Duration) -> Result<Self, Failure> {
-        Ok(Self(Client::new(endpoints, timeout, &Credentials::default())?))
+        Self::connect(endpoints, timeout, &Credentials::default())
+    }
+
+    pub(crate) fn connect(
+        endpoints: &[Url],
+        timeout: Duration,
+        credentials: &Credentials,
+    ) -> Result<Self, Failure> {
+        Ok(Self(Client::new(endpoints, timeout, credentials)?))
     }
 
     /// Like [`Api::new`], trusting only the PEM certificates in `authorities` and sending `token`.
@@ -31,11 +39,7 @@ impl Api {
         authorities: &str,
         token: &str,
     ) -> Result<Self, Failure> {
-        Ok(Self(Client::new(
-            endpoints,
-            timeout,
-            &Credentials::new(authorities, token)?,
-        )?))
+        Self::connect(endpoints, timeout, &Credentials::new(authorities, token)?)
     }
 
     /// Each endpoint's HTTP client, for single requests. It does not send the token.

@@ -81,11 +81,7 @@ impl Globals {
 
     /// A client for other addresses, with the same token and certificate authority.
     pub fn api_at(&self, endpoints: &[Url]) -> Result<Api, Failure> {
-        Ok(Api(mooncake_api::Client::new(
-            endpoints,
-            self.timeout,
-            self.credentials.get()?,
-        )?))
+        Api::connect(endpoints, self.timeout, self.credentials.get()?)
     }
 
     pub(crate) fn format(&self, args: &OutputArgs) -> Format {

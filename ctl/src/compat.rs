@@ -58,11 +58,7 @@ impl Cli {
 
     /// A client for other addresses, with the same token and certificate authority.
     pub fn api_at(&self, endpoints: &[Url]) -> Result<Api, Failure> {
-        Ok(Api(mooncake_api::Client::new(
-            endpoints,
-            self.timeout,
-            self.globals.credentials.get()?,
-        )?))
+        Api::connect(endpoints, self.timeout, self.globals.credentials.get()?)
     }
 
     /// The endpoints in order, or the default one.

@@ -14,7 +14,7 @@ use crate::{
 };
 use engine::Engine;
 use follower::Follower;
-use mooncake_api::{Client, Error};
+use mooncake_api::Error;
 use mooncake_program::{input, process::Signals, units};
 use mooncake_proto::{
     api::{ENGINE_REPORT_INTERVAL, EngineReport, parse_pin_name},
@@ -182,9 +182,9 @@ fn renew(cli: &Globals, url: &Url, api: &mut Api) {
     let renewed = cli
         .credentials
         .renewed()
-        .map(|now| Client::new(std::slice::from_ref(url), cli.timeout, &now));
+        .map(|now| Api::connect(std::slice::from_ref(url), cli.timeout, &now));
     if let Some(Ok(renewed)) = renewed {
-        *api = Api(renewed);
+        *api = renewed;
     }
 }
 
