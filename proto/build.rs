@@ -39,6 +39,8 @@ fn builder() -> tonic_prost_build::Builder {
     tonic_prost_build::configure()
         .message_attribute(".mooncake.session.v1.Repository", json)
         .message_attribute(".mooncake.session.v1.Revision", json)
+        .message_attribute(".mooncake.session.v1.TakeoverRequest", "#[non_exhaustive]")
+        .message_attribute(".mooncake.session.v1.TakeoverResponse", "#[non_exhaustive]")
         .btree_map(".mooncake.session.v1.Revision")
         .build_client(with_services)
         .build_server(with_services)

@@ -12,7 +12,7 @@ if [ "$(id -u)" != 0 ] || ! command -v micromamba >/dev/null; then
     exit 1
 fi
 scripts/setup.sh bubblewrap buildah containernetworking-plugins dnsmasq-base haproxy iproute2 man-db mmdebstrap \
-    openssl python3-pytest python3-venv python3-yaml
+    nginx-light openssl python3-pytest python3-venv python3-yaml
 . scripts/env.sh
 if [ -z "${MOONCAKE_BIN:-}" ]; then
     cargo build --quiet --workspace --bin mooncake_master --bin mooncake_client --bin mooncakectl --bin mooncake_kubernetes

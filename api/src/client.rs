@@ -2,7 +2,7 @@
 
 use crate::{
     Credentials, Error, Result,
-    http::{clients, describe, is_loopback, is_untrusted},
+    http::{clients, describe, is_loopback, is_untrusted, resolve},
 };
 use mooncake_program::backoff;
 use mooncake_proto::{
@@ -215,8 +215,16 @@ impl Endpoint {
         url
     }
 
+    async fn resolve(&self, timeout: Duration) -> Result<(), String> {
+        match tokio::time::timeout(timeout, resolve(&self.base)).await {
+            Ok(resolved) => resolved.map_err(|error| error.to_string()),
+            Err(_) => Err("its name was not resolved in time. Check the name servers".into()),
+        }
+    }
+
     /// Returns once a probe times out. Connecting proves nothing: the kernel accepts connections for a frozen process.
     async fn frozen(&self) {
+        let _ = resolve(&self.base).await;
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let probe = self.client.get(self.url(&["livez"])).timeout(PROBE_INTERVAL);
@@ -244,6 +252,9 @@ impl Endpoint {
             request = request
                 .header("content-type", "application/json")
                 .body(body.to_vec());
+        }
+        if let Err(why) = self.resolve(timeout).await {
+            return Attempt::Retry(why, None);
         }
         let sent = request.send().await;
         self.is_untrusted
@@ -293,6 +304,9 @@ impl Endpoint {
             .get(self.url(path))
             .query(query)
             .headers(self.headers.clone());
+        if let Err(why) = self.resolve(timeout).await {
+            return Ok(Attempt::Retry(why, None));
+        }
         let mut response = match tokio::time::timeout(timeout, request.send()).await {
             Ok(Ok(response)) => response,
             Ok(Err(e)) => return Ok(Attempt::Retry(describe(e), None)),

@@ -50,6 +50,12 @@ impl Credentials {
         Ok(())
     }
 
+    /// Also trusts these PEM certificates. If the system's authorities were trusted, they no longer are.
+    pub fn add_authorities(&mut self, pem: &str) {
+        self.authorities
+            .extend(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+    }
+
     /// For uploads to a node.
     pub fn for_upload(&self) -> Self {
         Self {

@@ -1,9 +1,17 @@
 //! Plain HTTP clients, for the API and for other servers.
 
 use crate::{Credentials, Error, Result};
-use mooncake_proto::text::chain;
-use reqwest::Client;
-use std::{io, time::Duration};
+use hyper_util::client::proxy::matcher::Matcher;
+use mooncake_proto::{dns, text::chain};
+use reqwest::{
+    Client,
+    dns::{Addrs, Name, Resolve, Resolving},
+};
+use std::{
+    io,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 use url::Url;
 
 /// Short, so that a dead master does not delay the attempt at the next one.
@@ -18,6 +26,7 @@ pub fn clients(credentials: &Credentials, needs_tls: bool) -> Result<(Client, Cl
             let builder = credentials
                 .trust(Client::builder())
                 .user_agent(concat!("mooncakectl/", env!("CARGO_PKG_VERSION")))
+                .dns_resolver(Arc::new(SharedResolver))
                 .connect_timeout(CONNECT_TIMEOUT)
                 .redirect(reqwest::redirect::Policy::none());
             if proxies { builder } else { builder.no_proxy() }
@@ -40,6 +49,24 @@ pub fn clients(credentials: &Credentials, needs_tls: bool) -> Result<(Client, Cl
     Ok((client(false)?, client(true)?))
 }
 
+struct SharedResolver;
+
+impl Resolve for SharedResolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move { Ok(Box::new(dns::resolve(name.as_str()).await?.into_iter()) as Addrs) })
+    }
+}
+
+/// Resolves the host that a request to `url` connects to, which may be a proxy. Call it first, because the connect timeout
+/// of [`clients`] is shorter than a look-up while a name server is down.
+pub async fn resolve(url: &Url) -> io::Result<()> {
+    static PROXIES: LazyLock<Matcher> = LazyLock::new(Matcher::from_env);
+    let uri = url.as_str().parse().ok().filter(|_| !is_loopback(url));
+    let proxy = uri.and_then(|uri| PROXIES.intercept(&uri));
+    let host = proxy.as_ref().map_or(url.host_str(), |proxy| proxy.uri().host());
+    dns::prepare(host.unwrap_or_default()).await
+}
+
 /// Whether the request failed on the server's certificate.
 pub fn is_untrusted(error: &reqwest::Error) -> bool {
     matches!(tls_error(error), Some(rustls::Error::InvalidCertificate(_)))
@@ -55,7 +82,9 @@ pub fn describe(error: reqwest::Error) -> String {
         Some(InvalidCertificate(Expired | ExpiredContext { .. })) => {
             ". Renew it with `mooncakectl certs issue`"
         }
-        Some(InvalidCertificate(_)) => ". Pass the cluster's ca.crt with --ca-file",
+        Some(InvalidCertificate(_)) => {
+            ". Pass the cluster's ca.crt with --ca-file. It replaces the system's authorities, so append that of a load balancer to it"
+        }
         Some(InvalidMessage(InvalidContentType)) => ". This port does not use TLS; use http://",
         _ => "",
     };

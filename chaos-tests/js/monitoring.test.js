@@ -39,6 +39,7 @@ test("monitoring", async (t) => {
   const prometheus = await startPrometheus(cluster);
   await cluster.ctl("distribute", cluster.source("model", 4), "--all", "--watch");
   await cluster.ctl("pin", "create", "chat", cluster.source("pinned", 1), "--all", "--watch");
+  await cluster.ctl("cluster", "snapshot", "save", `${cluster.dir}/backup.mcb`);
   const samples = (query) =>
     eventually(async () => {
       const { result } = await prometheus("query", { query });
@@ -63,15 +64,15 @@ test("monitoring", async (t) => {
     for (const { name, query, lastError } of (await prometheus("rules")).groups[0].rules) {
       assert.ifError(lastError);
       assert.ok(shipped("alerts.test.yml").includes(`"${name}"`), name);
-      // Its metric exists only during a fault, which the next test causes.
-      if (name === "MooncakeRedundancyLost") continue;
-      for (const metric of query.match(/\b(master|mooncake)_\w+/g)) await samples(metric);
+      // One metric exists only during a fault, which the next test causes.
+      const metrics = query.match(/\b(master|mooncake|process)_\w+/g);
+      for (const metric of metrics) if (metric !== "master_member_problem") await samples(metric);
     }
   });
 
   await t.test("alerts are quiet on a healthy cluster and become pending on real faults", async () => {
-    // A busy test machine really does stall its masters.
-    await samples('absent(ALERTS{alertname!="MooncakeMasterStalling"})');
+    // A busy test machine really does stall its masters and their disks.
+    await samples('absent(ALERTS{alertname!~"Mooncake(MasterStalling|Slow.*)"})');
     const alert = (name) => samples(`ALERTS{alertname="Mooncake${name}"}`);
     await cluster.ctl("token", "create", "brief", "--role=read", "--expires=28s");
     // Its placement waits for it until the grace period ends.
@@ -88,7 +89,7 @@ test("monitoring", async (t) => {
     for (const name of ["MasterDown", "NoQuorum", "MastersAbsent"]) {
       victims.shift().process.kill("SIGKILL");
       await alert(name);
-      if (name === "MasterDown") await alert("RedundancyLost");
+      if (name === "MasterDown") await Promise.all(["RedundancyLost", "NoFailureTolerance"].map(alert));
     }
     await alert("NodeDisconnected");
   });

@@ -5,7 +5,7 @@ use mooncake_client::{config::Flags, node::Node};
 use mooncake_program::{
     listen::wait_for_host,
     logging,
-    process::{Signals, raise_open_files},
+    process::{self, Signals, raise_open_files},
 };
 use mooncake_proto::text::escape;
 use std::{convert::Infallible, process::ExitCode};
@@ -15,11 +15,12 @@ const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
     mooncake_program::set_version(mooncake_program::build_version!());
+    process::ignore_hangups();
     // FAILPOINTS in the environment, for tests of whole processes.
     #[cfg(feature = "failpoints")]
     let _failpoints = fail::FailScenario::setup();
     let flags = Flags::read(std::env::args_os()).unwrap_or_else(|e| e.exit());
-    let args = &flags.args;
+    let (args, only_checks) = (&flags.args, flags.check_config);
     if let Err(why) = logging::init(args.log_format, &args.log_level, "info") {
         return usage(&why);
     }
@@ -27,7 +28,7 @@ fn main() -> ExitCode {
         ("--data-address", &args.data_address),
         ("--http-address", &args.http_address),
     ] {
-        if let Err(why) = wait_for_host(flag, address) {
+        if !only_checks && let Err(why) = wait_for_host(flag, address) {
             return failed(&anyhow::anyhow!(why));
         }
     }
@@ -39,6 +40,15 @@ fn main() -> ExitCode {
         Ok(config) => config,
         Err(why) => return usage(&why),
     };
+    if only_checks {
+        return match config.check_certificate() {
+            Ok(()) => {
+                println!("the configuration is valid");
+                ExitCode::SUCCESS
+            }
+            Err(why) => usage(&why),
+        };
+    }
     tune_malloc();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .max_blocking_threads(Node::blocking_threads(&config))
@@ -50,7 +60,10 @@ fn main() -> ExitCode {
     };
     let ended: anyhow::Result<Infallible> = runtime.block_on(async {
         let mut signals = Signals::new().context("cannot wait for signals")?;
+        let tls = config.tls().cloned();
+        process::reload_on_hangup(move || mooncake_program::tls::reload(tls.as_ref()))?;
         let mut node = Node::new(config).await?;
+        process::notify_ready();
         let fault = tokio::select! {
             _ = signals.next() => None,
             fault = node.failed() => Some(fault),

@@ -21,6 +21,9 @@ use std::{
 };
 use x509_parser::extensions::GeneralName;
 
+/// The shipped load balancer configurations require this name in every master's certificate.
+const MASTER_NAME: &str = "mooncake-master";
+
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create a certificate authority and the first certificates
@@ -145,7 +148,7 @@ fn write_all(command: &Command) -> anyhow::Result<Vec<PathBuf>> {
         hosts.extend(dir.previous_hosts(&subject.file_stem)?);
         // A node that held these names could pose as the API.
         if matches!(subject.identity, Identity::Master(_)) {
-            hosts.extend(request.host.iter().cloned());
+            hosts.extend(request.host.iter().cloned().chain([MASTER_NAME.into()]));
         }
         let (stem, key) = (&subject.file_stem, dir.key(&subject.file_stem)?);
         let certificate = authority.issue(stem, &subject.identity, hosts, request.valid_for, &key)?;

@@ -124,9 +124,9 @@ pub(crate) enum Action {
     Nodes(Group<NodesCommand>),
     /// List, verify and delete models
     Models(Group<ModelsCommand>),
-    /// Manage the masters: status, membership and backups
+    /// Manage the masters: status, membership, backups and failover drills
     #[command(subcommand)]
-    Cluster(ClusterCommand),
+    Cluster(ClusterAction),
     /// Create and renew TLS certificates
     #[command(subcommand)]
     Certs(crate::certs::Command),

@@ -11,7 +11,7 @@ use mooncake_program::process::Signals;
 use mooncake_proto::{
     api::{
         ALIVE_WITHIN, AddMember, ClusterHealth, ClusterReport, ClusterStatus, MemberView, MembershipAnswer,
-        ProblemCode, SetAddress, TransferLeadership,
+        ProblemCode, SetAddress, TOLERANCE_SILENCE, TransferLeadership,
     },
     backup::{self, BackupInfo},
 };
@@ -40,8 +40,8 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let format = |args: &OutputArgs| if json { Format::Json } else { args.output };
     match command {
-        ClusterCommand::Status(args) => print_status(&api()?, format(args), false).await,
-        ClusterCommand::Health { check, output } => print_status(&api()?, format(output), *check).await,
+        ClusterCommand::Status(args) => print_status(&api()?, format(args), false, None).await,
+        ClusterCommand::Health { check, output } => print_status(&api()?, format(output), *check, None).await,
         ClusterCommand::SetAddress {
             id,
             rpc_address,
@@ -117,10 +117,33 @@ pub async fn run(
     }
 }
 
-async fn print_status(api: &Api, format: Format, check: bool) -> Result<(), Failure> {
+pub(crate) async fn print_status(
+    api: &Api,
+    format: Format,
+    check: bool,
+    min_tolerance: Option<u32>,
+) -> Result<(), Failure> {
     let local = api.cluster().await?;
-    let report = best_report(api, local, check).await;
+    let confirmed = match min_tolerance {
+        Some(_) => confirmed_tolerance(api).await.ok(),
+        None => None,
+    };
+    let (tolerance, mut report) = match confirmed {
+        Some((tolerance, report)) => (Some(tolerance), report),
+        None => (None, best_report(api, local, check).await),
+    };
+    report.failure_tolerance = tolerance
+        .or(report.failure_tolerance)
+        .or(report.count_tolerance());
     output::print(format, &report, output::cluster_report);
+    if tolerance < min_tolerance {
+        return Err(Failure::Job(match tolerance {
+            Some(tolerance) => {
+                format!("the failure tolerance is {tolerance}, below --min-tolerance. Stop no master now")
+            }
+            None => "no leader confirms a quorum. Stop no master now".into(),
+        }));
+    }
     if !check {
         return Ok(());
     }
@@ -132,6 +155,17 @@ async fn print_status(api: &Api, format: Format, check: bool) -> Result<(), Fail
             report.health.status.served_by
         ))),
     }
+}
+
+/// The failure tolerance and the leader's view. It looks twice, because a master that has just stopped still counts.
+pub(crate) async fn confirmed_tolerance(api: &Api) -> Result<(u32, ClusterReport), Failure> {
+    let of = |report: &ClusterReport| report.failure_tolerance.or(report.count_tolerance()).unwrap_or(0);
+    let first = of(&api.members().await?);
+    tokio::time::sleep(TOLERANCE_SILENCE).await;
+    let mut report = api.members().await?;
+    // The read proves it, even on masters too old to report it.
+    report.health.has_quorum = Some(true);
+    Ok((first.min(of(&report)), report))
 }
 
 /// The leader's view if there is one, otherwise the endpoint's own. With `confirm`, a quorum must respond now.
@@ -146,7 +180,7 @@ async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> Clus
     match api.members().await {
         Ok(mut report) => {
             report.health.has_quorum = Some(true);
-            // An older leader reports none.
+            // An older leader reports none, and no leader knows of a follower's rival.
             if report.problems.is_empty() {
                 report.problems = local.problems;
             }

@@ -1,7 +1,7 @@
 //! What each command does.
 
 use crate::{
-    cli::{Action, Arguments, Cli, ManifestCommand},
+    cli::{Action, Arguments, Cli, ClusterAction, ManifestCommand},
     cluster, distribute,
     error::Failure,
     manifest, models, nodes, output,
@@ -61,6 +61,12 @@ pub async fn run(cli: Cli) -> Result<(), Failure> {
         Action::Dev(command) => crate::dev::run(&cli, command).await,
         Action::Man(command) => crate::man::run(&cli, command).await,
         Action::Certs(command) => crate::certs::run(command, cli.json),
-        Action::Cluster(command) => cluster::run(command, api, cli.json).await,
+        Action::Cluster(ClusterAction::Released(command)) => cluster::run(command, api, cli.json).await,
+        Action::Cluster(ClusterAction::Gate {
+            min_tolerance,
+            check,
+            output,
+        }) => cluster::print_status(&api()?, format(output), *check, Some(*min_tolerance)).await,
+        Action::Cluster(ClusterAction::Drill(args)) => crate::drill::run(&cli, args).await,
     }
 }

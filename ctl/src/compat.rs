@@ -91,7 +91,7 @@ impl From<Cli> for Arguments {
                 command: None,
                 output,
             }),
-            Cluster(command) => Action::Cluster(command),
+            Cluster(command) => Action::Cluster(ClusterAction::Released(command)),
             Completion { shell } => Action::Completion { shell },
             Certs(it) | Pins(it) | Wait(it) | Signature(it) | Tokens(it) | Doctor(it) | Dev(it) | Man(it) => {
                 *it.0
@@ -113,7 +113,7 @@ impl FromArgMatches for Command {
             Action::Jobs(command) => return Ok(Self::Jobs(command)),
             Action::Nodes(group) => return Ok(Self::NodesGroup(group)),
             Action::Models(group) => return Ok(Self::ModelsGroup(group)),
-            Action::Cluster(command) => return Ok(Self::Cluster(command)),
+            Action::Cluster(ClusterAction::Released(command)) => return Ok(Self::Cluster(command)),
             Action::Completion { shell } => return Ok(Self::Completion { shell }),
             Action::Certs(_) => Self::Certs,
             Action::Pins(_) => Self::Pins,

@@ -20,6 +20,7 @@ mod dev;
 mod digest_cache;
 mod distribute;
 mod doctor;
+mod drill;
 pub mod error;
 mod follow;
 mod jobs;

@@ -19,10 +19,7 @@ use mooncake_proto::{
     names::Reading,
 };
 use name::resolve;
-use std::{
-    io::IsTerminal,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -153,20 +150,10 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
 }
 
 fn confirm(plan: &ModelDeleted) -> Result<(), Failure> {
-    if !std::io::stdin().is_terminal() {
-        return Err(Failure::usage(
-            "cannot ask for confirmation without a terminal. Pass --yes, or --dry-run to preview",
-        ));
-    }
-    eprint!("{}\nDelete? [y/N] ", output::deleted(plan));
-    let reply = std::io::stdin()
-        .lines()
-        .next()
-        .and_then(Result::ok)
-        .unwrap_or_default();
-    match reply.trim().to_ascii_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(Failure::usage("nothing was deleted")),
+    let question = format!("{}\nDelete?", output::deleted(plan));
+    match output::confirm(&question, "Pass --yes, or --dry-run to preview")? {
+        true => Ok(()),
+        false => Err(Failure::usage("nothing was deleted")),
     }
 }
 

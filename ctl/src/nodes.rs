@@ -22,7 +22,17 @@ const MAX_FAILED_ROUNDS: u32 = 3;
 
 pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> Result<(), Failure> {
     match command {
-        None | Some(NodesCommand::List) => output::print(format, &api.nodes().await?, output::node_list),
+        None | Some(NodesCommand::List) => {
+            let list = api.nodes().await?;
+            let report = match format == Format::Table
+                && list.nodes.iter().any(|node| node.status != NodeStatus::Up)
+            {
+                true => api.members().await.ok(),
+                false => None,
+            };
+            let cut_off = report.as_ref().map(output::cut_off_nodes).unwrap_or_default();
+            output::print(format, &list, |list| output::node_list(list) + &cut_off);
+        }
         Some(NodesCommand::Get { node }) => {
             let details = output::NodeDetails {
                 node: api.node(node).await?,

@@ -123,6 +123,22 @@ pub(crate) fn note(text: impl AsRef<str>) {
     eprintln!("mooncakectl: {}", escape(text.as_ref()));
 }
 
+/// Asks a yes-or-no question on the terminal. Without one, the error ends with `remedy`.
+pub(crate) fn confirm(question: &str, remedy: &str) -> Result<bool, Failure> {
+    if !std::io::stdin().is_terminal() {
+        return Err(Failure::usage(format!(
+            "cannot ask for confirmation without a terminal. {remedy}"
+        )));
+    }
+    eprint!("{question} [y/N] ");
+    let reply = std::io::stdin()
+        .lines()
+        .next()
+        .and_then(Result::ok)
+        .unwrap_or_default();
+    Ok(matches!(reply.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+}
+
 pub(crate) fn warn(warnings: &[Warning]) {
     for warning in warnings {
         note(format!("warning: {}", warning_text(warning)));
@@ -481,6 +497,12 @@ pub fn cluster(status: &ClusterStatus) -> String {
 /// `cluster status`, followed by each problem and its remedy.
 pub(crate) fn cluster_report(report: &ClusterReport) -> String {
     let mut text = cluster_health(&report.health).trim_end().to_owned();
+    match report.failure_tolerance {
+        Some(0) => text += "\n\nFailure tolerance: 0. No voter can stop without costing the quorum.",
+        Some(count) => text += &format!("\n\nFailure tolerance: {count}."),
+        None => {}
+    }
+    text += &cut_off_nodes(report);
     for problem in &report.problems {
         text += &format!(
             "\n\nDEGRADED: {}.\n{}.",
@@ -501,6 +523,20 @@ pub(crate) fn cluster_report(report: &ClusterReport) -> String {
         }
     }
     text
+}
+
+/// A paragraph about the nodes that cannot reach the leader, if there are any.
+pub(crate) fn cut_off_nodes(report: &ClusterReport) -> String {
+    if report.cut_off_nodes.is_empty() {
+        return String::new();
+    }
+    format!(
+        "\n\nCUT OFF: these nodes are running and reach another master, but not the leader, master {}: {}.\n\
+         Check the firewall and the route to its RPC port, or run `mooncakectl cluster transfer {}`.",
+        report.health.status.served_by,
+        escape(&names(report.cut_off_nodes.iter().map(|node| &node.node_id))),
+        report.cut_off_nodes[0].reaches_master,
+    )
 }
 
 /// `cluster status`, headed by a warning if there is no quorum.

@@ -85,7 +85,7 @@ pub struct PushArgs {
 
 /// The result of a push.
 #[derive(serde::Serialize)]
-struct Pushed {
+pub(crate) struct Pushed {
     model_ref: ModelRef,
     job_id: JobId,
     size_bytes: u64,
@@ -96,6 +96,14 @@ struct Pushed {
 }
 
 pub async fn run(cli: &Globals, Command::Push(args): &Command) -> Result<(), Failure> {
+    if let Some(pushed) = push(cli, args).await? {
+        show(&pushed, cli.format(&args.output));
+    }
+    Ok(())
+}
+
+/// A dry run prints its preview and returns `None`.
+pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed>, Failure> {
     let (api, format, options) = (&cli.api()?, cli.format(&args.output), &args.options);
     check_options(args)?;
     // Hashing can take hours, so find the pin first.
@@ -151,7 +159,7 @@ pub async fn run(cli: &Globals, Command::Push(args): &Command) -> Result<(), Fai
     if args.dry_run {
         let preview: JobPreview = api.create_push(&request).await?;
         output::print(format, &preview, output::preview);
-        return Ok(());
+        return Ok(None);
     }
     let size_bytes = request.manifest.total_size_bytes.unwrap_or_default();
     let mut push = Push {
@@ -173,16 +181,14 @@ pub async fn run(cli: &Globals, Command::Push(args): &Command) -> Result<(), Fai
         None if args.watch => watch::until_completed(api, &push.job).await?,
         _ => {}
     }
-    let pushed = Pushed {
+    Ok(Some(Pushed {
         model_ref: status.model_ref,
         job_id: push.job,
         size_bytes,
         sent_bytes: push.uploader.sent_bytes(),
         copies: status.copies,
         pin: args.pin.clone(),
-    };
-    show(&pushed, format);
-    Ok(())
+    }))
 }
 
 fn check_options(args: &PushArgs) -> Result<(), Failure> {
@@ -301,7 +307,8 @@ impl Push<'_> {
                 }
                 Ok(status) => {
                     heard = Instant::now();
-                    self.uploader.send_to(status.upload_url);
+                    self.uploader
+                        .send_to(status.upload_url, status.upload_authorities);
                     // The progress bar says as much as the others.
                     let usual = [
                         WaitReason::Source,

@@ -265,3 +265,121 @@ tests:
       - expr: sum by (pin) (ALERTS{alertname="MooncakePinUpdateStalled",alertstate="firing"})
         eval_time: 75m
         exp_samples: [{ labels: '{pin="chat"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_is_leader{job="m",instance="a"}', values: 1x30 }
+      - { series: 'master_has_quorum{job="m",instance="a"}', values: 1x30 }
+      - { series: 'master_is_leader{job="m",instance="b"}', values: 1x30 }
+      - { series: 'master_has_quorum{job="m",instance="b"}', values: 0x5 1x25 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeClusterSplit"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeClusterSplit",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_recovery_epoch{job="m",instance="a"}', values: 0x30 }
+      - { series: 'master_recovery_epoch{job="m",instance="b"}', values: 0x5 1x25 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeClusterSplit"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeClusterSplit",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_member_problem{job="m",instance="a",member="2",code="cluster_split"}', values: _x6 1x24 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeClusterSplit"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeClusterSplit",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_failure_tolerance{job="m",instance="a"}', values: 1x5 0x25 }
+      - { series: 'master_raft_voters{job="m",instance="a"}', values: 3x30 }
+      - { series: 'master_failure_tolerance{job="single"}', values: 0x30 }
+      - { series: 'master_raft_voters{job="single"}', values: 1x30 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeNoFailureTolerance"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeNoFailureTolerance",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_cut_off_nodes{job="m",instance="a"}', values: 0x5 2x25 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeNodesCutOff"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeNodesCutOff",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_commit_seconds_bucket{job="m",instance="a",le="0.128"}', values: 0+100x5 500x25 }
+      - { series: 'master_commit_seconds_bucket{job="m",instance="a",le="1.024"}', values: 0+100x30 }
+      - { series: 'master_commit_seconds_bucket{job="m",instance="a",le="+Inf"}', values: 0+100x30 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeSlowCommits"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeSlowCommits",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_sync_seconds_bucket{job="m",instance="a",le="0.128"}', values: 0+100x5 500x25 }
+      - { series: 'master_sync_seconds_bucket{job="m",instance="a",le="1.024"}', values: 0+100x30 }
+      - { series: 'master_sync_seconds_bucket{job="m",instance="a",le="+Inf"}', values: 0+100x30 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeSlowDisk"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeSlowDisk",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m",instance="a"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_raft_term{job="m",instance="a"}', values: 1x30 }
+      - { series: 'process_max_fds{job="m",instance="a"}', values: 1000x30 }
+      - { series: 'process_open_fds{job="m",instance="a"}', values: 800x5 801x25 }
+      - { series: 'process_max_fds{job="other"}', values: 1000x30 }
+      - { series: 'process_open_fds{job="other"}', values: 999x30 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeMasterLowOnDescriptors"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeMasterLowOnDescriptors",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m",instance="a"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_raft_term{job="m",instance="a"}', values: 1x30 }
+      - { series: 'process_resident_memory_bytes{job="m",instance="a"}', values: 2e9x5 3e9x25 }
+      - { series: 'process_resident_memory_bytes{job="other"}', values: 9e9x30 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeMasterMemoryHigh"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeMasterMemoryHigh",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m",instance="a"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_data_bytes{job="m",instance="a"}', values: 4e9x5 5e9x25 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeMasterDataLarge"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeMasterDataLarge",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="m",instance="a"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'master_last_backup_timestamp_seconds{job="m",instance="a"}', values: 60x1600 }
+      - { series: 'master_last_backup_timestamp_seconds{job="m",instance="b"}', values: 0x1600 }
+      - { series: 'master_last_backup_timestamp_seconds{job="regular"}', values: 0+60x1600 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="MooncakeBackupOld"}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (job, instance) (ALERTS{alertname="MooncakeBackupOld",alertstate="firing"})
+        eval_time: 1570m
+        exp_samples: [{ labels: '{job="m"}', value: 1 }]

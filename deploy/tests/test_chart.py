@@ -120,7 +120,9 @@ def test_trusted_keys() -> None:
 
 def test_clients_accept_pushes_only_on_request() -> None:
     assert "push://" not in run("helm", "template", CHART)
-    assert "- push://" in run("helm", "template", CHART, "--set=client.acceptPushes=true")
+    assert "- push://" in run(
+        "helm", "template", CHART, "--set=client.acceptPushes=true"
+    )
 
 
 def test_null_values() -> None:
@@ -466,6 +468,27 @@ def test_own_certificates(sandbox: Sandbox, release: Path) -> None:
     before = max(expiries())
     issue("issue", "9d")
     chart.cluster.until("the new certificates", lambda: min(expiries()) > before)
+
+
+def test_drill(sandbox: Sandbox, release: Path) -> None:
+    client = {**CLIENT, "allowSource": ["push://"]}
+    drill = {"enabled": True, "args": ["--duration", "2s", "--rounds", 2]}
+    chart = Installation(Cluster(sandbox), {"client": client, "drill": drill})
+    chart.wait()
+    assert not chart.cluster.of("drill"), "an installation started it"
+    run("helm", "test", "mooncake")
+    assert run("kubectl", "logs", "job/mooncake-drill").count("took over") == 2
+
+    (chart.dir / "ca.crt").write_text(chart.secret("mooncake-generated-node", "ca.crt"))
+    token = chart.secret("mooncake-generated-admin-token", "token")
+    (example,) = re.findall(
+        r".*--fault 'kubectl.*", (REPO / "docs/drill.md").read_text()
+    )
+    chart.sh(
+        f"export MOONCAKE_ENDPOINTS=https://mooncake-api.{DOMAIN}:9003 MOONCAKE_CA_FILE=ca.crt MOONCAKE_TOKEN={token}\n"
+        f"{example} --yes >&2",
+        release,
+    )
 
 
 def test_adoption_backup_and_restore(sandbox: Sandbox) -> None:

@@ -4,7 +4,7 @@ import re
 import shutil
 from pathlib import Path
 
-from machine import Boot, documented, start_cluster
+from machine import Boot, Machine, documented, start_cluster, wait_until_ready
 from sandbox import REPO, assert_closed, assert_staged, run, status, until
 
 
@@ -53,6 +53,34 @@ def test_documented_cluster(boot: Boot) -> None:
     n1.sh("dpkg --purge mooncake-distribution")
     assert status(f"https://{n1.ip}:9300/livez") is None
     assert_staged(model, (n.root / "var/lib/mooncake-models" for n in (n1, n2)))
+
+
+def test_units_outlast_sighup_and_a_full_disk(boot: Boot) -> None:
+    m1, m2, m3, n1 = machines = [boot(name) for name in ("m1", "m2", "m3", "n1")]
+    for machine in machines:
+        machine.sh(documented("Debian package"))
+    start_cluster(m1, [m1, m2, m3], [n1])
+
+    for machine, role, port in (m2, "master", 9003), (n1, "client", 9300):
+        unit = f"mooncake-{role}"
+        pid = f"systemctl show -p MainPID {unit}"
+        before = machine.sh(pid)
+        machine.sh(f"systemctl kill -s HUP {unit}; systemctl reload {unit}; sleep 1")
+        assert machine.sh(pid) == before
+
+        def restarts(machine: Machine = machine, unit: str = unit) -> int:
+            return int(machine.sh(f"systemctl show --value -p NRestarts {unit}"))
+
+        machine.sh("cat /dev/zero >/var/lib/filler", fails=True)
+        # A client survives a full disk, so each program is also killed. 0.3.0's units gave up after ten starts.
+        until(
+            "eleven restarts",
+            lambda machine=machine, unit=unit: (
+                machine.sh(f"systemctl kill -s KILL {unit} || true") or restarts() > 10
+            ),
+        )
+        machine.sh("rm /var/lib/filler")
+        wait_until_ready(machine, port)
 
 
 def test_existing_settings_keep_working(boot: Boot) -> None:

@@ -1,11 +1,14 @@
-"""Runs the commands of docs/operations.md on the packaged cluster, which has TLS and tokens."""
+"""Runs the commands of docs/operations.md on the packaged cluster, with TLS and tokens, behind each load balancer."""
 
 import json
 import re
 import shutil
+import time
 
-from machine import Boot, Machine, documented, start_cluster, wait_until_ready
-from sandbox import REPO, Sandbox, status, until
+import pytest
+from balancer import Balancer
+from machine import Boot, Machine, documented, start_cluster
+from sandbox import REPO, Sandbox, until
 
 # Commands that the text mentions outside its examples. The test runs all others.
 NOT_RUN = {
@@ -13,11 +16,14 @@ NOT_RUN = {
     "mooncakectl apply": "needs the reader's pin file",
     "mooncakectl pin update": "needs the reader's pin and source",
     "mooncakectl jobs get": "needs the reader's job id",
+    "mooncakectl certs issue": "needs the reader's host",
+    "mooncakectl push": "needs the reader's model",
+    "systemctl start": "needs a unit",
 }
 
 
 class Runbook:
-    def __init__(self) -> None:
+    def __init__(self, endpoint: str) -> None:
         text = (REPO / "docs/operations.md").read_text()
         self.examples: dict[str, list[str]] = {}
         self.mentioned: set[str] = set()
@@ -27,7 +33,8 @@ class Runbook:
             for code in re.findall(r"`([^`]+)`", fence.sub("", section)):
                 if re.match(r"(mooncakectl|mooncake_\w+|systemctl|curl|sudo)\s", code):
                     self.mentioned.add(" ".join(code.split()))
-        (self.environment,) = self.examples.pop("# Operations")
+        (environment,) = self.examples.pop("# Operations")
+        self.environment = re.sub(r"(?<=ENDPOINTS=)\S+", endpoint, environment)
         self.not_run = {script for group in self.examples.values() for script in group}
 
     def run(self, heading: str, *machines: Machine | None, **changes: str) -> str:
@@ -44,7 +51,37 @@ class Runbook:
         return output
 
 
-def test_runbook(boot: Boot, sandbox: Sandbox) -> None:
+def rotate_authority(desk: Machine, masters: list[Machine], balancer: Balancer) -> None:
+    """The steps of docs/tls.md. The workstation is also the only node."""
+    pki, new = desk.root / "root/pki", desk.root / "root/new"
+    desk.sh(
+        documented("1. Create the credentials").splitlines()[0].replace("pki", "new")
+    )
+    desk.sh(f"mooncakectl certs issue new --node {balancer.ip}:9000")
+
+    def trust(authorities: str) -> None:
+        (pki / "ca.crt").write_text(authorities)
+        for machine in *masters, desk:
+            (machine.root / "etc/mooncake/ca.crt").write_text(authorities)
+        balancer.restart(pki / "ca.crt", masters)
+        # Programs read their files every second.
+        time.sleep(2)
+
+    trust((pki / "ca.crt").read_text() + (new / "ca.crt").read_text())
+    files = [(m, "master", f"master-{n}") for n, m in enumerate(masters, 1)]
+    for machine, role, stem in *files, (desk, "node", "node-n1_50052"):
+        for kind in "crt", "key":
+            target = machine.root / f"etc/mooncake/{role}.{kind}"
+            target.write_bytes((new / f"{stem}.{kind}").read_bytes())
+    time.sleep(2)
+    balancer.wait()
+    balancer.install(new)
+    trust((new / "ca.crt").read_text())
+    shutil.copytree(new, pki, dirs_exist_ok=True)
+
+
+@pytest.mark.parametrize("kind", ["haproxy", "nginx"])
+def test_runbook(boot: Boot, sandbox: Sandbox, kind: str) -> None:
     names = ["m1", "m2", "m3", "m4", "m5", "n1"]
     m1, m2, m3, m4, m5, n1 = machines = [boot(name) for name in names]
     addresses = [machine.ip for machine in machines]
@@ -53,7 +90,13 @@ def test_runbook(boot: Boot, sandbox: Sandbox) -> None:
         machine.sh(documented("Debian package"))
     desk = n1  # the workstation
     start_cluster(desk, [m1, m2, m3], [n1])
-    book = Runbook()
+    balancer = Balancer(sandbox, kind)
+    book, ca = Runbook(balancer.url), desk.root / "root/pki/ca.crt"
+    desk.sh(f"mooncakectl certs issue pki --node {balancer.ip}:9000")
+    balancer.install(ca.parent)
+    balancer.restart(ca, [m1, m2, m3])
+    rotate_authority(desk, [m1, m2, m3], balancer)
+    desk.sh(book.environment + "mooncakectl cluster drill --yes --duration 2s")
 
     def get(command: str) -> dict:
         return json.loads(desk.sh(f"{book.environment}mooncakectl {command} --json"))
@@ -65,17 +108,11 @@ def test_runbook(boot: Boot, sandbox: Sandbox) -> None:
     def copy(path: str, machine: Machine) -> None:
         shutil.copytree(desk.root / path, machine.root / path, dirs_exist_ok=True)
 
-    def wait_until_listening(machine: Machine) -> None:
-        """`systemctl` returns before that, and the test changes machines faster than a person."""
-        url = f"https://{machine.ip}:9003/livez"
-        until(url, lambda: status(url) == 200)
-
     def start_master(machine: Machine, number: int) -> None:
         identity = {"id": str(number), "host": f"m{number}"}
         book.run("Add a master", desk, None, None, **identity)
         copy("root/pki", machine)
         book.run("Add a master", None, machine, None, **identity)
-        wait_until_listening(machine)
 
     book.run("Diagnose", desk)
     assert book.mentioned >= NOT_RUN.keys()
@@ -85,6 +122,7 @@ def test_runbook(boot: Boot, sandbox: Sandbox) -> None:
     start_master(m4, 4)
     book.run("Add a master", None, None, desk)
     assert voters().keys() == {1, 2, 3, 4}
+    balancer.restart(ca, [m1, m2, m4])
     book.run("Remove a master", desk)
     assert voters().keys() == {1, 2, 4}
     book.run("Transfer leadership", desk)
@@ -93,20 +131,24 @@ def test_runbook(boot: Boot, sandbox: Sandbox) -> None:
     book.run("Change addresses", desk, None, None)
     copy("root/pki", m2)
     book.run("Change addresses", None, m2, None)
-    wait_until_listening(m2)
     book.run("Change addresses", None, None, desk)
     assert voters()[2] == "m2.example:50051"
     desk.sh(book.environment + "mooncakectl --endpoint https://m2.example:9003 nodes")
 
     pid = "systemctl show -p MainPID mooncake-master"
     before = m1.sh(pid)
+    book.run("Change settings", m1)
+    assert m1.sh(pid) == before
     book.run("Restart or upgrade", m1, desk)
     assert m1.sh(pid) != before
 
     m2.sh("systemctl stop mooncake-master")
     start_master(m5, 5)
     book.run("Replace a master", desk)
+    # The balancer accepts the new master's certificate.
+    balancer.restart(ca, [m5])
     assert voters().keys() == {1, 4, 5}
+    balancer.restart(ca, [m1, m4, m5])
 
     book.run("Back up", desk)
     saved = {job["job_id"] for job in get("jobs list")["jobs"]}
@@ -114,7 +156,7 @@ def test_runbook(boot: Boot, sandbox: Sandbox) -> None:
     for machine in m4, m5:
         machine.sh("systemctl stop mooncake-master")
     book.run("Recover from quorum loss", m1, m1)
-    wait_until_ready(m1)
+    balancer.wait()
     assert voters().keys() == {1}
 
     def wait_for_node() -> None:
@@ -130,13 +172,13 @@ def test_runbook(boot: Boot, sandbox: Sandbox) -> None:
     copy("backup", m1)
     (backup,) = desk.sh("ls /backup/*.mcb").split()
     book.run("Restore", m1, m1, backup=backup)
-    wait_until_ready(m1)
+    balancer.wait()
     assert get("cluster status")["recovery_epoch"] > epoch > 0
     assert {job["job_id"] for job in get("jobs list")["jobs"]} == saved
     wait_for_node()
 
     book.run("Rebuild without a backup", m1, desk, m1)
-    wait_until_ready(m1)
+    balancer.wait()
     until("the node's models", lambda: get("models")["models"])
     assert not get("jobs list")["jobs"]
 

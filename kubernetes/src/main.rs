@@ -44,6 +44,7 @@ enum Command {
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> ExitCode {
     mooncake_program::set_version(mooncake_program::build_version!());
+    mooncake_program::process::ignore_hangups();
     let cli = Cli::parse();
     if let Err(error) = logging::init(cli.log_format, &cli.log_level, "info") {
         eprintln!("{error}");

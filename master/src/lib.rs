@@ -4,6 +4,7 @@ mod audit;
 pub(crate) mod backup;
 mod caller;
 pub(crate) mod clock;
+mod cluster_report;
 mod compat;
 pub mod config;
 pub mod consensus;

@@ -352,8 +352,33 @@ impl Metrics {
             "Entries that could not be written to the audit log",
             ConstCounter::new(mooncake_program::audit_log::lost_entries()),
         );
+        ctx.consensus.stats().register(&mut optional);
+        register_process(&mut optional);
+        let report = crate::cluster_report::cluster_report(ctx, false);
+        let gauges = [
+            (
+                "master_recovery_epoch",
+                "Recovery epoch of this master's cluster",
+                Some(report.health.status.recovery_epoch),
+            ),
+            (
+                "master_failure_tolerance",
+                "On the leader, how many more voters can stop without costing the quorum",
+                report.failure_tolerance.map(u64::from),
+            ),
+            (
+                "master_cut_off_nodes",
+                "Nodes that reach another master but not this leader; 0 on a follower",
+                Some(report.cut_off_nodes.len() as u64),
+            ),
+        ];
+        for (name, help, value) in gauges {
+            if let Some(value) = value {
+                optional.register(name, help, ConstGauge::new(value));
+            }
+        }
         let problems = Family::<[(&str, String); 2], Gauge>::default();
-        for problem in ctx.consensus.problems() {
+        for problem in report.problems {
             let labels = [
                 ("member", problem.id.to_string()),
                 ("code", problem.code.as_str().into()),
@@ -459,6 +484,32 @@ impl Metrics {
                 .set(nodes[status as usize]);
         }
         self.models.set(models as i64);
+    }
+}
+
+/// The standard metrics of a process, as far as `/proc` shows them.
+fn register_process(registry: &mut Registry) {
+    let resident_bytes = || {
+        let status = std::fs::read_to_string("/proc/self/status").ok()?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+        Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
+    };
+    let open_fds = std::fs::read_dir("/proc/self/fd")
+        .ok()
+        .map(|entries| entries.count() as u64);
+    let max_fds = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    for (name, help, value) in [
+        (
+            "process_resident_memory_bytes",
+            "Resident memory",
+            resident_bytes(),
+        ),
+        ("process_open_fds", "Open file descriptors", open_fds),
+        ("process_max_fds", "Limit of open file descriptors", max_fds),
+    ] {
+        if let Some(value) = value {
+            registry.register(name, help, ConstGauge::new(value));
+        }
     }
 }
 

@@ -5,7 +5,11 @@ use std::process::ExitCode;
 
 use crate::config::{ConfigError, Settings};
 use crate::{consensus, offline, server};
-use mooncake_program::{listen::wait_for_host, logging, process::raise_open_files};
+use mooncake_program::{
+    listen::wait_for_host,
+    logging,
+    process::{ignore_hangups, raise_open_files},
+};
 
 /// openraft tells of every failed heartbeat, twenty a second, and calls requests that meet a stop errors; what matters
 /// of it is logged by the consensus module, when it changes, and storage failures by the store.
@@ -19,9 +23,11 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
     if offline::is_command(&arguments) {
         return offline::run(arguments);
     }
+    ignore_hangups();
     let Settings {
         config,
         max_cluster_version,
+        check_config,
     } = match Settings::load(arguments) {
         Ok(settings) => settings,
         // Help and version go to stdout and are no failure; clap knows which is which.
@@ -35,6 +41,16 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
     if let Err(reason) = logging::init(config.log_format, filter, DEFAULT_FILTER) {
         eprintln!("error: {reason}");
         return ExitCode::from(2);
+    }
+    if check_config {
+        let checked = server::check(&config);
+        logging::flush();
+        if let Err(reason) = checked {
+            eprintln!("error: {}", mooncake_proto::text::escape(&reason));
+            return ExitCode::from(2);
+        }
+        println!("the configuration is valid");
+        return ExitCode::SUCCESS;
     }
     for (flag, address) in [("--rpc-address", &config.rpc), ("--http-address", &config.http)] {
         if let Err(reason) = wait_for_host(flag, &address.to_string()) {

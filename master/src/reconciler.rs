@@ -153,7 +153,10 @@ async fn cycle(
     awaited(accounted, set_limits(ctx)).await;
     let reports = {
         let _busy = ctx.consensus.health().busy();
+        let health = ctx.consensus.health();
+        let reach = (health.cut_off_nodes(), health.is_bypassed());
         let mut facts = ctx.sessions.facts_mut();
+        (facts.observed.cut_off, facts.observed.is_bypassed) = reach;
         for node in facts.close_lost(Instant::now(), ctx.options.suspect_after) {
             tracing::info!(%node, "the session did not come back");
         }

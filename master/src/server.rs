@@ -9,7 +9,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use mooncake_program::process::Signals;
+use mooncake_program::process::{Signals, notify_ready, reload_on_hangup};
 use mooncake_proto::hello::{Secret, check_listen};
 use mooncake_raft_store::OpenError;
 use mooncake_tls::Identity;
@@ -39,7 +39,7 @@ pub enum RunError {
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
     /// This master is no member any more.
-    #[error("{0}. It has stopped; its data folder is kept and not used again")]
+    #[error("{0}. It has stopped, and its data directory is kept")]
     Removed(Arc<str>),
     /// The log needs a newer program.
     #[error("{0}")]
@@ -85,18 +85,50 @@ struct Running {
     serving: Serving,
 }
 
-async fn start(config: Config) -> Result<Running, RunError> {
-    let secret = config
-        .tls
-        .credentials(config.cluster_secret_file.as_deref())
-        .map_err(RunError::Setup)?;
-    let tls = secret.as_ref().and_then(Secret::tls).cloned();
-    if let Some(tls) = &tls {
-        tls.watch(Identity::Master(config.node_id.to_string()))
-            .map_err(RunError::Setup)?;
+/// Reads and checks the files that the configuration names.
+fn credentials(config: &Config) -> Result<(Option<Secret>, Option<AdminFile>), String> {
+    let secret = config.tls.credentials(config.cluster_secret_file.as_deref())?;
+    if let Some(tls) = secret.as_ref().and_then(Secret::tls) {
+        tls.watch(Identity::Master(config.node_id.to_string()))?;
     }
     let admin_file = config.admin_token_file.as_deref().map(AdminFile::read);
-    let admin_file = admin_file.transpose().map_err(RunError::Setup)?;
+    Ok((secret, admin_file.transpose()?))
+}
+
+/// `--check-config`: the checks of a start that need no port and change no file.
+pub(crate) fn check(config: &Config) -> Result<(), String> {
+    let (secret, _) = credentials(config)?;
+    config.timers.check()?;
+    let rpc = listen_addresses("RPC", "rpc", &config.rpc, secret.as_ref())?;
+    let http = listen_addresses("HTTP", "http", &config.http, secret.as_ref())?;
+    if let (Some(rpc), Some(http)) = (rpc.first(), http.first()) {
+        if rpc == http && rpc.port() != 0 {
+            return Err(format!(
+                "the RPC and HTTP addresses are both {rpc}. Change --rpc-port or --http-port"
+            ));
+        }
+        initial_cluster(config, &advertised(config, *rpc, *http)).map_err(|error| error.to_string())?;
+    }
+    let audit_dir = config.audit_log.as_deref().and_then(|file| file.parent());
+    match audit_dir.filter(|dir| !dir.as_os_str().is_empty() && !dir.is_dir()) {
+        Some(dir) => Err(format!(
+            "the directory {} of --audit-log does not exist",
+            dir.display()
+        )),
+        None => Ok(()),
+    }
+}
+
+fn advertised(config: &Config, rpc: SocketAddr, http: SocketAddr) -> MemberAddress {
+    MemberAddress {
+        rpc: (config.advertise_rpc.clone()).unwrap_or_else(|| config.rpc.advertised(rpc)),
+        http: (config.advertise_http.clone()).unwrap_or_else(|| config.http.advertised(http)),
+    }
+}
+
+async fn start(config: Config) -> Result<Running, RunError> {
+    let (secret, admin_file) = credentials(&config).map_err(RunError::Setup)?;
+    let tls = secret.as_ref().and_then(Secret::tls).cloned();
     let audit_log = config
         .audit_log
         .as_deref()
@@ -106,16 +138,7 @@ async fn start(config: Config) -> Result<Running, RunError> {
         listen("RPC", "rpc", &config.rpc, secret.as_ref()).map_err(RunError::Setup)?;
     let (http_listener, http_address) =
         listen("HTTP", "http", &config.http, secret.as_ref()).map_err(RunError::Setup)?;
-    let advertised = MemberAddress {
-        rpc: config
-            .advertise_rpc
-            .clone()
-            .unwrap_or_else(|| config.rpc.advertised(rpc_address)),
-        http: config
-            .advertise_http
-            .clone()
-            .unwrap_or_else(|| config.http.advertised(http_address)),
-    };
+    let advertised = advertised(&config, rpc_address, http_address);
     let initial_cluster = initial_cluster(&config, &advertised)?;
     let own = initial_cluster
         .get(&config.node_id)
@@ -150,18 +173,24 @@ async fn start(config: Config) -> Result<Running, RunError> {
         reconnect_window: config.reconnect_window,
         ..context::Options::default()
     };
-    let context = MasterContext::with_tls(consensus.handle(), options, tls);
-    match admin_file {
-        Some(file) => file.enforce(&context),
-        None => tracing::warn!(
+    let context = MasterContext::with_tls(consensus.handle(), options, tls.clone());
+    if admin_file.is_none() {
+        tracing::warn!(
             "tokens are disabled: anyone who can reach {http_address} controls the cluster. Set --admin-token-file"
-        ),
+        );
     }
+    let admin_file = admin_file.and_then(|file| file.enforce(&context));
+    let reload = move || {
+        mooncake_program::tls::reload(tls.as_ref());
+        admin_file.iter().for_each(|file| file.reload());
+    };
+    reload_on_hangup(reload).map_err(|error| RunError::Setup(format!("waiting for signals: {error}")))?;
     if let Some(log) = audit_log {
         context.audit.get_or_init(|| log);
     }
     let serving = Serving::start(context, http_listener, sessions)
         .map_err(|error| RunError::Setup(format!("serving the HTTP port: {error}")))?;
+    notify_ready();
     Ok(Running {
         config,
         consensus,
@@ -287,6 +316,26 @@ fn tell_of_other_addresses(handle: &Handle, own: &MemberAddress) {
 /// With the default of 128, a busy master drops new connections as a firewall would. `net.core.somaxconn` caps it.
 const LISTEN_BACKLOG: i32 = 16_384;
 
+/// Resolves the address of a port, and checks that it may be used with these credentials.
+fn listen_addresses(
+    what: &str,
+    flag: &str,
+    address: &Listen,
+    secret: Option<&Secret>,
+) -> Result<Vec<SocketAddr>, String> {
+    use std::net::ToSocketAddrs as _;
+    let resolved: Vec<SocketAddr> = (address.host.as_str(), address.port)
+        .to_socket_addrs()
+        .map_err(|error| {
+            format!("cannot resolve the {what} address {address}: {error}; correct --{flag}-address")
+        })?
+        .collect();
+    for address in &resolved {
+        check_listen(&format!("the {what} port"), address, secret)?;
+    }
+    Ok(resolved)
+}
+
 /// Binds a port, or says what to do about it.
 fn listen(
     what: &str,
@@ -294,15 +343,8 @@ fn listen(
     address: &Listen,
     secret: Option<&Secret>,
 ) -> Result<(TcpListener, SocketAddr), String> {
-    use std::net::ToSocketAddrs as _;
     let flags = format!("--{flag}-address or --{flag}-port");
-    let resolved: Vec<SocketAddr> = (address.host.as_str(), address.port)
-        .to_socket_addrs()
-        .map_err(|error| format!("cannot resolve the {what} address {address}: {error}; correct {flags}"))?
-        .collect();
-    for address in &resolved {
-        check_listen(&format!("the {what} port"), address, secret)?;
-    }
+    let resolved = listen_addresses(what, flag, address, secret)?;
     let listener = TcpListener::bind(&resolved[..]).map_err(|error| {
         let advice = match error.kind() {
             io::ErrorKind::AddrInUse => {

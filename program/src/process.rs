@@ -1,4 +1,4 @@
-//! Signals and resource limits.
+//! Signals, the service manager and resource limits.
 
 use std::{fmt, io};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -49,6 +49,31 @@ impl Signals {
             _ = self.interrupt.recv() => Stop::Interrupt,
             _ = self.terminate.recv() => Stop::Terminate,
         }
+    }
+}
+
+/// Keeps SIGHUP from ending the process. A service calls it first thing, because handlers need a runtime.
+pub fn ignore_hangups() {
+    // SAFETY: ignoring a signal runs no code.
+    unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) };
+}
+
+/// Runs `reload` on a blocking thread after each SIGHUP. Needs a Tokio runtime.
+pub fn reload_on_hangup(reload: impl Fn() + Clone + Send + 'static) -> io::Result<()> {
+    let mut hangups = signal(SignalKind::hangup())?;
+    tokio::spawn(async move {
+        while hangups.recv().await.is_some() {
+            tracing::info!("SIGHUP: rereading certificates and token files. Other settings need a restart");
+            let _ = tokio::task::spawn_blocking(reload.clone()).await;
+        }
+    });
+    Ok(())
+}
+
+/// Tells systemd, if it started this process with `Type=notify`, that the ports are open.
+pub fn notify_ready() {
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(%error, "cannot notify the service manager");
     }
 }
 

@@ -77,3 +77,10 @@ impl TlsFlags {
         Ok(Some(Secret::with_tls(secret, Tls::load(files, mode)?)))
     }
 }
+
+/// Rereads the certificate files, if there are any, and logs a failure. Blocking.
+pub fn reload(tls: Option<&Tls>) {
+    if let Some(Err(why)) = tls.map(Tls::reload) {
+        tracing::warn!("keeping the previous TLS certificate: {why}");
+    }
+}

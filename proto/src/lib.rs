@@ -4,19 +4,22 @@
 //! - [`manifest`]: one model version: its JSON form, its validation, its canonical encoding, and the
 //!   arithmetic of chunks and blocks.
 //! - [`api`]: the HTTP JSON types, error documents included.
+//! - [`dns`] (feature `net`): the resolver.
 //! - [`hello`] (feature `net`): the handshake that opens every connection between processes.
 //! - [`http`] (feature `net`): the accept loop of the HTTP ports.
 //! - [`text`]: what a message repeats of a caller, and how an error is told.
 //! - [`mesh`]: who copies from whom.
 //! - [`pb`]: the protobuf messages and, with feature `net`, the gRPC services.
 //!
-//! Nothing here does I/O, except for `hello` and `http`, which read and write the streams they are given.
+//! Nothing here does I/O, except for the modules of the feature `net`.
 
 pub mod api;
 pub mod backup;
 pub mod catalog;
 pub mod codec;
 pub mod digest;
+#[cfg(feature = "net")]
+pub mod dns;
 pub mod failure;
 #[cfg(feature = "net")]
 pub mod hello;

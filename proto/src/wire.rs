@@ -9,6 +9,11 @@
 use prost::Message;
 
 #[allow(missing_docs, clippy::all)]
+pub mod raft {
+    include!(concat!(env!("OUT_DIR"), "/wire/mooncake.raft.v1.rs"));
+}
+
+#[allow(missing_docs, clippy::all)]
 pub mod session {
     include!(concat!(env!("OUT_DIR"), "/wire/mooncake.session.v1.rs"));
 }

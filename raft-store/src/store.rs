@@ -240,6 +240,11 @@ impl LogEnd {
         self.tail.is_durable(leader, upto)
     }
 
+    /// Calls `observer` with the duration of each synced write from now on. Only the first call has an effect.
+    pub fn observe_syncs(&self, observer: impl Fn(Duration) + Send + Sync + 'static) {
+        let _ = self.tail.sync_observer.set(Box::new(observer));
+    }
+
     /// When the write that is in progress started.
     pub fn writing_since(&self) -> Option<Instant> {
         self.tail.writing_since()

@@ -4,7 +4,8 @@
 //! entry again soon, to replicate and to apply it. Both are served from here, without the disk.
 
 use std::collections::VecDeque;
-use std::time::Instant;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use openraft::EntryPayload;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -34,6 +35,8 @@ pub(crate) struct Tail {
     /// Held for writing while entries are removed, on the disk and here; for reading while the disk is read, so that
     /// a reader never sees one without the other. Only taken on blocking threads and before `state`.
     cuts: RwLock<()>,
+    /// Gets the duration of each synced write.
+    pub(crate) sync_observer: OnceLock<Box<dyn Fn(Duration) + Send + Sync>>,
 }
 
 struct State {
@@ -71,6 +74,7 @@ impl Tail {
         let next = next_index(last.as_ref());
         Self {
             cuts: RwLock::new(()),
+            sync_observer: OnceLock::new(),
             state: RwLock::new(State {
                 first: meta.first.unwrap_or(0),
                 purged: meta.purged,

@@ -237,6 +237,7 @@ impl Writer {
         }
         let held = cuts.then(|| self.tail.cut());
         // After a failure nobody knows what the disk holds: nothing is tried, everything is refused.
+        let began = Instant::now();
         let result = self.fatal.check().and_then(|()| {
             self.database.write(batch, sync).map_err(|error| {
                 self.fatal.set(format!(
@@ -245,6 +246,9 @@ impl Writer {
                 ))
             })
         });
+        if let Some(observe) = self.tail.sync_observer.get().filter(|_| sync) {
+            observe(began.elapsed());
+        }
         // What is in memory follows what is on the disk, in the order of the calls, before anyone is told.
         if result.is_ok() {
             for reply in &replies {

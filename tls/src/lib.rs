@@ -88,6 +88,16 @@ impl Tls {
         Ok(())
     }
 
+    /// Rereads the files now. On an error, the previous ones stay in use. Blocking.
+    pub fn reload(&self) -> Result<(), String> {
+        self.0.reload()
+    }
+
+    /// The trusted authorities, as PEM certificates.
+    pub fn authorities(&self) -> String {
+        self.0.material.read().pem.authorities()
+    }
+
     /// Whether plaintext connections must be refused.
     pub fn is_required(&self) -> bool {
         self.0.mode == Mode::Require

@@ -78,6 +78,18 @@ impl Pem {
             ca: read_pem(&files.ca)?,
         })
     }
+
+    /// Only the certificates of the CA file, which may also hold a key.
+    pub fn authorities(&self) -> String {
+        const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+        const END: &str = "-----END CERTIFICATE-----";
+        let bodies = self
+            .ca
+            .split(BEGIN)
+            .skip(1)
+            .filter_map(|rest| rest.split_once(END));
+        bodies.map(|(body, _)| format!("{BEGIN}{body}{END}\n")).collect()
+    }
 }
 
 /// One consistent version of the three files.

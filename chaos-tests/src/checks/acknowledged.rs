@@ -1,4 +1,4 @@
-//! An acknowledged job is never lost.
+//! An acknowledged job is never lost within the retention.
 //!
 //! Judged by linearizable reads that began after the acknowledgement, by stale reads whose `min_index` is at or behind
 //! the acknowledgement's, and by the committed log itself.
@@ -16,7 +16,7 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
         };
         let index = first.answer().and_then(|a| a.applied_index).unwrap_or(u64::MAX);
         for op in &ops {
-            if op.problem() != Some(ProblemCode::JobNotFound) {
+            if op.problem() != Some(ProblemCode::JobNotFound) || evidence.met_expired_job(op) {
                 continue;
             }
             let must_see = match op.kind.stale_from() {
@@ -32,6 +32,7 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
         }
         if let Some(replay) = &evidence.replay
             && replay.job_at(job, u64::MAX).is_none()
+            && !replay.has_expired(job, u64::MAX)
         {
             findings.add(format!(
                 "job {job} was acknowledged at {} µs and is not in the committed log",
@@ -66,6 +67,28 @@ mod tests {
         run.read_problem("a", 21, 30, JobNotFound, 4);
         run.stale_problem("a", 5, 50, 60, JobNotFound, 5);
         assert_eq!(run.broken(NAME), 2);
+    }
+
+    #[test]
+    fn job_may_be_missing_only_after_it_has_expired() {
+        let mut log = Log::new(1);
+        log.create("a", 0, &[0]);
+        let created = log.index();
+        let report = log.acquire("a");
+        log.seal(&report);
+        log.stage(&report);
+        let now_ms = log.state.time_ms() + log.state.limits().job_ttl_ms;
+        log.apply(mooncake_state::Command::Prune { now_ms });
+        let mut run = Run::new();
+        run.create("a", 10, 20, created);
+        run.read_problem("a", 30, 40, JobNotFound, log.index() - 1);
+        run.read_problem("a", 50, 60, JobNotFound, log.index());
+        assert_eq!(
+            log.replay(&Default::default()).newest_first(log.index()).count(),
+            0
+        );
+        run.replay(log);
+        assert_eq!(run.broken(NAME), 1);
     }
 
     #[test]

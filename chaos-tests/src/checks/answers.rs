@@ -37,7 +37,9 @@ fn fault(replay: &Replay, op: &Op, index: u64, status: u16, body: &Body) -> Opti
         ));
     }
     let job_at = || op.kind.job().and_then(|job| replay.job_at(job, index));
+    let has_expired = op.kind.job().is_some_and(|job| replay.has_expired(job, index));
     match (&op.kind, body) {
+        (_, Body::Problem(ProblemCode::JobNotFound | ProblemCode::JobConflict)) if has_expired => None,
         (_, Body::Job(seen)) => match job_at() {
             None => Some(format!("the log has no such job there; answered was {seen:?}")),
             Some(logged) if logged != seen => Some(difference(logged, seen)),

@@ -1,5 +1,5 @@
 //! One job per id: every acknowledged create of it had the same body, one of them at most made it, and the same body
-//! is never a conflict.
+//! is no conflict until the job expires.
 
 use super::{Evidence, Findings};
 use crate::history::Kind;
@@ -30,7 +30,10 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
             findings.add(format!("job {job} was made {made} times (201)"));
         }
         for (op, body) in creates() {
-            if op.problem() == Some(ProblemCode::JobConflict) && accepted.contains(body) {
+            if op.problem() == Some(ProblemCode::JobConflict)
+                && accepted.contains(body)
+                && !evidence.met_expired_job(op)
+            {
                 findings.add(format!(
                     "job {job}: the body that was accepted is a conflict at {} µs",
                     op.returned_us

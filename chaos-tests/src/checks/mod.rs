@@ -244,6 +244,13 @@ impl Evidence {
         Ok(())
     }
 
+    /// Whether the log shows that the operation's job had expired by the time of the response.
+    pub(crate) fn met_expired_job(&self, op: &Op) -> bool {
+        let index = op.answer().and_then(|answer| answer.applied_index);
+        let known = self.replay.as_ref().zip(op.kind.job()).zip(index);
+        known.is_some_and(|((replay, job), index)| replay.has_expired(job, index))
+    }
+
     /// Operations by the job they are about.
     pub(crate) fn by_job(&self) -> BTreeMap<&str, Vec<&Op>> {
         let mut jobs: BTreeMap<&str, Vec<&Op>> = BTreeMap::new();

@@ -25,6 +25,8 @@ pub struct Replay {
     pub jobs: BTreeMap<String, Vec<(u64, JobSeen)>>,
     /// (when it was created, id, index), newest first.
     created: Vec<(u64, String, u64)>,
+    /// The index at which each job exceeded the retention and was removed.
+    expired: BTreeMap<String, u64>,
     /// The state's digest at the indexes that were asked for.
     pub digests: BTreeMap<u64, String>,
     /// What jobs wait for, where it was asked for.
@@ -79,6 +81,9 @@ impl Replay {
             (replay.first_index, replay.last_index) = (base.index, base.index);
             state = base.state;
             replay.begin_at(&state, &mut running);
+            let seen = asked.waits.values().flatten();
+            let expired = seen.filter(|job| state.past_job(&JobId((*job).clone())).is_some());
+            replay.expired = expired.map(|job| (job.clone(), 0)).collect();
             replay.answer(&state, base.index, asked);
         }
         let first = replay.first_index;
@@ -164,12 +169,16 @@ impl Replay {
     fn apply(&mut self, state: &mut State, index: u64, command: &Command) {
         *self.commands.entry(command.name()).or_default() += 1;
         let report = report_of(command);
-        let before = report.is_some().then(|| state.clone());
+        let is_prune = matches!(command, Command::Prune { .. });
+        let before = (report.is_some() || is_prune).then(|| state.clone());
         // A pin's job is created without `Reply::Job`.
         let new_job = command
             .created()
             .filter(|create| state.job(&create.job).is_none());
         let applied = state.apply(index, command);
+        if let (true, Some(before)) = (is_prune, &before) {
+            self.record_expiries(index, before, state);
+        }
         if let (Some(report), Some(before)) = (report, before)
             && is_stale(report, &before)
         {
@@ -194,6 +203,24 @@ impl Replay {
                 timeline.push((index, JobSeen::of(&snapshot)));
             }
         }
+    }
+
+    /// A job that is removed within the retention does not count as expired, so the checkers report it as lost.
+    fn record_expiries(&mut self, index: u64, before: &State, after: &State) {
+        let limits = after.limits();
+        let finished = after.jobs().filter(|(_, job)| job.finished_ms().is_some());
+        let is_full = finished.count() as u64 >= limits.max_terminal_jobs;
+        let is_due = |ended_ms: u64| is_full || ended_ms.saturating_add(limits.job_ttl_ms) <= after.time_ms();
+        for (id, job) in before.jobs() {
+            if after.job(id).is_none() && job.finished_ms().is_some_and(is_due) {
+                self.expired.insert(id.0.clone(), index);
+            }
+        }
+    }
+
+    /// Whether the job had exceeded the retention once the entry at `index` was applied.
+    pub(super) fn has_expired(&self, job: &str, index: u64) -> bool {
+        self.expired.get(job).is_some_and(|at| *at <= index)
     }
 
     fn count_eviction(&mut self, command: &Command) {
@@ -239,7 +266,7 @@ impl Replay {
         }
     }
 
-    /// The job as it was once the entry at `index` was applied.
+    /// The job as it was once the entry at `index` was applied, or as it was last if it has expired.
     pub fn job_at(&self, job: &str, index: u64) -> Option<&JobSeen> {
         let timeline = self.jobs.get(job)?;
         let upto = timeline.partition_point(|(at, _)| *at <= index);
@@ -250,7 +277,7 @@ impl Replay {
     pub fn newest_first(&self, index: u64) -> impl Iterator<Item = (&str, JobStatus)> {
         self.created
             .iter()
-            .filter(move |(_, _, at)| *at <= index)
+            .filter(move |(_, job, at)| *at <= index && !self.has_expired(job, index))
             .filter_map(move |(_, job, _)| Some((job.as_str(), self.job_at(job, index)?.status)))
     }
 

@@ -23,9 +23,10 @@ const SILENT: Targets = Targets {
 /// The 99th percentile of writes during a planned hand-over, of which none may fail.
 const HAND_OVER_P99: Duration = Duration::from_millis(100);
 
-/// Until a new job has completed: always with a hung disk, and in the median after a kill.
+/// Until a new job has completed: always with a hung disk, and in the median after a kill or a silent fault.
 const HUNG_DISK: Duration = Duration::from_secs(5);
 const JOB_AFTER_KILL: Duration = Duration::from_millis(300);
+const JOB_AFTER_SILENCE: Duration = Duration::from_secs(1);
 
 struct Targets {
     p50: Duration,
@@ -277,6 +278,9 @@ impl Report {
                 let targets = row.fault.targets();
                 verdict.percentile(&what, &sorted, 0.5, targets.p50);
                 verdict.percentile(&what, &sorted, 0.99, targets.p99);
+                if let (Event::HungDisk, Some(median)) = (row.fault, self.median_of_etcd(row.fault)) {
+                    verdict.percentile(&format!("{what}, against etcd"), &sorted, 0.5, median);
+                }
                 let job = format!("{what}, new job");
                 match row.fault {
                     Event::BlockedLog if row.more_terms > 0 => {
@@ -284,6 +288,7 @@ impl Report {
                     }
                     _ if row.jobs.is_empty() => {}
                     Event::Lost(Fault::Kill) => verdict.percentile(&job, &row.jobs, 0.5, JOB_AFTER_KILL),
+                    Event::Lost(_) => verdict.percentile(&job, &row.jobs, 0.5, JOB_AFTER_SILENCE),
                     Event::HungDisk => verdict.percentile(&job, &row.jobs, 0.99, HUNG_DISK),
                     _ => {}
                 }
@@ -308,6 +313,13 @@ impl Report {
             verdict.percentile(&what, &cost.during, 0.99, HAND_OVER_P99);
         }
         verdict
+    }
+
+    /// Of the first cluster that is not judged, which is etcd with its default timers if that ran.
+    fn median_of_etcd(&self, fault: Event) -> Option<Duration> {
+        let etcd = self.clusters.iter().find(|cluster| !cluster.judged)?;
+        let sorted = etcd.rows.iter().find(|row| row.fault == fault)?.sorted();
+        (!sorted.is_empty()).then(|| percentile(&sorted, 0.5))
     }
 
     /// For programs: one object per row and line.
@@ -540,6 +552,22 @@ mod tests {
         killed(&mut yardstick, "a", 100, 1000, 2000);
         yardstick.at_rest("a", 4);
         assert_eq!(yardstick.verdict(), Verdict::default());
+    }
+
+    #[test]
+    fn hung_disk_is_judged_against_etcd_and_a_freeze_by_the_next_job() {
+        for (hung_ms, job_ms, misses) in [(1500, 1000, 0), (1501, 1000, 1), (1500, 1001, 1)] {
+            let mut report =
+                Report::new(&[(Fault::Freeze, 1)], Duration::from_secs(10), None).with_sickness(1);
+            report.add_cluster("a", true);
+            report.add_cluster("etcd", false);
+            let ms = Duration::from_millis;
+            report.sample("etcd", Event::HungDisk, ms(1500), None, 0, 0);
+            report.sample("a", Event::HungDisk, ms(hung_ms), None, 0, 0);
+            report.sample("a", Event::BlockedLog, ms(1), None, 0, 0);
+            report.sample("a", Event::Lost(Fault::Freeze), ms(200), Some(ms(job_ms)), 0, 0);
+            assert_eq!(report.verdict().missed.len(), misses, "{:?}", report.verdict());
+        }
     }
 
     #[test]

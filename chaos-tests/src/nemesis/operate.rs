@@ -1,6 +1,9 @@
 //! What operators do to the masters, as faults: by the commands of `docs/operations.md`.
 
-use crate::{cluster::READY_DEADLINE, testbed::Testbed};
+use crate::{
+    cluster::{MASTER, READY_DEADLINE, run_to_end},
+    testbed::Testbed,
+};
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use std::time::{Duration, Instant};
@@ -11,6 +14,8 @@ const NEEDS_A_PERSON: i32 = 3;
 const WIPED: &str = "must come back as a new id";
 /// What one says that was taken out of its cluster (`consensus/removal.rs`).
 const REMOVED: &str = "was removed from the cluster";
+/// What one says that was restored beside its cluster (`consensus/rivals.rs`).
+const RESTORED: &str = "serving would split it";
 /// What a master's log begins behind.
 const PURGED: &str = "master_raft_purged_index";
 const POLL: Duration = Duration::from_millis(20);
@@ -50,6 +55,28 @@ pub(super) async fn replace_wiped(bed: &mut Testbed, master: usize) -> Result<()
     join(bed, master, &["replace", &old.to_string()], &[]).await
 }
 
+/// Restores a fresh backup on one master, as a cluster of its own. It must refuse to serve; a new one takes its place.
+pub(super) async fn restore_alone(bed: &mut Testbed, master: usize) -> Result<()> {
+    let backup = bed.dir().join("backup.mcb").display().to_string();
+    let cluster = &mut bed.cluster;
+    cluster.operate(&["cluster", "snapshot", "save", &backup]).await?;
+    cluster.masters[master].kill();
+    std::fs::remove_dir_all(&cluster.data_dirs[master])?;
+    let args = [
+        "restore".into(),
+        format!("--snapshot={backup}"),
+        format!("--node-id={}", cluster.ids[master]),
+        format!("--data-dir={}", cluster.data_dirs[master].display()),
+        format!("--initial-cluster={}", cluster.member(master)),
+    ];
+    let (code, _, error) = run_to_end(MASTER, &args).await?;
+    ensure!(code == 0, "{error}");
+    cluster.masters[master].start()?;
+    wait_dismissed(bed, master, RESTORED).await?;
+    let old = bed.cluster.renew_master(master)?;
+    join(bed, master, &["replace", &old.to_string()], &[]).await
+}
+
 /// Adds a fourth master, removes `follower`; gives the fourth one's index.
 pub(super) async fn churn(bed: &mut Testbed, follower: usize) -> Result<usize> {
     let fourth = bed.add_master()?;
@@ -72,10 +99,10 @@ pub(super) async fn end_churn(bed: &mut Testbed, follower: usize) -> Result<()> 
 
 /// Starts a master that is no member yet and makes it one: `mooncakectl cluster <before> <its address> <after>`.
 async fn join(bed: &mut Testbed, master: usize, before: &[&str], after: &[&str]) -> Result<()> {
+    let rpc = bed.advertised_rpc_address(master);
     let cluster = &mut bed.cluster;
-    cluster.masters[master].start()?;
+    cluster.masters[master].start_with(&[format!("--advertise-rpc-address={rpc}")])?;
     cluster.wait_live(master).await?;
-    let rpc = cluster.rpc_addresses[master].clone();
     let command = [&["cluster"], before, &[rpc.as_str()], after].concat();
     let done = cluster.operate(&command).await?;
     let members = done["cluster"]["members"].as_array().context("members")?;

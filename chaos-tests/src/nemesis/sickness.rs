@@ -50,6 +50,14 @@ pub enum Sickness {
     Stuck(&'static str),
     /// Every master loses its disk and is replaced, one by one, starting with this one.
     Replaced,
+    /// It receives packets from only one node, the last.
+    DeafToMostNodes,
+    /// A master loses its disk, and a backup is restored on it alone. It must refuse to serve, and is replaced.
+    WronglyRestored,
+    /// A master dies while every look-up takes 5 s. Needs [`Testbed::use_host_names`].
+    SlowNames,
+    /// A master dies while every look-up fails after 5 s. Needs [`Testbed::use_host_names`].
+    DeadNames,
 }
 
 /// A sickness in effect. Drop or heal it before the testbed.
@@ -73,6 +81,10 @@ impl Sickness {
             Self::DeafToNodes => "deaf-to-nodes",
             Self::Stuck(part) => &format!("stuck-{part}"),
             Self::Replaced => "replace-all-from",
+            Self::DeafToMostNodes => "deaf-to-most-nodes",
+            Self::WronglyRestored => "wrongly-restored",
+            Self::SlowNames => "slow-names-and-kill",
+            Self::DeadNames => "dead-names-and-kill",
         };
         match patient {
             Patient::Leader => format!("{what}-leader"),
@@ -111,7 +123,15 @@ impl Sickness {
                 undo.extend(is_master.then_some(Undo::RestartMasterIfDead(victim)));
             }
             Self::BlockedLog => guard = Some(process.block_log()?),
-            Self::Deaf | Self::Mute | Self::DeafToNodes => undo.push(self.cut(bed, &host)?),
+            Self::Deaf | Self::Mute | Self::DeafToNodes | Self::DeafToMostNodes => {
+                undo.push(self.cut(bed, &host)?)
+            }
+            Self::WronglyRestored => operate::restore_alone(bed, victim).await?,
+            Self::SlowNames | Self::DeadNames => {
+                undo.push(Undo::RemoveFile(bed.delay_lookups(self == Self::DeadNames)?));
+                bed.cluster.masters[victim].kill();
+                undo.push(Undo::StartMaster(victim));
+            }
             Self::Stuck(part) => {
                 let file = bed
                     .dir()
@@ -134,6 +154,9 @@ impl Sickness {
     pub(super) fn cut(self, bed: &mut Testbed, host: &str) -> Result<Undo> {
         let others: Vec<_> = match self {
             Self::DeafToNodes => (0..bed.cluster.clients.len()).map(client_host).collect(),
+            Self::DeafToMostNodes => (1..bed.cluster.clients.len())
+                .map(|n| client_host(n - 1))
+                .collect(),
             _ => bed.network.hosts().map(|other| other.name.clone()).collect(),
         };
         let cut = |other: &String| match self {

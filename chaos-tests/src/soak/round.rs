@@ -40,6 +40,8 @@ const MASTER_DISK_BYTES: u64 = 1 << 30;
 const CLIENT_DISK_BYTES: u64 = 1 << 30;
 /// Of rounds in which nodes are to be lost for good: shorter than most faults last.
 const SHORT_GRACE_S: u64 = 2;
+/// Finished jobs that are kept in some rounds: fewer than a round creates.
+const SHORT_RETENTION: u64 = 1000;
 /// A cluster that is not well so long after its limit will not be.
 const GIVE_UP_FACTOR: u32 = 4;
 const POLL: Duration = Duration::from_millis(100);
@@ -57,7 +59,7 @@ pub struct RoundOptions {
     pub masters: usize,
     /// Clients that callers use, at least two. The [`Pool`] has its own.
     pub clients: usize,
-    /// Wall clocks jump too.
+    /// Wall clocks jump too, and jobs expire during the round.
     pub clocks: bool,
     /// Masters take snapshots and purge their logs. The committed log is then judged from where it can be read on.
     pub snapshots: bool,
@@ -96,6 +98,11 @@ pub async fn round_with(options: &RoundOptions, secure: bool) -> Result<RoundRep
                     .short_grace
                     .then(|| format!("--node-grace-s={SHORT_GRACE_S}")),
             );
+            args.extend(
+                options
+                    .clocks
+                    .then(|| format!("--job-retention-count={SHORT_RETENTION}")),
+            );
             // The masters do not inherit the environment.
             let hold = std::env::var("MOONCAKE_MASTER_MAX_CLUSTER_VERSION");
             args.extend(hold.map(|version| format!("--max-cluster-version={version}")));
@@ -105,6 +112,7 @@ pub async fn round_with(options: &RoundOptions, secure: bool) -> Result<RoundRep
     })
     .await?;
     bed.allow_sickness()?;
+    bed.use_host_names();
     Pool::prepare(&mut bed.cluster);
     if secure {
         bed.cluster.secure()?;

@@ -74,7 +74,9 @@ pub fn steps(seed: u64, means: Means) -> impl Iterator<Item = Step> {
 /// Every sickness of every patient, in random order, again and again. Client 0 stays healthy.
 pub(super) fn sicknesses(seed: u64) -> impl Iterator<Item = (Sickness, Patient)> {
     use {Patient::*, Sickness::*};
-    let mut all = vec![(DeafToNodes, Leader), (Replaced, Leader)];
+    let of_leader = [DeafToNodes, DeafToMostNodes, Replaced, SlowNames, DeadNames];
+    let mut all = Vec::from(of_leader.map(|sickness| (sickness, Leader)));
+    all.extend([(WronglyRestored, Leader), (WronglyRestored, Follower)]);
     for patient in [Leader, Follower, Node(1)] {
         all.extend([HungDisk, FullDisk, BlockedLog, Deaf, Mute].map(|sickness| (sickness, patient)));
     }

@@ -22,6 +22,7 @@
 
 mod balancer;
 mod direct_io;
+mod names;
 mod namespace;
 pub mod network;
 pub mod run;
@@ -131,6 +132,7 @@ pub struct Testbed {
     source: Option<HttpSource>,
     link: Option<u64>,
     clocks: bool,
+    has_names: bool,
     finished: bool,
     run: Run,
     _turn: SemaphorePermit<'static>,
@@ -230,6 +232,7 @@ impl Testbed {
             source: None,
             link: options.link,
             clocks: options.clocks,
+            has_names: false,
             finished: false,
             run,
             _turn: turn,

@@ -1,11 +1,15 @@
 /* Delays each sync by the milliseconds in the file $SYNC_DELAY_PREFIX<pid>, while it exists.
- * Delays each positioned write by $WRITE_DELAY_US, and adds its size to the counter in the file $WRITE_DELAY_COUNTER. */
+ * Delays each positioned write by $WRITE_DELAY_US, and adds its size to the counter in the file $WRITE_DELAY_COUNTER.
+ * Resolves the name IP.test to IP. While $NAME_FAULT_FILE exists that takes 5 s, and fails if the file says "dead". */
 #define _GNU_SOURCE
+#include <dlfcn.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <netdb.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
 #include <sys/uio.h>
@@ -62,3 +66,21 @@ static int delayed(long call, int fd) {
 
 int fsync(int fd) { return delayed(SYS_fsync, fd); }
 int fdatasync(int fd) { return delayed(SYS_fdatasync, fd); }
+
+int getaddrinfo(const char *name, const char *service, const struct addrinfo *hints, struct addrinfo **result) {
+    __typeof__(getaddrinfo) *next = dlsym(RTLD_NEXT, "getaddrinfo");
+    const char *fault = getenv("NAME_FAULT_FILE"), *suffix = name ? strstr(name, ".test") : NULL;
+    if (!fault || !suffix)
+        return next(name, service, hints, result);
+    FILE *file = fopen(fault, "re");
+    if (file) {
+        int is_dead = fgetc(file) == 'd';
+        fclose(file);
+        sleep(5);
+        if (is_dead)
+            return EAI_AGAIN;
+    }
+    char address[NI_MAXHOST];
+    snprintf(address, sizeof address, "%.*s", (int)(suffix - name), name);
+    return next(address, service, hints, result);
+}

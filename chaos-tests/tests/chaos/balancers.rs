@@ -4,11 +4,11 @@
 use crate::{LONG, nemeses::until};
 use anyhow::{Result, ensure};
 use mooncake_chaos::{
-    Testbed, TestbedOptions,
+    Model, Testbed, TestbedOptions,
+    cluster::run_to_end,
     failover::{HandOver, Mooncake, hand_over},
-    testbed::{Balancer, BalancerKind, WireFault},
+    testbed::{Balancer, BalancerKind, WireFault, command},
 };
-use mooncake_tls::Identity;
 use serde_json::{Value, json};
 use std::{
     sync::{
@@ -281,7 +281,11 @@ async fn nginx_retries_a_long_poll_whose_master_dies_late() -> Result<()> {
     })
     .await?;
 
-    let poll = tokio::spawn(mooncake_chaos::cluster::http_client()?.get(&balancer.url).send());
+    let poll = tokio::spawn(
+        mooncake_chaos::cluster::http_client()?
+            .get(format!("{}/?wait=60s", balancer.url))
+            .send(),
+    );
     let connection = tokio::time::timeout(LONG, first.accept()).await??;
     tokio::time::sleep(Duration::from_secs(6)).await;
     drop(connection);
@@ -325,12 +329,17 @@ async fn balancers_reach_a_distant_master_and_verify_its_certificate() -> Result
                 .await?;
             assert!(expiry > UNIX_EPOCH.elapsed()?.as_secs());
             // Signed by the right authority, but without the masters' name, like a node's certificate.
-            // A renewal would keep that name.
-            std::fs::remove_file(security.ca_file().with_file_name("master-1.crt"))?;
-            security.issue(
-                &Identity::Master("1".into()),
-                &bed.rpc_address(0)?.ip().to_string(),
-            )?;
+            let file = |name| security.ca_file().with_file_name(name).display().to_string();
+            let names = format!("URI:urn:mooncake:master:1,IP:{}", bed.rpc_address(0)?.ip());
+            let sign = format!(
+                "req -x509 -key {} -CA {} -CAkey {} -out {} -subj /CN=1 -addext subjectAltName={names} \
+                 -addext basicConstraints=CA:FALSE -addext extendedKeyUsage=serverAuth,clientAuth",
+                file("master-1.key"),
+                file("ca.crt"),
+                file("ca.key"),
+                file("master-1.crt")
+            );
+            command("openssl", &Vec::from_iter(sign.split_whitespace()), "")?;
             bed.cluster.masters[0].kill();
             bed.cluster.start_all().await?;
             let before = wire.connections();
@@ -343,5 +352,83 @@ async fn balancers_reach_a_distant_master_and_verify_its_certificate() -> Result
         }
         bed.finish();
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_audit_log_has_the_caller_behind_a_balancer_despite_forged_headers() -> Result<()> {
+    for kind in [BalancerKind::HaProxy, BalancerKind::Nginx] {
+        let dir = tempfile::tempdir()?;
+        let log = dir.path().join("audit.log");
+        let bed = Testbed::start(TestbedOptions {
+            clients: 0,
+            balancer: Some(kind),
+            master_args: vec![format!("--audit-log={}", log.display())],
+            ..Default::default()
+        })
+        .await?;
+        // Enough for the leader to get some directly, and some from each follower.
+        const REQUESTS: usize = 12;
+        for _ in 0..REQUESTS {
+            let request = bed
+                .cluster
+                .http
+                .delete(format!("{}/api/v1/nodes/absent:1", bed.url()));
+            let forged = request
+                .header("x-forwarded-for", ["203.0.113.9"; 8].join(", "))
+                .header("connection", "x-forwarded-for");
+            forged.send().await?;
+        }
+        let entries = || std::fs::read_to_string(&log);
+        until("the entries", async || Ok(entries()?.lines().count() >= REQUESTS)).await?;
+        for entry in entries()?.lines() {
+            assert!(
+                entry.contains(&format!("\"{}\"", bed.network.door())),
+                "{kind:?}: {entry}"
+            );
+        }
+        bed.finish();
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_push_trusts_the_nodes_through_a_balancer_of_another_authority() -> Result<()> {
+    let options = TestbedOptions {
+        masters: 1,
+        clients: 1,
+        client_args: vec!["--allow-source=push://".into()],
+        ..Default::default()
+    };
+    let mut bed = Testbed::start_with(options, |bed| bed.cluster.secure()).await?;
+    let ctl = async |line: String| {
+        let (code, _, error) =
+            run_to_end("mooncakectl", &Vec::from_iter(line.split(' ').map(String::from))).await?;
+        ensure!(code == 0, "{line}: {error}");
+        Ok(())
+    };
+    let (dir, address) = (bed.dir().to_owned(), bed.network.host("lb")?.address);
+    let at = dir.display();
+    ctl(format!("certs init {at}/company --node {address}:1")).await?;
+    for kind in ["crt", "key"] {
+        std::fs::copy(
+            format!("{at}/company/node-{address}_1.{kind}"),
+            format!("{at}/tls/balancer.{kind}"),
+        )?;
+    }
+    let balancer = &mut bed.balancer.as_mut().unwrap().process;
+    balancer.kill();
+    balancer.start()?;
+    let caller = format!(
+        "--endpoint={} --ca-file={at}/company/ca.crt --token-file={at}/tls/admin-token",
+        bed.url()
+    );
+    until("the balancer", async || {
+        Ok(ctl(format!("{caller} nodes")).await.is_ok())
+    })
+    .await?;
+    Model::create(&dir.join("m"), "m", &[("w.bin", 4096)])?;
+    ctl(format!("{caller} push {at}/m --all")).await?;
+    bed.finish();
     Ok(())
 }

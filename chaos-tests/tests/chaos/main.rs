@@ -2,6 +2,7 @@
 
 mod balancers;
 mod bed;
+mod drill;
 mod names;
 mod nemeses;
 mod soak;

@@ -1,9 +1,9 @@
-//! Host names that resolve late or change their IP address. The processes see only a private hosts file.
+//! Host names that resolve late or change their IP address. The processes see only a private hosts file or name server.
 
 use crate::{LONG, nemeses::until};
 use anyhow::Result;
 use mooncake_chaos::{
-    Cluster, ClusterOptions, Process,
+    Cluster, ClusterOptions, Model, Process,
     cluster::MASTER,
     process::binary_path,
     testbed::{Balancer, BalancerKind},
@@ -13,7 +13,7 @@ use tokio::{net::UdpSocket, sync::watch};
 
 /// Replaces 127.0.0.1 in the arguments with `name`, and resolves names through the files in `dir`.
 fn use_name(process: &mut Process, program: &str, name: &str, dir: &Path) -> Result<()> {
-    let script = r#"for f in hosts nsswitch.conf; do mount --bind "$0/$f" "/etc/$f"; done; exec "$@""#;
+    let script = r#"for f in hosts nsswitch.conf resolv.conf; do [ ! -e "$0/$f" ] || mount --bind "$0/$f" "/etc/$f"; done; exec "$@""#;
     let mut args = ["--mount", "sh", "-ec", script].map(String::from).to_vec();
     args.extend([dir, &binary_path(program)?].map(|path| path.display().to_string()));
     args.extend(process.args().iter().map(|arg| arg.replace("127.0.0.1", name)));
@@ -115,6 +115,52 @@ async fn serve_dns(socket: UdpSocket, host: watch::Receiver<u8>) -> Result<()> {
         }
         socket.send_to(&response, peer).await?;
     }
+}
+
+#[tokio::test]
+async fn failover_and_transfers_outlast_slow_and_dead_name_servers() -> Result<()> {
+    let models = tempfile::tempdir()?;
+    let mut cluster = Cluster::prepare(&ClusterOptions {
+        masters: 3,
+        clients: 2,
+        allow_sources: vec![models.path().display().to_string()],
+        ..Default::default()
+    })?;
+    // The first one never responds, so every look-up takes a second, which is longer than any connect deadline.
+    let servers = [1, 2].map(|n| format!("127.53.{}.{n}", rand::random::<u8>()));
+    let _silent = UdpSocket::bind((&*servers[0], 53)).await?;
+    let socket = UdpSocket::bind((&*servers[1], 53)).await?;
+    let server = tokio::spawn(serve_dns(socket, watch::channel(1).1));
+    let (dir, [first, second]) = (cluster.dir().to_owned(), &servers);
+    let settings = format!("nameserver {first}\nnameserver {second}\noptions timeout:1 attempts:1\n");
+    fs::write(dir.join("resolv.conf"), settings)?;
+    fs::write(dir.join("nsswitch.conf"), "hosts: dns\n")?;
+    for master in &mut cluster.masters {
+        use_name(master, MASTER, "all.test", &dir)?;
+    }
+    for (client, node) in cluster.clients.iter_mut().zip(&mut cluster.nodes) {
+        use_name(client, "mooncake_client", "all.test", &dir)?;
+        *node = node.replace("127.0.0.1", "all.test");
+    }
+    cluster.start_all().await?;
+
+    for state in ["slow", "dead"] {
+        let leader = cluster.leader().await?;
+        cluster.masters[leader].kill();
+        let model = Model::create(&models.path().join(state), state, &[("w.bin", 1 << 20)])?;
+        let source = model.folder.display().to_string();
+        let others = [1, 2].map(|step| (leader + step) % 3);
+        let (code, _, error) = cluster
+            .ctl(&others, &["distribute", &source, "--all", "--watch"])
+            .await?;
+        assert_eq!(code, 0, "{state}: {error}");
+        if state == "slow" {
+            cluster.masters[leader].start()?;
+            cluster.wait_ready().await?;
+            server.abort();
+        }
+    }
+    Ok(())
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use anyhow::Result;
 use mooncake_chaos::{cluster::run_to_end, testbed::command};
 use std::fs;
 
-async fn grow(fleet: &mut Fleet) -> Result<usize> {
+pub(crate) async fn grow(fleet: &mut Fleet) -> Result<usize> {
     let cluster = &mut fleet.cluster;
     let master = cluster.add_master()?;
     cluster.masters[master].start()?;

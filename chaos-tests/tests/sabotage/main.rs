@@ -5,6 +5,7 @@
 //! intact first: a checker that always complains proves nothing.
 
 mod check;
+mod drill;
 mod fake_node;
 mod fence;
 mod log_sync;

@@ -6,6 +6,7 @@ use crate::{
     source::limits::DEFAULT_MAX_CONNECTIONS,
     store::{SpacePolicy, StoreConfig, StoreOptions},
 };
+use mooncake_tls::{Identity, Tls};
 use std::path::PathBuf;
 
 /// Everything that [`Node::new`](crate::node::Node::new) needs, validated. [`Flags::into_config`](super::Flags::into_config)
@@ -36,6 +37,26 @@ impl NodeConfig {
         };
         config.limits.upload_slots = config.max_uploads().unwrap_or(limits.upload_slots);
         config
+    }
+
+    /// The node's certificate, if it has one.
+    pub fn tls(&self) -> Option<&Tls> {
+        self.settings.secret.as_ref()?.tls()
+    }
+
+    /// Checks that the certificate is this node's, as [`Node::new`](crate::node::Node::new) does once it has its ports.
+    pub fn check_certificate(&self) -> Result<(), String> {
+        let settings = &self.settings;
+        let listen = Some(settings.data_listen).filter(|address| address.port() != 0);
+        let id = (settings
+            .node_id
+            .as_ref()
+            .or(settings.advertise.as_ref())
+            .map(|id| id.0.clone()))
+        .or(listen.map(|address| address.to_string()));
+        self.tls()
+            .zip(id)
+            .map_or(Ok(()), |(tls, id)| tls.watch(Identity::Node(id)))
     }
 
     /// The operator's limit, unless that is `auto`.

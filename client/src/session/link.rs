@@ -5,6 +5,7 @@ use super::{
     dialer::Ended,
     pump::{Facts, pump},
     requests::Requests,
+    standby,
 };
 use crate::{
     executor::{Assignment, Executor, OrderError},
@@ -12,7 +13,7 @@ use crate::{
 };
 use futures_util::Stream;
 use mooncake_proto::{
-    MAX_SESSION_FRAME_BYTES,
+    MAX_SESSION_FRAME_BYTES, dns,
     hello::{self, HelloConfig, HelloError, Purpose},
     pb::session as pb,
     wire::session::{
@@ -75,8 +76,7 @@ pub(super) struct Fixed {
     pub(super) free_bytes: Arc<AtomicU64>,
     /// As the disk said it last.
     pub(super) capacity_bytes: Arc<AtomicU64>,
-    /// Questions to the disk: one of each kind at a time, so that a disk that hangs does not take the threads that
-    /// look up the masters' names.
+    /// One call of each kind at a time, so that a hung disk occupies a bounded number of threads.
     pub(super) space_turn: Arc<Semaphore>,
     pub(super) fence_turn: Arc<Semaphore>,
     pub(super) round_trips: super::RoundTrips,
@@ -115,6 +115,12 @@ pub(super) async fn run(
         beats_end: false,
     };
 
+    tokio::select! {
+        () = fixed.stop.cancelled() => return LinkEnd::Stopped,
+        resolved = dns::prepare(address) => if let Err(error) = resolved {
+            return unreachable(error);
+        },
+    }
     let register = tokio::select! {
         () = fixed.stop.cancelled() => return LinkEnd::Stopped,
         register = fixed.register_now() => register,
@@ -208,6 +214,7 @@ pub(super) async fn run(
     let _engines = AbortOnDrop(fixed.main.spawn(super::pump::engines(engines, data.downgrade())));
     let silence = (interval * SILENT_INTERVALS).max(LEAST_SILENCE);
     let mut deadline = Instant::now() + silence;
+    let mut takeover = std::pin::pin!(standby::await_takeover(&fixed.hello, address, &welcome));
     loop {
         let message = tokio::select! {
             biased;
@@ -225,6 +232,7 @@ pub(super) async fn run(
                     Err(e) => format!("a fault in mooncake_client ended this node's reports ({e}); please report it"),
                 });
             }
+            leader_address = &mut takeover => return redirected(pb::Redirect { leader_address }),
             () = tokio::time::sleep_until(deadline) => {
                 return lost(format!("the master was silent for {} ms", silence.as_millis()));
             }
@@ -430,6 +438,7 @@ impl Fixed {
         let (_, highest_fence) = tokio::join!(space, fence);
         Some(wire::Register {
             reports_progress: true,
+            master_disk_ids: self.leader.policy.master_disk_ids(),
             push_url: self.leader.push_url.clone(),
             push_secret: self.leader.push_secret.clone(),
             capacity_bytes: self.capacity_bytes.load(Ordering::Relaxed),

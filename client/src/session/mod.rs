@@ -6,7 +6,7 @@
 //! Guaranteed:
 //! - Every master that is configured, or was named by one, is tried until one takes the node; see [`dialer`].
 //! - Each session begins with the registration, then the whole inventory, then every outcome that is kept.
-//! - A master that falls silent is left after a few heartbeat intervals.
+//! - A master that falls silent is left after a few heartbeat intervals, or as soon as another [takes over](standby).
 //! - On shutdown the master is told, so that it waits for no grace.
 //!
 //! Not guaranteed: that a report arrived. Nothing is acknowledged; the next session says it all again.
@@ -18,6 +18,7 @@ mod meter;
 mod pulls;
 mod pump;
 mod requests;
+mod standby;
 
 pub use blobs::MAX_BLOBS_BYTES;
 pub use meter::RoundTrips;
@@ -27,7 +28,7 @@ use crate::{engines::Engines, executor::Executor, policy::Policy};
 use blobs::Blobs;
 use dialer::{Dialer, Ended};
 use link::{Fixed, LinkEnd};
-use mooncake_proto::{hello::HelloConfig, pb::session as pb};
+use mooncake_proto::{dns, hello::HelloConfig, pb::session as pb};
 use serde::Serialize;
 use std::{
     io,
@@ -42,6 +43,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How often an outage that goes on is logged again.
 const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
+const PREFETCH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the session needs to know.
 pub struct SessionConfig {
@@ -131,14 +133,18 @@ impl Session {
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
-            // Two questions to the disk for a registration, the rest for name look-ups.
-            .max_blocking_threads(4)
+            // A registration makes two calls to the disk.
+            .max_blocking_threads(2)
             .build()?;
         std::thread::Builder::new()
             .name("session".into())
             .spawn(move || {
+                runtime.spawn(prefetch_masters(
+                    fixed.masters.clone(),
+                    fixed.leader.policy.clone(),
+                ));
                 runtime.block_on(run(&fixed, &status_tx));
-                // A name look-up that hangs must not hold up the process's end.
+                // A disk that hangs must not delay the exit.
                 runtime.shutdown_background();
                 drop(ended_tx);
             })?;
@@ -169,6 +175,19 @@ impl Session {
     pub async fn stop(mut self) {
         self.stop.cancel();
         self.ended().await;
+    }
+}
+
+/// Keeps every master's name resolved, because a node needs the others' only when the leader has failed.
+async fn prefetch_masters(configured: Vec<String>, policy: Policy) {
+    let mut changes = policy.subscribe();
+    loop {
+        let learned = policy.masters(&configured);
+        configured
+            .iter()
+            .chain(&learned)
+            .for_each(|address| dns::prefetch(address));
+        let _ = tokio::time::timeout(PREFETCH_INTERVAL, changes.changed()).await;
     }
 }
 

@@ -140,8 +140,6 @@ pub(crate) struct Shared {
     pub(super) disk_steps: Arc<Semaphore>,
     pub(super) hashers: Arc<Semaphore>,
     pub(super) listings: Arc<Semaphore>,
-    /// Name lookups, each of which takes a thread.
-    pub(super) lookups: Arc<Semaphore>,
     /// One path at a time, so that a hung mount occupies one thread.
     pub(super) path_probe: Arc<Semaphore>,
     pub(super) connections: ConnectionSlots,
@@ -164,7 +162,6 @@ impl Shared {
             disk_steps: slots(DISK_STEPS * scale),
             hashers: slots(HASHERS * scale),
             listings: slots(LOCAL_LISTINGS),
-            lookups: slots(CONNECTIONS),
             path_probe: slots(1),
             connections: ConnectionSlots::new(resources.limits.source_connections),
             inboxes: Inboxes::default(),

@@ -61,7 +61,7 @@ use crate::{
         FEATURE_BLOCKS_ONLY, FEATURE_MANY_LANES,
         buffer::{BufferPool, MIN_RECEIVED},
         rdma::{self, Fabric},
-        tcp::{self, Tcp},
+        tcp::Tcp,
     },
 };
 use coding::{Coding, Savings};
@@ -151,7 +151,6 @@ impl SwarmConfig {
             + MAX_PROOFS
             + serve::MAX_SEALS
             + serve::MAX_EARLY_ENCODINGS
-            + tcp::MAX_LOOKUPS
             + rdma::MAX_KERNEL_CALLS
     }
 

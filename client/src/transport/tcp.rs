@@ -10,29 +10,26 @@ use super::{
     rdma::Fabric,
 };
 use futures_util::future::BoxFuture;
-use mooncake_proto::hello::{self, FEATURE_RDMA, HelloConfig, HelloError, PeerInfo, Purpose};
+use mooncake_proto::{
+    dns,
+    hello::{self, FEATURE_RDMA, HelloConfig, HelloError, PeerInfo, Purpose},
+};
 use mooncake_tls::{ReadHalf, WriteHalf};
 use receiver::TcpReceiver;
 use sender::TcpSender;
-use std::{
-    io,
-    net::{SocketAddr, ToSocketAddrs},
-    sync::Arc,
-    time::Duration,
-};
-use tokio::{io::AsyncWriteExt, net::TcpStream, sync::Semaphore, time::timeout};
+use std::{io, sync::Arc, time::Duration};
+use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 
 /// Longest wait for a TCP connection inside a cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum concurrent DNS lookups. Each occupies a thread for as long as the name server hangs.
-pub const MAX_LOOKUPS: usize = 8;
+/// Maximum concurrent DNS lookups.
+pub const MAX_LOOKUPS: usize = dns::MAX_LOOKUPS;
 
 /// Dials over TCP.
 #[derive(Clone, Debug)]
 pub struct Tcp {
     hello: Arc<HelloConfig>,
-    lookups: Arc<Semaphore>,
     rdma: Option<Arc<Fabric>>,
 }
 
@@ -45,11 +42,7 @@ impl Tcp {
     /// Like [`Tcp::new`], but uses `rdma` with peers that support it. `hello` must then advertise the feature.
     pub fn with_rdma(hello: Arc<HelloConfig>, rdma: Option<Arc<Fabric>>) -> Self {
         debug_assert_eq!(rdma.is_some(), hello.features & FEATURE_RDMA != 0);
-        Self {
-            hello,
-            lookups: Arc::new(Semaphore::new(MAX_LOOKUPS)),
-            rdma,
-        }
+        Self { hello, rdma }
     }
 
     /// A dialler for connections without RDMA and without announcements.
@@ -60,30 +53,8 @@ impl Tcp {
         };
         Self {
             hello: Arc::new(hello),
-            lookups: self.lookups.clone(),
             rdma: None,
         }
-    }
-
-    async fn stream(&self, address: &str) -> io::Result<TcpStream> {
-        if let Ok(literal) = address.parse::<SocketAddr>() {
-            return TcpStream::connect(literal).await;
-        }
-        let permit = self
-            .lookups
-            .clone()
-            .acquire_owned()
-            .await
-            .map_err(io::Error::other)?;
-        let name = address.to_owned();
-        // Unlike with tokio's resolver, a hung lookup keeps its permit after the caller has stopped waiting.
-        let found = tokio::task::spawn_blocking(move || {
-            let found = name.to_socket_addrs().map(Vec::from_iter);
-            drop(permit);
-            found
-        });
-        let found = found.await.map_err(io::Error::other)??;
-        TcpStream::connect(found.as_slice()).await
     }
 
     async fn dial(&self, peer: &PeerAddress, buffers: Arc<BufferPool>) -> Result<Connection, ConnectError> {
@@ -93,10 +64,7 @@ impl Tcp {
             address: address.clone(),
             source,
         };
-        let socket = timeout(CONNECT_TIMEOUT, self.stream(address))
-            .await
-            .map_err(|_| failed(io::ErrorKind::TimedOut.into()))?
-            .map_err(failed)?;
+        let socket = dns::connect(address, CONNECT_TIMEOUT).await.map_err(failed)?;
         let (stream, info) = hello::open(socket, &self.hello, Purpose::Data)
             .await
             .map_err(|source| ConnectError::Hello {

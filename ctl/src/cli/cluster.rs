@@ -1,8 +1,72 @@
 //! The `cluster` commands.
 
 use super::{OutputArgs, parse_duration};
-use clap::{Args, Subcommand};
+use crate::drill::DrillArgs;
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use std::{path::PathBuf, time::Duration};
+
+const MIN_TOLERANCE: &str = "min-tolerance";
+
+/// `cluster …`, with the commands and options that the released [`ClusterCommand`] has no place for.
+#[derive(Debug)]
+pub(crate) enum ClusterAction {
+    Released(ClusterCommand),
+    /// `status --min-tolerance`.
+    Gate {
+        min_tolerance: u32,
+        check: bool,
+        output: OutputArgs,
+    },
+    Drill(Box<DrillArgs>),
+}
+
+impl Subcommand for ClusterAction {
+    fn augment_subcommands(command: Command) -> Command {
+        let min_tolerance = Arg::new(MIN_TOLERANCE)
+            .long(MIN_TOLERANCE)
+            .value_name("N")
+            .value_parser(clap::value_parser!(u32))
+            .help("Exit with code 1 unless N more masters can stop without costing the quorum. Use 1 before each restart");
+        ClusterCommand::augment_subcommands(command)
+            .mut_subcommand("status", |status| status.arg(min_tolerance))
+            .subcommand(DrillArgs::augment_args(Command::new("drill")))
+    }
+
+    fn augment_subcommands_for_update(command: Command) -> Command {
+        Self::augment_subcommands(command)
+    }
+
+    fn has_subcommand(name: &str) -> bool {
+        name == "drill" || ClusterCommand::has_subcommand(name)
+    }
+}
+
+impl FromArgMatches for ClusterAction {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let min_tolerance = match matches.subcommand() {
+            Some(("drill", matches)) => {
+                return Ok(Self::Drill(Box::new(DrillArgs::from_arg_matches(matches)?)));
+            }
+            Some(("status", matches)) => matches.get_one(MIN_TOLERANCE).copied(),
+            _ => None,
+        };
+        Ok(
+            match (ClusterCommand::from_arg_matches(matches)?, min_tolerance) {
+                (ClusterCommand::Health { check, output }, Some(min_tolerance)) => Self::Gate {
+                    min_tolerance,
+                    check,
+                    output,
+                },
+                (command, _) => Self::Released(command),
+            },
+        )
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
 
 /// `cluster …`.
 #[derive(Debug, Subcommand)]

@@ -52,7 +52,7 @@ pub(super) fn invalid_certificate(check: &mut Check, subject: &str, reason: &Cer
         _ => (
             "certificate_untrusted",
             "is not trusted",
-            "Give the cluster's CA certificate with --ca-file, or reissue the certificate from that CA",
+            "Give the cluster's CA certificate with --ca-file, with that of a load balancer appended, or reissue the certificate from that CA",
         ),
     };
     check.fail(

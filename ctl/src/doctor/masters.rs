@@ -7,11 +7,11 @@ use super::{
     survey::{Endpoint, Master, Survey},
 };
 use crate::output::names;
-use mooncake_proto::api::{ALIVE_WITHIN, MasterProblem, MasterProblemCode};
+use mooncake_proto::api::{
+    ALIVE_WITHIN, ClusterStatus, MAX_READY_LAG, MasterProblem, MasterProblemCode, MemberView,
+};
 use std::time::Duration;
-
-/// Log entries; a master that is further behind reports not ready.
-const MAX_LAG: u64 = 1000;
+use url::Url;
 
 pub(super) fn access(endpoints: &[Endpoint], check: &mut Check) {
     check.summary = names(endpoints.iter().map(|endpoint| &endpoint.target.url));
@@ -31,7 +31,50 @@ pub(super) fn access(endpoints: &[Endpoint], check: &mut Check) {
     }
 }
 
+/// Masters of one cluster know at least one disk in common. A restore or recovery gives every disk a new id.
+fn is_split(a: &ClusterStatus, b: &ClusterStatus) -> bool {
+    let is_shared = |member: &MemberView| b.members.iter().any(|other| other.disk_id == member.disk_id);
+    !a.members.is_empty() && !b.members.is_empty() && !a.members.iter().any(is_shared)
+}
+
+/// Compares every endpoint with the first, and the masters at the members' addresses with each other.
+fn splits(survey: &Survey, check: &mut Check) {
+    const CODE: MasterProblemCode = MasterProblemCode::ClusterSplit;
+    let describe = |(url, view): &(Url, ClusterStatus)| {
+        let ids = names(view.members.iter().map(|member| member.id));
+        format!(
+            "{url} has the masters {ids} and recovery epoch {}",
+            view.recovery_epoch
+        )
+    };
+    let mut views = survey.views.iter().filter(|(_, view)| !view.members.is_empty());
+    let Some(first) = views.next() else { return };
+    if let Some(other) = views.find(|(_, view)| is_split(&first.1, view)) {
+        let cause = format!(
+            "split: the endpoints belong to different clusters. {}, but {}",
+            describe(first),
+            describe(other)
+        );
+        return check.fail(CODE.as_str(), cause, CODE.remedy());
+    }
+    for Master { host, .. } in &survey.masters {
+        let gauge = |name| host.scrape.as_ref().ok()?.gauge(name);
+        if let (Some(epoch), Some(1)) = (gauge("master_recovery_epoch"), gauge("master_has_quorum"))
+            && epoch as u64 != first.1.recovery_epoch
+            && gauge("master_service_ready") == Some(1)
+        {
+            let cause = format!(
+                "split: {}, but {} serves another cluster, with recovery epoch {epoch}",
+                describe(first),
+                host.name
+            );
+            check.fail(CODE.as_str(), cause, CODE.remedy());
+        }
+    }
+}
+
 pub(super) fn quorum(survey: &Survey, check: &mut Check) {
+    splits(survey, check);
     let error = match &survey.confirmed {
         Ok(cluster) => {
             check.summary = format!("master {} leads in term {}", cluster.served_by, cluster.term);
@@ -97,7 +140,7 @@ pub(super) fn members(survey: &Survey, check: &mut Check) {
             _ if !is_connected => check.fail("master_disconnected",
                 format!("{name} is running, but the leader cannot reach it at {}", view.rpc_address), DISCONNECTED),
             _ => {
-                if let Some(lag) = view.lag.filter(|lag| *lag > MAX_LAG) {
+                if let Some(lag) = view.lag.filter(|lag| *lag > MAX_READY_LAG) {
                     check.warn("master_behind", format!("{name} is {lag} log entries behind"),
                         "If it does not catch up, check its disk latency and its link to the leader");
                 }

@@ -62,6 +62,17 @@ pub(super) fn status(survey: &Survey, check: &mut Check) {
                     "Fix the RDMA setup as described, or start the node with --transport tcp",
                 );
             }
+        } else if let Some(node) = survey
+            .cut_off_nodes
+            .iter()
+            .find(|node| node.node_id == view.node_id)
+        {
+            let cause = format!(
+                "{} is running and reaches master {}, but cannot reach the leader",
+                host.name, node.reaches_master
+            );
+            check.fail("node_disconnected", cause,
+                "Check the firewall and its route to the leader's RPC port. Meanwhile, `mooncakectl cluster transfer ID` moves leadership");
         } else if host.scrape.is_ok() {
             let reason = refusal.as_deref().unwrap_or("it cannot connect to the leader");
             check.fail("node_disconnected", format!("{} is running but has no session: {reason}", host.name),

@@ -76,18 +76,21 @@ impl Target {
             .collect()
     }
 
-    fn request(&self, path: &str) -> RequestBuilder {
+    async fn request(&self, path: &str) -> Result<RequestBuilder, ProbeError> {
+        let resolved = mooncake_api::http::resolve(&self.url).await;
+        resolved.map_err(|error| ProbeError::Unreachable(error.to_string()))?;
         let url = format!("{}/{path}", self.url.as_str().trim_end_matches('/'));
         // Idle connections to a whole fleet would exhaust the file descriptors.
-        self.client
+        Ok(self
+            .client
             .get(url)
             .header("connection", "close")
-            .timeout(self.timeout)
+            .timeout(self.timeout))
     }
 
     /// Sends the token of `api`, so use it only for the endpoints that the user gave.
     pub(super) async fn read<T: DeserializeOwned>(&self, api: &Api, path: &str) -> Result<T, ProbeError> {
-        let request = api.authorize(self.request(&format!("api/v1/{path}")));
+        let request = api.authorize(self.request(&format!("api/v1/{path}")).await?);
         Response::receive(request, MAX_API_BYTES)
             .await?
             .successful()?
@@ -96,13 +99,13 @@ impl Target {
 
     /// The body of `/readyz`, whatever its status.
     pub(super) async fn readiness<T: DeserializeOwned>(&self) -> Result<T, ProbeError> {
-        Response::receive(self.request("readyz"), MAX_PROBE_BYTES)
+        Response::receive(self.request("readyz").await?, MAX_PROBE_BYTES)
             .await?
             .json()
     }
 
     pub(super) async fn scrape(&self) -> Result<Scrape, ProbeError> {
-        let response = Response::receive(self.request("metrics"), MAX_PROBE_BYTES)
+        let response = Response::receive(self.request("metrics").await?, MAX_PROBE_BYTES)
             .await?
             .successful()?;
         let header = |name: &str| response.headers.get(name)?.to_str().ok();

@@ -4,12 +4,13 @@ use super::probe::{ProbeError, Scrape, Target};
 use crate::{api::Api, cli::Globals, error::Failure, output::name};
 use mooncake_api::UNFINISHED;
 use mooncake_proto::api::{
-    CallerDetails, ClusterReport, ClusterStatus, DeletionList, Fleet, JobEntry, JobPage, MasterProblem,
-    MemberView, NodeList, NodeStatus, NodeView, PinList, Role, TokenLimits, Tokens,
+    CallerDetails, ClusterReport, ClusterStatus, CutOffNode, DeletionList, Fleet, JobEntry, JobPage,
+    MasterProblem, MemberView, NodeList, NodeStatus, NodeView, PinList, Role, TokenLimits, Tokens,
 };
+use mooncake_proto::dns;
 use serde::Deserialize;
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
-use tokio::{net::TcpStream, sync::Semaphore, time::timeout};
+use tokio::sync::Semaphore;
 use url::Url;
 
 const CONCURRENT_HOSTS: usize = 128;
@@ -56,6 +57,9 @@ pub(super) struct Survey {
     pub(super) confirmed: Result<ClusterStatus, ProbeError>,
     /// As the leader and the endpoints report them.
     pub(super) problems: Vec<MasterProblem>,
+    pub(super) cut_off_nodes: Vec<CutOffNode>,
+    /// The view of each endpoint that responded.
+    pub(super) views: Vec<(Url, ClusterStatus)>,
     pub(super) masters: Vec<Master>,
     pub(super) nodes: Result<Vec<Node>, ProbeError>,
     /// The newest.
@@ -111,6 +115,14 @@ impl Survey {
                 problems.push(problem.clone());
             }
         }
+        let cut_off_nodes = Vec::from_iter(confirmed.iter().flat_map(|report| report.cut_off_nodes.clone()));
+        let view = |endpoint: &Endpoint| {
+            Some((
+                endpoint.target.url.clone(),
+                endpoint.view.as_ref().ok()?.health.status.clone(),
+            ))
+        };
+        let views = Vec::from_iter(endpoints.iter().filter_map(view));
         let (local, confirmed) = (&local.health.status, confirmed.map(|report| report.health.status));
         let query = if confirmed.is_ok() {
             ""
@@ -145,6 +157,8 @@ impl Survey {
             uses_tls: scheme == "https",
             confirmed,
             problems,
+            cut_off_nodes,
+            views,
             masters,
             nodes,
             jobs: target.read(api, &format!("model-distribution/jobs{query}")).await,
@@ -279,11 +293,7 @@ async fn probe_node(view: NodeView, target: Resolved) -> Node {
         refusal = readiness.session.message;
         target.scrape().await
     };
-    let connect = async {
-        timeout(CONNECT_TIMEOUT, TcpStream::connect(&view.data_address))
-            .await?
-            .map(drop)
-    };
+    let connect = async { dns::connect(&view.data_address, CONNECT_TIMEOUT).await.map(drop) };
     let (scrape, data_port) = tokio::join!(scrape, connect);
     let host = Host {
         name: format!("node {}", view.node_id),

@@ -7,6 +7,7 @@ use super::{
 use crate::{cli::Globals, error::Failure, output};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
+use mooncake_api::{Credentials, http};
 use mooncake_codec::{BaseIndex, Encoder, Location, Tensors};
 use mooncake_files::LocalFile;
 use mooncake_proto::{
@@ -48,6 +49,8 @@ enum Interruption {
     NotExpected,
     /// A delta did not decode.
     WrongBase,
+    /// The seed's certificate is not trusted.
+    Untrusted(String),
     Network(String),
     Fatal(Failure),
 }
@@ -67,8 +70,11 @@ struct Piece {
 }
 
 pub(super) struct Uploader {
-    direct: Client,
-    proxied: Client,
+    credentials: Credentials,
+    /// For loopback, and for other addresses.
+    clients: watch::Sender<(Client, Client)>,
+    /// The cluster's authorities according to the masters, for a caller that trusts only a load balancer's.
+    authorities: watch::Sender<Option<String>>,
     files: Files,
     base: Option<Base>,
     has_dropped_base: AtomicBool,
@@ -85,10 +91,11 @@ impl Uploader {
         base: Option<Base>,
         size_bytes: u64,
     ) -> Result<Self, Failure> {
-        let (direct, proxied) = mooncake_api::http::clients(&cli.credentials.get()?.for_upload(), false)?;
+        let credentials = cli.credentials.get()?.for_upload();
         Ok(Self {
-            direct,
-            proxied,
+            clients: watch::Sender::new(http::clients(&credentials, false)?),
+            credentials,
+            authorities: watch::Sender::default(),
             files,
             base,
             has_dropped_base: AtomicBool::new(false),
@@ -105,7 +112,10 @@ impl Uploader {
     }
 
     /// A new leader has no URL until the seed has reconnected, so the last one stays in use.
-    pub(super) fn send_to(&self, url: Option<String>) {
+    pub(super) fn send_to(&self, url: Option<String>, authorities: Option<String>) {
+        if authorities.is_some() {
+            self.authorities.send_replace(authorities);
+        }
         self.url
             .send_if_modified(|old| url.is_some() && std::mem::replace(old, url) != *old);
     }
@@ -152,7 +162,7 @@ impl Uploader {
         let Ok(url) = Url::parse(url) else {
             return Failure::Job("the seed's --push-url is not a URL".into());
         };
-        let mut failing_since = None;
+        let (mut failing_since, mut has_added_authorities) = (None, false);
         loop {
             let sent_bytes = self.sent_bytes();
             let result = self.round(&url).await;
@@ -169,6 +179,12 @@ impl Uploader {
                 }
                 Err(Interruption::WrongBase) => {
                     return Failure::Job("blocks arrive damaged. Check the network".into());
+                }
+                Err(Interruption::Untrusted(why)) => {
+                    if std::mem::replace(&mut has_added_authorities, true) || !self.trust_cluster() {
+                        return Failure::usage(format!("cannot trust the node that takes the upload: {why}"));
+                    }
+                    continue;
                 }
                 Err(Interruption::Network(why)) => {
                     // The path is a secret.
@@ -187,6 +203,18 @@ impl Uploader {
         }
     }
 
+    /// Adds the cluster's authorities. The masters chose the URL, so trusting them on its certificate adds no risk.
+    fn trust_cluster(&self) -> bool {
+        let Some(pem) = self.authorities.borrow().clone() else {
+            return false;
+        };
+        let mut credentials = self.credentials.clone();
+        credentials.add_authorities(&pem);
+        http::clients(&credentials, false)
+            .map(|clients| self.clients.send_replace(clients))
+            .is_ok()
+    }
+
     fn base(&self) -> Option<&Base> {
         self.base
             .as_ref()
@@ -195,11 +223,11 @@ impl Uploader {
 
     /// Asks the seed what it lacks, and sends that.
     async fn round(self: &Arc<Self>, url: &Url) -> Result<(), Interruption> {
-        let client = if mooncake_api::http::is_loopback(url) {
-            &self.direct
-        } else {
-            &self.proxied
-        };
+        http::resolve(url)
+            .await
+            .map_err(|error| Interruption::Network(error.to_string()))?;
+        let (direct, proxied) = self.clients.borrow().clone();
+        let client = if http::is_loopback(url) { &direct } else { &proxied };
         let ask = async |offer: &UploadOffer| {
             let plan = send(client.post(url.clone()).json(offer).timeout(PLAN_TIMEOUT)).await?;
             plan.json::<UploadPlan>().await.map_err(network)
@@ -370,13 +398,9 @@ impl Uploader {
 }
 
 fn network(error: reqwest::Error) -> Interruption {
-    let is_untrusted = mooncake_api::http::is_untrusted(&error);
-    let why = mooncake_api::http::describe(error);
-    match is_untrusted {
-        true => Interruption::Fatal(Failure::usage(format!(
-            "cannot trust the node that takes the upload: {why}"
-        ))),
-        false => Interruption::Network(why),
+    match http::is_untrusted(&error) {
+        true => Interruption::Untrusted(http::describe(error)),
+        false => Interruption::Network(http::describe(error)),
     }
 }
 

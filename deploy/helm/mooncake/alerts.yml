@@ -20,6 +20,84 @@ groups:
           summary: The masters have no quorum
           description: Nothing can be changed until a majority is back. Run mooncakectl doctor.
 
+      - alert: MooncakeClusterSplit
+        expr: >-
+          count by (job) (master_is_leader == 1 and master_has_quorum == 1) > 1
+          or max by (job) (master_recovery_epoch) != min by (job) (master_recovery_epoch)
+          or max by (job) (master_member_problem{code="cluster_split"}) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The masters have split into two clusters
+          description: Run mooncakectl doctor with every master as an endpoint. It names the masters to stop.
+
+      # A cluster of one never had any tolerance.
+      - alert: MooncakeNoFailureTolerance
+        expr: max by (job) (master_failure_tolerance) == 0 and max by (job) (master_raft_voters) > 1
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: One more failed master would cost the quorum
+          description: Restart no master. Repair or replace the one that mooncakectl cluster status names.
+
+      - alert: MooncakeNodesCutOff
+        expr: max by (job) (master_cut_off_nodes) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} nodes are running but cannot reach the leader"
+          description: mooncakectl cluster status names them. Check the firewall, routes and DNS between them and the leader.
+
+      - alert: MooncakeSlowCommits
+        expr: histogram_quantile(0.99, sum by (job, le) (rate(master_commit_seconds_bucket[5m]))) > 0.5
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Over 1% of writes take more than 500 ms to commit
+          description: Check the masters' sync latency, the network between them, and their CPU limits.
+
+      - alert: MooncakeSlowDisk
+        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(master_sync_seconds_bucket[5m]))) > 0.25
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Over 1% of the syncs of master {{ $labels.instance }} take more than 250 ms
+          description: Give its data directory an SSD that it does not share with models or logs.
+
+      # Other programs export process_* too.
+      - alert: MooncakeMasterLowOnDescriptors
+        expr: process_open_fds > 0.8 * process_max_fds and on (job, instance) master_raft_term
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Master {{ $labels.instance }} uses over 80% of its file descriptors
+          description: Raise its limit (LimitNOFILE), or find the caller that leaks connections.
+
+      - alert: MooncakeMasterMemoryHigh
+        expr: process_resident_memory_bytes > 2 * 2^30 and on (job, instance) master_raft_term
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Master {{ $labels.instance }} uses over 2 GiB of memory
+          description: Check its memory limit. Shorten --job-retention-s, or remove retired nodes and unused models.
+
+      - alert: MooncakeMasterDataLarge
+        expr: master_data_bytes > 4 * 2^30
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The data directory of master {{ $labels.instance }} is over 4 GiB
+          description: Check its free space, and its log for snapshots that fail.
+
+      # The range outlasts the replacement of the master that sent the backup.
+      - alert: MooncakeBackupOld
+        expr: time() - max by (job) (max_over_time(master_last_backup_timestamp_seconds[1d])) > 86400
+        for: 2h
+        labels: { severity: warning }
+        annotations:
+          summary: No backup has been taken for over a day
+          description: Schedule mooncakectl cluster snapshot save, or find out why it fails.
+
       - alert: MooncakeMasterDown
         expr: count by (job) (master_raft_term) < max by (job) (master_raft_voters)
         for: 5m
@@ -37,7 +115,7 @@ groups:
           description: It lags or cannot reach the leader. Read its /readyz and its log.
 
       - alert: MooncakeRedundancyLost
-        expr: max by (job, member, code) (master_member_problem) == 1
+        expr: max by (job, member, code) (master_member_problem{code!="cluster_split"}) == 1
         for: 2m
         labels: { severity: warning }
         annotations:

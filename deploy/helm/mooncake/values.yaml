@@ -82,6 +82,19 @@ backup:
   podLabels: {}
   podAnnotations: {}
 
+# A Job that runs `mooncakectl cluster drill` through the API Service. Only `helm test` starts it.
+drill:
+  enabled: false
+  # Further options, such as [--rounds, "3"].
+  args: []
+  resources:
+    requests: {cpu: 100m, memory: 64Mi}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  podLabels: {}
+  podAnnotations: {}
+
 master:
   # The Raft id of each pod, in order. A pod that loses its volume needs an id that was never used.
   ids: [1, 2, 3]

@@ -31,7 +31,7 @@ pub(super) enum DigestAlgorithm {
         --bootstrap has no effect once the cluster exists, so it can stay in a unit file. \
         A master that lost its data directory must rejoin with a new id.\n\n\
         On SIGTERM or SIGINT the master reports not ready, transfers leadership, finishes its requests and exits. \
-        A second signal stops it immediately.\n\n\
+        A second signal stops it immediately. SIGHUP rereads the certificate and token files.\n\n\
         Offline commands, each with its own --help:\n\n  \
         mooncake_master restore          create a data directory from a backup\n  \
         mooncake_master recover          continue with this master alone after losing quorum\n  \
@@ -42,6 +42,11 @@ pub(super) struct Flags {
     /// TOML or YAML configuration file; its keys are the flag names
     #[arg(long, value_name = "FILE", value_parser = input::path())]
     pub(super) config: Option<PathBuf>,
+
+    /// Check the settings and the files that they name, and exit. Opens no port and leaves the data directory alone
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true")]
+    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), action = ArgAction::Set)]
+    pub(super) check_config: bool,
 
     /// Raft id of this master, from 1. Never reuse an id with another data directory
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..), help_heading = "Cluster")]

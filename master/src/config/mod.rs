@@ -111,6 +111,7 @@ impl std::error::Error for ConfigError {}
 pub(crate) struct Settings {
     pub config: Config,
     pub max_cluster_version: Option<u32>,
+    pub check_config: bool,
 }
 
 impl Settings {
@@ -123,6 +124,7 @@ impl Settings {
         }
         Ok(Self {
             max_cluster_version: loaded.flags.max_cluster_version.filter(|version| *version != 0),
+            check_config: loaded.flags.check_config,
             config: Config::checked(loaded.flags)?,
         })
     }

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mooncake_proto::dns;
 use mooncake_raft_store::{Node, NodeId};
 use openraft::async_runtime::watch::WatchReceiver as _;
 
@@ -35,6 +36,11 @@ pub(super) async fn track(handle: Handle) {
         });
         let probing = async {
             loop {
+                // A follower needs the others' names only once the leader has failed.
+                let addresses = stored
+                    .values()
+                    .flat_map(|node| [&node.rpc_address, &node.http_address]);
+                addresses.for_each(|address| dns::prefetch(address));
                 join_all(stored.iter().map(|(id, node)| locate(inner, *id, node))).await;
                 tokio::time::sleep(PROBE_INTERVAL).await;
             }

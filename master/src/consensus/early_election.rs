@@ -18,7 +18,8 @@
 //!
 //! A frozen or partitioned leader closes nothing. A follower counts it as gone if its heartbeats stop and it then ignores
 //! a health check, although it has responded promptly to all recent ones. A distant or overloaded leader fails that last
-//! condition, and one that only waits for its disk responds to the check, so both keep their full timeout.
+//! condition, and one that only waits for its disk responds to the check, so both keep their full timeout. A leader
+//! that has resigned says so in its response, and counts as gone too.
 //!
 //! One master stands: the one with the longest log of those who saw it, of equals the one with the lowest id; the
 //! others leave it to the time-outs if that one fails. Its vote requests carry the mark of a leadership transfer
@@ -33,11 +34,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mooncake_proto::pb::raft as pb;
+use mooncake_proto::{dns, pb::raft as pb};
 use mooncake_raft_store::{LogId, Membership, NodeId, Vote};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
-use tokio::{net::TcpStream, sync::watch};
+use tokio::sync::watch;
 
 use super::inbound::Inbound;
 use super::peers::{Lane, Peers};
@@ -154,13 +155,11 @@ impl Watchman {
             Ok(Ok(_)) => {}
             _ => return Err("has connections from the leader"),
         }
-        match tokio::time::timeout(REFUSE_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {}
-            Ok(Err(_)) => return Err("cannot reach the leader's host"),
-            Ok(Ok(_)) => return Err("the leader's host accepts connections"),
-            Err(_) => return Err("the leader's host does not answer"),
+        match dns::connect(address, REFUSE_TIMEOUT).await {
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
+            Err(_) => Err("cannot reach the leader's host"),
+            Ok(_) => Err("the leader's host accepts connections"),
         }
-        Ok(())
     }
 
     /// Asks the other voters what they see.
@@ -318,16 +317,18 @@ pub(crate) async fn watch_silence(watchman: Watchman, handle: Handle) {
             continue;
         };
         let (term, leader) = (vote.leader_id.term, vote.leader_id.voted_for);
-        let Some(node) = membership
-            .get_node(&leader)
-            .filter(|_| handle.health().is_prompt(term, leader, PROMPT_FOR))
-        else {
+        let Some(node) = membership.get_node(&leader) else {
             continue;
         };
+        let was_prompt = handle.health().is_prompt(term, leader, PROMPT_FOR);
         let deadline = tokio::time::Instant::now() + CHECK_TIMEOUT;
-        let check = tokio::time::timeout_at(deadline, exchange::ask(&handle, term, leader, node)).await;
-        // If the timer was late, this master has stalled itself.
-        if check.is_ok() || deadline.elapsed() > NOTICE_TIMEOUT {
+        let is_gone =
+            match tokio::time::timeout_at(deadline, exchange::ask(&handle, term, leader, node)).await {
+                Ok(response) => response.is_some_and(|response| response.get_ref().has_resigned),
+                // If the timer was late, this master has stalled itself.
+                Err(_) => was_prompt && deadline.elapsed() <= NOTICE_TIMEOUT,
+            };
+        if !is_gone {
             continue;
         }
         watchman.silent_since.send_replace(heard);

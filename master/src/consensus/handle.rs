@@ -34,7 +34,7 @@ pub const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a linearizable read may take.
 pub const READ_DEADLINE: Duration = Duration::from_secs(3);
 /// A follower this many entries behind what it knows to be committed is not ready.
-pub const MAX_READY_LAG: u64 = 1000;
+pub const MAX_READY_LAG: u64 = mooncake_proto::api::MAX_READY_LAG;
 /// A leader that no quorum confirmed for so long is not ready. A follower may wait for the next leader much longer: it
 /// holds requests, and passes them on when there is one. A leader that is cut off learns of its successor last of all, and
 /// what it is sent meanwhile is lost time for the caller. More than a frozen machine or an overload takes, and about
@@ -283,11 +283,15 @@ impl Handle {
             .try_acquire_many_owned(weight)
             .map_err(|_| ProposeError::Overloaded)?;
         let (answer, waiter) = oneshot::channel();
-        let raft = inner.raft.clone();
+        let (raft, latency) = (inner.raft.clone(), inner.shared.stats.commit_seconds.clone());
         // A task of its own: it holds its slot until Raft is done with the entry, whether the caller waits or not,
         // so that what a stalled log holds in memory stays bounded.
         inner.runtime.spawn(async move {
+            let began = Instant::now();
             let outcome = raft.client_write(RawCommand(bytes)).await;
+            if outcome.is_ok() {
+                latency.observe(began.elapsed().as_secs_f64());
+            }
             drop((slot, room));
             let _ = answer.send(outcome);
         });
@@ -368,6 +372,10 @@ impl Handle {
     /// This master.
     pub fn identity(&self) -> &Identity {
         &self.inner.shared.identity
+    }
+
+    pub(crate) fn stats(&self) -> &super::stats::Stats {
+        &self.inner.shared.stats
     }
 
     /// Cluster time.

@@ -16,7 +16,6 @@ use mooncake_proto::pb::raft as pb;
 use mooncake_raft_store::{LogId, Node, NodeId, TypeConfig};
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Precondition};
-use tokio::net::TcpStream;
 
 use super::Master;
 use super::handle::{Handle, Member, leader_of};
@@ -139,9 +138,8 @@ impl Handle {
         let changed = (&member.rpc_address, &member.http_address) != (rpc, http);
         if changed {
             judge_move(member, address, &self.who_is_at(rpc).await?, &members)?;
-            let connected = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(http)).await;
-            connected
-                .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            mooncake_proto::dns::connect(http, PROBE_TIMEOUT)
+                .await
                 .map_err(|error| {
                     ChangeError::Unreachable(format!(
                         "cannot connect to {http}: {error}. Check the --http-address of master {id}"

@@ -28,8 +28,10 @@ mod network;
 mod peers;
 mod read_index;
 mod removal;
+mod rivals;
 mod service;
 mod shared;
+mod stats;
 mod transfer;
 mod upkeep;
 mod version;
@@ -47,6 +49,7 @@ use futures_util::StreamExt as _;
 use mooncake_proto::hello::{self, HelloConfig, HelloStream, Purpose, Secret};
 use mooncake_proto::pb::raft as pb;
 use mooncake_proto::pb::raft::raft_server::RaftServer;
+use mooncake_proto::wire::raft::health_server::HealthServer;
 use mooncake_raft_store::{NodeId, OpenError, OpenOptions, StateMachineStore, Store, TypeConfig};
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
@@ -64,6 +67,7 @@ pub use machine::{Change, Machine};
 pub use membership::{ChangeError, Changed};
 pub use mooncake_raft_store::Identity;
 pub(crate) use removal::check_note as check_removal_note;
+pub(crate) use rivals::FormerMembers;
 pub use transfer::TransferError;
 pub(crate) use version::{
     check as check_version, hold as version_hold, set_hold as set_version_hold,
@@ -127,6 +131,22 @@ impl Timers {
         election_min_ms: 120,
         election_max_ms: 240,
     };
+
+    pub(crate) fn check(self) -> Result<(), String> {
+        let (heartbeat_ms, min_ms, max_ms) = (self.heartbeat_ms, self.election_min_ms, self.election_max_ms);
+        if heartbeat_ms == 0 || heartbeat_ms > min_ms / 2 {
+            return Err(format!(
+                "--heartbeat-ms {heartbeat_ms} must be at least 1 and at most half of --election-min-ms {min_ms}: one lost \
+                 heartbeat must not start an election"
+            ));
+        }
+        match min_ms < max_ms {
+            true => Ok(()),
+            false => Err(format!(
+                "Raft timers: --election-min-ms {min_ms} must be below --election-max-ms {max_ms}"
+            )),
+        }
+    }
 }
 
 /// How to start.
@@ -197,14 +217,12 @@ impl Consensus {
     ///
     /// Returns before a leader is known: [`Handle::readiness`] tells when this master is of use.
     pub async fn start(options: Options, listener: TcpListener) -> Result<(Self, Sessions), StartError> {
-        let raft_config = raft_config(&options)?;
+        options.timers.check().map_err(StartError::Config)?;
         let threads = Threads::start("raft", RAFT_THREADS).map_err(|error| StartError::Io {
             what: "starting the Raft threads",
             error,
         })?;
-        let started = threads
-            .handle()
-            .spawn(start_on_runtime(options, raft_config, listener));
+        let started = threads.handle().spawn(start_on_runtime(options, listener));
         let started = started
             .await
             .map_err(|error| StartError::Raft(error.to_string()))??;
@@ -310,18 +328,12 @@ struct Started {
     sessions: Sessions,
 }
 
-fn raft_config(options: &Options) -> Result<Arc<Config>, StartError> {
+fn raft_config(options: &Options, enable_elect: bool) -> Result<Arc<Config>, StartError> {
     let Timers {
         heartbeat_ms,
         election_min_ms,
         election_max_ms,
     } = options.timers;
-    if heartbeat_ms == 0 || heartbeat_ms * 2 > election_min_ms {
-        return Err(StartError::Config(format!(
-            "--heartbeat-ms {heartbeat_ms} must be at least 1 and at most half of --election-min-ms {election_min_ms}: one lost \
-             heartbeat must not start an election"
-        )));
-    }
     let config = Config {
         cluster_name: options.cluster_id.clone(),
         heartbeat_interval: heartbeat_ms,
@@ -333,6 +345,7 @@ fn raft_config(options: &Options) -> Result<Arc<Config>, StartError> {
         // Above the snapshot policy, or a follower far behind would get snapshots for ever.
         replication_lag_threshold: options.snapshot_every.saturating_mul(2),
         install_snapshot_timeout: INSTALL_SNAPSHOT_TIMEOUT.as_millis() as u64,
+        enable_elect,
         enable_pre_vote: Some(true),
         // A restarted leader stands for election like everyone else.
         enable_leader_restore: Some(false),
@@ -346,11 +359,7 @@ fn raft_config(options: &Options) -> Result<Arc<Config>, StartError> {
     })?))
 }
 
-async fn start_on_runtime(
-    options: Options,
-    config: Arc<Config>,
-    listener: TcpListener,
-) -> Result<Started, StartError> {
+async fn start_on_runtime(options: Options, listener: TcpListener) -> Result<Started, StartError> {
     let open = OpenOptions {
         cluster_id: options.cluster_id.clone(),
         node_id: options.node_id,
@@ -365,6 +374,17 @@ async fn start_on_runtime(
     })
     .await
     .map_err(|error| StartError::Raft(error.to_string()))??;
+    let former = FormerMembers::read(&options.data_dir).map_err(|error| StartError::Io {
+        what: "reading the former members in the data directory",
+        error,
+    })?;
+    let config = raft_config(&options, former.is_none())?;
+    let stats = stats::Stats::load(&options.data_dir);
+    let syncs = stats.sync_seconds.clone();
+    store
+        .log_end()
+        .observe_syncs(move |time| syncs.observe(time.as_secs_f64()));
+    tokio::spawn(stats.clone().sample_size());
     let reader = state_machine.reader();
     let identity = store.identity().clone();
     let (pristine, only_vote) = (store.is_pristine(), store.holds_only_a_vote());
@@ -407,7 +427,8 @@ async fn start_on_runtime(
         dismissed: watch::Sender::default(),
         is_store_missing: false.into(),
         snapshot_failed: tokio::sync::Notify::new(),
-        bootstrapped_alone: options.bootstrap && pristine && options.initial_cluster.len() == 1,
+        rival: watch::Sender::default(),
+        stats,
     });
     let network = network::Network {
         peers: Arc::clone(&peers),
@@ -467,6 +488,7 @@ async fn start_on_runtime(
         }),
     };
     tokio::spawn(addresses::track(handle.clone()));
+    tokio::spawn(rivals::watch(handle.clone(), former));
     tokio::spawn(upkeep::run(handle.clone()));
     tokio::spawn(health::watchdog::run(handle.clone(), store.disk_probe()));
     tokio::spawn(health::exchange::run(handle.clone()));
@@ -555,7 +577,7 @@ fn serve(
     tokio::spawn(async move {
         let served = tonic::transport::Server::builder()
             .add_service(raft)
-            .add_service(pb::health_server::HealthServer::from_arc(service))
+            .add_service(HealthServer::from_arc(service))
             .serve_with_incoming_shutdown(ReceiverStream::new(raft_rx), async move {
                 let _ = stop.wait_for(|stop| *stop).await;
             })

@@ -10,6 +10,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mooncake_proto::dns;
 use mooncake_proto::hello::{self, HelloConfig, Purpose};
 use mooncake_proto::pb::raft as pb;
 use mooncake_proto::pb::raft::raft_client::RaftClient;
@@ -139,6 +140,7 @@ impl Peers {
         timeout: Duration,
         reach_addresses: Vec<String>,
     ) -> Result<tonic::Response<pb::ProbeResponse>, String> {
+        dns::prepare(address).await.map_err(|error| error.to_string())?;
         let mut client = RaftClient::new(hello::channel(address, Arc::clone(&self.hello), Purpose::Raft));
         let request = pb::ProbeRequest {
             reach_addresses,

@@ -21,6 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::bootstrap::knows_a_cluster;
 use super::early_election::Watchman;
 use super::peers::Peers;
+use super::rivals::RivalCall;
 use super::shared::{Shared, TakenFor};
 use super::{Identity, MasterRaft, PROPOSE_DEADLINE, StateReader, backoff, wire};
 use crate::clock::wall_ms;
@@ -41,13 +42,10 @@ pub(crate) struct Service {
     pub(crate) watchman: Watchman,
     pub(crate) peers: Arc<Peers>,
     pub(crate) incoming: Semaphore,
-    started: Instant,
     /// The last refusal that was logged, so that one stray master does not fill the log. Held for a comparison.
     pub(crate) refused: Mutex<Option<(String, Instant)>>,
 }
 
-/// A new cluster that has run for longer than this no longer yields to an older one.
-const RIVAL_WINDOW: Duration = Duration::from_secs(60);
 /// The same refusal is logged again after this time.
 const REPEAT_REFUSAL: Duration = Duration::from_secs(60);
 
@@ -69,7 +67,6 @@ impl Service {
             peers,
             incoming: Semaphore::new(MAX_INCOMING_SNAPSHOTS),
             refused: Mutex::default(),
-            started: Instant::now(),
         }
     }
 
@@ -109,23 +106,6 @@ impl Service {
             }
             self.refuse(refusal.into_message())
         })
-    }
-
-    /// The first master of a cluster that has grown keeps its flags, so with a wiped disk it creates a rival cluster.
-    fn yield_to_older_cluster(&self, append: &pb::AppendRequest) {
-        let identity = &self.shared.identity;
-        if let Some(route) = append.route.as_ref().filter(|_| self.shared.bootstrapped_alone)
-            && route.to_id == identity.node_id
-            && route.to_disk_id != identity.disk_id
-            && Duration::from_millis(append.quorum_silence_ms) < super::QUORUM_WITHIN
-            && self.started.elapsed() < RIVAL_WINDOW
-        {
-            self.shared.dismissed.send_replace(Some(format!(
-                "--bootstrap created a new cluster, but master {} leads one that knows this master with another disk. \
-                 A wiped master must come back as a new id, without --bootstrap",
-                route.from_id
-            )));
-        }
     }
 
     /// Asks at the addresses of members who answers there.
@@ -265,18 +245,13 @@ fn judge(
     }
     let own = membership.get_node(&identity.node_id);
     if route.to_disk_id != identity.disk_id && own.is_some_and(|own| own.disk_id == identity.disk_id) {
-        // This master is who its cluster takes it for: the caller has another cluster in mind.
+        // This master's own cluster knows its disk, so the caller belongs to another.
+        let (caller, me) = (route.from_id, identity.node_id);
         return Err(Refusal::Caller(format!(
-            "master {} (disk {}) knows this master, {}, by disk {}, but it has disk {}, and so its cluster knows it: master \
-             {} belongs to an old life of this cluster, from before a restore or a recovery. Stop master {} and delete \
-             its data folder; this one is well",
-            route.from_id,
-            route.from_disk_id,
-            identity.node_id,
-            route.to_disk_id,
-            identity.disk_id,
-            route.from_id,
-            route.from_id
+            "master {caller} (disk {}) knows master {me} by disk {}, but it has disk {} and another cluster. If master {me} was \
+             restored or recovered on purpose, master {caller} belongs to an old life of this cluster. Stop master {caller} and \
+             delete its data folder only in that case; otherwise stop master {me}",
+            route.from_disk_id, route.to_disk_id, identity.disk_id,
         )));
     }
     if route.to_disk_id != identity.disk_id {
@@ -340,7 +315,10 @@ impl raft_server::Raft for Service {
         request: Request<pb::AppendRequest>,
     ) -> Result<Response<pb::AppendResponse>, Status> {
         purpose_is_raft(&request)?;
-        self.yield_to_older_cluster(request.get_ref());
+        let membership = Arc::clone(&self.raft.metrics().borrow_watched().membership_config);
+        if let Some(call) = RivalCall::of(request.get_ref(), &self.shared.identity, membership.membership()) {
+            self.shared.rival.send_replace(Some(call));
+        }
         self.check(&request, request.get_ref().route.as_ref(), Caller::Leader)?;
         let quorum_silence = Duration::from_millis(request.get_ref().quorum_silence_ms);
         let (received, cluster_time_ms) = (Instant::now(), request.get_ref().cluster_time_ms);

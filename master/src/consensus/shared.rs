@@ -1,6 +1,6 @@
 //! What the Raft service, the network and the handle share.
 
-use super::{Identity, health::Health};
+use super::{Identity, health::Health, rivals::RivalCall, stats::Stats};
 use crate::{clock::Clock, config::MemberAddress};
 use mooncake_proto::pb::raft as pb;
 use mooncake_raft_store::{LogEnd, Node, NodeId};
@@ -40,8 +40,9 @@ pub(crate) struct Shared {
     pub(crate) is_store_missing: std::sync::atomic::AtomicBool,
     /// A follower refused this master's snapshot.
     pub(crate) snapshot_failed: tokio::sync::Notify,
-    /// This process has created a cluster with itself as the only member.
-    pub(crate) bootstrapped_alone: bool,
+    /// The latest call from the leader of a [rival](super::rivals) cluster.
+    pub(crate) rival: watch::Sender<Option<RivalCall>>,
+    pub(crate) stats: Stats,
 }
 
 /// A leader's word that its cluster knows this master's id with a disk that is not the one here.

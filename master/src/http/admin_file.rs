@@ -3,6 +3,7 @@
 use crate::context::MasterContext;
 use mooncake_program::input::read_text;
 use mooncake_proto::digest::Digest;
+use parking_lot::Mutex;
 use std::{
     ops::RangeInclusive,
     path::{Path, PathBuf},
@@ -37,31 +38,39 @@ impl AdminFile {
         })
     }
 
-    /// Enables tokens, and follows changes to the file until the master stops.
-    pub fn enforce(self, ctx: &Arc<MasterContext>) {
+    /// Enables tokens, and follows changes to the file until the master stops. Returns `None` for a pipe, which can be
+    /// read only once.
+    pub fn enforce(self, ctx: &Arc<MasterContext>) -> Option<Reloader> {
         ctx.sessions.set_admin_tokens(self.hashes);
-        // A pipe can be read only once.
-        if self.path.is_file() {
-            tokio::spawn(
-                ctx.stopping
-                    .clone()
-                    .run_until_cancelled_owned(reload(ctx.clone(), self.path)),
-            );
-        }
+        let reloader = self.path.is_file().then(|| Reloader {
+            ctx: ctx.clone(),
+            path: self.path,
+            last_error: Arc::default(),
+        })?;
+        tokio::spawn(
+            ctx.stopping
+                .clone()
+                .run_until_cancelled_owned(reloader.clone().poll()),
+        );
+        Some(reloader)
     }
 }
 
-async fn reload(ctx: Arc<MasterContext>, path: PathBuf) {
-    let mut last_error = None;
-    loop {
-        tokio::time::sleep(RELOAD_INTERVAL).await;
-        let path = path.clone();
-        let Ok(read) = tokio::task::spawn_blocking(move || AdminFile::read(&path)).await else {
-            return;
-        };
+#[derive(Clone)]
+pub(crate) struct Reloader {
+    ctx: Arc<MasterContext>,
+    path: PathBuf,
+    last_error: Arc<Mutex<Option<String>>>,
+}
+
+impl Reloader {
+    /// Blocking.
+    pub fn reload(&self) {
+        let (sessions, mut last_error) = (&self.ctx.sessions, self.last_error.lock());
+        let read = AdminFile::read(&self.path);
         match &read {
-            Ok(file) if file.hashes != *ctx.sessions.admin_tokens() => {
-                ctx.sessions.set_admin_tokens(file.hashes.clone());
+            Ok(file) if file.hashes != *sessions.admin_tokens() => {
+                sessions.set_admin_tokens(file.hashes.clone());
                 tracing::info!(tokens = file.hashes.len(), "reloaded the admin token file");
             }
             Err(error) if last_error.as_ref() != Some(error) => {
@@ -69,7 +78,15 @@ async fn reload(ctx: Arc<MasterContext>, path: PathBuf) {
             }
             _ => {}
         }
-        last_error = read.err();
+        *last_error = read.err();
+    }
+
+    async fn poll(self) {
+        loop {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            let reloader = self.clone();
+            let _ = tokio::task::spawn_blocking(move || reloader.reload()).await;
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     backup,
+    cluster_report::{cluster_report, cluster_status},
     config::MemberAddress,
     consensus::{ChangeError, Changed, TransferError},
     context::MasterContext,
@@ -27,8 +28,8 @@ use axum::{
 use bytes::Bytes;
 use mooncake_proto::{
     api::{
-        AddMember, ClusterHealth, ClusterReport, ClusterStatus, MemberId, MemberView, MembershipAnswer,
-        ProblemCode, Role, SetAddress, TransferLeadership,
+        AddMember, ClusterReport, MemberId, MembershipAnswer, ProblemCode, Role, SetAddress,
+        TransferLeadership,
     },
     http::LEAST_BYTES_PER_S,
     text::cut,
@@ -83,49 +84,6 @@ async fn cluster(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Resp
     let work = move || cluster_report(&ctx, with_digest);
     let report = at_most(&STATUSES, "cluster status", work).await?;
     Ok(json_at(report.health.status.applied_index, &report))
-}
-
-fn cluster_report(ctx: &MasterContext, with_digest: bool) -> ClusterReport {
-    let health = ClusterHealth {
-        status: cluster_status(ctx, with_digest),
-        has_quorum: Some(ctx.consensus.has_quorum()),
-    };
-    let mut report = ClusterReport::new(health, ctx.consensus.problems());
-    report.version_holds = ctx.consensus.version_holds();
-    report
-}
-
-fn cluster_status(ctx: &MasterContext, with_digest: bool) -> ClusterStatus {
-    let cluster = ctx.consensus.cluster();
-    let state = ctx.consensus.state();
-    let leader_id = cluster.leader_id;
-    let members = cluster.members.into_iter().map(|member| MemberView {
-        id: member.id,
-        rpc_address: member.rpc_address,
-        http_address: member.http_address,
-        disk_id: member.disk_id,
-        role: match () {
-            () if leader_id == Some(member.id) => "leader",
-            () if member.is_voter => "follower",
-            () => "learner",
-        }
-        .to_owned(),
-        lag: member.lag,
-        silent_ms: member.silent.map(|silent| silent.as_millis() as u64),
-    });
-    ClusterStatus {
-        cluster_id: ctx.options.cluster_id.clone(),
-        served_by: ctx.consensus.identity().node_id,
-        term: cluster.term,
-        leader_id,
-        applied_index: state.applied_index,
-        last_log_index: cluster.last_log_index,
-        last_log_term: cluster.last_log_term,
-        cluster_version: state.cluster_version(),
-        recovery_epoch: state.recovery_epoch(),
-        members: members.collect(),
-        state_digest: with_digest.then(|| state.digest().to_string()),
-    }
 }
 
 /// Get the leader's view of the cluster, with each master's lag.
@@ -331,6 +289,7 @@ async fn snapshot(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Res
         let detail = format!("{MAX_BACKUPS} backups are being taken already; repeat the request later");
         ApiError::new(ProblemCode::Overloaded, detail)
     })?;
+    let stats = ctx.consensus.stats().clone();
     let made = at_most(&ENCODING, "backup", move || backup::take(&ctx.consensus)).await?;
     let backup::Taken {
         index,
@@ -341,9 +300,10 @@ async fn snapshot(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Res
     let (pieces, stream) = mpsc::channel::<Result<Bytes, Infallible>>(2);
     tokio::spawn(async move {
         let _permit = permit;
-        if let Err(why) = send(parts, pieces).await {
+        match send(parts, pieces).await {
+            Ok(()) => drop(tokio::task::spawn_blocking(move || stats.record_backup())),
             // What was sent is too short, and the reader sees that.
-            tracing::warn!(index, why, "a backup did not reach its caller");
+            Err(why) => tracing::warn!(index, why, "a backup did not reach its caller"),
         }
     });
     let mut response = Body::from_stream(ReceiverStream::new(stream)).into_response();

@@ -620,6 +620,8 @@ fn copy_headers(from: &HeaderMap, to: &mut HeaderMap) {
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .filter_map(|option| option.trim().parse().ok())
+        // Otherwise a caller could remove its address, which a load balancer has added, from the audit log.
+        .filter(|name| name != HEADER_FORWARDED_FOR)
         .collect();
     for (name, value) in from {
         if !is_hop_by_hop(name) && !named.contains(name) {

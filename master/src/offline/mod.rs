@@ -4,8 +4,8 @@
 //! off leaves a folder that no master starts on until the command has run to its end; both new lives have a recovery
 //! epoch above every older one (by default the time in seconds), so that nodes obey them and refuse the old one.
 //!
-//! Not guaranteed: that masters of the old life are gone: `recover` cannot see them. Nodes and this master refuse them,
-//! a caller that talks to them directly may not notice.
+//! The master then serves only if no quorum of the former members responds when it starts. Not guaranteed: that they stay
+//! away. Nodes and this master refuse them, but a caller that talks to them directly may not notice.
 
 mod cli;
 mod recover;

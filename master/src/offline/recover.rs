@@ -15,7 +15,7 @@ use openraft::vote::RaftLeaderId as _;
 
 use super::cli::RecoverFlags;
 use super::{contents, next_epoch, now_s, raise_epoch};
-use crate::consensus::{check_removal_note, check_version};
+use crate::consensus::{FormerMembers, check_removal_note, check_version};
 
 /// Why a log cannot be read to its end.
 enum ReadError {
@@ -94,6 +94,10 @@ pub(super) fn run(flags: &RecoverFlags) -> Result<String, String> {
     raise_epoch(&mut state, index, epoch, time_ms)?;
     let held = contents(&state);
 
+    // An interrupted run has written them, and may have replaced the membership since.
+    if folder.begun().is_none() {
+        FormerMembers::write(&flags.data_dir, membership.membership())?;
+    }
     let new = folder
         .begin_new_life(&note(&before), |identity| {
             let node = Node {

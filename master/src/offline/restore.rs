@@ -16,7 +16,7 @@ use mooncake_state::State;
 use super::cli::RestoreFlags;
 use super::{contents, next_epoch, now_s, raise_epoch};
 use crate::config::{InitialCluster, MAX_CLUSTER_ID_BYTES};
-use crate::consensus::check_version;
+use crate::consensus::{FormerMembers, check_version};
 
 pub(super) fn run(flags: &RestoreFlags) -> Result<String, String> {
     let id = flags.node_id;
@@ -58,6 +58,8 @@ pub(super) fn run(flags: &RestoreFlags) -> Result<String, String> {
         .map(|node| node.disk_id.clone())
         .unwrap_or_default();
     create_folder(&flags.data_dir, &cluster_id, id, &disk_id, &new).map_err(|error| error.to_string())?;
+    let former = decode_snapshot_meta(&backup.meta).map_err(|error| error.to_string())?;
+    FormerMembers::write(&flags.data_dir, former.last_membership.membership())?;
     let rest: Vec<String> = members
         .0
         .keys()

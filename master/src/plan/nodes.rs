@@ -47,10 +47,16 @@ impl<'a> Plan<'a> {
                 NodeStatus::Suspected
                     if !connected && now_ms >= counts_from_ms.max(node.since_ms.saturating_add(grace_ms)) =>
                 {
-                    let reason = format!(
-                        "it did not come back within the grace of {} s",
-                        grace_ms as f64 / 1000.0
-                    );
+                    let reason = match self.observed.cut_off.get(id) {
+                        Some(_) if self.observed.is_bypassed => continue,
+                        Some(master) => {
+                            format!("it is running and reaches master {master}, but cannot reach the leader")
+                        }
+                        None => format!(
+                            "it did not come back within the grace of {} s",
+                            grace_ms as f64 / 1000.0
+                        ),
+                    };
                     (NodeStatus::Down, reason)
                 }
                 NodeStatus::Suspected | NodeStatus::Down if connected => {

@@ -35,6 +35,10 @@ pub struct Observed {
     lost: BTreeSet<NodeId>,
     /// The nodes that are connected, and whose registration may be committed before their session opens.
     pub(crate) registering: BTreeSet<NodeId>,
+    /// The nodes that do not reach this leader, each with the id of a master that it does reach.
+    pub(crate) cut_off: BTreeMap<NodeId, u64>,
+    /// Leadership is about to move to a master that those nodes reach.
+    pub(crate) is_bypassed: bool,
 }
 
 /// Time-outs.
@@ -214,6 +218,8 @@ impl Observed {
             sessions: BTreeMap::new(),
             lost: BTreeSet::new(),
             registering: BTreeSet::new(),
+            cut_off: BTreeMap::new(),
+            is_bypassed: false,
         }
     }
 

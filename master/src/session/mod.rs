@@ -8,6 +8,7 @@
 mod names;
 mod orders;
 mod policy;
+mod standby;
 mod stream;
 
 pub use crate::leader::Sessions;

@@ -2,9 +2,9 @@
 
 mod registration;
 
-use super::{names::RecentNames, orders::OrderSender, policy};
+use super::{names::RecentNames, orders::OrderSender, policy, standby::Standby};
 use crate::{
-    consensus::Leadership,
+    consensus::{Leadership, health::Contact},
     context::MasterContext,
     intake::pull::{self, Listings},
     leader::{Calls, Violation, convert},
@@ -65,6 +65,11 @@ pub async fn serve<S>(
 where
     S: Stream<Item = io::Result<HelloStream>> + Send + 'static,
 {
+    let standby = Standby {
+        ctx: ctx.clone(),
+        cancel: cancel.clone(),
+        capacity: Semaphore::new(MAX_SESSIONS),
+    };
     let service = Service {
         ctx,
         cancel: cancel.clone(),
@@ -77,6 +82,7 @@ where
         .max_encoding_message_size(MAX_SESSION_FRAME_BYTES);
     tonic::transport::Server::builder()
         .add_service(service)
+        .add_service(pb::standby_server::StandbyServer::new(standby))
         .serve_with_incoming_shutdown(incoming, cancel.cancelled_owned())
         .await
 }
@@ -152,7 +158,10 @@ struct Opening {
 
 impl Opening {
     async fn run(mut self) {
-        self.ctx.consensus.health().heard_node(&self.peer.node_id);
+        self.ctx
+            .consensus
+            .health()
+            .heard_node(&self.peer.node_id, Contact::Search);
         let first = tokio::time::timeout(REGISTER_TIMEOUT, self.inbound.message()).await;
         let register = match first {
             Ok(Ok(Some(wire::NodeFrame {
@@ -167,6 +176,7 @@ impl Opening {
         };
         let calls = Arc::new(Calls::new(&self.frames, &register, self.ctx.options.no_progress));
         let push_address = (register.push_url.clone(), register.push_secret.clone());
+        let last_masters = register.master_disk_ids.clone();
         let register: pb::Register = mooncake_proto::wire::convert(&register);
         let (node, about) = match convert::register(&register) {
             Ok(checked) => checked,
@@ -180,7 +190,10 @@ impl Opening {
             return self.refuse("node_id_mismatch", &why).await;
         }
         let (orders, order_queue) = mpsc::channel(ORDER_QUEUE);
-        match self.register(&node, &register, about, orders).await {
+        match self
+            .register(&node, &register, &last_masters, about, orders)
+            .await
+        {
             Ok((number, leadership, incarnation)) => {
                 self.ctx
                     .sessions
@@ -336,7 +349,7 @@ impl Opening {
                 frame = self.inbound.message(), if backlog.len() < MAX_BACKLOG && closed.is_none() => match frame {
                     Ok(Some(frame)) => {
                         heard = Instant::now();
-                        health.heard_node(&self.peer.node_id);
+                        health.heard_node(&self.peer.node_id, Contact::Session);
                         if let Some(node_frame::Body::Heartbeat(beat)) = &frame.body && !health.is_in_doubt() {
                             // The node measures the round trip. Where the queue is full it hears from us anyway.
                             let _ = self.heartbeats.try_send(Body::Heartbeat(pb::Heartbeat {

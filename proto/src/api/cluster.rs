@@ -1,11 +1,16 @@
 //! The masters themselves: who they are, and how that is changed.
 
+use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use utoipa::ToSchema;
 
 /// A master that has not answered its leader for this long is not counted among the living.
 pub const ALIVE_WITHIN: Duration = Duration::from_secs(3);
+/// A master that is further behind the leader's log is not ready, and counts as failed.
+pub const MAX_READY_LAG: u64 = 1000;
+/// A voter that has been silent for this long counts as failed in the failure tolerance.
+pub const TOLERANCE_SILENCE: Duration = Duration::from_secs(1);
 /// Two wall clocks agree if they differ by at most this much.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
@@ -65,6 +70,35 @@ pub struct ClusterReport {
     /// the leader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub version_holds: Vec<VersionHold>,
+    /// How many more voters can stop without costing the quorum. Only a leader with a quorum reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure_tolerance: Option<u32>,
+    /// The nodes that have a session. Only the leader reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connected_nodes: Option<u64>,
+    /// The nodes that are running, but cannot reach the leader. Only the leader reports them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cut_off_nodes: Vec<CutOffNode>,
+}
+
+/// A node that reaches another master, but not the leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct CutOffNode {
+    /// `host:port`.
+    pub node_id: NodeId,
+    /// A master that it reaches.
+    pub reaches_master: u64,
+}
+
+impl CutOffNode {
+    /// From its fields.
+    pub fn new(node_id: NodeId, reaches_master: u64) -> Self {
+        Self {
+            node_id,
+            reaches_master,
+        }
+    }
 }
 
 /// A master that keeps the cluster version from rising.
@@ -94,7 +128,27 @@ impl ClusterReport {
             health,
             problems,
             version_holds: Vec::new(),
+            failure_tolerance: None,
+            connected_nodes: None,
+            cut_off_nodes: Vec::new(),
         }
+    }
+
+    /// Derives [`Self::failure_tolerance`], which older masters omit, from the leader's view of the members.
+    pub fn count_tolerance(&self) -> Option<u32> {
+        let status = &self.health.status;
+        if status.leader_id != Some(status.served_by) || self.health.has_quorum == Some(false) {
+            return None;
+        }
+        let voters = || status.members.iter().filter(|member| member.role != "learner");
+        let is_healthy = |member: &&MemberView| {
+            let is_sick = |problem: &MasterProblem| problem.id == member.id && problem.code.is_sickness();
+            let keeps_up = member.lag.is_some_and(|lag| lag <= MAX_READY_LAG)
+                && (member.silent_ms).is_some_and(|ms| Duration::from_millis(ms) < TOLERANCE_SILENCE);
+            (keeps_up || member.id == status.served_by) && !self.problems.iter().any(is_sick)
+        };
+        let quorum = voters().count() / 2 + 1;
+        Some(voters().filter(is_healthy).count().saturating_sub(quorum) as u32)
     }
 }
 
@@ -144,6 +198,8 @@ pub enum MasterProblemCode {
     MasterHttpUnreachable,
     /// There are two voters, and both are needed.
     TooFewVoters,
+    /// The leader of another cluster, which has a quorum, takes it for one of its own members.
+    ClusterSplit,
     /// A code from a later release.
     #[serde(other)]
     Other,
@@ -160,13 +216,17 @@ impl MasterProblemCode {
             Self::MasterNotReplicating => "master_not_replicating",
             Self::MasterHttpUnreachable => "master_http_unreachable",
             Self::TooFewVoters => "too_few_voters",
+            Self::ClusterSplit => "cluster_split",
             Self::Other => "other",
         }
     }
 
     /// Whether the master is known to be faulty, and not just absent.
     pub fn is_sickness(self) -> bool {
-        !matches!(self, Self::MasterUnreachable | Self::TooFewVoters)
+        !matches!(
+            self,
+            Self::MasterUnreachable | Self::TooFewVoters | Self::ClusterSplit
+        )
     }
 
     /// What an operator should do.
@@ -194,6 +254,10 @@ impl MasterProblemCode {
                 "Check its HTTP address, the firewall between the masters, and its limit of open files"
             }
             Self::TooFewVoters => "Add a third with `mooncakectl cluster add RPC_ADDRESS --promote`",
+            Self::ClusterSplit => {
+                "Two clusters are serving. Nodes obey the one with the higher recovery epoch, so stop the masters of \
+                 the other. First take a backup of both: each has writes that the other lacks"
+            }
             Self::Other => "Run `mooncakectl cluster status`",
         }
     }
@@ -275,4 +339,55 @@ pub struct MembershipAnswer {
     pub detail: String,
     /// The cluster afterwards.
     pub cluster: ClusterStatus,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The report of leader 1, whose followers have this role, lag and silence.
+    fn report(followers: &[(&str, u64, Option<u64>)]) -> ClusterReport {
+        let all = [("leader", 0, None)].into_iter().chain(followers.iter().copied());
+        let members = (1..).zip(all).map(|(id, (role, lag, silent_ms))| {
+            serde_json::json!({
+                "id": id, "rpc_address": "", "http_address": "", "disk_id": "", "role": role, "lag": lag, "silent_ms": silent_ms,
+            })
+        });
+        serde_json::from_value(serde_json::json!({
+            "cluster_id": "", "served_by": 1, "leader_id": 1, "term": 1, "applied_index": 0, "last_log_index": 0,
+            "cluster_version": 1, "recovery_epoch": 0, "members": Vec::from_iter(members),
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn tolerance_counts_the_healthy_voters_beyond_a_quorum() {
+        let healthy = ("follower", 0, Some(40));
+        for (followers, expected) in [
+            (&[][..], 0),
+            (&[healthy], 0),
+            (&[healthy; 2], 1),
+            (&[healthy; 3], 1),
+            (&[healthy; 4], 2),
+            (&[healthy, ("learner", 0, Some(40))], 0),
+            (&[healthy, ("follower", 0, Some(1000))], 0),
+            (&[healthy, ("follower", 0, None)], 0),
+            (&[healthy, ("follower", MAX_READY_LAG + 1, Some(40))], 0),
+        ] {
+            assert_eq!(
+                report(followers).count_tolerance(),
+                Some(expected),
+                "{followers:?}"
+            );
+        }
+        let mut report = report(&[healthy; 2]);
+        report.problems = vec![MasterProblem::new(
+            2,
+            MasterProblemCode::MasterDiskStalled,
+            String::new(),
+        )];
+        assert_eq!(report.count_tolerance(), Some(0));
+        report.health.status.served_by = 2;
+        assert_eq!(report.count_tolerance(), None, "a follower cannot tell");
+    }
 }

@@ -62,6 +62,9 @@ pub struct PushStatus {
     pub status: JobStatus,
     /// Set while a connected seed expects files. It needs no token, so keep it secret.
     pub upload_url: Option<String>,
+    /// With TLS, the PEM certificates of the authorities that sign the nodes' certificates. Set with `upload_url`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload_authorities: Option<String>,
     /// The nodes in service that have staged the version.
     pub copies: u64,
     /// The push has succeeded when `copies` reaches this: 2, unless only one node can have it or it has another source.
@@ -83,6 +86,7 @@ impl PushStatus {
             model_ref,
             status,
             upload_url: None,
+            upload_authorities: None,
             copies: 0,
             wanted_copies: 1,
             error: None,

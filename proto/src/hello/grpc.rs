@@ -121,7 +121,7 @@ where
         .connect_with_connector_lazy(tower::service_fn(move |_| {
             let (target, config) = (target.clone(), config.clone());
             async move {
-                let mut addresses = Vec::from_iter(tokio::net::lookup_host(&*target).await?);
+                let mut addresses = crate::dns::resolve(&target).await?;
                 // One name can stand for all masters, and one that responds may still be of no use.
                 addresses.shuffle(&mut rand::rng());
                 let stream = dial(addresses, config, purpose).await?;

@@ -4,6 +4,7 @@ use super::{leader_among, probe, until, whole, write};
 use anyhow::Result;
 use mooncake_chaos::{
     ClusterOptions, Nemesis, Testbed, TestbedOptions, Who,
+    cluster::NODE_DOWN,
     nemesis::{Patient::*, Sickness::*},
     testbed::{Rule, client_host, master_host},
 };
@@ -22,7 +23,12 @@ async fn start() -> Result<(Testbed, PathBuf)> {
         master_args: timers.timer_args(),
         ..Default::default()
     };
-    let mut bed = Testbed::start_with(options, Testbed::allow_sickness).await?;
+    let mut bed = Testbed::start_with(options, |bed| {
+        bed.allow_sickness()?;
+        bed.use_host_names();
+        Ok(())
+    })
+    .await?;
     let models = bed.dir().join("models");
     std::fs::create_dir(&models)?;
     bed.serve(&models).await?;
@@ -71,7 +77,7 @@ async fn jobs_complete_during_every_sickness_and_none_is_lost() -> Result<()> {
     for patient in [Leader, Follower, Node(1)] {
         faults.extend([BlockedLog, FullDisk, Deaf, Mute].map(|sickness| (sickness, patient)));
     }
-    faults.push((Replaced, Leader));
+    faults.extend([SlowNames, DeadNames, WronglyRestored, Replaced].map(|sickness| (sickness, Leader)));
     for &(sickness, patient) in &faults {
         let term = whole(&mut bed).await?;
         let sick = sickness.inject(&mut bed, patient).await?;
@@ -93,25 +99,40 @@ async fn jobs_complete_during_every_sickness_and_none_is_lost() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_leader_resigns_if_most_nodes_reach_only_the_others() -> Result<()> {
+async fn leadership_moves_once_to_the_master_that_clearly_more_nodes_reach() -> Result<()> {
+    let mut master_args = ClusterOptions::calm().timer_args();
+    master_args.push("--node-grace-s=8".into());
     let mut bed = Testbed::start(TestbedOptions {
-        clients: 4,
+        clients: 6,
         balancer: None,
-        master_args: ClusterOptions::calm().timer_args(),
+        master_args,
         ..Default::default()
     })
     .await?;
     let (term, leader) = (whole(&mut bed).await?, bed.cluster.leader().await?);
-    for client in [1, 2] {
+    bed.network.cut(&client_host(0), &master_host(leader))?;
+    // Longer than the node's search and the leader's patience.
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert_eq!(bed.cluster.term().await?, term, "one node in six is no reason");
+    for command in [&["cluster", "status"][..], &["nodes"], &["doctor"]] {
+        let (_, out, err) = bed.cluster.ctl(&[(leader + 1) % 3], command).await?;
+        let names_it = |line: &str| line.contains(&bed.cluster.nodes[0]) && line.contains("reach");
+        assert!(out.lines().chain(err.lines()).any(names_it), "{out}{err}");
+    }
+
+    for client in 1..5 {
         bed.network.cut(&client_host(client), &master_host(leader))?;
     }
-    // Longer than the nodes' search and the leader's patience.
-    tokio::time::sleep(Duration::from_secs(20)).await;
-    assert_eq!(bed.cluster.term().await?, term, "half of the nodes reach it");
-
-    bed.network.cut(&client_host(3), &master_host(leader))?;
     leader_among(&bed, &[1, 2].map(|step| (leader + step) % 3)).await?;
     bed.cluster.wait_ready().await?;
+    let log = bed.cluster.masters[leader].log();
+    assert_eq!(
+        log.matches(NODE_DOWN).count(),
+        1,
+        "only the first node was given up"
+    );
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    assert_eq!(bed.cluster.term().await?, term + 1);
     bed.finish();
     Ok(())
 }

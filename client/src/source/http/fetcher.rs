@@ -97,7 +97,7 @@ impl Fetcher {
     ) -> Result<Self, TaskFailure> {
         // An error says that one is installed already.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let resolver = Resolver::new(shared.lookups.clone());
+        let resolver = Resolver::default();
         let builder = || {
             Client::builder()
                 .user_agent(concat!("mooncake_client/", env!("CARGO_PKG_VERSION")))
@@ -321,8 +321,7 @@ impl Fetcher {
         }
         let host = origin.host_str().unwrap_or_default();
         let known = self.scopes.lock().entry(host.into()).or_default().clone();
-        let port = origin.port_or_known_default().unwrap_or_default();
-        let scope = *known.get_or_init(|| Scope::of_host(host, port)).await;
+        let scope = *known.get_or_init(|| Scope::of_host(host)).await;
         self.check_redirect(from, to, scope).map_err(|why| {
             let message = format!(
                 "{file} {how} {}, which is refused: {why}. Allow that place with {} if it is right",

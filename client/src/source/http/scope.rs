@@ -5,6 +5,7 @@
 //! metadata service and its credentials). The rule is applied to the addresses that are connected to, when
 //! they are resolved, so that a name cannot show one address to the check and another to the connection.
 
+use mooncake_proto::dns;
 use parking_lot::Mutex;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use std::{
@@ -12,7 +13,6 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
 };
-use tokio::sync::Semaphore;
 
 /// Most names that redirects of one acquisition may lead to.
 const MAX_NAMES: usize = 1024;
@@ -71,9 +71,8 @@ impl Scope {
 
     /// Of a server that the operator allowed by name: the widest of its addresses; public where the name
     /// does not resolve here (then only a proxy reaches it).
-    pub(super) async fn of_host(host: &str, port: u16) -> Self {
-        let bare = host.trim_start_matches('[').trim_end_matches(']');
-        let addresses = tokio::net::lookup_host((bare, port)).await;
+    pub(super) async fn of_host(host: &str) -> Self {
+        let addresses = dns::resolve(host).await;
         let widest = addresses
             .into_iter()
             .flatten()
@@ -89,19 +88,13 @@ impl Scope {
 pub(super) struct ScopeRefused(String);
 
 /// Resolves names, and holds those that redirects led to to their scope.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Resolver {
-    lookups: Arc<Semaphore>,
     /// Names reached only by redirects. A leaf lock, never held across an await.
     narrowest: Arc<Mutex<HashMap<String, Scope>>>,
 }
 
 impl Resolver {
-    pub(super) fn new(lookups: Arc<Semaphore>) -> Self {
-        let narrowest = Arc::default();
-        Self { lookups, narrowest }
-    }
-
     /// From now on `name` resolves only to addresses of at least `scope`. False: there are too many names.
     pub(super) fn restrict(&self, name: &str, scope: Scope) -> bool {
         let mut names = self.narrowest.lock();
@@ -117,10 +110,8 @@ impl Resolver {
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
         let narrowest = self.narrowest.lock().get(name.as_str()).copied();
-        let lookups = self.lookups.clone();
         Box::pin(async move {
-            let _slot = lookups.acquire().await?;
-            let found: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
+            let found = dns::resolve(name.as_str()).await?;
             let allowed: Vec<SocketAddr> = match narrowest {
                 None => found,
                 Some(scope) => {
@@ -191,7 +182,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_is_held_to_its_scope_when_it_is_resolved() {
-        let resolver = Resolver::new(Arc::new(Semaphore::new(1)));
+        let resolver = Resolver::default();
         let resolve = |r: &Resolver| r.resolve("localhost".parse().unwrap());
         assert!(resolve(&resolver).await.unwrap().count() > 0);
         assert!(resolver.restrict("localhost", Scope::Public));
@@ -203,7 +194,7 @@ mod tests {
             panic!("localhost is not public")
         };
         assert!(error.to_string().contains("localhost"));
-        assert_eq!(Scope::of_host("127.0.0.1", 80).await, Scope::Loopback);
-        assert_eq!(Scope::of_host("[::1]", 80).await, Scope::Loopback);
+        assert_eq!(Scope::of_host("127.0.0.1").await, Scope::Loopback);
+        assert_eq!(Scope::of_host("[::1]").await, Scope::Loopback);
     }
 }

@@ -250,26 +250,6 @@ async fn short_message_wakes_a_reader_that_has_caught_up() {
 }
 
 #[tokio::test]
-async fn ip_literals_skip_dns_lookup() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let tcp = Tcp::new(Arc::new(hello("a:1")));
-    // Simulate hung lookups by taking every permit.
-    let _all = tcp
-        .lookups
-        .clone()
-        .acquire_many_owned(MAX_LOOKUPS as u32)
-        .await
-        .unwrap();
-    tcp.stream(&address.to_string()).await.unwrap();
-    let named = format!("localhost:{}", address.port());
-    let waits = timeout(Duration::from_millis(20), tcp.stream(&named)).await;
-    assert!(waits.is_err(), "a name waits for a lookup permit");
-    drop(_all);
-    tcp.stream(&named).await.unwrap();
-}
-
-#[tokio::test]
 async fn truncated_file_fails_the_connection() {
     let (a, _b) = pair().await;
     let mut sender = a.sender;

@@ -62,7 +62,7 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- $pod := pick (get $values (last .)) "nodeSelector" "tolerations" "affinity" "runtimeClassName" "priorityClassName" "serviceAccountName" -}}
 {{- $_ := set $pod "nodeSelector" (merge (dict "kubernetes.io/os" "linux") ($pod.nodeSelector | default dict)) -}}
 {{- $_ := set $pod "imagePullSecrets" $values.image.pullSecrets -}}
-{{- if and (not $pod.priorityClassName) (not (has (last .) (list "engine" "backup"))) -}}
+{{- if and (not $pod.priorityClassName) (not (has (last .) (list "engine" "backup" "drill"))) -}}
 {{- $_ := set $pod "priorityClassName" (include "mooncake.priorityClass" (first .)) -}}
 {{- /* Pods cannot end without the volume driver. The kubelet never evicts this class, and stops it last in a shutdown. */ -}}
 {{- if and $pod.priorityClassName (eq (last .) "client") (include "mooncake.csi" (first .)) -}}

@@ -1,12 +1,19 @@
 //! The leader asks every master for its health, and each follower asks the leader.
 
+use super::reach::Reach;
 use crate::consensus::{
     Handle, Timers,
     peers::Lane,
     service::{Caller, Service},
     version, wire,
 };
-use mooncake_proto::pb::raft::{HealthReport, HealthRequest, health_client::HealthClient, health_server};
+use mooncake_proto::{
+    pb::raft::HealthRequest,
+    wire::{
+        convert,
+        raft::{HealthReport, health_client::HealthClient, health_server},
+    },
+};
 use mooncake_raft_store::{Node, NodeId};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use std::{
@@ -20,8 +27,6 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// A slower response shows a distant or overloaded master.
 const PROMPT: Duration = Duration::from_millis(Timers::DEFAULT.heartbeat_ms);
-/// The response metadata that says how many nodes reach the master. The released `HealthReport` cannot gain a field.
-const NODES_KEY: &str = "mooncake-nodes";
 
 pub(crate) async fn run(handle: Handle) {
     let mut checks = BTreeMap::<NodeId, JoinHandle<()>>::new();
@@ -62,12 +67,10 @@ async fn check(handle: Handle, term: u64, id: NodeId, node: Node, is_leader: boo
         state.slow = Some(now);
     }
     if let (Some(state), Some(response)) = (state.in_term(term), report) {
-        let (peer, report) = (state.peers.entry(id).or_default(), *response.get_ref());
-        let nodes = response.metadata().get(NODES_KEY);
-        let nodes = nodes.and_then(|value| value.to_str().ok()?.parse().ok());
-        peer.nodes = nodes.unwrap_or_else(|| super::reach::least_count(&report));
+        let peer = state.peers.entry(id).or_default();
         peer.hold = version::hold_of(&response);
-        peer.report = Some((report, now));
+        peer.report = Some((convert(response.get_ref()), now));
+        peer.reach = Reach::of(response.into_inner());
     }
 }
 
@@ -119,13 +122,13 @@ impl health_server::Health for Service {
         }
         let state = shared.health.0.lock();
         let caller = route.and_then(|route| state.peers.get(&route.from_id));
-        let mut response = version::response(HealthReport {
+        let reach = state.nodes.reach();
+        Ok(version::response(HealthReport {
             http_failing_ms: caller.map_or(0, super::Peer::http_failing_ms),
-            ..state.own
-        });
-        response
-            .metadata_mut()
-            .insert(NODES_KEY, state.nodes.count().into());
-        Ok(response)
+            has_resigned: state.has_resigned(),
+            node_count: reach.count as u32,
+            searching_nodes: reach.searching,
+            ..convert(&state.own)
+        }))
     }
 }

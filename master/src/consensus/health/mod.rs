@@ -8,9 +8,12 @@ mod reach;
 mod rules;
 pub(super) mod watchdog;
 
+pub(crate) use reach::Contact;
+
 use super::{Handle, Member};
 use mooncake_proto::{
     api::{ALIVE_WITHIN, MasterProblem, MasterProblemCode as Code, VersionHold},
+    ids,
     pb::raft::HealthReport,
 };
 use mooncake_raft_store::{LogId, NodeId};
@@ -60,7 +63,10 @@ struct State {
     is_in_doubt: bool,
     /// The term of the fields below, and when it was first seen.
     term: Option<(u64, Instant)>,
+    /// Set when this master resigns.
     silent_until: Option<Instant>,
+    /// Clearly more nodes reach another voter, which will take over if that lasts.
+    is_bypassed: bool,
     peers: BTreeMap<NodeId, Peer>,
 }
 
@@ -68,8 +74,8 @@ struct State {
 struct Peer {
     disk_id: String,
     report: Option<(HealthReport, Instant)>,
-    /// How many nodes reached it, as of that report.
-    nodes: usize,
+    /// The nodes that reached it, as of that report.
+    reach: reach::Reach,
     /// Its `--max-cluster-version`, as of that report.
     hold: Option<u32>,
     acknowledged: Option<LogId>,
@@ -83,6 +89,10 @@ struct Peer {
 }
 
 impl State {
+    fn has_resigned(&self) -> bool {
+        self.silent_until.is_some_and(|until| Instant::now() < until)
+    }
+
     fn is_installing(&self, id: NodeId) -> bool {
         self.installs
             .iter()
@@ -110,7 +120,7 @@ impl State {
     /// Forgets what belongs to an earlier term. `None` if `term` itself is over.
     fn in_term(&mut self, term: u64) -> Option<&mut Self> {
         if self.term.is_none_or(|(known, _)| known < term) {
-            (self.term, self.silent_until) = (Some((term, Instant::now())), None);
+            (self.term, self.silent_until, self.is_bypassed) = (Some((term, Instant::now())), None, false);
             self.peers.clear();
         }
         (self.term?.0 == term).then_some(self)
@@ -162,8 +172,27 @@ impl Health {
         self.0.lock().runtimes.push((runtime, Weak::new()));
     }
 
-    pub(crate) fn heard_node(&self, node: &str) {
-        self.0.lock().nodes.record(node, Instant::now());
+    pub(crate) fn heard_node(&self, node: &str, contact: Contact) {
+        self.0.lock().nodes.record(node, contact, Instant::now());
+    }
+
+    /// On the leader, the nodes that do not reach it, each with another master that it does reach.
+    pub(crate) fn cut_off_nodes(&self) -> BTreeMap<ids::NodeId, NodeId> {
+        let (state, now, mut nodes) = (self.0.lock(), Instant::now(), BTreeMap::new());
+        for (id, peer) in state
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.current_report().is_some())
+        {
+            let cut_off = state.nodes.cut_off(&peer.reach, now);
+            nodes.extend(cut_off.filter_map(|node| Some((ids::NodeId::parse(node).ok()?, *id))));
+        }
+        nodes
+    }
+
+    /// Whether this leader is about to transfer leadership to a master that more nodes reach.
+    pub(crate) fn is_bypassed(&self) -> bool {
+        self.0.lock().is_bypassed
     }
 
     pub(crate) fn forwarded(&self) {
@@ -183,7 +212,7 @@ impl Health {
         self.0
             .lock()
             .in_term(term)
-            .is_some_and(|state| state.silent_until.is_some_and(|until| Instant::now() < until))
+            .is_some_and(|state| state.has_resigned())
     }
 
     /// Expects no progress of the master's log and state until the result is dropped.
@@ -297,6 +326,14 @@ impl Handle {
     /// This master's sickness and, on the leader, every other loss of redundancy.
     pub(crate) fn problems(&self) -> Vec<MasterProblem> {
         let mut problems = Vec::from_iter(self.health().own_sickness(self.identity().node_id));
+        let rival = *self.inner.shared.rival.borrow();
+        if let Some(call) = rival.filter(|call| call.at.elapsed() < ALIVE_WITHIN) {
+            let (me, leader) = (self.identity().node_id, call.leader);
+            let cause = format!(
+                "split: master {me} is called by master {leader}, which leads another cluster that has a quorum"
+            );
+            problems.push(MasterProblem::new(me, Code::ClusterSplit, cause));
+        }
         if !self.inner.leadership.borrow().is_leader {
             return problems;
         }

@@ -1,98 +1,186 @@
-//! How many nodes reach each master. A node tries the followers only while it has no session with the leader.
+//! Which nodes reach this master, and whether another would be a better leader for the fleet.
 
-use mooncake_proto::pb::raft::HealthReport;
+use mooncake_proto::wire::raft::HealthReport;
 use std::{
     collections::HashMap,
-    hash::BuildHasher,
     time::{Duration, Instant},
 };
 
 /// A node with a session sends heartbeats more often than this.
 const SILENCE: Duration = Duration::from_secs(3);
-/// A node without one tries every master within this time.
+/// A running node contacts every master that it can reach within this time.
 const ROUND: Duration = Duration::from_secs(8);
-/// More nodes than this are not counted.
-const MAX_NODES: usize = 1 << 16;
-/// Another voter must be reached by more than this multiple of the leader's nodes, so that an even split causes no elections.
-const MARGIN: usize = 2;
+/// More nodes than this are not counted, nor are longer ids, which are not validated yet.
+const MAX_NODES: usize = 1 << 14;
+const MAX_ID_BYTES: usize = 300;
+/// The most nodes that a health report names.
+const MAX_REPORTED: usize = 4096;
+/// Another voter must be reached by more than this percentage of the leader's nodes. A few nodes cause no election in a
+/// large fleet, and every transfer gains nodes, so leadership cannot go in circles.
+const MARGIN_PERCENT: usize = 125;
 
-/// When each node last reached this master, by a hash of its id, which is not validated yet and may be long.
+/// Why a node contacted a master.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Contact {
+    /// It has no session, and is looking for the leader.
+    Search,
+    /// It has a session here.
+    Session,
+    /// It has a session elsewhere, and waits for this master to take over.
+    Standby,
+}
+
+/// Each node's last contact with this master.
 #[derive(Default)]
-pub(super) struct HeardNodes(HashMap<u64, Instant>);
+pub(super) struct HeardNodes(HashMap<String, (Contact, Instant)>);
 
-impl HeardNodes {
-    pub(super) fn record(&mut self, node: &str, now: Instant) {
-        let key = self.0.hasher().hash_one(node);
-        if self.0.len() < MAX_NODES || self.0.contains_key(&key) {
-            self.0.insert(key, now);
+/// The nodes that reach another master, from its health report.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Reach {
+    pub count: usize,
+    /// Those that have no session.
+    pub searching: Vec<String>,
+}
+
+impl Reach {
+    pub(super) fn of(report: HealthReport) -> Self {
+        // Release 0.3.0 reports only whether any node has reached it.
+        let has_any = (report.node_silence_ms).is_some_and(|ms| Duration::from_millis(ms) < ROUND);
+        Self {
+            count: (report.node_count as usize).max(has_any.into()),
+            searching: report.searching_nodes,
         }
-    }
-
-    /// Forgets the nodes that have been silent for a round, and returns the time since any other was heard.
-    pub(super) fn expire(&mut self, now: Instant) -> Option<Duration> {
-        self.0.retain(|_, at| now.duration_since(*at) < ROUND);
-        self.0.values().max().map(|at| now.duration_since(*at))
-    }
-
-    /// The nodes that were heard in the last round.
-    pub(super) fn count(&self) -> usize {
-        self.0.len()
-    }
-
-    /// Whether clearly more nodes reach another voter, which counts `other`, than keep a session with this leader.
-    pub(super) fn is_bypassed(&self, other: usize, now: Instant) -> bool {
-        let connected = self.0.values().filter(|at| now.duration_since(**at) < SILENCE);
-        other > MARGIN * connected.count()
     }
 }
 
-/// The count of a master of release 0.3.0, which reports only whether any node has reached it.
-pub(super) fn least_count(report: &HealthReport) -> usize {
-    let silence = report.node_silence_ms.map(Duration::from_millis);
-    usize::from(silence.is_some_and(|silence| silence < ROUND))
+impl HeardNodes {
+    pub(super) fn record(&mut self, node: &str, contact: Contact, now: Instant) {
+        if let Some(last) = self.0.get_mut(node) {
+            *last = (contact, now);
+        } else if self.0.len() < MAX_NODES && node.len() <= MAX_ID_BYTES {
+            self.0.insert(node.into(), (contact, now));
+        }
+    }
+
+    /// Forgets the nodes that have been silent for a round. Returns the time since any other one searched here or had a
+    /// session, which is all that a leader of release 0.3.0 asks.
+    pub(super) fn expire(&mut self, now: Instant) -> Option<Duration> {
+        self.0.retain(|_, (_, at)| now.duration_since(*at) < ROUND);
+        let contacts = self
+            .0
+            .values()
+            .filter(|(contact, _)| *contact != Contact::Standby);
+        contacts.map(|(_, at)| now.duration_since(*at)).min()
+    }
+
+    /// This master's own reach.
+    pub(super) fn reach(&self) -> Reach {
+        let searching = self
+            .0
+            .iter()
+            .filter(|(_, (contact, _))| *contact == Contact::Search);
+        Reach {
+            count: self.0.len(),
+            searching: Vec::from_iter(searching.take(MAX_REPORTED).map(|(node, _)| node.clone())),
+        }
+    }
+
+    /// The nodes that look for this leader at the other master, and do not arrive here.
+    pub(super) fn cut_off<'a>(&self, other: &'a Reach, now: Instant) -> impl Iterator<Item = &'a String> {
+        other
+            .searching
+            .iter()
+            .filter(move |node| match self.0.get(*node) {
+                // It was refused, and pauses between its attempts.
+                Some((Contact::Search, _)) => false,
+                Some((_, at)) => now.duration_since(*at) >= SILENCE,
+                None => true,
+            })
+    }
+
+    /// Whether clearly more nodes reach the other master than this leader.
+    pub(super) fn is_bypassed(&self, other: &Reach, now: Instant) -> bool {
+        let connected = self
+            .0
+            .values()
+            .filter(|(_, at)| now.duration_since(*at) < SILENCE);
+        let connected = connected.count();
+        // The other master still counts the nodes that have just stopped, so the numbers alone prove nothing.
+        100 * other.count > MARGIN_PERCENT * connected
+            && (connected == 0 || self.cut_off(other, now).next().is_some())
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// A leader that has lost all but `connected` of eight nodes, and the time.
+    fn leader(connected: usize) -> (HeardNodes, Instant) {
+        let (mut heard, start) = (HeardNodes::default(), Instant::now());
+        for node in 0..8 {
+            let at = if node < connected { start + SILENCE } else { start };
+            heard.record(&node.to_string(), Contact::Session, at);
+        }
+        (heard, start + SILENCE)
+    }
+
+    /// A follower at which the first `standby` of eight nodes wait, and the last `searching` look for the leader.
+    fn follower(standby: usize, searching: usize) -> Reach {
+        let (mut heard, now) = (HeardNodes::default(), Instant::now());
+        (0..standby).for_each(|node| heard.record(&node.to_string(), Contact::Standby, now));
+        (8 - searching..8).for_each(|node| heard.record(&node.to_string(), Contact::Search, now));
+        heard.reach()
+    }
+
     #[test]
     fn leader_is_bypassed_if_clearly_more_nodes_reach_another_voter() {
-        let start = Instant::now();
-        for (connected, other, expected) in [
-            (0, 0, false),
-            (0, 1, true),
-            (1, 2, false),
-            (1, 7, true),
-            (4, 4, false),
-            (7, 1, false),
+        for (connected, standby, searching, expected) in [
+            (0, 0, 0, false),
+            (0, 0, 1, true),
+            (1, 0, 7, true),
+            (4, 0, 4, false),
+            (4, 4, 4, true),
+            (6, 6, 2, true),
+            (7, 7, 1, false),
+            (4, 8, 0, false),
         ] {
-            let (mut heard, now) = (HeardNodes::default(), start + SILENCE);
-            (0..8).for_each(|node| heard.record(&node.to_string(), start));
-            (0..connected).for_each(|node| heard.record(&node.to_string(), now));
-            assert_eq!(heard.is_bypassed(other, now), expected, "{connected} {other}");
+            let ((heard, now), other) = (leader(connected), follower(standby, searching));
+            assert_eq!(
+                heard.is_bypassed(&other, now),
+                expected,
+                "{connected} {standby} {searching}"
+            );
         }
+    }
+
+    #[test]
+    fn connected_and_refused_nodes_are_not_cut_off() {
+        let ((mut heard, now), other) = (leader(6), follower(0, 3));
+        heard.record("6", Contact::Search, now - SILENCE);
+        assert_eq!(Vec::from_iter(heard.cut_off(&other, now)), ["7"]);
     }
 
     #[test]
     fn node_counts_once_and_for_one_round() {
         let (mut heard, start) = (HeardNodes::default(), Instant::now());
         for (node, at) in [("a", start), ("b", start), ("b", start + SILENCE)] {
-            heard.record(node, at);
+            heard.record(node, Contact::Search, at);
         }
-        assert_eq!(heard.count(), 2);
+        assert_eq!(heard.reach().count, 2);
         assert_eq!(heard.expire(start + ROUND), Some(ROUND - SILENCE));
-        assert_eq!(heard.count(), 1);
+        assert_eq!(heard.reach().count, 1);
         assert_eq!(heard.expire(start + ROUND + SILENCE), None);
     }
 
     #[test]
     fn older_master_counts_as_one_node_while_any_reaches_it() {
         let count = |node_silence_ms| {
-            least_count(&HealthReport {
+            let report = HealthReport {
                 node_silence_ms,
                 ..Default::default()
-            })
+            };
+            Reach::of(report).count
         };
         assert_eq!([None, Some(4_000), Some(60_000)].map(count), [0, 1, 0]);
     }

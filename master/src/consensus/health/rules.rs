@@ -10,13 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The interval between samples.
 pub(super) const TICK_MS: u64 = 100;
 /// A leader with the default timers resigns after its disk or state machine has stalled for this long.
-pub(super) const RESIGN_MS: u64 = 2_000;
+const RESIGN_MS: u64 = 2_000;
+/// The same for a write to its log. The followers write the same entries, so it shows sooner that their disks are better.
+/// A master with slower syncs than this could not be elected either.
+const LOG_RESIGN_MS: u64 = 900;
 /// No write can succeed through a master that takes this long.
 const SICK_MS: u64 = crate::consensus::PROPOSE_DEADLINE.as_millis() as u64;
 /// The limit for everything else. Longer stalls count as equally long.
 pub(super) const STUCK_MS: u64 = 10_000;
 /// A successor's stalls must be shorter than the leader's by this factor.
-const MARGIN: u64 = 4;
+pub(super) const MARGIN: u64 = 4;
 
 /// Measures how long one piece of work has been pending. It counts samples, so a frozen process blames none of its parts.
 pub(super) struct Stall<T>(Option<T>, u64);
@@ -85,6 +88,8 @@ pub(super) fn sickness(id: NodeId, report: &HealthReport) -> Option<MasterProble
 /// What a leader knows.
 pub(super) struct Standing<'a> {
     pub own: HealthReport,
+    /// How long its current write to the log has taken.
+    pub log_stall_ms: u64,
     /// The current reports of the other voters that have their log.
     pub others: BTreeMap<NodeId, HealthReport>,
     /// Whether it reaches their HTTP ports.
@@ -95,11 +100,15 @@ pub(super) struct Standing<'a> {
 
 impl Standing<'_> {
     /// What the leader has failed to do, if a quorum that does much better can replace it without its vote.
-    pub fn reason_to_resign(&self, limit_ms: u64, bypassed_ms: u64) -> Option<(&'static str, u64)> {
+    /// No limit is below `min_ms`.
+    pub fn reason_to_resign(&self, min_ms: u64) -> Option<(&'static str, u64)> {
+        let limit_ms = RESIGN_MS.max(min_ms);
         let http_ms = self.others.values().map(|other| other.http_failing_ms).min()?;
         let (what, ms) = match stalled(&self.own, limit_ms) {
             Some((_, what, ms)) => (what, ms),
-            None if bypassed_ms >= limit_ms.max(STUCK_MS) => ("been reached by the nodes", bypassed_ms),
+            None if self.log_stall_ms >= LOG_RESIGN_MS.max(min_ms) => {
+                ("completed a write to its log", self.log_stall_ms)
+            }
             None if self.reaches_http && http_ms >= limit_ms.max(STUCK_MS) => {
                 ("been reached at its HTTP port", http_ms)
             }
@@ -134,6 +143,7 @@ mod tests {
                 work_stall_ms,
                 ..Default::default()
             },
+            log_stall_ms: 0,
             others: (2..).zip(others.iter().map(report)).collect(),
             reaches_http: true,
             voters,
@@ -158,8 +168,29 @@ mod tests {
             ([9_000, 0, 0], &[0, 0], &joint, false),
             ([9_000, 0, 0], &[0, 0, 0], &joint, true),
         ] {
-            let reason = standing(own, others, voters).reason_to_resign(RESIGN_MS, 0);
+            let reason = standing(own, others, voters).reason_to_resign(0);
             assert_eq!(reason.is_some(), resigns, "{own:?} {others:?} {voters:?}");
+        }
+    }
+
+    #[test]
+    fn hung_log_write_counts_sooner_unless_followers_are_slow_too() {
+        let voters = [[1, 2, 3].into()];
+        for (log_stall_ms, others, min_ms, resigns) in [
+            (800, [0, 0], 0, false),
+            (900, [0, 200], 0, true),
+            (900, [0, 300], 0, false),
+            (900, [0, 0], 2_000, false),
+        ] {
+            let standing = Standing {
+                log_stall_ms,
+                ..standing([log_stall_ms, 0, 0], &others, &voters)
+            };
+            assert_eq!(
+                standing.reason_to_resign(min_ms).is_some(),
+                resigns,
+                "{log_stall_ms} {others:?}"
+            );
         }
     }
 
@@ -176,7 +207,7 @@ mod tests {
                 .values_mut()
                 .take(failing)
                 .for_each(|other| other.http_failing_ms = STUCK_MS);
-            assert_eq!(standing.reason_to_resign(RESIGN_MS, 0).is_some(), resigns);
+            assert_eq!(standing.reason_to_resign(0).is_some(), resigns);
         }
     }
 

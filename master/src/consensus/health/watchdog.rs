@@ -1,12 +1,12 @@
-//! Samples this master's progress, and has it resign if the others would lead better.
+//! Samples this master's progress, and gives up leadership if another would lead better.
 
 use super::{
     State,
-    rules::{self, RESIGN_MS, Stall, Standing, TICK_MS},
+    rules::{self, MARGIN, STUCK_MS, Stall, Standing, TICK_MS},
 };
 use crate::consensus::{Handle, QUORUM_WITHIN};
 use mooncake_proto::{api::MasterProblem, pb::raft::HealthReport};
-use mooncake_raft_store::{DiskProbe, TypeConfig};
+use mooncake_raft_store::{DiskProbe, NodeId, TypeConfig};
 use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver as _};
 use std::{
     io,
@@ -128,11 +128,19 @@ impl Watchdog {
             && leadership.is_leader
         {
             sample_followers(state, &metrics);
-            self.judge(state, &metrics, inner.election_timeout);
+            self.resign_if_stalled(state, &metrics, inner.election_timeout);
+            if let Some(voter) = self.better_reached_voter(state, &metrics) {
+                tokio::spawn(transfer(handle.clone(), voter));
+            }
         }
     }
 
-    fn judge(&mut self, state: &mut State, metrics: &RaftMetrics<TypeConfig>, election_timeout: Duration) {
+    fn resign_if_stalled(
+        &self,
+        state: &mut State,
+        metrics: &RaftMetrics<TypeConfig>,
+        election_timeout: Duration,
+    ) {
         let membership = metrics.membership_config.membership();
         let report = |id| {
             let peer = state.peers.get(&id).filter(|peer| peer.lost.is_none())?;
@@ -140,19 +148,17 @@ impl Watchdog {
         };
         let standing = Standing {
             own: state.own,
+            log_stall_ms: self.log.ms(),
             reaches_http: state.peers.values().all(|peer| peer.http_failing.is_none()),
             others: membership.voter_ids().filter_map(report).collect(),
             voters: membership.get_joint_config(),
         };
-        let most_nodes = standing.others.keys().map(|id| state.peers[id].nodes).max();
-        let is_bypassed = most_nodes.is_some_and(|other| state.nodes.is_bypassed(other, Instant::now()));
-        let bypassed_ms = self.bypassed.sample(is_bypassed.then_some(metrics.current_term));
         // Never sooner than a frozen leader would be replaced.
-        let limit_ms = RESIGN_MS.max(2 * election_timeout.as_millis() as u64);
+        let min_ms = 2 * election_timeout.as_millis() as u64;
         if state
             .silent_until
             .is_none_or(|until| until.elapsed() > RESIGN_AGAIN_AFTER)
-            && let Some((what, ms)) = standing.reason_to_resign(limit_ms, bypassed_ms)
+            && let Some((what, ms)) = standing.reason_to_resign(min_ms)
         {
             tracing::warn!(
                 term = metrics.current_term,
@@ -160,6 +166,33 @@ impl Watchdog {
             );
             state.silent_until = Some(Instant::now() + 4 * election_timeout + SUCCESSION);
         }
+    }
+
+    /// The healthy voter that most nodes reach, once this leader has been bypassed for [`STUCK_MS`].
+    fn better_reached_voter(
+        &mut self,
+        state: &mut State,
+        metrics: &RaftMetrics<TypeConfig>,
+    ) -> Option<NodeId> {
+        let candidates = metrics.membership_config.voter_ids().filter_map(|id| {
+            let peer = state.peers.get(&id).filter(|peer| peer.sickness(id).is_none())?;
+            (peer.current_report()?.recent_stall_ms <= STUCK_MS / MARGIN).then_some((id, &peer.reach))
+        });
+        let better = candidates.filter(|(_, reach)| state.nodes.is_bypassed(reach, Instant::now()));
+        let best = better.max_by_key(|(_, reach)| reach.count).map(|(id, _)| id);
+        state.is_bypassed = best.is_some();
+        if self.bypassed.sample(best.map(|_| metrics.current_term)) < STUCK_MS {
+            return None;
+        }
+        self.bypassed = Stall::default();
+        best
+    }
+}
+
+async fn transfer(handle: Handle, to: NodeId) {
+    tracing::warn!("giving up leadership: clearly more nodes reach master {to} than this one");
+    if let Err(error) = handle.transfer_leader(Some(to)).await {
+        tracing::warn!(%error, "cannot transfer leadership");
     }
 }
 

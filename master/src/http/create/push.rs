@@ -227,6 +227,8 @@ async fn status(
     {
         status.seed_node_id = seed.clone();
         status.upload_url = ctx.sessions.facts().upload_url(seed, &artifact.manifest);
+        let tls = ctx.tls.as_ref().filter(|_| status.upload_url.is_some());
+        status.upload_authorities = tls.map(mooncake_tls::Tls::authorities);
     }
     let facts = ctx.sessions.facts();
     let copies = pushed_copies(&state, job, |node| !facts.is_too_old_for_copies(node));

@@ -2,13 +2,14 @@
 
 use axum::http::Uri;
 use futures_util::future::BoxFuture;
-use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
+use hyper_util::rt::TokioIo;
+use mooncake_proto::dns;
 use mooncake_tls::{Stream, Tls};
 use std::{
     task::{Context, Poll},
     time::Duration,
 };
-use tower::{BoxError, Service, ServiceExt};
+use tower::{BoxError, Service};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const TLS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,11 +30,10 @@ impl Service<Uri> for MasterConnector {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let tls = self.0.clone();
-        let mut tcp = HttpConnector::new();
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        tcp.set_nodelay(true);
         Box::pin(async move {
-            let socket = tcp.oneshot(uri).await?.into_inner();
+            let address = uri.authority().ok_or("the address has no host")?;
+            let socket = dns::connect(address.as_str(), CONNECT_TIMEOUT).await?;
+            socket.set_nodelay(true)?;
             let stream = match tls {
                 Some(tls) => tokio::time::timeout(TLS_TIMEOUT, tls.connect(socket)).await??,
                 None => socket.into(),

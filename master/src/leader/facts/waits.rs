@@ -155,7 +155,11 @@ impl<'a> Waits<'a> {
             .get(node)
             .filter(|_| facts.is_connected(node))
         else {
-            return Cause::new(Reason::NodeOffline, "the node is not connected to the leader");
+            let text = match facts.observed.cut_off.contains_key(node) {
+                true => "the node is running and reaches another master, but cannot reach the leader",
+                false => "the node is not connected to the leader",
+            };
+            return Cause::new(Reason::NodeOffline, text);
         };
         if state.is_deleting(model, node) {
             let mut cause = Cause::new(Reason::Deleting, "deleting the previous copy");

@@ -26,6 +26,27 @@ fn a_follower_that_dies_fails_after_the_grace() {
 }
 
 #[test]
+fn a_cut_off_node_keeps_its_job_while_leadership_is_about_to_move() {
+    let mut sim = Sim::new(2);
+    sim.fake(1).paused = true;
+    sim.create(0, 0, 0, &[0, 1]);
+    sim.settle();
+    sim.kill(1);
+    (sim.observed.cut_off, sim.observed.is_bypassed) = ([(node(1), 3)].into(), true);
+    sim.pass(60_000);
+    assert_eq!(sim.status(0), JobStatus::Replicating);
+    sim.observed.is_bypassed = false;
+    sim.pass(1_000);
+    assert!(
+        sim.job(0)
+            .last_error
+            .as_ref()
+            .unwrap()
+            .contains("reaches master 3")
+    );
+}
+
+#[test]
 fn a_follower_that_restarts_goes_on() {
     let mut sim = Sim::new(3);
     sim.fake(1).paused = true;

@@ -32,11 +32,12 @@ fn refused(code: &'static str, message: impl Into<String>) -> NoSession {
 }
 
 impl Opening {
-    /// Claims the node id and gets the registration committed.
+    /// Claims the node id and gets the registration committed. `last_masters` are the disk ids of those that it last obeyed.
     pub(super) async fn register(
         &self,
         node: &NodeId,
         register: &pb::Register,
+        last_masters: &[String],
         about: NodeAbout,
         orders: mpsc::Sender<Order>,
     ) -> Result<(u64, Leadership, u64), NoSession> {
@@ -45,7 +46,7 @@ impl Opening {
             return Err(NoSession::Redirect);
         }
         self.check_epoch(node, register)?;
-        self.outrank_earlier_masters(node, register).await?;
+        self.outrank_earlier_masters(node, register, last_masters).await?;
         self.ctx.begin(leadership.term);
         let give_up = Instant::now() + TAKE_OVER_WAIT;
         let taken = || {
@@ -141,14 +142,24 @@ impl Opening {
         ))
     }
 
-    /// An unknown node may have obeyed the masters of a lost cluster, and would refuse lower fencing tokens than theirs.
-    async fn outrank_earlier_masters(&self, node: &NodeId, register: &pb::Register) -> Result<(), NoSession> {
+    /// A node that has obeyed the masters of another cluster, lost or created by mistake, would refuse lower fencing tokens than theirs.
+    async fn outrank_earlier_masters(
+        &self,
+        node: &NodeId,
+        register: &pb::Register,
+        last_masters: &[String],
+    ) -> Result<(), NoSession> {
         let (consensus, highest) = (&self.ctx.consensus, register.highest_fence.unwrap_or_default());
         let state = consensus.state();
         let is_known = state
             .node(node)
             .is_some_and(|known| known.store_id == register.store_id);
-        if is_known
+        let membership = consensus.stored_membership();
+        let has_stayed = last_masters.is_empty()
+            || membership
+                .nodes()
+                .any(|(_, master)| last_masters.contains(&master.disk_id));
+        if (is_known && has_stayed)
             || highest.recovery_epoch != state.recovery_epoch()
             || highest.attempt <= state.attempt_floor()
         {

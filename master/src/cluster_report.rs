@@ -1,0 +1,63 @@
+//! This master's view of the cluster, for the API and the metrics.
+
+use crate::context::MasterContext;
+use mooncake_proto::api::{ClusterHealth, ClusterReport, ClusterStatus, CutOffNode, MemberView};
+
+pub(crate) fn cluster_report(ctx: &MasterContext, with_digest: bool) -> ClusterReport {
+    let consensus = &ctx.consensus;
+    let health = ClusterHealth {
+        status: cluster_status(ctx, with_digest),
+        has_quorum: Some(consensus.has_quorum()),
+    };
+    let mut report = ClusterReport::new(health, consensus.problems());
+    report.version_holds = consensus.version_holds();
+    // A membership change needs two quorums at once.
+    let is_changing = consensus
+        .stored_membership()
+        .membership()
+        .get_joint_config()
+        .len()
+        > 1;
+    report.failure_tolerance = report
+        .count_tolerance()
+        .map(|count| if is_changing { 0 } else { count });
+    if consensus.leadership().borrow().is_serving {
+        report.connected_nodes = Some(ctx.sessions.count() as u64);
+        let cut_off = consensus.health().cut_off_nodes().into_iter();
+        report.cut_off_nodes = Vec::from_iter(cut_off.map(|(node, master)| CutOffNode::new(node, master)));
+    }
+    report
+}
+
+pub(crate) fn cluster_status(ctx: &MasterContext, with_digest: bool) -> ClusterStatus {
+    let cluster = ctx.consensus.cluster();
+    let state = ctx.consensus.state();
+    let leader_id = cluster.leader_id;
+    let members = cluster.members.into_iter().map(|member| MemberView {
+        id: member.id,
+        rpc_address: member.rpc_address,
+        http_address: member.http_address,
+        disk_id: member.disk_id,
+        role: match () {
+            () if leader_id == Some(member.id) => "leader",
+            () if member.is_voter => "follower",
+            () => "learner",
+        }
+        .to_owned(),
+        lag: member.lag,
+        silent_ms: member.silent.map(|silent| silent.as_millis() as u64),
+    });
+    ClusterStatus {
+        cluster_id: ctx.options.cluster_id.clone(),
+        served_by: ctx.consensus.identity().node_id,
+        term: cluster.term,
+        leader_id,
+        applied_index: state.applied_index,
+        last_log_index: cluster.last_log_index,
+        last_log_term: cluster.last_log_term,
+        cluster_version: state.cluster_version(),
+        recovery_epoch: state.recovery_epoch(),
+        members: members.collect(),
+        state_digest: with_digest.then(|| state.digest().to_string()),
+    }
+}

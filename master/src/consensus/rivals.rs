@@ -1,0 +1,241 @@
+//! Keeps a wiped or restored master from serving beside its former cluster.
+//!
+//! A **rival** is a cluster that has a quorum and does not know this master's disk. A restored or recovered master looks
+//! for one before its first election, and stops if it finds one. After that no rival stops it, because the operator may have
+//! replaced that cluster on purpose. A master that has created a cluster of its own on an empty disk stops whenever a rival
+//! appears. Either keeps its data.
+
+use super::{Handle, Identity, QUORUM_WITHIN};
+use futures_util::future::join_all;
+use mooncake_proto::pb::raft as pb;
+use mooncake_raft_store::{Membership, NodeId};
+use std::{
+    collections::BTreeSet,
+    io,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+/// In the data directory, from a restore or recovery until the check has passed. One RPC address per line.
+const FILE: &str = "former-members";
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A leader retries a member that does not respond more often than this.
+const LISTEN_TIME: Duration = Duration::from_secs(1);
+
+/// The latest call from a rival's leader.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RivalCall {
+    pub leader: NodeId,
+    pub at: Instant,
+}
+
+impl RivalCall {
+    /// `None` unless the append comes from a rival. `membership` is this master's.
+    pub(super) fn of(append: &pb::AppendRequest, me: &Identity, membership: &Membership) -> Option<Self> {
+        let route = append.route.as_ref()?;
+        let is_member = |id, disk_id: &str| {
+            membership
+                .get_node(&id)
+                .is_some_and(|node| node.disk_id == disk_id)
+        };
+        let is_rival = route.to_disk_id != me.disk_id
+            && is_member(me.node_id, &me.disk_id)
+            && !is_member(route.from_id, &route.from_disk_id)
+            && Duration::from_millis(append.quorum_silence_ms) < QUORUM_WITHIN;
+        is_rival.then(|| Self {
+            leader: route.from_id,
+            at: Instant::now(),
+        })
+    }
+}
+
+/// The masters of the cluster that a data directory was restored or recovered from.
+pub(crate) struct FormerMembers {
+    path: PathBuf,
+    addresses: BTreeSet<String>,
+}
+
+impl FormerMembers {
+    /// Makes the directory's master look for them when it next starts.
+    pub(crate) fn write(data_dir: &Path, membership: &Membership) -> Result<(), String> {
+        let lines = membership
+            .nodes()
+            .map(|(_, node)| format!("{}\n", node.rpc_address));
+        mooncake_program::atomic_file::write(&data_dir.join(FILE), &String::from_iter(lines), None)
+    }
+
+    /// `None` if the master has nothing to check.
+    pub(super) fn read(data_dir: &Path) -> io::Result<Option<Self>> {
+        let path = data_dir.join(FILE);
+        let text = match std::fs::read_to_string(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            text => text?,
+        };
+        let addresses = text.lines().map(String::from).collect();
+        Ok(Some(Self { path, addresses }))
+    }
+}
+
+/// Dismisses this master if it must give way to a rival. With `former`, Raft must have been started without elections.
+pub(super) async fn watch(handle: Handle, former: Option<FormerMembers>) {
+    let shared = &handle.inner.shared;
+    let dismiss = |reason: String| drop(shared.dismissed.send_replace(Some(reason)));
+    if let Some(FormerMembers { path, addresses }) = former {
+        let (quorum, ()) = tokio::join!(find_quorum(&handle, addresses), tokio::time::sleep(LISTEN_TIME));
+        let rival = quorum.or(shared.rival.borrow().map(|call| call.leader));
+        let serves = handle.leadership().borrow().leader.is_some();
+        if let Some(id) = rival.filter(|_| !serves) {
+            return dismiss(format!(
+                "this master was restored or recovered, but master {id} belongs to a cluster that still has a quorum, so \
+                 serving would split it. To replace a lost master, use `mooncakectl cluster replace`. To replace the whole \
+                 cluster, stop all its masters, delete the file `removed` in the data directory, and start this master again"
+            ));
+        }
+        if let Err(error) = std::fs::remove_file(&path) {
+            tracing::warn!(%error, file = %path.display(), "cannot delete the list of former members");
+        }
+        handle.inner.raft.runtime_config().elect(true);
+    }
+    let mut calls = shared.rival.subscribe();
+    while calls.changed().await.is_ok() {
+        let Some(RivalCall { leader, .. }) = *calls.borrow_and_update() else {
+            continue;
+        };
+        let is_alone = handle
+            .stored_membership()
+            .voter_ids()
+            .eq([shared.identity.node_id]);
+        if is_alone && handle.state().recovery_epoch() == 0 {
+            return dismiss(format!(
+                "--bootstrap created a new cluster, but master {leader} leads one that has a quorum and knows this master with \
+                 another disk. A wiped master must come back as a new id, without --bootstrap"
+            ));
+        }
+    }
+}
+
+/// Asks the former members, those in `--initial-cluster`, and then the members that they name. Returns one of a rival.
+async fn find_quorum(handle: &Handle, mut addresses: BTreeSet<String>) -> Option<NodeId> {
+    let inner = &handle.inner;
+    let ask = async |addresses: &BTreeSet<String>| {
+        let valid = addresses
+            .iter()
+            .filter(|address| crate::config::check_address(address).is_ok());
+        let responses = join_all(valid.map(|address| inner.peers.ask(address, PROBE_TIMEOUT))).await;
+        Vec::from_iter(responses.into_iter().flatten())
+    };
+    addresses.extend(
+        inner
+            .shared
+            .initial_cluster
+            .iter()
+            .map(|node| node.rpc_address.clone()),
+    );
+    let mut responses = ask(&addresses).await;
+    let named = responses
+        .iter()
+        .flat_map(|response| &response.membership)
+        .flat_map(|membership| &membership.nodes);
+    let more = &BTreeSet::from_iter(named.map(|node| node.rpc_address.clone())) - &addresses;
+    responses.extend(ask(&more).await);
+    rival_with_quorum(&responses, &handle.identity().disk_id)
+}
+
+/// A responder whose membership lacks `own_disk_id`, and has a quorum among the responders.
+fn rival_with_quorum(responses: &[pb::ProbeResponse], own_disk_id: &str) -> Option<NodeId> {
+    let is_rival = |membership: &pb::Membership| {
+        let responds = |id: &&NodeId| {
+            let node = membership.nodes.iter().find(|node| node.id == **id);
+            node.is_some_and(|node| responses.iter().any(|response| response.disk_id == node.disk_id))
+        };
+        let has_quorum =
+            |voters: &pb::VoterSet| voters.ids.iter().filter(responds).count() > voters.ids.len() / 2;
+        !membership.configs.is_empty()
+            && membership.configs.iter().all(has_quorum)
+            && membership.nodes.iter().all(|node| node.disk_id != own_disk_id)
+    };
+    let rival = responses
+        .iter()
+        .find(|response| response.membership.as_ref().is_some_and(is_rival));
+    Some(rival?.node_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consensus::wire::membership_from_pb;
+
+    /// The voters 1 to `count`, whose disks are named `{disks}{id}`.
+    fn membership(disks: &str, count: u64) -> pb::Membership {
+        let node = |id| pb::Node {
+            id,
+            disk_id: format!("{disks}{id}"),
+            ..Default::default()
+        };
+        pb::Membership {
+            configs: vec![pb::VoterSet {
+                ids: (1..=count).collect(),
+            }],
+            nodes: (1..=count).map(node).collect(),
+        }
+    }
+
+    #[test]
+    fn only_a_quorum_of_another_cluster_is_a_rival() {
+        let member = |disks: &str, node_id| pb::ProbeResponse {
+            node_id,
+            disk_id: format!("{disks}{node_id}"),
+            membership: Some(membership(disks, 3)),
+            ..Default::default()
+        };
+        let empty = pb::ProbeResponse {
+            membership: Some(pb::Membership::default()),
+            ..member("empty", 3)
+        };
+        for (responses, expected) in [
+            (vec![], None),
+            (vec![member("old", 2), member("old", 3)], Some(2)),
+            (vec![member("old", 2), member("old", 2)], None),
+            (vec![member("old", 2), member("new", 3)], None),
+            (vec![member("old", 2), empty], None),
+            (vec![member("new", 2), member("new", 3)], None),
+        ] {
+            assert_eq!(rival_with_quorum(&responses, "new1"), expected, "{responses:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_foreign_leader_with_a_quorum_is_a_rival() {
+        let me = Identity {
+            cluster_id: "c".into(),
+            node_id: 1,
+            disk_id: "new1".into(),
+        };
+        let own = membership_from_pb(&membership("new", 2)).unwrap();
+        for (from, to, quorum_silence_ms, membership, expected) in [
+            ("old2", "old1", 0, &own, true),
+            ("old2", "old1", 5000, &own, false),
+            ("new2", "new1", 0, &own, false),
+            // This master has taken over the address of a member that is yet to be removed.
+            ("new2", "old1", 0, &own, false),
+            ("old2", "old1", 0, &Membership::default(), false),
+        ] {
+            let route = pb::Route {
+                from_id: 2,
+                from_disk_id: from.into(),
+                to_id: 1,
+                to_disk_id: to.into(),
+            };
+            let append = pb::AppendRequest {
+                route: Some(route),
+                quorum_silence_ms,
+                ..Default::default()
+            };
+            assert_eq!(
+                RivalCall::of(&append, &me, membership).is_some(),
+                expected,
+                "{append:?}"
+            );
+        }
+    }
+}
