@@ -37,7 +37,6 @@ test("monitoring", async (t) => {
   await cluster.addNode();
   await cluster.addNode();
   const prometheus = await startPrometheus(cluster);
-  await cluster.ctl("distribute", cluster.source("model", 4), "--all", "--watch");
   await cluster.ctl("pin", "create", "chat", cluster.source("pinned", 1), "--all", "--watch");
   await cluster.ctl("cluster", "snapshot", "save", `${cluster.dir}/backup.mcb`);
   const samples = (query) =>
@@ -46,6 +45,8 @@ test("monitoring", async (t) => {
       return result.length > 0 && result.every(({ value }) => Number.isFinite(Number(value[1]))) && result;
     }, query);
   await samples("sum(up) == 5");
+  // After the first scrape, so that the rates of commits and syncs are not zero.
+  await cluster.ctl("distribute", cluster.source("model", 4), "--all", "--watch");
 
   await t.test("every dashboard query returns data with the labels that its legend uses", async () => {
     const { templating, panels } = JSON.parse(shipped("dashboard.json"));

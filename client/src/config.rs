@@ -265,8 +265,7 @@ pub struct Flags {
     pub access_log: Option<PathBuf>,
 
     /// Check the settings and the files that they name, and exit. Opens no port and leaves the store alone
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true")]
-    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), action = ArgAction::Set, help_heading = None::<&str>)]
+    #[arg(long, help_heading = None::<&str>)]
     pub check_config: bool,
 }
 

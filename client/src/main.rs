@@ -41,7 +41,7 @@ fn main() -> ExitCode {
         Err(why) => return usage(&why),
     };
     if only_checks {
-        return match config.check_certificate() {
+        return match config.check() {
             Ok(()) => {
                 println!("the configuration is valid");
                 ExitCode::SUCCESS

@@ -132,14 +132,12 @@ pub(crate) async fn print_status(
         Some((tolerance, report)) => (Some(tolerance), report),
         None => (None, best_report(api, local, check).await),
     };
-    report.failure_tolerance = tolerance
-        .or(report.failure_tolerance)
-        .or(report.count_tolerance());
+    report.failure_tolerance = tolerance.or(report.tolerance());
     output::print(format, &report, output::cluster_report);
     if tolerance < min_tolerance {
         return Err(Failure::Job(match tolerance {
             Some(tolerance) => {
-                format!("the failure tolerance is {tolerance}, below --min-tolerance. Stop no master now")
+                format!("the failure tolerance is {tolerance}, which is below --min-tolerance")
             }
             None => "no leader confirms a quorum. Stop no master now".into(),
         }));
@@ -159,7 +157,7 @@ pub(crate) async fn print_status(
 
 /// The failure tolerance and the leader's view. It looks twice, because a master that has just stopped still counts.
 pub(crate) async fn confirmed_tolerance(api: &Api) -> Result<(u32, ClusterReport), Failure> {
-    let of = |report: &ClusterReport| report.failure_tolerance.or(report.count_tolerance()).unwrap_or(0);
+    let of = |report: &ClusterReport| report.tolerance().unwrap_or(0);
     let first = of(&api.members().await?);
     tokio::time::sleep(TOLERANCE_SILENCE).await;
     let mut report = api.members().await?;

@@ -59,7 +59,7 @@ pub(crate) struct DrillArgs {
     /// How many times to take the leader away. The drill stops at the first failure
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// How long to watch each fault before healing it
+    /// How long to watch each fault before healing it. With --heal, it must exceed --max-hang
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = bounded)]
     duration: Duration,
     /// Do not push a 64 KiB model after each round
@@ -215,7 +215,7 @@ impl Drill<'_> {
             events.staging = match &cannot_stage {
                 Some(why) => Err(why.clone()),
                 None if events.recovered_after.is_none() => Err("the cluster has not recovered".into()),
-                None => Ok(self.staging.stage().await),
+                None => self.staging.stage().await,
             };
             let round = Round::judge(number, &history.summary(), &events, &self.args.limits);
             let has_passed = round.passed();
@@ -269,11 +269,15 @@ impl Drill<'_> {
         let (injected, ()) = tokio::join!(inject, self.watch(status.term, began, &is_injected, &mut events));
         events.command_error = injected.and(self.fault.heal().await).err();
 
-        let (healed, tolerance) = (Instant::now(), before.count_tolerance());
+        let (healed, tolerance) = (Instant::now(), before.tolerance());
         while events.recovered_after.is_none() && healed.elapsed() < self.args.limits.max_recovery {
-            let report = self.poller.members().await;
-            if report.is_ok_and(|report| report.count_tolerance() >= tolerance) {
-                events.recovered_after = Some(healed.elapsed());
+            if let Ok(report) = self.poller.members().await {
+                // The endpoint may have shown no leader during the fault.
+                let now = &report.health.status;
+                events.successor = events
+                    .successor
+                    .or((now.term > status.term).then_some(now.served_by));
+                events.recovered_after = (report.tolerance() >= tolerance).then(|| healed.elapsed());
             }
             sleep(POLL).await;
         }
@@ -293,9 +297,13 @@ impl Drill<'_> {
                 events.cut_off =
                     Vec::from_iter(report.cut_off_nodes.iter().map(|node| node.node_id.to_string()));
                 let elected = *elected.get_or_insert_with(Instant::now);
-                events.nodes_after = self.count_nodes(&report).await.unwrap_or(0);
-                events.reconnected_after = (events.nodes_after >= events.nodes_before)
-                    .then(|| events.reconnected_after.unwrap_or(elected.elapsed()));
+                // Nodes that leave later are not the failover's fault, but an older leader notices a missing one late.
+                let is_settled = events.reconnected_after.is_some() && report.connected_nodes.is_some();
+                if !is_settled && let Ok(count) = self.count_nodes(&report).await {
+                    events.nodes_after = Some(count);
+                    events.reconnected_after = (count >= events.nodes_before)
+                        .then(|| events.reconnected_after.unwrap_or(elected.elapsed()));
+                }
             }
             let awaits_nodes = events.reconnected_after.is_none()
                 && elected.is_some_and(|at| at.elapsed() < self.args.limits.max_reconnect);

@@ -19,7 +19,7 @@ pub(crate) fn cluster_report(ctx: &MasterContext, with_digest: bool) -> ClusterR
         .len()
         > 1;
     report.failure_tolerance = report
-        .count_tolerance()
+        .count_tolerance(&consensus.health().stopping(consensus.identity().node_id))
         .map(|count| if is_changing { 0 } else { count });
     if consensus.leadership().borrow().is_serving {
         report.connected_nodes = Some(ctx.sessions.count() as u64);

@@ -359,7 +359,9 @@ impl Metrics {
             (
                 "master_recovery_epoch",
                 "Recovery epoch of this master's cluster",
-                Some(report.health.status.recovery_epoch),
+                // An empty master has no cluster yet.
+                Some(report.health.status.recovery_epoch)
+                    .filter(|_| !report.health.status.members.is_empty()),
             ),
             (
                 "master_failure_tolerance",

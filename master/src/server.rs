@@ -9,6 +9,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
+use mooncake_program::input::{PathKind, check_writable};
 use mooncake_program::process::{Signals, notify_ready, reload_on_hangup};
 use mooncake_proto::hello::{Secret, check_listen};
 use mooncake_raft_store::OpenError;
@@ -109,12 +110,10 @@ pub(crate) fn check(config: &Config) -> Result<(), String> {
         }
         initial_cluster(config, &advertised(config, *rpc, *http)).map_err(|error| error.to_string())?;
     }
-    let audit_dir = config.audit_log.as_deref().and_then(|file| file.parent());
-    match audit_dir.filter(|dir| !dir.as_os_str().is_empty() && !dir.is_dir()) {
-        Some(dir) => Err(format!(
-            "the directory {} of --audit-log does not exist",
-            dir.display()
-        )),
+    check_writable(&config.data_dir, PathKind::Directory).map_err(|why| format!("--data-dir: {why}"))?;
+    crate::consensus::check_removal_note(&config.data_dir)?;
+    match config.audit_log.as_deref() {
+        Some(file) => check_writable(file, PathKind::File).map_err(|why| format!("--audit-log: {why}")),
         None => Ok(()),
     }
 }
@@ -225,6 +224,7 @@ impl Running {
 
     async fn stop(self, handle: &Handle) -> Result<(), RunError> {
         self.serving.context().drain();
+        handle.health().record_stopping();
         if handle.cluster().members.len() > 1 {
             // Load balancers notice that this master is not ready before anything changes.
             tokio::time::sleep(self.config.drain).await;

@@ -69,7 +69,10 @@ fn load_from<T: Parser>(
     };
 
     let matches = command.clone().try_get_matches_from(&line)?;
-    for arg in command.get_arguments().filter(|arg| !is_set(&matches, arg)) {
+    for arg in command
+        .get_arguments()
+        .filter(|arg| is_setting(arg) && !is_set(&matches, arg))
+    {
         let names = arg.get_long_and_visible_aliases().unwrap_or_default();
         let mut variables = names
             .iter()
@@ -134,6 +137,11 @@ fn invalid(origin: &str, why: &str) -> clap::Error {
     )
 }
 
+/// As a stored setting, `--check-config` would end every start.
+fn is_setting(arg: &Arg) -> bool {
+    arg.get_id() != "check_config"
+}
+
 fn is_repeatable(arg: &Arg) -> bool {
     matches!(arg.get_action(), ArgAction::Append)
 }
@@ -165,7 +173,11 @@ fn insert(
 
 fn find<'a>(command: &'a Command, key: &str) -> Result<&'a Arg, String> {
     let name = key.replace('_', "-");
-    let settings = || command.get_arguments().filter(|arg| arg.get_id() != "config");
+    let settings = || {
+        command
+            .get_arguments()
+            .filter(|arg| arg.get_id() != "config" && is_setting(arg))
+    };
     let is_named = |arg: &&Arg| {
         arg.get_long() == Some(&name)
             || arg

@@ -36,6 +36,46 @@ pub fn read_text(path: &Path, max_bytes: u64) -> Result<String, String> {
     text.ok_or_else(|| "unsupported text encoding. Save it as UTF-8".into())
 }
 
+/// What a program writes at a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PathKind {
+    /// Created with its parents.
+    Directory,
+    /// Created in an existing directory.
+    File,
+}
+
+/// Fails unless this process could open or create `path` for writing. It changes nothing.
+pub fn check_writable(path: &Path, kind: PathKind) -> Result<(), String> {
+    use rustix::fs::{Access, AtFlags, CWD, accessat};
+    let path = std::path::absolute(path).map_err(|error| error.to_string())?;
+    let depth = if kind == PathKind::File { 2 } else { usize::MAX };
+    let exists = |path: &&Path| path.try_exists().unwrap_or(true);
+    let Some(nearest) = path.ancestors().take(depth).find(exists) else {
+        return Err(format!("the directory of {} does not exist", path.display()));
+    };
+    let is_directory = kind == PathKind::Directory || nearest != path;
+    let access = Access::WRITE_OK
+        | if is_directory {
+            Access::EXEC_OK
+        } else {
+            Access::empty()
+        };
+    let why = match nearest.metadata().map(|meta| meta.is_dir()) {
+        Ok(false) if is_directory => "it is not a directory".into(),
+        Ok(true) if !is_directory => "it is a directory".into(),
+        _ => match accessat(CWD, nearest, access, AtFlags::EACCESS) {
+            Ok(()) => return Ok(()),
+            Err(error) => error.to_string(),
+        },
+    };
+    Err(format!(
+        "cannot write to {}: {why}. Check the path and its owner",
+        nearest.display()
+    ))
+}
+
 /// Expands a leading `~` or `$HOME`, which no shell does in a configuration file.
 ///
 /// A path that exists as written is kept: an earlier release may have put its data there.

@@ -72,7 +72,20 @@ pub fn reload_on_hangup(reload: impl Fn() + Clone + Send + 'static) -> io::Resul
 
 /// Tells systemd, if it started this process with `Type=notify`, that the ports are open.
 pub fn notify_ready() {
-    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+    use std::os::{
+        linux::net::SocketAddrExt,
+        unix::net::{SocketAddr, UnixDatagram},
+    };
+    let Some(name) = std::env::var_os("NOTIFY_SOCKET") else {
+        return;
+    };
+    let address = match name.as_encoded_bytes() {
+        [b'@', name @ ..] => SocketAddr::from_abstract_name(name),
+        _ => SocketAddr::from_pathname(name),
+    };
+    if let Err(error) =
+        address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(b"READY=1\n", &address))
+    {
         tracing::warn!(%error, "cannot notify the service manager");
     }
 }

@@ -1,8 +1,8 @@
 //! The resolver of all programs: the system's, made to outlast a slow or dead name server.
 //!
 //! Every connection looks its name up again. A look-up runs on its own thread, is shared by concurrent callers, and
-//! finishes even if they give up. If it fails or is slow, callers get the name's last good addresses. A stale address
-//! cannot mislead a connection inside the cluster, because the handshake says who responded.
+//! finishes even if they give up. If it fails or is slow, callers get the name's last good addresses. They wait longer
+//! for a name that has been idle, because its addresses may belong to someone else by now.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -19,6 +19,9 @@ pub const MAX_LOOKUPS: usize = 32;
 const MAX_NAMES: usize = 8192;
 /// How long a caller waits for a look-up if there is an earlier result to use instead.
 const PATIENCE: Duration = Duration::from_millis(50);
+/// The same for a name that nobody has asked for within [`IDLE_AFTER`]. The C library gives each name server 5 s.
+const IDLE_PATIENCE: Duration = Duration::from_secs(6);
+const IDLE_AFTER: Duration = Duration::from_secs(300);
 /// How long addresses stay in use while their name does not resolve.
 const KEEP_ADDRESSES: Duration = Duration::from_secs(7 * 86_400);
 /// How long a failure stands in for a slow look-up, so that one bad name does not delay every attempt at the others.
@@ -44,7 +47,7 @@ pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
 /// Returns once [`resolve`] no longer has to wait for a name server. Call it before starting a deadline.
 pub async fn prepare(address: &str) -> io::Result<()> {
     let (host, _) = split(address);
-    if literal(host).is_none() && SYSTEM.address_age(host).is_none() {
+    if literal(host).is_none() && SYSTEM.address_age(host).is_none_or(|age| age > IDLE_AFTER) {
         SYSTEM.resolve(host).await?;
     }
     Ok(())
@@ -108,8 +111,8 @@ struct Name {
     used: Instant,
     /// The last good addresses or, if there are none, the last error, and when that look-up ended.
     result: Option<(Result<Vec<SocketAddr>, String>, Instant)>,
-    /// When the current look-up began, and a channel that closes when it ends.
-    pending: Option<(Instant, watch::Sender<()>)>,
+    /// When the current look-up began, how long callers wait for it, and a channel that closes when it ends.
+    pending: Option<(Instant, Duration, watch::Sender<()>)>,
     /// The last look-up took longer than [`PATIENCE`].
     was_slow: bool,
 }
@@ -127,7 +130,7 @@ impl Name {
 
     fn finish(&mut self, found: io::Result<Vec<SocketAddr>>, host: &str) {
         let pending = self.pending.take();
-        self.was_slow = pending.is_some_and(|(began, _)| began.elapsed() > PATIENCE);
+        self.was_slow = pending.is_some_and(|(began, ..)| began.elapsed() > PATIENCE);
         let result = match found {
             Ok(addresses) if !addresses.is_empty() => Ok(addresses),
             _ if matches!(self.usable_result(), Some(Ok(_))) => {
@@ -190,14 +193,17 @@ impl Resolver {
             pending: None,
             was_slow: false,
         });
-        name.used = now;
-        let patience = if name.was_slow { Duration::ZERO } else { PATIENCE };
-        let patience = name.usable_result().map(|_| patience);
-        let (began, ended) = name.pending.get_or_insert_with(|| {
+        let patience = match now.duration_since(std::mem::replace(&mut name.used, now)) {
+            idle if idle > IDLE_AFTER => IDLE_PATIENCE,
+            _ if name.was_slow => Duration::ZERO,
+            _ => PATIENCE,
+        };
+        let has_result = name.usable_result().is_some();
+        let (began, patience, ended) = name.pending.get_or_insert_with(|| {
             table.queue.push_back(host.into());
-            (now, watch::Sender::new(()))
+            (now, patience, watch::Sender::new(()))
         });
-        let waiting = (ended.subscribe(), patience.map(|patience| *began + patience));
+        let waiting = (ended.subscribe(), has_result.then_some(*began + *patience));
         if table.queue.back().is_some_and(|last| last == host) && table.threads < MAX_LOOKUPS {
             // Not a runtime's thread: a look-up that hangs would delay the runtime's shutdown.
             let (resolver, thread) = (self.clone(), std::thread::Builder::new().name("dns".into()));
@@ -263,6 +269,19 @@ mod tests {
         assert_eq!(address().await, "10.0.0.1:0");
         respond(&resolver, &responses, Some(2)).await;
         assert_eq!(address().await, "10.0.0.2:0");
+    }
+
+    #[tokio::test]
+    async fn idle_name_waits_for_a_slow_lookup() {
+        let (resolver, responses) = scripted();
+        respond(&resolver, &responses, Some(1)).await;
+        resolver.table().names.get_mut("a").unwrap().used -= IDLE_AFTER + PATIENCE;
+        let late = async {
+            tokio::time::sleep(2 * PATIENCE).await;
+            responses.send(Some(2)).unwrap();
+        };
+        let (found, ()) = tokio::join!(resolver.resolve("a"), late);
+        assert_eq!(found.unwrap()[0].to_string(), "10.0.0.2:0");
     }
 
     #[tokio::test]

@@ -50,7 +50,7 @@ pub use error::{Fatal, OpenError};
 pub use log_store::{LogReader, LogStore, MAX_READ_BYTES};
 pub use machine::StateMachine;
 pub use meta::Identity;
-pub use offline::{NewLife, Offline, create_folder};
+pub use offline::{FORMER_MEMBERS_FILE, NewLife, Offline, create_folder, is_vacant};
 pub use probe::DiskProbe;
 pub use runtime::{CALL_TIMEOUT, Runtime};
 pub use snapshot::MAX_SNAPSHOT_BYTES;

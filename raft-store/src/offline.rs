@@ -239,6 +239,9 @@ pub(crate) fn cut_off_after(
     offline.begin_steps(note, &identity, &new, steps).unwrap();
 }
 
+/// The caller's file in a restored or recovered directory. It may be written before [`create_folder`].
+pub const FORMER_MEMBERS_FILE: &str = "former-members";
+
 /// Makes the folder of a master that begins with a snapshot. `path` must not exist, or be empty but for the
 /// `lost+found` of a file system. The disk id in `disk_id` is the one that the membership of `new` names.
 pub fn create_folder(
@@ -306,7 +309,15 @@ pub(crate) fn check_finished(path: &Path) -> Result<(), OpenError> {
 /// What an unreadable entry is, nobody knows: it counts as something.
 fn holds_something(entries: fs::ReadDir) -> bool {
     let mut entries = entries.map(|entry| entry.map(|entry| entry.file_name()));
-    entries.any(|name| !name.is_ok_and(|name| name == LOST_AND_FOUND))
+    entries.any(|name| !name.is_ok_and(|name| name == LOST_AND_FOUND || name == FORMER_MEMBERS_FILE))
+}
+
+/// Whether [`create_folder`] would find nothing in its way.
+pub fn is_vacant(path: &Path) -> bool {
+    fs::read_dir(path).map_or_else(
+        |error| error.kind() == io::ErrorKind::NotFound,
+        |entries| !holds_something(entries),
+    )
 }
 
 struct Marker {

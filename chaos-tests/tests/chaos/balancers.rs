@@ -375,7 +375,7 @@ async fn the_audit_log_has_the_caller_behind_a_balancer_despite_forged_headers()
                 .http
                 .delete(format!("{}/api/v1/nodes/absent:1", bed.url()));
             let forged = request
-                .header("x-forwarded-for", ["203.0.113.9"; 8].join(", "))
+                .header("x-forwarded-for", ["203.0.113.9:4711"; 8].join(", "))
                 .header("connection", "x-forwarded-for");
             forged.send().await?;
         }

@@ -63,7 +63,11 @@ async fn a_configuration_is_checked_without_starting() -> Result<()> {
         (MASTER, &cluster.masters[0]),
         ("mooncake_client", &cluster.clients[0]),
     ] {
-        for (flags, expected) in [(&[][..], 0), (&wrong, 2)] {
+        let log = [format!(
+            "--{}-log={other}/absent/log",
+            if program == MASTER { "audit" } else { "access" }
+        )];
+        for (flags, expected) in [(&[][..], 0), (&wrong, 2), (&log, 2)] {
             let args = [process.args(), flags, &["--check-config".into()]].concat();
             let (code, _, error) = run_to_end(program, &args).await?;
             assert_eq!(code, expected, "{program}: {error}");
@@ -77,10 +81,10 @@ async fn a_configuration_is_checked_without_starting() -> Result<()> {
 #[tokio::test]
 async fn the_gate_closes_as_soon_as_a_master_stops_and_check_keeps_its_exit_code() -> Result<()> {
     const GATE: &str = "cluster status --min-tolerance 1";
-    let mut fleet = Fleet::start_with(3, &[]).await?;
+    let mut fleet = Fleet::launch(3, "--drain-ms=10000", &[]).await?;
     let leader = fleet.cluster.leader().await?;
     let follower = (leader + 1) % 3;
-    for signal in [Signal::STOP, Signal::KILL] {
+    for signal in [Signal::STOP, Signal::TERM] {
         eventually("the gate opens", async || Ok(fleet.ok(GATE).await.ok())).await?;
         assert_eq!(fleet.json("cluster status").await?["failure_tolerance"], 1);
         fleet.cluster.masters[follower].signal(signal)?;

@@ -31,6 +31,7 @@ async fn a_restored_master_serves_only_once_the_former_quorum_has_stopped() -> R
     fleet.cluster.masters.iter_mut().for_each(|master| master.kill());
     fs::remove_file(fleet.cluster.data_dirs[0].join("removed"))?;
     fleet.cluster.masters[0].start()?;
+    fleet.cluster.wait_node_status(0, "up").await?;
     fleet.stage("restored@1", &[0]).await.map(drop)
 }
 
@@ -42,6 +43,7 @@ async fn earlier_masters_do_not_stop_a_recovered_one_and_the_split_is_named() ->
     let (code, _, error) = run_to_end(MASTER, &["recover".into(), "--force-new-cluster".into(), dir]).await?;
     ensure!(code == 0, "{error}");
     fleet.cluster.masters[0].start()?;
+    fleet.cluster.wait_node_status(0, "up").await?;
     fleet.stage("recovered@1", &[0]).await?;
 
     for master in &mut fleet.cluster.masters[1..] {
@@ -58,10 +60,10 @@ async fn earlier_masters_do_not_stop_a_recovered_one_and_the_split_is_named() ->
     // Nor after a restart.
     fleet.cluster.masters[0].kill();
     fleet.cluster.masters[0].start()?;
-    let version = fleet.version("recovered@2")?.to_string();
+    let command = format!("distribute {} --all --watch", fleet.version("recovered@2")?);
     let (code, _, error) = fleet
         .cluster
-        .ctl(&[0], &["distribute", &version, "--all", "--watch"])
+        .ctl(&[0], &Vec::from_iter(command.split(' ')))
         .await?;
     assert_eq!(code, 0, "{error}");
     Ok(())
@@ -77,6 +79,7 @@ async fn a_wiped_master_that_started_first_stops_and_its_nodes_return() -> Resul
     fleet.cluster.masters.iter_mut().for_each(|master| master.kill());
     fs::remove_dir_all(&fleet.cluster.data_dirs[0])?;
     fleet.cluster.masters[0].start()?;
+    fleet.cluster.wait_node_status(0, "up").await?;
     fleet.stage("stray@1", &[0]).await?;
 
     for master in &mut fleet.cluster.masters[1..] {

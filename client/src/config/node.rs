@@ -6,6 +6,7 @@ use crate::{
     source::limits::DEFAULT_MAX_CONNECTIONS,
     store::{SpacePolicy, StoreConfig, StoreOptions},
 };
+use mooncake_program::input::{PathKind, check_writable};
 use mooncake_tls::{Identity, Tls};
 use std::path::PathBuf;
 
@@ -44,9 +45,29 @@ impl NodeConfig {
         self.settings.secret.as_ref()?.tls()
     }
 
-    /// Checks that the certificate is this node's, as [`Node::new`](crate::node::Node::new) does once it has its ports.
-    pub fn check_certificate(&self) -> Result<(), String> {
+    /// `--check-config`: the checks of a start that need no port and change no file.
+    pub fn check(&self) -> Result<(), String> {
         let settings = &self.settings;
+        check_writable(&settings.root, PathKind::Directory).map_err(|why| format!("--root: {why}"))?;
+        if let Some(file) = self.access_log.as_deref() {
+            check_writable(file, PathKind::File).map_err(|why| format!("--access-log: {why}"))?;
+        }
+        let ports = [
+            Some(settings.data_listen),
+            Some(settings.http_listen),
+            settings.serving.hub_address,
+        ];
+        let mut seen = std::collections::HashSet::new();
+        if let Some(twice) = ports
+            .into_iter()
+            .flatten()
+            .find(|address| address.port() != 0 && !seen.insert(*address))
+        {
+            return Err(format!(
+                "{twice} is given for two ports. Change --data-address, --http-address or --hub-address"
+            ));
+        }
+        // A default id is known only once the data port is open.
         let listen = Some(settings.data_listen).filter(|address| address.port() != 0);
         let id = (settings
             .node_id

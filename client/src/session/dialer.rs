@@ -25,6 +25,9 @@ const MAX_REDIRECTS: u32 = 3;
 /// Rounds in which a master that fell silent is passed over while others answer that they know no leader (about
 /// as long as an election takes): a frozen one accepts connections, and finding that out costs seconds.
 const SUSPECT_SKIPS: u32 = 8;
+/// For this many rounds, a node dials only known members while they respond. A configured address that has left the cluster
+/// may have a restored master by now, which would take the node away for good.
+const MEMBER_ROUNDS: u32 = 40;
 /// Addresses learned from a welcome: a cluster has at most a handful of masters.
 const MAX_LEARNED: usize = 64;
 
@@ -48,7 +51,9 @@ pub enum Ended {
 pub struct Dialer {
     configured: Vec<String>,
     learned: Vec<String>,
-    /// Position in the list of all.
+    /// This round leaves out the configured addresses that are not among the learned ones.
+    members_only: bool,
+    /// Position in the round's addresses.
     cursor: usize,
     hint: Option<String>,
     /// The master that was lost last, and how often it may still be passed over.
@@ -80,6 +85,7 @@ impl Dialer {
             cursor: start % masters.len(),
             configured: masters,
             learned: Vec::new(),
+            members_only: true,
             hint: None,
             suspect: None,
             dialled: String::new(),
@@ -101,6 +107,14 @@ impl Dialer {
         self.configured.iter().chain(learned).cloned().collect()
     }
 
+    fn round(&self) -> Vec<String> {
+        let mut all = self.addresses();
+        if self.members_only && !self.learned.is_empty() {
+            all.retain(|address| self.learned.contains(address));
+        }
+        all
+    }
+
     /// Where to dial now, after the pause. `jitter` in 0..1.
     pub fn next(&mut self, jitter: f64) -> (String, Duration) {
         let pause = self
@@ -117,7 +131,7 @@ impl Dialer {
     }
 
     fn in_turn(&mut self) -> String {
-        let all = self.addresses();
+        let all = self.round();
         let mut turn = || {
             let address = all[self.cursor % all.len()].clone();
             self.cursor = (self.cursor + 1) % all.len();
@@ -152,7 +166,7 @@ impl Dialer {
             .take(MAX_LEARNED)
             .cloned()
             .collect();
-        if !self.configured.iter().chain(&self.learned).any(|a| a == address) {
+        if !self.learned.iter().any(|a| a == address) {
             self.learned.push(address.to_owned());
         }
         self.redirects = 0;
@@ -163,7 +177,8 @@ impl Dialer {
         self.met_refusal = false;
         self.suspect = None;
         // If it is lost, the others come first.
-        let all = self.addresses();
+        self.members_only = true;
+        let all = self.round();
         if let Some(at) = all.iter().position(|a| a == address) {
             self.cursor = (at + 1) % all.len();
         }
@@ -226,7 +241,7 @@ impl Dialer {
             Ended::Unreachable => {}
         }
         self.attempts += 1;
-        if self.attempts < self.addresses().len() {
+        if self.attempts < self.round().len() {
             return;
         }
         self.pause = Some(match (self.met_election, self.met_refusal) {
@@ -238,6 +253,7 @@ impl Dialer {
         self.attempts = 0;
         self.redirects = 0;
         self.in_election = std::mem::take(&mut self.met_election);
+        self.members_only = self.in_election && self.rounds < MEMBER_ROUNDS;
         self.met_refusal = false;
     }
 
@@ -262,6 +278,20 @@ mod tests {
     fn next(dialer: &mut Dialer) -> (String, u64) {
         let (address, pause) = dialer.next(0.5);
         (address, pause.as_millis() as u64)
+    }
+
+    #[test]
+    fn former_member_is_dialed_only_when_the_members_are_gone_or_stay_without_a_leader() {
+        for (ended, attempts) in [(Ended::Unreachable, 2..5), (Ended::NoLeader, 80..83)] {
+            let mut dialer = Dialer::new(vec!["former:1".into(), "a:1".into()], 0);
+            dialer.registered("a:1", &["a:1".into(), "b:1".into()]);
+            let first = (0..100).position(|_| {
+                let (address, _) = dialer.next(0.5);
+                dialer.ended(&ended);
+                address == "former:1"
+            });
+            assert!(attempts.contains(&first.unwrap()), "{ended:?}: {first:?}");
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! One connection to one master, from the dial to its end.
+//! One connection to one master, from connecting until it ends.
 
 use super::{
     blobs::Blobs,
@@ -38,26 +38,26 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// For TCP, the hello and the opening of the stream. A frozen master's kernel still accepts connections: this
-/// is what it costs to find out.
+/// For connecting, the handshake and opening the stream. A frozen master's kernel still accepts connections, so each
+/// attempt at one takes this long.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// For the answer to the registration: it waits for a commit, and up to 10 s for a former owner of the node id
-/// who may only be late, before the master says that the id is taken.
+/// For the response to the registration. The master waits for a commit, and up to 10 s for an earlier session with this
+/// node id to end.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(12);
 /// Frames that wait for the connection: at most a few MiB, and a slow master slows the pump, not the node.
 const OUTBOUND_FRAMES: usize = 8;
-/// Heartbeat intervals without any frame from the master after which it is taken for dead.
+/// Heartbeat intervals without any frame from the master after which it counts as dead.
 const SILENT_INTERVALS: u32 = 3;
-/// Below this, a busy machine's scheduling looks like death.
+/// A busy machine can delay frames for almost this long.
 const LEAST_SILENCE: Duration = Duration::from_secs(1);
 /// What a master may ask for as heartbeat interval.
 const HEARTBEAT_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(30));
 /// Where the master names none.
 const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// For what a registration says of the store, which may wait for a disk. It does not go without the fence; of the
-/// space it says what was known last.
+/// For the store's part of a registration, which may wait for the disk. The fencing token is required, and the free
+/// space falls back to the latest sample.
 const FACTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// For a goodbye to leave.
+/// For sending the goodbye.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Room for the framing around the largest frame.
 const FRAME_SLACK_BYTES: usize = 64 << 10;
@@ -67,30 +67,30 @@ pub(super) struct Fixed {
     /// As configured.
     pub(super) masters: Vec<String>,
     pub(super) hello: Arc<HelloConfig>,
-    /// The registration, but for what is true at the moment.
+    /// The registration, without the fields that change.
     pub(super) register: pb::Register,
     pub(super) facts: Facts,
     pub(super) executor: Executor,
     pub(super) leader: super::Leader,
     /// Sampled elsewhere: asking a disk may block.
     pub(super) free_bytes: Arc<AtomicU64>,
-    /// As the disk said it last.
+    /// The latest sample.
     pub(super) capacity_bytes: Arc<AtomicU64>,
     /// One call of each kind at a time, so that a hung disk occupies a bounded number of threads.
-    pub(super) space_turn: Arc<Semaphore>,
-    pub(super) fence_turn: Arc<Semaphore>,
+    pub(super) space_slot: Arc<Semaphore>,
+    pub(super) fence_slot: Arc<Semaphore>,
     pub(super) round_trips: super::RoundTrips,
     /// Where the pump runs.
     pub(super) main: tokio::runtime::Handle,
     pub(super) stop: CancellationToken,
 }
 
-/// How it ended, for the dialer and for a person.
+/// How a connection ended.
 #[derive(Clone, Debug)]
 pub(super) enum LinkEnd {
-    /// This process stops; the goodbye is sent.
+    /// This process is stopping, and has sent its goodbye.
     Stopped,
-    /// The dialer's case, and what to log.
+    /// The outcome for the dialer, and what to log.
     Ended(Ended, String),
     /// The master refuses this node.
     Refused { code: String, message: String },
@@ -105,7 +105,7 @@ pub(super) async fn run(
     fixed: &Fixed,
     address: &str,
     blobs: &mut Blobs,
-    registered: impl FnOnce(&pb::Welcome),
+    registered: impl FnOnce(&wire::Welcome),
 ) -> LinkEnd {
     let (data, data_rx) = mpsc::channel(OUTBOUND_FRAMES);
     let (beats, beats_rx) = mpsc::channel(1);
@@ -176,7 +176,7 @@ pub(super) async fn run(
         },
     };
     let (store, epoch) = (fixed.facts.store.clone(), welcome.recovery_epoch);
-    match ask(&fixed.fence_turn, FACTS_TIMEOUT, move || store.enter_epoch(epoch)).await {
+    match ask(&fixed.fence_slot, FACTS_TIMEOUT, move || store.enter_epoch(epoch)).await {
         Some(Ok(())) => {}
         Some(Err(why @ EpochError::Old { .. })) => {
             return LinkEnd::Ended(Ended::Refused, why.to_string());
@@ -214,7 +214,12 @@ pub(super) async fn run(
     let _engines = AbortOnDrop(fixed.main.spawn(super::pump::engines(engines, data.downgrade())));
     let silence = (interval * SILENT_INTERVALS).max(LEAST_SILENCE);
     let mut deadline = Instant::now() + silence;
-    let mut takeover = std::pin::pin!(standby::await_takeover(&fixed.hello, address, &welcome));
+    let mut takeover = std::pin::pin!(standby::await_takeover(
+        &fixed.hello,
+        &fixed.leader.policy,
+        address,
+        &welcome
+    ));
     loop {
         let message = tokio::select! {
             biased;
@@ -425,7 +430,7 @@ impl Fixed {
             self.free_bytes.clone(),
             self.capacity_bytes.clone(),
         );
-        let space = ask(&self.space_turn, FACTS_TIMEOUT, move || {
+        let space = ask(&self.space_slot, FACTS_TIMEOUT, move || {
             if let Ok(bytes) = store.available_bytes() {
                 free.store(bytes, Ordering::Relaxed);
             }
@@ -434,7 +439,7 @@ impl Fixed {
             }
         });
         let store = self.facts.store.clone();
-        let fence = ask(&self.fence_turn, FACTS_TIMEOUT, move || store.highest_fence());
+        let fence = ask(&self.fence_slot, FACTS_TIMEOUT, move || store.highest_fence());
         let (_, highest_fence) = tokio::join!(space, fence);
         Some(wire::Register {
             reports_progress: true,

@@ -126,8 +126,8 @@ impl Session {
             leader,
             free_bytes: config.free_bytes,
             capacity_bytes: Arc::default(),
-            space_turn: Arc::new(Semaphore::new(1)),
-            fence_turn: Arc::new(Semaphore::new(1)),
+            space_slot: Arc::new(Semaphore::new(1)),
+            fence_slot: Arc::new(Semaphore::new(1)),
             main: tokio::runtime::Handle::current(),
             stop: stop.clone(),
         };
@@ -271,7 +271,7 @@ impl Log {
         }
     }
 
-    fn registered(&mut self, address: &str, welcome: &pb::Welcome) {
+    fn registered(&mut self, address: &str, welcome: &mooncake_proto::wire::session::Welcome) {
         tracing::info!(
             node = %self.node_id, master = %welcome.master_id, %address, term = welcome.term,
             incarnation = welcome.incarnation, after_ms = self.since.elapsed().as_millis() as u64,

@@ -3,10 +3,16 @@
 use crate::api::Api;
 use mooncake_proto::api::{MemberView, TransferLeadership};
 use std::{cell::RefCell, time::Duration};
-use tokio::process::Command;
+use tokio::{
+    process::{Child, Command},
+    sync::Mutex,
+    time::timeout,
+};
 
 /// An operator's command is killed after this time.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long healing waits for a command that was running when the drill was interrupted.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Environment = [(&'static str, String); 5];
 
@@ -16,12 +22,18 @@ pub(super) struct Fault {
     heal: Option<String>,
     /// Set from before the fault's command starts until the healing one has succeeded.
     active: RefCell<Option<Environment>>,
+    /// The latest command. It outlives an interruption, so that no fault takes effect after its healing.
+    child: Mutex<Option<Child>>,
 }
 
 impl Fault {
     pub(super) fn new(inject: Option<String>, heal: Option<String>) -> Self {
-        let active = RefCell::default();
-        Self { inject, heal, active }
+        Self {
+            inject,
+            heal,
+            active: RefCell::default(),
+            child: Mutex::default(),
+        }
     }
 
     pub(super) async fn inject(&self, api: &Api, leader: &MemberView, round: u32) -> Result<(), String> {
@@ -46,35 +58,42 @@ impl Fault {
             ("MOONCAKE_DRILL_ROUND", round.to_string()),
         ];
         self.active.replace(Some(environment.clone()));
-        run("--fault", command, environment).await
+        self.run("--fault", command, environment).await
     }
 
     /// Does nothing unless a fault may be in effect.
     pub(super) async fn heal(&self) -> Result<(), String> {
         let active = self.active.borrow().clone();
         if let Some((command, environment)) = self.heal.as_ref().zip(active) {
-            run("--heal", command, environment).await?;
+            self.run("--heal", command, environment).await?;
         }
         self.active.take();
         Ok(())
     }
-}
 
-async fn run(option: &str, command: &str, environment: Environment) -> Result<(), String> {
-    let mut shell = Command::new("sh");
-    // Standard output is for the verdict.
-    shell
-        .args(["-c", command])
-        .envs(environment)
-        .stdout(std::io::stderr())
-        .kill_on_drop(true);
-    match tokio::time::timeout(COMMAND_TIMEOUT, shell.status()).await {
-        Ok(Ok(status)) if status.success() => Ok(()),
-        Ok(Ok(status)) => Err(format!("the {option} command failed with {status}")),
-        Ok(Err(error)) => Err(format!("cannot run sh for {option}: {error}")),
-        Err(_) => Err(format!(
-            "the {option} command did not end within {} s",
-            COMMAND_TIMEOUT.as_secs()
-        )),
+    async fn run(&self, option: &str, command: &str, environment: Environment) -> Result<(), String> {
+        let mut child = self.child.lock().await;
+        if let Some(mut earlier) = child.take() {
+            let _ = timeout(FINISH_TIMEOUT, earlier.wait()).await;
+        }
+        let mut shell = Command::new("sh");
+        // Standard output is for the verdict.
+        shell
+            .args(["-c", command])
+            .envs(environment)
+            .stdout(std::io::stderr())
+            .kill_on_drop(true);
+        let ended = async { child.insert(shell.spawn()?).wait().await };
+        let result = timeout(COMMAND_TIMEOUT, ended).await;
+        *child = None;
+        match result {
+            Ok(Ok(status)) if status.success() => Ok(()),
+            Ok(Ok(status)) => Err(format!("the {option} command failed with {status}")),
+            Ok(Err(error)) => Err(format!("cannot run sh for {option}: {error}")),
+            Err(_) => Err(format!(
+                "the {option} command did not end within {} s",
+                COMMAND_TIMEOUT.as_secs()
+            )),
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::{api::Api, cli::Globals, error::Failure, push::PushArgs};
 use clap::{Args, FromArgMatches};
-use mooncake_proto::api::{DeleteModel, NodeStatus, PUSHED_COPIES, ProblemCode};
+use mooncake_proto::api::{DeleteModel, NodeStatus, ProblemCode};
 use std::{
     cell::Cell,
     ffi::OsStr,
@@ -34,16 +34,7 @@ impl<'a> Staging<'a> {
 
     /// Stages the model before any fault. An error says why the rounds must do without.
     pub(super) async fn try_out(&self) -> Result<(), String> {
-        let nodes = self.api.nodes().await.map_err(|error| error.to_string())?.nodes;
-        let in_service = || {
-            nodes
-                .iter()
-                .filter(|node| node.status == NodeStatus::Up && !node.draining)
-        };
-        let with_space = in_service().filter(|node| node.free_bytes >= MIN_FREE_BYTES);
-        if with_space.count() < in_service().count().min(PUSHED_COPIES) {
-            return Err("the nodes have too little free space".into());
-        }
+        self.check_space().await?;
         self.push()
             .await
             .map_err(|error| match error.is(ProblemCode::NoMatchingNodes) {
@@ -52,11 +43,24 @@ impl<'a> Staging<'a> {
             })
     }
 
-    /// How long it took, or why it failed.
-    pub(super) async fn stage(&self) -> Result<Duration, String> {
+    /// How long it took, or why it failed. The outer error says why it was not tried.
+    pub(super) async fn stage(&self) -> Result<Result<Duration, String>, String> {
+        self.check_space().await?;
         let began = Instant::now();
-        self.push().await.map_err(|error| error.to_string())?;
-        Ok(began.elapsed())
+        let pushed = self.push().await.map_err(|error| error.to_string());
+        Ok(pushed.map(|()| began.elapsed()))
+    }
+
+    /// The leader chooses the nodes, so all of them must have room.
+    async fn check_space(&self) -> Result<(), String> {
+        let nodes = self.api.nodes().await.map_err(|error| error.to_string())?.nodes;
+        let mut in_service = nodes
+            .iter()
+            .filter(|node| node.status == NodeStatus::Up && !node.draining);
+        match in_service.find(|node| node.free_bytes < MIN_FREE_BYTES) {
+            Some(node) => Err(format!("node {} is full, and might evict a model", node.node_id)),
+            None => Ok(()),
+        }
     }
 
     async fn push(&self) -> Result<(), Failure> {
@@ -86,8 +90,11 @@ impl<'a> Staging<'a> {
             return Ok(());
         }
         for entry in self.api.unfinished_jobs(None).await? {
-            if entry.job.model_ref.model_id == MODEL_ID {
-                self.api.cancel_job(&entry.job.job_id).await?;
+            if entry.job.model_ref.model_id == MODEL_ID
+                && let Err(error) = self.api.cancel_job(&entry.job.job_id).await
+                && !error.is(ProblemCode::JobTerminal)
+            {
+                return Err(error.into());
             }
         }
         for model in self.api.models(Some(MODEL_ID)).await?.models {

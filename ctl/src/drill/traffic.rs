@@ -42,26 +42,25 @@ fn team(register: usize) -> String {
 /// Creates and removes the teams.
 pub(super) struct Registers<'a> {
     api: &'a Api,
-    may_exist: Cell<bool>,
+    has_lock: Cell<bool>,
 }
 
 impl<'a> Registers<'a> {
     pub(super) fn new(api: &'a Api) -> Self {
-        let may_exist = Cell::new(false);
-        Self { api, may_exist }
+        let has_lock = Cell::new(false);
+        Self { api, has_lock }
     }
 
     pub(super) async fn create(&self) -> Result<(), Failure> {
-        self.may_exist.set(true);
         match self.create_token(LOCK, 0).await {
             Err(error) if error.is(ProblemCode::TokenConflict) => {
-                self.may_exist.set(false);
                 return Err(Failure::usage(format!(
                     "another drill is running. If it was killed, run `mooncakectl token revoke {LOCK}`"
                 )));
             }
             created => created?,
         }
+        self.has_lock.set(true);
         for register in 0..REGISTERS {
             // A quota needs a team, and a team begins with a token.
             let team = team(register);
@@ -87,7 +86,7 @@ impl<'a> Registers<'a> {
     }
 
     pub(super) async fn remove(&self) -> Result<(), Failure> {
-        if !self.may_exist.get() {
+        if !self.has_lock.get() {
             return Ok(());
         }
         for team in (0..REGISTERS).map(team) {

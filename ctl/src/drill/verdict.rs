@@ -15,7 +15,7 @@ pub(super) struct Events {
     /// The leader of a later term.
     pub successor: Option<u64>,
     pub nodes_before: u64,
-    pub nodes_after: u64,
+    pub nodes_after: Option<u64>,
     pub cut_off: Vec<String>,
     /// From the election until as many nodes were connected as before.
     pub reconnected_after: Option<Duration>,
@@ -33,7 +33,7 @@ impl Events {
             command_error: None,
             successor: None,
             nodes_before,
-            nodes_after: 0,
+            nodes_after: None,
             cut_off: Vec::new(),
             reconnected_after: None,
             recovered_after: None,
@@ -151,7 +151,7 @@ impl Round {
                     None => format!("redundancy was not back within {}", seconds(limits.max_recovery)),
                 },
                 format!(
-                    "master {} did not return. Start it now, and add --heal or let its supervisor restart it",
+                    "master {} did not return. Start it now. Either --heal or its supervisor must bring it back",
                     events.leader
                 ),
             ),
@@ -220,10 +220,12 @@ fn outage_cause(events: &Events, requests: &Summary) -> String {
 }
 
 fn nodes(events: &Events, limits: &Limits) -> Check {
-    let (before, after) = (events.nodes_before, events.nodes_after);
+    let (before, after) = (events.nodes_before, events.nodes_after.unwrap_or(0));
     let detail = match events.reconnected_after {
         _ if before == 0 => return Check::skipped("nodes", "no node was connected"),
-        _ if events.successor.is_none() => return Check::skipped("nodes", "needs a new leader"),
+        _ if events.nodes_after.is_none() => {
+            return Check::skipped("nodes", "the endpoint showed no new leader during the fault");
+        }
         Some(time) => format!(
             "{before} reconnected within {} (limit {})",
             seconds(time),
@@ -298,6 +300,7 @@ mod tests {
         };
         let mut events = Events {
             successor: Some(2),
+            nodes_after: Some(4),
             reconnected_after: Some(second),
             recovered_after: Some(second),
             ..Events::new(1, vec![1, 2, 3], 4)

@@ -44,8 +44,7 @@ pub(super) struct Flags {
     pub(super) config: Option<PathBuf>,
 
     /// Check the settings and the files that they name, and exit. Opens no port and leaves the data directory alone
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true")]
-    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), action = ArgAction::Set)]
+    #[arg(long)]
     pub(super) check_config: bool,
 
     /// Raft id of this master, from 1. Never reuse an id with another data directory

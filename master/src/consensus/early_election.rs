@@ -1,33 +1,21 @@
-//! An election that does not wait for a time-out, because a quorum sees that the leader is dead or unresponsive.
+//! Starts an election without waiting for the timeout, once a quorum has seen that the leader is gone.
 //!
-//! A process that was killed is not silent: its host closes its connections at once and refuses new ones. A
-//! follower that sees both, and hears from so many voters that they see both too that they are a quorum, knows as much
-//! as a time-out would ever tell it.
+//! A follower is a **witness** of that in any of these cases:
+//! - The leader's connections have closed and its host refuses new ones, as after a kill.
+//! - Its heartbeats have stopped and it ignores a health check, although it responded promptly to all recent ones, as after
+//!   a freeze or partition. A distant or overloaded leader fails the last condition, and one that only waits for its disk
+//!   responds to the check, so both keep their full timeout.
+//! - It responds that it has resigned.
 //!
-//! Why it is safe: Raft allows an election at any time; terms, votes and the election restriction (a voter only votes
-//! for a log at least as long as its own) do not rest on time. The wait before an election, the lease that voters
-//! grant a leader, and the pre-vote only protect a *healthy* leader from being disturbed, and reads here rest on a
-//! quorum's word (ReadIndex), not on that lease. So what must be shown is that a healthy leader is left alone:
-//! - one that is there answers a new connection, so it is not refused (a frozen one neither: its kernel accepts);
-//! - a packet filter in front of one master (or of a minority) that refuses on the leader's behalf convinces that
-//!   minority only: the others still have connections from the leader open;
-//! - a filter at the leader's own port that refuses every new connection does not close those that the leader
-//!   opened to the others, through which its heartbeats go.
+//! The witness with the longest log, or the lowest id among equals, becomes the candidate. Its vote requests are marked as
+//! a leadership transfer (Raft dissertation, section 4.2.3), so voters ignore the leader's lease. If a query is lost or the
+//! candidate fails, the timeouts still apply.
 //!
-//! What is left is a leader cut off, by refusals, from a quorum in both directions: it leads no more.
-//!
-//! A frozen or partitioned leader closes nothing. A follower counts it as gone if its heartbeats stop and it then ignores
-//! a health check, although it has responded promptly to all recent ones. A distant or overloaded leader fails that last
-//! condition, and one that only waits for its disk responds to the check, so both keep their full timeout. A leader
-//! that has resigned says so in its response, and counts as gone too.
-//!
-//! One master stands: the one with the longest log of those who saw it, of equals the one with the lowest id; the
-//! others leave it to the time-outs if that one fails. Its vote requests carry the mark of a leadership transfer
-//! (Raft dissertation, section 4.2.3), with which voters set the lease aside. A master stands at most once per leader and
-//! term, and asks the others anew only after a connection from that leader was there again and closed.
-//!
-//! Not guaranteed: that it happens. A question that gets lost, or two masters that judge by different answers, cost
-//! the election time-out that would have been waited for anyway.
+//! This is safe because Raft allows an election at any time, and reads use ReadIndex instead of the lease. The timeout,
+//! lease and pre-vote only keep a healthy leader from being disrupted, and so does the need for a quorum of witnesses:
+//! - A running leader accepts new connections. So does the kernel of a frozen one.
+//! - A packet filter that rejects the connections of a minority convinces only that minority.
+//! - A filter on the leader's own port does not close the connections that carry its heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -45,15 +33,13 @@ use super::peers::{Lane, Peers};
 use super::shared::Shared;
 use super::{Handle, MasterRaft, Timers, health::exchange, wire};
 
-/// How long the leader's host may take to refuse a connection. A host that needs longer is not there, and that is
-/// what the time-outs are for.
+/// How long the leader's host may take to refuse a connection.
 const REFUSE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long one that is asked waits for its own connections from the leader to close: they close within the same
-/// millisecond or so.
+/// How long a voter that is asked waits for its own connections from the leader to close.
 const NOTICE_TIMEOUT: Duration = Duration::from_millis(30);
-/// How long an answer may take: the two above, and the way.
+/// Covers both timeouts above and the round trip.
 const ASK_TIMEOUT: Duration = Duration::from_millis(200);
-/// Waits before asking again when too few saw it; after the last one it is left to the time-outs.
+/// The delays between queries while there are too few witnesses.
 const BACKOFF: [Duration; 3] = [
     Duration::from_millis(20),
     Duration::from_millis(60),
@@ -66,7 +52,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_millis(2 * Timers::DEFAULT.heartb
 /// One slow response leaves a leader to the timeouts for this long.
 const PROMPT_FOR: Duration = Duration::from_secs(60);
 
-/// What one voter knows of the leader's end.
+/// A voter that has seen that the leader is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Witness {
     /// The end of its log.
@@ -76,13 +62,12 @@ pub(crate) struct Witness {
 /// What follows from the witnesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// Too few saw it.
+    /// There are too few witnesses.
     NoQuorum,
-    /// This one stands for election.
-    Stands(NodeId),
+    Candidate(NodeId),
 }
 
-/// Of `witnesses` (voters that saw the leader's end, the one who judges among them), who stands for election.
+/// Chooses the candidate among the witnesses, which include this master.
 fn judge(witnesses: &BTreeMap<NodeId, Witness>, membership: &Membership) -> Verdict {
     let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
     let saw = |id: &NodeId| witnesses.contains_key(id);
@@ -94,12 +79,12 @@ fn judge(witnesses: &BTreeMap<NodeId, Witness>, membership: &Membership) -> Verd
         .iter()
         .filter(|(id, _)| voters.contains(id))
         .max_by_key(|(id, witness)| (witness.last_log_id, std::cmp::Reverse(**id)));
-    longest.map_or(Verdict::NoQuorum, |(id, _)| Verdict::Stands(*id))
+    longest.map_or(Verdict::NoQuorum, |(id, _)| Verdict::Candidate(*id))
 }
 
-/// Watches the leader; answers the others' questions about it.
+/// Watches the leader, and responds to the other voters' queries about it.
 #[derive(Clone)]
-pub(crate) struct Watchman {
+pub(crate) struct LeaderMonitor {
     pub(crate) raft: MasterRaft,
     pub(crate) inbound: Inbound,
     pub(crate) shared: Arc<Shared>,
@@ -108,7 +93,7 @@ pub(crate) struct Watchman {
     pub(crate) silent_since: watch::Sender<Option<Instant>>,
 }
 
-impl Watchman {
+impl LeaderMonitor {
     /// The leader that this master follows as a voter, by its vote.
     fn followed(&self) -> Option<(Vote, Arc<Membership>)> {
         let metrics = self.raft.metrics();
@@ -121,8 +106,7 @@ impl Watchman {
         (follows && votes).then(|| (vote, Arc::new(membership.clone())))
     }
 
-    /// Whether the leader by `vote` is dead, as far as this master can see for itself. An error says what speaks
-    /// against it.
+    /// Whether the leader by `vote` is dead, as far as this master can see. An error says why not.
     pub(crate) async fn witness(&self, vote: &Vote) -> Result<Witness, &'static str> {
         let (followed, membership) = self.followed().ok_or("follows no leader as a voter")?;
         if followed != *vote {
@@ -139,7 +123,7 @@ impl Watchman {
             _ = silent_since.wait_for(|since| since.is_some() && *since == *self.shared.leader_heard.lock()) => {}
             dead = self.is_dead(leader, &address) => dead?,
         }
-        // What is on the disk, under the vote that is: the log of a dead leader grows no more.
+        // The durable end of the log is final, because a leader that is gone appends nothing.
         match self.raft.watch_log_progress().get() {
             Some(flushed) if flushed.vote == *vote => Ok(Witness {
                 last_log_id: flushed.last_log_id,
@@ -176,11 +160,11 @@ impl Watchman {
             };
             let mut client = peers.client(*id, &self.shared.rpc_address(*id, node), Lane::Control);
             match tokio::time::timeout(ASK_TIMEOUT, client.leader_gone(request)).await {
-                Ok(Ok(answer)) => {
-                    let answer = answer.get_ref();
-                    let witness = wire::leader_gone_from_pb(answer);
+                Ok(Ok(response)) => {
+                    let response = response.get_ref();
+                    let witness = wire::leader_gone_from_pb(response);
                     if witness.is_none() {
-                        tracing::debug!(voter = id, against = answer.against, "no witness");
+                        tracing::debug!(voter = id, against = response.against, "no witness");
                     }
                     witness.map(|witness| (*id, witness))
                 }
@@ -194,7 +178,6 @@ impl Watchman {
             .collect()
     }
 
-    /// One try.
     async fn attempt(&self, peers: &Peers, vote: &Vote, membership: &Membership) -> Outcome {
         let own = match self.witness(vote).await {
             Ok(own) => own,
@@ -207,87 +190,85 @@ impl Watchman {
         witnesses.insert(self.me, own);
         match judge(&witnesses, membership) {
             Verdict::NoQuorum => Outcome::NoQuorum,
-            Verdict::Stands(id) if id != self.me || self.shared.health.own_sickness(id).is_some() => {
-                Outcome::LeftToAnother
+            Verdict::Candidate(id) if id != self.me || self.shared.health.own_sickness(id).is_some() => {
+                Outcome::OtherCandidate
             }
-            Verdict::Stands(_) => {
+            Verdict::Candidate(_) => {
                 tracing::info!(
                     term = vote.leader_id.term,
                     leader = &vote.leader_id.voted_for,
                     witnesses = witnesses.len(),
-                    "a quorum sees that the leader is dead or unresponsive: standing for election at once"
+                    "a quorum sees that the leader is dead or unresponsive: starting an election"
                 );
-                let stand = TransferLeaderRequest::new(*vote, self.me, own.last_log_id);
-                if let Err(error) = self.raft.handle_transfer_leader(stand).await {
-                    tracing::debug!(%error, "Raft does not stand for election");
+                let request = TransferLeaderRequest::new(*vote, self.me, own.last_log_id);
+                if let Err(error) = self.raft.handle_transfer_leader(request).await {
+                    tracing::debug!(%error, "cannot start the election");
                 }
-                Outcome::Stood
+                Outcome::Started
             }
         }
     }
 }
 
-/// What came of one try.
+/// The result of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// Too few saw it, this one among them perhaps: to be tried again, a few times.
+    /// There are too few witnesses. The attempt is repeated a few times.
     NoQuorum,
-    /// Another one stands.
-    LeftToAnother,
-    /// This one stood.
-    Stood,
+    OtherCandidate,
+    Started,
 }
 
-/// What was done about which leader (its vote: leader and term).
+/// Limits the attempts against one leader and term, which its vote identifies.
 #[derive(Debug, Default)]
-struct Memory {
-    /// Nothing more for now.
-    done: Option<Vote>,
-    /// Nothing ever again.
-    stood: Option<Vote>,
+struct Attempts {
+    /// No further attempt until that leader has connected again.
+    paused: Option<Vote>,
+    /// No further attempt at all, because this master has been the candidate.
+    started: Option<Vote>,
 }
 
-impl Memory {
+impl Attempts {
     fn may_try(&self, leader: &Vote) -> bool {
-        self.done.as_ref() != Some(leader) && self.stood.as_ref() != Some(leader)
+        self.paused.as_ref() != Some(leader) && self.started.as_ref() != Some(leader)
     }
 
     fn tried(&mut self, leader: &Vote, outcome: Outcome) {
-        self.done = Some(*leader);
-        if outcome == Outcome::Stood {
-            self.stood = Some(*leader);
+        self.paused = Some(*leader);
+        if outcome == Outcome::Started {
+            self.started = Some(*leader);
         }
     }
 
-    /// A connection from that leader is there again. It may still die in this term.
-    fn came_back(&mut self, leader: &Vote) {
-        if self.done.as_ref() == Some(leader) {
-            self.done = None;
+    /// The leader has connected again, and may still die in this term.
+    fn reconnected(&mut self, leader: &Vote) {
+        if self.paused.as_ref() == Some(leader) {
+            self.paused = None;
         }
     }
 }
 
-/// Watches until Raft is gone.
-pub(crate) fn spawn(watchman: Watchman, peers: Arc<Peers>) {
+/// Looks for a leader that has died, until Raft shuts down.
+pub(crate) fn spawn(monitor: LeaderMonitor, peers: Arc<Peers>) {
     tokio::spawn(async move {
-        let mut metrics = watchman.raft.metrics();
-        let mut open = watchman.inbound.subscribe();
-        let mut memory = Memory::default();
+        let mut metrics = monitor.raft.metrics();
+        let mut open = monitor.inbound.subscribe();
+        let mut attempts = Attempts::default();
         loop {
-            let followed = watchman.followed();
+            let followed = monitor.followed();
             if let Some((vote, membership)) = followed {
                 let leader = vote.leader_id.voted_for;
                 if open.borrow_and_update().contains_key(&leader) {
-                    memory.came_back(&vote);
-                } else if memory.may_try(&vote) {
+                    attempts.reconnected(&vote);
+                } else if attempts.may_try(&vote) {
                     for wait in [Duration::ZERO].iter().chain(&BACKOFF) {
                         tokio::time::sleep(*wait).await;
                         if open.borrow_and_update().contains_key(&leader) {
-                            memory.came_back(&vote);
+                            attempts.reconnected(&vote);
                             break;
                         }
-                        let outcome = watchman.attempt(&peers, &vote, &membership).await;
-                        memory.tried(&vote, outcome);
+                        let outcome = monitor.attempt(&peers, &vote, &membership).await;
+                        attempts.tried(&vote, outcome);
                         if outcome != Outcome::NoQuorum {
                             break;
                         }
@@ -303,8 +284,8 @@ pub(crate) fn spawn(watchman: Watchman, peers: Arc<Peers>) {
 }
 
 /// Looks for a leader that has become unresponsive.
-pub(crate) async fn watch_silence(watchman: Watchman, handle: Handle) {
-    let last_heard = || *watchman.shared.leader_heard.lock();
+pub(crate) async fn watch_silence(monitor: LeaderMonitor, handle: Handle) {
+    let last_heard = || *monitor.shared.leader_heard.lock();
     let mut checked = None;
     loop {
         let heard = last_heard();
@@ -313,7 +294,7 @@ pub(crate) async fn watch_silence(watchman: Watchman, handle: Handle) {
         if last_heard() != heard || std::mem::replace(&mut checked, heard) == heard {
             continue;
         }
-        let Some((vote, membership)) = watchman.followed() else {
+        let Some((vote, membership)) = monitor.followed() else {
             continue;
         };
         let (term, leader) = (vote.leader_id.term, vote.leader_id.voted_for);
@@ -331,10 +312,10 @@ pub(crate) async fn watch_silence(watchman: Watchman, handle: Handle) {
         if !is_gone {
             continue;
         }
-        watchman.silent_since.send_replace(heard);
+        monitor.silent_since.send_replace(heard);
         for wait in BACKOFF {
             if last_heard() != heard
-                || watchman.attempt(&handle.inner.peers, &vote, &membership).await != Outcome::NoQuorum
+                || monitor.attempt(&handle.inner.peers, &vote, &membership).await != Outcome::NoQuorum
             {
                 break;
             }
@@ -364,26 +345,30 @@ mod tests {
     }
 
     #[test]
-    fn who_stood_never_stands_again_against_the_same_leader_and_term() {
+    fn master_is_the_candidate_once_per_leader_and_term() {
         let [first, second] = [Vote::new_committed(3, 1), Vote::new_committed(4, 1)];
-        for outcome in [Outcome::NoQuorum, Outcome::LeftToAnother, Outcome::Stood] {
-            let mut memory = Memory::default();
-            assert!(memory.may_try(&first));
-            memory.tried(&first, outcome);
+        for outcome in [Outcome::NoQuorum, Outcome::OtherCandidate, Outcome::Started] {
+            let mut attempts = Attempts::default();
+            assert!(attempts.may_try(&first));
+            attempts.tried(&first, outcome);
+            assert!(!attempts.may_try(&first), "{outcome:?}: the timeouts apply");
+            attempts.reconnected(&second);
             assert!(
-                !memory.may_try(&first),
-                "{outcome:?}: it is left to the time-outs"
+                !attempts.may_try(&first),
+                "{outcome:?}: another leader reconnected"
             );
-            memory.came_back(&second);
-            assert!(!memory.may_try(&first), "{outcome:?}: another one came back");
-            memory.came_back(&first);
-            assert_eq!(memory.may_try(&first), outcome != Outcome::Stood, "{outcome:?}");
-            assert!(memory.may_try(&second), "{outcome:?}: a term of its own");
+            attempts.reconnected(&first);
+            assert_eq!(
+                attempts.may_try(&first),
+                outcome != Outcome::Started,
+                "{outcome:?}"
+            );
+            assert!(attempts.may_try(&second), "{outcome:?}: another term");
         }
     }
 
     #[test]
-    fn a_quorum_must_have_seen_it() {
+    fn witnesses_must_form_a_quorum() {
         let three = membership(&[&[1, 2, 3]], &[4]);
         assert_eq!(judge(&saw(&[(2, 1, 5)]), &three), Verdict::NoQuorum);
         assert_eq!(
@@ -391,7 +376,10 @@ mod tests {
             Verdict::NoQuorum,
             "a learner is no witness"
         );
-        assert_eq!(judge(&saw(&[(2, 1, 5), (3, 1, 5)]), &three), Verdict::Stands(2));
+        assert_eq!(
+            judge(&saw(&[(2, 1, 5), (3, 1, 5)]), &three),
+            Verdict::Candidate(2)
+        );
         let changing = membership(&[&[1, 2, 3], &[1, 4, 5]], &[]);
         assert_eq!(
             judge(&saw(&[(2, 1, 5), (3, 1, 5)]), &changing),
@@ -407,15 +395,24 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_log_stands_then_the_lowest_id() {
+    fn candidate_has_the_longest_log_then_the_lowest_id() {
         let five = membership(&[&[1, 2, 3, 4, 5]], &[6]);
-        let stands = |witnesses: &[(NodeId, u64, u64)]| judge(&saw(witnesses), &five);
-        assert_eq!(stands(&[(2, 1, 5), (3, 1, 6), (4, 1, 6)]), Verdict::Stands(3));
-        assert_eq!(stands(&[(2, 2, 1), (3, 1, 6), (4, 1, 6)]), Verdict::Stands(2));
-        assert_eq!(stands(&[(2, 1, 6), (3, 1, 6), (4, 1, 6)]), Verdict::Stands(2));
+        let candidate = |witnesses: &[(NodeId, u64, u64)]| judge(&saw(witnesses), &five);
         assert_eq!(
-            stands(&[(2, 1, 5), (3, 1, 5), (4, 1, 5), (6, 1, 9)]),
-            Verdict::Stands(2),
+            candidate(&[(2, 1, 5), (3, 1, 6), (4, 1, 6)]),
+            Verdict::Candidate(3)
+        );
+        assert_eq!(
+            candidate(&[(2, 2, 1), (3, 1, 6), (4, 1, 6)]),
+            Verdict::Candidate(2)
+        );
+        assert_eq!(
+            candidate(&[(2, 1, 6), (3, 1, 6), (4, 1, 6)]),
+            Verdict::Candidate(2)
+        );
+        assert_eq!(
+            candidate(&[(2, 1, 5), (3, 1, 5), (4, 1, 5), (6, 1, 9)]),
+            Verdict::Candidate(2),
             "a learner is no candidate"
         );
     }

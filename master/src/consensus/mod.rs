@@ -46,6 +46,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use mooncake_program::input::{PathKind, check_writable};
 use mooncake_proto::hello::{self, HelloConfig, HelloStream, Purpose, Secret};
 use mooncake_proto::pb::raft as pb;
 use mooncake_proto::pb::raft::raft_server::RaftServer;
@@ -364,6 +365,8 @@ async fn start_on_runtime(options: Options, listener: TcpListener) -> Result<Sta
         cluster_id: options.cluster_id.clone(),
         node_id: options.node_id,
     };
+    check_writable(&options.data_dir, PathKind::Directory)
+        .map_err(|why| StartError::Config(format!("--data-dir: {why}")))?;
     removal::check_note(&options.data_dir).map_err(StartError::Removed)?;
     let data_dir = options.data_dir.clone();
     let (machine, changes) = Machine::new();
@@ -444,7 +447,7 @@ async fn start_on_runtime(options: Options, listener: TcpListener) -> Result<Sta
         })?;
 
     let inbound = inbound::Inbound::new();
-    let watchman = early_election::Watchman {
+    let monitor = early_election::LeaderMonitor {
         raft: raft.clone(),
         inbound: inbound.clone(),
         shared: Arc::clone(&shared),
@@ -456,7 +459,7 @@ async fn start_on_runtime(options: Options, listener: TcpListener) -> Result<Sta
         reader.clone(),
         store.snapshot_inbox(),
         Arc::clone(&shared),
-        watchman.clone(),
+        monitor.clone(),
         Arc::clone(&peers),
     );
     let stop_serving = watch::Sender::new(false);
@@ -467,7 +470,7 @@ async fn start_on_runtime(options: Options, listener: TcpListener) -> Result<Sta
         }
     })?;
 
-    early_election::spawn(watchman.clone(), Arc::clone(&peers));
+    early_election::spawn(monitor.clone(), Arc::clone(&peers));
     let watches = leadership::spawn(&raft, reader.clone(), Arc::clone(&shared));
     let handle = Handle {
         inner: Arc::new(handle::Inner {
@@ -494,7 +497,7 @@ async fn start_on_runtime(options: Options, listener: TcpListener) -> Result<Sta
     tokio::spawn(health::exchange::run(handle.clone()));
     // An operator who sets the timers has said how long a leader may be silent.
     if options.timers == Timers::DEFAULT {
-        tokio::spawn(early_election::watch_silence(watchman, handle.clone()));
+        tokio::spawn(early_election::watch_silence(monitor, handle.clone()));
     }
     let removed = removal::watch(handle.clone(), options.data_dir.clone(), pristine);
     let bootstrap = match (options.bootstrap, pristine) {

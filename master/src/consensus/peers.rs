@@ -1,9 +1,7 @@
-//! Connections to the other masters: who is dialled, what is known of them, what is logged about them.
+//! Connections to the other masters, and the log of their failures.
 //!
-//! Guaranteed: one connection per peer and [`Lane`], whatever the number of clients openraft creates; a peer's
-//! state is logged when it changes, not with every failed heartbeat (20 a second).
-//!
-//! Not guaranteed: that a peer that is not logged as lost answers: a silence below [`QUIET`] is not reported.
+//! There is one connection per peer and [`Lane`], however many clients openraft creates. A peer's state is logged when it
+//! changes, not at every failed heartbeat, and failures that last less than [`QUIET`] are not logged.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -24,17 +22,16 @@ use super::considerate::Considerate;
 /// Largest Raft message. Appends are cut at [`MAX_APPEND_BYTES`](super::network::MAX_APPEND_BYTES); the rest is
 /// room for framing and one entry of the largest size.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 4 << 20;
-/// How long a peer must fail without a pause before that is worth a log line: heartbeats are late on a busy
-/// machine now and then.
+/// How long a peer must fail continuously before that is logged. On a busy machine, some heartbeats are late.
 const QUIET: Duration = Duration::from_secs(1);
-/// A peer that stays lost is mentioned again after this time.
+/// A peer that keeps failing is logged again after this time.
 const REMIND: Duration = Duration::from_secs(300);
-/// A lane that failed for this long gets a new connection: after a cut the old one may wait for many seconds in
-/// TCP's retransmission back-off although the peer answers again.
+/// A lane that has failed for this long gets a new connection. After a partition, the old one may stay in TCP's
+/// retransmission backoff for many seconds.
 const REDIAL: Duration = Duration::from_secs(2);
 
-/// Traffic of one kind has a connection of its own, so that a snapshot or a large append never stands in front of
-/// a heartbeat; and those that carry much are [`Considerate`], so that they do not on the way there either.
+/// Each kind of traffic has its own connection, so that a snapshot or a large append never delays a heartbeat. The bulk
+/// connections are [`Considerate`], so that they do not fill the network's queues either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Lane {
     /// Heartbeats, votes, transfer of leadership, probes.
@@ -48,7 +45,7 @@ pub(crate) enum Lane {
 struct Connection {
     address: String,
     channel: Channel,
-    /// Since when no call was answered in time.
+    /// Since when no call has had a timely response.
     failing_since: Option<Instant>,
 }
 
@@ -67,9 +64,8 @@ pub(crate) struct Peers {
     hello: Arc<HelloConfig>,
     me: NodeId,
     disk_id: String,
-    /// Held for a look-up or a line of bookkeeping, never over an await.
+    /// Neither lock is held across an await.
     connections: Mutex<HashMap<(NodeId, Lane), Connection>>,
-    /// Held as shortly.
     health: Mutex<HashMap<NodeId, Health>>,
 }
 
@@ -94,7 +90,7 @@ impl Peers {
         }
     }
 
-    /// A client on the lane's connection. Lazy: nothing is dialled before the first call.
+    /// A client on the lane's connection. It connects at the first call.
     pub(crate) fn client(&self, target: NodeId, address: &str, lane: Lane) -> RaftClient<Channel> {
         RaftClient::new(self.channel(target, address, lane))
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -121,19 +117,18 @@ impl Peers {
             .failing_since
             .is_some_and(|since| since.elapsed() > REDIAL);
         if connection.address != address || stuck {
-            // The clock starts again: the new connection has its chance before it is replaced.
+            // This resets `failing_since`, so the new connection has time to succeed.
             *connection = fresh();
         }
         connection.channel.clone()
     }
 
-    /// Asks whoever answers at an address who it is, on a connection of its own: nothing is noted about it, and it may
-    /// be nobody that is known.
+    /// Asks the master at an address for its identity, on a new connection. It need not be a member.
     pub(crate) async fn ask(&self, address: &str, timeout: Duration) -> Result<pb::ProbeResponse, String> {
         Ok(self.probe(address, timeout, Vec::new()).await?.into_inner())
     }
 
-    /// The same, and has it ask in turn at these addresses.
+    /// Like [`Self::ask`], and has that master probe further addresses.
     pub(crate) async fn probe(
         &self,
         address: &str,
@@ -153,7 +148,7 @@ impl Peers {
         }
     }
 
-    /// Notes that a call was answered.
+    /// Records a response.
     pub(crate) fn succeeded(&self, target: NodeId, lane: Lane) {
         if let Some(connection) = self.connections.lock().get_mut(&(target, lane)) {
             connection.failing_since = None;
@@ -176,7 +171,7 @@ impl Peers {
             > Some(since)
     }
 
-    /// Notes that an answer is late: if none comes, the lane is in trouble from here on.
+    /// Records that a response is late. If none comes, the lane counts as failing from now on.
     pub(crate) fn late(&self, target: NodeId, lane: Lane) {
         if let Some(connection) = self.connections.lock().get_mut(&(target, lane)) {
             connection.failing_since.get_or_insert_with(Instant::now);
@@ -186,8 +181,8 @@ impl Peers {
         health.failing_since.get_or_insert_with(Instant::now);
     }
 
-    /// Notes that a call failed. `refused`: the peer is there and wants nothing to do with us, which a person has to
-    /// look at; that is logged at once.
+    /// Records a failed call. `refused` means that the peer rejects this master, which needs an operator and is logged
+    /// immediately.
     pub(crate) fn failed(&self, target: NodeId, address: &str, lane: Lane, refused: bool, error: &str) {
         self.late(target, lane);
         let mut health = self.health.lock();
@@ -250,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_are_told_from_silence() {
+    fn refusal_is_distinguished_from_no_response() {
         assert!(describe(&tonic::Status::failed_precondition("another disk")).1);
         assert!(!describe(&tonic::Status::unavailable("gone")).1);
         let refusal = hello::HelloError::Refused {

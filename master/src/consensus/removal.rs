@@ -37,6 +37,10 @@ pub(crate) fn check_note(data_dir: &Path) -> Result<(), String> {
     let path = data_dir.join(NOTE_FILE);
     match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        // This reason has its own remedy.
+        Ok(text) if text.contains(&format!("`{NOTE_FILE}`")) => {
+            Err(format!("data folder {}: {}", data_dir.display(), text.trim()))
+        }
         Ok(text) => Err(format!(
             "data folder {}: {}. Move it away; to take this machine into the cluster again, start it with a new --node-id \
              and an empty --data-dir and add it (`mooncakectl cluster add`)",

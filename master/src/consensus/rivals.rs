@@ -8,7 +8,7 @@
 use super::{Handle, Identity, QUORUM_WITHIN};
 use futures_util::future::join_all;
 use mooncake_proto::pb::raft as pb;
-use mooncake_raft_store::{Membership, NodeId};
+use mooncake_raft_store::{FORMER_MEMBERS_FILE, Membership, NodeId};
 use std::{
     collections::BTreeSet,
     io,
@@ -16,8 +16,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// In the data directory, from a restore or recovery until the check has passed. One RPC address per line.
-const FILE: &str = "former-members";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A leader retries a member that does not respond more often than this.
 const LISTEN_TIME: Duration = Duration::from_secs(1);
@@ -27,6 +25,8 @@ const LISTEN_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct RivalCall {
     pub leader: NodeId,
     pub at: Instant,
+    /// How long before that a quorum had last confirmed the leader.
+    quorum_silence: Duration,
 }
 
 impl RivalCall {
@@ -38,18 +38,26 @@ impl RivalCall {
                 .get_node(&id)
                 .is_some_and(|node| node.disk_id == disk_id)
         };
+        let quorum_silence = Duration::from_millis(append.quorum_silence_ms);
         let is_rival = route.to_disk_id != me.disk_id
             && is_member(me.node_id, &me.disk_id)
             && !is_member(route.from_id, &route.from_disk_id)
-            && Duration::from_millis(append.quorum_silence_ms) < QUORUM_WITHIN;
+            && quorum_silence < QUORUM_WITHIN;
         is_rival.then(|| Self {
             leader: route.from_id,
             at: Instant::now(),
+            quorum_silence,
         })
+    }
+
+    /// An earlier quorum may have included the master that this one has replaced.
+    fn has_quorum_since(&self, since: Instant) -> bool {
+        self.at > since + self.quorum_silence
     }
 }
 
-/// The masters of the cluster that a data directory was restored or recovered from.
+/// The masters of the cluster that a data directory was restored or recovered from. Their file has one RPC address per line,
+/// and is deleted when the check has passed.
 pub(crate) struct FormerMembers {
     path: PathBuf,
     addresses: BTreeSet<String>,
@@ -61,12 +69,16 @@ impl FormerMembers {
         let lines = membership
             .nodes()
             .map(|(_, node)| format!("{}\n", node.rpc_address));
-        mooncake_program::atomic_file::write(&data_dir.join(FILE), &String::from_iter(lines), None)
+        mooncake_program::atomic_file::write(
+            &data_dir.join(FORMER_MEMBERS_FILE),
+            &String::from_iter(lines),
+            None,
+        )
     }
 
     /// `None` if the master has nothing to check.
     pub(super) fn read(data_dir: &Path) -> io::Result<Option<Self>> {
-        let path = data_dir.join(FILE);
+        let path = data_dir.join(FORMER_MEMBERS_FILE);
         let text = match std::fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             text => text?,
@@ -78,11 +90,15 @@ impl FormerMembers {
 
 /// Dismisses this master if it must give way to a rival. With `former`, Raft must have been started without elections.
 pub(super) async fn watch(handle: Handle, former: Option<FormerMembers>) {
-    let shared = &handle.inner.shared;
+    let (shared, started) = (&handle.inner.shared, Instant::now());
     let dismiss = |reason: String| drop(shared.dismissed.send_replace(Some(reason)));
     if let Some(FormerMembers { path, addresses }) = former {
         let (quorum, ()) = tokio::join!(find_quorum(&handle, addresses), tokio::time::sleep(LISTEN_TIME));
-        let rival = quorum.or(shared.rival.borrow().map(|call| call.leader));
+        let call = shared
+            .rival
+            .borrow()
+            .filter(|call| call.has_quorum_since(started));
+        let rival = quorum.or(call.map(|call| call.leader));
         let serves = handle.leadership().borrow().leader.is_some();
         if let Some(id) = rival.filter(|_| !serves) {
             return dismiss(format!(
@@ -114,7 +130,7 @@ pub(super) async fn watch(handle: Handle, former: Option<FormerMembers>) {
     }
 }
 
-/// Asks the former members, those in `--initial-cluster`, and then the members that they name. Returns one of a rival.
+/// Asks the former members, those in `--initial-cluster`, and then the members that they name. Returns the id of a master in a rival cluster.
 async fn find_quorum(handle: &Handle, mut addresses: BTreeSet<String>) -> Option<NodeId> {
     let inner = &handle.inner;
     let ask = async |addresses: &BTreeSet<String>| {

@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::bootstrap::knows_a_cluster;
-use super::early_election::Watchman;
+use super::early_election::LeaderMonitor;
 use super::peers::Peers;
 use super::rivals::RivalCall;
 use super::shared::{Shared, TakenFor};
@@ -39,7 +39,7 @@ pub(crate) struct Service {
     pub(crate) reader: StateReader,
     pub(crate) inbox: SnapshotInbox,
     pub(crate) shared: Arc<Shared>,
-    pub(crate) watchman: Watchman,
+    pub(crate) monitor: LeaderMonitor,
     pub(crate) peers: Arc<Peers>,
     pub(crate) incoming: Semaphore,
     /// The last refusal that was logged, so that one stray master does not fill the log. Held for a comparison.
@@ -55,7 +55,7 @@ impl Service {
         reader: StateReader,
         inbox: SnapshotInbox,
         shared: Arc<Shared>,
-        watchman: Watchman,
+        monitor: LeaderMonitor,
         peers: Arc<Peers>,
     ) -> Self {
         Self {
@@ -63,7 +63,7 @@ impl Service {
             reader,
             inbox,
             shared,
-            watchman,
+            monitor,
             peers,
             incoming: Semaphore::new(MAX_INCOMING_SNAPSHOTS),
             refused: Mutex::default(),
@@ -249,8 +249,8 @@ fn judge(
         let (caller, me) = (route.from_id, identity.node_id);
         return Err(Refusal::Caller(format!(
             "master {caller} (disk {}) knows master {me} by disk {}, but it has disk {} and another cluster. If master {me} was \
-             restored or recovered on purpose, master {caller} belongs to an old life of this cluster. Stop master {caller} and \
-             delete its data folder only in that case; otherwise stop master {me}",
+             restored or recovered on purpose, master {caller} belongs to an old life of this cluster (an earlier recovery epoch). Stop master {caller} and \
+             delete its data directory only in that case; otherwise stop master {me}",
             route.from_disk_id, route.to_disk_id, identity.disk_id,
         )));
     }
@@ -443,7 +443,7 @@ impl raft_server::Raft for Service {
     ) -> Result<Response<pb::LeaderGoneResponse>, Status> {
         self.check(&request, request.get_ref().route.as_ref(), Caller::Any)?;
         let leader = wire::vote_from_pb(request.get_ref().leader.as_ref()).map_err(malformed)?;
-        let seen = self.watchman.witness(&leader).await;
+        let seen = self.monitor.witness(&leader).await;
         Ok(Response::new(wire::leader_gone_to_pb(&seen)))
     }
 

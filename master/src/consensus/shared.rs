@@ -45,7 +45,7 @@ pub(crate) struct Shared {
     pub(crate) stats: Stats,
 }
 
-/// A leader's word that its cluster knows this master's id with a disk that is not the one here.
+/// A leader has reported that its cluster knows this master's id with another disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TakenFor {
     /// The disk that it knows.

@@ -70,6 +70,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 const POOL_IDLE_PER_HOST: usize = 2048;
 /// Idle connections are closed before the other end does it.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// After a transfer, the old leader's response may arrive later than the new leader's first heartbeat.
+const TRANSFER_GRACE: Duration = Duration::from_millis(250);
 /// Most sends of one request: leaders that die one after another must not keep it for ever.
 const MAX_SENDS: u32 = 8;
 /// Pause before looking again, where no news of a new leader comes first.
@@ -237,6 +239,8 @@ async fn dispatch(
     let own_id = ctx.consensus.identity().node_id;
     let mut watch = ctx.consensus.leadership();
     let mut hold_until = Instant::now() + ctx.options.hold;
+    // A deletion that may have committed is not sent again: it could hit content that was distributed since.
+    let is_sent_once = matches!(kind, Kind::Lifecycle | Kind::Token);
     let mut maybe_done = false;
     let mut sends = 0;
     let mut asked = false;
@@ -288,10 +292,16 @@ async fn dispatch(
                 let deadline = ANSWER_TIMEOUT + left.or(listing).unwrap_or_default();
                 let began = Instant::now();
                 asked = true;
+                // An old leader that died or was cut off never responds.
+                let is_lost = async {
+                    leader_changed(&mut watch, &view).await;
+                    if is_sent_once {
+                        tokio::time::sleep(TRANSFER_GRACE).await;
+                    }
+                };
                 let sent = tokio::select! {
                     sent = forwarder.send(ctx, kind, &address, &parts, uri, &prepared, deadline) => sent,
-                    // It died or was cut off: do not wait for it.
-                    () = leader_changed(&mut watch, &view) => Sent::Lost(format!("the leader changed while {address} served it")),
+                    () = is_lost => Sent::Lost(format!("the leader changed while {address} served it")),
                     () = ctx.stopping.cancelled(), if wait.is_some() => {
                         return Err(ApiError::new(ProblemCode::Draining, "this master is stopping; poll another one"));
                     }
@@ -326,11 +336,7 @@ async fn dispatch(
                 return Err(ApiError::new(ProblemCode::NoLeader, detail));
             }
         }
-        // A deletion that may have committed is not sent again: it could hit content that was distributed since.
-        if Instant::now() >= hold_until
-            || sends >= MAX_SENDS
-            || (matches!(kind, Kind::Lifecycle | Kind::Token) && maybe_done)
-        {
+        if Instant::now() >= hold_until || sends >= MAX_SENDS || (is_sent_once && maybe_done) {
             return Err(given_up(kind, maybe_done, &last, &prepared, &parts).await);
         }
         let pause = PAUSE.min(hold_until.saturating_duration_since(Instant::now()));
@@ -409,7 +415,13 @@ pub(super) fn forwarded_for(headers: &HeaderMap) -> Vec<IpAddr> {
         .get_all(HEADER_FORWARDED_FOR)
         .iter()
         .flat_map(|value| value.as_bytes().split(|byte| *byte == b','))
-        .filter_map(|address| str::from_utf8(address).ok()?.trim().parse().ok())
+        // Some proxies add the port.
+        .filter_map(|address| {
+            mooncake_proto::dns::split(str::from_utf8(address).ok()?.trim())
+                .0
+                .parse()
+                .ok()
+        })
         .collect();
     addresses.split_off(addresses.len().saturating_sub(MAX_FORWARDED_FOR))
 }

@@ -33,7 +33,8 @@ pub fn run(arguments: Vec<OsString>) -> ExitCode {
     };
     match done {
         Ok(report) => {
-            println!("{report}");
+            // The work is done, even if nobody reads this.
+            let _ = std::io::Write::write_all(&mut std::io::stdout(), format!("{report}\n").as_bytes());
             ExitCode::SUCCESS
         }
         Err(why) => {

@@ -9,7 +9,7 @@ use mooncake_proto::backup::{self, Backup};
 use mooncake_proto::digest::Digest;
 use mooncake_raft_store::{
     Membership, NewLife, Node, NodeId, SnapshotMeta, StoredMembership, Vote, create_folder,
-    decode_snapshot_meta, log_id,
+    decode_snapshot_meta, is_vacant, log_id,
 };
 use mooncake_state::State;
 
@@ -57,9 +57,14 @@ pub(super) fn run(flags: &RestoreFlags) -> Result<String, String> {
         .get_node(&id)
         .map(|node| node.disk_id.clone())
         .unwrap_or_default();
+    // First, so that no finished directory can lack it.
+    if is_vacant(&flags.data_dir) {
+        let former = decode_snapshot_meta(&backup.meta).map_err(|error| error.to_string())?;
+        std::fs::create_dir_all(&flags.data_dir)
+            .map_err(|error| format!("cannot create {}: {error}", flags.data_dir.display()))?;
+        FormerMembers::write(&flags.data_dir, former.last_membership.membership())?;
+    }
     create_folder(&flags.data_dir, &cluster_id, id, &disk_id, &new).map_err(|error| error.to_string())?;
-    let former = decode_snapshot_meta(&backup.meta).map_err(|error| error.to_string())?;
-    FormerMembers::write(&flags.data_dir, former.last_membership.membership())?;
     let rest: Vec<String> = members
         .0
         .keys()
@@ -75,12 +80,17 @@ pub(super) fn run(flags: &RestoreFlags) -> Result<String, String> {
             rest.join(", ")
         ),
     };
+    let effect = match cluster_id == info.cluster_id {
+        true => {
+            "nodes obey it and refuse masters of the old one\n  old masters     must never start again: delete their data folders"
+        }
+        false => "the original cluster and its nodes are not affected, because their cluster id differs",
+    };
     Ok(format!(
         "Data folder {} is now master {id} of the cluster {cluster_id}.\n\
          \x20 from            {} of {}, log index {}: {}\n\
          \x20 members         {members}\n\
-         \x20 recovery epoch  {} -> {epoch}: nodes obey it and refuse masters of the old one\n\
-         \x20 old masters     must never start again: delete their data folders\n\
+         \x20 recovery epoch  {} -> {epoch}: {effect}\n\
          {next}",
         flags.data_dir.display(),
         flags.snapshot.display(),

@@ -29,6 +29,11 @@ impl standby_server::Standby for Standby {
         let _permit = (self.capacity.try_acquire())
             .map_err(|_| Status::resource_exhausted("too many nodes are waiting"))?;
         let (consensus, session) = (&self.ctx.consensus, request.get_ref());
+        if session.disk_id != consensus.identity().disk_id {
+            return Err(Status::failed_precondition(
+                "this address now belongs to another master",
+            ));
+        }
         if let Some(peer) = request.extensions().get::<PeerInfo>() {
             consensus.health().heard_node(&peer.node_id, Contact::Standby);
         }

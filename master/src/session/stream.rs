@@ -293,15 +293,16 @@ impl Opening {
         drop(guard);
     }
 
-    fn welcome(&self, leadership: &Leadership, incarnation: u64) -> pb::Welcome {
+    fn welcome(&self, leadership: &Leadership, incarnation: u64) -> wire::Welcome {
         let cluster = self.ctx.consensus.cluster();
-        pb::Welcome {
+        wire::Welcome {
             term: leadership.term,
             recovery_epoch: self.ctx.consensus.state().recovery_epoch(),
             incarnation,
             master_id: cluster.me.node_id.to_string(),
             heartbeat_interval_ms: self.ctx.options.heartbeat_interval.as_millis() as u32,
             serves_reclaim: true,
+            node_count: self.ctx.consensus.state().nodes().count() as u32,
             master_addresses: cluster.members.into_iter().map(|m| m.rpc_address).collect(),
         }
     }

@@ -45,7 +45,7 @@ impl Drop for FakeNode {
 /// How a master answered a registration.
 #[derive(Debug)]
 pub enum Opened {
-    Welcome(pb::Welcome),
+    Welcome(wire::Welcome),
     Redirect(String),
     Refused(pb::Refused),
 }

@@ -135,7 +135,8 @@ impl ClusterReport {
     }
 
     /// Derives [`Self::failure_tolerance`], which older masters omit, from the leader's view of the members.
-    pub fn count_tolerance(&self) -> Option<u32> {
+    /// The masters in `stopping` do not count.
+    pub fn count_tolerance(&self, stopping: &[u64]) -> Option<u32> {
         let status = &self.health.status;
         if status.leader_id != Some(status.served_by) || self.health.has_quorum == Some(false) {
             return None;
@@ -145,10 +146,17 @@ impl ClusterReport {
             let is_sick = |problem: &MasterProblem| problem.id == member.id && problem.code.is_sickness();
             let keeps_up = member.lag.is_some_and(|lag| lag <= MAX_READY_LAG)
                 && (member.silent_ms).is_some_and(|ms| Duration::from_millis(ms) < TOLERANCE_SILENCE);
-            (keeps_up || member.id == status.served_by) && !self.problems.iter().any(is_sick)
+            (keeps_up || member.id == status.served_by)
+                && !stopping.contains(&member.id)
+                && !self.problems.iter().any(is_sick)
         };
         let quorum = voters().count() / 2 + 1;
         Some(voters().filter(is_healthy).count().saturating_sub(quorum) as u32)
+    }
+
+    /// The failure tolerance that the leader reports or, for an older leader, that its members show.
+    pub fn tolerance(&self) -> Option<u32> {
+        self.failure_tolerance.or_else(|| self.count_tolerance(&[]))
     }
 }
 
@@ -375,7 +383,7 @@ mod tests {
             (&[healthy, ("follower", MAX_READY_LAG + 1, Some(40))], 0),
         ] {
             assert_eq!(
-                report(followers).count_tolerance(),
+                report(followers).count_tolerance(&[]),
                 Some(expected),
                 "{followers:?}"
             );
@@ -386,8 +394,8 @@ mod tests {
             MasterProblemCode::MasterDiskStalled,
             String::new(),
         )];
-        assert_eq!(report.count_tolerance(), Some(0));
+        assert_eq!(report.count_tolerance(&[]), Some(0));
         report.health.status.served_by = 2;
-        assert_eq!(report.count_tolerance(), None, "a follower cannot tell");
+        assert_eq!(report.count_tolerance(&[]), None, "a follower cannot tell");
     }
 }

@@ -27,6 +27,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// A slower response shows a distant or overloaded master.
 const PROMPT: Duration = Duration::from_millis(Timers::DEFAULT.heartbeat_ms);
+/// A master that has resigned claims no nodes for this long, or their number would make it the leader again.
+const UNFIT_FOR: Duration = Duration::from_secs(600);
 
 pub(crate) async fn run(handle: Handle) {
     let mut checks = BTreeMap::<NodeId, JoinHandle<()>>::new();
@@ -70,6 +72,7 @@ async fn check(handle: Handle, term: u64, id: NodeId, node: Node, is_leader: boo
         let peer = state.peers.entry(id).or_default();
         peer.hold = version::hold_of(&response);
         peer.report = Some((convert(response.get_ref()), now));
+        peer.is_stopping = response.get_ref().is_stopping;
         peer.reach = Reach::of(response.into_inner());
     }
 }
@@ -123,10 +126,12 @@ impl health_server::Health for Service {
         let state = shared.health.0.lock();
         let caller = route.and_then(|route| state.peers.get(&route.from_id));
         let reach = state.nodes.reach();
+        let is_unfit = state.resigned.is_some_and(|at| at.elapsed() < UNFIT_FOR);
         Ok(version::response(HealthReport {
             http_failing_ms: caller.map_or(0, super::Peer::http_failing_ms),
+            is_stopping: state.is_stopping,
             has_resigned: state.has_resigned(),
-            node_count: reach.count as u32,
+            node_count: if is_unfit { 0 } else { reach.count as u32 },
             searching_nodes: reach.searching,
             ..convert(&state.own)
         }))

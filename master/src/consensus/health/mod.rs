@@ -51,9 +51,12 @@ struct State {
     work: Vec<Weak<Instant>>,
     /// Each with its latest probe.
     runtimes: Vec<(tokio::runtime::Handle, Weak<Instant>)>,
-    nodes: reach::HeardNodes,
+    nodes: reach::NodeContacts,
     /// When a forwarded request last got a response.
     forwarded: Option<Instant>,
+    is_stopping: bool,
+    /// When this master last resigned, in any term.
+    resigned: Option<Instant>,
     /// When a leader was last slow to respond.
     slow: Option<Instant>,
     /// The masters that are loading a snapshot, which shows no progress until it ends.
@@ -78,6 +81,7 @@ struct Peer {
     reach: reach::Reach,
     /// Its `--max-cluster-version`, as of that report.
     hold: Option<u32>,
+    is_stopping: bool,
     acknowledged: Option<LogId>,
     /// An acknowledged entry that it lacks.
     lost: Option<LogId>,
@@ -193,6 +197,21 @@ impl Health {
     /// Whether this leader is about to transfer leadership to a master that more nodes reach.
     pub(crate) fn is_bypassed(&self) -> bool {
         self.0.lock().is_bypassed
+    }
+
+    pub(crate) fn record_stopping(&self) {
+        self.0.lock().is_stopping = true;
+    }
+
+    /// The masters that have begun to shut down, as far as this one knows. Its own id is `me`.
+    pub(crate) fn stopping(&self, me: NodeId) -> Vec<NodeId> {
+        let state = self.0.lock();
+        let others = state
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.is_stopping)
+            .map(|(id, _)| *id);
+        others.chain(state.is_stopping.then_some(me)).collect()
     }
 
     pub(crate) fn forwarded(&self) {

@@ -1,4 +1,7 @@
 //! Which nodes reach this master, and whether another would be a better leader for the fleet.
+//!
+//! A leader is **bypassed** if clearly more nodes reach another voter. A node is **cut off** if it reaches another master but
+//! not the leader.
 
 use mooncake_proto::wire::raft::HealthReport;
 use std::{
@@ -9,7 +12,7 @@ use std::{
 /// A node with a session sends heartbeats more often than this.
 const SILENCE: Duration = Duration::from_secs(3);
 /// A running node contacts every master that it can reach within this time.
-const ROUND: Duration = Duration::from_secs(8);
+const CONTACT_TTL: Duration = Duration::from_secs(8);
 /// More nodes than this are not counted, nor are longer ids, which are not validated yet.
 const MAX_NODES: usize = 1 << 14;
 const MAX_ID_BYTES: usize = 300;
@@ -32,7 +35,7 @@ pub(crate) enum Contact {
 
 /// Each node's last contact with this master.
 #[derive(Default)]
-pub(super) struct HeardNodes(HashMap<String, (Contact, Instant)>);
+pub(super) struct NodeContacts(HashMap<String, (Contact, Instant)>);
 
 /// The nodes that reach another master, from its health report.
 #[derive(Clone, Debug, Default)]
@@ -45,7 +48,7 @@ pub(super) struct Reach {
 impl Reach {
     pub(super) fn of(report: HealthReport) -> Self {
         // Release 0.3.0 reports only whether any node has reached it.
-        let has_any = (report.node_silence_ms).is_some_and(|ms| Duration::from_millis(ms) < ROUND);
+        let has_any = (report.node_silence_ms).is_some_and(|ms| Duration::from_millis(ms) < CONTACT_TTL);
         Self {
             count: (report.node_count as usize).max(has_any.into()),
             searching: report.searching_nodes,
@@ -53,7 +56,7 @@ impl Reach {
     }
 }
 
-impl HeardNodes {
+impl NodeContacts {
     pub(super) fn record(&mut self, node: &str, contact: Contact, now: Instant) {
         if let Some(last) = self.0.get_mut(node) {
             *last = (contact, now);
@@ -62,10 +65,10 @@ impl HeardNodes {
         }
     }
 
-    /// Forgets the nodes that have been silent for a round. Returns the time since any other one searched here or had a
-    /// session, which is all that a leader of release 0.3.0 asks.
+    /// Forgets old contacts. Returns the time since the latest search or session, which a leader of release 0.3.0 reads from
+    /// the health report.
     pub(super) fn expire(&mut self, now: Instant) -> Option<Duration> {
-        self.0.retain(|_, (_, at)| now.duration_since(*at) < ROUND);
+        self.0.retain(|_, (_, at)| now.duration_since(*at) < CONTACT_TTL);
         let contacts = self
             .0
             .values()
@@ -116,8 +119,8 @@ mod tests {
     use super::*;
 
     /// A leader that has lost all but `connected` of eight nodes, and the time.
-    fn leader(connected: usize) -> (HeardNodes, Instant) {
-        let (mut heard, start) = (HeardNodes::default(), Instant::now());
+    fn leader(connected: usize) -> (NodeContacts, Instant) {
+        let (mut heard, start) = (NodeContacts::default(), Instant::now());
         for node in 0..8 {
             let at = if node < connected { start + SILENCE } else { start };
             heard.record(&node.to_string(), Contact::Session, at);
@@ -127,7 +130,7 @@ mod tests {
 
     /// A follower at which the first `standby` of eight nodes wait, and the last `searching` look for the leader.
     fn follower(standby: usize, searching: usize) -> Reach {
-        let (mut heard, now) = (HeardNodes::default(), Instant::now());
+        let (mut heard, now) = (NodeContacts::default(), Instant::now());
         (0..standby).for_each(|node| heard.record(&node.to_string(), Contact::Standby, now));
         (8 - searching..8).for_each(|node| heard.record(&node.to_string(), Contact::Search, now));
         heard.reach()
@@ -162,15 +165,15 @@ mod tests {
     }
 
     #[test]
-    fn node_counts_once_and_for_one_round() {
-        let (mut heard, start) = (HeardNodes::default(), Instant::now());
+    fn node_counts_once_and_until_its_contact_expires() {
+        let (mut heard, start) = (NodeContacts::default(), Instant::now());
         for (node, at) in [("a", start), ("b", start), ("b", start + SILENCE)] {
             heard.record(node, Contact::Search, at);
         }
         assert_eq!(heard.reach().count, 2);
-        assert_eq!(heard.expire(start + ROUND), Some(ROUND - SILENCE));
+        assert_eq!(heard.expire(start + CONTACT_TTL), Some(CONTACT_TTL - SILENCE));
         assert_eq!(heard.reach().count, 1);
-        assert_eq!(heard.expire(start + ROUND + SILENCE), None);
+        assert_eq!(heard.expire(start + CONTACT_TTL + SILENCE), None);
     }
 
     #[test]

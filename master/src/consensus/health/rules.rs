@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) const TICK_MS: u64 = 100;
 /// A leader with the default timers resigns after its disk or state machine has stalled for this long.
 const RESIGN_MS: u64 = 2_000;
-/// The same for a write to its log. The followers write the same entries, so it shows sooner that their disks are better.
+/// It resigns sooner if a write to its log hangs: the followers write the same entries, which shows that their disks are better.
 /// A master with slower syncs than this could not be elected either.
 const LOG_RESIGN_MS: u64 = 900;
 /// No write can succeed through a master that takes this long.
@@ -85,8 +85,8 @@ pub(super) fn sickness(id: NodeId, report: &HealthReport) -> Option<MasterProble
     ))
 }
 
-/// What a leader knows.
-pub(super) struct Standing<'a> {
+/// What a leader knows of its own health and the other voters'.
+pub(super) struct LeaderView<'a> {
     pub own: HealthReport,
     /// How long its current write to the log has taken.
     pub log_stall_ms: u64,
@@ -98,7 +98,7 @@ pub(super) struct Standing<'a> {
     pub voters: &'a [BTreeSet<NodeId>],
 }
 
-impl Standing<'_> {
+impl LeaderView<'_> {
     /// What the leader has failed to do, if a quorum that does much better can replace it without its vote.
     /// No limit is below `min_ms`.
     pub fn reason_to_resign(&self, min_ms: u64) -> Option<(&'static str, u64)> {
@@ -130,13 +130,13 @@ mod tests {
     use super::*;
 
     /// Of master 1, with the recent stalls of masters 2 and up.
-    fn standing<'a>(own: [u64; 3], others: &[u64], voters: &'a [BTreeSet<NodeId>]) -> Standing<'a> {
+    fn view<'a>(own: [u64; 3], others: &[u64], voters: &'a [BTreeSet<NodeId>]) -> LeaderView<'a> {
         let [disk_stall_ms, apply_stall_ms, work_stall_ms] = own;
         let report = |&recent_stall_ms| HealthReport {
             recent_stall_ms,
             ..Default::default()
         };
-        Standing {
+        LeaderView {
             own: HealthReport {
                 disk_stall_ms,
                 apply_stall_ms,
@@ -168,7 +168,7 @@ mod tests {
             ([9_000, 0, 0], &[0, 0], &joint, false),
             ([9_000, 0, 0], &[0, 0, 0], &joint, true),
         ] {
-            let reason = standing(own, others, voters).reason_to_resign(0);
+            let reason = view(own, others, voters).reason_to_resign(0);
             assert_eq!(reason.is_some(), resigns, "{own:?} {others:?} {voters:?}");
         }
     }
@@ -182,12 +182,12 @@ mod tests {
             (900, [0, 300], 0, false),
             (900, [0, 0], 2_000, false),
         ] {
-            let standing = Standing {
+            let view = LeaderView {
                 log_stall_ms,
-                ..standing([log_stall_ms, 0, 0], &others, &voters)
+                ..view([log_stall_ms, 0, 0], &others, &voters)
             };
             assert_eq!(
-                standing.reason_to_resign(min_ms).is_some(),
+                view.reason_to_resign(min_ms).is_some(),
                 resigns,
                 "{log_stall_ms} {others:?}"
             );
@@ -198,16 +198,15 @@ mod tests {
     fn a_leader_resigns_over_its_http_port_only_if_no_other_is_blocked() {
         let voters = [[1, 2, 3].into()];
         for (failing, reaches_http, resigns) in [(2, true, true), (1, true, false), (2, false, false)] {
-            let mut standing = Standing {
+            let mut view = LeaderView {
                 reaches_http,
-                ..standing([0; 3], &[0, 0], &voters)
+                ..view([0; 3], &[0, 0], &voters)
             };
-            standing
-                .others
+            view.others
                 .values_mut()
                 .take(failing)
                 .for_each(|other| other.http_failing_ms = STUCK_MS);
-            assert_eq!(standing.reason_to_resign(0).is_some(), resigns);
+            assert_eq!(view.reason_to_resign(0).is_some(), resigns);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::{
     State,
-    rules::{self, MARGIN, STUCK_MS, Stall, Standing, TICK_MS},
+    rules::{self, LeaderView, MARGIN, STUCK_MS, Stall, TICK_MS},
 };
 use crate::consensus::{Handle, QUORUM_WITHIN};
 use mooncake_proto::{api::MasterProblem, pb::raft::HealthReport};
@@ -146,7 +146,7 @@ impl Watchdog {
             let peer = state.peers.get(&id).filter(|peer| peer.lost.is_none())?;
             Some((id, peer.current_report()?))
         };
-        let standing = Standing {
+        let view = LeaderView {
             own: state.own,
             log_stall_ms: self.log.ms(),
             reaches_http: state.peers.values().all(|peer| peer.http_failing.is_none()),
@@ -158,12 +158,13 @@ impl Watchdog {
         if state
             .silent_until
             .is_none_or(|until| until.elapsed() > RESIGN_AGAIN_AFTER)
-            && let Some((what, ms)) = standing.reason_to_resign(min_ms)
+            && let Some((what, ms)) = view.reason_to_resign(min_ms)
         {
             tracing::warn!(
                 term = metrics.current_term,
                 "giving up leadership: this master has not {what} for {ms} ms"
             );
+            state.resigned = Some(Instant::now());
             state.silent_until = Some(Instant::now() + 4 * election_timeout + SUCCESSION);
         }
     }
@@ -175,7 +176,10 @@ impl Watchdog {
         metrics: &RaftMetrics<TypeConfig>,
     ) -> Option<NodeId> {
         let candidates = metrics.membership_config.voter_ids().filter_map(|id| {
-            let peer = state.peers.get(&id).filter(|peer| peer.sickness(id).is_none())?;
+            let peer = state
+                .peers
+                .get(&id)
+                .filter(|peer| peer.sickness(id).is_none() && peer.http_failing.is_none())?;
             (peer.current_report()?.recent_stall_ms <= STUCK_MS / MARGIN).then_some((id, &peer.reach))
         });
         let better = candidates.filter(|(_, reach)| state.nodes.is_bypassed(reach, Instant::now()));

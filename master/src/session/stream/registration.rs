@@ -134,9 +134,9 @@ impl Opening {
         Err(refused(
             "old_recovery_epoch",
             format!(
-                "node {node} belongs to the recovery epoch {}, this master's cluster has {epoch}: it is left over from before \
-                 a restore or a recovery. Stop these masters and delete their data folders; or, if they are the right \
-                 ones, restore or recover them with --recovery-epoch above {} (and --force-epoch, if that is far from the time)",
+                "node {node} belongs to the recovery epoch {}, this master's cluster has {epoch}: it has obeyed masters that were \
+                 restored or recovered later. Find out which cluster is the right one. If it is the other, stop these masters. If it \
+                 is this one, stop the other and recover this one with --recovery-epoch above {} (and --force-epoch, if that is far from the time)",
                 highest.recovery_epoch, highest.recovery_epoch
             ),
         ))
