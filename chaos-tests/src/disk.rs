@@ -164,7 +164,15 @@ impl Disk {
 
     /// Unmounts and mounts it, as a restart of the machine does. No process may use it.
     pub fn power_cycle(&self) -> Result<()> {
-        command("umount", &[&self.mount.display().to_string()], "")?;
+        let unmount = || command("umount", &[&self.mount.display().to_string()], "");
+        // A checker may be hashing a file on it.
+        for _ in 0..100 {
+            if unmount().is_ok() {
+                return self.mount();
+            }
+            std::thread::sleep(std::time::Duration::from_millis(50));
+        }
+        unmount()?;
         self.mount()
     }
 

@@ -8,7 +8,7 @@ use crate::{
     checks::{self, Convergence, Elected, Evidence, Served, downloads::most_covered, log},
     cluster::{NODE_DOWN, SNAPSHOT_INSTALLED},
     history::{Concern, History, Phase},
-    nemesis::{Injected, Nemesis, Patient},
+    nemesis::{Injected, Nemesis, Patient, Sickness},
     process::Process,
     source::HttpSource,
     testbed::{BalancerKind, Testbed, TestbedOptions},
@@ -492,6 +492,7 @@ async fn read_all(
 async fn evidence(bed: &mut Testbed, history: &History, convergence: Vec<Convergence>) -> Result<Evidence> {
     let mut evidence = Evidence::of(history.records()?);
     evidence.convergence = convergence;
+    ignore_restored_masters(&mut evidence);
     evidence.served = served(bed)?;
     // Not asked politely: what was acknowledged is on the disk.
     bed.cluster.masters.iter_mut().for_each(Process::kill);
@@ -510,6 +511,21 @@ async fn evidence(bed: &mut Testbed, history: &History, convergence: Vec<Converg
     let disks: Vec<_> = disks.zip(bed.cluster.data_dirs.iter().cloned()).collect();
     evidence.replay(&disks, DEFAULT_CLUSTER_ID).await?;
     Ok(evidence)
+}
+
+/// A wrongly restored master has a state of its own, and no leader, until it exits.
+fn ignore_restored_masters(evidence: &mut Evidence) {
+    let names = [Patient::Leader, Patient::Follower].map(|patient| Sickness::WronglyRestored.name(patient));
+    let events = Vec::from_iter(
+        evidence
+            .events
+            .iter()
+            .filter(|event| names.contains(&event.name)),
+    );
+    evidence.masters.retain(|seen| {
+        let last = events.iter().rfind(|event| event.at_us <= seen.at_us);
+        seen.leader.is_some() || last.is_none_or(|event| event.phase != Phase::Injected)
+    });
 }
 
 fn served(bed: &Testbed) -> Result<Vec<Served>> {

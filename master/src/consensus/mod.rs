@@ -429,6 +429,7 @@ async fn start_on_runtime(options: Options, listener: TcpListener) -> Result<Sta
         newest_leader: watch::Sender::default(),
         dismissed: watch::Sender::default(),
         is_store_missing: false.into(),
+        may_have_rival: former.is_some().into(),
         snapshot_failed: tokio::sync::Notify::new(),
         rival: watch::Sender::default(),
         stats,

@@ -13,6 +13,7 @@ use std::{
     collections::BTreeSet,
     io,
     path::{Path, PathBuf},
+    sync::atomic::Ordering,
     time::{Duration, Instant},
 };
 
@@ -88,6 +89,13 @@ impl FormerMembers {
     }
 }
 
+impl Handle {
+    /// Until this is false, the master's state may be that of a backup which must not be served.
+    pub(crate) fn may_have_rival(&self) -> bool {
+        self.inner.shared.may_have_rival.load(Ordering::Acquire)
+    }
+}
+
 /// Dismisses this master if it must give way to a rival. With `former`, Raft must have been started without elections.
 pub(super) async fn watch(handle: Handle, former: Option<FormerMembers>) {
     let (shared, started) = (&handle.inner.shared, Instant::now());
@@ -110,6 +118,7 @@ pub(super) async fn watch(handle: Handle, former: Option<FormerMembers>) {
         if let Err(error) = std::fs::remove_file(&path) {
             tracing::warn!(%error, file = %path.display(), "cannot delete the list of former members");
         }
+        shared.may_have_rival.store(false, Ordering::Release);
         handle.inner.raft.runtime_config().elect(true);
     }
     let mut calls = shared.rival.subscribe();

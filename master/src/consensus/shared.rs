@@ -42,6 +42,8 @@ pub(crate) struct Shared {
     pub(crate) snapshot_failed: tokio::sync::Notify,
     /// The latest call from the leader of a [rival](super::rivals) cluster.
     pub(crate) rival: watch::Sender<Option<RivalCall>>,
+    /// This master was restored or recovered, and has yet to find that it has no rival.
+    pub(crate) may_have_rival: std::sync::atomic::AtomicBool,
     pub(crate) stats: Stats,
 }
 

@@ -221,6 +221,10 @@ async fn dispatch(
     }
     let consistency = params.consistency()?;
     if let (true, Consistency::Stale { min_index }) = (kind.is_read(), consistency) {
+        if ctx.consensus.may_have_rival() {
+            let detail = "this master was restored or recovered, and is checking for its former cluster; ask another one, or later";
+            return Err(ApiError::new(ProblemCode::NotCaughtUp, detail));
+        }
         wait_applied(ctx, min_index).await?;
         auth::recheck(ctx, &parts)?;
         parts.extensions.insert(consistency);
