@@ -564,7 +564,7 @@ async fn the_binary_elects_hands_over_and_comes_back() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_leader_is_replaced_without_waiting_for_a_time_out() {
     const NEVER: [&str; 4] = ["--election-min-ms", "600000", "--election-max-ms", "600001"];
-    const STANDS: &str = "standing for election at once";
+    const STANDS: &str = "dead or unresponsive: starting an election";
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 3);
     let ids = [1, 2, 3];

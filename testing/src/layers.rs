@@ -10,7 +10,7 @@ const MASTER: &[&str] = &[
     "request",
     "compat",
     "plan",
-    "context leader metrics",
+    "cluster_report context leader metrics",
     "audit caller",
     "proposals",
     "placement",

@@ -273,11 +273,11 @@ async fn the_upload_trusts_a_node_at_any_address_but_no_other_member() -> Result
         fleet.cluster.http_address(0).to_owned(),
     );
     tokio::spawn(async move {
-        let (mut near, mut far) = (
-            listener.accept().await?.0,
-            tokio::net::TcpStream::connect(master).await?,
-        );
-        tokio::io::copy_bidirectional(&mut near, &mut far).await
+        while let Ok((mut near, _)) = listener.accept().await {
+            let mut far = tokio::net::TcpStream::connect(&master).await?;
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+        }
+        anyhow::Ok(())
     });
     fleet.stop(0).await?;
     fleet.join(0, &format!("{ACCEPTS} {url}")).await?;

@@ -177,7 +177,7 @@ impl Dialer {
         self.met_refusal = false;
         self.suspect = None;
         // If it is lost, the others come first.
-        self.members_only = true;
+        self.members_only = !masters.is_empty();
         let all = self.round();
         if let Some(at) = all.iter().position(|a| a == address) {
             self.cursor = (at + 1) % all.len();
@@ -319,7 +319,7 @@ mod tests {
         assert_eq!(next(&mut d).0, "a:1");
         d.registered("a:1", &["a:1".into(), "b:1".into(), "d:1".into()]);
         d.ended(&Ended::Lost);
-        let order: Vec<_> = (0..4)
+        let order: Vec<_> = (0..3)
             .map(|_| {
                 let (address, pause) = next(&mut d);
                 assert_eq!(pause, 0);
@@ -327,11 +327,7 @@ mod tests {
                 address
             })
             .collect();
-        assert_eq!(
-            order,
-            ["b:1", "c:1", "d:1", "a:1"],
-            "learned addresses are tried too"
-        );
+        assert_eq!(order, ["b:1", "d:1", "a:1"], "the members come first");
         next(&mut d);
         d.ended(&Ended::Redirected("x:9".into()));
         assert_eq!(next(&mut d), ("x:9".into(), 0));

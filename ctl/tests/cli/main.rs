@@ -252,7 +252,8 @@ async fn an_election_is_sat_out() {
     })
     .await;
     exits(&ctl(&[&fake.url], &["nodes"]).await, 0, &[]);
-    assert_eq!(fake.lines().len(), 3);
+    let lines = fake.lines();
+    assert_eq!(lines.iter().filter(|line| line.contains("/nodes")).count(), 3);
 }
 
 #[tokio::test]

@@ -566,7 +566,7 @@ mod tests {
         // Its own cluster knows the disk: it was restored or recovered, and whoever calls it by another one was not.
         let old_life = judge(&peer("1", "disk-1"), &route(1, "disk-1", 2, "disk-old"), &members).unwrap_err();
         assert!(
-            old_life.contains("Stop master 1 and delete its data folder"),
+            old_life.contains("Stop master 1 and delete its data directory"),
             "{old_life}"
         );
         assert!(!old_life.contains("come back as a new id"), "{old_life}");

@@ -364,7 +364,7 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
     for node in 0..3 {
         eventually("the node refuses the old masters", async || {
             let log = bed.cluster.clients[node].log();
-            Ok(log.contains("left over from before").then_some(()))
+            Ok(log.contains("restored or recovered later").then_some(()))
         })
         .await?;
     }
