@@ -5,6 +5,7 @@ use super::{
     declarations::{Declarations, Fault, Need, POINTER_BYTES, is_document, is_shard_index},
     names::{self, Series, is_trainer_file, join, split},
     pull::may_be_weights,
+    unused::{Unopened, is_supplied_component},
 };
 use crate::{Sample, spec};
 use mooncake_proto::api::Warning;
@@ -126,7 +127,26 @@ pub(crate) fn warnings(
         mut pointers,
         mut pages,
         mut partial,
-    ] = <[Sample; 7]>::default();
+        mut unstored,
+        mut unused,
+        mut supplied,
+    ] = <[Sample; 10]>::default();
+    let is_pointer = |path: &str, size: u64| match declared.faults.get(path) {
+        Some(fault) => matches!(fault, Fault::LfsPointer),
+        None => {
+            spec::format_of(path).is_some() && POINTER_BYTES.contains(&size) && !declared.read.contains(path)
+        }
+    };
+    let is_faulty =
+        |path: &str, size| size == 0 || is_pointer(path, size) || declared.faults.contains_key(path);
+    let unopened = Unopened::new(files, &layout, is_faulty);
+    let is_absent = |dir: &str| {
+        let prefix = join(dir, "");
+        sizes
+            .range(&*prefix..)
+            .next()
+            .is_none_or(|(path, _)| !path.starts_with(&prefix))
+    };
     // A conversion keeps the list of modules, but may have their weights in its main file.
     let is_converted =
         declared.is_mlx || (layout.at("").next().is_some() && layout.at("").all(|it| it.name.is_export));
@@ -134,6 +154,26 @@ pub(crate) fn warnings(
         let format = spec::format_of(path);
         if is_partial(path) || (size == 0 && format.is_some()) {
             partial.add(path);
+        }
+        if (is_faulty(path, size) && unopened.may_be_damaged(path))
+            || (is_pointer(path, size) && unopened.may_be_pointer(path))
+        {
+            unused.add(path);
+            continue;
+        }
+        // MLX renames tensors, and loads without the index that it copies.
+        if let Some(tensor) = declared.unstored.get(path).filter(|_| !declared.is_mlx) {
+            let lacking = match declared.faults.get(path) {
+                Some(Fault::Lacks(tensors)) => &tensors[..],
+                _ => &[],
+            };
+            match lacking
+                .iter()
+                .find(|name| !declared.moved.contains(&join(split(path).0, name)))
+            {
+                Some(tensor) => tensors.add(&format!("{path} ({tensor})")),
+                None => unstored.add(&format!("{path} ({tensor})")),
+            }
         }
         if size == 0
             && (matches!(format, Some("safetensors" | "gguf")) || format.and(Series::parse(path)).is_some())
@@ -147,12 +187,8 @@ pub(crate) fn warnings(
             Some(Fault::Hollow) => weights.add(&format!("the weights in {path}, whose tensors are empty")),
             Some(Fault::Cut(Some(declared))) => cut.add(&format!("{path} ({size} of {declared} bytes)")),
             Some(Fault::Cut(None)) => cut.add(path),
-            // MLX renames tensors, and loads without the index that it copies.
-            Some(Fault::Lacks(_)) if declared.is_mlx => {}
-            Some(Fault::Lacks(tensor)) => tensors.add(&format!("{path} ({tensor})")),
-            None if format.is_some() && POINTER_BYTES.contains(&size) && !declared.read.contains(path) => {
-                pointers.add(path)
-            }
+            Some(Fault::Lacks(_)) => {}
+            None if is_pointer(path, size) => pointers.add(path),
             None if size == 0 && (is_document(path, size) || path == "tokenizer.json") => {
                 cut.add(&format!("{path} (empty)"))
             }
@@ -173,6 +209,13 @@ pub(crate) fn warnings(
             } else if let Some(dir) = lacking(need, &layout, &sizes).filter(|dir| {
                 is_wanted(dir) && !(is_converted && matches!(need, Need::Weights(_)) && *dir != split(path).0)
             }) {
+                if matches!(need, Need::Component(_))
+                    && is_absent(dir)
+                    && is_supplied_component(dir, is_absent)
+                {
+                    supplied.add(dir);
+                    continue;
+                }
                 weights.add(&format!(
                     "the weights in {}/ that {path} declares",
                     if dir.is_empty() { "." } else { dir }
@@ -216,6 +259,21 @@ pub(crate) fn warnings(
             "web_page",
             "web pages instead of weights",
             "Check the address and the login, and download them again",
+        ),
+        unstored.warning(
+            "tensor_not_stored",
+            "shards without a tensor of their index that looks tied, renamed or unused",
+            "Check that the loader reports no newly initialized weights",
+        ),
+        supplied.warning(
+            "component_not_included",
+            "components that the pipeline declares but does not include",
+            "Pass them to the loader, or add them",
+        ),
+        unused.warning(
+            "unused_file_incomplete",
+            "Git LFS pointers or damaged files that the model loads without",
+            "Fetch them if you need them, or exclude them",
         ),
         partial.warning(
             "partial_download",
@@ -310,7 +368,16 @@ fn missing_shards<'a>(
                 || roles.iter().any(|role| *role == "output" || role.starts_with("model-rank-"))
                 || formats.iter().any(|format| *format != index.name.format)
         });
-        if index.size_bytes.is_none() && is_replaced {
+        // Shards of another series do not replace it: a loader finds shards only through their index.
+        let is_opened = shards.is_some() && !declared.is_mlx && {
+            let mut rivals = layout
+                .at(&index.name.home)
+                .filter(|it| !it.name.is_companion && !it.name.is_export)
+                .peekable();
+            let is_unindexed_series = |it: &Alternative| it.name == index.name && it.label.contains("*-of-");
+            rivals.peek().is_some() && rivals.all(is_unindexed_series)
+        };
+        if index.size_bytes.is_none() && is_replaced && !is_opened {
             continue;
         }
         if shards.is_none() {

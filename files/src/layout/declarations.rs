@@ -3,6 +3,7 @@
 use super::{
     headers::{self, Header, MAX_READ_BYTES, Numbers},
     names::{self, format_of, join, split},
+    unused::is_derived_tensor,
 };
 use crate::Sample;
 use serde::Deserialize;
@@ -70,8 +71,8 @@ pub(super) enum Fault {
     Hollow,
     /// With the length that the file declares, if that is known.
     Cut(Option<u64>),
-    /// The index has this tensor in the file.
-    Lacks(String),
+    /// The index has these tensors in the file, and the file has no others that could be them under a new name.
+    Lacks(Vec<String>),
 }
 
 /// Collects what has been read of a model.
@@ -87,6 +88,10 @@ pub struct Declarations {
     /// Those of them that have a valid header of this format.
     pub(super) safetensors: BTreeSet<String>,
     pub(super) unread: Sample,
+    /// For each shard that lacks tensors of its index, one of them. Without a fault, they look tied, computed or renamed.
+    pub(super) unstored: BTreeMap<String, String>,
+    /// Tensors that are in another shard than their index says, each after its shard's directory.
+    pub(super) moved: BTreeSet<String>,
     /// Saved by Apple's MLX.
     pub(super) is_mlx: bool,
     pub(super) numbers: BTreeMap<String, Numbers>,
@@ -227,15 +232,7 @@ impl Declarations {
                 self.numbers.insert(path.clone(), numbers);
                 self.is_mlx |= is_mlx;
                 self.safetensors.insert(path.clone());
-                let mut expected = self
-                    .indexes
-                    .values()
-                    .filter_map(|index| index.get(path))
-                    .flatten();
-                expected
-                    .find(|name| tensors.binary_search(name).is_err())
-                    .cloned()
-                    .map(Fault::Lacks)
+                self.compare_with_index(path, tensors)
                     .or(is_hollow.then_some(Fault::Hollow))
             }
             Header::Onnx(data) => {
@@ -250,6 +247,25 @@ impl Declarations {
         self.read.insert(read.path.clone());
         self.faults.extend(fault.map(|fault| (read.path, fault)));
         None
+    }
+
+    /// `tensors` are those of the shard at `path`, in sorted order.
+    fn compare_with_index(&mut self, path: &str, tensors: Vec<String>) -> Option<Fault> {
+        let index = self.indexes.values().find(|index| index.contains_key(path))?;
+        let expected = &index[path];
+        let absent = expected
+            .iter()
+            .filter(|name| tensors.binary_search(name).is_err());
+        let (derived, lacking): (Vec<_>, Vec<_>) = absent.cloned().partition(|name| is_derived_tensor(name));
+        let surplus = tensors.into_iter().filter(|name| !expected.contains(name));
+        let (moved, unknown): (Vec<_>, Vec<_>) =
+            surplus.partition(|name| index.values().any(|names| names.contains(name)));
+        self.moved
+            .extend(moved.iter().map(|name| join(split(path).0, name)));
+        if let Some(name) = lacking.first().or(derived.first()) {
+            self.unstored.insert(path.into(), name.clone());
+        }
+        (lacking.len() > unknown.len()).then_some(Fault::Lacks(lacking))
     }
 
     /// Serves reads one after the other. `read` fills the buffer from an offset of the file at a position in the list,

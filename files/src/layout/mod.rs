@@ -11,6 +11,7 @@ pub(crate) mod names;
 pub(crate) mod pull;
 pub(crate) mod select;
 pub(crate) mod summary;
+mod unused;
 pub(crate) mod update;
 
 use declarations::Declarations;

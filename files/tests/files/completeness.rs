@@ -212,6 +212,79 @@ fn an_index_decides_which_shards_exist_and_what_they_hold() {
 }
 
 #[test]
+fn tied_renamed_unused_and_moved_tensors_are_no_fault() {
+    let [one, two] = [1, 2].map(|n| format!("model-0000{n}-of-00002.safetensors"));
+    for (absent, first, second, expected) in [
+        ("encoder.embed_tokens.weight", &["a"][..], &["b"][..], ""),
+        ("rotary_emb.inv_freq", &["a"], &["b"], ""),
+        ("norm.gamma", &["a", "norm.weight"], &["b"], ""),
+        ("mlp.weight", &["a"], &["b", "mlp.weight"], ""),
+        ("mlp.weight", &["a"], &["b"], "missing_tensor"),
+        ("mlp.weight", &["a", "b"], &["b"], "missing_tensor"),
+    ] {
+        let index = json!({"weight_map": {"a": one, absent: one, "b": two}}).to_string();
+        let files = [
+            ("model.safetensors.index.json", index.as_bytes()),
+            (&one, &safetensors(first)),
+            (&two, &safetensors(second)),
+        ];
+        assert_eq!(faults(&files, ""), expected, "{absent} {first:?} {second:?}");
+    }
+}
+
+#[test]
+fn an_index_is_not_replaced_by_the_shards_of_another_series() {
+    let index = json!({"weight_map": {"a": "model-00001-of-00004.safetensors"}}).to_string();
+    let (index, old) = (
+        ("model.safetensors.index.json", index.as_bytes()),
+        safetensors(&["a"]),
+    );
+    let shard = ("model-00001-of-00001.safetensors", &old[..]);
+    assert_eq!(faults(&[index, shard], ""), "missing_shard");
+    assert_eq!(faults(&[index, shard, ("model.safetensors", &old)], ""), "");
+}
+
+#[test]
+fn only_pointers_that_a_loader_opens_are_a_fault() {
+    let pointer = format!(
+        "version https://git-lfs.github.com/spec/v1\noid sha256:{:064}\nsize 5\n",
+        0
+    );
+    for (fetched, unfetched, expected) in [
+        ("model.safetensors", "figures/a.png", ""),
+        ("model.safetensors", "training_args.bin", ""),
+        ("model.safetensors", "pytorch_model.bin", ""),
+        ("model.safetensors", "model.fp16.safetensors", ""),
+        ("model.safetensors", "onnx/model.onnx", ""),
+        ("model.safetensors", "original/consolidated.00.pth", ""),
+        ("m-Q4_K_M.gguf", "m-Q8_0.gguf", ""),
+        ("model.safetensors", "tokenizer.json", "lfs_pointer"),
+        ("model.safetensors", "vae/model.safetensors", "lfs_pointer"),
+        ("pytorch_model.bin", "model.safetensors", "lfs_pointer"),
+        ("model.fp16.safetensors", "model.safetensors", "lfs_pointer"),
+        ("m-Q4_K_M.gguf", "mmproj-F16.gguf", "lfs_pointer"),
+    ] {
+        let files = [(fetched, &[0xa5; 5000][..]), (unfetched, pointer.as_bytes())];
+        assert_eq!(faults(&files, ""), expected, "{unfetched} beside {fetched}");
+    }
+}
+
+#[test]
+fn a_pipeline_may_leave_a_text_encoder_and_its_tokenizer_to_its_caller() {
+    let class = json!(["transformers", "T"]);
+    let pipeline =
+        json!({"unet": class, "text_encoder_4": class, "tokenizer_4": class, "safety_checker": class})
+            .to_string();
+    let files = [
+        ("model_index.json", pipeline.as_bytes()),
+        ("unet/model.bin", b"x"),
+        ("tokenizer_4/vocab.txt", b"x"),
+    ];
+    let found = [1, 2, 3].map(|count| faults(&files[..count], ""));
+    assert_eq!(found, ["missing_file", "", "missing_file"]);
+}
+
+#[test]
 fn declared_components_need_weights_unless_they_are_excluded() {
     let pipeline =
         json!({"unet": ["diffusers", "UNet"], "tokenizer": ["transformers", "T"], "checker": [null, null]});
