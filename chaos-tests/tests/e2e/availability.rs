@@ -274,3 +274,20 @@ async fn doctor_warns_of_an_evicting_store_that_pins_have_filled() -> Result<()>
     })
     .await
 }
+
+#[tokio::test]
+async fn after_a_rollback_to_a_lost_version_every_new_node_falls_back() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    let lost = fleet.pin("create --all", "m@1", &[0]).await?;
+    let kept = fleet.pin("update", "m@2", &[0]).await?;
+    fleet.destroy(0).await?;
+    crate::lifecycle::flip(&fleet.sources.join("m-1/weights.bin"), 100)?;
+    fleet.join(1, "").await?;
+    fleet.wait_links(&[1], &kept).await?;
+    fleet.ok("pin rollback chat").await?;
+    // It joins between the two failed downloads, after which the source is left alone for minutes.
+    fleet.join(2, "").await?;
+    fleet.wait_links(&[1, 2], &kept).await?;
+    assert!(!fleet.has(2, &lost));
+    Ok(())
+}

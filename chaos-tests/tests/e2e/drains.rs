@@ -122,3 +122,18 @@ async fn a_refused_removal_names_the_other_stopped_holder() -> Result<()> {
         .fails("nodes remove n0:1", 2, "Return n1:1 to service")
         .await
 }
+
+#[tokio::test]
+async fn a_drain_goes_to_an_idle_node_instead_of_waiting_for_a_queued_job() -> Result<()> {
+    let fleet = Fleet::start(&["", "--max-transfers=1", ""]).await?;
+    let (model, slow) = (fleet.stage("m@r1", &[0]).await?, fleet.version("slow@r1")?);
+    fleet.source.hold_at(0);
+    for source in [fleet.over_http(&slow), model.to_string()] {
+        fleet
+            .ok(&format!("distribute {source} --seed=n1:1 --to=n1:1"))
+            .await?;
+    }
+    fleet.ok("nodes drain n0:1 --wait").await?;
+    assert!(fleet.has(2, &model) && !fleet.has(1, &model));
+    Ok(())
+}

@@ -29,6 +29,7 @@ pub(crate) struct NodeReport {
     /// It can send deltas.
     pub compresses: bool,
     pub free_bytes: u64,
+    pub max_transfers: Option<std::num::NonZeroU32>,
     /// The policy revision that its links follow.
     pub policy_revision: u64,
     /// Published copies that need repair.
@@ -76,6 +77,7 @@ impl NodeReport {
             can_check: session.reclaims_space,
             compresses: session.compresses,
             free_bytes: session.space.map_or(0, |space| space.free_bytes),
+            max_transfers: session.max_transfers,
             damaged: session.damaged.clone(),
             refused_pins: session.refused_pins.clone(),
             unsettled: unsettled.filter_map(held).collect(),

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{leader::Departure, plan::holds_sealed};
 use mooncake_proto::{
-    api::NodeStatus,
+    api::{JobKind, NodeStatus},
     ids::{ModelRef, NodeId},
 };
 
@@ -178,6 +178,22 @@ impl<'a> Round<'a> {
         }
     }
 
+    /// Whether other transfers take all of the node's `--max-transfers`.
+    fn would_queue(&self, model: &ModelRef, node: &NodeId) -> bool {
+        let state = self.state;
+        let limit = self
+            .reports
+            .nodes
+            .get(node)
+            .and_then(|report| report.max_transfers);
+        limit.is_some_and(|limit| {
+            let running = state
+                .models_on(node)
+                .filter(|other| state.is_under_way(other, node));
+            !state.is_under_way(model, node) && running.count() >= limit.get() as usize
+        })
+    }
+
     /// Starts a job that rereads the keeper or, without one, replicates the model to the best other node.
     pub(super) fn copy_elsewhere(
         &mut self,
@@ -188,10 +204,27 @@ impl<'a> Round<'a> {
         jobs: &mut usize,
     ) -> Progress {
         let state = self.state;
+        let size_bytes = state
+            .artifact(model)
+            .map_or(0, |artifact| artifact.total_size_bytes);
+        let has_idle_receiver = || {
+            state.nodes().any(|(id, _)| {
+                state.takes_new_work(id)
+                    && !state.is_staged(model, id)
+                    && self.reports.ready(id).is_some_and(|report| report.can_check)
+                    && self.ranking.fits(id, size_bytes)
+                    && !self.would_queue(model, id)
+            })
+        };
         let under_way = state.live_jobs_of(model).any(|(id, job)| {
             let views = job.targets.iter().zip(&job.views);
             let mut open = views.filter(|(target, view)| !view.is_finished() && state.is_in_service(target));
-            (keeper.is_none() || state.rereads(id)) && open.next().is_some()
+            // The planner's own jobs are first in every queue.
+            let is_own = matches!(state.job_kind(id), JobKind::Drain | JobKind::Repair);
+            (keeper.is_none() || state.rereads(id))
+                && open.any(|(target, _)| {
+                    is_own || keeper.is_some() || !self.would_queue(model, target) || !has_idle_receiver()
+                })
         });
         if under_way {
             *jobs += 1;
@@ -211,9 +244,6 @@ impl<'a> Round<'a> {
                 .is_some_and(|report| !report.can_check)
         };
         let (too_old, receivers): (Vec<_>, Vec<_>) = receivers.partition(is_too_old);
-        let size_bytes = state
-            .artifact(model)
-            .map_or(0, |artifact| artifact.total_size_bytes);
         let pins = Vec::from_iter(state.pins_of(model).map(|(_, pin)| pin));
         // Each failure moves a node to the back.
         let rank = |id: &&NodeId| {
@@ -225,6 +255,7 @@ impl<'a> Round<'a> {
             let is_preferred = is_in_pool && self.ranking.fits(id, size_bytes);
             (
                 last_tried(id),
+                self.would_queue(model, id) || !self.ranking.fits(id, size_bytes),
                 !is_selected,
                 !is_preferred,
                 self.ranking.as_receiver(model, size_bytes, id),

@@ -90,7 +90,8 @@ pub(super) fn progress<'a>(
                 } => Progress::Failed {
                     job,
                     error,
-                    failures,
+                    // Its own count stops growing while it waits for the retry.
+                    failures: failures.max(fault.wrong_content),
                     retry_ms: retry_ms.max(own_ms),
                 },
                 _ => Progress::Failed {
