@@ -24,6 +24,14 @@ fn main() -> ExitCode {
     if let Err(why) = logging::init(args.log_format, &args.log_level, "info") {
         return usage(&why);
     }
+    let is_root =
+        |arg: &std::ffi::OsString| arg == "--root" || arg.as_encoded_bytes().starts_with(b"--root=");
+    if std::env::args_os().filter(is_root).count() > 1 {
+        tracing::warn!(
+            root = %args.root.display(),
+            "--root is given more than once, and only the last one is used. To use several drives, join them into one volume"
+        );
+    }
     for (flag, address) in [
         ("--data-address", &args.data_address),
         ("--http-address", &args.http_address),

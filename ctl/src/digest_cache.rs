@@ -41,7 +41,7 @@ impl DigestCache {
 
     fn entry(&self, file: &Path, meta: &Metadata) -> Option<PathBuf> {
         let name = || Digest::sha256(file.as_os_str().as_encoded_bytes()).to_string();
-        (meta.len() >= MIN_BYTES).then(|| self.0.join(name()))
+        (meta.len() >= MIN_BYTES && mooncake_files::times_show_changes(file)).then(|| self.0.join(name()))
     }
 
     pub(crate) fn get(&self, file: &Path, meta: &Metadata) -> Option<Digest> {
@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn only_an_unchanged_file_that_had_settled_is_remembered() {
-        let dir = tempfile::tempdir().unwrap();
+        // The temporary directory may be in memory.
+        let dir = tempfile::tempdir_in(env::current_exe().unwrap().parent().unwrap()).unwrap();
         let (cache, path) = (DigestCache(dir.path().join("cache")), dir.path().join("w.bin"));
         let (file, digest) = (File::create(&path).unwrap(), Digest::sha256(b"w"));
         file.set_len(MIN_BYTES).unwrap();
@@ -105,6 +106,16 @@ mod tests {
             file.set_modified(modified).unwrap();
         }
         assert_eq!(cache.get(&path, &file.metadata().unwrap()), None);
+    }
+
+    #[test]
+    fn a_file_in_shared_memory_is_not_remembered() {
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let (cache, path) = (DigestCache(dir.path().join("cache")), dir.path().join("w.bin"));
+        File::create(&path).unwrap().set_len(MIN_BYTES).unwrap();
+        let meta = path.metadata().unwrap();
+        cache.put(&path, &meta, Digest::sha256(b"w"));
+        assert_eq!(cache.get(&path, &meta), None);
     }
 
     #[test]

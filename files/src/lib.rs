@@ -25,7 +25,7 @@ pub use layout::{
     summary::summarize,
     update::lost_in_update,
 };
-pub use local::{LocalFile, Tree, walk};
+pub use local::{LocalFile, Tree, times_show_changes, walk};
 pub use spec::{Entry, derive_revision, fingerprint, guess_format, hub_revision, manifest};
 
 use mooncake_proto::{api::Warning, manifest::MAX_FILES, text::cut};

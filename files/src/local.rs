@@ -5,10 +5,27 @@ use mooncake_proto::api::{ModelSpec, Warning};
 use std::{
     fs::{self, File},
     io,
-    os::unix::fs::{FileExt, PermissionsExt},
+    os::unix::fs::{FileExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
     time::SystemTime,
 };
+
+/// Whether every change to this file's content changes its times.
+///
+/// Memory filesystems ignore writes through a mapping. Images fix all times when they are built, and mounting another
+/// can give the same device and inode. An overlay or FUSE may hide such an image, whose times have no fraction.
+pub fn times_show_changes(path: &Path) -> bool {
+    const MEMORY: [u32; 3] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6]; // tmpfs, ramfs, hugetlbfs
+    const IMAGES: [u32; 4] = [0x7371_7368, 0xe0f5_e1e2, 0x28cd_3d45, 0x9660]; // SquashFS, EROFS, cramfs, ISO 9660
+    const STACKED: [u32; 2] = [0x794c_7630, 0x6573_5546]; // overlay, FUSE
+    let (Ok(filesystem), Ok(meta)) = (rustix::fs::statfs(path), path.metadata()) else {
+        return false;
+    };
+    match filesystem.f_type as u32 {
+        kind if STACKED.contains(&kind) => meta.ctime_nsec() != 0,
+        kind => !MEMORY.contains(&kind) && !IMAGES.contains(&kind),
+    }
+}
 
 /// One selected file.
 #[derive(Clone, Debug)]

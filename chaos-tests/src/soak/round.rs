@@ -516,12 +516,7 @@ async fn evidence(bed: &mut Testbed, history: &History, convergence: Vec<Converg
 /// A wrongly restored master has a state of its own, and no leader, until it exits.
 fn ignore_restored_masters(evidence: &mut Evidence) {
     let names = [Patient::Leader, Patient::Follower].map(|patient| Sickness::WronglyRestored.name(patient));
-    let events = Vec::from_iter(
-        evidence
-            .events
-            .iter()
-            .filter(|event| names.contains(&event.name)),
-    );
+    let events = Vec::from_iter(evidence.events.iter().filter(|event| names.contains(&event.name)));
     evidence.masters.retain(|seen| {
         let last = events.iter().rfind(|event| event.at_us <= seen.at_us);
         seen.leader.is_some() || last.is_none_or(|event| event.phase != Phase::Injected)

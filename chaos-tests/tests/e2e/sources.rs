@@ -1,6 +1,7 @@
 //! Jobs that name a source, and sources that change.
 
 mod buckets;
+mod gateways;
 mod hub;
 mod registry;
 mod signatures;

@@ -227,3 +227,19 @@ async fn min_free_is_kept_by_refusing_or_evicting() -> Result<()> {
     assert!(nodes.metric("disk_free_bytes").await? >= min_free);
     Ok(())
 }
+
+#[tokio::test]
+async fn a_second_file_system_below_the_root_is_named_before_the_transfer() -> Result<()> {
+    let fleet = crate::fleet::Fleet::start(&[""]).await?;
+    let (model, drive) = (fleet.version("m@r1")?, tempfile::tempdir_in("/dev/shm")?);
+    std::os::unix::fs::symlink(drive.path(), fleet.cluster.roots[0].join("test"))?;
+    fleet
+        .fails(
+            &format!("distribute {model} --all --watch"),
+            1,
+            "on another file system",
+        )
+        .await?;
+    assert_eq!(crate::lifecycle::fetched_bytes(&fleet.cluster, 0).await?, 0);
+    Ok(())
+}

@@ -160,6 +160,22 @@ pub(super) fn pin(version: &str) -> String {
     format!("{}{}", Checksum::SOURCE_VERSION_PREFIX, version.trim_matches('"'))
 }
 
+/// An ETag without its quotes, if it changes whenever the content does (RFC 9110, 8.8.1).
+pub(super) fn strong_etag(tag: &str) -> Option<&str> {
+    Some(tag.trim_matches('"')).filter(|tag| !tag.is_empty() && !tag.starts_with("W/"))
+}
+
+/// For a source whose metadata cannot tell two versions apart.
+pub(super) fn unversioned(why: &str) -> Warning {
+    Warning {
+        code: "source_unversioned".into(),
+        pointer: None,
+        detail: format!(
+            "{why}, so new content of the same size gets the same default revision. Choose a new revision whenever a file changes"
+        ),
+    }
+}
+
 /// The default model id of a single file.
 pub(super) fn stem(name: &str) -> String {
     Path::new(name)

@@ -50,7 +50,18 @@ impl backend::Source for Local {
                     && allow.allows_resolved(&path, real)
                     && allow.check_scope("", &real.to_string_lossy()).is_ok()
             };
-            mooncake_files::walk(&path, filter, allowed).map_err(|e| SourceError::from(e).into())
+            let mut tree = mooncake_files::walk(&path, filter, allowed).map_err(SourceError::from)?;
+            // Reproducible builds of container images set every modification time to 0 or 1.
+            let is_fixed = |file: &mooncake_files::LocalFile| {
+                file.modified <= Some(SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1))
+            };
+            let largest = tree.files.iter().max_by_key(|file| file.size_bytes);
+            if largest.is_some_and(|file| is_fixed(file) || !mooncake_files::times_show_changes(&file.real)) {
+                tree.warnings.push(listing::unversioned(
+                    "the files' times may not change with their content",
+                ));
+            }
+            Ok(tree)
         });
         let mut tree = super::context::finished(walk.await)?;
         tree.warnings.extend(tree.hub_cache_warning(lister.given));

@@ -15,9 +15,11 @@ use mooncake_proto::{
     ids::ModelRef,
     manifest::{BLOCK_SIZE_RANGE, MAX_BLOCKS, Manifest},
 };
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::{
     collections::BTreeSet,
     fs::{self, File},
+    path::Path,
     sync::{Arc, atomic::Ordering},
 };
 
@@ -137,6 +139,10 @@ impl Store {
         let final_path = self.root().join(naming::final_path(&new.model));
         let found = adopt::survey(&final_path, &new.manifest)?;
         let stagings = plumbing.own.join(STAGING);
+        check_same_mount(&stagings, &final_path).map_err(|why| StoreError::Invalid {
+            model: Box::new(new.model.clone()),
+            why,
+        })?;
         let staging = stagings.join(naming::key(&new.model));
         crash::step("begin::before_create_folder");
         fs::create_dir_all(&staging).map_err(io_error("create", &staging))?;
@@ -268,6 +274,26 @@ impl Artifact {
             let _ = self.flush_locked(&mut journal);
         }
         Ok(can_resume)
+    }
+}
+
+/// A model is published by a rename, which cannot leave its mount.
+fn check_same_mount(staging: &Path, final_path: &Path) -> Result<(), String> {
+    let mount = |path: &Path| {
+        let stat = statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).ok()?;
+        Some((stat.stx_dev_major, stat.stx_dev_minor, stat.stx_mnt_id))
+    };
+    let parent = final_path
+        .ancestors()
+        .skip(1)
+        .find_map(|path| Some((path, mount(path)?)));
+    match parent.zip(mount(staging)) {
+        Some(((path, other), own)) if other != own => Err(format!(
+            "{} is on another file system than the rest of the store. Remove that link or mount, and join the drives into one \
+             volume for --root, or run one client for each",
+            path.display()
+        )),
+        _ => Ok(()),
     }
 }
 

@@ -18,19 +18,36 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_files::{Entry, Filter};
-use mooncake_proto::failure::Code;
+use mooncake_proto::{failure::Code, manifest::Checksum};
 use object_store::{GetOptions, ObjectMeta, list::PaginatedListOptions, path::Path};
 use reqwest::{
     Response, StatusCode,
     header::{CONTENT_RANGE, ETAG},
 };
-use std::{collections::HashSet, ops::Range, sync::Arc};
+use std::{collections::HashSet, ops::Range, sync::Arc, time::UNIX_EPOCH};
 use url::Url;
 
 /// The size that gateways to a filesystem report for a directory.
 const DIRECTORY_BYTES: u64 = 4096;
 /// Concurrent requests that tell directories from files.
 const MAX_PROBES: usize = 32;
+
+/// Precedes the modification time that is the version of an object without a usable ETag.
+const MODIFIED: &str = "modified-";
+
+fn modified(object: &ObjectMeta) -> String {
+    format!("{MODIFIED}{}", object.last_modified.timestamp())
+}
+
+/// Whether the entry is pinned by a time that is missing, or so recent that another upload could get the same.
+fn is_unversioned(entry: &Entry) -> bool {
+    let checksum = Checksum::parse(entry.checksum.as_deref().unwrap_or_default());
+    let time = checksum
+        .source_version()
+        .and_then(|version| version.strip_prefix(MODIFIED));
+    let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    time.is_some_and(|time| !(1..now_s.saturating_sub(1)).contains(&time.parse().unwrap_or(0)))
+}
 
 /// An object, or the prefix of several.
 pub(super) struct Object {
@@ -100,7 +117,10 @@ impl Object {
             async move { store.get_opts(&self.key, options).await }
         };
         let result = self.call(fetcher, file, get).await?;
-        let etag = result.meta.e_tag.clone().unwrap_or_default();
+        let etag = match file.checksum.source_version() {
+            Some(listed) if listed.starts_with(MODIFIED) => modified(&result.meta),
+            _ => result.meta.e_tag.clone().unwrap_or_default(),
+        };
         let (range, size) = (result.range.clone(), result.meta.size);
         let body = result.into_stream().map_err(|e| failure::cause(&e));
         axum::http::Response::builder()
@@ -132,10 +152,11 @@ impl Object {
         if let Some(version) = &self.version {
             url.query_pairs_mut().append_pair("versionId", version);
         }
+        let etag = object.e_tag.as_deref().and_then(listing::strong_etag);
         Entry {
             path: path.into(),
             size_bytes: object.size,
-            checksum: object.e_tag.as_deref().map(listing::pin),
+            checksum: Some(listing::pin(etag.unwrap_or(&modified(object)))),
             url: url.into(),
         }
     }
@@ -256,7 +277,12 @@ impl Source for Object {
             filter.accept(name)?;
             (model_id, entries) = (listing::stem(name), vec![self.entry(name, &object)]);
         }
-        let warnings = listing::select(lister, filter, &mut entries).await?;
+        let mut warnings = listing::select(lister, filter, &mut entries).await?;
+        if entries.iter().any(is_unversioned) {
+            warnings.push(listing::unversioned(
+                "the store sends no usable ETag, and a modification time is missing or has only just passed",
+            ));
+        }
         Ok(Tree {
             provider: self.scheme,
             model_id,

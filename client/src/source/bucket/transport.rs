@@ -106,6 +106,11 @@ impl Transport {
                 .await
                 .map_err(|_| Failure::Network(format!("no response within {timeout:?}")))?
                 .map_err(network)?;
+        let response = if download {
+            http::correct_range_status(response)
+        } else {
+            response
+        };
         let (status, headers) = (response.status(), response.headers().clone());
         if !status.is_success() {
             let body = http::read_all(response, MAX_ERROR_BYTES, timeout)

@@ -1,7 +1,7 @@
 //! One request to a source, redirects included, and what its failure means.
 
 use super::{
-    head::{rate_limit_reset, retry_after},
+    head::{correct_range_status, rate_limit_reset, retry_after},
     scope::{Resolver, Scope, ScopeRefused},
     target::{Service, Target},
 };
@@ -256,14 +256,23 @@ impl Fetcher {
         url: &Url,
         headers: &HeaderMap,
     ) -> Result<Response, Trouble> {
-        let request = target.request(&self.client, method, url, headers.clone());
-        let request = request.header(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-        match tokio::time::timeout(self.head_timeout, request.send()).await {
-            Ok(response) => response.map_err(|e| broken(file, target, e)),
-            Err(_) => Err(Trouble::transient(format!(
-                "no answer within {:?}",
-                self.head_timeout
-            ))),
+        loop {
+            let had_token = target.has_token();
+            let request = target.request(&self.client, method.clone(), url, headers.clone());
+            let request = request.header(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+            let response = tokio::time::timeout(self.head_timeout, request.send()).await;
+            let response = response
+                .map_err(|_| Trouble::transient(format!("no answer within {:?}", self.head_timeout)))?;
+            let response = response.map_err(|e| broken(file, target, e))?;
+            // The hub refuses an expired login even for a public repository.
+            let is_refused =
+                had_token && response.status() == StatusCode::UNAUTHORIZED && target.is_origin(url);
+            if !(is_refused && target.drop_saved_login()) {
+                return Ok(match headers.contains_key(RANGE) {
+                    true => correct_range_status(response),
+                    false => response,
+                });
+            }
         }
     }
 
@@ -400,7 +409,7 @@ fn judge(file: &SourceFile, target: &Target, answer: Response) -> Result<Respons
         _ if !target.is_origin(answer.url()) => {}
         Service::Registry if status.is_client_error() => return Ok(answer),
         Service::Hub => {
-            if let Some((code, advice)) = hub::explain(&answer, target.has_token()) {
+            if let Some((code, advice)) = hub::explain(&answer, target.login()) {
                 return refused(code, advice);
             }
         }

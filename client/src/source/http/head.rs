@@ -1,8 +1,10 @@
 //! What the head of an answer says. Pure.
 
+use crate::source::listing::strong_etag;
 use reqwest::header::{
     CONTENT_LENGTH, CONTENT_RANGE, DATE, ETAG, HeaderMap, HeaderName, HeaderValue, LAST_MODIFIED,
 };
+use reqwest::{Response, ResponseBuilderExt, StatusCode};
 use std::time::{Duration, SystemTime};
 
 /// A `Content-Range: bytes …` header.
@@ -51,6 +53,27 @@ pub(super) fn content_length(headers: &HeaderMap) -> Option<u64> {
     number(headers.get(CONTENT_LENGTH)?.to_str().ok()?)
 }
 
+/// Gives a range the status 206 if a gateway has sent it, with its `Content-Range`, as 200.
+pub(in crate::source) fn correct_range_status(response: Response) -> Response {
+    let headers = response.headers();
+    let range = ContentRange::of(headers).and_then(|content| content.range);
+    let length = range.and_then(|(first, last)| last.checked_sub(first)?.checked_add(1));
+    if response.status() != StatusCode::OK || length.is_none() || content_length(headers) != length {
+        return response;
+    }
+    let mut builder = axum::http::Response::builder()
+        .status(StatusCode::PARTIAL_CONTENT)
+        .url(response.url().clone());
+    builder
+        .headers_mut()
+        .into_iter()
+        .for_each(|own| own.clone_from(headers));
+    builder
+        .body(reqwest::Body::from(response))
+        .expect("the parts are those of a response")
+        .into()
+}
+
 /// `Retry-After`, in seconds or as a date; none if it is absent or makes no sense.
 pub(super) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = headers.get(reqwest::header::RETRY_AFTER)?.to_str().ok()?.trim();
@@ -93,7 +116,10 @@ pub(super) struct Version {
 impl Version {
     pub(super) fn of(headers: &HeaderMap) -> Self {
         Self {
-            etag: headers.get(ETAG).cloned(),
+            etag: headers
+                .get(ETAG)
+                .filter(|tag| !matches!(tag.as_bytes(), b"" | b"\"\""))
+                .cloned(),
             last_modified: headers.get(LAST_MODIFIED).cloned(),
             date: headers.get(DATE).cloned(),
         }
@@ -102,11 +128,8 @@ impl Version {
     /// A value that changes whenever the content does (RFC 9110, 8.8.1). A modification time qualifies only once
     /// its second has passed.
     pub(super) fn strong_validator(&self) -> Option<String> {
-        if let Some(tag) = self.etag.as_ref().and_then(|tag| tag.to_str().ok())
-            && !tag.is_empty()
-            && !tag.starts_with("W/")
-        {
-            return Some(tag.trim_matches('"').to_owned());
+        if let Some(tag) = self.etag.as_ref().and_then(|tag| strong_etag(tag.to_str().ok()?)) {
+            return Some(tag.into());
         }
         let time =
             |value: &Option<HeaderValue>| httpdate::parse_http_date(value.as_ref()?.to_str().ok()?).ok();

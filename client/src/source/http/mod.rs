@@ -43,8 +43,9 @@ use tokio::sync::watch;
 pub(super) use {
     body::read_all,
     fetcher::{Fetcher, Trouble, is_content, protocol},
+    head::correct_range_status,
     retry::{read_body, read_range, retrying},
-    target::Target,
+    target::{Login, Target},
     web::Web,
 };
 

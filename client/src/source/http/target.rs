@@ -16,10 +16,24 @@ pub(super) enum Service {
     Registry,
 }
 
+/// Where a target's token is from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::source) enum Login {
+    Anonymous,
+    /// The operator has set it for this node.
+    Configured,
+    /// `hf auth login` has left it in the user's home directory.
+    Saved,
+    /// It was saved, and the hub has refused it. Requests go without it.
+    Refused,
+}
+
 pub(in crate::source) struct Target {
     pub(super) origin: Url,
     pub(super) service: Service,
     token: Option<HeaderValue>,
+    /// A leaf lock.
+    login: Mutex<Login>,
     /// Posted to `origin`, and never to where that redirects.
     form: Option<String>,
     /// Where the redirects ended, so that a signed URL is requested once and not for every range. A leaf lock.
@@ -34,16 +48,18 @@ impl Target {
             origin,
             service: Service::Web,
             token: None,
+            login: Mutex::new(Login::Anonymous),
             form: None,
             link: Mutex::default(),
             resolving: Default::default(),
         }
     }
 
-    pub(in crate::source) fn hub(origin: Url, token: Option<HeaderValue>) -> Self {
+    pub(in crate::source) fn hub(origin: Url, token: Option<HeaderValue>, login: Login) -> Self {
         Self {
             service: Service::Hub,
             token,
+            login: Mutex::new(login),
             ..Self::new(origin)
         }
     }
@@ -57,7 +73,20 @@ impl Target {
     }
 
     pub(super) fn has_token(&self) -> bool {
-        self.token.is_some()
+        matches!(self.login(), Login::Configured | Login::Saved)
+    }
+
+    pub(super) fn login(&self) -> Login {
+        *self.login.lock()
+    }
+
+    /// Returns whether later requests go without the token.
+    pub(super) fn drop_saved_login(&self) -> bool {
+        let mut login = self.login.lock();
+        if *login == Login::Saved {
+            *login = Login::Refused;
+        }
+        *login == Login::Refused
     }
 
     /// Whether `url` has the origin's scheme, host and port.
@@ -73,7 +102,9 @@ impl Target {
         url: &Url,
         mut headers: HeaderMap,
     ) -> RequestBuilder {
-        let token = headers.remove(AUTHORIZATION).or(self.token.clone());
+        let token = headers
+            .remove(AUTHORIZATION)
+            .or(self.token.clone().filter(|_| self.has_token()));
         headers.extend(
             token
                 .filter(|_| self.is_origin(url))

@@ -49,25 +49,17 @@ impl Source for Web {
             url: self.0.to_string(),
         }];
         let mut warnings = listing::select(lister, filter, &mut entries).await?;
-        let mut warn = |code: &str, detail: &str| {
-            warnings.push(Warning {
-                code: code.into(),
-                pointer: None,
-                detail: detail.into(),
-            })
-        };
         if version.is_none() {
-            warn(
-                "source_unversioned",
-                "the server sends no usable ETag or Last-Modified, so new content of the same size gets the same \
-                 default revision. Choose a new revision whenever the file changes",
-            );
+            warnings.push(listing::unversioned(
+                "the server sends no usable ETag or Last-Modified",
+            ));
         }
         if is_html {
-            warn(
-                "source_is_html",
-                "the URL serves a web page. Check that it is the download link",
-            );
+            warnings.push(Warning {
+                code: "source_is_html".into(),
+                pointer: None,
+                detail: "the URL serves a web page. Check that it is the download link".into(),
+            });
         }
         Ok(Tree {
             commit: None,

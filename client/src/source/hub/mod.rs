@@ -9,7 +9,7 @@ use super::{
     allow::append,
     backend::{Lister, Source, SourceError, Tree},
     context::{Context, SourceFile},
-    http::{self, Endpoint, Target, Trouble, protocol, retrying},
+    http::{self, Endpoint, Login, Target, Trouble, protocol, retrying},
     limits, listing, signed,
 };
 use async_trait::async_trait;
@@ -69,20 +69,21 @@ async fn saved_token() -> Option<String> {
 
 /// A request to the hub with this node's token. The token file is read each time, so that it can be rotated.
 async fn target(url: Url) -> Result<Target, SourceError> {
-    let token = match (variable("HF_TOKEN"), variable("HF_TOKEN_PATH")) {
-        (Some(token), _) => token,
-        (None, Some(path)) => tokio::fs::read_to_string(path)
-            .await
-            .map_err(|e| misconfigured(&format!("cannot read HF_TOKEN_PATH: {e}")))?,
+    let (token, login) = match (variable("HF_TOKEN"), variable("HF_TOKEN_PATH")) {
+        (Some(token), _) => (token, Login::Configured),
+        (None, Some(path)) => match tokio::fs::read_to_string(path).await {
+            Ok(token) => (token, Login::Configured),
+            Err(e) => return Err(misconfigured(&format!("cannot read HF_TOKEN_PATH: {e}"))),
+        },
         (None, None) => match saved_token().await {
-            Some(token) => token,
-            None => return Ok(Target::hub(url, None)),
+            Some(token) => (token, Login::Saved),
+            None => return Ok(Target::hub(url, None, Login::Anonymous)),
         },
     };
     let mut header = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
         .map_err(|_| misconfigured("the token contains a control character"))?;
     header.set_sensitive(true);
-    Ok(Target::hub(url, Some(header)))
+    Ok(Target::hub(url, Some(header), login))
 }
 
 /// Rewrites a hub's web URL as `hf://` if the allow list covers that. When `listing`, also rewrites those that
@@ -113,39 +114,46 @@ pub(super) fn recognize(location: Location, allow: &AllowList, listing: bool) ->
 }
 
 /// The error code and advice for a refusal by the hub.
-pub(super) fn explain(response: &Response, has_token: bool) -> Option<(Code, &'static str)> {
+pub(super) fn explain(response: &Response, login: Login) -> Option<(Code, &'static str)> {
     let code = response
         .headers()
         .get("x-error-code")
         .and_then(|code| code.to_str().ok());
-    Some(match (response.status().as_u16(), code, has_token) {
-        (401 | 403, Some("GatedRepo"), false) => (
-            Code::SourceForbidden,
-            "the repository is gated. Accept its terms on the hub, then set HF_TOKEN on this node",
-        ),
-        (401 | 403, Some("GatedRepo"), true) => (
-            Code::SourceForbidden,
-            "the repository is gated and this node's HF_TOKEN has no access. Accept its terms on the hub with that account",
-        ),
-        (404, Some("RevisionNotFound"), _) => (
-            Code::SourceNotFound,
-            "no such branch, tag or commit. Check the revision, and write a slash in it as %2F",
-        ),
-        (404, Some("EntryNotFound"), _) => (
-            Code::SourceNotFound,
-            "this revision has no such file. Check the path",
-        ),
-        // The hub does not tell anonymous callers whether a repository exists.
-        (401, _, false) | (404, ..) => (
-            Code::SourceNotFound,
-            "the repository does not exist or is private. Check its name, and HF_TOKEN on this node",
-        ),
-        (401 | 403, ..) => (
-            Code::SourceForbidden,
-            "access was denied. Check the repository's name, and HF_TOKEN on this node",
-        ),
-        _ => return None,
-    })
+    Some(
+        match (response.status().as_u16(), code, login != Login::Anonymous) {
+            (401 | 403, ..) if login == Login::Refused => (
+                Code::SourceForbidden,
+                "the hub refuses the login that is saved on this node, and has no public repository of that name. Run `hf auth login` \
+             there again, or set HF_TOKEN",
+            ),
+            (401 | 403, Some("GatedRepo"), false) => (
+                Code::SourceForbidden,
+                "the repository is gated. Accept its terms on the hub, then set HF_TOKEN on this node",
+            ),
+            (401 | 403, Some("GatedRepo"), true) => (
+                Code::SourceForbidden,
+                "the repository is gated and this node's HF_TOKEN has no access. Accept its terms on the hub with that account",
+            ),
+            (404, Some("RevisionNotFound"), _) => (
+                Code::SourceNotFound,
+                "no such branch, tag or commit. Check the revision, and write a slash in it as %2F",
+            ),
+            (404, Some("EntryNotFound"), _) => (
+                Code::SourceNotFound,
+                "this revision has no such file. Check the path",
+            ),
+            // The hub does not tell anonymous callers whether a repository exists.
+            (401, _, false) | (404, ..) => (
+                Code::SourceNotFound,
+                "the repository does not exist or is private. Check its name, and HF_TOKEN on this node",
+            ),
+            (401 | 403, ..) => (
+                Code::SourceForbidden,
+                "access was denied. Check the repository's name, and HF_TOKEN on this node",
+            ),
+            _ => return None,
+        },
+    )
 }
 
 #[derive(Deserialize)]

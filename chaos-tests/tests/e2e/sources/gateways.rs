@@ -1,0 +1,99 @@
+//! Servers and networks that stand between a node and its source.
+
+use super::*;
+use axum::{Router, extract::State};
+use std::sync::{
+    Arc,
+    atomic::{AtomicU8, Ordering},
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+};
+
+const SIZE: usize = 3 << 20;
+
+/// One object, `m/w.bin`, whose bytes and day of modification are `version`. It has an empty ETag, and ranges have status 200.
+async fn gateway(State(version): State<Arc<AtomicU8>>, request: Request) -> Response {
+    let day = version.load(Ordering::SeqCst);
+    if !request.uri().path().ends_with("w.bin") {
+        let object = format!(
+            "<Key>m/w.bin</Key><Size>{SIZE}</Size><ETag></ETag><LastModified>2024-01-0{day}T00:00:00.250Z</LastModified>"
+        );
+        return format!("<ListBucketResult><Contents>{object}</Contents></ListBucketResult>").into_response();
+    }
+    let modified = format!(
+        "{}, 0{day} Jan 2024 00:00:00 GMT",
+        ["Mon", "Tue"][usize::from(day) - 1]
+    );
+    let headers = [("etag", "\"\"".into()), ("last-modified", modified)];
+    (StatusCode::OK, headers, ranged(&request, &vec![day; SIZE])).into_response()
+}
+
+#[tokio::test]
+async fn a_gateway_with_empty_etags_and_ranges_as_200_serves_each_version() -> Result<()> {
+    let version = Arc::new(AtomicU8::new(1));
+    let (url, _server) = serve(Router::new().fallback(gateway).with_state(version.clone())).await?;
+    let environment = [("AWS_ENDPOINT_URL", &*url), ("AWS_SKIP_SIGNATURE", "true")];
+    let mut cluster = cluster(&["s3://", &url], &environment).await?;
+    for day in [1, 2] {
+        version.store(day, Ordering::SeqCst);
+        let model = directory(&[("w.bin", &vec![day; SIZE])])?;
+        for source in ["s3://bucket/m/", &format!("{url}/bucket/m/w.bin")] {
+            distribute(&mut cluster, &request(source), model.path()).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Has the public repository `org/m`, and refuses every token.
+async fn hub(request: Request) -> Response {
+    let path = request.uri().path();
+    if request.headers().contains_key("authorization") || !path.contains("/org/m/") {
+        return StatusCode::UNAUTHORIZED.into_response();
+    }
+    let file = json!({"type": "file", "path": "config.json", "size": 2, "oid": "9e26dfeeb6e641a33dae4961196235bdb965b21b"});
+    match path {
+        _ if path.contains("/revision/") => json!({"sha": "a".repeat(40)}).to_string().into_response(),
+        _ if path.contains("/tree/") => json!([file]).to_string().into_response(),
+        _ => ranged(&request, b"{}"),
+    }
+}
+
+/// A SOCKS5 server that leads every name to `upstream`.
+async fn socks(mut client: TcpStream, upstream: String) -> Result<()> {
+    let mut message = [0; 512];
+    for reply in [&[5, 0][..], &[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]] {
+        ensure!(
+            client.read(&mut message).await? > 0 && message[0] == 5,
+            "not SOCKS5"
+        );
+        client.write_all(reply).await?;
+    }
+    tokio::io::copy_bidirectional(&mut client, &mut TcpStream::connect(upstream).await?).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_public_model_arrives_through_socks_despite_an_expired_login() -> Result<()> {
+    let (url, _server) = serve(Router::new().fallback(hub)).await?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let proxy = format!("socks5h://{}", listener.local_addr()?);
+    let _proxy = AbortOnDropHandle::new(tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(socks(client, url.replace("http://", "")));
+        }
+    }));
+    let home = directory(&[("token", SECRET.as_bytes())])?;
+    let environment = [
+        // Nothing listens there.
+        ("HF_ENDPOINT", "http://localhost:1"),
+        ("HF_HOME", &home.path().to_string_lossy()),
+        ("HTTP_PROXY", &proxy),
+        ("NO_PROXY", "none.invalid"),
+    ];
+    let mut cluster = cluster(&["hf://"], &environment).await?;
+    let model = directory(&[("config.json", b"{}")])?;
+    distribute(&mut cluster, &request("hf://org/m"), model.path()).await?;
+    refused(&cluster, "hf://org/private", "hf auth login").await
+}
