@@ -109,7 +109,8 @@ impl Dialer {
 
     fn round(&self) -> Vec<String> {
         let mut all = self.addresses();
-        if self.members_only && !self.learned.is_empty() {
+        // A single address may only be that of a leader which named no members.
+        if self.members_only && self.learned.len() > 1 {
             all.retain(|address| self.learned.contains(address));
         }
         all
@@ -177,7 +178,7 @@ impl Dialer {
         self.met_refusal = false;
         self.suspect = None;
         // If it is lost, the others come first.
-        self.members_only = !masters.is_empty();
+        self.members_only = true;
         let all = self.round();
         if let Some(at) = all.iter().position(|a| a == address) {
             self.cursor = (at + 1) % all.len();
