@@ -484,8 +484,12 @@ def test_drill(sandbox: Sandbox, release: Path) -> None:
     (example,) = re.findall(
         r".*--fault 'kubectl.*", (REPO / "docs/drill.md").read_text()
     )
+    example = example.replace("-n mooncake", f"-n {NAMESPACE}")
+    # Nothing routes a Service here.
+    hosts = (f"mooncake-master-{n}.mooncake-master.{DOMAIN}" for n in range(3))
+    endpoints = ",".join(f"https://{host}:9003" for host in hosts)
     chart.sh(
-        f"export MOONCAKE_ENDPOINTS=https://mooncake-api.{DOMAIN}:9003 MOONCAKE_CA_FILE=ca.crt MOONCAKE_TOKEN={token}\n"
+        f"export MOONCAKE_ENDPOINTS={endpoints} MOONCAKE_CA_FILE=ca.crt MOONCAKE_TOKEN={token}\n"
         f"{example} --yes >&2",
         release,
     )
