@@ -207,10 +207,10 @@ pub enum MasterProblemCode {
     /// There are two voters, and both are needed.
     TooFewVoters,
     /// The leader of another cluster, which has a quorum, takes it for one of its own members.
-    ClusterSplit,
+    ClusterSplit = 8,
     /// A code from a later release.
     #[serde(other)]
-    Other,
+    Other = 7, // its released value
 }
 
 impl MasterProblemCode {
