@@ -8,9 +8,6 @@ use mooncake_tls::{Files, Identity, Mode, Tls};
 use reqwest::header::{AUTHORIZATION, HeaderMap};
 use std::{fs, io::Write as _, path::PathBuf};
 
-/// The name that the shipped load balancer configurations expect in masters' certificates.
-const MASTER_NAME: &str = "mooncake-master";
-
 /// The certificate authority and admin token of a secured cluster.
 #[derive(Debug)]
 pub struct Security {
@@ -57,11 +54,11 @@ impl Security {
     }
 
     /// Issues a process's certificate, switches its `endpoint` to HTTPS and returns its TLS flags.
-    fn enroll(&self, identity: &Identity, endpoint: &mut String, name: &str) -> Result<[String; 3]> {
+    fn enroll(&self, identity: &Identity, endpoint: &mut String) -> Result<[String; 3]> {
         *endpoint = endpoint.replace("http://", "https://");
         let url = reqwest::Url::parse(endpoint)?;
         let host = url.host_str().context("the endpoint has no host")?;
-        let Files { cert, key, ca } = self.issue(identity, &format!("{host},{name}"))?;
+        let Files { cert, key, ca } = self.issue(identity, host)?;
         Ok([("cert", cert), ("key", key), ("ca", ca)]
             .map(|(kind, file)| format!("--tls-{kind}-file={}", file.display())))
     }
@@ -107,7 +104,7 @@ impl Cluster {
             let identity = Identity::Node(self.nodes[client].clone());
             let args = self.clients[client].args_mut();
             args.retain(|arg| !arg.starts_with("--tls-"));
-            args.extend(security.enroll(&identity, &mut self.client_endpoints[client], "")?);
+            args.extend(security.enroll(&identity, &mut self.client_endpoints[client])?);
         }
         Ok(())
     }
@@ -118,7 +115,7 @@ impl Cluster {
             let identity = Identity::Master(self.ids[master].to_string());
             let args = self.masters[master].args_mut();
             args.retain(|arg| !arg.starts_with("--tls-"));
-            args.extend(security.enroll(&identity, &mut self.endpoints[master], MASTER_NAME)?);
+            args.extend(security.enroll(&identity, &mut self.endpoints[master])?);
         }
         Ok(())
     }

@@ -80,7 +80,7 @@ use std::{collections::HashSet, panic::AssertUnwindSafe, sync::Arc};
 use tokio::task::JoinSet;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// Most blocking calls under way at once; of the web's, [`limits::CONNECTIONS`] name look-ups.
+/// An upper bound on concurrent blocking calls. It includes one spare call per HTTP connection.
 pub const BLOCKING_CALLS: usize =
     limits::SOURCE_CALLS + limits::DISK_STEPS + limits::WRITES + limits::CONNECTIONS + limits::LOCAL_LISTINGS;
 

@@ -34,7 +34,7 @@ pub(super) fn access(endpoints: &[Endpoint], check: &mut Check) {
 /// Masters of one cluster know at least one disk in common. A restore or recovery gives every disk a new id.
 fn is_split(a: &ClusterStatus, b: &ClusterStatus) -> bool {
     let is_shared = |member: &MemberView| b.members.iter().any(|other| other.disk_id == member.disk_id);
-    !a.members.is_empty() && !b.members.is_empty() && !a.members.iter().any(is_shared)
+    !a.members.iter().any(is_shared)
 }
 
 /// Compares every endpoint with the first, and the masters at the members' addresses with each other.

@@ -254,6 +254,7 @@ async fn an_election_is_sat_out() {
     exits(&ctl(&[&fake.url], &["nodes"]).await, 0, &[]);
     let lines = fake.lines();
     assert_eq!(lines.iter().filter(|line| line.contains("/nodes")).count(), 3);
+    assert_eq!(lines.len(), 4, "{lines:?}");
 }
 
 #[tokio::test]

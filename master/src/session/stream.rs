@@ -302,7 +302,7 @@ impl Opening {
             master_id: cluster.me.node_id.to_string(),
             heartbeat_interval_ms: self.ctx.options.heartbeat_interval.as_millis() as u32,
             serves_reclaim: true,
-            node_count: self.ctx.consensus.state().nodes().count() as u32,
+            node_count: self.ctx.consensus.state().node_count() as u32,
             master_addresses: cluster.members.into_iter().map(|m| m.rpc_address).collect(),
         }
     }
