@@ -21,8 +21,9 @@ use tokio::{
 
 /// Writes come for so long before a fault; what they warm up (connections, caches) is warm by then.
 const LOAD_BEFORE: Duration = Duration::from_secs(1);
-/// And for so long after the first acknowledgement: long enough that what follows the election is over.
-const LOAD_AFTER: Duration = Duration::from_millis(500);
+/// The fault and the writes last this long after the first acknowledgement. A leader that returned within the 1 s timeout of a
+/// health check would count as slow, which turns off early elections for the next samples.
+const LOAD_AFTER: Duration = Duration::from_millis(1200);
 /// A blocked log is watched for this long.
 const BLOCKED_FOR: Duration = Duration::from_secs(2);
 /// From the first acknowledgement until one completes, new jobs start at this interval.
