@@ -41,6 +41,7 @@ fn builder() -> tonic_prost_build::Builder {
         .message_attribute(".mooncake.session.v1.Revision", json)
         .message_attribute(".mooncake.session.v1.TakeoverRequest", "#[non_exhaustive]")
         .message_attribute(".mooncake.session.v1.TakeoverResponse", "#[non_exhaustive]")
+        .message_attribute(".mooncake.session.v1.BucketCopy", "#[non_exhaustive]")
         .btree_map(".mooncake.session.v1.Revision")
         .build_client(with_services)
         .build_server(with_services)

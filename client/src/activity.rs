@@ -30,6 +30,7 @@ struct Observations {
     /// The source's, with the time after which arriving bytes prove that it has gone.
     obstacle: Option<(pb::Wait, Instant)>,
     peer_obstacle: Option<pb::Wait>,
+    unreachable_peers: Vec<String>,
     fetched_bytes: u64,
     moved_at: Instant,
     writers: u32,
@@ -96,6 +97,15 @@ impl Activity {
         self.0.lock().peer_obstacle = obstacle;
     }
 
+    pub(crate) fn set_unreachable_peers(&self, peers: Vec<String>) {
+        self.0.lock().unreachable_peers = peers;
+    }
+
+    /// The ids of the listed peers to which the latest connection attempt failed.
+    pub(crate) fn unreachable_peers(&self) -> Vec<String> {
+        self.0.lock().unreachable_peers.clone()
+    }
+
     pub(crate) fn writing(&self) -> Writing<'_> {
         self.0.lock().count_writers(1, Instant::now());
         Writing(self)
@@ -117,6 +127,7 @@ impl Observations {
         Self {
             obstacle: None,
             peer_obstacle: None,
+            unreachable_peers: Vec::new(),
             fetched_bytes: 0,
             moved_at: now,
             writers: 0,

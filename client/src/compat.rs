@@ -10,7 +10,9 @@ use crate::{
     resources::Resources,
     session::{Facts, Leader, Session, SessionConfig},
     source::{self, AcquireTask, AllowList, Location, SourceConfig, limits::DEFAULT_MAX_CONNECTIONS},
-    store::{Artifact, Fence, SpacePolicy, Store, StoreConfig, StoreError, StoreOptions},
+    store::{
+        Artifact, Fence, NewArtifact, Reusable, SpacePolicy, Store, StoreConfig, StoreError, StoreOptions,
+    },
     swarm::{BadSources, Compression, PeerAddress, Swarm, SwarmConfig},
     task::{TaskFailure, TransferCounters},
     transport::rdma::Fabric,
@@ -137,6 +139,12 @@ pub(crate) fn default_limits() -> Limits {
 }
 
 impl Store {
+    /// Creates or resumes the staging of a model version, and allocates its space. A staged one is returned as it is.
+    /// Blocks from before a restart count once [`Artifact::rehash`] has hashed them. Blocking.
+    pub fn begin_unhashed(&self, new: NewArtifact) -> Result<Arc<Artifact>, StoreError> {
+        self.begin_staging(new, &Reusable::default())
+    }
+
     /// Takes the directory's lock and recovers its content. Published models are checked by size and time, and
     /// staging is rehashed in the background. Blocking.
     pub fn open(config: StoreConfig) -> Result<Store, StoreError> {

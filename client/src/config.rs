@@ -252,6 +252,12 @@ pub struct Flags {
     #[arg(long, value_name = "[PREFIX=]FILE", display_order = 13, help_heading = None::<&str>)]
     trusted_key: Vec<String>,
 
+    /// Credentials for the sources below a prefix, e.g. s3://team-a/=/etc/mooncake/team-a.env; repeatable. PATH is a file
+    /// of NAME=VALUE lines or a directory with a file for each variable, and is reread when it changes [default: the
+    /// environment]
+    #[arg(long, value_name = "PREFIX=PATH", display_order = 13, help_heading = None::<&str>)]
+    source_credentials: Vec<String>,
+
     /// OCI registry to read without TLS; repeatable. Not needed on loopback
     #[arg(long, value_name = "HOST[:PORT]", display_order = 13, help_heading = None::<&str>)]
     plain_http_registry: Vec<String>,
@@ -281,7 +287,11 @@ impl Flags {
         let mut settings = self.args.check()?;
         settings.allow = settings
             .allow
-            .with_rules(&self.plain_http_registry, &self.trusted_key)?
+            .with_rules(
+                &self.plain_http_registry,
+                &self.trusted_key,
+                &self.source_credentials,
+            )?
             .with_push_url(self.push_url)?;
         Ok(settings)
     }

@@ -222,15 +222,14 @@ impl Node {
             stop.clone(),
             swarm.clone().follow_rack(leader.policy.clone()),
         ));
+        let reports = Arc::new(Reports::default());
         if let Some(listener) = hub_listener {
             tracing::info!(address = %listener.local_addr()?, "serving the hub endpoint");
-            let hub = Hub::new(
-                store.clone(),
-                publisher.clone(),
-                leader.clone(),
-                settings.serving.hub_pull_through,
-                access_log.clone(),
-            );
+            let (store, reports, publisher, leader) =
+                (store.clone(), reports.clone(), publisher.clone(), leader.clone());
+            let (pull_through, access_log) = (settings.serving.hub_pull_through, access_log.clone());
+            let open = move || Hub::new(store, reports, publisher, leader, pull_through, access_log);
+            let hub = tokio::task::spawn_blocking(open).await?;
             vital.spawn(until(stop.clone(), hub.serve(listener, tls.clone())));
         }
 
@@ -238,7 +237,6 @@ impl Node {
         for key in trust.keys() {
             tracing::info!(%key, "staging only models that a trusted key has signed");
         }
-        let reports = Arc::new(Reports::default());
         let sources = source::Shared::new(&resources);
         let mover = Arc::new(Mover {
             sources: sources.clone(),
@@ -468,6 +466,7 @@ async fn start_catalog(
     Ok((
         Leader {
             policy,
+            passed_over: publisher.passed_over.clone(),
             ..Leader::default()
         },
         publisher,

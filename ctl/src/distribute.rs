@@ -182,6 +182,7 @@ async fn from_path(
     }
     let mut request = ManifestJob::from(request);
     request.chosen_by = Some(chosen_by).filter(|chosen_by| *chosen_by != ChosenBy::default());
+    request.incomplete = warnings.iter().any(mooncake_files::is_broken).then_some(true);
     (request.seeds, request.base, request.dry_run) = (args.seeds, base, args.dry_run.then_some(true));
     if args.dry_run {
         let preview: mooncake_proto::api::JobPreview = create(api, request).await?;

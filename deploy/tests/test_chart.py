@@ -118,6 +118,16 @@ def test_trusted_keys() -> None:
     ]
 
 
+def test_source_credentials() -> None:
+    value = json.dumps([{"prefix": "s3://team-a/", "secret": "team-a"}])
+    text = run(
+        "helm", "template", CHART, f"--set-json=client.sourceCredentials={value}"
+    )
+    assert "- s3://team-a/=/etc/mooncake/credentials/0" in text
+    assert "mountPath: /etc/mooncake/credentials/0" in text
+    assert 'secretName: "team-a"' in text
+
+
 def test_clients_accept_pushes_only_on_request() -> None:
     assert "push://" not in run("helm", "template", CHART)
     assert "- push://" in run(

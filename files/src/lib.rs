@@ -15,7 +15,9 @@ mod spec;
 
 pub use filter::{Filter, METADATA_SKIPPED, describe_filters};
 pub use layout::{
-    complete::{broken_file, check_model, is_incomplete, is_main_weights, is_weights, lacks_shards},
+    complete::{
+        broken_file, check_model, is_broken, is_incomplete, is_main_weights, is_weights, lacks_shards,
+    },
     declarations::{Declarations, Read, is_shard_index},
     names::weight_set,
     pull::{

@@ -25,6 +25,7 @@ pub(crate) fn cluster_report(ctx: &MasterContext, with_digest: bool) -> ClusterR
         report.connected_nodes = Some(ctx.sessions.count() as u64);
         let cut_off = consensus.health().cut_off_nodes().into_iter();
         report.cut_off_nodes = Vec::from_iter(cut_off.map(|(node, master)| CutOffNode::new(node, master)));
+        report.outbound_only_nodes = ctx.sessions.facts().outbound_only_nodes();
     }
     report
 }

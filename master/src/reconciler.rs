@@ -56,6 +56,7 @@ pub(crate) async fn run(ctx: Arc<MasterContext>, cancel: CancellationToken) {
         tokio::select! {
             () = lead(&ctx) => {}
             () = crate::placement::driver::run(&ctx) => {}
+            () = crate::placement::probes::run(&ctx) => {}
             () = crate::session::announce_policy(&ctx) => {}
             _ = watch.wait_for(|l| !l.is_serving || l.term != term) => {}
             () = cancel.cancelled() => {}

@@ -50,6 +50,8 @@ codes! {
     NotEnoughSpace = "not_enough_space",
     OrderUnreadable = "order_unreadable",
     Overloaded = "overloaded",
+    PeerRefused = "peer_refused",
+    PeerUnreachable = "peer_unreachable",
     PushAbandoned = "push_abandoned",
     RedirectRefused = "redirect_refused",
     ReservedName = "reserved_name",

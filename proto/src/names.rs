@@ -325,6 +325,32 @@ impl NodeCatalog {
         }
     }
 
+    /// The versions that have a name in the cluster, in place of which this node serves an earlier, whole one.
+    pub fn passed_over(&self) -> Vec<ModelRef> {
+        let parts = self
+            .versions
+            .iter()
+            .filter(|entry| entry.lacks_weights && !entry.awaits_weights());
+        let is_passed_over = |entry: &&Entry| {
+            let (names, loadable) = (
+                self.names(&entry.model.model_id),
+                self.names(&entry.model.model_id).loadable(),
+            );
+            names.refs().into_iter().any(|name| {
+                names
+                    .resolve(name)
+                    .is_some_and(|named| !named.is_fallback && named.id == entry.commit_id())
+                    && loadable
+                        .resolve(name)
+                        .is_some_and(|served| served.id != entry.commit_id())
+            })
+        };
+        parts
+            .filter(is_passed_over)
+            .map(|entry| entry.model.clone())
+            .collect()
+    }
+
     /// The version whose directory a user means by `text`: a pin, or any of the [`Reading`]s.
     pub fn locate(&self, text: &str) -> Option<&Entry> {
         Some(self.locate_all(text)?[0])

@@ -1,4 +1,4 @@
-//! One authorised download attempt per artifact at a time, and each byte of the source at most once per attempt.
+//! One authorised download attempt per artifact at a time, apart from those for other networks, and each byte of the source at most once per attempt.
 //!
 //! The bytes of broken requests do not count: what the source sent and nobody received has to be sent again. Nor do, once
 //! for each, the faults that can make an attempt lose what it had received in whole requests: one of its node, or one of the

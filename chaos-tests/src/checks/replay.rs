@@ -76,7 +76,7 @@ impl Replay {
     pub fn of(base: Option<Base>, entries: &[LogEntry], last_index: u64, asked: &Asked) -> Self {
         let mut replay = Self::default();
         let mut state = State::new();
-        let mut running = BTreeMap::new();
+        let mut running = BTreeSet::new();
         if let Some(base) = base {
             (replay.first_index, replay.last_index) = (base.index, base.index);
             state = base.state;
@@ -110,7 +110,7 @@ impl Replay {
     }
 
     /// Every job as the snapshot has it. When a job was created before is not known, nor how it came to be what it is.
-    fn begin_at(&mut self, state: &State, running: &mut BTreeMap<ModelRef, (NodeId, u64)>) {
+    fn begin_at(&mut self, state: &State, running: &mut BTreeSet<(ModelRef, NodeId, u64)>) {
         let index = self.first_index;
         for (id, job) in state.jobs() {
             self.created.push((job.created_ms(), id.0.clone(), index));
@@ -139,26 +139,31 @@ impl Replay {
         &mut self,
         state: &State,
         index: u64,
-        running: &mut BTreeMap<ModelRef, (NodeId, u64)>,
+        running: &mut BTreeSet<(ModelRef, NodeId, u64)>,
     ) {
-        let now: BTreeMap<_, _> = state
+        let downloading = state
             .artifacts()
-            .filter_map(|(model, artifact)| {
-                let node = artifact.acquiring.as_ref()?;
-                let attempt = artifact.placements.get(node)?.fence.attempt;
-                Some((model.clone(), (node.clone(), attempt)))
-            })
-            .collect();
-        for (model, _) in running.iter().filter(|(model, was)| now.get(*model) != Some(was)) {
-            let attempts = self.downloads.get_mut(&model.model_id);
-            if let Some(attempt) = attempts.and_then(|a| a.last_mut()) {
+            .filter(|(_, artifact)| artifact.acquiring.is_some());
+        let now = BTreeSet::from_iter(downloading.flat_map(|(model, artifact)| {
+            let download = |node: &NodeId| {
+                (
+                    model.clone(),
+                    node.clone(),
+                    artifact.placements[node].fence.attempt,
+                )
+            };
+            artifact.downloaders().map(download)
+        }));
+        for (model, node, _) in running.difference(&now) {
+            let mut attempts = self.downloads.get_mut(&model.model_id).into_iter().flatten();
+            if let Some(attempt) = attempts.rfind(|attempt| attempt.node == node.0 && attempt.to.is_none()) {
                 attempt.to = Some(index);
             }
         }
-        for (model, is) in now.iter().filter(|(model, is)| running.get(*model) != Some(is)) {
+        for (model, node, _) in now.difference(running) {
             let attempts = self.downloads.entry(model.model_id.clone()).or_default();
             attempts.push(Attempt {
-                node: is.0.0.clone(),
+                node: node.0.clone(),
                 from: index,
                 to: None,
             });
@@ -189,7 +194,7 @@ impl Replay {
         if applied.reply == Reply::Done {
             self.count_eviction(command);
         }
-        if let Command::AuthoriseAcquire { model, .. } = command {
+        if let (Command::AuthoriseAcquire { model, .. }, Reply::Done) = (command, &applied.reply) {
             self.overlapping_downloads.extend(overlap(index, model, state));
         }
         if let Some(create) = new_job

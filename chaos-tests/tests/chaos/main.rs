@@ -5,6 +5,7 @@ mod bed;
 mod drill;
 mod names;
 mod nemeses;
+mod networks;
 mod soak;
 
 use std::time::Duration;

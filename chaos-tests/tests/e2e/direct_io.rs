@@ -18,10 +18,10 @@ const FILES: [(&str, u64); 4] = [
 ];
 
 /// A mount point, which is unmounted on drop.
-struct Mount(String);
+pub(crate) struct Mount(pub(crate) String);
 
 impl Mount {
-    fn new(dir: &Path, kind: &str) -> Result<Self> {
+    pub(crate) fn new(dir: &Path, kind: &str) -> Result<Self> {
         let path = |name: &str| format!("{}/{kind}-{name}", dir.display());
         let (target, image) = (path("mount"), path("image"));
         fs::create_dir(&target)?;

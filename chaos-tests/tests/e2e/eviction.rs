@@ -281,3 +281,31 @@ async fn a_pin_withdraws_the_deletion_that_a_lease_holds_off() -> Result<()> {
     fleet.until("models/deletions", "/deletions/0", ()).await?;
     fleet.wait_links(&[0, 1], &model).await
 }
+
+#[tokio::test]
+async fn an_update_needs_no_space_for_the_files_that_it_clones() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mount = crate::direct_io::Mount::new(dir.path(), "xfs")?;
+    let options = mooncake_chaos::ClusterOptions {
+        masters: 1,
+        clients: 1,
+        client_roots: vec![Some(std::path::Path::new(&mount.0).join("store"))],
+        ..mooncake_chaos::ClusterOptions::calm()
+    };
+    let mut fleet = Fleet::prepare(options).await?;
+    fleet.start_masters().await?;
+    fleet.join(0, "").await?;
+    let model = mooncake_chaos::Model::create(&fleet.sources.join("m"), "m", &[("w.bin", 150 << 20)])?;
+    for command in ["create chat --all", "update chat"] {
+        std::fs::write(model.folder.join("notes.txt"), command)?;
+        fleet
+            .ok(&format!("pin {command} {} --watch", model.folder.display()))
+            .await?;
+        let link = fleet.link(0).display().to_string();
+        crate::bed::eventually("the link has the version", async || {
+            Ok(model.assert_equal(&link).ok())
+        })
+        .await?;
+    }
+    Ok(())
+}

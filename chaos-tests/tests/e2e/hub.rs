@@ -447,3 +447,46 @@ async fn a_newer_subset_does_not_replace_the_whole_commit_as_main() -> Result<()
     );
     Ok(())
 }
+
+#[tokio::test]
+async fn a_model_without_checksums_passes_hf_cache_verify_and_is_a_source_for_another_cluster() -> Result<()>
+{
+    let dir = tempfile::tempdir()?;
+    let model = Model::create(
+        dir.path(),
+        "m",
+        &[("config.json", 9), ("empty", 0), ("sub/w.bin", 5 << 20)],
+    )?;
+    let (mut cluster, hub) = start(dir.path(), &[]).await?;
+    // A node lists a `file://` source without reading its files.
+    ctl(
+        &cluster,
+        &format!(
+            "distribute file://{} --model-id org/m --all --watch",
+            dir.path().display()
+        ),
+    )
+    .await?;
+    engine(&[("HF_ENDPOINT", &hub)], "verify", "org/m", dir.path()).await?;
+
+    restart(&mut cluster, 0).await?;
+    let options = ClusterOptions {
+        masters: 1,
+        clients: 1,
+        allow_sources: vec!["hf://".into()],
+        ..ClusterOptions::default()
+    };
+    let mut second = Cluster::prepare(&options)?;
+    second.clients[0].set_env("HF_ENDPOINT", &hub);
+    second.start_all().await?;
+    expect_status(&cluster, &format!("{hub}/api/models/org/m"), "", 200).await?;
+    let job = second
+        .complete(&serde_json::json!({"source": "hf://org/m", "selector": {}}), JOB)
+        .await?;
+    assert!(!job.to_string().contains("checksum"), "{job:#}");
+    model.assert_equal(
+        second.placement(&job, 0)["local_path"]
+            .as_str()
+            .unwrap_or_default(),
+    )
+}

@@ -3,6 +3,7 @@
 mod buckets;
 mod gateways;
 mod hub;
+mod logins;
 mod registry;
 mod signatures;
 mod stores;

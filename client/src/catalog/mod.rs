@@ -55,12 +55,16 @@ const PULLS: Kind = Kind {
 };
 /// The oldest names are forgotten beyond this.
 const MAX_PULLED_NAMES: usize = 4096;
+/// As many as fit into a session frame.
+const MAX_PASSED_OVER: usize = 128;
 
 pub(crate) struct Publisher {
     store: Store,
     policy: Policy,
     hub_cache: bool,
     catalog: watch::Sender<Arc<NodeCatalog>>,
+    /// See [`NodeCatalog::passed_over`].
+    pub(crate) passed_over: watch::Sender<Vec<ModelRef>>,
     sampler: Sampler,
     pub(crate) trees: Trees,
     signed_links: Option<SignedLinks>,
@@ -121,6 +125,7 @@ impl Publisher {
             policy,
             hub_cache,
             catalog: watch::Sender::default(),
+            passed_over: watch::Sender::default(),
             sampler: Sampler::default(),
             state: Mutex::new(State {
                 pulled,
@@ -286,6 +291,11 @@ impl Publisher {
                 .and_then(|()| write())
         });
         errors.extend(written.context(catalog::FILE).err());
+        let mut passed_over = catalog.passed_over();
+        passed_over.truncate(MAX_PASSED_OVER);
+        if *self.passed_over.borrow() != passed_over {
+            self.passed_over.send_replace(passed_over);
+        }
         self.catalog.send_replace(Arc::new(catalog));
 
         let errors: Vec<_> = errors.iter().map(|error| format!("{error:#}")).collect();

@@ -46,6 +46,8 @@ pub(crate) struct Assignment {
     pub(super) origin: String,
     /// The scope of the token that requested the model.
     pub(super) scope: Option<Scope>,
+    /// The versions that may have some of the same objects.
+    pub(crate) bucket_copies: Vec<pb::BucketCopy>,
 }
 
 impl From<Order> for Assignment {
@@ -60,6 +62,7 @@ impl From<Order> for Assignment {
             bases: Vec::new(),
             origin: String::new(),
             scope: None,
+            bucket_copies: Vec::new(),
         }
     }
 }
@@ -189,6 +192,7 @@ impl Assignment {
             bases: order.bases.into_iter().map(Into::into).collect(),
             origin: order.origin,
             scope: order.scope.map(Into::into),
+            bucket_copies: Vec::new(),
         })
     }
 

@@ -56,6 +56,8 @@ pub struct Live {
     limit: Arc<Rate>,
     /// The scope of the token that requested the model.
     pub(crate) scope: Option<Arc<Scope>>,
+    /// See [`Transfer::bucket_location`](super::Transfer::bucket_location). Set by a task that reads the source.
+    pub(super) bucket_location: OnceLock<String>,
     /// Peers that the transfer gave up on, newest last. Locked only for a push or a copy.
     bad_sources: Mutex<VecDeque<pb::BadSource>>,
 }
@@ -180,11 +182,16 @@ impl Entry {
             report.verified_bytes = artifact.verified_bytes();
             report.verified_blocks = artifact.have_count().into();
             report.objects_done = artifact.objects_done();
+            report.unreachable_peers = artifact.activity.unreachable_peers();
         }
         let outcome = match &self.outcome {
             Outcome::Running => pb::TaskOutcome::Running,
             Outcome::Acquired(seal) => {
                 report.seal = Some((*seal).into());
+                report.bucket_location = live
+                    .and_then(|l| l.bucket_location.get())
+                    .cloned()
+                    .unwrap_or_default();
                 // This node computed and checked every block's digest, after verifying the declared checksums.
                 report.checksum_verified = true;
                 pb::TaskOutcome::Acquired

@@ -1,4 +1,4 @@
-//! Handles the leader's requests: check, describe or delete a copy, list a source.
+//! Handles the leader's requests: check, describe or delete a copy, list a source, connect to a peer.
 
 use super::{Executor, Order, What, run::undecodable, store_failure};
 use crate::{
@@ -6,11 +6,7 @@ use crate::{
     store::{Artifact, Depth, Fence, StoreError},
     task::{TaskFailure, blocking},
 };
-use mooncake_proto::{
-    failure::Code,
-    ids::ModelRef,
-    pb::session::{self as pb, request::Body},
-};
+use mooncake_proto::{failure::Code, ids::ModelRef, pb::session as pb, wire::session::request::Body};
 use prost::Message;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
@@ -41,6 +37,7 @@ impl Executor {
             Some(Body::Purge(purge)) => self.purge(purge).await?,
             Some(Body::Inspect(inspect)) => return Ok(self.inspect(inspect).await?.encode_to_vec()),
             Some(Body::Access(source)) => transfer.check_access(source).await?,
+            Some(Body::Dial(peer)) => transfer.dial(peer.into()).await?,
             Some(Body::List(json)) => {
                 let request = serde_json::from_slice(&json).map_err(|_| undecodable("list request"))?;
                 return Ok(serde_json::to_vec(&transfer.list_source(request).await?).expect("plain data"));

@@ -9,7 +9,7 @@
 
 use super::{
     decide::TaskKind,
-    order::{AcquireOrder, Layout, ReplicateOrder},
+    order::{AcquireOrder, Layout, ReplicateOrder, Secretive},
     reclaim::Reclaimer,
     reports::{Live, Outcome, Reports},
     share::Share,
@@ -20,8 +20,8 @@ use crate::{
     rate::Rate,
     signatures::{self, Unchecked, Verifier},
     store::{
-        Artifact, ArtifactState, Fence, NewArtifact, PublishError, Rehash, Reuse, Store, StoreError,
-        crash::broken,
+        Artifact, ArtifactState, Fence, NewArtifact, PublishError, Rehash, Reusable, Reuse, Store,
+        StoreError, crash::broken,
     },
     task::{TaskFailure, blocking},
     transport::PeerAddress,
@@ -32,6 +32,7 @@ use mooncake_proto::{
     failure::Code,
     ids::ModelRef,
     manifest::{Manifest, Seal, Sources},
+    pb::session as pb,
 };
 use std::{
     path::PathBuf,
@@ -110,6 +111,7 @@ pub(super) struct Task {
     pub(super) origin: String,
     /// The node had published the model before, and only restores what it had.
     pub(super) is_repair: bool,
+    pub(super) bucket_copies: Vec<pb::BucketCopy>,
     /// What is left to copy from other local models.
     pub(super) reuse: parking_lot::Mutex<Option<Reuse>>,
 }
@@ -203,7 +205,7 @@ impl Task {
         let shared = self.shared.clone();
         let (artifact, own) = {
             let _slot = self.slot(&shared.downloads).await?;
-            let sources = work.sources.0;
+            let sources = work.sources.0.clone();
             // Drop the decoding error: it could quote the source list, which may hold signed URLs.
             let slot = self.slot(&shared.begins).await?;
             let decoded =
@@ -214,7 +216,12 @@ impl Task {
                 self.origin.clone_from(own);
             }
             let artifact = self
-                .begin(work.layout, work.require_checksums, &decoded.0)
+                .begin(
+                    work.layout,
+                    work.require_checksums,
+                    &decoded.0,
+                    Some(work.sources),
+                )
                 .await?;
             self.read_local_blocks(&artifact).await?;
             if artifact.have_count() < artifact.blocks().len()
@@ -273,7 +280,14 @@ impl Task {
     }
 
     async fn replicate(&mut self, work: ReplicateOrder) -> Result<(Seal, PathBuf), Failure> {
-        let artifact = self.begin(work.layout, false, &[]).await?;
+        let artifact = self
+            .begin(
+                work.layout,
+                false,
+                &[],
+                self.share.as_ref().map(|share| share.sources.clone()),
+            )
+            .await?;
         let (shared, origin) = (self.shared.clone(), self.origin.clone());
         let Some(verifier) = shared.verifier().filter(|_| self.verifier(&artifact).is_some()) else {
             return Ok(self.fetch_and_publish(artifact).await?);
@@ -431,12 +445,14 @@ impl Task {
         }
     }
 
-    /// Creates or resumes the staging directory. Progress is reported from the first rehashed block on.
+    /// Creates or resumes the staging directory. Progress is reported from the first rehashed block on. `to_read` is the
+    /// encoded source list, if this node reads the source or a share of it.
     async fn begin(
         &self,
         layout: Layout,
         require_checksums: bool,
         sources: &[String],
+        to_read: Option<Secretive>,
     ) -> Result<Arc<Artifact>, Failure> {
         let slot = self.slot(&self.shared.begins).await?;
         let (model, generation) = (self.model.clone(), self.generation);
@@ -457,6 +473,7 @@ impl Task {
             })
         })
         .await??;
+        let reusable = self.reusable(new.manifest.clone(), to_read).await?;
         drop(slot);
         self.observed(self.check_source_signature(&new.manifest, sources))
             .await?;
@@ -464,18 +481,18 @@ impl Task {
         let mut files = new.manifest.files.iter().zip(sources);
         let source =
             files.find_map(|(file, url)| (file.size_bytes > 0 && Sources::is_place(url)).then_some(url));
-        let artifact = self.allocate(new, source).await?;
+        let artifact = self.allocate(new, &reusable, source).await?;
         artifact.activity.reset();
         self.live.is_copying.store(true, Ordering::Relaxed);
         let _ = self.live.artifact.set(artifact.clone());
         let slot = self.slot(&self.shared.local_copies).await?;
         let (store, target, cancel) = (self.shared.store.clone(), artifact.clone(), self.cancel.clone());
-        let (scope, counters) = (self.live.scope.clone(), self.live.counters.clone());
+        let counters = self.live.counters.clone();
         let progress = move |bytes| {
             counters.add_checked(bytes);
             !cancel.is_cancelled()
         };
-        let reuse = blocking(move || store.reuse_files(&target, scope.as_deref(), &progress)).await?;
+        let reuse = blocking(move || store.reuse_files(&target, &reusable, &progress)).await?;
         *self.reuse.lock() = Some(reuse).filter(|reuse| !reuse.is_empty());
         drop(slot);
         self.live.is_copying.store(false, Ordering::Relaxed);
@@ -485,6 +502,32 @@ impl Task {
             return Err(TaskFailure::canceled().into());
         }
         Ok(artifact)
+    }
+
+    /// The files that this task may take from other models.
+    async fn reusable(
+        &self,
+        manifest: Arc<Manifest>,
+        to_read: Option<Secretive>,
+    ) -> Result<Reusable, TaskFailure> {
+        let reads_source = to_read.is_some();
+        if let Some(sources) = to_read {
+            let transfer = self.shared.transfer.clone();
+            let locate = move || transfer.bucket_location(&manifest, &Sources::decode(&sources.0).ok()?);
+            if let Some(location) = blocking(locate).await? {
+                self.live.bucket_location.get_or_init(|| location);
+            }
+        }
+        let copies = self.bucket_copies.iter();
+        let copies =
+            copies.filter(|copy| !reads_source || self.live.bucket_location.get() == Some(&copy.location));
+        Ok(Reusable {
+            scope: self.live.scope.clone(),
+            bucket_copies: copies
+                .filter_map(|copy| copy.model.clone().map(Into::into))
+                .collect(),
+            stands_for_source: reads_source,
+        })
     }
 
     /// Fails if the source certainly refuses this node or lacks the file. Other problems are left to the download.
@@ -512,7 +555,12 @@ impl Task {
 
     /// Takes the artifact's space, freeing some first if necessary. A download frees none for a `source` that it
     /// cannot read.
-    async fn allocate(&self, new: NewArtifact, source: Option<&String>) -> Result<Arc<Artifact>, Failure> {
+    async fn allocate(
+        &self,
+        new: NewArtifact,
+        reusable: &Reusable,
+        source: Option<&String>,
+    ) -> Result<Arc<Artifact>, Failure> {
         if crate::catalog::is_reserved(&new.model) && self.shared.store.find(&new.model).is_none() {
             let message = format!(
                 "the directory of {} is reserved for a pin's link. Choose another provider or revision",
@@ -523,8 +571,8 @@ impl Task {
         let (mut reclaiming, mut rounds, mut idle_rounds) = (None, 0, 0);
         loop {
             let slot = self.slot(&self.shared.begins).await?;
-            let (store, new) = (self.shared.store.clone(), new.clone());
-            let error = match blocking(move || store.begin_unhashed(new)).await? {
+            let (store, new, reusable) = (self.shared.store.clone(), new.clone(), reusable.clone());
+            let error = match blocking(move || store.begin_staging(new, &reusable)).await? {
                 Ok(artifact) => return Ok(artifact),
                 Err(error) => error,
             };

@@ -27,7 +27,7 @@ const STALL: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct Share {
     plan: pb::Share,
-    sources: super::Secretive,
+    pub(super) sources: super::Secretive,
 }
 
 impl Share {

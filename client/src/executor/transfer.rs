@@ -5,7 +5,7 @@ use crate::{store::Artifact, task::TaskFailure, transport::PeerAddress};
 use mooncake_proto::{
     api::{ListRequest, ListSource, Listing, SourceListing},
     failure::Code,
-    manifest::{Seal, Sources},
+    manifest::{Manifest, Seal, Sources},
 };
 use std::{future::Future, ops::Range, pin::Pin, sync::Arc};
 use tokio::sync::watch;
@@ -56,6 +56,16 @@ pub trait Transfer: Send + Sync + 'static {
     /// Succeeds if this node may read the source. By default it may read none.
     fn check_access(&self, _source: String) -> Boxed<Result<(), TaskFailure>> {
         no_sources()
+    }
+    /// Identifies the bucket directory that has the manifest's objects, if there is one. Blocking.
+    #[doc(hidden)]
+    fn bucket_location(&self, _manifest: &Manifest, _sources: &Sources) -> Option<String> {
+        None
+    }
+    /// Succeeds if this node can connect to the peer.
+    #[doc(hidden)]
+    fn dial(&self, _peer: PeerAddress) -> Boxed<Result<(), TaskFailure>> {
+        Box::pin(async { Err(super::run::undecodable("request")) })
     }
     /// The sources that the node may read, as text to append to a refusal.
     #[doc(hidden)]

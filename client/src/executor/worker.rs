@@ -283,6 +283,7 @@ impl Worker {
             share: assignment.share,
             origin: assignment.origin,
             is_repair: false,
+            bucket_copies: assignment.bucket_copies,
             reuse: Default::default(),
             shared: self.shared.clone(),
             model: self.model.clone(),

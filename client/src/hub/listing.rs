@@ -1,8 +1,8 @@
 //! A commit in the hub's JSON formats.
 
-use super::{offer::Offer, reply::Reply};
+use super::{hashes::Hashes, offer::Offer, reply::Reply};
 use crate::{
-    checksum::{self, derived_id, etag},
+    checksum::{self, derived_id},
     store::Artifact,
 };
 use mooncake_proto::{
@@ -32,11 +32,11 @@ pub(super) struct Part {
 /// The files that a client is told about.
 pub(super) struct Listing<'a> {
     commit: &'a str,
-    /// By path: the size, the checksum, and what a derived id depends on.
-    files: BTreeMap<&'a str, (u64, Checksum, &'a str)>,
+    /// By path: the size and the checksum, which is a digest unless that has yet to be computed.
+    files: BTreeMap<&'a str, (u64, Checksum)>,
     /// Each entry gets a last commit.
     pub(super) expand: bool,
-    /// The client would remember the listing for good, although more files may come.
+    /// The client would remember the listing for good, although more files or hashes may come.
     pub(super) is_provisional: bool,
 }
 
@@ -120,17 +120,17 @@ pub(super) fn refs(names: &Names<'_>, main: Option<&str>) -> Reply {
 }
 
 impl<'a> Listing<'a> {
-    pub(super) fn new(offer: &'a Offer, parts: &'a [Part]) -> Self {
+    pub(super) fn new(offer: &'a Offer, parts: &'a [Part], hashes: &Hashes) -> Self {
         let mut files = BTreeMap::new();
         for file in offer.listed_tree().into_iter().flat_map(|tree| &tree.files) {
-            files.insert(
-                &*file.path,
-                (file.size_bytes, Checksum::parse(&file.checksum), &*offer.commit),
-            );
+            files.insert(&*file.path, (file.size_bytes, Checksum::parse(&file.checksum)));
         }
         for part in parts.iter().rev() {
-            for file in &part.artifact.manifest().files {
-                files.insert(&file.path, (file.size_bytes, file.checksum.clone(), &part.root));
+            for (index, file) in part.artifact.manifest().files.iter().enumerate() {
+                let checksum = hashes
+                    .get(&part.artifact, index)
+                    .map_or_else(|| file.checksum.clone(), Checksum::Sha256);
+                files.insert(&file.path, (file.size_bytes, checksum));
             }
         }
         Self {
@@ -141,19 +141,23 @@ impl<'a> Listing<'a> {
         }
     }
 
+    pub(super) fn lacks_hashes(&self) -> bool {
+        self.files.values().any(|(_, checksum)| !checksum.is_digest())
+    }
+
     /// Blocking.
     pub(super) fn info(&self, offer: &Offer, parts: &[Part]) -> Reply {
         let siblings = self
             .files
             .iter()
-            .map(|(path, (size, checksum, root))| match checksum.sha256() {
+            .map(|(path, (size, checksum))| match checksum.sha256() {
                 Some(digest) => {
                     let (id, pointer_size) = lfs_pointer(digest, *size);
                     let lfs =
                         json!({"sha256": digest.to_string(), "size": size, "pointerSize": pointer_size});
                     json!({"rfilename": path, "size": size, "blobId": id, "lfs": lfs})
                 }
-                None => json!({"rfilename": path, "size": size, "blobId": etag(checksum, path, root)}),
+                None => json!({"rfilename": path, "size": size, "blobId": checksum.git_blob_id()}),
             });
         let id = &offer.repo;
         let mut info = json!({
@@ -221,13 +225,19 @@ impl<'a> Listing<'a> {
         let dirs = BTreeSet::from_iter(dirs.filter(|dir| selected(dir))).into_iter();
         let dirs = dirs.map(|path| entry("directory", path, 0, derived_id(self.commit, path), None));
         let files = self.files.iter().filter(|(path, _)| selected(path));
-        let files = files.map(|(path, (size, checksum, root))| match checksum.sha256() {
+        let files = files.map(|(path, (size, checksum))| match checksum.sha256() {
             Some(digest) => {
                 let (id, pointer_size) = lfs_pointer(digest, *size);
                 let lfs = json!({"oid": digest.to_string(), "size": size, "pointerSize": pointer_size});
                 entry("file", path, *size, id, Some(lfs))
             }
-            None => entry("file", path, *size, etag(checksum, path, root), None),
+            None => entry(
+                "file",
+                path,
+                *size,
+                checksum.git_blob_id().unwrap_or_default().into(),
+                None,
+            ),
         });
         dirs.chain(files).collect()
     }

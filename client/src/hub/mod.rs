@@ -6,6 +6,7 @@
 
 mod connection;
 mod file;
+mod hashes;
 mod listing;
 mod offer;
 mod pull;
@@ -14,9 +15,14 @@ mod route;
 
 pub(crate) use connection::fuzz as fuzz_requests;
 
-use crate::{access_log::AccessLog, catalog::Publisher, policy::Caller, session::Leader, store::Store};
+use crate::{
+    access_log::AccessLog, catalog::Publisher, executor::Reports, policy::Caller, session::Leader,
+    store::Store,
+};
 use axum::http::{Method, Request, StatusCode};
 use bytes::Bytes;
+use futures_util::future::join_all;
+use hashes::{Hashes, Pending};
 use listing::{Listing, Part};
 use mooncake_proto::{
     api::{CommitTree, TreeFile},
@@ -31,9 +37,15 @@ use reply::Reply;
 use route::{Resource, Route};
 use serde_json::json;
 use std::{io, sync::Arc, time::Duration};
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::{
+    sync::Semaphore,
+    time::{timeout, timeout_at},
+};
 
-pub(crate) const BLOCKING_CALLS: usize = 16;
+pub(crate) const BLOCKING_CALLS: usize = REQUEST_THREADS + hashes::BLOCKING_CALLS;
+const REQUEST_THREADS: usize = 16;
+/// How long after the hashing of a version began a listing still waits for it, if its client can do without.
+const HASH_WAIT: Duration = Duration::from_secs(2);
 /// How long a request waits for the repair of a damaged copy.
 const REPAIR_WAIT: Duration = Duration::from_secs(30);
 /// How long a request waits for the reread of a changed file, which spares its client a response that ends early.
@@ -50,25 +62,29 @@ pub(crate) struct Hub {
     pull_through: bool,
     access_log: AccessLog,
     pulls: Mutex<pull::Pulls>,
+    hashes: Arc<Hashes>,
     threads: Arc<Semaphore>,
 }
 
 impl Hub {
+    /// Blocking.
     pub(crate) fn new(
         store: Store,
+        reports: Arc<Reports>,
         publisher: Arc<Publisher>,
         leader: Leader,
         pull_through: bool,
         access_log: AccessLog,
     ) -> Arc<Self> {
         Arc::new(Self {
+            hashes: Hashes::open(store.clone(), reports),
             store,
             publisher,
             leader,
             pull_through,
             access_log,
             pulls: Mutex::default(),
-            threads: Arc::new(Semaphore::new(BLOCKING_CALLS)),
+            threads: Arc::new(Semaphore::new(REQUEST_THREADS)),
         })
     }
 
@@ -339,14 +355,23 @@ impl Hub {
             offer.tree = Some(tree);
         }
         let (hub, expand) = (self.clone(), route::expands(request));
-        let is_provisional = offer.is_partial() && connection::agent(request).contains("hf_hub/");
+        let agent = connection::agent(request);
+        // An engine should not wait for hashes that it does not use. The command line of its library verifies with them.
+        let is_library = agent.contains("hf_hub/") && !agent.contains("huggingface-cli");
+        let needs_hashes = matches!(resource, Resource::Tree { .. } | Resource::Paths(_)) && !is_library;
+        self.await_hashes(&offer, needs_hashes).await?;
         let reply = self.blocking(move || {
             let parts = hub.parts(&offer.versions);
             if parts.len() < offer.versions.len() && offer.listed_tree().is_none() {
                 return Reply::unavailable("a copy was removed meanwhile. Try again");
             }
-            let mut listing = Listing::new(&offer, &parts);
-            (listing.expand, listing.is_provisional) = (expand, is_provisional);
+            let mut listing = Listing::new(&offer, &parts, &hub.hashes);
+            if needs_hashes && listing.lacks_hashes() {
+                return Reply::unavailable("this node's copy is damaged or has just changed. Try again");
+            }
+            listing.expand = expand;
+            listing.is_provisional =
+                agent.contains("hf_hub/") && (offer.is_partial() || listing.lacks_hashes());
             let reply = match resource {
                 Resource::Tree { dir, recursive } => listing.tree(&dir, recursive),
                 Resource::Paths(paths) => listing.paths(&paths),
@@ -355,6 +380,31 @@ impl Hub {
             reply.header("x-repo-commit", &offer.commit)
         });
         reply.await.map_err(Reply::unavailable)
+    }
+
+    /// Has the files without a digest hashed. Unless their hashes are `required`, waits only if that is quick.
+    async fn await_hashes(self: &Arc<Self>, offer: &Offer, required: bool) -> Result<(), Reply> {
+        let (hub, versions) = (self.clone(), offer.versions.clone());
+        let start = move || {
+            Vec::from_iter(
+                hub.parts(&versions)
+                    .iter()
+                    .filter_map(|part| hub.hashes.compute(&part.artifact)),
+            )
+        };
+        let wait = async |pending: Pending| match required {
+            true => pending.finished().await,
+            false => drop(timeout_at(pending.started + HASH_WAIT, pending.finished()).await),
+        };
+        join_all(
+            self.blocking(start)
+                .await
+                .map_err(Reply::unavailable)?
+                .into_iter()
+                .map(wait),
+        )
+        .await;
+        Ok(())
     }
 
     async fn file(

@@ -3,12 +3,12 @@
 use crate::{
     executor::{AcquireJob, Boxed, FetchJob, Transfer},
     source::{self, AcquireTask, AllowList, SourceConfig},
-    swarm::{BadSource, BadSources, Swarm},
+    swarm::{BadSource, BadSources, PeerAddress, Swarm},
     task::TaskFailure,
 };
 use mooncake_proto::{
     api::{ListSource, SourceListing},
-    manifest::Seal,
+    manifest::{Manifest, Seal, Sources},
 };
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -63,6 +63,15 @@ impl Transfer for Mover {
             self.allow.clone(),
             self.sources.clone(),
         ))
+    }
+
+    fn bucket_location(&self, manifest: &Manifest, sources: &Sources) -> Option<String> {
+        source::bucket_location(manifest, sources, &self.allow)
+    }
+
+    fn dial(&self, peer: PeerAddress) -> Boxed<Result<(), TaskFailure>> {
+        let swarm = self.swarm.clone();
+        Box::pin(async move { swarm.dial(&peer).await })
     }
 
     fn allowed_sources(&self) -> String {

@@ -210,8 +210,21 @@ pub(super) async fn run(
             .main
             .spawn(pump(fixed.facts.clone(), responses, data.clone())),
     );
-    let engines = fixed.leader.engines.shown.subscribe();
-    let _engines = AbortOnDrop(fixed.main.spawn(super::pump::engines(engines, data.downgrade())));
+    let engines = super::pump::list(
+        fixed.leader.engines.shown.subscribe(),
+        wire::node_frame::Body::Engines,
+        data.downgrade(),
+    );
+    let passed_over = super::pump::list(
+        fixed.leader.passed_over.subscribe(),
+        wire::node_frame::Body::PassedOver,
+        data.downgrade(),
+    );
+    let _lists = AbortOnDrop(
+        fixed
+            .main
+            .spawn(async { ((), ()) = tokio::join!(engines, passed_over) }),
+    );
     let silence = (interval * SILENT_INTERVALS).max(LEAST_SILENCE);
     let mut deadline = Instant::now() + silence;
     let mut takeover = std::pin::pin!(standby::await_takeover(
@@ -292,7 +305,8 @@ pub(super) async fn run(
 }
 
 /// Passes a task assignment to the executor. On `Err` the session must reconnect, so that the master resends everything.
-fn take_assignment(fixed: &Fixed, blobs: &mut Blobs, order: pb::Order) -> Result<(), String> {
+fn take_assignment(fixed: &Fixed, blobs: &mut Blobs, order: wire::Order) -> Result<(), String> {
+    let (order, bucket_copies): (pb::Order, _) = (mooncake_proto::wire::convert(&order), order.bucket_copies);
     let model = order.model.clone().map(mooncake_proto::ids::ModelRef::from);
     match &order.body {
         Some(pb::order::Body::Acquire(a)) => {
@@ -303,7 +317,8 @@ fn take_assignment(fixed: &Fixed, blobs: &mut Blobs, order: pb::Order) -> Result
         _ => {}
     }
     match Assignment::from_wire(order, |digest| blobs.get(digest)) {
-        Ok(assignment) => {
+        Ok(mut assignment) => {
+            assignment.bucket_copies = bucket_copies;
             fixed.executor.assign(assignment);
             Ok(())
         }
@@ -443,6 +458,7 @@ impl Fixed {
         let (_, highest_fence) = tokio::join!(space, fence);
         Some(wire::Register {
             reports_progress: true,
+            dials_peers: true,
             master_disk_ids: self.leader.policy.master_disk_ids(),
             push_url: self.leader.push_url.clone(),
             push_secret: self.leader.push_secret.clone(),

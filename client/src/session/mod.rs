@@ -63,6 +63,7 @@ pub(crate) struct Leader {
     pub(crate) policy: Policy,
     pub(crate) pulls: pulls::Pulls,
     pub(crate) engines: Engines,
+    pub(crate) passed_over: watch::Sender<Vec<mooncake_proto::ids::ModelRef>>,
     /// As in the registration.
     pub(crate) push_url: String,
     pub(crate) push_secret: bytes::Bytes,

@@ -9,14 +9,15 @@ use crate::{
     task::TaskFailure,
     transport::told::Told,
 };
+use bytes::Bytes;
 use mooncake_proto::{
-    api::EngineReport,
     failure::Code,
     ids::ModelRef,
     pb::session as pb,
     wire::session::{self as wire, node_frame::Body},
 };
 use prost::Message;
+use serde::Serialize;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
     sync::{mpsc, watch},
@@ -148,23 +149,21 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
     }
 }
 
-/// Sends the list of engines, unless it starts empty, and then each new one.
-pub(super) async fn engines(
-    mut engines: watch::Receiver<Vec<EngineReport>>,
+/// Sends a list in JSON, unless it starts empty, and then each new one.
+pub(super) async fn list<T: Serialize>(
+    mut list: watch::Receiver<Vec<T>>,
+    body: fn(Bytes) -> Body,
     out: mpsc::WeakSender<wire::NodeFrame>,
 ) {
-    if !engines.borrow_and_update().is_empty() {
-        engines.mark_changed();
+    if !list.borrow_and_update().is_empty() {
+        list.mark_changed();
     }
-    while engines.changed().await.is_ok()
+    while list.changed().await.is_ok()
         && let Some(out) = out.upgrade()
     {
-        let json = serde_json::to_vec(&*engines.borrow_and_update()).expect("plain data");
-        let _ = out
-            .send(wire::NodeFrame {
-                body: Some(Body::Engines(json.into())),
-            })
-            .await;
+        let json = serde_json::to_vec(&*list.borrow_and_update()).expect("plain data");
+        let body = Some(body(json.into()));
+        let _ = out.send(wire::NodeFrame { body }).await;
         drop(out);
         tokio::time::sleep(PROGRESS_INTERVAL).await;
     }

@@ -47,10 +47,10 @@ impl Requests {
         )
     }
 
-    pub(super) fn accept(&mut self, pb::Request { id, body }: pb::Request) {
+    pub(super) fn accept(&mut self, wire::Request { id, body }: wire::Request) {
         self.running
             .retain(|other, task| *other != id && !task.is_finished());
-        if matches!(body, Some(pb::request::Body::Cancel(_))) {
+        if matches!(body, Some(wire::request::Body::Cancel(_))) {
             return;
         }
         if self.running.len() >= MAX_NODE_REQUESTS {
@@ -61,7 +61,7 @@ impl Requests {
         }
         let (executor, out) = (self.executor.clone(), self.out.clone());
         let task = self.runtime.spawn(async move {
-            let is_check = matches!(body, Some(pb::request::Body::Check(_)));
+            let is_check = matches!(body, Some(wire::request::Body::Check(_)));
             let progress = watch::Sender::new(());
             let result = tokio::select! {
                 result = executor.handle(body, progress.clone()) => result,

@@ -1,4 +1,4 @@
-//! What this node may read from outside, and how a source is named to people.
+//! The sources that this node may read, and how messages name a source.
 //!
 //! Guaranteed: a path counts as inside a folder only after every symbolic link in it was resolved, compared
 //! component by component; a URL only if scheme, host and port are equal and its path continues the prefix at
@@ -11,6 +11,7 @@
 use super::{
     backend::{self, SourceError},
     bucket::Object,
+    credentials::Credentials,
     hub::{self, HubPath},
     oci::{self, Reference},
     trust::Trust,
@@ -27,13 +28,14 @@ use url::Url;
 /// The flag that fills the list; every refusal names it.
 pub const ALLOW_FLAG: &str = "--allow-source";
 
-/// Prefixes below which sources may be read; empty unless the operator says otherwise.
+/// The prefixes below which sources may be read, with their keys and credentials. Empty by default.
 #[derive(Clone, Debug, Default)]
 pub struct AllowList {
     entries: Vec<Entry>,
     /// Registries that are read without TLS.
     plain_http: Vec<String>,
     trust: Arc<Trust>,
+    credentials: Arc<Credentials>,
     push_url: Option<String>,
     /// Of the token that asked for the download.
     scope: Option<Arc<Scope>>,
@@ -70,7 +72,7 @@ impl fmt::Display for Location {
     }
 }
 
-/// A URL as people and logs may see it: without user-info, the query and fragment as `?…`.
+/// A URL for messages and logs: without user info, and with `?…` for its query and fragment.
 pub fn redact(url: &Url) -> String {
     let mut shown = url.clone();
     // These fail only for URLs that cannot have them.
@@ -151,8 +153,13 @@ impl AllowList {
         })
     }
 
-    /// Adds the values of `--plain-http-registry` and `--trusted-key`.
-    pub(crate) fn with_rules(self, plain_http: &[String], trusted_keys: &[String]) -> Result<Self, String> {
+    /// Adds the values of `--plain-http-registry`, `--trusted-key` and `--source-credentials`.
+    pub(crate) fn with_rules(
+        self,
+        plain_http: &[String],
+        trusted_keys: &[String],
+        credentials: &[String],
+    ) -> Result<Self, String> {
         let host = |text: &String| {
             oci::registry(text)
                 .ok_or_else(|| format!("--plain-http-registry '{text}': write HOST or HOST:PORT"))
@@ -160,6 +167,7 @@ impl AllowList {
         Ok(Self {
             plain_http: plain_http.iter().map(host).collect::<Result<_, _>>()?,
             trust: Arc::new(Trust::parse(trusted_keys)?),
+            credentials: Arc::new(Credentials::parse(credentials)?),
             ..self
         })
     }
@@ -212,6 +220,15 @@ impl AllowList {
         &self.trust
     }
 
+    pub(super) fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
+    /// Each prefix, normalized.
+    pub(super) fn prefixes(&self) -> impl Iterator<Item = String> {
+        self.entries.iter().map(Entry::to_string)
+    }
+
     /// Fails if the source of the file at `path` is a URL that is not on the list. Paths are compared when they are
     /// opened, once they are resolved.
     pub(super) fn check(&self, path: &str, location: &Location) -> Result<(), TaskFailure> {
@@ -243,10 +260,9 @@ impl AllowList {
         })
     }
 
-    /// Whether `resolved`, which is `written` with every symbolic link resolved, may be read. Looks at the
-    /// disk where it must, since the allowed folder may itself be reached through a link: only at folders that
-    /// `written` goes through, and at others only if that was not enough. One allowed folder on a share that
-    /// hangs so does not stop what lies elsewhere.
+    /// Whether `resolved`, which is `written` with every symbolic link resolved, may be read. An allowed
+    /// directory may itself be behind a link, so this can touch the disk. It tries the directories in `written` first, so
+    /// that an allowed share that hangs does not block sources elsewhere.
     pub fn allows_resolved(&self, written: &Path, resolved: &Path) -> bool {
         let folders = || {
             self.entries.iter().filter_map(|e| match e {
@@ -265,7 +281,7 @@ impl AllowList {
             || folders().filter(|f| !written.starts_with(f)).any(leads_there)
     }
 
-    /// Whether `path` as written lies inside an allowed folder as written: what may be said about a path that
+    /// Whether `path` as written is inside an allowed directory as written. Only this can be checked for a path that
     /// does not exist.
     pub fn allows_as_written(&self, path: &Path) -> bool {
         let plain = !path.components().any(|c| matches!(c, Component::ParentDir));
@@ -281,7 +297,7 @@ impl AllowList {
         if self.is_empty() {
             return String::new();
         }
-        let list: Vec<_> = self.entries.iter().take(8).map(Entry::to_string).collect();
+        let list: Vec<_> = self.prefixes().take(8).collect();
         let more = if self.len() > 8 { ", …" } else { "" };
         format!(
             "{}{}{more} on this node)",
@@ -418,7 +434,7 @@ pub(super) fn append<'a>(base: &Url, segments: impl IntoIterator<Item = &'a str>
     url
 }
 
-/// Whether `url` is `prefix` or below it; with credentials in it, it is not: an entry has none. Dot segments (encoded ones too) were resolved by the URL parser.
+/// Whether `url` is `prefix` or below it, and has no credentials. The URL parser has resolved dot segments, even encoded ones.
 fn url_below(prefix: &Url, url: &Url) -> bool {
     let plain = url.username().is_empty() && url.password().is_none();
     let origin = prefix.scheme() == url.scheme()
@@ -605,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_make_no_sense() {
+    fn malformed_prefixes_are_refused() {
         for bad in ["", "ftp://h/", "https://h/x?q=1", "https://u:p@h/", "/a/../b"] {
             assert!(
                 AllowList::parse(&[bad]).unwrap_err().contains("--allow-source"),

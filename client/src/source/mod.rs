@@ -1,36 +1,33 @@
-//! MODEL_DOWNLOAD: reads a model version from outside, once, into the store.
+//! Downloads a model version from its source into the store (the RFC's `MODEL_DOWNLOAD`).
 //!
-//! Every file is cut into the artifact's blocks. A block is written as soon as all of its bytes are there, so
-//! that peers can have it before the file is complete; blocks that the store already holds are not asked for
-//! again. The declared SHA-256 is computed beside the transfer, file by file (`hash`).
+//! Each block is written as soon as it is complete, so that peers can have it before its file is. Blocks that the store
+//! already has are not requested again. Declared checksums are computed during the transfer, file by file (`hash`).
 //!
 //! Guaranteed:
-//! - Nothing outside the [`AllowList`] is read, nor before every file of the manifest was found inside it.
-//! - [`acquire`] returns a seal only when every block is held and durable, every declared SHA-256 held, and
-//!   the expected seal, if one was given, was reproduced.
-//! - Blocks that came from peers are not taken for the source's: with a declared SHA-256 they are kept as far
-//!   as it holds (else the file is read anew, at once), without one they are given up and read again. A copy
-//!   that reproduces the expected seal is proven as a whole, and needs no source.
-//!   Of a pinned object, the main seed also keeps what the job's other seeds delivered.
+//! - Nothing is read until every source of the manifest is known to be inside the [`AllowList`].
+//! - [`acquire`] returns a seal only when every block is durable, every declared checksum matches, and the seal equals the
+//!   expected one, if there is one.
+//! - Blocks from peers do not count as the source's. They are kept if the file's checksum matches, and otherwise downloaded
+//!   again. A copy that reproduces the expected seal needs no source. Of an object that is pinned to a version, the main
+//!   seed also keeps what the job's other seeds delivered.
 //! - Without a checksum or seal, only blocks of the same version of the same source are resumed (`provenance`).
-//!   With an expected seal, all held blocks are kept and the seal decides.
-//! - A file whose checksum, size or version turned out wrong is forgotten as a whole, also if another file
-//!   fails first or the task is canceled: none of its blocks is offered again, and it is read from its start.
-//! - Bytes beyond a file's declared size and bodies of error answers are never written.
-//! - Memory in block buffers is bounded for the whole node ([`limits::MAX_BUFFERS`], plus one block for each
-//!   additional connection: see [`set_max_connections`]).
-//! - Canceling ends it within one operation of the own disk; verified blocks stay. A source that hangs is not waited
-//!   for, nor is the own disk for ever: then the artifact's handle ends, so that nothing which lands later counts.
-//! - A source on this machine that hangs stops only what needs it: calls to sources, buffers for them, and work on
-//!   what is staged take turns apart from each other, and no model has more than its part of them.
+//!   With an expected seal, all blocks are kept and the seal decides.
+//! - A file with a wrong checksum, size or version is discarded as a whole, even if another file fails first or the task is
+//!   canceled. None of its blocks is offered again.
+//! - Bytes beyond a file's declared size, and the bodies of error responses, are never written.
+//! - Block buffers are bounded for the whole node: [`limits::MAX_BUFFERS`], and one for each additional connection (see
+//!   [`set_max_connections`]).
+//! - A cancellation waits for at most one disk operation, and keeps verified blocks. It does not wait for a source. If the
+//!   disk hangs, the artifact's handle is closed, so that a late write does not count.
+//! - A local source that hangs stops only its own downloads. Source calls, their buffers and work on staged files have
+//!   separate slots, and each model gets a share of them.
 //!
 //! Not guaranteed:
-//! - That peers did not receive blocks which a later checksum condemned: they hold them with the digests of
-//!   the condemned copy, which the seal will not reproduce.
+//! - That no peer has received blocks of a file that is later discarded. The seal will not reproduce their digests.
 //! - For a file without a checksum, detecting a change that leaves its ETag or timestamps as they were.
-//! - Sources on this machine while more of them hang than [`limits::MAX_LOCAL_BUFFERS`] (or
-//!   [`limits::SOURCE_CALLS`]) leaves room for: the others are then refused, as retryable, and say so.
-//! - A minimal speed beyond [`SourceConfig::floor_bytes`] per connection.
+//! - Access to local sources once those that hang have used up [`limits::MAX_LOCAL_BUFFERS`] or [`limits::SOURCE_CALLS`].
+//!   The others then fail with a retryable error that says so.
+//! - A minimum rate beyond [`SourceConfig::floor_bytes`] per connection.
 
 pub(crate) mod access;
 pub mod allow;
@@ -38,6 +35,7 @@ mod backend;
 mod bucket;
 mod connections;
 mod context;
+mod credentials;
 mod hash;
 pub mod http;
 mod hub;
@@ -58,6 +56,7 @@ pub use crate::compat::{acquire, list, set_max_connections};
 pub use allow::{AllowList, Location, redact};
 pub use limits::SourceConfig;
 pub(crate) use {
+    bucket::bucket_location,
     limits::Shared,
     listing::list_source,
     oci::fuzz_manifest,
@@ -84,17 +83,17 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 pub const BLOCKING_CALLS: usize =
     limits::SOURCE_CALLS + limits::DISK_STEPS + limits::WRITES + limits::CONNECTIONS + limits::LOCAL_LISTINGS;
 
-/// One MODEL_DOWNLOAD.
+/// The inputs of one download.
 pub struct AcquireTask {
-    /// Where the bytes go.
+    /// The staging that receives the bytes.
     pub artifact: Arc<Artifact>,
     /// Parallel to the manifest's files.
     pub sources: Sources,
-    /// What may be read.
+    /// The sources that the node may read.
     pub allow: AllowList,
     /// Set when the artifact was sealed before: the result must be the same.
     pub expected_seal: Option<Seal>,
-    /// Counts while it goes on.
+    /// Progress counters.
     pub counters: Arc<TransferCounters>,
 }
 
@@ -124,7 +123,7 @@ pub(crate) async fn download(
         let carried_over = run(&context, &sources, &mut files).await?;
         seal(&context, expected_seal, carried_over).await
     };
-    // A fault of this program must not leave condemned blocks behind either.
+    // Even a panic must not leave the blocks of a discarded file behind.
     let whole = AssertUnwindSafe(whole).catch_unwind();
     let result = tokio::select! {
         biased;
@@ -147,8 +146,7 @@ pub(crate) async fn download(
     seal
 }
 
-/// Nothing of an acquisition touches the artifact after it has returned: first the transfers stop, then the
-/// disk operations which they had begun end. Only then nothing can bring back what was condemned.
+/// Stops the transfers and waits for their disk operations, so that no late write brings back a discarded block.
 async fn finish(context: &Context, files: &mut JoinSet<Result<(), TaskFailure>>) -> Result<(), TaskFailure> {
     files.shutdown().await;
     context.drain().await;
@@ -174,8 +172,8 @@ async fn proven(context: &Context, expected: Option<Seal>) -> Result<Option<Seal
     context.on_disk(work).await
 }
 
-/// Reads and hashes all files, enough at a time to use every connection, in file order. Gives whether some blocks
-/// are from an earlier acquisition.
+/// Reads and hashes all files, enough at a time to use every connection, in file order. Returns whether some blocks
+/// are from an earlier download.
 async fn run(
     context: &Arc<Context>,
     sources: &Sources,
@@ -208,8 +206,7 @@ async fn run(
     }
 }
 
-/// Every file that has bytes, after the sources of all that miss blocks were looked at: a job that must fail
-/// because of its last source fails before it has read the first.
+/// The non-empty files. Checks the source of each incomplete one first, so that a bad source fails the job before any is read.
 async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFile>, TaskFailure> {
     let manifest = context.artifact.manifest();
     if sources.0.len() != manifest.files.len() {
@@ -256,7 +253,7 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
         }
         unusable.extend(blocks);
     }
-    // One look per distinct source is enough for the list; sizes are compared per file.
+    // Each distinct source is checked against the allow list once. Sizes are compared for each file.
     let (mut seen, mut local_files) = (HashSet::new(), Vec::new());
     for file in &files {
         if let Location::Path(path) = &file.location
@@ -289,7 +286,7 @@ fn no_bytes(path: &str, checksum: &Checksum) -> Result<(), TaskFailure> {
     }
 }
 
-/// Transfers one file; once more, from its start, if what was there before it began proves wrong.
+/// Transfers one file, and again from its start if its resumed blocks prove wrong.
 async fn one_file(context: Arc<Context>, file: Arc<SourceFile>) -> Result<(), TaskFailure> {
     match one_pass(&context, &file).await {
         Err(failure) if file.carried_over && failure.is(Code::ChecksumMismatch) => {
@@ -307,7 +304,7 @@ async fn one_file(context: Arc<Context>, file: Arc<SourceFile>) -> Result<(), Ta
     }
 }
 
-/// Transfers one file and, behind it, computes its checksum.
+/// Transfers one file while computing its checksum.
 async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
     let (check, fetched) = (hash::Check::start(context, file).await, CancellationToken::new());
     let verify = async {
@@ -330,7 +327,7 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
         && failure.is_any(&CONDEMNS_FILE)
         && context.share.is_none()
     {
-        // At the latest the end of the acquisition forgets them: this task may be stopped while it waits.
+        // If this task is stopped while it waits, the end of the download discards them.
         context.condemn(&file.blocks);
         quiet(&file.writes, &context.artifact, context.config.drain_timeout).await;
         context.forget_condemned(&file.blocks).await?;
@@ -364,7 +361,7 @@ async fn seal(
         .await?;
     let mut result = compare(seal, expected);
     if let Err(failure) = &mut result {
-        // What an earlier acquisition left may be of another version; the next one reads everything.
+        // Resumed blocks may be of another version, so the next download reads everything.
         failure.retryable = carried_over;
         // Which block differs is not known; a copy that cannot be published must not be resumed.
         let all = 0..context.artifact.blocks().len();

@@ -1,7 +1,7 @@
 //! Starts or resumes the staging of a model, or the repair of its published copy.
 
 use super::{
-    Depth, NewArtifact, STAGED, STAGING, Store,
+    Depth, NewArtifact, Reusable, STAGED, STAGING, Store,
     adopt::{self, Adoption},
     artifact::{Artifact, DATA, JOURNAL, Parts, RECORD, Slot},
     crash, create_dir, durable,
@@ -27,8 +27,12 @@ impl Store {
     /// Creates the staging of a model version, or resumes what the disk has of it; one that is staged
     /// already comes back as it is. Staging of another manifest under the same name is removed. Blocking:
     /// returns once the space is allocated. What was recorded before a restart is not held before it is hashed
-    /// again: see [`Artifact::rehash`].
-    pub fn begin_unhashed(&self, new: NewArtifact) -> Result<Arc<Artifact>, StoreError> {
+    /// again: see [`Artifact::rehash`]. Files that are clones of `reusable` ones take no space.
+    pub(crate) fn begin_staging(
+        &self,
+        new: NewArtifact,
+        reusable: &Reusable,
+    ) -> Result<Arc<Artifact>, StoreError> {
         check(&new).map_err(|why| StoreError::Invalid {
             model: Box::new(new.model.clone()),
             why,
@@ -39,10 +43,10 @@ impl Store {
         }
         self.check(&new.model, Depth::Changed, &|_| true)?;
         let _model = self.inner.models.lock(&new.model);
-        self.begin_locked(&new)
+        self.begin_locked(&new, reusable)
     }
 
-    /// The same, and hashes what was recorded; for hours, where that is much.
+    /// [`Store::begin_unhashed`], and then hashes what was recorded, which can take hours.
     pub fn begin(&self, new: NewArtifact) -> Result<Arc<Artifact>, StoreError> {
         let artifact = self.begin_unhashed(new)?;
         artifact.rescan(&|| self.inner.plumbing.stopped());
@@ -50,7 +54,7 @@ impl Store {
         Ok(artifact)
     }
 
-    fn begin_locked(&self, new: &NewArtifact) -> Result<Arc<Artifact>, StoreError> {
+    fn begin_locked(&self, new: &NewArtifact, reusable: &Reusable) -> Result<Arc<Artifact>, StoreError> {
         let manifest_digest = new.manifest.digest();
         let existing = self.inner.artifacts.lock().get(&new.model).cloned();
         if let Some(artifact) = existing {
@@ -96,6 +100,7 @@ impl Store {
             }
         }
         let artifact = Arc::new(self.open_staging(new)?);
+        self.allocate_as_clones(&artifact, reusable);
         let space = self.inner.space.lock();
         let prepared = self.prepare(&artifact);
         if prepared.is_err() && artifact.state.lock().recorded.is_empty() {

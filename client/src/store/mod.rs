@@ -90,7 +90,7 @@ pub use min_free::MinFree;
 pub(crate) use published_file::{PIECE_BYTES, PublishedFile};
 pub(crate) use recent::{Reader, ReaderGuard};
 pub use rescan::Rehash;
-pub(crate) use reuse::Reuse;
+pub(crate) use reuse::{Reusable, Reuse};
 pub(crate) use sample::Sampler;
 pub(crate) use types::StoreOptions;
 pub use types::{

@@ -1,4 +1,5 @@
-//! Takes files that another model on this node already has, matched by size and declared digest.
+//! Takes files that another model on this node already has, matched by size and declared digest, or as the same object
+//! of a bucket.
 //!
 //! Where the filesystem can, a file is cloned, which moves no bytes. A clone is trusted if its origin is unchanged and
 //! was verified recently. Otherwise the commit rereads it. Other files are copied and verified block by block.
@@ -13,11 +14,13 @@ use super::{
     checker::Reason,
     descriptors::Access,
     journal::Recorded,
+    tree,
     version::Version,
 };
 use mooncake_proto::{
     codec,
     digest::Digest,
+    ids::ModelRef,
     manifest::{BlockRange, ManifestFile},
     scope::Scope,
 };
@@ -40,10 +43,64 @@ const CLONE_STEP_BYTES: u64 = 4 << 30;
 /// Of one [`Reuse::step`]: milliseconds, after which other tasks get their turn.
 const COPY_STEP_BYTES: u64 = 16 << 20;
 
-fn content_key(file: &ManifestFile) -> Option<Vec<u8>> {
-    file.checksum
-        .is_digest()
-        .then(|| codec::encode(0, &(file.size_bytes, &file.checksum)))
+/// Which files a transfer may take from the node's other models.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Reusable {
+    /// Knowing a digest or an ETag must not give access to a file, so only the models in this scope count.
+    pub(crate) scope: Option<Arc<Scope>>,
+    /// The models from the same directory of a bucket, where a path and an ETag identify an object.
+    pub(crate) bucket_copies: Vec<ModelRef>,
+    /// The node has compared the locations itself, so such an object counts as read from the source.
+    pub(crate) stands_for_source: bool,
+}
+
+/// Equal for files with the same content. `is_from_bucket`: see [`Reusable::bucket_copies`].
+fn content_key(file: &ManifestFile, is_from_bucket: bool) -> Option<Vec<u8>> {
+    let path = match file.checksum.is_digest() {
+        true => "",
+        false if is_from_bucket && file.checksum.source_version().is_some() => &file.path,
+        false => return None,
+    };
+    Some(codec::encode(0, &(file.size_bytes, &file.checksum, path)))
+}
+
+/// Finds an intact file among `others` for each of the artifact's files at `indexes`.
+fn find_donors(
+    artifact: &Artifact,
+    indexes: impl Iterator<Item = usize>,
+    others: &[Arc<Artifact>],
+    reusable: &Reusable,
+) -> Vec<(usize, Donor)> {
+    let (mut wanted, mut found) = (HashMap::<_, Vec<usize>>::new(), Vec::new());
+    for index in indexes {
+        if let Some(key) = content_key(
+            &artifact.manifest.files[index],
+            !reusable.bucket_copies.is_empty(),
+        ) {
+            wanted.entry(key).or_default().push(index);
+        }
+    }
+    for other in others {
+        if wanted.is_empty() {
+            break;
+        }
+        let is_from_bucket = reusable.bucket_copies.contains(&other.model);
+        for (from, file) in other.manifest.files.iter().enumerate() {
+            let is_usable =
+                |key: &Vec<u8>| wanted.contains_key(key) && other.look(from).is_ok() && !other.is_wrong(from);
+            let indexes = content_key(file, is_from_bucket)
+                .filter(is_usable)
+                .and_then(|key| wanted.remove(&key));
+            let is_source = reusable.stands_for_source && !file.checksum.is_digest();
+            let donor = || Donor {
+                is_source,
+                ..Donor::new(other, from)
+            };
+            found.extend(indexes.into_iter().flatten().map(|index| (index, donor())));
+        }
+        artifact.plumbing.checkers.wake(other);
+    }
+    found
 }
 
 /// A file of a published model.
@@ -51,12 +108,18 @@ fn content_key(file: &ManifestFile) -> Option<Vec<u8>> {
 pub(super) struct Donor {
     artifact: Weak<Artifact>,
     index: usize,
+    /// See [`Reusable::stands_for_source`].
+    is_source: bool,
 }
 
 impl Donor {
     fn new(artifact: &Arc<Artifact>, index: usize) -> Self {
         let artifact = Arc::downgrade(artifact);
-        Self { artifact, index }
+        Self {
+            artifact,
+            index,
+            is_source: false,
+        }
     }
 
     /// Its copy, if that is still there and the file is long enough.
@@ -107,6 +170,12 @@ fn predecessors(artifact: &Artifact, others: &[Arc<Artifact>]) -> BTreeMap<usize
     found
 }
 
+/// The ranges of the calls that clone `bytes`.
+fn steps(bytes: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let starts = bytes.clone().step_by(CLONE_STEP_BYTES as usize);
+    starts.map(move |start| start..bytes.end.min(start + CLONE_STEP_BYTES))
+}
+
 #[derive(Clone, Copy, PartialEq)]
 enum Cloned {
     /// The origin is unchanged, and was verified recently.
@@ -154,66 +223,93 @@ impl Drop for Reuse {
 }
 
 impl Store {
-    /// Takes what an adopted directory has, clones what it can from published models, and returns what can be copied
-    /// from them. Knowing a digest must not give access to a file, so only models in `scope` are used. Blocking.
-    pub(crate) fn reuse_files(
-        &self,
-        artifact: &Arc<Artifact>,
-        scope: Option<&Scope>,
-        pace: Pace<'_>,
-    ) -> Reuse {
-        let mut wanted: HashMap<_, Vec<usize>> = HashMap::new();
-        let resumed = artifact.local_blocks();
-        let is_missing = |block: &u32| !artifact.has(*block) && resumed.binary_search(block).is_err();
-        for (index, file) in artifact.manifest.files.iter().enumerate() {
-            if let Some(key) = content_key(file)
-                && artifact.blocks.of_file(index).any(|block| is_missing(&block))
-            {
-                if artifact.is_adopted(index) {
-                    artifact.take_adopted_file(index, pace);
-                } else {
-                    wanted.entry(key).or_default().push(index);
-                }
-            }
-        }
+    /// The published models that may supply files, intact and recently verified ones first.
+    fn suppliers(&self, artifact: &Artifact, reusable: &Reusable) -> Vec<Arc<Artifact>> {
         let mut others = self.artifacts();
         others.retain(|other| other.id != artifact.id && other.is_published());
-        others.retain(|other| scope.is_none_or(|scope| scope.has_model(&other.model.model_id)));
+        others.retain(|other| {
+            reusable
+                .scope
+                .as_ref()
+                .is_none_or(|scope| scope.has_model(&other.model.model_id))
+        });
         others.sort_by_cached_key(|other| {
             std::cmp::Reverse((other.damage().is_none(), other.state.lock().reread_at))
         });
+        others
+    }
+
+    /// Creates the files that [`Self::reuse_files`] will clone as clones from the start, so that no space is reserved for
+    /// them. Their content does not count yet. Whatever fails here is allocated in the usual way. Blocking.
+    pub(super) fn allocate_as_clones(&self, artifact: &Artifact, reusable: &Reusable) {
+        let ((dir, _), files) = (artifact.staging_tree(), &artifact.manifest.files);
+        let large = (0..files.len()).filter(|index| files[*index].size_bytes >= MIN_CLONE_BYTES);
+        if artifact.adoption.is_some() || large.clone().next().is_none() {
+            return;
+        }
+        let donors = find_donors(artifact, large, &self.suppliers(artifact, reusable), reusable);
+        if donors.is_empty() || tree::create_folders(dir, &artifact.manifest).is_err() {
+            return;
+        }
+        for (index, donor) in donors {
+            let clone = || {
+                // With another block size the file is copied, and a write to a clone takes space.
+                donor.digest(
+                    artifact,
+                    artifact.block_range(artifact.blocks.of_file(index).start),
+                )?;
+                let other = donor.artifact.upgrade()?;
+                let from = other
+                    .version(Place::Final, donor.index)
+                    .filter(|from| from.is_whole())?;
+                let to = tree::create_new(dir, &files[index].path).ok()?;
+                steps(0..files[index].size_bytes).try_fold(true, |is_cloned, step| {
+                    Some(
+                        is_cloned
+                            && other
+                                .with_own_file(&from, |from| Ok(bulk::clone_range(from, &to, step)))
+                                .ok()??,
+                    )
+                })
+            };
+            if clone() == Some(false) {
+                return;
+            }
+        }
+    }
+
+    /// Takes what an adopted directory has, clones what it can from published models, and returns what can be copied
+    /// from them. Blocking.
+    pub(crate) fn reuse_files(&self, artifact: &Arc<Artifact>, reusable: &Reusable, pace: Pace<'_>) -> Reuse {
+        let resumed = artifact.local_blocks();
+        let is_missing = |block: &u32| !artifact.has(*block) && resumed.binary_search(block).is_err();
+        let files = &artifact.manifest.files;
+        let incomplete =
+            (0..files.len()).filter(|index| artifact.blocks.of_file(*index).any(|block| is_missing(&block)));
+        let (adopted, wanted): (Vec<_>, Vec<_>) = incomplete.partition(|index| artifact.is_adopted(*index));
+        for index in adopted
+            .into_iter()
+            .filter(|index| files[*index].checksum.is_digest())
+        {
+            artifact.take_adopted_file(index, pace);
+        }
+        let others = self.suppliers(artifact, reusable);
         let (mut blocks, mut bytes, mut cloned_bytes, mut can_clone) =
             (Vec::new(), 0, 0, !artifact.is_published());
         if can_clone {
             let found = predecessors(artifact, &others);
             artifact.state.lock().predecessors = found;
         }
-        others.retain(|_| !wanted.is_empty());
-        for other in &others {
-            for (from, file) in other.manifest.files.iter().enumerate() {
-                let is_usable = |key: &Vec<u8>| {
-                    wanted.contains_key(key) && other.look(from).is_ok() && !other.is_wrong(from)
-                };
-                for index in content_key(file)
-                    .filter(is_usable)
-                    .and_then(|key| wanted.remove(&key))
-                    .unwrap_or_default()
-                {
-                    let (donor, own) = (Donor::new(other, from), artifact.blocks.of_file(index));
-                    artifact.state.lock().donors.insert(index, donor.clone());
-                    bytes += file.size_bytes;
-                    if can_clone
-                        && file.size_bytes >= MIN_CLONE_BYTES
-                        && own.clone().all(|block| is_missing(&block))
-                    {
-                        let is_cloned = artifact.clone_file(index, &donor, pace);
-                        can_clone = is_cloned != Some(false);
-                        cloned_bytes += file.size_bytes * u64::from(is_cloned == Some(true));
-                    }
-                    blocks.extend(own.filter(is_missing));
-                }
+        for (index, donor) in find_donors(artifact, wanted.into_iter(), &others, reusable) {
+            let (own, size_bytes) = (artifact.blocks.of_file(index), files[index].size_bytes);
+            artifact.state.lock().donors.insert(index, donor.clone());
+            bytes += size_bytes;
+            if can_clone && size_bytes >= MIN_CLONE_BYTES && own.clone().all(|block| is_missing(&block)) {
+                let is_cloned = artifact.clone_file(index, &donor, pace);
+                can_clone = is_cloned != Some(false);
+                cloned_bytes += size_bytes * u64::from(is_cloned == Some(true));
             }
-            self.inner.plumbing.checkers.wake(other);
+            blocks.extend(own.filter(is_missing));
         }
         if bytes > 0 {
             tracing::info!(model = %artifact.model, bytes, cloned_bytes, "taking files from other models on this node");
@@ -279,7 +375,15 @@ impl Artifact {
         // Not journaled: cloning again after a restart is quicker than a rehash.
         let mut state = self.state.lock();
         for (block, digest) in blocks.zip(digests) {
-            self.accept(&mut state, &to, block, Recorded { digest, own: false });
+            self.accept(
+                &mut state,
+                &to,
+                block,
+                Recorded {
+                    digest,
+                    own: donor.is_source,
+                },
+            );
         }
         drop(state);
         self.bump();
@@ -319,9 +423,8 @@ impl Artifact {
         let known = from.stamp();
         let is_pending = other.checker.covers(Reason::Doubt, from.blocks.clone());
         let file = self.descriptor(to, Access::Write).ok()?;
-        for start in bytes.clone().step_by(CLONE_STEP_BYTES as usize) {
-            let step = start..bytes.end.min(start + CLONE_STEP_BYTES);
-            pace(step.end - start).then_some(())?;
+        for step in steps(bytes) {
+            pace(step.end - step.start).then_some(())?;
             let clone = |from: &_| to.change(&file, || Ok(bulk::clone_range(from, &file, step)));
             if !other.with_own_file(&from, clone).ok()?? {
                 return Some(Cloned::Unsupported);
@@ -359,6 +462,7 @@ impl Artifact {
         };
         match digest.map(|digest| self.write_block(block, &digest, bytes)) {
             None | Some(Err(WriteError::DigestMismatch { .. })) => donor.suspect(range),
+            Some(Ok(())) if donor.is_source => self.take_as_own(&[block]),
             Some(result) => result?,
         }
         Ok(())

@@ -109,17 +109,7 @@ pub(crate) fn allocated_bytes(dir: &File, manifest: &Manifest) -> u64 {
 /// Creates what is missing, at full size, allocated where the filesystem can do that. Gives the bytes
 /// that could not be allocated. What blocks were written is kept.
 pub(crate) fn create(dir: &File, manifest: &Manifest) -> Result<u64, TreeError> {
-    for folder in folders(manifest) {
-        let made = match folder.rsplit_once('/') {
-            None => rustix::fs::mkdirat(dir, folder, DIR_MODE),
-            Some((parent, name)) => open_below(dir, parent, DIR_FLAGS, Mode::empty())
-                .and_then(|parent| rustix::fs::mkdirat(parent, name, DIR_MODE)),
-        };
-        match made {
-            Ok(()) | Err(Errno::EXIST) => {}
-            Err(e) => return Err(("create folder", folder.to_owned(), e.into())),
-        }
-    }
+    create_folders(dir, manifest)?;
     // tmpfs allocates page by page, which takes as long as writing the files and would leave the link idle.
     let sparse = rustix::fs::fstatfs(dir).is_ok_and(|fs| fs.f_type == libc::TMPFS_MAGIC);
     let mut unallocated = 0;
@@ -133,6 +123,26 @@ pub(crate) fn create(dir: &File, manifest: &Manifest) -> Result<u64, TreeError> 
     }
     sync_folders(dir, manifest, || (), || ())?;
     Ok(unallocated)
+}
+
+pub(super) fn create_folders(dir: &File, manifest: &Manifest) -> Result<(), TreeError> {
+    for folder in folders(manifest) {
+        let made = match folder.rsplit_once('/') {
+            None => rustix::fs::mkdirat(dir, folder, DIR_MODE),
+            Some((parent, name)) => open_below(dir, parent, DIR_FLAGS, Mode::empty())
+                .and_then(|parent| rustix::fs::mkdirat(parent, name, DIR_MODE)),
+        };
+        match made {
+            Ok(()) | Err(Errno::EXIST) => {}
+            Err(e) => return Err(("create folder", folder.to_owned(), e.into())),
+        }
+    }
+    Ok(())
+}
+
+/// Creates an empty file. Fails if there is one.
+pub(super) fn create_new(dir: &File, path: &str) -> io::Result<File> {
+    open_for_writing(dir, path, OFlags::CREATE | OFlags::EXCL, FILE_MODE)
 }
 
 /// Opens or creates one file, at full size.

@@ -58,7 +58,7 @@ use crate::{
     store::{Artifact, Store},
     task::{DRAIN_TIMEOUT, TaskFailure, TransferCounters},
     transport::{
-        FEATURE_BLOCKS_ONLY, FEATURE_MANY_LANES,
+        FEATURE_BLOCKS_ONLY, FEATURE_MANY_LANES, Transport,
         buffer::{BufferPool, MIN_RECEIVED},
         rdma::{self, Fabric},
         tcp::Tcp,
@@ -67,6 +67,8 @@ use crate::{
 use coding::{Coding, Savings};
 use link::Links;
 use mooncake_proto::{
+    api::WaitReason,
+    failure::Code,
     hello::HelloConfig,
     manifest::{BLOCK_SIZE_RANGE, Seal},
 };
@@ -259,6 +261,25 @@ impl Swarm {
     /// Serves data connections on `listener` until `cancel`.
     pub async fn serve(&self, listener: TcpListener, cancel: CancellationToken) {
         self.inner.server.clone().run(listener, cancel).await;
+    }
+
+    /// Tests whether a handshake with the peer succeeds, on a TCP connection of its own.
+    pub(crate) async fn dial(&self, peer: &PeerAddress) -> Result<(), TaskFailure> {
+        let hello = HelloConfig {
+            features: 0,
+            ..HelloConfig::clone(&self.inner.hello)
+        };
+        let buffers = Arc::new(BufferPool::from(self.inner.resources.buffers.clone()));
+        let connected = Tcp::new(Arc::new(hello)).connect(peer, buffers).await;
+        connected.map(drop).map_err(|error| {
+            let is_unreachable = error.wait_reason() == WaitReason::PeerConnection;
+            let code = if is_unreachable {
+                Code::PeerUnreachable
+            } else {
+                Code::PeerRefused
+            };
+            TaskFailure::transient(code, error.to_string())
+        })
     }
 
     /// Cumulative upload counters.

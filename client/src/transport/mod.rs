@@ -21,6 +21,7 @@ pub mod told;
 use buffer::{BlockBuffer, BufferPool};
 use futures_util::future::BoxFuture;
 use mooncake_proto::{
+    api::WaitReason,
     digest::Algorithm,
     hello::{HelloError, PeerInfo},
 };
@@ -115,6 +116,23 @@ pub enum ConnectError {
         /// The maximum number of connections.
         limit: usize,
     },
+}
+
+impl ConnectError {
+    /// Tells a peer that refuses the handshake from one that cannot be reached.
+    pub(crate) fn wait_reason(&self) -> WaitReason {
+        let Self::Hello {
+            source: HelloError::Refused { code, .. },
+            ..
+        } = self
+        else {
+            return WaitReason::PeerConnection;
+        };
+        match code.as_str() {
+            "bad_certificate" | "tls_required" | "wrong_identity" => WaitReason::PeerCertificate,
+            _ => WaitReason::PeerRefused,
+        }
+    }
 }
 
 /// A block to be sent. It is opened on the sending thread, because opening may wait for the disk.

@@ -106,18 +106,38 @@ pub(super) fn addresses(survey: &Survey, check: &mut Check) {
         ..
     } in nodes
     {
-        let Err(error) = data_port else { continue };
-        if !is_inside {
-            return check.skip("no node is reachable from this machine. Run doctor on one of them");
-        }
-        check.fail(
-            "address_unreachable",
-            format!(
-                "{} advertises {}, which is unreachable from here: {error}",
-                host.name, view.data_address
+        let cause = match data_port {
+            Err(error) if is_inside => Some(error),
+            Err(_) if survey.outbound_only_nodes.is_empty() => {
+                return check.skip("no node is reachable from this machine. Run doctor on one of them");
+            }
+            _ => None,
+        };
+        let advertises = format!("{} advertises {}", host.name, view.data_address);
+        let remedy =
+            "Set its --advertise-address to an address that other nodes can reach, and open that port";
+        let effect = "Other nodes cannot connect to it, as behind NAT or a firewall. It receives models, but supplies none and \
+                      cannot keep a last copy";
+        match (cause, survey.outbound_only_nodes.contains(&view.node_id)) {
+            (Some(error), is_outbound_only) => {
+                let effect = if is_outbound_only {
+                    format!(". {effect}")
+                } else {
+                    String::new()
+                };
+                check.fail(
+                    "address_unreachable",
+                    format!("{advertises}, which is unreachable from here: {error}{effect}"),
+                    remedy,
+                );
+            }
+            (None, true) => check.warn(
+                "node_accepts_no_connections",
+                format!("{advertises}. {effect}"),
+                remedy,
             ),
-            "Set its --advertise-address to an address that other nodes can reach, and open that port",
-        );
+            (None, false) => {}
+        }
     }
 }
 

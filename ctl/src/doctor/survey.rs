@@ -58,6 +58,7 @@ pub(super) struct Survey {
     /// As the leader and the endpoints report them.
     pub(super) problems: Vec<MasterProblem>,
     pub(super) cut_off_nodes: Vec<CutOffNode>,
+    pub(super) outbound_only_nodes: Vec<mooncake_proto::ids::NodeId>,
     /// The view of each endpoint that responded.
     pub(super) views: Vec<(Url, ClusterStatus)>,
     pub(super) masters: Vec<Master>,
@@ -116,6 +117,11 @@ impl Survey {
             }
         }
         let cut_off_nodes = Vec::from_iter(confirmed.iter().flat_map(|report| report.cut_off_nodes.clone()));
+        let outbound_only_nodes = Vec::from_iter(
+            confirmed
+                .iter()
+                .flat_map(|report| report.outbound_only_nodes.clone()),
+        );
         let view = |endpoint: &Endpoint| {
             Some((
                 endpoint.target.url.clone(),
@@ -158,6 +164,7 @@ impl Survey {
             confirmed,
             problems,
             cut_off_nodes,
+            outbound_only_nodes,
             views,
             masters,
             nodes,

@@ -180,6 +180,13 @@ pub(crate) fn refs(list: &RefList) -> String {
                 cell(&named.commit),
                 cell(versions),
             ]);
+            if !named.passed_over_by.is_empty() {
+                let (id, name, nodes) = (&model.model_id, &named.name, names(&named.passed_over_by));
+                former += &format!(
+                    "\n{} is incomplete on {nodes}, where engines get an earlier version",
+                    names([format!("{id}@{name}")])
+                );
+            }
         }
         if !model.former_ids.is_empty() {
             former += &format!(

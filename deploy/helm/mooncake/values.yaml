@@ -138,7 +138,10 @@ client:
   config:
     # Disk space that models leave free: a percentage, a size or 0. Keep it above the kubelet's eviction thresholds.
     min_free: 20%
-  # Source credentials, e.g. envFrom: [{secretRef: {name: hf-token}}].
+  # A Secret for the sources below each prefix, e.g. [{prefix: "s3://team-a/", secret: team-a}]. Its keys are variables such as
+  # AWS_ACCESS_KEY_ID, and a change needs no restart.
+  sourceCredentials: []
+  # The credentials for all other sources, e.g. envFrom: [{secretRef: {name: hf-token}}].
   env: []
   envFrom: []
   extraVolumes: []

@@ -42,6 +42,11 @@ pub fn is_incomplete(warning: &Warning) -> bool {
     )
 }
 
+/// Whether this warning is about a missing shard or a damaged file. Unlike a missing component, nobody chooses those.
+pub fn is_broken(warning: &Warning) -> bool {
+    is_incomplete(warning) && warning.code != MISSING_FILE
+}
+
 /// Whether the file holds weights, judged by its name.
 pub fn is_weights(path: &str) -> bool {
     let name = split(path).1;
@@ -102,7 +107,7 @@ pub fn broken_file(files: &[(&str, u64)], declared: &Declarations) -> Option<Str
         .any(|fault| matches!(fault, Fault::Blank));
     let is_inside = |warning: &Warning| match &*warning.code {
         "missing_shard" => is_blank,
-        code => is_incomplete(warning) && code != MISSING_FILE,
+        _ => is_broken(warning),
     };
     let found = warnings(files, declared, |_| true).into_iter().find(is_inside);
     found.map(|warning| warning.detail)

@@ -3,7 +3,7 @@
 use super::{
     headers::{self, Header, MAX_READ_BYTES, Numbers},
     names::{self, format_of, join, split},
-    unused::is_derived_tensor,
+    unused::is_optional_tensor,
 };
 use crate::Sample;
 use serde::Deserialize;
@@ -97,6 +97,8 @@ pub struct Declarations {
     pub(super) numbers: BTreeMap<String, Numbers>,
     /// By the file that names it.
     pub(super) architectures: BTreeMap<String, String>,
+    /// The number of layers that `config.json` declares.
+    layers: Option<u64>,
     files: usize,
     tensors: usize,
     bytes: u64,
@@ -256,7 +258,9 @@ impl Declarations {
         let absent = expected
             .iter()
             .filter(|name| tensors.binary_search(name).is_err());
-        let (derived, lacking): (Vec<_>, Vec<_>) = absent.cloned().partition(|name| is_derived_tensor(name));
+        let (derived, lacking): (Vec<_>, Vec<_>) = absent
+            .cloned()
+            .partition(|name| is_optional_tensor(name, self.layers));
         let surplus = tensors.into_iter().filter(|name| !expected.contains(name));
         let (moved, unknown): (Vec<_>, Vec<_>) =
             surplus.partition(|name| index.values().any(|names| names.contains(name)));
@@ -339,6 +343,9 @@ impl Declarations {
                     &json["model_type"],
                 ];
                 self.note_architecture(path, names.into_iter().find_map(Value::as_str));
+                if path == "config.json" {
+                    self.layers = json["num_hidden_layers"].as_u64();
+                }
                 self.needs.insert(path.into(), needs(dir, name, &json));
             })
         };

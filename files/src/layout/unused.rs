@@ -22,6 +22,8 @@ const TIED: [&str; 9] = [
     "vocab_projector",
     "wte",
 ];
+/// Modules that only training or speculative decoding uses.
+const EXTRA_HEADS: [&str; 4] = ["mtp", "nextn", "v_head", "value_head"];
 /// The ends of the names of buffers that loaders compute or ignore.
 const COMPUTED: [&str; 7] = [
     ".attn.bias",
@@ -42,9 +44,16 @@ const SUPPLIED: [&str; 6] = [
     "safety_checker",
 ];
 
-/// Whether a model may load although its index names this tensor and no shard has it.
-pub(super) fn is_derived_tensor(name: &str) -> bool {
-    TIED.iter().any(|part| name.contains(part)) || COMPUTED.iter().any(|end| name.ends_with(end))
+/// Whether a model may load although its index names this tensor and no shard has it. `layers` is how many the model's
+/// configuration declares: a draft head follows them as one more.
+pub(super) fn is_optional_tensor(name: &str, layers: Option<u64>) -> bool {
+    let layer = name
+        .strip_prefix("model.layers.")
+        .and_then(|rest| rest.split('.').next()?.parse::<u64>().ok());
+    TIED.iter().any(|part| name.contains(part))
+        || COMPUTED.iter().any(|end| name.ends_with(end))
+        || name.split('.').any(|module| EXTRA_HEADS.contains(&module))
+        || layer.zip(layers).is_some_and(|(layer, layers)| layer >= layers)
 }
 
 /// Whether the caller of a pipeline passes in the component that belongs in `dir`, which is absent. Publishers leave out a

@@ -217,6 +217,9 @@ fn tied_renamed_unused_and_moved_tensors_are_no_fault() {
     for (absent, first, second, expected) in [
         ("encoder.embed_tokens.weight", &["a"][..], &["b"][..], ""),
         ("rotary_emb.inv_freq", &["a"], &["b"], ""),
+        ("mtp.fc.weight", &["a"], &["b"], ""),
+        ("model.layers.2.eh_proj.weight", &["a"], &["b"], ""),
+        ("model.layers.1.mlp.weight", &["a"], &["b"], "missing_tensor"),
         ("norm.gamma", &["a", "norm.weight"], &["b"], ""),
         ("mlp.weight", &["a"], &["b", "mlp.weight"], ""),
         ("mlp.weight", &["a"], &["b"], "missing_tensor"),
@@ -225,6 +228,7 @@ fn tied_renamed_unused_and_moved_tensors_are_no_fault() {
         let index = json!({"weight_map": {"a": one, absent: one, "b": two}}).to_string();
         let files = [
             ("model.safetensors.index.json", index.as_bytes()),
+            ("config.json", br#"{"num_hidden_layers": 2}"#),
             (&one, &safetensors(first)),
             (&two, &safetensors(second)),
         ];

@@ -78,7 +78,8 @@ async fn copies(
     )
     .await;
     let (holds, (signers, summaries)): (_, (BTreeSet<_>, Vec<_>)) = local.into_iter().flatten().unzip();
-    let mut details = ModelDetails::new(view, explain::copies(&state, model, &holds));
+    let outbound_only = ctx.sessions.facts().outbound_only_nodes();
+    let mut details = ModelDetails::new(view, explain::copies(&state, model, &holds, &outbound_only));
     let signers = signers.iter().filter(|signer| !signer.is_empty());
     details.signers = signers.map(|signer| cut(signer).into_owned()).collect();
     details.summary = summaries

@@ -137,8 +137,9 @@ async fn submit(
     ctx: &MasterContext,
     access: &Access,
     job: &JobId,
-    parsed: Parsed,
+    mut parsed: Parsed,
 ) -> Result<Response, ApiError> {
+    parsed.decide_name(ctx, false).await?;
     let preview = match parsed.dry_run {
         true => Some(parsed.preview().await?),
         false => None,
@@ -189,8 +190,14 @@ fn validate(
 ) -> Result<Parsed, ParseError> {
     let extra = extra_seeds(job.seeds).map_err(ParseError::Json)?;
     let (base, chosen_by, dry_run) = (job.base.take(), job.chosen_by.take(), job.dry_run == Some(true));
+    let is_incomplete = job.incomplete == Some(true);
     let mut parsed = intake::validate(job.into(), unknown, options).map_err(ParseError::Refused)?;
     (parsed.requested_base, parsed.dry_run) = (base, dry_run);
+    parsed.reported_defect = is_incomplete.then(|| Warning {
+        code: "truncated_file".into(),
+        pointer: None,
+        detail: "a file is damaged, or a shard is missing".into(),
+    });
     if let Some(chosen_by) = chosen_by {
         if chosen_by.count == Some(0) {
             return Err(ParseError::Json(ApiError::invalid(

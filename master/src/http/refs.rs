@@ -8,7 +8,7 @@ use mooncake_proto::{
     names::{Repository, commit_id},
 };
 use mooncake_state::State as Replicated;
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 use utoipa_axum::routes;
 
 pub(super) fn register(api: &mut Routes) {
@@ -52,6 +52,15 @@ async fn refs(
     list.models = repositories
         .map(|repository| view(&state, &access, repository))
         .collect();
+    let passed_over = ctx.sessions.facts().passed_over();
+    for named in list.models.iter_mut().flat_map(|model| &mut model.refs) {
+        let nodes = named
+            .versions
+            .iter()
+            .filter_map(|version| passed_over.get(version))
+            .flatten();
+        named.passed_over_by = BTreeSet::from_iter(nodes.cloned()).into_iter().collect();
+    }
     Ok(json_at(state.applied_index, &list))
 }
 

@@ -26,7 +26,7 @@ use mooncake_proto::{
     failure::Code,
     ids::{ModelRef, NodeId},
     manifest::{INLINE_SOURCE, ValidateOptions},
-    pb::session::request::Body,
+    wire::session::request::Body,
 };
 use std::{sync::Arc, time::Duration};
 use tokio::{

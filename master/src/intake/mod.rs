@@ -6,6 +6,7 @@ mod dry_run;
 mod listing;
 mod name;
 mod nodes;
+mod parts;
 pub(crate) mod pull;
 mod seeds;
 mod slow_listings;
@@ -13,6 +14,7 @@ mod staged;
 
 pub(crate) use listing::{Seeding, model_of, parse_listing, parse_manifest};
 pub(crate) use nodes::{check_cordons, choose_targets, find_seeds, label_advice, matching_nodes, rank_seeds};
+pub(crate) use parts::known_fault;
 pub(crate) use slow_listings::{Caller, REQUEST_WAIT, SlowListings, list_or_join};
 pub(crate) use staged::Staged;
 
@@ -53,6 +55,8 @@ pub(crate) struct Parsed {
     pub name: Option<name::Name>,
     /// The `base` of a request with a manifest, until [`Parsed::set_base`] has checked it.
     pub requested_base: Option<ModelRef>,
+    /// What the caller has found wrong in the files of its manifest.
+    pub reported_defect: Option<Warning>,
     /// [`submit`] returns the same result, but commits nothing.
     pub dry_run: bool,
     /// The source of one file, to ask nodes whether they may read it.
@@ -137,6 +141,7 @@ fn encode(mut valid: ValidJob, policy_faults: Faults) -> Parsed {
         intent: JobIntent::default(),
         name: Some(name::Name::default()),
         requested_base: None,
+        reported_defect: None,
         dry_run: false,
         first_source,
         can_share,

@@ -27,8 +27,8 @@ use mooncake_proto::{
     failure::Code,
     ids::{JobId, MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
     names::{abbreviates, short_ref},
-    pb::session::{self as pb, PullKind, request},
-    wire::session::{self as wire, master_frame},
+    pb::session::{self as pb, PullKind},
+    wire::session::{self as wire, master_frame, request},
 };
 use mooncake_state::{
     Cause, JobIntent, Purpose, State,

@@ -5,6 +5,7 @@ use crate::{
     caller::Access,
     context::MasterContext,
     placement::{Download, is_available, is_path},
+    plan::Inbound,
     problem::ApiError,
 };
 use mooncake_proto::{
@@ -126,7 +127,11 @@ impl Parsed {
         let model = (&valid.manifest.model, valid.manifest.total_size_bytes);
         let sessions = &facts.observed.sessions;
         let nodes = valid.targets.iter().chain([&valid.seed]);
-        let nodes = nodes.filter(|node| sessions.get(*node).is_some_and(|session| session.compresses));
+        let nodes = nodes.filter(|node| {
+            sessions
+                .get(*node)
+                .is_some_and(|session| session.compresses && session.inbound < Inbound::Silent)
+        });
         let ranks = state.base_ranks(model, named, nodes);
         let rank = |node: &NodeId| Reverse(ranks.get(node).copied().unwrap_or(0));
         let spares = self.options.spare_seeds.iter().enumerate();

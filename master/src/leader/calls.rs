@@ -7,8 +7,7 @@ use mooncake_proto::{
     LISTING_TIMEOUT,
     failure::Code,
     manifest::MAX_BODY_BYTES,
-    pb::session as pb,
-    wire::session::{self as wire, master_frame::Body},
+    wire::session::{self as wire, master_frame::Body, request::Body as Request},
 };
 use mooncake_state::Cause;
 use parking_lot::Mutex;
@@ -88,8 +87,8 @@ impl Drop for CancelOnDrop<'_> {
         if calls.pending.lock().calls.remove(&id).is_some()
             && let Some(frames) = calls.frames.upgrade()
         {
-            let body = Some(pb::request::Body::Cancel(true));
-            let _ = frames.try_send(Body::Request(pb::Request { id, body }));
+            let body = Some(Request::Cancel(true));
+            let _ = frames.try_send(Body::Request(wire::Request { id, body }));
         }
     }
 }
@@ -110,14 +109,14 @@ impl Calls {
         }
     }
 
-    pub(crate) async fn call(&self, body: pb::request::Body) -> CallResult {
+    pub(crate) async fn call(&self, body: Request) -> CallResult {
         if !self.supported {
             return Err(CallError::Unsupported);
         }
         let limit = match body {
-            pb::request::Body::Check(_) => self.check_timeout,
-            pb::request::Body::Purge(_) => DISK_TIMEOUT,
-            pb::request::Body::List(_) => LISTING_TIMEOUT + QUICK_TIMEOUT,
+            Request::Check(_) => self.check_timeout,
+            Request::Purge(_) => DISK_TIMEOUT,
+            Request::List(_) => LISTING_TIMEOUT + QUICK_TIMEOUT,
             _ => QUICK_TIMEOUT,
         };
         let (caller, response) = oneshot::channel();
@@ -131,7 +130,7 @@ impl Calls {
         };
         let _cancel = CancelOnDrop(self, id);
         let exchange = async {
-            let request = Body::Request(pb::Request { id, body: Some(body) });
+            let request = Body::Request(wire::Request { id, body: Some(body) });
             self.frames.upgrade()?.send(request).await.ok()?;
             response.await.ok()
         };
@@ -191,7 +190,6 @@ impl Calls {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pb::request::Body as Request;
 
     #[tokio::test(start_paused = true)]
     async fn a_call_lasts_only_as_long_as_it_makes_progress() {
@@ -224,7 +222,7 @@ mod tests {
             assert_eq!(started.elapsed().as_secs(), seconds);
             sent.try_recv().unwrap();
             let body = Some(Request::Cancel(true));
-            assert_eq!(sent.try_recv(), Ok(Body::Request(pb::Request { id, body })));
+            assert_eq!(sent.try_recv(), Ok(Body::Request(wire::Request { id, body })));
         }
     }
 }

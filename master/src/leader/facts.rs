@@ -48,6 +48,8 @@ pub(crate) struct Facts {
     /// The nodes for which callers have asked whether they can leave.
     pub(crate) departures: BTreeMap<NodeId, Inquiry>,
     pub(crate) fallbacks: Fallbacks,
+    /// A task's unreachable peers have changed, and the planner has not been woken for it yet.
+    pub(crate) has_new_routes: bool,
 }
 
 /// A client under a node id: from its claim on, even if its registration is not committed yet.
@@ -70,6 +72,8 @@ struct Connected {
     /// The policy revision that it was last sent, or that changed nothing for it.
     policy_revision: Arc<AtomicU64>,
     engines: Vec<EngineReport>,
+    /// See [`mooncake_proto::names::NodeCatalog::passed_over`].
+    passed_over: Vec<ModelRef>,
     /// Set if it accepts pushes.
     push_address: Option<engines::PushAddress>,
     /// Its open request for space.
@@ -119,6 +123,7 @@ impl Default for Facts {
             unrecorded: BTreeMap::new(),
             departures: BTreeMap::new(),
             fallbacks: Fallbacks::new(),
+            has_new_routes: false,
         }
     }
 }
@@ -190,6 +195,7 @@ impl Facts {
             is_examined: false,
             policy_revision: Arc::default(),
             engines: Vec::new(),
+            passed_over: Vec::new(),
             push_address: None,
             space: None,
             orders,
@@ -253,9 +259,12 @@ impl Facts {
         }
     }
 
-    pub(crate) fn accept_calls(&mut self, node: &NodeId, number: u64, calls: Arc<Calls>) {
+    pub(crate) fn accept_calls(&mut self, node: &NodeId, number: u64, calls: Arc<Calls>, dials_peers: bool) {
         if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
             connected.calls = Some(calls);
+            if let Some(session) = self.observed.sessions.get_mut(node) {
+                session.dials_peers = dials_peers;
+            }
         }
     }
 

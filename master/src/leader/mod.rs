@@ -14,13 +14,14 @@ pub(crate) use facts::{Claim, Violation, Waits};
 pub(crate) use inquiry::{Departure, Inquiry};
 pub(crate) use reports::{NodeReport, Reports, SpaceRequest};
 
+use crate::plan::Peer;
 use facts::Facts;
 use futures_util::future::join_all;
 use mooncake_proto::{
     digest::Digest,
     ids::{ModelRef, NodeId},
-    pb::session::{self as pb, request},
-    wire::session::master_frame,
+    pb::session as pb,
+    wire::session::{master_frame, request},
 };
 use mooncake_state::{PinContent, State};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -55,6 +56,8 @@ pub struct Sessions {
     pub(crate) renamed: parking_lot::Mutex<BTreeMap<NodeId, std::sync::Weak<Notify>>>,
     /// Wakes the placement planner.
     pub(crate) replan: Notify,
+    /// Wakes the task that tests which nodes accept connections.
+    pub(crate) reprobe: Notify,
     /// The planner's latest results for departing nodes.
     departures: watch::Sender<BTreeMap<NodeId, Departure>>,
 }
@@ -100,6 +103,14 @@ impl Sessions {
         }
         seeds.truncate(MAX_SEED_CANDIDATES);
         (seeds, errors)
+    }
+
+    /// Asks a node to connect to another's data port.
+    pub(crate) async fn dial(&self, state: &State, from: &NodeId, to: &NodeId) -> Result<(), CallError> {
+        let peer = Peer::new(to, state.node(to).ok_or(CallError::Disconnected)?, false);
+        self.call(from, request::Body::Dial((&peer).into()))
+            .await
+            .map(drop)
     }
 
     /// Whether any of these nodes is connected and has trusted keys.

@@ -1,7 +1,7 @@
 //! What the planner knows beyond the replicated state.
 
 use super::Inquiry;
-use crate::plan::{Damage, Held, Session};
+use crate::plan::{Damage, Held, Inbound, Session};
 use mooncake_proto::ids::{ModelRef, NodeId};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,6 +17,8 @@ pub(crate) struct Reports {
     pub leader_since_ms: u64,
     /// The nodes for which callers have asked whether they can leave.
     pub departures: BTreeMap<NodeId, Inquiry>,
+    /// See [`crate::plan::Observed::isolated_targets`]. Only the planner's driver fills it in.
+    pub isolated: BTreeMap<ModelRef, BTreeSet<NodeId>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -28,6 +30,7 @@ pub(crate) struct NodeReport {
     pub can_check: bool,
     /// It can send deltas.
     pub compresses: bool,
+    pub inbound: Inbound,
     pub free_bytes: u64,
     pub max_transfers: Option<std::num::NonZeroU32>,
     /// The policy revision that its links follow.
@@ -76,6 +79,7 @@ impl NodeReport {
             inventory_complete: session.inventory_complete,
             can_check: session.reclaims_space,
             compresses: session.compresses,
+            inbound: session.inbound,
             free_bytes: session.space.map_or(0, |space| space.free_bytes),
             max_transfers: session.max_transfers,
             damaged: session.damaged.clone(),
@@ -87,6 +91,13 @@ impl NodeReport {
 }
 
 impl Reports {
+    /// Nothing speaks against a node that is not connected.
+    pub fn inbound(&self, node: &NodeId) -> Inbound {
+        self.nodes
+            .get(node)
+            .map_or(Inbound::Open, |report| report.inbound)
+    }
+
     /// The report of a node that is connected and has sent its inventory.
     pub fn ready(&self, node: &NodeId) -> Option<&NodeReport> {
         self.nodes.get(node).filter(|report| report.inventory_complete)

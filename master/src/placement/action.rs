@@ -1,6 +1,6 @@
 //! What the planner asks of the driver, and the commands that follow from each result.
 
-use super::rank::Candidates;
+use super::{networks::Supply, rank::Candidates};
 use crate::leader::CallError;
 use mooncake_proto::{
     failure::Code,
@@ -21,6 +21,8 @@ pub(super) enum Lane {
     /// Changes to the set of a model's copies.
     Model(ModelRef),
     Repair(NodeId, ModelRef),
+    /// The search for suppliers for a model's isolated targets.
+    Network(ModelRef),
     Pin(String),
     Space(NodeId),
 }
@@ -46,6 +48,7 @@ pub(super) enum Action {
     /// Proposes the commands in order.
     Commit(Vec<Entry>),
     Start(Vec<NewJob>),
+    Supply(Supply),
     /// Responds to a request for space.
     Respond {
         node: NodeId,
@@ -61,6 +64,8 @@ pub(super) enum Action {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Done,
+    /// An [`Action::Supply`] has started a download on this node.
+    Downloads(NodeId),
     /// The node disconnected, or the state had moved on.
     Interrupted,
     Failed(String),

@@ -8,7 +8,10 @@ use super::{
     keepers::{Cover, Recency},
     upkeep::{Subject, needs_keeper, repairable},
 };
-use crate::{leader::Departure, plan::holds_sealed};
+use crate::{
+    leader::Departure,
+    plan::{Inbound, holds_sealed},
+};
 use mooncake_proto::{
     api::{JobKind, NodeStatus},
     ids::{ModelRef, NodeId},
@@ -95,11 +98,10 @@ impl<'a> Round<'a> {
                             progress => progress,
                         }
                     }
-                    Cover::Missing(error) => {
-                        Progress::Blocked(error.unwrap_or_else(|| {
-                            "the node is not up, and no node in service has a copy".into()
-                        }))
-                    }
+                    Cover::Missing(error) => Progress::Blocked(error.unwrap_or_else(|| {
+                        "the node is not up, and no node in service that accepts connections has a copy"
+                            .into()
+                    })),
                 };
                 match progress {
                     Progress::Safe => {}
@@ -179,7 +181,7 @@ impl<'a> Round<'a> {
     }
 
     /// Whether other transfers take all of the node's `--max-transfers`.
-    fn would_queue(&self, model: &ModelRef, node: &NodeId) -> bool {
+    pub(super) fn would_queue(&self, model: &ModelRef, node: &NodeId) -> bool {
         let state = self.state;
         let limit = self
             .reports
@@ -237,6 +239,9 @@ impl<'a> Round<'a> {
         let last_tried = |id: &NodeId| failure.as_ref().and_then(|failure| failure.tried.get(id));
         let receivers = state.nodes().map(|(id, _)| id);
         let receivers = receivers.filter(|id| state.takes_new_work(id) && !state.is_staged(model, id));
+        // A copy on a node that accepts no connections is no keeper, though better than no second copy of a push.
+        let is_closed = |id: &NodeId| self.reports.inbound(id) == Inbound::Closed;
+        let receivers = receivers.filter(|id| !is_closed(id) || !matches!(subject, Subject::Drain(_)));
         let is_too_old = |id: &&NodeId| {
             self.reports
                 .nodes
@@ -255,6 +260,7 @@ impl<'a> Round<'a> {
             let is_preferred = is_in_pool && self.ranking.fits(id, size_bytes);
             (
                 last_tried(id),
+                is_closed(id),
                 self.would_queue(model, id) || !self.ranking.fits(id, size_bytes),
                 !is_selected,
                 !is_preferred,
@@ -273,6 +279,9 @@ impl<'a> Round<'a> {
             }
             return Progress::Blocked(match too_old.first() {
                 Some(other) => format!("no other node can check a copy. Upgrade the client on {other}"),
+                None if state.nodes().any(|(id, _)| state.is_in_service(id) && is_closed(id)) => {
+                    "no other node that accepts connections is in service and not cordoned. See `mooncakectl doctor`".into()
+                }
                 None => "no other node is in service and not cordoned".into(),
             });
         };

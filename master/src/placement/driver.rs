@@ -3,17 +3,21 @@
 use super::{
     Config, Planner, SWEEP_INTERVAL_MS,
     action::{Action, Check, NewJob, Outcome, Purge},
+    networks::Supply,
 };
 use crate::{
     context::MasterContext,
-    leader::CallError,
+    leader::{CallError, Reports},
+    plan::Obstacle,
     proposals::{propose, put_blob},
 };
+use futures_util::{StreamExt, stream::FuturesOrdered};
 use mooncake_proto::{
     digest::Digest,
     failure::Code,
     ids::{ModelRef, NodeId},
-    pb::session::{self as pb, request::Body},
+    pb::session as pb,
+    wire::session::request::Body,
 };
 use mooncake_state::{
     Cause, State,
@@ -43,6 +47,8 @@ const MAX_PROPOSALS: usize = 64;
 const MAX_SEARCHES: usize = 4;
 /// A keeper that takes longer than this to check its metadata is passed over.
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Also the shortest interval between two searches for one target.
+const MIN_ISOLATION: Duration = Duration::from_millis(500);
 /// If `--no-progress-s` is off.
 const KEEP_PARTIAL_PUSH_MS: u64 = 600_000;
 
@@ -63,6 +69,13 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
         config: Config {
             grace_ms: ctx.options.node_grace.as_millis() as u64,
             reconnect_window_ms: ctx.options.reconnect_window.as_millis() as u64,
+            // The target's attempt must not fail first.
+            isolation_ms: match ctx.options.no_progress {
+                Duration::ZERO => ctx.options.node_grace,
+                no_progress => ctx.options.node_grace.min(no_progress / 2),
+            }
+            .max(MIN_ISOLATION)
+            .as_millis() as u64,
             keep_partial_push_ms: match ctx.options.no_progress.as_millis() as u64 {
                 0 => KEEP_PARTIAL_PUSH_MS,
                 ms => ms,
@@ -85,7 +98,13 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
         }
         // In this order: the reports are at least as new as the state, and the time as every request in them.
         let (started, state) = (Instant::now(), ctx.consensus.state().state);
-        let reports = ctx.sessions.facts().reports();
+        let reports = {
+            let facts = ctx.sessions.facts();
+            Reports {
+                isolated: facts.observed.isolated_targets(),
+                ..facts.reports()
+            }
+        };
         let now_ms = ctx.now_ms();
         for (id, job) in state.jobs_ended_since(&previous) {
             tracing::info!(job = %id, model = %job.model, status = ?job.status, error = job.last_error, "job ended");
@@ -152,6 +171,7 @@ impl Driver {
         match action {
             Action::Check(check) => return self.check(state, check).await,
             Action::Purge(purge) => return self.purge(state.recovery_epoch(), purge).await,
+            Action::Supply(supply) => return self.supply(&state, supply).await,
             Action::Adopt { node, model } => {
                 return self.adopt(&node, &model).await.unwrap_or_else(|error| {
                     tracing::warn!(%node, %model, error, "cannot record a copy that the masters do not know");
@@ -247,13 +267,77 @@ impl Driver {
         let (operations, outcome) = purge.conclude(&self.ctx.consensus.state(), result.map(drop));
         let error = match &outcome {
             Outcome::Failed(error) => Some(error.clone()),
-            Outcome::Done | Outcome::Interrupted => None,
+            _ => None,
         };
         self.ctx
             .sessions
             .facts_mut()
             .set_deletion_error(&model, &node, error);
         self.conclude((operations, outcome), cause).await
+    }
+
+    async fn supply(&self, state: &State, supply: Supply) -> Outcome {
+        let (ctx, target) = (&self.ctx, &supply.target);
+        let record = |result: Result<&NodeId, Obstacle>| {
+            let mut facts = ctx.sessions.facts_mut();
+            let session = facts.observed.sessions.get_mut(target);
+            if let Some(route) = session.and_then(|session| session.route(&supply.model, supply.fence)) {
+                (route.extra_peer, route.obstacle) =
+                    (result.ok().filter(|peer| *peer != target).cloned(), result.err());
+            }
+            ctx.wake.notify_one();
+        };
+        let search = async {
+            if let Some(supplier) = self.first_reached(state, target, &supply.suppliers).await? {
+                record(Ok(&supplier));
+                return Ok(Outcome::Done);
+            }
+            let mut reader = None;
+            if let Ok((source, candidates)) = &supply.readers {
+                let readers = ctx.sessions.with_access(candidates, source).await.0;
+                reader = self.first_reached(state, target, &readers).await?;
+            }
+            let Some(reader) = reader else {
+                record(Err(supply
+                    .readers
+                    .as_ref()
+                    .err()
+                    .copied()
+                    .unwrap_or(Obstacle::NoReader)));
+                return Ok(Outcome::Done);
+            };
+            let authorization = supply.authorization(&ctx.consensus.state(), &reader, ctx.now_ms());
+            if !self.commit(authorization.ok_or(CallError::Disconnected)?).await {
+                return Ok(Outcome::Interrupted);
+            }
+            tracing::info!(model = %supply.model, %target, %reader, "a target reaches no node with the model, so its network gets a download");
+            record(Ok(&reader));
+            Ok::<_, CallError>(Outcome::Downloads(reader))
+        };
+        search.await.unwrap_or(Outcome::Interrupted)
+    }
+
+    /// The first of `nodes` that `target` is or can connect to. Fails if the target does not try.
+    async fn first_reached(
+        &self,
+        state: &State,
+        target: &NodeId,
+        nodes: &[NodeId],
+    ) -> Result<Option<NodeId>, CallError> {
+        let mut attempts = FuturesOrdered::from_iter(nodes.iter().map(|node| async move {
+            match node == target {
+                true => Ok(node),
+                false => self.ctx.sessions.dial(state, target, node).await.map(|()| node),
+            }
+        }));
+        while let Some(result) = attempts.next().await {
+            match result {
+                Ok(node) => return Ok(Some(node.clone())),
+                Err(error) if error.is(Code::PeerUnreachable) || error.is(Code::PeerRefused) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
     }
 
     async fn adopt(&self, node: &NodeId, model: &ModelRef) -> Result<Outcome, String> {

@@ -9,11 +9,13 @@ use mooncake_proto::{
 use mooncake_state::{Pin, Provenance, Purpose, State};
 use std::collections::BTreeMap;
 
-/// One entry per placement. `local` has what the nodes said about their own copies.
+/// One entry per placement. `local` has what the nodes said about their own copies. Those on `outbound_only` nodes
+/// cannot replace another.
 pub(crate) fn copies(
     state: &State,
     model: &ModelRef,
     local: &BTreeMap<NodeId, Vec<LocalHold>>,
+    outbound_only: &[NodeId],
 ) -> Vec<CopyDetails> {
     let nodes = state
         .artifact(model)
@@ -38,7 +40,10 @@ pub(crate) fn copies(
             );
         }
         holds.extend(job.map(|id| Hold::new(HoldKind::Job, format!("job {id}"))));
-        let is_last = state.is_staged(model, node) && state.other_copies(model, node).next().is_none();
+        let is_last = state.is_staged(model, node)
+            && state
+                .other_copies(model, node)
+                .all(|other| outbound_only.contains(other));
         let status = state.node(node).map_or(NodeStatus::Down, |node| node.status);
         if status == NodeStatus::Down {
             holds.push(Hold::new(HoldKind::NodeDown, "the node is down"));

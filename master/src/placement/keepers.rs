@@ -1,6 +1,6 @@
 //! The one rule for giving up a copy: another copy, its keeper, must be known to be good.
 //!
-//! A keeper is staged on a node in service, is not leaving, and was checked after the request. That check reads only
+//! A keeper is staged on a node in service that accepts connections, is not leaving, and was checked after the request. That check reads only
 //! file metadata, which does not show rot. So when few other copies remain, the keeper is also reread in full, unless
 //! that was done recently and its node has not reconnected since.
 
@@ -8,6 +8,7 @@ use super::{
     Round, Started,
     action::{Action, Call, Check, Lane, Outcome},
 };
+use crate::plan::Inbound;
 use mooncake_proto::{
     api::{NodeStatus, PUSHED_COPIES},
     ids::{ModelRef, NodeId},
@@ -66,7 +67,7 @@ impl Checks {
         match outcome {
             Outcome::Done => checked.reread_ms = reread.then_some(now_ms).or(earlier.reread_ms),
             Outcome::Failed(error) => checked.error = Some(error.clone()),
-            Outcome::Interrupted => return,
+            Outcome::Interrupted | Outcome::Downloads(_) => return,
         }
         nodes.insert(node.clone(), checked);
     }
@@ -131,7 +132,11 @@ impl<'a> Round<'a> {
             };
         };
         let few = others.nth(FEW_COPIES - 1).is_none();
-        if self.reports.ready(keeper).is_none() {
+        if self
+            .reports
+            .ready(keeper)
+            .is_none_or(|report| report.inbound != Inbound::Open)
+        {
             return Cover::Unknown;
         }
         let checked = self
@@ -228,6 +233,7 @@ impl<'a> Round<'a> {
                 (_, Some(failed)) if !self.has_passed(failed.finished_ms + FAILED_CHECK_MS) => {
                     keepers.error = failed.error
                 }
+                (Some(NodeStatus::Up), _) if reports.inbound(node) == Inbound::Closed => {}
                 (Some(NodeStatus::Up), _) => keepers.staying.push(node),
                 (status, _) => keepers.may_return |= status == Some(NodeStatus::Suspected),
             }
@@ -245,7 +251,7 @@ impl<'a> Round<'a> {
             };
             let checked = self.checked(model, node);
             Reverse((
-                report.is_some(),
+                report.map(|report| report.inbound == Inbound::Open),
                 checked.is_none_or(|checked| checked.error.is_none()),
                 !offers_it,
                 checked.and_then(|checked| checked.reread_ms),

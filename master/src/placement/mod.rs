@@ -9,6 +9,7 @@
 //!   that is not leaving was checked after the request ([`keepers`]).
 //! - A protected version that a caller pushed has two copies wherever two nodes can take it ([`pushes`]).
 //! - A node that a pin no longer selects keeps its link until the nodes that replace it have one ([`choice`]).
+//! - A model is downloaded more than once only for targets that have reached no supplier for a while ([`networks`]).
 //! - What the planner remembers saves work or delays a retry. A new leader starts without it and checks again.
 
 mod action;
@@ -18,9 +19,11 @@ pub(crate) mod driver;
 mod eviction;
 pub(crate) mod explain;
 mod keepers;
+mod networks;
 mod pin_jobs;
 mod pin_status;
 mod pins;
+pub(crate) mod probes;
 mod pushes;
 mod rank;
 #[cfg(test)]
@@ -74,6 +77,8 @@ struct Config {
     grace_ms: u64,
     /// How long a new leader waits for nodes to reconnect.
     reconnect_window_ms: u64,
+    /// How long a target must reach no supplier before its network gets a download of its own.
+    isolation_ms: u64,
     /// How long the bytes of a push that has ended unfinished wait for another.
     keep_partial_push_ms: u64,
     /// For new models.
@@ -89,6 +94,7 @@ struct Planner {
     paused: BTreeMap<Lane, u64>,
     checks: keepers::Checks,
     retries: upkeep::Retries,
+    networks: networks::Networks,
     evicting: BTreeMap<NodeId, eviction::Evicting>,
     /// Nodes whose latest request for space was refused.
     full: BTreeSet<NodeId>,
@@ -174,6 +180,7 @@ impl Planner {
         round.delete();
         round.record_unknown_copies();
         round.repair();
+        round.supply_networks();
         // Departures wait for the nodes that pins choose, and evictions must leave the copies that departures rely on.
         round.pins();
         round.depart();
@@ -195,8 +202,11 @@ impl Planner {
             self.checks
                 .record(model, node, &started, reread, &outcome, now_ms);
         }
+        if let Lane::Network(model) = &lane {
+            self.networks.finish(model, &outcome, now_ms);
+        }
         let pause_ms = match (&outcome, &lane) {
-            (Outcome::Done, _) => return,
+            (Outcome::Done | Outcome::Downloads(_), _) => return,
             (Outcome::Failed(_), Lane::Call(_, Call::Purge, _)) => 5_000,
             (Outcome::Failed(_), Lane::Call(_, Call::Inspect, _)) => 60_000,
             (_, Lane::Pin(_)) => 1_000,

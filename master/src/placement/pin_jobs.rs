@@ -164,7 +164,10 @@ impl Round<'_> {
             });
             // The source is at fault, so there is no reason to start outside the pool.
             if state.source_fault(&content.model, &content.sources).is_some()
-                && let Some(at) = candidates.nodes.iter().position(|node| targets.contains(node))
+                && let Some(at) = candidates
+                    .nodes
+                    .iter()
+                    .position(|node| targets.contains(node) && !self.ranking.is_outbound_only(node, &targets))
             {
                 candidates.nodes[..=at].rotate_right(1);
             }

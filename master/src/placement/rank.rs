@@ -1,6 +1,7 @@
 //! The order in which nodes are chosen to receive a model or to download it.
 
 use super::Reports;
+use crate::plan::Inbound;
 use mooncake_proto::{
     api::PlacementState,
     ids::{ModelRef, NodeId},
@@ -51,13 +52,15 @@ pub(crate) struct Candidates {
     /// Best first.
     pub nodes: Vec<NodeId>,
     proven: BTreeSet<NodeId>,
+    /// Those that accept no connections, so that their download would serve no other node.
+    outbound_only: BTreeSet<NodeId>,
 }
 
 impl Candidates {
     /// Orders those that may. If the best one fails, the proven ones are next.
     pub fn arrange(&self, mut allowed: Vec<NodeId>) -> Vec<NodeId> {
         if let Some((_, spares)) = allowed.split_first_mut() {
-            spares.sort_by_key(|node| !self.proven.contains(node));
+            spares.sort_by_key(|node| (self.outbound_only.contains(node), !self.proven.contains(node)));
         }
         allowed
     }
@@ -121,7 +124,7 @@ impl<'a> Ranking<'a> {
     }
 
     /// Every usable node: the preferred ones, then targets, then the pool, and among equals those with space and few
-    /// downloads. A cordoned node must be a target.
+    /// downloads. A cordoned node must be a target, and one that accepts no connections comes last.
     ///
     /// A job tries only the first few, and a node's configuration does not tell whether it has credentials or a route.
     /// So proven nodes are always among them.
@@ -152,8 +155,20 @@ impl<'a> Ranking<'a> {
         let proven = self.proven_seeds(download);
         nodes[if download.failed_jobs == 0 { ranked } else { 0 }..]
             .sort_by_key(|node| !proven.contains(*node));
+        let is_outbound_only = |node: &&NodeId| self.is_outbound_only(node, download.targets);
+        let outbound_only = nodes.iter().copied().filter(is_outbound_only).cloned().collect();
+        nodes.sort_by_key(is_outbound_only);
         let nodes = nodes.into_iter().cloned().collect();
-        Candidates { nodes, proven }
+        Candidates {
+            nodes,
+            proven,
+            outbound_only,
+        }
+    }
+
+    /// Whether a download on the node could not serve the other `targets`, because it accepts no connections.
+    pub fn is_outbound_only(&self, node: &NodeId, targets: &[NodeId]) -> bool {
+        self.reports.inbound(node) >= Inbound::Silent && targets != std::slice::from_ref(node)
     }
 
     /// The most preferred node, and the latest to complete a download, ideally of another version of the model.

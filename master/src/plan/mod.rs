@@ -14,6 +14,7 @@ mod observed;
 mod order;
 mod peers;
 mod places;
+mod routes;
 mod standstill;
 mod tasks;
 mod unsettled;
@@ -25,6 +26,7 @@ pub use observed::{
 pub use order::{Intent, Order, OrderBody, Peer};
 pub use peers::MAX_PEERS;
 pub(crate) use peers::{holds_other_content, holds_sealed};
+pub(crate) use routes::{Inbound, Obstacle};
 pub(crate) use standstill::ReportedWait;
 pub use standstill::{Reported, Standstill};
 

@@ -5,6 +5,7 @@
 
 use super::{
     order::{Order, OrderBody, Peer},
+    routes::{Inbound, Route},
     standstill::{Reported, ReportedWait, Standstill},
 };
 use mooncake_proto::{
@@ -102,6 +103,12 @@ pub struct Session {
     pub(crate) obeys_scopes: bool,
     /// Bytes per second; 0: none.
     pub(crate) upload_limit: u64,
+    /// The node can be asked to connect to a peer.
+    pub(crate) dials_peers: bool,
+    /// Whether other nodes can connect to it.
+    pub(crate) inbound: Inbound,
+    /// Of the running replications that have trouble connecting.
+    pub(crate) routes: BTreeMap<ModelRef, Route>,
     /// Changes whenever a method updates `holdings` or `sent`. Unique across sessions, and never 0.
     pub revision: u64,
     /// The models of the latest revisions, oldest first. It is complete from `recent_since` on.
@@ -251,6 +258,9 @@ impl Observed {
             refused_pins: BTreeMap::new(),
             obeys_scopes: false,
             upload_limit: 0,
+            dials_peers: false,
+            inbound: Inbound::default(),
+            routes: BTreeMap::new(),
             revision,
             recent: VecDeque::new(),
             recent_since: revision,
@@ -343,6 +353,7 @@ impl Session {
         self.note_change(model);
         if let Some(sent) = self.sent_mut(model, fence) {
             (sent.running, sent.peers) = (None, Vec::new());
+            self.routes.remove(model);
         }
         if let Some(report) = staged {
             let held = Held {
@@ -420,6 +431,7 @@ impl Session {
             }
         };
         self.sent.insert(order.model.clone(), begun);
+        self.routes.remove(&order.model);
         self.note_change(&order.model);
     }
 
@@ -439,6 +451,30 @@ impl Session {
         if let Some(sent) = self.sent_mut(model, fence) {
             sent.standstill.wait = wait;
         }
+    }
+
+    /// Records which listed peers the attempt cannot connect to. Returns whether that is news.
+    pub(crate) fn set_unreachable(&mut self, model: &ModelRef, fence: Fence, peers: &[String]) -> bool {
+        let Some(sent) = self.sent.get(model).filter(|sent| sent.fence == fence) else {
+            return false;
+        };
+        let listed = sent.peers.iter().map(|peer| &peer.node);
+        let unreachable = BTreeSet::from_iter(listed.filter(|node| peers.contains(&node.0)).cloned());
+        let is_news = self
+            .routes
+            .get(model)
+            .map_or(!unreachable.is_empty(), |route| route.unreachable != unreachable);
+        if is_news && let Some(route) = self.route(model, fence) {
+            (route.unreachable, route.obstacle) = (unreachable, None);
+        }
+        is_news
+    }
+
+    /// `None` unless this attempt is a running replication.
+    pub(crate) fn route(&mut self, model: &ModelRef, fence: Fence) -> Option<&mut Route> {
+        self.sent_mut(model, fence)
+            .filter(|sent| sent.running == Some(TaskKind::Replicate))?;
+        Some(self.routes.entry(model.clone()).or_default())
     }
 
     /// A copy told how its bytes came so far.

@@ -141,13 +141,19 @@ impl<'a> Candidates<'a> {
         Self { peers, graph }
     }
 
-    /// The list for `node`, or `None` if `before`, which it was told, still serves.
-    pub(super) fn list(&self, node: &NodeId, before: Option<&[Peer]>) -> Option<Vec<Peer>> {
-        let at = self.peers.binary_search_by(|peer| peer.node.cmp(node));
-        let neighbours = at.map_or(&[][..], |at| &self.graph.neighbours[at]);
-        let list = || neighbours.iter().map(|at| &self.peers[*at]);
+    /// The neighbors of `node`, and `extra` if that has or gets the artifact. `None` if the list `before` is still right.
+    pub(super) fn list(
+        &self,
+        node: &NodeId,
+        extra: Option<&NodeId>,
+        before: Option<&[Peer]>,
+    ) -> Option<Vec<Peer>> {
+        let position = |node| self.peers.binary_search_by(|peer| peer.node.cmp(node)).ok();
+        let neighbours = position(node).map_or(&[][..], |at| &self.graph.neighbours[at]);
+        let extra = extra.and_then(position).filter(|at| !neighbours.contains(at));
+        let list = || neighbours.iter().chain(&extra).map(|at| &self.peers[*at]);
         let told = |before: &[Peer]| {
-            before.len() == neighbours.len() && before.iter().zip(list()).all(|(b, l)| serves_as(b, l))
+            before.len() == list().count() && before.iter().zip(list()).all(|(b, l)| serves_as(b, l))
         };
         (!before.is_some_and(told)).then(|| list().cloned().collect())
     }

@@ -20,6 +20,7 @@ use super::{
     Plan,
     observed::Sent,
     order::{Intent, Peer},
+    routes::Obstacle,
 };
 use mooncake_proto::{
     api::{PlacementState, WaitReason},
@@ -185,7 +186,7 @@ impl Plan<'_> {
                         message: message(
                             id,
                             placement.kind,
-                            sent,
+                            (sent, session.routes.get(model).and_then(|route| route.obstacle)),
                             bytes,
                             artifact.total_size_bytes,
                             limit_ms,
@@ -200,7 +201,14 @@ impl Plan<'_> {
     }
 }
 
-fn message(id: &NodeId, kind: TaskKind, sent: &Sent, bytes: u64, total_bytes: u64, limit_ms: u64) -> String {
+fn message(
+    id: &NodeId,
+    kind: TaskKind,
+    (sent, obstacle): (&Sent, Option<Obstacle>),
+    bytes: u64,
+    total_bytes: u64,
+    limit_ms: u64,
+) -> String {
     if bytes >= total_bytes {
         return format!(
             "node {id} is connected and has verified all {total_bytes} bytes, but has not published them for {} s: look \
@@ -218,7 +226,8 @@ fn message(id: &NodeId, kind: TaskKind, sent: &Sent, bytes: u64, total_bytes: u6
         .as_ref()
         .filter(|wait| wait.reason.is_blocked() || wait.reason == WaitReason::Disk)
     {
-        return format!("{stands}: {}", wait.detail);
+        let obstacle = obstacle.map_or("", Obstacle::explanation);
+        return format!("{stands}: {obstacle}{}", wait.detail);
     }
     if kind == TaskKind::Acquire {
         return format!("{stands}: look at its source, its disk and its log");

@@ -386,9 +386,13 @@ impl<'a> Plan<'a> {
             }
             (TaskKind::Replicate, None) => bodies.push(self.copy_order(artifact, id, candidates)),
             (TaskKind::Replicate, Some(sent)) if sent.running.is_some() => {
+                let extra = session
+                    .routes
+                    .get(model)
+                    .and_then(|route| route.extra_peer.as_ref());
                 bodies.extend(
                     candidates
-                        .list(id, Some(&sent.peers))
+                        .list(id, extra, Some(&sent.peers))
                         .map(|peers| OrderBody::PeersChanged { peers }),
                 );
             }
@@ -412,7 +416,7 @@ impl<'a> Plan<'a> {
             manifest: artifact.manifest,
             block_size_bytes: artifact.block_size_bytes,
             algorithm: artifact.algorithm,
-            peers: candidates.list(id, None).unwrap_or_default(),
+            peers: candidates.list(id, None, None).unwrap_or_default(),
             seal: artifact.seal,
         }
     }

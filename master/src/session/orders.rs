@@ -5,8 +5,12 @@ use crate::{
     plan::{Order, OrderBody, Peer},
 };
 use mooncake_proto::{
-    MAX_SESSION_FRAME_BYTES, digest::Digest, failure::Code, ids::NodeId, pb::session as pb,
-    wire::session::master_frame::Body,
+    MAX_SESSION_FRAME_BYTES,
+    digest::Digest,
+    failure::Code,
+    ids::NodeId,
+    pb::session as pb,
+    wire::{self, session::master_frame::Body},
 };
 use mooncake_state::{Failure, log::Mutation};
 use std::{collections::HashSet, sync::Arc};
@@ -17,6 +21,8 @@ use tokio_util::sync::CancellationToken;
 const BLOB_PART_BYTES: usize = MAX_SESSION_FRAME_BYTES * 3 / 4;
 /// Blobs remembered as sent, per session; beyond it they are sent again, which is harmless.
 const MAX_SENT_BLOBS: usize = 4096;
+/// The versions from which one task may take unchanged objects.
+const MAX_BUCKET_COPIES: usize = 16;
 
 /// Turns orders into frames, blobs first.
 pub(super) struct OrderSender {
@@ -51,12 +57,13 @@ impl OrderSender {
             }
             tracing::debug!(node = %self.node, model = %order.model, fence = ?order.fence, "sending an order");
             self.ctx.metrics.orders.inc();
-            let frame = Body::Order(pb::Order {
+            let frame = Body::Order(wire::session::Order {
                 share,
                 scope,
                 bases: self.bases(&order),
                 origin: self.origin(&order),
-                ..order.to_wire(self.term, self.ctx.options.require_checksums)
+                bucket_copies: self.bucket_copies(&order),
+                ..wire::convert(&order.to_wire(self.term, self.ctx.options.require_checksums))
             });
             if self.frames.send(frame).await.is_err() {
                 return;
@@ -150,13 +157,46 @@ impl OrderSender {
         bases.into_iter().map(|base| base.clone().into()).collect()
     }
 
+    fn bucket_copies(&self, order: &Order) -> Vec<pb::BucketCopy> {
+        let state = self.ctx.consensus.state();
+        let has_extra_seeds = |(id, _)| {
+            state
+                .job_options(id)
+                .is_some_and(|options| options.extra_seeds > 0)
+        };
+        let may_take = match order.body {
+            OrderBody::Acquire(_) => true,
+            // The main seed trusts what the other seeds deliver, so no unproven block may reach them.
+            OrderBody::Replicate { seal, .. } => {
+                seal.is_some()
+                    || !state.live_jobs_of(&order.model).any(has_extra_seeds)
+                    || self.share(order).is_some()
+            }
+            _ => false,
+        };
+        let copies = may_take.then(|| state.bucket_copies(&order.model, &self.node));
+        let copies = copies
+            .into_iter()
+            .flatten()
+            .take(MAX_BUCKET_COPIES)
+            .map(|(model, location)| {
+                let mut copy = pb::BucketCopy::default();
+                (copy.model, copy.location) = (Some(model.clone().into()), location.to_owned());
+                copy
+            });
+        copies.collect()
+    }
+
     /// The source list and the node's share of it, if the order starts a task on one of several seeds.
     fn share(&self, order: &Order) -> Option<(Digest, pb::Share)> {
         if !matches!(order.body, OrderBody::Acquire(_) | OrderBody::Replicate { .. }) {
             return None;
         }
         let state = self.ctx.consensus.state();
-        let artifact = state.artifact(&order.model)?;
+        // The downloads of other networks are not shared.
+        let artifact = state
+            .artifact(&order.model)
+            .filter(|artifact| !state.is_available(artifact))?;
         let main = artifact.acquiring.as_ref()?;
         let download = artifact.placements.get(main)?;
         let (id, sources) = download.job.as_ref().zip(download.sources)?;

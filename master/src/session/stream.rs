@@ -176,6 +176,7 @@ impl Opening {
         };
         let calls = Arc::new(Calls::new(&self.frames, &register, self.ctx.options.no_progress));
         let push_address = (register.push_url.clone(), register.push_secret.clone());
+        let dials_peers = register.dials_peers;
         let last_masters = register.master_disk_ids.clone();
         let register: pb::Register = mooncake_proto::wire::convert(&register);
         let (node, about) = match convert::register(&register) {
@@ -205,6 +206,7 @@ impl Opening {
                     incarnation,
                     leadership,
                     calls,
+                    dials_peers,
                 };
                 self.serve(session, order_queue).await;
             }
@@ -243,6 +245,7 @@ impl Opening {
             incarnation,
             leadership,
             calls,
+            dials_peers,
         } = &session;
         let _closed = calls.closed.drop_guard_ref();
         tracing::info!(%node, incarnation, software = self.peer.software, "node connected");
@@ -259,7 +262,8 @@ impl Opening {
         self.ctx
             .sessions
             .facts_mut()
-            .accept_calls(node, *number, calls.clone());
+            .accept_calls(node, *number, calls.clone(), *dials_peers);
+        self.ctx.sessions.reprobe.notify_one();
         let beats = tokio::spawn(beat(self.heartbeats.clone(), self.ctx.clone()));
         let sender = OrderSender {
             ctx: self.ctx.clone(),
@@ -444,6 +448,10 @@ impl Opening {
                 if ended {
                     ctx.wake.notify_one();
                 }
+                if std::mem::take(&mut facts.has_new_routes) {
+                    ctx.sessions.replan.notify_one();
+                    ctx.sessions.reprobe.notify_one();
+                }
             }
             Some(node_frame::Body::Goodbye(goodbye)) => {
                 let mut facts = ctx.sessions.facts_mut();
@@ -468,6 +476,9 @@ impl Opening {
             Some(node_frame::Body::Engines(json)) => {
                 ctx.sessions.facts_mut().set_engines(node, number, &json)?
             }
+            Some(node_frame::Body::PassedOver(json)) => {
+                ctx.sessions.facts_mut().set_passed_over(node, number, &json)?
+            }
             Some(node_frame::Body::Pull(request)) => self.pull(node, request),
             Some(node_frame::Body::Register(_)) => return Err(Violation("Register was sent twice".into())),
             // From a newer client: what is not known here is not needed here.
@@ -483,6 +494,7 @@ struct Session {
     incarnation: u64,
     leadership: Leadership,
     calls: Arc<Calls>,
+    dials_peers: bool,
 }
 
 enum End {

@@ -2,7 +2,7 @@
 //! one state, and [`check_command`] or [`check_step`] on a state and its successor.
 
 use crate::{
-    BlobContent, Command, Job, PRIORITY_CLUSTER_VERSION, Reply, State, TaskKind,
+    BlobContent, Command, Job, PRIORITY_CLUSTER_VERSION, Reply, State,
     index::Index,
     log::{Entry, Mutation},
 };
@@ -63,22 +63,25 @@ pub fn indexes_match(state: &State) -> Check {
     })
 }
 
-/// At most one download runs per artifact, so that the source serves each byte once, and `acquiring` names its node. A
-/// download that is sealed (`whole`) no longer reads the source and does not count.
+/// Until the seal, at most one download runs per artifact, so that the source serves each byte once. `acquiring` names a
+/// running download if there is one.
 pub fn one_download(state: &State) -> Check {
+    let has_networks = state.cluster_version() >= crate::NETWORKS_CLUSTER_VERSION;
     for (model, artifact) in state.artifacts() {
-        let running: Vec<_> = artifact
-            .placements
-            .iter()
-            .filter(|(_, p)| p.state == PlacementState::Acquiring && p.kind == TaskKind::Acquire && !p.whole)
-            .map(|(n, _)| n)
-            .collect();
-        ensure(running.iter().copied().eq(&artifact.acquiring), || {
-            format!(
-                "{model}: downloads run on {running:?}, recorded is {:?}",
-                artifact.acquiring
-            )
-        })?;
+        let running = Vec::from_iter(artifact.downloaders());
+        let is_recorded = artifact
+            .acquiring
+            .as_ref()
+            .map_or(running.is_empty(), |node| running.contains(&node));
+        ensure(
+            is_recorded && (running.len() <= 1 || (has_networks && artifact.seal.is_some())),
+            || {
+                format!(
+                    "{model}: downloads run on {running:?}, recorded is {:?}",
+                    artifact.acquiring
+                )
+            },
+        )?;
     }
     Ok(())
 }
@@ -378,10 +381,7 @@ pub fn blobs_are_right(state: &State) -> Check {
     }
     for (model, artifact) in state.artifacts() {
         for (node, placement) in &artifact.placements {
-            let reads = placement.state == PlacementState::Acquiring
-                && placement.kind == TaskKind::Acquire
-                && !placement.whole;
-            ensure(placement.sources.is_some() == reads, || {
+            ensure(placement.sources.is_some() == placement.is_downloading(), || {
                 format!("{model} on {node}: {placement:?} has the wrong sources")
             })?;
         }

@@ -122,7 +122,14 @@ variants! {
             4 => nodes: Vec<ReplicateTo>,
         }
         /// The download has every byte, and every declared checksum matched.
-        15 => Seal("seal") { 1 => report: ReportId, 2 => seal: Seal, }
+        15 => Seal("seal") {
+            1 => report: ReportId,
+            2 => seal: Seal,
+            default {
+                /// See [`State::bucket_copies`].
+                3 => bucket_location: Option<String>,
+            }
+        }
         /// The attempt published the final directory.
         16 => ReportStaged("report_staged") {
             1 => report: ReportId,
@@ -226,6 +233,17 @@ variants! {
         42 => RaiseAttempts("raise_attempts") { 1 => floor: u64, }
         /// All masters can read this version's entries.
         43 => SetClusterVersion("set_cluster_version") { 1 => version: u32, }
+
+        /// Starts another download of a sealed model from the sources of `job`, for targets that reach none of its holders.
+        /// `attempt` must be the next one.
+        44 => AuthoriseNetworkDownload("authorise_network_download") {
+            1 => model: ModelRef,
+            2 => generation: u64,
+            3 => attempt: u64,
+            4 => node: NodeId,
+            5 => incarnation: u64,
+            6 => job: JobId,
+        }
     }
 }
 

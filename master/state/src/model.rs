@@ -8,7 +8,7 @@ use mooncake_proto::{
     scope::Scope,
 };
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 record! {
     /// All that is stored about a model version.
@@ -24,6 +24,8 @@ record! {
             6 => payer: Option<String>,
             /// A caller uploaded it.
             7 => is_pushed: bool,
+            /// Where its files are objects: the URL of a bucket's directory, a space, and a digest of the endpoint.
+            8 => bucket_location: Option<String>,
         }
     }
 }
@@ -49,12 +51,28 @@ pub struct Artifact {
     pub attempts: u64,
     /// The committed root digest, set once a seed has verified every declared checksum.
     pub seal: Option<Seal>,
-    /// The node that runs the only authorized download.
+    /// A node that is downloading from the source. Until the seal there is only one: see [`Artifact::downloaders`].
     pub acquiring: Option<NodeId>,
     /// The version's state on each node.
     pub placements: BTreeMap<NodeId, Placement>,
     /// Since when no live job has needed the version.
     pub unwanted_since_ms: Option<u64>,
+}
+
+impl Artifact {
+    /// The nodes that are downloading from the source. A sealed model can have one in each network.
+    pub fn downloaders(&self) -> impl Iterator<Item = &NodeId> {
+        let placements = self.placements.iter();
+        placements.filter_map(|(node, placement)| placement.is_downloading().then_some(node))
+    }
+
+    /// Keeps `acquiring` on a running download when that of `node` ends.
+    pub(crate) fn end_download(&mut self, node: &NodeId) {
+        if self.acquiring.as_ref() == Some(node) {
+            let next = self.downloaders().find(|other| *other != node).cloned();
+            self.acquiring = next;
+        }
+    }
 }
 
 /// Where a model was downloaded from, for repairs when no peer has an intact copy.
@@ -231,6 +249,39 @@ impl State {
             Some(Provenance::Superseded(pin)) => self.keeps_last_copy(pin),
             Some(Provenance::Pulled) => false,
         }
+    }
+
+    /// The versions on the node that may have some of the objects of `model`, each with its location, newest first. They
+    /// were read from the same directory of a bucket, and from the same endpoint as far as that is known yet.
+    pub fn bucket_copies<'a>(&'a self, model: &ModelRef, node: &NodeId) -> Vec<(&'a ModelRef, &'a str)> {
+        let location = |model| self.data.models.get(model)?.bucket_location.as_deref();
+        let mut jobs = self
+            .live_jobs_of(model)
+            .filter(|(_, job)| job.position(node).is_some());
+        let source = jobs
+            .find_map(|(_, job)| self.first_source(&job.sources))
+            .unwrap_or_default();
+        let own = location(model);
+        if own.is_none()
+            && (self.is_sealed(model) || !matches!(source.split_once("://"), Some(("s3" | "gs" | "az", _))))
+        {
+            return Vec::new();
+        }
+        let is_same = |other: &&str| match own {
+            Some(own) => own == *other,
+            None => other
+                .split_once(' ')
+                .is_some_and(|(directory, _)| source.starts_with(directory)),
+        };
+        let others = self
+            .models_on(node)
+            .filter(|other| *other != model && self.is_staged(other, node));
+        let mut copies =
+            Vec::from_iter(others.filter_map(|other| Some((other, location(other).filter(is_same)?))));
+        copies.sort_by_cached_key(|(other, _)| {
+            Reverse(self.data.models[*other].artifact.placements[node].authorised_ms)
+        });
+        copies
     }
 
     /// Whether a caller uploaded the model, which therefore has no source to return to.

@@ -1,6 +1,6 @@
 //! Nodes and their labels.
 
-use crate::{State, TaskKind};
+use crate::State;
 use imbl::{OrdMap, ordmap::DiffItem};
 use mooncake_proto::{
     api::{Labels, MAX_LABELS_BYTES, MAX_NODE_LABELS, NodeLabels, NodeStatus, PlacementState},
@@ -156,8 +156,7 @@ impl State {
         let Some(record) = self.node(node) else { return 0 };
         self.models_on(node)
             .filter_map(|m| self.artifact(m)?.placements.get(node))
-            .filter(|p| p.incarnation == record.incarnation && p.state == PlacementState::Acquiring)
-            .filter(|p| p.kind == TaskKind::Acquire && !p.whole)
+            .filter(|p| p.incarnation == record.incarnation && p.is_downloading())
             .count()
     }
 

@@ -43,6 +43,13 @@ pub struct Placement {
     pub last_error: Option<String>,
 }
 
+impl Placement {
+    /// Whether its attempt is reading the source. One that has every byte and only needs to publish is not.
+    pub(crate) fn is_downloading(&self) -> bool {
+        self.state == PlacementState::Acquiring && self.kind == TaskKind::Acquire && !self.whole
+    }
+}
+
 /// The fencing token of task assignments and reports, ordered by epoch and then attempt. Downloads and replications share
 /// one attempt counter per artifact. A restore, or a recovery after quorum loss, raises the epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

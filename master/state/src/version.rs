@@ -24,8 +24,10 @@ pub const REBUILD_CLUSTER_VERSION: u32 = 9;
 pub const TEAMS_CLUSTER_VERSION: u32 = 11;
 /// The cluster version from which records and log entries have numbered fields.
 pub const RECORDS_CLUSTER_VERSION: u32 = 12;
+/// The cluster version that introduces one download per network, and the bucket locations of models.
+pub const NETWORKS_CLUSTER_VERSION: u32 = 13;
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = RECORDS_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = NETWORKS_CLUSTER_VERSION;
 
 impl State {
     /// Whether the cluster version is at least [`LIFECYCLE_CLUSTER_VERSION`].

@@ -376,6 +376,32 @@ fn entries_with_numbered_fields_are_frozen() {
     }
 }
 
+#[test]
+fn entries_of_cluster_version_13_are_frozen() {
+    let download = log::Mutation::AuthoriseNetworkDownload {
+        model: model(),
+        generation: 1,
+        attempt: 2,
+        node: node(),
+        incarnation: 3,
+        job: job(),
+    };
+    let located = log::Mutation::Seal {
+        report: report(),
+        seal: seal(Algorithm::Blake3),
+        bucket_location: Some("s3://models/chat/ 0123456789abcdef".into()),
+    };
+    for (name, mutation) in [
+        ("26_authorise_network_download", download),
+        ("26_seal_with_location", located),
+    ] {
+        let entry = mutation.at(1_000);
+        let bytes = entry.encode(NETWORKS_CLUSTER_VERSION).unwrap();
+        check_file(&format!("{NUMBERED}/{name}.hex"), &bytes);
+        assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(entry), "{name}");
+    }
+}
+
 /// A snapshot of each version stays readable, and is read as what it was.
 #[test]
 fn snapshots_are_frozen() {

@@ -203,8 +203,8 @@ impl Actor {
                     blob.extend_from_slice(&part.data);
                     self.note(format!("blob {}/{}", part.index + 1, part.count));
                 }
-                Some(Down::Order(order)) => self.obey(order).await?,
-                Some(Down::Request(request)) => self.respond(request).await?,
+                Some(Down::Order(order)) => self.obey(mooncake_proto::wire::convert(&order)).await?,
+                Some(Down::Request(request)) => self.respond(mooncake_proto::wire::convert(&request)).await?,
                 Some(Down::Heartbeat(beat)) if beat.answers != 0 => {
                     self.note(format!("heartbeat {} answered", beat.answers));
                 }

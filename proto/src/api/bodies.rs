@@ -117,6 +117,9 @@ pub struct ManifestJob {
     /// Check the request and describe the job, but do not create it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dry_run: Option<bool>,
+    /// The caller has found that a file is damaged or a shard is missing, so the version takes no name from a whole one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub incomplete: Option<bool>,
 }
 
 /// The fields that the released validator checks.

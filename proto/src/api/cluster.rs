@@ -79,6 +79,9 @@ pub struct ClusterReport {
     /// The nodes that are running, but cannot reach the leader. Only the leader reports them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cut_off_nodes: Vec<CutOffNode>,
+    /// The connected nodes that accept no connections from other nodes, as behind NAT. Only the leader reports them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outbound_only_nodes: Vec<NodeId>,
 }
 
 /// A node that reaches another master, but not the leader.
@@ -131,6 +134,7 @@ impl ClusterReport {
             failure_tolerance: None,
             connected_nodes: None,
             cut_off_nodes: Vec::new(),
+            outbound_only_nodes: Vec::new(),
         }
     }
 

@@ -42,6 +42,9 @@ pub struct RefView {
     pub commit: String,
     /// The versions that hold the commit's files. Empty if pull-through has resolved the name and none is staged.
     pub versions: Vec<ModelRef>,
+    /// The nodes that have found their copy of the commit incomplete, and serve an earlier one by this name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub passed_over_by: Vec<crate::ids::NodeId>,
 }
 
 /// A [`ListRequest`] with the options that later releases added. Older nodes ignore them.

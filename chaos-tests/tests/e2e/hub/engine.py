@@ -1,8 +1,9 @@
-"""Uses a model as an inference engine does. Usage: engine.py download|config|browse|load REPO DIRECTORY
+"""Uses a model as an inference engine does. Usage: engine.py download|config|browse|load|verify REPO DIRECTORY
 
 The result must equal the files in DIRECTORY.
 """
 
+import subprocess
 import sys
 from pathlib import Path
 
@@ -43,6 +44,11 @@ def load(repo: str, expected: Path) -> None:
     download(repo, expected)
 
 
+def verify(repo: str, expected: Path) -> None:
+    download(repo, expected)
+    subprocess.run([Path(sys.executable).with_name("hf"), "cache", "verify", repo, "--fail-on-missing-files"], check=True)
+
+
 if __name__ == "__main__":
-    action = {"download": download, "config": download_config, "browse": browse, "load": load}[sys.argv[1]]
+    action = {"download": download, "config": download_config, "browse": browse, "load": load, "verify": verify}[sys.argv[1]]
     action(sys.argv[2], Path(sys.argv[3]))

@@ -132,14 +132,24 @@ async fn a_part_of_a_directory_does_not_take_the_name_of_the_whole() -> Result<(
         "m@r1",
         &[("config.json", 9), (shards[0], 999), (shards[1], 999)],
     )?;
+    let mut commits = Vec::new();
     for filter in ["", "--include=*.json", "--exclude=m-00002*"] {
         let source = version.folder.display();
-        hubs.fleet
-            .ok(&format!(
-                "distribute {source} --model-id=team/m --to=n0:1 --to=n1:1 --watch {filter}"
-            ))
-            .await?;
+        let command = format!("distribute {source} --model-id=team/m --to=n0:1 --to=n1:1 --watch {filter}");
+        let job = hubs.fleet.json(&command).await?;
+        assert_eq!(
+            job.to_string().contains("name_not_moved"),
+            !filter.is_empty(),
+            "{job:#}"
+        );
+        commits.push(hubs.fleet.json("models refs team/m").await?["models"][0]["refs"][0]["commit"].clone());
     }
+    assert!(
+        commits
+            .iter()
+            .all(|commit| commit.is_string() && *commit == commits[0]),
+        "{commits:?}"
+    );
     for node in 0..3 {
         hubs.get(node, &format!("team/m/resolve/main/{}", shards[1]))
             .await?
@@ -245,6 +255,10 @@ async fn a_broken_version_takes_neither_the_name_nor_a_pin() -> Result<()> {
         })
         .await?;
         hubs.download(0, "main", "model.safetensors", &whole).await?;
+        assert_eq!(
+            fleet.json("models refs Org/m").await?["models"][0]["refs"][0]["commit"],
+            whole
+        );
     }
 
     let local = Version::create(&fleet.sources, "local@r1", &[("model.safetensors", 1)])?;

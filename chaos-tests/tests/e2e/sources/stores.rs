@@ -9,7 +9,7 @@ use mooncake_chaos::{
     process::Process,
 };
 
-/// SeaweedFS. Anyone may upload; reading the bucket `private` takes a signature.
+/// SeaweedFS. Anyone may upload. Reading the bucket `private` takes the key `node`, and `team` the key of that name.
 struct Server {
     url: String,
     http: reqwest::Client,
@@ -22,7 +22,8 @@ impl Server {
         let program = install(&["seaweedfs"]).await?;
         let dir = tempfile::tempdir()?;
         let identities = json!({"identities": [
-            {"name": "node", "credentials": [{"accessKey": "node", "secretKey": SECRET}], "actions": ["Read", "List"]},
+            {"name": "node", "credentials": [{"accessKey": "node", "secretKey": SECRET}], "actions": ["Read:private", "List:private"]},
+            {"name": "team", "credentials": [{"accessKey": "team", "secretKey": format!("{SECRET}$team")}], "actions": ["Read:team", "List:team"]},
             {"name": "anonymous", "actions": ["Write", "Read:public", "List:public"]},
         ]});
         std::fs::write(dir.path().join("s3.json"), identities.to_string())?;
@@ -47,7 +48,7 @@ impl Server {
             _dir: dir,
         };
         server.process.start()?;
-        for bucket in ["private", "public"] {
+        for bucket in ["private", "public", "team"] {
             eventually("SeaweedFS accepts uploads", async || {
                 ensure!(server.process.is_running(), "{}", server.process.log_tail());
                 if server
@@ -171,6 +172,94 @@ async fn a_real_s3_server() -> Result<()> {
     .await?;
     refused(&cluster, source, "SignatureDoesNotMatch").await?;
     distribute(&mut cluster, &request(source), expected.path()).await?;
+    assert_no_secret(cluster).await
+}
+
+fn node_key(server: &Server) -> [(&str, &str); 3] {
+    [
+        ("AWS_ENDPOINT_URL", &server.url),
+        ("AWS_ACCESS_KEY_ID", "node"),
+        ("AWS_SECRET_ACCESS_KEY", SECRET),
+    ]
+}
+
+/// What all nodes have downloaded or received from peers.
+async fn moved_bytes(cluster: &Cluster) -> Result<u64> {
+    let mut total = 0;
+    for node in 0..cluster.clients.len() {
+        total += crate::lifecycle::fetched_bytes(cluster, node).await?;
+    }
+    Ok(total)
+}
+
+#[tokio::test]
+async fn an_edit_to_a_model_of_1_gib_moves_only_the_changed_object() -> Result<()> {
+    const BYTES: u64 = 1 << 30;
+    let server = Server::start().await?;
+    let mut cluster = cluster_of(2, &["s3://"], &node_key(&server)).await?;
+    let names = Vec::from_iter((0..16).map(|shard| format!("layer-{shard}.bin")));
+    let mut files = Vec::from_iter(names.iter().map(|name| (name.as_str(), BYTES / 16)));
+    files.push(("config.json", 10));
+    let expected = server.upload("private/chat", &files).await?;
+    let body = request("s3://private/chat/");
+    cluster.complete(&body, JOB).await?;
+    let before = moved_bytes(&cluster).await?;
+    assert!(before >= 2 * BYTES, "{before}");
+
+    let config = br#"{"eos_token_id": 2}"#;
+    server.put("private/chat/config.json", config.into()).await?;
+    std::fs::write(expected.path().join("config.json"), config)?;
+    let job = cluster.complete(&body, JOB).await?;
+    let moved = moved_bytes(&cluster).await? - before;
+    println!("the edit moved {moved} bytes");
+    assert!(moved <= BYTES / 100, "{moved}");
+    for node in 0..2 {
+        let path = cluster.placement(&job, node)["local_path"]
+            .as_str()
+            .context("a path")?;
+        Model::existing(expected.path(), "expected").assert_equal(path)?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn each_prefix_has_its_own_key_which_can_change_while_the_node_runs() -> Result<()> {
+    let (server, keys) = (Server::start().await?, tempfile::tempdir()?);
+    let file = keys.path().join("team.env");
+    let write_key = |secret: &str| {
+        std::fs::write(
+            &file,
+            format!("AWS_ACCESS_KEY_ID=team\nexport AWS_SECRET_ACCESS_KEY='{secret}'\n"),
+        )
+    };
+    write_key(&format!("{SECRET}-expired"))?;
+    let mut cluster = cluster_of(1, &["s3://"], &node_key(&server)).await?;
+    let own = server.upload("private/a", &[("w.bin", 1 << 20)]).await?;
+    let team = server.upload("team/b", &[("w.bin", 1 << 20)]).await?;
+    refused(&cluster, "s3://team/b", "AccessDenied").await?;
+
+    cluster.clients[0]
+        .args_mut()
+        .push(format!("--source-credentials=s3://team/={}", file.display()));
+    restart(&mut cluster, 0, &[]).await?;
+    refused(&cluster, "s3://team/b", "--source-credentials for s3://team").await?;
+    write_key(&format!("{SECRET}$team"))?;
+    eventually("the new key is read", async || {
+        Ok(cluster
+            .post_job(&request("s3://team/b"))
+            .await?
+            .1
+            .get("job_id")
+            .map(drop))
+    })
+    .await?;
+    for (source, expected) in [("s3://team/b", team), ("s3://private/a", own)] {
+        let job = cluster.complete(&request(source), JOB).await?;
+        let path = cluster.placement(&job, 0)["local_path"]
+            .as_str()
+            .context("a path")?;
+        Model::existing(expected.path(), "expected").assert_equal(path)?;
+    }
     assert_no_secret(cluster).await
 }
 

@@ -1,4 +1,4 @@
-//! Object stores: `s3://`, `gs://` and `az://`. Endpoints and credentials come from the node's environment only.
+//! Object stores: `s3://`, `gs://` and `az://`. Endpoints and credentials come from the node, never from a request.
 
 mod failure;
 mod store;
@@ -7,6 +7,7 @@ mod transport;
 pub(super) use store::Stores;
 
 use super::{
+    AllowList,
     allow::{append, decode},
     backend::{Lister, Source, SourceError, Tree},
     context::{Context, SourceFile},
@@ -18,7 +19,11 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_files::{Entry, Filter};
-use mooncake_proto::{failure::Code, manifest::Checksum};
+use mooncake_proto::{
+    digest::Digest,
+    failure::Code,
+    manifest::{Checksum, Manifest, Sources},
+};
 use object_store::{GetOptions, ObjectMeta, list::PaginatedListOptions, path::Path};
 use reqwest::{
     Response, StatusCode,
@@ -49,10 +54,46 @@ fn is_unversioned(entry: &Entry) -> bool {
     time.is_some_and(|time| !(1..now_s.saturating_sub(1)).contains(&time.parse().unwrap_or(0)))
 }
 
+/// The directory in which every file that is pinned to a version has its path as its key: its URL, a space, and a digest of
+/// the endpoint. Two files with the same location, path, size and ETag have the same content. `None` if there is no such
+/// directory, or the store has no ETags. Blocking.
+pub(crate) fn bucket_location(manifest: &Manifest, sources: &Sources, allow: &AllowList) -> Option<String> {
+    let files = manifest
+        .files
+        .iter()
+        .zip(&sources.0)
+        .filter(|(file, _)| file.size_bytes > 0);
+    let mut locations = files.filter_map(|(file, source)| {
+        let version = file.checksum.source_version()?;
+        let location = || {
+            let object = Object::parse(&source.parse().ok()?).ok()?;
+            let directory = object.key.as_ref().strip_suffix(&file.path)?;
+            let is_whole_component = directory.is_empty() || directory.ends_with('/');
+            let has_etag = !version.is_empty() && !version.starts_with(MODIFIED);
+            let endpoint = allow
+                .credentials()
+                .endpoint(&object.url)
+                .filter(|_| is_whole_component && has_etag)?;
+            Some((append(&object.bucket, directory.split('/')), endpoint))
+        };
+        Some(location())
+    });
+    let first = locations.next()??;
+    let is_common = locations.all(|other| other.as_ref() == Some(&first));
+    is_common.then(|| {
+        format!(
+            "{} {:.16}",
+            first.0,
+            Digest::sha256(first.1.as_bytes()).to_string()
+        )
+    })
+}
+
 /// An object, or the prefix of several.
 pub(super) struct Object {
     scheme: &'static str,
     variables: &'static str,
+    url: Url,
     bucket: Url,
     pub(super) key: Path,
     /// Written with a trailing `/`.
@@ -83,6 +124,7 @@ impl Object {
         Ok(Self {
             scheme,
             variables,
+            url: url.clone(),
             bucket: url.join("/").map_err(|_| FORM)?,
             key: Path::parse(decode(url.path())?).map_err(|_| FORM)?,
             directory: url.path().is_empty() || url.path().ends_with('/'),

@@ -5,6 +5,7 @@ use crate::{
     source::{
         backend::SourceError,
         context::SourceFile,
+        credentials::Variables,
         http::{Fetcher, Trouble},
     },
     task::TaskFailure,
@@ -17,7 +18,7 @@ use object_store::{
     list::PaginatedListStore,
 };
 use parking_lot::Mutex;
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, str::FromStr, sync::Arc};
 use url::Url;
 
 pub(super) trait Store: ObjectStore + PaginatedListStore {}
@@ -25,9 +26,15 @@ impl<T: ObjectStore + PaginatedListStore> Store for T {}
 
 pub(super) type Client = Arc<dyn Store>;
 
-/// The clients of one download or listing, by bucket. Each caches its temporary credentials.
+/// The most clients that are kept. Each change of a credential file adds one.
+const MAX_CLIENTS: usize = 256;
+
+/// The clients of one download or listing, by bucket and by the content of its credential file. Each caches its temporary
+/// credentials.
 #[derive(Default)]
-pub(in crate::source) struct Stores(Mutex<HashMap<Url, Bucket>>);
+pub(in crate::source) struct Stores(Mutex<HashMap<Key, Bucket>>);
+
+type Key = (Url, Option<Arc<Variables>>);
 
 #[derive(Clone)]
 struct Bucket {
@@ -46,38 +53,51 @@ impl Object {
         file: &SourceFile,
         request: impl Fn(Client) -> F,
     ) -> Result<T, Trouble> {
-        let mut result = request(self.client(fetcher, None)?).await;
-        if let Some(region) = result
-            .as_ref()
-            .err()
-            .and_then(failure::region)
-            .filter(|_| self.scheme == "s3")
-        {
-            result = request(self.client(fetcher, Some(region))?).await;
-        }
-        result.map_err(|e| failure::trouble(file, self, &e))
+        let credentials = fetcher.allow.credentials().find(&self.url);
+        let variables = match credentials {
+            Some(credentials) => Some(credentials.variables().await?),
+            None => None,
+        };
+        let key = (self.bucket.clone(), variables);
+        let call = async {
+            let mut result = request(self.client(fetcher, &key, None)?).await;
+            let region = result.as_ref().err().and_then(failure::region);
+            if let Some(region) = region.filter(|_| self.scheme == "s3") {
+                result = request(self.client(fetcher, &key, Some(region))?).await;
+            }
+            result.map_err(|e| failure::trouble(file, self, &e))
+        };
+        call.await.map_err(|trouble| match (trouble, credentials) {
+            (Trouble::Final(failure), Some(credentials)) => credentials.explain(failure).into(),
+            (trouble, _) => trouble,
+        })
     }
 
-    fn client(&self, fetcher: &Fetcher, region: Option<String>) -> Result<Client, TaskFailure> {
+    fn client(&self, fetcher: &Fetcher, key: &Key, region: Option<String>) -> Result<Client, TaskFailure> {
         let mut stores = fetcher.stores.0.lock();
-        let credentials = match stores.get(&self.bucket) {
+        let credentials = match stores.get(key) {
             Some(known) if region.is_none() || region == known.region => return Ok(known.client.clone()),
             known => known.and_then(|known| known.credentials.clone()),
         };
         let bucket = self
-            .connect(fetcher, region, credentials)
+            .connect(fetcher, key.1.as_deref(), region, credentials)
             .map_err(|cause| SourceError::Config {
                 scheme: self.scheme,
                 variables: self.variables,
                 cause,
             })?;
-        stores.insert(self.bucket.clone(), bucket.clone());
+        if stores.len() >= MAX_CLIENTS {
+            stores.clear();
+        }
+        stores.insert(key.clone(), bucket.clone());
         Ok(bucket.client)
     }
 
+    /// `variables` replace the environment.
     fn connect(
         &self,
         fetcher: &Fetcher,
+        variables: Option<&Variables>,
         region: Option<String>,
         mut credentials: Option<AwsCredentialProvider>,
     ) -> Result<Bucket, String> {
@@ -93,7 +113,9 @@ impl Object {
         };
         let client: Client = match self.scheme {
             "s3" => {
-                let mut builder = AmazonS3Builder::from_env().with_bucket_name(self.name());
+                let mut builder =
+                    configure(variables, AmazonS3Builder::from_env, AmazonS3Builder::with_config)
+                        .with_bucket_name(self.name());
                 if let Some(endpoint) = virtual_host(&builder) {
                     builder = builder.with_config(
                         AmazonS3ConfigKey::S3Endpoint,
@@ -112,7 +134,12 @@ impl Object {
                 Arc::new(store)
             }
             "gs" => {
-                let builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(self.name());
+                let builder = configure(
+                    variables,
+                    GoogleCloudStorageBuilder::from_env,
+                    GoogleCloudStorageBuilder::with_config,
+                )
+                .with_bucket_name(self.name());
                 Arc::new(
                     builder
                         .with_http_connector(transport)
@@ -122,7 +149,12 @@ impl Object {
                 )
             }
             _ => {
-                let builder = MicrosoftAzureBuilder::from_env().with_container_name(self.name());
+                let builder = configure(
+                    variables,
+                    MicrosoftAzureBuilder::from_env,
+                    MicrosoftAzureBuilder::with_config,
+                )
+                .with_container_name(self.name());
                 Arc::new(
                     builder
                         .with_http_connector(transport)
@@ -138,6 +170,21 @@ impl Object {
             credentials,
         })
     }
+}
+
+/// A builder with these variables, or else with the environment. Unknown names are ignored in both.
+fn configure<B: Default, K: FromStr>(
+    variables: Option<&Variables>,
+    from_env: fn() -> B,
+    set: fn(B, K, String) -> B,
+) -> B {
+    let Some(variables) = variables else {
+        return from_env();
+    };
+    let known = variables
+        .iter()
+        .filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value.clone())));
+    known.fold(B::default(), |builder, (key, value)| set(builder, key, value))
 }
 
 /// The configured endpoint, if requests are virtual-hosted. The library then adds no bucket to it.

@@ -28,12 +28,12 @@ use url::Url;
 /// Idle connections are kept about as long as servers keep them.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why a request did not bring what it should.
+/// Why a request failed.
 #[derive(Debug)]
 pub(in crate::source) enum Trouble {
-    /// Trying again does not help.
+    /// A retry cannot help.
     Final(TaskFailure),
-    /// Trying again may help, after at least what the server asked for.
+    /// A retry may help, after any pause that the server has asked for.
     Transient {
         why: String,
         retry_after: Option<Duration>,
@@ -67,11 +67,11 @@ impl From<TaskFailure> for Trouble {
     }
 }
 
-/// Makes the requests of one acquisition.
+/// Makes the requests of one download or listing.
 ///
 /// It sends no cookies and no referrer, and credentials only to the origin that they are for. A redirect to a URL that holds
 /// credentials is refused. Proxies (`HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY`, `NO_PROXY`)
-/// are honoured; where one is used it resolves names, and its own rules decide where they may lead.
+/// are honored. A proxy resolves names itself, so its rules decide where they may lead.
 pub(in crate::source) struct Fetcher {
     pub(in crate::source) client: Client,
     pub(in crate::source) stores: Stores,
@@ -82,10 +82,10 @@ pub(in crate::source) struct Fetcher {
     pub(in crate::source) allow: AllowList,
     /// Of the task that it works for, if any.
     pub(in crate::source) activity: std::sync::Arc<crate::activity::Activity>,
-    /// For the head of an answer.
+    /// The timeout for a response's headers.
     pub(in crate::source) head_timeout: Duration,
     retry_after_max: Duration,
-    /// No request before then: a server asked for it. A leaf lock.
+    /// The end of a pause that a server has asked for. A leaf lock.
     not_before: Mutex<Instant>,
 }
 
@@ -95,7 +95,7 @@ impl Fetcher {
         config: &SourceConfig,
         shared: &Shared,
     ) -> Result<Self, TaskFailure> {
-        // An error says that one is installed already.
+        // This fails only if a provider is installed already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let resolver = Resolver::default();
         let builder = || {
@@ -108,8 +108,7 @@ impl Fetcher {
                 .pool_idle_timeout(POOL_IDLE_TIMEOUT)
                 .pool_max_idle_per_host(shared.connections.max)
         };
-        // A node without CA certificates can still acquire over plain HTTP; whoever wants TLS of it is told that no
-        // certificate is trusted.
+        // A node without CA certificates can still use plain HTTP. A request over TLS fails with an untrusted certificate.
         let client = builder()
             .build()
             .or_else(|_| builder().tls_certs_only([]).build())
@@ -151,7 +150,7 @@ impl Fetcher {
         }
     }
 
-    /// Every request of this acquisition waits for `pause`. Too long a pause ends it.
+    /// Delays all requests by `pause`. Fails if that is too long.
     pub(super) fn pause(&self, file: &SourceFile, pause: Duration) -> Result<(), TaskFailure> {
         if pause > self.retry_after_max {
             let what = format!("asks to come back in {} s", pause.as_secs());
@@ -188,7 +187,7 @@ impl Fetcher {
                 }
                 Err(trouble) => {
                     target.forget(&link);
-                    // A signed link may have expired, which the origin can mend.
+                    // A signed link may have expired, and the origin can issue another.
                     let is_refusal = matches!(&trouble, Trouble::Final(failure) if failure.is_any(&REFUSALS));
                     if !is_refusal {
                         return Err(trouble);
@@ -258,11 +257,13 @@ impl Fetcher {
     ) -> Result<Response, Trouble> {
         loop {
             let had_token = target.has_token();
-            let request = target.request(&self.client, method.clone(), url, headers.clone());
+            let request = target
+                .request(&self.client, method.clone(), url, headers.clone())
+                .await?;
             let request = request.header(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
             let response = tokio::time::timeout(self.head_timeout, request.send()).await;
             let response = response
-                .map_err(|_| Trouble::transient(format!("no answer within {:?}", self.head_timeout)))?;
+                .map_err(|_| Trouble::transient(format!("no response within {:?}", self.head_timeout)))?;
             let response = response.map_err(|e| broken(file, target, e))?;
             // The hub refuses an expired login even for a public repository.
             let is_refused =
@@ -389,37 +390,41 @@ pub(super) fn rate_limited(file: &SourceFile, what: String) -> TaskFailure {
     TaskFailure::transient(Code::SourceRateLimited, message)
 }
 
-/// The server does not speak HTTP as it should.
+/// The server has violated the protocol.
 pub(in crate::source) fn protocol(file: &SourceFile, what: impl std::fmt::Display) -> TaskFailure {
     let message = format!("{file} {what}: it cannot be read from this server or through this proxy");
     TaskFailure::fatal(Code::SourceProtocol, message)
 }
 
-/// What a status means.
-fn judge(file: &SourceFile, target: &Target, answer: Response) -> Result<Response, Trouble> {
-    let status = answer.status();
+/// Turns an error status into a failure.
+fn judge(file: &SourceFile, target: &Target, response: Response) -> Result<Response, Trouble> {
+    let status = response.status();
     let refused = |code: Code, advice: &str| {
         let message = format!("{file} answered {status}: {advice}");
-        Err(Trouble::Final(TaskFailure::fatal(code, message)))
+        let failure = TaskFailure::fatal(code, message);
+        Err(Trouble::Final(match &target.credentials {
+            Some(file) => file.explain(failure),
+            None => failure,
+        }))
     };
-    if let Some(trouble) = Trouble::of_status(status, answer.headers()) {
+    if let Some(trouble) = Trouble::of_status(status, response.headers()) {
         return Err(trouble);
     }
     match target.service {
-        _ if !target.is_origin(answer.url()) => {}
-        Service::Registry if status.is_client_error() => return Ok(answer),
+        _ if !target.is_origin(response.url()) => {}
+        Service::Registry if status.is_client_error() => return Ok(response),
         Service::Hub => {
-            if let Some((code, advice)) = hub::explain(&answer, target.login()) {
+            if let Some((code, advice)) = hub::explain(&response, target.login()) {
                 return refused(code, advice);
             }
         }
         _ => {}
     }
     match status.as_u16() {
-        _ if is_content(status) => Ok(answer),
+        _ if is_content(status) => Ok(response),
         401 | 403 => refused(
             Code::SourceForbidden,
-            "the URL is not valid (any more), or needs credentials; make a new signed URL, or one that needs none",
+            "the URL has expired, or needs other credentials. Sign it again, or set --source-credentials on the node",
         ),
         404 | 410 => refused(
             Code::SourceNotFound,
@@ -452,7 +457,7 @@ fn certificate_advice(error: &rustls::CertificateError) -> &'static str {
     }
 }
 
-/// What a connection that failed means.
+/// Turns a connection error into a failure.
 fn broken(file: &SourceFile, target: &Target, error: reqwest::Error) -> Trouble {
     let error = error.without_url();
     let why = chain(&error);
@@ -479,7 +484,7 @@ fn broken(file: &SourceFile, target: &Target, error: reqwest::Error) -> Trouble 
             let message = format!("a redirect of {file} is refused: {why}");
             return Trouble::Final(TaskFailure::fatal(Code::RedirectRefused, message));
         }
-        // `source` of an io::Error passes over the error that it was made from.
+        // `source` of an io::Error skips the error that it wraps.
         cause = match e
             .downcast_ref::<std::io::Error>()
             .and_then(std::io::Error::get_ref)

@@ -1,4 +1,4 @@
-//! What the head of an answer says. Pure.
+//! Parsers for a response's headers.
 
 use crate::source::listing::strong_etag;
 use reqwest::header::{
@@ -105,7 +105,7 @@ pub(super) fn rate_limit_reset(headers: &HeaderMap) -> Option<Duration> {
     resets.max().map(Duration::from_secs)
 }
 
-/// Which version of the source an answer belongs to.
+/// The version of the source that a response belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Version {
     etag: Option<HeaderValue>,
@@ -138,7 +138,7 @@ impl Version {
             .then(|| httpdate::fmt_http_date(modified))
     }
 
-    /// The condition under which a further request may be answered. Weak tags never match `If-Match`.
+    /// The precondition for further requests. Weak tags never match `If-Match`.
     pub(super) fn condition(&self) -> Option<(HeaderName, HeaderValue)> {
         use reqwest::header::{IF_MATCH, IF_UNMODIFIED_SINCE};
         let strong = self.etag.as_ref().filter(|tag| tag.as_bytes().starts_with(b"\""));

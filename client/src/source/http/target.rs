@@ -1,10 +1,15 @@
 //! The URL of one file, its credentials, and where it last led.
 
+use crate::{
+    source::{AllowList, credentials::CredentialFile},
+    task::TaskFailure,
+};
 use parking_lot::Mutex;
 use reqwest::{
     Client, Method, RequestBuilder,
     header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue},
 };
+use std::sync::Arc;
 use url::Url;
 
 /// What kind of server the origin is, which decides what its responses mean.
@@ -32,6 +37,8 @@ pub(in crate::source) struct Target {
     pub(super) origin: Url,
     pub(super) service: Service,
     token: Option<HeaderValue>,
+    /// Replaces `token`.
+    pub(super) credentials: Option<Arc<CredentialFile>>,
     /// A leaf lock.
     login: Mutex<Login>,
     /// Posted to `origin`, and never to where that redirects.
@@ -48,10 +55,26 @@ impl Target {
             origin,
             service: Service::Web,
             token: None,
+            credentials: None,
             login: Mutex::new(Login::Anonymous),
             form: None,
             link: Mutex::default(),
             resolving: Default::default(),
+        }
+    }
+
+    pub(super) fn web(origin: Url, allow: &AllowList) -> Self {
+        Self {
+            credentials: allow.credentials().find(&origin).cloned(),
+            ..Self::new(origin)
+        }
+    }
+
+    /// A hub's URL, with the token of its repository's prefix.
+    pub(in crate::source) fn repository(origin: Url, credentials: Arc<CredentialFile>) -> Self {
+        Self {
+            credentials: Some(credentials),
+            ..Self::hub(origin, None, Login::Configured)
         }
     }
 
@@ -94,30 +117,32 @@ impl Target {
         self.origin.origin() == url.origin()
     }
 
-    /// A request that has credentials, its own or those in `headers`, only if it goes to the origin.
-    pub(super) fn request(
+    /// A request that has credentials, its own or those in `headers`, only if it goes to the origin. A web server may be
+    /// shared, so its credentials also stay below their prefix.
+    pub(super) async fn request(
         &self,
         client: &Client,
         method: Method,
         url: &Url,
         mut headers: HeaderMap,
-    ) -> RequestBuilder {
-        let token = headers
-            .remove(AUTHORIZATION)
-            .or(self.token.clone().filter(|_| self.has_token()));
-        headers.extend(
-            token
-                .filter(|_| self.is_origin(url))
-                .map(|token| (AUTHORIZATION, token)),
-        );
-        match self.form.clone().filter(|_| *url == self.origin) {
+    ) -> Result<RequestBuilder, TaskFailure> {
+        let token = match (headers.remove(AUTHORIZATION), &self.credentials) {
+            _ if !self.is_origin(url) => None,
+            (Some(token), _) => Some(token),
+            (None, Some(file)) if self.service == Service::Hub || file.covers(url) => {
+                Some(file.authorization().await?)
+            }
+            (None, _) => self.token.clone().filter(|_| self.has_token()),
+        };
+        headers.extend(token.map(|token| (AUTHORIZATION, token)));
+        Ok(match self.form.clone().filter(|_| *url == self.origin) {
             Some(form) => client
                 .post(url.clone())
                 .headers(headers)
                 .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
                 .body(form),
             None => client.request(method, url.clone()).headers(headers),
-        }
+        })
     }
 
     pub(super) fn link(&self) -> Option<Url> {

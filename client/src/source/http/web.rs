@@ -29,7 +29,7 @@ impl Source for Web {
             .filter(|name| !name.is_empty())
             .ok_or(SourceError::Invalid(DIRECTORY))?;
         // Not HEAD: a signed URL is valid for one method only.
-        let (target, range) = (Target::new(self.0.clone()), range_header(0, 0));
+        let (target, range) = (Target::web(self.0.clone(), lister.allow), range_header(0, 0));
         let response = retrying(lister, || lister.fetcher.get(&lister.subject, &target, &range)).await?;
         let headers = response.headers();
         let is_html = headers
@@ -78,7 +78,7 @@ impl Source for Web {
         range: Range<u64>,
     ) -> Result<Bytes, SourceError> {
         let (target, headers) = (
-            Target::new(self.0.clone()),
+            Target::web(self.0.clone(), lister.allow),
             range_header(range.start, range.end - 1),
         );
         Ok(read_range(lister, file, &range, || {
@@ -88,6 +88,11 @@ impl Source for Web {
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError> {
-        Ok(super::fetch(context, file, Endpoint::Web(&Target::new(self.0.clone()))).await?)
+        Ok(super::fetch(
+            context,
+            file,
+            Endpoint::Web(&Target::web(self.0.clone(), &context.allow)),
+        )
+        .await?)
     }
 }

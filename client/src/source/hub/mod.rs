@@ -67,8 +67,11 @@ async fn saved_token() -> Option<String> {
     Some(token).filter(|token| !token.trim().is_empty())
 }
 
-/// A request to the hub with this node's token. The token file is read each time, so that it can be rotated.
-async fn target(url: Url) -> Result<Target, SourceError> {
+/// A request to the hub with this node's token for the repository. A token file is read each time, so that it can be rotated.
+async fn target(url: Url, repository: &HubPath, allow: &AllowList) -> Result<Target, SourceError> {
+    if let Some(file) = allow.credentials().find(&repository.url()) {
+        return Ok(Target::repository(url, file.clone()));
+    }
     let (token, login) = match (variable("HF_TOKEN"), variable("HF_TOKEN_PATH")) {
         (Some(token), _) => (token, Login::Configured),
         (None, Some(path)) => match tokio::fs::read_to_string(path).await {
@@ -195,13 +198,13 @@ impl HubPath {
         ))
     }
 
-    async fn download(&self) -> Result<Target, SourceError> {
+    async fn download(&self, allow: &AllowList) -> Result<Target, SourceError> {
         let repository = [&self.org, &self.name, "resolve", &self.revision];
         let repository = repository
             .into_iter()
             .skip(usize::from(self.org == NO_ORGANIZATION));
         let url = append(&endpoint()?, repository.chain(self.path.split('/')));
-        target(url).await
+        target(url, self, allow).await
     }
 
     /// [`Self::download`], shared by all reads of one listing.
@@ -210,7 +213,7 @@ impl HubPath {
         if let Some(known) = lister.hub_files.lock().get(&url) {
             return Ok(known.clone());
         }
-        let target = Arc::new(self.download().await?);
+        let target = Arc::new(self.download(lister.allow).await?);
         Ok(lister.hub_files.lock().entry(url).or_insert(target).clone())
     }
 
@@ -233,7 +236,7 @@ impl HubPath {
         url.set_query(Some("recursive=true&expand=false"));
         let (mut entries, mut tree_files) = (Vec::new(), 0);
         for _ in 0..limits::MAX_PAGES {
-            let (page, next) = get_json::<Vec<TreeEntry>>(lister, url.clone()).await?;
+            let (page, next) = get_json::<Vec<TreeEntry>>(lister, self, url.clone()).await?;
             for file in page.into_iter().filter(|entry| entry.r#type == "file") {
                 // The blob id of an LFS file is that of its pointer.
                 let checksum = match file.lfs {
@@ -272,7 +275,8 @@ impl HubPath {
 #[async_trait]
 impl Source for HubPath {
     async fn list(&self, lister: &Lister<'_>, mut filter: Filter) -> Result<Tree, SourceError> {
-        let (described, _) = get_json::<Revision>(lister, self.api("revision", &self.revision)?).await?;
+        let (described, _) =
+            get_json::<Revision>(lister, self, self.api("revision", &self.revision)?).await?;
         let sha = described.sha;
         if sha.len() != 40 || !sha.bytes().all(|b| b.is_ascii_hexdigit()) {
             return Err(protocol(&lister.subject, "reports a commit id that is not 40 hex digits").into());
@@ -336,7 +340,7 @@ impl Source for HubPath {
         };
         if let Some(largest) = largest.filter(|entry| !was_read(entry)) {
             let (target, range) = (
-                self.file(&sha, &largest.path).download().await?,
+                self.file(&sha, &largest.path).download(lister.allow).await?,
                 http::range_header(0, 0),
             );
             retrying(lister, || lister.fetcher.get(&lister.subject, &target, &range)).await?;
@@ -369,7 +373,7 @@ impl Source for HubPath {
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), SourceError> {
-        let target = self.download().await?;
+        let target = self.download(&context.allow).await?;
         Ok(http::fetch(context, file, Endpoint::Web(&target)).await?)
     }
 }
@@ -377,9 +381,10 @@ impl Source for HubPath {
 /// One page of the hub's API, and the link to the next.
 async fn get_json<T: DeserializeOwned + Send>(
     lister: &Lister<'_>,
+    repository: &HubPath,
     url: Url,
 ) -> Result<(T, Option<Url>), SourceError> {
-    let target = target(url).await?;
+    let target = target(url, repository, lister.allow).await?;
     let page = retrying(lister, || async {
         let response = lister
             .fetcher

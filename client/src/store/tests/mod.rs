@@ -135,7 +135,7 @@ fn with_checksums(id: &str, filled: &Artifact) -> Arc<Manifest> {
 }
 
 fn reuse(store: &Store, artifact: &Arc<Artifact>) {
-    let reuse = store.reuse_files(artifact, None, &|_| true);
+    let reuse = store.reuse_files(artifact, &Reusable::default(), &|_| true);
     while reuse.step() {}
 }
 

@@ -11,7 +11,7 @@ use crate::{
     transport::{ConnectError, PeerAddress},
 };
 use mooncake_program::backoff;
-use mooncake_proto::{api::WaitReason, hello::HelloError};
+use mooncake_proto::api::WaitReason;
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{Arc, atomic::AtomicU64},
@@ -195,7 +195,7 @@ impl Fetch {
                     )),
                 }
             }
-            Err(e) => Err((reason(&e), e.to_string())),
+            Err(e) => Err((e.wait_reason(), e.to_string())),
         };
         let (link, subscription) = match subscribed {
             Ok(ok) => ok,
@@ -372,8 +372,14 @@ impl Fetch {
         self.leave(peer, true);
     }
 
-    /// Records the peer that is the likeliest cause, should no block arrive.
+    /// Records the peers that cannot be reached, and the peer that is the likeliest cause should no block arrive.
     pub(super) fn note_obstacle(&self) {
+        let listed = self.listed.iter();
+        let unreachable =
+            listed.filter(|(_, listed)| matches!(listed.last_error, Some((WaitReason::PeerConnection, _))));
+        self.artifact
+            .activity
+            .set_unreachable_peers(unreachable.map(|(id, _)| id.clone()).collect());
         let absent = self
             .listed
             .values()
@@ -402,22 +408,6 @@ impl Fetch {
         };
         obstacle.peer.clone_from(node_id);
         self.artifact.activity.set_peer_obstacle(Some(obstacle));
-    }
-}
-
-fn reason(error: &ConnectError) -> WaitReason {
-    match error {
-        ConnectError::Hello {
-            source: HelloError::Refused { code, .. },
-            ..
-        } if ["bad_certificate", "tls_required", "wrong_identity"].contains(&code.as_str()) => {
-            WaitReason::PeerCertificate
-        }
-        ConnectError::Hello {
-            source: HelloError::Refused { .. },
-            ..
-        } => WaitReason::PeerRefused,
-        _ => WaitReason::PeerConnection,
     }
 }
 

@@ -35,6 +35,10 @@
 {{- $value := print (ternary "" (print .prefix "=") (empty .prefix)) "/etc/mooncake/config/" $file }}
 {{- $_ := set $settings "trusted_key" (append ($settings.trusted_key | default list) $value) }}
 {{- end }}
+{{- range $at, $credentials := $client.sourceCredentials }}
+{{- $value := printf "%s=/etc/mooncake/credentials/%d" $credentials.prefix $at }}
+{{- $_ := set $settings "source_credentials" (append ($settings.source_credentials | default list) $value) }}
+{{- end }}
 {{- $defaults := dict }}
 {{- with (($client.resources).requests).memory | default "none" | include "mooncake.bytes" }}
 {{- /* The client needs 128 MiB. */}}
@@ -132,6 +136,9 @@ spec:
             - {name: models, mountPath: {{ quote $client.hostPath }}}
             - {name: config, mountPath: /etc/mooncake/config, readOnly: true}
             - {name: tls, mountPath: /etc/mooncake/tls, readOnly: true}
+            {{- range $at, $_ := $client.sourceCredentials }}
+            - {name: credentials-{{ $at }}, mountPath: /etc/mooncake/credentials/{{ $at }}, readOnly: true}
+            {{- end }}
             {{- range $client.extraVolumeMounts }}
             - {{ toJson . }}
             {{- end }}
@@ -176,6 +183,10 @@ spec:
         - name: kubelet-plugins
           hostPath: {path: {{ print $kubeletDir "/plugins_registry" | quote }}, type: Directory}
         {{- include "mooncake.apiVolume" . | nindent 8 }}
+        {{- end }}
+        {{- range $at, $credentials := $client.sourceCredentials }}
+        - name: credentials-{{ $at }}
+          secret: {secretName: {{ quote $credentials.secret }}, defaultMode: 0440}
         {{- end }}
         {{- range $client.extraVolumes }}
         - {{ toJson . }}

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use mooncake_files::lost_in_update;
 use mooncake_proto::{
     api::{
-        CreateJobRequest, ListRequest, ListSource, MODEL_SCHEME, ManifestSpec, MinReady, ModelSummary,
-        OptionKind, PinRequest, PinSpec, SourceOptions, Warning, parse_pin_name,
+        CreateJobRequest, ListRequest, ListSource, MODEL_SCHEME, ManifestSpec, MinReady, OptionKind,
+        PinRequest, PinSpec, SourceOptions, Warning, parse_pin_name,
     },
     ids::{ModelRef, NodeId},
     manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
@@ -22,8 +22,7 @@ use mooncake_proto::{
     text::cut,
 };
 use mooncake_state::{PinContent, PinSettings, PinTerms, State, log::PinChange};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::time::timeout;
+use std::{collections::BTreeMap, sync::Arc};
 
 const DEFAULT_KEEP: u32 = 2;
 const MAX_KEEP: u32 = 10;
@@ -31,9 +30,6 @@ const MAX_KEEP: u32 = 10;
 const MAX_NODES: u32 = 1024;
 const MAX_OWNER_BYTES: usize = 512;
 const MAX_SELECTOR_BYTES: usize = 4096;
-/// Nodes that are asked in turn whether their copy is complete, and how long each may take.
-const MAX_INSPECTED: usize = 3;
-const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Job validation requires a seed and a target, but a pin's nodes are chosen later.
 const PLACEHOLDER_NODE: &str = "pin:1";
 
@@ -111,6 +107,7 @@ impl ResolvedPin {
             (_, _, Some(staged)) => {
                 let (mut parsed, files) = staged.parse(ctx, placeholder(), staged.name.clone()).await?;
                 parsed.authorize(ctx, access).await?;
+                parsed.decide_name(ctx, true).await?;
                 pin.warnings.extend(pin.lost_files(ctx, &files).await?);
                 pin.set_content(
                     ctx,
@@ -164,6 +161,7 @@ impl ResolvedPin {
                 pin.warnings.extend(pin.lost_files(ctx, &listing.manifest).await?);
                 let mut parsed = intake::parse_listing(ctx, listing, placeholder()).await?;
                 parsed.authorize(ctx, access).await?;
+                parsed.decide_name(ctx, true).await?;
                 pin.set_content(
                     ctx,
                     access,
@@ -189,6 +187,7 @@ impl ResolvedPin {
                     parsed.refuse_push()?;
                 }
                 parsed.authorize(ctx, access).await?;
+                parsed.decide_name(ctx, true).await?;
                 parsed.check_path(ctx, pin.settings.seed.as_ref()).await;
                 pin.set_content(ctx, access, parsed, request.base, None, filters);
                 if !request.allow_incomplete {
@@ -313,26 +312,17 @@ impl ResolvedPin {
         }))
     }
 
-    /// What a node that has these very files finds in them. A manifest shows only their names and sizes.
+    /// What a node that has these very files finds in them.
     async fn known_faults(&self, ctx: &MasterContext) -> Option<Warning> {
         let (state, content) = (ctx.consensus.state().state, self.content.as_ref()?);
-        let artifact = state.artifact(&content.model)?;
-        let holders = state
-            .holders(artifact)
-            .filter(|_| artifact.manifest == content.manifest);
-        for node in Vec::from_iter(holders.take(MAX_INSPECTED)) {
-            if let Ok(Ok(info)) =
-                timeout(INSPECT_TIMEOUT, ctx.sessions.inspect(node, &content.model, false)).await
-                && let Ok(summary) = serde_json::from_slice::<ModelSummary>(&info.summary)
-            {
-                return summary.incomplete.into_iter().next().map(|detail| Warning {
-                    code: "missing_file".into(),
-                    pointer: None,
-                    detail,
-                });
-            }
-        }
-        None
+        state
+            .artifact(&content.model)
+            .filter(|artifact| artifact.manifest == content.manifest)?;
+        Some(Warning {
+            code: "missing_file".into(),
+            pointer: None,
+            detail: intake::known_fault(ctx, &state, &content.model).await?,
+        })
     }
 
     /// The change that this request makes to the pin as it is in `state`.

@@ -4,7 +4,7 @@ use super::{Facts, Violation};
 use mooncake_proto::{
     api::{EngineGroup, EngineReport, MAX_NODE_ENGINES, UPLOAD_PATH, upload_key},
     digest::Digest,
-    ids::NodeId,
+    ids::{ModelRef, NodeId},
 };
 use std::collections::BTreeMap;
 
@@ -48,6 +48,31 @@ impl Facts {
             }
         }
         pins
+    }
+
+    pub(crate) fn set_passed_over(
+        &mut self,
+        node: &NodeId,
+        number: u64,
+        json: &[u8],
+    ) -> Result<(), Violation> {
+        let models = serde_json::from_slice(json)
+            .map_err(|_| Violation("its list of incomplete versions is unreadable".into()))?;
+        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
+            connected.passed_over = models;
+        }
+        Ok(())
+    }
+
+    /// By version: the nodes that serve engines an earlier one by its name.
+    pub(crate) fn passed_over(&self) -> BTreeMap<ModelRef, Vec<NodeId>> {
+        let mut nodes = BTreeMap::<_, Vec<_>>::new();
+        for (node, connected) in &self.connected {
+            for model in &connected.passed_over {
+                nodes.entry(model.clone()).or_default().push(node.clone());
+            }
+        }
+        nodes
     }
 
     pub(crate) fn set_push_address(&mut self, node: &NodeId, number: u64, address: PushAddress) {

@@ -1,7 +1,10 @@
 //! The part of the leader's facts that the placement planner reads and writes.
 
 use super::{Facts, Violation, convert};
-use crate::leader::{NodeReport, Reports, SpaceRequest};
+use crate::{
+    leader::{NodeReport, Reports, SpaceRequest},
+    plan::Inbound,
+};
 use mooncake_proto::{
     ids::{ModelRef, NodeId},
     pb::session as pb,
@@ -36,7 +39,16 @@ impl Facts {
             nodes: nodes.collect(),
             leader_since_ms: self.began_ms,
             departures: self.departures.clone(),
+            isolated: BTreeMap::new(),
         }
+    }
+
+    /// The connected nodes that accept no connections.
+    pub(crate) fn outbound_only_nodes(&self) -> Vec<NodeId> {
+        let sessions = self.observed.sessions.iter();
+        let closed =
+            sessions.filter(|(id, session)| session.inbound == Inbound::Closed && self.is_connected(id));
+        closed.map(|(id, _)| id.clone()).collect()
     }
 
     /// Where the node's session records [`NodeReport::policy_revision`].

@@ -7,6 +7,7 @@ use crate::{
 };
 use mooncake_proto::{
     ids::{ModelRef, NodeId},
+    manifest::MAX_URL_BYTES,
     pb::session as pb,
     wire::session as wire,
 };
@@ -163,6 +164,7 @@ impl Facts {
         };
         session.moved(&model, fence, reported, now_ms);
         session.set_wait(&model, fence, report.wait.map(convert::wait));
+        self.has_new_routes |= session.set_unreachable(&model, fence, &report.unreachable_peers);
 
         if kind == pb::TaskKind::Acquire {
             session.read_from_source(&model, fence);
@@ -201,7 +203,14 @@ impl Facts {
                 if placement.is_some_and(|p| p.whole && p.fence == fence) {
                     return Ok(());
                 }
-                Mutation::Seal { report: id, seal }.at(now_ms)
+                let bucket_location =
+                    Some(report.bucket_location).filter(|text| (1..=MAX_URL_BYTES).contains(&text.len()));
+                Mutation::Seal {
+                    report: id,
+                    seal,
+                    bucket_location,
+                }
+                .at(now_ms)
             }
             pb::TaskOutcome::Staged => {
                 let seal = seal.ok_or_else(|| missing("a seal"))?;

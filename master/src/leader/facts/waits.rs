@@ -2,7 +2,7 @@
 //! costs no log entry, and nothing while nobody asks.
 
 use super::Facts;
-use crate::plan::{Sent, Session};
+use crate::plan::{Inbound, Obstacle, Sent, Session};
 use mooncake_proto::{
     MAX_ACQUISITIONS,
     api::{PlacementState, Wait, WaitReason as Reason},
@@ -254,6 +254,15 @@ fn running<'a>(
         (None, TaskKind::Acquire) => Cause::new(Reason::Source, "downloading from the source"),
         (None, TaskKind::Replicate) => Cause::new(Reason::Peers, "receiving from peers"),
     };
+    if cause.reason == Reason::PeerConnection
+        && let Some(text) = network_cause(facts, job, node, cause.peer)
+    {
+        return Cause {
+            text,
+            rest: Some(cause.text),
+            ..cause
+        };
+    }
     let request = facts
         .connected
         .get(node)
@@ -287,6 +296,20 @@ fn running<'a>(
     let limiter = sent.and_then(|sent| limiter(&facts.observed.sessions, job, sent, own.bytes_per_second));
     limiter.map_or(cause, |peer| {
         Cause::new(Reason::UploadLimit, "limited by --upload-limit on node ").about(peer)
+    })
+}
+
+/// What the leader can put before a node's own connection error.
+fn network_cause(facts: &Facts, job: &Job, node: &NodeId, peer: Option<&NodeId>) -> Option<&'static str> {
+    let sessions = &facts.observed.sessions;
+    let obstacle = sessions
+        .get(node)?
+        .routes
+        .get(&job.model)
+        .and_then(|route| route.obstacle);
+    obstacle.map(Obstacle::explanation).or_else(|| {
+        (sessions.get(peer?)?.inbound == Inbound::Closed)
+            .then_some("the peer accepts no connections, as behind NAT or a firewall: ")
     })
 }
 

@@ -7,8 +7,9 @@ use crate::{
     placement::{
         Config, Planner,
         action::{Action, Lane, NewJob, Outcome, Owner},
+        networks::Supply,
     },
-    plan::{self, Intent, Observed, PlanConfig},
+    plan::{self, Inbound, Intent, Observed, Obstacle, PlanConfig},
 };
 use mooncake_proto::{
     catalog::{MAIN, Version},
@@ -48,6 +49,7 @@ pub enum Fault {
     RestartsPromote,
     SpareSeedsEvict,
     JobsIgnoreIntent,
+    NetworksShareOneDownload,
 }
 
 pub struct Sim {
@@ -291,6 +293,7 @@ impl Sim {
         self.leader.placement.config = Config {
             grace_ms: config.grace_ms,
             reconnect_window_ms: config.reconnect_window_ms,
+            isolation_ms: config.grace_ms,
             ..Config::default()
         };
         self.leader.placement.fault = self.fault;
@@ -547,7 +550,7 @@ impl Sim {
             } else {
                 self.perform(action)
             };
-            is_busy |= outcome == Outcome::Done;
+            is_busy |= matches!(outcome, Outcome::Done | Outcome::Downloads(_));
             self.leader.placement.finish(lane, outcome, now_ms);
         }
 
@@ -573,6 +576,11 @@ impl Sim {
             let report = NodeReport {
                 session: self.nodes[id].session,
                 compresses: true,
+                inbound: if self.nodes[id].is_behind_nat {
+                    Inbound::Closed
+                } else {
+                    Inbound::Open
+                },
                 policy_revision: self.state.policy_revision(),
                 space: self.nodes[id].space.as_ref().map(|(request, _)| request.clone()),
                 ..NodeReport::of(session, unrecorded.get(id))
@@ -583,6 +591,7 @@ impl Sim {
             nodes: nodes.collect(),
             leader_since_ms: self.observed.leader_since_ms,
             departures: self.leader.asked.clone(),
+            isolated: self.observed.isolated_targets(),
         }
     }
 
@@ -602,6 +611,7 @@ impl Sim {
                 self.purge(&purge.node, &purge.model, purge.tombstone.eviction);
                 conclude(purge.conclude(&self.state, Ok(())))
             }
+            Action::Supply(supply) => return self.supply(&supply),
             Action::Adopt { .. } if self.fault == Some(Fault::UnknownCopiesAreIgnored) => {
                 return Outcome::Failed("ignored".into());
             }
@@ -642,6 +652,37 @@ impl Sim {
             }
         }
         outcome
+    }
+
+    fn supply(&mut self, supply: &Supply) -> Outcome {
+        let target = &supply.target;
+        if !self.observed.sessions.contains_key(target) {
+            return Outcome::Interrupted;
+        }
+        let supplier = supply.suppliers.iter().find(|node| self.reaches(target, node));
+        let readers = supply.readers.iter().flat_map(|(_, readers)| readers);
+        let mut readers = readers.filter(|node| *node == target || self.reaches(target, node));
+        let reader = readers
+            .find(|node| self.nodes[*node].access != Access::None)
+            .filter(|_| supplier.is_none());
+        if let Some(reader) = reader
+            && !supply
+                .authorization(&self.state, reader, self.now_ms)
+                .is_some_and(|entry| self.commit(entry))
+        {
+            return Outcome::Interrupted;
+        }
+        let (peer, session) = (
+            supplier.or(reader),
+            self.observed.sessions.get_mut(target).unwrap(),
+        );
+        if let Some(route) = session.route(&supply.model, supply.fence) {
+            route.extra_peer = peer.filter(|peer| *peer != target).cloned();
+            route.obstacle = peer
+                .is_none()
+                .then(|| supply.readers.clone().err().unwrap_or(Obstacle::NoReader));
+        }
+        reader.cloned().map_or(Outcome::Done, Outcome::Downloads)
     }
 
     fn command(&self, job: NewJob) -> Option<log::Entry> {

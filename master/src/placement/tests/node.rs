@@ -31,6 +31,9 @@ pub struct Node {
     pub pool: String,
     pub capacity: usize,
     pub access: Access,
+    /// Nodes connect only within their network.
+    pub network: usize,
+    pub is_behind_nat: bool,
     /// Its transfers make no progress.
     pub is_stuck: bool,
     /// Each transfer takes at least this long.
@@ -76,6 +79,14 @@ impl Copy {
 impl Sim {
     pub fn node(&mut self, id: &NodeId) -> &mut Node {
         self.nodes.get_mut(id).expect("a node that exists")
+    }
+
+    pub fn reaches(&self, from: &NodeId, to: &NodeId) -> bool {
+        let peer = self
+            .nodes
+            .get(to)
+            .filter(|_| self.observed.sessions.contains_key(to));
+        peer.is_some_and(|peer| !peer.is_behind_nat && peer.network == self.nodes[from].network)
     }
 
     /// Tells the leader what the node has of the model.
@@ -173,8 +184,16 @@ impl Sim {
                         return true;
                     }
                 }
-                Some(peers) if peers.iter().any(|peer| self.serve(peer, model)) => {}
-                Some(_) => return false,
+                Some(peers)
+                    if peers
+                        .iter()
+                        .any(|peer| self.reaches(id, peer) && self.serve(peer, model)) => {}
+                Some(peers) => {
+                    let unreachable = peers.iter().filter(|peer| !self.reaches(id, peer));
+                    let unreachable = Vec::from_iter(unreachable.map(|peer| peer.0.clone()));
+                    let session = self.observed.sessions.get_mut(id).unwrap();
+                    return session.set_unreachable(model, task.fence, &unreachable);
+                }
             }
             let copy = self.node(id).disk.get_mut(model).unwrap();
             (copy.rotten, copy.damage) = (false, None);
@@ -287,7 +306,7 @@ impl Sim {
     fn serve(&mut self, peer: &NodeId, model: &ModelRef) -> bool {
         let copy = self.nodes.get(peer).and_then(|node| node.disk.get(model));
         let is_whole = copy.is_some_and(|copy| copy.held.state > HeldState::Partial);
-        is_whole && self.observed.sessions.contains_key(peer) && self.reread(peer, model)
+        is_whole && self.reread(peer, model)
     }
 
     /// Returns whether the copy is intact.

@@ -10,12 +10,13 @@ use rand::{RngExt, seq::SliceRandom};
 
 const PIN: &str = "trouble";
 
-pub const ALL: [fn(&mut Trouble<'_>); 5] = [
+pub const ALL: [fn(&mut Trouble<'_>); 6] = [
     restart,
     rapid_updates,
     read_only_node,
     slow_replacement,
     broken_source,
+    separate_networks,
 ];
 
 pub struct Trouble<'a> {
@@ -200,4 +201,27 @@ fn broken_source(t: &mut Trouble<'_>) {
         .values_mut()
         .zip(access)
         .for_each(|(node, access)| node.access = access);
+}
+
+/// The pool is cut off from the other nodes and falls into two networks, each with a node behind NAT, while the leader changes.
+fn separate_networks(t: &mut Trouble<'_>) {
+    let mut access = Vec::new();
+    for (at, id) in t.nodes.iter().enumerate() {
+        let node = t.sim.node(id);
+        (node.network, node.is_behind_nat) = (1 + at % 2, at < 2);
+        access.push(std::mem::replace(&mut node.access, Access::Real));
+    }
+    let (before, model) = (t.sim.downloads, t.update(None));
+    let failover_ms = t.sim.rng.random_range(0..MINUTE_MS);
+    t.sim.run(failover_ms);
+    t.sim.fail_over();
+    t.settle(&model);
+    let downloads = t.sim.downloads - before;
+    t.sim.require(downloads == 2, || {
+        format!("two networks took {downloads} downloads")
+    });
+    for (id, access) in t.nodes.iter().zip(access) {
+        let node = t.sim.node(id);
+        (node.network, node.is_behind_nat, node.access) = (0, false, access);
+    }
 }

@@ -438,6 +438,7 @@ fn the_year_catches_faults() {
         (Fault::RestartsPromote, "a restart promoted"),
         (Fault::SpareSeedsEvict, "which nobody wants there"),
         (Fault::JobsIgnoreIntent, "a job runs for a node"),
+        (Fault::NetworksShareOneDownload, "did not advance"),
     ];
     let mut missed = Vec::new();
     for (fault, expected) in faults {

@@ -228,8 +228,9 @@ impl Apply<'_> {
             let now = self.now;
             self.set_unwanted_since(&job.model, Some(now));
         }
-        let acquiring = self.state.artifact(&job.model).and_then(|a| a.acquiring.clone());
-        for node in job.nodes().chain(acquiring.as_ref()) {
+        let downloading = self.state.artifact(&job.model).filter(|a| a.acquiring.is_some());
+        let downloaders = Vec::from_iter(downloading.into_iter().flat_map(|a| a.downloaders()).cloned());
+        for node in job.nodes().chain(&downloaders) {
             self.release_placement(&job.model, node);
         }
         self.mark(&job.model);

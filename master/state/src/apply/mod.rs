@@ -150,13 +150,27 @@ impl Apply<'_> {
                 job,
                 *reserve_bytes,
             ),
+            AuthoriseNetworkDownload {
+                model,
+                generation,
+                attempt,
+                node,
+                incarnation,
+                job,
+            } => {
+                done(self.authorise_network_download(model, *generation, *attempt, (node, *incarnation), job))
+            }
             AuthoriseReplicate {
                 model,
                 generation,
                 first_attempt,
                 nodes,
             } => self.authorise_replicate(model, *generation, *first_attempt, nodes),
-            Seal { report, seal } => self.seal(report, seal),
+            Seal {
+                report,
+                seal,
+                bucket_location,
+            } => self.seal(report, seal, bucket_location.as_ref()),
             ReportStaged {
                 report,
                 seal,

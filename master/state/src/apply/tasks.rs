@@ -2,7 +2,8 @@
 
 use super::{Apply, stale};
 use crate::{
-    Artifact, Cause, Failure, Fence, MAX_AUTHORISE_NODES, Placement, ReplicateTo, Reply, ReportId, TaskKind,
+    Artifact, Cause, Failure, Fence, MAX_AUTHORISE_NODES, NETWORKS_CLUSTER_VERSION, Placement, ReplicateTo,
+    Reply, ReportId, TaskKind,
     rules::{self, Outcome},
 };
 use mooncake_proto::{
@@ -95,6 +96,47 @@ impl Apply<'_> {
             reserve_bytes,
         );
         Reply::Done
+    }
+
+    pub(super) fn authorise_network_download(
+        &mut self,
+        model: &ModelRef,
+        generation: u64,
+        attempt: u64,
+        (node, incarnation): (&NodeId, u64),
+        job: &JobId,
+    ) -> Result<(), Reply> {
+        self.check_attempt(model, generation, attempt)?;
+        let live = self.state.job(job).filter(|j| j.is_live() && j.model == *model);
+        let sources = live.ok_or_else(|| stale("no such live job"))?.sources;
+        let artifact = &self.state.data.models[model].artifact;
+        if !self.state.is_available(artifact) {
+            return Err(stale(
+                "no live node holds the model, so the job's seed downloads it",
+            ));
+        }
+        if !self.is_up(node, incarnation) || self.state.is_deleting(model, node) {
+            return Err(stale(
+                "the node is not up as this incarnation, or is deleting its copy",
+            ));
+        }
+        if artifact
+            .placements
+            .get(node)
+            .is_some_and(|p| p.whole || p.is_downloading())
+        {
+            return Err(stale("the node has the model, or is downloading it"));
+        }
+        self.artifact_mut(model)
+            .acquiring
+            .get_or_insert_with(|| node.clone());
+        let download = Some((job.clone(), sources));
+        self.start(model, node, incarnation, attempt, TaskKind::Acquire, download, 0);
+        let detail = format!(
+            "node {node} also downloads from the source, because its network reaches no node that has the model"
+        );
+        self.warn(job, "network_download", detail);
+        Ok(())
     }
 
     pub(super) fn authorise_replicate(
@@ -253,7 +295,7 @@ impl Apply<'_> {
             .ok_or_else(|| stale("no attempt was ever authorised there"))
     }
 
-    pub(super) fn seal(&mut self, report: &ReportId, seal: &Seal) -> Reply {
+    pub(super) fn seal(&mut self, report: &ReportId, seal: &Seal, bucket_location: Option<&String>) -> Reply {
         let placement = match self.check_task_report(report) {
             Ok(placement) => placement,
             Err(reply) => return reply,
@@ -274,10 +316,15 @@ impl Apply<'_> {
             return Reply::Done;
         }
         self.downloaded(model, node);
-        self.model_record(model).source_fault = None;
+        let record = self.model_record(model);
+        record.source_fault = None;
+        // Only the first download has read every byte from where it says. A later one may have had them already.
+        if record.artifact.seal.is_none() {
+            record.bucket_location = bucket_location.cloned();
+        }
         let artifact = self.artifact_mut(model);
         artifact.seal = Some(*seal);
-        artifact.acquiring = None;
+        artifact.end_download(node);
         let total = artifact.total_size_bytes;
         self.placement_mut(model, node).whole = true;
         self.add_version(model);
@@ -502,10 +549,7 @@ impl Apply<'_> {
         by_attempt: bool,
     ) {
         self.downloaded(model, node);
-        let artifact = self.artifact_mut(model);
-        if artifact.acquiring.as_ref() == Some(node) {
-            artifact.acquiring = None;
-        }
+        self.artifact_mut(model).end_download(node);
         let placement = self.placement_mut(model, node);
         placement.state = PlacementState::Staged;
         placement.whole = true;
@@ -552,9 +596,8 @@ impl Apply<'_> {
         let (kind, whole, in_a_row) = (placement.kind, placement.whole, placement.failures);
         // Set now, so that the node does not count as running a task while its jobs are evaluated.
         placement.state = PlacementState::Failed;
-        if artifact.acquiring.as_ref() == Some(node) {
-            artifact.acquiring = None;
-        }
+        let download_job = placement.job.clone();
+        artifact.end_download(node);
         let total = artifact.total_size_bytes;
         if let Some(sources) = read {
             self.note_source_fault(model, node, sources, failure, verified_bytes > 0);
@@ -562,6 +605,18 @@ impl Apply<'_> {
         }
         let downloading = kind == TaskKind::Acquire && !whole;
         let available = self.state.is_available(&self.state.data.models[model].artifact);
+        // No placement fails with such a download, so the job would not otherwise show its error.
+        if downloading
+            && available
+            && self.state.cluster_version() >= NETWORKS_CLUSTER_VERSION
+            && let Some(id) = download_job.filter(|id| self.state.job(id).is_some_and(|job| job.is_live()))
+        {
+            self.warn(
+                &id,
+                "network_download_failed",
+                format!("node {node}: {}", failure.message),
+            );
+        }
         let cause = self.cause.take().unwrap_or_else(|| Cause::new(&failure.code, ""));
         let mut again = false;
         for id in self.live_jobs(model) {
@@ -658,10 +713,7 @@ impl Apply<'_> {
         if self.state.is_wanted(model, node, placement) {
             return;
         }
-        let artifact = self.artifact_mut(model);
-        if artifact.acquiring.as_ref() == Some(node) {
-            artifact.acquiring = None;
-        }
+        self.artifact_mut(model).end_download(node);
         self.set_sources(model, node, None);
         self.placement_mut(model, node).state = PlacementState::Planned;
         self.reserve(model, node, 0);

@@ -43,7 +43,6 @@ impl TryFrom<Command> for Entry {
             CancelJob { job, progress }
             AuthoriseAcquire { model, generation, attempt, node, incarnation, job, reserve_bytes }
             AuthoriseReplicate { model, generation, first_attempt, nodes }
-            Seal { report, seal }
             ReportStaged { report, seal, local_path, checksum_verified }
             ReportFailed { report, failure, verified_bytes }
             ReportHeld { report, seal, local_path }
@@ -56,6 +55,7 @@ impl TryFrom<Command> for Entry {
             Command::CreateJobWithPriority { create, priority } => {
                 create_job(create, priority, JobOptions::default(), JobIntent::default())
             }
+            Command::Seal { report, seal, .. } => Mutation::Seal { report, seal, bucket_location: None },
             Command::ReportLost { report, .. } => Mutation::ReportLost { report, damage: None },
             Command::Tick { .. } => Mutation::ExpireJobs { causes: Vec::new() },
             Command::Expire { causes, .. } => Mutation::ExpireJobs { causes },
@@ -233,7 +233,6 @@ impl From<Entry> for Command {
             CancelJob { job, progress }
             AuthoriseAcquire { model, generation, attempt, node, incarnation, job, reserve_bytes }
             AuthoriseReplicate { model, generation, first_attempt, nodes }
-            Seal { report, seal }
             ReportStaged { report, seal, local_path, checksum_verified }
             ReportFailed { report, failure, verified_bytes }
             ReportHeld { report, seal, local_path }
@@ -267,6 +266,10 @@ impl From<Entry> for Command {
             SetQuota { team, bytes }
             TransferPin { name, team }
         }; else {
+            Mutation::Seal { report, seal, .. } => Command::Seal { report, seal, now_ms },
+            Mutation::AuthoriseNetworkDownload { model, generation, attempt, node, incarnation, job } => {
+                Command::AuthoriseAcquire { model, generation, attempt, node, incarnation, job, reserve_bytes: 0, now_ms }
+            }
             Mutation::CreateJob { request } => job_command(*request, now_ms),
             Mutation::PutPin { change } => pin_command(*change, now_ms),
             Mutation::ExpireJobs { causes } if causes.is_empty() => Self::Tick { now_ms },

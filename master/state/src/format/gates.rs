@@ -18,6 +18,13 @@ impl Entry {
         match &mut self.mutation {
             Mutation::CreateJob { request } => request.reduce_to(version),
             Mutation::PutPin { change } => change.reduce_to(version),
+            Mutation::AuthoriseNetworkDownload { .. } if version < NETWORKS_CLUSTER_VERSION => {
+                let required = NETWORKS_CLUSTER_VERSION;
+                return Err(Reply::Gated { required });
+            }
+            Mutation::Seal { bucket_location, .. } if version < NETWORKS_CLUSTER_VERSION => {
+                *bucket_location = None
+            }
             Mutation::ExpireJobs { causes } if version < ACCESS_CLUSTER_VERSION => causes.clear(),
             Mutation::ReportLost { damage, .. } if version < LIFECYCLE_CLUSTER_VERSION => *damage = None,
             Mutation::PlacePin { released, .. } if version < ROLLOUT_CLUSTER_VERSION => *released = None,
@@ -115,6 +122,18 @@ mod tests {
             (1, described),
             (LIFECYCLE_CLUSTER_VERSION, job(|job| job.options.extra_seeds = 1)),
             (TEAMS_CLUSTER_VERSION, job(|job| job.is_push = true)),
+            (
+                NETWORKS_CLUSTER_VERSION,
+                Mutation::AuthoriseNetworkDownload {
+                    model: model(0),
+                    generation: 1,
+                    attempt: 1,
+                    node: node(0),
+                    incarnation: 1,
+                    job: mooncake_proto::ids::JobId("job".into()),
+                }
+                .at(0),
+            ),
             (
                 POLICY_CLUSTER_VERSION,
                 pin(|pin| pin.source = Some("hf://o/m".into())),

@@ -2,6 +2,7 @@
 
 mod drains;
 mod eviction;
+mod networks;
 mod pins;
 mod rollouts;
 mod seeds;

@@ -1,0 +1,193 @@
+//! Fleets whose nodes all reach the masters and the source, but not each other.
+
+use crate::nemeses::until;
+use anyhow::{Context, Result, ensure};
+use mooncake_chaos::{
+    Model, Testbed, TestbedOptions,
+    model::final_folders,
+    testbed::{Rule, client_host},
+};
+use serde_json::{Value, json};
+use std::{fs, os::unix::fs::PermissionsExt};
+
+const BYTES: u64 = 8 << 20;
+
+struct Site {
+    bed: Testbed,
+    model: Model,
+    _folder: tempfile::TempDir,
+}
+
+impl Site {
+    /// A target gets a download for its network after `grace` without a supplier.
+    async fn start(clients: usize, grace: &str) -> Result<Self> {
+        let mut options = TestbedOptions {
+            clients,
+            balancer: None,
+            allow_sources: vec!["push://".into()],
+            ..Default::default()
+        };
+        crate::nemeses::calm(&mut options);
+        options.master_args.push(format!("--node-grace-s={grace}"));
+        let mut bed = Testbed::start(options).await?;
+        let folder = tempfile::tempdir()?;
+        let model = Model::create(folder.path(), "m", &[("weights.bin", BYTES)])?;
+        bed.serve(folder.path()).await?;
+        Ok(Self {
+            bed,
+            model,
+            _folder: folder,
+        })
+    }
+
+    /// The nodes before `at` and the others drop each other's packets.
+    fn split(&mut self, at: usize) -> Result<()> {
+        let hosts = Vec::from_iter((0..self.bed.cluster.nodes.len()).map(client_host));
+        let hosts = Vec::from_iter(hosts.iter().map(String::as_str));
+        self.bed
+            .network
+            .partition(&[&hosts[..at], &hosts[at..]])
+            .map(drop)
+    }
+
+    /// The node refuses connections to its data port, and registers again.
+    async fn put_behind_nat(&mut self, node: usize) -> Result<()> {
+        let port = self.bed.data_address(node)?.port();
+        for other in (0..self.bed.cluster.nodes.len()).filter(|other| *other != node) {
+            let from = *self.bed.data_address(other)?.ip();
+            self.bed
+                .network
+                .add_rule(&client_host(node), Rule::RefusePort { from, port })?;
+        }
+        self.bed.cluster.clients[node].kill();
+        self.bed.cluster.clients[node].start()?;
+        self.bed.cluster.wait_client_ready(node).await
+    }
+
+    async fn ctl(&self, command: &str) -> Result<(i32, String)> {
+        let (code, out, err) = self
+            .bed
+            .cluster
+            .ctl(&[0, 1, 2], &Vec::from_iter(command.split(' ')))
+            .await?;
+        Ok((code, out + &err))
+    }
+
+    async fn ok(&self, command: &str) -> Result<String> {
+        let (code, text) = self.ctl(command).await?;
+        ensure!(code == 0, "{command}: {text}");
+        Ok(text)
+    }
+
+    async fn create_pin(&self) -> Result<()> {
+        let (folder, url) = (self.model.folder.display(), &self.bed.source()?.url);
+        self.ok(&format!(
+            "pin create chat {folder} --url-prefix={url} --model-id=m --all"
+        ))
+        .await
+        .map(drop)
+    }
+
+    fn has_link(&self, node: usize) -> bool {
+        let link = self.bed.cluster.roots[node].join("pins/chat/current");
+        link.exists() && self.model.assert_equal(&link.to_string_lossy()).is_ok()
+    }
+
+    async fn wait_for_all_links(&self) -> Result<()> {
+        until("every node has the pin", async || {
+            Ok((0..self.bed.cluster.nodes.len()).all(|node| self.has_link(node)))
+        })
+        .await
+    }
+
+    /// How often the source has served the model, not counting the probes of its files.
+    fn downloads(&self) -> Result<u64> {
+        Ok((self.bed.source()?.bytes_served() + BYTES / 2) / BYTES)
+    }
+
+    async fn jobs(&mut self) -> Result<Value> {
+        self.bed.cluster.get("/api/v1/model-distribution/jobs").await
+    }
+}
+
+#[tokio::test]
+async fn two_networks_download_once_each_across_a_leaders_death_and_then_repair() -> Result<()> {
+    let mut site = Site::start(8, "5s").await?;
+    site.split(4)?;
+    for node in [0, 4] {
+        site.put_behind_nat(node).await?;
+    }
+    let nodes = site.bed.cluster.nodes.clone();
+    until("the leader knows both nodes behind NAT", async || {
+        let leader = site.bed.cluster.leader().await?;
+        Ok(
+            crate::nemeses::view(&site.bed, leader).await?["outbound_only_nodes"]
+                == json!([nodes[0], nodes[4]]),
+        )
+    })
+    .await?;
+    let (_, diagnosis) = site.ctl("doctor").await?;
+    assert!(diagnosis.contains("as behind NAT"), "{diagnosis}");
+
+    site.bed.source()?.limit_rate(Some(BYTES / 4));
+    site.create_pin().await?;
+    until("the second download has begun", async || {
+        Ok(site.bed.source()?.bytes_served() > BYTES + BYTES / 8)
+    })
+    .await?;
+    let leader = site.bed.cluster.leader().await?;
+    site.bed.cluster.masters[leader].kill();
+    site.wait_for_all_links().await?;
+    assert_eq!(site.downloads()?, 2);
+
+    for node in [1, 4] {
+        let file = final_folders(&site.bed.cluster.roots[node])
+            .pop()
+            .context("a copy")?
+            .join("weights.bin");
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
+        fs::write(&file, vec![7; BYTES as usize])?;
+        assert!(!site.has_link(node));
+    }
+    site.wait_for_all_links().await?;
+    assert_eq!(site.downloads()?, 2, "repairs come from peers");
+    site.bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_brief_outage_costs_no_download() -> Result<()> {
+    let mut site = Site::start(2, "60s").await?;
+    site.split(1)?;
+    site.create_pin().await?;
+    until("a target waits for its peer", async || {
+        Ok(site.jobs().await?.to_string().contains("peer_connection"))
+    })
+    .await?;
+    site.bed.network.heal()?;
+    site.wait_for_all_links().await?;
+    assert_eq!(site.downloads()?, 1);
+    site.bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_pushed_version_says_that_it_cannot_cross_and_arrives_with_a_route() -> Result<()> {
+    let mut site = Site::start(3, "2s").await?;
+    site.split(2)?;
+    let (folder, seed) = (site.model.folder.display(), &site.bed.cluster.nodes[0]);
+    site.ok(&format!("push {folder} --pin=chat --all --seed={seed}"))
+        .await?;
+    until("the reason names the push", async || {
+        Ok(site
+            .jobs()
+            .await?
+            .to_string()
+            .contains("a pushed version has no source"))
+    })
+    .await?;
+    site.bed.network.heal()?;
+    site.wait_for_all_links().await?;
+    site.bed.finish();
+    Ok(())
+}

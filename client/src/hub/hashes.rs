@@ -1,0 +1,186 @@
+//! The SHA-256 of staged files whose manifests declare no digest, such as a bucket's.
+//!
+//! Computing them during a transfer would limit each file to one core. So a version is hashed when it is first listed, and
+//! while no request waits for that, it gives way to transfers. The results are stored by the digests of a file's blocks, so
+//! the next version of a model needs only its changed files hashed.
+
+use crate::{
+    checksum::Hasher,
+    executor::Reports,
+    store::{
+        Artifact, Store,
+        durable::{self, ANY_POINTS, Kind},
+    },
+    task::blocking,
+};
+use futures_util::{StreamExt, stream};
+use mooncake_proto::digest::Digest;
+use parking_lot::Mutex;
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    sync::{Semaphore, watch},
+    time::{Instant, sleep},
+};
+
+/// The blocks that are hashed concurrently. The same slots serve for all other blocking work here.
+pub(super) const BLOCKING_CALLS: usize = 4;
+const FILE: &str = ".mooncake/hashes";
+const KIND: Kind = Kind {
+    magic: b"MCHASHES",
+    version: 1,
+    points: ANY_POINTS,
+};
+const TRANSFER_POLL: Duration = Duration::from_secs(1);
+
+pub(super) struct Hashes {
+    store: Store,
+    reports: Arc<Reports>,
+    /// By [`content_key`]. A leaf lock.
+    known: Mutex<HashMap<Digest, Digest>>,
+    /// By the artifact's id: when its hashing began, and a channel that closes at the end. A leaf lock.
+    running: Mutex<HashMap<u64, (Instant, watch::Sender<()>)>>,
+    threads: Semaphore,
+    /// Held while the file is written.
+    writer: Mutex<()>,
+}
+
+/// The hashing of one version. It has priority for as long as one of these exists.
+pub(super) struct Pending {
+    pub(super) started: Instant,
+    end: watch::Receiver<()>,
+}
+
+impl Pending {
+    pub(super) async fn finished(mut self) {
+        let _ = self.end.changed().await;
+    }
+}
+
+/// Identifies a published file's content. `None` if its manifest has a digest, or the copy has gone.
+fn content_key(artifact: &Artifact, index: usize) -> Option<Digest> {
+    if artifact.manifest().files[index].checksum.is_digest() {
+        return None;
+    }
+    let mut digests = Vec::new();
+    for block in artifact.blocks().of_file(index) {
+        digests.extend_from_slice(artifact.sealed_digest(block)?.as_bytes());
+    }
+    Some(Digest::sha256(&digests))
+}
+
+fn content_keys(artifact: &Artifact) -> impl Iterator<Item = (usize, Digest)> {
+    (0..artifact.manifest().files.len()).filter_map(|index| Some((index, content_key(artifact, index)?)))
+}
+
+impl Hashes {
+    /// Blocking.
+    pub(super) fn open(store: Store, reports: Arc<Reports>) -> Arc<Self> {
+        let read = || -> anyhow::Result<_> {
+            let bytes = durable::read(&store.root().join(FILE), KIND)?;
+            Ok(bytes.map(|bytes| postcard::from_bytes(&bytes)).transpose()?)
+        };
+        let known = read().inspect_err(|error| tracing::warn!(%error, "cannot read the stored hashes of files; they will be computed again"));
+        Arc::new(Self {
+            known: Mutex::new(known.ok().flatten().unwrap_or_default()),
+            store,
+            reports,
+            running: Mutex::default(),
+            threads: Semaphore::new(BLOCKING_CALLS),
+            writer: Mutex::default(),
+        })
+    }
+
+    /// The file's SHA-256, if its manifest has no digest and it has been computed.
+    pub(super) fn get(&self, artifact: &Artifact, index: usize) -> Option<Digest> {
+        let key = content_key(artifact, index)?;
+        self.known.lock().get(&key).copied()
+    }
+
+    /// Starts or joins the hashing of the version, unless nothing is missing. Blocking.
+    pub(super) fn compute(self: &Arc<Self>, artifact: &Arc<Artifact>) -> Option<Pending> {
+        let missing =
+            Vec::from_iter(content_keys(artifact).filter(|(_, key)| !self.known.lock().contains_key(key)));
+        if missing.is_empty() {
+            return None;
+        }
+        let mut running = self.running.lock();
+        let (started, end) = running.entry(artifact.id).or_insert_with(|| {
+            let end = watch::Sender::new(());
+            tokio::spawn(self.clone().run(artifact.clone(), missing, end.clone()));
+            (Instant::now(), end)
+        });
+        Some(Pending {
+            started: *started,
+            end: end.subscribe(),
+        })
+    }
+
+    async fn run(
+        self: Arc<Self>,
+        artifact: Arc<Artifact>,
+        files: Vec<(usize, Digest)>,
+        waiters: watch::Sender<()>,
+    ) {
+        let hash = async |(index, key)| {
+            if let Some(digest) = self.hash(&artifact, index, &waiters).await {
+                self.known.lock().insert(key, digest);
+            }
+        };
+        stream::iter(files)
+            .for_each_concurrent(BLOCKING_CALLS, hash)
+            .await;
+        let (_slot, this) = (self.threads.acquire().await, self.clone());
+        let _ = blocking(move || this.save()).await;
+        self.running.lock().remove(&artifact.id);
+    }
+
+    /// `None` if the copy is damaged or gone.
+    async fn hash(
+        &self,
+        artifact: &Arc<Artifact>,
+        index: usize,
+        waiters: &watch::Sender<()>,
+    ) -> Option<Digest> {
+        let (mut hasher, mut bytes) = (Hasher::new(&ring::digest::SHA256), Vec::new());
+        for block in artifact.blocks().of_file(index) {
+            while waiters.is_closed() && !self.reports.totals().running.is_empty() {
+                sleep(TRANSFER_POLL).await;
+            }
+            let (_slot, artifact) = (self.threads.acquire().await, artifact.clone());
+            let step = move || {
+                if !artifact.read_published(block, &mut bytes) {
+                    artifact.suspect(block);
+                    return None;
+                }
+                hasher.update(&bytes);
+                Some((hasher, bytes))
+            };
+            (hasher, bytes) = blocking(step).await.ok()??;
+        }
+        crate::checksum::hex(hasher).parse().ok()
+    }
+
+    /// Forgets the files that the store no longer has, and stores the rest. Blocking.
+    fn save(&self) {
+        let _writer = self.writer.lock();
+        let artifacts = self.store.artifacts();
+        let keys = HashSet::<_>::from_iter(
+            artifacts
+                .iter()
+                .flat_map(|artifact| content_keys(artifact))
+                .map(|(_, key)| key),
+        );
+        let bytes = {
+            let mut known = self.known.lock();
+            known.retain(|key, _| keys.contains(key));
+            postcard::to_stdvec(&*known).expect("digests serialize")
+        };
+        if let Err(error) = durable::write(&self.store.root().join(FILE), KIND, &bytes) {
+            tracing::warn!(%error, "cannot store the hashes of files; they will be computed again after a restart");
+        }
+    }
+}

@@ -1,0 +1,446 @@
+//! Credentials for the sources below a prefix (`--source-credentials`), which replace those of the environment.
+//!
+//! They are variables with the environment's names: `NAME=VALUE` lines in a file, or a directory with one file per variable,
+//! which is how Kubernetes mounts a Secret. No message or log contains a value.
+
+use super::AllowList;
+use crate::task::{TaskFailure, blocking};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use mooncake_program::input;
+use mooncake_proto::failure::Code;
+use parking_lot::Mutex;
+use reqwest::header::HeaderValue;
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    fmt,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use url::Url;
+
+const FLAG: &str = "--source-credentials";
+const MAX_FILE_BYTES: u64 = 64 << 10;
+/// For how long requests share one reading of a file.
+const REREAD_AFTER: Duration = Duration::from_secs(1);
+
+pub(super) type Variables = BTreeMap<String, String>;
+
+/// The variables of one kind of source.
+struct Kind {
+    schemes: &'static [&'static str],
+    /// Starts all of their names.
+    prefix: &'static str,
+    /// One of these sets must be complete. Otherwise a library would fall back to the machine's own identity. The first
+    /// is the one that errors suggest.
+    logins: &'static [&'static [&'static str]],
+    /// These select the server.
+    endpoint: &'static [&'static str],
+    /// These go with the endpoint.
+    settings: &'static [&'static str],
+}
+
+const KINDS: [Kind; 5] = [
+    Kind {
+        schemes: &["s3"],
+        prefix: "AWS_",
+        logins: &[
+            &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
+            &["AWS_ROLE_ARN", "AWS_WEB_IDENTITY_TOKEN_FILE"],
+            &[
+                "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+                "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+            ],
+            &["AWS_SKIP_SIGNATURE"],
+        ],
+        endpoint: &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"],
+        settings: &[
+            "AWS_REGION",
+            "AWS_DEFAULT_REGION",
+            "AWS_VIRTUAL_HOSTED_STYLE_REQUEST",
+        ],
+    },
+    Kind {
+        schemes: &["gs"],
+        prefix: "GOOGLE_",
+        logins: &[
+            &["GOOGLE_SERVICE_ACCOUNT_KEY"],
+            &["GOOGLE_APPLICATION_CREDENTIALS"],
+            &["GOOGLE_BEARER_TOKEN"],
+            &["GOOGLE_SKIP_SIGNATURE"],
+        ],
+        endpoint: &["GOOGLE_BASE_URL"],
+        settings: &[],
+    },
+    Kind {
+        schemes: &["az"],
+        prefix: "AZURE_",
+        logins: &[
+            &["AZURE_STORAGE_ACCOUNT_KEY"],
+            &["AZURE_STORAGE_SAS_KEY"],
+            &["AZURE_STORAGE_SAS_TOKEN"],
+            &["AZURE_TENANT_ID", "AZURE_CLIENT_ID", "AZURE_CLIENT_SECRET"],
+            &["AZURE_TENANT_ID", "AZURE_CLIENT_ID", "AZURE_FEDERATED_TOKEN_FILE"],
+            &["AZURE_SKIP_SIGNATURE"],
+        ],
+        endpoint: &[
+            "AZURE_STORAGE_ACCOUNT_NAME",
+            "AZURE_STORAGE_ENDPOINT",
+            "AZURE_ENDPOINT",
+        ],
+        settings: &[],
+    },
+    Kind {
+        schemes: &["hf"],
+        prefix: "HF_",
+        logins: &[&["HF_TOKEN"]],
+        endpoint: &[],
+        settings: &[],
+    },
+    Kind {
+        schemes: &["http", "https"],
+        prefix: "HTTP_",
+        logins: &[&["HTTP_BEARER_TOKEN"], &["HTTP_USERNAME", "HTTP_PASSWORD"]],
+        endpoint: &[],
+        settings: &[],
+    },
+];
+
+impl Kind {
+    fn of(scheme: &str) -> Option<&'static Self> {
+        KINDS.iter().find(|kind| kind.schemes.contains(&scheme))
+    }
+
+    /// Keeps this kind's variables. Without an endpoint of their own, they get that of the `environment`.
+    fn complete(
+        &self,
+        mut variables: Variables,
+        environment: impl Fn(&str) -> Option<String>,
+    ) -> Result<Variables, String> {
+        variables.retain(|name, value| name.starts_with(self.prefix) && !value.is_empty());
+        let is_set = |name: &&str| {
+            let is_off =
+                |value: &str| !matches!(&*value.to_ascii_lowercase(), "1" | "true" | "on" | "yes" | "y");
+            variables
+                .get(*name)
+                .is_some_and(|value| !(name.ends_with("_SKIP_SIGNATURE") && is_off(value)))
+        };
+        if !self.logins.iter().any(|login| login.iter().all(is_set)) {
+            let others = Vec::from_iter(self.logins.iter().take(2).map(|login| login.join(" and ")));
+            return Err(format!("it has no complete login. Set {}", others.join(", or ")));
+        }
+        if !self.endpoint.iter().any(is_set) {
+            for name in self.endpoint.iter().chain(self.settings) {
+                if let Some(value) = environment(name) {
+                    variables.entry((*name).to_owned()).or_insert(value);
+                }
+            }
+        }
+        Ok(variables)
+    }
+}
+
+/// All of a node's credential files, the longest prefix first.
+#[derive(Debug, Default)]
+pub(super) struct Credentials(Vec<Arc<CredentialFile>>);
+
+impl Credentials {
+    /// Checks values in the form `PREFIX=PATH`, and their files.
+    pub(super) fn parse(values: &[String]) -> Result<Self, String> {
+        let mut files = Vec::<Arc<CredentialFile>>::new();
+        for value in values {
+            let file = CredentialFile::parse(value)?;
+            if files.iter().any(|other| other.name == file.name) {
+                return Err(format!("{FLAG} is given twice for {}. Keep one", file.name));
+            }
+            file.read()?;
+            files.push(file.into());
+        }
+        files.sort_by_key(|file| Reverse(file.name.len()));
+        Ok(Self(files))
+    }
+
+    /// `None` if the environment applies.
+    pub(super) fn find(&self, source: &Url) -> Option<&Arc<CredentialFile>> {
+        self.0.iter().find(|file| file.covers(source))
+    }
+
+    /// The settings that select the object store behind `source`, which are the same for the same store. Blocking.
+    pub(super) fn endpoint(&self, source: &Url) -> Option<String> {
+        let file = self.find(source).map(|file| file.read()).transpose().ok()?;
+        let value = |name: &&str| match &file {
+            Some(variables) => variables.get(*name).cloned(),
+            None => environment(name),
+        };
+        let values = Kind::of(source.scheme())?.endpoint.iter().filter_map(value);
+        Some(Vec::from_iter(values.map(|value| value.trim_end_matches('/').to_owned())).join(" "))
+    }
+}
+
+/// The credentials of one prefix.
+pub(super) struct CredentialFile {
+    /// The prefix in one spelling, without a final slash.
+    name: String,
+    prefix: AllowList,
+    kind: &'static Kind,
+    path: PathBuf,
+    /// A leaf lock.
+    latest: Mutex<Option<(Instant, Arc<Variables>)>>,
+}
+
+impl fmt::Debug for CredentialFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}={}", self.name, self.path.display())
+    }
+}
+
+impl CredentialFile {
+    fn parse(value: &str) -> Result<Self, String> {
+        // Not echoed: it may be a secret that was put here by mistake.
+        let form = || {
+            format!(
+                "{FLAG}: write PREFIX=PATH, such as s3://team-a/=/etc/mooncake/team-a.env. The prefix starts with s3://, gs://, az://, hf://, http:// or https://, and has no password, query or wildcard. Registries use DOCKER_CONFIG"
+            )
+        };
+        let (prefix, path) = value.rsplit_once('=').ok_or_else(form)?;
+        let kind = prefix
+            .trim()
+            .split_once("://")
+            .and_then(|(scheme, _)| Kind::of(&scheme.to_ascii_lowercase()));
+        let (kind, prefix) = kind
+            .zip(AllowList::parse(&[prefix.trim()]).ok())
+            .ok_or_else(form)?;
+        let name = String::from_iter(prefix.prefixes());
+        Ok(Self {
+            name: name
+                .strip_suffix('/')
+                .filter(|name| !name.ends_with('/'))
+                .unwrap_or(&name)
+                .to_owned(),
+            prefix,
+            kind,
+            path: input::expand_home(path.trim().into()).map_err(|why| format!("{FLAG}: {why}"))?,
+            latest: Mutex::default(),
+        })
+    }
+
+    pub(super) fn covers(&self, source: &Url) -> bool {
+        self.prefix.allows_url(source)
+    }
+
+    /// Names this prefix in a refusal, whose advice is about the environment.
+    pub(super) fn explain(&self, mut failure: TaskFailure) -> TaskFailure {
+        if failure.is_any(&[
+            Code::SourceForbidden,
+            Code::SourceNotFound,
+            Code::SourceRefused,
+            Code::SourceConfig,
+        ]) {
+            failure.message += &format!(". For this source, the node uses its {FLAG} for {}", self.name);
+        }
+        failure
+    }
+
+    fn recent(&self) -> Option<Arc<Variables>> {
+        let latest = self.latest.lock().clone();
+        latest
+            .filter(|(at, _)| at.elapsed() < REREAD_AFTER)
+            .map(|(_, variables)| variables)
+    }
+
+    /// Blocking.
+    fn read(&self) -> Result<Arc<Variables>, String> {
+        if let Some(variables) = self.recent() {
+            return Ok(variables);
+        }
+        let variables = match self.path.is_dir() {
+            true => read_directory(&self.path, self.kind.prefix),
+            false => input::read_text(&self.path, MAX_FILE_BYTES).and_then(|text| parse_lines(&text)),
+        };
+        let variables = variables.and_then(|variables| self.kind.complete(variables, environment));
+        let variables = Arc::new(variables.map_err(|why| {
+            format!(
+                "{FLAG} for {}: cannot use {}: {why}",
+                self.name,
+                self.path.display()
+            )
+        })?);
+        *self.latest.lock() = Some((Instant::now(), variables.clone()));
+        Ok(variables)
+    }
+
+    /// The variables as they are now. A failure is retryable, because the file may be half written.
+    pub(super) async fn variables(self: &Arc<Self>) -> Result<Arc<Variables>, TaskFailure> {
+        if let Some(variables) = self.recent() {
+            return Ok(variables);
+        }
+        let file = self.clone();
+        blocking(move || file.read())
+            .await?
+            .map_err(|why| TaskFailure::transient(Code::SourceConfig, why))
+    }
+
+    /// The `Authorization` header for a hub or a web server.
+    pub(super) async fn authorization(self: &Arc<Self>) -> Result<HeaderValue, TaskFailure> {
+        let variables = self.variables().await?;
+        let get = |name: &str| variables.get(name).map(String::as_str);
+        let text = match get("HF_TOKEN").or(get("HTTP_BEARER_TOKEN")) {
+            Some(token) => format!("Bearer {token}"),
+            None => {
+                let login = ["HTTP_USERNAME", "HTTP_PASSWORD"].map(|name| get(name).unwrap_or_default());
+                format!("Basic {}", BASE64_STANDARD.encode(login.join(":")))
+            }
+        };
+        let mut header = HeaderValue::from_str(&text).map_err(|_| {
+            let message = format!("{FLAG} for {}: the token contains a control character", self.name);
+            TaskFailure::fatal(Code::SourceConfig, message)
+        })?;
+        header.set_sensitive(true);
+        Ok(header)
+    }
+}
+
+fn environment(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// The files whose names start with `prefix`.
+fn read_directory(path: &Path, prefix: &str) -> Result<Variables, String> {
+    // Kubernetes replaces a Secret by moving this link, so a key and its secret are read from the same version.
+    let version = path.join("..data").canonicalize().unwrap_or(path.to_owned());
+    let mut variables = Variables::new();
+    for entry in std::fs::read_dir(version).map_err(|error| error.to_string())? {
+        let entry = entry.map_err(|error| error.to_string())?;
+        if let Some(name) = entry.file_name().to_str().filter(|name| name.starts_with(prefix)) {
+            let value =
+                input::read_text(&entry.path(), MAX_FILE_BYTES).map_err(|why| format!("{name}: {why}"))?;
+            variables.insert(name.to_owned(), value.trim().to_owned());
+        }
+    }
+    Ok(variables)
+}
+
+/// Reads what a shell, systemd or Docker would take as an environment file, and one profile of `~/.aws/credentials`.
+/// Nothing is expanded, so `$` and `\` in a secret stay as they are.
+fn parse_lines(text: &str) -> Result<Variables, String> {
+    let mut variables = Variables::new();
+    for (number, line) in (1..).zip(
+        text.split_terminator('\n')
+            .flat_map(|line| line.trim().split('\r')),
+    ) {
+        let line = line.trim();
+        if line.is_empty() || line.starts_with(['#', ';', '[']) {
+            continue;
+        }
+        let assignment = line.strip_prefix("export ").unwrap_or(line).split_once('=');
+        let (name, value) = assignment.ok_or_else(|| format!("line {number} is not NAME=VALUE"))?;
+        let value = unquote(value.trim())
+            .ok_or_else(|| format!("the quotes in line {number} do not enclose its value"))?;
+        if variables
+            .insert(name.trim().to_ascii_uppercase(), value.to_owned())
+            .is_some()
+        {
+            return Err(format!(
+                "line {number} sets a variable again. Keep one login in each file"
+            ));
+        }
+    }
+    Ok(variables)
+}
+
+/// The value without its quotes, and without a comment after it.
+fn unquote(value: &str) -> Option<&str> {
+    let Some(quote) = value.chars().next().filter(|first| matches!(first, '"' | '\'')) else {
+        return Some(value.split(" #").next().unwrap_or_default().trim_end());
+    };
+    let (inner, rest) = value[1..].split_once(quote)?;
+    (rest.trim().is_empty() || rest.trim_start().starts_with('#')).then_some(inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn variables(pairs: &[(&str, &str)]) -> Variables {
+        pairs
+            .iter()
+            .map(|(name, value)| ((*name).into(), (*value).into()))
+            .collect()
+    }
+
+    #[test]
+    fn files_are_read_as_people_write_them() {
+        for text in [
+            "AWS_KEY=a$b#c=\n",
+            "# team a\r\nexport AWS_KEY='a$b#c='  # rotated weekly\r\n\r\n",
+            "[default]\naws_key = a$b#c= # old\n",
+            "  AWS_KEY=\"a$b#c=\"\r",
+        ] {
+            assert_eq!(
+                parse_lines(text),
+                Ok(variables(&[("AWS_KEY", "a$b#c=")])),
+                "{text}"
+            );
+        }
+        for text in ["s3cret", "A='s3cret", "A='s3'cret", "A=s3cret\nA=s3cret"] {
+            let error = parse_lines(text).unwrap_err();
+            assert!(error.contains("line") && !error.contains("s3"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_file_inherits_the_endpoint_but_never_a_login() {
+        let environment = |name: &str| Some(format!("inherited {name}"));
+        let complete = |pairs: &[_]| Kind::of("s3").unwrap().complete(variables(pairs), environment);
+        let keys = [("AWS_ACCESS_KEY_ID", "k"), ("AWS_SECRET_ACCESS_KEY", "s")];
+        let inherited = complete(&[keys[0], keys[1], ("AWS_REGION", "own"), ("HF_TOKEN", "t")]).unwrap();
+        assert_eq!(inherited["AWS_ENDPOINT_URL"], "inherited AWS_ENDPOINT_URL");
+        assert_eq!(inherited["AWS_REGION"], "own");
+        assert!(!inherited.contains_key("AWS_SESSION_TOKEN") && !inherited.contains_key("HF_TOKEN"));
+        let own = [keys[0], keys[1], ("AWS_ENDPOINT_URL", "own")];
+        assert_eq!(complete(&own), Ok(variables(&own)));
+        for incomplete in [
+            &[][..],
+            &keys[..1],
+            &[keys[0], ("AWS_SECRET_ACCESS_KEY", "")],
+            &[("AWS_SKIP_SIGNATURE", "false")],
+        ] {
+            assert!(
+                complete(incomplete)
+                    .unwrap_err()
+                    .contains("AWS_SECRET_ACCESS_KEY")
+            );
+        }
+    }
+
+    #[test]
+    fn the_longest_prefix_applies() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("HF_TOKEN"), "t\n").unwrap();
+        let parse = |prefixes: &[&str]| {
+            Credentials::parse(&Vec::from_iter(
+                prefixes
+                    .iter()
+                    .map(|prefix| format!("{prefix}={}", dir.path().display())),
+            ))
+        };
+        let credentials = parse(&["hf://Org/", "hf://org/model", "hf://"]).unwrap();
+        for (source, expected) in [
+            ("hf://ORG/model@v1/f", "hf://org/model"),
+            ("hf://org/model2", "hf://org"),
+            ("hf://org2/m", "hf://"),
+        ] {
+            assert_eq!(credentials.find(&source.parse().unwrap()).unwrap().name, expected);
+        }
+        assert!(credentials.find(&"s3://org/model".parse().unwrap()).is_none());
+        assert!(parse(&["hf://org", "hf://Org/"]).unwrap_err().contains("twice"));
+        for prefix in ["oci://registry", "/models", "https://user:s3cret@host/"] {
+            let error = parse(&[prefix]).unwrap_err();
+            assert!(
+                error.contains("PREFIX=PATH") && !error.contains("s3cret"),
+                "{error}"
+            );
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Keeps a part of a model from taking the branch or tag of a whole one.
+//!
+//! The decision is made once, for the request, and the log records its result. So every node and `models refs` agree.
+
+use super::{PARSE_LARGE, Parsed};
+use crate::{context::MasterContext, problem::ApiError, work::at_most};
+use mooncake_files::{Declarations, is_broken, is_only_configuration, lacks_shards, may_be_weights};
+use mooncake_proto::{
+    api::{ModelSummary, Warning},
+    catalog::MAIN,
+    ids::ModelRef,
+    manifest::Manifest,
+    names::{is_subset, target},
+    text::cut,
+};
+use mooncake_state::{RefName, State};
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::timeout;
+
+/// Nodes that are asked in turn whether their copy is complete, and how long each may take.
+const MAX_INSPECTED: usize = 3;
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
+const MISSING_SHARD: &str = "missing_shard";
+
+/// What a node that has the version finds wrong in its files. A manifest shows only their names and sizes.
+pub(crate) async fn known_fault(ctx: &MasterContext, state: &State, model: &ModelRef) -> Option<String> {
+    for node in Vec::from_iter(state.holders(state.artifact(model)?).take(MAX_INSPECTED)) {
+        if let Ok(Ok(info)) = timeout(INSPECT_TIMEOUT, ctx.sessions.inspect(node, model, false)).await
+            && let Ok(summary) = serde_json::from_slice::<ModelSummary>(&info.summary)
+        {
+            return summary.incomplete.into_iter().next();
+        }
+    }
+    None
+}
+
+/// The files of some versions of one commit.
+#[derive(Default)]
+struct Files {
+    sizes: BTreeMap<String, u64>,
+    has_weights: bool,
+    versions: usize,
+}
+
+impl Files {
+    fn add(&mut self, manifest: Manifest) {
+        let sizes = Vec::from_iter(manifest.files.iter().map(|file| (&*file.path, file.size_bytes)));
+        self.has_weights |= match is_subset(&manifest.model) {
+            true => sizes.iter().any(|(path, size)| may_be_weights(path, *size)),
+            false => !is_only_configuration(&sizes),
+        };
+        self.sizes.extend(
+            manifest
+                .files
+                .into_iter()
+                .map(|file| (file.path, file.size_bytes)),
+        );
+        self.versions += 1;
+    }
+
+    /// Adds the sealed versions of a commit, and returns them.
+    fn add_commit(&mut self, state: &State, model_id: &str, commit: &str) -> Vec<ModelRef> {
+        let versions = state
+            .versions_of_commit(model_id, commit)
+            .filter(|version| state.is_sealed(version));
+        let manifests = versions.filter_map(|version| state.manifest(&state.artifact(version)?.manifest));
+        let add = |manifest: Manifest| {
+            let model = manifest.model.clone();
+            self.add(manifest);
+            model
+        };
+        manifests.map(add).collect()
+    }
+
+    /// Why they are only a part of a model. `warnings` are about the last version, whose shards the others may complete.
+    fn defect(&self, warnings: &[Warning]) -> Option<String> {
+        if !self.has_weights {
+            return Some("has no weights".into());
+        }
+        let adds_up = || {
+            let sizes = Vec::from_iter(self.sizes.iter().map(|(path, size)| (&**path, *size)));
+            self.versions > 1 && !lacks_shards(&sizes, &Declarations::default())
+        };
+        let warning = warnings
+            .iter()
+            .find(|warning| warning.code != MISSING_SHARD || !adds_up())?;
+        Some(format!("is incomplete ({})", warning.detail))
+    }
+}
+
+impl Parsed {
+    /// Withholds the request's name, with a warning, if it would move from a whole model to a part. A pin has refused or
+    /// accepted an incomplete version by itself, so `is_pin` asks only for weights.
+    pub async fn decide_name(&mut self, ctx: &MasterContext, is_pin: bool) -> Result<(), ApiError> {
+        let (state, model) = (ctx.consensus.state().state, self.valid.manifest.model.clone());
+        let name = match self.name.as_ref().map(|name| &name.naming.name) {
+            Some(RefName::Default) => MAIN.to_owned(),
+            Some(RefName::Named(name)) => name.clone(),
+            _ => return Ok(()),
+        };
+        let repository = state.repository(&model.model_id);
+        let holder =
+            repository.and_then(|repository| Some(repository.named(&name, |_| false)?.target.clone()));
+        let Some(holder) = holder.filter(|holder| *holder != target(&model)) else {
+            return Ok(());
+        };
+        let mut warnings = Vec::from_iter(self.valid.warnings.iter().chain(&self.reported_defect).cloned());
+        warnings.retain(|warning| !is_pin && is_broken(warning));
+        let (manifest, known) = (self.manifest.bytes.clone(), state.clone());
+        let judge = move || {
+            let [mut new, mut old] = <[Files; 2]>::default();
+            if is_subset(&model) {
+                new.add_commit(&known, &model.model_id, &target(&model));
+            }
+            new.add(Manifest::decode(&manifest).ok()?);
+            let defect = new.defect(&warnings)?;
+            let versions = old.add_commit(&known, &model.model_id, &holder);
+            old.has_weights.then_some((defect, new.has_weights, versions))
+        };
+        let verdict = match self.manifest.is_inline() {
+            true => judge(),
+            false => at_most(&PARSE_LARGE, "name check", judge).await?,
+        };
+        let Some((defect, has_weights, versions)) = verdict else {
+            return Ok(());
+        };
+        // Between two incomplete versions the later one wins, so a layout that is misjudged every time still gets its updates.
+        if let ([only], true) = (&versions[..], has_weights)
+            && known_fault(ctx, &state, only).await.is_some()
+        {
+            return Ok(());
+        }
+        if let Some(name) = &mut self.name {
+            name.naming.name = RefName::Commit;
+        }
+        self.valid.warnings.push(Warning {
+            code: "name_not_moved".into(),
+            pointer: None,
+            detail: format!(
+                "{:?} stays with an earlier version, because this one {defect}. Engines get it only by its revision or a pin",
+                cut(&name)
+            ),
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,253 @@
+//! Supplies targets that reach no node with their model: through a supplier that they do reach, or else with one more
+//! download from the source.
+//!
+//! A model's targets are handled one at a time, and each first tries the downloads that are already running. So a network
+//! gets one download, although the leader never learns which nodes form it.
+
+use super::{
+    Download, Round,
+    action::{Action, Lane, Outcome},
+    has_fault,
+};
+use crate::plan::{Inbound, Obstacle};
+use mooncake_proto::{
+    MAX_ACQUISITIONS,
+    api::{PUSH_SOURCE, PlacementState},
+    ids::{JobId, ModelRef, NodeId},
+};
+use mooncake_state::{
+    Artifact, Fence, NETWORKS_CLUSTER_VERSION, State, TaskKind,
+    log::{Entry, Mutation},
+};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+/// The nodes that a target is asked to connect to concurrently.
+const MAX_DIALS: usize = 32;
+/// The downloads that one node may start for one job.
+const MAX_DOWNLOADS: u32 = 3;
+
+/// What the planner remembers about the isolated targets of each model.
+#[derive(Default)]
+pub(super) struct Networks {
+    /// Since when each target has been isolated, or when it was last handled.
+    since_ms: BTreeMap<ModelRef, BTreeMap<NodeId, u64>>,
+    /// The target and the job of each model's running action.
+    handling: BTreeMap<ModelRef, (NodeId, JobId)>,
+    /// How many downloads each node has started for a live job.
+    downloads: BTreeMap<JobId, BTreeMap<NodeId, u32>>,
+}
+
+impl Networks {
+    pub fn finish(&mut self, model: &ModelRef, outcome: &Outcome, now_ms: u64) {
+        let Some((target, job)) = self.handling.remove(model) else {
+            return;
+        };
+        if let Outcome::Downloads(node) = outcome {
+            *self
+                .downloads
+                .entry(job)
+                .or_default()
+                .entry(node.clone())
+                .or_default() += 1;
+        }
+        let since_ms = self
+            .since_ms
+            .get_mut(model)
+            .and_then(|targets| targets.get_mut(&target));
+        if let Some(since_ms) = since_ms.filter(|_| *outcome != Outcome::Interrupted) {
+            *since_ms = now_ms;
+        }
+    }
+}
+
+/// The search for a node that can supply one isolated target.
+#[derive(Clone, Debug)]
+pub(super) struct Supply {
+    pub model: ModelRef,
+    pub target: NodeId,
+    /// Of the target's replication.
+    pub fence: Fence,
+    pub job: JobId,
+    /// Nodes that have or are getting the model, best first. The first that the target reaches becomes its peer.
+    pub suppliers: Vec<NodeId>,
+    /// Failing that, the first of these nodes downloads the model, of those that may read this source and that the target
+    /// reaches or is.
+    pub readers: Result<(String, Vec<NodeId>), Obstacle>,
+}
+
+impl Supply {
+    /// Authorizes the download on `reader`. `None` if the model or the node has gone.
+    pub fn authorization(&self, state: &State, reader: &NodeId, now_ms: u64) -> Option<Entry> {
+        let artifact = state.artifact(&self.model)?;
+        let authorization = Mutation::AuthoriseNetworkDownload {
+            model: self.model.clone(),
+            generation: artifact.generation,
+            attempt: artifact.attempts + 1,
+            node: reader.clone(),
+            incarnation: state.node(reader)?.incarnation,
+            job: self.job.clone(),
+        };
+        let is_waiting = replication(artifact, &self.target) == Some(self.fence);
+        is_waiting.then(|| authorization.at(now_ms))
+    }
+}
+
+/// The fencing token of the node's running replication.
+fn replication(artifact: &Artifact, node: &NodeId) -> Option<Fence> {
+    let placement = artifact.placements.get(node)?;
+    (placement.state == PlacementState::Acquiring && placement.kind == TaskKind::Replicate)
+        .then_some(placement.fence)
+}
+
+/// How likely two nodes are to share a network: whether their zones and racks agree, and how far their addresses do.
+pub(super) fn proximity(state: &State, a: &NodeId, b: &NodeId) -> ([bool; 2], usize) {
+    let Some((a, b)) = state
+        .node(a)
+        .zip(state.node(b))
+        .map(|(a, b)| (&a.about, &b.about))
+    else {
+        return Default::default();
+    };
+    let addresses = a.data_address.bytes().zip(b.data_address.bytes());
+    (
+        ["zone", "rack"].map(|label| a.labels.get(label) == b.labels.get(label)),
+        addresses.take_while(|(a, b)| a == b).count(),
+    )
+}
+
+impl Round<'_> {
+    pub(super) fn supply_networks(&mut self) {
+        let (state, reports, now_ms) = (self.state, self.reports, self.now_ms);
+        let memory = &mut self.memory.networks;
+        memory
+            .downloads
+            .retain(|id, _| state.job(id).is_some_and(|job| job.is_live()));
+        let mut earlier = std::mem::take(&mut memory.since_ms);
+        for (model, isolated) in &reports.isolated {
+            let earlier = earlier.remove(model).unwrap_or_default();
+            let since_ms = |node: &NodeId| (node.clone(), earlier.get(node).copied().unwrap_or(now_ms));
+            let since_ms = BTreeMap::from_iter(isolated.iter().map(since_ms));
+            // Until the seal, nothing could prove that a second download has the same content.
+            if let Some(artifact) = state
+                .artifact(model)
+                .filter(|artifact| state.is_available(artifact))
+                && !self.is_busy(&Lane::Network(model.clone()))
+                && !has_fault!(self, NetworksShareOneDownload)
+            {
+                let patience_ms = self.memory.config.isolation_ms;
+                let waiting = since_ms
+                    .iter()
+                    .filter(|(node, _)| replication(artifact, node).is_some());
+                // A target that accepts connections goes first, because its download also serves the others.
+                let due =
+                    waiting.filter(|(_, since_ms)| self.has_passed(since_ms.saturating_add(patience_ms)));
+                let first = due.min_by_key(|(node, since_ms)| (reports.inbound(node), **since_ms));
+                if let Some(supply) =
+                    first.and_then(|(target, _)| self.supply(model, artifact, target, isolated))
+                {
+                    let handling = (supply.target.clone(), supply.job.clone());
+                    self.memory.networks.handling.insert(model.clone(), handling);
+                    self.start(Lane::Network(model.clone()), Action::Supply(supply));
+                }
+            }
+            self.memory.networks.since_ms.insert(model.clone(), since_ms);
+        }
+    }
+
+    fn supply(
+        &self,
+        model: &ModelRef,
+        artifact: &Artifact,
+        target: &NodeId,
+        isolated: &BTreeSet<NodeId>,
+    ) -> Option<Supply> {
+        let (state, reports) = (self.state, self.reports);
+        let is_supplier = |node: &NodeId| {
+            artifact.placements.get(node).is_some_and(|placement| {
+                let is_running = placement.state == PlacementState::Acquiring;
+                placement.whole
+                    || (is_running && (placement.kind == TaskKind::Acquire || !isolated.contains(node)))
+            })
+        };
+        let suppliers = artifact
+            .placements
+            .keys()
+            .filter(|node| is_supplier(node) && reports.ready(node).is_some());
+        let mut suppliers = Vec::from_iter(suppliers.cloned());
+        // Whoever read the source did so for a network of its own, which may be the target's.
+        suppliers.sort_by_cached_key(|node| {
+            let has_downloaded = artifact.placements[node].kind == TaskKind::Acquire;
+            Reverse((has_downloaded, proximity(state, target, node)))
+        });
+        suppliers.truncate(MAX_DIALS);
+
+        let jobs = state.live_jobs_of(model).filter(|(_, job)| job.waits_for(target));
+        let sources = jobs.map(|(id, job)| {
+            let fault = state.source_fault(model, &job.sources);
+            let source = match state.first_source(&job.sources) {
+                None => Err(Obstacle::NoSource),
+                Some(source) if source == PUSH_SOURCE => Err(Obstacle::Pushed),
+                Some(_) if state.cluster_version() < NETWORKS_CLUSTER_VERSION => Err(Obstacle::OldMasters),
+                Some(_) if fault.is_some_and(|fault| fault.job == *id && fault.wrong_content > 0) => {
+                    Err(Obstacle::SourceChanged)
+                }
+                Some(source) => Ok(source),
+            };
+            (id, source)
+        });
+        let (job, source) = sources.min_by_key(|(_, source)| source.is_err())?;
+
+        let downloads = |node: &NodeId| {
+            let counts = self.memory.networks.downloads.get(job);
+            counts.and_then(|counts| counts.get(node)).copied().unwrap_or(0)
+        };
+        let size_bytes = artifact.total_size_bytes;
+        let is_reader = |node: &NodeId| {
+            let has_capacity = || {
+                replication(artifact, node).is_some()
+                    || (self.ranking.fits(node, size_bytes) && !self.would_queue(model, node))
+            };
+            !is_supplier(node)
+                && (node == target || reports.inbound(node) != Inbound::Closed)
+                && reports.ready(node).is_some()
+                && !state.is_deleting(model, node)
+                && downloads(node) < MAX_DOWNLOADS
+                && state.downloads_on(node) < MAX_ACQUISITIONS
+                && has_capacity()
+        };
+        let readers = source.map(|source| {
+            let targets = Vec::from_iter(isolated.iter().cloned());
+            let download = Download {
+                model: Some(model),
+                size_bytes,
+                targets: &targets,
+                ..Download::default()
+            };
+            let mut readers = self.ranking.seeds(&download).nodes;
+            readers.retain(is_reader);
+            // A node that is no target keeps an extra copy, but that beats a download on each target behind NAT.
+            readers.sort_by_cached_key(|node| {
+                let serves_only_itself = reports.inbound(node) == Inbound::Closed && isolated.len() > 1;
+                (
+                    downloads(node),
+                    serves_only_itself,
+                    node != target,
+                    !isolated.contains(node),
+                    Reverse(proximity(state, target, node)),
+                )
+            });
+            (source, readers)
+        });
+        Some(Supply {
+            model: model.clone(),
+            target: target.clone(),
+            fence: replication(artifact, target)?,
+            job: job.clone(),
+            suppliers,
+            readers,
+        })
+    }
+}

@@ -1,0 +1,156 @@
+//! Fleets whose nodes do not all reach each other.
+
+use super::*;
+use crate::plan::Obstacle;
+
+/// Puts each run of `size` nodes in a network of its own.
+fn split(sim: &mut Sim, nodes: &[NodeId], size: usize) {
+    for (at, id) in nodes.iter().enumerate() {
+        sim.node(id).network = at / size;
+    }
+}
+
+fn assert_all_link(sim: &mut Sim, nodes: &[NodeId], revision: &str) {
+    for id in nodes {
+        assert_eq!(link(sim, id).as_deref(), Some(revision), "{id}");
+    }
+}
+
+#[test]
+fn each_network_downloads_once_across_failovers_and_never_behind_nat() {
+    on_fleet::<12>(3, |sim, nodes| {
+        split(sim, nodes, 4);
+        nodes
+            .iter()
+            .step_by(4)
+            .for_each(|id| sim.node(id).is_behind_nat = true);
+        nodes.iter().for_each(|id| sim.node(id).transfer_ms = 10_000);
+        sim.pin("chat", &model("chat", 1), on_pool("gpu"), false);
+        for _ in 0..3 {
+            sim.run(40_000);
+            sim.fail_over();
+        }
+        sim.run(5 * MINUTE_MS);
+        assert_all_link(sim, nodes, "r1");
+        assert_eq!(sim.downloads, 3);
+    });
+}
+
+#[test]
+fn a_small_network_in_a_large_fleet_downloads_once_although_its_nodes_are_not_neighbors() {
+    let (mut sim, nodes) = (
+        Sim::new(0, None),
+        Vec::from_iter((0..160).map(|i| NodeId(format!("n{i}")))),
+    );
+    nodes.iter().for_each(|id| sim.join(id, "gpu", 1, Access::Real));
+    split(&mut sim, &nodes, 156);
+    update(&mut sim, 1);
+    assert_all_link(&mut sim, &nodes, "r1");
+    assert_eq!((sim.downloads, &sim.violation), (2, &None));
+}
+
+#[test]
+fn a_brief_outage_costs_no_download() {
+    on_fleet::<4>(3, |sim, nodes| {
+        split(sim, nodes, 2);
+        sim.pin("chat", &model("chat", 1), on_pool("gpu"), false);
+        sim.run(25_000);
+        split(sim, nodes, 4);
+        sim.run(MINUTE_MS);
+        assert_all_link(sim, nodes, "r1");
+        assert_eq!(sim.downloads, 1);
+    });
+}
+
+#[test]
+fn a_gateway_that_is_no_target_downloads_for_targets_without_access_or_behind_nat() {
+    for (access, is_behind_nat) in [
+        (Access::None, false),
+        (Access::Claimed, false),
+        (Access::Real, true),
+    ] {
+        on_fleet::<4>(3, |sim, nodes| {
+            split(sim, nodes, 2);
+            for id in &nodes[2..] {
+                (sim.node(id).access, sim.node(id).is_behind_nat) = (access, is_behind_nat);
+            }
+            let gateway = NodeId("z-gateway".into());
+            sim.join(&gateway, "cpu", 3, Access::Real);
+            sim.node(&gateway).network = 1;
+            update(sim, 1);
+            assert_all_link(sim, nodes, "r1");
+            assert_eq!(sim.downloads, 2, "{access:?}");
+        });
+    }
+}
+
+#[test]
+fn a_network_whose_downloads_fail_stops_trying_and_says_why() {
+    on_fleet::<2>(3, |sim, nodes| {
+        split(sim, nodes, 1);
+        sim.node(&nodes[1]).access = Access::Claimed;
+        let only = model("m", 1);
+        let job = sim.distribute(&only, &nodes[0], nodes);
+        sim.run(5 * MINUTE_MS);
+        assert_eq!(
+            sim.observed.sessions[&nodes[1]].routes[&only].obstacle,
+            Some(Obstacle::NoReader)
+        );
+        sim.run(HOUR_MS);
+        let job = sim.state.job(&job).unwrap();
+        let failures = job
+            .warnings
+            .iter()
+            .filter(|warning| warning.code == "network_download_failed");
+        assert_eq!((job.status, failures.count()), (JobStatus::Failed, 3));
+    });
+}
+
+#[test]
+fn the_only_copy_in_a_network_is_repaired_from_the_source() {
+    on_fleet::<2>(3, |sim, nodes| {
+        split(sim, nodes, 1);
+        let only = model("m", 1);
+        assert_eq!(put(sim, &only, nodes), JobStatus::Completed);
+        rot(sim, &nodes[1], &only);
+        sim.reread(&nodes[1], &only);
+        sim.run(5 * MINUTE_MS);
+        assert_eq!((&sim.intact_copies(&only)[..], sim.downloads), (&nodes[..], 3));
+    });
+}
+
+#[test]
+fn a_download_for_one_network_outlives_the_holders_in_the_other() {
+    on_fleet::<4>(3, |sim, nodes| {
+        split(sim, nodes, 2);
+        nodes[2..]
+            .iter()
+            .for_each(|id| sim.node(id).transfer_ms = 3 * MINUTE_MS);
+        sim.pin("chat", &model("chat", 1), on_pool("gpu"), false);
+        sim.run(MINUTE_MS);
+        nodes[..2].iter().for_each(|id| sim.destroy(id));
+        sim.run(10 * MINUTE_MS);
+        assert_all_link(sim, &nodes[2..], "r1");
+        assert!(sim.downloads <= 2, "{}", sim.downloads);
+    });
+}
+
+#[test]
+fn a_copy_behind_nat_lets_no_other_go() {
+    on_fleet::<2>(1, |sim, nodes| {
+        let only = model("m", 1);
+        sim.node(&nodes[1]).is_behind_nat = true;
+        put(sim, &only, nodes);
+        assert_eq!(
+            put(sim, &model("other", 1), &nodes[..1]),
+            JobStatus::Failed,
+            "no eviction"
+        );
+        sim.set_draining(&nodes[0], true);
+        assert!(sim.can_leave(&nodes[..1]).is_empty() && sim.is_blocked(&nodes[0]));
+        let open = NodeId("z-open".into());
+        sim.join(&open, "gpu", 1, Access::None);
+        assert_eq!(sim.can_leave(&nodes[..1]), nodes[..1]);
+        assert!(sim.intact_copies(&only).contains(&open));
+    });
+}
