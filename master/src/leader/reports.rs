@@ -31,6 +31,7 @@ pub(crate) struct NodeReport {
     /// It can send deltas.
     pub compresses: bool,
     pub inbound: Inbound,
+    pub dials_peers: bool,
     pub free_bytes: u64,
     pub max_transfers: Option<std::num::NonZeroU32>,
     /// The policy revision that its links follow.
@@ -80,6 +81,7 @@ impl NodeReport {
             can_check: session.reclaims_space,
             compresses: session.compresses,
             inbound: session.inbound,
+            dials_peers: session.dials_peers,
             free_bytes: session.space.map_or(0, |space| space.free_bytes),
             max_transfers: session.max_transfers,
             damaged: session.damaged.clone(),

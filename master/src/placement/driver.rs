@@ -292,19 +292,12 @@ impl Driver {
                 record(Ok(&supplier));
                 return Ok(Outcome::Done);
             }
-            let mut reader = None;
-            if let Ok((source, candidates)) = &supply.readers {
-                let readers = ctx.sessions.with_access(candidates, source).await.0;
-                reader = self.first_reached(state, target, &readers).await?;
-            }
-            let Some(reader) = reader else {
-                record(Err(supply
-                    .readers
-                    .as_ref()
-                    .err()
-                    .copied()
-                    .unwrap_or(Obstacle::NoReader)));
-                return Ok(Outcome::Done);
+            let reader = match self.find_reader(state, &supply).await? {
+                Ok(reader) => reader,
+                Err(obstacle) => {
+                    record(Err(obstacle));
+                    return Ok(Outcome::Done);
+                }
             };
             let authorization = supply.authorization(&ctx.consensus.state(), &reader, ctx.now_ms());
             if !self.commit(authorization.ok_or(CallError::Disconnected)?).await {
@@ -315,6 +308,31 @@ impl Driver {
             Ok::<_, CallError>(Outcome::Downloads(reader))
         };
         search.await.unwrap_or(Outcome::Interrupted)
+    }
+
+    /// The node that should download for the target's network.
+    async fn find_reader(
+        &self,
+        state: &State,
+        supply: &Supply,
+    ) -> Result<Result<NodeId, Obstacle>, CallError> {
+        let (target, sessions) = (&supply.target, &self.ctx.sessions);
+        let (source, candidates) = match &supply.readers {
+            Ok(readers) => readers,
+            Err(obstacle) => return Ok(Err(*obstacle)),
+        };
+        if self.first_reached(state, target, &supply.misled).await?.is_some() {
+            return Ok(Err(Obstacle::SourceChanged));
+        }
+        let mut readers = sessions.with_access(candidates, source).await.0;
+        // That list is limited, and may have only nodes of other networks.
+        if candidates.contains(target) && !readers.contains(target) {
+            readers.extend(sessions.with_access(std::slice::from_ref(target), source).await.0);
+        }
+        Ok(self
+            .first_reached(state, target, &readers)
+            .await?
+            .ok_or(Obstacle::NoReader))
     }
 
     /// The first of `nodes` that `target` is or can connect to. Fails if the target does not try.

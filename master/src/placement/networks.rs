@@ -36,8 +36,15 @@ pub(super) struct Networks {
     since_ms: BTreeMap<ModelRef, BTreeMap<NodeId, u64>>,
     /// The target and the job of each model's running action.
     handling: BTreeMap<ModelRef, (NodeId, JobId)>,
-    /// How many downloads each node has started for a live job.
-    downloads: BTreeMap<JobId, BTreeMap<NodeId, u32>>,
+    /// The nodes that have started a download, for each live job.
+    readers: BTreeMap<JobId, BTreeMap<NodeId, Reader>>,
+}
+
+#[derive(Default)]
+struct Reader {
+    downloads: u32,
+    /// The source has given it content that differs from the seal.
+    got_other_content: bool,
 }
 
 impl Networks {
@@ -46,18 +53,19 @@ impl Networks {
             return;
         };
         if let Outcome::Downloads(node) = outcome {
-            *self
-                .downloads
+            self.readers
                 .entry(job)
                 .or_default()
                 .entry(node.clone())
-                .or_default() += 1;
+                .or_default()
+                .downloads += 1;
         }
+        // Whatever the outcome, the other targets are next.
         let since_ms = self
             .since_ms
             .get_mut(model)
             .and_then(|targets| targets.get_mut(&target));
-        if let Some(since_ms) = since_ms.filter(|_| *outcome != Outcome::Interrupted) {
+        if let Some(since_ms) = since_ms {
             *since_ms = now_ms;
         }
     }
@@ -73,6 +81,8 @@ pub(super) struct Supply {
     pub job: JobId,
     /// Nodes that have or are getting the model, best first. The first that the target reaches becomes its peer.
     pub suppliers: Vec<NodeId>,
+    /// Nodes to which the source has given other content. If the target reaches or is one, its network would get that too.
+    pub misled: Vec<NodeId>,
     /// Failing that, the first of these nodes downloads the model, of those that may read this source and that the target
     /// reaches or is.
     pub readers: Result<(String, Vec<NodeId>), Obstacle>,
@@ -122,9 +132,16 @@ impl Round<'_> {
     pub(super) fn supply_networks(&mut self) {
         let (state, reports, now_ms) = (self.state, self.reports, self.now_ms);
         let memory = &mut self.memory.networks;
-        memory
-            .downloads
-            .retain(|id, _| state.job(id).is_some_and(|job| job.is_live()));
+        memory.readers.retain(|id, readers| {
+            let Some(job) = state.job(id).filter(|job| job.is_live()) else {
+                return false;
+            };
+            let fault = state.source_fault(&job.model, &job.sources);
+            if let Some(fault) = fault.filter(|fault| fault.job == *id && fault.wrong_content > 0) {
+                readers.entry(fault.node.clone()).or_default().got_other_content = true;
+            }
+            true
+        });
         let mut earlier = std::mem::take(&mut memory.since_ms);
         for (model, isolated) in &reports.isolated {
             let earlier = earlier.remove(model).unwrap_or_default();
@@ -168,8 +185,10 @@ impl Round<'_> {
         let is_supplier = |node: &NodeId| {
             artifact.placements.get(node).is_some_and(|placement| {
                 let is_running = placement.state == PlacementState::Acquiring;
-                placement.whole
-                    || (is_running && (placement.kind == TaskKind::Acquire || !isolated.contains(node)))
+                // An older node does not say whether it is isolated.
+                let is_supplied =
+                    !isolated.contains(node) && reports.ready(node).is_some_and(|report| report.dials_peers);
+                placement.whole || (is_running && (placement.kind == TaskKind::Acquire || is_supplied))
             })
         };
         let suppliers = artifact
@@ -186,24 +205,27 @@ impl Round<'_> {
 
         let jobs = state.live_jobs_of(model).filter(|(_, job)| job.waits_for(target));
         let sources = jobs.map(|(id, job)| {
-            let fault = state.source_fault(model, &job.sources);
             let source = match state.first_source(&job.sources) {
                 None => Err(Obstacle::NoSource),
                 Some(source) if source == PUSH_SOURCE => Err(Obstacle::Pushed),
                 Some(_) if state.cluster_version() < NETWORKS_CLUSTER_VERSION => Err(Obstacle::OldMasters),
-                Some(_) if fault.is_some_and(|fault| fault.job == *id && fault.wrong_content > 0) => {
-                    Err(Obstacle::SourceChanged)
-                }
                 Some(source) => Ok(source),
             };
             (id, source)
         });
         let (job, source) = sources.min_by_key(|(_, source)| source.is_err())?;
 
+        let earlier = self.memory.networks.readers.get(job);
         let downloads = |node: &NodeId| {
-            let counts = self.memory.networks.downloads.get(job);
-            counts.and_then(|counts| counts.get(node)).copied().unwrap_or(0)
+            earlier
+                .and_then(|readers| readers.get(node))
+                .map_or(0, |reader| reader.downloads)
         };
+        let misled = earlier
+            .into_iter()
+            .flatten()
+            .filter(|(_, reader)| reader.got_other_content);
+        let misled = misled.map(|(node, _)| node.clone()).take(MAX_DIALS).collect();
         let size_bytes = artifact.total_size_bytes;
         let is_reader = |node: &NodeId| {
             let has_capacity = || {
@@ -247,6 +269,7 @@ impl Round<'_> {
             fence: replication(artifact, target)?,
             job: job.clone(),
             suppliers,
+            misled,
             readers,
         })
     }

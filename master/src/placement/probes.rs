@@ -17,6 +17,8 @@ use tokio::time::{sleep, timeout};
 
 /// The nodes that are asked in one probe. Half are the nearest, and the others differ from probe to probe.
 const MAX_WITNESSES: usize = 8;
+/// The nodes among which they are chosen.
+const MAX_COMPARED: usize = 128;
 const MAX_CONCURRENT_PROBES: usize = 64;
 /// How long the nearest node tries alone, and then how long all try before the node counts as [`Inbound::Silent`].
 const FIRST_WITNESS: Duration = Duration::from_millis(250);
@@ -123,10 +125,16 @@ pub(crate) async fn run(ctx: &MasterContext) {
     }
 }
 
-/// The nodes to ask, nearest first.
+/// The nodes to ask, nearest first. `dialers` is sorted.
 fn witnesses(state: &State, node: &NodeId, dialers: &[NodeId], round: u32) -> Vec<NodeId> {
+    // Similar ids are likeliest to share a network. Comparing all would take quadratic time after a failover.
+    let at = dialers.partition_point(|other| other < node);
+    let similar = dialers
+        .iter()
+        .skip(at.saturating_sub(MAX_COMPARED / 2))
+        .take(MAX_COMPARED);
     let (mut others, own) = (
-        Vec::from_iter(dialers.iter().filter(|other| *other != node)),
+        Vec::from_iter(similar.filter(|other| *other != node)),
         hash_id(&node.0),
     );
     // The hash spreads the work over nodes that are equally near.

@@ -70,7 +70,8 @@ impl Obstacle {
 
 impl Observed {
     /// By model: the targets from which no chain of connections leads to a node that has or downloads it. A model without
-    /// such a connected node is left out, because its seed downloads it again if they do not return.
+    /// such a connected node is left out, because its seed downloads it again if they do not return. So is an older
+    /// node, which does not report its connections.
     pub(crate) fn isolated_targets(&self) -> BTreeMap<ModelRef, BTreeSet<NodeId>> {
         let routes = self.sessions.values().flat_map(|session| session.routes.keys());
         let isolated = BTreeSet::from_iter(routes)
@@ -90,7 +91,7 @@ impl Observed {
             let task = session.sent.get(model).filter(|sent| sent.running.is_some());
             if is_whole || task.is_some_and(|sent| sent.running == Some(TaskKind::Acquire)) {
                 suppliers.push(id);
-            } else if let Some(sent) = task {
+            } else if let Some(sent) = task.filter(|_| session.dials_peers) {
                 isolated.insert(id);
                 let route = session.routes.get(model);
                 for peer in &sent.peers {

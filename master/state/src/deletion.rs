@@ -117,7 +117,14 @@ impl State {
         }
         let deleted = |node: &NodeId| nodes.binary_search(node).is_ok();
         let supply_remains = match &artifact.acquiring {
-            Some(seed) => !deleted(seed),
+            // Downloads for other networks may yet fail, so they do not replace the holders.
+            Some(_)
+                if self.cluster_version() >= crate::NETWORKS_CLUSTER_VERSION
+                    && self.is_available(artifact) =>
+            {
+                !artifact.downloaders().any(deleted) && !self.holders(artifact).all(deleted)
+            }
+            Some(_) => !artifact.downloaders().any(deleted),
             None => !self.holders(artifact).all(deleted),
         };
         let mut frees_name = artifact.placements.keys().all(deleted);

@@ -143,7 +143,14 @@ impl Pool {
         if let Some(job) = failure.map(|failure| failure.job_id) {
             let request = json!({"job_id": format!("retry-{job}")});
             let path = format!("model-distribution/jobs/{job}/retry");
-            self.scene.call(&path, Some(&request)).await?;
+            // The job may have expired. A change of the pin also ends the wait.
+            if self.scene.call(&path, Some(&request)).await?.is_none() {
+                let mut settings = view.settings;
+                settings.priority = Some(i64::from(settings.priority == Some(0)));
+                let request =
+                    json!({"name": pin.name, "settings": settings, "if_generation": view.generation});
+                self.scene.call("pins", Some(&request)).await?;
+            }
         }
         Ok(())
     }

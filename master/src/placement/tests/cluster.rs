@@ -245,9 +245,8 @@ impl Sim {
             now_ms: self.now_ms,
         }));
         let incarnation = self.state.node(id).unwrap().incarnation;
-        self.observed
-            .open(id.clone(), incarnation, self.now_ms)
-            .reclaims_space = true;
+        let session = self.observed.open(id.clone(), incarnation, self.now_ms);
+        (session.reclaims_space, session.dials_peers) = (true, !self.nodes[id].is_old);
         // An empty disk still reports its space.
         models.push(model("absent", 0));
         models.iter().for_each(|model| self.announce(id, model));
@@ -581,6 +580,7 @@ impl Sim {
                 } else {
                     Inbound::Open
                 },
+                dials_peers: !self.nodes[id].is_old,
                 policy_revision: self.state.policy_revision(),
                 space: self.nodes[id].space.as_ref().map(|(request, _)| request.clone()),
                 ..NodeReport::of(session, unrecorded.get(id))

@@ -34,6 +34,8 @@ pub struct Node {
     /// Nodes connect only within their network.
     pub network: usize,
     pub is_behind_nat: bool,
+    /// From its next session on, it does not report its connections.
+    pub is_old: bool,
     /// Its transfers make no progress.
     pub is_stuck: bool,
     /// Each transfer takes at least this long.
@@ -189,7 +191,9 @@ impl Sim {
                         .iter()
                         .any(|peer| self.reaches(id, peer) && self.serve(peer, model)) => {}
                 Some(peers) => {
-                    let unreachable = peers.iter().filter(|peer| !self.reaches(id, peer));
+                    let unreachable = peers
+                        .iter()
+                        .filter(|peer| !self.nodes[id].is_old && !self.reaches(id, peer));
                     let unreachable = Vec::from_iter(unreachable.map(|peer| peer.0.clone()));
                     let session = self.observed.sessions.get_mut(id).unwrap();
                     return session.set_unreachable(model, task.fence, &unreachable);

@@ -154,3 +154,44 @@ fn a_copy_behind_nat_lets_no_other_go() {
         assert!(sim.intact_copies(&only).contains(&open));
     });
 }
+
+#[test]
+fn an_old_node_does_not_keep_its_network_from_downloading() {
+    on_fleet::<4>(3, |sim, nodes| {
+        split(sim, nodes, 2);
+        sim.node(&nodes[2]).is_old = true;
+        sim.fail_over();
+        sim.run(MINUTE_MS);
+        let job = sim.distribute(&model("m", 1), &nodes[0], nodes);
+        sim.run(5 * MINUTE_MS);
+        assert_eq!(
+            (sim.state.job(&job).unwrap().status, sim.downloads),
+            (JobStatus::Completed, 2)
+        );
+    });
+}
+
+#[test]
+fn neither_a_download_nor_the_last_holder_can_be_deleted_while_targets_wait() {
+    on_fleet::<3>(3, |sim, nodes| {
+        let only = model("m", 1);
+        put(sim, &only, &nodes[..1]);
+        (sim.node(&nodes[1]).network, sim.node(&nodes[2]).network) = (1, 1);
+        (sim.node(&nodes[1]).access, sim.node(&nodes[2]).transfer_ms) = (Access::None, HOUR_MS);
+        sim.distribute(&only, &nodes[1], &nodes[1..2]);
+        sim.run(2 * MINUTE_MS);
+        assert_eq!(
+            Vec::from_iter(sim.state.artifact(&only).unwrap().downloaders()),
+            [&nodes[2]]
+        );
+        for node in [&nodes[0], &nodes[2]] {
+            let scope = mooncake_state::DeleteScope::Nodes(vec![node.clone()]);
+            assert!(
+                sim.state
+                    .plan_deletion(&only, sim.state.artifact(&only).unwrap().generation, &scope)
+                    .is_err(),
+                "{node}"
+            );
+        }
+    });
+}
