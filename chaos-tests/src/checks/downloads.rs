@@ -1,7 +1,7 @@
 //! One authorised download attempt per artifact at a time, apart from those for other networks, and each byte of the source at most once per attempt.
 //!
 //! The bytes of broken requests do not count: what the source sent and nobody received has to be sent again. Nor do, once
-//! for each, the faults that can make an attempt lose what it had received in whole requests: one of its node, or one of the
+//! for each attempt, the faults that can make an attempt lose what it had received in whole requests: one of its node, or one of the
 //! source, that was active while the attempt was under way. A client that was killed has lost what it had not recorded.
 //!
 //! When an attempt was under way is known by log indexes; when a fault was active, by times. Answers and looks at the masters
@@ -103,19 +103,21 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// The names of those that met one of these attempts.
+    /// The name of each fault, once for each of these attempts that it met.
     fn met(&self, attempts: &[Attempt]) -> Vec<&str> {
-        let met = |fault: &&Fault| {
-            attempts.iter().any(|a| {
-                let concerned = fault.concerns.iter().any(|c| match c {
-                    Concern::Node(node) => *node == a.node,
-                    Concern::Source => true,
-                    Concern::Masters | Concern::Disk(_) => false,
-                });
-                concerned && a.from <= fault.before && a.to.is_none_or(|to| to > fault.after)
-            })
+        let met = |(fault, attempt): &(&Fault, &Attempt)| {
+            let concerned = fault.concerns.iter().any(|c| match c {
+                Concern::Node(node) => *node == attempt.node,
+                Concern::Source => true,
+                Concern::Masters | Concern::Disk(_) => false,
+            });
+            concerned && attempt.from <= fault.before && attempt.to.is_none_or(|to| to > fault.after)
         };
-        self.faults.iter().filter(met).map(|f| f.name).collect()
+        let pairs = self
+            .faults
+            .iter()
+            .flat_map(|fault| attempts.iter().map(move |attempt| (fault, attempt)));
+        pairs.filter(met).map(|(fault, _)| fault.name).collect()
     }
 }
 
@@ -219,6 +221,15 @@ mod tests {
         assert_eq!(broken(seed(), 320, 330), 1, "between both attempts");
         assert_eq!(broken(seed(), 320, 505), 0, "until the second one had begun");
         assert_eq!(broken(seed(), 20, 30), 1, "before both");
+    }
+
+    #[test]
+    fn a_long_fault_of_the_source_costs_each_attempt_one_more_read() {
+        for (times, broken) in [(4, 0), (5, 1)] {
+            let mut run = run(times);
+            fault(&mut run, Concern::Source, 120, 550);
+            assert_eq!(run.broken(NAME), broken, "{times}");
+        }
     }
 
     #[test]
