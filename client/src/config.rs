@@ -293,6 +293,13 @@ impl Flags {
                 &self.source_credentials,
             )?
             .with_push_url(self.push_url)?;
+        // One team's broken file must not keep the node from starting.
+        for error in settings.allow.check_credentials() {
+            match self.check_config {
+                true => return Err(error),
+                false => tracing::warn!("{error}"),
+            }
+        }
         Ok(settings)
     }
 

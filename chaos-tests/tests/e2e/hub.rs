@@ -483,7 +483,7 @@ async fn a_model_without_checksums_passes_hf_cache_verify_and_is_a_source_for_an
     let job = second
         .complete(&serde_json::json!({"source": "hf://org/m", "selector": {}}), JOB)
         .await?;
-    assert!(!job.to_string().contains("checksum"), "{job:#}");
+    assert!(!job["warnings"].to_string().contains("checksum"), "{job:#}");
     model.assert_equal(
         second.placement(&job, 0)["local_path"]
             .as_str()

@@ -2,13 +2,14 @@
 
 use crate::{executor::Executor, task::TaskFailure};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use mooncake_proto::{
     MAX_NODE_REQUESTS, MAX_SESSION_FRAME_BYTES,
     failure::Code,
     pb::session as pb,
     wire::session::{self as wire, node_frame::Body},
 };
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, panic::AssertUnwindSafe, time::Duration};
 use tokio::{
     runtime::Handle,
     sync::{mpsc, watch},
@@ -64,7 +65,9 @@ impl Requests {
             let is_check = matches!(body, Some(wire::request::Body::Check(_)));
             let progress = watch::Sender::new(());
             let result = tokio::select! {
-                result = executor.handle(body, progress.clone()) => result,
+                result = AssertUnwindSafe(executor.handle(body, progress.clone())).catch_unwind() => {
+                    result.unwrap_or_else(|_| Err(crate::task::internal("a panic")))
+                }
                 () = report_progress(progress.subscribe(), id, &out), if is_check => return,
             };
             let mut rest = match result {

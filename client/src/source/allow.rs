@@ -220,6 +220,11 @@ impl AllowList {
         &self.trust
     }
 
+    /// The errors in the files of `--source-credentials`. Blocking.
+    pub(crate) fn check_credentials(&self) -> Vec<String> {
+        self.credentials.check()
+    }
+
     pub(super) fn credentials(&self) -> &Credentials {
         &self.credentials
     }

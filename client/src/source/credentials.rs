@@ -8,6 +8,7 @@ use crate::task::{TaskFailure, blocking};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use mooncake_program::input;
 use mooncake_proto::failure::Code;
+use object_store::{aws::AmazonS3ConfigKey, azure::AzureConfigKey, gcp::GoogleConfigKey};
 use parking_lot::Mutex;
 use reqwest::header::HeaderValue;
 use std::{
@@ -15,6 +16,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     path::{Path, PathBuf},
+    str::FromStr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -39,11 +41,37 @@ struct Kind {
     endpoint: &'static [&'static str],
     /// These go with the endpoint.
     settings: &'static [&'static str],
+    /// Whether the client reads a variable that is in none of these lists.
+    is_known: fn(&str) -> bool,
+}
+
+fn parses<K: FromStr>(name: &str) -> bool {
+    name.to_ascii_lowercase().parse::<K>().is_ok()
+}
+
+/// Fails for a value on which `object_store` would panic.
+pub(super) fn check_value(name: &str, value: &str) -> Result<(), String> {
+    let is_url = || {
+        Url::parse(&value.replace("{bucket}", "b")).is_ok_and(|url| matches!(url.scheme(), "http" | "https"))
+    };
+    if value.contains(char::is_control) && !value.starts_with('{') {
+        Err(format!(
+            "{name} contains a line break or another control character"
+        ))
+    } else if KINDS.iter().any(|kind| kind.endpoint.contains(&name)) && !name.ends_with("_NAME") && !is_url()
+    {
+        Err(format!(
+            "{name} must be a URL that starts with http:// or https://"
+        ))
+    } else {
+        Ok(())
+    }
 }
 
 const KINDS: [Kind; 5] = [
     Kind {
         schemes: &["s3"],
+        is_known: parses::<AmazonS3ConfigKey>,
         prefix: "AWS_",
         logins: &[
             &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
@@ -63,6 +91,7 @@ const KINDS: [Kind; 5] = [
     },
     Kind {
         schemes: &["gs"],
+        is_known: parses::<GoogleConfigKey>,
         prefix: "GOOGLE_",
         logins: &[
             &["GOOGLE_SERVICE_ACCOUNT_KEY"],
@@ -75,6 +104,7 @@ const KINDS: [Kind; 5] = [
     },
     Kind {
         schemes: &["az"],
+        is_known: parses::<AzureConfigKey>,
         prefix: "AZURE_",
         logins: &[
             &["AZURE_STORAGE_ACCOUNT_KEY"],
@@ -93,6 +123,7 @@ const KINDS: [Kind; 5] = [
     },
     Kind {
         schemes: &["hf"],
+        is_known: |_| false,
         prefix: "HF_",
         logins: &[&["HF_TOKEN"]],
         endpoint: &[],
@@ -100,6 +131,7 @@ const KINDS: [Kind; 5] = [
     },
     Kind {
         schemes: &["http", "https"],
+        is_known: |_| false,
         prefix: "HTTP_",
         logins: &[&["HTTP_BEARER_TOKEN"], &["HTTP_USERNAME", "HTTP_PASSWORD"]],
         endpoint: &[],
@@ -112,13 +144,29 @@ impl Kind {
         KINDS.iter().find(|kind| kind.schemes.contains(&scheme))
     }
 
+    /// Whether the variable is about this kind of source. Other tools name the endpoint of S3 without the prefix.
+    fn is_meant(&self, name: &str) -> bool {
+        name.starts_with(self.prefix) || (self.schemes == ["s3"] && name.starts_with("S3_ENDPOINT"))
+    }
+
+    /// The variables that have no effect.
+    fn unknown<'a>(&self, variables: &'a Variables) -> impl Iterator<Item = &'a String> {
+        let is_login = |name: &str| self.logins.iter().any(|login| login.contains(&name));
+        variables
+            .keys()
+            .filter(move |name| !is_login(name) && !(self.is_known)(name))
+    }
+
     /// Keeps this kind's variables. Without an endpoint of their own, they get that of the `environment`.
     fn complete(
         &self,
         mut variables: Variables,
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Variables, String> {
-        variables.retain(|name, value| name.starts_with(self.prefix) && !value.is_empty());
+        variables.retain(|name, value| self.is_meant(name) && !value.is_empty());
+        variables
+            .iter()
+            .try_for_each(|(name, value)| check_value(name, value))?;
         let is_set = |name: &&str| {
             let is_off =
                 |value: &str| !matches!(&*value.to_ascii_lowercase(), "1" | "true" | "on" | "yes" | "y");
@@ -131,7 +179,18 @@ impl Kind {
             return Err(format!("it has no complete login. Set {}", others.join(", or ")));
         }
         if !self.endpoint.iter().any(is_set) {
-            for name in self.endpoint.iter().chain(self.settings) {
+            // The login must not go to the environment's server by mistake.
+            if let Some(name) = self.unknown(&variables).find(|name| name.contains("ENDPOINT")) {
+                let remedy = self.endpoint.get(1).or(self.endpoint.first());
+                let remedy = remedy.map_or("Remove it".into(), |known| format!("Use {known}"));
+                return Err(format!("{name} is not supported. {remedy}"));
+            }
+            let has_region = variables.keys().any(|name| name.ends_with("_REGION"));
+            let settings = self
+                .settings
+                .iter()
+                .filter(|name| !(has_region && name.ends_with("_REGION")));
+            for name in self.endpoint.iter().chain(settings) {
                 if let Some(value) = environment(name) {
                     variables.entry((*name).to_owned()).or_insert(value);
                 }
@@ -146,7 +205,7 @@ impl Kind {
 pub(super) struct Credentials(Vec<Arc<CredentialFile>>);
 
 impl Credentials {
-    /// Checks values in the form `PREFIX=PATH`, and their files.
+    /// Parses values in the form `PREFIX=PATH`. A broken file fails only the sources below its prefix.
     pub(super) fn parse(values: &[String]) -> Result<Self, String> {
         let mut files = Vec::<Arc<CredentialFile>>::new();
         for value in values {
@@ -154,11 +213,25 @@ impl Credentials {
             if files.iter().any(|other| other.name == file.name) {
                 return Err(format!("{FLAG} is given twice for {}. Keep one", file.name));
             }
-            file.read()?;
             files.push(file.into());
         }
         files.sort_by_key(|file| Reverse(file.name.len()));
         Ok(Self(files))
+    }
+
+    /// Reads every file, warns of unknown variables, and returns the errors. Blocking.
+    pub(super) fn check(&self) -> Vec<String> {
+        let mut errors = Vec::new();
+        for file in &self.0 {
+            match file.read() {
+                Ok(variables) => file
+                    .kind
+                    .unknown(&variables)
+                    .for_each(|name| tracing::warn!(?file, name, "{FLAG} has an unknown variable")),
+                Err(error) => errors.push(error),
+            }
+        }
+        errors
     }
 
     /// `None` if the environment applies.
@@ -255,7 +328,7 @@ impl CredentialFile {
             return Ok(variables);
         }
         let variables = match self.path.is_dir() {
-            true => read_directory(&self.path, self.kind.prefix),
+            true => read_directory(&self.path, self.kind),
             false => input::read_text(&self.path, MAX_FILE_BYTES).and_then(|text| parse_lines(&text)),
         };
         let variables = variables.and_then(|variables| self.kind.complete(variables, environment));
@@ -276,7 +349,7 @@ impl CredentialFile {
             return Ok(variables);
         }
         let file = self.clone();
-        blocking(move || file.read())
+        blocking(move || file.read().inspect_err(|error| tracing::warn!("{error}")))
             .await?
             .map_err(|why| TaskFailure::transient(Code::SourceConfig, why))
     }
@@ -305,14 +378,13 @@ fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// The files whose names start with `prefix`.
-fn read_directory(path: &Path, prefix: &str) -> Result<Variables, String> {
+fn read_directory(path: &Path, kind: &Kind) -> Result<Variables, String> {
     // Kubernetes replaces a Secret by moving this link, so a key and its secret are read from the same version.
     let version = path.join("..data").canonicalize().unwrap_or(path.to_owned());
     let mut variables = Variables::new();
     for entry in std::fs::read_dir(version).map_err(|error| error.to_string())? {
         let entry = entry.map_err(|error| error.to_string())?;
-        if let Some(name) = entry.file_name().to_str().filter(|name| name.starts_with(prefix)) {
+        if let Some(name) = entry.file_name().to_str().filter(|name| kind.is_meant(name)) {
             let value =
                 input::read_text(&entry.path(), MAX_FILE_BYTES).map_err(|why| format!("{name}: {why}"))?;
             variables.insert(name.to_owned(), value.trim().to_owned());
@@ -398,7 +470,19 @@ mod tests {
         assert_eq!(inherited["AWS_ENDPOINT_URL"], "inherited AWS_ENDPOINT_URL");
         assert_eq!(inherited["AWS_REGION"], "own");
         assert!(!inherited.contains_key("AWS_SESSION_TOKEN") && !inherited.contains_key("HF_TOKEN"));
-        let own = [keys[0], keys[1], ("AWS_ENDPOINT_URL", "own")];
+        assert!(!inherited.contains_key("AWS_DEFAULT_REGION"));
+        for wrong in [
+            ("AWS_ENDPOINT_URL", "store:9000"),
+            ("S3_ENDPOINT", "https://store"),
+            ("AWS_SESSION_TOKEN", "a\nb"),
+        ] {
+            assert!(
+                complete(&[keys[0], keys[1], wrong])
+                    .unwrap_err()
+                    .contains(wrong.0)
+            );
+        }
+        let own = [keys[0], keys[1], ("AWS_ENDPOINT_URL", "https://{bucket}.own")];
         assert_eq!(complete(&own), Ok(variables(&own)));
         for incomplete in [
             &[][..],

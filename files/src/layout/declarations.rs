@@ -3,7 +3,7 @@
 use super::{
     headers::{self, Header, MAX_READ_BYTES, Numbers},
     names::{self, format_of, join, split},
-    unused::is_optional_tensor,
+    unused::Tensors,
 };
 use crate::Sample;
 use serde::Deserialize;
@@ -97,8 +97,7 @@ pub struct Declarations {
     pub(super) numbers: BTreeMap<String, Numbers>,
     /// By the file that names it.
     pub(super) architectures: BTreeMap<String, String>,
-    /// The number of layers that `config.json` declares.
-    layers: Option<u64>,
+    configured: Tensors,
     files: usize,
     tensors: usize,
     bytes: u64,
@@ -260,7 +259,7 @@ impl Declarations {
             .filter(|name| tensors.binary_search(name).is_err());
         let (derived, lacking): (Vec<_>, Vec<_>) = absent
             .cloned()
-            .partition(|name| is_optional_tensor(name, self.layers));
+            .partition(|name| self.configured.is_optional(name));
         let surplus = tensors.into_iter().filter(|name| !expected.contains(name));
         let (moved, unknown): (Vec<_>, Vec<_>) =
             surplus.partition(|name| index.values().any(|names| names.contains(name)));
@@ -344,7 +343,7 @@ impl Declarations {
                 ];
                 self.note_architecture(path, names.into_iter().find_map(Value::as_str));
                 if path == "config.json" {
-                    self.layers = json["num_hidden_layers"].as_u64();
+                    self.configured = Tensors::new(&json);
                 }
                 self.needs.insert(path.into(), needs(dir, name, &json));
             })

@@ -79,8 +79,7 @@ fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
     enum Value {
         Tensor {
             data_offsets: [u64; 2],
-            #[serde(default)]
-            dtype: String,
+            dtype: Option<String>,
             #[serde(default)]
             shape: Vec<u64>,
         },
@@ -103,6 +102,10 @@ fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
     let mut numbers = Numbers::new();
     for (name, value) in serde_json::from_slice::<BTreeMap<String, Value>>(json).ok()? {
         match value {
+            // As an exporter leaves a tensor that it has skipped. No loader opens such a file.
+            Value::Tensor {
+                dtype: Some(dtype), ..
+            } if dtype.is_empty() => return None,
             Value::Tensor {
                 data_offsets: [_, end],
                 dtype,
@@ -111,7 +114,7 @@ fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
                 tensors.push(name);
                 count(
                     &mut numbers,
-                    &dtype,
+                    &dtype.unwrap_or_default(),
                     shape.into_iter().fold(1, u64::saturating_mul),
                 );
                 data_bytes = end.max(data_bytes);

@@ -11,19 +11,28 @@ const FOR_PEOPLE: [&str; 12] = [
     "gif", "jpeg", "jpg", "md", "mov", "mp4", "pdf", "png", "svg", "webm", "webp", "ipynb",
 ];
 /// Parts of the names of tensors that models tie to another one, which is stored only once.
-const TIED: [&str; 9] = [
+const TIED: [&str; 8] = [
     "embed",
-    "lm_head",
     "output_projection",
-    "predictions.decoder",
+    "relative_attention_bias",
     "proj_out",
     "shared.",
     "shared_transformer",
     "vocab_projector",
     "wte",
 ];
+/// Parts of the names of output layers, which may be tied, or belong to another task than the model's.
+const OUTPUTS: [&str; 7] = [
+    "decoder.bias",
+    "decoder.weight",
+    "head",
+    "lm_loss",
+    "output.weight",
+    "pooler.",
+    "pred_layer",
+];
 /// Modules that only training or speculative decoding uses.
-const EXTRA_HEADS: [&str; 4] = ["mtp", "nextn", "v_head", "value_head"];
+const EXTRA_HEADS: [&str; 5] = ["lm_heads", "mtp", "nextn", "v_head", "value_head"];
 /// The ends of the names of buffers that loaders compute or ignore.
 const COMPUTED: [&str; 7] = [
     ".attn.bias",
@@ -44,16 +53,36 @@ const SUPPLIED: [&str; 6] = [
     "safety_checker",
 ];
 
-/// Whether a model may load although its index names this tensor and no shard has it. `layers` is how many the model's
-/// configuration declares: a draft head follows them as one more.
-pub(super) fn is_optional_tensor(name: &str, layers: Option<u64>) -> bool {
-    let layer = name
-        .strip_prefix("model.layers.")
-        .and_then(|rest| rest.split('.').next()?.parse::<u64>().ok());
-    TIED.iter().any(|part| name.contains(part))
-        || COMPUTED.iter().any(|end| name.ends_with(end))
-        || name.split('.').any(|module| EXTRA_HEADS.contains(&module))
-        || layer.zip(layers).is_some_and(|(layer, layers)| layer >= layers)
+/// What a model's `config.json` says about its tensors.
+#[derive(Debug, Default)]
+pub(super) struct Tensors {
+    /// A draft head follows them as one more.
+    layers: Option<u64>,
+    has_own_head: bool,
+}
+
+impl Tensors {
+    pub(super) fn new(config: &serde_json::Value) -> Self {
+        Self {
+            layers: config["num_hidden_layers"].as_u64(),
+            has_own_head: config["tie_word_embeddings"] == false,
+        }
+    }
+
+    /// Whether the model may load although its index names this tensor and no shard has it.
+    pub(super) fn is_optional(&self, name: &str) -> bool {
+        let has_any = |parts: &[&str]| parts.iter().any(|part| name.contains(part));
+        let is_optional_here = match name.split('.').find_map(|module| module.parse::<u64>().ok()) {
+            Some(layer) => {
+                name.starts_with("model.layers.") && self.layers.is_some_and(|layers| layer >= layers)
+            }
+            None => has_any(&OUTPUTS) && !(self.has_own_head && name == "lm_head.weight"),
+        };
+        is_optional_here
+            || has_any(&TIED)
+            || COMPUTED.iter().any(|end| name.ends_with(end))
+            || name.split('.').any(|module| EXTRA_HEADS.contains(&module))
+    }
 }
 
 /// Whether the caller of a pipeline passes in the component that belongs in `dir`, which is absent. Publishers leave out a

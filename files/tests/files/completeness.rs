@@ -218,6 +218,8 @@ fn tied_renamed_unused_and_moved_tensors_are_no_fault() {
         ("encoder.embed_tokens.weight", &["a"][..], &["b"][..], ""),
         ("rotary_emb.inv_freq", &["a"], &["b"], ""),
         ("mtp.fc.weight", &["a"], &["b"], ""),
+        ("bert.pooler.dense.weight", &["a"], &["b"], ""),
+        ("lm_head.weight", &["a"], &["b"], "missing_tensor"),
         ("model.layers.2.eh_proj.weight", &["a"], &["b"], ""),
         ("model.layers.1.mlp.weight", &["a"], &["b"], "missing_tensor"),
         ("norm.gamma", &["a", "norm.weight"], &["b"], ""),
@@ -228,7 +230,10 @@ fn tied_renamed_unused_and_moved_tensors_are_no_fault() {
         let index = json!({"weight_map": {"a": one, absent: one, "b": two}}).to_string();
         let files = [
             ("model.safetensors.index.json", index.as_bytes()),
-            ("config.json", br#"{"num_hidden_layers": 2}"#),
+            (
+                "config.json",
+                br#"{"num_hidden_layers": 2, "tie_word_embeddings": false}"#,
+            ),
             (&one, &safetensors(first)),
             (&two, &safetensors(second)),
         ];

@@ -137,7 +137,7 @@ impl Parsed {
             code: "name_not_moved".into(),
             pointer: None,
             detail: format!(
-                "{:?} stays with an earlier version, because this one {defect}. Engines get it only by its revision or a pin",
+                "{:?} stays with an earlier version, because this one {defect}. Ask for it by its revision or a pin",
                 cut(&name)
             ),
         });

@@ -178,7 +178,8 @@ async fn a_real_s3_server() -> Result<()> {
 fn node_key(server: &Server) -> [(&str, &str); 3] {
     [
         ("AWS_ENDPOINT_URL", &server.url),
-        ("AWS_ACCESS_KEY_ID", "node"),
+        // As from a Kubernetes Secret.
+        ("AWS_ACCESS_KEY_ID", "node\n"),
         ("AWS_SECRET_ACCESS_KEY", SECRET),
     ]
 }
@@ -232,7 +233,7 @@ async fn each_prefix_has_its_own_key_which_can_change_while_the_node_runs() -> R
             format!("AWS_ACCESS_KEY_ID=team\nexport AWS_SECRET_ACCESS_KEY='{secret}'\n"),
         )
     };
-    write_key(&format!("{SECRET}-expired"))?;
+    write_key("")?;
     let mut cluster = cluster_of(1, &["s3://"], &node_key(&server)).await?;
     let own = server.upload("private/a", &[("w.bin", 1 << 20)]).await?;
     let team = server.upload("team/b", &[("w.bin", 1 << 20)]).await?;
@@ -242,6 +243,8 @@ async fn each_prefix_has_its_own_key_which_can_change_while_the_node_runs() -> R
         .args_mut()
         .push(format!("--source-credentials=s3://team/={}", file.display()));
     restart(&mut cluster, 0, &[]).await?;
+    refused(&cluster, "s3://team/b", "no complete login").await?;
+    write_key(&format!("{SECRET}-expired"))?;
     refused(&cluster, "s3://team/b", "--source-credentials for s3://team").await?;
     write_key(&format!("{SECRET}$team"))?;
     eventually("the new key is read", async || {

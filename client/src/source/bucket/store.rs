@@ -5,7 +5,7 @@ use crate::{
     source::{
         backend::SourceError,
         context::SourceFile,
-        credentials::Variables,
+        credentials::{Variables, check_value},
         http::{Fetcher, Trouble},
     },
     task::TaskFailure,
@@ -18,7 +18,7 @@ use object_store::{
     list::PaginatedListStore,
 };
 use parking_lot::Mutex;
-use std::{collections::HashMap, str::FromStr, sync::Arc};
+use std::{collections::HashMap, ffi::OsString, str::FromStr, sync::Arc};
 use url::Url;
 
 pub(super) trait Store: ObjectStore + PaginatedListStore {}
@@ -113,9 +113,13 @@ impl Object {
         };
         let client: Client = match self.scheme {
             "s3" => {
-                let mut builder =
-                    configure(variables, AmazonS3Builder::from_env, AmazonS3Builder::with_config)
-                        .with_bucket_name(self.name());
+                let mut builder = configure(
+                    variables,
+                    self.variables,
+                    AmazonS3Builder::from_env,
+                    AmazonS3Builder::with_config,
+                )?
+                .with_bucket_name(self.name());
                 if let Some(endpoint) = virtual_host(&builder) {
                     builder = builder.with_config(
                         AmazonS3ConfigKey::S3Endpoint,
@@ -136,9 +140,10 @@ impl Object {
             "gs" => {
                 let builder = configure(
                     variables,
+                    self.variables,
                     GoogleCloudStorageBuilder::from_env,
                     GoogleCloudStorageBuilder::with_config,
-                )
+                )?
                 .with_bucket_name(self.name());
                 Arc::new(
                     builder
@@ -151,9 +156,10 @@ impl Object {
             _ => {
                 let builder = configure(
                     variables,
+                    self.variables,
                     MicrosoftAzureBuilder::from_env,
                     MicrosoftAzureBuilder::with_config,
-                )
+                )?
                 .with_container_name(self.name());
                 Arc::new(
                     builder
@@ -173,18 +179,31 @@ impl Object {
 }
 
 /// A builder with these variables, or else with the environment. Unknown names are ignored in both.
+/// `pattern`, such as `AWS_*`, matches their names.
 fn configure<B: Default, K: FromStr>(
     variables: Option<&Variables>,
+    pattern: &str,
     from_env: fn() -> B,
     set: fn(B, K, String) -> B,
-) -> B {
-    let Some(variables) = variables else {
-        return from_env();
+) -> Result<B, String> {
+    // A value from a Kubernetes Secret often ends with a line break.
+    let trimmed = |(name, value): (OsString, OsString)| {
+        Some((name.into_string().ok()?, value.to_str()?.trim().to_owned()))
     };
-    let known = variables
-        .iter()
-        .filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value.clone())));
-    known.fold(B::default(), |builder, (key, value)| set(builder, key, value))
+    let environment = std::env::vars_os().filter_map(trimmed);
+    let environment = environment
+        .filter(|(name, value)| name.starts_with(pattern.trim_end_matches('*')) && !value.is_empty());
+    let (mut builder, variables) = variables.map_or_else(
+        || (from_env(), environment.collect()),
+        |own| (B::default(), own.clone()),
+    );
+    for (name, value) in variables {
+        if let Ok(key) = name.to_ascii_lowercase().parse() {
+            check_value(&name, &value)?;
+            builder = set(builder, key, value);
+        }
+    }
+    Ok(builder)
 }
 
 /// The configured endpoint, if requests are virtual-hosted. The library then adds no bucket to it.
