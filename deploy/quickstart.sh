@@ -22,10 +22,9 @@ Options:
   -h, --help             this text
 
 DIR/cluster.json names, for each process, its role, id, pid, addresses, data folder, and the exact
-arguments and environment with which it can be started again by hand. The processes get RUST_LOG,
-RUST_BACKTRACE, LD_LIBRARY_PATH, HF_ENDPOINT, HF_TOKEN_PATH, proxy and SSL_CERT_* variables from yours, nothing
-else. HF_TOKEN is passed in the private file DIR/hf-token, which is removed on exit. Processes that you
-started again by hand are stopped with the others.
+arguments and environment with which it can be started again by hand. The nodes also use your own logins
+and cloud variables, which are not written to DIR. Processes that you started again by hand are stopped
+with the others.
 
 Running it again with the same DIR starts the same cluster: a model that is staged already is not copied again.
 Copies stay in DIR; remove the folder to be rid of them.

@@ -327,7 +327,6 @@ from_the_hub() {
     kill "$server"
     [ "$(grep -c ' equals ' "$tmp/1.out")" = 2 ]
     same_files "$files" "$(sed -n 's/^quickstart: \(\/.*\) holds .*/\1/p' "$tmp/1.out")"
-    says "$dir/cluster.json" HF_TOKEN_PATH
     if grep -rl planted-token "$dir" "$tmp/1.out"; then return 1; fi
     poll "$GONE_S" none_left || nothing_left
 }

@@ -92,6 +92,13 @@ impl Client {
             .all(|endpoint| endpoint.is_untrusted.load(Ordering::Relaxed))
     }
 
+    /// Whether an endpoint's certificate was rejected at the last attempt.
+    pub fn distrusts_any(&self) -> bool {
+        self.endpoints
+            .iter()
+            .any(|endpoint| endpoint.is_untrusted.load(Ordering::Relaxed))
+    }
+
     /// Adds the token to a request.
     pub fn authorize(&self, request: reqwest::RequestBuilder) -> reqwest::RequestBuilder {
         match self.endpoints.first() {

@@ -319,6 +319,11 @@ impl Client {
         self.get(&["pins"], &[]).await
     }
 
+    /// All pins, with their details.
+    pub async fn pin_page(&self) -> Result<mooncake_proto::api::PinPage> {
+        self.get(&["pins"], &[]).await
+    }
+
     /// One pin.
     pub async fn pin(&self, name: &str) -> Result<PinDetails> {
         self.get(&["pins", name], &[]).await

@@ -404,6 +404,31 @@ test("a pin with an owner has no actions, and a blocked drain names the model", 
   assert.deepEqual(faults, []);
 });
 
+test("the page leads with the health of pins, folds retries and promotes a held update", async (t) => {
+  const cluster = await new Cluster().start(t, { masters: 1 });
+  for (const flags of [[], [], ["--max-store-size=3MiB"], ["--download-limit=2MiB"]]) await cluster.addNode(...flags);
+  const pin = (command, name, source, ...flags) => cluster.ctl("pin", command, name, source, ...flags);
+  await pin("create", "chat", cluster.source("chat-v1", 1), "--to=gpu-1:50052,gpu-2:50052", "--watch");
+  await pin("update", "chat", cluster.source("chat-v2", 2), "--hold", "--watch");
+  await pin("create", "large", cluster.source("large", 8), "--to=gpu-2:50052,gpu-3:50052", "--max-attempts=1");
+  await pin("create", "slow", cluster.source("slow", 96), "--to=gpu-4:50052");
+  await cluster.ctl("nodes", "cordon", "gpu-1:50052");
+  const { page, faults, region, dialog } = await open(t, cluster, await cluster.leader());
+  await see(region("Pin health"), "1 ready to promote");
+  await see(rowOf(region("Pins"), "slow"), /of 96.0 MiB .* left/);
+  await see(region("Jobs"), "earlier failure");
+  await see(rowOf(region("Nodes"), "gpu-1"), "cordoned");
+  assert.deepEqual(await region("Models").locator("th .cells > span").allTextContents(), ["1", "2", "3", "4"]);
+  await inspect(page, "pins-first");
+  await page.setViewportSize({ width: 390, height: 800 });
+  await inspect(page, "pins-first-narrow");
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
+  await button(region("Pins"), "Promote").press("Enter");
+  await button(dialog, "Promote").click();
+  await see(rowOf(region("Versions"), "chat-v2"), "current");
+  assert.deepEqual(faults, []);
+});
+
 test("a pin's details show what its engines have loaded", async (t) => {
   const cluster = await new Cluster().start(t, { masters: 1 });
   await cluster.addNode();

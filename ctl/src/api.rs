@@ -8,13 +8,17 @@ use std::{ops::Deref, time::Duration};
 use url::Url;
 
 /// A client for the masters.
-pub struct Api(Client);
+pub struct Api {
+    client: Client,
+    /// `--max-wait`.
+    pub(crate) max_wait: Option<Duration>,
+}
 
 impl Deref for Api {
     type Target = Client;
 
     fn deref(&self) -> &Client {
-        &self.0
+        &self.client
     }
 }
 
@@ -29,7 +33,29 @@ impl Api {
         timeout: Duration,
         credentials: &Credentials,
     ) -> Result<Self, Failure> {
-        Ok(Self(Client::new(endpoints, timeout, credentials)?))
+        Ok(Self {
+            client: Client::new(endpoints, timeout, credentials)?,
+            max_wait: None,
+        })
+    }
+
+    /// Ends `wait` at `--max-wait`. `subject` is the work that it watches.
+    pub(crate) async fn within_max_wait<T>(
+        &self,
+        subject: &str,
+        wait: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let Some(limit) = self.max_wait else {
+            return wait.await;
+        };
+        let timed_out = || {
+            Failure::Job(format!(
+                "{subject} has not finished within --max-wait {limit:?}, and continues"
+            ))
+        };
+        tokio::time::timeout(limit, wait)
+            .await
+            .unwrap_or_else(|_| Err(timed_out()))
     }
 
     /// Like [`Api::new`], trusting only the PEM certificates in `authorities` and sending `token`.
@@ -44,12 +70,12 @@ impl Api {
 
     /// Each endpoint's HTTP client, for single requests. It does not send the token.
     pub fn clients(&self) -> impl Iterator<Item = (&Url, &reqwest::Client)> {
-        self.0.clients()
+        self.client.clients()
     }
 
     /// Adds the token to a request.
     pub fn authorize(&self, request: reqwest::RequestBuilder) -> reqwest::RequestBuilder {
-        self.0.authorize(request)
+        self.client.authorize(request)
     }
 
     /// GETs `path` with `query`.
@@ -109,6 +135,6 @@ impl Api {
         begin: impl FnMut() -> Result<W, Failure>,
         take: impl FnMut(&mut W, &[u8]) -> Result<(), Failure>,
     ) -> Result<W, Failure> {
-        self.0.download(path, query, begin, take).await
+        self.client.download(path, query, begin, take).await
     }
 }

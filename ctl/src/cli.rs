@@ -3,6 +3,7 @@
 #![allow(missing_docs)]
 
 mod cluster;
+pub(crate) mod help;
 mod lifecycle;
 
 pub use crate::compat::{Cli, Command};
@@ -24,10 +25,10 @@ use url::Url;
 
 const EXAMPLES: &str = "\
 Examples:
-  mooncakectl distribute hf://distilbert/distilgpt2 --all --watch
-  mooncakectl nodes
-  mooncakectl models verify llama@v2 --watch
-  mooncakectl models delete llama@v1 --all
+  mooncakectl pin create chat hf://distilbert/distilgpt2 --weights auto --all --watch
+  mooncakectl wait chat
+  mooncakectl pin rollback chat
+  mooncakectl doctor
 
 Exit codes:
   0      success (with --watch: the job completed)
@@ -38,7 +39,7 @@ Exit codes:
 
 Failed requests are retried at the other endpoints. Retries never create a second job.";
 
-/// Manages a Mooncake distribution cluster: distributes, verifies and deletes models.
+/// Puts models on a fleet of nodes, and keeps them there.
 #[derive(Debug, Parser)]
 #[command(name = "mooncakectl", version = mooncake_program::version(), after_help = EXAMPLES, after_long_help = EXAMPLES)]
 pub(crate) struct Arguments {
@@ -63,6 +64,10 @@ pub(crate) struct Globals {
     /// Request timeout, after which the next endpoint is tried
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration, global = true, display_order = 100)]
     pub timeout: Duration,
+    /// Longest wait for work to finish, as with --watch. The work itself continues [default: no limit; 1h for nodes, 10s for
+    /// models delete]
+    #[arg(long, value_name = "DURATION", value_parser = mooncake_program::units::duration, global = true, display_order = 100)]
+    pub max_wait: Option<Duration>,
     /// Short for --output json. Errors become JSON lines on standard error
     #[arg(long, global = true, display_order = 100)]
     pub json: bool,
@@ -70,6 +75,8 @@ pub(crate) struct Globals {
     pub(crate) credentials: CredentialFlags,
 }
 
+/// The default of `--timeout`.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Where a master on this machine listens unless told otherwise.
 const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:9003";
 
@@ -81,7 +88,9 @@ impl Globals {
 
     /// A client for other addresses, with the same token and certificate authority.
     pub fn api_at(&self, endpoints: &[Url]) -> Result<Api, Failure> {
-        Api::connect(endpoints, self.timeout, self.credentials.get()?)
+        let mut api = Api::connect(endpoints, self.timeout, self.credentials.get()?)?;
+        api.max_wait = self.max_wait;
+        Ok(api)
     }
 
     pub(crate) fn format(&self, args: &OutputArgs) -> Format {
@@ -118,11 +127,16 @@ pub(crate) enum Action {
     #[command(after_help = DISTRIBUTE_EXAMPLES)]
     Distribute(Box<WithWeights<DistributeArgs>>),
     /// List, watch, retry and cancel jobs
-    #[command(subcommand)]
-    Jobs(JobsCommand),
+    #[command(alias = "job")]
+    Jobs {
+        #[command(subcommand)]
+        command: Option<JobsCommand>,
+    },
     /// List, show, label, drain and remove nodes
+    #[command(alias = "node")]
     Nodes(Group<NodesCommand>),
     /// List, verify and delete models
+    #[command(alias = "model")]
     Models(Group<ModelsCommand>),
     /// Manage the masters: status, membership, backups and failover drills
     #[command(subcommand)]
@@ -342,7 +356,7 @@ pub struct DistributeArgs {
 /// `jobs …`.
 #[derive(Debug, Subcommand)]
 pub enum JobsCommand {
-    /// List jobs, newest first
+    /// List jobs, newest first (the default)
     List {
         /// Only jobs of this status
         #[arg(long, value_parser = parse_status)]
@@ -354,7 +368,7 @@ pub enum JobsCommand {
         #[arg(long)]
         model_id: Option<String>,
         /// Maximum number of jobs to list
-        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+        #[arg(long, default_value_t = LISTED_JOBS, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
         #[command(flatten)]
         output: OutputArgs,
@@ -393,6 +407,22 @@ pub enum JobsCommand {
         #[command(flatten)]
         output: OutputArgs,
     },
+}
+
+const LISTED_JOBS: u32 = 100;
+
+impl Default for JobsCommand {
+    fn default() -> Self {
+        Self::List {
+            status: None,
+            node: None,
+            model_id: None,
+            limit: LISTED_JOBS,
+            output: OutputArgs {
+                output: Format::Table,
+            },
+        }
+    }
 }
 
 fn parse_endpoint(text: &str) -> Result<Option<Url>, String> {

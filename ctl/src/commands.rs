@@ -41,12 +41,14 @@ pub async fn run(cli: Cli) -> Result<(), Failure> {
             );
             distribute::run(&api()?, &command.args, options, format(&command.args.output)).await
         }
-        Action::Jobs(command) => crate::jobs::run(&cli, command).await,
+        Action::Jobs { command } => {
+            crate::jobs::run(&cli, command.as_ref().unwrap_or(&Default::default())).await
+        }
         Action::Nodes(group) => nodes::run(&api()?, group.command.as_ref(), format(&group.output)).await,
         Action::Models(group) => models::run(&api()?, group.command.as_ref(), format(&group.output)).await,
         Action::Completion { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(*shell, &mut Arguments::command(), "mooncakectl", &mut script);
+            clap_complete::generate(*shell, &mut Cli::command(), "mooncakectl", &mut script);
             print!("{}", String::from_utf8_lossy(&script));
             Ok(())
         }

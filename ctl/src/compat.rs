@@ -80,7 +80,9 @@ impl From<Cli> for Arguments {
                 base: None,
                 signature: None,
             })),
-            Jobs(command) => Action::Jobs(command),
+            Jobs(command) => Action::Jobs {
+                command: Some(command),
+            },
             NodesGroup(group) => Action::Nodes(group),
             Nodes(output) => Action::Nodes(Group {
                 command: None,
@@ -110,7 +112,7 @@ impl FromArgMatches for Command {
         let variant = match action {
             Action::Manifest(command) => return Ok(Self::Manifest(command)),
             Action::Distribute(command) => return Ok(Self::DistributeWeights(command)),
-            Action::Jobs(command) => return Ok(Self::Jobs(command)),
+            Action::Jobs { command } => return Ok(Self::Jobs(command.unwrap_or_default())),
             Action::Nodes(group) => return Ok(Self::NodesGroup(group)),
             Action::Models(group) => return Ok(Self::ModelsGroup(group)),
             Action::Cluster(ClusterAction::Released(command)) => return Ok(Self::Cluster(command)),
@@ -182,7 +184,7 @@ impl Args for Cli {
 
 impl CommandFactory for Cli {
     fn command() -> clap::Command {
-        Arguments::command()
+        help::arrange(Arguments::command())
     }
 
     fn command_for_update() -> clap::Command {

@@ -29,11 +29,21 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const CLUSTER_FILE: &str = "cluster.json";
-const HF_TOKEN_FILE: &str = "hf-token";
 const CONFLICT_REMEDY: &str =
     "Stop it, or use other ports (--port-offset N) and another directory (--dir DIR)";
 
-/// The processes inherit only these variables, so that `cluster.json` can record their whole environment.
+/// The nodes inherit the variables whose names start like this: the user's logins, and what finds them. They are never recorded.
+const LOGINS: &[&str] = &[
+    "AWS_",
+    "AZURE_",
+    "DOCKER_CONFIG",
+    "GOOGLE_",
+    "HF_",
+    "HOME",
+    "PATH",
+    "XDG_CACHE_HOME",
+];
+/// All processes inherit these variables, and `cluster.json` records them.
 const INHERITED: &[&str] = &[
     "RUST_LOG",
     "RUST_BACKTRACE",
@@ -61,9 +71,8 @@ The cluster listens on 127.0.0.1 without TLS or tokens, so every user of this ma
 in DIR, and the next run continues with it.
 
 DIR/cluster.json lists each process with its pid, arguments and environment. Kill one to watch a failover; if you \
-start it again, it is stopped with the others. The processes inherit only RUST_LOG, RUST_BACKTRACE, LD_LIBRARY_PATH, \
-HF_ENDPOINT, HF_TOKEN_PATH, SSL_CERT_* and the proxy variables. HF_TOKEN is passed in a private file that is removed \
-on exit.";
+start it again, it is stopped with the others. The nodes use your own logins: that of `hf auth login`, Docker's, and the \
+variables HF_*, AWS_*, GOOGLE_* and AZURE_*. Those are not written to DIR.";
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -107,7 +116,7 @@ pub async fn run(cli: &Globals, Command::Dev(args): &Command) -> Result<(), Fail
         _ = hangup.recv() => Ok(()),
     };
     process::stop(&mut processes, &mut signals).await;
-    result.and(remove(&dir.join(HF_TOKEN_FILE)))
+    result
 }
 
 /// Starts the cluster and reports the processes that exit. Returns only on failure.
@@ -120,18 +129,23 @@ async fn serve(
 ) -> Result<(), Failure> {
     let cluster_file = dir.join(CLUSTER_FILE);
     remove(&cluster_file)?;
-    let environment = environment(dir)?;
+    let environment = BTreeMap::from_iter(
+        INHERITED
+            .iter()
+            .filter_map(|&name| Some((name, env::var(name).ok()?))),
+    );
     for spec in specs {
-        processes.push(Process::start(spec, environment.clone())?);
+        let is_login =
+            |name: &str| spec.role == "client" && LOGINS.iter().any(|start| name.starts_with(start));
+        let logins = Vec::from_iter(env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_login)));
+        processes.push(Process::start(spec, environment.clone(), logins)?);
     }
     let endpoints = args
         .addresses(API_PORTS)
         .map(|address| format!("http://{address}"));
     // Private, because a proxy URL can contain a password.
-    write_private(
-        &cluster_file,
-        &format!("{:#}\n", json!({"endpoints": endpoints, "processes": processes})),
-    )?;
+    let text = format!("{:#}\n", json!({"endpoints": endpoints, "processes": processes}));
+    atomic_file::write(&cluster_file, &text, Some(0o600))?;
     wait_until_ready(processes).await?;
 
     let ui = format!("{}/ui", endpoints[0]);
@@ -149,7 +163,7 @@ async fn serve(
         );
         eprintln!(
             "\nThe cluster is up, without TLS or tokens. Ctrl-C stops it. In another terminal, try:\n  \
-             export MOONCAKE_ENDPOINTS={}\n  mooncakectl distribute hf://distilbert/distilgpt2 --weights auto --all --watch",
+             export MOONCAKE_ENDPOINTS={}\n  mooncakectl pin create demo hf://distilbert/distilgpt2 --weights auto --all --watch",
             endpoints.join(",")
         );
     }
@@ -280,22 +294,6 @@ fn lock(dir: &Path) -> Result<File, Failure> {
     }
 }
 
-fn environment(dir: &Path) -> Result<BTreeMap<&'static str, String>, Failure> {
-    let mut variables: BTreeMap<_, _> = INHERITED
-        .iter()
-        .filter_map(|&name| Some((name, env::var(name).ok()?)))
-        .collect();
-    // A file keeps the token out of cluster.json.
-    if let Ok(token) = env::var("HF_TOKEN")
-        && !token.is_empty()
-    {
-        let path = dir.join(HF_TOKEN_FILE);
-        write_private(&path, &token)?;
-        variables.insert("HF_TOKEN_PATH", absolute(&path)?);
-    }
-    Ok(variables)
-}
-
 async fn wait_until_ready(processes: &mut [Process]) -> Result<(), Failure> {
     // Fails only if a provider is installed already.
     let _ = rustls::crypto::ring::default_provider().install_default();
@@ -341,10 +339,6 @@ fn absolute(path: &Path) -> Result<String, Failure> {
             path.display()
         ))
     })
-}
-
-fn write_private(path: &Path, text: &str) -> Result<(), Failure> {
-    atomic_file::write(path, text, Some(0o600))
 }
 
 fn remove(path: &Path) -> Result<(), Failure> {

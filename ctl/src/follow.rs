@@ -75,12 +75,12 @@ pub struct FollowArgs {
     /// Longest time for loading one version
     #[arg(long, value_name = "DURATION", default_value = "30m", value_parser = units::positive_duration)]
     load_timeout: Duration,
-    /// The node's --root or a volume, where the engine has it too [default: the node's own path, from --node]
+    /// The node's --root or a volume, where the engine has it too [default: the node's own path, from --node-url]
     #[arg(long, value_name = "DIR", env = "MOONCAKE_ROOT", value_parser = input::path())]
     root: Option<PathBuf>,
-    /// The node's HTTP address, which is told what the engine has loaded
-    #[arg(long, value_name = "URL", default_value = wait::DEFAULT_NODE, value_parser = wait::parse_node)]
-    node: Url,
+    /// The node's HTTP address, which is told what the engine has loaded [default: 127.0.0.1:9300, with TLS if the masters have it]
+    #[arg(long = "node-url", alias = "node", value_name = "URL", value_parser = wait::parse_node)]
+    node: Option<Url>,
     /// The engine's name in `pin get` [default: this host's name and the server's address]
     #[arg(long)]
     name: Option<String>,
@@ -102,15 +102,15 @@ fn parse_server(text: &str) -> Result<Url, String> {
 }
 
 pub async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), Failure> {
-    let node = || cli.api_at(std::slice::from_ref(&args.node));
+    let node = || wait::connect(cli, args.node.as_ref());
     let source = match &args.root {
         Some(root) => Source::Root(std::path::absolute(root).map_err(Failure::usage)?),
-        None => Source::Node(args.node.clone(), node()?),
+        None => node().map(|(url, api)| Source::Node(url, api))?,
     };
     // A wrong token or path is an error now, and later only something to wait out.
     let _ = source.catalog(Duration::ZERO).await?;
     let mut signals = Signals::new().map_err(Failure::usage)?;
-    let (engine, node, mut reader) = (Engine::new(args)?, node()?, Reader::new(cli, source));
+    let (engine, node, mut reader) = (Engine::new(args)?, node()?.1, Reader::new(cli, source));
     let work = async {
         let Some(engine) = engine else {
             return print_versions(reader, &args.pin, cli.json).await;
@@ -129,7 +129,7 @@ pub async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), F
         };
         tokio::select! {
             never = follow => never,
-            never = report(cli, &args.node, node, reports) => never,
+            never = report(cli, node, reports) => never,
         }
     };
     tokio::select! {
@@ -163,9 +163,9 @@ impl<'a> Reader<'a> {
                 sleep(POLL_INTERVAL).await;
             }
             let read = self.source.catalog(Duration::ZERO).await;
-            if let (Err(_), Source::Node(url, api)) = (&read, &mut self.source) {
+            if let (Err(_), Source::Node(_, api)) = (&read, &mut self.source) {
                 sleep(REFUSAL_PAUSE).await;
-                renew(self.cli, url, api);
+                renew(self.cli, api);
             }
             let read = read.unwrap_or_else(|error| Err(error.to_string()));
             self.problem.set(read.as_ref().err().cloned());
@@ -178,11 +178,12 @@ impl<'a> Reader<'a> {
 }
 
 /// The token may have been replaced in its file.
-fn renew(cli: &Globals, url: &Url, api: &mut Api) {
+fn renew(cli: &Globals, api: &mut Api) {
+    let urls = Vec::from_iter(api.clients().map(|(url, _)| url.clone()));
     let renewed = cli
         .credentials
         .renewed()
-        .map(|now| Api::connect(std::slice::from_ref(url), cli.timeout, &now));
+        .map(|now| Api::connect(&urls, cli.timeout, &now));
     if let Some(Ok(renewed)) = renewed {
         *api = renewed;
     }
@@ -220,7 +221,6 @@ async fn print_versions(mut reader: Reader<'_>, pin: &str, as_json: bool) -> Inf
 
 async fn report(
     cli: &Globals,
-    url: &Url,
     mut node: Api,
     mut reports: watch::Receiver<Option<EngineReport>>,
 ) -> Infallible {
@@ -230,14 +230,14 @@ async fn report(
         if let Some(report) = report {
             let sent = node.report_engine(&report).await;
             if matches!(sent, Err(Error::Refused(_))) {
-                renew(cli, url, &mut node);
+                renew(cli, &mut node);
             }
             problem.set(sent.err().map(|error| {
                 let cause = match error {
                     Error::Unreachable(errors) => errors.concat(),
                     other => Failure::from(other).to_string(),
                 };
-                format!("warning: cannot report to the node, so `pin get` does not show this engine: {}. Check --node, and that it runs 0.3.0 or later", escape(&cause))
+                format!("warning: cannot report to the node, so `pin get` does not show this engine: {}. Check --node-url, and that it runs 0.3.0 or later", escape(&cause))
             }));
         }
         let _ = timeout(ENGINE_REPORT_INTERVAL, reports.changed()).await;

@@ -16,6 +16,6 @@ pub enum Command {
 
 pub async fn run(_cli: &Globals, Command::Man { dir }: &Command) -> Result<(), Failure> {
     std::fs::create_dir_all(dir)
-        .and_then(|()| clap_mangen::generate_to(crate::cli::Arguments::command(), dir))
+        .and_then(|()| clap_mangen::generate_to(crate::cli::Cli::command(), dir))
         .map_err(|e| Failure::usage(format!("cannot write manual pages to {}: {e}", dir.display())))
 }

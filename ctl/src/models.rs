@@ -129,7 +129,7 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
         },
         other => other?,
     };
-    let pending = report_pending(api, model, args.wait_timeout)
+    let pending = report_pending(api, model, api.max_wait.unwrap_or(args.wait_timeout))
         .await
         .unwrap_or_else(|e| {
             note(format!(

@@ -9,7 +9,8 @@ use crate::{
 use jiff::Timestamp;
 use mooncake_proto::{
     api::{
-        DrainProgress, DrainStatus, JobStatus, NodeStatus, NodeView, PinList, ProblemCode, STILL_CHECKING,
+        DrainProgress, DrainStatus, JobStatus, NodePage, NodeStatus, NodeView, PinList, ProblemCode,
+        STILL_CHECKING,
     },
     ids::NodeId,
     text::escape,
@@ -31,11 +32,13 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
                 false => None,
             };
             let cut_off = report.as_ref().map(output::cut_off_nodes).unwrap_or_default();
-            output::print(format, &list, |list| output::node_list(list) + &cut_off);
+            output::print(format, &NodePage::from(list.clone()), |_| {
+                output::node_list(&list) + &cut_off
+            });
         }
         Some(NodesCommand::Get { node }) => {
             let details = output::NodeDetails {
-                node: api.node(node).await?,
+                node: api.node(node).await?.into(),
                 models: api.models_on(node).await?.models,
                 jobs: api.unfinished_jobs(Some(node.as_str())).await?,
             };
@@ -48,7 +51,7 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
         }) => {
             let mut progress = api.drain(node).await?;
             if *wait {
-                progress = wait_for_drain(api, progress, *wait_timeout).await?;
+                progress = wait_for_drain(api, progress, api.max_wait.unwrap_or(*wait_timeout)).await?;
             }
             output::print(format, &progress, |progress| output::drain(&progress.status));
             if progress.blocked.is_some() && progress.status.only_copies.is_empty() {
@@ -74,13 +77,22 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
             remove_one(api, node, *force, Duration::ZERO, format).await?
         }
         Some(NodesCommand::RemoveNodes(args)) => match &args.node {
-            Some(node) => remove_one(api, node, args.force, args.wait_timeout, format).await?,
+            Some(node) => {
+                remove_one(
+                    api,
+                    node,
+                    args.force,
+                    api.max_wait.unwrap_or(args.wait_timeout),
+                    format,
+                )
+                .await?
+            }
             None => {
                 remove_down(
                     api,
                     args.down_for.unwrap_or_default(),
                     args.force,
-                    args.wait_timeout,
+                    api.max_wait.unwrap_or(args.wait_timeout),
                     format,
                 )
                 .await?

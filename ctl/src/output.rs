@@ -2,6 +2,7 @@
 //! honoured.
 
 mod lifecycle;
+pub(crate) mod meter;
 mod node;
 pub(crate) mod table;
 pub(crate) mod waiting;
@@ -299,6 +300,16 @@ pub(crate) fn job_details(details: &JobDetails, with_error: bool) -> String {
     if origin.kind == Some(JobKind::Verify) && !job.tasks.is_empty() {
         text += &line("repair", names(job.tasks.iter().map(|task| &task.node_id)));
     }
+    if origin.kind == Some(JobKind::Verify) && job.status == JobStatus::Completed {
+        text += &line(
+            "result",
+            if job.tasks.is_empty() {
+                "every copy is intact"
+            } else {
+                "every copy is intact after its repair"
+            },
+        );
+    }
     if job.priority != 0 {
         text.push_str(&format!("priority {}\n", job.priority));
     }
@@ -361,13 +372,7 @@ pub fn node_list(list: &NodeList) -> String {
         "VERSION",
     ]);
     for node in &list.nodes {
-        let draining = if node.draining { ",draining" } else { "" };
-        let cordoned = if mooncake_proto::labels::is_cordoned(&node.labels) {
-            ",cordoned"
-        } else {
-            ""
-        };
-        let status = cell(name(node.status) + draining + cordoned).fg(match node.status {
+        let status = cell(mooncake_proto::api::NodeEntry::from(node.clone()).summary).fg(match node.status {
             NodeStatus::Up => Color::Green,
             NodeStatus::Suspected => Color::Yellow,
             NodeStatus::Down => Color::Red,

@@ -17,7 +17,7 @@ use crate::{
     distribute::Input,
     error::Failure,
     models,
-    output::{names, note, print, waiting::Reported, warn},
+    output::{meter::Meter, names, note, print, waiting::Reported, warn},
     signature::Detached,
 };
 use args::{ChangeArgs, PinCommand};
@@ -25,7 +25,7 @@ use mooncake_files::{check_model, is_incomplete};
 use mooncake_proto::{
     api::{
         PinApplied, PinDetails, PinOutcome, PinRequest, PinSpec, PinStatus, PinView, ProblemCode,
-        RollbackPin, SourceOptions, TransferPin, Wait, Warning,
+        RollbackPin, SourceOptions, TransferPin, VersionOrigin, Wait, Warning,
     },
     ids::ModelRef,
     text::escape,
@@ -60,16 +60,7 @@ pub async fn run(cli: &Globals, command: &Command) -> Result<(), Failure> {
 
 async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Failure> {
     match command {
-        PinCommand::List => {
-            let list = api.pins().await?;
-            let has_jobs = |pin| output::versions(pin).any(|(_, version)| !version.jobs.is_empty());
-            // The reasons are advisory, and only the table has them.
-            let jobs = match format == Format::Table && list.pins.iter().any(has_jobs) {
-                true => api.unfinished_jobs(None).await.unwrap_or_default(),
-                false => Vec::new(),
-            };
-            print(format, &list, |list| output::list(list, &jobs));
-        }
+        PinCommand::List => print(format, &api.pin_page().await?, output::list),
         PinCommand::Get { name } => {
             let details = api.pin(name).await?;
             let waiting = reasons(api, &details.pin).await;
@@ -114,16 +105,17 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             if *watch {
                 pin = wait(api, pin, Change::Version).await?;
             }
-            print(format, &pin, output::details);
+            let origins = origins(api, name, format).await;
+            print(format, &pin, |pin| output::details(pin, &origins));
         }
         PinCommand::Rollback {
             name,
             to_revision,
             watch,
         } => {
-            let pin = api.pin(name).await?.pin;
+            let PinDetails { pin, versions, .. } = api.pin(name).await?;
             let request = RollbackPin {
-                to: rollback_target(api, &pin, to_revision.as_deref()).await?,
+                to: rollback_target(api, &pin, &versions, to_revision.as_deref()).await?,
                 if_generation: Some(pin.generation),
             };
             let mut pin = api.rollback_pin(name, &request).await?;
@@ -132,14 +124,15 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
                 note(format!(
                     "warning: {} is staged on {} of {nodes} nodes. The others keep their version until they have \
                      fetched it from a peer or the source",
-                    escape(&current.model_ref.to_string()),
+                    escape(&output::label(&versions, &current.model_ref)),
                     current.staged_nodes
                 ));
             }
             if *watch {
                 pin = wait(api, pin, Change::Version).await?;
             }
-            print(format, &pin, output::details);
+            let origins = origins(api, name, format).await;
+            print(format, &pin, |pin| output::details(pin, &origins));
         }
         PinCommand::Transfer { name, team, .. } => {
             let mut request = TransferPin::default();
@@ -163,13 +156,19 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
 
 /// Lifts the hold. Without one there is nothing to do, so the command is safe to rerun.
 async fn promote(api: &Api, name: &str, revision: Option<&str>) -> Result<PinView, Failure> {
-    let PinDetails { pin, rollout, .. } = api.pin(name).await?;
+    let PinDetails {
+        pin,
+        rollout,
+        versions,
+        ..
+    } = api.pin(name).await?;
     let latest = &output::wanted(&pin).model_ref;
     if let Some(revision) = revision
-        && matching(api, &[latest], revision).await?.is_empty()
+        && matching(api, &[latest], &versions, revision).await?.is_empty()
     {
         return Err(Failure::usage(format!(
-            "the latest version of pin {name} is {latest}, not {revision:?}. See `mooncakectl pin history`"
+            "the latest version of pin {name} is {}, not {revision:?}. See `mooncakectl pin history`",
+            escape(&output::label(&versions, latest))
         )));
     }
     if !rollout.held {
@@ -180,6 +179,18 @@ async fn promote(api: &Api, name: &str, revision: Option<&str>) -> Result<PinVie
     (request.name, request.settings) = (pin.name, pin.settings);
     (request.if_generation, request.hold) = (Some(pin.generation), Some(false));
     Ok(api.apply_pin(&request).await?.pin)
+}
+
+/// How the pin's versions were requested. Only a table shows that, and it can do without.
+async fn origins(api: &Api, name: &str, format: Format) -> Vec<VersionOrigin> {
+    match format {
+        Format::Table => api
+            .pin(name)
+            .await
+            .map(|details| details.versions)
+            .unwrap_or_default(),
+        Format::Json => Vec::new(),
+    }
 }
 
 async fn delete(api: &Api, pin: PinView) -> Result<PinView, Failure> {
@@ -413,14 +424,20 @@ async fn submit(api: &Api, request: Request, change: ChangeArgs, format: Format)
     if change.watch {
         applied.pin = wait(api, applied.pin, did).await?;
     }
+    let origins = origins(api, &applied.pin.name, format).await;
     print(format, &applied, |applied| {
-        output::outcome(applied) + "\n" + &output::details(&applied.pin)
+        output::outcome(applied) + "\n" + &output::details(&applied.pin, &origins)
     });
     Ok(())
 }
 
 /// During an update, the default is the version that is still current.
-async fn rollback_target(api: &Api, pin: &PinView, revision: Option<&str>) -> Result<ModelRef, Failure> {
+async fn rollback_target(
+    api: &Api,
+    pin: &PinView,
+    origins: &[VersionOrigin],
+    revision: Option<&str>,
+) -> Result<ModelRef, Failure> {
     let kept: Vec<_> = [&pin.current]
         .into_iter()
         .chain(&pin.previous)
@@ -435,7 +452,7 @@ async fn rollback_target(api: &Api, pin: &PinView, revision: Option<&str>) -> Re
             ))
         });
     };
-    let matching = matching(api, &kept, revision).await?;
+    let matching = matching(api, &kept, origins, revision).await?;
     match matching[..] {
         [model] => Ok(model.clone()),
         _ => Err(Failure::usage(format!(
@@ -450,6 +467,7 @@ async fn rollback_target(api: &Api, pin: &PinView, revision: Option<&str>) -> Re
 async fn matching<'a>(
     api: &Api,
     versions: &[&'a ModelRef],
+    origins: &[VersionOrigin],
     revision: &str,
 ) -> Result<Vec<&'a ModelRef>, Failure> {
     let mut matching = versions.to_vec();
@@ -465,12 +483,29 @@ async fn matching<'a>(
             );
         }
     }
+    // A pin moves its name only when the version becomes current.
+    if matching.is_empty() {
+        let typed = revision.strip_prefix("hf://").unwrap_or(revision);
+        let is_meant = |origin: &&VersionOrigin| {
+            origin
+                .name
+                .as_ref()
+                .is_some_and(|name| typed == name || typed == format!("{}@{name}", origin.model_ref.model_id))
+        };
+        let named = Vec::from_iter(origins.iter().filter(is_meant).map(|origin| &origin.model_ref));
+        matching.extend(versions.iter().filter(|model| named.contains(model)));
+    }
     Ok(matching)
 }
 
 /// Waits until the pin is ready with the version that it wants now. A change waits only for as many nodes as
 /// the pin had then, because nodes that keep joining would otherwise never let it end.
 async fn wait(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failure> {
+    api.within_max_wait(&format!("pin {}", pin.name), poll(api, pin, change))
+        .await
+}
+
+async fn poll(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failure> {
     let (name, model) = (&pin.name, &output::wanted(&pin).model_ref);
     let failed = |why: String| Err(Failure::Job(escape(&format!("pin {name} {why}")).into()));
     let enough_nodes = match pin.pending {
@@ -480,8 +515,15 @@ async fn wait(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failur
     };
     let (mut shown, mut reported, mut asked) = (String::new(), Reported::default(), Instant::now());
     let (is_update, mut pause) = (pin.pending.is_some(), FIRST_POLL_INTERVAL);
+    let mut meter = Meter::new(format!("mooncakectl: pin {name}"));
     loop {
-        let PinDetails { pin, rollout, .. } = api.pin(name).await?;
+        let PinDetails {
+            pin,
+            rollout,
+            progress,
+            versions,
+            ..
+        } = api.pin(name).await?;
         // A later update may be queued behind this one.
         if is_update && pin.current.model_ref == *model && pin.pending.is_some() {
             return Ok(pin);
@@ -489,7 +531,10 @@ async fn wait(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failur
         let ahead = rollout.ahead.as_ref().filter(|ahead| ahead.model_ref == *model);
         let wanted = ahead.unwrap_or(output::wanted(&pin));
         if wanted.model_ref != *model {
-            return failed(format!("was changed to {} in the meantime", wanted.model_ref));
+            return failed(format!(
+                "was changed to {} in the meantime",
+                output::label(&versions, &wanted.model_ref)
+            ));
         }
         let stragglers = pin.nodes - rollout.min_ready.of(pin.nodes);
         if let Some(failure) = wanted
@@ -509,14 +554,15 @@ async fn wait(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failur
         if pin.status == PinStatus::Ready || is_min_ready || (pin.pending.is_none() && has_enough) {
             return Ok(pin);
         }
-        let progress = output::progress(&pin);
-        if progress != shown {
-            note(format!("pin {name}: {progress}"));
-            shown = progress;
+        let status = output::progress(&pin);
+        if status != shown {
+            meter.note(&status);
+            shown = status;
         }
+        progress.inspect(|progress| meter.show(progress));
         if asked.elapsed() >= REASONS_INTERVAL {
             for line in reported.news(&reasons(api, &pin).await) {
-                note(format!("pin {name}: {line}"));
+                meter.note(&line);
             }
             asked = Instant::now();
         }

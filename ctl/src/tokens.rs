@@ -26,7 +26,7 @@ pub enum Command {
     #[command(alias = "tokens")]
     Token {
         #[command(subcommand)]
-        command: TokenCommand,
+        command: Option<TokenCommand>,
         #[command(flatten)]
         output: OutputArgs,
     },
@@ -64,7 +64,7 @@ pub enum TokenCommand {
         #[arg(long, value_name = "DURATION", value_parser = lifetime)]
         expires: Option<Duration>,
     },
-    /// List the names, roles, scopes and expiry of all tokens
+    /// List the names, roles, scopes and expiry of all tokens (the default)
     List,
     /// Revoke a token
     Revoke {
@@ -87,7 +87,7 @@ fn lifetime(text: &str) -> Result<Duration, String> {
 pub async fn run(cli: &Globals, Command::Token { command, output }: &Command) -> Result<(), Failure> {
     let api = cli.api()?;
     let format = cli.format(output);
-    match command {
+    match command.as_ref().unwrap_or(&TokenCommand::List) {
         TokenCommand::Create {
             name,
             role,

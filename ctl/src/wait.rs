@@ -6,7 +6,7 @@ use crate::{
     api::Api,
     cli::{Globals, ModelName},
     error::Failure,
-    output::waiting::without_digits,
+    output::{meter::Meter, waiting::without_digits},
 };
 use mooncake_program::{input, units};
 use mooncake_proto::{
@@ -24,9 +24,10 @@ use std::{
 use tokio::time::Instant;
 use url::Url;
 
-pub(crate) const DEFAULT_NODE: &str = "http://127.0.0.1:9300";
+const DEFAULT_NODE: &str = "http://127.0.0.1:9300";
+const DEFAULT_TLS_NODE: &str = "https://127.0.0.1:9300";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Lets `--deadline 0` check once.
+/// Lets `--max-wait 0` check once.
 const MIN_REQUEST_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Subcommand)]
@@ -45,11 +46,11 @@ pub struct WaitArgs {
     /// The node's --root, which may be mounted read-only. Needs no network or token
     #[arg(long, value_name = "DIR", env = "MOONCAKE_ROOT", value_parser = input::path())]
     root: Option<PathBuf>,
-    /// The node's HTTP address; overrides --root [default without --root: http://127.0.0.1:9300]
-    #[arg(long, value_name = "URL", value_parser = parse_node)]
+    /// The node's HTTP address; overrides --root [default without --root: 127.0.0.1:9300, with TLS if the masters have it]
+    #[arg(long = "node-url", alias = "node", value_name = "URL", value_parser = parse_node)]
     node: Option<Url>,
-    /// Exit with code 1 after this long; 0 checks once [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = units::duration)]
+    /// The same as --max-wait
+    #[arg(long, value_name = "DURATION", value_parser = units::duration, hide = true)]
     deadline: Option<Duration>,
 }
 
@@ -58,6 +59,22 @@ pub(crate) fn parse_node(text: &str) -> Result<Url, String> {
         .ok()
         .filter(|url| matches!(url.scheme(), "http" | "https"))
         .ok_or_else(|| format!("expected a URL such as {DEFAULT_NODE}"))
+}
+
+/// A client for the node at `url`, or else for the one on this machine. With the variables of a cluster that has TLS, it tries
+/// that first.
+pub(crate) fn connect(cli: &Globals, url: Option<&Url>) -> Result<(Url, Api), Failure> {
+    let has_tls =
+        cli.credentials.ca_file().is_some() || cli.endpoints().iter().any(|url| url.scheme() == "https");
+    let defaults = has_tls
+        .then_some(DEFAULT_TLS_NODE)
+        .into_iter()
+        .chain([DEFAULT_NODE]);
+    let urls = url.map_or_else(
+        || defaults.map(|url| url.parse().expect("a valid URL")).collect(),
+        |url| vec![url.clone()],
+    );
+    Ok((urls[0].clone(), cli.api_at(&urls)?))
 }
 
 /// Where a node's catalog is read.
@@ -75,18 +92,21 @@ enum Lookup {
 }
 
 pub async fn run(cli: &Globals, Command::Wait(args): &Command) -> Result<(), Failure> {
-    let source = match (&args.root, args.node.clone()) {
+    let source = match (&args.root, &args.node) {
         (Some(root), None) => Source::Root(std::path::absolute(root).map_err(Failure::usage)?),
-        (_, node) => {
-            let url = node.unwrap_or_else(|| DEFAULT_NODE.parse().expect("a valid URL"));
-            Source::Node(url.clone(), cli.api_at(&[url])?)
-        }
+        (_, node) => connect(cli, node.as_ref()).map(|(url, api)| Source::Node(url, api))?,
     };
+    let limit = cli.max_wait.or(args.deadline);
+    if limit.is_none() && cli.timeout != crate::cli::REQUEST_TIMEOUT {
+        eprintln!(
+            "warning: --timeout limits each request. To limit the wait, use --max-wait (or --deadline)"
+        );
+    }
     let reason = reason::Reason::default();
     let path = tokio::select! {
         biased;
         never = reason::track(cli, &source, &args.name, &reason) => match never {},
-        path = poll(&source, args, &reason) => path?,
+        path = poll(&source, &args.name, limit.unwrap_or(Duration::MAX), &reason) => path?,
     };
     match cli.json {
         true => println!("{}", serde_json::json!({ "path": path.to_string_lossy() })),
@@ -95,9 +115,14 @@ pub async fn run(cli: &Globals, Command::Wait(args): &Command) -> Result<(), Fai
     Ok(())
 }
 
-async fn poll(source: &Source, args: &WaitArgs, transfer: &reason::Reason) -> Result<PathBuf, Failure> {
-    let (name, start, deadline) = (&args.name, Instant::now(), args.deadline.unwrap_or(Duration::MAX));
-    let mut printed = HashSet::new();
+async fn poll(
+    source: &Source,
+    name: &ModelName,
+    deadline: Duration,
+    transfer: &reason::Reason,
+) -> Result<PathBuf, Failure> {
+    let (start, subject) = (Instant::now(), format!("waiting for {:?}", name.model));
+    let (mut printed, mut meter) = (HashSet::new(), Meter::new(subject.clone()));
     loop {
         let catalog = source.catalog(deadline.saturating_sub(start.elapsed())).await?;
         let reason = match catalog.map_or_else(Lookup::Failed, |(catalog, root)| locate(catalog, &root, name))
@@ -114,13 +139,13 @@ async fn poll(source: &Source, args: &WaitArgs, transfer: &reason::Reason) -> Re
             Lookup::Missing(reason) => transfer.get().unwrap_or(reason),
             Lookup::Failed(reason) => reason,
         };
-        let reason = format!("waiting for {:?}: {}", name.model, escape(&reason));
         if start.elapsed() >= deadline {
-            return Err(Failure::Job(format!("timed out {reason}")));
+            return Err(Failure::Job(format!("timed out {subject}: {}", escape(&reason))));
         }
         if printed.insert(without_digits(&reason)) {
-            eprintln!("{reason}");
+            meter.note(&reason);
         }
+        transfer.progress().inspect(|progress| meter.show(progress));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -169,11 +194,18 @@ async fn ask(url: &Url, api: &Api, limit: Duration) -> Result<Read, Failure> {
             }
             cause
         }
+        // TLS has failed, and the port refuses plain HTTP.
+        Ok(Err(error)) if api.clients().count() > 1 && api.distrusts_any() => {
+            return Err(Failure::Unreachable(format!(
+                "cannot trust the node at {url} ({}). Check --ca-file and --node-url, or use --root",
+                Failure::from(error)
+            )));
+        }
         Ok(Err(error)) => return Err(error.into()),
         Err(_) => format!("{url}: no response"),
     };
     Ok(Err(format!(
-        "cannot reach the node at {cause}. Check --node, or use --root"
+        "cannot reach the node at {cause}. Check --node-url, or use --root"
     )))
 }
 

@@ -61,7 +61,16 @@ pub(crate) async fn created(
         return finish(&JobDetails::new(job, None), &[], format);
     }
     output::print(format, &job, output::job);
-    Ok(())
+    match job
+        .warnings
+        .iter()
+        .find(|warning| warning.code == "source_unreadable")
+    {
+        Some(warning) => Err(Failure::Job(
+            escape(&format!("job {id} cannot succeed: {}", warning.detail)).into(),
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Prints a finished job without the warnings already `shown`. Its error goes to standard error only.
@@ -88,7 +97,12 @@ pub(crate) async fn follow_from(api: &Api, job: JobDetails, format: Format) -> R
     finish(&until_finished(api, job, format).await?, &[], format)
 }
 
-async fn until_finished(api: &Api, mut latest: JobDetails, format: Format) -> Result<JobDetails, Failure> {
+async fn until_finished(api: &Api, latest: JobDetails, format: Format) -> Result<JobDetails, Failure> {
+    api.within_max_wait(&format!("job {}", latest.job.job_id), poll(api, latest, format))
+        .await
+}
+
+async fn poll(api: &Api, mut latest: JobDetails, format: Format) -> Result<JobDetails, Failure> {
     let (id, mut view, mut reported) = (latest.job.job_id.clone(), View::new(format), Reported::default());
     let mut silent_since: Option<Instant> = None;
     loop {

@@ -12,6 +12,7 @@ import {
   bar,
   byUrgency,
   bytes,
+  count,
   duration,
   empty,
   facts,
@@ -25,14 +26,17 @@ import {
   words,
 } from "./widgets.js";
 
-/** @param {JobBase} job */
-function progress({ status, progress: { bytes_staged, bytes_total, bytes_per_second } }) {
+/** @param {Pick<JobBase, "status" | "progress">} job */
+export function progress(
+  { status, progress: { bytes_staged, bytes_total, bytes_per_second } },
+  label = "Job progress",
+) {
   const parts = [`${bytes(bytes_staged)} of ${bytes(bytes_total)}`];
   if (bytes_per_second > 0) {
     parts.push(`${bytes(bytes_per_second)}/s`, `${duration((bytes_total - bytes_staged) / bytes_per_second)} left`);
   }
   const done = status === "completed" ? 1 : bytes_staged / (bytes_total || 1);
-  return h("div.row", {}, bar("Job progress", done, status), h("small", {}, parts.join(" · ")));
+  return h("div.row", {}, bar(label, done, status), h("small", {}, parts.join(" · ")));
 }
 
 /** @param {JobBase} job */
@@ -44,8 +48,24 @@ function jobAction(job) {
 }
 
 /**
+ * Leaves out the failed jobs that a newer job of the same pin and version stands for.
+ * @param {JobEntry[]} jobs Newest first.
+ * @returns {(JobEntry & {retries: number})[]}
+ */
+function foldRetries(jobs) {
+  const groups = Map.groupBy(jobs, (job) => (job.pin ? JSON.stringify([job.pin, job.model_ref]) : job.job_id));
+  const folded = new Set(
+    [...groups.values()].flatMap((group) => group.slice(1).filter((job) => job.status === "failed")),
+  );
+  const retries = new Map(
+    [...groups.values()].map((group) => [group[0], group.filter((job) => folded.has(job)).length]),
+  );
+  return jobs.filter((job) => !folded.has(job)).map((job) => ({ ...job, retries: retries.get(job) ?? 0 }));
+}
+
+/**
  * @param {"jobs" | "related"} list
- * @param {JobEntry[]} jobs
+ * @param {(JobEntry & {retries?: number})[]} jobs
  */
 export const jobTable = (list, jobs) =>
   h(
@@ -59,6 +79,7 @@ export const jobTable = (list, jobs) =>
           {},
           h("p.id", { title: job.job_id }, link({ job: job.job_id }, job.job_id)),
           h("small", {}, [job.kind, job.created_by].filter(Boolean).join(" by ")),
+          job.retries ? h("p.muted", {}, link({ pin: job.pin }, count(job.retries, "earlier failure"))) : null,
         ),
         modelLink(job.model_ref),
         badge(job.status),
@@ -74,7 +95,7 @@ export const jobTable = (list, jobs) =>
 
 /** @param {Data} data */
 export function jobList({ jobs }) {
-  if (jobs.length > 0) return jobTable("jobs", jobs);
+  if (jobs.length > 0) return jobTable("jobs", foldRetries(jobs));
   if (state.filters.jobs) return empty("No failed jobs.");
   return empty(`No jobs yet.${may("download") ? " Choose Distribute to put a model on your nodes." : ""}`);
 }

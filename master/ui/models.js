@@ -66,6 +66,19 @@ function cell(model, { name, indexes }) {
   );
 }
 
+/**
+ * The ids without the parts that all of them start or end with, such as a domain, a subnet or a port.
+ * @param {string[]} ids
+ */
+function distinctParts(ids) {
+  let parts = ids.map((id) => id.split(/(?<=[.:-])/));
+  /** @type {(at: number) => boolean} */
+  const isShared = (at) => parts.every((own) => own.length > 1 && own.at(at) === parts[0].at(at));
+  while (isShared(-1)) parts = parts.map((own) => own.slice(0, -1));
+  while (isShared(0)) parts = parts.map((own) => own.slice(1));
+  return ids.length > 1 ? parts.map((own) => own.join("").replace(/[.:-]$/, "")) : ids;
+}
+
 /** @param {NodeView[]} nodes */
 function gridColumns(nodes) {
   const shown = [...nodes.keys()].filter((index) => matchesFilter(nodes[index]));
@@ -84,12 +97,8 @@ function gridColumns(nodes) {
         count(shown.length, state.filters.nodes ? "matching node" : "node") + (width > 1 ? `, ${width} per cell` : ""),
     };
   }
-  // Nodes that share a host are told apart by their ports.
-  const hosts = columns.map(({ name }) => name.replace(/:\d+$/, ""));
-  const distinct = new Set(hosts).size === hosts.length;
-  const names = columns.map(({ name }, i) =>
-    h("span", { title: name }, distinct ? hosts[i] : name.slice(hosts[i].length)),
-  );
+  const short = distinctParts(columns.map(({ name }) => name));
+  const names = columns.map(({ name }, i) => h("span", { title: name }, short[i]));
   return { columns, heading: h("div.cells", {}, ...names) };
 }
 

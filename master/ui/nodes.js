@@ -26,6 +26,9 @@ import {
 /** @param {NodeView} node */
 export const nodeStatus = (node) => (node.status === "up" && node.draining ? "draining" : node.status);
 
+/** @param {NodeView} node */
+const statusBadges = (node) => (node.summary ?? nodeStatus(node)).split(",").map((word) => badge(word));
+
 export const STATUSES = ["down", "suspected", "draining", "up"];
 
 /**
@@ -42,7 +45,8 @@ const ORDERS = {
 
 /** @param {NodeView} node */
 export function matchesFilter(node) {
-  const text = `${node.node_id} ${nodeStatus(node)} ${labelText(node.labels)}`.toLowerCase();
+  const text =
+    `${node.node_id} ${nodeStatus(node)} ${node.cordoned ? "cordoned" : ""} ${labelText(node.labels)}`.toLowerCase();
   return state.filters.nodes
     .toLowerCase()
     .split(/\s+/)
@@ -75,7 +79,7 @@ export function nodeList({ nodes }) {
     row(
       node.node_id,
       link({ node: node.node_id }, node.node_id),
-      badge(nodeStatus(node)),
+      h("div.row", {}, ...statusBadges(node)),
       h(
         "div.row",
         {},
@@ -132,8 +136,7 @@ export function nodeDetails(id, { nodes }) {
     h(
       "div.row",
       {},
-      h("span", { role: "status" }, badge(nodeStatus(node))),
-      h("span.push", {}, node.draining && node.status !== "up" && badge("draining")),
+      h("span.row.push", { role: "status" }, ...statusBadges(node)),
       action(node.draining ? "Check drain" : "Drain", () => drainNode(node), "drain"),
       node.draining && action("Undrain", () => undrainNode(node), "drain"),
     ),

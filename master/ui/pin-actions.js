@@ -147,3 +147,17 @@ export function rollBackPin(pin, version) {
     return { show: { pin: pin.name } };
   });
 }
+
+/** @param {Pin} pin It has a held update. */
+export function promotePin(pin) {
+  const { model_ref, staged_nodes } = pin.pending ?? pin.current;
+  const content = [
+    h("p", {}, `Nodes will link to ${fullName(model_ref)}. Running engines are not restarted.`),
+    staged_nodes < pin.nodes &&
+      h("p.notice.warn", {}, `It is missing on ${count(pin.nodes - staged_nodes, "node")}, so the switch may wait.`),
+  ];
+  openForm({ title: `Promote the update of pin ${pin.name}?`, button: "Promote", content }, async () => {
+    await change(pin, "pins", { name: pin.name, settings: pin.settings, hold: false });
+    return { show: { pin: pin.name } };
+  });
+}

@@ -1,7 +1,9 @@
 // The pin table and the details of one pin.
 
 import { h } from "./dom.js";
-import { rollBackPin, updatePin } from "./pin-actions.js";
+import { progress } from "./jobs.js";
+import { promotePin, rollBackPin, updatePin } from "./pin-actions.js";
+import { waitLine } from "./waiting.js";
 import {
   action,
   actionsHeading,
@@ -31,14 +33,41 @@ function targets(settings) {
   return (settings.count ? `${settings.count} of ` : "") + (labelText(settings.selector ?? {}) || "all nodes");
 }
 
-/** @param {Pin} pin */
-const statusBadge = ({ status }) => badge(words(status), TONES[status]);
+/** @param {PinDetails} pin */
+export const statusBadge = ({ status, summary }) => badge(summary ?? words(status), TONES[status]);
+
+/**
+ * A link to one of the pin's versions, which is named as it was requested.
+ * @param {PinDetails} pin
+ * @param {ModelRef} model
+ */
+const versionLink = (pin, model) => modelLink(model, originOf(pin, model)?.label);
+
+/**
+ * @param {PinDetails} pin
+ * @param {ModelRef} model
+ */
+const originOf = (pin, model) =>
+  pin.versions?.find(({ model_ref }) => JSON.stringify(model_ref) === JSON.stringify(model));
+
+/** @param {PinDetails} pin */
+const promoteButton = (pin) =>
+  pin.held && pin.pending && !readOnlyReason(pin) && action("Promote", () => promotePin(pin));
+
+/** @param {PinDetails} pin */
+const transfer = (pin) => [
+  pin.progress && progress({ status: "replicating", progress: pin.progress }, "Pin progress"),
+  pin.wait && waitLine(pin.wait, true),
+];
 
 /** @param {Data} data */
 export function pinList({ pins }) {
   if (pins.length === 0) return empty("No pins yet. A pin keeps a model on a pool as nodes come and go.");
-  const sorted = pins.toSorted((a, b) => Number(a.status === "ready") - Number(b.status === "ready"));
-  return pagedTable("pins", 10, ["Pin", "Status", "Model", "Targets", "Staged"], sorted, (pin) => {
+  const order = ["failing", "waiting_for_nodes", "staging", "ready"];
+  /** @param {PinDetails} pin */
+  const rank = (pin) => order.indexOf(pin.status) - (pin.pending ? 0.5 : 0);
+  const sorted = pins.toSorted((a, b) => rank(a) - rank(b));
+  return pagedTable("pins", 10, ["Pin", "Status", "Model", "Targets", "Staged", actionsHeading()], sorted, (pin) => {
     const { current, pending } = pin;
     const failure = pending?.failures[0] ?? current.failures[0];
     return row(
@@ -48,14 +77,16 @@ export function pinList({ pins }) {
       h(
         "div",
         {},
-        modelLink(current.model_ref),
+        versionLink(pin, current.model_ref),
         pending && " → ",
-        pending && modelLink(pending.model_ref),
+        pending && versionLink(pin, pending.model_ref),
+        ...transfer(pin),
         failure && h("p.error", {}, `${failure.node_id}: ${failure.error}`),
       ),
       h("span.wrap", {}, targets(pin.settings)),
       `${number((pending ?? current).staged_nodes)} / ${number(pin.nodes)}` +
         (pin.unavailable_nodes ? `, ${number(pin.unavailable_nodes)} unavailable` : ""),
+      promoteButton(pin),
     );
   });
 }
@@ -74,7 +105,7 @@ function versionTable(pin) {
   const { current, pending, previous } = pin;
   const rows = [...(pending ? [pending] : []), current, ...previous].map((version) => {
     const key = JSON.stringify(version.model_ref);
-    const origin = pin.versions?.find(({ model_ref }) => JSON.stringify(model_ref) === key);
+    const origin = originOf(pin, version.model_ref);
     const [role, tone] =
       version === pending ? ["pending", "busy"] : version === current ? ["current", "good"] : ["previous", ""];
     const canRollBack = !readOnlyReason(pin) && (role === "previous" || (role === "current" && pending));
@@ -83,7 +114,8 @@ function versionTable(pin) {
       h(
         "div",
         {},
-        modelLink(version.model_ref),
+        versionLink(pin, version.model_ref),
+        origin?.source && h("p.muted", {}, `From ${origin.source}`),
         version.jobs.length > 0 && h("p.muted", {}, "Running: ", ...some(version.jobs, (job) => link({ job }, job))),
         ...version.failures
           .slice(0, 3)
@@ -135,7 +167,7 @@ const historyTable = (events) =>
   pagedTable("details", 8, ["Version", "Change", "By", "Time"], events, (event) =>
     row(
       `${event.time} ${event.action}`,
-      modelLink(event.model_ref),
+      modelLink(event.model_ref, event.label),
       words(event.action),
       event.by ?? "–",
       h("small", { title: event.time }, new Date(event.time).toLocaleString()),
@@ -154,8 +186,10 @@ export function pinDetails(pin, history = []) {
       "div.row",
       {},
       h("span.push", { role: "status" }, statusBadge(pin)),
+      promoteButton(pin),
       readOnly ? h("small", {}, readOnly) : action("Update", () => updatePin(pin)),
     ),
+    ...transfer(pin),
     facts({
       Targets: target_nodes ? some(target_nodes, (node) => link({ node }, node)) : targets(pin.settings),
       Nodes:
@@ -165,7 +199,7 @@ export function pinDetails(pin, history = []) {
       "Versions to keep": String(keep),
       "Switches at": pin.min_ready === "100%" ? null : pin.min_ready && `${pin.min_ready} of its nodes`,
       Update: pin.held ? "Held until it is promoted" : null,
-      "Becomes current first": pin.ahead && modelLink(pin.ahead.model_ref),
+      "Becomes current first": pin.ahead && versionLink(pin, pin.ahead.model_ref),
       Leaving: pin.leaving_nodes?.length ? some(pin.leaving_nodes, (node) => link({ node }, node)) : null,
       Priority: priority ? String(priority) : null,
       Seed: seed_node_id && link({ node: seed_node_id }, seed_node_id),

@@ -1,7 +1,8 @@
-// The cards at the top: masters, nodes, transfer rate and space.
+// The cards at the top: pins, masters, nodes, transfer rate and space.
 
 import { h } from "./dom.js";
 import { STATUSES, nodeStatus, spaceBar } from "./nodes.js";
+import { statusBadge } from "./pins.js";
 import { state } from "./state.js";
 import { badge, bytes, count, number } from "./widgets.js";
 
@@ -43,8 +44,20 @@ function masters({ members, term, has_quorum, problems = [] }) {
   return card("Masters", `${alive.length} of ${members.length}`, `in quorum · term ${term}`, detail);
 }
 
+/** @param {PinDetails[]} pins */
+function pinHealth(pins) {
+  const badges = [...Map.groupBy(pins, (pin) => pin.summary ?? pin.status).values()].map((group) => {
+    const element = statusBadge(group[0]);
+    element.prepend(`${number(group.length)} `);
+    return element;
+  });
+  const ready = pins.filter(({ status }) => status === "ready").length;
+  const value = pins.length > 0 ? `${number(ready)} of ${number(pins.length)}` : "None";
+  return card("Pin health", value, pins.length > 0 ? "ready" : "", h("div.row", {}, ...badges));
+}
+
 /** @param {Data} data */
-export function summary({ cluster, nodes, active_jobs }) {
+export function summary({ cluster, nodes, pins, active_jobs }) {
   const statuses = STATUSES.toReversed().map((status) => {
     const total = nodes.filter((node) => nodeStatus(node) === status).length;
     const element = badge(status);
@@ -57,6 +70,7 @@ export function summary({ cluster, nodes, active_jobs }) {
   const peak = Math.max(1, ...state.rates);
   const history = h("div.history", {}, ...state.rates.map((rate) => h("span", { fill: rate / peak })));
   return [
+    pinHealth(pins),
     masters(cluster),
     card("Fleet", count(nodes.length, "node"), "", h("div.row", {}, ...statuses)),
     card(

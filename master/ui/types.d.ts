@@ -29,6 +29,8 @@ interface NodeView {
   node_id: string;
   status: string;
   draining: boolean;
+  cordoned?: boolean;
+  summary?: string;
   labels: Record<string, string>;
   transports: string[];
   transport_problems?: string[];
@@ -169,7 +171,7 @@ interface Data {
   matching_models: number;
   jobs: JobEntry[];
   active_jobs: number;
-  pins: Pin[];
+  pins: PinDetails[];
 }
 
 interface PinVersion {
@@ -211,6 +213,9 @@ interface EngineGroup {
 }
 
 interface PinDetails extends Pin {
+  summary?: string;
+  progress?: JobBase["progress"];
+  wait?: Wait;
   filters?: string[];
   held?: boolean;
   min_ready?: string;
@@ -220,7 +225,13 @@ interface PinDetails extends Pin {
   team?: "own" | "shared" | "other";
   team_name?: string;
   engines?: EngineGroup[];
-  versions?: { model_ref: ModelRef; created_by: string | null; created_at: string | null }[];
+  versions?: {
+    model_ref: ModelRef;
+    created_by: string | null;
+    created_at: string | null;
+    source?: string;
+    label?: string;
+  }[];
 }
 
 interface PinApplied {
@@ -234,4 +245,5 @@ interface PinEvent {
   action: string;
   model_ref: ModelRef;
   by: string | null;
+  label?: string;
 }

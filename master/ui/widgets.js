@@ -15,6 +15,7 @@ const TONES = {
   acquiring: "busy",
   suspected: "warn",
   draining: "warn",
+  cordoned: "warn",
   down: "bad",
   failed: "bad",
 };
@@ -66,8 +67,12 @@ export const some = (items, show, limit = 3) => [
 export const link = (subject, text) =>
   h("a", { href: fragmentFor(subject), "data-key": JSON.stringify(subject) }, text);
 
-/** @param {ModelRef} model */
-export const modelLink = (model) => link({ model }, shortName(model));
+/**
+ * @param {ModelRef} model
+ * @param {string} [label] The version as it was requested.
+ */
+export const modelLink = (model, label) =>
+  link({ model }, label ? h("span.wrap", { title: fullName(model) }, label) : shortName(model));
 
 /** @param {Record<string, Child | Child[]>} entries Those without a value are omitted. */
 export const facts = (entries) =>

@@ -63,6 +63,25 @@ pub fn commit_id(model: &ModelRef, root: &Digest) -> String {
     hub_commit(model).map_or_else(|| version_id(model, root), str::to_owned)
 }
 
+/// A version as people name it: `org/name@v3 (82748cf)` if it was requested by the branch or tag `name`, and otherwise
+/// `org/name@82748cf`. [`Reading::all`] accepts both.
+pub fn label(model: &ModelRef, name: Option<&str>) -> String {
+    let (id, revision) = (&model.model_id, &model.revision);
+    let short = match (hub_commit(model), revision.split_once('-')) {
+        (Some(commit), Some((_, fingerprint))) => format!("{commit:.7}-{fingerprint:.4}"),
+        (Some(commit), None) => format!("{commit:.7}"),
+        (None, _) => revision.clone(),
+    };
+    match name.filter(|_| is_short_commit(&short)) {
+        Some(name) => format!("{id}@{name} ({short})"),
+        None => format!("{id}@{short}"),
+    }
+}
+
+fn is_short_commit(text: &str) -> bool {
+    text.len() >= MIN_PREFIX_DIGITS && text.bytes().all(|b| b.is_ascii_hexdigit() || b == b'-')
+}
+
 /// A branch or tag without the prefix that git allows.
 pub fn short_ref(name: &str) -> &str {
     let short = name
@@ -548,7 +567,8 @@ impl<'a> Reading<'a> {
             ..Self::default()
         };
         let mut bases = vec![whole];
-        if let Some((id, details)) = whole.id.strip_suffix(')').and_then(|rest| rest.rsplit_once(" (")) {
+        let label = whole.id.strip_suffix(')').and_then(|rest| rest.rsplit_once(" ("));
+        if let Some((id, details)) = label {
             let (provider, format) = details.split_once(", ").unzip();
             bases.push(Self {
                 id,
@@ -576,6 +596,14 @@ impl<'a> Reading<'a> {
                 }));
                 readings.push(base);
             }
+        }
+        // In a label the commit decides, because the name may have moved.
+        if let Some((named, commit)) = label.filter(|(_, commit)| is_short_commit(commit)) {
+            readings.extend(named.rmatch_indices('@').map(|(at, _)| Self {
+                id: &named[..at],
+                revision: Some(commit),
+                ..whole
+            }));
         }
         readings
     }

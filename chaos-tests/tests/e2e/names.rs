@@ -464,3 +464,31 @@ async fn idle_connections_make_way_for_a_new_one() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test]
+async fn a_pin_shows_and_takes_a_version_as_it_was_typed() -> Result<()> {
+    let hubs = Hubs::start(1, &[""]).await?;
+    let (fleet, tags) = (&hubs.fleet, ["v2", "v3"]);
+    let [old, new] = tags.map(|tag| format!("{REPO}@{tag} ({:.7})", hubs.push(tag, MODEL)));
+    fleet.ok("pin create chat hf://Org/m@v2 --all --watch").await?;
+    fleet.ok("pin update chat hf://Org/m@v3 --hold --watch").await?;
+    for command in ["pin", "pin get chat", "pin history chat"] {
+        let shown = fleet.ok(command).await?;
+        assert!(shown.contains(&old) && shown.contains(&new), "{command}: {shown}");
+    }
+    assert_eq!(fleet.json("pin get chat").await?["summary"], "ready to promote");
+    fleet.fails("pin promote chat --to-revision=v2", 2, &new).await?;
+    fleet.ok("pin promote chat --to-revision=v3 --watch").await?;
+
+    let root = format!("--root={}", fleet.cluster.roots[0].display());
+    for command in [
+        &["pin", "rollback", "chat", "--to-revision"][..],
+        &["model", "get"],
+        &["wait", &root, "--max-wait=1m"],
+    ] {
+        let (code, _, errors) = fleet.cluster.ctl(&[0], &[command, &[&old]].concat()).await?;
+        assert_eq!(code, 0, "{command:?}: {errors}");
+    }
+    assert_eq!(fleet.json("pin get chat").await?["versions"][0]["label"], old);
+    Ok(())
+}

@@ -112,7 +112,7 @@ async fn late_nodes_and_lost_copies_are_supplied_by_peers_across_a_failover() ->
         .ctl(
             "pin create p SOURCE --revision v1 -l pool=a",
             0,
-            "waiting_for_nodes",
+            "waiting for nodes",
         )
         .await?;
     fleet.restart(0, &["--label", "pool=a"]).await?;

@@ -238,3 +238,41 @@ async fn space_checks_and_nodes_that_are_away() -> Result<()> {
         .await
         .map(drop)
 }
+
+#[tokio::test]
+async fn a_pin_and_wait_show_progress_and_max_wait_ends_only_the_wait() -> Result<()> {
+    let fleet = crate::fleet::Fleet::start(&["--download-limit=2MiB"]).await?;
+    let version = crate::fleet::Version::create(&fleet.sources, "m@r1", &[("w.bin", 24 << 20)])?;
+    fleet
+        .fails(
+            &format!("pin create chat {version} --all --watch --max-wait=100ms"),
+            1,
+            "continues",
+        )
+        .await?;
+    let wait = format!(
+        "wait chat --timeout=1s --root={}",
+        fleet.cluster.roots[0].display()
+    );
+    let shown = crate::bed::eventually("the pin shows its progress", async || {
+        Ok(Some(fleet.ok("pin get chat").await?)
+            .filter(|shown| shown.contains("of 24.0 MiB") && shown.contains(" left")))
+    });
+    let (waited, watched, _) =
+        tokio::try_join!(fleet.ctl(&wait), fleet.ctl("pin update chat --watch"), shown)?;
+    for (code, _, errors) in [&waited, &watched] {
+        assert!(
+            *code == 0 && errors.contains("of 24.0 MiB") && errors.contains(" left"),
+            "{errors}"
+        );
+    }
+    assert!(
+        waited.2.contains("--max-wait") && version.is_in(waited.1.trim().as_ref()),
+        "{waited:?}"
+    );
+    assert!(fleet.ok("models verify m --watch").await?.contains("intact"));
+    assert!(fleet.ok("job").await?.contains("completed"));
+    let page = fleet.cluster.http.get(&fleet.cluster.endpoints[0]).send().await?;
+    assert!(page.status().is_redirection() || page.text().await?.contains("<html"));
+    Ok(())
+}

@@ -470,11 +470,13 @@ impl Reports {
         all.transfers
             .extend(self.inner.lock().entries.iter().filter_map(|(model, entry)| {
                 let wait = entry.wait()?;
-                Some(NodeTransfer::new(
-                    model.clone(),
-                    WaitReason::named(&wait.reason),
-                    wait.detail,
-                ))
+                let mut transfer =
+                    NodeTransfer::new(model.clone(), WaitReason::named(&wait.reason), wait.detail);
+                if let Some(artifact) = entry.live.as_ref()?.artifact.get() {
+                    (transfer.staged_bytes, transfer.total_bytes) =
+                        (artifact.verified_bytes(), artifact.manifest().total_size_bytes);
+                }
+                Some(transfer)
             }));
         all
     }

@@ -94,7 +94,7 @@ pub struct DeleteArgs {
     #[arg(long)]
     pub dry_run: bool,
     /// How long to wait for connected nodes to remove their files
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration, hide = true)]
     pub wait_timeout: Duration,
 }
 
@@ -114,10 +114,10 @@ pub enum NodesCommand {
         #[arg(value_parser = super::parse_node)]
         node: NodeId,
         /// Wait until the node can be stopped safely
-        #[arg(long)]
+        #[arg(long = "watch", short, alias = "wait")]
         wait: bool,
         /// Time limit for --wait
-        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = positive_duration, requires = "wait")]
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = positive_duration, requires = "wait", hide = true)]
         wait_timeout: Duration,
     },
     /// Return a drained node to service
@@ -150,6 +150,6 @@ pub struct RemoveArgs {
     #[arg(long)]
     pub(crate) force: bool,
     /// How long to wait for other nodes to check their copies
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration, hide = true)]
     pub(crate) wait_timeout: Duration,
 }

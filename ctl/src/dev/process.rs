@@ -7,6 +7,7 @@ use rustix::process::{Pid, Signal, getpid, getppid, kill_process, set_parent_pro
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, HashSet},
+    ffi::OsString,
     fs::{self, File},
     io::{self, Read, Seek, SeekFrom},
     net::SocketAddr,
@@ -46,8 +47,13 @@ pub struct Process {
 }
 
 impl Process {
-    /// The kernel kills the child when the calling thread exits, so call this on the main thread.
-    pub fn start(spec: Spec, env: BTreeMap<&'static str, String>) -> Result<Self, Failure> {
+    /// The kernel kills the child when the calling thread exits, so call this on the main thread. It gets the
+    /// variables in `logins` too, which are not recorded.
+    pub fn start(
+        spec: Spec,
+        env: BTreeMap<&'static str, String>,
+        logins: Vec<(OsString, OsString)>,
+    ) -> Result<Self, Failure> {
         fs::create_dir_all(&spec.data_dir).map_err(cannot("create", &spec.data_dir))?;
         let log = File::options()
             .create(true)
@@ -60,6 +66,7 @@ impl Process {
             .args(&spec.argv[1..])
             .env_clear()
             .envs(&env)
+            .envs(logins)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)

@@ -1,15 +1,15 @@
 //! `nodes get`.
 
 use super::{
-    bytes, job_table, line, name, placement_cell, shown,
+    bytes, job_table, line, placement_cell, shown,
     table::{cell, render, table},
 };
-use mooncake_proto::api::{JobEntry, ModelView, NodeView};
+use mooncake_proto::api::{JobEntry, ModelView, NodeEntry};
 
 #[derive(serde::Serialize)]
 pub(crate) struct NodeDetails {
     #[serde(flatten)]
-    pub node: NodeView,
+    pub node: NodeEntry,
     /// Those with a placement on the node.
     pub models: Vec<ModelView>,
     /// Unfinished.
@@ -17,18 +17,13 @@ pub(crate) struct NodeDetails {
 }
 
 pub(crate) fn node_details(NodeDetails { node, models, jobs }: &NodeDetails) -> String {
-    let draining = if node.draining { ", draining" } else { "" };
-    let cordoned = if mooncake_proto::labels::is_cordoned(&node.labels) {
-        ", cordoned"
-    } else {
-        ""
-    };
+    let NodeEntry { node, summary, .. } = node;
     let labels = Vec::from_iter(node.labels.iter().map(|(key, value)| format!("{key}={value}"))).join(",");
     let mut text = [
         line("node", &node.node_id),
         line(
             "status",
-            format!("{} since {}{draining}{cordoned}", name(node.status), node.since),
+            format!("{} since {}", summary.replace(',', ", "), node.since),
         ),
         line("version", &node.version),
         line(

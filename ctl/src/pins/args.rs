@@ -104,7 +104,7 @@ Target and job options that you omit keep their values. Options that select file
         /// Pin name
         #[arg(value_parser = parse_pin_name)]
         name: String,
-        /// Only if the update has this revision
+        /// Only if the update has this tag, branch, commit or revision
         #[arg(long, value_name = "REVISION")]
         to_revision: Option<String>,
         /// Wait until it is current

@@ -1,14 +1,15 @@
 //! Tables of pins.
 
 use crate::output::{
-    bytes, line, name, names,
+    bytes, line, meter, name, names,
     table::{cell, render, table},
     waiting,
 };
 use mooncake_proto::api::{
-    EngineGroup, JobEntry, MinReady, PinApplied, PinDetails, PinHistory, PinList, PinSpec, PinStatus,
-    PinVersionView, PinView, Wait,
+    EngineGroup, MinReady, PinApplied, PinDetails, PinHistory, PinPage, PinSpec, PinVersionView, PinView,
+    VersionOrigin, Wait,
 };
+use mooncake_proto::ids::ModelRef;
 
 /// The result of `pin get`.
 #[derive(serde::Serialize)]
@@ -24,11 +25,10 @@ pub fn wanted(pin: &PinView) -> &PinVersionView {
     pin.wanted()
 }
 
-fn status(pin: &PinView) -> String {
-    match pin.status == PinStatus::Ready && pin.pending.is_some() {
-        true => "ready to promote".into(),
-        false => name(pin.status),
-    }
+/// The version as it was requested, if `origins` know that.
+pub fn label(origins: &[VersionOrigin], model: &ModelRef) -> String {
+    let origin = origins.iter().find(|origin| origin.model_ref == *model);
+    mooncake_proto::names::label(model, origin.and_then(|origin| origin.name.as_deref()))
 }
 
 pub fn progress(pin: &PinView) -> String {
@@ -38,7 +38,7 @@ pub fn progress(pin: &PinView) -> String {
     };
     format!(
         "{}, staged on {} of {} nodes{others}",
-        status(pin),
+        pin.summary(),
         wanted(pin).staged_nodes,
         pin.nodes
     )
@@ -64,38 +64,47 @@ pub fn history(history: &PinHistory) -> String {
             cell(&event.time),
             cell(name(event.action)),
             cell(by),
-            cell(&event.model_ref),
+            cell(if event.label.is_empty() {
+                label(&[], &event.model_ref)
+            } else {
+                event.label.clone()
+            }),
         ]);
     }
     render(rows)
 }
 
-pub fn list(list: &PinList, unfinished: &[JobEntry]) -> String {
+pub fn list(list: &PinPage) -> String {
     if list.pins.is_empty() {
         return "no pins".into();
     }
     let mut rows = table(&[
-        "NAME", "STATUS", "STAGED", "TARGETS", "CURRENT", "PENDING", "ERROR", "WAITING",
+        "NAME", "STATUS", "STAGED", "TARGETS", "CURRENT", "PENDING", "PROGRESS", "ERROR", "WAITING",
     ]);
-    for pin in &list.pins {
+    for PinDetails {
+        pin,
+        versions: origins,
+        progress,
+        wait,
+        ..
+    } in &list.pins
+    {
         let failure = versions(pin).find_map(|(_, version)| version.failures.first());
-        let jobs = unfinished
-            .iter()
-            .filter(|job| job.origin.pin.as_ref() == Some(&pin.name));
-        let wait = jobs
-            .filter_map(|job| job.wait.as_ref())
-            .min_by_key(|wait| wait.reason);
         rows.add_row(vec![
             cell(&pin.name),
-            cell(status(pin)),
+            cell(pin.summary()),
             cell(format!("{}/{}", wanted(pin).staged_nodes, pin.nodes)),
             cell(targets(&pin.settings)),
-            cell(&pin.current.model_ref),
+            cell(label(origins, &pin.current.model_ref)),
             pin.pending
                 .as_ref()
-                .map_or(cell("-"), |version| cell(&version.model_ref)),
+                .map_or(cell("-"), |version| cell(label(origins, &version.model_ref))),
+            progress
+                .as_ref()
+                .map_or(cell("-"), |progress| cell(meter::describe(progress))),
             failure.map_or(cell("-"), |f| cell(format!("{}: {}", f.node_id, f.error))),
-            wait.map_or(cell("-"), |wait| cell(waiting::describe(wait))),
+            wait.as_ref()
+                .map_or(cell("-"), |wait| cell(waiting::describe(wait))),
         ]);
     }
     render(rows)
@@ -107,7 +116,12 @@ pub fn get(
         waiting,
     }: &Status,
 ) -> String {
-    let mut text = details(&pin.pin);
+    let mut text = details(&pin.pin, &pin.versions);
+    text.extend(
+        pin.progress
+            .iter()
+            .map(|progress| line("bytes", meter::describe(progress))),
+    );
     text.extend(waiting::lines(waiting).iter().map(|reason| line("waits", reason)));
     for (role, version) in versions(&pin.pin) {
         let origin = pin
@@ -119,10 +133,11 @@ pub fn get(
                 .created_by
                 .as_ref()
                 .map_or(String::new(), |by| format!(" by {by}"));
-            text += &line(
-                "added",
-                format!("{role} version{by} at {time}, from a {}", name(origin.kind)),
-            );
+            let source = origin
+                .source
+                .clone()
+                .unwrap_or_else(|| format!("a {}", name(origin.kind)));
+            text += &line("added", format!("{role} version{by} at {time}, from {source}"));
         }
     }
     let rollout = &pin.rollout;
@@ -139,7 +154,9 @@ pub fn get(
             "first",
             format!(
                 "{} becomes current first, and is staged on {} of {} nodes",
-                ahead.model_ref, ahead.staged_nodes, pin.pin.nodes
+                label(&pin.versions, &ahead.model_ref),
+                ahead.staged_nodes,
+                pin.pin.nodes
             ),
         );
         text.extend(
@@ -158,7 +175,11 @@ pub fn get(
     for version in &rollout.in_use {
         text += &line(
             "in use",
-            format!("{} on {}", version.model_ref, names(&version.nodes)),
+            format!(
+                "{} on {}",
+                label(&pin.versions, &version.model_ref),
+                names(&version.nodes)
+            ),
         );
     }
     if !pin.filters.is_empty() {
@@ -170,19 +191,23 @@ pub fn get(
     if let Some(team) = &pin.team_name {
         text += &line("team", team);
     }
-    text.extend(pin.engines.iter().map(|group| line("engines", engines(group))));
+    text.extend(
+        pin.engines
+            .iter()
+            .map(|group| line("engines", engines(group, &pin.versions))),
+    );
     if pin.keep_last_copy {
         text += "The last copies of old versions are never evicted (--keep-last-copy).\n";
     }
     text
 }
 
-fn engines(group: &EngineGroup) -> String {
+fn engines(group: &EngineGroup, origins: &[VersionOrigin]) -> String {
     let status = name(group.status).replace("needs_restart", "needs a restart");
     let version = group
         .model_ref
         .as_ref()
-        .map_or("no known version".into(), ToString::to_string);
+        .map_or("no known version".into(), |model| label(origins, model));
     let mut text = format!(
         "{} with {version}, {status}, on {}",
         group.count,
@@ -194,13 +219,13 @@ fn engines(group: &EngineGroup) -> String {
     text
 }
 
-pub fn details(pin: &PinView) -> String {
+pub fn details(pin: &PinView, origins: &[VersionOrigin]) -> String {
     let mut rows = table(&["VERSION", "MODEL", "SIZE", "STAGED", "JOBS"]);
     let mut errors = String::new();
     for (role, version) in versions(pin) {
         rows.add_row(vec![
             cell(role),
-            cell(&version.model_ref),
+            cell(label(origins, &version.model_ref)),
             cell(bytes(version.total_size_bytes)),
             cell(format!("{}/{}", version.staged_nodes, pin.nodes)),
             cell(names(&version.jobs)),

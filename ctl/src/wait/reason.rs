@@ -7,11 +7,11 @@ use crate::{
     output::waiting,
 };
 use mooncake_proto::{
-    api::{NO_PEER_SENDS, NodeTransfer, NodeTransfers, TRANSFERS_FILE, WaitReason},
+    api::{NO_PEER_SENDS, NodeTransfer, NodeTransfers, Progress, TRANSFERS_FILE, WaitReason, parse_pin_name},
     ids::ModelRef,
     names::Reading,
 };
-use std::{cell::RefCell, convert::Infallible, time::Duration};
+use std::{cell::RefCell, collections::VecDeque, convert::Infallible, time::Duration};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep},
@@ -22,10 +22,15 @@ const NODE_INTERVAL: Duration = Duration::from_secs(1);
 const MASTER_INTERVAL: Duration = Duration::from_secs(5);
 const MASTER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The rate is measured over this many looks at the node.
+const RATE_SAMPLES: usize = 6;
+
 /// What the loop that looks for the model shares with [`track`].
 #[derive(Default)]
 pub(super) struct Reason {
     text: RefCell<Option<String>>,
+    /// When the node had how many of how many bytes, oldest first.
+    samples: RefCell<VecDeque<(Instant, u64, u64)>>,
     wanted: Notify,
 }
 
@@ -33,6 +38,31 @@ impl Reason {
     pub(super) fn get(&self) -> Option<String> {
         self.wanted.notify_one();
         self.text.borrow().clone()
+    }
+
+    /// `None` unless the model is arriving.
+    pub(super) fn progress(&self) -> Option<Progress> {
+        let samples = self.samples.borrow();
+        let (&(start, before, _), &(end, bytes_staged, bytes_total)) = samples.front().zip(samples.back())?;
+        let seconds = (end - start).max(NODE_INTERVAL).as_secs_f64();
+        Some(Progress {
+            bytes_total,
+            bytes_staged,
+            bytes_per_second: (bytes_staged.saturating_sub(before) as f64 / seconds) as u64,
+            placements_total: 1,
+            placements_staged: 0,
+        })
+    }
+
+    fn record(&self, transfer: Option<&NodeTransfer>) {
+        let mut samples = self.samples.borrow_mut();
+        let Some(transfer) = transfer.filter(|transfer| transfer.total_bytes > 0) else {
+            return samples.clear();
+        };
+        if samples.len() == RATE_SAMPLES {
+            samples.pop_front();
+        }
+        samples.push_back((Instant::now(), transfer.staged_bytes, transfer.total_bytes));
     }
 }
 
@@ -42,6 +72,7 @@ pub(super) async fn track(cli: &Globals, source: &Source, name: &ModelName, reas
     let (mut masters, mut from_masters, mut ask_at) = (None, None, Instant::now());
     loop {
         let own = from_node(source, name).await;
+        reason.record(own.as_ref());
         reason
             .text
             .replace(from_masters.clone().or(own.as_ref().map(describe)));
@@ -110,16 +141,33 @@ async fn ask_masters(api: &Api, source: &Source, name: &ModelName) -> Option<Str
             ));
         }
     }
-    None
+    let pin = api.find_pin(&parse_pin_name(&name.model).ok()?).await.ok()??.pin;
+    let failures = &pin.current.failures;
+    let failure = failures
+        .iter()
+        .find(|failure| Some(&failure.node_id.0) == node.as_ref())
+        .or(failures.first())?;
+    Some(format!(
+        "the pin has failed on {}, and keeps retrying: {}",
+        failure.node_id, failure.error
+    ))
 }
 
 async fn node_id(source: &Source) -> Option<String> {
-    let Source::Node(url, api) = source else {
+    let Source::Node(_, api) = source else {
         return None;
     };
     // The body names the node whether or not it is ready, so the retries of `Api::get` do not apply.
-    let (_, client) = api.clients().next()?;
-    let url = format!("{}/readyz", url.as_str().trim_end_matches('/'));
-    let readiness: serde_json::Value = client.get(url).send().await.ok()?.json().await.ok()?;
+    let mut response = None;
+    for (url, client) in api.clients() {
+        if response.is_none() {
+            response = client
+                .get(format!("{}/readyz", url.as_str().trim_end_matches('/')))
+                .send()
+                .await
+                .ok();
+        }
+    }
+    let readiness: serde_json::Value = response?.json().await.ok()?;
     Some(readiness["node_id"].as_str()?.into())
 }

@@ -13,7 +13,7 @@ use super::{
 use crate::{caller::Access, context::MasterContext, leader::Waits, work::at_most};
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
-    api::{JobEntry, NodeStatus, NodeView, PlacementState, Role},
+    api::{JobEntry, NodeEntry, NodeStatus, NodeView, PlacementState, Role},
     ids::{ModelRef, NodeId},
 };
 use mooncake_state::{Artifact, Live, LiveProgress, State as Replicated};
@@ -55,7 +55,7 @@ struct Overview {
 #[derive(Serialize, ToSchema)]
 struct NodeActivity {
     #[serde(flatten)]
-    node: NodeView,
+    node: NodeEntry,
     /// Verified bytes per second from sources and peers; 0 in a stale read.
     bytes_per_second: u64,
     /// Total size of its staged models.
@@ -197,7 +197,7 @@ fn activity(state: &Replicated, node: NodeView, transfers: &Transfers) -> NodeAc
         .filter_map(|model| Some(state.artifact(model)?.total_size_bytes))
         .fold(0, u64::saturating_add);
     NodeActivity {
-        node,
+        node: node.into(),
         bytes_per_second,
         staged_bytes,
     }

@@ -5,9 +5,11 @@ use super::{
     create::ResolvedPin,
     error::ApiError,
     forward::{Kind, Prepared},
+    jobs::entry,
     json_at,
     lifecycle::{body, model_not_found},
     params::{Consistency, Params, Segment},
+    read::with_waits,
     routes::Routes,
 };
 use crate::{
@@ -26,9 +28,11 @@ use axum::{
 use mooncake_proto::{
     api::{
         Fleet, FleetNode, MAX_PIN_USES, MODEL_SCHEME, PIN_SCHEME, PinApplied, PinDetails, PinHistory,
-        PinList, PinOutcome, PinRequest, PinUse, PinView, ProblemCode, Role, RollbackPin, Warning,
+        PinOutcome, PinPage, PinRequest, PinUse, PinView, ProblemCode, Progress, Role, RollbackPin, Warning,
     },
-    names::hub_commit,
+    catalog::MAIN,
+    ids::ModelRef,
+    names::{hub_commit, label},
     text::cut,
 };
 use mooncake_state::{
@@ -60,7 +64,7 @@ pub(super) fn register(api: &mut Routes) {
 /// List the pins.
 #[utoipa::path(
     get, path = "/api/v1/pins", operation_id = "list_pins",
-    responses((status = 200, description = "All pins", body = PinList))
+    responses((status = 200, description = "All pins", body = PinPage))
 )]
 async fn list(
     State(ctx): Context,
@@ -70,12 +74,12 @@ async fn list(
     Params::parse(uri.query())?.only(&[])?;
     let state = ctx.consensus.state();
     at_most(&LISTS, "pin list", move || {
-        let pins = state
-            .pins()
-            .filter(|(name, _)| access.sees_pin(&state, name))
-            .map(|(name, pin)| view(&state, &access, name, pin))
-            .collect();
-        json_at(state.applied_index, &PinList { pins })
+        let mut page = PinPage::default();
+        for (name, pin) in state.pins().filter(|(name, _)| access.sees_pin(&state, name)) {
+            page.pins
+                .push(with_progress(&ctx, &access, details(&state, &access, name, pin)));
+        }
+        json_at(state.applied_index, &page)
     })
     .await
 }
@@ -178,6 +182,9 @@ async fn history(
             .pin_history(&name)
             .filter(|event| access.sees(&event.model_ref)),
     );
+    for event in &mut history.events {
+        event.label = label(&event.model_ref, requested_name(&state, &name, &event.model_ref));
+    }
     Ok(json_at(state.applied_index, &history))
 }
 
@@ -446,7 +453,54 @@ pub(super) fn show(ctx: &MasterContext, access: &Access, name: &str) -> Result<R
     let pin = find(&state, access, name).map_err(|error| error.at(state.applied_index))?;
     let engines = ctx.sessions.facts().engines(|pin| pin == name).remove(name);
     let details = with_engines(details(&state, access, name, pin), access, engines);
-    Ok(json_at(state.applied_index, &details))
+    Ok(json_at(state.applied_index, &with_progress(ctx, access, details)))
+}
+
+/// Adds how far the jobs of the wanted version are, which only the leader knows.
+fn with_progress(ctx: &MasterContext, access: &Access, mut details: PinDetails) -> PinDetails {
+    let (wanted, nodes) = (
+        details.rollout.ahead.as_ref().unwrap_or(details.pin.wanted()),
+        details.pin.nodes,
+    );
+    if wanted.jobs.is_empty() || !ctx.consensus.leadership().borrow().is_serving {
+        return details;
+    }
+    let jobs = with_waits(ctx, Consistency::Linearizable, |state, live, waits| {
+        Vec::from_iter(
+            wanted
+                .jobs
+                .iter()
+                .filter_map(|id| entry(state, live, waits, access, id)),
+        )
+    });
+    let size_of = |copies: u64| wanted.total_size_bytes.saturating_mul(copies);
+    let running = || jobs.iter().map(|entry| &entry.job.progress);
+    let partial = running().map(|job| job.bytes_staged.saturating_sub(size_of(job.placements_staged)));
+    details.progress = Some(Progress {
+        bytes_total: size_of(nodes),
+        bytes_staged: partial
+            .fold(size_of(wanted.staged_nodes), u64::saturating_add)
+            .min(size_of(nodes)),
+        bytes_per_second: running()
+            .map(|job| job.bytes_per_second)
+            .fold(0, u64::saturating_add),
+        placements_total: nodes,
+        placements_staged: wanted.staged_nodes,
+    });
+    details.wait = jobs
+        .into_iter()
+        .filter_map(|entry| entry.wait)
+        .min_by_key(|wait| wait.reason);
+    details
+}
+
+/// The branch or tag by which the pin asked for a version that it keeps.
+fn requested_name<'a>(state: &'a Replicated, pin: &str, model: &ModelRef) -> Option<&'a str> {
+    match state.pin_request(pin, model)?.0 {
+        RefName::Named(name) => Some(name),
+        RefName::Default => hub_commit(model).map(|_| MAIN),
+        _ => None,
+    }
 }
 
 fn with_engines(
@@ -483,6 +537,8 @@ pub(super) fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin
     };
     for version in &mut details.versions {
         version.source.take_if(is_hidden);
+        version.name = requested_name(state, name, &version.model_ref).map(Into::into);
+        version.label = label(&version.model_ref, version.name.as_deref());
     }
     (details.team, details.team_name) = (access.pin_team(state, name), state.team_of_pin(name).cloned());
     details

@@ -11,7 +11,7 @@ use super::{
 use crate::{caller::Access, consensus::StateAt, context::MasterContext, leader::Waits, work::at_most};
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
-    api::{ModelList, NodeList, NodeView, ObjectLookup, ObjectView, ProblemCode, Role},
+    api::{ModelList, NodeEntry, NodePage, ObjectLookup, ObjectView, ProblemCode, Role},
     digest::Digest,
     ids::{ModelRef, NodeId},
     manifest::MAX_OBJECT_ID_BYTES,
@@ -37,7 +37,7 @@ pub(super) fn register(api: &mut Routes) {
 /// List the nodes.
 #[utoipa::path(
     get, path = "/api/v1/nodes", operation_id = "list_nodes",
-    responses((status = 200, description = "All registered nodes", body = NodeList))
+    responses((status = 200, description = "All registered nodes", body = NodePage))
 )]
 async fn nodes(
     State(ctx): State<Arc<MasterContext>>,
@@ -46,7 +46,7 @@ async fn nodes(
 ) -> Result<Response, ApiError> {
     Params::parse(uri.query())?.only(&[])?;
     Ok(with_live(&ctx, consistency, |state, live| {
-        json_at(state.applied_index, &state.node_list(live))
+        json_at(state.applied_index, &NodePage::from(state.node_list(live)))
     }))
 }
 
@@ -54,7 +54,7 @@ async fn nodes(
 #[utoipa::path(
     get, path = "/api/v1/nodes/{node_id}", operation_id = "get_node",
     params(("node_id" = String, Path)),
-    responses((status = 200, description = "The node", body = NodeView))
+    responses((status = 200, description = "The node", body = NodeEntry))
 )]
 async fn node(
     State(ctx): State<Arc<MasterContext>>,
@@ -66,7 +66,7 @@ async fn node(
     let id = NodeId::parse(&id).map_err(|why| ApiError::parameter(format!("node_id: {}", cut(&why))))?;
     with_live(&ctx, consistency, |state, live| {
         match state.node_view(&id, live) {
-            Some(view) => Ok(json_at(state.applied_index, &view)),
+            Some(view) => Ok(json_at(state.applied_index, &NodeEntry::from(view))),
             None => {
                 let detail =
                     format!("no node '{id}' has registered; GET /api/v1/nodes lists those that have");

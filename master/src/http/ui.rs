@@ -47,7 +47,9 @@ const COMMON_HEADERS: [(&str, &str); 2] = [
 
 pub(super) fn register(api: &mut Routes) {
     // Relative, so that it also works below a proxy's path prefix.
-    api.static_file("/ui", get(async || Redirect::temporary("ui/")));
+    for path in ["/", "/ui"] {
+        api.static_file(path, get(async || Redirect::temporary("ui/")));
+    }
     api.static_file("/ui/", get(index));
     api.static_file("/ui/{file}", get(file));
 }

@@ -215,6 +215,12 @@ pub struct VersionOrigin {
     /// scope, and before cluster version 12.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
+    /// The branch or tag that it was requested by.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// For people, such as `org/name@v3 (82748cf)`. Older masters omit it.
+    #[serde(default)]
+    pub label: String,
 }
 
 impl VersionOrigin {
@@ -226,6 +232,8 @@ impl VersionOrigin {
             created_by: None,
             created_at: None,
             source: None,
+            name: None,
+            label: String::new(),
         }
     }
 }
@@ -265,6 +273,9 @@ pub struct PinEvent {
     pub model_ref: ModelRef,
     /// The name of the caller's token; for `deployed`, of the one that asked for the version. Null without tokens.
     pub by: Option<String>,
+    /// The version for people, with its branch or tag while the pin keeps it. Older masters omit it.
+    #[serde(default)]
+    pub label: String,
 }
 
 impl PinEvent {
@@ -273,6 +284,7 @@ impl PinEvent {
         Self {
             time,
             action,
+            label: crate::names::label(&model_ref, None),
             model_ref,
             by,
         }

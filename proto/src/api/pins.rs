@@ -154,6 +154,17 @@ impl PinView {
     pub fn wanted(&self) -> &PinVersionView {
         self.pending.as_ref().unwrap_or(&self.current)
     }
+
+    /// The status for people.
+    pub fn summary(&self) -> &'static str {
+        match self.status {
+            PinStatus::Ready if self.pending.is_some() => "ready to promote",
+            PinStatus::Ready => "ready",
+            PinStatus::Staging => "staging",
+            PinStatus::Failing => "failing",
+            PinStatus::WaitingForNodes => "waiting for nodes",
+        }
+    }
 }
 
 /// How far a pin is from its desired state.

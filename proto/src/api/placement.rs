@@ -1,6 +1,9 @@
 //! Why copies exist, what a drain still needs, and how a job's nodes were chosen.
 
-use super::{DrainStatus, ModelView, NodeStatus, PinRollout, PinView, VersionOrigin};
+use super::{
+    DrainStatus, ModelView, NodeList, NodeStatus, NodeView, PinRollout, PinView, Progress, VersionOrigin,
+    Wait,
+};
 use crate::ids::{ModelRef, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -69,6 +72,15 @@ pub struct PinDetails {
     /// The pin and its progress.
     #[serde(flatten)]
     pub pin: PinView,
+    /// Its status for people, which unlike `status` shows a hold. Older masters omit it.
+    #[serde(default)]
+    pub summary: String,
+    /// How far the pending version is, or else the current one, while its jobs run. Advisory, and absent in `fleet`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<Progress>,
+    /// The most important reason why those jobs are waiting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait: Option<Wait>,
     /// The last copy of a version that fell out of `keep` is never evicted.
     #[serde(default)]
     pub keep_last_copy: bool,
@@ -95,6 +107,66 @@ pub struct PinDetails {
     pub rollout: PinRollout,
 }
 
+/// `GET /api/v1/pins`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = PinList)]
+#[non_exhaustive]
+pub struct PinPage {
+    /// Sorted by name.
+    pub pins: Vec<PinDetails>,
+}
+
+/// A node, and its status for people.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct NodeEntry {
+    /// The node.
+    #[serde(flatten)]
+    pub node: NodeView,
+    /// Pins and jobs that select their nodes give it no new models.
+    pub cordoned: bool,
+    /// Its `status`, then `draining` and `cordoned` if they apply, separated by commas.
+    pub summary: String,
+}
+
+impl From<NodeView> for NodeEntry {
+    fn from(node: NodeView) -> Self {
+        let cordoned = crate::labels::is_cordoned(&node.labels);
+        let status = match node.status {
+            NodeStatus::Up => "up",
+            NodeStatus::Suspected => "suspected",
+            NodeStatus::Down => "down",
+        };
+        let words = [
+            Some(status),
+            node.draining.then_some("draining"),
+            cordoned.then_some("cordoned"),
+        ];
+        Self {
+            summary: Vec::from_iter(words.into_iter().flatten()).join(","),
+            cordoned,
+            node,
+        }
+    }
+}
+
+/// `GET /api/v1/nodes`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = NodeList)]
+#[non_exhaustive]
+pub struct NodePage {
+    /// Sorted by id.
+    pub nodes: Vec<NodeEntry>,
+}
+
+impl From<NodeList> for NodePage {
+    fn from(list: NodeList) -> Self {
+        Self {
+            nodes: list.nodes.into_iter().map(Into::into).collect(),
+        }
+    }
+}
+
 /// Whose pin it is, from the point of view of a scoped token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -113,6 +185,9 @@ impl PinDetails {
     /// From its fields.
     pub fn new(pin: PinView, keep_last_copy: bool) -> Self {
         Self {
+            summary: pin.summary().into(),
+            progress: None,
+            wait: None,
             pin,
             keep_last_copy,
             filters: Vec::new(),

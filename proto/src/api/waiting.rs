@@ -167,6 +167,12 @@ pub struct NodeTransfer {
     pub reason: WaitReason,
     /// For people.
     pub detail: String,
+    /// The bytes that the node has verified. Older nodes omit it.
+    #[serde(default)]
+    pub staged_bytes: u64,
+    /// The model's size, or 0 until the node knows it.
+    #[serde(default)]
+    pub total_bytes: u64,
 }
 
 impl NodeTransfer {
@@ -177,6 +183,8 @@ impl NodeTransfer {
             pins: Vec::new(),
             reason,
             detail,
+            staged_bytes: 0,
+            total_bytes: 0,
         }
     }
 }

@@ -1,0 +1,94 @@
+//! Arranges the help text: commands by task, and options under headings.
+
+use clap::Command;
+
+/// The common tasks first.
+const COMMANDS: [(&str, &[&str]); 5] = [
+    ("Put models on nodes", &["pin", "apply", "push", "distribute"]),
+    ("Use a model on a node", &["wait", "follow"]),
+    ("Inspect and maintain", &["doctor", "nodes", "models", "jobs"]),
+    ("Run a cluster", &["dev", "cluster", "certs", "token", "team"]),
+    ("Tools", &["manifest", "verify-signature", "completion", "man"]),
+];
+
+/// By the ids of the options.
+const OPTIONS: [(&str, &[&str]); 5] = [
+    ("Nodes", &["to", "all", "selector", "count"]),
+    ("Rollout", &["hold", "min_ready", "keep", "keep_last_copy"]),
+    (
+        "Files",
+        &[
+            "weights",
+            "include",
+            "exclude",
+            "keep_metadata",
+            "allow_incomplete",
+            "signature",
+        ],
+    ),
+    ("Model name", &["model_id", "revision", "format", "provider"]),
+    (
+        "Transfer",
+        &[
+            "seed",
+            "seeds",
+            "base",
+            "priority",
+            "max_attempts",
+            "deadline",
+            "url_prefix",
+            "chunk_size",
+        ],
+    ),
+];
+/// Fewer options are easier to read as one list.
+const MIN_GROUPED_OPTIONS: usize = 12;
+
+pub(crate) fn arrange(command: Command) -> Command {
+    let (style, mut listing) = (*command.get_styles().get_header(), String::new());
+    for (task, names) in COMMANDS {
+        listing += &format!("{style}{task}:{style:#}\n");
+        for about in names.iter().filter_map(|name| command.find_subcommand(name)) {
+            listing += &format!(
+                "  {:<18}{}\n",
+                about.get_name(),
+                about.get_about().cloned().unwrap_or_default()
+            );
+        }
+        listing.push('\n');
+    }
+    let template = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{listing}{style}Global options:{style:#}\n{{options}}{{after-help}}"
+    );
+    add_headings(command).help_template(template)
+}
+
+fn add_headings(command: Command) -> Command {
+    let is_long = command.get_arguments().count() >= MIN_GROUPED_OPTIONS;
+    let heading = |arg: &clap::Arg| match arg.is_global_set() {
+        true => Some("Global options"),
+        false => OPTIONS
+            .iter()
+            .find(|(_, ids)| is_long && ids.contains(&arg.get_id().as_str()))
+            .map(|(heading, _)| *heading),
+    };
+    let arranged = command.mut_args(|arg| match heading(&arg) {
+        Some(heading) => arg.help_heading(heading),
+        None => arg,
+    });
+    arranged.mut_subcommands(add_headings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::CommandFactory;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn every_command_is_listed_under_a_task() {
+        let command = crate::cli::Cli::command();
+        let listed = BTreeSet::from_iter(COMMANDS.iter().flat_map(|(_, names)| names.iter().copied()));
+        assert_eq!(listed, command.get_subcommands().map(Command::get_name).collect());
+    }
+}
