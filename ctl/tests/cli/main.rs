@@ -551,7 +551,7 @@ async fn help_teaches() {
     exits(&output, 0, &[]);
     for part in [
         "Exit codes",
-        "mooncakectl distribute",
+        "mooncakectl pin create",
         "MOONCAKE_ENDPOINTS",
         "http://127.0.0.1:9003",
     ] {
