@@ -191,7 +191,10 @@ elif command == "verify":
             assert f.read().decode().split("\0")[:-1] == p["argv"], p
         with open(proc + "environ", "rb") as f:
             pairs = [e.split("=", 1) for e in f.read().decode().split("\0") if e]
-        assert dict(pairs) == p["env"], (pairs, p["env"])
+        # Nodes also get the user's logins, which are not recorded.
+        logins = ("AWS_", "AZURE_", "DOCKER_CONFIG", "GOOGLE_", "HF_", "HOME", "PATH", "XDG_CACHE_HOME")
+        recorded = {k: v for k, v in pairs if k in p["env"] or p["role"] == "master" or not k.startswith(logins)}
+        assert recorded == p["env"], (sorted(recorded), sorted(p["env"]))
         assert os.path.isdir(p["data_dir"]) and os.path.isfile(p["log"]), p
         assert ready(p), p
         # The filter reaches both programs: what they tell of a start is of level INFO.

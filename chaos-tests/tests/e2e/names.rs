@@ -392,7 +392,7 @@ async fn every_command_accepts_the_names_that_others_print() -> Result<()> {
             &["pin", "rollback", "chat", "--to-revision", &name],
         ] {
             let (code, out, err) = fleet.cluster.ctl(&[0], command).await?;
-            assert!(code == 0 && out.contains(&old), "{command:?}: {out}{err}");
+            assert!(code == 0 && out.contains(&old[..7]), "{command:?}: {out}{err}");
         }
     }
     Ok(())

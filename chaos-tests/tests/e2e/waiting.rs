@@ -3,7 +3,7 @@
 use crate::{
     JOB,
     bed::eventually,
-    fleet::{EVICTS, Fleet, Version},
+    fleet::{EVICTS, Fleet, NO_ACCESS, Version},
     sources::serve,
 };
 use anyhow::{Context, Result, ensure};
@@ -176,7 +176,8 @@ async fn peers_that_refuse_and_the_final_error() -> Result<()> {
     fleet
         .join(0, &format!("--node-id={id} --advertise-address={closed}"))
         .await?;
-    fleet.join(1, "").await?;
+    // With access, it would download the model itself.
+    fleet.join(1, NO_ACCESS).await?;
     let version = fleet.stage("m@1", &[0]).await?;
     start(&fleet, "closed", &format!("{version} --max-attempts=1"), &[1]).await?;
     assert_eq!(

@@ -111,8 +111,11 @@ impl Year {
         self.check_names();
 
         if self.day % 7 == 1 {
-            let trouble = troubles::ALL[self.day / 7 % troubles::ALL.len()];
-            Trouble::run(&mut self.sim, POOLS[self.day / 7 % POOLS.len()], trouble);
+            // Each trouble comes to every pool in turn.
+            let week = self.day / 7;
+            let (round, trouble) = (week / troubles::ALL.len(), week % troubles::ALL.len());
+            let pool = POOLS[(round + trouble) % POOLS.len()];
+            Trouble::run(&mut self.sim, pool, troubles::ALL[trouble]);
         }
         self.rot();
         self.sim.run(end_ms - self.sim.now_ms);
