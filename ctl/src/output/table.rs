@@ -34,19 +34,21 @@ impl Table {
         self.rows.push(row);
     }
 
-    /// Moves the widest columns to lines below their rows until the rest fits. Values are never cut or wrapped, so
-    /// that paths and ids can be copied.
+    /// Drops empty columns, and then moves the widest ones to lines below their rows, until the rest fits. Values are
+    /// never cut or wrapped, so that paths and ids can be copied.
     fn fit(&self, width: usize) -> String {
         let mut columns: Vec<usize> = (0..self.header.len()).collect();
         let widths = self.layout(&columns).column_max_content_widths();
         let gap = usize::from(GAP);
+        let is_empty = |column: usize| self.rows.iter().all(|row| row[column].content() == "-");
         while columns
             .iter()
             .map(|&c| usize::from(widths[c]) + gap)
             .sum::<usize>()
             - gap
             > width
-            && let Some(widest) = (1..columns.len()).max_by_key(|&at| widths[columns[at]])
+            && let Some(widest) =
+                (1..columns.len()).max_by_key(|&at| (is_empty(columns[at]), widths[columns[at]]))
         {
             columns.remove(widest);
         }
@@ -83,5 +85,26 @@ impl Table {
             column.set_padding((0, GAP));
         }
         table
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_columns_go_before_any_value_moves() {
+        let mut pins = table(&["NAME", "CURRENT", "PENDING", "ERROR"]);
+        pins.add_row(["chat", "org/name@v3 (82748cf)", "-", "-"].map(cell).into());
+        let rows = |width| {
+            pins.fit(width)
+                .lines()
+                .skip(1)
+                .map(String::from)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(rows(80), ["chat  org/name@v3 (82748cf)  -        -"]);
+        assert_eq!(rows(30), ["chat  org/name@v3 (82748cf)"]);
+        assert_eq!(rows(20), ["chat", "  current: org/name@v3 (82748cf)"]);
     }
 }
