@@ -423,6 +423,7 @@ test("the page leads with the health of pins, folds retries and promotes a held 
   await page.setViewportSize({ width: 390, height: 800 });
   await inspect(page, "pins-first-narrow");
   assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
+  assert.ok(await page.locator("#pins").evaluate((pins) => pins.scrollWidth <= pins.clientWidth));
   await button(region("Pins"), "Promote").press("Enter");
   await button(dialog, "Promote").click();
   await see(rowOf(region("Versions"), "chat-v2"), "current");
