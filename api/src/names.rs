@@ -65,6 +65,14 @@ impl Client {
         else {
             return Ok(exact);
         };
+        // A commit's label also abbreviates the revisions of its subsets.
+        let labeled = those(&|view| {
+            mooncake_proto::names::label(&view.model_ref, None)
+                == format!("{}@{revision}", view.model_ref.model_id)
+        });
+        if !labeled.is_empty() {
+            return Ok(labeled);
+        }
         let is_hex = revision.len() >= MIN_PREFIX_DIGITS && revision.bytes().all(|b| b.is_ascii_hexdigit());
         let abbreviated = those(&|view| {
             let full = &view.model_ref.revision;

@@ -208,7 +208,7 @@ async fn add(api: &Api, rpc_address: &str, id: Option<u64>) -> Result<Membership
 
 /// Promotes once the master has the log.
 async fn caught_up(api: &Api, id: u64, wait: Duration) -> Result<MembershipAnswer, Failure> {
-    let until = Instant::now() + wait;
+    let until = Instant::now() + api.max_wait.unwrap_or(wait);
     let mut said: Option<Instant> = None;
     loop {
         match api.promote_member(id).await {

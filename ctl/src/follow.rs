@@ -234,7 +234,7 @@ async fn report(
             }
             problem.set(sent.err().map(|error| {
                 let cause = match error {
-                    Error::Unreachable(errors) => errors.concat(),
+                    Error::Unreachable(errors) => errors.join("; "),
                     other => Failure::from(other).to_string(),
                 };
                 format!("warning: cannot report to the node, so `pin get` does not show this engine: {}. Check --node-url, and that it runs 0.3.0 or later", escape(&cause))

@@ -44,7 +44,11 @@ pub fn die_on_closed_pipe() {
 }
 
 fn no_color() -> bool {
-    std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty())
+    std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty()) || is_dumb_terminal()
+}
+
+fn is_dumb_terminal() -> bool {
+    std::env::var_os("TERM").is_some_and(|term| term == "dumb")
 }
 
 /// Red where standard error is a terminal.
@@ -58,7 +62,7 @@ pub fn red_on_stderr(text: &str) -> String {
 
 /// Whether somebody looks at standard error.
 pub fn is_live() -> bool {
-    std::io::stderr().is_terminal()
+    std::io::stderr().is_terminal() && !is_dumb_terminal()
 }
 
 /// A bar over bytes; hidden where nobody looks.
@@ -66,8 +70,7 @@ pub fn bytes_bar(total: u64, what: &'static str) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
     let style = "{msg} {bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta} left";
     bar.set_style(ProgressStyle::with_template(style).expect("a valid template"));
-    bar.set_message(what);
-    bar
+    bar.with_message(what)
 }
 
 /// Bytes for people, e.g. `1.5 GiB`.

@@ -60,7 +60,14 @@ pub async fn run(cli: &Globals, command: &Command) -> Result<(), Failure> {
 
 async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Failure> {
     match command {
-        PinCommand::List => print(format, &api.pin_page().await?, output::list),
+        PinCommand::List => {
+            let page = api.pin_page().await?;
+            // Older masters list no details, so the JSON would show their defaults as facts.
+            match page.pins.iter().any(|details| details.summary.is_empty()) {
+                true => print(format, &api.pins().await?, |_| output::list(&page)),
+                false => print(format, &page, output::list),
+            }
+        }
         PinCommand::Get { name } => {
             let details = api.pin(name).await?;
             let waiting = reasons(api, &details.pin).await;
@@ -454,7 +461,15 @@ async fn rollback_target(
     };
     let matching = matching(api, &kept, origins, revision).await?;
     match matching[..] {
-        [model] => Ok(model.clone()),
+        [model] => {
+            if model == kept[0] && pin.pending.is_none() {
+                let label = output::label(origins, model);
+                note(format!(
+                    "{label} is already current. For an earlier version of a branch, give its commit"
+                ));
+            }
+            Ok(model.clone())
+        }
         _ => Err(Failure::usage(format!(
             "{} kept versions match {revision:?}. Give the revision or full name of one of: {}",
             matching.len(),
@@ -471,7 +486,11 @@ async fn matching<'a>(
     revision: &str,
 ) -> Result<Vec<&'a ModelRef>, Failure> {
     let mut matching = versions.to_vec();
-    matching.retain(|model| model.revision == revision || model.to_string() == revision);
+    matching.retain(|model| {
+        model.revision == revision
+            || model.to_string() == revision
+            || output::label(origins, model) == revision
+    });
     let qualified = format!("{}@{revision}", versions[0].model_id);
     for text in [&qualified, revision] {
         if matching.is_empty() {

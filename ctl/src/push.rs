@@ -173,14 +173,18 @@ pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed
         Some(pin) => Some(pin.update(api, &status.model_ref).await?),
         None => None,
     };
-    if status.copies < status.wanted_copies {
-        status = push.until(|status| status.wanted_copies).await?;
-    }
-    match update {
-        Some(update) if args.watch => update.wait(api).await?,
-        None if args.watch => watch::until_completed(api, &push.job).await?,
-        _ => {}
-    }
+    let replication = async {
+        if status.copies < status.wanted_copies {
+            status = push.until(|status| status.wanted_copies).await?;
+        }
+        match update {
+            Some(update) if args.watch => update.wait(api).await,
+            None if args.watch => watch::until_completed(api, &push.job).await,
+            _ => Ok(()),
+        }
+    };
+    api.within_max_wait("the replication of the push", replication)
+        .await?;
     Ok(Some(Pushed {
         model_ref: status.model_ref,
         job_id: push.job,

@@ -188,7 +188,7 @@ async fn ask(url: &Url, api: &Api, limit: Duration) -> Result<Read, Failure> {
             return Ok(Ok((catalog, root)));
         }
         Ok(Err(mooncake_api::Error::Unreachable(errors))) => {
-            let cause = errors.concat();
+            let cause = errors.join("; ");
             if api.is_untrusted() {
                 return Err(Failure::Unreachable(format!("cannot trust the node at {cause}")));
             }

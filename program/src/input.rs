@@ -65,7 +65,11 @@ pub fn check_writable(path: &Path, kind: PathKind) -> Result<(), String> {
     let why = match nearest.metadata().map(|meta| meta.is_dir()) {
         Ok(false) if is_directory => "it is not a directory".into(),
         Ok(true) if !is_directory => "it is a directory".into(),
-        _ => match accessat(CWD, nearest, access, AtFlags::EACCESS) {
+        // That flag needs `faccessat2`, which the system call filter of an old systemd rejects with EPERM.
+        _ => match accessat(CWD, nearest, access, AtFlags::EACCESS).or_else(|error| match error {
+            rustix::io::Errno::PERM => accessat(CWD, nearest, access, AtFlags::empty()),
+            _ => Err(error),
+        }) {
             Ok(()) => return Ok(()),
             Err(error) => error.to_string(),
         },

@@ -399,6 +399,30 @@ async fn every_command_accepts_the_names_that_others_print() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_label_of_a_commit_does_not_mean_its_subset() -> Result<()> {
+    let hubs = Hubs::start(1, &[""]).await?;
+    let (fleet, commit) = (
+        &hubs.fleet,
+        hubs.push("main", &format!("{MODEL} pytorch_model.bin")),
+    );
+    fleet.ok("pin create chat hf://Org/m --all --watch").await?;
+    fleet
+        .ok("pin update chat hf://Org/m --weights=auto --watch")
+        .await?;
+    let label = format!("Org/m@main ({commit:.7})");
+    let rollback = ["pin", "rollback", "chat", "--to-revision", &label];
+    for (command, note) in [
+        (&["models", "get", &label][..], ""),
+        (&rollback, ""),
+        (&rollback, "already current"),
+    ] {
+        let (code, out, err) = fleet.cluster.ctl(&[0], command).await?;
+        assert!(code == 0 && err.contains(note), "{command:?}: {out}{err}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn duplicate_formats_and_dropped_filters_give_warnings() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let (fleet, files) = (&hubs.fleet, format!("{MODEL} pytorch_model.bin"));

@@ -43,17 +43,24 @@ const OPTIONS: [(&str, &[&str]); 5] = [
 ];
 /// Fewer options are easier to read as one list.
 const MIN_GROUPED_OPTIONS: usize = 12;
+/// clap does not wrap a template.
+const LISTING_COLUMNS: usize = 80;
 
 pub(crate) fn arrange(command: Command) -> Command {
     let (style, mut listing) = (*command.get_styles().get_header(), String::new());
     for (task, names) in COMMANDS {
         listing += &format!("{style}{task}:{style:#}\n");
         for about in names.iter().filter_map(|name| command.find_subcommand(name)) {
-            listing += &format!(
-                "  {:<18}{}\n",
-                about.get_name(),
-                about.get_about().cloned().unwrap_or_default()
-            );
+            let text = about.get_about().map(ToString::to_string).unwrap_or_default();
+            let mut line = format!("  {:<17}", about.get_name());
+            for word in text.split(' ') {
+                if line.len() + 1 + word.len() > LISTING_COLUMNS {
+                    listing += &format!("{line}\n");
+                    line = " ".repeat(19);
+                }
+                line += &format!(" {word}");
+            }
+            listing += &format!("{line}\n");
         }
         listing.push('\n');
     }

@@ -86,7 +86,7 @@ pub(super) fn status(survey: &Survey, check: &mut Check) {
                     name(view.status),
                     view.since
                 ),
-                "Start its mooncake_client. If it is gone for good, run `mooncakectl nodes remove NODE` or `mooncakectl nodes remove --down-for 1h`",
+                "Start its mooncake_client, or find out why that does not respond. If it is gone for good, run `mooncakectl nodes remove NODE` or `mooncakectl nodes remove --down-for 1h`",
             );
         }
     }
@@ -142,8 +142,8 @@ pub(super) fn addresses(survey: &Survey, check: &mut Check) {
 }
 
 pub(super) fn storage(survey: &Survey, check: &mut Check) {
-    const FREE_SPACE: &str = "Run `mooncakectl models delete`, start the node with --evict, or enlarge its disk or \
-                              --max-store-size";
+    const FREE_SPACE: &str = "Run `mooncakectl models delete`, start the node with --evict, lower its --min-free, or enlarge \
+                              its disk or --max-store-size";
     check.summary =
         format!("every store is writable, and at least {MIN_FREE_PERCENT}% of it is free or evictable");
     let fleet = survey.fleet.iter().flatten().flat_map(|fleet| &fleet.nodes);

@@ -145,6 +145,12 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
                 "Fix the cause and the pin retries by itself, or undo an update with `mooncakectl pin rollback`");
         } else if pin.status == PinStatus::WaitingForNodes {
             let labels = match (&pin.settings.selector, &survey.nodes) {
+                _ if pin.unavailable_nodes > 0 => {
+                    format!(
+                        ". {} more are offline, draining or cordoned",
+                        pin.unavailable_nodes
+                    )
+                }
                 (Some(selector), Ok(nodes)) => {
                     mooncake_proto::labels::advice(selector, nodes.iter().map(|node| &node.view.labels))
                 }

@@ -6,6 +6,8 @@ use mooncake_proto::{api::Progress, text::escape};
 
 /// Without a terminal, a line is printed after this much progress.
 const LINE_EVERY_PERCENT: u64 = 10;
+/// Below this many bytes per second, a transfer is starting or stalled, and its rate predicts nothing.
+const MIN_RATE: u64 = 1024;
 
 /// Such as `12.0 MiB of 32.0 MiB (37%), 2.0 MiB/s, 10s left`.
 pub(crate) fn describe(progress: &Progress) -> String {
@@ -16,7 +18,7 @@ pub(crate) fn describe(progress: &Progress) -> String {
         bytes(total),
         percent(staged, total)
     );
-    match time_left(progress) {
+    match time_left(progress).filter(|_| progress.bytes_per_second >= MIN_RATE) {
         Some(left) => format!("{amount}, {}/s, {left}", bytes(progress.bytes_per_second)),
         None => amount,
     }

@@ -75,10 +75,13 @@ pub async fn run(
     };
     show(&results, &deleted, change.dry_run, format);
     outcome?;
-    for (applied, did) in results.into_iter().filter(|_| change.watch) {
-        wait(api, applied.pin, did).await?;
-    }
-    Ok(())
+    let all = async {
+        for (applied, did) in results.into_iter().filter(|_| change.watch) {
+            wait(api, applied.pin, did).await?;
+        }
+        Ok(())
+    };
+    api.within_max_wait("a pin of the file", all).await
 }
 
 async fn apply(

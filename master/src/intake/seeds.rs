@@ -1,6 +1,7 @@
 //! A new job's seeds, and the base that they send deltas against.
 
 use super::{Parsed, find_seeds, rank_seeds};
+use crate::leader::CallError;
 use crate::{
     caller::Access,
     context::MasterContext,
@@ -41,7 +42,10 @@ impl Parsed {
             || rank_seeds(ctx, &Download::default()),
             |seed| vec![seed.clone()],
         );
-        if !nodes.is_empty() && ctx.sessions.with_access(&nodes, source).await.0.is_empty() {
+        let (readers, errors) = ctx.sessions.with_access(&nodes, source).await;
+        // A node that did not respond may yet read it.
+        let is_refusal = |(_, error): &(NodeId, CallError)| matches!(error, CallError::Failed { .. });
+        if !nodes.is_empty() && readers.is_empty() && errors.iter().all(is_refusal) {
             self.warn_unreadable(seed);
         }
     }

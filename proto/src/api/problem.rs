@@ -162,7 +162,7 @@ impl ProblemCode {
             Self::MemberBehind => "The master is behind or does not respond",
             Self::QuorumAtRisk => "Too few voters would be left alive",
             Self::ChangeInProgress => "Another membership change is under way",
-            Self::ModelInUse => "A job needs the model",
+            Self::ModelInUse => "The model is in use",
             Self::NodeDraining => "The node is being drained",
             Self::NodeInUse => "The node cannot be removed",
             Self::NotRetryable => "The job cannot be retried",
