@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Builds the release tarball, the Debian package, the wheel, their SBOM and SHA256SUMS, and prints the paths.
-# Usage: deploy/package.sh [--all] [OUTPUT_DIR]     (default: ./dist)
+# Usage: deploy/package.sh [--all] [--portable ARCH] [OUTPUT_DIR]     (default: ./dist)
 #   --all            also the image archive, its SBOM and the Helm chart
+#   --portable ARCH  build for glibc 2.28 on x86_64 or aarch64 [default: this machine's glibc and architecture]
 #   MOONCAKE_BIN     a directory of programs built on this machine from this checkout [default: make a release build]
 #   MOONCAKE_COMMIT  the commit that the build reports [default: ask git]
 #   MOONCAKE_BASE    the image's base [default: the one in deploy/Dockerfile]
@@ -13,15 +14,22 @@ die() {
     exit 1
 }
 
-all=
-if [ "${1:-}" = --all ]; then
-    all=1
+all='' portable='' arch=$(uname -m)
+while [[ ${1:-} = -* || $# -gt 1 ]]; do
+    if [ "$1" = --all ]; then
+        all=1
+    elif [[ $1 = --portable && ${2:-} =~ ^(x86_64|aarch64)$ ]]; then
+        portable=1 arch=$2
+        shift
+    else
+        sed -n '2,8s/^# //p' "$0" >&2
+        exit 2
+    fi
     shift
-fi
-if [[ $# -gt 1 || ${1:-} = -* ]]; then
-    sed -n '2,7s/^# //p' "$0" >&2
-    exit 2
-fi
+done
+cross=
+[ "$arch" = "$(uname -m)" ] || cross=$arch-linux-gnu
+[[ ! $all || ! $cross ]] || die "the image can be built only for this machine's architecture. Omit --all for $arch"
 out=$(realpath -m -- "${1:-dist}")
 bin=${MOONCAKE_BIN:+$(realpath -m -- "$MOONCAKE_BIN")}
 cd "$(dirname "$0")/.."
@@ -31,8 +39,11 @@ fi
 if [[ $all && -z $bin${MOONCAKE_COMMIT:-} ]] && ! git diff --quiet HEAD; then
     die "the checkout has uncommitted changes, so the release would name the wrong commit. Commit them, or set MOONCAKE_COMMIT"
 fi
-scripts/setup.sh binutils help2man jq patchelf ${all:+buildah} >&2
+scripts/setup.sh binutils help2man jq patchelf ${all:+buildah} \
+    ${cross:+qemu-user "binutils-$cross" libc6-arm64-cross libgcc-s1-arm64-cross} >&2
 . scripts/env.sh
+strip=${cross:+$cross-}strip debian_arch=$(dpkg --print-architecture) run=()
+[ -z "$cross" ] || debian_arch=arm64 run=("qemu-$arch" -L "/usr/$cross")
 
 tools=$mooncake_cache/release-tools
 PATH=$PATH:$tools/bin
@@ -42,7 +53,9 @@ if [ "$all" ] && ! hash helm syft 2>/dev/null; then
 fi
 
 programs=(mooncake_master mooncake_client mooncakectl mooncake_kubernetes)
-if [ -z "$bin" ]; then
+if [[ -z $bin && $portable ]]; then
+    bin=$(deploy/build-portable.sh "$arch")
+elif [ -z "$bin" ]; then
     # Checkouts share the target directory, and cargo would take another one's newer output for this one's.
     if [ "$all" ]; then
         cargo metadata --no-deps --format-version 1 | jq -r '"--package=" + .packages[].name' | xargs "$(type -P cargo)" clean --quiet --release
@@ -53,7 +66,7 @@ fi
 build=
 for program in "${programs[@]}"; do
     [ -x "$bin/$program" ] || die "$bin/$program is missing. MOONCAKE_BIN must contain ${programs[*]}"
-    reported=$("$bin/$program" --version | cut -d' ' -f2)
+    reported=$("${run[@]}" "$bin/$program" --version | cut -d' ' -f2)
     [ "${build:=$reported}" = "$reported" ] || die "$program is $reported, but ${programs[0]} is $build. Build them together"
 done
 # File names, tags and the Debian version omit the commit: a tag cannot contain "+", and commits do not sort.
@@ -64,7 +77,7 @@ export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/n
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 name=mooncake-distribution
-release=$name-$version-linux-$(uname -m)
+release=$name-$version-linux-$arch
 tree=$work/$release
 doc=$tree/share/doc/$name
 
@@ -98,10 +111,11 @@ add_programs() {
     mkdir -p "$tree/bin" "$doc/licenses"
     : >"$work/bundled.json"
     for program in "${programs[@]}"; do
-        strip --strip-debug -o "$tree/bin/$program" "$bin/$program"
+        "$strip" --strip-debug -o "$tree/bin/$program" "$bin/$program"
         patchelf --remove-rpath "$tree/bin/$program"
     done
-    # Only the master links RocksDB, and only a prebuilt RocksDB is a shared library.
+    # Only the master links RocksDB, and only a prebuilt RocksDB is a shared library. A cross build has none.
+    [ -z "$cross" ] || return 0
     ldd "$bin/mooncake_master" >"$work/libraries"
     ! grep 'not found' "$work/libraries" >&2 || die "mooncake_master cannot load these libraries. Package it where it was built"
     while IFS= read -r library; do
@@ -112,9 +126,9 @@ add_programs() {
 
 add_crate_licenses() {
     local crate license directory
-    cargo tree --quiet --locked --edges normal,no-proc-macro --prefix none \
+    cargo tree --quiet --locked --target "$arch-unknown-linux-gnu" --edges normal,no-proc-macro --prefix none \
         --package mooncake-master --package mooncake-client --package mooncake-ctl --package mooncake-kubernetes >"$work/crates"
-    cargo metadata --quiet --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
+    cargo metadata --quiet --locked --format-version 1 --filter-platform "$arch-unknown-linux-gnu" |
         jq --rawfile linked "$work/crates" '($linked | split("\n")) as $lines | .packages[]
             | select(.source and ("\(.name) v\(.version)" | IN($lines[])))' >"$work/crates.json"
     jq -r '["\(.name)-\(.version)", ([.license // "see its files"] + .authors | join("; ")),
@@ -129,24 +143,27 @@ add_crate_licenses() {
 # Scanners cannot see the crates inside a program, and Cargo.lock also lists those of tests and other platforms.
 add_sbom() {
     jq --null-input --from-file deploy/sbom.jq --arg name "$name" --arg version "$build" \
-        --arg rust "$(rustc --version | cut -d' ' -f2)" \
+        --arg rust "$(readelf --string-dump .comment "$bin/mooncakectl" | grep -oP -m 1 'rustc version \K\S+')" \
         --slurpfile crates "$work/crates.json" --slurpfile bundled "$work/bundled.json" >"$work/sbom.cdx.json"
     install -D -m 0644 -t "$tree/share/mooncake" "$work/sbom.cdx.json"
 }
 
 add_manuals() {
-    local ctl=$tree/bin/mooncakectl share=$tree/share role
+    local ctl=("${run[@]}" "$tree/bin/mooncakectl") share=$tree/share role program
     mkdir -p "$share"/{bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}
-    "$ctl" completion bash >"$share/bash-completion/completions/mooncakectl"
-    "$ctl" completion zsh >"$share/zsh/site-functions/_mooncakectl"
-    "$ctl" completion fish >"$share/fish/vendor_completions.d/mooncakectl.fish"
-    "$ctl" man "$share/man/man1"
+    "${ctl[@]}" completion bash >"$share/bash-completion/completions/mooncakectl"
+    "${ctl[@]}" completion zsh >"$share/zsh/site-functions/_mooncakectl"
+    "${ctl[@]}" completion fish >"$share/fish/vendor_completions.d/mooncakectl.fish"
+    "${ctl[@]}" man "$share/man/man1"
     for role in master client; do
+        program=$work/mooncake_$role
+        printf '#!/usr/bin/env bash\nexec %s"$@"\n' "$(printf '%q ' "${run[@]}" "$tree/bin/mooncake_$role")" >"$program"
+        chmod +x "$program"
         # --help shows the value of RUST_LOG. sed keeps example lines and list items apart.
-        env -u RUST_LOG help2man --no-info --locale C.UTF-8 --name "Mooncake distribution $role" "$tree/bin/mooncake_$role" |
+        env -u RUST_LOG help2man --no-info --locale C.UTF-8 --name "Mooncake distribution $role" "$program" |
             sed -E '/^\.SH OPTIONS/,$ s/^(mooncake_[a-z]+ \\fB|\\- |[a-z_]+ = )/.br\n&/' >"$share/man/man1/mooncake_$role.1"
         printf 'complete -o default -W "%s" mooncake_%s\n' \
-            "$("$tree/bin/mooncake_$role" --help | sed -nE 's/^  (-., | {4})(--[a-z0-9-]+).*/\2/p' | xargs)" \
+            "$("$program" --help | sed -nE 's/^  (-., | {4})(--[a-z0-9-]+).*/\2/p' | xargs)" \
             "$role" >"$share/bash-completion/completions/mooncake_$role"
     done
     gzip -9n "$share"/man/man1/*.1
@@ -156,9 +173,7 @@ add_manuals() {
 
 # Moves the tarball's tree to /usr.
 build_deb() {
-    local root=$work/deb glibc
-    glibc=$(find "$tree" -type f \( -path "$tree/bin/*" -o -name '*.so.*' \) -exec readelf --version-info {} + |
-        grep -oP 'GLIBC_\K[0-9.]+' | sort -V | tail -n 1)
+    local root=$work/deb
     install -D -t "$root/DEBIAN" deploy/debian/{postinst,prerm,postrm}
     install -D -m 0644 -t "$root/etc/mooncake" deploy/config/*
     install -D -m 0644 deploy/systemd/logrotate.conf "$root/etc/logrotate.d/mooncake"
@@ -167,7 +182,7 @@ build_deb() {
     sed -i 's|/usr/local/bin/|/usr/bin/|g' "$root"/usr/lib/systemd/system/*
     find "$root/etc" -type f -printf '/etc/%P\n' | sort >"$root/DEBIAN/conffiles"
     (cd "$root" && find usr -type f -print0 | sort -z | xargs -0 md5sum >DEBIAN/md5sums)
-    sed -e "s/@VERSION@/$version/; s/@ARCH@/$(dpkg --print-architecture)/; s/@GLIBC@/$glibc/" \
+    sed -e "s/@VERSION@/$version/; s/@ARCH@/$debian_arch/; s/@GLIBC@/$glibc/" \
         -e "s/@SIZE@/$(du -sk --apparent-size "$root" | cut -f1)/" deploy/debian/control >"$root/DEBIAN/control"
     dpkg-deb --root-owner-group -Zgzip -z6 --build "$root" "$1" >/dev/null
 }
@@ -186,6 +201,10 @@ build_image() {
 }
 
 add_programs
+glibc=$(find "$tree" -type f \( -path "$tree/bin/*" -o -name '*.so.*' \) -exec readelf --version-info {} + |
+    grep -oP 'GLIBC_\K[0-9.]+' | sort -V | tail -n 1)
+[ -z "$portable" ] || dpkg --compare-versions "$glibc" le 2.28 ||
+    die "the programs need glibc $glibc. A portable package must be built by deploy/build-portable.sh"
 add_crate_licenses
 add_sbom
 add_manuals
@@ -196,14 +215,14 @@ cp -rL deploy/{config,compose,helm,monitoring} "$tree/share/mooncake"
 chmod -R u=rwX,go=rX "$tree"
 
 mkdir -p "$out"
-deb=${name}_${version}_$(dpkg --print-architecture).deb
+deb=${name}_${version}_$debian_arch.deb
 tar -C "$work" --sort=name --owner=0 --group=0 --mtime="@$SOURCE_DATE_EPOCH" -czf "$out/$release.tar.gz" "$release"
-wheel=$(deploy/wheel.sh "$tree/bin/mooncakectl" "$out" "$doc/licenses")
+wheel=$(STRIP=$strip MOONCAKE_VERSION=$version deploy/wheel.sh "$tree/bin/mooncakectl" "$out" "$doc/licenses")
 build_deb "$out/$deb"
 cp "$work/sbom.cdx.json" "$out/$release.cdx.json"
 files=("$release.tar.gz" "$deb" "${wheel##*/}" "$release.cdx.json")
 if [ "$all" ]; then
-    image=mooncake-image-$version-linux-$(uname -m)
+    image=mooncake-image-$version-linux-$arch
     build_image "$image"
     helm package deploy/helm/mooncake --version "$version" --app-version "$version" --destination "$out" >/dev/null
     files+=("$image.tar" "$image.cdx.json" "mooncake-$version.tgz")

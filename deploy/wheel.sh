@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Builds the Python wheel around a mooncakectl, and prints its path.
 # Usage: deploy/wheel.sh MOONCAKECTL OUTPUT_DIR [LICENSES_DIR]
+# A program for another architecture needs STRIP, the tool that strips it, and MOONCAKE_VERSION.
 set -euo pipefail
 umask 022
 ctl=$(realpath -e "${1:?usage: $0 MOONCAKECTL OUTPUT_DIR [LICENSES_DIR]}") out=$(realpath -m "${2:?an output directory}")
@@ -8,15 +9,17 @@ licenses=${3:+$(realpath -e "$3")}
 cd "$(dirname "$0")/.."
 scripts/setup.sh binutils patchelf python3-wheel >&2
 
-version=$("$ctl" --version | sed 's/.* //; s/+.*//')
+version=${MOONCAKE_VERSION:-$("$ctl" --version | sed 's/.* //; s/+.*//')}
+arch=$(uname -m)
+[[ $(readelf --file-header "$ctl") != *AArch64* ]] || arch=aarch64
 glibc=$(readelf --version-info "$ctl" | grep -oP 'GLIBC_\K[0-9]+\.[0-9]+' | sort -V | tail -n 1)
-tag=py3-none-manylinux_${glibc/./_}_$(uname -m) name=mooncake_distribution
+tag=py3-none-manylinux_${glibc/./_}_$arch name=mooncake_distribution
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 info=$work/$name-$version.dist-info
 
 install -D -m 0644 -t "$work/$name" python/$name/{*.py,py.typed}
-strip -o "$work/$name/mooncakectl" "$ctl"
+"${STRIP:-strip}" -o "$work/$name/mooncakectl" "$ctl"
 patchelf --remove-rpath "$work/$name/mooncakectl"
 install -D -m 0644 -t "$info/licenses" LICENSE
 [ -z "$licenses" ] || cp -r "$licenses/." "$info/licenses"
