@@ -11,7 +11,7 @@ cd "$(dirname "$0")"
 
 default=(fmt core)
 ci=(clippy shellcheck lint crash sabotage simulation tiers e2e chaos quickstart readme rdma)
-long=(engines ui monitoring openapi deploy kubernetes upgrade replay compat fuzz year)
+long=(engines ui monitoring openapi deploy kubernetes portable upgrade replay compat fuzz year)
 is_step() { [[ " ${default[*]} ${ci[*]} ${long[*]} " == *" $1 "* ]]; }
 only=()
 for name in "${@:-default}"; do
@@ -125,9 +125,9 @@ cores=$((cores < 4 ? cores : 4))
 step fmt cargo fmt --check
 step core cargo_test core $((2 * cores))
 step clippy cargo clippy --quiet --workspace --lib --bins --examples --tests --test e2e --test chaos -- -D warnings
-step shellcheck shellcheck -x scripts/test-{compat,deploy,engines,monitoring,openapi,readme,replay,sources,tiers,ui,upgrade}.sh \
+step shellcheck shellcheck -x scripts/test-{compat,deploy,engines,monitoring,openapi,portable,replay,sources,tiers,ui,upgrade}.sh \
     scripts/{bench-hub,bench-push,bench-sources,fuzz,lint,prerequisites,release-bin,training-tools}.sh fuzz/instrument.sh \
-    deploy/{package.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
+    deploy/{build-portable.sh,package.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
 step lint scripts/lint.sh
 step crash cargo_test crash 1
 step sabotage sabotage
@@ -136,7 +136,7 @@ start simulation cargo_test simulation "$cores"
 step e2e built cargo_test e2e $((2 * cores))
 step chaos built cargo_test chaos "$cores"
 step quickstart built scripts/test-quickstart.sh
-step readme built scripts/test-readme.sh "$bin"
+step readme built scripts/test-manual.py "$bin"
 collect simulation
 # In virtual machines; where this host cannot run any it says so, loudly.
 RDMA_TEST_BIN_DIR=$bin step rdma built rdma/vm/test.sh
@@ -149,6 +149,7 @@ step monitoring built scripts/test-monitoring.sh
 step openapi built scripts/test-openapi.sh "$bin"
 step deploy built scripts/test-deploy.sh
 step kubernetes built scripts/test-deploy.sh kubernetes
+step portable scripts/test-portable.sh
 step upgrade scripts/test-upgrade.sh
 step replay scripts/test-replay.sh
 step compat scripts/test-compat.sh

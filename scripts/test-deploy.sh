@@ -3,7 +3,7 @@
 # Usage: [MOONCAKE_BIN=DIR] scripts/test-deploy.sh [kubernetes] [PYTEST ARGUMENT...]
 #   kubernetes     test the Helm chart instead of the packages, the compose file and the runbook
 #   OLD_RELEASE    a directory with the programs of 493085f [default: build them, once]
-# docs/deploy.md and docs/kubernetes.md say what is real and what is simulated.
+# docs/results.md says what is real and what is simulated.
 set -euo pipefail
 [ -z "${MOONCAKE_BIN:-}" ] || MOONCAKE_BIN=$(realpath -- "$MOONCAKE_BIN")
 cd "$(dirname "$0")/.."
@@ -58,7 +58,7 @@ buildah inspect --type image localhost/mooncake >"$work/image.json"
 container=$(buildah from --pull-never localhost/mooncake)
 ln -s "$(buildah mount "$container")" "$work/image"
 
-tests=(deploy/tests/test_{release,containers,package,runbook}.py) model=
+tests=(deploy/tests/test_{release,containers,package,guides,runbook}.py) model=
 if [ "${1:-}" = kubernetes ]; then
     shift
     tests=(deploy/tests/test_{chart,kubernetes,rollouts}.py)
@@ -89,4 +89,5 @@ fi
 # The network has no route out, and every process and mount ends with the namespaces.
 unshare --net --pid --mount-proc --kill-child \
     env -i PATH="$tools/bin:$tools/containerd/usr/bin:/usr/sbin:/usr/bin" HOME="$work" DEPLOY_TEST_DIR="$work" REAL_MODEL="$model" \
+    MOONCAKE_WRITE_GOLDEN="${MOONCAKE_WRITE_GOLDEN:-}" \
     python3 -B -m pytest -p no:cacheprovider --basetemp "$work/tmp" --tb=short -v "${tests[@]}" "$@"

@@ -1,4 +1,4 @@
-# Three masters behind HAProxy and two nodes on one host, with TLS and tokens. See docs/deploy.md.
+# Three masters behind HAProxy and two nodes on one host, with TLS and tokens. See docs/containers.md.
 #   docker compose up -d
 #   docker compose run --rm ctl distribute hf://distilbert/distilgpt2 --all --watch
 name: mooncake

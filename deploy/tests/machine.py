@@ -4,8 +4,8 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+from manual import examples
 from sandbox import (
-    REPO,
     WORK,
     Host,
     Sandbox,
@@ -22,9 +22,11 @@ CAPABILITIES = "CHOWN DAC_OVERRIDE FOWNER KILL MKNOD SETGID SETUID SETPCAP SYS_A
 
 
 def documented(heading: str) -> str:
-    """The first shell example below a heading of docs/deploy.md."""
-    section = (REPO / "docs/deploy.md").read_text().split(f"# {heading}\n")[1]
-    return section.split("```sh\n")[1].split("```")[0]
+    """The commands below a heading of docs/install.md or docs/deploy.md."""
+    found = (*examples("docs/install.md"), *examples("docs/deploy.md"))
+    commands = [f"{e.command.strip()}\n" for e in found if e.heading == heading]
+    assert commands, heading
+    return "".join(commands)
 
 
 class Machine(Host):
@@ -102,9 +104,12 @@ def wait_until_ready(machine: Machine, port: int = 9003) -> None:
 
 
 def start_cluster(
-    workstation: Machine, masters: list[Machine], nodes: list[Machine]
+    workstation: Machine,
+    masters: list[Machine],
+    nodes: list[Machine],
+    last_step: bool = True,
 ) -> Path:
-    """Returns the model that it distributed."""
+    """Returns the model that the last step distributes."""
     workstation.sh(documented("1. Create the credentials"))
     model = make_model(workstation.root / "srv/models/llama")
     for machine in {*masters, *nodes} - {workstation}:
@@ -119,5 +124,6 @@ def start_cluster(
         wait_until_ready(machine)
     for machine in nodes:
         wait_until_ready(machine, 9300)
-    workstation.sh(documented("4. Distribute a model"))
+    if last_step:
+        workstation.sh(documented("4. Distribute a model"))
     return model

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import time
 from pathlib import Path
 from urllib.error import HTTPError
@@ -15,13 +16,24 @@ from installation import (
     DOMAIN,
     DRIVER,
     IMAGE,
+    SOURCE,
     STORE,
     Installation,
     apply,
     pin,
 )
 from kube import CORE, NAMESPACE, NODES, Cluster
-from sandbox import REPO, Sandbox, assert_closed, assert_staged, make_model, run, status
+from manual import Reader, examples
+from sandbox import (
+    REPO,
+    VERSION,
+    Sandbox,
+    assert_closed,
+    assert_staged,
+    make_model,
+    run,
+    status,
+)
 
 ENGINE = "trap exit TERM; cp /model/current/model.safetensors /model/loaded; echo loaded; sleep infinity & wait"
 VALUES = {
@@ -480,29 +492,53 @@ def test_own_certificates(sandbox: Sandbox, release: Path) -> None:
     chart.cluster.until("the new certificates", lambda: min(expiries()) > before)
 
 
-def test_drill(sandbox: Sandbox, release: Path) -> None:
-    client = {**CLIENT, "allowSource": ["push://"]}
-    drill = {"enabled": True, "args": ["--duration", "2s", "--rounds", 2]}
-    chart = Installation(Cluster(sandbox), {"client": client, "drill": drill})
-    chart.wait()
-    assert not chart.cluster.of("drill"), "an installation started it"
-    run("helm", "test", "mooncake")
-    assert run("kubectl", "logs", "job/mooncake-drill").count("took over") == 2
-
-    (chart.dir / "ca.crt").write_text(chart.secret("mooncake-generated-node", "ca.crt"))
-    token = chart.secret("mooncake-generated-admin-token", "token")
-    (example,) = re.findall(
-        r".*--fault 'kubectl.*", (REPO / "docs/drill.md").read_text()
+def test_guide(sandbox: Sandbox, release: Path) -> None:
+    """Types docs/kubernetes.md, with this test's namespace, image and source."""
+    cluster = Cluster(sandbox)
+    (sandbox.dir / "deploy").symlink_to(REPO / "deploy")
+    client = {**CLIENT, "allowSource": ["/models", "push://"]}
+    drill = {"args": ["--duration", "2s", "--rounds", 2]}
+    (sandbox.dir / "test.yaml").write_text(
+        json.dumps({"client": client, "drill": drill})
     )
-    example = example.replace("-n mooncake", f"-n {NAMESPACE}")
+    model = make_model(sandbox.dir / "m")
+    for node in cluster.nodes.values():
+        shutil.copytree(model, node.path(SOURCE) / "team-a/m")
+    run("kubectl", "label", "nodes", "gpu-a", "pool=h100")
+    run("kubectl", "create", "namespace", "team-a")
+    changes = {
+        "create namespace mooncake": "create namespace unused",
+        "-n mooncake": f"-n {NAMESPACE}",
+        "namespace mooncake": f"namespace {NAMESPACE}",
+        "mooncake.svc": f"{NAMESPACE}.svc",
+        "REGISTRY/": "",
+        "=TAG": f"={VERSION}",
+        "-f values.yaml": "-f values.yaml -f test.yaml",
+        "hf://distilbert/distilgpt2": "file:///models/team-a/m",
+        "hf://distilbert/": "/models/team-a/",
+    }
     # Nothing routes a Service here.
     hosts = (f"mooncake-master-{n}.mooncake-master.{DOMAIN}" for n in range(3))
-    endpoints = ",".join(f"https://{host}:9003" for host in hosts)
-    chart.sh(
-        f"export MOONCAKE_ENDPOINTS={endpoints} MOONCAKE_CA_FILE=ca.crt MOONCAKE_TOKEN={token}\n"
-        f"{example} --yes >&2",
-        release,
+    token = "kubectl get secret mooncake-generated-admin-token --template='{{.data.token | base64decode}}'"
+    caller = (
+        f"export MOONCAKE_ENDPOINTS={','.join(f'https://{host}:9003' for host in hosts)} "
+        f"MOONCAKE_CA_FILE=ca.crt MOONCAKE_TOKEN=$({token})\n'{release}'/bin/"
     )
+    reader = Reader(lambda _, script: ["env", "-C", sandbox.dir, "bash", "-ec", script])
+    for example in examples("docs/kubernetes.md"):
+        for old, new in changes.items():
+            example.command = example.command.replace(old, new)
+        if example.command.startswith("mooncakectl cluster drill"):
+            example.command = f"{caller}{example.command.strip()} --yes"
+        # test_adoption_backup_and_restore runs that one.
+        if example.heading != "Restore":
+            reader.run(example)
+        if example.heading == "Test failover" and "helm" in example.command:
+            assert run("kubectl", "logs", "job/mooncake-drill").count("took over") == 2
+        elif example.heading == "Use a gated model":
+            assert not cluster.of("drill"), "an installation started it"
+    assert_staged(model, [cluster.nodes["gpu-a"].path(STORE)])
+    assert (sandbox.dir / "backup.mcb").stat().st_size
 
 
 def test_adoption_backup_and_restore(sandbox: Sandbox) -> None:

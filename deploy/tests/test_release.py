@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 
 import yaml
+from machine import documented
 from sandbox import IMAGE, REPO, VERSION, WORK, run
 
 DIST = WORK / "dist"
@@ -43,13 +44,23 @@ def test_versions_agree(release: Path) -> None:
     assert tag in run("helm", "template", DIST / f"mooncake-{VERSION}.tgz")
     chart = yaml.safe_load((REPO / "deploy/helm/mooncake/Chart.yaml").read_text())
     assert chart["version"] == chart["appVersion"] == VERSION
-    for path in "deploy/compose/compose.yaml", "deploy/Dockerfile", "docs/deploy.md":
+    for path in (
+        "deploy/compose/compose.yaml",
+        "deploy/Dockerfile",
+        "docs/containers.md",
+    ):
         assert tag in (REPO / path).read_text(), path
 
 
 def test_the_wheel_carries_the_program(release: Path, tmp_path: Path) -> None:
     run("python3", "-m", "venv", tmp_path)
-    run(tmp_path / "bin/pip", "install", "--no-index", *DIST.glob("*.whl"))
+    run(
+        "bash",
+        "-ec",
+        f'. "$0"; {documented("Wheel")}',
+        tmp_path / "bin/activate",
+        cwd=WORK,
+    )
     version = run(release / "bin/mooncakectl", "--version")
     assert run(tmp_path / "bin/mooncakectl", "--version") == version
     script = "import mooncake_distribution as m; m.push('-absent', selector={})"

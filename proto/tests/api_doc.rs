@@ -20,7 +20,7 @@ fn every_error_code_is_documented_with_its_status() {
         .collect();
 
     let mut documented = BTreeSet::new();
-    let (_, table) = include_str!("../../docs/api.md")
+    let (_, table) = include_str!("../../docs/reference/api.md")
         .split_once("| Status | Code |")
         .unwrap();
     for row in table.lines().skip(2).take_while(|line| line.starts_with('|')) {
@@ -38,7 +38,7 @@ fn every_error_code_is_documented_with_its_status() {
     let different: Vec<_> = actual.symmetric_difference(&documented).collect();
     assert!(
         different.is_empty(),
-        "docs/api.md and ProblemCode differ in {different:?}"
+        "docs/reference/api.md and ProblemCode differ in {different:?}"
     );
 }
 

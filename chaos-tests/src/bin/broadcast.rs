@@ -24,7 +24,7 @@ use std::{
 /// Distributes a file from a seed to all followers over shaped links, and lets other tools do the same.
 ///
 /// The bound is S/B: the size by what one plain TCP stream brings on the same testbed. Exit code 0: all that is wanted
-/// of the rows measured holds (docs/performance.md lists it); 2: some of it does not, and is named; 1: it could not be
+/// of the rows measured holds; 2: some of it does not, and is named; 1: it could not be
 /// measured. Needs root, Debian's iproute2 and nftables, and what the peers need: aria2, nginx-light and curl, socat, rsync, zstd.
 /// Ctrl-C prints what was measured so far and removes all of it.
 #[derive(Parser)]

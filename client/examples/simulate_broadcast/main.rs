@@ -1,6 +1,6 @@
 //! How long a broadcast takes, by simulation: `cargo run --release -p mooncake-client --example simulate_broadcast`.
 //!
-//! Without arguments it runs the scenarios of `docs/performance.md`; `--scenario` picks some of them, and with
+//! Without arguments it runs all scenarios; `--scenario` picks some of them, and with
 //! `--nodes` one of your own is run. `--json` prints one object a line. Exit code 2 if something does not hold that
 //! must: it says what.
 

@@ -1,4 +1,4 @@
-//! The scenarios of `docs/performance.md`.
+//! The scenarios and their targets.
 
 use mooncake_client::swarm::simulation::{NodeSpec, Report, Scenario};
 
