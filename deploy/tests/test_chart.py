@@ -497,7 +497,7 @@ def test_guide(sandbox: Sandbox, release: Path) -> None:
     cluster = Cluster(sandbox)
     (sandbox.dir / "deploy").symlink_to(REPO / "deploy")
     client = {**CLIENT, "allowSource": ["/models", "push://"]}
-    drill = {"args": ["--duration", "2s", "--rounds", 2]}
+    drill = {"enabled": True, "args": ["--duration", "2s", "--rounds", 2]}
     (sandbox.dir / "test.yaml").write_text(
         json.dumps({"client": client, "drill": drill})
     )

@@ -40,7 +40,8 @@ def test_documented_cluster(boot: Boot) -> None:
 
     model = start_cluster(m1, [m1, m2, m3], [n1, n2])
     assert_closed(f"{m1.ip}:9003", f"{n1.ip}:9300")
-    assert any("llama" in m.sh("cat /var/log/mooncake/audit.log") for m in (m1, m2, m3))
+    audit = "".join(m.sh("cat /var/log/mooncake/audit.log") for m in (m1, m2, m3))
+    assert re.search(r'"caller":"\(admin-token-file\)".*llama', audit), audit
     m2.sh(
         "systemctl start mooncake-backup; mooncake_master snapshot verify /var/lib/mooncake-backup/*.mcb"
     )
