@@ -50,8 +50,6 @@ codes! {
     NotEnoughSpace = "not_enough_space",
     OrderUnreadable = "order_unreadable",
     Overloaded = "overloaded",
-    PeerRefused = "peer_refused",
-    PeerUnreachable = "peer_unreachable",
     PushAbandoned = "push_abandoned",
     RedirectRefused = "redirect_refused",
     ReservedName = "reserved_name",
@@ -77,4 +75,7 @@ codes! {
     Timeout = "timeout",
     TooManyRedirects = "too_many_redirects",
     Unavailable = "unavailable",
+    // New codes go last, so that the released ones keep their discriminants.
+    PeerRefused = "peer_refused",
+    PeerUnreachable = "peer_unreachable",
 }
