@@ -13,6 +13,7 @@ use crate::{
     metrics::{self, state_name},
     policy::{Caller, Policy},
     session::Status,
+    source::AllowList,
     store::{Artifact, ArtifactState, Store},
 };
 use axum::{
@@ -86,7 +87,7 @@ pub struct Http {
     tls: Option<Tls>,
     pub(crate) policy: Policy,
     pub(crate) catalog: watch::Receiver<Arc<NodeCatalog>>,
-    pub(crate) allowed_sources: usize,
+    pub(crate) allow: Arc<AllowList>,
     pub(crate) access_log: AccessLog,
     pub(crate) engines: Engines,
     pub(crate) push_secret: Bytes,
@@ -118,7 +119,7 @@ impl Http {
             tls: None,
             policy: Policy::default(),
             catalog: watch::channel(Arc::default()).1,
-            allowed_sources: 0,
+            allow: Arc::default(),
             access_log: AccessLog::default(),
             engines: Engines::default(),
             push_secret: Bytes::new(),
@@ -332,7 +333,7 @@ async fn show_metrics(State(http): State<Http>) -> Response {
     let mut gauges = vec![(
         "allowed_sources",
         "Number of --allow-source prefixes",
-        http.allowed_sources as u64,
+        http.allow.len() as u64,
     )];
     gauges.push(("store_evicts", "1 with --evict", http.store.evicts().into()));
     gauges.extend(http.tls.as_ref().map(|tls| {
@@ -343,7 +344,13 @@ async fn show_metrics(State(http): State<Http>) -> Response {
         )
     }));
     let policy = http.policy.current().unwrap_or_default();
+    let allow = http.allow.clone();
     match look(&http.limits.looks, move || {
+        gauges.push((
+            "broken_source_credentials",
+            "Files of --source-credentials that are unreadable or have no complete login",
+            allow.count_broken_credentials() as _,
+        ));
         let inherited = policy
             .inherited_pins
             .iter()

@@ -233,7 +233,7 @@ impl Node {
             vital.spawn(until(stop.clone(), hub.serve(listener, tls.clone())));
         }
 
-        let allowed_sources = settings.allow.len();
+        let allow = Arc::new(settings.allow.clone());
         for key in trust.keys() {
             tracing::info!(%key, "staging only models that a trusted key has signed");
         }
@@ -307,7 +307,7 @@ impl Node {
         (http.access_log, http.inboxes) = (access_log, sources.inboxes.clone());
         (http.policy, http.engines, http.push_secret) = (leader.policy, leader.engines, leader.push_secret);
         http.catalog = publisher.catalog();
-        http.allowed_sources = allowed_sources;
+        http.allow = allow;
         let (server, server_stop) = (http.clone(), stop.clone());
         vital.spawn(async move {
             server.serve(http_listener, server_stop).await;

@@ -126,8 +126,11 @@ async fn two_networks_download_once_each_across_a_leaders_death_and_then_repair(
         )
     })
     .await?;
-    let (_, diagnosis) = site.ctl("doctor").await?;
-    assert!(diagnosis.contains("as behind NAT"), "{diagnosis}");
+    let from = site.bed.network.door();
+    let unreachable = site.bed.network.add_rule(&client_host(0), Rule::Drop { from })?;
+    let (code, diagnosis) = site.ctl("doctor").await?;
+    assert!(code == 0 && diagnosis.contains("as behind NAT"), "{diagnosis}");
+    site.bed.network.remove_rules(&[unreachable])?;
 
     site.bed.source()?.limit_rate(Some(BYTES / 4));
     site.create_pin().await?;

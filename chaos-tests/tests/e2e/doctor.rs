@@ -173,6 +173,18 @@ async fn faults_of_nodes() -> Result<()> {
         .await?;
 
     client.terminate(JOB).await?;
+    let login = tempfile::NamedTempFile::new()?;
+    client.start_with(&[format!(
+        "--source-credentials=hf://org={}",
+        login.path().display()
+    )])?;
+    operator
+        .finds(&[["source_credentials_broken", &other, "--check-config"]])
+        .await?;
+    std::fs::write(login.path(), "HF_TOKEN=token")?;
+    operator.finds(&[]).await?;
+
+    client.terminate(JOB).await?;
     for (name, value) in shifted_clock("+10m") {
         client.set_env(name, value);
     }

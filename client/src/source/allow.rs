@@ -225,6 +225,11 @@ impl AllowList {
         self.credentials.check()
     }
 
+    /// How many credential files cannot be used now. Blocking.
+    pub(crate) fn count_broken_credentials(&self) -> usize {
+        self.credentials.count_broken()
+    }
+
     pub(super) fn credentials(&self) -> &Credentials {
         &self.credentials
     }

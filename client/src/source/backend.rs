@@ -79,6 +79,8 @@ pub(super) struct Tree {
     /// The id of a commit or an artifact, and how many files it has. Without one, the entries give the revision.
     pub(super) whole: Option<(String, usize)>,
     pub(super) entries: Vec<Entry>,
+    /// Whatever else tells this version from one with the same location and entries. Usually empty.
+    pub(super) discriminator: String,
     pub(super) warnings: Vec<Warning>,
     /// The commit of a hub source, and the branch or tag that named it.
     pub(super) commit: Option<(CommitTree, Option<String>)>,

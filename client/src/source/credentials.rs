@@ -234,6 +234,11 @@ impl Credentials {
         errors
     }
 
+    /// How many files cannot be used now. Blocking.
+    pub(super) fn count_broken(&self) -> usize {
+        self.0.iter().filter(|file| file.read().is_err()).count()
+    }
+
     /// `None` if the environment applies.
     pub(super) fn find(&self, source: &Url) -> Option<&Arc<CredentialFile>> {
         self.0.iter().find(|file| file.covers(source))

@@ -80,7 +80,7 @@ pub(crate) async fn list_source(
         TaskFailure::transient(Code::SourceUnavailable, message)
     })??;
     // ETags and timestamps identify content only within one location.
-    let scope = provenance::identity(&location).to_string();
+    let scope = format!("{}{}", provenance::identity(&location), tree.discriminator);
     let derived = ModelSpec {
         model_id: Some(tree.model_id),
         revision: Some(match &tree.whole {

@@ -74,6 +74,7 @@ impl backend::Source for Local {
                 .into(),
         });
         Ok(Tree {
+            discriminator: String::new(),
             provider: "local",
             model_id: tree.name,
             whole: None,

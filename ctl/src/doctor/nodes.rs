@@ -7,7 +7,7 @@ use super::{
 };
 use crate::output::{bytes, name};
 use mooncake_proto::api::NodeStatus;
-use std::collections::HashMap;
+use std::{collections::HashMap, io::ErrorKind};
 
 /// The `MooncakeStoreAlmostFull` alert has the same threshold.
 const MIN_FREE_PERCENT: u64 = 5;
@@ -118,25 +118,26 @@ pub(super) fn addresses(survey: &Survey, check: &mut Check) {
             "Set its --advertise-address to an address that other nodes can reach, and open that port";
         let effect = "Other nodes cannot connect to it, as behind NAT or a firewall. It receives models, but supplies none and \
                       cannot keep a last copy";
-        match (cause, survey.outbound_only_nodes.contains(&view.node_id)) {
-            (Some(error), is_outbound_only) => {
-                let effect = if is_outbound_only {
-                    format!(". {effect}")
-                } else {
-                    String::new()
-                };
-                check.fail(
-                    "address_unreachable",
-                    format!("{advertises}, which is unreachable from here: {error}{effect}"),
-                    remedy,
-                );
-            }
-            (None, true) => check.warn(
-                "node_accepts_no_connections",
-                format!("{advertises}. {effect}"),
+        let is_outbound_only = survey.outbound_only_nodes.contains(&view.node_id);
+        let effect = if is_outbound_only {
+            format!(". {effect}")
+        } else {
+            String::new()
+        };
+        match cause {
+            // The host responds, so it is not behind NAT or in another network.
+            Some(error) if host.scrape.is_ok() || error.kind() == ErrorKind::ConnectionRefused => check.fail(
+                "address_unreachable",
+                format!("{advertises}, which is unreachable from here: {error}{effect}"),
                 remedy,
             ),
-            (None, false) => {}
+            _ if is_outbound_only => check.warn("node_accepts_no_connections", format!("{advertises}{effect}"), remedy),
+            Some(error) => check.warn(
+                "address_unreachable",
+                format!("{advertises}, to which this machine has no route: {error}"),
+                "If the node is in another network, run doctor there too. Otherwise, correct its --advertise-address",
+            ),
+            None => {}
         }
     }
 }
@@ -195,6 +196,16 @@ pub(super) fn storage(survey: &Survey, check: &mut Check) {
 pub(super) fn sources(survey: &Survey, check: &mut Check) {
     const METRIC: &str = "allowed_sources";
     let nodes = running(survey, check);
+    for Node { host, .. } in &nodes {
+        let scrape = host.scrape.as_ref().ok();
+        if let Some(count @ 1..) = scrape.and_then(|scrape| scrape.gauge("broken_source_credentials")) {
+            check.warn(
+                "source_credentials_broken",
+                format!("{} cannot use {count} of its --source-credentials, so it cannot read their sources", host.name),
+                "Run its mooncake_client with --check-config to see why, and correct the file; no restart is needed",
+            );
+        }
+    }
     let scrapes = nodes.iter().filter_map(|node| node.host.scrape.as_ref().ok());
     let seeds = scrapes.filter(|scrape| scrape.gauge(METRIC) > Some(0)).count();
     check.summary = format!("{seeds} of {} nodes may read sources", nodes.len());

@@ -46,6 +46,53 @@ async fn a_gateway_with_empty_etags_and_ranges_as_200_serves_each_version() -> R
     Ok(())
 }
 
+#[tokio::test]
+async fn the_same_modification_time_on_another_endpoint_is_another_version() -> Result<()> {
+    let mut cluster = cluster_of(1, &["s3://"], &[]).await?;
+    let mut revisions = Vec::new();
+    for _ in 0..2 {
+        let store = Router::new()
+            .fallback(gateway)
+            .with_state(Arc::new(AtomicU8::new(1)));
+        let (url, server) = serve(store).await?;
+        restart(
+            &mut cluster,
+            0,
+            &[("AWS_ENDPOINT_URL", &url), ("AWS_SKIP_SIGNATURE", "true")],
+        )
+        .await?;
+        let job = cluster.complete(&request("s3://bucket/m/"), JOB).await?;
+        revisions.push((
+            job["model_ref"]["revision"]
+                .as_str()
+                .context("a revision")?
+                .to_owned(),
+            server,
+        ));
+    }
+    assert_ne!(revisions[0].0, revisions[1].0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_changed_weak_etag_is_a_new_version_despite_the_same_date() -> Result<()> {
+    let respond = async |State(version): State<Arc<AtomicU8>>, request: Request| {
+        let version = version.load(Ordering::SeqCst);
+        let date = "Mon, 01 Jan 2024 00:00:00 GMT".to_owned();
+        let headers = [("etag", format!("W/\"{version}\"")), ("last-modified", date)];
+        (headers, ranged(&request, &[version; 100])).into_response()
+    };
+    let version = Arc::new(AtomicU8::new(1));
+    let (url, _server) = serve(Router::new().fallback(respond).with_state(version.clone())).await?;
+    let mut cluster = cluster(&[&url], &[]).await?;
+    for byte in [1, 2] {
+        version.store(byte, Ordering::SeqCst);
+        let model = directory(&[("w.bin", &[byte; 100])])?;
+        distribute(&mut cluster, &request(&format!("{url}/w.bin")), model.path()).await?;
+    }
+    Ok(())
+}
+
 /// Has the public repository `org/m`, and refuses every token.
 async fn hub(request: Request) -> Response {
     let path = request.uri().path();

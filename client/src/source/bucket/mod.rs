@@ -14,7 +14,7 @@ use super::{
     http::{self, Endpoint, Fetcher, Trouble, retrying},
     limits, listing,
 };
-use crate::task::TaskFailure;
+use crate::task::{TaskFailure, blocking};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -52,6 +52,15 @@ fn is_unversioned(entry: &Entry) -> bool {
         .and_then(|version| version.strip_prefix(MODIFIED));
     let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     time.is_some_and(|time| !(1..now_s.saturating_sub(1)).contains(&time.parse().unwrap_or(0)))
+}
+
+/// Whether the entry's version has too many random digits to occur in another store by chance, like an MD5 or Azure's clock.
+/// The revision of such entries omits the endpoint, so that nodes that reach one store by different names agree on it.
+fn is_unique_across_stores(entry: &Entry) -> bool {
+    const MIN_HEX_DIGITS: usize = 15;
+    let checksum = entry.checksum.as_deref().unwrap_or_default();
+    let mut runs = checksum.split(|c: char| !c.is_ascii_hexdigit());
+    runs.any(|run| run.len() >= MIN_HEX_DIGITS)
 }
 
 /// The directory in which every file that is pinned to a version has its path as its key: its URL, a space, and a digest of
@@ -325,7 +334,13 @@ impl Source for Object {
                 "the store sends no usable ETag, and a modification time is missing or has only just passed",
             ));
         }
+        let mut discriminator = String::new();
+        if !entries.iter().all(is_unique_across_stores) {
+            let (allow, url) = (lister.allow.clone(), self.url.clone());
+            discriminator = blocking(move || allow.credentials().endpoint(&url).unwrap_or_default()).await?;
+        }
         Ok(Tree {
+            discriminator,
             provider: self.scheme,
             model_id,
             whole: None,

@@ -138,6 +138,13 @@ impl Version {
             .then(|| httpdate::fmt_http_date(modified))
     }
 
+    /// The ETag if it is weak, otherwise nothing. It cannot prove that the content is the same, but a change proves that it
+    /// is not.
+    pub(super) fn weak_etag(&self) -> String {
+        let tag = self.etag.as_ref().and_then(|tag| tag.to_str().ok());
+        tag.filter(|tag| tag.starts_with("W/")).unwrap_or_default().into()
+    }
+
     /// The precondition for further requests. Weak tags never match `If-Match`.
     pub(super) fn condition(&self) -> Option<(HeaderName, HeaderValue)> {
         use reqwest::header::{IF_MATCH, IF_UNMODIFIED_SINCE};

@@ -557,7 +557,7 @@ impl Transfer<'_> {
             // A validator is specific to one resource, and a redirect may lead to another next time.
             let scoped = validator
                 .as_ref()
-                .map(|value| format!("{} {value}", answer.url().path()));
+                .map(|value| format!("{} {value}{}", answer.url().path(), version.weak_etag()));
             *self.version.lock() = Some((version, validator));
             return provenance::bind(self.context, self.file, scoped).await;
         };

@@ -40,7 +40,8 @@ impl Source for Web {
             return Err(SourceError::Invalid(DIRECTORY));
         }
         let size = super::size_of(&response);
-        let version = Version::of(headers).strong_validator();
+        let response_version = Version::of(headers);
+        let version = response_version.strong_validator();
         filter.accept(name)?;
         let mut entries = vec![Entry {
             path: name.into(),
@@ -62,6 +63,7 @@ impl Source for Web {
             });
         }
         Ok(Tree {
+            discriminator: response_version.weak_etag(),
             commit: None,
             provider: "http",
             model_id: listing::stem(name),

@@ -347,6 +347,7 @@ impl Source for HubPath {
         }
         let name = Some(short_ref(&self.revision)).filter(|name| !abbreviates(name, &sha));
         Ok(Tree {
+            discriminator: String::new(),
             provider: HUB_PROVIDER,
             model_id: given_id,
             whole: Some((sha.clone(), commit_files)),

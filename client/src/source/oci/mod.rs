@@ -260,6 +260,7 @@ impl Source for Reference {
             detail: format!("skipped part of the artifact: {why}"),
         }));
         Ok(Tree {
+            discriminator: String::new(),
             provider: "oci",
             model_id: self.repository.clone(),
             whole: Some((digest.to_string(), all_files - unnamed.len())),

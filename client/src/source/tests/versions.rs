@@ -25,6 +25,7 @@ async fn only_the_same_version_of_the_same_object_is_resumed() {
     let (one, two, weak) = ("\nETag: \"1\"", "\nETag: \"2\"", "\nETag: W/\"1\"");
     let old = "\nLast-Modified: Sun, 06 Nov 1994 08:49:37 GMT\nDate: Mon, 07 Nov 1994 08:49:37 GMT";
     let fresh = "\nLast-Modified: Sun, 06 Nov 1994 08:49:37 GMT\nDate: Sun, 06 Nov 1994 08:49:37 GMT";
+    let [old_weak_one, old_weak_two] = [1, 2].map(|tag| &*format!("{old}\nETag: W/\"{tag}\"").leak());
     for case @ (paths, headers, resumes) in [
         (["f", "f"], [one, one], true),
         (["f", "f"], [old, old], true),
@@ -43,6 +44,8 @@ async fn only_the_same_version_of_the_same_object_is_resumed() {
         (["f", "f"], ["", ""], false),
         (["f", "f"], [weak, weak], false),
         (["f", "f"], [fresh, fresh], false),
+        (["f", "f"], [old_weak_one, old_weak_one], true),
+        (["f", "f"], [old_weak_one, old_weak_two], false),
     ] {
         for missing in [&[2, 7][..], &[]] {
             let served = Arc::new(Mutex::new((noise(SIZE, 1), headers[0])));
