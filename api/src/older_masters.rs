@@ -123,6 +123,7 @@ impl Client {
                 .as_ref()
                 .is_err_and(|error| error.is(ProblemCode::InvalidJson))
             {
+                true if request.retry => request.to_mut().retry = false,
                 true if request.typed_source.is_some() => request.to_mut().typed_source = None,
                 true if !request.filters.is_empty() => request.to_mut().filters.clear(),
                 _ => break response,

@@ -12,6 +12,8 @@ pub(crate) use lifecycle::refs;
 pub use lifecycle::{deleted, deletions, drain, model, preview};
 pub(crate) use node::{NodeDetails, node_details};
 
+pub use mooncake_proto::text::bytes;
+
 use crate::{cli::Format, error::Failure};
 use comfy_table::{Cell, Color};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -71,22 +73,6 @@ pub fn bytes_bar(total: u64, what: &'static str) -> ProgressBar {
     let style = "{msg} {bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta} left";
     bar.set_style(ProgressStyle::with_template(style).expect("a valid template"));
     bar.with_message(what)
-}
-
-/// Bytes for people, e.g. `1.5 GiB`.
-pub fn bytes(n: u64) -> String {
-    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut value = n as f64;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 {
-        format!("{n} B")
-    } else {
-        format!("{value:.1} {}", UNITS[unit])
-    }
 }
 
 /// Whole per cent, 100 only when everything is there.

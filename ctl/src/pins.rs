@@ -24,10 +24,11 @@ use args::{ChangeArgs, PinCommand};
 use mooncake_files::{check_model, is_incomplete};
 use mooncake_proto::{
     api::{
-        PinApplied, PinDetails, PinOutcome, PinRequest, PinSpec, PinStatus, PinView, ProblemCode,
-        RollbackPin, SourceOptions, TransferPin, VersionOrigin, Wait, Warning,
+        PinApplied, PinDetails, PinList, PinOutcome, PinRequest, PinSpec, PinStatus, PinView, ProblemCode,
+        RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin, Wait, Warning,
     },
     ids::ModelRef,
+    names::typed_name,
     text::escape,
 };
 use std::{
@@ -64,7 +65,10 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             let page = api.pin_page().await?;
             // Older masters list no details, so the JSON would show their defaults as facts.
             match page.pins.iter().any(|details| details.summary.is_empty()) {
-                true => print(format, &api.pins().await?, |_| output::list(&page)),
+                true => {
+                    let pins = page.pins.iter().map(|details| details.pin.clone()).collect();
+                    print(format, &PinList { pins }, |_| output::list(&page));
+                }
                 false => print(format, &page, output::list),
             }
         }
@@ -99,6 +103,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             args.settings(earlier.settings.clone())?;
             let (mut request, pin) = request(api, name, source.as_deref(), args, change.dry_run).await?;
             let pin = pin.unwrap_or(earlier);
+            request.pin.retry = pin.status == PinStatus::Failing;
             request.pin.settings = args.settings(pin.settings)?;
             request.pin.if_generation = Some(pin.generation);
             submit(api, request, *change, format).await?;
@@ -427,11 +432,17 @@ async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<(Pi
 }
 
 async fn submit(api: &Api, request: Request, change: ChangeArgs, format: Format) -> Result<(), Failure> {
+    let typed = request.pin.typed_source.clone().or(request.pin.source.clone());
     let (mut applied, did) = send(api, request, change).await?;
     if change.watch {
         applied.pin = wait(api, applied.pin, did).await?;
     }
-    let origins = origins(api, &applied.pin.name, format).await;
+    let mut origins = origins(api, &applied.pin.name, format).await;
+    if let Some(typed) = typed.filter(|_| change.dry_run) {
+        let mut origin = VersionOrigin::new(applied.pin.wanted().model_ref.clone(), VersionKind::Source);
+        origin.name = typed_name(&typed, &origin.model_ref).map(Into::into);
+        origins.insert(0, origin);
+    }
     print(format, &applied, |applied| {
         output::outcome(applied) + "\n" + &output::details(&applied.pin, &origins)
     });
@@ -532,7 +543,7 @@ async fn poll(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failur
         Some(_) if change != Change::Targets => Some(1),
         _ => (change != Change::None && pin.settings.count.is_none()).then_some(pin.nodes),
     };
-    let (mut shown, mut reported, mut asked) = (String::new(), Reported::default(), Instant::now());
+    let (mut reported, mut asked) = (Reported::default(), Instant::now());
     let (is_update, mut pause) = (pin.pending.is_some(), FIRST_POLL_INTERVAL);
     let mut meter = Meter::new(format!("mooncakectl: pin {name}"));
     loop {
@@ -573,12 +584,8 @@ async fn poll(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failur
         if pin.status == PinStatus::Ready || is_min_ready || (pin.pending.is_none() && has_enough) {
             return Ok(pin);
         }
-        let status = output::progress(&pin);
-        if status != shown {
-            meter.note(&status);
-            shown = status;
-        }
-        progress.inspect(|progress| meter.show(progress));
+        meter.set_status(output::progress(&pin));
+        progress.inspect(|progress| meter.show(progress, ""));
         if asked.elapsed() >= REASONS_INTERVAL {
             for line in reported.news(&reasons(api, &pin).await) {
                 meter.note(&line);

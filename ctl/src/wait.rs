@@ -145,7 +145,7 @@ async fn poll(
         if printed.insert(without_digits(&reason)) {
             meter.note(&reason);
         }
-        transfer.progress().inspect(|progress| meter.show(progress));
+        transfer.progress().inspect(|progress| meter.show(progress, ""));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

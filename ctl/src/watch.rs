@@ -4,12 +4,8 @@ use crate::{
     api::Api,
     cli::Format,
     error::Failure,
-    output::{
-        self, bytes, name, percent,
-        waiting::{self, Reported},
-    },
+    output::{self, meter::Meter, name, waiting::Reported},
 };
-use indicatif::{ProgressBar, ProgressStyle};
 use mooncake_proto::{
     api::{JobDetails, JobSnapshot, JobStatus, PlacementState, Warning},
     ids::JobId,
@@ -23,10 +19,6 @@ const WAIT_BAR: Duration = Duration::from_secs(1);
 const WAIT_LINES: Duration = Duration::from_secs(5);
 /// How long unreachable masters are waited for: transfers go on without them.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// A line of progress is worth it after so many per cent.
-const LINE_EVERY_PERCENT: u64 = 10;
-/// Lines of reasons below the bar.
-const BAR_REASONS: usize = 4;
 
 /// One look at a job.
 pub async fn get(api: &Api, id: &JobId) -> Result<JobSnapshot, Failure> {
@@ -103,21 +95,28 @@ async fn until_finished(api: &Api, latest: JobDetails, format: Format) -> Result
 }
 
 async fn poll(api: &Api, mut latest: JobDetails, format: Format) -> Result<JobDetails, Failure> {
-    let (id, mut view, mut reported) = (latest.job.job_id.clone(), View::new(format), Reported::default());
+    let (id, mut reported) = (latest.job.job_id.clone(), Reported::default());
+    let mut meter = Meter::new(id.to_string());
+    let wait = if format == Format::Table && output::is_live() {
+        WAIT_BAR
+    } else {
+        WAIT_LINES
+    };
     let mut silent_since: Option<Instant> = None;
     loop {
-        view.show(&latest);
-        if !matches!(view, View::Bar(_)) {
-            for line in reported.news(&latest.waiting) {
-                eprintln!("{}", escape(&format!("{id}: {line}")));
-            }
+        if format == Format::Table {
+            show(&mut meter, &latest);
         }
+        reported
+            .news(&latest.waiting)
+            .iter()
+            .for_each(|line| meter.note(line));
         let job = &latest.job;
         if job.status.is_terminal() {
             break;
         }
         match api
-            .wait_for_job(&id, job.version, view.wait())
+            .wait_for_job(&id, job.version, wait)
             .await
             .map_err(Failure::from)
         {
@@ -127,7 +126,7 @@ async fn poll(api: &Api, mut latest: JobDetails, format: Format) -> Result<JobDe
             }
             Err(Failure::Unreachable(why)) => {
                 let since = *silent_since.get_or_insert_with(|| {
-                    view.remark(&format!(
+                    meter.note(&format!(
                         "no master answers; transfers go on without them, still trying for {PATIENCE:?}"
                     ));
                     Instant::now()
@@ -142,7 +141,6 @@ async fn poll(api: &Api, mut latest: JobDetails, format: Format) -> Result<JobDe
             Err(other) => return Err(other),
         }
     }
-    view.end();
     Ok(latest)
 }
 
@@ -161,114 +159,27 @@ pub fn outcome(job: &JobSnapshot) -> Result<(), Failure> {
     }
 }
 
-/// A bar on a terminal, lines elsewhere, no progress with JSON.
-enum View {
-    Bar(ProgressBar),
-    Lines { last: String, percent: u64 },
-    Quiet,
-}
-
-impl View {
-    fn new(format: Format) -> Self {
-        match format {
-            Format::Json => Self::Quiet,
-            Format::Table if output::is_live() => {
-                let bar = output::bytes_bar(0, "");
-                let style = "{bar:30} {bytes}/{total_bytes} {wide_msg}\n{prefix}";
-                bar.set_style(ProgressStyle::with_template(style).expect("a valid template"));
-                Self::Bar(bar)
-            }
-            Format::Table => Self::Lines {
-                last: String::new(),
-                percent: 0,
-            },
-        }
-    }
-
-    const fn wait(&self) -> Duration {
-        match self {
-            Self::Bar(_) => WAIT_BAR,
-            Self::Lines { .. } | Self::Quiet => WAIT_LINES,
-        }
-    }
-
-    fn show(
-        &mut self,
-        JobDetails {
-            job,
-            transfer,
-            waiting,
-            ..
-        }: &JobDetails,
-    ) {
-        let p = &job.progress;
-        let left = waiting::time_left(p).filter(|_| !job.status.is_terminal());
-        let wire = transfer.as_ref().and_then(output::wire);
-        let wire = wire.map_or(String::new(), |wire| format!(", wire {wire}"));
-        match self {
-            Self::Quiet => {}
-            Self::Bar(bar) => {
-                let base = transfer.iter().flat_map(|transfer| &transfer.bases).next();
-                let base = base.map_or(String::new(), |base| {
-                    format!(", base {}", escape(&base.to_string()))
-                });
-                bar.set_length(p.bytes_total);
-                bar.set_position(p.bytes_staged);
-                let reasons = waiting::lines(waiting);
-                let reasons = reasons.iter().take(BAR_REASONS).map(|line| escape(line));
-                bar.set_prefix(Vec::from_iter(reasons).join("\n"));
-                let left = left.map_or(String::new(), |left| left + ", ");
-                bar.set_message(format!(
-                    "{left}{}/s {} {}/{} staged{wire}{base}",
-                    bytes(p.bytes_per_second),
-                    name(job.status),
-                    p.placements_staged,
-                    p.placements_total
-                ));
-            }
-            Self::Lines { last, percent: shown } => {
-                let failed = job
-                    .placements
-                    .iter()
-                    .filter(|p| p.state == PlacementState::Failed)
-                    .count();
-                let failed = if failed > 0 {
-                    format!(", {failed} failed")
-                } else {
-                    String::new()
-                };
-                let state = format!(
-                    "{} {}/{} staged{failed}",
-                    name(job.status),
-                    p.placements_staged,
-                    p.placements_total
-                );
-                let done = percent(p.bytes_staged, p.bytes_total);
-                if state != *last || done >= *shown + LINE_EVERY_PERCENT {
-                    let (staged, total) = (bytes(p.bytes_staged), bytes(p.bytes_total));
-                    let left = left.map_or(String::new(), |left| format!(", {left}"));
-                    eprintln!(
-                        "{}: {state}, {staged} of {total} ({done}%), {}/s{wire}{left}",
-                        escape(job.job_id.as_str()),
-                        bytes(p.bytes_per_second)
-                    );
-                    *last = state;
-                    *shown = done;
-                }
-            }
-        }
-    }
-
-    fn remark(&self, text: &str) {
-        match self {
-            Self::Bar(bar) => bar.suspend(|| eprintln!("mooncakectl: {text}")),
-            Self::Lines { .. } | Self::Quiet => eprintln!("mooncakectl: {text}"),
-        }
-    }
-
-    fn end(&self) {
-        if let Self::Bar(bar) = self {
-            bar.finish_and_clear();
-        }
-    }
+fn show(meter: &mut Meter, JobDetails { job, transfer, .. }: &JobDetails) {
+    let progress = &job.progress;
+    let failed = job
+        .placements
+        .iter()
+        .filter(|p| p.state == PlacementState::Failed);
+    let failed = match failed.count() {
+        0 => String::new(),
+        count => format!(", {count} failed"),
+    };
+    let (status, staged, total) = (
+        name(job.status),
+        progress.placements_staged,
+        progress.placements_total,
+    );
+    let wire = transfer
+        .as_ref()
+        .and_then(output::wire)
+        .map(|wire| format!(", wire {wire}"));
+    let base = transfer.iter().flat_map(|transfer| &transfer.bases).next();
+    let base = base.map(|base| format!(", base {base}"));
+    meter.show(progress, &String::from_iter(wire.into_iter().chain(base)));
+    meter.set_status(format!("{status} {staged}/{total} staged{failed}"));
 }

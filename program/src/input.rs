@@ -48,7 +48,7 @@ pub enum PathKind {
 
 /// Fails unless this process could open or create `path` for writing. It changes nothing.
 pub fn check_writable(path: &Path, kind: PathKind) -> Result<(), String> {
-    use rustix::fs::{Access, AtFlags, CWD, accessat};
+    use rustix::fs::{Access, CWD, accessat};
     let path = std::path::absolute(path).map_err(|error| error.to_string())?;
     let depth = if kind == PathKind::File { 2 } else { usize::MAX };
     let exists = |path: &&Path| path.try_exists().unwrap_or(true);
@@ -65,11 +65,7 @@ pub fn check_writable(path: &Path, kind: PathKind) -> Result<(), String> {
     let why = match nearest.metadata().map(|meta| meta.is_dir()) {
         Ok(false) if is_directory => "it is not a directory".into(),
         Ok(true) if !is_directory => "it is a directory".into(),
-        // That flag needs `faccessat2`, which the system call filter of an old systemd rejects with EPERM.
-        _ => match accessat(CWD, nearest, access, AtFlags::EACCESS).or_else(|error| match error {
-            rustix::io::Errno::PERM => accessat(CWD, nearest, access, AtFlags::empty()),
-            _ => Err(error),
-        }) {
+        _ => match as_effective_user(|flags| accessat(CWD, nearest, access, flags)) {
             Ok(()) => return Ok(()),
             Err(error) => error.to_string(),
         },
@@ -78,6 +74,17 @@ pub fn check_writable(path: &Path, kind: PathKind) -> Result<(), String> {
         "cannot write to {}: {why}. Check the path and its owner",
         nearest.display()
     ))
+}
+
+/// Falls back to the real user, because the system call filter of an old systemd rejects `faccessat2` with EPERM.
+fn as_effective_user(
+    check: impl Fn(rustix::fs::AtFlags) -> rustix::io::Result<()>,
+) -> rustix::io::Result<()> {
+    use rustix::fs::AtFlags;
+    match check(AtFlags::EACCESS) {
+        Err(rustix::io::Errno::PERM) => check(AtFlags::empty()),
+        other => other,
+    }
 }
 
 /// Expands a leading `~` or `$HOME`, which no shell does in a configuration file.
@@ -108,4 +115,18 @@ pub fn closest<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Opt
         .filter(|(score, _)| *score > 0.8)
         .max_by(|a, b| a.0.total_cmp(&b.0))
         .map(|(_, name)| name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::{fs::AtFlags, io::Errno};
+
+    #[test]
+    fn only_a_filtered_system_call_is_repeated_for_the_real_user() {
+        for (error, expected) in [(Errno::PERM, Ok(())), (Errno::ACCESS, Err(Errno::ACCESS))] {
+            let check = |flags: AtFlags| if flags.is_empty() { Ok(()) } else { Err(error) };
+            assert_eq!(as_effective_user(check), expected);
+        }
+    }
 }

@@ -31,8 +31,6 @@ const PREFERRED_FORMATS: [&str; 3] = ["safetensors", "pytorch", "gguf"];
 
 /// The hub commit of a version. Its revision is that id or, for a subset that was listed on a hub, `COMMIT-FINGERPRINT`.
 pub fn hub_commit(model: &ModelRef) -> Option<&str> {
-    let is_fingerprint =
-        |text: &str| text.len() == FINGERPRINT_DIGITS && text.bytes().all(|b| b.is_ascii_hexdigit());
     let commit = match model.revision.split_once('-') {
         Some((commit, rest)) if model.provider == HUB_PROVIDER && is_fingerprint(rest) => commit,
         _ => &model.revision,
@@ -67,7 +65,10 @@ pub fn commit_id(model: &ModelRef, root: &Digest) -> String {
 /// `org/name@82748cf`. [`Reading::all`] accepts both.
 pub fn label(model: &ModelRef, name: Option<&str>) -> String {
     let (id, revision) = (&model.model_id, &model.revision);
-    let short = match (hub_commit(model), revision.split_once('-')) {
+    let short = match (
+        hub_commit(model).or(artifact_digest(revision)),
+        revision.split_once('-'),
+    ) {
         (Some(commit), Some((_, fingerprint))) => format!("{commit:.7}-{fingerprint:.4}"),
         (Some(commit), None) => format!("{commit:.7}"),
         (None, _) => revision.clone(),
@@ -76,6 +77,37 @@ pub fn label(model: &ModelRef, name: Option<&str>) -> String {
         Some(name) => format!("{id}@{name} ({short})"),
         None => format!("{id}@{short}"),
     }
+}
+
+/// The digest in the revision of a registry's artifact, or of a subset of one.
+fn artifact_digest(revision: &str) -> Option<&str> {
+    let (digest, fingerprint) = revision.split_once('-').unzip();
+    let is_digest = |text: &&str| text.len() == 64 && is_short_commit(text);
+    Some(digest.unwrap_or(revision))
+        .filter(is_digest)
+        .filter(|_| fingerprint.is_none_or(is_fingerprint))
+}
+
+fn is_fingerprint(text: &str) -> bool {
+    text.len() == FINGERPRINT_DIGITS && text.bytes().all(|b| b.is_ascii_hexdigit())
+}
+
+/// The branch or tag in a source as it was typed: `hf://ID[@NAME]`, `model://ID@NAME` or a [`label`].
+pub fn typed_name<'a>(source: &'a str, model: &ModelRef) -> Option<&'a str> {
+    let (scheme, rest) = source
+        .trim()
+        .split_once("://")
+        .unwrap_or(("model", source.trim()));
+    let name = match (scheme, rest.split_once('@')) {
+        ("hf", None) => MAIN,
+        ("hf", Some((_, name))) if !name.starts_with("refs/") => name.split('/').next()?,
+        ("hf" | "model", Some((_, name))) if !rest.starts_with('/') => name.split([' ', '?']).next()?,
+        _ => return None,
+    };
+    let start = name.split('-').next()?;
+    let is_id = start.bytes().all(|b| b.is_ascii_hexdigit())
+        && (start.len() >= MIN_PREFIX_DIGITS || model.revision.starts_with(start));
+    (!is_id && name != model.revision).then_some(name)
 }
 
 fn is_short_commit(text: &str) -> bool {
@@ -491,8 +523,10 @@ impl<'a> Names<'a> {
             if abbreviates(text, entry.commit_id()) {
                 return self.commit(target);
             }
-            let is_meant =
-                abbreviates(text, &entry.commit) || abbreviates_subset(text, &entry.model.revision);
+            let revision = &entry.model.revision;
+            let is_meant = abbreviates(text, &entry.commit)
+                || abbreviates_subset(text, revision)
+                || (artifact_digest(revision) == Some(revision) && abbreviates(text, revision));
             is_meant.then(|| alone(version))
         });
         if let Some(first) = matches.next() {
@@ -544,7 +578,9 @@ impl<'a> Names<'a> {
 pub fn abbreviates_subset(text: &str, revision: &str) -> bool {
     let parts = text.split_once('-').zip(revision.split_once('-'));
     parts.is_some_and(|((start, rest), (commit, fingerprint))| {
-        is_commit(commit) && abbreviates(start, commit) && fingerprint.starts_with(rest)
+        (is_commit(commit) || artifact_digest(revision).is_some())
+            && abbreviates(start, commit)
+            && fingerprint.starts_with(rest)
     })
 }
 

@@ -514,5 +514,15 @@ async fn a_pin_shows_and_takes_a_version_as_it_was_typed() -> Result<()> {
         assert_eq!(code, 0, "{command:?}: {errors}");
     }
     assert_eq!(fleet.json("pin get chat").await?["versions"][0]["label"], old);
+
+    for (pin, source) in [("a", &*new), ("b", "model://Org/m@v3"), ("c", "hf://Org/m@v3")] {
+        for mode in ["--dry-run", "--watch"] {
+            let (_, shown, errors) = fleet
+                .cluster
+                .ctl(&[0], &["pin", "create", pin, source, "--all", mode])
+                .await?;
+            assert!(shown.contains(&new), "{source} {mode}: {shown}{errors}");
+        }
+    }
     Ok(())
 }

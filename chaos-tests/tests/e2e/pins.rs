@@ -328,3 +328,38 @@ async fn invalid_files_and_requests_name_their_cause() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn repeating_an_update_retries_now_and_a_moved_store_shows_its_new_path() -> Result<()> {
+    let mut fleet = crate::fleet::Fleet::start(&[""]).await?;
+    fleet.pin("create --all", "m@1", &[0]).await?;
+    let version = fleet.version("m@2")?;
+    let update = format!(
+        "pin update chat {version} --url-prefix={}/late --max-attempts=1 --watch",
+        fleet.source.url
+    );
+    fleet.fails(&update, 1, "keeps retrying").await?;
+    fleet
+        .until("pins/chat", "/pending/failures/0/failed_jobs", 2)
+        .await?;
+    let late = fleet.sources.join("late");
+    std::fs::create_dir(&late)?;
+    std::fs::copy(version.folder.join("weights.bin"), late.join("weights.bin"))?;
+    fleet.ok(&update).await?;
+
+    fleet.stop(0).await?;
+    let moved = fleet.sources.with_file_name("moved");
+    std::fs::rename(&fleet.cluster.roots[0], &moved)?;
+    let args = fleet.cluster.clients[0].args_mut();
+    args.iter_mut().for_each(|arg| {
+        *arg = arg.replace(
+            &*fleet.cluster.roots[0].to_string_lossy(),
+            &moved.to_string_lossy(),
+        )
+    });
+    fleet.join(0, "").await?;
+    let path = moved.join("test/m/1/bin").display().to_string();
+    fleet
+        .until("models?model_id=m", "/models/0/placements/0/local_path", path)
+        .await
+}

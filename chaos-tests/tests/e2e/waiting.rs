@@ -277,3 +277,26 @@ async fn a_pin_and_wait_show_progress_and_max_wait_ends_only_the_wait() -> Resul
     assert!(page.status().is_redirection() || page.text().await?.contains("<html"));
     Ok(())
 }
+
+#[tokio::test]
+async fn max_wait_bounds_apply_and_push_and_wait_names_a_pin_that_omits_its_node() -> Result<()> {
+    let fleet = Fleet::start(&["--allow-source=push://", "--download-limit=1MiB"]).await?;
+    let version = Version::create(&fleet.sources, "m@r1", &[("w.bin", 24 << 20)])?;
+    let push = format!("push {version} --pin=pushed --all --seed=n0:1 --watch --max-wait=100ms");
+    fleet.fails(&push, 1, "continues").await?;
+    let file = fleet.sources.join("pins.yaml");
+    std::fs::write(
+        &file,
+        "pins:\n- {name: chat, source: 'pin://pushed', to: ['n1:1']}\n",
+    )?;
+    let apply = format!("apply -f {} --watch --max-wait=100ms", file.display());
+    fleet.fails(&apply, 1, "continues").await?;
+
+    fleet.ok("pin update chat --to=n0:1 --watch").await?;
+    fleet.ok("pin create other pin://chat --to=n0:1 --watch").await?;
+    let wait = format!(
+        "wait other --max-wait=3s --root={}",
+        fleet.cluster.roots[1].display()
+    );
+    fleet.fails(&wait, 1, "not meant for this node").await
+}

@@ -2,13 +2,14 @@
 //! failure report carries.
 
 use super::types::Fence;
-use mooncake_proto::{digest::Digest, ids::ModelRef};
+use mooncake_proto::{digest::Digest, ids::ModelRef, text::bytes};
 use std::{io, path::PathBuf};
 
 /// A new model would violate `--min-free`. The source of a [`StoreError::Io`].
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "not enough space: {model} needs {needed_bytes} more bytes, but only {free_bytes} are free and --min-free keeps {min_free_bytes}. Free {shortage_bytes} bytes, delete models or lower --min-free"
+    "not enough space: {model} needs {} more, but only {} are free and --min-free keeps {}. Free {}, delete models or lower --min-free",
+    bytes(*needed_bytes), bytes(*free_bytes), bytes(*min_free_bytes), bytes(*shortage_bytes)
 )]
 pub(super) struct BelowMinFree {
     pub(super) model: ModelRef,

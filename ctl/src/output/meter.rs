@@ -30,6 +30,7 @@ pub(crate) struct Meter {
     subject: String,
     bar: Option<ProgressBar>,
     printed_percent: u64,
+    status: String,
 }
 
 impl Meter {
@@ -38,11 +39,14 @@ impl Meter {
             subject,
             bar: None,
             printed_percent: 0,
+            status: String::new(),
         }
     }
 
-    pub(crate) fn show(&mut self, progress: &Progress) {
+    /// `suffix` follows the amounts.
+    pub(crate) fn show(&mut self, progress: &Progress, suffix: &str) {
         let done = percent(progress.bytes_staged, progress.bytes_total);
+        let text = describe(progress) + suffix;
         if is_live() {
             let style = || ProgressStyle::with_template("{bar:24} {wide_msg}").expect("a valid template");
             let bar = self
@@ -50,10 +54,18 @@ impl Meter {
                 .get_or_insert_with(|| bytes_bar(0, "").with_style(style()));
             bar.set_length(progress.bytes_total);
             bar.set_position(progress.bytes_staged);
-            bar.set_message(describe(progress));
+            bar.set_message(escape(&text).into_owned());
         } else if done.abs_diff(self.printed_percent) >= LINE_EVERY_PERCENT {
-            self.note(&describe(progress));
+            self.note(&text);
             self.printed_percent = done;
+        }
+    }
+
+    /// Prints the status if it has changed.
+    pub(crate) fn set_status(&mut self, status: String) {
+        if status != self.status {
+            self.note(&status);
+            self.status = status;
         }
     }
 

@@ -7,7 +7,10 @@ use crate::{
     output::waiting,
 };
 use mooncake_proto::{
-    api::{NO_PEER_SENDS, NodeTransfer, NodeTransfers, Progress, TRANSFERS_FILE, WaitReason, parse_pin_name},
+    api::{
+        NO_PEER_SENDS, NodeTransfer, NodeTransfers, PinStatus, Progress, TRANSFERS_FILE, WaitReason,
+        parse_pin_name,
+    },
     ids::ModelRef,
     names::Reading,
 };
@@ -142,6 +145,14 @@ async fn ask_masters(api: &Api, source: &Source, name: &ModelName) -> Option<Str
         }
     }
     let pin = api.find_pin(&parse_pin_name(&name.model).ok()?).await.ok()??.pin;
+    if matches!(pin.status, PinStatus::Ready | PinStatus::WaitingForNodes) {
+        return Some(format!(
+            "pin {0} is {1}, but not meant for this node. Compare the targets in `mooncakectl pin get {0}` with \
+             `mooncakectl nodes`, where the node must be up and neither draining nor cordoned",
+            pin.name,
+            pin.summary()
+        ));
+    }
     let failures = &pin.current.failures;
     let failure = failures
         .iter()
@@ -158,16 +169,12 @@ async fn node_id(source: &Source) -> Option<String> {
         return None;
     };
     // The body names the node whether or not it is ready, so the retries of `Api::get` do not apply.
-    let mut response = None;
     for (url, client) in api.clients() {
-        if response.is_none() {
-            response = client
-                .get(format!("{}/readyz", url.as_str().trim_end_matches('/')))
-                .send()
-                .await
-                .ok();
+        let url = format!("{}/readyz", url.as_str().trim_end_matches('/'));
+        if let Ok(response) = client.get(url).send().await {
+            let readiness: serde_json::Value = response.json().await.ok()?;
+            return Some(readiness["node_id"].as_str()?.into());
         }
     }
-    let readiness: serde_json::Value = response?.json().await.ok()?;
-    Some(readiness["node_id"].as_str()?.into())
+    None
 }

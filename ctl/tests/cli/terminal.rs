@@ -106,3 +106,14 @@ async fn errors_are_json_on_request() {
         assert_eq!((&line["error"]["code"], &*stdout(&output)), (&json!(code), ""));
     }
 }
+
+#[tokio::test]
+async fn a_dumb_terminal_gets_progress_as_lines() {
+    let fake = Fake::start(|_| ok(snapshot("j", JobStatus::Completed, 1000, 1))).await;
+    let script = r#"TERM=dumb script -qec '"$CTL" jobs watch j' /dev/null </dev/null"#;
+    let shown = stdout(&bash(&fake, script).await);
+    assert!(
+        shown.contains("j: 1000 B of 1000 B (100%)") && !shown.contains('\x1b'),
+        "{shown}"
+    );
+}

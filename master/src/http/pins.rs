@@ -32,7 +32,7 @@ use mooncake_proto::{
     },
     catalog::MAIN,
     ids::ModelRef,
-    names::{hub_commit, label},
+    names::{hub_commit, label, typed_name},
     text::cut,
 };
 use mooncake_state::{
@@ -272,7 +272,8 @@ async fn put(
             });
         let (outcome, generation) = match state.pin(name) {
             Some(pin)
-                if pin.is_unchanged_by(settings, content.as_ref())
+                if !change.retry
+                    && pin.is_unchanged_by(settings, content.as_ref())
                     && request
                         .keep_last_copy
                         .is_none_or(|keep| keep == state.keeps_last_copy(name))
@@ -499,7 +500,8 @@ fn requested_name<'a>(state: &'a Replicated, pin: &str, model: &ModelRef) -> Opt
     match state.pin_request(pin, model)?.0 {
         RefName::Named(name) => Some(name),
         RefName::Default => hub_commit(model).map(|_| MAIN),
-        _ => None,
+        // A staged version moves no name, but may have been chosen by one.
+        _ => typed_name(state.pin_source(pin, model)?, model),
     }
 }
 

@@ -117,7 +117,7 @@ impl<'a> Plan<'a> {
                 });
                 if let Some(seal) = held.seal
                     && held.state == HeldState::Staged
-                    && !staged
+                    && (!staged || self.state.has_moved(model, id, &held.local_path))
                     && holds_sealed(artifact, held)
                     && !self.state.is_deleting(model, id)
                     && let Some(report) = self.state.report_id(model, id)

@@ -84,6 +84,10 @@ fn is_settled(artifact: Option<&Artifact>, id: &NodeId, session: &Session, model
         (Some(placement), Some(held)) => {
             (placement.state, placement.incarnation) == (PlacementState::Staged, session.incarnation)
                 && held.state == HeldState::Staged
+                && placement
+                    .local_path
+                    .as_ref()
+                    .is_none_or(|path| *path == held.local_path)
                 && artifact.is_some_and(|a| holds_sealed(a, held))
         }
         (None, None) => session.sent.get(model).is_none_or(|sent| sent.running.is_none()),

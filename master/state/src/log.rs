@@ -293,6 +293,8 @@ record! {
             9 => owner: Option<String>,
             /// The source of `content` as typed, without secrets.
             10 => source: Option<String>,
+            /// Starts a new generation even if nothing changes, so that failed nodes are retried immediately.
+            11 => retry: bool,
         }
     }
 }

@@ -359,6 +359,11 @@ impl State {
         Some((record.name.as_ref()?, &record.options))
     }
 
+    /// The source of a pin's version, as it was typed.
+    pub fn pin_source(&self, pin: &str, model: &ModelRef) -> Option<&str> {
+        self.version_record(pin, model)?.source.as_deref()
+    }
+
     /// Who added each of the pin's versions.
     pub fn version_origins(&self, name: &str, pin: &Pin) -> Vec<VersionOrigin> {
         let origins = pin.versions().map(|version| {

@@ -26,8 +26,10 @@ pub const TEAMS_CLUSTER_VERSION: u32 = 11;
 pub const RECORDS_CLUSTER_VERSION: u32 = 12;
 /// The cluster version that introduces one download per network, and the bucket locations of models.
 pub const NETWORKS_CLUSTER_VERSION: u32 = 13;
+/// The cluster version that introduces ordered pushes and reloads, retries on request, and the paths of moved stores.
+pub const RELOADS_CLUSTER_VERSION: u32 = 14;
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = NETWORKS_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = RELOADS_CLUSTER_VERSION;
 
 impl State {
     /// Whether the cluster version is at least [`LIFECYCLE_CLUSTER_VERSION`].

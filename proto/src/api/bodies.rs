@@ -217,6 +217,9 @@ pub struct PinRequest {
     /// The program that manages the pin. It is set at creation, and every update must repeat it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
+    /// Retry failed nodes now, even if the request changes nothing. Otherwise they wait for their `retry_at`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub retry: bool,
 }
 
 #[cfg(test)]

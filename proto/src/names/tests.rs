@@ -272,3 +272,32 @@ fn revisions_that_only_look_like_subsets_stay_apart() {
     );
     assert_eq!(resolve(&catalog(&versions[1..], &[]), &"a".repeat(40)), "a-2000");
 }
+
+#[test]
+fn labels_shorten_digests_and_keep_the_typed_name() {
+    let version = |revision: String| ModelRef {
+        model_id: "org/m".into(),
+        revision,
+        format: "gguf".into(),
+        provider: "oci".into(),
+    };
+    let (whole, subset) = (
+        version("ab".repeat(32)),
+        version("ab".repeat(32) + "-0123456789ab"),
+    );
+    assert_eq!(label(&whole, Some("v1")), "org/m@v1 (abababa)");
+    assert_eq!(label(&subset, None), "org/m@abababa-0123");
+    assert!(abbreviates_subset("abababa-0123", &subset.revision));
+    for (source, name) in [
+        ("hf://org/m", Some("main")),
+        ("hf://org/m@v3/onnx", Some("v3")),
+        ("model://org/m@v3?format=gguf", Some("v3")),
+        ("org/m@v3 (abababa)", Some("v3")),
+        ("org/m@abab", None),
+        ("org/m@abababa-0123", None),
+        ("/models/m@v3", None),
+        ("s3://bucket/m@v3", None),
+    ] {
+        assert_eq!(typed_name(source, &whole), name, "{source}");
+    }
+}

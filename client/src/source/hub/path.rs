@@ -20,7 +20,12 @@ pub(in crate::source) struct HubPath {
 
 impl HubPath {
     pub(in crate::source) fn parse(url: &Url) -> Result<Self, SourceError> {
-        if url.query().is_some() || url.fragment().is_some() || url.port().is_some() {
+        if url.fragment().is_some() {
+            return Err(SourceError::Invalid(
+                "expected hf://ORG/NAME[@REVISION][/PATH]. In a revision or path, write # as %23",
+            ));
+        }
+        if url.query().is_some() || url.port().is_some() {
             return Err(FORM);
         }
         let mut rest: Vec<_> = url.path().trim_matches('/').split('/').collect();

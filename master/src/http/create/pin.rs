@@ -48,6 +48,7 @@ pub(in crate::http) struct ResolvedPin {
     parsed: Option<Parsed>,
     options: SourceOptions,
     source: Option<String>,
+    retry: bool,
 }
 
 impl ResolvedPin {
@@ -76,6 +77,7 @@ impl ResolvedPin {
             parsed: None,
             options: SourceOptions::default(),
             source: typed.map(|source| without_secrets(source)),
+            retry: request.retry,
         };
         pin.check_access(&ctx.consensus.state(), access)?;
         let matching = pin.check_nodes(ctx)?;
@@ -339,6 +341,7 @@ impl ResolvedPin {
             terms: Some(self.terms(state)),
             owner: self.owner.clone(),
             source: self.source.clone(),
+            retry: self.retry,
         }
     }
 

@@ -35,7 +35,8 @@ impl Apply<'_> {
         let keep_last_copy = change.keep_last_copy.unwrap_or(state.keeps_last_copy(name));
         let old = state.data.pins.get(name).cloned();
         let unchanged = old.as_ref().filter(|old| {
-            old.pin.is_unchanged_by(&change.settings, content)
+            !change.retry
+                && old.pin.is_unchanged_by(&change.settings, content)
                 && old.keep_last_copy == keep_last_copy
                 && state.has_terms(name, terms)
         });

@@ -418,6 +418,9 @@ impl Apply<'_> {
             .get(node)
             .is_some_and(|p| p.state == PlacementState::Staged)
         {
+            if self.state.has_moved(model, node, local_path) {
+                self.placement_mut(model, node).local_path = Some(local_path.to_owned());
+            }
             return Reply::Done;
         }
         if self.state.is_deleting(model, node) {

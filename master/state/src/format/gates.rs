@@ -73,6 +73,7 @@ impl JobRequest {
 
 impl PinChange {
     fn reduce_to(&mut self, version: u32) {
+        self.retry &= version >= RELOADS_CLUSTER_VERSION;
         self.source.take_if(|_| version < RECORDS_CLUSTER_VERSION);
         self.terms
             .take_if(|terms| version < ROLLOUT_CLUSTER_VERSION && *terms == PinTerms::default());
