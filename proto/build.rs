@@ -34,11 +34,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
 fn builder() -> tonic_prost_build::Builder {
     let with_services = env::var_os("CARGO_FEATURE_NET").is_some();
-    // These two are also part of a node's catalog file.
+    // These three are also part of a node's catalog file.
     let json = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)] #[non_exhaustive]";
     tonic_prost_build::configure()
         .message_attribute(".mooncake.session.v1.Repository", json)
         .message_attribute(".mooncake.session.v1.Revision", json)
+        .message_attribute(".mooncake.session.v1.ReloadGate", json)
         .message_attribute(".mooncake.session.v1.TakeoverRequest", "#[non_exhaustive]")
         .message_attribute(".mooncake.session.v1.TakeoverResponse", "#[non_exhaustive]")
         .message_attribute(".mooncake.session.v1.BucketCopy", "#[non_exhaustive]")

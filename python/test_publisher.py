@@ -3,12 +3,15 @@
 import pickle
 import queue
 import shutil
+import signal
+import sys
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
 from mooncake_distribution import MooncakeError, Pushed, push
-from mooncake_distribution._publisher import Publisher
+from mooncake_distribution._publisher import Publisher, sweep
 
 PUSHED = Pushed("m", "r", "j", 1, 1, 2)
 
@@ -20,7 +23,7 @@ class PublisherTest(unittest.TestCase):
         self.calls, self.outcomes = queue.Queue(), queue.Queue()
         self.publisher = Publisher(self.push)
 
-    def push(self, path: Path, base_dir: Path | None) -> Pushed:
+    def push(self, path: Path, base_dir: Path | None, step: int | None) -> Pushed:
         self.calls.put([[file.name for file in side.iterdir()] for side in (path, base_dir) if side])
         if error := self.outcomes.get(timeout=60):
             raise error
@@ -50,6 +53,29 @@ class PublisherTest(unittest.TestCase):
         self.publisher.close()
         self.assertEqual((self.calls.get_nowait(), self.publisher.join()), ([["5"], ["1"]], PUSHED))
         self.assertEqual(list(self.directory.iterdir()), [])
+
+    def interrupt(self, outcome: Exception | None) -> None:
+        self.outcomes.put(outcome)
+        self.publisher.join()
+        self.assertEqual((self.calls.qsize(), list(self.directory.iterdir())), (0, []))
+
+    def test_it_starts_nothing_after_ctrl_c(self) -> None:
+        self.save("1")
+        self.calls.get(timeout=60)
+        self.save("2")
+        with self.assertLogs():
+            self.interrupt(MooncakeError("ended", -signal.SIGINT))
+        self.save("3")
+        self.calls.get(timeout=60)
+        self.save("4")
+        with mock.patch.object(sys, "last_value", KeyboardInterrupt(), create=True):
+            self.interrupt(None)
+
+    def test_only_snapshots_are_swept(self) -> None:
+        for name in "_mooncake-a", ".mooncake-b", "checkpoint-1":
+            (self.directory / name).mkdir()
+        sweep(self.directory)
+        self.assertEqual([path.name for path in self.directory.iterdir()], ["checkpoint-1"])
 
     def test_it_can_be_sent_to_another_process(self) -> None:
         self.assertIsNone(pickle.loads(pickle.dumps(Publisher(push))).join())

@@ -101,6 +101,14 @@ impl Client {
         self.label_node(id, &request).await
     }
 
+    /// The [`PinRequest::began`] of an update whose work begins now. `None` on masters that do not order updates.
+    pub async fn begin_update(&self, name: &str) -> Result<Option<u64>> {
+        let begun = self
+            .post::<UpdateBegun>(&["pins", name, "begin"], None::<&()>)
+            .await;
+        Ok(if_routed(begun)?.and_then(|begun| begun.began))
+    }
+
     /// Creates or updates a pin.
     pub async fn apply_pin(&self, request: &PinRequest) -> Result<PinApplied> {
         let path = v1(&["pins"]);
@@ -123,7 +131,10 @@ impl Client {
                 .as_ref()
                 .is_err_and(|error| error.is(ProblemCode::InvalidJson))
             {
-                true if request.retry => request.to_mut().retry = false,
+                true if request.retry || request.step.is_some() => {
+                    let request = request.to_mut();
+                    (request.retry, request.step) = (false, None);
+                }
                 true if request.typed_source.is_some() => request.to_mut().typed_source = None,
                 true if !request.filters.is_empty() => request.to_mut().filters.clear(),
                 _ => break response,

@@ -402,6 +402,19 @@ impl Client {
         self.get(&["catalog"], &[]).await
     }
 
+    /// [`Self::catalog`] once its version differs from `since`, or after a second.
+    pub async fn wait_for_catalog(&self, since: u64) -> Result<NodeCatalog> {
+        let query = [("since", since.to_string())];
+        self.call(
+            Method::GET,
+            &v1(&["catalog"]),
+            &query,
+            NO_BODY,
+            Duration::from_secs(1),
+        )
+        .await
+    }
+
     /// From a node: its running transfers.
     pub async fn transfers(&self) -> Result<NodeTransfers> {
         self.get(&["transfers"], &[]).await

@@ -20,7 +20,7 @@ use axum::{
     Extension, Json, Router,
     body::Body,
     extract::{Query, Request, State},
-    http::{HeaderValue, StatusCode, header},
+    http::{HeaderValue, StatusCode, Uri, header},
     middleware::{self, Next},
     response::{IntoResponse, Response},
     routing::{MethodRouter, get, post},
@@ -61,6 +61,8 @@ pub const BLOCKING_CALLS: usize = MAX_OBJECT_READS + MAX_LOOKS;
 /// Of an engine's report, and of the reason in it. All reports of a node must fit into one session frame.
 const MAX_REPORT_BYTES: usize = 16 << 10;
 const MAX_DETAIL_CHARS: usize = 600;
+/// How long a request waits for the catalog to change.
+const CATALOG_WAIT: Duration = Duration::from_secs(1);
 /// Probes, scrapers and a few that read objects.
 const LIMITS: PortLimits = PortLimits {
     connections: 256,
@@ -215,7 +217,15 @@ async fn authenticate(State(policy): State<Policy>, mut request: Request, next: 
     }
 }
 
-async fn catalog(State(http): State<Http>, Extension(caller): Extension<Caller>) -> Response {
+async fn catalog(State(mut http): State<Http>, Extension(caller): Extension<Caller>, uri: Uri) -> Response {
+    let mut query = url::form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+    if let Some(since) = query
+        .find(|(name, _)| name == "since")
+        .and_then(|(_, value)| value.parse().ok())
+    {
+        let changed = http.catalog.wait_for(|catalog| catalog.version != Some(since));
+        let _ = tokio::time::timeout(CATALOG_WAIT, changed).await;
+    }
     let mut catalog = http.catalog.borrow().clone();
     if caller.scope.is_some() {
         let catalog = Arc::make_mut(&mut catalog);
@@ -225,6 +235,14 @@ async fn catalog(State(http): State<Http>, Extension(caller): Extension<Caller>)
         catalog
             .repositories
             .retain(|repository| caller.sees(&repository.id));
+        let is_linked = |pin| catalog.versions.iter().any(|version| version.pins.contains(pin));
+        catalog.reload_gates = Vec::from_iter(
+            catalog
+                .reload_gates
+                .iter()
+                .filter(|gate| is_linked(&gate.pin))
+                .cloned(),
+        );
         for repository in &mut catalog.repositories {
             // The target of a version that is no hub commit contains its id.
             let foreign = Vec::from_iter(repository.former_ids.extract_if(.., |id| !caller.sees(id)));
@@ -265,6 +283,9 @@ async fn engine(State(http): State<Http>, Extension(caller): Extension<Caller>, 
         .iter()
         .find(|version| Some(&version.model) == report.model_ref.as_ref());
     report.model_ref.take_if(|_| version.is_none());
+    report.wanted.take_if(|wanted| {
+        !caller.sees(&wanted.model_id) || catalog.versions.iter().all(|version| version.model != *wanted)
+    });
     (report.name, report.detail) = (
         cut(&report.name).into(),
         report.detail.chars().take(MAX_DETAIL_CHARS).collect(),

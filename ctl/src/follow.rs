@@ -1,8 +1,14 @@
 //! `follow`: gives an engine each version that a pin switches to on its node.
 
+mod command;
 mod engine;
 mod follower;
+mod gate;
+mod loaded;
 mod profile;
+mod reload;
+mod server;
+mod settings;
 mod version;
 
 use crate::{
@@ -17,10 +23,17 @@ use follower::Follower;
 use mooncake_api::Error;
 use mooncake_program::{input, process::Signals, units};
 use mooncake_proto::{
-    api::{ENGINE_REPORT_INTERVAL, EngineReport, parse_pin_name},
+    api::{ENGINE_REPORT_INTERVAL, EngineReport, EngineStatus, parse_pin_name},
+    catalog,
+    ids::NodeId,
     text::escape,
 };
-use std::{convert::Infallible, path::PathBuf, time::Duration};
+use std::{
+    convert::Infallible,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -28,7 +41,15 @@ use tokio::{
 use url::Url;
 use version::Store;
 
+/// For a node that cannot say when its catalog changes, and while it is away.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Between two looks at the catalog file's metadata, and the most that are made before it is read anyway.
+const STAT_INTERVAL: Duration = Duration::from_millis(25);
+const MAX_STATS: u32 = 40;
+/// A node responds within a second.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(3);
+/// For the last report before the exit.
+const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Subcommand)]
@@ -49,6 +70,7 @@ needing a restart.")]
 
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("server").args(["sglang", "vllm"])))]
+#[command(group(clap::ArgGroup::new("engine").args(["sglang", "vllm", "exec"]).multiple(true)))]
 pub struct FollowArgs {
     /// Pin name
     #[arg(value_parser = parse_pin_name)]
@@ -72,6 +94,12 @@ pub struct FollowArgs {
     /// File with the server's --api-key [env: MOONCAKE_ENGINE_API_KEY has the key itself]
     #[arg(long, value_name = "FILE", requires = "server", value_parser = input::path())]
     api_key_file: Option<PathBuf>,
+    /// Reload in spite of these, which otherwise need a restart
+    #[arg(long, value_name = "CHECK,...", value_delimiter = ',', requires = "engine")]
+    ignore: Vec<profile::Check>,
+    /// The engine's nodes, which must all have a version before it reloads [default: all of the pin's, unless the server says that it has one]
+    #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = crate::cli::parse_node, requires = "engine")]
+    spans: Vec<NodeId>,
     /// Longest time for loading one version
     #[arg(long, value_name = "DURATION", default_value = "30m", value_parser = units::positive_duration)]
     load_timeout: Duration,
@@ -110,32 +138,54 @@ pub async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), F
     // A wrong token or path is an error now, and later only something to wait out.
     let _ = source.catalog(Duration::ZERO).await?;
     let mut signals = Signals::new().map_err(Failure::usage)?;
-    let (engine, node, mut reader) = (Engine::new(args)?, node()?.1, Reader::new(cli, source));
-    let work = async {
-        let Some(engine) = engine else {
-            return print_versions(reader, &args.pin, cli.json).await;
-        };
-        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let name = args
-            .name
-            .clone()
-            .unwrap_or_else(|| format!("{} {}", host.trim(), engine.name()));
-        let mut follower = Follower::new(engine, EngineReport::new(args.pin.clone(), name), cli.json);
-        let reports = follower.reports();
-        let follow = async {
-            loop {
-                follower.step(reader.next().await).await;
-            }
-        };
+    let (engine, mut node, mut reader) = (Engine::new(args)?, node()?.1, Reader::new(cli, source));
+    let Some(engine) = engine else {
         tokio::select! {
-            never = follow => never,
-            never = report(cli, node, reports) => never,
+            never = print_versions(reader, &args.pin, cli.json) => match never {},
+            _ = signals.next() => return Ok(()),
+        }
+    };
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let name = args
+        .name
+        .clone()
+        .unwrap_or_else(|| format!("{} {}", host.trim(), engine.name()));
+    let is_server = engine.server().is_some();
+    let mut follower = Follower::new(args, engine, name, cli.json);
+    let (reports, mut latest) = (follower.reports(), follower.reports());
+    let follow = async {
+        loop {
+            follower.step(reader.next().await).await;
+        }
+    };
+    let stop = async {
+        signals.next().await;
+        let is_idle = |report: &Option<EngineReport>| {
+            report
+                .as_ref()
+                .is_none_or(|it| it.status != EngineStatus::Loading)
+        };
+        // A server may be paused. A command is killed.
+        if is_server && !is_idle(&latest.borrow()) {
+            note("finishing the reload first. Another signal stops now");
+            tokio::select! {
+                _ = latest.wait_for(is_idle) => {}
+                _ = signals.next() => {}
+            }
         }
     };
     tokio::select! {
-        never = work => match never {},
-        _ = signals.next() => Ok(()),
+        biased;
+        () = stop => {}
+        never = report(cli, &mut node, reports) => match never {},
+        () = follow => {}
     }
+    // It frees the engine's slot, if the reload has ended.
+    let last = latest.borrow().clone();
+    if let Some(report) = last {
+        let _ = timeout(FAREWELL_TIMEOUT, node.report_engine(&report)).await;
+    }
+    Ok(())
 }
 
 /// Reads the node's catalog again and again.
@@ -143,6 +193,8 @@ struct Reader<'a> {
     cli: &'a Globals,
     source: Source,
     latest: Option<Store>,
+    /// Of the catalog file when it was last read.
+    stamp: Option<(u64, i64)>,
     problem: Problem,
 }
 
@@ -152,15 +204,47 @@ impl<'a> Reader<'a> {
             cli,
             source,
             latest: None,
+            stamp: None,
             problem: Problem::default(),
         }
+    }
+
+    /// Returns when the catalog may have changed, and after about a second at the latest.
+    async fn changed(&mut self) -> Option<Store> {
+        let stamp = |root: &Path| {
+            root.join(catalog::FILE)
+                .metadata()
+                .ok()
+                .map(|meta| (meta.ino(), meta.mtime_nsec()))
+        };
+        let version = self.latest.as_ref().and_then(|store| store.catalog.version);
+        match (&self.source, version) {
+            _ if self.problem.0.is_some() => sleep(POLL_INTERVAL).await,
+            _ if self.latest.is_none() => {}
+            (Source::Node(_, api), Some(version)) => {
+                let catalog = timeout(LONG_POLL_TIMEOUT, api.wait_for_catalog(version))
+                    .await
+                    .ok()?
+                    .ok()?;
+                let root = PathBuf::from(&catalog.root);
+                return Some(Store { catalog, root });
+            }
+            (Source::Node(..), None) => sleep(POLL_INTERVAL).await,
+            (Source::Root(root), _) => {
+                for _ in (0..MAX_STATS).take_while(|_| stamp(root) == self.stamp) {
+                    sleep(STAT_INTERVAL).await;
+                }
+                self.stamp = stamp(root);
+            }
+        }
+        None
     }
 
     /// While the node is away, its last catalog still holds.
     async fn next(&mut self) -> &Store {
         loop {
-            if self.latest.is_some() || self.problem.0.is_some() {
-                sleep(POLL_INTERVAL).await;
+            if let Some(store) = self.changed().await {
+                return self.latest.insert(store);
             }
             let read = self.source.catalog(Duration::ZERO).await;
             if let (Err(_), Source::Node(_, api)) = (&read, &mut self.source) {
@@ -221,7 +305,7 @@ async fn print_versions(mut reader: Reader<'_>, pin: &str, as_json: bool) -> Inf
 
 async fn report(
     cli: &Globals,
-    mut node: Api,
+    node: &mut Api,
     mut reports: watch::Receiver<Option<EngineReport>>,
 ) -> Infallible {
     let mut problem = Problem::default();
@@ -230,7 +314,7 @@ async fn report(
         if let Some(report) = report {
             let sent = node.report_engine(&report).await;
             if matches!(sent, Err(Error::Refused(_))) {
-                renew(cli, &mut node);
+                renew(cli, node);
             }
             problem.set(sent.err().map(|error| {
                 let cause = match error {

@@ -11,6 +11,7 @@
 pub mod api;
 pub mod atomic_file;
 mod certs;
+mod checkpoint;
 pub mod cli;
 pub mod cluster;
 pub mod commands;

@@ -2,6 +2,7 @@
 
 mod apply;
 mod args;
+mod engines;
 mod file;
 mod output;
 mod pushed;
@@ -9,7 +10,7 @@ mod values;
 
 pub use args::{Command, PinArgs};
 pub use output::wanted;
-pub use pushed::{PushedPin, find_for_push};
+pub use pushed::PushedPin;
 
 use crate::{
     api::Api,
@@ -21,6 +22,7 @@ use crate::{
     signature::Detached,
 };
 use args::{ChangeArgs, PinCommand};
+use engines::Engines;
 use mooncake_files::{check_model, is_incomplete};
 use mooncake_proto::{
     api::{
@@ -90,47 +92,58 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             let settings = args.settings(PinSpec::default())?;
             let (mut request, _) = request(api, name, Some(source), args, change.dry_run).await?;
             (request.pin.settings, request.pin.if_generation) = (settings, Some(0));
-            submit(api, request, *change, format).await?;
+            submit(api, request, *change, false, format).await?;
         }
         PinCommand::Update {
             name,
             source,
             args,
             change,
+            resume_reloads,
+            until_loaded,
         } => {
             // Hashing can take hours: check the name first, and read the settings again afterwards.
-            let earlier = api.pin(name).await?.pin;
-            args.settings(earlier.settings.clone())?;
+            let earlier = api.pin(name).await?;
+            args.settings(earlier.pin.settings.clone())?;
+            let began = match source.is_some() && !change.dry_run {
+                true => api.begin_update(name).await?,
+                false => None,
+            };
             let (mut request, pin) = request(api, name, source.as_deref(), args, change.dry_run).await?;
-            let pin = pin.unwrap_or(earlier);
+            let pin = pin.unwrap_or(earlier.pin);
             request.pin.retry = pin.status == PinStatus::Failing;
+            request.pin.resume_reloads = *resume_reloads;
             request.pin.settings = args.settings(pin.settings)?;
-            request.pin.if_generation = Some(pin.generation);
-            submit(api, request, *change, format).await?;
+            (request.pin.if_generation, request.pin.began) = (Some(pin.generation), began);
+            submit(api, request, *change, *until_loaded, format).await?;
         }
         PinCommand::Promote {
             name,
             to_revision,
             watch,
+            until_loaded,
         } => {
-            let mut pin = promote(api, name, to_revision.as_deref()).await?;
-            if *watch {
-                pin = wait(api, pin, Change::Version).await?;
-            }
+            let engines = Engines::if_awaited(api, name, *until_loaded).await?;
+            let pin = promote(api, name, to_revision.as_deref()).await?;
+            let pin = finish(api, pin, Change::Version, *watch, engines).await?;
             let origins = origins(api, name, format).await;
             print(format, &pin, |pin| output::details(pin, &origins));
         }
         PinCommand::Rollback {
             name,
             to_revision,
+            to_step,
             watch,
+            until_loaded,
         } => {
+            let engines = Engines::if_awaited(api, name, *until_loaded).await?;
             let PinDetails { pin, versions, .. } = api.pin(name).await?;
-            let request = RollbackPin {
-                to: rollback_target(api, &pin, &versions, to_revision.as_deref()).await?,
-                if_generation: Some(pin.generation),
+            let to = match to_step {
+                Some(step) => version_of_step(&pin, &versions, *step)?,
+                None => rollback_target(api, &pin, &versions, to_revision.as_deref()).await?,
             };
-            let mut pin = api.rollback_pin(name, &request).await?;
+            let if_generation = Some(pin.generation);
+            let pin = api.rollback_pin(name, &RollbackPin { to, if_generation }).await?;
             let PinView { current, nodes, .. } = &pin;
             if current.staged_nodes < *nodes {
                 note(format!(
@@ -140,9 +153,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
                     current.staged_nodes
                 ));
             }
-            if *watch {
-                pin = wait(api, pin, Change::Version).await?;
-            }
+            let pin = finish(api, pin, Change::Version, *watch, engines).await?;
             let origins = origins(api, name, format).await;
             print(format, &pin, |pin| output::details(pin, &origins));
         }
@@ -271,6 +282,10 @@ async fn request_for(
         .as_ref()
         .map(|pin| pin.rollout.min_ready)
         .unwrap_or_default();
+    let max_reloading = existing
+        .as_ref()
+        .map(|pin| pin.rollout.max_reloading)
+        .unwrap_or_default();
     let existing = existing.map(|details| details.pin);
     // The master sees only names and sizes, whereas these warnings come from the files' content.
     if let Some((warning, manifest)) = warnings
@@ -322,7 +337,9 @@ async fn request_for(
     // Older masters refuse these fields, so they are set only if they change something.
     pin.min_ready = args.min_ready.filter(|wanted| *wanted != min_ready);
     pin.keep_last_copy = args.keep_last_copy.filter(|keep| *keep != keeps_last_copy);
+    pin.max_reloading = args.max_reloading.filter(|wanted| *wanted != max_reloading);
     pin.hold = args.hold.then_some(true);
+    pin.step = args.step.or_else(|| source.and_then(crate::checkpoint::step));
     let request = Request {
         pin,
         earlier: existing.as_ref().map(|pin| pin.settings.clone()),
@@ -353,10 +370,11 @@ async fn content(
             || model.chunk_size.is_some()
             || args.weights.is_some()
             || args.base.is_some()
+            || args.step.is_some()
             || signature.is_some()
         {
             return Err(Failure::usage(
-                "options that select files, or give the model's name, base or signature, apply to a SOURCE. Pass the source again",
+                "options that select files, or give the model's name, step, base or signature, apply to a SOURCE. Pass the source again",
             ));
         }
         return Ok((bare, Vec::new()));
@@ -431,12 +449,17 @@ async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<(Pi
     Ok((applied, did))
 }
 
-async fn submit(api: &Api, request: Request, change: ChangeArgs, format: Format) -> Result<(), Failure> {
+async fn submit(
+    api: &Api,
+    request: Request,
+    change: ChangeArgs,
+    until_loaded: bool,
+    format: Format,
+) -> Result<(), Failure> {
+    let engines = Engines::if_awaited(api, &request.pin.name, until_loaded).await?;
     let typed = request.pin.typed_source.clone().or(request.pin.source.clone());
     let (mut applied, did) = send(api, request, change).await?;
-    if change.watch {
-        applied.pin = wait(api, applied.pin, did).await?;
-    }
+    applied.pin = finish(api, applied.pin, did, change.watch, engines).await?;
     let mut origins = origins(api, &applied.pin.name, format).await;
     if let Some(typed) = typed.filter(|_| change.dry_run) {
         let mut origin = VersionOrigin::new(applied.pin.wanted().model_ref.clone(), VersionKind::Source);
@@ -447,6 +470,43 @@ async fn submit(api: &Api, request: Request, change: ChangeArgs, format: Format)
         output::outcome(applied) + "\n" + &output::details(&applied.pin, &origins)
     });
     Ok(())
+}
+
+/// Waits for what `--watch` and `--until-loaded` ask for.
+async fn finish(
+    api: &Api,
+    pin: PinView,
+    change: Change,
+    watch: bool,
+    engines: Option<Engines>,
+) -> Result<PinView, Failure> {
+    let (subject, model) = (format!("pin {}", pin.name), pin.wanted().model_ref.clone());
+    let wait = async {
+        let pin = match watch || engines.is_some() {
+            true => poll(api, pin, change).await?,
+            false => pin,
+        };
+        if let Some(engines) = engines {
+            engines.wait_until_loaded(api, &pin.name, &model).await?;
+        }
+        Ok(pin)
+    };
+    api.within_max_wait(&subject, wait).await
+}
+
+/// The most recently current version of this step.
+fn version_of_step(pin: &PinView, origins: &[VersionOrigin], step: u64) -> Result<ModelRef, Failure> {
+    let kept = [&pin.current].into_iter().chain(&pin.previous);
+    let steps =
+        Vec::from_iter(kept.filter_map(|it| Some((output::step(origins, &it.model_ref)?, &it.model_ref))));
+    let found = steps.iter().find(|(other, _)| *other == step);
+    found.map(|(_, model)| (*model).clone()).ok_or_else(|| {
+        Failure::usage(format!(
+            "pin {} keeps no version of step {step}. Kept steps: {}. Push that checkpoint again",
+            pin.name,
+            names(steps.iter().map(|(step, _)| step))
+        ))
+    })
 }
 
 /// During an update, the default is the version that is still current.
@@ -530,11 +590,6 @@ async fn matching<'a>(
 
 /// Waits until the pin is ready with the version that it wants now. A change waits only for as many nodes as
 /// the pin had then, because nodes that keep joining would otherwise never let it end.
-async fn wait(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failure> {
-    api.within_max_wait(&format!("pin {}", pin.name), poll(api, pin, change))
-        .await
-}
-
 async fn poll(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failure> {
     let (name, model) = (&pin.name, &output::wanted(&pin).model_ref);
     let failed = |why: String| Err(Failure::Job(escape(&format!("pin {name} {why}")).into()));

@@ -12,7 +12,7 @@ use crate::{
     error::Failure,
     models,
     output::{self, bytes, note, waiting::Reported},
-    pins::{self, PinArgs, PushedPin},
+    pins::{PinArgs, PushedPin},
     signature::Detached,
     watch,
 };
@@ -53,7 +53,7 @@ Examples:
 
 The files go to a node that has --allow-source push://. The command returns once two nodes have them. If it is \
 interrupted, run it again: it sends only what is missing. Of a trainer's checkpoint it skips the optimizer's state, \
-unless you pass --weights or --include.")]
+and of its output_dir the checkpoints, unless you pass --include.")]
     #[command(mut_arg("url_prefix", |arg| arg.hide(true)), mut_arg("seeds", |arg| arg.hide(true)))]
     #[command(mut_arg("seed", |arg| arg.help("Node to upload to [default: one that accepts pushes, preferably with the base]")))]
     #[command(mut_arg("model_id", |arg| arg.help("Model id [default: that of the pin's version, unless it is a hub's; otherwise the name of the pin or directory, after TEAM/]")))]
@@ -74,6 +74,12 @@ pub struct PushArgs {
     /// Also wait until every target has the version, and the pin has switched to it
     #[arg(long, short, conflicts_with = "dry_run")]
     watch: bool,
+    /// Also wait until every engine that follows the pin has loaded the version; exits with code 1 if one cannot
+    #[arg(long, requires = "pin", conflicts_with_all = ["dry_run", "hold"])]
+    until_loaded: bool,
+    /// Use the targets only to create the pin
+    #[arg(long, requires = "pin")]
+    keep_targets: bool,
     /// Show the files, name and nodes without sending anything
     #[arg(long)]
     dry_run: bool,
@@ -93,6 +99,8 @@ pub(crate) struct Pushed {
     sent_bytes: u64,
     copies: u64,
     pin: Option<String>,
+    /// A rollback or a later update has set another version, so the pin was left alone.
+    superseded: bool,
 }
 
 pub async fn run(cli: &Globals, Command::Push(args): &Command) -> Result<(), Failure> {
@@ -107,26 +115,28 @@ pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed
     let (api, format, options) = (&cli.api()?, cli.format(&args.output), &args.options);
     check_options(args)?;
     // Hashing can take hours, so find the pin first.
-    let existing = match &args.pin {
-        Some(name) => pins::find_for_push(api, name, options)
-            .await?
-            .map(|details| details.pin),
-        None => None,
-    };
+    let mut pin = args
+        .pin
+        .as_ref()
+        .map(|name| PushedPin::new(name, &args.path, options, args.keep_targets));
+    let mut existing = None;
+    if let Some(pin) = &mut pin {
+        existing = pin.find(api).await?.map(|details| details.pin);
+        if !args.dry_run {
+            pin.begin(api).await?;
+        }
+    }
     let signature = options.signature.as_deref().map(Detached::read).transpose()?;
     let mut model = options.model.clone();
     if model.model_id.is_none() {
         model.model_id =
             files::default_model_id(api, &args.path, args.pin.as_deref(), existing.as_ref()).await?;
     }
-    let weights = options
-        .weights
-        .clone()
-        .or_else(|| files::default_weights(&args.path, &options.filter));
+    let (filter, weights) = files::selection(&args.path, &options.filter, options.weights.clone());
     let input = Input {
         what: &args.path,
         model: &model,
-        filter: &options.filter,
+        filter: &filter,
         weights: weights.as_ref(),
         signature: signature.as_ref(),
         dry_run: args.dry_run,
@@ -148,13 +158,9 @@ pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed
         )));
     }
     let files = Files::take(&mut manifest);
-    let pin = match &args.pin {
-        Some(name) => Some(PushedPin::check(api, name, &args.path, options, &manifest).await?),
-        None => None,
-    };
     let mut request = request(api, args, manifest).await?;
-    if let Some(pin) = &pin {
-        pin.apply_to(&mut request);
+    if let Some(pin) = &mut pin {
+        pin.check(api, &mut request).await?;
     }
     if args.dry_run {
         let preview: JobPreview = api.create_push(&request).await?;
@@ -165,22 +171,33 @@ pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed
     let mut push = Push {
         api,
         job: create(api, &mut request).await?,
+        has_last_seed: request.seed_node_id.is_some(),
         request,
         uploader: Arc::new(Uploader::new(cli, files, base, size_bytes)?),
     };
     let mut status = push.until(|_| 1).await?;
-    let update = match pin {
-        Some(pin) => Some(pin.update(api, &status.model_ref).await?),
+    let update = match &pin {
+        Some(pin) => pin.update(api, &status.model_ref, args.until_loaded).await?,
         None => None,
     };
+    let superseded = pin.is_some() && update.is_none();
+    if superseded {
+        // No node needs it.
+        let _ = api.cancel_job(&push.job).await;
+        if args.until_loaded {
+            return Err(Failure::Job(
+                "the push was superseded, so no engine loads it".into(),
+            ));
+        }
+    }
     let replication = async {
-        if status.copies < status.wanted_copies {
+        if status.copies < status.wanted_copies && !superseded {
             status = push.until(|status| status.wanted_copies).await?;
         }
         match update {
-            Some(update) if args.watch => update.wait(api).await,
-            None if args.watch => watch::until_completed(api, &push.job).await,
-            _ => Ok(()),
+            Some(update) => update.wait(api, args.watch).await,
+            None if args.watch && !superseded => watch::until_completed(api, &push.job).await,
+            None => Ok(()),
         }
     };
     api.within_max_wait("the replication of the push", replication)
@@ -192,6 +209,7 @@ pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed
         sent_bytes: push.uploader.sent_bytes(),
         copies: status.copies,
         pin: args.pin.clone(),
+        superseded,
     }))
 }
 
@@ -213,9 +231,11 @@ fn check_options(args: &PushArgs) -> Result<(), Failure> {
         || options.keep.is_some()
         || options.keep_last_copy.is_some()
         || options.min_ready.is_some()
+        || options.max_reloading.is_some()
+        || options.step.is_some()
     {
         return Err(Failure::usage(
-            "--hold, --keep, --keep-last-copy and --min-ready need --pin",
+            "--hold, --keep, --keep-last-copy, --min-ready, --max-reloading and --step need --pin",
         ));
     }
     options.settings(Default::default()).map(drop)
@@ -251,6 +271,8 @@ struct Push<'a> {
     request: PushRequest,
     job: JobId,
     uploader: Arc<Uploader>,
+    /// There is no other node to try if this one cannot be reached.
+    has_last_seed: bool,
 }
 
 impl Push<'_> {
@@ -268,6 +290,10 @@ impl Push<'_> {
             };
             uploader.pause();
             let status = status?;
+            if status.copies < enough(&status) && status.error.is_none() {
+                self.change_seed(status.seed_node_id).await?;
+                continue;
+            }
             let Some(error) = status.error.as_ref().filter(|_| status.copies < enough(&status)) else {
                 return Ok(status);
             };
@@ -293,7 +319,30 @@ impl Push<'_> {
         }
     }
 
-    /// Returns once there are enough copies, or an error. An upload continues while no master responds.
+    /// Moves the job to another node, if there is one. Otherwise the upload keeps trying this one.
+    async fn change_seed(&mut self, unreachable: NodeId) -> Result<(), Failure> {
+        self.request.unreachable_nodes.push(unreachable.0.clone());
+        let mut trial = self.request.clone();
+        (trial.job_id, trial.dry_run) = (None, true);
+        // Older masters refuse the field.
+        let preview = self.api.create_push::<JobPreview>(&trial).await.ok();
+        let Some(other) = preview
+            .map(|it| it.seed_node_id)
+            .filter(|it| !trial.unreachable_nodes.contains(&it.0))
+        else {
+            self.has_last_seed = true;
+            self.request.unreachable_nodes.clear();
+            return Ok(());
+        };
+        note(format!(
+            "node {unreachable} cannot be reached from here. Trying {other}"
+        ));
+        self.api.cancel_job(&self.job).await?;
+        self.job = self.resume().await?;
+        Ok(())
+    }
+
+    /// Returns once there are enough copies, there is an error, or the seed is out of reach. An upload continues while no master responds.
     async fn poll(&self, enough: impl Fn(&PushStatus) -> u64) -> Result<PushStatus, Failure> {
         let (mut heard, mut quiet, mut reported) = (Instant::now(), 0, Reported::default());
         let (mut sent_bytes, mut shown) = (0, Instant::now());
@@ -302,6 +351,7 @@ impl Push<'_> {
                 Ok(status) if status.copies >= enough(&status) || status.error.is_some() => {
                     return Ok(status);
                 }
+                Ok(status) if !self.has_last_seed && self.uploader.is_out_of_reach() => return Ok(status),
                 Ok(status) if status.copies == 0 && status.status.is_terminal() => {
                     let why = format!(
                         "job {} has ended, but no node in service has the version. Push it again",
@@ -374,7 +424,10 @@ fn show(pushed: &Pushed, format: Format) {
         let pin = pushed
             .pin
             .as_ref()
-            .map_or(String::new(), |pin| output::line("pin", pin));
+            .map_or(String::new(), |pin| match pushed.superseded {
+                true => output::line("pin", format!("{pin} is unchanged: this push was superseded")),
+                false => output::line("pin", pin),
+            });
         output::line("pushed", &pushed.model_ref) + &output::line("sent", sent) + &pin
     });
 }

@@ -6,7 +6,7 @@ use kube::{
     api::{ApiResource, GroupVersionKind, Object},
 };
 use mooncake_proto::{
-    api::{Labels, MinReady},
+    api::{Labels, MaxReloading, MinReady},
     digest::Digest,
 };
 use serde::{Deserialize, Serialize};
@@ -46,6 +46,7 @@ pub struct Spec {
     pub keep: Option<u32>,
     pub keep_last_copy: bool,
     pub min_ready: Option<MinReady>,
+    pub max_reloading: Option<MaxReloading>,
     pub hold: bool,
     pub allow_incomplete: bool,
     pub seed: Option<String>,

@@ -23,6 +23,7 @@ mod problem;
 pub mod program;
 mod proposals;
 pub(crate) mod reconciler;
+mod reloads;
 mod request;
 pub mod server;
 mod serving;

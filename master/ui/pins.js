@@ -41,7 +41,16 @@ export const statusBadge = ({ status, summary }) => badge(summary ?? words(statu
  * @param {PinDetails} pin
  * @param {ModelRef} model
  */
-const versionLink = (pin, model) => modelLink(model, originOf(pin, model)?.label);
+function versionLink(pin, model) {
+  const origin = originOf(pin, model);
+  return withStep(modelLink(model, origin?.label), origin?.step);
+}
+
+/**
+ * @param {HTMLElement} version
+ * @param {number | undefined} step
+ */
+const withStep = (version, step) => (step === undefined ? version : h("span", {}, version, h("small", {}, ` step ${step}`)));
 
 /**
  * @param {PinDetails} pin
@@ -60,12 +69,18 @@ const transfer = (pin) => [
   pin.wait && waitLine(pin.wait, true),
 ];
 
+/** @param {PinDetails} pin */
+const engineTrouble = ({ failed_engines, reloads_stopped }) => [
+  !!failed_engines && h("p.error", {}, `${count(failed_engines, "engine")} could not load the version`),
+  reloads_stopped && h("p.error", {}, `Reloads have stopped after a failure of ${reloads_stopped}`),
+];
+
 /** @param {Data} data */
 export function pinList({ pins }) {
   if (pins.length === 0) return empty("No pins yet. A pin keeps a model on a pool as nodes come and go.");
   const order = ["failing", "waiting_for_nodes", "staging", "ready"];
   /** @param {PinDetails} pin */
-  const rank = (pin) => order.indexOf(pin.status) - (pin.pending ? 0.5 : 0);
+  const rank = (pin) => (pin.failed_engines || pin.reloads_stopped ? 0 : order.indexOf(pin.status)) - (pin.pending ? 0.5 : 0);
   const sorted = pins.toSorted((a, b) => rank(a) - rank(b));
   return pagedTable("pins", 10, ["Pin", "Status", "Model", "Targets", "Staged", actionsHeading()], sorted, (pin) => {
     const { current, pending } = pin;
@@ -82,6 +97,7 @@ export function pinList({ pins }) {
         pending && versionLink(pin, pending.model_ref),
         ...transfer(pin),
         failure && h("p.error", {}, `${failure.node_id}: ${failure.error}`),
+        ...engineTrouble(pin),
       ),
       h("span.wrap", {}, targets(pin.settings)),
       `${number((pending ?? current).staged_nodes)} / ${number(pin.nodes)}` +
@@ -145,7 +161,7 @@ const engineTable = (groups) =>
     ["Loaded version", "Status", "Engines", "Nodes"],
     groups.map((group) =>
       row(
-        JSON.stringify([group.model_ref, group.status]),
+        JSON.stringify([group.model_ref, group.status, group.wanted]),
         h(
           "div",
           {},
@@ -167,7 +183,7 @@ const historyTable = (events) =>
   pagedTable("details", 8, ["Version", "Change", "By", "Time"], events, (event) =>
     row(
       `${event.time} ${event.action}`,
-      modelLink(event.model_ref, event.label),
+      withStep(modelLink(event.model_ref, event.label), event.step),
       words(event.action),
       event.by ?? "–",
       h("small", { title: event.time }, new Date(event.time).toLocaleString()),
@@ -190,6 +206,7 @@ export function pinDetails(pin, history = []) {
       readOnly ? h("small", {}, readOnly) : action("Update", () => updatePin(pin)),
     ),
     ...transfer(pin),
+    ...engineTrouble(pin),
     facts({
       Targets: target_nodes ? some(target_nodes, (node) => link({ node }, node)) : targets(pin.settings),
       Nodes:
@@ -198,6 +215,7 @@ export function pinDetails(pin, history = []) {
       Team: pin.team_name,
       "Versions to keep": String(keep),
       "Switches at": pin.min_ready === "100%" ? null : pin.min_ready && `${pin.min_ready} of its nodes`,
+      "Engines reloading at a time": pin.max_reloading === "100%" ? null : pin.max_reloading,
       Update: pin.held ? "Held until it is promoted" : null,
       "Becomes current first": pin.ahead && versionLink(pin, pin.ahead.model_ref),
       Leaving: pin.leaving_nodes?.length ? some(pin.leaving_nodes, (node) => link({ node }, node)) : null,

@@ -206,6 +206,7 @@ interface PinSettings {
 interface EngineGroup {
   status: string;
   model_ref: ModelRef | null;
+  wanted?: ModelRef;
   count: number;
   nodes: string[];
   name: string;
@@ -219,6 +220,9 @@ interface PinDetails extends Pin {
   filters?: string[];
   held?: boolean;
   min_ready?: string;
+  max_reloading?: string;
+  reloads_stopped?: string;
+  failed_engines?: number;
   ahead?: PinVersion | null;
   leaving_nodes?: string[];
   owner?: string;
@@ -229,6 +233,7 @@ interface PinDetails extends Pin {
     model_ref: ModelRef;
     created_by: string | null;
     created_at: string | null;
+    step?: number;
     source?: string;
     label?: string;
   }[];
@@ -241,6 +246,7 @@ interface PinApplied {
 }
 
 interface PinEvent {
+  step?: number;
   time: string;
   action: string;
   model_ref: ModelRef;

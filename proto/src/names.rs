@@ -221,6 +221,12 @@ pub struct NodeCatalog {
     /// As the leader last sent them.
     #[serde(default)]
     pub repositories: Vec<Repository>,
+    /// For the pins whose engines may have to wait.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reload_gates: Vec<crate::api::ReloadGate>,
+    /// Changes with the rest. Pass it as `since` to wait for a change. Absent in the file, and from older nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
 }
 
 /// One published model version.
@@ -325,6 +331,11 @@ impl NodeCatalog {
     pub fn pin(&self, name: &str) -> Option<&Entry> {
         let mut versions = self.versions.iter();
         versions.find(|entry| entry.pins.iter().any(|pin| pin == name))
+    }
+
+    /// What the pin's engines wait for, if anything.
+    pub fn reload_gate(&self, pin: &str) -> Option<&crate::api::ReloadGate> {
+        self.reload_gates.iter().find(|gate| gate.pin == pin)
     }
 
     /// The repository with this id.

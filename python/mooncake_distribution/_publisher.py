@@ -5,14 +5,20 @@ from __future__ import annotations
 import logging
 import os
 import shutil
+import signal
+import sys
 import tempfile
 import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from . import Pushed
+from . import MooncakeError, Pushed
 
 _log = logging.getLogger(__package__)
+# Of snapshots. The Trainer does not upload what starts with an underscore to the hub.
+_PREFIX = "_mooncake-"
+_FORMER_PREFIX = ".mooncake-"
+_INTERRUPTED = (-signal.SIGINT, 128 + signal.SIGINT)
 # What only resuming the training needs.
 _TRAINING_STATE = shutil.ignore_patterns(
     "optimizer*",
@@ -38,6 +44,18 @@ def _remove(snapshot: Path | None) -> None:
         shutil.rmtree(snapshot, ignore_errors=True)
 
 
+def sweep(output_dir: Path) -> None:
+    """Removes the snapshots of trainings that were killed."""
+    for prefix in _PREFIX, _FORMER_PREFIX:
+        for snapshot in output_dir.glob(f"{prefix}*"):
+            _remove(snapshot)
+
+
+def _last_uncaught() -> BaseException | None:
+    """Python sets this before it waits for threads to end, and so does a notebook."""
+    return getattr(sys, "last_value", None)
+
+
 class Publisher:
     """Keeps at most three snapshots: the base, the one that is being pushed, and the next."""
 
@@ -46,18 +64,19 @@ class Publisher:
         self._changed = threading.Condition()
         self._is_running = False
         self._base: Path | None = None
-        self._next: Path | None = None
+        self._next: tuple[Path, int | None] | None = None
         self._outcome: Pushed | Exception | None = None
+        self._uncaught_before: BaseException | None = None
 
     def __reduce__(self) -> tuple[type[Publisher], tuple[Callable[..., Pushed]]]:
         """A copy, as Ray makes of a trainer, starts afresh."""
         return Publisher, (self._push,)
 
-    def submit(self, checkpoint: Path) -> None:
+    def submit(self, checkpoint: Path, step: int | None = None) -> None:
         """Takes a snapshot of hard links, so the trainer may delete the checkpoint afterwards."""
         snapshot = None
         try:
-            snapshot = Path(tempfile.mkdtemp(prefix=".mooncake-", dir=checkpoint.parent))
+            snapshot = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=checkpoint.parent))
             shutil.copytree(checkpoint, snapshot, ignore=_TRAINING_STATE, copy_function=_link, dirs_exist_ok=True)
         except OSError as error:
             _remove(snapshot)
@@ -65,8 +84,8 @@ class Publisher:
             self._finish(error)
             return
         with self._changed:
-            _remove(self._next)
-            self._next = snapshot
+            self._drop_next()
+            self._next, self._uncaught_before = (snapshot, step), _last_uncaught()
             if not self._is_running:
                 self._is_running = True
                 threading.Thread(target=self._work, name="mooncake-push").start()
@@ -74,7 +93,11 @@ class Publisher:
     def join(self) -> Pushed | Exception | None:
         """Waits for the newest checkpoint, and returns how it went."""
         with self._changed:
-            self._changed.wait_for(lambda: not self._is_running)
+            try:
+                self._changed.wait_for(lambda: not self._is_running)
+            except KeyboardInterrupt:
+                self._drop_next()
+                raise
             return self._outcome
 
     def close(self) -> None:
@@ -82,24 +105,42 @@ class Publisher:
         _remove(self._base)
         self._base = None
 
+    def _drop_next(self) -> None:
+        _remove(self._next[0] if self._next else None)
+        self._next = None
+
+    def _is_interrupted(self, outcome: Pushed | Exception | None) -> bool:
+        """Ctrl-C in a terminal also ends the running push. In a notebook it reaches only the training."""
+        uncaught = _last_uncaught()
+        return (isinstance(outcome, MooncakeError) and outcome.exit_code in _INTERRUPTED) or (
+            isinstance(uncaught, KeyboardInterrupt) and uncaught is not self._uncaught_before
+        )
+
     def _work(self) -> None:
+        outcome: Pushed | Exception | None = None
         while True:
             with self._changed:
-                snapshot, self._next = self._next, None
-                if snapshot is None:
+                if self._is_interrupted(outcome):
+                    self._drop_next()
+                    _remove(self._base)
+                    self._base = None
+                if self._next is None:
                     self._is_running = False
                     self._changed.notify_all()
                     return
+                (snapshot, step), self._next = self._next, None
+            unused: Path | None = snapshot
             try:
-                self._finish(self._push(snapshot, base_dir=self._base))
-                self._base, snapshot = snapshot, self._base
+                outcome = self._push(snapshot, base_dir=self._base, step=step)
+                self._base, unused = snapshot, self._base
             except Exception as error:  # noqa: BLE001 - the training goes on, and `join` has the error.
-                self._finish(error)
-            _remove(snapshot)
+                outcome = error
+            self._finish(outcome)
+            _remove(unused)
 
     def _finish(self, outcome: Pushed | Exception) -> None:
         self._outcome = outcome
         if isinstance(outcome, Exception):
             _log.error("cannot publish the checkpoint: %s", outcome)
-        else:
+        elif not outcome.superseded:
             _log.info("published %s@%s in %d bytes", outcome.model_id, outcome.revision, outcome.sent_bytes)

@@ -1,12 +1,14 @@
 //! `mooncakectl follow`, beside mock engines and commands.
 
 mod engine;
+mod order;
 
 use crate::{JOB, bed::eventually, fleet::Fleet, pushes::ACCEPTS};
 use anyhow::Result;
 use engine::{Engine, Shared};
 use mooncake_chaos::{process::Process, weights::Weights};
-use std::{fs, path::Path};
+use serde_json::json;
+use std::{fs, path::Path, time::Duration};
 
 const BYTES: usize = 1 << 20;
 
@@ -37,7 +39,8 @@ impl Fleet {
             format!("--{kind}={url}"),
             format!("--api-key-file={}", key.display()),
         );
-        self.follow(kind, &[&[&*server, &key], flags].concat())
+        let log = format!("{kind}-{}", url.rsplit(':').next().unwrap_or_default());
+        self.follow(&log, &[&[&*server, &key], flags].concat())
     }
 
     /// Waits until `pin get` has one engine with this status and the version in this directory.
@@ -124,11 +127,12 @@ async fn adapters_are_replaced_whatever_their_shapes_and_a_wrong_key_is_explaine
         fleet.follow_server("sglang", &one, &["--lora=style"])?,
         fleet.follow_server("vllm", &other, &["--lora=style"])?,
     ];
+    sglang.lock().is_busy = true;
     for bytes in [BYTES, 2 * BYTES] {
         let version = Some(fleet.next_version(bytes, "").await?);
         for engine in [&sglang, &vllm] {
             until(engine, "the adapter is loaded", |engine| {
-                engine.adapter == version
+                engine.adapter == version && !engine.is_paused
             })
             .await?;
         }
@@ -178,5 +182,92 @@ async fn the_loaded_version_outlives_its_place_in_the_pin_and_a_kill_of_follow()
         fleet.next_version(BYTES + 100, "").await?;
     }
     assert!(Path::new(&loaded).exists() && !Path::new(&evicted).exists());
+    Ok(())
+}
+
+#[tokio::test]
+async fn vllm_serves_again_after_a_refusal_a_signal_and_a_kill() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS]).await?;
+    let v1 = fleet.next_version(BYTES, "--keep=5").await?;
+    let (engine, url) = engine::start(&v1).await?;
+    let mut follow = fleet.follow_server("vllm", &url, &[])?;
+    fleet.shows("loaded", &v1).await?;
+    engine.lock().cannot_reload = true;
+    fleet.next_version(BYTES, "").await?;
+    eventually("it gives up", async || {
+        Ok(fleet
+            .shows("failed", &v1)
+            .await?
+            .contains("tries no more")
+            .then_some(()))
+    })
+    .await?;
+    assert!(engine.lock().weights == v1 && !engine.lock().is_paused);
+    assert!(fleet.ok("pin list").await?.contains("1 failed"));
+
+    engine.lock().cannot_reload = false;
+    engine.lock().load_time = Duration::from_secs(2);
+    let v3 = fleet.next_version(BYTES, "").await?;
+    until(&engine, "it is paused", |engine| engine.is_paused).await?;
+    follow.terminate(JOB).await?;
+    assert!(engine.lock().weights == v3 && !engine.lock().is_paused);
+
+    // The pin moves on to a version that needs a restart, while the engine is paused with unknown weights.
+    follow.start()?;
+    let v4 = fleet.next_version(BYTES, "").await?;
+    until(&engine, "it loads", |engine| {
+        engine.loads.last().is_some_and(|load| load.2 == v4)
+    })
+    .await?;
+    follow.kill();
+    engine.lock().weights = "a blend".into();
+    fleet.next_version(2 * BYTES, "").await?;
+    follow.start()?;
+    fleet.shows("needs_restart", &v3).await?;
+    assert!(engine.lock().weights == v3 && !engine.lock().is_paused);
+    Ok(())
+}
+
+#[tokio::test]
+async fn settings_decide_whether_and_when_an_engine_reloads() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS, ""]).await?;
+    let v1 = fleet.next_version(BYTES, "--min-ready=1").await?;
+    let (engine, url) = engine::start(&v1).await?;
+    engine.lock().settings =
+        json!({"hicache_storage_backend": "file", "served_model_name": "chat", "nnodes": 2});
+    let mut follow = fleet.follow_server("sglang", &url, &[])?;
+    fleet.shows("loaded", &v1).await?;
+    eventually("both nodes have it", async || {
+        Ok(fleet.link(1).exists().then_some(()))
+    })
+    .await?;
+
+    fleet.cluster.clients[1].freeze()?;
+    let next = format!(
+        "{} --model-id=chat",
+        fleet.checkpoint("next", &Weights::synthetic(BYTES))?
+    );
+    let push = fleet.background(
+        "push",
+        &Vec::from_iter(format!("push {next} --pin=chat --seed=n0:1").split(' ')),
+    )?;
+    assert!(
+        fleet
+            .shows("needs_restart", &v1)
+            .await?
+            .contains("external storage")
+    );
+    follow.kill();
+    let _follow = fleet.follow_server("sglang", &url, &["--ignore=kv-storage", "--spans=n1:1"])?;
+    assert!(fleet.shows("waiting", &v1).await?.contains("n1:1") && engine.lock().loads.is_empty());
+    fleet.cluster.clients[1].thaw()?;
+    fleet.ok("pin update chat --until-loaded").await?;
+    assert!(
+        fleet
+            .ok("pin get chat")
+            .await?
+            .contains("no longer lists the served name")
+    );
+    drop(push);
     Ok(())
 }

@@ -404,3 +404,84 @@ async fn a_push_ends_if_a_later_one_replaces_it_before_its_second_copy() -> Resu
     fleet.ok(&format!("push {small} --pin=chat --watch")).await?;
     first.wait_exit(JOB).await.map(drop)
 }
+
+#[tokio::test]
+async fn only_a_rollback_or_a_later_version_supersedes_a_push() -> Result<()> {
+    let fleet = Fleet::start(&[SLOW]).await?;
+    let small = |step: u64| fleet.checkpoint(&format!("checkpoint-{step}"), &Weights::synthetic(64 << 10));
+    let step = async || anyhow::Ok(fleet.json("pin get chat").await?["versions"][0]["step"].clone());
+    fleet
+        .ok(&format!("push {} --pin=chat --all --keep=4 --watch", small(1)?))
+        .await?;
+    for (slow_step, meanwhile, expected) in [
+        (100, format!("push {} --pin=chat --watch", small(200)?), 200),
+        (300, "pin rollback chat --to-step=1".into(), 1),
+        (400, "pin update chat --keep=3".into(), 400),
+    ] {
+        let slow = fleet.checkpoint(&format!("checkpoint-{slow_step}"), &Weights::synthetic(8 << 20))?;
+        let mut push = fleet.background(
+            &format!("push-{slow_step}"),
+            &["push", &slow, "--pin=chat", "--watch"],
+        )?;
+        eventually("the push has begun", async || {
+            let jobs = fleet.json("jobs list").await?;
+            Ok((jobs["jobs"][0]["status"] == "seeding").then_some(()))
+        })
+        .await?;
+        push.freeze()?;
+        fleet.ok(&meanwhile).await?;
+        push.thaw()?;
+        anyhow::ensure!(push.wait_exit(JOB).await?.success(), "{}", push.log());
+        assert_eq!(
+            (step().await?, push.log().contains("superseded")),
+            (expected.into(), expected != slow_step)
+        );
+    }
+    fleet
+        .fails("pin rollback chat --to-step=7", 2, "400, 1, 200")
+        .await
+}
+
+#[tokio::test]
+async fn a_push_sends_the_final_model_alone_to_a_node_that_it_reaches() -> Result<()> {
+    let hidden = format!(
+        "{ACCEPTS} --label=pool=a --push-url=http://{}",
+        mooncake_chaos::cluster::loopback()
+    );
+    let fleet = Fleet::start(&[&hidden, ACCEPTS]).await?;
+    let output = fleet.checkpoint("out", &Weights::synthetic(1 << 20))?;
+    fleet.checkpoint("out/checkpoint-5", &Weights::synthetic(1 << 20))?;
+    let pushed = fleet
+        .json(&format!("push {output} --pin=chat --selector=pool=a --watch"))
+        .await?;
+    assert!(pushed["size_bytes"].as_u64() < Some(3 << 19), "{pushed}");
+
+    fleet
+        .ok(&format!("push {output} --pin=chat --all --keep-targets"))
+        .await?;
+    assert_eq!(
+        fleet.json("pin get chat").await?["settings"]["selector"]["pool"],
+        "a"
+    );
+    let adapter = Model::create(
+        &fleet.sources.join("adapter"),
+        "a",
+        &[("adapter_model.bin", 1 << 20)],
+    )?;
+    fleet
+        .fails(
+            &format!("push {} --pin=chat", adapter.folder.display()),
+            2,
+            "only an adapter",
+        )
+        .await
+}
+
+#[tokio::test]
+async fn a_body_limit_of_a_proxy_is_named() -> Result<()> {
+    let refuse = async |_: axum::body::Bytes| axum::http::StatusCode::PAYLOAD_TOO_LARGE;
+    let (url, _proxy) = crate::sources::serve(axum::Router::new().fallback(refuse)).await?;
+    let fleet = Fleet::start(&[&format!("{ACCEPTS} --push-url={url}")]).await?;
+    let model = fleet.checkpoint("m", &Weights::synthetic(1 << 20))?;
+    fleet.fails(&format!("push {model} --all"), 2, "5 MiB").await
+}

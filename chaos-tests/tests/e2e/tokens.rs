@@ -69,6 +69,7 @@ const ACCESS: [(&str, &[&str]); 4] = [
             "POST /api/v1/nodes/{node_id}/labels",
             "POST /api/v1/nodes/{node_id}/undrain",
             "POST /api/v1/pins",
+            "POST /api/v1/pins/{name}/begin",
             "POST /api/v1/pins/{name}/rollback",
             "POST /api/v1/pins/{name}/use",
             "POST /api/v1/pushes",

@@ -280,7 +280,7 @@ async fn a_pin_and_wait_show_progress_and_max_wait_ends_only_the_wait() -> Resul
 
 #[tokio::test]
 async fn max_wait_bounds_apply_and_push_and_wait_names_a_pin_that_omits_its_node() -> Result<()> {
-    let fleet = Fleet::start(&["--allow-source=push://", "--download-limit=1MiB"]).await?;
+    let fleet = Fleet::start(&["--allow-source=push://", "--download-limit=2MiB"]).await?;
     let version = Version::create(&fleet.sources, "m@r1", &[("w.bin", 24 << 20)])?;
     let push = format!("push {version} --pin=pushed --all --seed=n0:1 --watch --max-wait=100ms");
     fleet.fails(&push, 1, "continues").await?;

@@ -25,6 +25,7 @@ use crate::{
 use anyhow::Context;
 use mooncake_proto::{
     catalog::{self, MAIN, Version},
+    digest::Algorithm,
     ids::ModelRef,
     names::{self, Entry, NodeCatalog},
     wire::session as wire,
@@ -267,6 +268,9 @@ impl Publisher {
             .policy
             .as_ref()
             .map_or(Vec::new(), |policy| policy.repositories.clone());
+        catalog
+            .reload_gates
+            .extend(state.policy.iter().flat_map(|policy| policy.reload_gates.clone()));
         let mut errors = pins::update(
             &self.store,
             state.policy.as_deref(),
@@ -296,6 +300,12 @@ impl Publisher {
         if *self.passed_over.borrow() != passed_over {
             self.passed_over.send_replace(passed_over);
         }
+        // JavaScript's numbers have 53 bits.
+        let digest = Algorithm::Blake3.digest(&json);
+        catalog.version = digest
+            .as_bytes()
+            .first_chunk()
+            .map(|start| u64::from_le_bytes(*start) >> 11);
         self.catalog.send_replace(Arc::new(catalog));
 
         let errors: Vec<_> = errors.iter().map(|error| format!("{error:#}")).collect();

@@ -28,6 +28,8 @@ use tokio::{
 const BATCH_BYTES: usize = 256 << 10;
 /// How often progress is reported while it changes.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// The least time between two versions of a list. A trainer may be waiting for that of the engines.
+const LIST_INTERVAL: Duration = Duration::from_millis(50);
 /// Changes of holdings within this time are sent together: computing an inventory costs a hash per artifact.
 const HOLDINGS_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -165,7 +167,7 @@ pub(super) async fn list<T: Serialize>(
         let body = Some(body(json.into()));
         let _ = out.send(wire::NodeFrame { body }).await;
         drop(out);
-        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        tokio::time::sleep(LIST_INTERVAL).await;
     }
 }
 

@@ -14,7 +14,10 @@ const COMMANDS: [(&str, &[&str]); 5] = [
 /// By the ids of the options.
 const OPTIONS: [(&str, &[&str]); 5] = [
     ("Nodes", &["to", "all", "selector", "count"]),
-    ("Rollout", &["hold", "min_ready", "keep", "keep_last_copy"]),
+    (
+        "Rollout",
+        &["hold", "min_ready", "max_reloading", "keep", "keep_last_copy"],
+    ),
     (
         "Files",
         &[
@@ -26,7 +29,10 @@ const OPTIONS: [(&str, &[&str]); 5] = [
             "signature",
         ],
     ),
-    ("Model name", &["model_id", "revision", "format", "provider"]),
+    (
+        "Model name",
+        &["model_id", "revision", "format", "provider", "step"],
+    ),
     (
         "Transfer",
         &[

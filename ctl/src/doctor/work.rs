@@ -4,7 +4,7 @@ use super::{hosts::gauge, report::Check, survey::Survey};
 use crate::output::waiting;
 use jiff::{SignedDuration, Timestamp};
 use mooncake_proto::api::{
-    EngineStatus, JobEntry, JobKind, JobStatus, PIN_JOB_PREFIX, PinDetails, PinStatus, Wait, WaitReason,
+    JobEntry, JobKind, JobStatus, PIN_JOB_PREFIX, PinDetails, PinStatus, Wait, WaitReason,
 };
 use std::collections::BTreeSet;
 
@@ -114,8 +114,14 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
         ..
     } in fleet.into_iter().flat_map(|fleet| &fleet.pins)
     {
-        let is_behind = |status| matches!(status, EngineStatus::Failed | EngineStatus::NeedsRestart);
-        if let Some(group) = engines.iter().find(|group| is_behind(group.status)) {
+        if let Some(failure) = &rollout.reloads_stopped {
+            check.warn(
+                "reloads_stopped",
+                format!("no more engines of pin {} reload, because of {failure}", pin.name),
+                "Roll back, push another version, or run `mooncakectl pin update NAME --resume-reloads`",
+            );
+        }
+        if let Some(group) = engines.iter().find(|group| group.has_failed()) {
             check.warn(
                 "engine_behind",
                 format!("engine {} does not have the version of pin {}: {}", group.name, pin.name, group.detail),

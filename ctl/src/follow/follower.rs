@@ -1,73 +1,96 @@
-//! Brings one engine to its pin's version, and says how it stands.
+//! Brings one engine to its pin's version, and reports its status.
 
 use super::{
-    engine::{Engine, Fault, Observation},
+    FollowArgs,
+    engine::{Engine, Load},
+    gate,
+    loaded::Loaded,
     profile::Profile,
-    version::{Identity, Store, Version},
+    reload::{Fault, FaultKind, Protocol, Reload, Weights},
+    settings::Settings,
+    version::{Store, Version},
 };
 use crate::output::note;
 use mooncake_program::backoff;
 use mooncake_proto::{
-    api::{EngineReport, EngineStatus},
-    ids::ModelRef,
+    api::{EngineReport, EngineStatus, ReloadGate},
+    ids::JobId,
+    mesh::hash_id,
+    text::cut,
 };
-use std::{
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// How often an engine is asked what it has, while the pin stays as it is.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
-/// The delay after a failed load doubles, because each try interrupts the engine.
+/// The delay after a setback doubles.
 const FIRST_RETRY: Duration = Duration::from_secs(5);
 const MAX_RETRY: Duration = Duration::from_secs(600);
+/// Reloads of one version. Each interrupts the engine.
+const MAX_RELOADS: u32 = 3;
 
-/// What the engine has.
+/// A status and its reason.
+type Status = (EngineStatus, String);
+
+/// How far the engine is with the version that the node links.
 #[derive(Default)]
-struct Loaded {
-    /// What it said. If that changes, everything else is found out again.
-    seen: Option<Observation>,
-    version: Option<Version>,
-    /// The directories that it may have loaded. `None` if it has nothing to be compatible with.
-    candidates: Option<Vec<PathBuf>>,
-    /// Of `version`, with the tokenizer of the last version that had one.
-    profile: Option<Profile>,
+struct Attempts {
+    /// Set while the reload waits for its turn.
+    plan: Option<Plan>,
+    /// The last setback, and when to try again.
+    setback: Option<(Status, Instant)>,
+    setbacks: u32,
+    failed_reloads: u32,
+    /// The last failure was the engine's setup, which a restart may correct.
+    was_ignored: bool,
 }
 
-/// Why the wanted version is not loaded.
-struct Setback {
-    status: EngineStatus,
-    detail: String,
-    failures: u32,
-    retry_at: Instant,
+/// A reload that has passed its checks.
+struct Plan {
+    profile: Profile,
+    /// Why the version is not interchangeable with the loaded one, for a command.
+    difference: Option<String>,
+    settings: Settings,
 }
 
-pub(super) struct Follower {
+pub(super) struct Follower<'a> {
+    args: &'a FollowArgs,
+    as_json: bool,
     engine: Engine,
     report: EngineReport,
     reports: watch::Sender<Option<EngineReport>>,
-    as_json: bool,
-    wanted: Option<ModelRef>,
+    gate: ReloadGate,
     next_look: Instant,
     loaded: Loaded,
     /// The pin's version when the engine was first found down, which it may be starting with.
     starting: Option<Version>,
-    setback: Option<Setback>,
+    attempts: Attempts,
+    pause: Pause,
 }
 
-impl Follower {
-    pub(super) fn new(engine: Engine, report: EngineReport, as_json: bool) -> Self {
+/// Whether the engine is paused although its weights are whole.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pause {
+    /// An earlier `follow` may have been killed during a reload.
+    Unknown,
+    Stuck,
+    No,
+}
+
+impl<'a> Follower<'a> {
+    pub(super) fn new(args: &'a FollowArgs, engine: Engine, name: String, as_json: bool) -> Self {
         Self {
-            engine,
-            report,
-            reports: watch::Sender::default(),
+            args,
             as_json,
-            wanted: None,
+            engine,
+            report: EngineReport::new(args.pin.clone(), name),
+            reports: watch::Sender::default(),
+            gate: ReloadGate::default(),
             next_look: Instant::now(),
             loaded: Loaded::default(),
             starting: None,
-            setback: None,
+            attempts: Attempts::default(),
+            pause: Pause::Unknown,
         }
     }
 
@@ -76,196 +99,259 @@ impl Follower {
     }
 
     pub(super) async fn step(&mut self, store: &Store) {
-        let linked = store.linked(&self.report.pin);
+        let linked = store.linked(&self.args.pin);
         let model = linked.as_ref().ok().map(|entry| entry.model.clone());
-        if model != self.wanted {
-            (self.wanted, self.setback) = (model, None);
-        } else if Instant::now() < self.next_look {
+        let gate = store
+            .catalog
+            .reload_gate(&self.args.pin)
+            .cloned()
+            .unwrap_or_default();
+        if model != self.report.wanted {
+            (self.report.wanted, self.report.ticket, self.report.has_failed) = (model, None, false);
+            self.attempts = Attempts::default();
+        } else if gate == self.gate && Instant::now() < self.next_look {
             return;
         }
+        self.gate = gate;
         let wanted = match linked {
             Ok(entry) => Ok(store.hold(entry).await),
             Err(why) => Err(why),
         };
-        let (status, detail) = match (self.look(store).await, wanted) {
+        let mut status = match (self.look(store).await, wanted) {
             (Err(fault), wanted) => {
-                if fault.is_down {
-                    (self.loaded, self.setback) = (Loaded::default(), None);
-                    self.starting = self.starting.take().or(wanted.ok());
-                }
+                self.lose_sight(&fault, wanted.ok());
                 (EngineStatus::Unreachable, fault.detail)
             }
             (Ok(()), Err(why)) => (EngineStatus::Waiting, why),
-            (Ok(()), Ok(wanted)) => self.converge(store, wanted).await,
+            (Ok(()), Ok(wanted)) => self.converge(store, &wanted).await,
         };
-        self.set(status, detail);
+        if status.0 != EngineStatus::Unreachable && std::mem::take(&mut self.loaded.needs_recovery) {
+            self.recover(store).await;
+        }
+        if self.loaded.is_unknown && self.engine.reloads_in_place() && status.0 != EngineStatus::Unreachable {
+            let why = format!(
+                "the engine is out of service, because its weights may be a mixture. Restart it. Cause: {}",
+                status.1
+            );
+            status = (EngineStatus::Failed, why);
+        }
+        if self.attempts.plan.is_none() {
+            self.report.ticket = None;
+        }
+        self.publish(status);
         self.next_look = Instant::now() + LOOK_INTERVAL;
     }
 
-    /// Asks the engine what it has.
+    /// Asks the engine what it has, and resumes it if it was left paused.
     async fn look(&mut self, store: &Store) -> Result<(), Fault> {
-        let Some(seen) = self.engine.observe().await? else {
+        let Some(server) = self.engine.server() else {
             return Ok(());
         };
+        let seen = server.observe().await?;
+        if !seen.is_marked
+            && (self.pause == Pause::Stuck
+                || (self.pause == Pause::Unknown && server.may_be_left_paused().await?))
+        {
+            server.resume().await?;
+        }
+        self.pause = Pause::No;
         let starting = self.starting.take().map(|version| version.model);
-        if self.loaded.seen.as_ref() == Some(&seen) {
+        if self.loaded.is_as_seen(&seen) {
             return Ok(());
         }
-        let steady = starting.filter(|model| Some(model) == self.wanted.as_ref());
-        let (version, candidates) = match store.identify(&seen, steady.as_ref()) {
-            Identity::Nothing => (None, None),
-            Identity::Version(entry) => (
-                Some(store.hold(entry).await),
-                Some(vec![store.root.join(&entry.path)]),
-            ),
-            Identity::OneOf(directories) => (None, Some(directories)),
-        };
-        self.setback
-            .take_if(|setback| setback.status == EngineStatus::NeedsRestart);
-        self.loaded = Loaded {
-            seen: Some(seen),
-            version,
-            candidates,
-            profile: None,
-        };
+        let steady = starting.filter(|model| Some(model) == self.report.wanted.as_ref());
+        self.loaded = Loaded::identify(store, seen, steady.as_ref()).await;
+        self.attempts.plan = None;
+        self.attempts
+            .setback
+            .take_if(|((status, _), _)| *status == EngineStatus::NeedsRestart);
         Ok(())
     }
 
-    async fn converge(&mut self, store: &Store, wanted: Version) -> (EngineStatus, String) {
-        if self
-            .loaded
-            .version
-            .as_ref()
-            .is_some_and(|loaded| loaded.model == wanted.model)
-        {
-            return (EngineStatus::Loaded, String::new());
+    fn lose_sight(&mut self, fault: &Fault, wanted: Option<Version>) {
+        (self.attempts.plan, self.loaded.may_be_paged_out) = (None, false);
+        if fault.kind != FaultKind::Down {
+            return;
         }
-        let waiting = self
-            .setback
-            .as_ref()
-            .filter(|setback| Instant::now() < setback.retry_at);
-        if let Some(setback) = waiting {
-            return (setback.status, setback.detail.clone());
+        (self.loaded, self.starting) = (Loaded::default(), self.starting.take().or(wanted));
+        // Otherwise a version that crashes the engine would do so after each restart.
+        if self.attempts.failed_reloads == 0 || self.attempts.was_ignored {
+            self.attempts = Attempts::default();
         }
-        let Err((status, why)) = self.switch(store, &wanted).await else {
-            self.setback = None;
-            return (EngineStatus::Loaded, String::new());
+    }
+
+    async fn converge(&mut self, store: &Store, wanted: &Version) -> Status {
+        if !self.loaded.has(&wanted.model) {
+            let attempts = &self.attempts;
+            if let Some((status, retry_at)) = &attempts.setback
+                && (attempts.failed_reloads >= MAX_RELOADS || Instant::now() < *retry_at)
+            {
+                return status.clone();
+            }
+            let plan = match self.attempts.plan.take() {
+                Some(plan) => plan,
+                None => match self.check(wanted).await {
+                    Ok(plan) => plan,
+                    Err(status) => return self.set_back(wanted, status),
+                },
+            };
+            if let Some(why) = self.reason_to_wait(&plan) {
+                self.attempts.plan = Some(plan);
+                let failure = self.attempts.setback.as_ref().filter(|_| self.report.has_failed);
+                return failure.map_or((EngineStatus::Waiting, why), |(status, _)| status.clone());
+            }
+            if let Err(why) = self.switch(store, wanted, plan).await {
+                self.attempts.failed_reloads += 1;
+                self.report.has_failed = true;
+                return self.set_back(wanted, (EngineStatus::Failed, why));
+            }
+        }
+        (self.attempts, self.report.has_failed) = (Attempts::default(), false);
+        (EngineStatus::Loaded, self.loaded.warning.clone())
+    }
+
+    /// Fails if the engine cannot take the version.
+    async fn check(&self, wanted: &Version) -> Result<Plan, Status> {
+        let (failed, ignored) = (|why| (EngineStatus::Failed, why), &self.args.ignore);
+        let mut profile = Profile::read(&wanted.path).await.map_err(failed)?;
+        let settings = match self.engine.server() {
+            Some(server) => server.settings().await.map_err(|fault| failed(fault.detail))?,
+            None => Settings::default(),
         };
-        let failures = self.setback.as_ref().map_or(0, |setback| setback.failures) + 1;
+        let difference = self.loaded.difference(&mut profile, ignored).await;
+        match settings.obstacle(ignored).or(difference.clone()) {
+            Some(why) if self.engine.reloads_in_place() => Err((EngineStatus::NeedsRestart, why)),
+            _ => Ok(Plan {
+                profile,
+                difference,
+                settings,
+            }),
+        }
+    }
+
+    /// Also takes a ticket, if only a slot is missing.
+    fn reason_to_wait(&mut self, plan: &Plan) -> Option<String> {
+        let is_on_one_node = self.engine.server().is_none() || plan.settings.nodes == Some(1);
+        let missing = gate::missing_nodes(&self.gate, &self.args.spans, is_on_one_node);
+        // An engine that is out of service has nothing to lose.
+        if missing.is_some()
+            || !self.gate.is_limited
+            || (self.loaded.is_unknown && self.engine.reloads_in_place())
+        {
+            self.report.ticket = None;
+            return missing;
+        }
+        let ticket = self
+            .report
+            .ticket
+            .get_or_insert_with(|| hash_id(JobId::generate().as_str()));
+        (!self.gate.tickets.contains(ticket))
+            .then(|| "waiting for its turn under the pin's --max-reloading".into())
+    }
+
+    fn set_back(&mut self, wanted: &Version, (status, why): Status) -> Status {
+        let attempts = &mut self.attempts;
+        attempts.setbacks += 1;
         let detail = match status {
             EngineStatus::NeedsRestart => format!("{} needs a restart: {why}", wanted.model),
-            _ => format!("cannot load {}: {why}", wanted.model),
+            _ if attempts.failed_reloads < MAX_RELOADS => format!("cannot load {}: {why}", wanted.model),
+            _ => format!(
+                "cannot load {}, and tries no more until `follow` is restarted: {why}",
+                wanted.model
+            ),
         };
-        let retry_at = Instant::now() + backoff::delay(failures, FIRST_RETRY, MAX_RETRY);
-        self.setback = Some(Setback {
-            status,
-            detail: detail.clone(),
-            failures,
-            retry_at,
-        });
-        (status, detail)
+        let retry_at = Instant::now() + backoff::delay(attempts.setbacks, FIRST_RETRY, MAX_RETRY);
+        attempts.setback.insert(((status, detail), retry_at)).0.clone()
     }
 
-    async fn switch(&mut self, store: &Store, wanted: &Version) -> Result<(), (EngineStatus, String)> {
-        let failed = |why| (EngineStatus::Failed, why);
-        let mut profile = Profile::read(&wanted.path).await.map_err(failed)?;
-        let difference = self.difference(&mut profile).await;
-        if let Some(why) = difference.clone().filter(|_| self.engine.reloads_in_place()) {
-            return Err((EngineStatus::NeedsRestart, why));
-        }
-        self.set(EngineStatus::Loading, format!("loading {}", wanted.model));
+    /// The error also says what the engine has afterwards.
+    async fn switch(&mut self, store: &Store, wanted: &Version, plan: Plan) -> Result<(), String> {
         let previous = self.loaded.version.clone();
-        match self
-            .engine
-            .load(&self.report.pin, wanted, previous.as_ref(), difference.as_deref())
-            .await
-        {
-            Ok(seen) => {
-                let (version, candidates) = (Some(wanted.clone()), Some(vec![wanted.path.clone()]));
-                self.loaded = Loaded {
-                    seen,
-                    version,
-                    candidates,
-                    profile: Some(profile),
-                };
-                wanted.print(self.as_json);
-                Ok(())
-            }
-            Err(fault) if fault.changed_nothing => Err(failed(fault.detail)),
-            Err(fault) => {
-                let outcome = self.restore(store, wanted, difference.as_deref()).await;
-                Err(failed(format!("{}. {outcome}", fault.detail)))
-            }
-        }
-    }
-
-    /// Why the version cannot replace what the engine has, if it cannot.
-    async fn difference(&self, new: &mut Profile) -> Option<String> {
-        if let Some(loaded) = &self.loaded.profile {
-            return new.replace(loaded).err();
-        }
-        let candidates = self.loaded.candidates.as_ref()?;
-        let advice = "Start the engine with the directory that `mooncakectl wait` prints";
-        let name = self
-            .loaded
-            .seen
+        let can_restore = previous
             .as_ref()
-            .and_then(|seen| seen.path.as_deref())
-            .unwrap_or_default();
-        if candidates.is_empty() {
-            return Some(format!(
-                "the engine has loaded {name:?}, whose files are not here to compare. {advice}"
-            ));
-        }
-        for directory in candidates {
-            match Profile::read(directory)
-                .await
-                .and_then(|loaded| new.replace(&loaded))
+            .is_some_and(|it| it.model != wanted.model && store.is_intact(&it.model));
+        let reload = self.reload(wanted, plan.difference.as_deref(), can_restore).await;
+        self.loaded.may_be_paged_out =
+            self.engine.protocol() == Protocol::SglangAdapter && plan.settings.pages_adapters != Some(false);
+        let (Some(fault), restore_fault) = reload.faults() else {
+            self.loaded.profile = Some(plan.profile);
+            if let Some((server, name)) = self.engine.server().zip(plan.settings.served_name)
+                && self.engine.reloads_in_place()
+                && !server.lists(&name).await
             {
-                Ok(()) => {}
-                Err(why) if candidates.len() == 1 => return Some(why),
-                Err(why) => {
-                    return Some(format!(
-                        "{name:?} may have meant {}, and {why}. {advice}",
-                        directory.display()
-                    ));
-                }
+                self.loaded.warning = format!(
+                    "warning: since a reload, the engine no longer lists the served name {:?}. Completions still take it, but \
+                     /v1/responses and /v1/models/NAME do not, until a restart",
+                    cut(&name)
+                );
             }
-        }
-        None
+            wanted.print(self.as_json);
+            return Ok(());
+        };
+        self.attempts.was_ignored = fault.had_no_effect();
+        let outcome = match (reload.weights(), previous, restore_fault) {
+            (Weights::Untouched, ..) if fault.had_no_effect() => return Err(fault.detail.clone()),
+            (Weights::Untouched, Some(previous), _) => format!("The engine is back on {}", previous.model),
+            (Weights::Untouched, None, _) => "The engine keeps what it had".into(),
+            (_, Some(previous), Some(fault)) => {
+                format!("Returning to {} failed too: {}", previous.model, fault.detail)
+            }
+            _ => "There is no previous version to return to".into(),
+        };
+        Err(format!("{}. {outcome}", fault.detail))
     }
 
-    /// A load that fails can leave a mixture of two versions. Says what the engine has afterwards.
-    async fn restore(&mut self, store: &Store, failed: &Version, difference: Option<&str>) -> String {
-        let Some(previous) = self
+    /// Puts an engine that was found with unknown weights back on the version that it had before.
+    async fn recover(&mut self, store: &Store) {
+        if let Some(previous) = self
             .loaded
             .version
-            .take()
-            .filter(|version| store.is_intact(&version.model))
-        else {
-            return "There is no previous version to return to".into();
-        };
-        match self
-            .engine
-            .load(&self.report.pin, &previous, Some(failed), difference)
-            .await
+            .clone()
+            .filter(|it| store.is_intact(&it.model))
         {
-            Ok(seen) => {
-                let outcome = format!("The engine is back on {}", previous.model);
-                (self.loaded.seen, self.loaded.version) = (seen, Some(previous));
-                outcome
-            }
-            Err(fault) => format!(
-                "Returning to {} failed too: {}. Restart the engine",
-                previous.model, fault.detail
-            ),
+            self.reload(&previous, None, false).await;
         }
     }
 
-    fn set(&mut self, status: EngineStatus, detail: String) {
+    /// Runs one reload, and records what the engine has afterwards.
+    async fn reload(&mut self, new: &Version, difference: Option<&str>, can_restore: bool) -> Reload {
+        self.publish((EngineStatus::Loading, format!("loading {}", new.model)));
+        let load = Load {
+            pin: &self.args.pin,
+            new,
+            previous: self.loaded.version.as_ref(),
+            previous_label: self.loaded.label(),
+            difference,
+        };
+        let weights = if self.loaded.is_unknown {
+            Weights::Unknown
+        } else {
+            Weights::Untouched
+        };
+        let reload = self.engine.reload(&load, weights, can_restore).await;
+        let seen = match self.engine.server() {
+            Some(server) => server.observe().await.ok(),
+            None => None,
+        };
+        self.pause = if reload.needs_resume() {
+            Pause::Stuck
+        } else {
+            Pause::No
+        };
+        match reload.weights() {
+            Weights::Unknown if !reload.is_disabled() && self.engine.server().is_some() => {
+                self.loaded = Loaded::default()
+            }
+            weights => self.loaded.record(weights, new, seen),
+        }
+        reload
+    }
+
+    fn publish(&mut self, (status, detail): Status) {
         if !detail.is_empty() && detail != self.report.detail {
             note(&detail);
         }
+        // While the weights are unknown, this is the version to return to, which the node must keep.
         self.report.model_ref = self.loaded.version.as_ref().map(|version| version.model.clone());
         (self.report.status, self.report.detail) = (status, detail);
         let report = Some(self.report.clone());

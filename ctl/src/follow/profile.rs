@@ -35,6 +35,24 @@ const VOCABULARIES: [&str; 5] = [
     "merges.txt",
 ];
 
+/// Engines cast these to the type that they run with.
+const CASTABLE_TYPES: [&str; 3] = ["F32", "F16", "BF16"];
+
+/// A reason not to reload in place, which `--ignore` overrides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Check {
+    Tensors,
+    Config,
+    Tokenizer,
+    DraftModel,
+    KvStorage,
+}
+
+impl Check {
+    /// Those that compare two versions.
+    pub(super) const OF_FILES: [Self; 3] = [Self::Tensors, Self::Config, Self::Tokenizer];
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Profile {
     /// Of the safetensors files in the directory itself, by name.
@@ -176,11 +194,31 @@ impl Profile {
 
     /// Fails with the first reason why this version cannot take the place of `loaded` in a running engine. The engine
     /// keeps its tokenizer, so a version without one inherits it.
-    pub(super) fn replace(&mut self, loaded: &Self) -> Result<(), String> {
+    pub(super) fn replace(&mut self, loaded: &Self, ignored: &[Check]) -> Result<(), String> {
+        if self.tokenizer.is_empty() {
+            self.tokenizer.clone_from(&loaded.tokenizer);
+        }
+        let results = [
+            self.compare_tensors(loaded),
+            self.compare_settings(loaded),
+            self.compare_tokenizer(loaded),
+        ];
+        let mut results = Check::OF_FILES
+            .iter()
+            .zip(results)
+            .filter(|(check, _)| !ignored.contains(check));
+        results.try_for_each(|(_, result)| result)
+    }
+
+    fn compare_tensors(&self, loaded: &Self) -> Result<(), String> {
         if self.tensors.is_empty() || loaded.tensors.is_empty() {
             return Err("only weights in safetensors files can be compared".into());
         }
-        if let Some((name, old, new)) = differences(&loaded.tensors, &self.tensors).next() {
+        let is_cast = |(old, new): (&Tensor, &Tensor)| {
+            old.shape == new.shape && [old, new].iter().all(|it| CASTABLE_TYPES.contains(&&*it.dtype))
+        };
+        let mut changed = differences(&loaded.tensors, &self.tensors);
+        if let Some((name, old, new)) = changed.find(|(_, old, new)| !old.zip(*new).is_some_and(is_cast)) {
             let [old, new] =
                 [old, new].map(|it| it.map_or("absent".into(), |it| format!("{} {:?}", it.dtype, it.shape)));
             return Err(format!(
@@ -190,6 +228,10 @@ impl Profile {
                 cut(&new)
             ));
         }
+        Ok(())
+    }
+
+    fn compare_settings(&self, loaded: &Self) -> Result<(), String> {
         // Each release of transformers writes other defaults.
         let matters = |(name, old, new): &(&String, Option<_>, Option<_>)| {
             old.and(*new).is_some()
@@ -207,9 +249,10 @@ impl Profile {
                 cut(&new)
             ));
         }
-        if self.tokenizer.is_empty() {
-            self.tokenizer.clone_from(&loaded.tokenizer);
-        }
+        Ok(())
+    }
+
+    fn compare_tokenizer(&self, loaded: &Self) -> Result<(), String> {
         let shared = |part: &&str| self.tokenizer.contains_key(part) && loaded.tokenizer.contains_key(part);
         let has_vocabulary = VOCABULARIES.iter().chain(&["tokenizer.json"]).any(shared);
         let matters = |part: &&&str| match VOCABULARIES.contains(part) {
@@ -360,7 +403,7 @@ mod tests {
     }
 
     fn compare(changes: &[(&str, Value)]) -> Result<(), String> {
-        profile(changes)?.replace(&profile(&[])?)
+        profile(changes)?.replace(&profile(&[])?, &[])
     }
 
     #[test]
@@ -374,6 +417,7 @@ mod tests {
                 json!({"type": "Sequence", "normalizers": steps}),
             ),
             ("/config.json", config),
+            ("/w/a/dtype", json!("F16")),
             ("/generation_config.json/eos_token_id", json!([1])),
             ("/tokenizer.json/padding", json!({})),
             ("/tokenizer.json/model/merges", json!([["a", "b"]])),
@@ -388,7 +432,7 @@ mod tests {
         for (pointer, value, expected) in [
             ("/w", tensor, "tensor a was BF16 [2, 2], and is absent"),
             ("/w/a/shape", json!([4, 1]), "is BF16 [4, 1]"),
-            ("/w/a/dtype", json!("F16"), "is F16"),
+            ("/w/a/dtype", json!("I16"), "is I16"),
             ("/w/a/data_offsets", json!([0, 80]), "incomplete"),
             ("/config.json/eps", json!(0.1), "eps in config.json was 0.5"),
             ("/config.json/eps", Value::Null, "and is absent"),
@@ -436,7 +480,7 @@ mod tests {
         ])
         .unwrap();
         assert_eq!(
-            both.replace(&profile(&[tied(), ("/w/a", tensor(0))]).unwrap()),
+            both.replace(&profile(&[tied(), ("/w/a", tensor(0))]).unwrap(), &[]),
             Ok(())
         );
         assert_eq!(
@@ -448,8 +492,9 @@ mod tests {
     #[test]
     fn a_version_without_a_tokenizer_does_not_hide_the_change_of_the_next() {
         let mut bare = profile(&[("/tokenizer.json", Value::Null)]).unwrap();
-        assert_eq!(bare.replace(&profile(&[]).unwrap()), Ok(()));
+        assert_eq!(bare.replace(&profile(&[]).unwrap(), &[]), Ok(()));
         let mut next = profile(&[("/tokenizer.json/model/vocab/b", json!(2))]).unwrap();
-        assert!(next.replace(&bare).is_err());
+        assert!(next.replace(&bare, &[Check::Config]).is_err());
+        assert_eq!(next.replace(&bare, &[Check::Tokenizer]), Ok(()));
     }
 }

@@ -1,6 +1,6 @@
 //! The versions on a node, and which of them an engine has.
 
-use super::engine::Observation;
+use super::server::Observation;
 use mooncake_proto::{
     ids::ModelRef,
     names::{Entry, NodeCatalog},
@@ -158,6 +158,7 @@ mod tests {
                 path: Some(path),
                 label: label.map(str::to_owned),
                 is_relabeled: label.is_some(),
+                ..Observation::default()
             };
             assert_eq!(store.identify(&seen, steady), expected, "{seen:?}");
         }

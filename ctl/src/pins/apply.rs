@@ -5,7 +5,7 @@ use super::{
     args::{ChangeArgs, PruneArgs},
     delete,
     file::{self, Entry, MAX_PINS},
-    output, request, send, wait,
+    output, poll, request, send,
 };
 use crate::{
     api::Api,
@@ -77,7 +77,7 @@ pub async fn run(
     outcome?;
     let all = async {
         for (applied, did) in results.into_iter().filter(|_| change.watch) {
-            wait(api, applied.pin, did).await?;
+            poll(api, applied.pin, did).await?;
         }
         Ok(())
     };

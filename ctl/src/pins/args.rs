@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use mooncake_files::Weights;
 use mooncake_program::units::positive_duration;
 use mooncake_proto::{
-    api::{MinReady, PinSpec, parse_pin_name},
+    api::{MaxReloading, MinReady, PinSpec, parse_pin_name},
     ids::NodeId,
 };
 use std::{path::PathBuf, time::Duration};
@@ -87,7 +87,7 @@ pub enum PinCommand {
     /// Stage a new version and then switch to it, or change a pin's settings
     #[command(after_help = "\
 Target and job options that you omit keep their values. Options that select files or name the model, such as \
---weights and --model-id, describe SOURCE and must be repeated with it.")]
+--weights and --model-id, describe SOURCE and must be repeated with it. Any update retries failed nodes immediately.")]
     Update {
         /// Pin name
         #[arg(value_parser = parse_pin_name)]
@@ -98,6 +98,12 @@ Target and job options that you omit keep their values. Options that select file
         args: Box<PinArgs>,
         #[command(flatten)]
         change: ChangeArgs,
+        /// Let engines reload again after a failure has stopped them under --max-reloading
+        #[arg(long, conflicts_with = "source")]
+        resume_reloads: bool,
+        /// Wait until every engine that follows the pin has loaded the version; exits with code 1 if one cannot
+        #[arg(long, conflicts_with_all = ["dry_run", "hold"])]
+        until_loaded: bool,
     },
     /// Switch to an update that was staged with --hold
     Promote {
@@ -110,6 +116,9 @@ Target and job options that you omit keep their values. Options that select file
         /// Wait until it is current
         #[arg(long, short)]
         watch: bool,
+        /// Wait until every engine that follows the pin has loaded it; exits with code 1 if one cannot
+        #[arg(long)]
+        until_loaded: bool,
     },
     /// Abandon a pending update, or else switch back to the previous version
     Rollback {
@@ -119,9 +128,15 @@ Target and job options that you omit keep their values. Options that select file
         /// Switch to this kept version; makes the command safe to rerun
         #[arg(long, value_name = "REVISION")]
         to_revision: Option<String>,
+        /// Switch to the kept version of this training step
+        #[arg(long, value_name = "N", conflicts_with = "to_revision")]
+        to_step: Option<u64>,
         /// Wait until every selected node has that version
         #[arg(long, short)]
         watch: bool,
+        /// Wait until every engine that follows the pin has loaded that version; exits with code 1 if one cannot
+        #[arg(long)]
+        until_loaded: bool,
     },
     /// Give a pin to a team. Its versions and links stay. Needs the admin role
     Transfer {
@@ -187,6 +202,12 @@ pub struct PinArgs {
     /// Switch once this many of the nodes that had the pin have an update, such as 3 or 90% [default: 100%]
     #[arg(long, value_name = "N|N%")]
     pub min_ready: Option<MinReady>,
+    /// Most engines that reload at a time, such as 2 or 10%. A failed load then stops the rest [default: 100%]
+    #[arg(long, value_name = "N|N%")]
+    pub(crate) max_reloading: Option<MaxReloading>,
+    /// The version's training step [default: that of a Trainer's checkpoint]
+    #[arg(long, value_name = "N")]
+    pub(crate) step: Option<u64>,
     /// Stage the update, but do not switch to it until `pin promote`
     #[arg(long)]
     pub hold: bool,

@@ -20,7 +20,7 @@ use std::{
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 pub(super) const MAX_PINS: usize = 512;
-const KEYS: &str = "name source to all selector count keep keep_last_copy min_ready hold allow_incomplete seed seeds max_attempts \
+const KEYS: &str = "name source to all selector count keep keep_last_copy min_ready max_reloading step hold allow_incomplete seed seeds max_attempts \
     priority deadline model_id revision format provider url_prefix chunk_size include exclude weights base signature \
     keep_metadata";
 const EXAMPLE: &str = "`mooncakectl apply --help` has an example";
@@ -118,6 +118,7 @@ fn entry(pin: &Node, directory: &Path, number: usize) -> Result<Entry, String> {
     let at = |node: &Node, why: String| format!("pin {label}, line {}: {why}", node.line);
     let (mut entry, mut keys, mut blank_selector) = (Entry::default(), BTreeSet::new(), None);
     (entry.args.keep_last_copy, entry.args.min_ready) = (Some(false), Some(Default::default()));
+    entry.args.max_reloading = Some(Default::default());
     for &(key, value) in &fields {
         let key = known_key(key).map_err(|why| at(value, why))?;
         if !keys.insert(key) {
@@ -162,6 +163,8 @@ impl Entry {
             "keep" => args.keep = Some(values::number(value)?),
             "keep_last_copy" => args.keep_last_copy = Some(values::boolean(value)?),
             "min_ready" => args.min_ready = Some(text()?.parse()?),
+            "max_reloading" => args.max_reloading = Some(text()?.parse()?),
+            "step" => args.step = Some(values::number(value)?),
             "hold" => args.hold = values::boolean(value)?,
             "allow_incomplete" => args.allow_incomplete = values::boolean(value)?,
             "seed" => args.seed = Some(parse_node(text()?)?),

@@ -31,6 +31,14 @@ pub fn label(origins: &[VersionOrigin], model: &ModelRef) -> String {
     mooncake_proto::names::label(model, origin.and_then(|origin| origin.name.as_deref()))
 }
 
+pub fn step(origins: &[VersionOrigin], model: &ModelRef) -> Option<u64> {
+    origins.iter().find(|origin| origin.model_ref == *model)?.step
+}
+
+fn optional(value: Option<impl ToString>) -> String {
+    value.map_or("-".into(), |value| value.to_string())
+}
+
 pub fn progress(pin: &PinView) -> String {
     let others = match pin.unavailable_nodes {
         0 => String::new(),
@@ -57,7 +65,7 @@ pub fn history(history: &PinHistory) -> String {
     if history.events.is_empty() {
         return "no recorded changes".into();
     }
-    let mut rows = table(&["TIME", "ACTION", "BY", "MODEL"]);
+    let mut rows = table(&["TIME", "ACTION", "BY", "MODEL", "STEP"]);
     for event in &history.events {
         let by = event.by.as_deref().unwrap_or("-");
         rows.add_row(vec![
@@ -69,6 +77,7 @@ pub fn history(history: &PinHistory) -> String {
             } else {
                 event.label.clone()
             }),
+            cell(optional(event.step)),
         ]);
     }
     render(rows)
@@ -79,13 +88,16 @@ pub fn list(list: &PinPage) -> String {
         return "no pins".into();
     }
     let mut rows = table(&[
-        "NAME", "STATUS", "STAGED", "TARGETS", "CURRENT", "PENDING", "PROGRESS", "ERROR", "WAITING",
+        "NAME", "STATUS", "STAGED", "TARGETS", "CURRENT", "STEP", "PENDING", "PROGRESS", "ENGINES", "ERROR",
+        "WAITING",
     ]);
     for PinDetails {
         pin,
         versions: origins,
         progress,
         wait,
+        failed_engines,
+        rollout,
         ..
     } in &list.pins
     {
@@ -96,12 +108,18 @@ pub fn list(list: &PinPage) -> String {
             cell(format!("{}/{}", wanted(pin).staged_nodes, pin.nodes)),
             cell(targets(&pin.settings)),
             cell(label(origins, &pin.current.model_ref)),
+            cell(optional(step(origins, &pin.current.model_ref))),
             pin.pending
                 .as_ref()
                 .map_or(cell("-"), |version| cell(label(origins, &version.model_ref))),
             progress
                 .as_ref()
                 .map_or(cell("-"), |progress| cell(meter::describe(progress))),
+            cell(match (failed_engines, &rollout.reloads_stopped) {
+                (0, None) => "-".into(),
+                (_, None) => format!("{failed_engines} failed"),
+                (_, Some(_)) => format!("{failed_engines} failed, reloads stopped"),
+            }),
             failure.map_or(cell("-"), |f| cell(format!("{}: {}", f.node_id, f.error))),
             wait.as_ref()
                 .map_or(cell("-"), |wait| cell(waiting::describe(wait))),
@@ -169,6 +187,16 @@ pub fn get(
     if rollout.min_ready != MinReady::ALL {
         text += &line("switch", format!("at --min-ready {}", rollout.min_ready));
     }
+    if rollout.max_reloading.is_limited() {
+        text += &line("reloads", format!("at --max-reloading {}", rollout.max_reloading));
+    }
+    if let Some(failure) = &rollout.reloads_stopped {
+        let advice = "Roll back, or run `pin update --resume-reloads`";
+        text += &line(
+            "stopped",
+            format!("no more engines reload. {advice}. The cause is {failure}"),
+        );
+    }
     if !rollout.leaving_nodes.is_empty() {
         text += &line("leaving", names(&rollout.leaving_nodes));
     }
@@ -220,12 +248,13 @@ fn engines(group: &EngineGroup, origins: &[VersionOrigin]) -> String {
 }
 
 pub fn details(pin: &PinView, origins: &[VersionOrigin]) -> String {
-    let mut rows = table(&["VERSION", "MODEL", "SIZE", "STAGED", "JOBS"]);
+    let mut rows = table(&["VERSION", "MODEL", "STEP", "SIZE", "STAGED", "JOBS"]);
     let mut errors = String::new();
     for (role, version) in versions(pin) {
         rows.add_row(vec![
             cell(role),
             cell(label(origins, &version.model_ref)),
+            cell(optional(step(origins, &version.model_ref))),
             cell(bytes(version.total_size_bytes)),
             cell(format!("{}/{}", version.staged_nodes, pin.nodes)),
             cell(names(&version.jobs)),

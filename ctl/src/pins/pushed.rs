@@ -1,129 +1,160 @@
 //! The pin's side of `push --pin`: a dry run before the upload, and the update after it.
 
 use super::{
-    Change, Request, absolute,
+    Change, Engines, MAX_TRIES, Request, absolute,
     args::{ChangeArgs, PinArgs},
-    request_for, send, wait,
+    finish, request_for, send,
 };
-use crate::{api::Api, error::Failure, models, output::note};
+use crate::{api::Api, checkpoint, error::Failure, models, output::note};
 use mooncake_proto::{
-    api::{ManifestSpec, PUSH_SOURCE, PinDetails, PinRequest, PinSpec, PinView, PushRequest},
+    api::{
+        ManifestSpec, PUSH_SOURCE, PinDetails, PinRequest, PinSpec, PinView, ProblemCode, PushRequest,
+        SUPERSEDED,
+    },
     ids::ModelRef,
 };
 use std::path::Path;
-
-/// `None` if the pin does not exist, and the options can create it.
-pub async fn find_for_push(api: &Api, name: &str, args: &PinArgs) -> Result<Option<PinDetails>, Failure> {
-    match (api.find_pin(name).await?, args.settings(PinSpec::default())) {
-        (None, Err(why)) => Err(Failure::usage(format!(
-            "there is no pin {name}, and it cannot be created: {why}"
-        ))),
-        (pin, _) => Ok(pin),
-    }
-}
 
 pub struct PushedPin<'a> {
     name: &'a str,
     path: &'a Path,
     args: &'a PinArgs,
-    settings: PinSpec,
-    has_new_targets: bool,
+    /// The options' targets apply only to a new pin.
+    keeps_targets: bool,
+    /// The push's place in the order of the pin's updates.
+    began: Option<u64>,
     allow_incomplete: bool,
 }
 
-pub struct Updated(PinView, Change);
+pub struct Updated(PinView, Change, Option<Engines>);
 
 impl<'a> PushedPin<'a> {
-    /// Fails if the pin would refuse the version.
-    pub async fn check(
-        api: &Api,
-        name: &'a str,
-        path: &'a Path,
-        args: &'a PinArgs,
-        manifest: &ManifestSpec,
-    ) -> Result<Self, Failure> {
-        let mut content = PinRequest::default();
-        content.manifest = Some(manifest.clone());
-        let mut request = with_settings(api, name, Some(path), args, content).await?;
-        let (settings, allow_incomplete) = (request.pin.settings.clone(), request.pin.allow_incomplete);
-        let is_new = request.earlier.is_none();
-        let change = ChangeArgs {
-            dry_run: true,
-            watch: false,
-        };
-        request.is_quiet = true;
-        let (_, did) = send(api, request, change).await?;
-        let has_new_targets = is_new || did == Change::Targets;
-        Ok(Self {
+    pub fn new(name: &'a str, path: &'a Path, args: &'a PinArgs, keeps_targets: bool) -> Self {
+        Self {
             name,
             path,
             args,
-            settings,
-            has_new_targets,
-            allow_incomplete,
-        })
+            keeps_targets,
+            began: None,
+            allow_incomplete: false,
+        }
     }
 
-    /// Gives the job the pin's options. The masters know which nodes it has now.
-    pub fn apply_to(&self, request: &mut PushRequest) {
-        let settings = self.settings.clone();
-        (request.target_nodes, request.selector, request.count) = match self.has_new_targets {
-            true => (settings.target_nodes, settings.selector, settings.count),
-            false => (None, None, None),
-        };
-        (request.policy, request.priority) = (settings.policy, settings.priority);
+    /// `None` if the pin does not exist, and the options can create it.
+    pub async fn find(&self, api: &Api) -> Result<Option<PinDetails>, Failure> {
+        match (
+            api.find_pin(self.name).await?,
+            self.args.settings(PinSpec::default()),
+        ) {
+            (None, Err(why)) => Err(Failure::usage(format!(
+                "there is no pin {}, and it cannot be created: {why}",
+                self.name
+            ))),
+            (pin, _) => Ok(pin),
+        }
     }
 
-    /// Makes a staged version the pin's latest.
-    pub async fn update(&self, api: &Api, model: &ModelRef) -> Result<Updated, Failure> {
+    /// Rollbacks from now on, and updates that begin later, supersede the push.
+    pub async fn begin(&mut self, api: &Api) -> Result<(), Failure> {
+        self.began = api.begin_update(self.name).await?;
+        Ok(())
+    }
+
+    /// Fails if the pin would refuse the version. Gives the job the pin's options.
+    pub async fn check(&mut self, api: &Api, push: &mut PushRequest) -> Result<(), Failure> {
         let mut content = PinRequest::default();
-        content.source = Some(models::source_of(model));
-        content.typed_source = Some(format!("{PUSH_SOURCE}{}", absolute(self.path)));
-        let mut request = with_settings(api, self.name, None, self.args, content).await?;
-        let pin = &mut request.pin;
-        (pin.weights, pin.base, pin.allow_incomplete) = (None, None, self.allow_incomplete);
-        let (applied, did) = send(
+        content.manifest = Some(ManifestSpec::clone(&push.manifest));
+        let mut request = self.request(api, Some(self.path), content).await?;
+        let (settings, is_new) = (request.pin.settings.clone(), request.earlier.is_none());
+        (self.allow_incomplete, request.is_quiet) = (request.pin.allow_incomplete, true);
+        let (_, did) = send(
             api,
             request,
             ChangeArgs {
-                dry_run: false,
+                dry_run: true,
                 watch: false,
             },
         )
         .await?;
+        // Otherwise the masters know which nodes the pin has now.
+        (push.target_nodes, push.selector, push.count) = match is_new || did == Change::Targets {
+            true => (settings.target_nodes, settings.selector, settings.count),
+            false => (None, None, None),
+        };
+        (push.policy, push.priority) = (settings.policy, settings.priority);
+        Ok(())
+    }
+
+    /// Makes a staged version the pin's latest. `None` if it is superseded, which has been printed.
+    pub async fn update(
+        &self,
+        api: &Api,
+        model: &ModelRef,
+        until_loaded: bool,
+    ) -> Result<Option<Updated>, Failure> {
+        let (engines, mut tries) = (Engines::if_awaited(api, self.name, until_loaded).await?, 1);
+        let (applied, did) = loop {
+            let mut content = PinRequest::default();
+            content.source = Some(models::source_of(model));
+            content.typed_source = Some(format!("{PUSH_SOURCE}{}", absolute(self.path)));
+            let mut request = self.request(api, None, content).await?;
+            let pin = &mut request.pin;
+            (pin.weights, pin.base, pin.allow_incomplete) = (None, None, self.allow_incomplete);
+            (pin.began, pin.unless_superseded) = (self.began, self.began.is_some());
+            pin.step = pin.step.or_else(|| checkpoint::step(self.path));
+            match send(
+                api,
+                request,
+                ChangeArgs {
+                    dry_run: false,
+                    watch: false,
+                },
+            )
+            .await
+            {
+                // Another push has just created the pin, or somebody has changed its settings.
+                Err(error) if error.is(ProblemCode::PinConflict) && tries < MAX_TRIES => tries += 1,
+                other => break other?,
+            }
+        };
+        if applied.warnings.iter().any(|warning| warning.code == SUPERSEDED) {
+            return Ok(None);
+        }
         if self.args.hold && applied.pin.pending.is_some() {
             note(format!(
                 "the update is held until `mooncakectl pin promote {}`",
                 self.name
             ));
         }
-        Ok(Updated(applied.pin, did))
+        Ok(Some(Updated(applied.pin, did, engines)))
+    }
+
+    /// The request for this content, with the pin's present settings and the options.
+    async fn request(
+        &self,
+        api: &Api,
+        path: Option<&Path>,
+        mut content: PinRequest,
+    ) -> Result<Request, Failure> {
+        content.name = self.name.to_owned();
+        let existing = self.find(api).await?;
+        let (mut request, pin) =
+            request_for(api, (content, Vec::new()), existing, path, self.args, None).await?;
+        let (earlier, generation) = pin.map_or((PinSpec::default(), 0), |pin| (pin.settings, pin.generation));
+        let mut settings = self.args.settings(earlier.clone())?;
+        if self.keeps_targets && generation > 0 {
+            (settings.target_nodes, settings.selector, settings.count) =
+                (earlier.target_nodes, earlier.selector, earlier.count);
+        }
+        // `--seed` names the node to upload to, this once.
+        settings.seed_node_id = earlier.seed_node_id;
+        (request.pin.settings, request.pin.if_generation) = (settings, Some(generation));
+        Ok(request)
     }
 }
 
 impl Updated {
-    pub async fn wait(self, api: &Api) -> Result<(), Failure> {
-        wait(api, self.0, self.1).await.map(drop)
+    pub async fn wait(self, api: &Api, watch: bool) -> Result<(), Failure> {
+        finish(api, self.0, self.1, watch, self.2).await.map(drop)
     }
-}
-
-/// The request for this content, with the pin's present settings and the options.
-async fn with_settings(
-    api: &Api,
-    name: &str,
-    path: Option<&Path>,
-    args: &PinArgs,
-    mut content: PinRequest,
-) -> Result<Request, Failure> {
-    content.name = name.to_owned();
-    let existing = find_for_push(api, name, args).await?;
-    let (mut request, pin) = request_for(api, (content, Vec::new()), existing, path, args, None).await?;
-    let (earlier, generation) = pin.map_or((PinSpec::default(), 0), |pin| (pin.settings, pin.generation));
-    // `--seed` names the node to upload to, this once.
-    request.pin.settings = PinSpec {
-        seed_node_id: earlier.seed_node_id.clone(),
-        ..args.settings(earlier)?
-    };
-    request.pin.if_generation = Some(generation);
-    Ok(request)
 }

@@ -2,10 +2,12 @@
 
 use crate::{
     api::Api,
+    checkpoint,
     cli::{FilterArgs, ModelArgs},
     digest_cache::DigestCache,
     error::Failure,
     manifest,
+    output::note,
 };
 use mooncake_codec::{Format, Tensors};
 use mooncake_files::{Filter, LocalFile, Weights};
@@ -23,9 +25,6 @@ use std::{
     sync::{Arc, OnceLock},
 };
 use url::Url;
-
-/// transformers writes it into every checkpoint.
-const TRAINER_STATE: &str = "trainer_state.json";
 
 /// `None` leaves the id to the directory's name.
 pub(super) async fn default_model_id(
@@ -55,10 +54,23 @@ pub(super) async fn default_model_id(
     Ok(Some(format!("{team}/{name}")))
 }
 
-/// An optimizer's state is twice as large as the weights, and no engine reads it.
-pub(super) fn default_weights(path: &Path, filter: &FilterArgs) -> Option<Weights> {
-    let is_checkpoint = filter.include.is_empty() && path.join(TRAINER_STATE).exists();
-    "auto".parse().ok().filter(|_| is_checkpoint)
+/// The options, amended to leave behind what only a trainer needs. An optimizer's state is twice as large as the weights.
+pub(super) fn selection(
+    path: &Path,
+    filter: &FilterArgs,
+    weights: Option<Weights>,
+) -> (FilterArgs, Option<Weights>) {
+    let mut filter = filter.clone();
+    if !filter.include.is_empty() {
+        return (filter, weights);
+    }
+    let skipped = checkpoint::beside_final_model(path);
+    let is_trained = checkpoint::is_checkpoint(path) || !skipped.is_empty();
+    if !skipped.is_empty() {
+        note(format!("pushing the final model, without {}", skipped.join(", ")));
+    }
+    filter.exclude.extend(skipped);
+    (filter, weights.or("auto".parse().ok().filter(|_| is_trained)))
 }
 
 /// The files of a manifest, by their path in it.

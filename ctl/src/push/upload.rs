@@ -38,6 +38,9 @@ const BATCH_BYTES: u64 = 4 << 20;
 /// Enough for one batch over a megabit per second that all requests share.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 const PLAN_TIMEOUT: Duration = Duration::from_secs(30);
+/// After this, another node is tried.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
+const BODY_LIMIT_ADVICE: &str = "A proxy in front of the node must take request bodies of 5 MiB, as with nginx's `client_max_body_size 5m`";
 /// After a round that failed or found nothing to send.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Between two lines of progress, where there is no bar.
@@ -81,6 +84,8 @@ pub(super) struct Uploader {
     url: watch::Sender<Option<String>>,
     finished: Notify,
     sent_bytes: AtomicU64,
+    /// Since when the URL has been tried, until it has responded once.
+    unanswered_since: watch::Sender<Option<Instant>>,
     bar: ProgressBar,
 }
 
@@ -102,6 +107,7 @@ impl Uploader {
             url: watch::Sender::default(),
             finished: Notify::new(),
             sent_bytes: AtomicU64::new(0),
+            unanswered_since: watch::Sender::default(),
             bar: output::bytes_bar(size_bytes, "pushing"),
         })
     }
@@ -109,6 +115,13 @@ impl Uploader {
     /// As they were on the wire.
     pub(super) fn sent_bytes(&self) -> u64 {
         self.sent_bytes.load(Relaxed)
+    }
+
+    /// Whether the seed has never responded, although it has had the time.
+    pub(super) fn is_out_of_reach(&self) -> bool {
+        self.unanswered_since
+            .borrow()
+            .is_some_and(|since| since.elapsed() >= FIRST_RESPONSE_TIMEOUT)
     }
 
     /// A new leader has no URL until the seed has reconnected, so the last one stays in use.
@@ -123,6 +136,7 @@ impl Uploader {
     /// Forgets the URL, and removes the progress bar.
     pub(super) fn pause(&self) {
         self.url.send_replace(None);
+        self.unanswered_since.send_replace(None);
         let position = self.bar.position();
         self.bar.finish_and_clear();
         self.bar.set_position(position);
@@ -163,6 +177,7 @@ impl Uploader {
             return Failure::Job("the seed's --push-url is not a URL".into());
         };
         let (mut failing_since, mut has_added_authorities) = (None, false);
+        self.unanswered_since.send_replace(Some(Instant::now()));
         loop {
             let sent_bytes = self.sent_bytes();
             let result = self.round(&url).await;
@@ -229,9 +244,16 @@ impl Uploader {
         let (direct, proxied) = self.clients.borrow().clone();
         let client = if http::is_loopback(url) { &direct } else { &proxied };
         let ask = async |offer: &UploadOffer| {
-            let plan = send(client.post(url.clone()).json(offer).timeout(PLAN_TIMEOUT)).await?;
-            plan.json::<UploadPlan>().await.map_err(network)
+            let plan = send(client.post(url.clone()).json(offer).timeout(PLAN_TIMEOUT)).await;
+            if !matches!(plan, Err(Interruption::Network(_))) {
+                self.unanswered_since.send_replace(None);
+            }
+            plan?.json::<UploadPlan>().await.map_err(network)
         };
+        // Before the base is hashed, which can take long.
+        if self.base().is_some() && self.unanswered_since.borrow().is_some() {
+            ask(&UploadOffer::default()).await?;
+        }
         let offer = self.blocking(|this| {
             let mut offer = UploadOffer::default();
             offer.base_files.extend(
@@ -286,7 +308,13 @@ impl Uploader {
             let (index, len) = (index.clone(), batch.iter().map(|piece| piece.len as u64).sum());
             let body = self.blocking(move |this| this.encode(&batch, &index)).await?;
             let wire_bytes = body.len() as u64;
-            send(client.put(url.clone()).body(body).timeout(REQUEST_TIMEOUT)).await?;
+            match send(client.put(url.clone()).body(body).timeout(REQUEST_TIMEOUT)).await {
+                // A proxy may close the connection before its refusal is read.
+                Err(Interruption::Network(why)) if self.sent_bytes() == 0 => {
+                    return Err(Interruption::Network(format!("{why}. {BODY_LIMIT_ADVICE}")));
+                }
+                other => other?,
+            };
             self.sent_bytes.fetch_add(wire_bytes, Relaxed);
             self.bar.inc(len);
             Ok(())
@@ -409,6 +437,12 @@ async fn send(request: RequestBuilder) -> Result<Response, Interruption> {
     let status = response.status();
     if status.is_success() {
         return Ok(response);
+    }
+    if status == reqwest::StatusCode::PAYLOAD_TOO_LARGE {
+        let origin = response.url().origin().ascii_serialization();
+        return Err(Interruption::Fatal(Failure::usage(format!(
+            "{origin} responded {status}. {BODY_LIMIT_ADVICE}"
+        ))));
     }
     Err(match response.json::<Problem>().await {
         Ok(problem) if problem.code == ProblemCode::JobNotFound => Interruption::NotExpected,

@@ -226,10 +226,12 @@ impl Declarations {
             Header::Safetensors {
                 tensors,
                 is_mlx,
+                is_partitioned,
                 numbers,
             } => {
-                let is_hollow = numbers.values().all(|count| *count == 0)
-                    && matches!(split(path).1, "model.safetensors" | "adapter_model.safetensors");
+                let is_whole = matches!(split(path).1, "model.safetensors" | "adapter_model.safetensors");
+                let is_hollow = (is_whole && numbers.values().all(|count| *count == 0))
+                    || (is_partitioned && (is_whole || split(path).1.starts_with("model-")));
                 self.numbers.insert(path.clone(), numbers);
                 self.is_mlx |= is_mlx;
                 self.safetensors.insert(path.clone());

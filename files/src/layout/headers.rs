@@ -39,6 +39,8 @@ pub(super) enum Header {
     Safetensors {
         tensors: Vec<String>,
         is_mlx: bool,
+        /// It has the placeholders that DeepSpeed's ZeRO-3 leaves for the weights that it has not gathered.
+        is_partitioned: bool,
         numbers: Numbers,
     },
     /// Whole.
@@ -99,7 +101,7 @@ fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
         });
     };
     let (mut tensors, mut data_bytes, mut is_mlx) = (Vec::new(), 0, false);
-    let mut numbers = Numbers::new();
+    let (mut numbers, mut is_partitioned) = (Numbers::new(), false);
     for (name, value) in serde_json::from_slice::<BTreeMap<String, Value>>(json).ok()? {
         match value {
             // As an exporter leaves a tensor that it has skipped. No loader opens such a file.
@@ -111,6 +113,7 @@ fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
                 dtype,
                 shape,
             } => {
+                is_partitioned |= shape == [0] && name.ends_with(".weight");
                 tensors.push(name);
                 count(
                     &mut numbers,
@@ -127,6 +130,7 @@ fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
         declared if declared == size_bytes => Header::Safetensors {
             tensors,
             is_mlx,
+            is_partitioned,
             numbers,
         },
         declared => Header::Cut(Some(declared)),

@@ -18,7 +18,18 @@ pub fn lost_in_update(old: &[(&str, u64)], new: &[(&str, u64)]) -> Option<String
     if let Some((dir, _)) = before.defaults.iter().find(is_replaced) {
         return Some(format!("only a variant of the weights in ./{}", cut(dir)));
     }
-    let what = if after.has_model {
+    let what = if before.has_main_weights && after.has_adapter && !after.has_main_weights {
+        Some("only an adapter")
+    } else if before.has_main_weights && after.has_rank_shards && !after.has_main_weights {
+        Some("only the shards of a trainer's ranks")
+    } else if before.has_main_weights
+        && before.has_config
+        && after.has_model
+        && after.needs_config
+        && !after.has_config
+    {
+        Some("no config.json at its top")
+    } else if after.has_model {
         (before.has_index && after.has_shards && !after.has_index).then_some("shards without an index")
     } else if after.has_weights {
         (before.has_model && is_below(2))
@@ -29,9 +40,28 @@ pub fn lost_in_update(old: &[(&str, u64)], new: &[(&str, u64)]) -> Option<String
     what.map(str::to_owned)
 }
 
+/// The files from which loaders learn what a model is.
+const CONFIGS: [&str; 4] = ["config.json", "params.json", "model_index.json", "modules.json"];
+
+/// As verl, FSDP and DeepSpeed name them.
+fn is_rank_shard(path: &str) -> bool {
+    let name = split(path).1;
+    (name.contains("_world_size_") && name.contains("_rank_"))
+        || name.ends_with(".distcp")
+        || name.contains("zero_pp_rank_")
+}
+
 #[derive(Default)]
 struct Forms<'a> {
     has_model: bool,
+    /// Those of a whole model, unlike an adapter or the shards of a trainer's ranks.
+    has_main_weights: bool,
+    has_adapter: bool,
+    has_rank_shards: bool,
+    /// At the top, where loaders look.
+    has_config: bool,
+    /// All of its weights are in formats that do not describe the model.
+    needs_config: bool,
     has_weights: bool,
     has_shards: bool,
     has_index: bool,
@@ -46,6 +76,16 @@ impl<'a> Forms<'a> {
         let paths = files.iter().map(|(path, _)| *path);
         let mut forms = Self {
             has_model: has_main_weights(paths.clone()),
+            has_main_weights: has_main_weights(paths.clone().filter(|path| !is_rank_shard(path))),
+            has_adapter: paths
+                .clone()
+                .any(|path| split(path).1.starts_with("adapter_model.")),
+            has_rank_shards: paths.clone().any(is_rank_shard),
+            has_config: paths.clone().any(|path| CONFIGS.contains(&path)),
+            needs_config: paths
+                .clone()
+                .filter_map(Name::of)
+                .all(|name| matches!(name.format, "safetensors" | "pytorch")),
             ..Self::default()
         };
         for path in paths {

@@ -522,6 +522,28 @@ fn an_update_is_compared_with_the_version_before_it() {
         ),
         (shard, shard, ""),
         (
+            "model.safetensors",
+            "adapter_model.safetensors config.json",
+            "only an adapter",
+        ),
+        ("adapter_model.bin", "adapter_model.safetensors", ""),
+        (
+            "model.safetensors",
+            "model_world_size_2_rank_0.pt config.json",
+            "only the shards",
+        ),
+        (
+            "model.safetensors config.json",
+            "model.safetensors",
+            "no config.json",
+        ),
+        (
+            "model.safetensors config.json",
+            "a/model.safetensors a/config.json",
+            "no config.json",
+        ),
+        ("model.safetensors config.json", "m-Q4_0.gguf", ""),
+        (
             "m-Q4_0.gguf mmproj-f16.gguf",
             "mmproj-f16.gguf",
             "only weights that accompany",

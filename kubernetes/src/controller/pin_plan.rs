@@ -124,8 +124,10 @@ impl Policy<'_> {
 
     /// The request that brings the masters' pin of this name in step, if it is not.
     pub fn plan(self, pin: &Pin, actual: Option<&PinDetails>) -> Result<Option<Request>, Refusal> {
-        if let Some(Err(why)) = pin.spec.get("minReady").map(MinReady::deserialize) {
-            return Err(Refusal::new(INVALID, format!("minReady: {why}")));
+        for field in ["minReady", "maxReloading"] {
+            if let Some(Err(why)) = pin.spec.get(field).map(MinReady::deserialize) {
+                return Err(Refusal::new(INVALID, format!("{field}: {why}")));
+            }
         }
         let spec: Spec =
             serde_json::from_value(pin.spec.clone()).map_err(|why| Refusal::new(INVALID, why))?;
@@ -173,6 +175,8 @@ impl Policy<'_> {
         let rollout = actual.map(|actual| actual.rollout.clone()).unwrap_or_default();
         let min_ready = spec.min_ready.unwrap_or_default();
         body.min_ready = (min_ready != rollout.min_ready).then_some(min_ready);
+        body.max_reloading =
+            Some(spec.max_reloading.unwrap_or_default()).filter(|limit| *limit != rollout.max_reloading);
         body.hold = (spec.hold || rollout.held).then_some(spec.hold);
         let source_digest = source_digest(&spec);
         let same_version = applied(pin).zip(actual).filter(|(applied, actual)| {
@@ -182,6 +186,7 @@ impl Policy<'_> {
         match same_version {
             Some((applied, actual)) => {
                 let has_terms = min_ready == rollout.min_ready
+                    && body.max_reloading.is_none()
                     && rollout.held == (spec.hold && actual.pin.pending.is_some());
                 if has_terms
                     && applied.generation == generation(pin)

@@ -4,6 +4,7 @@
 use super::mounts::{Mounts, Target, attach, ignore, is_mounted_below};
 use mooncake_files::lease::{ENGINE_PREFIX, Leases};
 use mooncake_proto::{
+    api::ReloadGate,
     catalog,
     digest::Digest,
     names::{Entry, NodeCatalog},
@@ -86,6 +87,16 @@ impl Mounts {
         ignore(ErrorKind::NotFound, fs::remove_file(&link))?;
         std::os::unix::fs::symlink(&version.path, &link)?;
         fs::rename(link, path.join(CURRENT))?;
+        write_catalog(target, &catalog)
+    }
+
+    /// Passes on what the pin's engines wait for.
+    pub fn set_reload_gate(&self, target: &Target, gate: Option<ReloadGate>) -> io::Result<()> {
+        if !target.is_mounted()? {
+            return Ok(());
+        }
+        let mut catalog = own_catalog(target);
+        catalog.reload_gates = Vec::from_iter(gate);
         write_catalog(target, &catalog)
     }
 

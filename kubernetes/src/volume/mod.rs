@@ -188,6 +188,13 @@ impl Driver {
         else {
             return Ok(());
         };
+        // Before the version, or an engine would reload without waiting.
+        let gate = catalog.reload_gate(&cluster_name).cloned();
+        if gate.as_ref() != own.reload_gate(&cluster_name) {
+            let target = target.clone();
+            self.with_mounts(move |mounts| mounts.set_reload_gate(&target, gate))
+                .await?;
+        }
         let version = match catalog.pin(&cluster_name) {
             Some(linked) if linked.model != current.model => {
                 let api = pin::api(&self.client, &namespace);

@@ -28,7 +28,8 @@ use axum::{
 use mooncake_proto::{
     api::{
         Fleet, FleetNode, MAX_PIN_USES, MODEL_SCHEME, PIN_SCHEME, PinApplied, PinDetails, PinHistory,
-        PinOutcome, PinPage, PinRequest, PinUse, PinView, ProblemCode, Progress, Role, RollbackPin, Warning,
+        PinOutcome, PinPage, PinRequest, PinUse, PinView, ProblemCode, Progress, Role, RollbackPin,
+        UpdateBegun, Warning, parse_pin_name,
     },
     catalog::MAIN,
     ids::ModelRef,
@@ -56,6 +57,7 @@ pub(super) fn register(api: &mut Routes) {
     api.leader(scoped(Role::Read), Kind::Read, routes!(history));
     api.leader(scoped(Role::Read), Kind::Read, routes!(fleet));
     api.leader(scoped(Role::Operate), Kind::Create, routes!(apply));
+    api.leader(scoped(Role::Operate), Kind::Lifecycle, routes!(begin));
     api.leader(scoped(Role::Operate), Kind::Lifecycle, routes!(rollback));
     api.leader(scoped(Role::Operate), Kind::Lifecycle, routes!(delete));
     api.leader(Role::Operate, Kind::Lifecycle, routes!(set_use));
@@ -74,10 +76,12 @@ async fn list(
     Params::parse(uri.query())?.only(&[])?;
     let state = ctx.consensus.state();
     at_most(&LISTS, "pin list", move || {
-        let mut page = PinPage::default();
+        let (mut page, mut engines) = (PinPage::default(), ctx.sessions.facts().engines(|_| true));
         for (name, pin) in state.pins().filter(|(name, _)| access.sees_pin(&state, name)) {
-            page.pins
-                .push(with_progress(&ctx, &access, details(&state, &access, name, pin)));
+            let mut details =
+                with_engines(details(&state, &access, name, pin), &access, engines.remove(name));
+            details.engines.clear();
+            page.pins.push(with_progress(&ctx, &access, details));
         }
         json_at(state.applied_index, &page)
     })
@@ -183,9 +187,33 @@ async fn history(
             .filter(|event| access.sees(&event.model_ref)),
     );
     for event in &mut history.events {
+        event.step = state.pin_step(&name, &event.model_ref);
         event.label = label(&event.model_ref, requested_name(&state, &name, &event.model_ref));
     }
     Ok(json_at(state.applied_index, &history))
+}
+
+/// Record that the work on an update begins, such as hashing and uploading. The pin need not exist.
+#[utoipa::path(
+    post, path = "/api/v1/pins/{name}/begin", operation_id = "begin_update", params(("name" = String, Path)),
+    responses((status = 200, description = "The update's place in the order", body = UpdateBegun))
+)]
+async fn begin(
+    State(ctx): Context,
+    Extension(access): Extension<Access>,
+    Segment(name): Segment,
+    uri: Uri,
+) -> Result<Response, ApiError> {
+    Params::parse(uri.query())?.none()?;
+    parse_pin_name(&name).map_err(|why| ApiError::invalid("/name", why))?;
+    access.check_pin_name(&ctx.consensus.state(), &name)?;
+    let reply = ctx
+        .consensus
+        .commit(&Mutation::BeginUpdate {}.at(ctx.now_ms()))
+        .await?;
+    let (index, mut begun) = (ctx.consensus.state().applied_index, UpdateBegun::default());
+    begun.began = (reply == Reply::Done).then_some(index);
+    Ok(json_at(index, &begun))
 }
 
 /// Create or update a pin.
@@ -215,8 +243,13 @@ async fn apply(
         true => request.terms(&state),
         false => state.rollout(&request.name).terms,
     };
+    let superseded = request
+        .supersession(&state)
+        .filter(|_| outcome == PinOutcome::Unchanged);
     let mut warnings = request.warnings;
-    if let (Some(ahead), Some(_), Some(_)) = (&pin.pending, pin.queued(), &request.content) {
+    if let Some(superseded) = superseded {
+        warnings = vec![superseded];
+    } else if let (Some(ahead), Some(_), Some(_)) = (&pin.pending, pin.queued(), &request.content) {
         warnings.push(Warning {
             code: "update_queued".into(),
             pointer: None,
@@ -254,6 +287,9 @@ async fn put(
         let state = ctx.consensus.state();
         request.check_access(&state, access)?;
         check_owner(&state, name, request.owner.as_deref())?;
+        if let Some(pin) = state.pin(name).filter(|_| request.supersession(&state).is_some()) {
+            return Ok((PinOutcome::Unchanged, pin.clone()));
+        }
         let change = Box::new(request.change(&state));
         let entry = Mutation::PutPin { change }.at(ctx.now_ms());
         let entry = entry
@@ -277,12 +313,19 @@ async fn put(
                     && request
                         .keep_last_copy
                         .is_none_or(|keep| keep == state.keeps_last_copy(name))
+                    && change
+                        .max_reloading
+                        .is_none_or(|limit| limit == state.reloads(name).limit)
                     && state.has_terms(name, terms) =>
             {
-                if !is_renamed {
+                let has_new_step = content
+                    .as_ref()
+                    .zip(change.step)
+                    .is_some_and(|(content, step)| state.pin_step(name, &content.model) != Some(step));
+                if !(is_renamed || has_new_step || change.unless_superseded || change.resume_reloads) {
                     return Ok((PinOutcome::Unchanged, pin.clone()));
                 }
-                // Only the name is recorded, such as another tag of the same commit.
+                // The versions and settings stay, but something else is recorded, such as another tag of the same commit.
                 (PinOutcome::Unchanged, pin.generation)
             }
             Some(pin) => (PinOutcome::Updated, pin.generation),
@@ -513,9 +556,12 @@ fn with_engines(
     details.engines = engines.unwrap_or_default();
     for group in &mut details.engines {
         // As after a hand-over.
-        if group.model_ref.take_if(|model| !access.sees(model)).is_some() {
-            group.detail.clear();
+        for version in [&mut group.model_ref, &mut group.wanted] {
+            if version.take_if(|model| !access.sees(model)).is_some() {
+                group.detail.clear();
+            }
         }
+        details.failed_engines += if group.has_failed() { group.count } else { 0 };
     }
     details
 }

@@ -52,12 +52,14 @@ pub struct Sessions {
     pub(crate) planning: tokio::sync::RwLock<()>,
     /// Holds the hashes of the admin tokens, and is notified of every change of the nodes' policy.
     pub(crate) policy: watch::Sender<Vec<Digest>>,
-    /// Wakes one node's session when only its names may have changed.
+    /// Wakes one node's session when only its own policy may have changed.
     pub(crate) renamed: parking_lot::Mutex<BTreeMap<NodeId, std::sync::Weak<Notify>>>,
     /// Wakes the placement planner.
     pub(crate) replan: Notify,
     /// Wakes the task that tests which nodes accept connections.
     pub(crate) reprobe: Notify,
+    /// Wakes the task that orders reloads.
+    pub(crate) engines_changed: Notify,
     /// The planner's latest results for departing nodes.
     departures: watch::Sender<BTreeMap<NodeId, Departure>>,
 }
@@ -69,6 +71,13 @@ impl Sessions {
 
     pub(crate) fn facts_mut(&self) -> RwLockWriteGuard<'_, Facts> {
         self.facts.write()
+    }
+
+    /// Has the sessions of these nodes check their policy, and send it if it has changed.
+    pub(crate) fn resend_policy<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) {
+        let sessions = self.renamed.lock();
+        let wakers = nodes.into_iter().filter_map(|node| sessions.get(node)?.upgrade());
+        wakers.for_each(|waker| waker.notify_one());
     }
 
     /// Sends a request to a node and waits until it responds or its session ends.

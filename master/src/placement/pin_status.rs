@@ -295,6 +295,8 @@ pub(crate) fn preview(state: &State, access: &Access, name: &str, pin: &Pin, ter
 pub(crate) fn rollout(state: &State, access: &Access, pin: &Pin, view: &PinView) -> PinRollout {
     let (rollout, mut shown) = (state.rollout(&view.name), PinRollout::default());
     (shown.min_ready, shown.held) = (rollout.terms.min_ready, rollout.terms.hold);
+    let reloads = state.reloads(&view.name);
+    (shown.max_reloading, shown.reloads_stopped) = (reloads.limit, reloads.failure.clone());
     let since_ms = rollout.pending_since_ms.unwrap_or(pin.updated_ms);
     shown.pending_since = pin.pending.as_ref().map(|_| rfc3339(since_ms));
     let ahead = pin.pending.as_ref().filter(|_| pin.queued().is_some());

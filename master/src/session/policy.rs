@@ -10,7 +10,7 @@ use mooncake_proto::{
     pb::session as pb,
     wire::session::{self as wire, master_frame::Body},
 };
-use mooncake_state::{PinContent, Role, State};
+use mooncake_state::{Pin, PinContent, Role, State};
 use prost::Message;
 use std::{
     collections::BTreeMap,
@@ -38,6 +38,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(20);
 /// samples of the state, and so misses a change that is undone between two of them.
 const RESYNC_S: u64 = 60;
 const FRAME_OVERHEAD_BYTES: usize = 64;
+/// Of the ids of lagging nodes in one policy.
+const MAX_LAGGING_BYTES: usize = 32 << 10;
 
 /// Wakes the sessions whose policy may have changed, so that they need not watch every log entry. Runs for one term of
 /// leadership.
@@ -53,9 +55,7 @@ pub(crate) async fn announce_policy(ctx: &MasterContext) {
             Some(earlier) => {
                 let mut nodes = state.renamed_nodes(&earlier);
                 nodes.extend(state.relabeled_nodes(&earlier));
-                let sessions = ctx.sessions.renamed.lock();
-                let wakers = nodes.into_iter().filter_map(|node| sessions.get(node)?.upgrade());
-                wakers.for_each(|waker| waker.notify_one());
+                ctx.sessions.resend_policy(nodes);
             }
             None => ctx.sessions.policy.send_modify(|_| {}),
         }
@@ -175,13 +175,19 @@ fn policy(
     let pins = state
         .pins()
         .filter(|(name, pin)| labels.is_some_and(|labels| state.rollout(name).links(pin, node, labels)));
+    let (pins, mut spare_bytes) = (Vec::from_iter(pins), MAX_LAGGING_BYTES);
     wire::Policy {
+        reload_gates: Vec::from_iter(
+            pins.iter()
+                .filter_map(|(name, pin)| reload_gate(state, name, pin, node, &mut spare_bytes)),
+        ),
         rack: labels
             .and_then(|labels| labels.get("rack"))
             .cloned()
             .unwrap_or_default(),
         has_names: state.has_placement(),
         pins: pins
+            .into_iter()
             .map(|(name, pin)| {
                 let content = fallbacks.get(name).unwrap_or(&pin.current.content);
                 pb::PinLink {
@@ -197,6 +203,38 @@ fn policy(
             .collect(),
         ..wire::Policy::default()
     }
+}
+
+/// `None` if the pin's engines have nothing to wait for. Names the lagging nodes if they fit into `spare_bytes`.
+fn reload_gate(
+    state: &State,
+    name: &str,
+    pin: &Pin,
+    node: &NodeId,
+    spare_bytes: &mut usize,
+) -> Option<pb::ReloadGate> {
+    let (reloads, lagging) = (
+        state.reloads(name),
+        Vec::from_iter(state.lagging_nodes(name, pin)),
+    );
+    if !reloads.limit.is_limited() && lagging.is_empty() {
+        return None;
+    }
+    let mut gate = pb::ReloadGate::default();
+    (gate.pin, gate.is_limited) = (name.to_owned(), reloads.limit.is_limited());
+    gate.tickets.extend(
+        reloads
+            .slots
+            .iter()
+            .filter(|slot| slot.node == *node)
+            .map(|slot| slot.ticket),
+    );
+    gate.lagging_count = lagging.iter().filter(|node| !state.is_down(node)).count() as u32;
+    if let Some(rest) = spare_bytes.checked_sub(lagging.iter().map(|node| node.as_str().len()).sum()) {
+        *spare_bytes = rest;
+        gate.lagging_nodes.extend(lagging.iter().map(ToString::to_string));
+    }
+    Some(gate)
 }
 
 /// The tokens without limits, and those with limits.

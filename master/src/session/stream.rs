@@ -474,7 +474,8 @@ impl Opening {
                 ctx.sessions.replan.notify_one();
             }
             Some(node_frame::Body::Engines(json)) => {
-                ctx.sessions.facts_mut().set_engines(node, number, &json)?
+                ctx.sessions.facts_mut().set_engines(node, number, &json)?;
+                ctx.sessions.engines_changed.notify_one();
             }
             Some(node_frame::Body::PassedOver(json)) => {
                 ctx.sessions.facts_mut().set_passed_over(node, number, &json)?

@@ -4,7 +4,7 @@
 
 use crate::*;
 use mooncake_proto::{
-    api::{Labels, NodeStatus, SourceOptions, Warning},
+    api::{Labels, MaxReloading, NodeStatus, SourceOptions, Warning},
     digest::{Algorithm, Digest},
     ids::{JobId, ModelRef, NodeId},
     manifest::Seal,
@@ -244,6 +244,32 @@ variants! {
             5 => incarnation: u64,
             6 => job: JobId,
         }
+
+        /// Changes nothing. Its index is the [`PinChange::began`] of a later entry.
+        45 => BeginUpdate("begin_update") {}
+        /// Replaces the slots and the failure of a pin's [`Reloads`], which must have this revision.
+        46 => SetReloads("set_reloads") {
+            1 => name: String,
+            2 => revision: u64,
+            3 => slots: Vec<Slot>,
+            4 => failure: Option<String>,
+        }
+    }
+}
+
+record! {
+    /// The permission for one engine to reload once.
+    pub struct Slot {
+        /// The engine's node.
+        1 => node: NodeId,
+        /// The engine's name.
+        2 => engine: String,
+        /// See [`mooncake_proto::api::EngineReport::ticket`].
+        3 => ticket: u64,
+        default {
+            /// The engine has reported that it is loading.
+            4 => is_started: bool,
+        }
     }
 }
 
@@ -295,6 +321,16 @@ record! {
             10 => source: Option<String>,
             /// Starts a new generation even if nothing changes, so that failed nodes are retried immediately.
             11 => retry: bool,
+            /// `None` keeps the pin's limit.
+            12 => max_reloading: Option<MaxReloading>,
+            /// The training step of `content`.
+            13 => step: Option<u64>,
+            /// The log index at which the work on `content` began.
+            14 => began: Option<u64>,
+            /// The change is stale if [`State::is_superseded`].
+            15 => unless_superseded: bool,
+            /// Forgets the failure that has stopped the pin's reloads.
+            16 => resume_reloads: bool,
         }
     }
 }

@@ -118,7 +118,7 @@ impl State {
     /// Whether a report of this path would correct that of the node's staged copy, as after its store has moved.
     pub fn has_moved(&self, model: &ModelRef, node: &NodeId, local_path: &str) -> bool {
         let recorded = || self.artifact(model)?.placements.get(node)?.local_path.as_deref();
-        self.cluster_version() >= crate::RELOADS_CLUSTER_VERSION
+        self.has_reloads()
             && !local_path.is_empty()
             && recorded().is_some_and(|recorded| recorded != local_path)
     }

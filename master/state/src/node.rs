@@ -99,6 +99,11 @@ impl Layers {
 }
 
 impl State {
+    /// Whether the node is down or unknown.
+    pub fn is_down(&self, node: &NodeId) -> bool {
+        self.node(node).is_none_or(|node| node.status == NodeStatus::Down)
+    }
+
     /// The node with this id.
     pub fn node(&self, id: &NodeId) -> Option<&Node> {
         self.data.nodes.get(id).map(|record| &record.node)

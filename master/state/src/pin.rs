@@ -1,7 +1,7 @@
 //! Pins: models that the leader keeps staged on a set of nodes.
 
 use crate::{
-    Author, RefName, Rollout, State,
+    Author, RefName, Reloads, Rollout, State,
     bytes::{Shared, map},
 };
 use imbl::OrdMap;
@@ -36,6 +36,9 @@ record! {
             8 => history: Shared<Vec<Event>>,
             /// Its old versions that were forgotten, oldest first, in case a forgotten node returns with one.
             9 => forgotten: Option<Vec<Fingerprint>>,
+            10 => reloads: Reloads,
+            /// The log index of its last rollback, or at which the last of its updates began, whichever is later.
+            11 => order: u64,
         }
     }
 }
@@ -53,6 +56,7 @@ record! {
             4 => author: Option<Author>,
             /// See [`VersionOrigin::source`].
             5 => source: Option<String>,
+            6 => step: Option<u64>,
         }
     }
 }
@@ -359,6 +363,17 @@ impl State {
         Some((record.name.as_ref()?, &record.options))
     }
 
+    /// Whether a rollback, or an update that began no earlier than at the log index `began`, has set another version.
+    pub fn is_superseded(&self, pin: &str, model: &ModelRef, began: u64) -> bool {
+        let record = self.data.pins.get(pin);
+        record.is_some_and(|record| record.order >= began && record.pin.latest().content.model != *model)
+    }
+
+    /// The training step of a pin's version.
+    pub fn pin_step(&self, pin: &str, model: &ModelRef) -> Option<u64> {
+        self.version_record(pin, model)?.step
+    }
+
     /// The source of a pin's version, as it was typed.
     pub fn pin_source(&self, pin: &str, model: &ModelRef) -> Option<&str> {
         self.version_record(pin, model)?.source.as_deref()
@@ -376,6 +391,7 @@ impl State {
                 origin.created_by = record.author.as_ref().map(|author| author.name.clone());
                 origin.created_at = record.created_ms.map(rfc3339);
                 origin.source.clone_from(&record.source);
+                origin.step = record.step;
             }
             origin
         });

@@ -230,6 +230,19 @@ impl State {
         total(self.kept_by(team, None))
     }
 
+    /// [`Self::used_bytes`] without the update that a push of `model` to `pin` will replace.
+    pub(crate) fn used_bytes_after_push(&self, team: &str, pin: Option<&str>, model: &ModelRef) -> u64 {
+        let own = pin.filter(|name| self.team_of_pin(name).is_some_and(|owner| owner == team));
+        let Some((name, pin)) = own.and_then(|name| Some((name, self.pin(name)?))) else {
+            return self.used_bytes(team);
+        };
+        let replaced = &pin.latest().content.model;
+        let stays = |other: &ModelRef| other != replaced || other == model || pin.has_had(other);
+        let mut kept = self.kept_by(team, Some(name));
+        kept.extend(sizes(pin).filter(|(other, _)| stays(other)));
+        total(kept)
+    }
+
     /// The versions that count for the team apart from its pins, and their sizes.
     pub fn charged_models<'a>(&'a self, team: &'a str) -> impl Iterator<Item = (&'a ModelRef, u64)> {
         let pinned = BTreeSet::from_iter(

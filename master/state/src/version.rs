@@ -52,6 +52,11 @@ impl State {
         self.cluster_version() >= ROLLOUT_CLUSTER_VERSION
     }
 
+    /// Whether the cluster version is at least [`RELOADS_CLUSTER_VERSION`].
+    pub fn has_reloads(&self) -> bool {
+        self.cluster_version() >= RELOADS_CLUSTER_VERSION
+    }
+
     /// Whether the cluster version is at least [`TEAMS_CLUSTER_VERSION`].
     pub fn has_teams(&self) -> bool {
         self.cluster_version() >= TEAMS_CLUSTER_VERSION

@@ -402,6 +402,31 @@ fn entries_of_cluster_version_13_are_frozen() {
     }
 }
 
+#[test]
+fn entries_of_cluster_version_14_are_frozen() {
+    let mut slot = log::Slot::new(node(), "engine".into(), 7);
+    slot.is_started = true;
+    let reloads = log::Mutation::SetReloads {
+        name: "chat".into(),
+        revision: 2,
+        slots: vec![slot],
+        failure: Some("why".into()),
+    };
+    let mut change = Box::new(log::PinChange::new("chat".into(), 1, PinSettings::default()));
+    (change.max_reloading, change.step, change.began) = ("10%".parse().ok(), Some(200), Some(9));
+    (change.retry, change.unless_superseded, change.resume_reloads) = (true, true, true);
+    for (name, mutation) in [
+        ("27_begin_update", log::Mutation::BeginUpdate {}),
+        ("27_set_reloads", reloads),
+        ("27_put_pushed_pin", log::Mutation::PutPin { change }),
+    ] {
+        let entry = mutation.at(1_000);
+        let bytes = entry.encode(RELOADS_CLUSTER_VERSION).unwrap();
+        check_file(&format!("{NUMBERED}/{name}.hex"), &bytes);
+        assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(entry), "{name}");
+    }
+}
+
 /// A snapshot of each version stays readable, and is read as what it was.
 #[test]
 fn snapshots_are_frozen() {

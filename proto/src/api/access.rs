@@ -218,6 +218,9 @@ pub struct VersionOrigin {
     /// The branch or tag that it was requested by.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+    /// Its training step, if the request gave one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step: Option<u64>,
     /// For people, such as `org/name@v3 (82748cf)`. Older masters omit it.
     #[serde(default)]
     pub label: String,
@@ -233,6 +236,7 @@ impl VersionOrigin {
             created_at: None,
             source: None,
             name: None,
+            step: None,
             label: String::new(),
         }
     }
@@ -273,6 +277,9 @@ pub struct PinEvent {
     pub model_ref: ModelRef,
     /// The name of the caller's token; for `deployed`, of the one that asked for the version. Null without tokens.
     pub by: Option<String>,
+    /// The version's training step, while the pin keeps it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step: Option<u64>,
     /// The version for people, with its branch or tag while the pin keeps it. Older masters omit it.
     #[serde(default)]
     pub label: String,
@@ -284,6 +291,7 @@ impl PinEvent {
         Self {
             time,
             action,
+            step: None,
             label: crate::names::label(&model_ref, None),
             model_ref,
             by,

@@ -217,9 +217,24 @@ pub struct PinRequest {
     /// The program that manages the pin. It is set at creation, and every update must repeat it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
-    /// Retry failed nodes now, even if the request changes nothing. Otherwise they wait for their `retry_at`.
+    /// Retry failed nodes now, even if the request changes nothing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub retry: bool,
+    /// Let engines reload again after a failure has stopped them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub resume_reloads: bool,
+    /// How many engines may reload at a time. Default: unchanged, or `100%` for a new pin.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_reloading: Option<super::MaxReloading>,
+    /// The training step of the version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub step: Option<u64>,
+    /// What `POST /api/v1/pins/{name}/begin` returned when the work on this update began. Default: this request's arrival.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub began: Option<u64>,
+    /// Change nothing, and warn with `superseded`, if a rollback or an update that began later has set another version.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unless_superseded: bool,
 }
 
 #[cfg(test)]

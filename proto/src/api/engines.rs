@@ -1,14 +1,59 @@
 //! Which version of a pin each engine has loaded. This is reported state, and never enters the log.
 
-use crate::ids::{ModelRef, NodeId};
+use super::MinReady;
+use crate::{
+    ids::{ModelRef, NodeId},
+    text::cut,
+};
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
+use std::{fmt, str::FromStr, time::Duration};
 use utoipa::ToSchema;
+
+pub use crate::pb::session::ReloadGate;
 
 /// Most engines that report to one node.
 pub const MAX_NODE_ENGINES: usize = 128;
 /// How often a report is repeated. A node stops showing an engine that has missed three.
 pub const ENGINE_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The most engines of a pin that reload at a time: a number, or a share such as `10%`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(transparent)]
+pub struct MaxReloading(MinReady);
+
+impl MaxReloading {
+    /// Whether engines must wait for each other. The default lets them all reload together.
+    pub fn is_limited(self) -> bool {
+        self != Self::default()
+    }
+
+    /// The limit for this many engines. A share is rounded down, but is at least one.
+    pub fn of(self, engines: usize) -> usize {
+        match self.0 {
+            MinReady::Nodes(count) => count as usize,
+            MinReady::Percent(percent) => (engines * percent as usize / 100).max(1),
+        }
+    }
+}
+
+impl FromStr for MaxReloading {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        text.parse().map(Self).map_err(|_| {
+            format!(
+                "{:?} is neither a number of engines, such as 2, nor a whole percentage from 1% to 100%",
+                cut(text)
+            )
+        })
+    }
+}
+
+impl fmt::Display for MaxReloading {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
 
 /// How an engine stands to its pin's current version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
@@ -21,11 +66,11 @@ pub enum EngineStatus {
     Loading,
     /// That version cannot be loaded in place.
     NeedsRestart,
-    /// Loading failed, and will be retried.
+    /// Loading failed.
     Failed,
     /// It does not respond.
     Unreachable,
-    /// Its node has no intact version of the pin.
+    /// Its node has no intact version of the pin, or it waits for other engines or nodes.
     Waiting,
     /// A status from a later release.
     #[serde(other)]
@@ -47,6 +92,15 @@ pub struct EngineReport {
     /// The reason for the status.
     #[serde(default)]
     pub detail: String,
+    /// The version that its node links, which the status is about. Older releases omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wanted: Option<ModelRef>,
+    /// A random number that identifies one reload, while the engine waits for a slot or uses it. See [`ReloadGate`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ticket: Option<u64>,
+    /// Its last reload of `wanted` failed. Unlike the status, this outlasts a crash of the engine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed: bool,
 }
 
 impl EngineReport {
@@ -58,6 +112,9 @@ impl EngineReport {
             status: EngineStatus::Waiting,
             model_ref: None,
             detail: String::new(),
+            wanted: None,
+            ticket: None,
+            has_failed: false,
         }
     }
 }
@@ -78,9 +135,17 @@ pub struct EngineGroup {
     pub name: String,
     /// That one's reason for the status.
     pub detail: String,
+    /// The version that their nodes link, which the status is about. Absent if it is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wanted: Option<ModelRef>,
 }
 
 impl EngineGroup {
+    /// Whether they could not load their node's version.
+    pub fn has_failed(&self) -> bool {
+        matches!(self.status, EngineStatus::Failed | EngineStatus::NeedsRestart)
+    }
+
     /// With no engine counted yet.
     pub fn like(report: &EngineReport) -> Self {
         Self {
@@ -90,6 +155,7 @@ impl EngineGroup {
             nodes: Vec::new(),
             name: report.name.clone(),
             detail: report.detail.clone(),
+            wanted: report.wanted.clone(),
         }
     }
 }

@@ -102,6 +102,9 @@ pub struct PinDetails {
     /// What the engines that follow it have loaded. Advisory, and absent in lists and stale reads.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub engines: Vec<super::EngineGroup>,
+    /// How many of them failed to load their node's version, or need a restart for it. Also in lists.
+    #[serde(default)]
+    pub failed_engines: u64,
     /// How its update proceeds.
     #[serde(flatten)]
     pub rollout: PinRollout,
@@ -196,6 +199,7 @@ impl PinDetails {
             team: None,
             team_name: None,
             engines: Vec::new(),
+            failed_engines: 0,
             rollout: PinRollout::default(),
         }
     }

@@ -90,7 +90,7 @@ pub enum ProblemCode {
     PinNotFound,
     /// The pin's current state does not allow the change.
     PinConflict,
-    /// The cluster has the maximum number of tokens.
+    /// A limit is reached, such as the number of tokens or a team's quota.
     LimitReached,
 }
 

@@ -42,6 +42,9 @@ pub struct PushRequest {
     pub count: Option<u32>,
     /// Default: a node that accepts pushes, replaced if it goes down.
     pub seed_node_id: Option<String>,
+    /// Nodes that the caller cannot reach. They are not the seed, unless no other node can be.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreachable_nodes: Vec<String>,
     /// The version that nodes send each other deltas against. Default: the pin's latest, or another version of the model.
     pub base: Option<ModelRef>,
     /// Attempts and deadline.

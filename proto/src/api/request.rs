@@ -132,10 +132,10 @@ pub struct FileSpec {
     /// Exact.
     #[schema(required = true, nullable = false)]
     pub size_bytes: Option<u64>,
-    /// `sha256:<hex>` or bare hex; anything else checks nothing and is warned about.
+    /// `sha256:<hex>`, bare hex or `git-blob-sha1:<hex>`. Another kind checks nothing, and causes a warning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksum: Option<String>,
-    /// `file://`, an absolute path, or `http(s)://`. May be left out for an empty file.
+    /// An absolute path, or the URL of a file, web server, hub, registry or bucket. Optional for an empty file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub download_url: Option<String>,
     /// Names.

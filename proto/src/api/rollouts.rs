@@ -60,7 +60,7 @@ impl FromStr for MinReady {
             (None, Ok(count @ 1..)) => Ok(Self::Nodes(count)),
             _ if text.eq_ignore_ascii_case("all") => Ok(Self::ALL),
             _ => Err(format!(
-                "{:?} is neither a number of nodes, such as 3, nor a whole percentage from 1% to 100%",
+                "{:?} is neither a number, such as 3, nor a whole percentage from 1% to 100%",
                 cut(text)
             )),
         }
@@ -100,7 +100,7 @@ impl PartialSchema for MinReady {
     fn schema() -> RefOr<Schema> {
         let text = ObjectBuilder::new().schema_type(Type::String);
         OneOfBuilder::new()
-            .description(Some("A number of nodes, or a share such as `90%`"))
+            .description(Some("A number, or a share such as `90%`"))
             .item(ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)))
             .item(text.pattern(Some("^([1-9][0-9]{0,8}|[1-9][0-9]?%|100%)$")))
             .into()
@@ -118,6 +118,11 @@ pub struct PinRollout {
     pub version: u64,
     /// How many nodes must have an update before it becomes current.
     pub min_ready: MinReady,
+    /// How many of its engines may reload at a time.
+    pub max_reloading: super::MaxReloading,
+    /// The failure that keeps further engines from reloading.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reloads_stopped: Option<String>,
     /// The pending version waits to be promoted. The pin is `ready` once that would switch immediately.
     pub held: bool,
     /// Since when the pin has had an update pending without switching, in RFC 3339.
@@ -129,6 +134,17 @@ pub struct PinRollout {
     /// What was last sent to `POST /api/v1/pins/{name}/use`.
     pub in_use: Vec<VersionUse>,
 }
+
+/// The position in the log at which an update began, for [`super::PinRequest::began`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct UpdateBegun {
+    /// Null before cluster version 14, where updates have no order.
+    pub began: Option<u64>,
+}
+
+/// The code of the warning that a request left the pin alone because of [`super::PinRequest::unless_superseded`].
+pub const SUPERSEDED: &str = "superseded";
 
 /// Replaces the list of nodes on which engines use a pin. Those that it matches get it, also beyond its `count`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]

@@ -61,6 +61,7 @@ fn catalog(versions: &[Entry], revisions: &[Revision]) -> NodeCatalog {
             former_ids: vec!["old".into()],
             revisions: revisions.to_vec(),
         }],
+        ..NodeCatalog::default()
     }
 }
 

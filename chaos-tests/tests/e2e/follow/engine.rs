@@ -8,7 +8,10 @@ use axum::{
 };
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use std::sync::Arc;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 pub(super) const KEY: &str = "admin-key";
 
@@ -23,6 +26,15 @@ pub(super) struct Engine {
     pub(super) is_paused: bool,
     /// Loading this directory fails halfway.
     pub(super) breaks_on: Option<String>,
+    /// Every load is refused before it writes anything.
+    pub(super) cannot_reload: bool,
+    pub(super) load_time: Duration,
+    /// When each load of weights began and ended, and its directory.
+    pub(super) loads: Vec<(Instant, Instant, String)>,
+    /// The response to `/server_info`.
+    pub(super) settings: Value,
+    /// An unloaded adapter comes back unless generation is paused, as under traffic.
+    pub(super) is_busy: bool,
     /// The paths of the POST requests.
     pub(super) calls: Vec<String>,
 }
@@ -50,11 +62,13 @@ impl Engine {
         *self = Self {
             path: path.into(),
             weights: path.into(),
+            settings: json!({"vllm_config": {}}),
             ..Self::default()
         };
     }
 
     fn load(&mut self, path: &Value) -> Option<()> {
+        (!self.cannot_reload).then_some(())?;
         self.weights = "a blend".into();
         self.weights = path
             .as_str()
@@ -70,7 +84,9 @@ impl Engine {
                 self.load(&body["model_path"])?;
                 self.path = self.weights.clone();
             }
-            "/pause?mode=keep" | "/resume" => self.is_paused = route != "/resume",
+            "/pause?mode=keep" | "/pause?mode=abort" | "/pause_generation" => self.is_paused = true,
+            "/resume" | "/continue_generation" => self.is_paused = false,
+            "/unload_lora_adapter" if self.is_busy && !self.is_paused => {}
             "/collective_rpc" if self.is_paused && body["method"] == "reload_weights" => {
                 self.load(&body["kwargs"]["weights_path"])?
             }
@@ -94,7 +110,19 @@ async fn respond(
     headers: HeaderMap,
     body: String,
 ) -> (StatusCode, Json<Value>) {
+    let body: Value = serde_json::from_str(&body).unwrap_or_default();
+    if let Some(path) = body.get("model_path").or(body.pointer("/kwargs/weights_path")) {
+        let (start, load_time) = (Instant::now(), engine.lock().load_time);
+        engine
+            .lock()
+            .loads
+            .push((start, start + load_time, path.as_str().unwrap().into()));
+        tokio::time::sleep(load_time).await;
+    }
     let mut engine = engine.lock();
+    if uri.path() == "/server_info" {
+        return (StatusCode::OK, Json(engine.settings.clone()));
+    }
     if method == Method::GET {
         let adapter = engine
             .adapter
@@ -108,7 +136,9 @@ async fn respond(
         let label = engine.label.as_deref().unwrap_or("default");
         return (
             StatusCode::OK,
-            Json(json!({"model_path": engine.path, "weight_version": label, "data": cards})),
+            Json(
+                json!({"model_path": engine.path, "weight_version": label, "data": cards, "is_paused": engine.is_paused}),
+            ),
         );
     }
     if headers
@@ -118,11 +148,16 @@ async fn respond(
         return (StatusCode::UNAUTHORIZED, Json(json!({"error": "Unauthorized"})));
     }
     engine.calls.push(uri.to_string());
-    match engine.post(&uri.to_string(), &serde_json::from_str(&body).unwrap_or_default()) {
+    let message = if engine.cannot_reload {
+        "unsupported"
+    } else {
+        "out of memory"
+    };
+    match engine.post(&uri.to_string(), &body) {
         Some(()) => (StatusCode::OK, Json(json!({"success": true}))),
         None => (
             StatusCode::BAD_REQUEST,
-            Json(json!({"success": false, "message": "out of memory"})),
+            Json(json!({"success": false, "message": message})),
         ),
     }
 }

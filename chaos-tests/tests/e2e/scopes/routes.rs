@@ -101,6 +101,7 @@ fn master_cases(
             "",
             json!({"to": next}),
         ),
+        ("POST /api/v1/pins/{name}/begin", Target, "", none.clone()),
         ("POST /api/v1/pins", Target, "", pin),
         ("DELETE /api/v1/pins/{name}", Target, "", none),
     ])

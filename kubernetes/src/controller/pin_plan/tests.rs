@@ -255,6 +255,25 @@ fn a_team_cannot_name_a_staged_version() {
 }
 
 #[test]
+fn max_reloading_is_sent_until_the_masters_have_it() {
+    let limit = |pin: &Pin, actual: &PinDetails| {
+        Some(json!(plan(pin, Some(actual)).unwrap()?.body)["max_reloading"].clone())
+    };
+    let (plain, mut actual) = updating();
+    let mut pin = edited(plain.clone(), "maxReloading", json!("10%"));
+    plan(&pin, Some(&actual))
+        .unwrap()
+        .unwrap()
+        .record(&mut pin, &actual);
+    assert_eq!(limit(&pin, &actual), Some(json!("10%")));
+    actual.rollout.max_reloading = "10%".parse().unwrap();
+    assert_eq!(
+        (limit(&pin, &actual), limit(&plain, &actual)),
+        (None, Some(json!("100%")))
+    );
+}
+
+#[test]
 fn hold_and_min_ready_are_sent_only_where_they_matter() {
     let terms = |pin: &Pin, actual: &PinDetails| {
         let body = json!(plan(pin, Some(actual)).unwrap()?.body);

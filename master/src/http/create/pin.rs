@@ -13,8 +13,8 @@ use bytes::Bytes;
 use mooncake_files::lost_in_update;
 use mooncake_proto::{
     api::{
-        CreateJobRequest, ListRequest, ListSource, MODEL_SCHEME, ManifestSpec, MinReady, OptionKind,
-        PinRequest, PinSpec, SourceOptions, Warning, parse_pin_name,
+        CreateJobRequest, ListRequest, ListSource, MODEL_SCHEME, ManifestSpec, MaxReloading, MinReady,
+        OptionKind, PinRequest, PinSpec, SUPERSEDED, SourceOptions, Warning, parse_pin_name,
     },
     ids::{ModelRef, NodeId},
     manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
@@ -49,6 +49,11 @@ pub(in crate::http) struct ResolvedPin {
     options: SourceOptions,
     source: Option<String>,
     retry: bool,
+    resume_reloads: bool,
+    max_reloading: Option<MaxReloading>,
+    step: Option<u64>,
+    began: u64,
+    unless_superseded: bool,
 }
 
 impl ResolvedPin {
@@ -78,6 +83,11 @@ impl ResolvedPin {
             options: SourceOptions::default(),
             source: typed.map(|source| without_secrets(source)),
             retry: request.retry,
+            resume_reloads: request.resume_reloads,
+            max_reloading: request.max_reloading,
+            step: request.step,
+            began: request.began.unwrap_or(ctx.consensus.state().applied_index),
+            unless_superseded: request.unless_superseded,
         };
         pin.check_access(&ctx.consensus.state(), access)?;
         let matching = pin.check_nodes(ctx)?;
@@ -199,14 +209,31 @@ impl ResolvedPin {
             (None, None, _) if request.base.is_some() => {
                 return invalid("base requires a source or a manifest");
             }
+            (None, None, _) if request.step.is_some() => {
+                return invalid("step requires a source or a manifest");
+            }
             (None, None, _) => {}
         }
         // The warnings describe the pin as it is now, and it may have been created during the listing.
         pin.check_access(&ctx.consensus.state(), access)?;
-        if !request.allow_incomplete {
+        if !request.allow_incomplete && pin.supersession(&ctx.consensus.state()).is_none() {
             pin.check_complete(ctx)?;
         }
         Ok(pin)
+    }
+
+    /// Why the request must leave the pin alone, if it must.
+    pub fn supersession(&self, state: &State) -> Option<Warning> {
+        let model = &self.content.as_ref().filter(|_| self.unless_superseded)?.model;
+        let latest = &state.pin(&self.name)?.latest().content.model;
+        state.is_superseded(&self.name, model, self.began).then(|| Warning {
+            code: SUPERSEDED.into(),
+            pointer: None,
+            detail: format!(
+                "{model} is superseded: a rollback or a later update has set pin {} to {latest}, where it stays",
+                self.name
+            ),
+        })
     }
 
     /// The pin's terms after this request.
@@ -342,6 +369,11 @@ impl ResolvedPin {
             owner: self.owner.clone(),
             source: self.source.clone(),
             retry: self.retry,
+            resume_reloads: self.resume_reloads,
+            max_reloading: self.max_reloading,
+            step: self.step,
+            began: self.content.as_ref().map(|_| self.began),
+            unless_superseded: self.unless_superseded,
         }
     }
 

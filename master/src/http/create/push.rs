@@ -31,7 +31,7 @@ use mooncake_proto::{
     manifest::Sources,
 };
 use mooncake_state::{JobIntent, RefName, Reply, State as Replicated, TEAMS_CLUSTER_VERSION, TaskKind};
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 use utoipa_axum::routes;
 
 pub(super) fn register(api: &mut Routes) {
@@ -98,7 +98,7 @@ async fn create(
         preferred: &earlier,
         ..Download::default()
     };
-    let mut seeds = seeds(&ctx, &state, request.seed_node_id.as_deref(), &download).await?;
+    let mut seeds = seeds(&ctx, &state, &request, &download)?;
     let seed = seeds.remove(0);
     // Whatever happens on a pin's nodes is the pin's to report, so the upload must not end with them.
     if request.pin.is_some() && !targets.contains(&seed) {
@@ -175,17 +175,24 @@ fn targets(
 }
 
 /// The nodes that accept the push, best first. Never empty.
-async fn seeds(
+fn seeds(
     ctx: &MasterContext,
     state: &Replicated,
-    named: Option<&str>,
+    request: &PushRequest,
     download: &Download<'_>,
 ) -> Result<Vec<NodeId>, ApiError> {
-    let named = named.map(|seed| source::known_node(state, "/seed_node_id", seed));
+    let named = request
+        .seed_node_id
+        .as_deref()
+        .map(|seed| source::known_node(state, "/seed_node_id", seed));
     let named = named.transpose()?;
     let mut seeds = intake::rank_seeds(ctx, download);
     let facts = ctx.sessions.facts();
     seeds.retain(|node| named.as_ref().is_none_or(|named| named == node) && facts.accepts_pushes(node));
+    let unreachable = HashSet::<&String>::from_iter(&request.unreachable_nodes);
+    if seeds.iter().any(|node| !unreachable.contains(&node.0)) {
+        seeds.retain(|node| !unreachable.contains(&node.0));
+    }
     seeds.truncate(crate::leader::MAX_SEED_CANDIDATES);
     if seeds.is_empty() {
         let who = named.map_or(

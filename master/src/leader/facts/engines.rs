@@ -27,23 +27,32 @@ impl Facts {
         Ok(())
     }
 
-    /// The engines of the connected nodes, by pin.
+    /// The engines of the connected nodes.
+    pub(crate) fn engine_reports(&self) -> impl Iterator<Item = (&NodeId, &EngineReport)> {
+        let connected = self.connected.iter().filter(|(_, c)| c.lost.is_none());
+        connected.flat_map(|(node, connected)| connected.engines.iter().map(move |report| (node, report)))
+    }
+
+    /// The reported and the lost engines, by pin.
     pub(crate) fn engines(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeMap<String, Vec<EngineGroup>> {
         let mut pins = BTreeMap::<_, Vec<EngineGroup>>::new();
-        for (node, connected) in self.connected.iter().filter(|(_, c)| c.lost.is_none()) {
-            for report in connected.engines.iter().filter(|report| is_wanted(&report.pin)) {
-                let groups = pins.entry(report.pin.clone()).or_default();
-                let is_alike = |group: &EngineGroup| {
-                    (group.status, &group.model_ref) == (report.status, &report.model_ref)
-                };
-                if groups.len() < MAX_GROUPS && !groups.iter().any(is_alike) {
-                    groups.push(EngineGroup::like(report));
-                }
-                if let Some(group) = groups.iter_mut().find(|group| is_alike(group)) {
-                    group.count += 1;
-                    if group.nodes.len() < MAX_NAMED_NODES && group.nodes.last() != Some(node) {
-                        group.nodes.push(node.clone());
-                    }
+        let lost = self.lost_engines.iter().map(|(node, report)| (node, report));
+        for (node, report) in lost
+            .chain(self.engine_reports())
+            .filter(|(_, report)| is_wanted(&report.pin))
+        {
+            let groups = pins.entry(report.pin.clone()).or_default();
+            let is_alike = |group: &EngineGroup| {
+                (group.status, &group.model_ref, &group.wanted)
+                    == (report.status, &report.model_ref, &report.wanted)
+            };
+            if groups.len() < MAX_GROUPS && !groups.iter().any(is_alike) {
+                groups.push(EngineGroup::like(report));
+            }
+            if let Some(group) = groups.iter_mut().find(|group| is_alike(group)) {
+                group.count += 1;
+                if group.nodes.len() < MAX_NAMED_NODES && group.nodes.last() != Some(node) {
+                    group.nodes.push(node.clone());
                 }
             }
         }

@@ -6,7 +6,7 @@ use crate::{
     rules::{self, JobFacts},
 };
 use mooncake_proto::{
-    api::{JobStatus, NodeStatus, PlacementState, Warning},
+    api::{JobStatus, PlacementState, Warning},
     ids::{JobId, ModelRef, NodeId},
 };
 
@@ -127,7 +127,7 @@ impl Apply<'_> {
             let seeded = job.seeded;
             let follows = acquiring.as_ref().is_some_and(|node| *node != job.seed);
             // With no copy to replicate and no seed to download one, the job cannot continue.
-            let lost = seeded && !available && acquiring.is_none() && self.is_down(&job.seed);
+            let lost = seeded && !available && acquiring.is_none() && self.state.is_down(&job.seed);
             if lost {
                 let error = format!(
                     "no live node holds the model any more, and the seed {} is down: bring one of them back, then create another job",
@@ -164,10 +164,6 @@ impl Apply<'_> {
                 self.end_or_advance(&id, next, error);
             }
         }
-    }
-
-    fn is_down(&self, node: &NodeId) -> bool {
-        self.state.node(node).is_none_or(|n| n.status == NodeStatus::Down)
     }
 
     /// Fails a live job for a reason that is not a placement's.

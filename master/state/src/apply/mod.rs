@@ -248,6 +248,13 @@ impl Apply<'_> {
             } => done(self.amend_pin_job(name, *generation, job, *priority, released)),
             SkipUpdate { name, generation } => done(self.skip_update(name, *generation)),
             UsePin { name, in_use } => done(self.use_pin(name, in_use)),
+            BeginUpdate {} => Reply::Done,
+            SetReloads {
+                name,
+                revision,
+                slots,
+                failure,
+            } => done(self.set_reloads(name, *revision, slots, failure.as_ref())),
             CreateToken {
                 name,
                 role,

@@ -29,6 +29,12 @@ impl Apply<'_> {
         }
         self.check_listing(change.naming.as_ref())?;
         let state = &*self.state;
+        if let Some((content, began)) = content.zip(change.began)
+            && change.unless_superseded
+            && state.is_superseded(name, &content.model, began)
+        {
+            return Err(stale(format!("a later change of pin {name} supersedes this one")));
+        }
         let terms = change
             .terms
             .unwrap_or(state.changed_terms(name, None, None, content.is_some()));
@@ -38,6 +44,9 @@ impl Apply<'_> {
             !change.retry
                 && old.pin.is_unchanged_by(&change.settings, content)
                 && old.keep_last_copy == keep_last_copy
+                && change
+                    .max_reloading
+                    .is_none_or(|limit| limit == old.reloads.limit)
                 && state.has_terms(name, terms)
         });
         let pin = match unchanged {
@@ -55,6 +64,14 @@ impl Apply<'_> {
             None => PinRecord::new(pin),
         };
         record.owner = change.owner.clone().or(record.owner);
+        record.order = record.order.max(change.began.unwrap_or(0).min(self.index));
+        record.reloads.limit = change.max_reloading.unwrap_or(record.reloads.limit);
+        if change.resume_reloads || !record.reloads.limit.is_limited() {
+            record.reloads.resume();
+        }
+        if let Some((step, content)) = change.step.zip(content) {
+            record.versions.entry(content.model.clone()).or_default().step = Some(step);
+        }
         if let Some((naming, content)) = change.naming.as_ref().zip(content) {
             let (model, version) = (
                 &content.model,
@@ -99,6 +116,14 @@ impl Apply<'_> {
 
     pub(super) fn switch_pin(&mut self, name: &str, generation: u64, model: &ModelRef) -> Result<(), Reply> {
         let mut record = self.state.pin_at(name, generation)?.clone();
+        let is_rollback = record
+            .pin
+            .pending
+            .as_ref()
+            .is_none_or(|pending| pending.content.model != *model);
+        if is_rollback && self.state.has_reloads() {
+            record.order = self.index;
+        }
         record.pin.switch(model)?;
         self.state.trim(name, &mut record.pin);
         self.store_pin(name, record, Reason::Switch);
@@ -189,6 +214,9 @@ impl Apply<'_> {
             self.pin_switched(name, &current);
         }
         if let Some(old) = old {
+            if old.current.content.model != current {
+                self.restart_reloads(name, old);
+            }
             self.release_versions(name, old, keep_last_copy, true);
         }
     }

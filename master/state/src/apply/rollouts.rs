@@ -1,7 +1,7 @@
 //! Keeps each pin's [`Rollout`] in step with its versions and nodes.
 
 use super::{Apply, stale};
-use crate::{Pin, PinTerms, Reply, Rollout, State, pin::PinRecord, rollout::MAX_LEAVING};
+use crate::{Pin, PinTerms, Reply, Rollout, State, log::Slot, pin::PinRecord, rollout::MAX_LEAVING};
 use mooncake_proto::ids::{ModelRef, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -145,6 +145,40 @@ impl Apply<'_> {
             },
         );
         Ok(())
+    }
+
+    pub(super) fn set_reloads(
+        &mut self,
+        name: &str,
+        revision: u64,
+        slots: &[Slot],
+        failure: Option<&String>,
+    ) -> Result<(), Reply> {
+        self.state.pin(name).ok_or(Reply::NotFound)?;
+        if self.state.reloads(name).revision != revision {
+            return Err(stale("the reloads were changed in the meantime"));
+        }
+        let reloads = &mut self.pin_record(name).reloads;
+        (reloads.revision, reloads.slots, reloads.failure) = (revision + 1, slots.to_vec(), failure.cloned());
+        Ok(())
+    }
+
+    /// Lets the engines reload again after the pin has switched from the current version of `old`.
+    pub(super) fn restart_reloads(&mut self, name: &str, old: &Pin) {
+        let state = &*self.state;
+        let Some(pin) = state.pin(name).filter(|_| state.has_reloads()) else {
+            return;
+        };
+        let lagging = state.nodes().map(|(id, _)| id).filter(|id| {
+            !state.is_staged(&pin.current.content.model, id)
+                && (state.is_staged(&old.current.content.model, id)
+                    || state.reloads(name).lagging.contains(*id))
+                && state.is_selected(pin, id)
+        });
+        let lagging = lagging.cloned().collect();
+        let reloads = &mut self.pin_record(name).reloads;
+        reloads.lagging = lagging;
+        reloads.resume();
     }
 
     /// Removes a node that is gone, or has a new disk, from all pins.

@@ -12,7 +12,14 @@ impl Apply<'_> {
         };
         let before = self.state.clone();
         let reply = self.mutate(mutation);
-        match before.check_quota(&team, self.state.used_bytes(&team)) {
+        let needed = match mutation {
+            Mutation::CreateJob { request } if self.state.has_reloads() => {
+                self.state
+                    .used_bytes_after_push(&team, request.push_pin.as_deref(), &request.create.model)
+            }
+            _ => self.state.used_bytes(&team),
+        };
+        match before.check_quota(&team, needed) {
             Ok(()) => reply,
             Err(detail) => {
                 *self.state = before;

@@ -4,7 +4,7 @@ use crate::{
     log::{Entry, JobRequest, Mutation, PinChange},
     *,
 };
-use mooncake_proto::api::Warning;
+use mooncake_proto::api::{MaxReloading, Warning};
 
 impl Entry {
     /// The entry as a cluster at this version can store it. Fields that only describe the request are left out if they
@@ -17,7 +17,15 @@ impl Entry {
         self.cause.take_if(|_| version < CAUSES_CLUSTER_VERSION);
         match &mut self.mutation {
             Mutation::CreateJob { request } => request.reduce_to(version),
-            Mutation::PutPin { change } => change.reduce_to(version),
+            Mutation::PutPin { change } if !change.max_reloading.is_some_and(MaxReloading::is_limited) => {
+                change.reduce_to(version)
+            }
+            Mutation::PutPin { .. } | Mutation::BeginUpdate {} | Mutation::SetReloads { .. }
+                if version < RELOADS_CLUSTER_VERSION =>
+            {
+                let required = RELOADS_CLUSTER_VERSION;
+                return Err(Reply::Gated { required });
+            }
             Mutation::AuthoriseNetworkDownload { .. } if version < NETWORKS_CLUSTER_VERSION => {
                 let required = NETWORKS_CLUSTER_VERSION;
                 return Err(Reply::Gated { required });
@@ -73,7 +81,10 @@ impl JobRequest {
 
 impl PinChange {
     fn reduce_to(&mut self, version: u32) {
-        self.retry &= version >= RELOADS_CLUSTER_VERSION;
+        if version < RELOADS_CLUSTER_VERSION {
+            (self.retry, self.max_reloading, self.step) = Default::default();
+            (self.began, self.unless_superseded, self.resume_reloads) = Default::default();
+        }
         self.source.take_if(|_| version < RECORDS_CLUSTER_VERSION);
         self.terms
             .take_if(|terms| version < ROLLOUT_CLUSTER_VERSION && *terms == PinTerms::default());
@@ -143,6 +154,15 @@ mod tests {
                 PLACEMENT_CLUSTER_VERSION,
                 pin(|pin| pin.keep_last_copy = Some(true)),
             ),
+            (
+                POLICY_CLUSTER_VERSION,
+                pin(|pin| (pin.step, pin.began, pin.retry) = (Some(1), Some(1), true)),
+            ),
+            (
+                RELOADS_CLUSTER_VERSION,
+                pin(|pin| pin.max_reloading = "1".parse().ok()),
+            ),
+            (RELOADS_CLUSTER_VERSION, Mutation::BeginUpdate {}.at(0)),
             (METADATA_CLUSTER_VERSION, pin(|pin| pin.owner = Some("o".into()))),
             (
                 ROLLOUT_CLUSTER_VERSION,

@@ -1,0 +1,194 @@
+//! `--max-reloading` and `--until-loaded`, with a fleet of mock engines.
+
+use super::*;
+
+struct Engines {
+    fleet: Fleet,
+    mocks: Vec<Shared>,
+    followers: Vec<Process>,
+}
+
+impl Engines {
+    async fn start(masters: usize, count: usize, limit: &str) -> Result<Self> {
+        let fleet = Fleet::start_with(masters, &[ACCEPTS]).await?;
+        let first = fleet
+            .next_version(BYTES, &format!("--keep=4 --max-reloading={limit}"))
+            .await?;
+        let (mut mocks, mut followers) = (Vec::new(), Vec::new());
+        for _ in 0..count {
+            let (mock, url) = engine::start(&first).await?;
+            mock.lock().load_time = Duration::from_millis(400);
+            followers.push(fleet.follow_server("vllm", &url, &[])?);
+            mocks.push(mock);
+        }
+        let mut engines = Self {
+            fleet,
+            mocks,
+            followers,
+        };
+        engines
+            .fleet
+            .until("pins/chat", "/engines/0/count", count)
+            .await?;
+        Ok(engines)
+    }
+
+    fn count(&self, test: impl Fn(&Engine) -> bool) -> usize {
+        self.mocks.iter().filter(|mock| test(&mock.lock())).count()
+    }
+
+    /// The most loads that have run at one instant.
+    fn most_concurrent(&self) -> usize {
+        let loads = Vec::from_iter(self.mocks.iter().flat_map(|mock| mock.lock().loads.clone()));
+        let running_at = |now| {
+            loads
+                .iter()
+                .filter(|(start, end, _)| (start..end).contains(&now))
+                .count()
+        };
+        loads
+            .iter()
+            .map(|(start, ..)| running_at(start))
+            .max()
+            .unwrap_or(0)
+    }
+
+    fn push(&self, flags: &str) -> Result<String> {
+        Ok(format!(
+            "push {} --pin=chat {flags}",
+            self.fleet.checkpoint("next", &Weights::synthetic(BYTES))?
+        ))
+    }
+}
+
+#[tokio::test]
+async fn eighteen_of_twenty_serve_across_a_failover_and_a_bad_version_reaches_two() -> Result<()> {
+    let mut engines = Engines::start(3, 20, "10%").await?;
+    let mut push = engines.fleet.background(
+        "push",
+        &Vec::from_iter(engines.push("--until-loaded")?.split(' ')),
+    )?;
+    eventually("some have reloaded", async || {
+        Ok((engines.count(|it| !it.loads.is_empty()) >= 5).then_some(()))
+    })
+    .await?;
+    let leader = engines.fleet.cluster.leader().await?;
+    engines.fleet.cluster.masters[leader].kill();
+    while engines.count(|it| it.weights == it.path || it.is_paused) > 0 {
+        // All are locked together, so that this is one instant.
+        let mocks = Vec::from_iter(engines.mocks.iter().map(|mock| mock.lock()));
+        assert!(mocks.iter().filter(|mock| !mock.is_paused).count() >= 18);
+        drop(mocks);
+        anyhow::ensure!(
+            push.is_running() || engines.count(|it| it.weights == it.path) == 0,
+            "{}",
+            push.log()
+        );
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    anyhow::ensure!(push.wait_exit(JOB).await?.success(), "{}", push.log());
+    assert_eq!(engines.most_concurrent(), 2);
+
+    let (fleet, good) = (&engines.fleet, engines.mocks[0].lock().weights.clone());
+    let bad = fleet.next_version(BYTES, "--hold").await?;
+    engines
+        .mocks
+        .iter()
+        .for_each(|mock| mock.lock().breaks_on = Some(bad.clone()));
+    fleet
+        .fails("pin promote chat --until-loaded", 1, "out of memory")
+        .await?;
+    // Longer than an engine waits before it tries again.
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    assert!((1..=2).contains(&engines.count(|it| it.loads.iter().any(|load| load.2 == bad))));
+    assert_eq!(engines.count(|it| it.weights == good && !it.is_paused), 20);
+    assert!(fleet.ok("pin list").await?.contains("reloads stopped"));
+    fleet.ok("pin rollback chat --until-loaded").await?;
+    fleet.ok(&engines.push("--until-loaded")?).await?;
+    assert_eq!(
+        (engines.count(|it| it.weights == good), engines.most_concurrent()),
+        (0, 2)
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_follow_that_dies_stops_the_rest_only_while_it_was_reloading() -> Result<()> {
+    let mut engines = Engines::start(1, 4, "1").await?;
+    engines
+        .mocks
+        .iter()
+        .for_each(|mock| mock.lock().load_time = Duration::from_secs(2));
+    engines.followers[3].kill();
+    engines.fleet.ok(&engines.push("--watch")?).await?;
+    let loading = eventually("one is loading", async || {
+        let is_shown = engines.fleet.ok("pin get chat").await?.contains(", loading,");
+        Ok(engines
+            .mocks
+            .iter()
+            .position(|mock| is_shown && mock.lock().is_paused))
+    });
+    let loading = loading.await?;
+    engines.followers[loading].kill();
+    let reached = engines.count(|it| !it.loads.is_empty());
+    engines.fleet.until("pins", "/pins/0/failed_engines", 1).await?;
+    assert_eq!(engines.count(|it| !it.loads.is_empty()), reached);
+    engines.followers[loading].start()?;
+    engines.fleet.until("pins", "/pins/0/failed_engines", 0).await?;
+    engines.fleet.ok("pin update chat --until-loaded").await?;
+    assert_eq!(
+        (
+            engines.count(|it| it.weights != it.path && !it.is_paused),
+            engines.most_concurrent()
+        ),
+        (3, 1)
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn until_loaded_names_the_cause_and_a_stop_can_be_lifted() -> Result<()> {
+    let mut engines = Engines::start(1, 2, "1").await?;
+    let fleet = &engines.fleet;
+    let next = fleet.next_version(BYTES, "--hold").await?;
+    fleet.fails("pin update chat --until-loaded", 1, "held").await?;
+    engines
+        .mocks
+        .iter()
+        .for_each(|mock| mock.lock().breaks_on = Some(next.clone()));
+    fleet
+        .fails("pin promote chat --until-loaded", 1, "out of memory")
+        .await?;
+    engines.mocks.iter().for_each(|mock| mock.lock().breaks_on = None);
+    assert!(fleet.ctl("doctor --json").await?.1.contains("reloads_stopped"));
+    fleet.ok("pin update chat --resume-reloads").await?;
+    eventually("both load it", async || {
+        Ok((engines.count(|it| it.weights == next) == 2).then_some(()))
+    })
+    .await?;
+
+    let larger = fleet.checkpoint("larger", &Weights::synthetic(2 * BYTES))?;
+    fleet
+        .fails(
+            &format!("push {larger} --pin=chat --until-loaded"),
+            1,
+            "needs a restart",
+        )
+        .await?;
+    fleet
+        .fails(
+            &format!("push {larger} --pin=other --all --until-loaded"),
+            1,
+            "no engine follows",
+        )
+        .await?;
+    engines.followers[0].kill();
+    engines
+        .fleet
+        .fails(
+            &engines.push("--until-loaded")?,
+            1,
+            "1 of 2 engines have disappeared",
+        )
+        .await
+}

@@ -1,0 +1,51 @@
+//! What an engine waits for before it reloads: its other nodes, and a slot if the pin has `--max-reloading`.
+
+use crate::output::names;
+use mooncake_proto::{api::ReloadGate, ids::NodeId};
+
+/// Why the engine's nodes are not ready. `spans` are the nodes that the user has named. Without them, an engine that may
+/// have several could have any of the pin's.
+pub(super) fn missing_nodes(gate: &ReloadGate, spans: &[NodeId], is_on_one_node: bool) -> Option<String> {
+    let lagging = Vec::from_iter(spans.iter().filter(|node| gate.lagging_nodes.contains(&node.0)));
+    if !lagging.is_empty() {
+        return Some(format!("waiting until {} has the version too", names(lagging)));
+    }
+    let may_span_any = if spans.is_empty() {
+        !is_on_one_node
+    } else {
+        gate.lagging_nodes.is_empty()
+    };
+    (may_span_any && gate.lagging_count > 0).then(|| {
+        format!(
+            "waiting for {} of the pin's nodes, which the engine may span. To wait only for its own, name them with --spans",
+            gate.lagging_count
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_engine_waits_for_its_named_nodes_or_else_for_all_that_are_not_down() {
+        for (lagging, count, spans, is_on_one_node, waits) in [
+            ("b", 1, "", true, false),
+            ("b", 1, "", false, true),
+            ("b", 0, "", false, false),
+            ("b", 0, "b", true, true),
+            ("b", 1, "a", false, false),
+            ("", 900, "a", false, true),
+        ] {
+            let mut gate = ReloadGate::default();
+            (gate.lagging_nodes, gate.lagging_count) =
+                (lagging.split_whitespace().map(Into::into).collect(), count);
+            let spans = Vec::from_iter(spans.split_whitespace().map(|node| NodeId(node.into())));
+            assert_eq!(
+                missing_nodes(&gate, &spans, is_on_one_node).is_some(),
+                waits,
+                "{gate:?} {spans:?}"
+            );
+        }
+    }
+}

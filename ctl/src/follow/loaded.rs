@@ -1,0 +1,119 @@
+//! What an engine has loaded, as far as that is known.
+
+use super::{
+    profile::{Check, Profile},
+    reload::Weights,
+    server::Observation,
+    version::{Identity, Store, Version},
+};
+use mooncake_proto::ids::ModelRef;
+use std::path::PathBuf;
+
+#[derive(Default)]
+pub(super) struct Loaded {
+    /// What it said. If that changes, everything else is found out again.
+    seen: Option<Observation>,
+    /// The directories that it may have loaded. `None` if it has nothing to be compatible with.
+    candidates: Option<Vec<PathBuf>>,
+    /// What it has, or had before its weights became unknown.
+    pub(super) version: Option<Version>,
+    pub(super) is_unknown: bool,
+    /// It was found with unknown weights, and no reload has been tried since.
+    pub(super) needs_recovery: bool,
+    /// Of `version`, with the tokenizer of the last version that had one.
+    pub(super) profile: Option<Profile>,
+    /// The engine may unload the adapter in favor of others, and then loads it again on demand.
+    pub(super) may_be_paged_out: bool,
+    /// About a side effect of a reload, which lasts until the engine restarts.
+    pub(super) warning: String,
+}
+
+impl Loaded {
+    /// `steady` is a version that the pin has had ever since the engine was down.
+    pub(super) async fn identify(store: &Store, seen: Observation, steady: Option<&ModelRef>) -> Self {
+        let (version, candidates) = match store.identify(&seen, steady) {
+            Identity::Nothing => (None, None),
+            Identity::Version(entry) => (
+                Some(store.hold(entry).await),
+                Some(vec![store.root.join(&entry.path)]),
+            ),
+            Identity::OneOf(directories) => (None, Some(directories)),
+        };
+        Self {
+            version,
+            candidates,
+            is_unknown: seen.is_marked,
+            needs_recovery: seen.is_marked,
+            seen: Some(seen),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn has(&self, model: &ModelRef) -> bool {
+        !self.is_unknown
+            && self
+                .version
+                .as_ref()
+                .is_some_and(|version| version.model == *model)
+    }
+
+    /// Whether this is still true of an engine that says `seen`.
+    pub(super) fn is_as_seen(&self, seen: &Observation) -> bool {
+        let is_paged_out = seen.has_other_adapters && self.may_be_paged_out;
+        // Requests bring it back from where it was last loaded.
+        let is_paged_in = self.may_be_paged_out
+            && self
+                .version
+                .as_ref()
+                .is_some_and(|version| seen.path.as_deref() == version.path.to_str());
+        self.seen.as_ref() == Some(seen) || is_paged_out || is_paged_in
+    }
+
+    /// The engine's own name for its weights.
+    pub(super) fn label(&self) -> Option<String> {
+        self.seen.as_ref()?.label.clone()
+    }
+
+    /// Takes the result of a reload of `new`, and what the engine said afterwards.
+    pub(super) fn record(&mut self, weights: Weights, new: &Version, seen: Option<Observation>) {
+        (self.seen, self.is_unknown, self.needs_recovery) = (seen, weights == Weights::Unknown, false);
+        if weights == Weights::Changed {
+            (self.version, self.candidates) = (Some(new.clone()), Some(vec![new.path.clone()]));
+        }
+    }
+
+    /// Why `new` cannot replace what the engine has, if it cannot.
+    pub(super) async fn difference(&self, new: &mut Profile, ignored: &[Check]) -> Option<String> {
+        if let Some(loaded) = &self.profile {
+            return new.replace(loaded, ignored).err();
+        }
+        let candidates = self.candidates.as_ref()?;
+        let advice = "Start the engine with the directory that `mooncakectl wait` prints";
+        let name = self
+            .seen
+            .as_ref()
+            .and_then(|seen| seen.path.as_deref())
+            .unwrap_or_default();
+        if candidates.is_empty() && !Check::OF_FILES.iter().all(|check| ignored.contains(check)) {
+            return Some(format!(
+                "the engine has loaded {name:?}, whose files are not here to compare. {advice}"
+            ));
+        }
+        for directory in candidates {
+            match Profile::read(directory)
+                .await
+                .and_then(|loaded| new.replace(&loaded, ignored))
+            {
+                Ok(()) => {}
+                Err(why) if candidates.len() == 1 => return Some(why),
+                Err(why) => {
+                    return Some(format!(
+                        "{name:?} may have meant {}, and {why}. {advice}",
+                        directory.display()
+                    ));
+                }
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,299 @@
+//! One reload, as a state machine without I/O. It says which step comes next, and is told how that went.
+//!
+//! However its steps fail, it ends in one of two ways: the engine serves one whole version, or it is out of service and
+//! [marked](Step::Mark) so that another `follow` knows why.
+
+#[cfg(test)]
+mod tests;
+
+/// Of a step that brings the engine back into service, and of the replacement of an adapter that requests keep loading.
+const MAX_TRIES: u32 = 3;
+
+/// How an engine is reloaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Protocol {
+    /// Writes over its weights, and neither waits for requests nor rolls back.
+    Vllm,
+    /// Waits for running requests, and rolls back a load that it rejects.
+    Sglang,
+    /// Replaces an adapter in one call.
+    VllmAdapter,
+    /// Must unload an adapter first. A request for it then loads the old one again.
+    SglangAdapter,
+    /// `--exec`.
+    Command,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Target {
+    New,
+    /// What the engine had before.
+    Previous,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Makes new requests wait.
+    Pause,
+    /// Records in the engine that its weights are unknown.
+    Mark,
+    Unload(Target),
+    Load(Target),
+    /// Loads a directory that does not exist. An engine that fails the same way with it never reads weights.
+    Probe,
+    /// Asks the engine whether it has the version.
+    Verify(Target),
+    /// Replaces the mark with the version's name.
+    Label(Target),
+    Resume,
+    /// Takes the engine out of service.
+    Disable,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FaultKind {
+    /// Nothing listens at the engine's address.
+    Down,
+    /// It has not acted on the request, as with a wrong key.
+    Ignored,
+    /// It has no such route, and so has not acted either.
+    NoRoute,
+    /// It has responded that the request is wrong.
+    Rejected,
+    /// It has failed halfway.
+    Failed,
+    /// There was no response, so it may still be at work.
+    Lost,
+    /// The old adapter has been loaded again since it was unloaded.
+    Occupied,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Fault {
+    pub(super) kind: FaultKind,
+    /// For people. It does not name the directory, so two loads that fail for one reason have the same.
+    pub(super) detail: String,
+}
+
+impl Fault {
+    pub(super) fn new(kind: FaultKind, detail: impl Into<String>) -> Self {
+        Self {
+            kind,
+            detail: detail.into(),
+        }
+    }
+
+    pub(super) fn had_no_effect(&self) -> bool {
+        matches!(
+            self.kind,
+            FaultKind::Down | FaultKind::Ignored | FaultKind::NoRoute
+        )
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Weights {
+    /// The engine has what it had before, perhaps loaded again.
+    Untouched,
+    /// It has the new version.
+    Changed,
+    /// It may have a mixture.
+    Unknown,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Reload {
+    protocol: Protocol,
+    /// The previous version is still there to be loaded.
+    can_restore: bool,
+    initial: Weights,
+    weights: Weights,
+    next: Option<Step>,
+    /// These two are set whenever they may be true.
+    is_paused: bool,
+    is_marked: bool,
+    is_disabled: bool,
+    tries: u32,
+    /// Why the new version is not loaded, and why the previous one is not.
+    fault: Option<Fault>,
+    restore_fault: Option<Fault>,
+}
+
+impl Reload {
+    /// `weights` is `Unknown` if an earlier reload has left them so.
+    pub(super) fn new(protocol: Protocol, weights: Weights, can_restore: bool) -> Self {
+        let is_disabled =
+            weights == Weights::Unknown && matches!(protocol, Protocol::Vllm | Protocol::Sglang);
+        Self {
+            protocol,
+            can_restore,
+            initial: weights,
+            weights,
+            next: Some(match protocol {
+                Protocol::Vllm => Step::Pause,
+                Protocol::SglangAdapter => Step::Unload(Target::New),
+                _ => Step::Load(Target::New),
+            }),
+            is_paused: is_disabled,
+            is_marked: is_disabled,
+            is_disabled: false,
+            tries: 0,
+            fault: None,
+            restore_fault: None,
+        }
+    }
+
+    /// `None` once the reload has ended.
+    pub(super) fn next(&self) -> Option<Step> {
+        self.next
+    }
+
+    pub(super) fn weights(&self) -> Weights {
+        self.weights
+    }
+
+    /// Whether the engine was taken out of service on purpose.
+    pub(super) fn is_disabled(&self) -> bool {
+        self.is_disabled
+    }
+
+    /// Whether the engine should be serving, but could not be resumed.
+    pub(super) fn needs_resume(&self) -> bool {
+        self.is_paused && !self.is_disabled
+    }
+
+    /// Why the new version is not loaded, and why the previous one is not.
+    pub(super) fn faults(&self) -> (Option<&Fault>, Option<&Fault>) {
+        (self.fault.as_ref(), self.restore_fault.as_ref())
+    }
+
+    /// Takes the result of [`Self::next`].
+    pub(super) fn advance(&mut self, result: Result<(), Fault>) {
+        let Some(step) = self.next else { return };
+        let may_have_acted = !result.as_ref().is_err_and(Fault::had_no_effect);
+        match step {
+            Step::Pause => self.is_paused |= may_have_acted,
+            Step::Mark => self.is_marked |= may_have_acted,
+            Step::Unload(_) | Step::Load(_) if may_have_acted => self.weights = Weights::Unknown,
+            _ => {}
+        }
+        self.next = match (step, result) {
+            (Step::Pause, Ok(())) if self.protocol == Protocol::Vllm => Some(Step::Mark),
+            (Step::Pause, Ok(())) => Some(Step::Unload(self.target())),
+            (Step::Mark, _) if self.is_disabled => Some(Step::Disable),
+            (Step::Mark, Ok(())) => Some(Step::Load(Target::New)),
+            (
+                Step::Unload(target),
+                Ok(())
+                | Err(Fault {
+                    kind: FaultKind::Rejected,
+                    ..
+                }),
+            ) => Some(Step::Load(target)),
+            // vLLM can only say what it was told.
+            (Step::Load(target), Ok(())) if self.protocol != Protocol::Vllm => Some(Step::Verify(target)),
+            (Step::Load(target) | Step::Verify(target), Ok(())) => {
+                self.weights = match target {
+                    Target::New => Weights::Changed,
+                    Target::Previous => Weights::Untouched,
+                };
+                // SGLang takes the version's name with the load.
+                self.is_marked &= self.protocol == Protocol::Vllm;
+                self.settle()
+            }
+            (
+                Step::Load(_),
+                Err(Fault {
+                    kind: FaultKind::Occupied,
+                    ..
+                }),
+            ) if self.try_again() => Some(Step::Pause),
+            (Step::Probe, result) => {
+                if result.err() == self.fault {
+                    self.set_refused();
+                }
+                self.settle()
+            }
+            (Step::Label(_) | Step::Resume | Step::Disable, Err(_)) if self.try_again() => Some(step),
+            // The weights are right, so a wrong label is no reason to stay paused.
+            (Step::Label(_), _) => {
+                self.is_marked = false;
+                self.settle()
+            }
+            (Step::Resume, result) => {
+                self.is_paused = result.is_err();
+                None
+            }
+            (Step::Disable, _) => None,
+            (_, Err(fault)) => self.fail(fault),
+        };
+    }
+
+    fn target(&self) -> Target {
+        self.fault.as_ref().map_or(Target::New, |_| Target::Previous)
+    }
+
+    fn try_again(&mut self) -> bool {
+        self.tries += 1;
+        self.tries < MAX_TRIES
+    }
+
+    /// No load has written anything.
+    fn set_refused(&mut self) {
+        (self.weights, self.restore_fault) = (self.initial, None);
+    }
+
+    fn fail(&mut self, fault: Fault) -> Option<Step> {
+        let is_first = self.fault.is_none();
+        let is_alike = self.fault.as_ref().is_none_or(|first| *first == fault);
+        let was_loading = matches!(self.next, Some(Step::Load(_))) && !fault.had_no_effect();
+        // Memory can run out at any point of a load, and always at the same one.
+        let (kind, is_exhausted) = (fault.kind, fault.detail.to_lowercase().contains("out of memory"));
+        *if is_first {
+            &mut self.fault
+        } else {
+            &mut self.restore_fault
+        } = Some(fault);
+        // An engine that has not taken the first step cannot take a load either.
+        let has_begun =
+            was_loading || self.weights != self.initial || matches!(self.next, Some(Step::Verify(_)));
+        if is_first && has_begun && self.can_restore {
+            self.tries = 0;
+            return Some(match self.protocol {
+                Protocol::SglangAdapter => Step::Unload(Target::Previous),
+                _ => Step::Load(Target::Previous),
+            });
+        }
+        match (self.protocol, kind) {
+            _ if !was_loading => {}
+            (Protocol::Vllm, FaultKind::Rejected | FaultKind::Failed) if is_alike && !is_exhausted => {
+                return Some(Step::Probe);
+            }
+            (Protocol::Sglang, FaultKind::Rejected) if is_alike => self.set_refused(),
+            // It ends with one version or the other, and then says which.
+            (Protocol::Sglang, FaultKind::Lost) if is_alike && self.initial != Weights::Unknown => {
+                return None;
+            }
+            _ => {}
+        }
+        self.settle()
+    }
+
+    /// The next step towards the end, once nothing more is to be loaded.
+    fn settle(&mut self) -> Option<Step> {
+        self.tries = 0;
+        let holding = match (self.weights, self.protocol) {
+            (Weights::Unknown, Protocol::Vllm | Protocol::Sglang) => {
+                self.is_disabled = true;
+                return Some(if self.is_marked { Step::Disable } else { Step::Mark });
+            }
+            (Weights::Changed, _) => Target::New,
+            // Without its adapter, an engine still serves everything else.
+            _ => Target::Previous,
+        };
+        match self.is_marked {
+            true => Some(Step::Label(holding)),
+            false => self.is_paused.then_some(Step::Resume),
+        }
+    }
+}

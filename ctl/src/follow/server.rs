@@ -1,0 +1,396 @@
+//! The HTTP routes of SGLang and vLLM.
+
+use super::{
+    FollowArgs,
+    engine::Load,
+    reload::{Fault, FaultKind, Protocol, Step, Target},
+    settings::Settings,
+    version::label,
+};
+use crate::error::Failure;
+use mooncake_api::{Credentials, http};
+use mooncake_program::input;
+use mooncake_proto::text::cut;
+use reqwest::{Client, RequestBuilder};
+use serde_json::{Value, json};
+use std::{path::Path, time::Duration};
+use url::Url;
+
+/// For a question. A server that is busy with requests still responds to these.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+const MAX_KEY_FILE_BYTES: u64 = 4096;
+/// Of an error that a server gives.
+const MAX_REASON_CHARS: usize = 300;
+/// A server's weight version until somebody sets one.
+const UNLABELED: &str = "default";
+/// Starts the weight version while the weights are unknown. The version that they had before follows it.
+const MARK: &str = "mooncake-loading";
+
+/// What a server says about its model.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Observation {
+    /// The path or hub name that it has loaded. vLLM keeps the one that it started with.
+    pub(super) path: Option<String>,
+    /// vLLM's weight version, or the one before the mark.
+    pub(super) label: Option<String>,
+    /// Its weights have been replaced since it loaded `path`.
+    pub(super) is_relabeled: bool,
+    /// A reload has left its weights unknown.
+    pub(super) is_marked: bool,
+    /// It lacks the adapter, and lists others, which may have displaced it.
+    pub(super) has_other_adapters: bool,
+}
+
+pub(super) struct Server {
+    is_vllm: bool,
+    url: Url,
+    lora: Option<String>,
+    client: Client,
+    api_key: Option<String>,
+    admin_key: Option<String>,
+    load_timeout: Duration,
+}
+
+fn key(file: Option<&Path>, variable: &str) -> Result<Option<String>, Failure> {
+    let key = match file {
+        Some(path) => input::read_text(path, MAX_KEY_FILE_BYTES)
+            .map_err(|why| Failure::usage(format!("cannot read the key in {}: {why}", path.display())))?,
+        None => std::env::var(variable).unwrap_or_default(),
+    };
+    match key.trim() {
+        "" if file.is_none() => Ok(None),
+        key if !key.is_empty() && key.bytes().all(|b| b.is_ascii_graphic()) => Ok(Some(key.to_owned())),
+        _ => Err(Failure::usage(format!(
+            "{} must hold only the engine's key, on one line",
+            file.map_or(variable.into(), Path::to_string_lossy)
+        ))),
+    }
+}
+
+fn text(value: &Value) -> Option<String> {
+    value.as_str().map(str::to_owned)
+}
+
+/// Null if the server lacks the route.
+fn if_routed(response: Result<Value, Fault>) -> Result<Value, Fault> {
+    match response {
+        Err(fault) if fault.kind == FaultKind::NoRoute => Ok(Value::Null),
+        other => other,
+    }
+}
+
+impl Server {
+    /// `None` if the options name no server.
+    pub(super) fn new(args: &FollowArgs) -> Result<Option<Self>, Failure> {
+        let Some(url) = args.sglang.as_ref().or(args.vllm.as_ref()) else {
+            return Ok(None);
+        };
+        let (direct, proxied) = http::clients(&Credentials::default(), url.scheme() == "https")?;
+        let admin_key = key(args.admin_key_file.as_deref(), "SGLANG_ADMIN_API_KEY")?;
+        Ok(Some(Self {
+            is_vllm: args.vllm.is_some(),
+            url: url.clone(),
+            lora: args.lora.clone(),
+            client: if http::is_loopback(url) { direct } else { proxied },
+            api_key: key(args.api_key_file.as_deref(), "MOONCAKE_ENGINE_API_KEY")?,
+            admin_key: admin_key.filter(|_| args.sglang.is_some()),
+            load_timeout: args.load_timeout,
+        }))
+    }
+
+    pub(super) fn name(&self) -> String {
+        let adapter = self
+            .lora
+            .as_ref()
+            .map_or(String::new(), |name| format!(" {name}"));
+        format!("{}{adapter}", self.url.authority())
+    }
+
+    pub(super) fn protocol(&self) -> Protocol {
+        match (self.is_vllm, &self.lora) {
+            (true, None) => Protocol::Vllm,
+            (false, None) => Protocol::Sglang,
+            (true, Some(_)) => Protocol::VllmAdapter,
+            (false, Some(_)) => Protocol::SglangAdapter,
+        }
+    }
+
+    pub(super) async fn settings(&self) -> Result<Settings, Fault> {
+        if self.is_vllm {
+            return Ok(Settings::of_vllm(&if_routed(
+                self.get("server_info?config_format=json").await,
+            )?));
+        }
+        let (info, route) = (
+            if_routed(self.get("server_info").await)?,
+            "hicache/storage-backend",
+        );
+        let mut hicache = None;
+        if info["enable_hierarchical_cache"] == true {
+            let request = self.client.get(self.route(route)).timeout(READ_TIMEOUT);
+            hicache = self.call(route, request, self.admin_key.as_ref()).await.ok();
+        }
+        Ok(Settings::of_sglang(&info, hicache.as_ref()))
+    }
+
+    pub(super) async fn observe(&self) -> Result<Observation, Fault> {
+        let mut seen = Observation::default();
+        if let Some(name) = &self.lora {
+            let mut adapters = self.models().await?;
+            adapters.retain(|card| !card["parent"].is_null());
+            seen.path = adapters
+                .iter()
+                .find(|card| card["id"] == **name)
+                .and_then(|card| text(&card["root"]));
+            seen.has_other_adapters = seen.path.is_none() && !adapters.is_empty();
+            return Ok(seen);
+        }
+        let info = self
+            .get(if self.is_vllm { "weight_info" } else { "model_info" })
+            .await?;
+        let version = info["weight_version"].as_str().unwrap_or(UNLABELED);
+        let earlier = version.strip_prefix(MARK).map(str::trim_start);
+        seen.is_marked = earlier.is_some();
+        seen.path = text(&info["model_path"]);
+        if self.is_vllm {
+            seen.label = Some(earlier.unwrap_or(version).to_owned()).filter(|label| label != UNLABELED);
+            // The mark of an earlier release does not say what it replaced.
+            seen.is_relabeled = seen
+                .label
+                .as_ref()
+                .is_some_and(|label| label.is_empty() || label.contains('@'));
+            seen.path = self.models().await?.first().and_then(|card| text(&card["root"]));
+        }
+        match seen.path {
+            Some(_) => Ok(seen),
+            None => Err(Fault::new(
+                FaultKind::Failed,
+                format!(
+                    "{} does not say which model it has. Is it the right kind of server?",
+                    self.url
+                ),
+            )),
+        }
+    }
+
+    /// Whether `/v1/models` has this name.
+    pub(super) async fn lists(&self, name: &str) -> bool {
+        self.models()
+            .await
+            .is_ok_and(|cards| cards.iter().any(|card| card["id"] == name))
+    }
+
+    async fn models(&self) -> Result<Vec<Value>, Fault> {
+        let mut models = self.get("v1/models").await?;
+        Ok(models
+            .get_mut("data")
+            .and_then(Value::as_array_mut)
+            .map(std::mem::take)
+            .unwrap_or_default())
+    }
+
+    /// Whether a `follow` that was killed can have left it paused without a mark. SGLang does not say.
+    pub(super) async fn may_be_left_paused(&self) -> Result<bool, Fault> {
+        Ok(match self.protocol() {
+            Protocol::Vllm => if_routed(self.get("is_paused").await)?["is_paused"] == true,
+            protocol => protocol == Protocol::SglangAdapter,
+        })
+    }
+
+    pub(super) async fn resume(&self) -> Result<(), Fault> {
+        self.post(
+            if self.is_vllm {
+                "resume"
+            } else {
+                "continue_generation"
+            },
+            json!({}),
+        )
+        .await
+    }
+
+    pub(super) async fn perform(&self, step: Step, load: &Load<'_>) -> Result<(), Fault> {
+        let previous_label = load
+            .previous
+            .map(|previous| label(&previous.model))
+            .or(load.previous_label.clone());
+        let previous_label = previous_label.unwrap_or(UNLABELED.into());
+        let describe = |target| match target {
+            Target::New => (load.new.path.to_string_lossy(), label(&load.new.model)),
+            Target::Previous => (
+                load.previous
+                    .map(|it| it.path.to_string_lossy())
+                    .unwrap_or_default(),
+                previous_label.clone(),
+            ),
+        };
+        let set_label = |label: String| self.post("update_weight_version", json!({"new_version": label}));
+        match step {
+            Step::Pause if self.is_vllm => self.post("pause?mode=keep", json!({})).await,
+            // In this mode, vLLM refuses requests instead of keeping them waiting.
+            Step::Disable if self.is_vllm => self.post("pause?mode=abort", json!({})).await,
+            Step::Pause | Step::Disable => self.post("pause_generation", json!({"mode": "abort"})).await,
+            Step::Resume => self.resume().await,
+            Step::Mark => set_label(format!("{MARK} {previous_label}")).await,
+            Step::Label(target) => set_label(describe(target).1).await,
+            Step::Unload(_) if self.observe().await.is_ok_and(|seen| seen.path.is_none()) => Ok(()),
+            Step::Unload(_) => {
+                self.post("unload_lora_adapter", json!({"lora_name": self.lora}))
+                    .await
+            }
+            Step::Probe => {
+                self.load(&load.new.path.join(".no-weights").to_string_lossy(), UNLABELED)
+                    .await
+            }
+            Step::Load(target) => {
+                let (path, label) = describe(target);
+                self.load(&path, &label).await
+            }
+            Step::Verify(target) => match self.observe().await {
+                Ok(seen) if seen.path.as_deref() == Some(&describe(target).0) => Ok(()),
+                // Another adapter can displace it at any time.
+                Ok(seen) if seen.has_other_adapters && !self.is_vllm => Ok(()),
+                Ok(seen) => {
+                    let has = cut(seen.path.as_deref().unwrap_or("nothing"));
+                    Err(Fault::new(
+                        FaultKind::Failed,
+                        format!("the engine accepted it, but says that it has {has:?}"),
+                    ))
+                }
+                Err(fault) => Err(fault),
+            },
+        }
+    }
+
+    async fn load(&self, path: &str, label: &str) -> Result<(), Fault> {
+        let name = &self.lora;
+        let (route, body) = match self.protocol() {
+            Protocol::Vllm => (
+                "collective_rpc",
+                json!({"method": "reload_weights", "kwargs": {"weights_path": path}}),
+            ),
+            Protocol::VllmAdapter => (
+                "v1/load_lora_adapter",
+                json!({"lora_name": name, "lora_path": path, "load_inplace": true}),
+            ),
+            Protocol::SglangAdapter => ("load_lora_adapter", json!({"lora_name": name, "lora_path": path})),
+            _ => (
+                "update_weights_from_disk",
+                json!({"model_path": path, "weight_version": label}),
+            ),
+        };
+        let Err(mut fault) = self.post(route, body).await else {
+            return Ok(());
+        };
+        if self.protocol() == Protocol::SglangAdapter
+            && fault.kind == FaultKind::Rejected
+            && self.observe().await.is_ok_and(|seen| seen.path.is_some())
+        {
+            fault.kind = FaultKind::Occupied;
+        }
+        Err(fault)
+    }
+
+    fn route(&self, route: &str) -> Url {
+        self.url.join(route).expect("a relative path")
+    }
+
+    async fn get(&self, route: &str) -> Result<Value, Fault> {
+        let request = self.client.get(self.route(route)).timeout(READ_TIMEOUT);
+        self.call(route, request, self.api_key.as_ref().or(self.admin_key.as_ref()))
+            .await
+    }
+
+    async fn post(&self, route: &str, body: Value) -> Result<(), Fault> {
+        let request = self
+            .client
+            .post(self.route(route))
+            .json(&body)
+            .timeout(self.load_timeout);
+        let directory = body
+            .get("model_path")
+            .or(body.pointer("/kwargs/weights_path"))
+            .and_then(Value::as_str);
+        let response = self
+            .call(route, request, self.admin_key.as_ref().or(self.api_key.as_ref()))
+            .await;
+        response.map(drop).map_err(|fault| match directory {
+            Some(directory) => Fault::new(fault.kind, fault.detail.replace(directory, "DIR")),
+            None => fault,
+        })
+    }
+
+    async fn call(
+        &self,
+        route: &str,
+        mut request: RequestBuilder,
+        key: Option<&String>,
+    ) -> Result<Value, Fault> {
+        if let Some(key) = key {
+            request = request.bearer_auth(key);
+        }
+        let broken = |error: reqwest::Error| {
+            let kind = match (error.is_connect(), error.is_timeout()) {
+                (true, false) => FaultKind::Down,
+                (true, true) => FaultKind::Ignored,
+                (false, _) => FaultKind::Lost,
+            };
+            Fault::new(
+                kind,
+                format!(
+                    "cannot reach the engine at {}: {}",
+                    self.url,
+                    http::describe(error)
+                ),
+            )
+        };
+        let (mut response, mut bytes) = (request.send().await.map_err(broken)?, Vec::new());
+        while bytes.len() < MAX_RESPONSE_BYTES
+            && let Some(piece) = response.chunk().await.map_err(broken)?
+        {
+            bytes.extend_from_slice(&piece);
+        }
+        let (status, body) = (
+            response.status(),
+            serde_json::from_slice::<Value>(&bytes).unwrap_or_default(),
+        );
+        if status.is_success() && body["success"] != false {
+            return Ok(body);
+        }
+        let (kind, advice) = match (status.as_u16(), self.protocol()) {
+            (401 | 403, _) if self.is_vllm => (FaultKind::Ignored, ". Pass its key with --api-key-file"),
+            (401 | 403, _) => (
+                FaultKind::Ignored,
+                ". Start SGLang with --admin-api-key, and pass its keys with --admin-key-file and --api-key-file",
+            ),
+            (404, Protocol::Vllm) => (FaultKind::NoRoute, ". Start vLLM with VLLM_SERVER_DEV_MODE=1"),
+            (404, Protocol::VllmAdapter) => (
+                FaultKind::NoRoute,
+                ". Start vLLM with --enable-lora and VLLM_ALLOW_RUNTIME_LORA_UPDATING=1",
+            ),
+            (404, _) => (FaultKind::NoRoute, ". Check that this is SGLang's own address"),
+            // From a proxy, behind which the engine may still be at work.
+            (502 | 504, _) => (FaultKind::Lost, ""),
+            (500.., _) => (FaultKind::Failed, ""),
+            _ => (FaultKind::Rejected, ""),
+        };
+        let text = String::from_utf8_lossy(&bytes);
+        let reasons = [
+            &body["message"],
+            &body["error_message"],
+            &body["error"]["message"],
+            &body["error"],
+        ];
+        let reason = reasons
+            .into_iter()
+            .filter_map(Value::as_str)
+            .find(|reason| !reason.is_empty())
+            .unwrap_or(&text);
+        let reason = String::from_iter(reason.trim().trim_end_matches('.').chars().take(MAX_REASON_CHARS));
+        Err(Fault::new(
+            kind,
+            format!("the engine responded {status} to /{route}: {reason}{advice}"),
+        ))
+    }
+}

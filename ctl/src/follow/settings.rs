@@ -1,0 +1,150 @@
+//! What a server's own settings mean for a reload.
+
+use super::profile::Check;
+use mooncake_proto::text::cut;
+use serde_json::Value;
+
+/// Parts of the names of vLLM's connectors that store keys and values. The others only pass them between engines.
+const STORING_CONNECTORS: [&str; 6] = ["Store", "Storage", "LMCache", "HF3FS", "FlexKV", "Example"];
+
+/// `None` stands for what the server does not say.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Settings {
+    pub(super) nodes: Option<u64>,
+    /// Whether it unloads adapters by itself, and loads them again on demand.
+    pub(super) pages_adapters: Option<bool>,
+    /// Set if it differs from the model's path.
+    pub(super) served_name: Option<String>,
+    draft_model: Option<String>,
+    kv_storage: Option<String>,
+}
+
+fn text(value: &Value) -> Option<String> {
+    value.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
+}
+
+impl Settings {
+    /// From `/server_info`, and from `/hicache/storage-backend`, which also shows a backend that was attached later.
+    pub(super) fn of_sglang(info: &Value, hicache: Option<&Value>) -> Self {
+        let unless_model = |name: &str| text(&info[name]).filter(|path| info["model_path"] != **path);
+        let backend = hicache.and_then(|hicache| hicache.get("hicache_storage_backend"));
+        Self {
+            nodes: info.is_object().then(|| info["nnodes"].as_u64().unwrap_or(1)),
+            pages_adapters: info.get("max_loaded_loras").map(|limit| !limit.is_null()),
+            served_name: unless_model("served_model_name"),
+            draft_model: unless_model("speculative_draft_model_path"),
+            kv_storage: text(backend.unwrap_or(&info["hicache_storage_backend"]))
+                .or((info["enable_lmcache"] == true).then(|| "LMCache".into())),
+        }
+    }
+
+    /// From `/server_info?config_format=json`.
+    pub(super) fn of_vllm(info: &Value) -> Self {
+        let config = &info["vllm_config"];
+        let (parallel, speculative) = (&config["parallel_config"], &config["speculative_config"]);
+        let method = speculative["method"].as_str().unwrap_or_default();
+        let is_built_in = ["ngram", "suffix", "mtp"]
+            .iter()
+            .any(|name| method.contains(name));
+        let transfer = &config["kv_transfer_config"];
+        let nested = transfer["kv_connector_extra_config"]["connectors"].as_array();
+        let mut connectors = nested
+            .into_iter()
+            .flatten()
+            .chain([transfer])
+            .filter_map(|it| text(&it["kv_connector"]));
+        // Ray does not say where its workers are.
+        let is_placed = config.is_object() && parallel["distributed_executor_backend"] != "ray";
+        Self {
+            nodes: is_placed.then(|| parallel["nnodes"].as_u64().unwrap_or(1)),
+            draft_model: text(&speculative["model"])
+                .filter(|path| !is_built_in && config["model_config"]["model"] != **path),
+            kv_storage: connectors.find(|name| STORING_CONNECTORS.iter().any(|part| name.contains(part))),
+            ..Self::default()
+        }
+    }
+
+    /// Why the server cannot take any other weights in place.
+    pub(super) fn obstacle(&self, ignored: &[Check]) -> Option<String> {
+        let draft = self
+            .draft_model
+            .as_ref()
+            .filter(|_| !ignored.contains(&Check::DraftModel));
+        let storage = self
+            .kv_storage
+            .as_ref()
+            .filter(|_| !ignored.contains(&Check::KvStorage));
+        let draft = draft.map(|path| {
+            format!(
+                "the engine has a separate draft model, {}, which it cannot reload",
+                cut(path)
+            )
+        });
+        draft.or(storage.map(|name| {
+            format!(
+                "the engine keeps keys and values in external storage ({}), which a reload would leave stale, or empty for other models too",
+                cut(name)
+            )
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn only_a_separate_draft_model_and_external_storage_are_obstacles() {
+        let sglang =
+            |name: &str, value: &str| Settings::of_sglang(&json!({"model_path": "/m", name: value}), None);
+        let vllm = |name: &str, value| Settings::of_vllm(&json!({"vllm_config": {name: value}}));
+        let multi = json!({"connectors": [{"kv_connector": "NixlConnector"}, {"kv_connector": "LMCacheConnectorV1"}]});
+        let attached = json!({"hicache_storage_backend": "file"});
+        for (settings, obstacle) in [
+            (sglang("speculative_draft_model_path", "/m"), None),
+            (
+                sglang("speculative_draft_model_path", "/draft"),
+                Some(Check::DraftModel),
+            ),
+            (
+                sglang("hicache_storage_backend", "mooncake"),
+                Some(Check::KvStorage),
+            ),
+            (
+                Settings::of_sglang(&json!({}), Some(&attached)),
+                Some(Check::KvStorage),
+            ),
+            (
+                vllm("speculative_config", json!({"method": "ngram", "model": "ngram"})),
+                None,
+            ),
+            (
+                vllm("speculative_config", json!({"method": "eagle3", "model": "/d"})),
+                Some(Check::DraftModel),
+            ),
+            (
+                vllm("kv_transfer_config", json!({"kv_connector": "MooncakeConnector"})),
+                None,
+            ),
+            (
+                vllm(
+                    "kv_transfer_config",
+                    json!({"kv_connector": "MooncakeStoreConnector"}),
+                ),
+                Some(Check::KvStorage),
+            ),
+            (
+                vllm("kv_transfer_config", json!({"kv_connector_extra_config": multi})),
+                Some(Check::KvStorage),
+            ),
+        ] {
+            assert_eq!(
+                settings.obstacle(&[]).is_some(),
+                obstacle.is_some(),
+                "{settings:?}"
+            );
+            assert_eq!(settings.obstacle(obstacle.as_slice()), None, "{settings:?}");
+        }
+    }
+}

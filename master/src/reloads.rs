@@ -1,0 +1,328 @@
+//! Decides which engines of a pin may reload, so that at most its `max_reloading` do, and a failure stops the rest.
+//!
+//! An engine reports a ticket to ask for a **slot**. The slot is committed before the engine's node hears of it, so a new
+//! leader knows every reload that may be running. It ends when the engine reports without that ticket.
+
+use crate::{context::MasterContext, proposals::propose_all};
+use mooncake_proto::{
+    api::{ENGINE_REPORT_INTERVAL, EngineReport, EngineStatus},
+    ids::{ModelRef, NodeId},
+};
+use mooncake_state::{
+    Reloads,
+    log::{Mutation, Slot},
+};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+use tokio::time::{sleep, timeout};
+
+/// The slots of a pin must fit into one log entry.
+const MAX_SLOTS: usize = 512;
+/// An engine is missing for less than this when the leader changes or its node restarts.
+const ABSENCE_GRACE: Duration = ENGINE_REPORT_INTERVAL.saturating_add(Duration::from_secs(1));
+/// The least and the most time between two rounds.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_millis(250);
+
+type Engine = (NodeId, EngineReport);
+
+fn holder<'a>(slot: &Slot, engines: &'a [Engine]) -> Option<&'a EngineReport> {
+    let named = engines
+        .iter()
+        .filter(|(node, report)| *node == slot.node && report.name == slot.engine);
+    // Two tokens can report under one name.
+    named
+        .map(|(_, report)| report)
+        .max_by_key(|report| report.ticket == Some(slot.ticket))
+}
+
+/// The next slots and failure. `is_gone` tells whether a slot's engine has been missing for longer than the grace period.
+fn decide(
+    reloads: &Reloads,
+    current: &ModelRef,
+    engines: &[Engine],
+    is_gone: impl Fn(&Slot) -> bool,
+) -> (Vec<Slot>, Option<String>) {
+    if !reloads.limit.is_limited() {
+        return Default::default();
+    }
+    let wants_current = |report: &EngineReport| report.wanted.as_ref() == Some(current);
+    let (mut slots, mut failure, mut is_unclear) = (Vec::new(), reloads.failure.clone(), false);
+    for slot in &reloads.slots {
+        match holder(slot, engines) {
+            Some(report) if report.ticket == Some(slot.ticket) => slots.push(Slot {
+                is_started: slot.is_started || report.status == EngineStatus::Loading,
+                ..slot.clone()
+            }),
+            Some(report) if report.has_failed && wants_current(report) => {
+                failure.get_or_insert(format!(
+                    "engine {} on {}: {}",
+                    slot.engine, slot.node, report.detail
+                ));
+            }
+            Some(_) => {}
+            None if is_gone(slot) && !slot.is_started => {}
+            None => {
+                is_unclear = true;
+                slots.push(slot.clone());
+            }
+        }
+    }
+    if failure.is_some() || is_unclear {
+        return (slots, failure);
+    }
+    let has_slot = |(node, report): &Engine| {
+        slots
+            .iter()
+            .any(|slot| slot.node == *node && Some(slot.ticket) == report.ticket)
+    };
+    // An engine loads without a slot if it is out of service anyway, or if its `follow` is an older release.
+    let (loading, idle): (Vec<_>, Vec<_>) = engines
+        .iter()
+        .filter(|engine| !has_slot(engine))
+        .partition(|(_, report)| report.status == EngineStatus::Loading);
+    let free = reloads
+        .limit
+        .of(engines.len())
+        .min(MAX_SLOTS)
+        .saturating_sub(slots.len() + loading.len());
+    let queued = idle.into_iter().filter(|(_, report)| wants_current(report));
+    let queued = queued
+        .filter_map(|(node, report)| Some(Slot::new(node.clone(), report.name.clone(), report.ticket?)));
+    slots.extend(queued.take(free));
+    (slots, failure)
+}
+
+/// How an engine is shown that disappeared while it was loading.
+fn lost(pin: &str, current: &ModelRef, slot: &Slot) -> Engine {
+    let mut report = EngineReport::new(pin.to_owned(), slot.engine.clone());
+    (report.status, report.wanted) = (EngineStatus::Failed, Some(current.clone()));
+    report.detail = "it stopped reporting while it was loading. Start its `follow` again".into();
+    (slot.node.clone(), report)
+}
+
+/// What the driver remembers about a pin from its last round.
+#[derive(Default)]
+struct Seen {
+    revision: u64,
+    lagging: Vec<(NodeId, bool)>,
+    /// By ticket.
+    missing_since: BTreeMap<u64, Instant>,
+}
+
+/// Runs for one term of leadership.
+pub(crate) async fn run(ctx: &MasterContext) {
+    let mut pins = BTreeMap::<String, Seen>::new();
+    loop {
+        let changes = round(ctx, &mut pins);
+        let is_idle = changes.is_empty();
+        let entries = changes.into_iter().map(|change| change.at(ctx.now_ms()));
+        if is_idle || propose_all(ctx, entries.collect()).await.effective == 0 {
+            sleep(MIN_PAUSE).await;
+            let _ = timeout(MAX_PAUSE, ctx.sessions.engines_changed.notified()).await;
+        }
+    }
+}
+
+/// Wakes the sessions whose gates have changed, and returns what is to be committed.
+fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, Seen>) -> Vec<Mutation> {
+    let (state, mut earlier) = (ctx.consensus.state().state, std::mem::take(pins));
+    let is_ordered = |name: &str| {
+        let reloads = state.reloads(name);
+        reloads.limit.is_limited() || !reloads.slots.is_empty() || !reloads.lagging.is_empty()
+    };
+    let ordered = BTreeMap::from_iter(
+        state
+            .pins()
+            .filter(|(name, _)| is_ordered(name))
+            .map(|(name, pin)| (&**name, pin)),
+    );
+    if ordered.is_empty() && earlier.is_empty() {
+        return Vec::new();
+    }
+    let mut engines = BTreeMap::<_, Vec<Engine>>::new();
+    for (node, report) in ctx.sessions.facts().engine_reports() {
+        if let Some((name, _)) = ordered.get_key_value(&*report.pin) {
+            engines
+                .entry(*name)
+                .or_default()
+                .push((node.clone(), report.clone()));
+        }
+    }
+    let (mut changes, mut all_lost) = (Vec::new(), Vec::new());
+    for (name, pin) in ordered {
+        let (reloads, current) = (state.reloads(name), &pin.current.content.model);
+        let (before, engines) = (
+            earlier.remove(name).unwrap_or_default(),
+            engines.remove(name).unwrap_or_default(),
+        );
+        let missing = reloads
+            .slots
+            .iter()
+            .filter(|slot| holder(slot, &engines).is_none());
+        let since = |slot: &Slot| {
+            before
+                .missing_since
+                .get(&slot.ticket)
+                .copied()
+                .unwrap_or_else(Instant::now)
+        };
+        let seen = Seen {
+            revision: reloads.revision,
+            lagging: Vec::from_iter(
+                state
+                    .lagging_nodes(name, pin)
+                    .map(|node| (node.clone(), state.is_down(node))),
+            ),
+            missing_since: missing.map(|slot| (slot.ticket, since(slot))).collect(),
+        };
+        if seen.lagging != before.lagging {
+            ctx.sessions.resend_policy(engines.iter().map(|(node, _)| node));
+        }
+        if seen.revision != before.revision {
+            ctx.sessions.resend_policy(
+                reloads
+                    .slots
+                    .iter()
+                    .filter(|slot| !slot.is_started)
+                    .map(|slot| &slot.node),
+            );
+        }
+        let is_gone = |slot: &Slot| {
+            seen.missing_since
+                .get(&slot.ticket)
+                .is_some_and(|since| since.elapsed() >= ABSENCE_GRACE)
+        };
+        let gone = reloads
+            .slots
+            .iter()
+            .filter(|slot| slot.is_started && is_gone(slot));
+        all_lost.extend(gone.map(|slot| lost(name, current, slot)));
+        let (slots, failure) = decide(reloads, current, &engines, is_gone);
+        if (&slots, &failure) != (&reloads.slots, &reloads.failure) {
+            let (name, revision) = (name.to_owned(), reloads.revision);
+            changes.push(Mutation::SetReloads {
+                name,
+                revision,
+                slots,
+                failure,
+            });
+        }
+        pins.insert(name.to_owned(), seen);
+    }
+    if ctx.sessions.facts().lost_engines != all_lost {
+        ctx.sessions.facts_mut().lost_engines = all_lost;
+    }
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn version(revision: &str) -> ModelRef {
+        ModelRef {
+            model_id: "m".into(),
+            revision: revision.into(),
+            format: "f".into(),
+            provider: "p".into(),
+        }
+    }
+
+    /// Engine `i` waits for version 2 with ticket `i`.
+    struct Fleet {
+        reloads: Reloads,
+        engines: Vec<Engine>,
+    }
+
+    impl Fleet {
+        fn new(limit: &str, count: u64) -> Self {
+            let engine = |ticket| {
+                let mut report = EngineReport::new("chat".into(), "e".into());
+                (report.wanted, report.ticket) = (Some(version("2")), Some(ticket));
+                (NodeId(format!("n{ticket}")), report)
+            };
+            let mut reloads = Reloads::default();
+            reloads.limit = limit.parse().unwrap();
+            Self {
+                reloads,
+                engines: (0..count).map(engine).collect(),
+            }
+        }
+
+        fn tickets(&mut self, is_gone: bool) -> Vec<u64> {
+            (self.reloads.slots, self.reloads.failure) =
+                decide(&self.reloads, &version("2"), &self.engines, |_| is_gone);
+            self.reloads.slots.iter().map(|slot| slot.ticket).collect()
+        }
+
+        fn finish(&mut self, engine: usize, has_failed: bool) {
+            let report = &mut self.engines[engine].1;
+            (report.status, report.ticket, report.has_failed) = (EngineStatus::Loaded, None, has_failed);
+        }
+    }
+
+    #[test]
+    fn a_share_is_rounded_down_but_is_at_least_one() {
+        for (limit, engines, slots) in [
+            ("10%", 29, 2),
+            ("10%", 3, 1),
+            ("3", 2, 2),
+            ("100%", 5, 0),
+            ("9999", 600, MAX_SLOTS),
+        ] {
+            assert_eq!(
+                Fleet::new(limit, engines).tickets(false).len(),
+                slots,
+                "{limit} of {engines}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_slot_moves_on_after_a_success_and_a_failure_stops_the_rest_for_good() {
+        let mut fleet = Fleet::new("2", 6);
+        assert_eq!(fleet.tickets(false), [0, 1]);
+        fleet.finish(0, false);
+        assert_eq!(fleet.tickets(false), [1, 2]);
+        fleet.finish(1, false);
+        fleet.finish(2, true);
+        assert!(fleet.tickets(false).is_empty());
+        fleet.engines.remove(2);
+        assert!(fleet.tickets(true).is_empty() && fleet.reloads.failure.is_some());
+    }
+
+    #[test]
+    fn an_engine_that_disappears_stops_the_rest_only_if_it_was_loading() {
+        let mut fleet = Fleet::new("2", 5);
+        fleet.tickets(false);
+        fleet.engines[1].1.status = EngineStatus::Loading;
+        fleet.tickets(false);
+        fleet.engines.remove(0);
+        assert_eq!(
+            (fleet.tickets(false), fleet.tickets(true)),
+            (vec![0, 1], vec![1, 2])
+        );
+
+        let killed = fleet.engines.remove(0);
+        fleet.finish(0, false);
+        assert_eq!(fleet.tickets(true), [1]);
+        // It returns without its ticket, and first puts the engine back into service.
+        fleet.engines.push(killed);
+        fleet.engines[3].1.ticket = None;
+        assert_eq!(fleet.tickets(false), [3]);
+    }
+
+    #[test]
+    fn another_version_gets_no_slot_and_its_failure_stops_nothing() {
+        let mut fleet = Fleet::new("1", 3);
+        fleet.tickets(false);
+        fleet.finish(0, true);
+        fleet.engines[..2]
+            .iter_mut()
+            .for_each(|(_, report)| report.wanted = Some(version("1")));
+        assert_eq!(fleet.tickets(false), [2]);
+    }
+}
