@@ -1,4 +1,4 @@
-//! Time as callers read it.
+//! Times and intervals that masters and nodes share.
 
 /// Milliseconds since 1970 as RFC 3339 in UTC, e.g. `2026-01-31T12:00:00.250Z`. What is past the calendar's end
 /// (the year 9999) is shown as its last instant: a wrong clock must not stop an answer.
@@ -6,6 +6,14 @@ pub fn rfc3339(ms: u64) -> String {
     let ms = i64::try_from(ms).unwrap_or(i64::MAX);
     let at = jiff::Timestamp::from_millisecond(ms).unwrap_or(jiff::Timestamp::MAX);
     format!("{at:.3}")
+}
+
+/// How long to collect changes before redoing work that is proportional to a node's model versions. In a burst, each change
+/// then costs the same however many there are.
+pub fn batch_interval(versions: usize) -> std::time::Duration {
+    const MICROS_PER_VERSION: u64 = 300;
+    const MAX_MICROS: u64 = 2_000_000;
+    std::time::Duration::from_micros((versions as u64 * MICROS_PER_VERSION).min(MAX_MICROS))
 }
 
 #[cfg(test)]

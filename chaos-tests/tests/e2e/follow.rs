@@ -163,7 +163,9 @@ async fn a_command_gets_values_as_text_and_without_one_each_version_is_printed()
         previous = version;
     }
     let unknown = crate::fleet::Version::create(&fleet.sources, "m@r1", &[("model.safetensors", 9000)])?;
-    fleet.ok(&format!("pin update chat {unknown}")).await?;
+    fleet
+        .ok(&format!("pin update chat {unknown} --allow-incomplete"))
+        .await?;
     command.wait_log("/test/m/r1/bin> restart.", JOB).await
 }
 

@@ -64,10 +64,8 @@ impl Commits {
         let mut commits = BTreeMap::<_, Vec<_>>::new();
         for entry in &mut catalog.versions {
             let id = &entry.model.model_id;
-            let known = catalog
-                .repositories
-                .iter()
-                .find(|known| entry.is_subset() && known.is_called(id));
+            let find = || catalog.repositories.iter().find(|known| known.is_called(id));
+            let known = entry.is_subset().then(find).flatten();
             // Nothing can be added to a whole hub commit, so it is judged alone.
             let target = match entry.is_subset() || entry.model.provider != HUB_PROVIDER {
                 true => names::target(&entry.model),

@@ -28,6 +28,7 @@ use mooncake_proto::{
     digest::Algorithm,
     ids::ModelRef,
     names::{self, Entry, NodeCatalog},
+    time::batch_interval,
     wire::session as wire,
 };
 use parking_lot::Mutex;
@@ -150,11 +151,15 @@ impl Publisher {
         let (mut holdings, mut policy) = (self.store.changed(), self.policy.subscribe());
         let updates = async {
             loop {
+                holdings.mark_unchanged();
+                policy.mark_unchanged();
                 let this = self.clone();
                 let _ = spawn_blocking(move || this.update()).await;
                 sleep(BATCH_INTERVAL).await;
+                let rest =
+                    batch_interval(self.catalog.borrow().versions.len()).saturating_sub(BATCH_INTERVAL);
                 tokio::select! {
-                    _ = holdings.changed() => {}
+                    _ = async { sleep(rest).await; holdings.changed().await } => {}
                     _ = policy.changed() => {}
                     () = self.may_link.notified() => {}
                     () = sleep(REFRESH_INTERVAL) => {}

@@ -145,7 +145,7 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
             // Both senders live as long as `facts`.
             _ = reports_changed.changed() => {}
             _ = holdings_changed.changed(), if holdings_due.is_none() => {
-                holdings_due = Some(Instant::now() + HOLDINGS_INTERVAL);
+                holdings_due = Some(Instant::now() + HOLDINGS_INTERVAL.max(mooncake_proto::time::batch_interval(said.len())));
             }
         }
     }

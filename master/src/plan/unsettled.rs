@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 pub(super) struct Unsettled {
-    /// The state at the last update. While this copy lives, an artifact that changes gets a new address.
+    /// The state at the last update.
     state: State,
     /// Per connected node: the session revision that was examined, and the unsettled models.
     nodes: BTreeMap<NodeId, (u64, BTreeSet<ModelRef>)>,
@@ -25,14 +25,7 @@ pub(super) struct Unsettled {
 impl Unsettled {
     pub(super) fn update(&mut self, state: &State, observed: &Observed) {
         let previous = std::mem::replace(&mut self.state, state.clone());
-        let address = |state: &State, model| state.artifact(model).map(std::ptr::from_ref);
-        let models = state
-            .artifacts()
-            .chain(previous.artifacts())
-            .map(|(model, _)| model);
-        let changed: BTreeSet<_> = models
-            .filter(|model| address(state, model) != address(&previous, model))
-            .collect();
+        let changed = Vec::from_iter(state.changed_models(&previous));
         if !self.nodes.keys().eq(observed.sessions.keys()) {
             let mut known = std::mem::take(&mut self.nodes);
             self.nodes = observed

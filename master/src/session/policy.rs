@@ -8,6 +8,7 @@ use mooncake_proto::{
     ids::NodeId,
     mesh::hash_id,
     pb::session as pb,
+    time::batch_interval,
     wire::session::{self as wire, master_frame::Body},
 };
 use mooncake_state::{Pin, PinContent, Role, State};
@@ -125,13 +126,14 @@ pub(super) async fn push(
             next_build += backoff(thread_time().saturating_sub(cpu_before), state.node_count());
         }
         let revision = state.policy_revision();
+        let names_pause = batch_interval(names.repositories.iter().map(|it| it.revisions.len()).sum());
         drop((state, names));
         if is_new && frames.send(Body::Policy(policy)).await.is_err() {
             return;
         }
         sent_revision.store(revision, Relaxed);
         tokio::select! {
-            () = renamed.notified() => {}
+            () = async { tokio::time::sleep(names_pause).await; renamed.notified().await } => {}
             () = tokio::time::sleep(resync) => {}
             changed = changes.changed() => if changed.is_err() {
                 return;

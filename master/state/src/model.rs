@@ -115,6 +115,13 @@ pub struct SourceFault {
 }
 
 impl State {
+    /// The models whose records differ from those in `earlier`. It skips what the two states share.
+    pub fn changed_models<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = &'a ModelRef> {
+        use imbl::ordmap::DiffItem::{Add, Remove, Update};
+        let changes = earlier.data.models.diff(&self.data.models);
+        changes.map(|(Add(model, _) | Remove(model, _) | Update { new: (model, _), .. })| model)
+    }
+
     /// Whether a report of this path would correct that of the node's staged copy, as after its store has moved.
     pub fn has_moved(&self, model: &ModelRef, node: &NodeId, local_path: &str) -> bool {
         let recorded = || self.artifact(model)?.placements.get(node)?.local_path.as_deref();

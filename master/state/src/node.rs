@@ -159,10 +159,18 @@ impl State {
     /// The number of downloads running on the node. One that has every byte and only needs to publish does not count.
     pub fn downloads_on(&self, node: &NodeId) -> usize {
         let Some(record) = self.node(node) else { return 0 };
-        self.models_on(node)
-            .filter_map(|m| self.artifact(m)?.placements.get(node))
-            .filter(|p| p.incarnation == record.incarnation && p.is_downloading())
-            .count()
+        let is_download = |model: &&ModelRef| {
+            let placement = self
+                .artifact(model)
+                .and_then(|artifact| artifact.placements.get(node));
+            placement.is_some_and(|p| p.incarnation == record.incarnation && p.is_downloading())
+        };
+        // A download is in both sets, and either can be large.
+        let live = &self.index.live_by_model;
+        match self.index.models_by_node.get(node) {
+            Some(own) if own.len() < live.len() => own.iter().filter(is_download).count(),
+            _ => live.keys().filter(is_download).count(),
+        }
     }
 
     /// Whether a live job would be affected if the node went down now: a task is running or waiting there, or the node
