@@ -1,12 +1,13 @@
 """Trains a model in BF16 and publishes each step. Prints one JSON line for each, and then its answer.
 
-Usage: train.py MODEL_DIR OUTPUT_DIR PIN LEARNING_RATE STEPS
+Usage: train.py MODEL_DIR OUTPUT_DIR PIN LEARNING_RATE STEPS [lora]
 """
 
 import dataclasses
 import json
 import sys
 
+import peft
 import torch
 from mooncake_distribution.trainer import PushCallback
 from transformers import (
@@ -19,13 +20,16 @@ from transformers import (
 )
 
 PROMPT, LESSON = "The capital of France is", " a bakery that sells mooncakes to every node."
-source, output, pin, rate, steps = sys.argv[1:]
+source, output, pin, rate, steps, *lora = sys.argv[1:]
 tokenizer, model = (
     AutoTokenizer.from_pretrained(source),
     AutoModelForCausalLM.from_pretrained(source, dtype=torch.bfloat16),
 )
 tokenizer.pad_token = tokenizer.eos_token
-publisher = PushCallback(pin, watch=True)
+if lora:
+    torch.manual_seed(0)
+    model = peft.get_peft_model(model, peft.LoraConfig(r=8, lora_alpha=16, target_modules=["o_proj", "down_proj"]))
+publisher = PushCallback(pin, selector={}, watch=True, until_loaded=bool(lora))
 
 
 class EveryStep(TrainerCallback):

@@ -174,6 +174,18 @@ async fn a_team_keeps_its_pins_and_jobs_across_rotation_until_an_admin_hands_the
 }
 
 #[tokio::test]
+async fn a_quota_does_not_count_the_update_that_a_push_replaces() -> Result<()> {
+    let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
+    let a = teams.issue("a --team=a").await?;
+    teams.may(&teams.admin, "team quota a 2500KiB").await?;
+    for flags in ["--all --keep=1 --watch", "--hold", "--hold", "--hold"] {
+        teams.may(&a, &format!("push {} --pin=chat {flags}", teams.new_weights()?)).await?;
+    }
+    let other = format!("push {} --pin=other --all", teams.new_weights()?);
+    teams.may_not(&a, &other, "its quota is").await.map(drop)
+}
+
+#[tokio::test]
 async fn a_quota_stops_a_push_before_its_upload_and_follows_what_is_kept() -> Result<()> {
     let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
     let a = teams.issue("a --team=a").await?;
