@@ -22,8 +22,6 @@ const MISSED_REPORTS: u32 = 3;
 pub(crate) struct Heard {
     pub(crate) report: EngineReport,
     pub(crate) version: Option<PathBuf>,
-    /// Of the caller's token, so that no team replaces another's report.
-    pub(crate) caller: String,
     /// The node links the pin, and the caller may see it.
     pub(crate) is_shown: bool,
 }
@@ -46,7 +44,8 @@ pub(crate) struct Engines {
 impl Engines {
     /// Blocking. The error is for the caller.
     pub(crate) fn report(&self, root: &Path, heard: Heard, now: Instant) -> Result<(), String> {
-        let key = serde_json::json!([heard.caller, heard.report.pin, heard.report.name]).to_string();
+        // With the caller, so that no team replaces another's report.
+        let key = serde_json::json!([heard.report.caller, heard.report.pin, heard.report.name]).to_string();
         let id = format!(
             "{ENGINE_PREFIX}{:.16}",
             Digest::sha256(key.as_bytes()).to_string()
@@ -139,7 +138,6 @@ mod tests {
             let heard = Heard {
                 report: EngineReport::new("chat".into(), "e".into()),
                 version: Some(version.into()),
-                caller: String::new(),
                 is_shown: true,
             };
             engines.report(root, heard, start).unwrap();

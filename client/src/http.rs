@@ -290,9 +290,9 @@ async fn engine(State(http): State<Http>, Extension(caller): Extension<Caller>, 
         cut(&report.name).into(),
         report.detail.chars().take(MAX_DETAIL_CHARS).collect(),
     );
+    report.caller = caller.token.clone().map_or(String::new(), |(name, _)| name);
     let heard = Heard {
         version: version.map(|version| version.path.clone()),
-        caller: caller.token.clone().map_or(String::new(), |(name, _)| name),
         is_shown: catalog
             .pin(&report.pin)
             .is_some_and(|linked| caller.sees(&linked.model.model_id)),

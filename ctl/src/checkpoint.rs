@@ -1,13 +1,22 @@
 //! The directories that the `Trainer` of `transformers` writes.
 
+use crate::output::note;
+use mooncake_files::LocalFile;
 use mooncake_program::input;
-use std::path::Path;
+use mooncake_proto::text::cut;
+use serde::de::IgnoredAny;
+use std::{collections::BTreeMap, fs::File, io::Read, path::Path};
 
 /// It is in every checkpoint.
 const STATE_FILE: &str = "trainer_state.json";
-/// It holds the whole log of the training.
-const MAX_STATE_BYTES: u64 = 256 << 20;
+/// Of a document or a header. The state holds the whole log of the training.
+const MAX_BYTES: u64 = 256 << 20;
 const PREFIX: &str = "checkpoint-";
+/// As it is uploaded to the hub.
+const LAST: &str = "last-checkpoint";
+/// The wrappers of `torch.compile` and FSDP, which some trainers forget to remove from the names of tensors.
+const WRAPPERS: [&str; 2] = ["_orig_mod.", "_fsdp_wrapped_module."];
+const INDEX_FILE: &str = "model.safetensors.index.json";
 
 pub(crate) fn is_checkpoint(path: &Path) -> bool {
     path.join(STATE_FILE).exists()
@@ -19,28 +28,117 @@ fn step_in_name(name: &str) -> Option<u64> {
 
 /// The step of a checkpoint.
 pub(crate) fn step(path: &Path) -> Option<u64> {
-    #[derive(serde::Deserialize)]
-    struct State {
-        global_step: u64,
-    }
-    let text = input::read_text(&path.join(STATE_FILE), MAX_STATE_BYTES).ok();
-    // Python writes NaN for a loss that has diverged, which is no JSON.
-    let state = text.and_then(|text| serde_json::from_str::<State>(&text).ok());
-    state
-        .map(|state| state.global_step)
-        .or_else(|| step_in_name(path.file_name()?.to_str()?).filter(|_| path.is_dir()))
+    let state = input::read_text(&path.join(STATE_FILE), MAX_BYTES).unwrap_or_default();
+    step_in_state(&state).or_else(|| step_in_name(path.file_name()?.to_str()?).filter(|_| path.is_dir()))
+}
+
+/// The file need not be JSON, because Python writes NaN for a loss that has diverged.
+fn step_in_state(text: &str) -> Option<u64> {
+    let value = text
+        .split_once(r#""global_step""#)?
+        .1
+        .trim_start()
+        .strip_prefix(':')?;
+    value.split([',', '}']).next()?.trim().parse().ok()
 }
 
 /// The patterns of what lies beside the final model in an `output_dir`: checkpoints, logs and the callback's snapshots.
 pub(crate) fn beside_final_model(path: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
     let names = Vec::from_iter(entries.filter_map(|entry| entry.file_name().into_string().ok()));
-    let has_checkpoints = names.iter().any(|name| step_in_name(name).is_some());
-    if !(has_checkpoints && names.iter().any(|name| mooncake_files::is_weights(name))) {
+    let last = names.iter().filter_map(|name| step_in_name(name)).max();
+    if !names.iter().any(|name| mooncake_files::is_weights(name)) {
+        if let Some(step) = last {
+            note(format!(
+                "warning: there is no final model here, so no engine can load this. Did you mean its {PREFIX}{step}?"
+            ));
+        }
         return Vec::new();
     }
-    let prefixes = [PREFIX, "tmp-checkpoint-", "_mooncake-", ".mooncake-"].into_iter();
+    if last.is_none() && !is_checkpoint(&path.join(LAST)) {
+        return Vec::new();
+    }
+    let prefixes = [PREFIX, LAST, "tmp-checkpoint-", "_mooncake-", ".mooncake-"].into_iter();
     let present = prefixes.filter(|prefix| names.iter().any(|name| name.starts_with(prefix)));
     let logs = path.join("runs").is_dir().then(|| "runs/".to_owned());
     present.map(|prefix| format!("{prefix}*/*")).chain(logs).collect()
+}
+
+/// A mistake in saving that leaves these files complete, but keeps vLLM and SGLang from loading them. Blocking.
+pub(crate) fn mistake(files: &BTreeMap<String, LocalFile>) -> Option<String> {
+    let stale_index = || {
+        let index = input::read_text(&files.get(INDEX_FILE)?.real, MAX_BYTES).ok()?;
+        let index: serde_json::Value = serde_json::from_str(&index).ok()?;
+        let mut shards = index["weight_map"]
+            .as_object()?
+            .values()
+            .filter_map(serde_json::Value::as_str);
+        let absent = shards.find(|shard| !files.contains_key(*shard))?;
+        Some(format!(
+            "{INDEX_FILE} names {}, which is absent. Remove that index",
+            cut(absent)
+        ))
+    };
+    let wrapped = |file: &LocalFile| {
+        let (mut open, mut length) = (File::open(&file.real).ok()?, [0; 8]);
+        open.read_exact(&mut length).ok()?;
+        let header = std::io::BufReader::new(open.take(u64::from_le_bytes(length).min(MAX_BYTES)));
+        let mut names = serde_json::from_reader::<_, BTreeMap<String, IgnoredAny>>(header)
+            .ok()?
+            .into_keys();
+        let name = names.find(|name| WRAPPERS.iter().any(|wrapper| name.contains(wrapper)))?;
+        Some(format!(
+            "the tensor {} has a wrapper in its name. Save the unwrapped model",
+            cut(&name)
+        ))
+    };
+    let is_loaded = |path: &str| {
+        ["model", "adapter_model"]
+            .iter()
+            .any(|start| path.starts_with(start))
+            && path.ends_with(".safetensors")
+    };
+    stale_index().or_else(|| {
+        files
+            .values()
+            .filter(|file| is_loaded(&file.path))
+            .find_map(wrapped)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_step_is_found_in_a_state_that_is_no_json() {
+        assert_eq!(
+            step_in_state(r#"{"best_global_step": 1, "loss": NaN, "global_step" : 700}"#),
+            Some(700)
+        );
+    }
+
+    #[test]
+    fn a_wrapper_and_a_stale_index_are_mistakes() {
+        for (tensor, shard, expected) in [
+            ("a", "model.safetensors", None),
+            ("_orig_mod.a", "model.safetensors", Some("wrapper")),
+            ("a", "model-00001-of-00002.safetensors", Some("absent")),
+        ] {
+            let (dir, header) = (tempfile::tempdir().unwrap(), format!(r#"{{"{tensor}": {{}}}}"#));
+            let weights = [&(header.len() as u64).to_le_bytes(), header.as_bytes()].concat();
+            std::fs::write(dir.path().join("model.safetensors"), weights).unwrap();
+            std::fs::write(
+                dir.path().join(INDEX_FILE),
+                format!(r#"{{"weight_map": {{"a": "{shard}"}}}}"#),
+            )
+            .unwrap();
+            let files = mooncake_files::walk(dir.path(), Default::default(), |_| true)
+                .unwrap()
+                .files;
+            let found = mistake(&files.into_iter().map(|file| (file.path.clone(), file)).collect());
+            assert_eq!(found.is_some(), expected.is_some(), "{found:?}");
+            assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()));
+        }
+    }
 }

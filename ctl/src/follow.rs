@@ -145,6 +145,7 @@ pub async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), F
             _ = signals.next() => return Ok(()),
         }
     };
+    check_spans(cli, &args.spans).await;
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = args
         .name
@@ -186,6 +187,24 @@ pub async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), F
         let _ = timeout(FAREWELL_TIMEOUT, node.report_engine(&report)).await;
     }
     Ok(())
+}
+
+/// Nothing would ever wait for a misspelled node. Only the masters can tell, so without them this is skipped.
+async fn check_spans(cli: &Globals, spans: &[NodeId]) {
+    let api = (!spans.is_empty() && cli.has_endpoint())
+        .then(|| cli.api().ok())
+        .flatten();
+    let Some(api) = api else { return };
+    if let Ok(Ok(list)) = timeout(LONG_POLL_TIMEOUT, api.nodes()).await {
+        for node in spans
+            .iter()
+            .filter(|id| list.nodes.iter().all(|node| node.node_id != **id))
+        {
+            note(format!(
+                "warning: --spans names {node}, which is not a node's id. See `mooncakectl nodes`"
+            ));
+        }
+    }
 }
 
 /// Reads the node's catalog again and again.
@@ -324,6 +343,11 @@ async fn report(
                 format!("warning: cannot report to the node, so `pin get` does not show this engine: {}. Check --node-url, and that it runs 0.3.0 or later", escape(&cause))
             }));
         }
-        let _ = timeout(ENGINE_REPORT_INTERVAL, reports.changed()).await;
+        // A node that has restarted knows no engine until it hears of it.
+        let interval = problem
+            .0
+            .as_ref()
+            .map_or(ENGINE_REPORT_INTERVAL, |_| REFUSAL_PAUSE);
+        let _ = timeout(interval, reports.changed()).await;
     }
 }

@@ -502,7 +502,7 @@ fn version_of_step(pin: &PinView, origins: &[VersionOrigin], step: u64) -> Resul
     let found = steps.iter().find(|(other, _)| *other == step);
     found.map(|(_, model)| (*model).clone()).ok_or_else(|| {
         Failure::usage(format!(
-            "pin {} keeps no version of step {step}. Kept steps: {}. Push that checkpoint again",
+            "pin {} keeps no version of step {step}. Kept steps: {}. If `mooncakectl models` still lists it, update the pin to model://ID@REVISION, and raise --keep",
             pin.name,
             names(steps.iter().map(|(step, _)| step))
         ))

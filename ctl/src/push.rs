@@ -158,6 +158,15 @@ pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed
         )));
     }
     let files = Files::take(&mut manifest);
+    match files.mistake().filter(|_| !options.allow_incomplete) {
+        Some(mistake) if existing.is_some() => {
+            return Err(Failure::usage(format!(
+                "engines cannot load this update: {mistake}, or pass --allow-incomplete"
+            )));
+        }
+        Some(mistake) => note(format!("warning: {mistake}")),
+        None => {}
+    }
     let mut request = request(api, args, manifest).await?;
     if let Some(pin) = &mut pin {
         pin.check(api, &mut request).await?;
@@ -200,8 +209,12 @@ pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed
             None => Ok(()),
         }
     };
-    api.within_max_wait("the replication of the push", replication)
-        .await?;
+    let subject = if args.until_loaded {
+        "the replication and loading of the push"
+    } else {
+        "the replication of the push"
+    };
+    api.within_max_wait(subject, replication).await?;
     Ok(Some(Pushed {
         model_ref: status.model_ref,
         job_id: push.job,

@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 
 /// The slots of a pin must fit into one log entry.
 const MAX_SLOTS: usize = 512;
+const MAX_FOREIGN_SLOTS: usize = 64;
 /// An engine is missing for less than this when the leader changes or its node restarts.
 const ABSENCE_GRACE: Duration = ENGINE_REPORT_INTERVAL.saturating_add(Duration::from_secs(1));
 /// The least and the most time between two rounds.
@@ -50,12 +51,15 @@ fn decide(
     }
     let wants_current = |report: &EngineReport| report.wanted.as_ref() == Some(current);
     let (mut slots, mut failure, mut is_unclear) = (Vec::new(), reloads.failure.clone(), false);
-    for slot in &reloads.slots {
+    for slot in reloads.slots.iter().filter(|slot| !slot.is_foreign) {
         match holder(slot, engines) {
-            Some(report) if report.ticket == Some(slot.ticket) => slots.push(Slot {
-                is_started: slot.is_started || report.status == EngineStatus::Loading,
-                ..slot.clone()
-            }),
+            // A `follow` that has restarted finishes the reload without the ticket.
+            Some(report) if report.ticket == Some(slot.ticket) || report.status == EngineStatus::Loading => {
+                slots.push(Slot {
+                    is_started: slot.is_started || report.status == EngineStatus::Loading,
+                    ..slot.clone()
+                })
+            }
             Some(report) if report.has_failed && wants_current(report) => {
                 failure.get_or_insert(format!(
                     "engine {} on {}: {}",
@@ -74,9 +78,12 @@ fn decide(
         return (slots, failure);
     }
     let has_slot = |(node, report): &Engine| {
-        slots
-            .iter()
-            .any(|slot| slot.node == *node && Some(slot.ticket) == report.ticket)
+        let is_own = |slot: &Slot| {
+            report
+                .ticket
+                .map_or(slot.engine == report.name, |ticket| slot.ticket == ticket)
+        };
+        slots.iter().any(|slot| slot.node == *node && is_own(slot))
     };
     // An engine loads without a slot if it is out of service anyway, or if its `follow` is an older release.
     let (loading, idle): (Vec<_>, Vec<_>) = engines
@@ -95,11 +102,26 @@ fn decide(
     (slots, failure)
 }
 
+/// Another team's engines may follow a pin, but must not hold up its own. So they reload whenever they ask.
+fn foreign_slots(reloads: &Reloads, engines: &[Engine]) -> Vec<Slot> {
+    let slots = engines
+        .iter()
+        .filter(|_| reloads.limit.is_limited())
+        .filter_map(|(node, report)| {
+            let slot = Slot::new(node.clone(), report.name.clone(), report.ticket?);
+            Some(Slot {
+                is_foreign: true,
+                ..slot
+            })
+        });
+    slots.take(MAX_FOREIGN_SLOTS).collect()
+}
+
 /// How an engine is shown that disappeared while it was loading.
 fn lost(pin: &str, current: &ModelRef, slot: &Slot) -> Engine {
     let mut report = EngineReport::new(pin.to_owned(), slot.engine.clone());
     (report.status, report.wanted) = (EngineStatus::Failed, Some(current.clone()));
-    report.detail = "it stopped reporting while it was loading. Start its `follow` again".into();
+    report.detail = "it stopped reporting while it was loading. Start its `follow` again, or else run `pin update --resume-reloads`".into();
     (slot.node.clone(), report)
 }
 
@@ -174,7 +196,7 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, Seen>) -> Vec<Mutation
             lagging: Vec::from_iter(
                 state
                     .lagging_nodes(name, pin)
-                    .map(|node| (node.clone(), state.is_down(node))),
+                    .map(|node| (node.clone(), state.will_catch_up(node))),
             ),
             missing_since: missing.map(|slot| (slot.ticket, since(slot))).collect(),
         };
@@ -200,7 +222,14 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, Seen>) -> Vec<Mutation
             .iter()
             .filter(|slot| slot.is_started && is_gone(slot));
         all_lost.extend(gone.map(|slot| lost(name, current, slot)));
-        let (slots, failure) = decide(reloads, current, &engines, is_gone);
+        let is_foreign = |report: &EngineReport| {
+            let teams = state.team_of_pin(name).zip(state.membership(&report.caller));
+            teams.is_some_and(|(owner, member)| *owner != member.team)
+        };
+        let (foreign, own): (Vec<_>, Vec<_>) =
+            engines.into_iter().partition(|(_, report)| is_foreign(report));
+        let (mut slots, failure) = decide(reloads, current, &own, is_gone);
+        slots.extend(foreign_slots(reloads, &foreign));
         if (&slots, &failure) != (&reloads.slots, &reloads.failure) {
             let (name, revision) = (name.to_owned(), reloads.revision);
             changes.push(Mutation::SetReloads {
@@ -312,7 +341,9 @@ mod tests {
         // It returns without its ticket, and first puts the engine back into service.
         fleet.engines.push(killed);
         fleet.engines[3].1.ticket = None;
-        assert_eq!(fleet.tickets(false), [3]);
+        assert_eq!(fleet.tickets(false), [1, 3]);
+        fleet.finish(3, true);
+        assert!(fleet.tickets(false) == [3] && fleet.reloads.failure.is_some());
     }
 
     #[test]

@@ -141,6 +141,6 @@ class Publisher:
     def _finish(self, outcome: Pushed | Exception) -> None:
         self._outcome = outcome
         if isinstance(outcome, Exception):
-            _log.error("cannot publish the checkpoint: %s", outcome)
+            _log.error("the push of a checkpoint failed: %s", outcome)
         elif not outcome.superseded:
             _log.info("published %s@%s in %d bytes", outcome.model_id, outcome.revision, outcome.sent_bytes)

@@ -66,7 +66,13 @@ async fn follows_switches_failures_and_restarts(kind: &str) -> Result<()> {
     let (engine, url) = engine::start(&v1).await?;
     let _follow = fleet.follow_server(kind, &url, &[])?;
     fleet.shows("loaded", &v1).await?;
-    assert!(engine.lock().calls.is_empty());
+    assert!(
+        engine
+            .lock()
+            .calls
+            .iter()
+            .all(|call| call == "/continue_generation")
+    );
 
     let v2 = fleet.next_version(BYTES, "").await?;
     fleet.shows("loaded", &v2).await?;
@@ -271,5 +277,67 @@ async fn settings_decide_whether_and_when_an_engine_reloads() -> Result<()> {
             .contains("no longer lists the served name")
     );
     drop(push);
+    Ok(())
+}
+
+#[tokio::test]
+async fn sglang_is_out_of_service_only_while_its_weights_are_unknown() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS]).await?;
+    let v1 = fleet.next_version(BYTES, "").await?;
+    let (engine, url) = engine::start(&v1).await?;
+    // As a failed reload leaves it.
+    engine.lock().label = Some("mooncake-loading".into());
+    engine.lock().is_paused = true;
+    let adapter = fleet.follow_server("sglang", &url, &["--lora=style"])?;
+    until(&engine, "the adapter is loaded", |engine| {
+        engine.adapter.is_some()
+    })
+    .await?;
+    assert!(engine.lock().is_paused);
+    drop(adapter);
+
+    engine.lock().load_time = Duration::from_secs(1);
+    let mut follow = fleet.follow_server("sglang", &url, &[])?;
+    until(&engine, "it loads", |engine| !engine.loads.is_empty()).await?;
+    follow.kill();
+    // The load ends without its caller.
+    engine.lock().restart(&v1);
+    engine.lock().is_paused = true;
+    follow.start()?;
+    until(&engine, "it serves", |engine| !engine.is_paused).await
+}
+
+#[tokio::test]
+async fn a_sleeping_vllm_is_left_alone() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS]).await?;
+    let (engine, url) = engine::start(&fleet.next_version(BYTES, "").await?).await?;
+    engine.lock().settings = json!({"vllm_config": {"model_config": {"enable_sleep_mode": true}}});
+    engine.lock().is_paused = true;
+    let v2 = fleet.next_version(BYTES, "").await?;
+    fleet
+        .follow_server("vllm", &url, &[])?
+        .wait_log("asleep", JOB)
+        .await?;
+    assert!(engine.lock().calls.is_empty());
+    let _follow = fleet.follow_server("vllm", &url, &[])?;
+    engine.lock().is_paused = false;
+    fleet.shows("loaded", &v2).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_load_that_has_timed_out_is_not_overtaken_by_the_return_to_the_previous_version() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS]).await?;
+    let v1 = fleet.next_version(BYTES, "").await?;
+    let (engine, url) = engine::start(&v1).await?;
+    let follow = fleet.follow_server("vllm", &url, &["--load-timeout=3s"])?;
+    engine.lock().load_time = Duration::from_secs(4);
+    fleet.next_version(BYTES, "").await?;
+    until(&engine, "it loads", |engine| !engine.loads.is_empty()).await?;
+    engine.lock().load_time = Duration::ZERO;
+    follow
+        .wait_log("--load-timeout (3s). The engine is back on", JOB)
+        .await?;
+    let loads = engine.lock().loads.clone();
+    assert!(loads[0].1 <= loads[1].0 && loads[1].2 == v1, "{loads:?}");
     Ok(())
 }

@@ -416,7 +416,7 @@ async fn only_a_rollback_or_a_later_version_supersedes_a_push() -> Result<()> {
     for (slow_step, meanwhile, expected) in [
         (100, format!("push {} --pin=chat --watch", small(200)?), 200),
         (300, "pin rollback chat --to-step=1".into(), 1),
-        (400, "pin update chat --keep=3".into(), 400),
+        (400, "pin update chat pin://chat --keep=3".into(), 400),
     ] {
         let slow = fleet.checkpoint(&format!("checkpoint-{slow_step}"), &Weights::synthetic(8 << 20))?;
         let mut push = fleet.background(
@@ -437,6 +437,8 @@ async fn only_a_rollback_or_a_later_version_supersedes_a_push() -> Result<()> {
             (expected.into(), expected != slow_step)
         );
     }
+    fleet.ok("pin create copy pin://chat --all").await?;
+    assert_eq!(fleet.json("pin get copy").await?["versions"][0]["step"], 400);
     fleet
         .fails("pin rollback chat --to-step=7", 2, "400, 1, 200")
         .await

@@ -5,7 +5,7 @@ use super::{
     engine::{Engine, Load},
     gate,
     loaded::Loaded,
-    profile::Profile,
+    profile::{Check, Profile},
     reload::{Fault, FaultKind, Protocol, Reload, Weights},
     settings::Settings,
     version::{Store, Version},
@@ -73,7 +73,10 @@ pub(super) struct Follower<'a> {
 enum Pause {
     /// An earlier `follow` may have been killed during a reload.
     Unknown,
+    /// It could not be resumed after a reload.
     Stuck,
+    /// Its memory may be released, so neither a request nor a load must reach it.
+    Asleep,
     No,
 }
 
@@ -122,6 +125,13 @@ impl<'a> Follower<'a> {
                 self.lose_sight(&fault, wanted.ok());
                 (EngineStatus::Unreachable, fault.detail)
             }
+            (Ok(()), _) if self.pause == Pause::Asleep => {
+                self.attempts.plan = None;
+                (
+                    EngineStatus::Waiting,
+                    "the engine is asleep or paused. Wake it up, and it gets the version".into(),
+                )
+            }
             (Ok(()), Err(why)) => (EngineStatus::Waiting, why),
             (Ok(()), Ok(wanted)) => self.converge(store, &wanted).await,
         };
@@ -148,11 +158,23 @@ impl<'a> Follower<'a> {
             return Ok(());
         };
         let seen = server.observe().await?;
-        if !seen.is_marked
-            && (self.pause == Pause::Stuck
-                || (self.pause == Pause::Unknown && server.may_be_left_paused().await?))
-        {
+        if !seen.is_marked && self.pause != Pause::Stuck && server.is_asleep().await? {
+            self.pause = Pause::Asleep;
+            return Ok(());
+        }
+        // SGLang loses its mark with a load, also with one that ends after this process has given up on it.
+        let has_lost_mark = self.loaded.was_marked() && !seen.is_marked;
+        if self.pause == Pause::Stuck {
             server.resume().await?;
+        } else if !seen.is_marked
+            && (self.pause == Pause::Unknown || has_lost_mark)
+            && server.may_be_left_paused().await?
+        {
+            // Without the right key, no `follow` has paused it.
+            server
+                .resume()
+                .await
+                .or_else(|fault| if fault.had_no_effect() { Ok(()) } else { Err(fault) })?;
         }
         self.pause = Pause::No;
         let starting = self.starting.take().map(|version| version.model);
@@ -175,7 +197,7 @@ impl<'a> Follower<'a> {
         }
         (self.loaded, self.starting) = (Loaded::default(), self.starting.take().or(wanted));
         // Otherwise a version that crashes the engine would do so after each restart.
-        if self.attempts.failed_reloads == 0 || self.attempts.was_ignored {
+        if !self.report.has_failed || self.attempts.was_ignored {
             self.attempts = Attempts::default();
         }
     }
@@ -201,7 +223,8 @@ impl<'a> Follower<'a> {
                 return failure.map_or((EngineStatus::Waiting, why), |(status, _)| status.clone());
             }
             if let Err(why) = self.switch(store, wanted, plan).await {
-                self.attempts.failed_reloads += 1;
+                // Under a limit, only an operator lets it try again.
+                self.attempts.failed_reloads += u32::from(!self.gate.is_limited);
                 self.report.has_failed = true;
                 return self.set_back(wanted, (EngineStatus::Failed, why));
             }
@@ -212,12 +235,20 @@ impl<'a> Follower<'a> {
 
     /// Fails if the engine cannot take the version.
     async fn check(&self, wanted: &Version) -> Result<Plan, Status> {
-        let (failed, ignored) = (|why| (EngineStatus::Failed, why), &self.args.ignore);
+        let failed = |why| (EngineStatus::Failed, why);
         let mut profile = Profile::read(&wanted.path).await.map_err(failed)?;
         let settings = match self.engine.server() {
             Some(server) => server.settings().await.map_err(|fault| failed(fault.detail))?,
             None => Settings::default(),
         };
+        let ignored = &[
+            &self.args.ignore,
+            (!settings.speculates).then_some(Check::DraftHead).as_slice(),
+        ]
+        .concat();
+        if let Some(why) = settings.split_state(ignored) {
+            return Err((EngineStatus::NeedsRestart, why));
+        }
         let difference = self.loaded.difference(&mut profile, ignored).await;
         match settings.obstacle(ignored).or(difference.clone()) {
             Some(why) if self.engine.reloads_in_place() => Err((EngineStatus::NeedsRestart, why)),
@@ -284,6 +315,9 @@ impl<'a> Follower<'a> {
                      /v1/responses and /v1/models/NAME do not, until a restart",
                     cut(&name)
                 );
+            }
+            if reload.needs_resume() {
+                return Err("the engine has it, but is still paused, because it does not resume".into());
             }
             wanted.print(self.as_json);
             return Ok(());

@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_engine_waits_for_its_named_nodes_or_else_for_all_that_are_not_down() {
+    fn an_engine_waits_for_its_named_nodes_or_else_for_all_in_service() {
         for (lagging, count, spans, is_on_one_node, waits) in [
             ("b", 1, "", true, false),
             ("b", 1, "", false, true),

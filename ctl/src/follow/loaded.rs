@@ -69,6 +69,10 @@ impl Loaded {
         self.seen.as_ref() == Some(seen) || is_paged_out || is_paged_in
     }
 
+    pub(super) fn was_marked(&self) -> bool {
+        self.is_unknown && self.seen.as_ref().is_none_or(|seen| seen.is_marked)
+    }
+
     /// The engine's own name for its weights.
     pub(super) fn label(&self) -> Option<String> {
         self.seen.as_ref()?.label.clone()

@@ -17,7 +17,7 @@ use std::{
 const MAX_BYTES: u64 = 128 << 20;
 /// Settings that say how a model was saved or trained. Engines take types from the tensors' side of the comparison.
 const IGNORED_SETTINGS: &str = "transformers_version transformers.js_config _name_or_path _attn_implementation_autoset \
-    use_cache dtype torch_dtype pad_token_id gradient_checkpointing unsloth_version";
+    use_cache dtype torch_dtype pad_token_id bos_token_id gradient_checkpointing unsloth_version";
 /// Settings that change the output if they are added or removed, whoever wrote the file.
 const DECISIVE_SETTINGS: [&str; 5] = [
     "rope_theta",
@@ -46,6 +46,10 @@ pub(super) enum Check {
     Tokenizer,
     DraftModel,
     KvStorage,
+    Workers,
+    /// The tensors of a model's own draft head, which trainers drop. Ignored unless the engine uses them.
+    #[value(skip)]
+    DraftHead,
 }
 
 impl Check {
@@ -60,6 +64,8 @@ pub(super) struct Profile {
     /// `config.json`, with nested names joined by dots.
     settings: BTreeMap<String, Value>,
     writer: Value,
+    /// Those of `config.json` and `generation_config.json`, which engines join.
+    end_tokens: BTreeSet<u64>,
     /// The digest of each part that the version has.
     tokenizer: BTreeMap<&'static str, Digest>,
 }
@@ -119,9 +125,15 @@ impl Profile {
         profile.tensors.extend(headers.into_iter().flatten().flatten());
         profile.set_settings(document("config.json").unwrap_or_default());
         // Some tools save the tied copy too, which engines skip.
-        if profile.settings.get("tie_word_embeddings") == Some(&Value::Bool(true)) {
+        let tied = profile
+            .settings
+            .get("tie_word_embeddings")
+            .or(profile.settings.get("text_config.tie_word_embeddings"));
+        if tied == Some(&Value::Bool(true)) {
             profile.tensors.remove("lm_head.weight");
         }
+        let ends = token_ids(&document("generation_config.json").unwrap_or_default()["eos_token_id"]);
+        profile.end_tokens = &ends | &token_ids(profile.settings.get("eos_token_id").unwrap_or(&Value::Null));
         let parts = &mut profile.tokenizer;
         parts.extend(
             VOCABULARIES
@@ -144,9 +156,6 @@ impl Profile {
                         .map_or(template.clone(), |text| text.trim().into()),
                 ),
             );
-            let ends = &document("generation_config.json").unwrap_or_default()["eos_token_id"];
-            let ends = ends.as_array().map_or(std::slice::from_ref(ends), Vec::as_slice);
-            let ends = BTreeSet::from_iter(ends.iter().filter_map(Value::as_u64));
             if !ends.is_empty() {
                 parts.insert("the end tokens in generation_config.json", digest(&json!(ends)));
             }
@@ -199,7 +208,7 @@ impl Profile {
             self.tokenizer.clone_from(&loaded.tokenizer);
         }
         let results = [
-            self.compare_tensors(loaded),
+            self.compare_tensors(loaded, ignored),
             self.compare_settings(loaded),
             self.compare_tokenizer(loaded),
         ];
@@ -210,14 +219,15 @@ impl Profile {
         results.try_for_each(|(_, result)| result)
     }
 
-    fn compare_tensors(&self, loaded: &Self) -> Result<(), String> {
+    fn compare_tensors(&self, loaded: &Self, ignored: &[Check]) -> Result<(), String> {
         if self.tensors.is_empty() || loaded.tensors.is_empty() {
             return Err("only weights in safetensors files can be compared".into());
         }
         let is_cast = |(old, new): (&Tensor, &Tensor)| {
             old.shape == new.shape && [old, new].iter().all(|it| CASTABLE_TYPES.contains(&&*it.dtype))
         };
-        let mut changed = differences(&loaded.tensors, &self.tensors);
+        let is_unused = |name: &str| name.starts_with("mtp.") && ignored.contains(&Check::DraftHead);
+        let mut changed = differences(&loaded.tensors, &self.tensors).filter(|(name, ..)| !is_unused(name));
         if let Some((name, old, new)) = changed.find(|(_, old, new)| !old.zip(*new).is_some_and(is_cast)) {
             let [old, new] =
                 [old, new].map(|it| it.map_or("absent".into(), |it| format!("{} {:?}", it.dtype, it.shape)));
@@ -240,8 +250,15 @@ impl Profile {
                     .iter()
                     .any(|part| name.split('.').any(|own| own == *part))
         };
-        if let Some((name, old, new)) = differences(&loaded.settings, &self.settings).find(matters) {
-            let [old, new] = [old, new].map(|it| it.map_or("absent".into(), Value::to_string));
+        let has_same_ends = self.end_tokens == loaded.end_tokens;
+        let mut changed = differences(&loaded.settings, &self.settings)
+            .filter(|(name, ..)| *name != "eos_token_id" || !has_same_ends);
+        if let Some((name, old, new)) = changed.find(matters) {
+            let [old, new] = [old, new].map(|it| {
+                it.map_or("absent".into(), |value| {
+                    value.to_string().trim_end_matches(".0").to_owned()
+                })
+            });
             return Err(format!(
                 "{} in config.json was {}, and is {}",
                 cut(name),
@@ -267,6 +284,12 @@ impl Profile {
             None => Ok(()),
         }
     }
+}
+
+/// One id, or a list of them.
+fn token_ids(ids: &Value) -> BTreeSet<u64> {
+    let ids = ids.as_array().map_or(std::slice::from_ref(ids), Vec::as_slice);
+    ids.iter().filter_map(Value::as_f64).map(|id| id as u64).collect()
 }
 
 fn differences<'a, K: Ord, V: PartialEq>(
@@ -468,6 +491,24 @@ mod tests {
             let why = compare(&[(pointer, value)]).unwrap_err();
             assert!(why.contains(expected), "{pointer}: {why}");
         }
+    }
+
+    #[test]
+    fn a_trainer_may_drop_an_unused_draft_head_and_rewrite_token_ids() {
+        let tensor = |start: u64| json!({"dtype": "BF16", "shape": [2], "data_offsets": [start, 8]});
+        let ends = || ("/generation_config.json/eos_token_id", json!([1, 2]));
+        let config = |config| ("/config.json", config);
+        let old = [
+            ends(),
+            config(json!({"bos_token_id": 0, "eos_token_id": [1, 2]})),
+            ("/w", json!({"a": tensor(0), "mtp.a": tensor(4)})),
+        ];
+        let (old, mut new) = (
+            profile(&old).unwrap(),
+            profile(&[ends(), config(json!({"eos_token_id": 2})), ("/w/a", tensor(0))]).unwrap(),
+        );
+        assert_eq!(new.replace(&old, &[Check::DraftHead]), Ok(()));
+        assert!(new.replace(&old, &[]).unwrap_err().contains("mtp.a"));
     }
 
     #[test]

@@ -60,8 +60,10 @@ pub(super) enum FaultKind {
     NoRoute,
     /// It has responded that the request is wrong.
     Rejected,
-    /// It has failed halfway.
+    /// It has failed, perhaps halfway, and says why.
     Failed,
+    /// Like `Failed`, but its text could stand for any failure.
+    Unexplained,
     /// There was no response, so it may still be at work.
     Lost,
     /// The old adapter has been loaded again since it was unloaded.

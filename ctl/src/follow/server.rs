@@ -11,13 +11,17 @@ use crate::error::Failure;
 use mooncake_api::{Credentials, http};
 use mooncake_program::input;
 use mooncake_proto::text::cut;
-use reqwest::{Client, RequestBuilder};
+use reqwest::{Client, RequestBuilder, Response};
 use serde_json::{Value, json};
 use std::{path::Path, time::Duration};
+use tokio::{sync::Mutex, time::timeout};
+use tokio_util::task::AbortOnDropHandle;
 use url::Url;
 
 /// For a question. A server that is busy with requests still responds to these.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long after `--load-timeout` a load is taken to have ended, if its connection says nothing.
+const OVERDUE_TIMEOUT: Duration = Duration::from_secs(3600);
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 const MAX_KEY_FILE_BYTES: u64 = 4096;
 /// Of an error that a server gives.
@@ -50,7 +54,11 @@ pub(super) struct Server {
     api_key: Option<String>,
     admin_key: Option<String>,
     load_timeout: Duration,
+    /// A load that has timed out, and that the engine is still working on. A later one must not overtake it.
+    overdue: Mutex<Option<Sending>>,
 }
+
+type Sending = AbortOnDropHandle<reqwest::Result<Response>>;
 
 fn key(file: Option<&Path>, variable: &str) -> Result<Option<String>, Failure> {
     let key = match file {
@@ -70,6 +78,10 @@ fn key(file: Option<&Path>, variable: &str) -> Result<Option<String>, Failure> {
 
 fn text(value: &Value) -> Option<String> {
     value.as_str().map(str::to_owned)
+}
+
+fn authorized(request: RequestBuilder, key: Option<&String>) -> RequestBuilder {
+    key.into_iter().fold(request, RequestBuilder::bearer_auth)
 }
 
 /// Null if the server lacks the route.
@@ -96,6 +108,7 @@ impl Server {
             api_key: key(args.api_key_file.as_deref(), "MOONCAKE_ENGINE_API_KEY")?,
             admin_key: admin_key.filter(|_| args.sglang.is_some()),
             load_timeout: args.load_timeout,
+            overdue: Mutex::default(),
         }))
     }
 
@@ -190,15 +203,30 @@ impl Server {
             .unwrap_or_default())
     }
 
+    /// vLLM says the same of a mere pause.
+    pub(super) async fn is_asleep(&self) -> Result<bool, Fault> {
+        let is_sleeping = self.is_vllm && if_routed(self.get("is_sleeping").await)?["is_sleeping"] == true;
+        Ok(is_sleeping && self.settings().await?.can_sleep)
+    }
+
     /// Whether a `follow` that was killed can have left it paused without a mark. SGLang does not say.
     pub(super) async fn may_be_left_paused(&self) -> Result<bool, Fault> {
         Ok(match self.protocol() {
             Protocol::Vllm => if_routed(self.get("is_paused").await)?["is_paused"] == true,
-            protocol => protocol == Protocol::SglangAdapter,
+            protocol => protocol != Protocol::VllmAdapter,
         })
     }
 
     pub(super) async fn resume(&self) -> Result<(), Fault> {
+        // The `follow` of the base model may have taken the engine out of service.
+        if self.protocol() == Protocol::SglangAdapter
+            && let Ok(info) = self.get("model_info").await
+            && info["weight_version"]
+                .as_str()
+                .is_some_and(|version| version.starts_with(MARK))
+        {
+            return Ok(());
+        }
         self.post(
             if self.is_vllm {
                 "resume"
@@ -280,9 +308,39 @@ impl Server {
                 json!({"model_path": path, "weight_version": label}),
             ),
         };
-        let Err(mut fault) = self.post(route, body).await else {
+        let (mut overdue, limit) = (self.overdue.lock().await, self.load_timeout);
+        let timed_out = || {
+            Fault::new(
+                FaultKind::Lost,
+                format!("the engine has not finished a load within --load-timeout ({limit:?})"),
+            )
+        };
+        if let Some(earlier) = &mut *overdue {
+            timeout(limit, earlier).await.map(drop).map_err(|_| timed_out())?;
+        }
+        let request = self
+            .client
+            .post(self.route(route))
+            .json(&body)
+            .timeout(limit.saturating_add(OVERDUE_TIMEOUT));
+        let sending = AbortOnDropHandle::new(tokio::spawn(authorized(request, self.write_key()).send()));
+        let sent = timeout(limit, overdue.insert(sending))
+            .await
+            .map_err(|_| timed_out())?;
+        *overdue = None;
+        let sent = sent.map_err(|error| Fault::new(FaultKind::Lost, error.to_string()))?;
+        let Err(mut fault) = self.receive(route, sent).await else {
             return Ok(());
         };
+        if fault.detail.contains(path) {
+            // Such a text can be the same for every failure.
+            fault.kind = if fault.kind == FaultKind::Failed {
+                FaultKind::Unexplained
+            } else {
+                fault.kind
+            };
+            fault.detail = fault.detail.replace(path, "DIR");
+        }
         if self.protocol() == Protocol::SglangAdapter
             && fault.kind == FaultKind::Rejected
             && self.observe().await.is_ok_and(|seen| seen.path.is_some())
@@ -308,28 +366,18 @@ impl Server {
             .post(self.route(route))
             .json(&body)
             .timeout(self.load_timeout);
-        let directory = body
-            .get("model_path")
-            .or(body.pointer("/kwargs/weights_path"))
-            .and_then(Value::as_str);
-        let response = self
-            .call(route, request, self.admin_key.as_ref().or(self.api_key.as_ref()))
-            .await;
-        response.map(drop).map_err(|fault| match directory {
-            Some(directory) => Fault::new(fault.kind, fault.detail.replace(directory, "DIR")),
-            None => fault,
-        })
+        self.call(route, request, self.write_key()).await.map(drop)
     }
 
-    async fn call(
-        &self,
-        route: &str,
-        mut request: RequestBuilder,
-        key: Option<&String>,
-    ) -> Result<Value, Fault> {
-        if let Some(key) = key {
-            request = request.bearer_auth(key);
-        }
+    fn write_key(&self) -> Option<&String> {
+        self.admin_key.as_ref().or(self.api_key.as_ref())
+    }
+
+    async fn call(&self, route: &str, request: RequestBuilder, key: Option<&String>) -> Result<Value, Fault> {
+        self.receive(route, authorized(request, key).send().await).await
+    }
+
+    async fn receive(&self, route: &str, sent: reqwest::Result<Response>) -> Result<Value, Fault> {
         let broken = |error: reqwest::Error| {
             let kind = match (error.is_connect(), error.is_timeout()) {
                 (true, false) => FaultKind::Down,
@@ -345,7 +393,7 @@ impl Server {
                 ),
             )
         };
-        let (mut response, mut bytes) = (request.send().await.map_err(broken)?, Vec::new());
+        let (mut response, mut bytes) = (sent.map_err(broken)?, Vec::new());
         while bytes.len() < MAX_RESPONSE_BYTES
             && let Some(piece) = response.chunk().await.map_err(broken)?
         {
@@ -358,6 +406,20 @@ impl Server {
         if status.is_success() && body["success"] != false {
             return Ok(body);
         }
+        let reasons = [
+            &body["message"],
+            &body["error_message"],
+            &body["error"]["message"],
+            &body["error"],
+        ];
+        let reason = reasons
+            .into_iter()
+            .filter_map(Value::as_str)
+            .find(|reason| !reason.is_empty());
+        let is_explained = reason.is_some_and(|reason| {
+            reason.len() <= MAX_REASON_CHARS
+                && !reason.eq_ignore_ascii_case(status.canonical_reason().unwrap_or_default())
+        });
         let (kind, advice) = match (status.as_u16(), self.protocol()) {
             (401 | 403, _) if self.is_vllm => (FaultKind::Ignored, ". Pass its key with --api-key-file"),
             (401 | 403, _) => (
@@ -372,21 +434,12 @@ impl Server {
             (404, _) => (FaultKind::NoRoute, ". Check that this is SGLang's own address"),
             // From a proxy, behind which the engine may still be at work.
             (502 | 504, _) => (FaultKind::Lost, ""),
-            (500.., _) => (FaultKind::Failed, ""),
+            (500.., _) if is_explained => (FaultKind::Failed, ""),
+            (500.., _) => (FaultKind::Unexplained, ""),
             _ => (FaultKind::Rejected, ""),
         };
         let text = String::from_utf8_lossy(&bytes);
-        let reasons = [
-            &body["message"],
-            &body["error_message"],
-            &body["error"]["message"],
-            &body["error"],
-        ];
-        let reason = reasons
-            .into_iter()
-            .filter_map(Value::as_str)
-            .find(|reason| !reason.is_empty())
-            .unwrap_or(&text);
+        let reason = reason.unwrap_or(&text);
         let reason = String::from_iter(reason.trim().trim_end_matches('.').chars().take(MAX_REASON_CHARS));
         Err(Fault::new(
             kind,

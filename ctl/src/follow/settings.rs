@@ -15,6 +15,11 @@ pub(super) struct Settings {
     pub(super) pages_adapters: Option<bool>,
     /// Set if it differs from the model's path.
     pub(super) served_name: Option<String>,
+    /// It decodes speculatively, and so may use a model's own draft head.
+    pub(super) speculates: bool,
+    /// It can release its memory on request.
+    pub(super) can_sleep: bool,
+    tokenizer_workers: u64,
     draft_model: Option<String>,
     kv_storage: Option<String>,
 }
@@ -31,6 +36,9 @@ impl Settings {
         Self {
             nodes: info.is_object().then(|| info["nnodes"].as_u64().unwrap_or(1)),
             pages_adapters: info.get("max_loaded_loras").map(|limit| !limit.is_null()),
+            speculates: !info["speculative_algorithm"].is_null(),
+            can_sleep: false,
+            tokenizer_workers: info["tokenizer_worker_num"].as_u64().unwrap_or(1),
             served_name: unless_model("served_model_name"),
             draft_model: unless_model("speculative_draft_model_path"),
             kv_storage: text(backend.unwrap_or(&info["hicache_storage_backend"]))
@@ -56,12 +64,21 @@ impl Settings {
         // Ray does not say where its workers are.
         let is_placed = config.is_object() && parallel["distributed_executor_backend"] != "ray";
         Self {
+            speculates: !speculative.is_null(),
+            can_sleep: config["model_config"]["enable_sleep_mode"] == true,
             nodes: is_placed.then(|| parallel["nnodes"].as_u64().unwrap_or(1)),
             draft_model: text(&speculative["model"])
                 .filter(|path| !is_built_in && config["model_config"]["model"] != **path),
             kv_storage: connectors.find(|name| STORING_CONNECTORS.iter().any(|part| name.contains(part))),
             ..Self::default()
         }
+    }
+
+    /// Why the server cannot take any other adapter or weights.
+    pub(super) fn split_state(&self, ignored: &[Check]) -> Option<String> {
+        (self.tokenizer_workers > 1 && !ignored.contains(&Check::Workers)).then(|| {
+            "the engine has several tokenizer workers, of which only one would learn of the reload".into()
+        })
     }
 
     /// Why the server cannot take any other weights in place.
@@ -93,6 +110,18 @@ impl Settings {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn several_tokenizer_workers_do_not_share_a_reload() {
+        let settings = |count: u64| Settings::of_sglang(&json!({"tokenizer_worker_num": count}), None);
+        assert!(settings(2).split_state(&[]).is_some());
+        assert_eq!(
+            settings(1)
+                .split_state(&[])
+                .or(settings(2).split_state(&[Check::Workers])),
+            None
+        );
+    }
 
     #[test]
     fn only_a_separate_draft_model_and_external_storage_are_obstacles() {

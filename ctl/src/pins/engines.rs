@@ -7,7 +7,9 @@ use crate::{
     output::{meter::Meter, names},
 };
 use mooncake_proto::{
-    api::{ENGINE_REPORT_INTERVAL, EngineGroup, EngineStatus, PinDetails},
+    api::{
+        ENGINE_REPORT_INTERVAL, EngineGroup, EngineStatus, PinDetails, PinFailure, PinRollout, PinVersionView,
+    },
     ids::{ModelRef, NodeId},
     text::escape,
 };
@@ -23,6 +25,9 @@ const MAX_POLL: Duration = Duration::from_millis(200);
 /// Engines are missing for less than this when the leader changes or a node restarts.
 const GRACE: Duration = ENGINE_REPORT_INTERVAL.saturating_add(Duration::from_secs(3));
 
+/// Links change within this time of a switch, on any fleet.
+const LINK_GRACE: Duration = Duration::from_secs(30);
+
 /// The engines that have been seen to follow a pin.
 #[derive(Default)]
 pub struct Engines {
@@ -37,6 +42,8 @@ enum Verdict {
     Waiting(String),
     /// A failure, if it lasts.
     Doubtful(String),
+    /// Likewise, but it may take longer to pass.
+    Unlinked(String),
     Failed(String),
 }
 
@@ -52,15 +59,27 @@ impl Engines {
 
     /// Returns how many the groups have.
     fn add(&mut self, groups: &[EngineGroup]) -> u64 {
-        let count = groups.iter().map(|group| group.count).sum();
+        // One that was lost while it was loading is shown as failed until reloads resume.
+        let is_lost = |group: &&EngineGroup| group.has_failed() && group.model_ref.is_none();
+        let count = groups
+            .iter()
+            .filter(|group| !is_lost(group))
+            .map(|group| group.count)
+            .sum();
         self.count = self.count.max(count);
         self.nodes
             .extend(groups.iter().flat_map(|group| group.nodes.clone()));
         count
     }
 
-    /// `model` is the pin's current version.
-    fn judge(&mut self, model: &ModelRef, groups: &[EngineGroup], stopped: Option<&str>) -> Verdict {
+    fn judge(
+        &mut self,
+        current: &PinVersionView,
+        nodes: u64,
+        rollout: &PinRollout,
+        groups: &[EngineGroup],
+    ) -> Verdict {
+        let model = &current.model_ref;
         let present = self.add(groups);
         let has_it = |group: &&EngineGroup| {
             group.status == EngineStatus::Loaded && group.model_ref.as_ref() == Some(model)
@@ -74,25 +93,45 @@ impl Engines {
                 group.detail
             )
         };
+        let is_loading = groups.iter().any(|group| group.status == EngineStatus::Loading);
+        let has_failed = |group: &&EngineGroup| group.has_failed() && group.wanted.as_ref() == Some(model);
+        // Under a limit, the leader says when reloads have stopped. Until then, a failed engine gets another turn.
+        let is_final = |group: &&EngineGroup| {
+            !rollout.max_reloading.is_limited() || group.status == EngineStatus::NeedsRestart
+        };
         let is_doubtful = |group: &&EngineGroup| {
             // An older `follow` does not say which version it has failed with.
-            group.status == EngineStatus::Unreachable || (group.has_failed() && group.wanted.is_none())
+            group.status == EngineStatus::Unreachable
+                || (group.has_failed() && group.wanted.is_none())
+                || (has_failed(group) && !is_loading)
         };
-        if loaded > 0 && loaded == self.count {
+        let is_unlinked = |group: &&EngineGroup| group.wanted.as_ref().is_some_and(|wanted| wanted != model);
+        let holds_up = |failure: &&PinFailure| {
+            let mut behind = groups.iter().filter(|group| !has_it(group));
+            behind.any(|group| {
+                group.nodes.contains(&failure.node_id)
+                    || (group.status == EngineStatus::Waiting && !is_loading)
+            })
+        };
+        if loaded > 0 && loaded == self.count && groups.iter().all(|group| has_it(&group)) {
             Verdict::Loaded
-        } else if let Some(group) = groups
-            .iter()
-            .find(|group| group.has_failed() && group.wanted.as_ref() == Some(model))
-        {
+        } else if let Some(group) = groups.iter().filter(has_failed).find(is_final) {
             Verdict::Failed(describe(group))
-        } else if let Some(failure) = stopped {
+        } else if let Some(failure) = &rollout.reloads_stopped {
             Verdict::Failed(format!(
                 "reloads have stopped after a failure of {failure}. Roll back, or run `mooncakectl pin update --resume-reloads`"
             ))
         } else if let Some(group) = groups.iter().find(is_doubtful) {
             Verdict::Doubtful(describe(group))
+        } else if let Some(failure) = current.failures.iter().find(holds_up) {
+            Verdict::Doubtful(format!(
+                "node {} cannot stage it: {}",
+                failure.node_id, failure.error
+            ))
         } else if self.count == 0 {
-            Verdict::Doubtful("no engine follows the pin. Run `mooncakectl follow` beside each".into())
+            Verdict::Doubtful(
+                "no engine follows the pin. Run `mooncakectl follow` beside each, or read its log".into(),
+            )
         } else if present < self.count {
             let is_named = groups.iter().all(|group| group.count == group.nodes.len() as u64);
             let is_gone = |node: &&NodeId| is_named && groups.iter().all(|group| !group.nodes.contains(node));
@@ -107,13 +146,25 @@ impl Engines {
                 self.count - present,
                 self.count
             ))
+        } else if let Some(group) = groups
+            .iter()
+            .find(is_unlinked)
+            .filter(|_| current.staged_nodes >= nodes)
+        {
+            let nodes = names(&group.nodes);
+            Verdict::Unlinked(format!(
+                "an engine on {nodes} cannot get it. Is that node cordoned, draining or no longer selected?"
+            ))
         } else {
-            Verdict::Waiting(format!("loaded by {loaded} of {present} engines"))
+            let is_busy = |group: &&EngineGroup| !has_it(group) && !group.detail.is_empty();
+            let example = groups.iter().filter(is_busy).min_by_key(|group| group.status);
+            let example = example.map_or(String::new(), |group| format!("; {}", describe(group)));
+            Verdict::Waiting(format!("loaded by {loaded} of {present} engines{example}"))
         }
     }
 
     pub async fn wait_until_loaded(mut self, api: &Api, name: &str, model: &ModelRef) -> Result<(), Failure> {
-        let (started, mut doubted_since) = (Instant::now(), None);
+        let (started, mut since, mut last_kind) = (Instant::now(), Instant::now(), None);
         let mut meter = Meter::new(format!("mooncakectl: pin {name}"));
         loop {
             let PinDetails {
@@ -125,7 +176,7 @@ impl Engines {
             } = api.pin(name).await?;
             let mut coming = pin.pending.iter().chain(&rollout.ahead);
             let verdict = if pin.current.model_ref == *model {
-                self.judge(model, &engines, rollout.reloads_stopped.as_deref())
+                self.judge(&pin.current, pin.nodes, &rollout, &engines)
             } else if !coming.any(|version| version.model_ref == *model) {
                 Verdict::Failed(format!(
                     "it was superseded by {}",
@@ -136,14 +187,20 @@ impl Engines {
             } else {
                 Verdict::Waiting(super::output::progress(&pin))
             };
+            let kind = Some(std::mem::discriminant(&verdict));
+            if std::mem::replace(&mut last_kind, kind) != kind {
+                since = Instant::now();
+            }
             match verdict {
-                Verdict::Loaded => return Ok(()),
-                Verdict::Waiting(status) => {
-                    doubted_since = None;
-                    meter.set_status(status);
+                Verdict::Loaded if pin.unavailable_nodes == 0 => return Ok(()),
+                Verdict::Loaded => {
+                    meter.note(&format!("warning: {} nodes are out of service. Engines on those that are offline are not counted", pin.unavailable_nodes));
+                    return Ok(());
                 }
-                Verdict::Doubtful(_) if doubted_since.get_or_insert_with(Instant::now).elapsed() < GRACE => {}
-                Verdict::Doubtful(why) | Verdict::Failed(why) => {
+                Verdict::Waiting(status) => meter.set_status(status),
+                Verdict::Doubtful(_) if since.elapsed() < GRACE => {}
+                Verdict::Unlinked(_) if since.elapsed() < LINK_GRACE => {}
+                Verdict::Doubtful(why) | Verdict::Unlinked(why) | Verdict::Failed(why) => {
                     let why = format!("{} of pin {name} is not loaded: {why}", label(&versions, model));
                     return Err(Failure::Job(escape(&why).into()));
                 }
@@ -166,12 +223,19 @@ mod tests {
             let group = json!({"status": status, "model_ref": has, "wanted": wanted, "count": 1, "nodes": [node], "name": "e", "detail": "why"});
             serde_json::from_value(group).unwrap()
         };
-        let (model, mut engines) = (serde_json::from_value(version(2)).unwrap(), Engines::default());
+        let failure =
+            json!({"node_id": "c", "job_id": "j", "error": "full", "failed_jobs": 1, "retry_at": ""});
+        let current = json!({"model_ref": version(2), "total_size_bytes": 1, "staged_nodes": 2, "failed_nodes": 1, "jobs": [], "failures": [failure]});
+        let (current, mut engines) = (serde_json::from_value(current).unwrap(), Engines::default());
         let done = group("a", "loaded", 2, 2);
         for (groups, expected) in [
             (vec![], "Doubtful(\"no engine"),
             (
                 vec![done.clone(), group("b", "failed", 0, 1)],
+                "Unlinked(\"an engine on b",
+            ),
+            (
+                vec![done.clone(), group("b", "loading", 1, 2)],
                 "Waiting(\"loaded by 1 of 2",
             ),
             (
@@ -183,8 +247,15 @@ mod tests {
                 "Doubtful(\"1 of 2 engines have disappeared from b",
             ),
             (vec![done.clone(), group("b", "loaded", 2, 2)], "Loaded"),
+            (
+                vec![done.clone(), group("c", "loaded", 1, 1)],
+                "Doubtful(\"node c cannot stage it: full",
+            ),
         ] {
-            let verdict = format!("{:?}", engines.judge(&model, &groups, None));
+            let verdict = format!(
+                "{:?}",
+                engines.judge(&current, 2, &PinRollout::default(), &groups)
+            );
             assert!(verdict.starts_with(expected), "{verdict}");
         }
     }

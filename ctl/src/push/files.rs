@@ -100,6 +100,11 @@ impl Files {
         Self(files)
     }
 
+    /// See [`checkpoint::mistake`].
+    pub(super) fn mistake(&self) -> Option<String> {
+        checkpoint::mistake(&self.0)
+    }
+
     pub(super) fn get(&self, path: &str) -> Option<&LocalFile> {
         self.0.get(path)
     }

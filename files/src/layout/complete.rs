@@ -189,7 +189,9 @@ pub(crate) fn warnings(
             Some(Fault::LfsPointer) => pointers.add(path),
             Some(Fault::WebPage) => pages.add(path),
             Some(Fault::Blank) => shards.add(&format!("{path} (only zeros)")),
-            Some(Fault::Hollow) => weights.add(&format!("the weights in {path}, whose tensors are empty")),
+            Some(Fault::Hollow) => weights.add(&format!(
+                "the weights in {path}, whose tensors are empty or were not gathered"
+            )),
             Some(Fault::Cut(Some(declared))) => cut.add(&format!("{path} ({size} of {declared} bytes)")),
             Some(Fault::Cut(None)) => cut.add(path),
             Some(Fault::Lacks(_)) => {}

@@ -39,7 +39,7 @@ pub(super) enum Header {
     Safetensors {
         tensors: Vec<String>,
         is_mlx: bool,
-        /// It has the placeholders that DeepSpeed's ZeRO-3 leaves for the weights that it has not gathered.
+        /// It has what ZeRO-3 or FSDP leaves in place of weights that it has not gathered.
         is_partitioned: bool,
         numbers: Numbers,
     },
@@ -113,7 +113,11 @@ fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
                 dtype,
                 shape,
             } => {
-                is_partitioned |= shape == [0] && name.ends_with(".weight");
+                let is_flat_embedding = shape.len() == 1
+                    && name.ends_with("embed_tokens.weight")
+                    && matches!(dtype.as_deref(), Some("F32" | "F16" | "BF16"));
+                is_partitioned |= is_flat_embedding
+                    || (shape == [0] && (name.ends_with(".weight") || name.ends_with("_proj")));
                 tensors.push(name);
                 count(
                     &mut numbers,

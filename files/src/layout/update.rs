@@ -29,6 +29,8 @@ pub fn lost_in_update(old: &[(&str, u64)], new: &[(&str, u64)]) -> Option<String
         && !after.has_config
     {
         Some("no config.json at its top")
+    } else if before.is_adapter && after.has_adapter && !after.is_adapter && !after.has_main_weights {
+        Some("no adapter with its adapter_config.json at its top")
     } else if after.has_model {
         (before.has_index && after.has_shards && !after.has_index).then_some("shards without an index")
     } else if after.has_weights {
@@ -57,6 +59,8 @@ struct Forms<'a> {
     /// Those of a whole model, unlike an adapter or the shards of a trainer's ranks.
     has_main_weights: bool,
     has_adapter: bool,
+    /// It has one at the top, with its configuration.
+    is_adapter: bool,
     has_rank_shards: bool,
     /// At the top, where loaders look.
     has_config: bool,
@@ -80,6 +84,8 @@ impl<'a> Forms<'a> {
             has_adapter: paths
                 .clone()
                 .any(|path| split(path).1.starts_with("adapter_model.")),
+            is_adapter: paths.clone().any(|path| path.starts_with("adapter_model."))
+                && paths.clone().any(|path| path == "adapter_config.json"),
             has_rank_shards: paths.clone().any(is_rank_shard),
             has_config: paths.clone().any(|path| CONFIGS.contains(&path)),
             needs_config: paths

@@ -528,6 +528,11 @@ fn an_update_is_compared_with_the_version_before_it() {
         ),
         ("adapter_model.bin", "adapter_model.safetensors", ""),
         (
+            "adapter_model.bin adapter_config.json",
+            "a/adapter_model.bin a/adapter_config.json",
+            "no adapter",
+        ),
+        (
             "model.safetensors",
             "model_world_size_2_rank_0.pt config.json",
             "only the shards",
@@ -561,6 +566,33 @@ fn an_update_is_compared_with_the_version_before_it() {
         assert!(
             lost.starts_with(says) && lost.is_empty() == says.is_empty(),
             "{old} -> {new}: {lost}"
+        );
+    }
+}
+
+#[test]
+fn weights_that_a_trainer_has_not_gathered_are_missing() {
+    for (name, shape, is_whole) in [
+        ("model.embed_tokens.weight", "[0]", false),
+        ("model.embed_tokens.weight", "[4]", false),
+        ("experts.gate_up_proj", "[0]", false),
+        ("q_proj.g_idx", "[0]", true),
+    ] {
+        let tensor =
+            |shape: &str| format!(r#"{{"dtype": "BF16", "shape": {shape}, "data_offsets": [0, 8]}}"#);
+        let header = format!(
+            r#"{{"{name}": {}, "norm.weight": {}}}"#,
+            tensor(shape),
+            tensor("[4]")
+        );
+        let bytes = [&(header.len() as u64).to_le_bytes(), header.as_bytes(), &[1; 8]].concat();
+        let warnings = mooncake_files::check_model([("model.safetensors", bytes.len() as u64)], |_| {
+            Some(bytes.clone())
+        });
+        assert_eq!(
+            warnings.iter().any(mooncake_files::is_incomplete),
+            !is_whole,
+            "{name}: {warnings:?}"
         );
     }
 }

@@ -296,7 +296,13 @@ pub(crate) fn rollout(state: &State, access: &Access, pin: &Pin, view: &PinView)
     let (rollout, mut shown) = (state.rollout(&view.name), PinRollout::default());
     (shown.min_ready, shown.held) = (rollout.terms.min_ready, rollout.terms.hold);
     let reloads = state.reloads(&view.name);
-    (shown.max_reloading, shown.reloads_stopped) = (reloads.limit, reloads.failure.clone());
+    shown.max_reloading = reloads.limit;
+    // After a hand-over, the text can name another team's versions.
+    let sees_all = pin.versions().all(|version| access.sees(&version.content.model));
+    shown.reloads_stopped = reloads
+        .failure
+        .clone()
+        .map(|text| if sees_all { text } else { "an engine".into() });
     let since_ms = rollout.pending_since_ms.unwrap_or(pin.updated_ms);
     shown.pending_since = pin.pending.as_ref().map(|_| rfc3339(since_ms));
     let ahead = pin.pending.as_ref().filter(|_| pin.queued().is_some());

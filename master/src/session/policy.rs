@@ -231,7 +231,7 @@ fn reload_gate(
             .filter(|slot| slot.node == *node)
             .map(|slot| slot.ticket),
     );
-    gate.lagging_count = lagging.iter().filter(|node| !state.is_down(node)).count() as u32;
+    gate.lagging_count = lagging.iter().filter(|node| state.will_catch_up(node)).count() as u32;
     if let Some(rest) = spare_bytes.checked_sub(lagging.iter().map(|node| node.as_str().len()).sum()) {
         *spare_bytes = rest;
         gate.lagging_nodes.extend(lagging.iter().map(ToString::to_string));

@@ -269,6 +269,8 @@ record! {
         default {
             /// The engine has reported that it is loading.
             4 => is_started: bool,
+            /// The engine belongs to another team than the pin, and so counts for nothing.
+            5 => is_foreign: bool,
         }
     }
 }

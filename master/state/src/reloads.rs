@@ -41,6 +41,11 @@ impl State {
         self.data.pins.get(pin).map_or(&DEFAULT, |record| &record.reloads)
     }
 
+    /// Whether a lagging node is expected to get the version. One that is out of service gets none.
+    pub fn will_catch_up(&self, node: &NodeId) -> bool {
+        !(self.is_down(node) || self.is_draining(node) || self.is_cordoned(node))
+    }
+
     /// The pin's nodes that still have only an earlier version. An engine that spans one cannot reload yet.
     pub fn lagging_nodes<'a>(
         &'a self,

@@ -101,6 +101,9 @@ pub struct EngineReport {
     /// Its last reload of `wanted` failed. Unlike the status, this outlasts a crash of the engine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed: bool,
+    /// The name of the token that it reports with. The node sets it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub caller: String,
 }
 
 impl EngineReport {
@@ -115,6 +118,7 @@ impl EngineReport {
             wanted: None,
             ticket: None,
             has_failed: false,
+            caller: String::new(),
         }
     }
 }

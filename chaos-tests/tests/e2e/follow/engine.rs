@@ -82,7 +82,7 @@ impl Engine {
         match route {
             "/update_weights_from_disk" => {
                 self.load(&body["model_path"])?;
-                self.path = self.weights.clone();
+                (self.path, self.label) = (self.weights.clone(), text(&body["weight_version"]));
             }
             "/pause?mode=keep" | "/pause?mode=abort" | "/pause_generation" => self.is_paused = true,
             "/resume" | "/continue_generation" => self.is_paused = false,
@@ -137,7 +137,7 @@ async fn respond(
         return (
             StatusCode::OK,
             Json(
-                json!({"model_path": engine.path, "weight_version": label, "data": cards, "is_paused": engine.is_paused}),
+                json!({"model_path": engine.path, "weight_version": label, "data": cards, "is_paused": engine.is_paused, "is_sleeping": engine.is_paused}),
             ),
         );
     }

@@ -161,11 +161,10 @@ async fn until_loaded_names_the_cause_and_a_stop_can_be_lifted() -> Result<()> {
         .await?;
     engines.mocks.iter().for_each(|mock| mock.lock().breaks_on = None);
     assert!(fleet.ctl("doctor --json").await?.1.contains("reloads_stopped"));
-    fleet.ok("pin update chat --resume-reloads").await?;
-    eventually("both load it", async || {
-        Ok((engines.count(|it| it.weights == next) == 2).then_some(()))
-    })
-    .await?;
+    fleet
+        .ok("pin update chat --resume-reloads --until-loaded")
+        .await?;
+    assert_eq!(engines.count(|it| it.weights == next), 2);
 
     let larger = fleet.checkpoint("larger", &Weights::synthetic(2 * BYTES))?;
     fleet

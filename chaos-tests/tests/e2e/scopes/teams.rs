@@ -179,7 +179,9 @@ async fn a_quota_does_not_count_the_update_that_a_push_replaces() -> Result<()> 
     let a = teams.issue("a --team=a").await?;
     teams.may(&teams.admin, "team quota a 2500KiB").await?;
     for flags in ["--all --keep=1 --watch", "--hold", "--hold", "--hold"] {
-        teams.may(&a, &format!("push {} --pin=chat {flags}", teams.new_weights()?)).await?;
+        teams
+            .may(&a, &format!("push {} --pin=chat {flags}", teams.new_weights()?))
+            .await?;
     }
     let other = format!("push {} --pin=other --all", teams.new_weights()?);
     teams.may_not(&a, &other, "its quota is").await.map(drop)

@@ -10,7 +10,16 @@ const PROTOCOLS: [Protocol; 5] = [
     Protocol::SglangAdapter,
     Protocol::Command,
 ];
-const FAULTS: [FaultKind; 7] = [Down, Ignored, NoRoute, Rejected, Failed, Lost, Occupied];
+const FAULTS: [FaultKind; 8] = [
+    Down,
+    Ignored,
+    NoRoute,
+    Rejected,
+    Failed,
+    Unexplained,
+    Lost,
+    Occupied,
+];
 
 #[derive(Clone, Debug)]
 struct Engine {
@@ -171,16 +180,22 @@ fn any_sequence_of_faults_ends_with_a_known_version_or_out_of_service() {
 
 #[test]
 fn vllm_resumes_only_if_it_fails_alike_without_any_weights() {
-    for (detail, probed, weights) in [
-        ("cannot reload", "cannot reload", Weights::Untouched),
-        ("wrong shape", "no such directory", Weights::Unknown),
-        ("CUDA out of memory", "CUDA out of memory", Weights::Unknown),
+    for (kind, detail, probed, weights) in [
+        (Failed, "cannot reload", "cannot reload", Weights::Untouched),
+        (Failed, "wrong shape", "no such directory", Weights::Unknown),
+        (Unexplained, "500", "500", Weights::Unknown),
+        (
+            Failed,
+            "CUDA out of memory",
+            "CUDA out of memory",
+            Weights::Unknown,
+        ),
     ] {
         let (mut reload, mut last) = (Reload::new(Protocol::Vllm, Weights::Untouched, true), None);
         while let Some(step) = reload.next() {
             reload.advance(match step {
-                Step::Load(_) => Err(Fault::new(Failed, detail)),
-                Step::Probe => Err(Fault::new(Failed, probed)),
+                Step::Load(_) => Err(Fault::new(kind, detail)),
+                Step::Probe => Err(Fault::new(kind, probed)),
                 _ => Ok(()),
             });
             last = Some(step);

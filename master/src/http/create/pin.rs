@@ -117,6 +117,13 @@ impl ResolvedPin {
         match (request.source, request.manifest, staged) {
             (Some(_), Some(_), _) => return invalid("give either a source or a manifest"),
             (_, _, Some(staged)) => {
+                let state = ctx.consensus.state().state;
+                let mut others = state
+                    .pins_of(&staged.model)
+                    .filter(|(name, _)| access.sees_pin(&state, name));
+                pin.step = pin
+                    .step
+                    .or(others.find_map(|(name, _)| state.pin_step(name, &staged.model)));
                 let (mut parsed, files) = staged.parse(ctx, placeholder(), staged.name.clone()).await?;
                 parsed.authorize(ctx, access).await?;
                 parsed.decide_name(ctx, true).await?;

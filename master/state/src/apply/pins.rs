@@ -64,7 +64,13 @@ impl Apply<'_> {
             None => PinRecord::new(pin),
         };
         record.owner = change.owner.clone().or(record.owner);
-        record.order = record.order.max(change.began.unwrap_or(0).min(self.index));
+        // A file that is applied for its settings repeats its source. A push of the same version still takes its place.
+        let is_repeated = old
+            .as_ref()
+            .is_some_and(|old| old.pin.latest().content.model == record.pin.latest().content.model);
+        if let Some(began) = change.began.filter(|_| !is_repeated || change.unless_superseded) {
+            record.order = record.order.max(began.min(self.index));
+        }
         record.reloads.limit = change.max_reloading.unwrap_or(record.reloads.limit);
         if change.resume_reloads || !record.reloads.limit.is_limited() {
             record.reloads.resume();
@@ -116,11 +122,15 @@ impl Apply<'_> {
 
     pub(super) fn switch_pin(&mut self, name: &str, generation: u64, model: &ModelRef) -> Result<(), Reply> {
         let mut record = self.state.pin_at(name, generation)?.clone();
+        // The planner switches to the pending version, or to the current one in order to drop a fallback.
         let is_rollback = record
             .pin
             .pending
             .as_ref()
-            .is_none_or(|pending| pending.content.model != *model);
+            .unwrap_or(&record.pin.current)
+            .content
+            .model
+            != *model;
         if is_rollback && self.state.has_reloads() {
             record.order = self.index;
         }
