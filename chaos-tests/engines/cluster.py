@@ -56,7 +56,7 @@ class Cluster:
 
     def wait_until_ready(self) -> None:
         deadline = time.monotonic() + 60
-        while self.ctl("nodes", "--json", check=False).count('"up"') < len(self.hubs):
+        while self.ctl("nodes", "--json", check=False).count('"status": "up"') < len(self.hubs):
             assert time.monotonic() < deadline, "the nodes did not come up"
             time.sleep(0.2)
         if self.secure:

@@ -73,7 +73,7 @@ class Site(Cluster):
                 "--transport=tcp",
             ]
             self.start("mooncake_client", f"n{node}", *flags, *own, *self.tls("node"))
-        until("the nodes", lambda: self.ctl("nodes", "--json", check=False).count('"up"') == len(self.nodes))
+        until("the nodes", lambda: self.ctl("nodes", "--json", check=False).count('"status": "up"') == len(self.nodes))
         until("teams", lambda: json.loads(self.ctl("cluster", "status", "--json"))["cluster_version"] >= 11)
         self.token = self.ctl("token", "create", "trainer", "--role=operate", "--team=lab").strip()
         shutil.copy(self.pki / "ca.crt", self.home)

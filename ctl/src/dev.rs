@@ -161,9 +161,20 @@ async fn serve(
             endpoints[0],
             escape(&cluster_file.to_string_lossy())
         );
+        // `wait` and `follow` look for a node at its usual port.
+        let node = processes
+            .iter()
+            .map(|process| &process.spec)
+            .find(|spec| spec.role == "client" && args.port_offset > 0);
+        let root = node.map_or(String::new(), |node| {
+            format!(
+                " MOONCAKE_ROOT='{}'",
+                escape(&node.data_dir.replace('\'', r"'\''"))
+            )
+        });
         eprintln!(
             "\nThe cluster is up, without TLS or tokens. Ctrl-C stops it. In another terminal, try:\n  \
-             export MOONCAKE_ENDPOINTS={}\n  mooncakectl pin create demo hf://distilbert/distilgpt2 --weights auto --all --watch",
+             export MOONCAKE_ENDPOINTS={}{root}\n  mooncakectl pin create demo hf://distilbert/distilgpt2 --weights auto --all --watch",
             endpoints.join(",")
         );
     }

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-/// The release and its commit, such as `0.3.0+1a2b3c4`.
+/// The release and its commit, such as `0.4.0+1a2b3c4`.
 #[cfg(not(debug_assertions))]
 pub const VERSION: &str = crate::build_version!();
 /// The release. Debug builds omit the commit here, so that a commit rebuilds no library: see [`version`].

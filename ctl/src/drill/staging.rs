@@ -38,7 +38,7 @@ impl<'a> Staging<'a> {
         self.push()
             .await
             .map_err(|error| match error.is(ProblemCode::NoMatchingNodes) {
-                true => "no node accepts pushes".into(),
+                true => "no node accepts pushes (--allow-source push://)".into(),
                 false => format!("a push fails even without a fault: {error}"),
             })
     }

@@ -18,7 +18,7 @@ pub(super) enum Protocol {
     Sglang,
     /// Replaces an adapter in one call.
     VllmAdapter,
-    /// Must unload an adapter first. A request for it then loads the old one again.
+    /// Must unload an adapter first, while it is paused, or a request would load the old one again.
     SglangAdapter,
     /// `--exec`.
     Command,
@@ -132,8 +132,7 @@ impl Reload {
             initial: weights,
             weights,
             next: Some(match protocol {
-                Protocol::Vllm => Step::Pause,
-                Protocol::SglangAdapter => Step::Unload(Target::New),
+                Protocol::Vllm | Protocol::SglangAdapter => Step::Pause,
                 _ => Step::Load(Target::New),
             }),
             is_paused: is_disabled,

@@ -187,6 +187,11 @@ impl Server {
         }
     }
 
+    /// `None` if it does not respond.
+    async fn has_adapter(&self) -> Option<bool> {
+        Some(self.observe().await.ok()?.path.is_some())
+    }
+
     /// Whether `/v1/models` has this name.
     pub(super) async fn lists(&self, name: &str) -> bool {
         self.models()
@@ -258,11 +263,13 @@ impl Server {
             Step::Pause if self.is_vllm => self.post("pause?mode=keep", json!({})).await,
             // In this mode, vLLM refuses requests instead of keeping them waiting.
             Step::Disable if self.is_vllm => self.post("pause?mode=abort", json!({})).await,
+            // Pausing aborts every running request, and without an adapter there is nothing to replace.
+            Step::Pause | Step::Unload(_) if self.has_adapter().await == Some(false) => Ok(()),
             Step::Pause | Step::Disable => self.post("pause_generation", json!({"mode": "abort"})).await,
             Step::Resume => self.resume().await,
             Step::Mark => set_label(format!("{MARK} {previous_label}")).await,
             Step::Label(target) => set_label(describe(target).1).await,
-            Step::Unload(_) if self.observe().await.is_ok_and(|seen| seen.path.is_none()) => Ok(()),
+
             Step::Unload(_) => {
                 self.post("unload_lora_adapter", json!({"lora_name": self.lora}))
                     .await
@@ -270,6 +277,15 @@ impl Server {
             Step::Probe => {
                 self.load(&load.new.path.join(".no-weights").to_string_lossy(), UNLABELED)
                     .await
+            }
+            // SGLang would refuse the name only after it has loaded the adapter, and never free that.
+            Step::Load(_)
+                if self.protocol() == Protocol::SglangAdapter && self.has_adapter().await == Some(true) =>
+            {
+                Err(Fault::new(
+                    FaultKind::Occupied,
+                    "the engine keeps loading the old adapter",
+                ))
             }
             Step::Load(target) => {
                 let (path, label) = describe(target);
@@ -343,7 +359,7 @@ impl Server {
         }
         if self.protocol() == Protocol::SglangAdapter
             && fault.kind == FaultKind::Rejected
-            && self.observe().await.is_ok_and(|seen| seen.path.is_some())
+            && self.has_adapter().await == Some(true)
         {
             fault.kind = FaultKind::Occupied;
         }

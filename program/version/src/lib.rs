@@ -30,7 +30,7 @@ fn commit(inputs: &mut String) -> Option<String> {
     git(&["rev-parse", "--short=7", "HEAD"])
 }
 
-/// The release and its commit, such as `0.3.0+1a2b3c4`. `MOONCAKE_COMMIT` names the commit where git cannot.
+/// The release and its commit, such as `0.4.0+1a2b3c4`. `MOONCAKE_COMMIT` names the commit where git cannot.
 #[proc_macro]
 pub fn build_version(_: TokenStream) -> TokenStream {
     // Cargo watches the variables and files that the expansion reads. scripts/env.sh sets the second variable.
