@@ -433,7 +433,7 @@ test("the page leads with the health of pins, folds retries and promotes a held 
 test("a pin's details show what its engines have loaded", async (t) => {
   const cluster = await new Cluster().start(t, { masters: 1 });
   await cluster.addNode();
-  await cluster.ctl("pin", "create", "chat", cluster.source("only", 1), "--all", "--watch");
+  await cluster.ctl("pin", "create", "chat", cluster.source("only", 1), "--all", "--step=73", "--watch");
   const node = `--node=http://${cluster.nodes[0].http}`;
   cluster.spawn(binary("mooncakectl"), ["follow", "chat", node, "--exec=true"]);
   cluster.spawn(binary("mooncakectl"), ["follow", "chat", node, "--exec=false", `--name=${MARKUP}`]);
@@ -441,6 +441,8 @@ test("a pin's details show what its engines have loaded", async (t) => {
   const engines = dialog.getByRole("region", { name: "Engines" });
   await see(rowOf(engines, "only"), "loaded");
   await see(rowOf(engines, "the command failed"), "<img");
+  await see(dialog, "1 engine could not load the version");
+  await see(dialog, "step 73");
   await inspect(page, "engines");
   assert.deepEqual(faults, []);
 });

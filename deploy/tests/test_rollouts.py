@@ -261,6 +261,10 @@ def test_a_sidecar_follows_its_pin_and_a_pod_can_push(platform: Platform) -> Non
 
     platform.until("the first version", lambda: has_loaded(first))
     second, source = platform.model("v2")
+    # This sidecar cannot reach its node, so it gets no turn under a limit.
+    platform.pin("chat", source, maxReloading=1)
+    platform.until("the wait", lambda: "for its turn" in run("kubectl", "logs", "-n", TEAM, "engine"))
+    assert has_loaded(first)
     platform.pin("chat", source)
     platform.until("the second version", lambda: has_loaded(second))
     count = "find /model -name config.json | wc -l"

@@ -50,7 +50,8 @@ function versionLink(pin, model) {
  * @param {HTMLElement} version
  * @param {number | undefined} step
  */
-const withStep = (version, step) => (step === undefined ? version : h("span", {}, version, h("small", {}, ` step ${step}`)));
+const withStep = (version, step) =>
+  step === undefined ? version : h("span", {}, version, h("small", {}, ` step ${step}`));
 
 /**
  * @param {PinDetails} pin
@@ -80,7 +81,8 @@ export function pinList({ pins }) {
   if (pins.length === 0) return empty("No pins yet. A pin keeps a model on a pool as nodes come and go.");
   const order = ["failing", "waiting_for_nodes", "staging", "ready"];
   /** @param {PinDetails} pin */
-  const rank = (pin) => (pin.failed_engines || pin.reloads_stopped ? 0 : order.indexOf(pin.status)) - (pin.pending ? 0.5 : 0);
+  const rank = (pin) =>
+    (pin.failed_engines || pin.reloads_stopped ? 0 : order.indexOf(pin.status)) - (pin.pending ? 0.5 : 0);
   const sorted = pins.toSorted((a, b) => rank(a) - rank(b));
   return pagedTable("pins", 10, ["Pin", "Status", "Model", "Targets", "Staged", actionsHeading()], sorted, (pin) => {
     const { current, pending } = pin;

@@ -14,7 +14,7 @@ const MASTER: &[&str] = &[
     "audit caller",
     "proposals",
     "placement",
-    "intake pin_metrics pin_watch",
+    "intake pin_metrics pin_watch reloads",
     "session",
     "reconciler",
     "http",

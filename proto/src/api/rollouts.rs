@@ -135,7 +135,7 @@ pub struct PinRollout {
     pub in_use: Vec<VersionUse>,
 }
 
-/// The position in the log at which an update began, for [`super::PinRequest::began`].
+/// The position in the log at which an update began, for the `began` of the request that makes it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct UpdateBegun {

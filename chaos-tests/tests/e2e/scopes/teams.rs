@@ -174,6 +174,47 @@ async fn a_team_keeps_its_pins_and_jobs_across_rotation_until_an_admin_hands_the
 }
 
 #[tokio::test]
+async fn only_a_teams_own_engines_stop_its_reloads() -> Result<()> {
+    let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
+    let (a, b) = (
+        teams.issue("a --team=a").await?,
+        teams.issue("b --team=b --shared-models=a/*").await?,
+    );
+    teams
+        .may(
+            &a,
+            &format!(
+                "push {} --pin=chat --all --max-reloading=1 --watch",
+                teams.new_weights()?
+            ),
+        )
+        .await?;
+    let cluster = &teams.fleet.cluster;
+    let mut followers = Vec::new();
+    for (count, token, is_stopped) in [(1, b, false), (2, a, true)] {
+        let file = cluster.dir().join(format!("token-{count}"));
+        fs::write(&file, token)?;
+        let ca = cluster.security().context("TLS")?.ca_file();
+        let (file, ca, node) = (file.display(), ca.display(), &cluster.client_endpoints[0]);
+        let line = format!("follow chat --exec=false --token-file={file} --ca-file={ca} --node-url={node}");
+        followers.push(
+            teams
+                .fleet
+                .background(&format!("follow-{count}"), &Vec::from_iter(line.split(' ')))?,
+        );
+        crate::bed::eventually("the engine has failed", async || {
+            let pin = teams.fleet.json("pin get chat").await?;
+            Ok(
+                (pin["failed_engines"] == count && pin["reloads_stopped"].is_string() == is_stopped)
+                    .then_some(()),
+            )
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_quota_does_not_count_the_update_that_a_push_replaces() -> Result<()> {
     let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
     let a = teams.issue("a --team=a").await?;
