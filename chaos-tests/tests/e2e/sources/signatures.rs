@@ -390,7 +390,7 @@ async fn pull_through_serves_only_signed_repositories() -> Result<()> {
 async fn no_job_or_link_takes_an_unsigned_copy_from_before_the_key() -> Result<()> {
     let (signer, models) = (Signer::new().await?, tempfile::tempdir()?);
     let good = signer.model(models.path(), "good", "release").await?;
-    let files = directory(&[("w.bin", &noise(1 << 20))])?;
+    let files = directory(&[("config.json", b"{}"), ("w.bin", &noise(1 << 20))])?;
     let unsigned = copy(files.path(), &models.path().join("unsigned")).await?;
     let mut cluster = cluster(&[&models.path().display().to_string()], &[]).await?;
     let (node, pins) = (cluster.nodes[0].clone(), cluster.roots[0].join("pins"));

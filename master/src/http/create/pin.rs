@@ -270,20 +270,17 @@ impl ResolvedPin {
             return Ok(());
         };
         let known = state.pin(&self.name).and_then(|pin| pin.version(&content.model));
-        match self
-            .warnings
-            .iter()
-            .find(|warning| mooncake_files::is_incomplete(warning))
-        {
-            Some(warning) if known.is_none_or(|known| known.content.manifest != content.manifest) => {
-                let detail = format!(
-                    "{} is incomplete: {}. To pin it anyway, set allow_incomplete (--allow-incomplete, or a Pin's allowIncomplete)",
-                    content.model, warning.detail
-                );
-                Err(ApiError::invalid("/source", detail))
-            }
-            _ => Ok(()),
+        let faults = self.warnings.iter().filter(|w| mooncake_files::is_incomplete(w));
+        let faults = Vec::from_iter(faults.map(|warning| warning.detail.as_str()));
+        if faults.is_empty() || known.is_some_and(|known| known.content.manifest == content.manifest) {
+            return Ok(());
         }
+        let detail = format!(
+            "{} is incomplete: {}. To pin it anyway, set allow_incomplete (--allow-incomplete, or a Pin's allowIncomplete)",
+            content.model,
+            faults.join("; ")
+        );
+        Err(ApiError::invalid("/source", detail))
     }
 
     /// Commits the manifest and source list that `content` refers to.
