@@ -13,12 +13,14 @@ pub fn cell(content: impl Display) -> Cell {
 
 pub struct Table {
     header: &'static [&'static str],
+    optional: &'static [&'static str],
     rows: Vec<Vec<Cell>>,
 }
 
 pub fn table(header: &'static [&'static str]) -> Table {
     Table {
         header,
+        optional: &[],
         rows: Vec::new(),
     }
 }
@@ -30,6 +32,11 @@ pub fn render(table: Table) -> String {
 }
 
 impl Table {
+    /// Shows these columns only if a row has a value in them.
+    pub fn optional(self, optional: &'static [&'static str]) -> Self {
+        Self { optional, ..self }
+    }
+
     pub fn add_row(&mut self, row: Vec<Cell>) {
         self.rows.push(row);
     }
@@ -41,6 +48,7 @@ impl Table {
         let widths = self.layout(&columns).column_max_content_widths();
         let gap = usize::from(GAP);
         let is_empty = |column: usize| self.rows.iter().all(|row| row[column].content() == "-");
+        columns.retain(|&c| !(self.optional.contains(&self.header[c]) && is_empty(c)));
         while columns
             .iter()
             .map(|&c| usize::from(widths[c]) + gap)
@@ -91,6 +99,15 @@ impl Table {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_optional_column_appears_with_its_first_value() {
+        let mut pins = table(&["NAME", "STEP", "ERROR"]).optional(&["STEP"]);
+        pins.add_row(["a", "-", "-"].map(cell).into());
+        assert!(!pins.fit(80).contains("STEP") && pins.fit(80).contains("ERROR"));
+        pins.add_row(["b", "7", "-"].map(cell).into());
+        assert!(pins.fit(80).contains("STEP"));
+    }
 
     #[test]
     fn empty_columns_go_before_any_value_moves() {

@@ -65,7 +65,7 @@ pub fn history(history: &PinHistory) -> String {
     if history.events.is_empty() {
         return "no recorded changes".into();
     }
-    let mut rows = table(&["TIME", "ACTION", "BY", "MODEL", "STEP"]);
+    let mut rows = table(&["TIME", "ACTION", "BY", "MODEL", "STEP"]).optional(&["STEP"]);
     for event in &history.events {
         let by = event.by.as_deref().unwrap_or("-");
         rows.add_row(vec![
@@ -90,7 +90,8 @@ pub fn list(list: &PinPage) -> String {
     let mut rows = table(&[
         "NAME", "STATUS", "STAGED", "TARGETS", "CURRENT", "STEP", "PENDING", "PROGRESS", "ENGINES", "ERROR",
         "WAITING",
-    ]);
+    ])
+    .optional(&["STEP", "ENGINES"]);
     for PinDetails {
         pin,
         versions: origins,
@@ -248,7 +249,7 @@ fn engines(group: &EngineGroup, origins: &[VersionOrigin]) -> String {
 }
 
 pub fn details(pin: &PinView, origins: &[VersionOrigin]) -> String {
-    let mut rows = table(&["VERSION", "MODEL", "STEP", "SIZE", "STAGED", "JOBS"]);
+    let mut rows = table(&["VERSION", "MODEL", "STEP", "SIZE", "STAGED", "JOBS"]).optional(&["STEP"]);
     let mut errors = String::new();
     for (role, version) in versions(pin) {
         rows.add_row(vec![
