@@ -88,6 +88,7 @@ def pins_and_tokens() -> None:
         call("post", f"{API}/{collection}", body=body)
         call("delete", f"{API}/{collection}/{{name}}")
         call("post", f"{API}/{collection}", body=body)
+    call("post", API + "/pins/{name}/begin", until=lambda begun: begun["began"])
     call("post", API + "/pins/{name}/rollback", body={"to": MODEL})
     call("post", API + "/pins/{name}/use", body={"versions": []})
     call("get", API + "/pins/{name}/history", until=lambda history: history["events"])
