@@ -42,11 +42,12 @@ describe() {
     mv "$CARGO_TARGET_DIR"/doc/mooncake_*.json "$2"
 }
 
-baseline=$work/api-${releases[-1]}-$(rustc --version | cut -d ' ' -f 2)
+baseline=$work/api-${releases[-1]}-$(rustc --version | cat - scripts/test-compat.sh | cksum | cut -d ' ' -f 1)
 if [ ! -e "$baseline/mooncake_proto.json" ]; then
     git archive "${releases[-1]}" | unpack release
-    # The checker cannot follow a re-export from another crate, and this module is now one.
+    # The checker cannot follow a re-export from another crate, and these items are now such.
     sed -i 's/^pub mod authority;/#[doc(hidden)] &/' "$work/release/ctl/src/lib.rs"
+    sed -i 's/^pub fn bytes(/#[doc(hidden)] &/' "$work/release/ctl/src/output.rs"
     describe "$work/release" "$baseline"
 fi
 describe . "$work/api"
