@@ -1,15 +1,14 @@
 //! The directories that the `Trainer` of `transformers` writes.
 
-use crate::output::note;
+use crate::{output::note, safetensors};
 use mooncake_files::LocalFile;
 use mooncake_program::input;
 use mooncake_proto::text::cut;
-use serde::de::IgnoredAny;
-use std::{collections::BTreeMap, fs::File, io::Read, path::Path};
+use std::{collections::BTreeMap, path::Path};
 
 /// It is in every checkpoint.
 const STATE_FILE: &str = "trainer_state.json";
-/// Of a document or a header. The state holds the whole log of the training.
+/// Of a document. The state holds the whole log of the training.
 const MAX_BYTES: u64 = 256 << 20;
 const PREFIX: &str = "checkpoint-";
 /// As it is uploaded to the hub.
@@ -80,12 +79,7 @@ pub(crate) fn mistake(files: &BTreeMap<String, LocalFile>) -> Option<String> {
         ))
     };
     let wrapped = |file: &LocalFile| {
-        let (mut open, mut length) = (File::open(&file.real).ok()?, [0; 8]);
-        open.read_exact(&mut length).ok()?;
-        let header = std::io::BufReader::new(open.take(u64::from_le_bytes(length).min(MAX_BYTES)));
-        let mut names = serde_json::from_reader::<_, BTreeMap<String, IgnoredAny>>(header)
-            .ok()?
-            .into_keys();
+        let mut names = safetensors::header(&file.real).ok()?.into_keys();
         let name = names.find(|name| WRAPPERS.iter().any(|wrapper| name.contains(wrapper)))?;
         Some(format!(
             "the tensor {} has a wrapper in its name. Save the unwrapped model",

@@ -33,6 +33,7 @@ mod nodes;
 pub mod output;
 mod pins;
 mod push;
+mod safetensors;
 mod signature;
 mod teams;
 mod tokens;

@@ -60,11 +60,6 @@ impl Engine {
         self.server().map_or(Protocol::Command, Server::protocol)
     }
 
-    /// Whether it only replaces the values of the tensors that it has.
-    pub(super) fn reloads_in_place(&self) -> bool {
-        matches!(self.protocol(), Protocol::Vllm | Protocol::Sglang)
-    }
-
     /// Runs a reload to its end.
     pub(super) async fn reload(&self, load: &Load<'_>, weights: Weights, can_restore: bool) -> Reload {
         let mut reload = Reload::new(self.protocol(), weights, can_restore);

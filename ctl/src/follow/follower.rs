@@ -138,7 +138,7 @@ impl<'a> Follower<'a> {
         if status.0 != EngineStatus::Unreachable && std::mem::take(&mut self.loaded.needs_recovery) {
             self.recover(store).await;
         }
-        if self.loaded.is_unknown && self.engine.reloads_in_place() && status.0 != EngineStatus::Unreachable {
+        if self.is_out_of_service() && status.0 != EngineStatus::Unreachable {
             let why = format!(
                 "the engine is out of service, because its weights may be a mixture. Restart it. Cause: {}",
                 status.1
@@ -188,6 +188,10 @@ impl<'a> Follower<'a> {
             .setback
             .take_if(|((status, _), _)| *status == EngineStatus::NeedsRestart);
         Ok(())
+    }
+
+    fn is_out_of_service(&self) -> bool {
+        self.loaded.is_unknown && self.engine.protocol().reloads_in_place()
     }
 
     fn lose_sight(&mut self, fault: &Fault, wanted: Option<Version>) {
@@ -251,7 +255,7 @@ impl<'a> Follower<'a> {
         }
         let difference = self.loaded.difference(&mut profile, ignored).await;
         match settings.obstacle(ignored).or(difference.clone()) {
-            Some(why) if self.engine.reloads_in_place() => Err((EngineStatus::NeedsRestart, why)),
+            Some(why) if self.engine.protocol().reloads_in_place() => Err((EngineStatus::NeedsRestart, why)),
             _ => Ok(Plan {
                 profile,
                 difference,
@@ -265,10 +269,7 @@ impl<'a> Follower<'a> {
         let is_on_one_node = self.engine.server().is_none() || plan.settings.nodes == Some(1);
         let missing = gate::missing_nodes(&self.gate, &self.args.spans, is_on_one_node);
         // An engine that is out of service has nothing to lose.
-        if missing.is_some()
-            || !self.gate.is_limited
-            || (self.loaded.is_unknown && self.engine.reloads_in_place())
-        {
+        if missing.is_some() || !self.gate.is_limited || self.is_out_of_service() {
             self.report.ticket = None;
             return missing;
         }
@@ -307,7 +308,7 @@ impl<'a> Follower<'a> {
         let (Some(fault), restore_fault) = reload.faults() else {
             self.loaded.profile = Some(plan.profile);
             if let Some((server, name)) = self.engine.server().zip(plan.settings.served_name)
-                && self.engine.reloads_in_place()
+                && self.engine.protocol().reloads_in_place()
                 && !server.lists(&name).await
             {
                 self.loaded.warning = format!(

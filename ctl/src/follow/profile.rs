@@ -2,9 +2,9 @@
 //!
 //! Files are compared by their meaning, because a trainer writes them again in its own way.
 
+use crate::safetensors::{Tensor, header};
 use mooncake_files::{Filter, is_incomplete, walk};
 use mooncake_proto::{digest::Digest, text::cut};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,7 @@ use std::{
     path::Path,
 };
 
-/// Of a header or a document.
+/// Of a document.
 const MAX_BYTES: u64 = 128 << 20;
 /// Settings that say how a model was saved or trained. Engines take types from the tensors' side of the comparison.
 const IGNORED_SETTINGS: &str = "transformers_version transformers.js_config _name_or_path _attn_implementation_autoset \
@@ -68,13 +68,6 @@ pub(super) struct Profile {
     end_tokens: BTreeSet<u64>,
     /// The digest of each part that the version has.
     tokenizer: BTreeMap<&'static str, Digest>,
-}
-
-#[derive(Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-struct Tensor {
-    dtype: String,
-    shape: Vec<u64>,
 }
 
 impl Profile {
@@ -299,19 +292,6 @@ fn differences<'a, K: Ord, V: PartialEq>(
     let keys = BTreeSet::from_iter(old.keys().chain(new.keys())).into_iter();
     keys.map(|key| (key, old.get(key), new.get(key)))
         .filter(|(_, old, new)| old != new)
-}
-
-fn header(path: &Path) -> io::Result<BTreeMap<String, Tensor>> {
-    let (mut file, mut length, mut json) = (File::open(path)?, [0; 8], Vec::new());
-    file.read_exact(&mut length)?;
-    file.take(u64::from_le_bytes(length).min(MAX_BYTES))
-        .read_to_end(&mut json)?;
-    let mut entries: BTreeMap<String, Value> = serde_json::from_slice(&json)?;
-    entries.remove("__metadata__");
-    entries
-        .into_iter()
-        .map(|(name, entry)| Ok((name, serde_json::from_value(entry)?)))
-        .collect()
 }
 
 /// Python also writes `NaN` and `Infinity`, which become what transformers 5 writes for them. A file that is no JSON

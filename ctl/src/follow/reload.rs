@@ -24,6 +24,13 @@ pub(super) enum Protocol {
     Command,
 }
 
+impl Protocol {
+    /// Whether the engine only replaces the values of the tensors that it has.
+    pub(super) fn reloads_in_place(self) -> bool {
+        matches!(self, Self::Vllm | Self::Sglang)
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
     New,
@@ -124,8 +131,7 @@ pub(super) struct Reload {
 impl Reload {
     /// `weights` is `Unknown` if an earlier reload has left them so.
     pub(super) fn new(protocol: Protocol, weights: Weights, can_restore: bool) -> Self {
-        let is_disabled =
-            weights == Weights::Unknown && matches!(protocol, Protocol::Vllm | Protocol::Sglang);
+        let is_disabled = weights == Weights::Unknown && protocol.reloads_in_place();
         Self {
             protocol,
             can_restore,
@@ -283,12 +289,12 @@ impl Reload {
     /// The next step towards the end, once nothing more is to be loaded.
     fn settle(&mut self) -> Option<Step> {
         self.tries = 0;
-        let holding = match (self.weights, self.protocol) {
-            (Weights::Unknown, Protocol::Vllm | Protocol::Sglang) => {
+        let holding = match self.weights {
+            Weights::Unknown if self.protocol.reloads_in_place() => {
                 self.is_disabled = true;
                 return Some(if self.is_marked { Step::Disable } else { Step::Mark });
             }
-            (Weights::Changed, _) => Target::New,
+            Weights::Changed => Target::New,
             // Without its adapter, an engine still serves everything else.
             _ => Target::Previous,
         };
