@@ -211,6 +211,18 @@ fn judge(
     own_list: &[pb::Node],
     probes: &[Probe<'_>],
 ) -> Result<Judgement, BootstrapError> {
+    // This comes first, because --initial-cluster is often out of date by the time that a disk is lost.
+    for answer in probes.iter().filter_map(|(_, _, answer)| answer.as_ref().ok()) {
+        if let Some(known) = member(answer, me.node_id).filter(|known| known.disk_id != me.disk_id) {
+            return Err(BootstrapError::Wiped {
+                id: me.node_id,
+                known: known.disk_id.clone(),
+                found: me.disk_id.clone(),
+                by: answer.node_id,
+                by_disk: answer.disk_id.clone(),
+            });
+        }
+    }
     let mut nodes = BTreeMap::new();
     if let Some(own) = members.get(&me.node_id) {
         nodes.insert(me.node_id, node(own, &me.disk_id));
@@ -232,34 +244,16 @@ fn judge(
             });
         }
         if answer.initialised {
-            let known = answer
-                .membership
-                .iter()
-                .flat_map(|m| &m.nodes)
-                .find(|node| node.id == me.node_id);
-            match known {
-                Some(known) if known.disk_id == me.disk_id => {
-                    waiting.push(format!(
-                        "the log from the cluster that master {id} belongs to already"
-                    ));
-                    continue;
-                }
-                Some(known) => {
-                    return Err(BootstrapError::Wiped {
-                        id: me.node_id,
-                        known: known.disk_id.clone(),
-                        found: me.disk_id.clone(),
-                        by: *id,
-                        by_disk: answer.disk_id.clone(),
-                    });
-                }
-                None => {
-                    return Err(BootstrapError::NotAMember {
-                        id: me.node_id,
-                        by: *id,
-                    });
-                }
+            if member(answer, me.node_id).is_none() {
+                return Err(BootstrapError::NotAMember {
+                    id: me.node_id,
+                    by: *id,
+                });
             }
+            waiting.push(format!(
+                "the log from the cluster that master {id} belongs to already"
+            ));
+            continue;
         }
         if !answer.bootstrapping {
             waiting.push(format!(
@@ -280,6 +274,12 @@ fn judge(
         true => Judgement::Ready(nodes),
         false => Judgement::Wait(waiting.join("; ")),
     })
+}
+
+/// Master `id` as the answering master's cluster knows it.
+fn member(answer: &pb::ProbeResponse, id: NodeId) -> Option<&pb::Node> {
+    let membership = answer.membership.as_ref().filter(|_| answer.initialised)?;
+    membership.nodes.iter().find(|node| node.id == id)
 }
 
 fn node(address: &MemberAddress, disk_id: &str) -> Node {
@@ -387,6 +387,21 @@ mod tests {
         assert!(wait([Ok(other_list), Ok(pristine(3))]).contains("another --initial-cluster"));
         let known = initialised(3, &[(1, "d1"), (2, "d2"), (3, "d3")]);
         assert!(wait([Ok(pristine(2)), Ok(known)]).contains("the log"));
+    }
+
+    #[test]
+    fn a_wiped_disk_is_named_although_another_master_has_been_replaced() {
+        let disks = [(1, "old"), (3, "d3"), (4, "d4")];
+        for (answers, teller) in [
+            ([Ok(initialised(4, &disks)), Err("down".into())], 4),
+            ([Ok(pristine(4)), Ok(initialised(3, &disks))], 3),
+        ] {
+            let refused = judged(answers);
+            assert!(
+                matches!(refused, Err(BootstrapError::Wiped { by, .. }) if by == teller),
+                "{refused:?}"
+            );
+        }
     }
 
     #[test]
