@@ -8,7 +8,10 @@ use mooncake_chaos::{
     model::{journaled_blocks, staging_folders},
 };
 use serde_json::Value;
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 /// Long enough for any job of these tests on a busy 2-core machine; a hang fails, it does not wait for ever.
 pub(crate) const JOB: Duration = Duration::from_secs(300);
@@ -165,19 +168,22 @@ impl Bed {
         Ok(())
     }
 
-    /// No byte that came with an unbroken request was asked for again.
-    pub(crate) fn assert_no_request_twice(&self) {
+    /// Each interrupted request was resumed at its last whole block. The source cannot tell whether a node has read the
+    /// last block that it sent, so a request also counts as interrupted if another one ends where it does.
+    pub(crate) fn assert_interrupted_requests_cost_a_block_each(&self) {
+        let mut interrupted = self.source.broken_requests();
         for (path, ranges) in self.source.whole_requests() {
-            assert!(most_covered(&ranges) <= 1, "{path}: {ranges:?}");
+            let ends = BTreeSet::from_iter(ranges.iter().map(|(_, end)| end));
+            interrupted += (ranges.len() - ends.len()) as u64;
+            let without_last_block =
+                |&(start, end): &(u64, u64)| (start, end.saturating_sub(BLOCK_BYTES).max(start));
+            let read = Vec::from_iter(ranges.iter().map(without_last_block));
+            assert!(most_covered(&read) <= 1, "{path}: {ranges:?}");
         }
-    }
-
-    /// Each request that was broken off cost at most the block that its client was in the middle of.
-    pub(crate) fn assert_broken_requests_cost_a_block_each(&self) {
-        let (again, broken) = (self.source.bytes_served_again(), self.source.broken_requests());
+        let again = self.source.bytes_served_again();
         assert!(
-            again <= broken * BLOCK_BYTES,
-            "{again} bytes were served again, and {broken} requests were broken off"
+            again <= interrupted * BLOCK_BYTES,
+            "{again} bytes were served again, and {interrupted} requests were interrupted"
         );
     }
 
