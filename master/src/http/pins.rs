@@ -307,17 +307,7 @@ async fn put(
                 state.pin_request(name, &content.model) != Some((&naming.name, &change.options))
             });
         let (outcome, generation) = match state.pin(name) {
-            Some(pin)
-                if !change.retry
-                    && pin.is_unchanged_by(settings, content.as_ref())
-                    && request
-                        .keep_last_copy
-                        .is_none_or(|keep| keep == state.keeps_last_copy(name))
-                    && change
-                        .max_reloading
-                        .is_none_or(|limit| limit == state.reloads(name).limit)
-                    && state.has_terms(name, terms) =>
-            {
+            Some(pin) if state.is_pin_unchanged_by(change) => {
                 let has_new_step = content
                     .as_ref()
                     .zip(change.step)

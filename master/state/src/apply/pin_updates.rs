@@ -1,6 +1,6 @@
 //! Computes the versions that a pin has after an update or a switch.
 
-use crate::{MAX_PINS, Pin, PinContent, PinSettings, PinTerms, PinVersion, Reply, State};
+use crate::{MAX_PINS, Pin, PinContent, PinSettings, PinTerms, PinVersion, Reply, State, log::PinChange};
 use mooncake_proto::ids::ModelRef;
 use std::collections::BTreeSet;
 
@@ -23,6 +23,26 @@ impl State {
     pub fn has_terms(&self, name: &str, mut terms: PinTerms) -> bool {
         terms.hold &= self.pin(name).is_some_and(|pin| pin.pending.is_some());
         self.rollout(name).terms == terms
+    }
+
+    /// Whether the pin exists, and already has the version and settings that the change asks for.
+    pub fn is_pin_unchanged_by(&self, change: &PinChange) -> bool {
+        self.data.pins.get(&change.name).is_some_and(|old| {
+            !change.retry
+                && old.pin.is_unchanged_by(&change.settings, change.content.as_ref())
+                && change
+                    .keep_last_copy
+                    .is_none_or(|keep| keep == old.keep_last_copy)
+                && change
+                    .max_reloading
+                    .is_none_or(|limit| limit == old.reloads.limit)
+                && self.has_terms(&change.name, self.terms_after(change))
+        })
+    }
+
+    pub(super) fn terms_after(&self, change: &PinChange) -> PinTerms {
+        let kept = self.changed_terms(&change.name, None, None, change.content.is_some());
+        change.terms.unwrap_or(kept)
     }
 
     /// [`State::changed_pin`] for an update that may be held.

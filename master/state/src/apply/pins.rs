@@ -35,20 +35,10 @@ impl Apply<'_> {
         {
             return Err(stale(format!("a later change of pin {name} supersedes this one")));
         }
-        let terms = change
-            .terms
-            .unwrap_or(state.changed_terms(name, None, None, content.is_some()));
+        let terms = state.terms_after(change);
         let keep_last_copy = change.keep_last_copy.unwrap_or(state.keeps_last_copy(name));
         let old = state.data.pins.get(name).cloned();
-        let unchanged = old.as_ref().filter(|old| {
-            !change.retry
-                && old.pin.is_unchanged_by(&change.settings, content)
-                && old.keep_last_copy == keep_last_copy
-                && change
-                    .max_reloading
-                    .is_none_or(|limit| limit == old.reloads.limit)
-                && state.has_terms(name, terms)
-        });
+        let unchanged = old.as_ref().filter(|_| state.is_pin_unchanged_by(change));
         let pin = match unchanged {
             Some(old) => old.pin.clone(),
             None => state.updated_pin(name, change.generation, &change.settings, content, terms.hold)?,
