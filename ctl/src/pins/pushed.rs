@@ -5,7 +5,7 @@ use super::{
     args::{ChangeArgs, PinArgs},
     finish, request_for, send,
 };
-use crate::{api::Api, checkpoint, error::Failure, models, output::note};
+use crate::{api::Api, error::Failure, models, output::note};
 use mooncake_proto::{
     api::{
         ManifestSpec, PUSH_SOURCE, PinDetails, PinRequest, PinSpec, PinView, ProblemCode, PushRequest,
@@ -24,6 +24,8 @@ pub struct PushedPin<'a> {
     /// The push's place in the order of the pin's updates.
     began: Option<u64>,
     allow_incomplete: bool,
+    /// Read before the upload, since a trainer may have deleted the checkpoint after it.
+    step: Option<u64>,
 }
 
 pub struct Updated(PinView, Change, Option<Engines>);
@@ -37,6 +39,7 @@ impl<'a> PushedPin<'a> {
             keeps_targets,
             began: None,
             allow_incomplete: false,
+            step: None,
         }
     }
 
@@ -66,7 +69,8 @@ impl<'a> PushedPin<'a> {
         content.manifest = Some(ManifestSpec::clone(&push.manifest));
         let mut request = self.request(api, Some(self.path), content).await?;
         let (settings, is_new) = (request.pin.settings.clone(), request.earlier.is_none());
-        (self.allow_incomplete, request.is_quiet) = (request.pin.allow_incomplete, true);
+        (self.allow_incomplete, self.step) = (request.pin.allow_incomplete, request.pin.step);
+        request.is_quiet = true;
         let (_, did) = send(
             api,
             request,
@@ -101,7 +105,7 @@ impl<'a> PushedPin<'a> {
             let pin = &mut request.pin;
             (pin.weights, pin.base, pin.allow_incomplete) = (None, None, self.allow_incomplete);
             (pin.began, pin.unless_superseded) = (self.began, self.began.is_some());
-            pin.step = pin.step.or_else(|| checkpoint::step(self.path));
+            pin.step = self.step;
             match send(
                 api,
                 request,
