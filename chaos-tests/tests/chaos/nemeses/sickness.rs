@@ -99,6 +99,39 @@ async fn jobs_complete_during_every_sickness_and_none_is_lost() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_resignation_excludes_the_best_reached_master_only_if_it_took_over_as_such() -> Result<()> {
+    let (mut bed, models) = start().await?;
+    for master in [0, 1, 2] {
+        whole(&mut bed).await?;
+        let id = bed.cluster.ids[master].to_string();
+        bed.cluster.operate(&["cluster", "transfer", &id]).await?;
+        if master < 2 {
+            resign(&mut bed).await?;
+        }
+    }
+    for master in [1, 2] {
+        bed.network.cut(&client_host(0), &master_host(master))?;
+    }
+    leader_among(&bed, &[0]).await?;
+    bed.complete_new_job(&models, "after-the-transfer", 0).await?;
+
+    let term = resign(&mut bed).await?;
+    // Longer than the node's search and the leader's patience.
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert_eq!(bed.cluster.term().await?, term, "leadership goes in circles");
+    bed.finish();
+    Ok(())
+}
+
+/// Hangs the leader's disk until it has a successor. Returns the new term.
+async fn resign(bed: &mut Testbed) -> Result<u64> {
+    let sick = HungDisk.inject(bed, Leader).await?;
+    leader_among(bed, &[1, 2].map(|step| (sick.victim + step) % 3)).await?;
+    sick.heal(bed).await?;
+    bed.cluster.term().await
+}
+
+#[tokio::test]
 async fn leadership_moves_once_to_the_master_that_clearly_more_nodes_reach() -> Result<()> {
     let mut master_args = ClusterOptions::calm().timer_args();
     master_args.push("--node-grace-s=8".into());

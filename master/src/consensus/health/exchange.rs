@@ -7,12 +7,9 @@ use crate::consensus::{
     service::{Caller, Service},
     version, wire,
 };
-use mooncake_proto::{
-    pb::raft::HealthRequest,
-    wire::{
-        convert,
-        raft::{HealthReport, health_client::HealthClient, health_server},
-    },
+use mooncake_proto::wire::{
+    convert,
+    raft::{HealthReport, HealthRequest, health_client::HealthClient, health_server},
 };
 use mooncake_raft_store::{Node, NodeId};
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -27,8 +24,6 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// A slower response shows a distant or overloaded master.
 const PROMPT: Duration = Duration::from_millis(Timers::DEFAULT.heartbeat_ms);
-/// A master that has resigned claims no nodes for this long, or their number would make it the leader again.
-const UNFIT_FOR: Duration = Duration::from_secs(600);
 
 pub(crate) async fn run(handle: Handle) {
     let mut checks = BTreeMap::<NodeId, JoinHandle<()>>::new();
@@ -90,6 +85,7 @@ pub(crate) async fn ask(
         route: Some(inner.peers.route(id, node)),
         lost: lost.as_ref().map(wire::log_id_to_pb),
         term,
+        is_bypassed: handle.health().is_bypassed(),
     };
     let channel = inner
         .peers
@@ -104,7 +100,15 @@ pub(crate) async fn ask(
 impl health_server::Health for Service {
     async fn check(&self, request: Request<HealthRequest>) -> Result<Response<HealthReport>, Status> {
         Service::check(self, &request, request.get_ref().route.as_ref(), Caller::Any)?;
-        let (HealthRequest { lost, term, route }, shared) = (request.into_inner(), &self.shared);
+        let (
+            HealthRequest {
+                lost,
+                term,
+                route,
+                is_bypassed,
+            },
+            shared,
+        ) = (request.into_inner(), &self.shared);
         // In this order: only a later leader can have removed the entry, and its term is recorded first.
         if let Some(lost) = lost.as_ref().map(wire::log_id_from_pb)
             && shared.log_end.last() < Some(lost)
@@ -123,10 +127,13 @@ impl health_server::Health for Service {
                 lost.index()
             )));
         }
-        let state = shared.health.0.lock();
+        let mut state = shared.health.0.lock();
+        if is_bypassed {
+            state.candidacy.record_bypassed_leader(term);
+        }
         let caller = route.and_then(|route| state.peers.get(&route.from_id));
         let reach = state.nodes.reach();
-        let is_unfit = state.resigned.is_some_and(|at| at.elapsed() < UNFIT_FOR);
+        let is_unfit = state.candidacy.is_unfit(Instant::now());
         Ok(version::response(HealthReport {
             http_failing_ms: caller.map_or(0, super::Peer::http_failing_ms),
             is_stopping: state.is_stopping,

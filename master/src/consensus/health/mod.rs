@@ -55,8 +55,7 @@ struct State {
     /// When a forwarded request last got a response.
     forwarded: Option<Instant>,
     is_stopping: bool,
-    /// When this master last resigned, in any term.
-    resigned: Option<Instant>,
+    candidacy: reach::Candidacy,
     /// When a leader was last slow to respond.
     slow: Option<Instant>,
     /// The masters that are loading a snapshot, which shows no progress until it ends.

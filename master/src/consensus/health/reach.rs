@@ -21,6 +21,7 @@ const MAX_REPORTED: usize = 4096;
 /// Another voter must be reached by more than this percentage of the leader's nodes. A few nodes cause no election in a
 /// large fleet, and every transfer gains nodes, so leadership cannot go in circles.
 const MARGIN_PERCENT: usize = 125;
+const UNFIT_FOR: Duration = Duration::from_secs(600);
 
 /// Why a node contacted a master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,6 +115,32 @@ impl NodeContacts {
     }
 }
 
+/// Whether this master may take over from a bypassed leader. One that does so and then resigns claims no nodes for
+/// [`UNFIT_FOR`], or leadership would go back and forth.
+#[derive(Default)]
+pub(super) struct Candidacy {
+    /// The term after that of the last bypassed leader.
+    takeover_term: Option<u64>,
+    unfit_since: Option<Instant>,
+}
+
+impl Candidacy {
+    pub(super) fn record_bypassed_leader(&mut self, term: u64) {
+        self.takeover_term = term.checked_add(1);
+    }
+
+    pub(super) fn record_resignation(&mut self, term: u64, now: Instant) {
+        if self.takeover_term == Some(term) {
+            self.unfit_since = Some(now);
+        }
+    }
+
+    pub(super) fn is_unfit(&self, now: Instant) -> bool {
+        self.unfit_since
+            .is_some_and(|since| now.duration_since(since) < UNFIT_FOR)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -155,6 +182,19 @@ mod tests {
                 "{connected} {standby} {searching}"
             );
         }
+    }
+
+    #[test]
+    fn only_a_resignation_after_a_takeover_makes_a_master_unfit() {
+        let (mut candidacy, now) = (Candidacy::default(), Instant::now());
+        candidacy.record_resignation(2, now);
+        candidacy.record_bypassed_leader(3);
+        candidacy.record_resignation(5, now);
+        assert!(!candidacy.is_unfit(now));
+        candidacy.record_bypassed_leader(6);
+        candidacy.record_resignation(7, now);
+        assert!(candidacy.is_unfit(now));
+        assert!(!candidacy.is_unfit(now + UNFIT_FOR));
     }
 
     #[test]

@@ -164,7 +164,9 @@ impl Watchdog {
                 term = metrics.current_term,
                 "giving up leadership: this master has not {what} for {ms} ms"
             );
-            state.resigned = Some(Instant::now());
+            state
+                .candidacy
+                .record_resignation(metrics.current_term, Instant::now());
             state.silent_until = Some(Instant::now() + 4 * election_timeout + SUCCESSION);
         }
     }
