@@ -26,8 +26,8 @@ use engines::Engines;
 use mooncake_files::{check_model, is_incomplete};
 use mooncake_proto::{
     api::{
-        PinApplied, PinDetails, PinList, PinOutcome, PinRequest, PinSpec, PinStatus, PinView, ProblemCode,
-        RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin, Wait, Warning,
+        ManifestSpec, PinApplied, PinDetails, PinList, PinOutcome, PinRequest, PinSpec, PinStatus, PinView,
+        ProblemCode, RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin, Wait, Warning,
     },
     ids::ModelRef,
     names::typed_name,
@@ -255,6 +255,18 @@ enum Change {
     Targets,
 }
 
+pub(crate) fn has_version(pin: &PinView, manifest: &ManifestSpec) -> bool {
+    let wanted = [
+        &manifest.model_id,
+        &manifest.revision,
+        &manifest.format,
+        &manifest.provider,
+    ]
+    .map(Option::as_deref);
+    output::versions(pin)
+        .any(|(_, version)| version.model_ref.components().map(|(_, part)| Some(part)) == wanted)
+}
+
 /// The request without its settings, and the pin as it is now.
 async fn request(
     api: &Api,
@@ -292,23 +304,13 @@ async fn request_for(
         .iter()
         .find(|w| is_incomplete(w))
         .zip(pin.manifest.as_ref())
+        && !args.allow_incomplete
+        && !existing.as_ref().is_some_and(|pin| has_version(pin, manifest))
     {
-        let wanted = [
-            &manifest.model_id,
-            &manifest.revision,
-            &manifest.format,
-            &manifest.provider,
-        ]
-        .map(Option::as_deref);
-        let mut versions = existing.iter().flat_map(output::versions);
-        let is_known =
-            versions.any(|(_, version)| version.model_ref.components().map(|(_, part)| Some(part)) == wanted);
-        if !args.allow_incomplete && !is_known {
-            return Err(Failure::usage(format!(
-                "the model is incomplete: {}. To pin it anyway, set allow_incomplete (--allow-incomplete)",
-                warning.detail
-            )));
-        }
+        return Err(Failure::usage(format!(
+            "the model is incomplete: {}. To pin it anyway, set allow_incomplete (--allow-incomplete)",
+            warning.detail
+        )));
     }
     // Going by names, the master would refuse a checkpoint with fewer shards than they announce.
     let files = pin

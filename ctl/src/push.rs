@@ -12,7 +12,7 @@ use crate::{
     error::Failure,
     models,
     output::{self, bytes, note, waiting::Reported},
-    pins::{PinArgs, PushedPin},
+    pins::{PinArgs, PushedPin, has_version},
     signature::Detached,
     watch,
 };
@@ -158,8 +158,14 @@ pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed
         )));
     }
     let files = Files::take(&mut manifest);
+    // If the earlier version has such a mistake too, the pin's loader evidently accepts it.
+    let is_regression = || {
+        let base = args.base_dir.as_deref().and_then(Files::list);
+        existing.as_ref().is_some_and(|pin| !has_version(pin, &manifest))
+            && base.is_none_or(|base| base.mistake().is_none())
+    };
     match files.mistake().filter(|_| !options.allow_incomplete) {
-        Some(mistake) if existing.is_some() => {
+        Some(mistake) if is_regression() => {
             return Err(Failure::usage(format!(
                 "engines cannot load this update: {mistake}, or pass --allow-incomplete"
             )));

@@ -13,7 +13,7 @@ use mooncake_state::{
     log::{Mutation, Slot},
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 use tokio::time::{sleep, timeout};
@@ -56,7 +56,8 @@ fn decide(
             // A `follow` that has restarted finishes the reload without the ticket.
             Some(report) if report.ticket == Some(slot.ticket) || report.status == EngineStatus::Loading => {
                 slots.push(Slot {
-                    is_started: slot.is_started || report.status == EngineStatus::Loading,
+                    is_started: slot.is_started
+                        || (report.status == EngineStatus::Loading && wants_current(report)),
                     ..slot.clone()
                 })
             }
@@ -65,6 +66,10 @@ fn decide(
                     "engine {} on {}: {}",
                     slot.engine, slot.node, report.detail
                 ));
+            }
+            // The load may have killed both the engine and its `follow`.
+            Some(report) if slot.is_started && report.status == EngineStatus::Unreachable => {
+                slots.push(slot.clone())
             }
             Some(_) => {}
             None if is_gone(slot) && !slot.is_started => {}
@@ -95,18 +100,37 @@ fn decide(
         .of(engines.len())
         .min(MAX_SLOTS)
         .saturating_sub(slots.len() + loading.len());
-    let queued = idle.into_iter().filter(|(_, report)| wants_current(report));
-    let queued = queued
-        .filter_map(|(node, report)| Some(Slot::new(node.clone(), report.name.clone(), report.ticket?)));
-    slots.extend(queued.take(free));
+    // A node that is out of service links an earlier version, which an engine that starts there still needs.
+    let is_first_load = |report: &EngineReport| report.model_ref.is_none() && !report.has_failed;
+    let queued = idle
+        .into_iter()
+        .filter(|(_, report)| wants_current(report) || is_first_load(report));
+    let mut queued = Vec::from_iter(
+        queued
+            .filter_map(|(node, report)| Some(Slot::new(node.clone(), report.name.clone(), report.ticket?))),
+    );
+    sort_queue(&mut queued, &reloads.slots);
+    slots.extend(queued.into_iter().take(free));
     (slots, failure)
 }
 
-/// Another team's engines may follow a pin, but must not hold up its own. So they reload whenever they ask.
+/// An interrupted reload goes first, so that a version which kills `follow` does not spread. The others go round-robin from
+/// the latest slot, so that frequent switches starve no engine.
+fn sort_queue(queued: &mut [Slot], granted: &[Slot]) {
+    fn engine(slot: &Slot) -> (&NodeId, &str) {
+        (&slot.node, &slot.engine)
+    }
+    let started = BTreeSet::from_iter(granted.iter().filter(|slot| slot.is_started).map(engine));
+    let latest = granted.iter().rfind(|slot| !slot.is_foreign).map(engine);
+    let rank = |slot: &Slot| (!started.contains(&engine(slot)), Some(engine(slot)) <= latest);
+    queued.sort_by(|a, b| (rank(a), engine(a)).cmp(&(rank(b), engine(b))));
+}
+
+/// Another team's engines may follow a pin, but must not hold up its own. So each gets one attempt as soon as it asks.
 fn foreign_slots(reloads: &Reloads, engines: &[Engine]) -> Vec<Slot> {
     let slots = engines
         .iter()
-        .filter(|_| reloads.limit.is_limited())
+        .filter(|(_, report)| reloads.limit.is_limited() && !report.has_failed)
         .filter_map(|(node, report)| {
             let slot = Slot::new(node.clone(), report.name.clone(), report.ticket?);
             Some(Slot {
@@ -271,6 +295,7 @@ mod tests {
             let engine = |ticket| {
                 let mut report = EngineReport::new("chat".into(), "e".into());
                 (report.wanted, report.ticket) = (Some(version("2")), Some(ticket));
+                report.model_ref = Some(version("0"));
                 (NodeId(format!("n{ticket}")), report)
             };
             let mut reloads = Reloads::default();
@@ -355,5 +380,41 @@ mod tests {
             .iter_mut()
             .for_each(|(_, report)| report.wanted = Some(version("1")));
         assert_eq!(fleet.tickets(false), [2]);
+    }
+
+    #[test]
+    fn engines_take_turns_when_switches_outpace_them() {
+        let mut fleet = Fleet::new("1", 3);
+        for turn in 0..7 {
+            assert_eq!(fleet.tickets(false), [turn]);
+            fleet.engines[turn as usize % 3].1.ticket = Some(turn + 3);
+        }
+    }
+
+    #[test]
+    fn a_load_that_kills_the_engine_and_its_follow_reaches_no_other_engine() {
+        let mut fleet = Fleet::new("1", 3);
+        for (status, ticket, expected) in [
+            (EngineStatus::Waiting, Some(0), 0),
+            (EngineStatus::Loading, Some(0), 0),
+            (EngineStatus::Unreachable, None, 0),
+            (EngineStatus::Waiting, Some(9), 9),
+            (EngineStatus::Loaded, None, 1),
+        ] {
+            (fleet.engines[0].1.status, fleet.engines[0].1.ticket) = (status, ticket);
+            assert_eq!(fleet.tickets(false), [expected], "{status:?}");
+        }
+    }
+
+    #[test]
+    fn a_failure_that_stops_nothing_is_not_retried() {
+        let mut fleet = Fleet::new("1", 1);
+        for (has_failed, ticket, slots) in [(false, 0, 1), (true, 9, 0)] {
+            let report = &mut fleet.engines[0].1;
+            (report.model_ref, report.wanted) = (None, Some(version("1")));
+            (report.has_failed, report.ticket) = (has_failed, Some(ticket));
+            assert_eq!(fleet.tickets(false).len(), slots);
+            assert_eq!(foreign_slots(&fleet.reloads, &fleet.engines).len(), slots);
+        }
     }
 }

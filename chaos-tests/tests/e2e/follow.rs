@@ -214,13 +214,18 @@ async fn vllm_serves_again_after_a_refusal_a_signal_and_a_kill() -> Result<()> {
     assert!(fleet.ok("pin list").await?.contains("1 failed"));
 
     engine.lock().cannot_reload = false;
-    engine.lock().load_time = Duration::from_secs(2);
+    engine.lock().blocks_loads = true;
     let v3 = fleet.next_version(BYTES, "").await?;
     until(&engine, "it is paused", |engine| engine.is_paused).await?;
-    follow.terminate(JOB).await?;
+    let release = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        engine.lock().blocks_loads = false;
+    };
+    tokio::join!(follow.terminate(JOB), release).0?;
     assert!(engine.lock().weights == v3 && !engine.lock().is_paused);
 
     // The pin moves on to a version that needs a restart, while the engine is paused with unknown weights.
+    engine.lock().blocks_loads = true;
     follow.start()?;
     let v4 = fleet.next_version(BYTES, "").await?;
     until(&engine, "it loads", |engine| {
@@ -230,6 +235,7 @@ async fn vllm_serves_again_after_a_refusal_a_signal_and_a_kill() -> Result<()> {
     follow.kill();
     engine.lock().weights = "a blend".into();
     fleet.next_version(2 * BYTES, "").await?;
+    engine.lock().blocks_loads = false;
     follow.start()?;
     fleet.shows("needs_restart", &v3).await?;
     assert!(engine.lock().weights == v3 && !engine.lock().is_paused);
@@ -296,7 +302,7 @@ async fn sglang_is_out_of_service_only_while_its_weights_are_unknown() -> Result
     assert!(engine.lock().is_paused);
     drop(adapter);
 
-    engine.lock().load_time = Duration::from_secs(1);
+    engine.lock().blocks_loads = true;
     let mut follow = fleet.follow_server("sglang", &url, &[])?;
     until(&engine, "it loads", |engine| !engine.loads.is_empty()).await?;
     follow.kill();

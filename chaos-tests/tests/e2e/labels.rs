@@ -98,9 +98,16 @@ async fn only_its_owner_updates_a_pin() -> Result<()> {
             .0,
         409
     );
-    fleet
-        .fails("pin update chat --keep=3", 2, "managed by gitops")
-        .await?;
+    fleet.ok("pin update chat --resume-reloads").await?;
+    for flags in [
+        "--keep=3",
+        "--keep=3 --resume-reloads",
+        "--max-reloading=2 --resume-reloads",
+    ] {
+        fleet
+            .fails(&format!("pin update chat {flags}"), 2, "managed by gitops")
+            .await?;
+    }
     let rollback = json!({"to": fleet.json("pin get chat").await?["current"]["model_ref"]});
     assert_eq!(send(&fleet, "POST", "pins/chat/rollback", rollback).await?.0, 409);
     assert_eq!(send(&fleet, "POST", "pins", request("gitops")).await?.0, 200);

@@ -418,7 +418,7 @@ async fn only_a_rollback_or_a_later_version_supersedes_a_push() -> Result<()> {
         (300, "pin rollback chat --to-step=1".into(), 1),
         (400, "pin update chat pin://chat --keep=3".into(), 400),
     ] {
-        let slow = fleet.checkpoint(&format!("checkpoint-{slow_step}"), &Weights::synthetic(8 << 20))?;
+        let slow = fleet.checkpoint(&format!("checkpoint-{slow_step}"), &Weights::synthetic(16 << 20))?;
         let mut push = fleet.background(
             &format!("push-{slow_step}"),
             &["push", &slow, "--pin=chat", "--watch"],
@@ -486,4 +486,33 @@ async fn a_body_limit_of_a_proxy_is_named() -> Result<()> {
     let fleet = Fleet::start(&[&format!("{ACCEPTS} --push-url={url}")]).await?;
     let model = fleet.checkpoint("m", &Weights::synthetic(1 << 20))?;
     fleet.fails(&format!("push {model} --all"), 2, "5 MiB").await
+}
+
+#[tokio::test]
+async fn a_mistake_in_saving_is_refused_only_if_it_is_new() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS]).await?;
+    let [whole, first, second] = ["whole", "first", "second"]
+        .map(|name| fleet.checkpoint(name, &Weights::synthetic(1 << 20)).unwrap());
+    for dir in [&first, &second] {
+        let mut files = fs::read_dir(dir)?.flatten().map(|entry| entry.path());
+        let weights = files.find(|path| path.extension().is_some_and(|it| it == "safetensors"));
+        fs::rename(weights.unwrap(), format!("{dir}/model.safetensors"))?;
+        let index = r#"{"weight_map": {"a": "model-00001-of-00002.safetensors"}}"#;
+        fs::write(format!("{dir}/model.safetensors.index.json"), index)?;
+    }
+    for arguments in [&first, &first, &format!("{second} --base-dir={first}")] {
+        fleet
+            .ok(&format!("push {arguments} --pin=chat --all --watch"))
+            .await?;
+    }
+    fleet
+        .ok(&format!("push {whole} --pin=other --all --watch"))
+        .await?;
+    fleet
+        .fails(
+            &format!("push {first} --pin=other --base-dir={whole}"),
+            2,
+            "Remove that index",
+        )
+        .await
 }

@@ -26,7 +26,7 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay after a setback doubles.
 const FIRST_RETRY: Duration = Duration::from_secs(5);
 const MAX_RETRY: Duration = Duration::from_secs(600);
-/// Reloads of one version. Each interrupts the engine.
+/// Reloads of one version without a slot. Each interrupts the engine.
 const MAX_RELOADS: u32 = 3;
 
 /// A status and its reason.
@@ -227,8 +227,7 @@ impl<'a> Follower<'a> {
                 return failure.map_or((EngineStatus::Waiting, why), |(status, _)| status.clone());
             }
             if let Err(why) = self.switch(store, wanted, plan).await {
-                // Under a limit, only an operator lets it try again.
-                self.attempts.failed_reloads += u32::from(!self.gate.is_limited);
+                self.attempts.failed_reloads += u32::from(self.report.ticket.is_none());
                 self.report.has_failed = true;
                 return self.set_back(wanted, (EngineStatus::Failed, why));
             }
@@ -292,7 +291,12 @@ impl<'a> Follower<'a> {
                 wanted.model
             ),
         };
-        let retry_at = Instant::now() + backoff::delay(attempts.setbacks, FIRST_RETRY, MAX_RETRY);
+        // After a reload in a slot, the leader decides when there is another.
+        let delay = match self.report.ticket {
+            Some(_) => Duration::ZERO,
+            None => backoff::delay(attempts.setbacks, FIRST_RETRY, MAX_RETRY),
+        };
+        let retry_at = Instant::now() + delay;
         attempts.setback.insert(((status, detail), retry_at)).0.clone()
     }
 

@@ -100,6 +100,16 @@ impl Files {
         Self(files)
     }
 
+    /// `None` if the directory cannot be read. Blocking.
+    pub(super) fn list(path: &Path) -> Option<Self> {
+        let files = mooncake_files::walk(path, Filter::default(), |_| true)
+            .ok()?
+            .files;
+        Some(Self(
+            files.into_iter().map(|file| (file.path.clone(), file)).collect(),
+        ))
+    }
+
     /// See [`checkpoint::mistake`].
     pub(super) fn mistake(&self) -> Option<String> {
         checkpoint::mistake(&self.0)

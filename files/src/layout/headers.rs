@@ -101,7 +101,8 @@ fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
         });
     };
     let (mut tensors, mut data_bytes, mut is_mlx) = (Vec::new(), 0, false);
-    let (mut numbers, mut is_partitioned) = (Numbers::new(), false);
+    let (mut numbers, mut has_flat_embedding, mut has_matrix, mut empty_weights) =
+        (Numbers::new(), false, false, 0);
     for (name, value) in serde_json::from_slice::<BTreeMap<String, Value>>(json).ok()? {
         match value {
             // As an exporter leaves a tensor that it has skipped. No loader opens such a file.
@@ -113,11 +114,12 @@ fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
                 dtype,
                 shape,
             } => {
-                let is_flat_embedding = shape.len() == 1
+                has_flat_embedding |= shape.len() == 1
                     && name.ends_with("embed_tokens.weight")
                     && matches!(dtype.as_deref(), Some("F32" | "F16" | "BF16"));
-                is_partitioned |= is_flat_embedding
-                    || (shape == [0] && (name.ends_with(".weight") || name.ends_with("_proj")));
+                has_matrix |= shape.len() > 1;
+                empty_weights +=
+                    usize::from(shape == [0] && (name.ends_with(".weight") || name.ends_with("_proj")));
                 tensors.push(name);
                 count(
                     &mut numbers,
@@ -134,7 +136,8 @@ fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
         declared if declared == size_bytes => Header::Safetensors {
             tensors,
             is_mlx,
-            is_partitioned,
+            // One empty weight beside whole matrices can be an unused placeholder.
+            is_partitioned: has_flat_embedding || empty_weights > usize::from(has_matrix),
             numbers,
         },
         declared => Header::Cut(Some(declared)),

@@ -572,18 +572,19 @@ fn an_update_is_compared_with_the_version_before_it() {
 
 #[test]
 fn weights_that_a_trainer_has_not_gathered_are_missing() {
-    for (name, shape, is_whole) in [
-        ("model.embed_tokens.weight", "[0]", false),
-        ("model.embed_tokens.weight", "[4]", false),
-        ("experts.gate_up_proj", "[0]", false),
-        ("q_proj.g_idx", "[0]", true),
+    for (name, shape, other_shape, is_whole) in [
+        ("model.embed_tokens.weight", "[0]", "[4]", false),
+        ("model.embed_tokens.weight", "[4]", "[2, 2]", false),
+        ("experts.gate_up_proj", "[0]", "[4]", false),
+        ("q_proj.g_idx", "[0]", "[4]", true),
+        ("unused_head.weight", "[0]", "[2, 2]", true),
     ] {
         let tensor =
             |shape: &str| format!(r#"{{"dtype": "BF16", "shape": {shape}, "data_offsets": [0, 8]}}"#);
         let header = format!(
-            r#"{{"{name}": {}, "norm.weight": {}}}"#,
+            r#"{{"{name}": {}, "other.weight": {}}}"#,
             tensor(shape),
-            tensor("[4]")
+            tensor(other_shape)
         );
         let bytes = [&(header.len() as u64).to_le_bytes(), header.as_bytes(), &[1; 8]].concat();
         let warnings = mooncake_files::check_model([("model.safetensors", bytes.len() as u64)], |_| {

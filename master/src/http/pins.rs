@@ -286,11 +286,19 @@ async fn put(
     for _ in 0..MAX_TRIES {
         let state = ctx.consensus.state();
         request.check_access(&state, access)?;
-        check_owner(&state, name, request.owner.as_deref())?;
+        let mut change = Box::new(request.change(&state));
+        if let Err(conflict) = check_owner(&state, name, request.owner.as_deref()) {
+            // Resuming changes nothing that an owner declares, and a Pin object cannot ask for it.
+            change.retry = false;
+            let only_resumes =
+                change.resume_reloads && content.is_none() && state.is_pin_unchanged_by(&change);
+            if !only_resumes || request.owner.is_some() {
+                return Err(conflict);
+            }
+        }
         if let Some(pin) = state.pin(name).filter(|_| request.supersession(&state).is_some()) {
             return Ok((PinOutcome::Unchanged, pin.clone()));
         }
-        let change = Box::new(request.change(&state));
         let entry = Mutation::PutPin { change }.at(ctx.now_ms());
         let entry = entry
             .for_version(state.cluster_version())

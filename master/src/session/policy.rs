@@ -126,7 +126,11 @@ pub(super) async fn push(
             next_build += backoff(thread_time().saturating_sub(cpu_before), state.node_count());
         }
         let revision = state.policy_revision();
-        let names_pause = batch_interval(names.repositories.iter().map(|it| it.revisions.len()).sum());
+        // Engines may be waiting for the next change of a gate.
+        let names_pause = match policy.reload_gates.is_empty() {
+            true => batch_interval(names.repositories.iter().map(|it| it.revisions.len()).sum()),
+            false => Duration::ZERO,
+        };
         drop((state, names));
         if is_new && frames.send(Body::Policy(policy)).await.is_err() {
             return;

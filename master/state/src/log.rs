@@ -267,7 +267,7 @@ record! {
         /// See [`mooncake_proto::api::EngineReport::ticket`].
         3 => ticket: u64,
         default {
-            /// The engine has reported that it is loading.
+            /// The engine has reported that it is loading the pin's current version.
             4 => is_started: bool,
             /// The engine belongs to another team than the pin, and so counts for nothing.
             5 => is_foreign: bool,

@@ -29,6 +29,8 @@ pub(super) struct Engine {
     /// Every load is refused before it writes anything.
     pub(super) cannot_reload: bool,
     pub(super) load_time: Duration,
+    /// No load ends while this is set.
+    pub(super) blocks_loads: bool,
     /// When each load of weights began and ended, and its directory.
     pub(super) loads: Vec<(Instant, Instant, String)>,
     /// The response to `/server_info`.
@@ -118,6 +120,9 @@ async fn respond(
             .loads
             .push((start, start + load_time, path.as_str().unwrap().into()));
         tokio::time::sleep(load_time).await;
+        while engine.lock().blocks_loads {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
     let mut engine = engine.lock();
     if uri.path() == "/server_info" {

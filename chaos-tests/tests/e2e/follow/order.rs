@@ -118,7 +118,7 @@ async fn a_follow_that_dies_stops_the_rest_only_while_it_was_reloading() -> Resu
     engines
         .mocks
         .iter()
-        .for_each(|mock| mock.lock().load_time = Duration::from_secs(2));
+        .for_each(|mock| mock.lock().blocks_loads = true);
     engines.followers[3].kill();
     engines.fleet.ok(&engines.push("--watch")?).await?;
     let loading = eventually("one is loading", async || {
@@ -130,9 +130,12 @@ async fn a_follow_that_dies_stops_the_rest_only_while_it_was_reloading() -> Resu
     });
     let loading = loading.await?;
     engines.followers[loading].kill();
-    let reached = engines.count(|it| !it.loads.is_empty());
+    engines
+        .mocks
+        .iter()
+        .for_each(|mock| mock.lock().blocks_loads = false);
     engines.fleet.until("pins", "/pins/0/failed_engines", 1).await?;
-    assert_eq!(engines.count(|it| !it.loads.is_empty()), reached);
+    assert_eq!(engines.count(|it| !it.loads.is_empty()), 1);
     engines.followers[loading].start()?;
     engines.fleet.until("pins", "/pins/0/failed_engines", 0).await?;
     engines.fleet.ok("pin update chat --until-loaded").await?;
@@ -190,4 +193,31 @@ async fn until_loaded_names_the_cause_and_a_stop_can_be_lifted() -> Result<()> {
             "1 of 2 engines have disappeared",
         )
         .await
+}
+
+#[tokio::test]
+async fn a_resumed_engine_reloads_immediately_however_often_it_has_failed() -> Result<()> {
+    let Engines { fleet, mocks, .. } = &Engines::start(1, 1, "1").await?;
+    let next = fleet.next_version(BYTES, "--hold").await?;
+    mocks[0].lock().breaks_on = Some(next.clone());
+    let resume = "pin update chat --resume-reloads --until-loaded";
+    for command in ["pin promote chat --until-loaded", resume, resume, resume] {
+        fleet.fails(command, 1, "reloads have stopped").await?;
+    }
+    assert_eq!(
+        mocks[0].lock().loads.iter().filter(|load| load.2 == next).count(),
+        4
+    );
+    mocks[0].lock().breaks_on = None;
+    fleet.ok(resume).await.map(drop)
+}
+
+#[tokio::test]
+async fn an_engine_that_starts_on_a_cordoned_node_gets_the_version_there() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS, ACCEPTS, ACCEPTS]).await?;
+    let v1 = fleet.next_version(BYTES, "--max-reloading=1").await?;
+    fleet.ok("nodes cordon n0:1").await?;
+    fleet.next_version(BYTES, "").await?;
+    let _follow = fleet.follow("exec", &["--exec=true"])?;
+    fleet.shows("loaded", &v1).await.map(drop)
 }

@@ -225,7 +225,12 @@ async fn a_quota_does_not_count_the_update_that_a_push_replaces() -> Result<()> 
             .await?;
     }
     let other = format!("push {} --pin=other --all", teams.new_weights()?);
-    teams.may_not(&a, &other, "its quota is").await.map(drop)
+    teams.may_not(&a, &other, "its quota is").await?;
+
+    // Otherwise any number of concurrent pushes could each claim to replace the one update.
+    teams.may(&teams.admin, "team quota a 1500KiB").await?;
+    let next = format!("push {} --pin=chat --hold", teams.new_weights()?);
+    teams.may_not(&a, &next, "its quota is").await
 }
 
 #[tokio::test]

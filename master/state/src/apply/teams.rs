@@ -12,13 +12,17 @@ impl Apply<'_> {
         };
         let before = self.state.clone();
         let reply = self.mutate(mutation);
-        let needed = match mutation {
-            Mutation::CreateJob { request } if self.state.has_reloads() => {
+        let after_push = match mutation {
+            Mutation::CreateJob { request } if self.state.has_reloads() => Some(
                 self.state
-                    .used_bytes_after_push(&team, request.push_pin.as_deref(), &request.create.model)
-            }
-            _ => self.state.used_bytes(&team),
+                    .used_bytes_after_push(&team, request.push_pin.as_deref(), &request.create.model),
+            ),
+            _ => None,
         };
+        // Beyond the quota there is no such discount, or any number of concurrent pushes could claim it.
+        let needed = after_push
+            .filter(|bytes| Some(*bytes) <= before.quota(&team))
+            .unwrap_or_else(|| self.state.used_bytes(&team));
         match before.check_quota(&team, needed) {
             Ok(()) => reply,
             Err(detail) => {
