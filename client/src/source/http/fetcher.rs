@@ -426,6 +426,10 @@ fn judge(file: &SourceFile, target: &Target, response: Response) -> Result<Respo
             Code::SourceForbidden,
             "the URL has expired, or needs other credentials. Sign it again, or set --source-credentials on the node",
         ),
+        407 => refused(
+            Code::SourceRefused,
+            "the proxy needs a login. Put it in the node's HTTP_PROXY, as in http://USER:PASSWORD@HOST:PORT",
+        ),
         404 | 410 => refused(
             Code::SourceNotFound,
             "there is nothing at this URL; correct the download_url",

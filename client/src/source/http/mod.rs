@@ -175,7 +175,18 @@ impl Transfer<'_> {
             }
         }
         match self.endpoint {
-            Endpoint::Web(target) => fetcher.get(file, target, &headers).await,
+            Endpoint::Web(target) => {
+                let response = fetcher.get(file, target, &headers).await?;
+                match range.filter(|_| response.status() == StatusCode::PRECONDITION_FAILED) {
+                    // Some servers refuse their own ETag. The response's validator still shows a change.
+                    Some(range) => {
+                        fetcher
+                            .get(file, target, &range_header(range.start, range.end - 1))
+                            .await
+                    }
+                    None => Ok(response),
+                }
+            }
             Endpoint::Blob(blob) => blob.get(fetcher, file, headers).await,
             Endpoint::Object(object) => {
                 let response = object.get(fetcher, file, range).await?;

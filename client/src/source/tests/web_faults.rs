@@ -401,14 +401,35 @@ async fn without_ranges_a_cut_begins_anew_but_not_for_ever() {
 }
 
 #[tokio::test]
+async fn a_server_that_refuses_its_own_etag_is_read_without_the_condition() {
+    let data = noise(8 * BLOCK, 1);
+    let server = faulty(&data, |_, r| {
+        r.header("if-match")
+            .map(|_| Reply::sized("412 Precondition Failed", b""))
+    })
+    .await;
+    let node = Node::without_checksum(data.len());
+    node.acquire_from(&server.url("f")).await.unwrap();
+    assert!(
+        server
+            .requests()
+            .iter()
+            .any(|r| r.header("if-match") == Some("\"v1\""))
+    );
+}
+
+#[tokio::test]
+async fn a_proxy_that_wants_a_login_is_named() {
+    let (_, result) = always("407 Proxy Authentication Required", b"").await;
+    failed(result, "source_refused", false, &["HTTP_PROXY"]);
+}
+
+#[tokio::test]
 async fn a_source_that_changes_is_left() {
     let data = noise(8 * BLOCK, 1);
     // The server honours If-Match …
     let server = faulty(&data, |n, r| {
-        (n > 0).then(|| {
-            assert_eq!(r.header("if-match"), Some("\"v1\""));
-            Reply::sized("412 Precondition Failed", b"")
-        })
+        (n > 0).then(|| good(&noise(8 * BLOCK, 2), "\"v2\"", r))
     })
     .await;
     let node = Node::without_checksum(data.len());
