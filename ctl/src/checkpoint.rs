@@ -15,6 +15,10 @@ const PREFIX: &str = "checkpoint-";
 const LAST: &str = "last-checkpoint";
 /// The wrappers of `torch.compile` and FSDP, which some trainers forget to remove from the names of tensors.
 const WRAPPERS: [&str; 2] = ["_orig_mod.", "_fsdp_wrapped_module."];
+/// PEFT's wrapper, which belongs only in an adapter.
+const PEFT_WRAPPER: &str = "base_model.model.";
+/// Of the checkpoints of the `Trainer`, verl and prime-rl.
+const STEP_PREFIXES: [&str; 3] = [PREFIX, "global_step_", "step_"];
 const INDEX_FILE: &str = "model.safetensors.index.json";
 
 pub(crate) fn is_checkpoint(path: &Path) -> bool {
@@ -28,7 +32,18 @@ fn step_in_name(name: &str) -> Option<u64> {
 /// The step of a checkpoint.
 pub(crate) fn step(path: &Path) -> Option<u64> {
     let state = input::read_text(&path.join(STATE_FILE), MAX_BYTES).unwrap_or_default();
-    step_in_state(&state).or_else(|| step_in_name(path.file_name()?.to_str()?).filter(|_| path.is_dir()))
+    step_in_state(&state).or_else(|| step_in_path(path).filter(|_| path.is_dir()))
+}
+
+fn step_in_path(path: &Path) -> Option<u64> {
+    // verl has the model in `global_step_N/actor/huggingface`.
+    let name = path
+        .iter()
+        .rfind(|name| *name != "huggingface" && *name != "actor")?
+        .to_str()?;
+    STEP_PREFIXES
+        .iter()
+        .find_map(|prefix| name.strip_prefix(prefix)?.parse().ok())
 }
 
 /// The file need not be JSON, because Python writes NaN for a loss that has diverged.
@@ -63,6 +78,20 @@ pub(crate) fn beside_final_model(path: &Path) -> Vec<String> {
     present.map(|prefix| format!("{prefix}*/*")).chain(logs).collect()
 }
 
+/// Why an engine would load this directory, and still not get what was trained. verl's exports have had both faults.
+pub(crate) fn ineffective_adapter(path: &Path) -> Option<&'static str> {
+    if path.join("lora_adapter/adapter_config.json").exists() {
+        return Some(
+            "engines do not load lora_adapter/ with the model. Merge it, or push it to a pin of its own",
+        );
+    }
+    let config = input::read_text(&path.join("adapter_config.json"), MAX_BYTES).ok()?;
+    let alpha = serde_json::from_str::<serde_json::Value>(&config).ok()?["lora_alpha"].as_f64()?;
+    (alpha == 0.0).then_some(
+        "lora_alpha in adapter_config.json is 0, so the adapter has no effect. Set the value of the training",
+    )
+}
+
 /// A mistake in saving that leaves these files complete, but keeps vLLM and SGLang from loading them. Blocking.
 pub(crate) fn mistake(files: &BTreeMap<String, LocalFile>) -> Option<String> {
     let stale_index = || {
@@ -80,7 +109,9 @@ pub(crate) fn mistake(files: &BTreeMap<String, LocalFile>) -> Option<String> {
     };
     let wrapped = |file: &LocalFile| {
         let mut names = safetensors::header(&file.real).ok()?.into_keys();
-        let name = names.find(|name| WRAPPERS.iter().any(|wrapper| name.contains(wrapper)))?;
+        let is_unmerged = |name: &str| name.starts_with(PEFT_WRAPPER) && file.path.starts_with("model");
+        let name =
+            names.find(|name| is_unmerged(name) || WRAPPERS.iter().any(|wrapper| name.contains(wrapper)))?;
         Some(format!(
             "the tensor {} has a wrapper in its name. Save the unwrapped model",
             cut(&name)
@@ -116,6 +147,11 @@ mod tests {
     fn a_wrapper_and_a_stale_index_are_mistakes() {
         for (tensor, shard, expected) in [
             ("a", "model.safetensors", None),
+            (
+                "base_model.model.a.base_layer.weight",
+                "model.safetensors",
+                Some("wrapper"),
+            ),
             ("_orig_mod.a", "model.safetensors", Some("wrapper")),
             ("a", "model-00001-of-00002.safetensors", Some("absent")),
         ] {
@@ -133,6 +169,36 @@ mod tests {
             let found = mistake(&files.into_iter().map(|file| (file.path.clone(), file)).collect());
             assert_eq!(found.is_some(), expected.is_some(), "{found:?}");
             assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()));
+        }
+    }
+
+    #[test]
+    fn the_step_is_found_in_the_directories_of_other_trainers() {
+        let paths = [
+            "a/checkpoint-1",
+            "global_step_2/actor/huggingface",
+            "step_3/",
+            "step_4/final",
+        ];
+        assert_eq!(
+            paths.map(|path| step_in_path(path.as_ref())),
+            [Some(1), Some(2), Some(3), None]
+        );
+    }
+
+    #[test]
+    fn an_adapter_has_no_effect_in_a_subdirectory_or_with_an_alpha_of_zero() {
+        let dir = tempfile::tempdir().unwrap();
+        let adapter = dir.path().join("lora_adapter");
+        std::fs::create_dir(&adapter).unwrap();
+        for alpha in [0, 16] {
+            std::fs::write(
+                adapter.join("adapter_config.json"),
+                format!(r#"{{"lora_alpha": {alpha}}}"#),
+            )
+            .unwrap();
+            assert_eq!(ineffective_adapter(&adapter).is_some(), alpha == 0);
+            assert!(ineffective_adapter(dir.path()).is_some());
         }
     }
 }

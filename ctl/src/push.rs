@@ -173,6 +173,9 @@ pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed
         Some(mistake) => note(format!("warning: {mistake}")),
         None => {}
     }
+    if let Some(why) = crate::checkpoint::ineffective_adapter(&args.path) {
+        note(format!("warning: {why}"));
+    }
     let mut request = request(api, args, manifest).await?;
     if let Some(pin) = &mut pin {
         pin.check(api, &mut request).await?;

@@ -2,6 +2,9 @@
 //!
 //! Files are compared by their meaning, because a trainer writes them again in its own way.
 
+#[cfg(test)]
+mod tests;
+
 use crate::safetensors::{Tensor, header};
 use mooncake_files::{Filter, is_incomplete, walk};
 use mooncake_proto::{digest::Digest, text::cut};
@@ -26,6 +29,21 @@ const DECISIVE_SETTINGS: [&str; 5] = [
     "sliding_window",
     "architectures",
 ];
+/// Parts of names that differ between releases of transformers, and what they become, in this order.
+const RENAMED_SETTINGS: [(&str, &str); 6] = [
+    (".rope_scaling.", ".rope_parameters."),
+    (".rope_parameters.full_attention.", ".rope_parameters."),
+    (
+        ".rope_parameters.sliding_attention.rope_theta",
+        ".rope_local_base_freq",
+    ),
+    (".rope_parameters.type", ".rope_parameters.rope_type"),
+    (".rope_parameters.rope_theta", ".rope_theta"),
+    (".rope_parameters.partial_rotary_factor", ".partial_rotary_factor"),
+];
+/// Where a multimodal model has the settings of its language model, which older releases put at the top.
+const TEXT_PREFIX: &str = "text_config.";
+const GENERATION_ENDS: &str = "the end tokens in generation_config.json";
 /// Compared byte by byte, unless both versions have a `tokenizer.json`.
 const VOCABULARIES: [&str; 5] = [
     "tokenizer.model",
@@ -66,6 +84,9 @@ pub(super) struct Profile {
     writer: Value,
     /// Those of `config.json` and `generation_config.json`, which engines join.
     end_tokens: BTreeSet<u64>,
+    generation_ends: BTreeSet<u64>,
+    /// The tokenizer's own end token. Engines stop at it anyway, and a trainer adds it to the others.
+    tokenizer_end: Option<u64>,
     /// The digest of each part that the version has.
     tokenizer: BTreeMap<&'static str, Digest>,
 }
@@ -126,7 +147,12 @@ impl Profile {
             profile.tensors.remove("lm_head.weight");
         }
         let ends = token_ids(&document("generation_config.json").unwrap_or_default()["eos_token_id"]);
-        profile.end_tokens = &ends | &token_ids(profile.settings.get("eos_token_id").unwrap_or(&Value::Null));
+        let configured = profile.settings.iter().filter(|(name, _)| is_end_token(name));
+        profile.end_tokens = &ends | &configured.flat_map(|(_, ids)| token_ids(ids)).collect();
+        let config = document("tokenizer_config.json").unwrap_or_default();
+        let end = config["eos_token"]
+            .as_str()
+            .or(config["eos_token"]["content"].as_str());
         let parts = &mut profile.tokenizer;
         parts.extend(
             VOCABULARIES
@@ -134,10 +160,12 @@ impl Profile {
                 .filter_map(|name| Some((name, Digest::sha256(&bytes(name)?)))),
         );
         if let Some(tokenizer) = document("tokenizer.json") {
+            let mut added = tokenizer["added_tokens"].as_array().into_iter().flatten();
+            profile.tokenizer_end =
+                end.and_then(|end| added.find(|token| token["content"] == end)?["id"].as_u64());
             parts.insert("the normalizer", normalizer(&tokenizer["normalizer"]));
             parts.insert("tokenizer.json", vocabulary(tokenizer));
         }
-        let config = document("tokenizer_config.json").unwrap_or_default();
         let template = bytes("chat_template.jinja").map(|text| json!(String::from_utf8_lossy(&text)));
         if !parts.is_empty() {
             let template = template.unwrap_or_else(|| config["chat_template"].clone());
@@ -150,15 +178,11 @@ impl Profile {
                 ),
             );
             if !ends.is_empty() {
-                parts.insert("the end tokens in generation_config.json", digest(&json!(ends)));
+                parts.insert(GENERATION_ENDS, digest(&json!(ends)));
             }
-            let end = &config["eos_token"];
-            parts.extend(
-                end.as_str()
-                    .or(end["content"].as_str())
-                    .map(|end| ("the end token", digest(&end.into()))),
-            );
+            parts.extend(end.map(|end| ("the end token", digest(&end.into()))));
         }
+        profile.generation_ends = ends;
         Ok(profile)
     }
 
@@ -167,7 +191,10 @@ impl Profile {
         let mut rest = vec![(String::new(), config)];
         while let Some((name, value)) = rest.pop() {
             match value {
-                Value::Object(fields) => {
+                Value::Object(mut fields) => {
+                    if fields.get("use_sliding_window") == Some(&Value::Bool(false)) {
+                        fields.remove("sliding_window");
+                    }
                     let fields = fields
                         .into_iter()
                         .filter(|(key, _)| !IGNORED_SETTINGS.split(' ').any(|other| other == key));
@@ -175,14 +202,12 @@ impl Profile {
                 }
                 Value::Null => {}
                 value => {
-                    // transformers 5 has moved these.
-                    let name = name
-                        .replace(".rope_scaling.", ".rope_parameters.")
-                        .replace("rope_parameters.type", "rope_parameters.rope_type");
-                    let name = name.replace(".rope_parameters.rope_theta", ".rope_theta");
-                    let name =
-                        name.replace(".rope_parameters.partial_rotary_factor", ".partial_rotary_factor");
-                    let is_default = (name.ends_with(".rope_type") && value == "default")
+                    let name = RENAMED_SETTINGS
+                        .iter()
+                        .fold(name, |name, (old, new)| name.replace(old, new));
+                    // The other two follow from the model's type, and only some releases write them.
+                    let is_default = (name.ends_with(".rope_type")
+                        && matches!(value.as_str(), Some("default" | "mrope" | "axial")))
                         || (name.ends_with(".rope_theta") && value.as_f64() == Some(10_000.0));
                     if !is_default {
                         let value = value.as_f64().map_or(value, Value::from);
@@ -198,7 +223,8 @@ impl Profile {
     /// keeps its tokenizer, so a version without one inherits it.
     pub(super) fn replace(&mut self, loaded: &Self, ignored: &[Check]) -> Result<(), String> {
         if self.tokenizer.is_empty() {
-            self.tokenizer.clone_from(&loaded.tokenizer);
+            (self.tokenizer, self.tokenizer_end) = (loaded.tokenizer.clone(), loaded.tokenizer_end);
+            self.generation_ends.clone_from(&loaded.generation_ends);
         }
         let results = [
             self.compare_tensors(loaded, ignored),
@@ -235,17 +261,24 @@ impl Profile {
     }
 
     fn compare_settings(&self, loaded: &Self) -> Result<(), String> {
-        // Each release of transformers writes other defaults.
+        // Each release of transformers writes other defaults, and may rename the types of a model's parts.
         let matters = |(name, old, new): &(&String, Option<_>, Option<_>)| {
-            old.and(*new).is_some()
+            (old.and(*new).is_some() && !name.ends_with(".model_type"))
                 || self.writer == loaded.writer
                 || DECISIVE_SETTINGS
                     .iter()
                     .any(|part| name.split('.').any(|own| own == *part))
         };
-        let has_same_ends = self.end_tokens == loaded.end_tokens;
-        let mut changed = differences(&loaded.settings, &self.settings)
-            .filter(|(name, ..)| *name != "eos_token_id" || !has_same_ends);
+        let has_moved = |name: &str, old: Option<&Value>, new: Option<&Value>| {
+            let other = name
+                .strip_prefix(TEXT_PREFIX)
+                .map_or(format!("{TEXT_PREFIX}{name}"), Into::into);
+            old.or(loaded.settings.get(&other)) == new.or(self.settings.get(&other))
+        };
+        let has_same_ends = loaded.stops_alike(&self.end_tokens, &loaded.end_tokens);
+        let mut changed = differences(&loaded.settings, &self.settings).filter(|(name, old, new)| {
+            !(has_moved(name, *old, *new) || (is_end_token(name) && has_same_ends))
+        });
         if let Some((name, old, new)) = changed.find(matters) {
             let [old, new] = [old, new].map(|it| {
                 it.map_or("absent".into(), |value| {
@@ -262,6 +295,12 @@ impl Profile {
         Ok(())
     }
 
+    /// Whether an engine with this tokenizer stops at the same tokens with either set.
+    fn stops_alike(&self, one: &BTreeSet<u64>, other: &BTreeSet<u64>) -> bool {
+        one.symmetric_difference(other)
+            .all(|id| Some(*id) == self.tokenizer_end)
+    }
+
     fn compare_tokenizer(&self, loaded: &Self) -> Result<(), String> {
         let shared = |part: &&str| self.tokenizer.contains_key(part) && loaded.tokenizer.contains_key(part);
         let has_vocabulary = VOCABULARIES.iter().chain(&["tokenizer.json"]).any(shared);
@@ -271,12 +310,20 @@ impl Profile {
         };
         let changed = differences(&loaded.tokenizer, &self.tokenizer)
             .map(|(part, ..)| part)
+            .filter(|part| {
+                **part != GENERATION_ENDS
+                    || !loaded.stops_alike(&self.generation_ends, &loaded.generation_ends)
+            })
             .find(matters);
         match changed.filter(|_| !loaded.tokenizer.is_empty()) {
             Some(part) => Err(format!("the tokenizer has changed: {part}")),
             None => Ok(()),
         }
     }
+}
+
+fn is_end_token(setting: &str) -> bool {
+    setting.trim_start_matches(TEXT_PREFIX) == "eos_token_id"
 }
 
 /// One id, or a list of them.
@@ -366,156 +413,4 @@ fn digest(value: &Value) -> Digest {
     let mut value = value.clone();
     value.sort_all_objects();
     Digest::sha256(value.to_string().as_bytes())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A small model, with the values at these pointers into `{FILE: CONTENT}` replaced. Null removes a file.
-    fn profile(changes: &[(&str, Value)]) -> Result<Profile, String> {
-        let mut files = json!({
-            "w": {"a": {"dtype": "BF16", "shape": [2, 2], "data_offsets": [0, 8]}},
-            "config.json": {"transformers_version": "4.1", "rope_theta": 100, "rope_scaling": null, "eps": 0.5, "use_cache": true},
-            "tokenizer.json": {"padding": null, "normalizer": {"type": "NFKC"}, "model": {"vocab": {"a": 0, "b": 1}, "merges": ["a b"]}},
-            "generation_config.json": {"eos_token_id": 1},
-            "model.safetensors.index.json": null,
-            "tokenizer_config.json": {"chat_template": "t"},
-        });
-        for (pointer, value) in changes {
-            *files.pointer_mut(pointer).unwrap() = value.clone();
-        }
-        let dir = tempfile::tempdir().unwrap();
-        for (name, content) in files
-            .as_object()
-            .unwrap()
-            .iter()
-            .filter(|(_, content)| !content.is_null())
-        {
-            let text = content.to_string().into_bytes();
-            let (name, bytes) = match &**name {
-                "w" => (
-                    "model.safetensors",
-                    [&(text.len() as u64).to_le_bytes()[..], &text, &[1; 8]].concat(),
-                ),
-                name => (name, text),
-            };
-            std::fs::write(dir.path().join(name), bytes).unwrap();
-        }
-        Profile::read_now(dir.path())
-    }
-
-    fn compare(changes: &[(&str, Value)]) -> Result<(), String> {
-        profile(changes)?.replace(&profile(&[])?, &[])
-    }
-
-    #[test]
-    fn a_trainer_may_write_the_same_model_in_its_own_way() {
-        let rope = json!({"rope_theta": 100.0, "rope_type": "default"});
-        let config = json!({"transformers_version": "5.2", "rope_parameters": rope, "eps": 0.5, "head_dim": 2, "use_cache": false});
-        let steps = json!([{"type": "NFKC"}, {"type": "Prepend", "prepend": "▁"}, {"type": "Replace", "content": "▁"}]);
-        let resaved = [
-            (
-                "/tokenizer.json/normalizer",
-                json!({"type": "Sequence", "normalizers": steps}),
-            ),
-            ("/config.json", config),
-            ("/w/a/dtype", json!("F16")),
-            ("/generation_config.json/eos_token_id", json!([1])),
-            ("/tokenizer.json/padding", json!({})),
-            ("/tokenizer.json/model/merges", json!([["a", "b"]])),
-        ];
-        assert_eq!(compare(&resaved), Ok(()));
-    }
-
-    #[test]
-    fn any_change_of_meaning_needs_a_restart() {
-        let tensor = json!({"b": {"dtype": "BF16", "shape": [2, 2], "data_offsets": [0, 8]}});
-        let scaled = json!({"transformers_version": "5.2", "rope_theta": 100, "eps": 0.5, "rope_parameters": {"factor": 4}});
-        for (pointer, value, expected) in [
-            ("/w", tensor, "tensor a was BF16 [2, 2], and is absent"),
-            ("/w/a/shape", json!([4, 1]), "is BF16 [4, 1]"),
-            ("/w/a/dtype", json!("I16"), "is I16"),
-            ("/w/a/data_offsets", json!([0, 80]), "incomplete"),
-            ("/config.json/eps", json!(0.1), "eps in config.json was 0.5"),
-            ("/config.json/eps", Value::Null, "and is absent"),
-            (
-                "/config.json",
-                json!({"transformers_version": "5.2", "eps": 0.5}),
-                "rope_theta",
-            ),
-            (
-                "/generation_config.json/eos_token_id",
-                json!([1, 0]),
-                "end tokens",
-            ),
-            (
-                "/model.safetensors.index.json",
-                json!({"weight_map": {"a": "model-00001-of-00001.safetensors"}}),
-                "model-00001",
-            ),
-            ("/config.json", scaled, "rope_parameters.factor"),
-            ("/tokenizer.json/model/vocab/b", json!(2), "tokenizer.json"),
-            (
-                "/tokenizer.json/normalizer/type",
-                json!("Lowercase"),
-                "the normalizer",
-            ),
-            ("/tokenizer.json/normalizer", Value::Null, "the normalizer"),
-            (
-                "/tokenizer_config.json/chat_template",
-                json!("u"),
-                "chat template",
-            ),
-        ] {
-            let why = compare(&[(pointer, value)]).unwrap_err();
-            assert!(why.contains(expected), "{pointer}: {why}");
-        }
-    }
-
-    #[test]
-    fn a_trainer_may_drop_an_unused_draft_head_and_rewrite_token_ids() {
-        let tensor = |start: u64| json!({"dtype": "BF16", "shape": [2], "data_offsets": [start, 8]});
-        let ends = || ("/generation_config.json/eos_token_id", json!([1, 2]));
-        let config = |config| ("/config.json", config);
-        let old = [
-            ends(),
-            config(json!({"bos_token_id": 0, "eos_token_id": [1, 2]})),
-            ("/w", json!({"a": tensor(0), "mtp.a": tensor(4)})),
-        ];
-        let (old, mut new) = (
-            profile(&old).unwrap(),
-            profile(&[ends(), config(json!({"eos_token_id": 2})), ("/w/a", tensor(0))]).unwrap(),
-        );
-        assert_eq!(new.replace(&old, &[Check::DraftHead]), Ok(()));
-        assert!(new.replace(&old, &[]).unwrap_err().contains("mtp.a"));
-    }
-
-    #[test]
-    fn a_tied_head_and_the_spelling_of_infinity_do_not_matter() {
-        let tied = || ("/config.json", json!({"tie_word_embeddings": true}));
-        let tensor = |start: u64| json!({"dtype": "BF16", "shape": [2], "data_offsets": [start, 8]});
-        let mut both = profile(&[
-            tied(),
-            ("/w", json!({"a": tensor(0), "lm_head.weight": tensor(4)})),
-        ])
-        .unwrap();
-        assert_eq!(
-            both.replace(&profile(&[tied(), ("/w/a", tensor(0))]).unwrap(), &[]),
-            Ok(())
-        );
-        assert_eq!(
-            parse(br#"["\"NaN", -Infinity]"#),
-            json!(["\"NaN", {"__float__": "-Infinity"}])
-        );
-    }
-
-    #[test]
-    fn a_version_without_a_tokenizer_does_not_hide_the_change_of_the_next() {
-        let mut bare = profile(&[("/tokenizer.json", Value::Null)]).unwrap();
-        assert_eq!(bare.replace(&profile(&[]).unwrap(), &[]), Ok(()));
-        let mut next = profile(&[("/tokenizer.json/model/vocab/b", json!(2))]).unwrap();
-        assert!(next.replace(&bare, &[Check::Config]).is_err());
-        assert_eq!(next.replace(&bare, &[Check::Tokenizer]), Ok(()));
-    }
 }

@@ -28,6 +28,14 @@ fn text(value: &Value) -> Option<String> {
     value.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
+/// The name of a vLLM connector whose keys and values outlast a reload.
+fn storing_connector(connector: &Value) -> Option<String> {
+    // Offloading resets its tier in memory, but not those behind it.
+    let has_tiers = !connector["kv_connector_extra_config"]["secondary_tiers"][0].is_null();
+    text(&connector["kv_connector"])
+        .filter(|name| has_tiers || STORING_CONNECTORS.iter().any(|part| name.contains(part)))
+}
+
 impl Settings {
     /// From `/server_info`, and from `/hicache/storage-backend`, which also shows a backend that was attached later.
     pub(super) fn of_sglang(info: &Value, hicache: Option<&Value>) -> Self {
@@ -56,11 +64,7 @@ impl Settings {
             .any(|name| method.contains(name));
         let transfer = &config["kv_transfer_config"];
         let nested = transfer["kv_connector_extra_config"]["connectors"].as_array();
-        let mut connectors = nested
-            .into_iter()
-            .flatten()
-            .chain([transfer])
-            .filter_map(|it| text(&it["kv_connector"]));
+        let mut connectors = nested.into_iter().flatten().chain([transfer]);
         // Ray does not say where its workers are.
         let is_placed = config.is_object() && parallel["distributed_executor_backend"] != "ray";
         Self {
@@ -69,7 +73,7 @@ impl Settings {
             nodes: is_placed.then(|| parallel["nnodes"].as_u64().unwrap_or(1)),
             draft_model: text(&speculative["model"])
                 .filter(|path| !is_built_in && config["model_config"]["model"] != **path),
-            kv_storage: connectors.find(|name| STORING_CONNECTORS.iter().any(|part| name.contains(part))),
+            kv_storage: connectors.find_map(storing_connector),
             ..Self::default()
         }
     }
@@ -130,7 +134,16 @@ mod tests {
         let vllm = |name: &str, value| Settings::of_vllm(&json!({"vllm_config": {name: value}}));
         let multi = json!({"connectors": [{"kv_connector": "NixlConnector"}, {"kv_connector": "LMCacheConnectorV1"}]});
         let attached = json!({"hicache_storage_backend": "file"});
+        let offloading = |tiers| {
+            let extra = json!({"secondary_tiers": tiers});
+            vllm(
+                "kv_transfer_config",
+                json!({"kv_connector": "OffloadingConnector", "kv_connector_extra_config": extra}),
+            )
+        };
         for (settings, obstacle) in [
+            (offloading(json!([])), None),
+            (offloading(json!([{"type": "fs"}])), Some(Check::KvStorage)),
             (sglang("speculative_draft_model_path", "/m"), None),
             (
                 sglang("speculative_draft_model_path", "/draft"),
