@@ -181,9 +181,11 @@ pub async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), F
         never = report(cli, &mut node, reports) => match never {},
         () = follow => {}
     }
-    // It frees the engine's slot, if the reload has ended.
     let last = latest.borrow().clone();
-    if let Some(report) = last {
+    if let Some(mut report) = last {
+        if report.status != EngineStatus::Loading {
+            (report.has_stopped, report.ticket) = (true, None);
+        }
         let _ = timeout(FAREWELL_TIMEOUT, node.report_engine(&report)).await;
     }
     Ok(())

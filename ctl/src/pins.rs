@@ -460,7 +460,11 @@ async fn submit(
 ) -> Result<(), Failure> {
     let engines = Engines::if_awaited(api, &request.pin.name, until_loaded).await?;
     let typed = request.pin.typed_source.clone().or(request.pin.source.clone());
+    let resumes = request.pin.resume_reloads && !change.dry_run;
     let (mut applied, did) = send(api, request, change).await?;
+    if resumes {
+        note(format!("pin {}: reloads resumed", applied.pin.name));
+    }
     applied.pin = finish(api, applied.pin, did, change.watch, engines).await?;
     let mut origins = origins(api, &applied.pin.name, format).await;
     if let Some(typed) = typed.filter(|_| change.dry_run) {
@@ -504,7 +508,7 @@ fn version_of_step(pin: &PinView, origins: &[VersionOrigin], step: u64) -> Resul
     let found = steps.iter().find(|(other, _)| *other == step);
     found.map(|(_, model)| (*model).clone()).ok_or_else(|| {
         Failure::usage(format!(
-            "pin {} keeps no version of step {step}. Kept steps: {}. If `mooncakectl models` still lists it, update the pin to model://ID@REVISION, and raise --keep",
+            "pin {} keeps no version of step {step}. Kept steps: {}. `mooncakectl pin history` has the revisions of others. If a node still has it, update the pin to model://ID@REVISION, and raise --keep",
             pin.name,
             names(steps.iter().map(|(step, _)| step))
         ))

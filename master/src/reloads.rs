@@ -3,9 +3,9 @@
 //! An engine reports a ticket to ask for a **slot**. The slot is committed before the engine's node hears of it, so a new
 //! leader knows every reload that may be running. It ends when the engine reports without that ticket.
 
-use crate::{context::MasterContext, proposals::propose_all};
+use crate::{context::MasterContext, leader::ABSENCE_GRACE, proposals::propose_all};
 use mooncake_proto::{
-    api::{ENGINE_REPORT_INTERVAL, EngineReport, EngineStatus},
+    api::{EngineReport, EngineStatus},
     ids::{ModelRef, NodeId},
 };
 use mooncake_state::{
@@ -21,8 +21,6 @@ use tokio::time::{sleep, timeout};
 /// The slots of a pin must fit into one log entry.
 const MAX_SLOTS: usize = 512;
 const MAX_FOREIGN_SLOTS: usize = 64;
-/// An engine is missing for less than this when the leader changes or its node restarts.
-const ABSENCE_GRACE: Duration = ENGINE_REPORT_INTERVAL.saturating_add(Duration::from_secs(1));
 /// The least and the most time between two rounds.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(250);
@@ -97,7 +95,7 @@ fn decide(
         .partition(|(_, report)| report.status == EngineStatus::Loading);
     let free = reloads
         .limit
-        .of(engines.len())
+        .of(engines.iter().filter(|(_, report)| !report.has_stopped).count())
         .min(MAX_SLOTS)
         .saturating_sub(slots.len() + loading.len());
     // A node that is out of service links an earlier version, which an engine that starts there still needs.
@@ -145,7 +143,9 @@ fn foreign_slots(reloads: &Reloads, engines: &[Engine]) -> Vec<Slot> {
 fn lost(pin: &str, current: &ModelRef, slot: &Slot) -> Engine {
     let mut report = EngineReport::new(pin.to_owned(), slot.engine.clone());
     (report.status, report.wanted) = (EngineStatus::Failed, Some(current.clone()));
-    report.detail = "it stopped reporting while it was loading. Start its `follow` again, or else run `pin update --resume-reloads`".into();
+    report.detail = format!(
+        "it stopped reporting while it was loading. Start its `follow` again, or else run `mooncakectl pin update {pin} --resume-reloads`"
+    );
     (slot.node.clone(), report)
 }
 

@@ -516,3 +516,31 @@ async fn a_mistake_in_saving_is_refused_only_if_it_is_new() -> Result<()> {
         )
         .await
 }
+
+#[tokio::test]
+async fn a_pushed_pin_keeps_its_steps_in_the_history_and_its_origin_in_a_pin_file() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS]).await?;
+    for step in 1..=2 {
+        let dir = fleet.checkpoint(&format!("step_{step}"), &Weights::synthetic(64 << 10))?;
+        fleet
+            .ok(&format!(
+                "push {dir} --pin=chat --all --keep=1 --max-reloading=1 --watch"
+            ))
+            .await?;
+    }
+    let history = fleet.json("pin history chat").await?;
+    assert_eq!(history["events"].as_array().unwrap().last().unwrap()["step"], 1);
+
+    let file = fleet.cluster.dir().join("pins.yaml");
+    fs::write(&file, "pins: [{name: chat, source: 'pin://chat', all: true}]")?;
+    let apply = format!("apply -f {}", file.display());
+    for change in [
+        "keep would change from 1 to 2",
+        r#"max_reloading would become "100%""#,
+    ] {
+        fleet.fails(&format!("{apply} --dry-run"), 0, change).await?;
+    }
+    fleet.ok(&apply).await?;
+    assert!(fleet.ok("pin get chat").await?.contains("from push://"));
+    Ok(())
+}

@@ -52,7 +52,7 @@ pub(super) fn status(survey: &Survey, check: &mut Check) {
                 check.warn(
                     "node_draining",
                     format!("{} is draining, so it gets no new models", host.name),
-                    "Stop it once `mooncakectl nodes drain NODE --wait` succeeds, or run `mooncakectl nodes undrain NODE`",
+                    "Stop it once `mooncakectl nodes drain NODE --watch` succeeds, or run `mooncakectl nodes undrain NODE`",
                 );
             }
             for problem in &view.transport_problems {

@@ -129,7 +129,7 @@ impl<'a> Follower<'a> {
                 self.attempts.plan = None;
                 (
                     EngineStatus::Waiting,
-                    "the engine is asleep or paused. Wake it up, and it gets the version".into(),
+                    "the engine is asleep or paused. It gets new versions once you wake it".into(),
                 )
             }
             (Ok(()), Err(why)) => (EngineStatus::Waiting, why),
@@ -194,6 +194,11 @@ impl<'a> Follower<'a> {
         self.loaded.is_unknown && self.engine.protocol().reloads_in_place()
     }
 
+    /// An engine that is out of service has nothing to lose.
+    fn needs_slot(&self) -> bool {
+        self.gate.is_limited && !self.is_out_of_service()
+    }
+
     fn lose_sight(&mut self, fault: &Fault, wanted: Option<Version>) {
         (self.attempts.plan, self.loaded.may_be_paged_out) = (None, false);
         if fault.kind != FaultKind::Down {
@@ -202,15 +207,16 @@ impl<'a> Follower<'a> {
         (self.loaded, self.starting) = (Loaded::default(), self.starting.take().or(wanted));
         // Otherwise a version that crashes the engine would do so after each restart.
         if !self.report.has_failed || self.attempts.was_ignored {
-            self.attempts = Attempts::default();
+            (self.attempts, self.report.has_failed) = (Attempts::default(), false);
         }
     }
 
     async fn converge(&mut self, store: &Store, wanted: &Version) -> Status {
         if !self.loaded.has(&wanted.model) {
             let attempts = &self.attempts;
+            let has_given_up = attempts.failed_reloads >= MAX_RELOADS && !self.needs_slot();
             if let Some((status, retry_at)) = &attempts.setback
-                && (attempts.failed_reloads >= MAX_RELOADS || Instant::now() < *retry_at)
+                && (has_given_up || Instant::now() < *retry_at)
             {
                 return status.clone();
             }
@@ -267,8 +273,7 @@ impl<'a> Follower<'a> {
     fn reason_to_wait(&mut self, plan: &Plan) -> Option<String> {
         let is_on_one_node = self.engine.server().is_none() || plan.settings.nodes == Some(1);
         let missing = gate::missing_nodes(&self.gate, &self.args.spans, is_on_one_node);
-        // An engine that is out of service has nothing to lose.
-        if missing.is_some() || !self.gate.is_limited || self.is_out_of_service() {
+        if missing.is_some() || !self.needs_slot() {
             self.report.ticket = None;
             return missing;
         }

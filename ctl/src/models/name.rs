@@ -63,7 +63,7 @@ pub(super) async fn resolve(api: &Api, name: &ModelName) -> Result<ModelView, Fa
         0 if others.is_empty() => format!("there is no model {text:?}. See `mooncakectl models`"),
         0 => format!("no version matches {text:?}. Known versions: {}", list(&others)),
         _ => format!(
-            "{text:?} is ambiguous: {}. Give the full revision, --format or --provider",
+            "{text:?} is ambiguous: {}. Add @ and a branch, tag or revision, or pass --format or --provider",
             list(&versions)
         ),
     }))

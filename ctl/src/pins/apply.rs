@@ -19,7 +19,7 @@ use mooncake_proto::{
     digest::Digest,
     ids::ModelRef,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use std::{collections::BTreeMap, path::Path};
 
 /// What a dry run would have changed so far. The masters do not remember it.
@@ -91,13 +91,22 @@ async fn apply(
     planned: &mut Planned,
 ) -> Result<(PinApplied, Change), Failure> {
     let settings = entry.args.settings(PinSpec::default())?;
-    let (mut request, _) =
+    let (mut request, earlier) =
         request(api, &entry.name, Some(&entry.source), &entry.args, change.dry_run).await?;
     request.pin.settings = settings;
     let spec = request.pin.manifest.as_ref().filter(|_| change.dry_run);
     let digest = spec.and_then(|spec| manifest::check(spec).ok());
+    // A request has these only if they change.
+    let pin = &request.pin;
+    let options = json!({"keep_last_copy": pin.keep_last_copy, "max_reloading": pin.max_reloading, "min_ready": pin.min_ready});
     let (applied, did) = send(api, request, change).await?;
     if change.dry_run {
+        for difference in earlier
+            .iter()
+            .flat_map(|old| differences(old, &applied.pin, &options))
+        {
+            note(format!("pin {}: {difference}", entry.name));
+        }
         let is_new = applied.outcome == PinOutcome::Created;
         if is_new && planned.pins >= MAX_PINS {
             return Err(Failure::usage(format!(
@@ -119,6 +128,21 @@ async fn apply(
         planned.pins += usize::from(is_new);
     }
     Ok((applied, did))
+}
+
+/// What an update changes. `options` has the new values of the settings that a [`PinView`] lacks.
+fn differences(old: &PinView, new: &PinView, options: &Value) -> Vec<String> {
+    let [old, new] = [old, new].map(|pin| {
+        let mut fields = json!(pin.settings);
+        fields["version"] = pin.wanted().model_ref.to_string().into();
+        fields
+    });
+    let fields = [&new, options].into_iter().filter_map(Value::as_object).flatten();
+    let changed = fields.filter(|(name, value)| old[name] != **value);
+    Vec::from_iter(changed.map(|(name, value)| match &old[name] {
+        Value::Null => format!("{name} would become {value}"),
+        before => format!("{name} would change from {before} to {value}"),
+    }))
 }
 
 /// The pin, unless it is gone, has an owner, or is not of the scoped token's team.
@@ -179,7 +203,7 @@ fn show(results: &[(PinApplied, Change)], deleted: &[PinView], dry_run: bool, fo
     #[serde(untagged)]
     enum Row<'a> {
         Applied(&'a PinApplied),
-        Deleted(serde_json::Value),
+        Deleted(Value),
     }
     let applied = results.iter().map(|(applied, _)| applied);
     let row =

@@ -24,7 +24,10 @@ const MIN_POLL: Duration = Duration::from_millis(25);
 const MAX_POLL: Duration = Duration::from_millis(200);
 /// Engines are missing for less than this when the leader changes or a node restarts.
 const GRACE: Duration = ENGINE_REPORT_INTERVAL.saturating_add(Duration::from_secs(3));
-
+/// The longest wait for nodes to report their engines, so that one which keeps reconnecting holds up nothing.
+const REPORT_GRACE: Duration = Duration::from_secs(15);
+/// A doubt that lasts this long is printed.
+const SHOW_DOUBT_AFTER: Duration = Duration::from_secs(2);
 /// Links change within this time of a switch, on any fleet.
 const LINK_GRACE: Duration = Duration::from_secs(30);
 
@@ -86,8 +89,13 @@ impl Engines {
         };
         let loaded: u64 = groups.iter().filter(has_it).map(|group| group.count).sum();
         let describe = |group: &EngineGroup| {
+            let others = if group.count > 1 {
+                format!(" and {} more", group.count - 1)
+            } else {
+                String::new()
+            };
             format!(
-                "engine {} on {}: {}",
+                "engine {}{others} on {}: {}",
                 group.name,
                 names(&group.nodes),
                 group.detail
@@ -119,7 +127,7 @@ impl Engines {
             Verdict::Failed(describe(group))
         } else if let Some(failure) = &rollout.reloads_stopped {
             Verdict::Failed(format!(
-                "reloads have stopped after a failure of {failure}. Roll back, or run `mooncakectl pin update --resume-reloads`"
+                "reloads have stopped after a failure of {failure}. Roll back, or run `mooncakectl pin update NAME --resume-reloads`"
             ))
         } else if let Some(group) = groups.iter().find(is_doubtful) {
             Verdict::Doubtful(describe(group))
@@ -165,6 +173,7 @@ impl Engines {
 
     pub async fn wait_until_loaded(mut self, api: &Api, name: &str, model: &ModelRef) -> Result<(), Failure> {
         let (started, mut since, mut last_kind) = (Instant::now(), Instant::now(), None);
+        let mut unreported_since = None;
         let mut meter = Meter::new(format!("mooncakectl: pin {name}"));
         loop {
             let PinDetails {
@@ -172,10 +181,11 @@ impl Engines {
                 rollout,
                 engines,
                 versions,
+                unreported_nodes,
                 ..
             } = api.pin(name).await?;
             let mut coming = pin.pending.iter().chain(&rollout.ahead);
-            let verdict = if pin.current.model_ref == *model {
+            let mut verdict = if pin.current.model_ref == *model {
                 self.judge(&pin.current, pin.nodes, &rollout, &engines)
             } else if !coming.any(|version| version.model_ref == *model) {
                 Verdict::Failed(format!(
@@ -187,19 +197,28 @@ impl Engines {
             } else {
                 Verdict::Waiting(super::output::progress(&pin))
             };
+            if unreported_nodes == 0 {
+                unreported_since = None;
+            } else if matches!(verdict, Verdict::Loaded | Verdict::Doubtful(_))
+                && unreported_since.get_or_insert_with(Instant::now).elapsed() < REPORT_GRACE
+            {
+                verdict = Verdict::Waiting("waiting for reconnecting nodes to report their engines".into());
+            }
+            let uncounted = pin.unavailable_nodes + unreported_nodes;
             let kind = Some(std::mem::discriminant(&verdict));
             if std::mem::replace(&mut last_kind, kind) != kind {
                 since = Instant::now();
             }
             match verdict {
-                Verdict::Loaded if pin.unavailable_nodes == 0 => return Ok(()),
+                Verdict::Loaded if uncounted == 0 => return Ok(()),
                 Verdict::Loaded => {
-                    meter.note(&format!("warning: {} nodes are out of service. Engines on those that are offline are not counted", pin.unavailable_nodes));
+                    meter.note(&format!("warning: {uncounted} nodes are out of service. Engines on those that are offline are not counted"));
                     return Ok(());
                 }
                 Verdict::Waiting(status) => meter.set_status(status),
-                Verdict::Doubtful(_) if since.elapsed() < GRACE => {}
-                Verdict::Unlinked(_) if since.elapsed() < LINK_GRACE => {}
+                Verdict::Doubtful(_) | Verdict::Unlinked(_) if since.elapsed() < SHOW_DOUBT_AFTER => {}
+                Verdict::Doubtful(why) if since.elapsed() < GRACE => meter.set_status(why),
+                Verdict::Unlinked(why) if since.elapsed() < LINK_GRACE => meter.set_status(why),
                 Verdict::Doubtful(why) | Verdict::Unlinked(why) | Verdict::Failed(why) => {
                     let why = format!("{} of pin {name} is not loaded: {why}", label(&versions, model));
                     return Err(Failure::Job(escape(&why).into()));

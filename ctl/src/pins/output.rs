@@ -192,7 +192,10 @@ pub fn get(
         text += &line("reloads", format!("at --max-reloading {}", rollout.max_reloading));
     }
     if let Some(failure) = &rollout.reloads_stopped {
-        let advice = "Roll back, or run `pin update --resume-reloads`";
+        let advice = format!(
+            "Roll back, or run `mooncakectl pin update {} --resume-reloads`",
+            pin.pin.name
+        );
         text += &line(
             "stopped",
             format!("no more engines reload. {advice}. The cause is {failure}"),

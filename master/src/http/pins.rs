@@ -493,8 +493,14 @@ async fn delete(
 pub(super) fn show(ctx: &MasterContext, access: &Access, name: &str) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     let pin = find(&state, access, name).map_err(|error| error.at(state.applied_index))?;
-    let engines = ctx.sessions.facts().engines(|pin| pin == name).remove(name);
-    let details = with_engines(details(&state, access, name, pin), access, engines);
+    let mut details = details(&state, access, name, pin);
+    let facts = ctx.sessions.facts();
+    let unreported = state.nodes().filter(|(id, _)| {
+        !facts.knows_engines_of(id) && state.takes_new_work(id) && state.is_selected(pin, id)
+    });
+    details.unreported_nodes = unreported.count() as u64;
+    let details = with_engines(details, access, facts.engines(|pin| pin == name).remove(name));
+    drop(facts);
     Ok(json_at(state.applied_index, &with_progress(ctx, access, details)))
 }
 

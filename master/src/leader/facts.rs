@@ -2,7 +2,7 @@
 //!
 //! Nothing here is worth saving. It belongs to one term: a new one begins with nothing and hears it all again.
 
-mod engines;
+pub(super) mod engines;
 mod planning;
 mod reports;
 mod waits;
@@ -74,6 +74,8 @@ struct Connected {
     /// The policy revision that it was last sent, or that changed nothing for it.
     policy_revision: Arc<AtomicU64>,
     engines: Vec<EngineReport>,
+    /// From when `engines` is taken to be complete.
+    engines_due: Instant,
     /// See [`mooncake_proto::names::NodeCatalog::passed_over`].
     passed_over: Vec<ModelRef>,
     /// Set if it accepts pushes.
@@ -198,6 +200,7 @@ impl Facts {
             is_examined: false,
             policy_revision: Arc::default(),
             engines: Vec::new(),
+            engines_due: Instant::now() + engines::ABSENCE_GRACE,
             passed_over: Vec::new(),
             push_address: None,
             space: None,

@@ -191,6 +191,7 @@ impl Opening {
             return self.refuse("node_id_mismatch", &why).await;
         }
         let (orders, order_queue) = mpsc::channel(ORDER_QUEUE);
+        let is_new = self.ctx.consensus.state().node(&node).is_none();
         match self
             .register(&node, &register, &last_masters, about, orders)
             .await
@@ -200,6 +201,9 @@ impl Opening {
                     .sessions
                     .facts_mut()
                     .set_push_address(&node, number, push_address);
+                if is_new {
+                    self.ctx.sessions.facts_mut().expect_no_engines(&node, number);
+                }
                 let session = Session {
                     node,
                     number,

@@ -39,6 +39,8 @@ record! {
             10 => reloads: Reloads,
             /// The log index of its last rollback, or at which the last of its updates began, whichever is later.
             11 => order: u64,
+            /// The training steps of the versions that it keeps or has in its history.
+            12 => steps: Shared<BTreeMap<ModelRef, u64>>,
         }
     }
 }
@@ -56,7 +58,6 @@ record! {
             4 => author: Option<Author>,
             /// See [`VersionOrigin::source`].
             5 => source: Option<String>,
-            6 => step: Option<u64>,
         }
     }
 }
@@ -68,6 +69,10 @@ impl PinRecord {
         let events = self.history.make_mut();
         events.drain(..events.len().saturating_sub(MAX_EVENTS - 1));
         events.push(event);
+        let named = BTreeSet::from_iter(events.iter().map(|event| &event.model));
+        self.steps
+            .make_mut()
+            .retain(|model, _| named.contains(model) || self.pin.version(model).is_some());
     }
 }
 
@@ -371,7 +376,7 @@ impl State {
 
     /// The training step of a pin's version.
     pub fn pin_step(&self, pin: &str, model: &ModelRef) -> Option<u64> {
-        self.version_record(pin, model)?.step
+        self.data.pins.get(pin)?.steps.get(model).copied()
     }
 
     /// The source of a pin's version, as it was typed.
@@ -391,7 +396,7 @@ impl State {
                 origin.created_by = record.author.as_ref().map(|author| author.name.clone());
                 origin.created_at = record.created_ms.map(rfc3339);
                 origin.source.clone_from(&record.source);
-                origin.step = record.step;
+                origin.step = self.pin_step(name, &origin.model_ref);
             }
             origin
         });

@@ -277,7 +277,7 @@ pub struct PinEvent {
     pub model_ref: ModelRef,
     /// The name of the caller's token; for `deployed`, of the one that asked for the version. Null without tokens.
     pub by: Option<String>,
-    /// The version's training step, while the pin keeps it.
+    /// The version's training step.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<u64>,
     /// The version for people, with its branch or tag while the pin keeps it. Older masters omit it.

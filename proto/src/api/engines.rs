@@ -101,6 +101,9 @@ pub struct EngineReport {
     /// Its last reload of `wanted` failed. Unlike the status, this outlasts a crash of the engine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed: bool,
+    /// This is the last report of a `follow` that was stopped while idle. It frees the engine's slot, and is not shown.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_stopped: bool,
     /// The name of the token that it reports with. The node sets it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub caller: String,
@@ -118,6 +121,7 @@ impl EngineReport {
             wanted: None,
             ticket: None,
             has_failed: false,
+            has_stopped: false,
             caller: String::new(),
         }
     }

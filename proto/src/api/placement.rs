@@ -105,6 +105,10 @@ pub struct PinDetails {
     /// How many of them failed to load their node's version, or need a restart for it. Also in lists.
     #[serde(default)]
     pub failed_engines: u64,
+    /// Nodes in service whose engines may be missing from `engines`, as for some seconds after a restart or a failover.
+    /// Always 0 in lists.
+    #[serde(default)]
+    pub unreported_nodes: u64,
     /// How its update proceeds.
     #[serde(flatten)]
     pub rollout: PinRollout,
@@ -200,6 +204,7 @@ impl PinDetails {
             team_name: None,
             engines: Vec::new(),
             failed_engines: 0,
+            unreported_nodes: 0,
             rollout: PinRollout::default(),
         }
     }

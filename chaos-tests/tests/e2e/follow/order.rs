@@ -126,7 +126,7 @@ async fn a_follow_that_dies_stops_the_rest_only_while_it_was_reloading() -> Resu
         Ok(engines
             .mocks
             .iter()
-            .position(|mock| is_shown && mock.lock().is_paused))
+            .position(|mock| is_shown && !mock.lock().loads.is_empty()))
     });
     let loading = loading.await?;
     engines.followers[loading].kill();
@@ -220,4 +220,44 @@ async fn an_engine_that_starts_on_a_cordoned_node_gets_the_version_there() -> Re
     fleet.next_version(BYTES, "").await?;
     let _follow = fleet.follow("exec", &["--exec=true"])?;
     fleet.shows("loaded", &v1).await.map(drop)
+}
+
+#[tokio::test]
+async fn until_loaded_waits_for_the_engines_of_a_restarted_node_but_not_for_a_stopped_follow() -> Result<()> {
+    let mut engines = Engines::start(1, 2, "100%").await?;
+    engines.mocks[0].lock().blocks_loads = true;
+    let next = engines.fleet.next_version(BYTES, "").await?;
+    until(&engines.mocks[1], "it has loaded", |it| {
+        it.weights == next && !it.is_paused
+    })
+    .await?;
+    engines.followers[1].terminate(JOB).await?;
+    engines.fleet.cluster.clients[0].kill();
+    engines.fleet.join(0, ACCEPTS).await?;
+    // The engine that has the version reports first.
+    engines.followers[1].start()?;
+    eventually("it is shown", async || {
+        Ok(engines
+            .fleet
+            .ok("pin get chat")
+            .await?
+            .contains(", loaded,")
+            .then_some(()))
+    })
+    .await?;
+    engines
+        .fleet
+        .fails(
+            "pin update chat --until-loaded --max-wait=3s",
+            1,
+            "has not finished",
+        )
+        .await?;
+
+    engines.mocks[0].lock().blocks_loads = false;
+    engines.fleet.until("pins/chat", "/engines/0/count", 2).await?;
+    engines.followers[1].terminate(JOB).await?;
+    // The last report is on its way. Without it, the engine would be listed for 15 s.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    engines.fleet.ok(&engines.push("--until-loaded")?).await.map(drop)
 }

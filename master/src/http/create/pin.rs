@@ -14,7 +14,7 @@ use mooncake_files::lost_in_update;
 use mooncake_proto::{
     api::{
         CreateJobRequest, ListRequest, ListSource, MODEL_SCHEME, ManifestSpec, MaxReloading, MinReady,
-        OptionKind, PinRequest, PinSpec, SUPERSEDED, SourceOptions, Warning, parse_pin_name,
+        OptionKind, PIN_SCHEME, PinRequest, PinSpec, SUPERSEDED, SourceOptions, Warning, parse_pin_name,
     },
     ids::{ModelRef, NodeId},
     manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
@@ -361,6 +361,13 @@ impl ResolvedPin {
     /// The change that this request makes to the pin as it is in `state`.
     pub fn change(&self, state: &State) -> PinChange {
         let name = self.parsed.as_ref().and_then(|parsed| parsed.name.as_ref());
+        // A pin that names itself as its source keeps the record of where its version came from.
+        let source_pin = self
+            .source
+            .as_ref()
+            .and_then(|source| source.strip_prefix(PIN_SCHEME));
+        let own = self.content.as_ref().filter(|_| source_pin == Some(&self.name));
+        let recorded = own.and_then(|content| state.pin_source(&self.name, &content.model));
         PinChange {
             name: self.name.clone(),
             generation: state.pin(&self.name).map_or(0, |pin| pin.generation),
@@ -371,7 +378,7 @@ impl ResolvedPin {
             keep_last_copy: Some(self.keep_last_copy.unwrap_or(state.keeps_last_copy(&self.name))),
             terms: Some(self.terms(state)),
             owner: self.owner.clone(),
-            source: self.source.clone(),
+            source: recorded.or(self.source.as_deref()).map(Into::into),
             retry: self.retry,
             resume_reloads: self.resume_reloads,
             max_reloading: self.max_reloading,

@@ -2,15 +2,20 @@
 
 use super::{Facts, Violation};
 use mooncake_proto::{
-    api::{EngineGroup, EngineReport, MAX_NODE_ENGINES, UPLOAD_PATH, upload_key},
+    api::{ENGINE_REPORT_INTERVAL, EngineGroup, EngineReport, MAX_NODE_ENGINES, UPLOAD_PATH, upload_key},
     digest::Digest,
     ids::{ModelRef, NodeId},
 };
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 /// Groups per pin, and nodes that each names.
 const MAX_GROUPS: usize = 64;
 const MAX_NAMED_NODES: usize = 16;
+/// An engine is missing for less than this when the leader changes or its node restarts.
+pub(crate) const ABSENCE_GRACE: Duration = ENGINE_REPORT_INTERVAL.saturating_add(Duration::from_secs(1));
 
 /// A node's `push_url` and `push_secret`.
 pub(crate) type PushAddress = (String, bytes::Bytes);
@@ -27,6 +32,19 @@ impl Facts {
         Ok(())
     }
 
+    /// Whether the node has been connected for long enough that all of its engines have reported.
+    pub(crate) fn knows_engines_of(&self, node: &NodeId) -> bool {
+        let connected = self.connected.get(node);
+        connected.is_some_and(|c| c.lost.is_none() && c.engines_due <= Instant::now())
+    }
+
+    /// For a node that is new to the cluster, and so has no engines from an earlier session.
+    pub(crate) fn expect_no_engines(&mut self, node: &NodeId, number: u64) {
+        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
+            connected.engines_due = Instant::now();
+        }
+    }
+
     /// The engines of the connected nodes.
     pub(crate) fn engine_reports(&self) -> impl Iterator<Item = (&NodeId, &EngineReport)> {
         let connected = self.connected.iter().filter(|(_, c)| c.lost.is_none());
@@ -39,7 +57,7 @@ impl Facts {
         let lost = self.lost_engines.iter().map(|(node, report)| (node, report));
         for (node, report) in lost
             .chain(self.engine_reports())
-            .filter(|(_, report)| is_wanted(&report.pin))
+            .filter(|(_, report)| is_wanted(&report.pin) && !report.has_stopped)
         {
             let groups = pins.entry(report.pin.clone()).or_default();
             let is_alike = |group: &EngineGroup| {

@@ -66,7 +66,7 @@ impl Apply<'_> {
             record.reloads.resume();
         }
         if let Some((step, content)) = change.step.zip(content) {
-            record.versions.entry(content.model.clone()).or_default().step = Some(step);
+            record.steps.make_mut().insert(content.model.clone(), step);
         }
         if let Some((naming, content)) = change.naming.as_ref().zip(content) {
             let (model, version) = (
