@@ -34,7 +34,10 @@ impl Fleet {
     /// `kind` is `sglang` or `vllm`.
     fn follow_server(&self, kind: &str, url: &str, flags: &[&str]) -> Result<Process> {
         let key = self.cluster.dir().join("key");
-        fs::write(&key, engine::KEY)?;
+        // An earlier `follow` may be reading it.
+        if !key.exists() {
+            fs::write(&key, engine::KEY)?;
+        }
         let (server, key) = (
             format!("--{kind}={url}"),
             format!("--api-key-file={}", key.display()),
