@@ -220,11 +220,10 @@ async fn vllm_serves_again_after_a_refusal_a_signal_and_a_kill() -> Result<()> {
     engine.lock().blocks_loads = true;
     let v3 = fleet.next_version(BYTES, "").await?;
     until(&engine, "it is paused", |engine| engine.is_paused).await?;
-    let release = async {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        engine.lock().blocks_loads = false;
-    };
-    tokio::join!(follow.terminate(JOB), release).0?;
+    follow.signal(rustix::process::Signal::TERM)?;
+    follow.wait_log("finishing the reload first", JOB).await?;
+    engine.lock().blocks_loads = false;
+    follow.wait_exit(JOB).await?;
     assert!(engine.lock().weights == v3 && !engine.lock().is_paused);
 
     // The pin moves on to a version that needs a restart, while the engine is paused with unknown weights.

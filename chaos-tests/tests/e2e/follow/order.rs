@@ -257,7 +257,8 @@ async fn until_loaded_waits_for_the_engines_of_a_restarted_node_but_not_for_a_st
     engines.mocks[0].lock().blocks_loads = false;
     engines.fleet.until("pins/chat", "/engines/0/count", 2).await?;
     engines.followers[1].terminate(JOB).await?;
-    // The last report is on its way. Without it, the engine would be listed for 15 s.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    // Without its last report, the engine would stay listed for two more intervals at least.
+    let unlisted = engines.fleet.until("pins/chat", "/engines/0/count", 1);
+    tokio::time::timeout(mooncake_proto::api::ENGINE_REPORT_INTERVAL, unlisted).await??;
     engines.fleet.ok(&engines.push("--until-loaded")?).await.map(drop)
 }
