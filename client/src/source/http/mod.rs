@@ -38,7 +38,14 @@ use reqwest::{
     header::{CONTENT_ENCODING, HeaderMap, HeaderValue, RANGE, TRANSFER_ENCODING},
 };
 use retry::Retry;
-use std::{collections::VecDeque, ops::Range, sync::Arc};
+use std::{
+    collections::VecDeque,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
 use tokio::sync::watch;
 pub(super) use {
     body::read_all,
@@ -74,6 +81,7 @@ pub(super) async fn fetch(
         fetcher: context.fetcher()?,
         endpoint,
         version: Mutex::default(),
+        refuses_conditions: AtomicBool::default(),
         queue: Mutex::default(),
     };
     if file.carried_over && context.needs_provenance(file) {
@@ -119,6 +127,8 @@ struct Transfer<'a> {
     endpoint: Endpoint<'a>,
     /// Version and strong validator of the first response. A leaf lock.
     version: Mutex<Option<(Version, Option<String>)>>,
+    /// Some servers refuse their own ETag. Each response's validator still shows a change.
+    refuses_conditions: AtomicBool,
     /// What nobody has begun yet. A leaf lock.
     queue: Mutex<VecDeque<Range<u32>>>,
 }
@@ -169,7 +179,7 @@ impl Transfer<'_> {
         let mut headers = HeaderMap::new();
         if let Some(range) = &range {
             headers = range_header(range.start, range.end - 1);
-            if !self.context.can_verify(file) {
+            if !self.context.can_verify(file) && !self.refuses_conditions.load(Relaxed) {
                 let version = self.version.lock();
                 headers.extend(version.as_ref().and_then(|(version, _)| version.condition()));
             }
@@ -178,8 +188,8 @@ impl Transfer<'_> {
             Endpoint::Web(target) => {
                 let response = fetcher.get(file, target, &headers).await?;
                 match range.filter(|_| response.status() == StatusCode::PRECONDITION_FAILED) {
-                    // Some servers refuse their own ETag. The response's validator still shows a change.
                     Some(range) => {
+                        self.refuses_conditions.store(true, Relaxed);
                         fetcher
                             .get(file, target, &range_header(range.start, range.end - 1))
                             .await

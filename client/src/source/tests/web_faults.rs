@@ -402,7 +402,7 @@ async fn without_ranges_a_cut_begins_anew_but_not_for_ever() {
 
 #[tokio::test]
 async fn a_server_that_refuses_its_own_etag_is_read_without_the_condition() {
-    let data = noise(8 * BLOCK, 1);
+    let data = noise(256 * BLOCK, 1);
     let server = faulty(&data, |_, r| {
         r.header("if-match")
             .map(|_| Reply::sized("412 Precondition Failed", b""))
@@ -410,11 +410,16 @@ async fn a_server_that_refuses_its_own_etag_is_read_without_the_condition() {
     .await;
     let node = Node::without_checksum(data.len());
     node.acquire_from(&server.url("f")).await.unwrap();
+    let requests = server.requests();
+    let refused = requests
+        .iter()
+        .filter(|r| r.header("if-match") == Some("\"v1\""))
+        .count();
+    // Only those that began before the first refusal.
     assert!(
-        server
-            .requests()
-            .iter()
-            .any(|r| r.header("if-match") == Some("\"v1\""))
+        (1..requests.len() / 3).contains(&refused),
+        "{refused} of {}",
+        requests.len()
     );
 }
 
