@@ -141,12 +141,11 @@ pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed
         signature: signature.as_ref(),
         dry_run: args.dry_run,
     };
-    let base = args
-        .base_dir
-        .as_deref()
-        .filter(|_| !args.dry_run)
-        .map(Base::hash)
-        .transpose()?;
+    let base_files = match args.base_dir.as_deref().map(Files::of_base) {
+        Some(Err(_)) if args.dry_run => None,
+        listed => listed.transpose()?,
+    };
+    let base = base_files.as_ref().filter(|_| !args.dry_run).map(Base::hash);
     let (mut manifest, warnings) = distribute::hash_local(api, &input).await?;
     let incomplete = warnings
         .iter()
@@ -160,9 +159,8 @@ pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed
     let files = Files::take(&mut manifest);
     // If the earlier version has such a mistake too, the pin's loader evidently accepts it.
     let is_regression = || {
-        let base = args.base_dir.as_deref().and_then(Files::list);
         existing.as_ref().is_some_and(|pin| !has_version(pin, &manifest))
-            && base.is_none_or(|base| base.mistake().is_none())
+            && base_files.as_ref().is_none_or(|base| base.mistake().is_none())
     };
     match files.mistake().filter(|_| !options.allow_incomplete) {
         Some(mistake) if is_regression() => {

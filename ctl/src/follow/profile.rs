@@ -43,7 +43,6 @@ const RENAMED_SETTINGS: [(&str, &str); 6] = [
 ];
 /// Where a multimodal model has the settings of its language model, which older releases put at the top.
 const TEXT_PREFIX: &str = "text_config.";
-const GENERATION_ENDS: &str = "the end tokens in generation_config.json";
 /// Compared byte by byte, unless both versions have a `tokenizer.json`.
 const VOCABULARIES: [&str; 5] = [
     "tokenizer.model",
@@ -177,9 +176,6 @@ impl Profile {
                         .map_or(template.clone(), |text| text.trim().into()),
                 ),
             );
-            if !ends.is_empty() {
-                parts.insert(GENERATION_ENDS, digest(&json!(ends)));
-            }
             parts.extend(end.map(|end| ("the end token", digest(&end.into()))));
         }
         profile.generation_ends = ends;
@@ -310,11 +306,10 @@ impl Profile {
         };
         let changed = differences(&loaded.tokenizer, &self.tokenizer)
             .map(|(part, ..)| part)
-            .filter(|part| {
-                **part != GENERATION_ENDS
-                    || !loaded.stops_alike(&self.generation_ends, &loaded.generation_ends)
-            })
             .find(matters);
+        let ends = [&self.generation_ends, &loaded.generation_ends];
+        let has_other_ends = ends.iter().all(|ids| !ids.is_empty()) && !loaded.stops_alike(ends[0], ends[1]);
+        let changed = changed.or(has_other_ends.then_some(&"the end tokens in generation_config.json"));
         match changed.filter(|_| !loaded.tokenizer.is_empty()) {
             Some(part) => Err(format!("the tokenizer has changed: {part}")),
             None => Ok(()),

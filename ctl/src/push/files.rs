@@ -100,13 +100,15 @@ impl Files {
         Self(files)
     }
 
-    /// `None` if the directory cannot be read. Blocking.
-    pub(super) fn list(path: &Path) -> Option<Self> {
-        let files = mooncake_files::walk(path, Filter::default(), |_| true)
-            .ok()?
-            .files;
-        Some(Self(
-            files.into_iter().map(|file| (file.path.clone(), file)).collect(),
+    /// The files in `--base-dir`. Blocking.
+    pub(super) fn of_base(path: &Path) -> Result<Self, Failure> {
+        let tree = mooncake_files::walk(path, Filter::default(), |_| true)
+            .map_err(|why| Failure::usage(format!("cannot use --base-dir: {why}")))?;
+        Ok(Self(
+            tree.files
+                .into_iter()
+                .map(|file| (file.path.clone(), file))
+                .collect(),
         ))
     }
 
@@ -156,13 +158,9 @@ pub(super) struct Base(Arc<OnceLock<Vec<(LocalFile, Digest)>>>);
 
 impl Base {
     /// Hashes them in the background. A file that cannot be hashed is only no base.
-    pub(super) fn hash(path: &Path) -> Result<Self, Failure> {
-        let tree = mooncake_files::walk(path, Filter::default(), |_| true);
-        let mut files = tree
-            .map_err(|why| Failure::usage(format!("cannot use --base-dir: {why}")))?
-            .files;
-        files.retain(|file| Format::of(&file.path).is_some());
-        files.truncate(MAX_BASE_FILES);
+    pub(super) fn hash(files: &Files) -> Self {
+        let weights = files.0.values().filter(|file| Format::of(&file.path).is_some());
+        let files = Vec::from_iter(weights.take(MAX_BASE_FILES).cloned());
         let base = Self(Arc::default());
         let result = base.0.clone();
         std::thread::spawn(move || {
@@ -173,7 +171,7 @@ impl Base {
             });
             let _ = result.set(hashed.collect());
         });
-        Ok(base)
+        base
     }
 
     /// Blocks until they are hashed.
