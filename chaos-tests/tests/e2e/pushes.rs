@@ -165,6 +165,16 @@ async fn a_push_resumes_after_it_is_killed() -> Result<()> {
     let fleet = Fleet::start(&[SLOW, SLOW]).await?;
     let model = fleet.noise("m")?;
     fleet.push_partly(&model).await?.0.kill();
+    let jobs = fleet.json("jobs list").await?;
+    let show = format!("jobs get {}", jobs["jobs"][0]["job_id"].as_str().unwrap());
+    eventually("the job names what it waits for", async || {
+        Ok(fleet
+            .ok(&show)
+            .await?
+            .contains("push this version again")
+            .then_some(()))
+    })
+    .await?;
     let pushed = fleet
         .json(&format!("push {} --all --watch", model.folder.display()))
         .await?;

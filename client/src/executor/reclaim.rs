@@ -115,7 +115,8 @@ impl Shared {
         match names.is_empty() {
             true => (format!("{why}. See `mooncakectl models get`"), String::new()),
             false => (
-                why.into(),
+                // A team is not shown the names, which may be another team's.
+                format!("{why}. Look for unneeded versions with `mooncakectl models list`"),
                 format!("{}{}", mooncake_proto::scope::LAST_COPIES, names.join(", ")),
             ),
         }

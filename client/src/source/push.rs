@@ -8,6 +8,7 @@ use super::{
     context::{Context, SourceFile, disk_failure},
 };
 use crate::{
+    activity,
     memory::Buffer,
     store::{Artifact, Store},
     task::TaskFailure,
@@ -17,7 +18,7 @@ use bytes::Bytes;
 use mooncake_codec::{Decoder, Location};
 use mooncake_files::Filter;
 use mooncake_proto::{
-    api::{BlockHeader, MissingBlocks, UploadPlan, upload_key},
+    api::{BlockHeader, MissingBlocks, UploadPlan, WaitReason, upload_key},
     digest::Digest,
     failure::Code,
     manifest::Checksum,
@@ -27,6 +28,8 @@ use std::{collections::HashMap, ops::Range, sync::Arc};
 use tokio::sync::{Notify, watch};
 
 const FORM: SourceError = SourceError::Invalid("push:// cannot be listed or read. Use `mooncakectl push`");
+const NO_UPLOAD: &str =
+    "waiting for `mooncakectl push` to upload. If none is running, push this version again, or a later one";
 
 /// The inboxes of a node's running downloads. Cheap to clone.
 #[derive(Clone, Default)]
@@ -126,6 +129,8 @@ pub(super) fn receive(
         let abandoned = async {
             loop {
                 inbox.visitors.closed().await;
+                let obstacle = activity::wait(WaitReason::Source, NO_UPLOAD);
+                inbox.artifact.activity.obstructed(obstacle, patience);
                 let is_visited = tokio::time::timeout(patience, inbox.arrival.notified())
                     .await
                     .is_ok();

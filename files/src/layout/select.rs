@@ -288,7 +288,7 @@ pub(crate) fn report(files: &[(&str, u64)], reasons: &[Option<Reason>], is_detai
         code: "weights_dropped".into(),
         pointer: None,
         detail: format!(
-            "--weights dropped {:?} ({}): {}",
+            "left out {:?} ({}): {}",
             cut(path),
             size(*size_bytes),
             why(reason)
@@ -299,13 +299,13 @@ pub(crate) fn report(files: &[(&str, u64)], reasons: &[Option<Reason>], is_detai
         sample.add(&format!("{path} ({})", why(reason)));
     }
     let what = format!(
-        "--weights dropped {}",
+        "left out {}",
         size(total_bytes(dropped.iter().map(|(file, _)| *file)))
     );
     warnings.extend(sample.warning(
         "weights_dropped",
         &what,
-        "To keep any of them, use patterns instead",
+        "To keep any of them, select the files with --include alone",
     ));
     warnings
 }

@@ -141,7 +141,9 @@ async fn errors_and_queues_do_not_name_what_else_is_on_the_node() -> Result<()> 
 
     teams.fleet.source.release();
     let job = teams.run(&teams.token, &body).await?;
-    assert!(job.to_string().contains("Eviction cannot free enough"), "{job:#}");
+    for part in ["Eviction cannot free enough", "`mooncakectl models list`"] {
+        assert!(job.to_string().contains(part), "{job:#}");
+    }
     assert!(
         teams
             .get(&teams.admin, &path)
