@@ -143,7 +143,14 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
                 None => rollback_target(api, &pin, &versions, to_revision.as_deref()).await?,
             };
             let if_generation = Some(pin.generation);
+            let abandoned = pin.pending;
             let pin = api.rollback_pin(name, &RollbackPin { to, if_generation }).await?;
+            if let Some(update) = abandoned {
+                note(format!(
+                    "abandoned the update to {}",
+                    output::label(&versions, &update.model_ref)
+                ));
+            }
             let PinView { current, nodes, .. } = &pin;
             if current.staged_nodes < *nodes {
                 note(format!(
@@ -531,7 +538,7 @@ async fn rollback_target(
         let target = kept.get(usize::from(pin.pending.is_none())).copied().cloned();
         return target.ok_or_else(|| {
             Failure::usage(format!(
-                "pin {} keeps no previous version. Use `mooncakectl pin update` with the old source",
+                "pin {} keeps no previous version. Use `mooncakectl pin update` with the old source, or with model://ID@REVISION if `mooncakectl models` still lists that version",
                 pin.name
             ))
         });

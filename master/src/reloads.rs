@@ -103,25 +103,41 @@ fn decide(
     let queued = idle
         .into_iter()
         .filter(|(_, report)| wants_current(report) || is_first_load(report));
-    let mut queued = Vec::from_iter(
-        queued
-            .filter_map(|(node, report)| Some(Slot::new(node.clone(), report.name.clone(), report.ticket?))),
-    );
+    let mut queued = Vec::from_iter(queued);
     sort_queue(&mut queued, &reloads.slots);
-    slots.extend(queued.into_iter().take(free));
+    let requests = queued
+        .into_iter()
+        .filter_map(|(node, report)| Some(Slot::new(node.clone(), report.name.clone(), report.ticket?)));
+    slots.extend(requests.take(free));
     (slots, failure)
 }
 
-/// An interrupted reload goes first, so that a version which kills `follow` does not spread. The others go round-robin from
-/// the latest slot, so that frequent switches starve no engine.
-fn sort_queue(queued: &mut [Slot], granted: &[Slot]) {
+/// Whether the current version looks bad: an engine could not load it, or was lost while it tried, and none has it.
+fn is_rejected(reloads: &Reloads, current: &ModelRef, engines: &[Engine]) -> bool {
+    let reports = || engines.iter().map(|(_, report)| report);
+    let cannot_load = |report: &EngineReport| {
+        report.wanted.as_ref() == Some(current)
+            && (report.has_failed
+                || matches!(report.status, EngineStatus::Failed | EngineStatus::NeedsRestart))
+    };
+    reloads.limit.is_limited()
+        && (reloads.rejected.contains(current) || reports().any(cannot_load))
+        && reports().all(|report| report.model_ref.as_ref() != Some(current))
+}
+
+/// An interrupted reload goes first, so that a version which kills `follow` does not spread. Engines whose loads keep failing
+/// go last, so that they stop no others. The rest go round-robin from the latest slot, so that frequent switches starve none.
+fn sort_queue(queued: &mut [&Engine], granted: &[Slot]) {
     fn engine(slot: &Slot) -> (&NodeId, &str) {
         (&slot.node, &slot.engine)
     }
     let started = BTreeSet::from_iter(granted.iter().filter(|slot| slot.is_started).map(engine));
     let latest = granted.iter().rfind(|slot| !slot.is_foreign).map(engine);
-    let rank = |slot: &Slot| (!started.contains(&engine(slot)), Some(engine(slot)) <= latest);
-    queued.sort_by(|a, b| (rank(a), engine(a)).cmp(&(rank(b), engine(b))));
+    queued.sort_by_key(|&(node, report)| {
+        let id = (node, report.name.as_str());
+        let is_interrupted = started.contains(&id) && report.failed_loads == 0;
+        (!is_interrupted, report.failed_loads, Some(id) <= latest, id)
+    });
 }
 
 /// Another team's engines may follow a pin, but must not hold up its own. So each gets one attempt as soon as it asks.
@@ -153,6 +169,7 @@ fn lost(pin: &str, current: &ModelRef, slot: &Slot) -> Engine {
 #[derive(Default)]
 struct Seen {
     revision: u64,
+    is_stopped: bool,
     lagging: Vec<(NodeId, bool)>,
     /// By ticket.
     missing_since: BTreeMap<u64, Instant>,
@@ -217,6 +234,7 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, Seen>) -> Vec<Mutation
         };
         let seen = Seen {
             revision: reloads.revision,
+            is_stopped: reloads.failure.is_some(),
             lagging: Vec::from_iter(
                 state
                     .lagging_nodes(name, pin)
@@ -224,7 +242,7 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, Seen>) -> Vec<Mutation
             ),
             missing_since: missing.map(|slot| (slot.ticket, since(slot))).collect(),
         };
-        if seen.lagging != before.lagging {
+        if seen.lagging != before.lagging || seen.is_stopped != before.is_stopped {
             ctx.sessions.resend_policy(engines.iter().map(|(node, _)| node));
         }
         if seen.revision != before.revision {
@@ -245,22 +263,28 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, Seen>) -> Vec<Mutation
             .slots
             .iter()
             .filter(|slot| slot.is_started && is_gone(slot));
-        all_lost.extend(gone.map(|slot| lost(name, current, slot)));
+        let lost = Vec::from_iter(gone.map(|slot| lost(name, current, slot)));
         let is_foreign = |report: &EngineReport| {
             let teams = state.team_of_pin(name).zip(state.membership(&report.caller));
             teams.is_some_and(|(owner, member)| *owner != member.team)
         };
-        let (foreign, own): (Vec<_>, Vec<_>) =
+        let (foreign, mut own): (Vec<_>, Vec<_>) =
             engines.into_iter().partition(|(_, report)| is_foreign(report));
         let (mut slots, failure) = decide(reloads, current, &own, is_gone);
         slots.extend(foreign_slots(reloads, &foreign));
-        if (&slots, &failure) != (&reloads.slots, &reloads.failure) {
+        own.extend_from_slice(&lost);
+        all_lost.extend(lost);
+        let rejected = is_rejected(reloads, current, &own).then(|| current.clone());
+        if (&slots, &failure) != (&reloads.slots, &reloads.failure)
+            || rejected.is_some() != reloads.rejected.contains(current)
+        {
             let (name, revision) = (name.to_owned(), reloads.revision);
             changes.push(Mutation::SetReloads {
                 name,
                 revision,
                 slots,
                 failure,
+                rejected,
             });
         }
         pins.insert(name.to_owned(), seen);
@@ -416,5 +440,36 @@ mod tests {
             assert_eq!(fleet.tickets(false).len(), slots);
             assert_eq!(foreign_slots(&fleet.reloads, &fleet.engines).len(), slots);
         }
+    }
+
+    #[test]
+    fn a_version_is_rejected_from_a_failure_until_an_engine_has_it() {
+        let (mut fleet, current) = (Fleet::new("1", 2), version("2"));
+        let verdict = |fleet: &Fleet| is_rejected(&fleet.reloads, &current, &fleet.engines);
+        assert!(!verdict(&fleet));
+        for status in [EngineStatus::Failed, EngineStatus::NeedsRestart] {
+            fleet.engines[0].1.status = status;
+            assert!(verdict(&fleet));
+        }
+        assert!(
+            !is_rejected(&Reloads::default(), &current, &fleet.engines),
+            "without a limit"
+        );
+
+        fleet.reloads.rejected.insert(current.clone());
+        assert!(is_rejected(&fleet.reloads, &current, &[]), "after a failover");
+        assert!(!is_rejected(&fleet.reloads, &version("3"), &fleet.engines));
+        fleet.engines[1].1.model_ref = Some(current.clone());
+        assert!(
+            !verdict(&fleet),
+            "one broken engine says nothing about the version"
+        );
+    }
+
+    #[test]
+    fn the_engine_with_the_most_failures_goes_last() {
+        let mut fleet = Fleet::new("3", 3);
+        (fleet.engines[0].1.failed_loads, fleet.engines[1].1.failed_loads) = (2, 1);
+        assert_eq!(fleet.tickets(false), [2, 1, 0]);
     }
 }

@@ -329,7 +329,31 @@ async fn a_sleeping_vllm_is_left_alone() -> Result<()> {
     assert!(engine.lock().calls.is_empty());
     let _follow = fleet.follow_server("vllm", &url, &[])?;
     engine.lock().is_paused = false;
-    fleet.shows("loaded", &v2).await.map(drop)
+    assert!(!fleet.shows("loaded", &v2).await?.contains("level 2"));
+
+    engine.lock().is_paused = true;
+    fleet.shows("waiting", &v2).await?;
+    engine.lock().is_paused = false;
+    assert!(fleet.shows("loaded", &v2).await?.contains("level 2"));
+    assert_eq!(engine.lock().loads.len(), 1);
+    let v3 = fleet.next_version(BYTES, "").await?;
+    assert!(!fleet.shows("loaded", &v3).await?.contains("level 2"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_command_is_told_when_its_restart_undoes_an_update() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS]).await?;
+    let v1 = fleet.next_version(BYTES, "").await?;
+    let script =
+        format!(r#"echo "$MOONCAKE_MODEL_PATH $MOONCAKE_NEEDS_RESTART"; [ "$MOONCAKE_MODEL_PATH" = {v1} ]"#);
+    let follow = fleet.follow("exec", &["--exec", &script])?;
+    fleet.shows("loaded", &v1).await?;
+    let v2 = fleet.next_version(2 * BYTES, "").await?;
+    follow.wait_log(&format!("{v2} tensor "), JOB).await?;
+    follow
+        .wait_log(&format!("{v1} undoing a failed update, in which tensor "), JOB)
+        .await
 }
 
 #[tokio::test]

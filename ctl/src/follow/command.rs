@@ -37,6 +37,10 @@ impl Command {
             Target::Previous => (load.previous, Some(load.new)),
         };
         let version = version.ok_or_else(|| failed("there is no previous version".into()))?;
+        let difference = load.difference.map(|why| match target {
+            Target::New => why.to_owned(),
+            Target::Previous => format!("undoing a failed update, in which {why}"),
+        });
         let child = tokio::process::Command::new("/bin/sh")
             .args(["-c", &self.text])
             .env("MOONCAKE_PIN", load.pin)
@@ -47,7 +51,7 @@ impl Command {
                 "MOONCAKE_PREVIOUS_PATH",
                 other.map_or(Path::new(""), |other| &other.path),
             )
-            .env("MOONCAKE_NEEDS_RESTART", load.difference.unwrap_or_default())
+            .env("MOONCAKE_NEEDS_RESTART", difference.unwrap_or_default())
             .stdin(Stdio::null())
             // Standard output is for the lines of `follow` itself.
             .stdout(std::io::stderr())

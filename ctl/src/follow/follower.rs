@@ -39,6 +39,10 @@ struct Attempts {
     plan: Option<Plan>,
     /// The last setback, and when to try again.
     setback: Option<(Status, Instant)>,
+    /// Whether the last attempt got as far as a plan.
+    has_passed_checks: bool,
+    /// It has been ready for a slot before.
+    was_ready: bool,
     setbacks: u32,
     failed_reloads: u32,
     /// The last failure was the engine's setup, which a restart may correct.
@@ -159,7 +163,7 @@ impl<'a> Follower<'a> {
         };
         let seen = server.observe().await?;
         if !seen.is_marked && self.pause != Pause::Stuck && server.is_asleep().await? {
-            self.pause = Pause::Asleep;
+            (self.pause, self.loaded.has_slept) = (Pause::Asleep, true);
             return Ok(());
         }
         // SGLang loses its mark with a load, also with one that ends after this process has given up on it.
@@ -182,7 +186,7 @@ impl<'a> Follower<'a> {
             return Ok(());
         }
         let steady = starting.filter(|model| Some(model) == self.report.wanted.as_ref());
-        self.loaded = Loaded::identify(store, seen, steady.as_ref()).await;
+        self.loaded.identify(store, seen, steady.as_ref()).await;
         self.attempts.plan = None;
         self.attempts
             .setback
@@ -199,6 +203,17 @@ impl<'a> Follower<'a> {
         self.gate.is_limited && !self.is_out_of_service()
     }
 
+    fn has_given_up(&self) -> bool {
+        self.attempts.failed_reloads >= MAX_RELOADS && !self.needs_slot()
+    }
+
+    /// The last setback, unless it is time for another attempt. Under a limit, the leader decides when a failed load is repeated.
+    fn standing_setback(&self) -> Option<&Status> {
+        let (status, retry_at) = self.attempts.setback.as_ref()?;
+        let is_up_to_leader = self.needs_slot() && self.attempts.has_passed_checks;
+        (self.has_given_up() || (!is_up_to_leader && Instant::now() < *retry_at)).then_some(status)
+    }
+
     fn lose_sight(&mut self, fault: &Fault, wanted: Option<Version>) {
         (self.attempts.plan, self.loaded.may_be_paged_out) = (None, false);
         if fault.kind != FaultKind::Down {
@@ -213,19 +228,17 @@ impl<'a> Follower<'a> {
 
     async fn converge(&mut self, store: &Store, wanted: &Version) -> Status {
         if !self.loaded.has(&wanted.model) {
-            let attempts = &self.attempts;
-            let has_given_up = attempts.failed_reloads >= MAX_RELOADS && !self.needs_slot();
-            if let Some((status, retry_at)) = &attempts.setback
-                && (has_given_up || Instant::now() < *retry_at)
-            {
+            if let Some(status) = self.standing_setback() {
                 return status.clone();
             }
             let plan = match self.attempts.plan.take() {
-                Some(plan) => plan,
-                None => match self.check(wanted).await {
-                    Ok(plan) => plan,
-                    Err(status) => return self.set_back(wanted, status),
-                },
+                Some(plan) => Ok(plan),
+                None => self.check(wanted).await,
+            };
+            self.attempts.has_passed_checks = plan.is_ok();
+            let plan = match plan {
+                Ok(plan) => plan,
+                Err(status) => return self.set_back(wanted, status),
             };
             if let Some(why) = self.reason_to_wait(&plan) {
                 self.attempts.plan = Some(plan);
@@ -235,11 +248,13 @@ impl<'a> Follower<'a> {
             if let Err(why) = self.switch(store, wanted, plan).await {
                 self.attempts.failed_reloads += u32::from(self.report.ticket.is_none());
                 self.report.has_failed = true;
+                self.report.failed_loads = self.report.failed_loads.saturating_add(1);
                 return self.set_back(wanted, (EngineStatus::Failed, why));
             }
+            self.report.failed_loads = 0;
         }
         (self.attempts, self.report.has_failed) = (Attempts::default(), false);
-        (EngineStatus::Loaded, self.loaded.warning.clone())
+        (EngineStatus::Loaded, self.loaded.caveat().into())
     }
 
     /// Fails if the engine cannot take the version.
@@ -277,31 +292,29 @@ impl<'a> Follower<'a> {
             self.report.ticket = None;
             return missing;
         }
+        // The first ticket gets a slot immediately, so an engine that may be broken takes its own one look later.
+        if !std::mem::replace(&mut self.attempts.was_ready, true) && self.report.failed_loads > 0 {
+            return Some("letting the other engines go first, because its last load failed".into());
+        }
         let ticket = self
             .report
             .ticket
             .get_or_insert_with(|| hash_id(JobId::generate().as_str()));
-        (!self.gate.tickets.contains(ticket))
-            .then(|| "waiting for its turn under the pin's --max-reloading".into())
+        gate::missing_slot(&self.gate, *ticket)
     }
 
     fn set_back(&mut self, wanted: &Version, (status, why): Status) -> Status {
-        let attempts = &mut self.attempts;
-        attempts.setbacks += 1;
         let detail = match status {
             EngineStatus::NeedsRestart => format!("{} needs a restart: {why}", wanted.model),
-            _ if attempts.failed_reloads < MAX_RELOADS => format!("cannot load {}: {why}", wanted.model),
+            _ if !self.has_given_up() => format!("cannot load {}: {why}", wanted.model),
             _ => format!(
                 "cannot load {}, and tries no more until `follow` is restarted: {why}",
                 wanted.model
             ),
         };
-        // After a reload in a slot, the leader decides when there is another.
-        let delay = match self.report.ticket {
-            Some(_) => Duration::ZERO,
-            None => backoff::delay(attempts.setbacks, FIRST_RETRY, MAX_RETRY),
-        };
-        let retry_at = Instant::now() + delay;
+        let attempts = &mut self.attempts;
+        attempts.setbacks += u32::from(self.report.ticket.is_none());
+        let retry_at = Instant::now() + backoff::delay(attempts.setbacks, FIRST_RETRY, MAX_RETRY);
         attempts.setback.insert(((status, detail), retry_at)).0.clone()
     }
 
@@ -316,6 +329,8 @@ impl<'a> Follower<'a> {
             self.engine.protocol() == Protocol::SglangAdapter && plan.settings.pages_adapters != Some(false);
         let (Some(fault), restore_fault) = reload.faults() else {
             self.loaded.profile = Some(plan.profile);
+            // An adapter does not bring the base model's weights back.
+            self.loaded.has_slept &= !self.engine.protocol().reloads_in_place();
             if let Some((server, name)) = self.engine.server().zip(plan.settings.served_name)
                 && self.engine.protocol().reloads_in_place()
                 && !server.lists(&name).await

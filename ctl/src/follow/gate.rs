@@ -23,6 +23,14 @@ pub(super) fn missing_nodes(gate: &ReloadGate, spans: &[NodeId], is_on_one_node:
     })
 }
 
+/// Why the reload with this ticket has no slot.
+pub(super) fn missing_slot(gate: &ReloadGate, ticket: u64) -> Option<String> {
+    (!gate.tickets.contains(&ticket)).then(|| match gate.is_stopped {
+        true => "waiting, because a failed load has stopped the pin's reloads".into(),
+        false => "waiting for its turn under the pin's --max-reloading".into(),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

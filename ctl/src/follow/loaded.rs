@@ -24,13 +24,15 @@ pub(super) struct Loaded {
     pub(super) profile: Option<Profile>,
     /// The engine may unload the adapter in favor of others, and then loads it again on demand.
     pub(super) may_be_paged_out: bool,
+    /// It has been asleep since its weights were last loaded.
+    pub(super) has_slept: bool,
     /// About a side effect of a reload, which lasts until the engine restarts.
     pub(super) warning: String,
 }
 
 impl Loaded {
-    /// `steady` is a version that the pin has had ever since the engine was down.
-    pub(super) async fn identify(store: &Store, seen: Observation, steady: Option<&ModelRef>) -> Self {
+    /// Starts over from what the engine says. `steady` is a version that the pin has had ever since the engine was down.
+    pub(super) async fn identify(&mut self, store: &Store, seen: Observation, steady: Option<&ModelRef>) {
         let (version, candidates) = match store.identify(&seen, steady) {
             Identity::Nothing => (None, None),
             Identity::Version(entry) => (
@@ -39,13 +41,26 @@ impl Loaded {
             ),
             Identity::OneOf(directories) => (None, Some(directories)),
         };
-        Self {
+        *self = Self {
+            has_slept: self.has_slept,
             version,
             candidates,
             is_unknown: seen.is_marked,
             needs_recovery: seen.is_marked,
             seen: Some(seen),
             ..Self::default()
+        };
+    }
+
+    /// What to show beside the status `loaded`. vLLM does not say at which level it slept, and a reload after every
+    /// sleep would interrupt the engines that have kept their weights.
+    pub(super) fn caveat(&self) -> &str {
+        match self.has_slept {
+            true => {
+                "warning: the engine has been asleep or paused since it was given its weights. Sleep level 2 discards \
+                 them: call vLLM's reload_weights when you wake it from that"
+            }
+            false => &self.warning,
         }
     }
 

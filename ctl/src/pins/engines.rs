@@ -77,6 +77,7 @@ impl Engines {
 
     fn judge(
         &mut self,
+        pin: &str,
         current: &PinVersionView,
         nodes: u64,
         rollout: &PinRollout,
@@ -127,7 +128,8 @@ impl Engines {
             Verdict::Failed(describe(group))
         } else if let Some(failure) = &rollout.reloads_stopped {
             Verdict::Failed(format!(
-                "reloads have stopped after a failure of {failure}. Roll back, or run `mooncakectl pin update NAME --resume-reloads`"
+                "reloads have stopped after a failure of {failure}. {}",
+                super::output::stop_advice(pin)
             ))
         } else if let Some(group) = groups.iter().find(is_doubtful) {
             Verdict::Doubtful(describe(group))
@@ -186,7 +188,7 @@ impl Engines {
             } = api.pin(name).await?;
             let mut coming = pin.pending.iter().chain(&rollout.ahead);
             let mut verdict = if pin.current.model_ref == *model {
-                self.judge(&pin.current, pin.nodes, &rollout, &engines)
+                self.judge(&pin.name, &pin.current, pin.nodes, &rollout, &engines)
             } else if !coming.any(|version| version.model_ref == *model) {
                 Verdict::Failed(format!(
                     "it was superseded by {}",
@@ -273,7 +275,7 @@ mod tests {
         ] {
             let verdict = format!(
                 "{:?}",
-                engines.judge(&current, 2, &PinRollout::default(), &groups)
+                engines.judge("chat", &current, 2, &PinRollout::default(), &groups)
             );
             assert!(verdict.starts_with(expected), "{verdict}");
         }

@@ -35,6 +35,13 @@ pub fn step(origins: &[VersionOrigin], model: &ModelRef) -> Option<u64> {
     origins.iter().find(|origin| origin.model_ref == *model)?.step
 }
 
+/// What to do after a failed load has stopped the pin's reloads.
+pub(super) fn stop_advice(pin: &str) -> String {
+    format!(
+        "Roll back, or if the engine is at fault, repair it and run `mooncakectl pin update {pin} --resume-reloads`"
+    )
+}
+
 fn optional(value: Option<impl ToString>) -> String {
     value.map_or("-".into(), |value| value.to_string())
 }
@@ -192,10 +199,7 @@ pub fn get(
         text += &line("reloads", format!("at --max-reloading {}", rollout.max_reloading));
     }
     if let Some(failure) = &rollout.reloads_stopped {
-        let advice = format!(
-            "Roll back, or run `mooncakectl pin update {} --resume-reloads`",
-            pin.pin.name
-        );
+        let advice = stop_advice(&pin.pin.name);
         text += &line(
             "stopped",
             format!("no more engines reload. {advice}. The cause is {failure}"),

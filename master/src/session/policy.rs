@@ -126,11 +126,7 @@ pub(super) async fn push(
             next_build += backoff(thread_time().saturating_sub(cpu_before), state.node_count());
         }
         let revision = state.policy_revision();
-        // Engines may be waiting for the next change of a gate.
-        let names_pause = match policy.reload_gates.is_empty() {
-            true => batch_interval(names.repositories.iter().map(|it| it.revisions.len()).sum()),
-            false => Duration::ZERO,
-        };
+        let names_pause = names_pause(&policy, &names.repositories);
         drop((state, names));
         if is_new && frames.send(Body::Policy(policy)).await.is_err() {
             return;
@@ -152,6 +148,14 @@ pub(super) async fn push(
         let has_same_tokens =
             || grants(&ctx.consensus.state(), &ctx.sessions.admin_tokens(), ctx.now_ms()) == sent_tokens;
         back_off(next_build, has_same_tokens).await;
+    }
+}
+
+/// How long to collect changes of names. A slot wakes the session in the same way, and must not wait.
+fn names_pause(policy: &wire::Policy, names: &[pb::Repository]) -> Duration {
+    match policy.reload_gates.is_empty() {
+        true => batch_interval(names.iter().map(|it| it.revisions.len()).sum()),
+        false => Duration::ZERO,
     }
 }
 
@@ -228,6 +232,7 @@ fn reload_gate(
     }
     let mut gate = pb::ReloadGate::default();
     (gate.pin, gate.is_limited) = (name.to_owned(), reloads.limit.is_limited());
+    gate.is_stopped = reloads.failure.is_some();
     gate.tickets.extend(
         reloads
             .slots
@@ -302,5 +307,14 @@ mod tests {
             back_off(start + MAX_BACKOFF, || start.elapsed().as_secs() < change_s).await;
             assert_eq!(start.elapsed().as_secs(), waited_s);
         }
+    }
+
+    #[test]
+    fn names_are_batched_only_on_nodes_without_a_reload_gate() {
+        let (mut policy, mut names) = (wire::Policy::default(), [pb::Repository::default()]);
+        names[0].revisions.resize_with(1000, Default::default);
+        assert!(!names_pause(&policy, &names).is_zero());
+        policy.reload_gates.push(pb::ReloadGate::default());
+        assert!(names_pause(&policy, &names).is_zero());
     }
 }

@@ -253,6 +253,10 @@ variants! {
             2 => revision: u64,
             3 => slots: Vec<Slot>,
             4 => failure: Option<String>,
+            default {
+                /// The current version, if it belongs in [`Reloads::rejected`].
+                5 => rejected: Option<ModelRef>,
+            }
         }
     }
 }

@@ -103,7 +103,8 @@ pub struct Pin {
     pub current: PinVersion,
     /// An update that is being staged.
     pub pending: Option<PinVersion>,
-    /// Versions kept for rollback, most recently current first. See [`Pin::rollback_versions`].
+    /// Versions kept for rollback, most recently current first. A [rejected](Reloads::rejected) one goes last when a new version
+    /// becomes current. See [`Pin::rollback_versions`].
     pub previous: Vec<PinVersion>,
 }
 

@@ -1,7 +1,10 @@
 //! The order in which a pin's engines reload. The leader decides it (`master/src/reloads.rs`); this is what must outlive it.
 
 use crate::{Pin, State};
-use mooncake_proto::{api::MaxReloading, ids::NodeId};
+use mooncake_proto::{
+    api::MaxReloading,
+    ids::{ModelRef, NodeId},
+};
 use std::{collections::BTreeSet, sync::LazyLock};
 
 record! {
@@ -20,6 +23,8 @@ record! {
             4 => failure: Option<String>,
             /// The nodes that lacked the current version at the switch, and had an earlier one.
             5 => lagging: BTreeSet<NodeId>,
+            /// The versions that an engine could not load, and that none has loaded since.
+            6 => rejected: BTreeSet<ModelRef>,
         }
     }
 }

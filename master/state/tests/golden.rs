@@ -406,18 +406,20 @@ fn entries_of_cluster_version_13_are_frozen() {
 fn entries_of_cluster_version_14_are_frozen() {
     let mut slot = log::Slot::new(node(), "engine".into(), 7);
     slot.is_started = true;
-    let reloads = log::Mutation::SetReloads {
+    let reloads = |rejected| log::Mutation::SetReloads {
         name: "chat".into(),
         revision: 2,
-        slots: vec![slot],
+        slots: vec![slot.clone()],
         failure: Some("why".into()),
+        rejected,
     };
     let mut change = Box::new(log::PinChange::new("chat".into(), 1, PinSettings::default()));
     (change.max_reloading, change.step, change.began) = ("10%".parse().ok(), Some(200), Some(9));
     (change.retry, change.unless_superseded, change.resume_reloads) = (true, true, true);
     for (name, mutation) in [
         ("27_begin_update", log::Mutation::BeginUpdate {}),
-        ("27_set_reloads", reloads),
+        ("27_set_reloads", reloads(None)),
+        ("27_set_reloads_rejected", reloads(Some(model()))),
         ("27_put_pushed_pin", log::Mutation::PutPin { change }),
     ] {
         let entry = mutation.at(1_000);

@@ -101,6 +101,9 @@ pub struct EngineReport {
     /// Its last reload of `wanted` failed. Unlike the status, this outlasts a crash of the engine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed: bool,
+    /// Its consecutive failed reloads, of any version. Engines with fewer get a slot first.
+    #[serde(default)]
+    pub failed_loads: u32,
     /// This is the last report of a `follow` that was stopped while idle. It frees the engine's slot, and is not shown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_stopped: bool,
@@ -121,6 +124,7 @@ impl EngineReport {
             wanted: None,
             ticket: None,
             has_failed: false,
+            failed_loads: 0,
             has_stopped: false,
             caller: String::new(),
         }

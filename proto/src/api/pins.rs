@@ -145,7 +145,8 @@ pub struct PinView {
     pub current: PinVersionView,
     /// The latest update. It becomes current once the `nodes` that had the pin before it have staged it.
     pub pending: Option<PinVersionView>,
-    /// Versions kept for rollback, most recently current first.
+    /// Versions kept for rollback, most recently current first. Under `max_reloading`, one that no engine could load goes
+    /// last when a new version becomes current.
     pub previous: Vec<PinVersionView>,
 }
 

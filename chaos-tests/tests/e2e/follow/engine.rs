@@ -26,6 +26,8 @@ pub(super) struct Engine {
     pub(super) is_paused: bool,
     /// Loading this directory fails halfway.
     pub(super) breaks_on: Option<String>,
+    /// Every load fails halfway.
+    pub(super) always_breaks: bool,
     /// Every load is refused before it writes anything.
     pub(super) cannot_reload: bool,
     pub(super) load_time: Duration,
@@ -74,7 +76,7 @@ impl Engine {
         self.weights = "a blend".into();
         self.weights = path
             .as_str()
-            .filter(|path| Some(*path) != self.breaks_on.as_deref())?
+            .filter(|path| !self.always_breaks && Some(*path) != self.breaks_on.as_deref())?
             .into();
         Some(())
     }

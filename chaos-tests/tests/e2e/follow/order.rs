@@ -262,3 +262,100 @@ async fn until_loaded_waits_for_the_engines_of_a_restarted_node_but_not_for_a_st
     tokio::time::timeout(mooncake_proto::api::ENGINE_REPORT_INTERVAL, unlisted).await??;
     engines.fleet.ok(&engines.push("--until-loaded")?).await.map(drop)
 }
+
+#[tokio::test]
+async fn a_rollback_after_several_bad_versions_returns_to_the_good_one() -> Result<()> {
+    let engines = Engines::start(1, 2, "1").await?;
+    let Engines { fleet, mocks, .. } = &engines;
+    let mut good_versions = Vec::new();
+    for keep in [2, 4] {
+        let good = fleet
+            .next_version(BYTES, &format!("--keep={keep} --until-loaded"))
+            .await?;
+        for _ in 0..2 {
+            let bad = fleet.next_version(BYTES, "--hold").await?;
+            mocks
+                .iter()
+                .for_each(|mock| mock.lock().breaks_on = Some(bad.clone()));
+            fleet
+                .fails("pin promote chat --until-loaded", 1, "reloads have stopped")
+                .await?;
+        }
+        let bad = fleet.json("pin get chat").await?["current"]["model_ref"].take();
+        let pin = fleet.json("pin rollback chat --until-loaded").await?;
+        assert_eq!(engines.count(|it| it.weights == good), 2);
+        assert_eq!(
+            pin["previous"][0]["model_ref"], bad,
+            "a second rollback would undo the first"
+        );
+        good_versions.push(pin["current"]["model_ref"].clone());
+    }
+    // A bad version that was rolled back does not displace a good one either.
+    fleet.next_version(BYTES, "").await?;
+    let previous = fleet.json("pin get chat").await?["previous"].take();
+    assert_eq!(good_versions, [1, 0].map(|at| previous[at]["model_ref"].clone()));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_stop_is_explained_and_can_be_lifted_after_an_engine_was_out_of_service() -> Result<()> {
+    let engines = Engines::start(1, 2, "1").await?;
+    let Engines { fleet, mocks, .. } = &engines;
+    let next = fleet.next_version(BYTES, "--hold").await?;
+    for mock in mocks {
+        let mut mock = mock.lock();
+        (mock.always_breaks, mock.breaks_on) = (true, Some(next.clone()));
+    }
+    fleet
+        .fails("pin promote chat --until-loaded", 1, "out of service")
+        .await?;
+    mocks.iter().for_each(|mock| mock.lock().always_breaks = false);
+    eventually(
+        "one engine serves again, and the other says why it waits",
+        async || {
+            let shown = fleet.ok("pin get chat").await?;
+            Ok((shown.contains("is back on") && shown.contains("because a failed load")).then_some(()))
+        },
+    )
+    .await?;
+    assert_eq!(engines.count(|it| it.loads.is_empty()), 1);
+    mocks.iter().for_each(|mock| mock.lock().breaks_on = None);
+    fleet
+        .ok("pin update chat --resume-reloads --until-loaded")
+        .await?;
+    assert_eq!(engines.count(|it| it.weights == next && !it.is_paused), 2);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_broken_engine_goes_last_and_does_not_discredit_a_version() -> Result<()> {
+    let engines = Engines::start(1, 3, "1").await?;
+    let Engines { fleet, mocks, .. } = &engines;
+    mocks[0].lock().cannot_reload = true;
+    // Long enough for all to have asked for a slot when the first one ends.
+    mocks[1..].iter().for_each(|mock| mock.lock().load_time *= 4);
+    let (push, resume) = (
+        || engines.push("--until-loaded"),
+        "pin update chat --resume-reloads --until-loaded",
+    );
+    fleet
+        .fails(&push()?, 1, "pin update chat --resume-reloads")
+        .await?;
+    fleet.fails(resume, 1, "unsupported").await?;
+    for _ in 0..3 {
+        let before = fleet.json("pin get chat").await?["current"]["model_ref"].take();
+        assert_eq!(
+            engines.count(|it| it.weights.contains(before["revision"].as_str().unwrap())),
+            2
+        );
+        fleet.fails(&push()?, 1, "unsupported").await?;
+        assert_eq!(
+            fleet.json("pin get chat").await?["previous"][0]["model_ref"],
+            before
+        );
+    }
+    fleet.next_version(BYTES, "--hold").await?;
+    fleet
+        .fails("pin rollback chat --until-loaded", 1, "abandoned the update")
+        .await
+}

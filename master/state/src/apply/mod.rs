@@ -254,7 +254,8 @@ impl Apply<'_> {
                 revision,
                 slots,
                 failure,
-            } => done(self.set_reloads(name, *revision, slots, failure.as_ref())),
+                rejected,
+            } => done(self.set_reloads(name, *revision, slots, failure.as_ref(), rejected.as_ref())),
             CreateToken {
                 name,
                 role,

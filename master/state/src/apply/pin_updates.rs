@@ -129,6 +129,12 @@ impl State {
     pub(super) fn trim(&self, name: &str, pin: &mut Pin) {
         let current = &pin.current.content.model;
         pin.previous.retain(|old| old.content.model != *current);
+        // Otherwise a series of bad updates would push out the last version that the engines could load.
+        if self.pin(name).is_some_and(|before| !before.has_had(current)) {
+            let rejected = &self.reloads(name).rejected;
+            pin.previous
+                .sort_by_key(|old| rejected.contains(&old.content.model));
+        }
         // A version that became current without a download may never arrive, so nodes need one to fall back to.
         let is_unproven = self.has_placement() && !self.is_sealed(current);
         let kept = pin.settings.keep.saturating_sub(1).max(is_unproven.into());

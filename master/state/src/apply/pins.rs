@@ -65,6 +65,9 @@ impl Apply<'_> {
         if change.resume_reloads || !record.reloads.limit.is_limited() {
             record.reloads.resume();
         }
+        if !record.reloads.limit.is_limited() {
+            record.reloads.rejected.clear();
+        }
         if let Some((step, content)) = change.step.zip(content) {
             record.steps.make_mut().insert(content.model.clone(), step);
         }

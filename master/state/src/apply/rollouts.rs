@@ -153,13 +153,19 @@ impl Apply<'_> {
         revision: u64,
         slots: &[Slot],
         failure: Option<&String>,
+        rejected: Option<&ModelRef>,
     ) -> Result<(), Reply> {
         self.state.pin(name).ok_or(Reply::NotFound)?;
         if self.state.reloads(name).revision != revision {
             return Err(stale("the reloads were changed in the meantime"));
         }
-        let reloads = &mut self.pin_record(name).reloads;
+        let PinRecord { pin, reloads, .. } = self.pin_record(name);
         (reloads.revision, reloads.slots, reloads.failure) = (revision + 1, slots.to_vec(), failure.cloned());
+        reloads.rejected.remove(&pin.current.content.model);
+        reloads.rejected.extend(rejected.cloned());
+        reloads
+            .rejected
+            .retain(|model| reloads.limit.is_limited() && pin.has_had(model));
         Ok(())
     }
 
