@@ -77,7 +77,8 @@ pub struct Sim {
     accidents: BTreeMap<ModelRef, u64>,
     /// The first broken invariant.
     pub violation: Option<String>,
-    pub downloads: usize,
+    /// The model of each download from a source.
+    pub downloads: Vec<ModelRef>,
     pub evictions: usize,
     pub rereads: usize,
     pub steps: usize,
@@ -167,7 +168,7 @@ impl Sim {
             lister: None,
             accidents: BTreeMap::new(),
             violation: None,
-            downloads: 0,
+            downloads: Vec::new(),
             evictions: 0,
             rereads: 0,
             steps: 0,

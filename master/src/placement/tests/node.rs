@@ -179,7 +179,7 @@ impl Sim {
                     return true;
                 }
                 None => {
-                    self.downloads += 1;
+                    self.downloads.push(model.clone());
                     if let Some(code) = self.broken.get(model).copied() {
                         self.broken_on.insert(model.clone(), id.clone());
                         self.fail(id, model, code);

@@ -211,12 +211,12 @@ fn separate_networks(t: &mut Trouble<'_>) {
         (node.network, node.is_behind_nat) = (1 + at % 2, at < 2);
         access.push(std::mem::replace(&mut node.access, Access::Real));
     }
-    let (before, model) = (t.sim.downloads, t.update(None));
+    let model = t.update(None);
     let failover_ms = t.sim.rng.random_range(0..MINUTE_MS);
     t.sim.run(failover_ms);
     t.sim.fail_over();
     t.settle(&model);
-    let downloads = t.sim.downloads - before;
+    let downloads = t.sim.downloads.iter().filter(|other| **other == model).count();
     t.sim.require(downloads == 2, || {
         format!("two networks took {downloads} downloads")
     });

@@ -81,6 +81,7 @@ impl Year {
             rereads,
             ..
         } = year.sim;
+        let downloads = downloads.len();
         assert!(evictions > downloads && rereads > 100 && year.drains > 100);
         Ok(format!(
             "{size:?}, seed {seed}: {downloads} downloads, {evictions} evictions, {rereads} rereads, {} drains; state in month 2: {} bytes, in month 12: {} bytes",

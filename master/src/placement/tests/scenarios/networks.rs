@@ -32,7 +32,7 @@ fn each_network_downloads_once_across_failovers_and_never_behind_nat() {
         }
         sim.run(5 * MINUTE_MS);
         assert_all_link(sim, nodes, "r1");
-        assert_eq!(sim.downloads, 3);
+        assert_eq!(sim.downloads.len(), 3);
     });
 }
 
@@ -46,7 +46,7 @@ fn a_small_network_in_a_large_fleet_downloads_once_although_its_nodes_are_not_ne
     split(&mut sim, &nodes, 156);
     update(&mut sim, 1);
     assert_all_link(&mut sim, &nodes, "r1");
-    assert_eq!((sim.downloads, &sim.violation), (2, &None));
+    assert_eq!((sim.downloads.len(), &sim.violation), (2, &None));
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_brief_outage_costs_no_download() {
         split(sim, nodes, 4);
         sim.run(MINUTE_MS);
         assert_all_link(sim, nodes, "r1");
-        assert_eq!(sim.downloads, 1);
+        assert_eq!(sim.downloads.len(), 1);
     });
 }
 
@@ -79,7 +79,7 @@ fn a_gateway_that_is_no_target_downloads_for_targets_without_access_or_behind_na
             sim.node(&gateway).network = 1;
             update(sim, 1);
             assert_all_link(sim, nodes, "r1");
-            assert_eq!(sim.downloads, 2, "{access:?}");
+            assert_eq!(sim.downloads.len(), 2, "{access:?}");
         });
     }
 }
@@ -115,7 +115,10 @@ fn the_only_copy_in_a_network_is_repaired_from_the_source() {
         rot(sim, &nodes[1], &only);
         sim.reread(&nodes[1], &only);
         sim.run(5 * MINUTE_MS);
-        assert_eq!((&sim.intact_copies(&only)[..], sim.downloads), (&nodes[..], 3));
+        assert_eq!(
+            (&sim.intact_copies(&only)[..], sim.downloads.len()),
+            (&nodes[..], 3)
+        );
     });
 }
 
@@ -131,7 +134,7 @@ fn a_download_for_one_network_outlives_the_holders_in_the_other() {
         nodes[..2].iter().for_each(|id| sim.destroy(id));
         sim.run(10 * MINUTE_MS);
         assert_all_link(sim, &nodes[2..], "r1");
-        assert!(sim.downloads <= 2, "{}", sim.downloads);
+        assert!(sim.downloads.len() <= 2, "{}", sim.downloads.len());
     });
 }
 
@@ -165,7 +168,7 @@ fn an_old_node_does_not_keep_its_network_from_downloading() {
         let job = sim.distribute(&model("m", 1), &nodes[0], nodes);
         sim.run(5 * MINUTE_MS);
         assert_eq!(
-            (sim.state.job(&job).unwrap().status, sim.downloads),
+            (sim.state.job(&job).unwrap().status, sim.downloads.len()),
             (JobStatus::Completed, 2)
         );
     });

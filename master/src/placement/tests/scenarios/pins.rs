@@ -8,7 +8,7 @@ fn old_versions_of_a_pin_make_room_and_are_forgotten() {
         (1..=10).for_each(|revision| update(sim, revision));
         assert_eq!(link(sim, &nodes[1]).as_deref(), Some("r10"));
         assert_eq!(
-            (sim.state.artifacts().count(), sim.downloads, sim.rereads),
+            (sim.state.artifacts().count(), sim.downloads.len(), sim.rereads),
             (3, 10, 0)
         );
     });

@@ -307,7 +307,7 @@ fn a_source_with_the_wrong_content_is_read_ever_more_rarely_even_as_nodes_join()
             sim.join(&NodeId(format!("joiner-{hour}")), "gpu", 3, Access::Real);
             sim.run(HOUR_MS);
         }
-        assert!((3..=10).contains(&sim.downloads), "{}", sim.downloads);
+        assert!((3..=10).contains(&sim.downloads.len()), "{}", sim.downloads.len());
     });
 }
 

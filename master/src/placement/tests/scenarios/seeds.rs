@@ -15,7 +15,10 @@ fn the_one_node_with_real_access_seeds_even_outside_a_large_pool() {
         sim.run(MINUTE_MS);
         sim.pin("chat", &model("chat", 1), settings, false);
         sim.run(10 * MINUTE_MS);
-        assert_eq!((link(sim, &nodes[49]).as_deref(), sim.downloads), (Some("r1"), 1));
+        assert_eq!(
+            (link(sim, &nodes[49]).as_deref(), sim.downloads.len()),
+            (Some("r1"), 1)
+        );
     });
 }
 
