@@ -205,7 +205,10 @@ async fn a_full_node_evicts_nothing_pinned_and_holds_back_the_switch() -> Result
         .await?;
     fleet.until("/pending/staged_nodes", 2).await?;
     fleet.until("/pending/failures/0/failed_jobs", 2).await?;
-    fleet.ctl("pin list", 0, "not enough space").await?;
+    eventually("the error is listed between two attempts", async || {
+        Ok(fleet.ctl("pin list", 0, "not enough space").await.ok())
+    })
+    .await?;
     fleet.linked(&ALL, Some("v1")).await?;
 
     fleet.ctl("pin rollback p", 0, "ready").await?;
