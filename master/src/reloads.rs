@@ -103,7 +103,7 @@ fn decide(
     let queued = idle
         .into_iter()
         .filter(|(_, report)| wants_current(report) || is_first_load(report));
-    let mut queued = Vec::from_iter(queued);
+    let mut queued = Vec::from_iter(queued.filter(|(_, report)| report.ticket.is_some()));
     sort_queue(&mut queued, &reloads.slots);
     let requests = queued
         .into_iter()
