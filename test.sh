@@ -147,8 +147,8 @@ step engines built scripts/test-engines.sh "$bin"
 step ui built scripts/test-ui.sh
 step monitoring built scripts/test-monitoring.sh
 step openapi built scripts/test-openapi.sh "$bin"
-step deploy built scripts/test-deploy.sh
-step kubernetes built scripts/test-deploy.sh kubernetes
+step deploy scripts/test-deploy.sh
+step kubernetes scripts/test-deploy.sh kubernetes
 step portable scripts/test-portable.sh
 step upgrade scripts/test-upgrade.sh
 step replay scripts/test-replay.sh

@@ -2,6 +2,7 @@
 # Builds a release, and tests it in private namespaces. Needs root and micromamba.
 # Usage: [MOONCAKE_BIN=DIR] scripts/test-deploy.sh [kubernetes] [PYTEST ARGUMENT...]
 #   kubernetes     test the Helm chart instead of the packages, the compose file and the runbook
+#   MOONCAKE_BIN   a directory with the programs to package [default: the portable release build, which needs x86-64]
 #   OLD_RELEASE    a directory with the programs of 493085f [default: build them, once]
 # docs/results.md says what is real and what is simulated.
 set -euo pipefail
@@ -15,8 +16,9 @@ scripts/setup.sh bubblewrap buildah containernetworking-plugins dnsmasq-base hap
     nginx-light openssl python3-pytest python3-venv python3-yaml
 . scripts/env.sh
 if [ -z "${MOONCAKE_BIN:-}" ]; then
-    cargo build --quiet --workspace --bin mooncake_master --bin mooncake_client --bin mooncakectl --bin mooncake_kubernetes
-    export MOONCAKE_BIN=$CARGO_TARGET_DIR/debug
+    # In a debug build, the heartbeats of test_500_nodes alone need more than two cores.
+    MOONCAKE_BIN=$(deploy/build-portable.sh "$(uname -m)")
+    export MOONCAKE_BIN
 fi
 
 tools=$mooncake_cache/deploy-tools
