@@ -37,6 +37,12 @@ impl Engines {
         self.mocks.iter().filter(|mock| test(&mock.lock())).count()
     }
 
+    fn block_loads(&self, is_blocked: bool) {
+        for mock in &self.mocks {
+            mock.lock().blocks_loads = is_blocked;
+        }
+    }
+
     /// The most loads that have run at one instant.
     fn most_concurrent(&self) -> usize {
         let loads = Vec::from_iter(self.mocks.iter().flat_map(|mock| mock.lock().loads.clone()));
@@ -115,10 +121,7 @@ async fn eighteen_of_twenty_serve_across_a_failover_and_a_bad_version_reaches_tw
 #[tokio::test]
 async fn a_follow_that_dies_stops_the_rest_only_while_it_was_reloading() -> Result<()> {
     let mut engines = Engines::start(1, 4, "1").await?;
-    engines
-        .mocks
-        .iter()
-        .for_each(|mock| mock.lock().blocks_loads = true);
+    engines.block_loads(true);
     engines.followers[3].kill();
     engines.fleet.ok(&engines.push("--watch")?).await?;
     let loading = eventually("one is loading", async || {
@@ -130,10 +133,7 @@ async fn a_follow_that_dies_stops_the_rest_only_while_it_was_reloading() -> Resu
     });
     let loading = loading.await?;
     engines.followers[loading].kill();
-    engines
-        .mocks
-        .iter()
-        .for_each(|mock| mock.lock().blocks_loads = false);
+    engines.block_loads(false);
     engines.fleet.until("pins", "/pins/0/failed_engines", 1).await?;
     assert_eq!(engines.count(|it| !it.loads.is_empty()), 1);
     engines.followers[loading].start()?;
@@ -332,8 +332,6 @@ async fn a_broken_engine_goes_last_and_does_not_discredit_a_version() -> Result<
     let engines = Engines::start(1, 3, "1").await?;
     let Engines { fleet, mocks, .. } = &engines;
     mocks[0].lock().cannot_reload = true;
-    // Long enough for all to have asked for a slot when the first one ends.
-    mocks[1..].iter().for_each(|mock| mock.lock().load_time *= 4);
     let (push, resume) = (
         || engines.push("--until-loaded"),
         "pin update chat --resume-reloads --until-loaded",
@@ -348,7 +346,18 @@ async fn a_broken_engine_goes_last_and_does_not_discredit_a_version() -> Result<
             engines.count(|it| it.weights.contains(before["revision"].as_str().unwrap())),
             2
         );
-        fleet.fails(&push()?, 1, "unsupported").await?;
+        // The first load ends only when the other two engines have asked for a slot.
+        engines.block_loads(true);
+        let unblock = eventually("two are queued", async || {
+            let pin = fleet.json("pin get chat").await?;
+            let groups = pin["engines"].as_array().into_iter().flatten();
+            let is_loading = groups.clone().any(|group| group["status"] == "loading");
+            let queued = groups.filter(|group| group["detail"].to_string().contains("its turn"));
+            let queued: u64 = queued.filter_map(|group| group["count"].as_u64()).sum();
+            Ok((queued == 2 && is_loading).then(|| engines.block_loads(false)))
+        });
+        let command = push()?;
+        tokio::try_join!(fleet.fails(&command, 1, "unsupported"), unblock)?;
         assert_eq!(
             fleet.json("pin get chat").await?["previous"][0]["model_ref"],
             before
