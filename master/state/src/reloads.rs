@@ -1,4 +1,4 @@
-//! The order in which a pin's engines reload. The leader decides it (`master/src/reloads.rs`); this is what must outlive it.
+//! The order in which a pin's engines reload. The leader decides it (`master/src/reloads/`); this is what must outlive it.
 
 use crate::{Pin, State};
 use mooncake_proto::{
@@ -23,7 +23,7 @@ record! {
             4 => failure: Option<String>,
             /// The nodes that lacked the current version at the switch, and had an earlier one.
             5 => lagging: BTreeSet<NodeId>,
-            /// The versions that an engine could not load, and that none has loaded since.
+            /// The versions that an engine could not load, and that none loaded while they were current.
             6 => rejected: BTreeSet<ModelRef>,
         }
     }

@@ -43,6 +43,26 @@ impl Engines {
         }
     }
 
+    /// How many loads each engine has begun.
+    fn loads(&self) -> Vec<usize> {
+        self.mocks.iter().map(|mock| mock.lock().loads.len()).collect()
+    }
+
+    /// Waits until an engine is loading and `count` others have asked for a slot.
+    async fn until_queued(&self, count: u64) -> Result<()> {
+        eventually("the engines are queued", async || {
+            let pin = self.fleet.json("pin get chat").await?;
+            let groups = pin["engines"].as_array().into_iter().flatten();
+            let is_loading = groups.clone().any(|group| group["status"] == "loading");
+            let queued = groups
+                .filter(|group| group["wanted"] == pin["current"]["model_ref"])
+                .filter(|group| group["detail"].to_string().contains("its turn"));
+            let queued: u64 = queued.filter_map(|group| group["count"].as_u64()).sum();
+            Ok((queued == count && is_loading).then_some(()))
+        })
+        .await
+    }
+
     /// The most loads that have run at one instant.
     fn most_concurrent(&self) -> usize {
         let loads = Vec::from_iter(self.mocks.iter().flat_map(|mock| mock.lock().loads.clone()));
@@ -348,14 +368,7 @@ async fn a_broken_engine_goes_last_and_does_not_discredit_a_version() -> Result<
         );
         // The first load ends only when the other two engines have asked for a slot.
         engines.block_loads(true);
-        let unblock = eventually("two are queued", async || {
-            let pin = fleet.json("pin get chat").await?;
-            let groups = pin["engines"].as_array().into_iter().flatten();
-            let is_loading = groups.clone().any(|group| group["status"] == "loading");
-            let queued = groups.filter(|group| group["detail"].to_string().contains("its turn"));
-            let queued: u64 = queued.filter_map(|group| group["count"].as_u64()).sum();
-            Ok((queued == 2 && is_loading).then(|| engines.block_loads(false)))
-        });
+        let unblock = async { engines.until_queued(2).await.map(|()| engines.block_loads(false)) };
         let command = push()?;
         tokio::try_join!(fleet.fails(&command, 1, "unsupported"), unblock)?;
         assert_eq!(
@@ -367,4 +380,42 @@ async fn a_broken_engine_goes_last_and_does_not_discredit_a_version() -> Result<
     fleet
         .fails("pin rollback chat --until-loaded", 1, "abandoned the update")
         .await
+}
+
+#[tokio::test]
+async fn an_engine_that_met_a_bad_version_gets_a_turn_although_pushes_outpace_the_fleet() -> Result<()> {
+    let engines = Engines::start(1, 3, "1").await?;
+    let Engines { fleet, mocks, .. } = &engines;
+    let bad = fleet.next_version(BYTES, "--hold").await?;
+    for mock in mocks {
+        mock.lock().breaks_on = Some(bad.clone());
+    }
+    fleet
+        .fails("pin promote chat --until-loaded", 1, "reloads have stopped")
+        .await?;
+    let unlucky = mocks.iter().position(|mock| !mock.lock().loads.is_empty());
+    let unlucky = unlucky.context("no engine tried it")?;
+
+    // Each version lasts for one load.
+    let (mut order, mut loads) = (Vec::<usize>::new(), engines.loads());
+    engines.block_loads(true);
+    while !order.contains(&unlucky) {
+        assert!(order.len() < 10, "engine {unlucky} is starved: {order:?}");
+        fleet.next_version(BYTES, "").await?;
+        engines.until_queued(2).await?;
+        if let Some(&loading) = order.last() {
+            mocks[loading].lock().blocks_loads = false;
+        }
+        let next = eventually("the next load starts", async || {
+            Ok(engines
+                .loads()
+                .iter()
+                .zip(&loads)
+                .position(|(now, before)| now > before))
+        });
+        order.push(next.await?);
+        engines.block_loads(true);
+        loads = engines.loads();
+    }
+    Ok(())
 }

@@ -3,6 +3,9 @@
 //! An engine reports a ticket to ask for a **slot**. The slot is committed before the engine's node hears of it, so a new
 //! leader knows every reload that may be running. It ends when the engine reports without that ticket.
 
+mod queue;
+
+use self::queue::Queue;
 use crate::{context::MasterContext, leader::ABSENCE_GRACE, proposals::propose_all};
 use mooncake_proto::{
     api::{EngineReport, EngineStatus},
@@ -13,7 +16,7 @@ use mooncake_state::{
     log::{Mutation, Slot},
 };
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     time::{Duration, Instant},
 };
 use tokio::time::{sleep, timeout};
@@ -42,6 +45,7 @@ fn decide(
     reloads: &Reloads,
     current: &ModelRef,
     engines: &[Engine],
+    queue: &Queue,
     is_gone: impl Fn(&Slot) -> bool,
 ) -> (Vec<Slot>, Option<String>) {
     if !reloads.limit.is_limited() {
@@ -104,7 +108,7 @@ fn decide(
         .into_iter()
         .filter(|(_, report)| wants_current(report) || is_first_load(report));
     let mut queued = Vec::from_iter(queued.filter(|(_, report)| report.ticket.is_some()));
-    sort_queue(&mut queued, &reloads.slots);
+    queue.sort(&mut queued, &reloads.slots);
     let requests = queued
         .into_iter()
         .filter_map(|(node, report)| Some(Slot::new(node.clone(), report.name.clone(), report.ticket?)));
@@ -115,29 +119,17 @@ fn decide(
 /// Whether the current version looks bad: an engine could not load it, or was lost while it tried, and none has it.
 fn is_rejected(reloads: &Reloads, current: &ModelRef, engines: &[Engine]) -> bool {
     let reports = || engines.iter().map(|(_, report)| report);
-    let cannot_load = |report: &EngineReport| {
-        report.wanted.as_ref() == Some(current)
-            && (report.has_failed
-                || matches!(report.status, EngineStatus::Failed | EngineStatus::NeedsRestart))
-    };
+    let wanting = || reports().filter(|report| report.wanted.as_ref() == Some(current));
+    let any_is = |status| wanting().any(|report| report.status == status);
+    let has_failed = any_is(EngineStatus::Failed) || wanting().any(|report| report.has_failed);
+    let is_refused = any_is(EngineStatus::NeedsRestart);
+    // One engine may refuse every version because of its own settings, so wait for the first load's result.
+    let is_undecided =
+        is_refused && !has_failed && reloads.failure.is_none() && any_is(EngineStatus::Loading);
     reloads.limit.is_limited()
-        && (reloads.rejected.contains(current) || reports().any(cannot_load))
+        && !is_undecided
+        && (reloads.rejected.contains(current) || has_failed || is_refused)
         && reports().all(|report| report.model_ref.as_ref() != Some(current))
-}
-
-/// An interrupted reload goes first, so that a version which kills `follow` does not spread. Engines whose loads keep failing
-/// go last, so that they stop no others. The rest go round-robin from the latest slot, so that frequent switches starve none.
-fn sort_queue(queued: &mut [&Engine], granted: &[Slot]) {
-    fn engine(slot: &Slot) -> (&NodeId, &str) {
-        (&slot.node, &slot.engine)
-    }
-    let started = BTreeSet::from_iter(granted.iter().filter(|slot| slot.is_started).map(engine));
-    let latest = granted.iter().rfind(|slot| !slot.is_foreign).map(engine);
-    queued.sort_by_key(|&(node, report)| {
-        let id = (node, report.name.as_str());
-        let is_interrupted = started.contains(&id) && report.failed_loads == 0;
-        (!is_interrupted, report.failed_loads, Some(id) <= latest, id)
-    });
 }
 
 /// Another team's engines may follow a pin, but must not hold up its own. So each gets one attempt as soon as it asks.
@@ -173,6 +165,7 @@ struct Seen {
     lagging: Vec<(NodeId, bool)>,
     /// By ticket.
     missing_since: BTreeMap<u64, Instant>,
+    queue: Queue,
 }
 
 /// Runs for one term of leadership.
@@ -232,7 +225,7 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, Seen>) -> Vec<Mutation
                 .copied()
                 .unwrap_or_else(Instant::now)
         };
-        let seen = Seen {
+        let mut seen = Seen {
             revision: reloads.revision,
             is_stopped: reloads.failure.is_some(),
             lagging: Vec::from_iter(
@@ -241,6 +234,7 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, Seen>) -> Vec<Mutation
                     .map(|node| (node.clone(), state.will_catch_up(node))),
             ),
             missing_since: missing.map(|slot| (slot.ticket, since(slot))).collect(),
+            queue: before.queue,
         };
         if seen.lagging != before.lagging || seen.is_stopped != before.is_stopped {
             ctx.sessions.resend_policy(engines.iter().map(|(node, _)| node));
@@ -270,7 +264,8 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, Seen>) -> Vec<Mutation
         };
         let (foreign, mut own): (Vec<_>, Vec<_>) =
             engines.into_iter().partition(|(_, report)| is_foreign(report));
-        let (mut slots, failure) = decide(reloads, current, &own, is_gone);
+        seen.queue.observe(reloads, current, &own);
+        let (mut slots, failure) = decide(reloads, current, &own, &seen.queue, is_gone);
         slots.extend(foreign_slots(reloads, &foreign));
         own.extend_from_slice(&lost);
         all_lost.extend(lost);
@@ -312,6 +307,8 @@ mod tests {
     struct Fleet {
         reloads: Reloads,
         engines: Vec<Engine>,
+        queue: Queue,
+        current: ModelRef,
     }
 
     impl Fleet {
@@ -327,18 +324,50 @@ mod tests {
             Self {
                 reloads,
                 engines: (0..count).map(engine).collect(),
+                queue: Queue::default(),
+                current: version("2"),
             }
         }
 
         fn tickets(&mut self, is_gone: bool) -> Vec<u64> {
+            self.queue.observe(&self.reloads, &self.current, &self.engines);
             (self.reloads.slots, self.reloads.failure) =
-                decide(&self.reloads, &version("2"), &self.engines, |_| is_gone);
+                decide(&self.reloads, &self.current, &self.engines, &self.queue, |_| {
+                    is_gone
+                });
             self.reloads.slots.iter().map(|slot| slot.ticket).collect()
         }
 
         fn finish(&mut self, engine: usize, has_failed: bool) {
             let report = &mut self.engines[engine].1;
             (report.status, report.ticket, report.has_failed) = (EngineStatus::Loaded, None, has_failed);
+        }
+
+        /// Switches to a new version, which lasts for at most `loads` loads. Returns the engines that tried it.
+        fn switch_and_load(&mut self, loads: usize, fails: impl Fn(usize) -> bool) -> Vec<usize> {
+            self.current.revision.push('+');
+            (self.reloads.slots, self.reloads.failure) = Default::default();
+            for (ticket, (_, report)) in (0..).zip(&mut self.engines) {
+                report.wanted = Some(self.current.clone());
+                (report.ticket, report.has_failed) = (Some(ticket), false);
+            }
+            let mut order = Vec::new();
+            while let [ticket] = self.tickets(false)[..]
+                && order.len() < loads
+            {
+                let engine = ticket as usize;
+                self.finish(engine, fails(engine));
+                let report = &mut self.engines[engine].1;
+                match report.has_failed {
+                    true => report.failed_loads += 1,
+                    false => (report.failed_loads, report.model_ref) = (0, report.wanted.clone()),
+                }
+                order.push(engine);
+            }
+            if self.reloads.failure.is_some() {
+                assert!(self.tickets(false).is_empty());
+            }
+            order
         }
     }
 
@@ -409,9 +438,50 @@ mod tests {
     #[test]
     fn engines_take_turns_when_switches_outpace_them() {
         let mut fleet = Fleet::new("1", 3);
-        for turn in 0..7 {
-            assert_eq!(fleet.tickets(false), [turn]);
-            fleet.engines[turn as usize % 3].1.ticket = Some(turn + 3);
+        let order = Vec::from_iter((0..7).flat_map(|_| fleet.switch_and_load(1, |_| false)));
+        assert_eq!(order, [0, 1, 2, 0, 1, 2, 0]);
+    }
+
+    #[test]
+    fn neither_bad_versions_nor_broken_engines_starve_an_engine() {
+        for (bad_every, broken) in [(1000, 0..0), (2, 0..0), (7, 0..0), (1000, 4..5), (5, 0..2)] {
+            let (mut fleet, mut successes) = (Fleet::new("1", 10), [0; 10]);
+            for step in 0..200 {
+                let fails = |engine| step % bad_every == 0 || broken.contains(&engine);
+                for engine in fleet.switch_and_load(3, fails) {
+                    successes[engine] += u32::from(!fails(engine));
+                }
+            }
+            assert!(
+                (0..10).all(|engine| broken.contains(&engine) || successes[engine] >= 10),
+                "{bad_every}, {broken:?}: {successes:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_broken_engine_whose_restarts_erase_its_failures_starves_no_other() {
+        let mut fleet = Fleet::new("1", 4);
+        for expected in [&[0, 1][..], &[1], &[2, 3, 0, 1]] {
+            assert_eq!(fleet.switch_and_load(4, |engine| engine == 1), expected);
+            fleet.engines[1].1.failed_loads = 0;
+        }
+    }
+
+    #[test]
+    fn a_repaired_engine_gets_a_turn_however_often_it_has_failed() {
+        let mut fleet = Fleet::new("1", 4);
+        fleet.engines[0].1.failed_loads = u32::MAX;
+        let turn = (0..110).find(|_| fleet.switch_and_load(1, |_| false) == [0]);
+        assert!(matches!(turn, Some(100..)), "{turn:?}");
+    }
+
+    #[test]
+    fn broken_engines_stay_last_while_the_fleet_keeps_up() {
+        let mut fleet = Fleet::new("1", 8);
+        for step in 0..30 {
+            let order = fleet.switch_and_load(8, |engine| engine < 6);
+            assert!(step < 6 || order.starts_with(&[6, 7]), "{step}: {order:?}");
         }
     }
 
@@ -464,6 +534,21 @@ mod tests {
             !verdict(&fleet),
             "one broken engine says nothing about the version"
         );
+    }
+
+    #[test]
+    fn a_refusal_does_not_reject_a_version_during_its_first_load_but_a_failure_does() {
+        let mut fleet = Fleet::new("2", 3);
+        let verdict = |fleet: &Fleet| is_rejected(&fleet.reloads, &fleet.current, &fleet.engines);
+        fleet.reloads.rejected.insert(fleet.current.clone());
+        fleet.engines[0].1.status = EngineStatus::NeedsRestart;
+        fleet.engines[1].1.status = EngineStatus::Loading;
+        assert!(!verdict(&fleet));
+        fleet.finish(2, true);
+        assert!(verdict(&fleet));
+        let slot = Slot::new(NodeId("n2".into()), "e".into(), 2);
+        fleet.engines[2] = lost("chat", &fleet.current, &slot);
+        assert!(verdict(&fleet));
     }
 
     #[test]

@@ -1,0 +1,64 @@
+//! The order in which waiting engines get a slot.
+
+use super::Engine;
+use mooncake_proto::ids::{ModelRef, NodeId};
+use mooncake_state::{Reloads, log::Slot};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+/// For each consecutive failed load, an engine waits this many versions longer, since another failure would stop the others.
+const FAILURE_PENALTY: u32 = 3;
+const MAX_PENALTY: u32 = 100;
+
+/// Only the leader's memory has this, so the counts restart after a failover.
+#[derive(Default)]
+pub(super) struct Queue {
+    /// The pin's version in the last round, and whether a failure had stopped its reloads.
+    offered: Option<ModelRef>,
+    was_stopped: bool,
+    /// By node and name, the versions that an engine has missed since its last slot.
+    missed: BTreeMap<(NodeId, String), u32>,
+}
+
+impl Queue {
+    /// Updates the counts at the start of a round.
+    pub(super) fn observe(&mut self, reloads: &Reloads, current: &ModelRef, engines: &[Engine]) {
+        if let Some(replaced) = self.offered.as_ref().filter(|offered| *offered != current) {
+            self.missed = engines
+                .iter()
+                .filter(|(_, report)| report.model_ref.as_ref() != Some(replaced))
+                .map(|(node, report)| {
+                    let id = (node.clone(), report.name.clone());
+                    // Otherwise broken engines that stop each other would overtake the healthy ones.
+                    let counts = !self.was_stopped || report.failed_loads == 0;
+                    let missed = self.missed_by(&id).saturating_add(counts.into());
+                    (id, missed)
+                })
+                .collect();
+        }
+        (self.offered, self.was_stopped) = (Some(current.clone()), reloads.failure.is_some());
+        for slot in reloads.slots.iter().filter(|slot| !slot.is_foreign) {
+            self.missed.remove(&(slot.node.clone(), slot.engine.clone()));
+        }
+    }
+
+    fn missed_by(&self, id: &(NodeId, String)) -> u32 {
+        self.missed.get(id).copied().unwrap_or(0)
+    }
+
+    /// An interrupted reload goes first, so that a version which kills `follow` does not spread. Then come the engines that
+    /// have missed the most versions, so that frequent switches starve none.
+    pub(super) fn sort(&self, queued: &mut [&Engine], granted: &[Slot]) {
+        let started = granted.iter().filter(|slot| slot.is_started);
+        let started = BTreeSet::from_iter(started.map(|slot| (&slot.node, &slot.engine)));
+        queued.sort_by_cached_key(|(node, report)| {
+            let (id, failures) = ((node.clone(), report.name.clone()), report.failed_loads);
+            let is_interrupted = failures == 0 && started.contains(&(node, &report.name));
+            let penalty = failures.saturating_mul(FAILURE_PENALTY).min(MAX_PENALTY);
+            let priority = self.missed_by(&id).saturating_sub(penalty);
+            (!is_interrupted, Reverse(priority), failures, id)
+        });
+    }
+}
