@@ -79,6 +79,8 @@ pub struct Sim {
     pub violation: Option<String>,
     /// The model of each download from a source.
     pub downloads: Vec<ModelRef>,
+    /// Downloads by a node that could reach an intact copy.
+    pub redundant_downloads: usize,
     pub evictions: usize,
     pub rereads: usize,
     pub steps: usize,
@@ -169,6 +171,7 @@ impl Sim {
             accidents: BTreeMap::new(),
             violation: None,
             downloads: Vec::new(),
+            redundant_downloads: 0,
             evictions: 0,
             rereads: 0,
             steps: 0,

@@ -180,6 +180,10 @@ impl Sim {
                 }
                 None => {
                     self.downloads.push(model.clone());
+                    let holders = self.intact_copies(model);
+                    if holders.iter().any(|peer| self.reaches(id, peer)) {
+                        self.redundant_downloads += 1;
+                    }
                     if let Some(code) = self.broken.get(model).copied() {
                         self.broken_on.insert(model.clone(), id.clone());
                         self.fail(id, model, code);

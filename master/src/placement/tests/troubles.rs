@@ -211,7 +211,7 @@ fn separate_networks(t: &mut Trouble<'_>) {
         (node.network, node.is_behind_nat) = (1 + at % 2, at < 2);
         access.push(std::mem::replace(&mut node.access, Access::Real));
     }
-    let model = t.update(None);
+    let (before, model) = (t.sim.redundant_downloads, t.update(None));
     let failover_ms = t.sim.rng.random_range(0..MINUTE_MS);
     t.sim.run(failover_ms);
     t.sim.fail_over();
@@ -219,6 +219,11 @@ fn separate_networks(t: &mut Trouble<'_>) {
     let downloads = t.sim.downloads.iter().filter(|other| **other == model).count();
     t.sim.require(downloads == 2, || {
         format!("two networks took {downloads} downloads")
+    });
+    // Another model may need the source too: a repair does, if the partition hides every intact copy.
+    let redundant = t.sim.redundant_downloads - before;
+    t.sim.require(redundant == 0, || {
+        format!("{redundant} downloads ignored a reachable copy")
     });
     for (id, access) in t.nodes.iter().zip(access) {
         let node = t.sim.node(id);
