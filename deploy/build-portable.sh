@@ -28,7 +28,8 @@ fi
 
 triple=$arch-unknown-linux-gnu
 target=${triple//-/_} tools=$toolchain/bin/$arch-conda-linux-gnu
-export CARGO_TARGET_DIR=$CARGO_TARGET_DIR/portable
+# In a shared directory, RUSTC_BOOTSTRAP below would make each architecture invalidate the other's whole build.
+export CARGO_TARGET_DIR=$CARGO_TARGET_DIR/portable-$arch
 export "CARGO_TARGET_${target^^}_LINKER=$tools-gcc" "CC_$target=$tools-gcc" "CXX_$target=$tools-g++" "AR_$target=$tools-ar"
 export "BINDGEN_EXTRA_CLANG_ARGS_$target=--sysroot=$toolchain/$arch-conda-linux-gnu/sysroot"
 if [[ $arch = aarch64 || -z ${ROCKSDB_LIB_DIR:-} ]]; then
