@@ -61,15 +61,21 @@ step() {
     table+=("$(printf '%-10s %-7s %4d passed %3d failed %3d skipped  %4d s' "$name" "$ok" "$p" "$f" "$s" "${took:-$((SECONDS - started))}")")
 }
 
-# start NAME COMMAND...: a step that only computes takes the time that the following ones spend waiting, until `collect NAME`.
+declare -A running=() began=()
+trap 'kill -- "${running[@]/#/-}" 2>/dev/null || true' EXIT
+
+# start NAME COMMAND...: runs a step beside the following ones, until `collect NAME`.
 start() {
     is_selected "$1" || return 0
     set -m # in its own process group, so that the trap reaches the tests
-    (renice -n 19 -p $BASHPID >/dev/null && "${@:2}") </dev/null >"$logs/$1.out" 2>&1 &
-    job=$! job_began=$(date +%s)
+    "${@:2}" </dev/null >"$logs/$1.out" 2>&1 &
+    running[$1]=$! began[$1]=$(date +%s)
     set +m
-    trap 'kill -- "-$job" 2>/dev/null || true' EXIT
 }
+
+# when_idle COMMAND...: for a step that only computes. It takes the time that the others spend waiting. Compile it first, or
+# it holds Cargo's lock at the lowest priority.
+when_idle() { renice -n 19 -p $BASHPID >/dev/null && "$@"; }
 
 replay() { cat "$logs/$1.out" && return "$2"; }
 
@@ -77,9 +83,9 @@ collect() {
     is_selected "$1" || return 0
     printf '\n==== waiting for %s\n' "$1"
     local status=0
-    wait "$job" || status=$?
-    trap - EXIT
-    took=$(($(stat -c %Y "$logs/$1.out") - job_began)) step "$1" replay "$1" "$status"
+    wait "${running[$1]}" || status=$?
+    unset "running[$1]"
+    took=$(($(stat -c %Y "$logs/$1.out") - ${began[$1]})) step "$1" replay "$1" "$status"
 }
 
 # built COMMAND...: runs it with the programs that the tests use. Any other selection of targets has other features,
@@ -106,8 +112,9 @@ cargo_test() {
     RUST_TEST_THREADS=${RUST_TEST_THREADS:-$2} cargo test --workspace --no-fail-fast ${targets[$1]}
 }
 
+# One package, because optimizing the others' tests takes longer than compiling its dependencies again.
 year() {
-    cargo test --quiet --workspace $optimized --config=profile.dev.package.mooncake-{master,state}.opt-level=2 \
+    cargo test --quiet -p mooncake-master $optimized --config=profile.dev.package.mooncake-{master,state}.opt-level=2 \
         --lib a_fleet_runs_for_a_year "$@"
 }
 
@@ -125,24 +132,28 @@ cores=$((cores < 4 ? cores : 4))
 step fmt cargo fmt --check
 step core cargo_test core $((2 * cores))
 step clippy cargo clippy --quiet --workspace --lib --bins --examples --tests --test e2e --test chaos -- -D warnings
+# The run reports a failed build.
+! is_selected simulation || cargo test --quiet --workspace --lib --no-run || true
+start simulation when_idle cargo_test simulation "$cores"
+start crash cargo_test crash 1
 step shellcheck shellcheck -x scripts/test-{compat,deploy,engines,monitoring,openapi,portable,replay,sources,tiers,ui,upgrade}.sh \
     scripts/{bench-hub,bench-push,bench-sources,fuzz,lint,prerequisites,release-bin,training-tools}.sh fuzz/instrument.sh \
     deploy/{build-portable.sh,package.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
 step lint scripts/lint.sh
-step crash cargo_test crash 1
 step sabotage sabotage
+collect crash
 step tiers scripts/test-tiers.sh "${targets[@]}"
-start simulation cargo_test simulation "$cores"
 step e2e built cargo_test e2e $((2 * cores))
 step chaos built cargo_test chaos "$cores"
-step quickstart built scripts/test-quickstart.sh
-step readme built scripts/test-manual.py "$bin"
-collect simulation
+start quickstart built scripts/test-quickstart.sh
+start readme built scripts/test-manual.py "$bin"
 # In virtual machines; where this host cannot run any it says so, loudly.
 RDMA_TEST_BIN_DIR=$bin step rdma built rdma/vm/test.sh
-# A build in the background would hold Cargo's lock at the lowest priority. The run reports a failed one.
+collect quickstart
+collect readme
+collect simulation
 ! is_selected year || year --no-run || true
-start year years
+start year when_idle years
 step engines built scripts/test-engines.sh "$bin"
 step ui built scripts/test-ui.sh
 step monitoring built scripts/test-monitoring.sh
