@@ -394,7 +394,7 @@ async fn an_engine_that_met_a_bad_version_gets_a_turn_although_pushes_outpace_th
         .fails("pin promote chat --until-loaded", 1, "reloads have stopped")
         .await?;
     let unlucky = mocks.iter().position(|mock| !mock.lock().loads.is_empty());
-    let unlucky = unlucky.context("no engine tried it")?;
+    let unlucky = unlucky.expect("an engine tried it");
 
     // Each version lasts for one load.
     let (mut order, mut loads) = (Vec::<usize>::new(), engines.loads());
