@@ -145,13 +145,11 @@ collect crash
 step tiers scripts/test-tiers.sh "${targets[@]}"
 step e2e built cargo_test e2e $((2 * cores))
 step chaos built cargo_test chaos "$cores"
-start quickstart built scripts/test-quickstart.sh
-start readme built scripts/test-manual.py "$bin"
+step quickstart built scripts/test-quickstart.sh
+step readme built scripts/test-manual.py "$bin"
+collect simulation
 # In virtual machines; where this host cannot run any it says so, loudly.
 RDMA_TEST_BIN_DIR=$bin step rdma built rdma/vm/test.sh
-collect quickstart
-collect readme
-collect simulation
 ! is_selected year || year --no-run || true
 start year when_idle years
 step engines built scripts/test-engines.sh "$bin"

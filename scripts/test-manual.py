@@ -7,7 +7,6 @@ It uses the default ports, and models from Hugging Face.
 
 import os
 import re
-import signal
 import sys
 import tempfile
 from pathlib import Path
@@ -96,8 +95,6 @@ def run_page(page: str) -> None:
 def main() -> None:
     if len(sys.argv) < 2:
         sys.exit(__doc__)
-    # Unwind as on Ctrl-C, or the cluster would keep running.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
     programs, pages = Path(sys.argv[1]).resolve(), sys.argv[2:]
     os.environ["PATH"] = f"{programs}:{os.environ['PATH']}"
     for name in [*os.environ]:
