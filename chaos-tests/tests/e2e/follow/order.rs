@@ -43,6 +43,15 @@ impl Engines {
         }
     }
 
+    /// Pushes a version that no engine can load, without promoting it. Returns its directory.
+    async fn hold_bad_version(&self) -> Result<String> {
+        let bad = self.fleet.next_version(BYTES, "--hold").await?;
+        for mock in &self.mocks {
+            mock.lock().breaks_on = Some(bad.clone());
+        }
+        Ok(bad)
+    }
+
     /// How many loads each engine has begun.
     fn loads(&self) -> Vec<usize> {
         self.mocks.iter().map(|mock| mock.lock().loads.len()).collect()
@@ -116,11 +125,7 @@ async fn eighteen_of_twenty_serve_across_a_failover_and_a_bad_version_reaches_tw
     assert_eq!(engines.most_concurrent(), 2);
 
     let (fleet, good) = (&engines.fleet, engines.mocks[0].lock().weights.clone());
-    let bad = fleet.next_version(BYTES, "--hold").await?;
-    engines
-        .mocks
-        .iter()
-        .for_each(|mock| mock.lock().breaks_on = Some(bad.clone()));
+    let bad = engines.hold_bad_version().await?;
     fleet
         .fails("pin promote chat --until-loaded", 1, "out of memory")
         .await?;
@@ -286,17 +291,14 @@ async fn until_loaded_waits_for_the_engines_of_a_restarted_node_but_not_for_a_st
 #[tokio::test]
 async fn a_rollback_after_several_bad_versions_returns_to_the_good_one() -> Result<()> {
     let engines = Engines::start(1, 2, "1").await?;
-    let Engines { fleet, mocks, .. } = &engines;
+    let fleet = &engines.fleet;
     let mut good_versions = Vec::new();
     for keep in [2, 4] {
         let good = fleet
             .next_version(BYTES, &format!("--keep={keep} --until-loaded"))
             .await?;
         for _ in 0..2 {
-            let bad = fleet.next_version(BYTES, "--hold").await?;
-            mocks
-                .iter()
-                .for_each(|mock| mock.lock().breaks_on = Some(bad.clone()));
+            engines.hold_bad_version().await?;
             fleet
                 .fails("pin promote chat --until-loaded", 1, "reloads have stopped")
                 .await?;
@@ -321,11 +323,8 @@ async fn a_rollback_after_several_bad_versions_returns_to_the_good_one() -> Resu
 async fn a_stop_is_explained_and_can_be_lifted_after_an_engine_was_out_of_service() -> Result<()> {
     let engines = Engines::start(1, 2, "1").await?;
     let Engines { fleet, mocks, .. } = &engines;
-    let next = fleet.next_version(BYTES, "--hold").await?;
-    for mock in mocks {
-        let mut mock = mock.lock();
-        (mock.always_breaks, mock.breaks_on) = (true, Some(next.clone()));
-    }
+    let next = engines.hold_bad_version().await?;
+    mocks.iter().for_each(|mock| mock.lock().always_breaks = true);
     fleet
         .fails("pin promote chat --until-loaded", 1, "out of service")
         .await?;
@@ -386,10 +385,7 @@ async fn a_broken_engine_goes_last_and_does_not_discredit_a_version() -> Result<
 async fn an_engine_that_met_a_bad_version_gets_a_turn_although_pushes_outpace_the_fleet() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let Engines { fleet, mocks, .. } = &engines;
-    let bad = fleet.next_version(BYTES, "--hold").await?;
-    for mock in mocks {
-        mock.lock().breaks_on = Some(bad.clone());
-    }
+    engines.hold_bad_version().await?;
     fleet
         .fails("pin promote chat --until-loaded", 1, "reloads have stopped")
         .await?;
