@@ -11,7 +11,7 @@ cd "$(dirname "$0")"
 
 default=(fmt core)
 ci=(clippy shellcheck lint crash sabotage simulation tiers e2e chaos quickstart readme rdma)
-long=(engines ui monitoring openapi deploy kubernetes portable upgrade replay compat fuzz year)
+long=(load engines ui monitoring openapi deploy kubernetes portable upgrade replay compat fuzz year)
 is_step() { [[ " ${default[*]} ${ci[*]} ${long[*]} " == *" $1 "* ]]; }
 only=()
 for name in "${@:-default}"; do
@@ -102,9 +102,11 @@ broken="--features mooncake-client/failpoints,mooncake-master/sabotage,mooncake-
 # These compute for minutes, which is still less than optimising their test programs takes.
 simulations=(placement::tests:: swarm::simulation:: tests::properties:: tests::history:: store::tests::model::
     limits_hold_and_everything_ends_whatever_happens)
+# These end-to-end tests move gigabytes or run hundreds of jobs.
+load_tests=(two_hundred_jobs_at_once an_edit_to_a_model_of_1_gib weights_and_deltas_of_ten_times_the_memory_budget)
 declare -A targets=([core]="-- ${simulations[*]/#/--skip=}" [simulation]="--lib -- ${simulations[*]}"
-    [e2e]="$optimized --test e2e" [chaos]="$optimized --test chaos"
-    [crash]="$broken --test store_crash" [sabotage]="$broken --test sabotage")
+    [e2e]="$optimized --test e2e -- ${load_tests[*]/#/--skip=}" [load]="$optimized --test e2e -- ${load_tests[*]}"
+    [chaos]="$optimized --test chaos" [crash]="$broken --test store_crash" [sabotage]="$broken --test sabotage")
 
 # cargo_test STEP THREADS: RUST_TEST_THREADS overrides the number of tests that run concurrently.
 cargo_test() {
@@ -124,6 +126,8 @@ sabotage() {
     # shellcheck disable=SC2086
     cargo build --quiet --workspace --bins ${targets[sabotage]} && cargo_test sabotage 1
 }
+
+load() { cargo_test load 1 && RDMA_TEST_BIN_DIR=$bin rdma/vm/test.sh pool_bound; }
 
 # Tests of clusters mostly wait. The limit is for the disk, which does not grow with the cores.
 cores=$(nproc)
@@ -150,6 +154,7 @@ step readme built scripts/test-manual.py "$bin"
 collect simulation
 # In virtual machines; where this host cannot run any it says so, loudly.
 RDMA_TEST_BIN_DIR=$bin step rdma built rdma/vm/test.sh
+step load built load
 ! is_selected year || year --no-run || true
 start year when_idle years
 step engines built scripts/test-engines.sh "$bin"

@@ -18,11 +18,11 @@ need() {
 }
 
 need "[ $EUID = 0 ] && unshare --net --mount true" "root, with the right to create namespaces and mounts" \
-    crash sabotage e2e chaos engines deploy kubernetes
-need "command -v micromamba" "micromamba, which installs servers and clients from conda-forge" e2e engines deploy kubernetes portable
+    crash sabotage e2e chaos load engines deploy kubernetes
+need "command -v micromamba" "micromamba, which installs servers and clients from conda-forge" e2e load engines deploy kubernetes portable
 need "command -v npm && node -e 'process.exit(+(parseInt(process.versions.node) < 20))'" "Node.js 20 or newer, and npm" \
     lint engines ui monitoring
-need "grep -qx ID=debian /etc/os-release && [ $(uname -m) = x86_64 ]" "Debian on amd64, whose kernel the virtual machine boots" rdma
+need "grep -qx ID=debian /etc/os-release && [ $(uname -m) = x86_64 ]" "Debian on amd64, whose kernel the virtual machine boots" rdma load
 need "git cat-file -e 228eae4" "the releases' commits. Run 'git fetch --unshallow'" upgrade compat
 [ $status = 0 ] || exit $status
 
@@ -30,8 +30,8 @@ need "git cat-file -e 228eae4" "the releases' commits. Run 'git fetch --unshallo
 add() { ! selected "${@:2}" >/dev/null || read -ra packages <<<"${packages[*]} $1"; }
 add shellcheck shellcheck
 add "jq openssl" readme
-add python3-venv lint e2e quickstart readme engines openapi deploy kubernetes portable
-add "e2fsprogs mount iproute2 nftables openssl" crash sabotage e2e chaos deploy kubernetes
+add python3-venv lint e2e load quickstart readme engines openapi deploy kubernetes portable
+add "e2fsprogs mount iproute2 nftables openssl" crash sabotage e2e chaos load deploy kubernetes
 add "haproxy nginx-light libfaketime" e2e chaos deploy
 add "btrfs-progs docker-registry util-linux-extra xfsprogs" e2e
 scripts/setup.sh "${packages[@]}"

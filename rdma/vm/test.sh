@@ -18,10 +18,10 @@ here=$(cd "$(dirname "$0")" && pwd)
 cd "$here/../.."
 . scripts/env.sh
 
-SHORT=(job_over_rdma two_devices pool_bound device_removed_and_back no_device no_library memlock)
+SHORT=(job_over_rdma two_devices device_removed_and_back no_device no_library memlock)
 # In machines of their own kind or by the host, so not by name.
 LONG=("${SHORT[@]}" job_over_tcp jobs_leave_nothing tcp_only_peer device_back_in_mid_transfer killed_peer frozen_peer
-    corrupt_bytes wrong_key thousand_connections named_device)
+    corrupt_bytes wrong_key pool_bound thousand_connections named_device)
 # With a client that is built to fail.
 FAILING=(client_meets_wrong_key client_meets_damage)
 # With the larger model. What a fault does is the same with the smaller one.
