@@ -135,7 +135,6 @@ impl Disk {
         File::create(&disk.image)?.set_len(size_bytes)?;
         let image = disk.image.display().to_string();
         command(mkfs, &[options, &[&image]].concat(), "")?;
-        fs::create_dir_all(&disk.mount)?;
         disk.mount()?;
         Ok(disk)
     }
@@ -146,6 +145,7 @@ impl Disk {
     }
 
     fn mount(&self) -> Result<()> {
+        fs::create_dir_all(&self.mount)?;
         let (image, mount) = (self.image.display().to_string(), self.mount.display().to_string());
         command("mount", &["-o", "loop", &image, &mount], "")?;
         Ok(())
@@ -166,13 +166,14 @@ impl Disk {
     pub fn power_cycle(&self) -> Result<()> {
         let unmount = || command("umount", &[&self.mount.display().to_string()], "");
         // A checker may be hashing a file on it.
-        for _ in 0..100 {
-            if unmount().is_ok() {
-                return self.mount();
-            }
+        let mut retries = 0..100;
+        while let Err(error) = unmount() {
+            retries.next().ok_or(error)?;
             std::thread::sleep(std::time::Duration::from_millis(50));
         }
-        unmount()?;
+        // A mount namespace created since the mount keeps the old filesystem alive, and `mount` would reuse that.
+        // Removing the mount point unmounts it in every namespace.
+        fs::remove_dir_all(&self.mount)?;
         self.mount()
     }
 

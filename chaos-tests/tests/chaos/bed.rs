@@ -3,7 +3,7 @@
 use crate::LONG;
 use anyhow::{Context, Result, ensure};
 use mooncake_chaos::{
-    Cluster, Model, Testbed, TestbedOptions,
+    Cluster, Disk, Model, Testbed, TestbedOptions,
     testbed::{Rule, WireFault, command, run},
 };
 use std::{
@@ -391,4 +391,26 @@ async fn nothing_is_left_after_ctrl_c() -> Result<()> {
 #[tokio::test]
 async fn clean_removes_what_a_killed_testbed_left() -> Result<()> {
     ends_clean(rustix::process::Signal::KILL).await
+}
+
+#[test]
+fn a_disk_recovers_from_power_loss_while_another_mount_namespace_has_it() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let disk = Disk::create(dir.path(), "disk", 32 << 20)?;
+    let file = disk.path().join("synced");
+    std::fs::write(&file, "kept")?;
+    command("sync", &["--file-system", &file.to_string_lossy()], "")?;
+    // It prints a line once the namespace exists, and exits when its input closes.
+    let mut namespace = Command::new("unshare")
+        .args(["--mount", "sh", "-c", "echo && cat"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    BufReader::new(namespace.stdout.as_mut().context("no output")?).read_line(&mut String::new())?;
+
+    disk.lose_power()?;
+    disk.power_cycle()?;
+    assert_eq!(std::fs::read_to_string(&file)?, "kept");
+    assert!(namespace.wait()?.success());
+    Ok(())
 }
