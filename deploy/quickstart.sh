@@ -151,10 +151,8 @@ if [ -z "$bin" ]; then
     # In the foreground: sudo may ask for a password.
     scripts/setup.sh 9>&-
     . scripts/env.sh
-    echo "quickstart: building (the first build takes several minutes)"
-    watched cargo build --quiet --profile quickstart -p mooncake-master -p mooncake-client -p mooncake-ctl ||
-        die "the build failed, see above"
-    bin=$(realpath -s -- "$CARGO_TARGET_DIR/quickstart")
+    watched scripts/build.sh || die "the build failed, see above"
+    bin=$(realpath -s -- "$CARGO_TARGET_DIR/debug")
 fi
 
 data=$dir/offset-$offset sample=$dir/sample-model
