@@ -19,8 +19,8 @@ from manual import REPO, Example, Reader, examples
 
 # These start their own cluster.
 START = ["README.md", "docs/tutorial.md"]
-GUIDES = ["serving", "rollouts", "training", "signatures", "troubleshooting"]
-LOCAL = START + [f"docs/{name}.md" for name in [*GUIDES, "reference/api"]]
+GUIDES = ["api", "serving", "rollouts", "training", "signatures", "troubleshooting"]
+LOCAL = START + [f"docs/{name}.md" for name in GUIDES]
 # `./test.sh deploy kubernetes` runs these, and the README's installation.
 DEPLOYED = [
     "install",
@@ -32,10 +32,13 @@ DEPLOYED = [
     "teams",
     "tls",
     "operations",
-    "drill",
+    "upgrades",
+    "failover",
     "monitoring",
     "rdma",
 ]
+# jq 1.6 ignores NO_COLOR.
+PLAIN_JQ = 'jq() { command jq --monochrome-output "$@"; }\n'
 
 
 def prose(page: Path) -> str:
@@ -76,7 +79,7 @@ def run_page(page: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         os.chdir(directory)
         reader = Reader(
-            lambda _, script: ["bash", "-eo", "pipefail", "-c", script],
+            lambda _, script: ["bash", "-eo", "pipefail", "-c", PLAIN_JQ + script],
             {directory: "/home/me"},
         )
         try:
