@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Builds Mooncake distribution, starts three masters and three clients on this machine, distributes a model
 # to all three clients and checks the copies.
+# shellcheck disable=SC2016 # scripts for `bash -c` are in single quotes
 set -euo pipefail
 
 usage() {
@@ -14,6 +15,7 @@ sample model of 256 MiB. The clients may always read from Hugging Face (hf://).
 With MOONCAKE_BIN=DIR it uses the programs in DIR instead of building them.
 
 Options:
+  --failover             kill the leading master during the transfer: see below
   --keep                 leave the cluster up until Ctrl-C or SIGTERM
   --no-demo              start the cluster without distributing anything (implies --keep)
   --allow-source PREFIX  let the clients read sources below this folder or URL prefix; repeatable
@@ -28,6 +30,12 @@ with the others.
 
 Running it again with the same DIR starts the same cluster: a model that is staged already is not copied again.
 Copies stay in DIR; remove the folder to be rid of them.
+
+--failover posts the RFC's create request to a follower, kills the leader with SIGKILL while bytes are moving,
+shows how long writes paused, restarts that master and compares every copy. It fails if the kill missed the
+transfer, so the model should have 10 MiB or more. An hf:// model is downloaded first, with one format of its
+weights. The first node gets a rate limit, which stays with --keep. Each run uses a new DIR/failover-N in place
+of DIR, and removes those of earlier runs that have ended.
 
 Exit codes:
   0    all copies are staged and equal; or, with --keep and --no-demo, ended by Ctrl-C, SIGTERM or SIGHUP
@@ -47,10 +55,11 @@ bad_usage() {
     exit 2
 }
 
-keep=0 demo=1 dir=./.mooncake offset=0 model=
+keep=0 demo=1 failover=0 dir=./.mooncake offset=0 model=
 allow=()
 while [ $# -gt 0 ]; do
     case "$1" in
+    --failover) failover=1 ;;
     --keep) keep=1 ;;
     --no-demo) demo=0 keep=1 ;;
     --allow-source | --dir | --port-offset)
@@ -77,7 +86,9 @@ while [ $# -gt 0 ]; do
     esac
     shift
 done
-[[ "$offset" =~ ^[0-9]{1,5}$ ]] && offset=$((10#$offset)) && [ "$offset" -le 10000 ] || bad_usage "--port-offset takes 0 to 10000"
+[[ $offset =~ ^[0-9]{1,5}$ && $((10#$offset)) -le 10000 ]] || bad_usage "--port-offset takes 0 to 10000"
+offset=$((10#$offset))
+[[ $failover = 0 || $demo = 1 ]] || bad_usage "--failover needs the transfer that --no-demo skips: use --keep to leave the cluster up"
 dir=$(realpath -m -- "$dir")
 if [[ -n $model && $model != hf://* ]]; then
     [ -d "$model" ] || bad_usage "'$model' is neither a folder nor hf://ORG/NAME"
@@ -113,6 +124,9 @@ watched() {
     waited=
     return $code
 }
+
+# exec_tied SIGNAL COMMAND...: replaces a subshell with a command that gets the signal when this shell exits.
+exec_tied() { exec setsid setpriv --pdeathsig "$1" bash -c '[ "$PPID" = "$0" ] && exec "$@"' $$ "${@:2}" 9>&-; }
 
 # Whether the process is a child of this shell and alive: a recorded pid may be a stranger's by now.
 is_child() {
@@ -155,14 +169,20 @@ if [ -z "$bin" ]; then
     bin=$(realpath -s -- "$CARGO_TARGET_DIR/debug")
 fi
 
+if [ $failover = 1 ]; then
+    . deploy/quickstart-failover.sh
+    use_fresh_directory
+    [[ $model != hf://* ]] || allow+=("$dir/original")
+fi
+
 data=$dir/offset-$offset sample=$dir/sample-model
 http_ports=($((9003 + offset)) $((9013 + offset)) $((9023 + offset)))
+nodes=("127.0.0.1:$((25001 + offset))" "127.0.0.1:$((25002 + offset))" "127.0.0.1:$((25003 + offset))")
 [[ $model = hf://* ]] || allow+=("${model:-$sample}")
 
 echo "quickstart: waiting for three masters and three nodes"
 # It prints one line when the cluster is ready.
-exec 8< <(exec setsid setpriv --pdeathsig TERM bash -c '[ "$PPID" = "$0" ] && exec "$@"' $$ \
-    "$bin/mooncakectl" dev --json --dir "$dir" --port-offset "$offset" "${allow[@]/#/--allow-source=}" 9>&-)
+exec 8< <(exec_tied TERM "$bin/mooncakectl" dev --json --dir "$dir" --port-offset "$offset" "${allow[@]/#/--allow-source=}")
 cluster=$!
 read -r -u 8 _ || die "the cluster did not start, see above"
 exec 9>&-
@@ -195,6 +215,9 @@ list() { (cd -- "$1" && find -L . \( -name .git -o -path "*/.cache/huggingface" 
 diff --text <(list "$1" | tr "\0" "\n") <(list "$2" | tr "\0" "\n") >&2
 list "$1" | while IFS= read -r -d "" file; do cmp -- "$1/$file" "$2/$file" >&2; done'
 
+# Prints the staged folders of the job status on standard input.
+staged_paths() { sed -n 's/.*"local_path": *"\(.*\)",\{0,1\}$/\1/p'; }
+
 if [ $demo = 1 ]; then
     if [ -z "$model" ] && [ ! -d "$sample" ]; then
         echo "quickstart: making a sample model of 256 MiB in $sample"
@@ -207,11 +230,15 @@ if [ $demo = 1 ]; then
     done
     echo "quickstart: distributing $source_dir to three nodes"
     job=quickstart-$(date +%s)-$$
-    # Without --revision: it is made from the content, which may be another one next time.
-    watched "${ctl[@]}" distribute "$source_dir" --job-id "$job" --all --seed "127.0.0.1:$((25001 + offset))" --watch ||
-        die "the distribution failed (see above); logs are in $dir/logs"
+    if [ $failover = 1 ]; then
+        distribute_with_failover
+    else
+        # Without --revision: it is made from the content, which may be another one next time.
+        watched "${ctl[@]}" distribute "$source_dir" --job-id "$job" --all --seed "${nodes[0]}" --watch ||
+            die "the distribution failed (see above); logs are in $dir/logs"
+    fi
     watched "${ctl[@]}" jobs get "$job" -o json >"$data/job.json" || die "cannot read job $job (see above)"
-    paths=$(sed -n 's/.*"local_path": *"\(.*\)",\{0,1\}$/\1/p' "$data/job.json")
+    paths=$(staged_paths <"$data/job.json")
     [ "$(printf '%s\n' "$paths" | grep -c .)" = 3 ] || die "expected three staged folders, got: ${paths:-none}"
     while IFS= read -r path; do
         if [[ $source_dir = hf://* ]]; then
@@ -223,6 +250,7 @@ if [ $demo = 1 ]; then
         watched bash -c "$compare" - "$source_dir" "$path" || die "$path differs from $source_dir"
         echo "quickstart: $path equals $source_dir"
     done <<<"$paths"
+    [ $failover = 0 ] || echo "quickstart: failover passed; $(du -sm "$dir" 2>/dev/null | cut -f1) MiB stay in $dir until the next --failover"
 fi
 
 if [ $keep = 1 ]; then

@@ -2,21 +2,21 @@
 # Tests deploy/quickstart.sh with real masters and clients: what it does, and that nothing outlives it. Uses the
 # binaries of the workspace, which it builds first, or those in MOONCAKE_BIN.
 # Its last line is as the test runner's, which test.sh counts.
+# Usage: scripts/test-quickstart.sh [TEST...]
 set -euo pipefail
 repo=$(cd "$(dirname "$0")/.." && pwd)
 cd "$repo"
 . scripts/env.sh
 quickstart=$repo/deploy/quickstart.sh
-mooncakectl=${MOONCAKE_BIN:-$CARGO_TARGET_DIR/quickstart}/mooncakectl
+mooncakectl=${MOONCAKE_BIN:-$CARGO_TARGET_DIR/debug}/mooncakectl
 if [ -z "${QUICKSTART_TEST_NAMESPACE:-}" ]; then
-    [ -n "${MOONCAKE_BIN:-}" ] ||
-        cargo build --quiet --profile quickstart -p mooncake-master -p mooncake-client -p mooncake-ctl
+    [ -n "${MOONCAKE_BIN:-}" ] || scripts/build.sh
     # In a network of its own, in which no port is taken and none of the cluster's is one that the kernel gives to
     # whoever dials: on the machine's own loopback, a client that dials a master that is down can get its port.
     namespace=(unshare --net)
     [ "$(id -u)" = 0 ] || namespace=(unshare --map-root-user --net)
     if "${namespace[@]}" true 2>/dev/null; then
-        QUICKSTART_TEST_NAMESPACE=own exec "${namespace[@]}" "$repo/scripts/test-quickstart.sh"
+        QUICKSTART_TEST_NAMESPACE=own exec "${namespace[@]}" "$repo/scripts/test-quickstart.sh" "$@"
     fi
     echo "test-quickstart: no network namespaces here: on the machine's own loopback" >&2
 else
@@ -32,7 +32,7 @@ fi
 # A space in every path. Also how processes are recognised as this test's own.
 tmp=$(mktemp -d "/tmp/quickstart test.XXXXXX")
 dir=$tmp/da\ ta
-passed=0 failed=0
+passed=0 failed=0 selected=$*
 # How long a cluster may take to come up, to end, and to be gone after SIGKILL: generous, a pass never takes it.
 UP_S=300 END_S=60 GONE_S=60
 
@@ -41,12 +41,14 @@ UP_S=300 END_S=60 GONE_S=60
 # Processes that have this test's folder in their arguments, or the mark that `launch` gives to everything that
 # quickstart starts.
 leftovers() {
-    local proc args environment
-    for proc in /proc/[0-9]*; do
-        { mapfile -d '' -t args <"$proc/cmdline" && mapfile -d '' -t environment <"$proc/environ"; } 2>/dev/null || continue
-        if [[ "${args[*]:-}" = *"$tmp"* || "${environment[*]:-}" = *"QUICKSTART_TEST=$tmp"* ]]; then
-            echo "${proc#/proc/} ${args[*]:-}"
-        fi
+    local process args
+    # The patterns are on standard input, so that grep does not find itself.
+    {
+        grep -lsFf - /proc/[0-9]*/cmdline <<<"$tmp" || true
+        grep -lsFf - /proc/[0-9]*/environ <<<"QUICKSTART_TEST=$tmp" || true
+    } | cut -d/ -f3 | sort -u | while read -r process; do
+        { mapfile -d '' -t args <"/proc/$process/cmdline"; } 2>/dev/null || continue
+        echo "$process ${args[*]:-}"
     done
 }
 
@@ -116,6 +118,7 @@ trap 'exit 143' TERM HUP
 # check NAME FUNCTION: one test, in a shell of its own; errors end it.
 check() {
     local ok=ok before=$SECONDS code=0
+    [[ -z $selected || " $selected " = *" $1 "* ]] || return 0
     # Not as a condition: that would switch `set -e` off inside.
     set +e
     (
@@ -255,17 +258,21 @@ bad_usage() {
     [ $code = 2 ]
     says "$tmp/1.out" "lies inside MODEL_DIR"
     [ ! -e "$model/.mooncake" ]
-    for args in --dir --no-such "--port-offset x" "--port-offset 10001" "$tmp/nowhere"; do
+    for args in --dir --no-such "--port-offset x" "--port-offset 10001" "$tmp/nowhere" "--failover --no-demo"; do
         code=0
         "$quickstart" $args >"$tmp/1.out" 2>&1 || code=$?
         [ $code = 2 ]
     done
+    says "$tmp/1.out" "--failover needs the transfer that --no-demo skips"
 }
 
 # A `cargo` that has a child of its own and never ends.
 interrupted_build() {
-    local bin=$tmp/bin signal
-    mkdir -p "$bin"
+    local bin=$tmp/bin quickstart=$tmp/checkout/deploy/quickstart.sh signal
+    mkdir -p "$bin" "$tmp/checkout"
+    # A copy without the set-up, which takes time and may need the network or the real cargo.
+    cp --parents deploy/quickstart.sh scripts/{env,build}.sh "$tmp/checkout"
+    ln -s /bin/true "$tmp/checkout/scripts/setup.sh"
     printf '#!/bin/bash\ntail -f "%s/forever" &\necho started\nwait\n' "$tmp" >"$bin/cargo"
     chmod +x "$bin/cargo"
     building() { [ "$(leftovers | grep -cE 'bin/cargo build|tail -f')" -ge 2 ]; }
@@ -312,20 +319,25 @@ demonstration() {
     nothing_left
 }
 
-# Static files stand in for the hub.
-from_the_hub() {
-    local hub=$tmp/hub port=$((9003 + other)) commit api files server
+# start_hub BYTES: serves hf://org/name from static files. Sets $files, $server and HF_ENDPOINT.
+start_hub() {
+    local hub=$tmp/hub port=$((9003 + other)) commit api
     commit=$(printf '%040d' 1)
     api=$hub/api/models/org/name files=$hub/org/name/resolve/$commit
     mkdir -p "$api/revision" "$api/tree" "$files"
-    head -c 100000 /dev/urandom >"$files/model.safetensors"
+    head -c "$1" /dev/urandom >"$files/model.safetensors"
     printf '{"sha": "%s"}' "$commit" >"$api/revision/main"
-    printf '[{"type": "file", "path": "model.safetensors", "size": 100000, "oid": "%s", "lfs": {"oid": "%s"}}]' \
-        "$commit" "$(sha256sum <"$files/model.safetensors" | cut -d' ' -f1)" >"$api/tree/$commit"
+    printf '[{"type": "file", "path": "model.safetensors", "size": %s, "oid": "%s", "lfs": {"oid": "%s"}}]' \
+        "$1" "$commit" "$(sha256sum <"$files/model.safetensors" | cut -d' ' -f1)" >"$api/tree/$commit"
     python3 -m http.server --bind 127.0.0.1 --directory "$hub" "$port" &
     server=$!
     poll "$UP_S" curl -sf --noproxy '*' -o /dev/null "http://127.0.0.1:$port/"
-    HF_ENDPOINT=http://127.0.0.1:$port HF_TOKEN=planted-token timeout "$UP_S" "$quickstart" --dir "$dir" \
+    export HF_ENDPOINT=http://127.0.0.1:$port
+}
+
+from_the_hub() {
+    start_hub 100000
+    HF_TOKEN=planted-token timeout "$UP_S" "$quickstart" --dir "$dir" \
         --port-offset "$offset" hf://org/name >"$tmp/1.out" 2>&1
     kill "$server"
     [ "$(grep -c ' equals ' "$tmp/1.out")" = 2 ]
@@ -410,6 +422,59 @@ dev() {
     poll $GONE_S none_left || nothing_left
 }
 
+# With the smallest model that the help allows. SIGKILL also ends the two processes that the script restarted.
+failover() {
+    local run=$dir/failover-1 path process
+    start_hub $((10 << 20))
+    HF_TOKEN=planted-token launch "$tmp/1.out" --failover --keep --dir "$dir" --port-offset "$offset" hf://org/name
+    until_says $pid "$tmp/1.out" "running until Ctrl-C"
+    kill "$server"
+    [[ $(<"$tmp/1.out") =~ master\ (.),\ a\ follower.*leader,\ master\ (.).*master\ (.)\ took\ over.*for\ [0-9]+\ ms ]]
+    [[ ${BASH_REMATCH[2]} != "${BASH_REMATCH[1]}" && ${BASH_REMATCH[2]} != "${BASH_REMATCH[3]}" ]]
+    says "$tmp/1.out" "master ${BASH_REMATCH[2]} exited (signal: 9"
+    [ "$(grep -c ' equals ' "$tmp/1.out")" = 3 ]
+    for path in "$run/offset-$offset"/client-*/local/name/*/*; do same_files "$files" "$path"; done
+    "$mooncakectl" --endpoint "http://127.0.0.1:$((9003 + offset))" cluster status --min-tolerance 1
+    grep -oP '"pid": \K\d+' "$run/cluster.json" | while read -r process; do kill -0 "$process"; done
+    if grep -rl planted-token "$run" "$tmp/1.out"; then return 1; fi
+
+    # A second run finds the ports taken, and leaves the running cluster's data alone.
+    process=$pid
+    launch "$tmp/2.out" --failover --dir "$dir" --port-offset "$offset"
+    expect_end $pid 1
+    [ -e "$run/request.json" ]
+    kill -KILL "$process"
+    poll $GONE_S none_left || nothing_left
+}
+
+# One block arrives whole, so no kill can hit its transfer. Earlier runs are removed, but not the user's folders.
+failover_missed() {
+    mkdir -p "$tmp/tiny" "$dir/failover-7"
+    echo weights >"$tmp/tiny/weights.bin"
+    http_proxy=http://127.0.0.1:1 launch "$tmp/1.out" --failover --dir "$dir" --port-offset "$offset" "$tmp/tiny"
+    expect_end $pid 1
+    says "$tmp/1.out" "the kill missed the transfer"
+    [ "$(cd "$dir" && echo failover-*)" = "failover-7 failover-8" ]
+    nothing_left
+}
+
+# A node would repair its copy, so a wrapper around `cmp` changes the original just before the last comparison.
+failover_copy_differs() {
+    mkdir -p "$tmp/wrapper" "$tmp/changing"
+    head -c 10M /dev/zero >"$tmp/changing/weights.bin"
+    cat >"$tmp/wrapper/cmp" <<SCRIPT
+#!/bin/bash
+[[ \$3 != */client-$((25003 + offset))/* ]] || printf x 1<>"\$2"
+exec $(command -v cmp) "\$@"
+SCRIPT
+    chmod +x "$tmp/wrapper/cmp"
+    PATH=$tmp/wrapper:$PATH launch "$tmp/1.out" --failover --dir "$dir" --port-offset "$offset" "$tmp/changing"
+    expect_end $pid 1
+    [ "$(grep -c ' equals ' "$tmp/1.out")" = 2 ]
+    says "$tmp/1.out" "differs from $tmp/changing"
+    nothing_left
+}
+
 check bad_usage bad_usage
 check interrupted_build interrupted_build
 check demonstration demonstration
@@ -417,8 +482,11 @@ check from_the_hub from_the_hub
 check restarted_by_hand by_hand
 check killed killed
 check dev dev
+check failover failover
+check failover_missed failover_missed
+check failover_copy_differs failover_copy_differs
 
 result=ok
-[ $failed = 0 ] || result=FAILED
+[[ $failed = 0 && $passed != 0 ]] || result=FAILED
 echo "test result: $result. $passed passed; $failed failed; 0 ignored"
-[ $failed = 0 ]
+[ $result = ok ]
