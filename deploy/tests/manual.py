@@ -8,6 +8,7 @@ A `sh` block is one command. In a `console` block, each `$ ` starts a command, a
     # exits with code 1    after a command
     # keeps running        after a command: the next one starts once its output has appeared
 
+`deploy/quickstart.sh` uses the programs on the PATH instead of building them. `./test.sh` is skipped: it runs this test.
 Every line that the manual shows must be printed, apart from numbers and ids. `...` stands for omitted lines.
 With MOONCAKE_WRITE_GOLDEN=1, output that differs is written to the manual instead.
 """
@@ -15,6 +16,7 @@ With MOONCAKE_WRITE_GOLDEN=1, output that differs is written to the manual inste
 import os
 import pty
 import re
+import shlex
 import subprocess
 import termios
 import threading
@@ -34,6 +36,7 @@ VARIABLE = re.compile(
     r"(\b\d/\d\b|\d of \d nodes)|\d{4}-\S+Z|\b[0-9a-f]{7,}(?:-[0-9a-f]{4,})*\b"
     r"|[\d.]+ ?(?:[KMGT]i)?B\b|[\d.]+ ?m?s\b|\d+"
 )
+QUICKSTART = "deploy/quickstart.sh"
 # Turns a machine's name and a script into a command line.
 Shell = Callable[[str, str], list[str]]
 
@@ -55,7 +58,7 @@ def examples(page: str) -> Iterator[Example]:
         heading = re.findall(r"(?m)^#+ (.*)", prose)[-1]
         first = body.splitlines()[0]
         machine = re.match(r"# On (.*)|", first)[1] or "your workstation"
-        if first.startswith("# Untested: "):
+        if first.startswith(("# Untested: ", "./test.sh")):
             continue
         if language == "sh":
             yield Example(page, heading, machine, body)
@@ -68,6 +71,14 @@ def examples(page: str) -> Iterator[Example]:
 
 def shape(line: str) -> str:
     return " ".join(VARIABLE.sub(lambda match: match[1] or "#", line).split())
+
+
+def without_build(command: str) -> str:
+    """Lets the quickstart run from any directory, with the programs under test."""
+    if not command.startswith(QUICKSTART):
+        return command
+    programs = '$(dirname "$(command -v mooncakectl)")'
+    return f"MOONCAKE_BIN={programs} exec {shlex.quote(str(REPO))}/{command}"
 
 
 class Terminal:
@@ -133,7 +144,7 @@ class Reader:
     def run(self, example: Example) -> None:
         command, exports = example.command, self.exports.get(example.machine, "")
         print(f"{example.page}: {command.strip()}", flush=True)
-        script = f"export NO_COLOR=1\n{exports}{command}"
+        script = f"export NO_COLOR=1\n{exports}{without_build(command)}"
         self.exports[example.machine] = exports + "".join(
             re.findall(r"(?m)^export .*\n", f"{command}\n")
         )
