@@ -1,4 +1,4 @@
-"""A shipped load balancer, set up with TLS as docs/operations.md says."""
+"""A shipped load balancer, set up with TLS as docs/high-availability.md says."""
 
 import re
 import shutil

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import json
 import shlex
 import shutil
 import threading
@@ -95,7 +96,7 @@ def test_guides(boot: Boot, sandbox: Sandbox, release: Path, hub: str) -> None:
     for example in examples("docs/deploy.md"):
         if example.heading == "4. Distribute a model":
             reader.run(example)
-    for page in "private-models", "teams", "monitoring", "rdma", "drill", "nodes":
+    for page in "private-models", "teams", "monitoring", "rdma", "failover", "nodes":
         for example in examples(f"docs/{page}.md"):
             reader.run(example)
             if "enable --now" in example.command:
@@ -110,6 +111,10 @@ def test_guides(boot: Boot, sandbox: Sandbox, release: Path, hub: str) -> None:
     directory = n1.sh(f"{variables}mooncakectl wait chat").strip()
     assert (n1.root / directory[1:] / "model.bin").read_bytes() == WEIGHTS
     assert "n3" not in m1.sh(f"{variables}mooncakectl nodes")
+    listed = json.loads(m1.sh(f"{variables}mooncakectl nodes --json"))["nodes"]
+    assert any(node.get("max_transfers") == 2 for node in listed)
+    jobs = json.loads(m1.sh(f"{variables}mooncakectl jobs list --json"))["jobs"]
+    assert any(job.get("priority") == 5 for job in jobs)
 
     for example in examples("docs/tls.md"):
         n2.sh(f"cd $(mktemp -d)\n{example.command}")

@@ -16,8 +16,6 @@ NOT_RUN = {
     "mooncakectl apply": "needs the reader's pin file",
     "mooncakectl pin update": "needs the reader's pin and source",
     "mooncakectl jobs get": "needs the reader's job id",
-    "mooncakectl certs issue": "needs the reader's host",
-    "mooncakectl push": "needs the reader's model",
     "systemctl start": "needs a unit",
 }
 
@@ -162,11 +160,11 @@ def test_runbook(boot: Boot, sandbox: Sandbox, kind: str) -> None:
     def wait_for_node() -> None:
         until("n1", lambda: get("nodes")["nodes"][0].get("max_transfers") == 2)
 
-    book.run("Limit a node's bandwidth", n1)
-    book.run("Limit concurrent transfers", n1, None)
+    # A setting and a job that the backup lacks.
+    n1.sh("echo 'max_transfers = 2' >>/etc/mooncake/client.toml")
+    n1.sh("systemctl restart mooncake-client")
     wait_for_node()
-    book.run("Limit concurrent transfers", None, desk)
-    assert get("jobs list")["jobs"][0]["priority"] == 5
+    desk.sh(book.environment + "mooncakectl distribute /srv/models/llama --all --watch")
 
     epoch = get("cluster status")["recovery_epoch"]
     copy("backup", m1)
