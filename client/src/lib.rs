@@ -9,6 +9,7 @@ mod checksum;
 mod compat;
 pub mod config;
 mod engines;
+mod etag;
 pub mod executor;
 #[doc(hidden)]
 pub mod fuzzing;

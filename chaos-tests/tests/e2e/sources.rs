@@ -1,6 +1,7 @@
 //! Jobs that name a source, and sources that change.
 
 mod buckets;
+mod etags;
 mod gateways;
 mod hub;
 mod logins;

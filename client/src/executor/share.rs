@@ -7,6 +7,7 @@ use super::{
     run::{Task, undecodable},
 };
 use crate::{
+    etag,
     store::Artifact,
     task::{TaskFailure, blocking},
     transport::PeerAddress,
@@ -57,8 +58,11 @@ impl Task {
 
     /// The main seed: downloads its share and collects the others', waiting at most as long again as its own took.
     pub(super) async fn collect_shares(&self, artifact: &Arc<Artifact>, share: Share, sources: &Sources) {
+        let constants = etag::constants(etag::versions(&artifact.manifest().files));
         let files = artifact.manifest().files.iter().zip(&sources.0).enumerate();
-        let files = Vec::from_iter(files.filter(|(_, (file, source))| file.checksum.can_share(source)));
+        let files = Vec::from_iter(files.filter(|(_, (file, source))| {
+            file.checksum.is_digest() || etag::pins_object(&file.checksum, source, &constants)
+        }));
         let blocks = |index: usize| artifact.blocks().of_file(index);
         // These files have no checksum to verify. Only blocks that the seeds deliver now are trusted as the source's.
         let objects = files.iter().filter(|(_, (file, _))| !file.checksum.is_digest());

@@ -35,6 +35,8 @@ pub(super) struct SourceFile {
     pub(super) blocks: Range<u32>,
     /// Whether some blocks were already held, from an earlier download or from peers.
     pub(super) carried_over: bool,
+    /// It is an object whose version shows any change, and is compared with the manifest on every read.
+    pub(super) is_pinned_object: bool,
     /// This file's writes in progress.
     pub(super) writes: TaskTracker,
     pub(super) digest: hash::Running,
@@ -56,6 +58,7 @@ impl SourceFile {
             location,
             blocks: 0..0,
             carried_over: false,
+            is_pinned_object: false,
             writes: TaskTracker::new(),
             digest: Default::default(),
         }
@@ -69,9 +72,13 @@ impl SourceFile {
         }
     }
 
-    /// Fails if the manifest pins another version of the source than `found`.
+    /// Fails if the manifest pins another version of the source than `found`. An empty version pins nothing.
     pub(super) fn check_listed_version(&self, found: &str) -> Result<(), TaskFailure> {
-        let Some(listed) = self.checksum.source_version().filter(|&listed| listed != found) else {
+        let Some(listed) = self
+            .checksum
+            .source_version()
+            .filter(|&listed| !listed.is_empty() && listed != found)
+        else {
             return Ok(());
         };
         let message = format!(
@@ -80,11 +87,6 @@ impl SourceFile {
             self.location
         );
         Err(TaskFailure::fatal(Code::SourceChanged, message))
-    }
-
-    /// Whether this is an object whose ETag is compared with the manifest on every read.
-    pub(super) fn is_pinned_object(&self) -> bool {
-        matches!(&self.location, Location::Url(url) if self.checksum.pins_object(url.as_str()))
     }
 
     /// The failure for a source whose size differs from the manifest's.
@@ -201,7 +203,7 @@ impl Context {
 
     /// Whether only a provenance record can tell which version the downloaded blocks belong to.
     pub(super) fn needs_provenance(&self, file: &SourceFile) -> bool {
-        !self.can_verify(file) && !file.is_pinned_object()
+        !self.can_verify(file) && !file.is_pinned_object
     }
 
     /// Whether the block still has to be read.

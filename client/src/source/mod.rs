@@ -65,6 +65,7 @@ pub(crate) use {
 };
 
 use crate::{
+    etag,
     store::{Artifact, ArtifactState},
     task::{TaskFailure, TransferCounters, quiet},
 };
@@ -218,6 +219,7 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
         );
         return Err(TaskFailure::fatal(Code::SourceInvalid, message));
     }
+    let constants = etag::constants(etag::versions(&manifest.files));
     let mut files = Vec::new();
     for (index, (file, source)) in manifest.files.iter().zip(&sources.0).enumerate() {
         if file.size_bytes == 0 {
@@ -234,6 +236,7 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
             path: file.path.clone(),
             size_bytes: file.size_bytes,
             checksum: file.checksum.clone(),
+is_pinned_object: matches!(&location, Location::Url(url) if etag::pins_object(&file.checksum, url.as_str(), &constants)),
             location,
             blocks,
             carried_over: false,
@@ -241,7 +244,7 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
             digest: Default::default(),
         });
     }
-    files.retain(|file| context.share.is_none() || file.checksum.is_digest() || file.is_pinned_object());
+    files.retain(|file| context.share.is_none() || file.checksum.is_digest() || file.is_pinned_object);
     // Targets with trusted keys check the signature as soon as they have it.
     files.sort_by_key(|file| file.path != SIGNATURE_FILE);
     provenance::load(context).await?;

@@ -72,7 +72,7 @@ pub(super) fn unusable(context: &Context, file: &SourceFile) -> Vec<u32> {
         return Vec::new();
     }
     let record = context.provenance.lock().get(&file.blocks.start).copied();
-    if file.is_pinned_object() || record.is_some_and(|record| record.identity == identity(&file.location)) {
+    if file.is_pinned_object || record.is_some_and(|record| record.identity == identity(&file.location)) {
         context.artifact.unproven(file.blocks.clone())
     } else {
         file.blocks.clone().filter(|&b| context.artifact.has(b)).collect()

@@ -17,6 +17,7 @@ use super::{
     tree,
     version::Version,
 };
+use crate::etag;
 use mooncake_proto::{
     codec,
     digest::Digest,
@@ -25,7 +26,7 @@ use mooncake_proto::{
     scope::Scope,
 };
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     ops::Range,
     sync::{
         Arc, Weak,
@@ -54,11 +55,19 @@ pub(crate) struct Reusable {
     pub(crate) stands_for_source: bool,
 }
 
-/// Equal for files with the same content. `is_from_bucket`: see [`Reusable::bucket_copies`].
-fn content_key(file: &ManifestFile, is_from_bucket: bool) -> Option<Vec<u8>> {
+/// The model's ETags that identify content. `is_from_bucket`: see [`Reusable::bucket_copies`].
+fn trusted_etags(artifact: &Artifact, is_from_bucket: bool) -> HashSet<&str> {
+    match is_from_bucket {
+        true => etag::distinctive(&artifact.manifest.files),
+        false => HashSet::new(),
+    }
+}
+
+/// Equal for files with the same content.
+fn content_key(file: &ManifestFile, trusted_etags: &HashSet<&str>) -> Option<Vec<u8>> {
     let path = match file.checksum.is_digest() {
         true => "",
-        false if is_from_bucket && file.checksum.source_version().is_some() => &file.path,
+        false if trusted_etags.contains(file.checksum.source_version()?) => &file.path,
         false => return None,
     };
     Some(codec::encode(0, &(file.size_bytes, &file.checksum, path)))
@@ -72,11 +81,9 @@ fn find_donors(
     reusable: &Reusable,
 ) -> Vec<(usize, Donor)> {
     let (mut wanted, mut found) = (HashMap::<_, Vec<usize>>::new(), Vec::new());
+    let etags = trusted_etags(artifact, !reusable.bucket_copies.is_empty());
     for index in indexes {
-        if let Some(key) = content_key(
-            &artifact.manifest.files[index],
-            !reusable.bucket_copies.is_empty(),
-        ) {
+        if let Some(key) = content_key(&artifact.manifest.files[index], &etags) {
             wanted.entry(key).or_default().push(index);
         }
     }
@@ -84,11 +91,11 @@ fn find_donors(
         if wanted.is_empty() {
             break;
         }
-        let is_from_bucket = reusable.bucket_copies.contains(&other.model);
+        let etags = trusted_etags(other, reusable.bucket_copies.contains(&other.model));
         for (from, file) in other.manifest.files.iter().enumerate() {
             let is_usable =
                 |key: &Vec<u8>| wanted.contains_key(key) && other.look(from).is_ok() && !other.is_wrong(from);
-            let indexes = content_key(file, is_from_bucket)
+            let indexes = content_key(file, &etags)
                 .filter(is_usable)
                 .and_then(|key| wanted.remove(&key));
             let is_source = reusable.stands_for_source && !file.checksum.is_digest();

@@ -7,7 +7,7 @@ use super::{
     PARSE_LARGE, Parsed,
     name::{self, Name},
     nodes::ranked,
-    validate,
+    unversioned, validate,
 };
 use crate::{
     context::MasterContext,
@@ -325,6 +325,7 @@ pub(crate) async fn parse_listing(
     listing: SourceListing,
     request: CreateJobRequest,
 ) -> Result<Parsed, ApiError> {
+    let listing = unversioned::keep_stored_identity(ctx, listing).await?;
     let name = Name::of(&listing);
     let parsed = parse_manifest(ctx, listing.manifest, listing.warnings, request).await?;
     let id = &parsed.valid.manifest.model.model_id;

@@ -11,6 +11,7 @@ pub(crate) mod pull;
 mod seeds;
 mod slow_listings;
 mod staged;
+mod unversioned;
 
 pub(crate) use listing::{Seeding, model_of, parse_listing, parse_manifest};
 pub(crate) use nodes::{check_cordons, choose_targets, find_seeds, label_advice, matching_nodes, rank_seeds};

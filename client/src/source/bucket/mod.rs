@@ -14,7 +14,10 @@ use super::{
     http::{self, Endpoint, Fetcher, Trouble, retrying},
     limits, listing,
 };
-use crate::task::{TaskFailure, blocking};
+use crate::{
+    etag::{self, MODIFIED},
+    task::{TaskFailure, blocking},
+};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -23,11 +26,12 @@ use mooncake_proto::{
     digest::Digest,
     failure::Code,
     manifest::{Checksum, Manifest, Sources},
+    text::cut,
 };
 use object_store::{GetOptions, ObjectMeta, list::PaginatedListOptions, path::Path};
 use reqwest::{
     Response, StatusCode,
-    header::{CONTENT_RANGE, ETAG},
+    header::{CONTENT_RANGE, ETAG, LAST_MODIFIED},
 };
 use std::{collections::HashSet, ops::Range, sync::Arc, time::UNIX_EPOCH};
 use url::Url;
@@ -37,35 +41,39 @@ const DIRECTORY_BYTES: u64 = 4096;
 /// Concurrent requests that tell directories from files.
 const MAX_PROBES: usize = 32;
 
-/// Precedes the modification time that is the version of an object without a usable ETag.
-const MODIFIED: &str = "modified-";
-
 fn modified(object: &ObjectMeta) -> String {
     format!("{MODIFIED}{}", object.last_modified.timestamp())
 }
 
-/// Whether the entry is pinned by a time that is missing, or so recent that another upload could get the same.
-fn is_unversioned(entry: &Entry) -> bool {
-    let checksum = Checksum::parse(entry.checksum.as_deref().unwrap_or_default());
-    let time = checksum
-        .source_version()
-        .and_then(|version| version.strip_prefix(MODIFIED));
+/// The ETag or modification time that the entry is pinned to.
+fn version(entry: &Entry) -> &str {
+    let checksum = entry.checksum.as_deref().unwrap_or_default();
+    checksum
+        .strip_prefix(Checksum::SOURCE_VERSION_PREFIX)
+        .unwrap_or_default()
+}
+
+/// Whether a modification time is known, and old enough that another upload cannot get the same.
+fn is_settled(time_s: i64) -> bool {
     let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    time.is_some_and(|time| !(1..now_s.saturating_sub(1)).contains(&time.parse().unwrap_or(0)))
+    u64::try_from(time_s).is_ok_and(|time_s| (1..now_s.saturating_sub(1)).contains(&time_s))
+}
+
+/// Whether the entry is pinned by a time that is not settled.
+fn is_unversioned(entry: &Entry) -> bool {
+    let time = version(entry).strip_prefix(MODIFIED);
+    time.is_some_and(|time| !time.parse().is_ok_and(is_settled))
 }
 
 /// Whether the entry's version has too many random digits to occur in another store by chance, like an MD5 or Azure's clock.
 /// The revision of such entries omits the endpoint, so that nodes that reach one store by different names agree on it.
 fn is_unique_across_stores(entry: &Entry) -> bool {
-    const MIN_HEX_DIGITS: usize = 15;
-    let checksum = entry.checksum.as_deref().unwrap_or_default();
-    let mut runs = checksum.split(|c: char| !c.is_ascii_hexdigit());
-    runs.any(|run| run.len() >= MIN_HEX_DIGITS)
+    etag::long_hex_runs(version(entry)).next().is_some()
 }
 
 /// The directory in which every file that is pinned to a version has its path as its key: its URL, a space, and a digest of
-/// the endpoint. Two files with the same location, path, size and ETag have the same content. `None` if there is no such
-/// directory, or the store has no ETags. Blocking.
+/// the endpoint. Two files with the same location, path, size and [distinctive](etag::distinctive) ETag have the same content.
+/// `None` if there is no such directory, or the store has no ETags. Blocking.
 pub(crate) fn bucket_location(manifest: &Manifest, sources: &Sources, allow: &AllowList) -> Option<String> {
     let files = manifest
         .files
@@ -173,10 +181,13 @@ impl Object {
             _ => result.meta.e_tag.clone().unwrap_or_default(),
         };
         let (range, size) = (result.range.clone(), result.meta.size);
+        let time = Some(result.meta.last_modified).filter(|time| is_settled(time.timestamp()));
+        let time = time.map(|time| httpdate::fmt_http_date(time.into()));
         let body = result.into_stream().map_err(|e| failure::cause(&e));
         axum::http::Response::builder()
             .status(status)
             .header(ETAG, etag)
+            .header(LAST_MODIFIED, time.unwrap_or_default())
             .header(
                 CONTENT_RANGE,
                 format!("bytes {}-{}/{size}", range.start, range.end.saturating_sub(1)),
@@ -329,7 +340,11 @@ impl Source for Object {
             (model_id, entries) = (listing::stem(name), vec![self.entry(name, &object)]);
         }
         let mut warnings = listing::select(lister, filter, &mut entries).await?;
-        if entries.iter().any(is_unversioned) {
+        let versions = entries.iter().map(|entry| (version(entry), entry.size_bytes));
+        if let Some(etag) = etag::constants(versions).first() {
+            let why = format!("the store's ETag {:?} may be a placeholder", cut(etag));
+            warnings.push(listing::unversioned(&why));
+        } else if entries.iter().any(is_unversioned) {
             warnings.push(listing::unversioned(
                 "the store sends no usable ETag, and a modification time is missing or has only just passed",
             ));

@@ -145,6 +145,10 @@ impl Version {
         tag.filter(|tag| tag.starts_with("W/")).unwrap_or_default().into()
     }
 
+    pub(super) fn without_etag(self) -> Self {
+        Self { etag: None, ..self }
+    }
+
     /// The precondition for further requests. Weak tags never match `If-Match`.
     pub(super) fn condition(&self) -> Option<(HeaderName, HeaderValue)> {
         use reqwest::header::{IF_MATCH, IF_UNMODIFIED_SINCE};

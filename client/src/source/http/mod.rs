@@ -27,7 +27,7 @@ use super::{
     context::{Context, SourceFile, Writing},
     limits, oci, provenance,
 };
-use crate::{memory::Buffer, task::TaskFailure};
+use crate::{etag, memory::Buffer, task::TaskFailure};
 use body::Body;
 use futures_util::{TryStreamExt, stream::FuturesUnordered};
 use head::{ContentRange, Version, content_length};
@@ -564,16 +564,34 @@ impl Transfer<'_> {
                 .is_none_or(|(_, validator)| validator.is_none())
     }
 
+    /// The version of a response. An ETag that may be a constant is left out, so that the modification time decides.
+    fn version_of(&self, response: &Response) -> Version {
+        let version = Version::of(response.headers());
+        let is_listed_object =
+            matches!(self.endpoint, Endpoint::Object(_)) && self.file.checksum.source_version().is_some();
+        let may_be_constant = match is_listed_object {
+            true => !self.file.is_pinned_object,
+            false => version
+                .strong_validator()
+                .is_some_and(|tag| etag::is_placeholder(&tag)),
+        };
+        if may_be_constant {
+            version.without_etag()
+        } else {
+            version
+        }
+    }
+
     /// Binds the file to the first response's version, and refuses any other unless the content will be verified.
     /// The first response is never concurrent with another.
     async fn same_version(&self, answer: &Response) -> Result<(), TaskFailure> {
-        let version = Version::of(answer.headers());
+        let version = self.version_of(answer);
         let validator = version.strong_validator();
         let pinned = self.version.lock().clone();
         let Some((first, first_validator)) = pinned else {
             if !self.context.sealed {
-                self.file
-                    .check_listed_version(validator.as_deref().unwrap_or_default())?;
+                let found = Version::of(answer.headers()).strong_validator();
+                self.file.check_listed_version(&found.unwrap_or_default())?;
             }
             // A validator is specific to one resource, and a redirect may lead to another next time.
             let scoped = validator

@@ -50,10 +50,11 @@ impl Source for Web {
             url: self.0.to_string(),
         }];
         let mut warnings = listing::select(lister, filter, &mut entries).await?;
-        if version.is_none() {
-            warnings.push(listing::unversioned(
-                "the server sends no usable ETag or Last-Modified",
-            ));
+        if version.as_deref().is_none_or(crate::etag::is_placeholder) {
+            warnings.push(listing::unversioned(match version {
+                Some(_) => "the server's ETag is a placeholder",
+                None => "the server sends no usable ETag or Last-Modified",
+            }));
         }
         if is_html {
             warnings.push(Warning {

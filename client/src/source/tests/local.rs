@@ -331,6 +331,7 @@ async fn what_was_condemned_is_forgotten_whatever_comes_first() {
         location: Location::Path("/gone".into()),
         blocks: 0..3,
         carried_over: false,
+        is_pinned_object: false,
         writes: TaskTracker::new(),
         digest: Default::default(),
     });
@@ -459,6 +460,7 @@ fn a_file_at(path: &str, len: usize) -> Arc<SourceFile> {
         location: Location::Path(path.into()),
         blocks: 0..(len.div_ceil(BLOCK)) as u32,
         carried_over: false,
+        is_pinned_object: false,
         writes: TaskTracker::new(),
         digest: Default::default(),
     })

@@ -1,0 +1,101 @@
+//! How much an ETag proves.
+//!
+//! A gateway to a file system has no ETag for a file that was written beside it. Many then send a constant, which the
+//! operator may choose. A listing still records that constant, because it is part of the identity of stored versions.
+
+use mooncake_proto::manifest::{Checksum, ManifestFile};
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+/// Precedes the modification time that is the version of an object without an ETag.
+pub(crate) const MODIFIED: &str = "modified-";
+const EMPTY_MD5: &str = "d41d8cd98f00b204e9800998ecf8427e";
+
+/// Whether the ETag of a file with content is a well-known constant: zeros, or the MD5 of nothing.
+pub(crate) fn is_placeholder(etag: &str) -> bool {
+    let value = etag.strip_suffix("-1").unwrap_or(etag);
+    value.chars().all(|c| matches!(c, '0' | '-')) || value.eq_ignore_ascii_case(EMPTY_MD5)
+}
+
+/// The runs of hex digits that are as long as a digest or Azure's clock.
+pub(crate) fn long_hex_runs(text: &str) -> impl Iterator<Item = &str> {
+    const MIN_HEX_DIGITS: usize = 15;
+    text.split(|c: char| !c.is_ascii_hexdigit())
+        .filter(|run| run.len() >= MIN_HEX_DIGITS)
+}
+
+fn looks_computed(etag: &str) -> bool {
+    const MIN_DISTINCT_DIGITS: usize = 6;
+    let is_varied = |run: &str| HashSet::<u8>::from_iter(run.bytes()).len() >= MIN_DISTINCT_DIGITS;
+    !is_placeholder(etag) && long_hex_runs(etag).any(is_varied)
+}
+
+/// Whether every read of `source` can show that it is still the object that was listed.
+pub(crate) fn pins_object(checksum: &Checksum, source: &str, constants: &BTreeSet<&str>) -> bool {
+    checksum.pins_object(source)
+        && checksum
+            .source_version()
+            .is_some_and(|version| !constants.contains(version))
+}
+
+/// The version and size of each file that has a version.
+pub(crate) fn versions(files: &[ManifestFile]) -> impl Iterator<Item = (&str, u64)> {
+    files
+        .iter()
+        .filter_map(|file| Some((file.checksum.source_version()?, file.size_bytes)))
+}
+
+/// The ETags that may be constants, given each object's version and size.
+pub(crate) fn constants<'a>(objects: impl Iterator<Item = (&'a str, u64)>) -> BTreeSet<&'a str> {
+    let mut sizes = HashMap::new();
+    objects
+        .filter(|(version, size)| *size > 0 && !version.starts_with(MODIFIED))
+        .filter(|(etag, size)| !looks_computed(etag) || sizes.entry(*etag).or_insert(*size) != size)
+        .map(|(etag, _)| etag)
+        .collect()
+}
+
+/// The ETags that may stand in for a download: they look computed, and tell their file from the model's other files.
+pub(crate) fn distinctive(files: &[ManifestFile]) -> HashSet<&str> {
+    let mut counts = HashMap::<_, usize>::new();
+    for (etag, _) in versions(files).filter(|(_, size)| *size > 0) {
+        *counts.entry(etag).or_default() += 1;
+    }
+    let has_others = counts.len() > 1;
+    counts.retain(|etag, count| has_others && *count == 1 && looks_computed(etag));
+    counts.into_keys().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MD5: &str = "9e107d9d372bb6826bd81d3542a419d6";
+
+    #[test]
+    fn digests_and_clocks_look_computed_and_constants_do_not() {
+        for version in [MD5, &format!("{MD5}-12"), "0x8DC4A1F3B27E905"] {
+            assert!(looks_computed(version), "{version}");
+        }
+        let zeros = "0".repeat(32) + "-1";
+        for version in ["", "0", "default-etag", &zeros, EMPTY_MD5, &"deadbeef".repeat(4)] {
+            assert!(!looks_computed(version), "{version}");
+        }
+    }
+
+    #[test]
+    fn the_short_etags_of_web_servers_are_not_placeholders() {
+        for etag in ["65a1b2c3-400000", "1", "v1", "0-2"] {
+            assert!(!is_placeholder(etag), "{etag}");
+        }
+    }
+
+    #[test]
+    fn an_etag_on_objects_of_different_sizes_is_a_constant() {
+        let find = |objects: [_; 2]| constants(objects.into_iter()).pop_first();
+        assert_eq!(find([(MD5, 1), (MD5, 2)]), Some(MD5));
+        assert_eq!(find([(MD5, 1), ("0", 2)]), Some("0"));
+        assert_eq!(find([(MD5, 1), (MD5, 1)]), None);
+        assert_eq!(find([(MD5, 1), (EMPTY_MD5, 0)]), None);
+        assert_eq!(find([("modified-1", 1), ("modified-1", 2)]), None);
+    }
+}
