@@ -12,6 +12,7 @@ use crate::{
     testbed::Namespace,
 };
 use anyhow::{Context, Result, bail, ensure};
+use mooncake_testing::Deadline;
 use reqwest::StatusCode;
 use serde_json::Value;
 use std::{
@@ -379,19 +380,13 @@ impl Cluster {
     }
 
     async fn wait(&mut self, mut ready: impl AsyncFnMut(&mut Self) -> Result<()>) -> Result<()> {
-        let until = Instant::now() + READY_DEADLINE;
-        loop {
-            match ready(self).await {
-                Ok(()) => return Ok(()),
-                Err(e) if Instant::now() >= until => {
-                    return Err(e.context(format!(
-                        "not ready within {READY_DEADLINE:?}\n{}",
-                        self.log_tails()
-                    )));
-                }
-                Err(_) => tokio::time::sleep(POLL).await,
-            }
+        let deadline = Deadline::after(READY_DEADLINE);
+        while let Err(error) = ready(self).await {
+            deadline
+                .pause(|| format!("the cluster is ready: {error:#}\n{}", self.log_tails()))
+                .await?;
         }
+        Ok(())
     }
 
     async fn masters_ready(&mut self) -> Result<()> {
@@ -431,7 +426,7 @@ impl Cluster {
 
     /// Waits until the masters say of client `node` that it has this status.
     pub async fn wait_node_status(&mut self, node: usize, status: &str) -> Result<()> {
-        let until = Instant::now() + READY_DEADLINE;
+        let deadline = Deadline::after(READY_DEADLINE);
         loop {
             let nodes = self.get("/api/v1/nodes").await?;
             let all = nodes["nodes"].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -441,18 +436,15 @@ impl Cluster {
             {
                 return Ok(());
             }
-            ensure!(
-                Instant::now() < until,
-                "node {} never turned {status}: {nodes:#}",
-                self.nodes[node]
-            );
-            tokio::time::sleep(POLL).await;
+            deadline
+                .pause(|| format!("node {} is {status}: {nodes:#}", self.nodes[node]))
+                .await?;
         }
     }
 
     /// Index of the leading master, once the running ones agree on it.
     pub async fn leader(&mut self) -> Result<usize> {
-        let until = Instant::now() + READY_DEADLINE;
+        let deadline = Deadline::after(READY_DEADLINE);
         loop {
             for i in 0..self.masters.len() {
                 if self.masters[i].is_running()
@@ -466,8 +458,7 @@ impl Cluster {
                     return Ok(i);
                 }
             }
-            ensure!(Instant::now() < until, "no leader within {READY_DEADLINE:?}");
-            tokio::time::sleep(POLL).await;
+            deadline.pause(|| "a master leads").await?;
         }
     }
 
@@ -553,19 +544,15 @@ impl Cluster {
         deadline: Duration,
         done: impl Fn(&Value) -> bool,
     ) -> Result<Value> {
-        let until = Instant::now() + deadline;
+        let deadline = Deadline::after(deadline);
         loop {
-            let snapshot = self.job(id).await?;
-            if done(&snapshot) {
-                return Ok(snapshot);
+            let job = self.job(id).await?;
+            if done(&job) {
+                return Ok(job);
             }
-            if Instant::now() >= until {
-                bail!(
-                    "job {id} is not there after {deadline:?}: {snapshot:#}\n{}",
-                    self.log_tails()
-                );
-            }
-            tokio::time::sleep(POLL).await;
+            deadline
+                .pause(|| format!("job {id} has the awaited status: {job:#}\n{}", self.log_tails()))
+                .await?;
         }
     }
 

@@ -13,14 +13,13 @@
 //! - [`workload`]: callers; [`history`]: what they saw; [`checks`]: what must hold of it; [`soak`]: all of it for hours.
 //! - [`model`]: model folders and the requests that distribute them; [`weights`]: models that compress like real ones.
 //!
-//! The binaries are taken from the target folder that this test was built into; `test.sh` builds them first.
+//! The binaries are taken from the target folder that this test was built into: see [`process::build_product`].
 
 pub mod arguments;
 pub mod broadcast;
 pub mod checks;
 pub mod cluster;
 pub mod control_plane;
-pub mod disk;
 pub mod distribution;
 pub mod failover;
 pub mod history;
@@ -31,7 +30,6 @@ pub mod process;
 pub mod report;
 pub mod session;
 pub mod soak;
-pub mod source;
 pub mod testbed;
 mod warm_memory;
 pub mod weights;
@@ -40,6 +38,7 @@ pub mod workload;
 pub use cluster::{Cluster, ClusterOptions};
 pub use disk::Disk;
 pub use model::Model;
+pub use mooncake_testing::{disk, source};
 pub use nemesis::{Filter, Injected, Nemesis, Who};
 pub use process::Process;
 pub use source::{Behaviour, HttpSource};

@@ -1,20 +1,22 @@
 //! One process of the product (or of the testbed), which can be killed, frozen and started again.
 
 mod log_pipe;
+mod programs;
+
+pub use programs::{binary_path, build_product};
 
 use crate::testbed::Namespace;
 use anyhow::{Context, Result, ensure};
 use log_pipe::LogPipe;
+use mooncake_testing::Deadline;
 use rustix::process::Signal;
 use std::{
     fs::File,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
-
-const POLL: Duration = Duration::from_millis(20);
 
 /// One process that can be killed and started again with the same arguments.
 ///
@@ -188,20 +190,16 @@ impl Process {
 
     /// Waits for it to end by itself.
     pub async fn wait_exit(&mut self, deadline: Duration) -> Result<ExitStatus> {
-        let until = Instant::now() + deadline;
+        let deadline = Deadline::after(deadline);
         loop {
             let child = self.child.as_mut().context("not running")?;
             if let Some(status) = child.try_wait()? {
                 self.child = None;
                 return Ok(status);
             }
-            ensure!(
-                Instant::now() < until,
-                "{} did not end within {deadline:?}\n{}",
-                self.name,
-                self.log_tail()
-            );
-            tokio::time::sleep(POLL).await;
+            deadline
+                .pause(|| format!("{} exits\n{}", self.name, self.log_tail()))
+                .await?;
         }
     }
 
@@ -247,15 +245,11 @@ impl Process {
 
     /// Waits until it has logged `text`.
     pub async fn wait_log(&self, text: &str, deadline: Duration) -> Result<()> {
-        let until = Instant::now() + deadline;
+        let deadline = Deadline::after(deadline);
         while !self.log().contains(text) {
-            ensure!(
-                Instant::now() < until,
-                "{} does not log '{text}' within {deadline:?}\n{}",
-                self.name,
-                self.log_tail()
-            );
-            tokio::time::sleep(POLL).await;
+            deadline
+                .pause(|| format!("{} logs '{text}'\n{}", self.name, self.log_tail()))
+                .await?;
         }
         Ok(())
     }
@@ -304,68 +298,4 @@ impl Drop for Process {
     fn drop(&mut self) {
         self.kill();
     }
-}
-
-/// What a testbed runs.
-const PRODUCT: [&str; 3] = ["mooncake_master", "mooncake_client", "mooncakectl"];
-
-/// Makes sure that the product's binaries are beside this program and up to date: `cargo run` builds only the package
-/// it runs. Under cargo they are built now, in this program's profile; otherwise they must be there. Programs call this
-/// first, tests are built together with them.
-pub fn build_product() -> Result<()> {
-    let folder = binary_path("")?;
-    let (cargo, manifest) = (std::env::var_os("CARGO"), std::env::var_os("CARGO_MANIFEST_DIR"));
-    if let (Some(cargo), Some(manifest)) = (cargo, manifest) {
-        let mut command = Command::new(cargo);
-        // The whole workspace selected, so that dependencies have the features that every other build gives them.
-        command.args(["build", "--quiet", "--workspace"]);
-        for binary in PRODUCT {
-            command.args(["--bin", binary]);
-        }
-        if folder.ends_with("release") {
-            command.arg("--release");
-        }
-        // What `cargo run` says of this package would make build scripts, and what depends on them, run again.
-        for (name, _) in std::env::vars_os() {
-            let name = name.to_string_lossy();
-            if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
-                command.env_remove(&*name);
-            }
-        }
-        if let Some(target) = folder.parent() {
-            command.arg("--target-dir").arg(target);
-        }
-        // Whatever cargo says goes where it can be seen without mixing with this program's output.
-        let status = command
-            .current_dir(manifest)
-            .stdin(Stdio::null())
-            .stdout(std::io::stderr())
-            .status()
-            .with_context(|| format!("cannot run {command:?}"))?;
-        ensure!(
-            status.success(),
-            "the product's binaries could not be built, {status}: see above; the command was {command:?}"
-        );
-    }
-    for binary in PRODUCT {
-        let path = folder.join(binary);
-        ensure!(
-            path.exists(),
-            "{} is missing: this program runs the product's binaries from its own folder; build them with `cargo build \
-             --workspace --bins` in the same profile, or start this program with `cargo run`",
-            path.display()
-        );
-    }
-    Ok(())
-}
-
-/// The binary from the target folder this test was built into.
-pub fn binary_path(name: &str) -> Result<PathBuf> {
-    let exe = std::env::current_exe()?;
-    let folder = exe
-        .ancestors()
-        .find(|d| d.ends_with("debug") || d.ends_with("release"));
-    Ok(folder
-        .context("this test does not run from a target folder")?
-        .join(name))
 }

@@ -1,25 +1,10 @@
 //! What all benchmarks have in common: tables, numbers, what they say of the machine, how they end.
 
-use crate::testbed::run::before_removal;
-use anyhow::Result;
-use comfy_table::{Cell, CellAlignment, Table, presets};
-use std::{
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+pub use mooncake_testing::benchmark::exit_code;
 
-/// How a benchmark ends: 0 where all holds that it promises (true), 2 where something does not, 1 where it could not
-/// be measured.
-pub fn exit_code(measured: Result<bool>) -> ExitCode {
-    match measured {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(2),
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
-}
+use crate::testbed::run::before_removal;
+use comfy_table::{Cell, CellAlignment, Table, presets};
+use std::time::{Duration, Instant};
 
 /// SIGINT and SIGTERM end the program with what was measured so far ([`before_removal`]).
 pub fn print_if_interrupted(print: impl FnOnce() + Send + 'static) {

@@ -3,8 +3,8 @@
 mod common;
 
 use common::*;
-use mooncake_chaos::{HttpSource, model::journaled_blocks};
 use mooncake_proto::pb::session::{self as pb, node_frame::Body as NodeBody};
+use mooncake_testing::{source::HttpSource, staging::journaled_blocks};
 use std::{path::Path, process::Stdio, time::Duration};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, BufReader},

@@ -5,9 +5,7 @@ mod common;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use common::{
-    Local, PATIENCE, Setup, eventually, probe, raft_client, register, secret, serving, settled, text,
-};
+use common::{Local, PATIENCE, Setup, probe, raft_client, register, secret, serving, settled, text};
 use futures_util::StreamExt as _;
 use mooncake_master::consensus::{
     BootstrapError, NotReady, Options, ProposeError, QUORUM_WITHIN, ReadError, TransferError,
@@ -16,6 +14,7 @@ use mooncake_proto::hello::{Purpose, Secret};
 use mooncake_proto::ids::NodeId;
 use mooncake_proto::pb::raft as pb;
 use mooncake_state::Reply;
+use mooncake_testing::eventually;
 use tonic::transport::server::Connected as _;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -198,23 +197,27 @@ async fn without_a_quorum_nothing_is_acknowledged() {
         matches!(read, ReadError::NoQuorum | ReadError::NotLeader { .. }),
         "{read:?}"
     );
-    let later = common::eventually("the lease ends", async || {
-        match handle
-            .propose_within(&register("lost:2"), Duration::from_millis(500))
-            .await
-        {
-            Err(ProposeError::NotLeader { leader }) => Some(leader),
-            Err(ProposeError::OutcomeUnknown { .. }) => None,
-            other => panic!("{other:?}"),
-        }
+    let later = eventually("the lease ends", async || {
+        Ok(
+            match handle
+                .propose_within(&register("lost:2"), Duration::from_millis(500))
+                .await
+            {
+                Err(ProposeError::NotLeader { leader }) => Some(leader),
+                Err(ProposeError::OutcomeUnknown { .. }) => None,
+                other => panic!("{other:?}"),
+            },
+        )
     })
-    .await;
+    .await
+    .unwrap();
     assert_eq!(later, None, "an old leader does not send callers back to itself");
-    let silent = common::eventually("not ready", async || {
+    let silent = eventually("not ready", async || {
         // A leader does not wait as long as a follower would.
-        handle.readiness(Duration::MAX).err()
+        Ok(handle.readiness(Duration::MAX).err())
     })
-    .await;
+    .await
+    .unwrap();
     assert!(
         matches!(silent, NotReady::LeaderSilent { .. } | NotReady::NoLeader),
         "{silent:?}"
@@ -228,19 +231,20 @@ async fn without_a_quorum_nothing_is_acknowledged() {
     // With one of them back there is a quorum again.
     let back = setup.start(others[0]).await;
     masters.insert(others[0], back);
-    let written = common::eventually("writes go on", async || {
+    let written = eventually("writes go on", async || {
         for master in masters.values().filter(|master| master.consensus.is_some()) {
             if let Ok(written) = master
                 .handle
                 .propose_within(&register("a:1"), Duration::from_secs(5))
                 .await
             {
-                return Some(written);
+                return Ok(Some(written));
             }
         }
-        None
+        Ok(None)
     })
-    .await;
+    .await
+    .unwrap();
     assert!(written.index > 0);
 }
 
@@ -264,10 +268,11 @@ async fn a_follower_far_behind_gets_a_snapshot() {
         last = handle.propose(&register(&format!("n{n}:1"))).await.unwrap().index;
     }
     // The log that the follower would need is gone.
-    common::eventually("a log purged beyond what the follower has", async || {
-        (handle.cluster().purged_index > known).then_some(())
+    eventually("a log purged beyond what the follower has", async || {
+        Ok((handle.cluster().purged_index > known).then_some(()))
     })
-    .await;
+    .await
+    .unwrap();
     handle.propose(&register("x:1")).await.unwrap();
 
     let back = setup.start(behind).await;
@@ -536,7 +541,9 @@ async fn a_master_says_which_members_it_reaches() {
     let disk = masters[&leader].handle.identity().disk_id.clone();
     let asked = &masters[&others[0]].handle;
     let knows = |handle: &mooncake_master::consensus::Handle| handle.cluster().members.len() == 3;
-    eventually("it knows the members", async || knows(asked).then_some(())).await;
+    eventually("it knows the members", async || Ok(knows(asked).then_some(())))
+        .await
+        .unwrap();
     masters.get_mut(&others[1]).unwrap().stop().await;
     let mut client = raft_client(
         &setup.members[&others[0]].rpc,

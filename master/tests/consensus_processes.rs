@@ -8,9 +8,10 @@ use std::process::{Child, ChildStdin, Command as Process, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use common::{PATIENCE, Setup, eventually, probe, register};
+use common::{PATIENCE, Setup, probe, register};
 use mooncake_master::consensus::ProposeError;
 use mooncake_proto::ids::NodeId;
+use mooncake_testing::eventually;
 use tokio::sync::mpsc;
 
 const CHILD: &str = "MOONCAKE_CONSENSUS_TEST_CHILD";
@@ -186,50 +187,63 @@ async fn agreed_leader(setup: &Setup, ids: &[u64]) -> u64 {
     eventually("all agree on a leader", async || {
         let mut seen = BTreeSet::new();
         for id in ids {
-            let answer = probe(&setup.members[id].rpc, false).await?;
+            let Some(answer) = probe(&setup.members[id].rpc, false).await else {
+                return Ok(None);
+            };
             seen.insert((answer.term, answer.leader_id));
         }
-        match (seen.len(), seen.first()) {
+        Ok(match (seen.len(), seen.first()) {
             (1, Some((_, leader))) if ids.contains(leader) => Some(*leader),
             _ => None,
-        }
+        })
     })
     .await
+    .unwrap()
 }
 
 /// The term of this master.
 async fn agreed_term(setup: &Setup, id: u64) -> u64 {
-    eventually("it answers", async || probe(&setup.members[&id].rpc, false).await)
-        .await
-        .term
+    eventually("it answers", async || {
+        Ok(probe(&setup.members[&id].rpc, false).await)
+    })
+    .await
+    .unwrap()
+    .term
 }
 
 /// Asks the masters that run, in turn, until one of them answers from a linearizable read.
 async fn has(masters: &mut BTreeMap<u64, Puppet>, ids: &[u64], name: &str) -> String {
     eventually("a linearizable read", async || {
         for id in ids {
-            let answer = masters.get_mut(id)?.ask(&format!("has {name}")).await;
+            let answer = masters.get_mut(id).unwrap().ask(&format!("has {name}")).await;
             if let Some(answer) = answer.filter(|answer| answer != "no") {
-                return Some(answer);
+                return Ok(Some(answer));
             }
         }
-        None
+        Ok(None)
     })
     .await
+    .unwrap()
 }
 
 /// Writes through whichever of these masters leads, until it is acknowledged; gives the index.
 async fn written(masters: &mut BTreeMap<u64, Puppet>, ids: &[u64], name: &str) -> u64 {
     eventually("an acknowledged write", async || {
         for id in ids {
-            let answer = masters.get_mut(id)?.ask(&format!("propose {name}")).await?;
+            let answer = masters
+                .get_mut(id)
+                .unwrap()
+                .ask(&format!("propose {name}"))
+                .await
+                .unwrap_or_default();
             if let Some(index) = answer.strip_prefix("ok ") {
-                return Some(index.parse().unwrap());
+                return Ok(Some(index.parse().unwrap()));
             }
         }
-        None
+        Ok(None)
     })
     .await
+    .unwrap()
 }
 
 /// All of `ids` have applied the same and agree on the state.
@@ -237,18 +251,21 @@ async fn equal_digests(setup: &Setup, ids: &[u64], at_least: u64) {
     eventually("equal digests at equal index", async || {
         let mut seen = BTreeSet::new();
         for id in ids {
-            let answer = probe(&setup.members[id].rpc, true).await?;
+            let Some(answer) = probe(&setup.members[id].rpc, true).await else {
+                return Ok(None);
+            };
             seen.insert((answer.applied_index, answer.state_digest));
         }
-        let index = seen.first()?.0;
+        let index = seen.first().unwrap().0;
         let same_index = seen.iter().all(|(at, _)| *at == index);
         assert!(
             !same_index || seen.len() == 1,
             "different states at index {index}: {seen:?}"
         );
-        (same_index && index >= at_least).then_some(())
+        Ok((same_index && index >= at_least).then_some(()))
     })
-    .await;
+    .await
+    .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -408,9 +425,10 @@ async fn a_failing_disk_ends_the_process_and_loses_nothing() {
         "the disk failed after index {acknowledged}: {failed}"
     );
     let status = eventually("the process ends by itself", async || {
-        master.child.try_wait().unwrap()
+        Ok(master.child.try_wait().unwrap())
     })
-    .await;
+    .await
+    .unwrap();
     assert_eq!(status.code(), Some(FAILED));
 
     // On a good disk everything that was acknowledged is there.
@@ -485,13 +503,15 @@ impl Binary {
     }
 
     async fn end(&mut self) -> ExitStatus {
-        eventually("the process ends", async || self.child.try_wait().unwrap()).await
+        eventually("the process ends", async || Ok(self.child.try_wait().unwrap()))
+            .await
+            .unwrap()
     }
 
     async fn says(&self, what: &str) {
-        let found = async || self.said(what).then_some(());
-        let deadline = tokio::time::timeout(PATIENCE, eventually(what, found)).await;
-        assert!(deadline.is_ok(), "{:#?}", self.log.lock().unwrap());
+        let found = async || Ok(self.said(what));
+        let waited = eventually(what, found).await;
+        assert!(waited.is_ok(), "{:#?}", self.log.lock().unwrap());
     }
 }
 

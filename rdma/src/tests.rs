@@ -8,10 +8,11 @@ use crate::{
     pool::{MAX_SLAB_BYTES, MIN_SLAB_BYTES},
     reader::ReaderError,
 };
+use mooncake_testing::eventually;
 use std::{
     net::{Ipv4Addr, Ipv6Addr},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 mod cards;
@@ -39,15 +40,6 @@ async fn begin(node: &Arc<Rdma>, reader: &mut Reader, from: Remote) {
     reader.begin(lease, LEN, from, PATIENCE).unwrap();
 }
 
-/// Waits for what threads do in their own time.
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !holds() {
-        assert!(begun.elapsed() < PATIENCE, "{what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 #[tokio::test]
 async fn blocks_are_read_and_nothing_is_left_of_a_connection() {
     let device = FakeDevice::new();
@@ -66,7 +58,11 @@ async fn blocks_are_read_and_nothing_is_left_of_a_connection() {
         }
     }
     // Two slabs each way are kept for the next one.
-    until("something is left", || device.objects() == before + 4).await;
+    eventually("the objects are released", async || {
+        Ok(device.objects() == before + 4)
+    })
+    .await
+    .unwrap();
     assert_eq!(node.serving().bytes(), 4 * MIN_SLAB_BYTES);
 }
 
@@ -85,11 +81,14 @@ async fn a_device_that_went_and_came_back_between_two_looks_is_opened_anew() {
     assert!(matches!(ended, Err(ReaderError::Gone { .. })), "{ended:?}");
     drop((reader, server));
     // What it had is not kept as if the card could still reach it.
-    until("its memory is not given back", || {
-        node.serving().bytes() + node.receiving().bytes() == 0
+    eventually("its memory is released", async || {
+        Ok(node.serving().bytes() + node.receiving().bytes() == 0)
     })
-    .await;
-    until("it is not used again", || node.offer(0).is_ok()).await;
+    .await
+    .unwrap();
+    eventually("it is used again", async || Ok(node.offer(0).is_ok()))
+        .await
+        .unwrap();
     let (mut reader, server) = connect(&node, &node);
     let at = grant(&node, &server, 1, 7).await;
     begin(&node, &mut reader, at).await;
@@ -104,11 +103,17 @@ async fn a_device_that_only_gives_errors_is_let_go_of_and_tried_anew() {
     device.fail(true);
     let ended = tokio::time::timeout(PATIENCE, reader.next()).await.unwrap();
     assert!(matches!(ended, Err(ReaderError::Gone { .. })), "{ended:?}");
-    until("it is said to be usable", || !node.report().is_usable()).await;
+    eventually("it is reported as unusable", async || {
+        Ok(!node.report().is_usable())
+    })
+    .await
+    .unwrap();
     let said = node.report().problems().join(". ");
     assert!(said.contains("cannot be used"), "{said}");
     device.fail(false);
-    until("it is not used again", || node.offer(0).is_ok()).await;
+    eventually("it is used again", async || Ok(node.offer(0).is_ok()))
+        .await
+        .unwrap();
 }
 
 /// The first of several reads fails, and the others with it: all of them have completed before anybody buries them.
@@ -128,7 +133,11 @@ async fn what_has_completed_is_not_waited_for() {
     let polls = device.polls();
     drop((reader, server));
     // One slab to serve from, three to receive into.
-    until("something is left", || device.objects() == before + 4).await;
+    eventually("the objects are released", async || {
+        Ok(device.objects() == before + 4)
+    })
+    .await
+    .unwrap();
     assert_eq!(device.polls(), polls);
 }
 
@@ -144,10 +153,16 @@ async fn memory_that_a_card_may_still_write_is_never_lent_again() {
         device.keep_pairs(!is_destroyed);
         let polls = device.polls();
         drop(reader);
-        until("it is not buried", || device.polls() > polls).await;
+        eventually("the queue is polled", async || Ok(device.polls() > polls))
+            .await
+            .unwrap();
         // The thread that buries is the one that looks: when it has seen this, it is done with the reader.
         device.plug(false);
-        until("nobody looks", || !node.report().is_usable()).await;
+        eventually("it is reported as unusable", async || {
+            Ok(!node.report().is_usable())
+        })
+        .await
+        .unwrap();
         let (_, is_back) = node.receiving().lent();
         assert_eq!(is_back, is_destroyed);
     }
@@ -162,13 +177,19 @@ async fn no_connection_is_made_while_the_keeper_hangs() {
     let lease = node.serving().room(1).await.take(server.device()).unwrap();
     device.plug(true);
     server.device().gone().cancelled().await;
-    until("it is not opened anew", || node.offer(0).is_ok()).await;
+    eventually("it is reopened", async || Ok(node.offer(0).is_ok()))
+        .await
+        .unwrap();
     device.stall_memory(true);
     drop(lease);
-    until("connections are still made", || node.check().is_err()).await;
+    eventually("connections are refused", async || Ok(node.check().is_err()))
+        .await
+        .unwrap();
     assert_eq!(node.report().hindrance(), Some("driver"));
     device.stall_memory(false);
-    until("it is not used again", || node.offer(0).is_ok()).await;
+    eventually("it is used again", async || Ok(node.offer(0).is_ok()))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]

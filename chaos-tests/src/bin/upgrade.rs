@@ -11,11 +11,11 @@ use mooncake_chaos::{
     weights::Weights,
 };
 use mooncake_state::{POLICY_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION};
+use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::{
     fs,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 const CLIENT: &str = "mooncake_client";
@@ -79,9 +79,12 @@ impl Bed {
         for master in &mut cluster.masters {
             master.set_program(old.join(MASTER));
         }
+        let pushes = push_help(old).map(|_| "push://".to_owned());
         for client in &mut cluster.clients {
             client.set_program(old.join(CLIENT));
-            let allowed = [source.url.clone(), folder.display().to_string()];
+            let allowed = [source.url.clone(), folder.display().to_string()]
+                .into_iter()
+                .chain(pushes.clone());
             client
                 .args_mut()
                 .extend(allowed.map(|prefix| format!("--allow-source={prefix}")));
@@ -141,7 +144,7 @@ impl Bed {
         self.source.hold_at(blocks as u64 * BLOCK_BYTES);
         for root in &self.cluster.roots {
             let what = format!("{blocks} blocks in {}", root.display());
-            wait_for(&what, async || Ok(journaled_blocks(root)?.len() >= blocks)).await?;
+            eventually(&what, async || Ok(journaled_blocks(root)?.len() >= blocks)).await?;
         }
         Ok(())
     }
@@ -206,7 +209,7 @@ impl Bed {
             let link = format!("{}/pins/{PIN}/current", root.display());
             model.assert_equal(&link).is_ok()
         };
-        wait_for(&format!("links to v{number}"), async || {
+        eventually(&format!("links to v{number}"), async || {
             Ok(self.cluster.roots[..nodes].iter().all(is_linked))
         })
         .await
@@ -218,7 +221,7 @@ impl Bed {
 
     /// Creates the read tokens `reader` and `revoked`.
     async fn create_tokens(&mut self, binaries: &Path) -> Result<()> {
-        wait_for("support for tokens", async || {
+        eventually("support for tokens", async || {
             Ok(self.cluster_version().await? >= Some(POLICY_CLUSTER_VERSION.into()))
         })
         .await?;
@@ -262,7 +265,7 @@ impl Bed {
         let token = fs::read_to_string(self.token_file("team"))?;
         for (node, expected) in [(0, 200), (1, 401)] {
             let url = format!("{}/api/v1/holdings", self.cluster.client_endpoints[node]);
-            wait_for("the node's response to a scoped token", async || {
+            eventually("the node's response to a scoped token", async || {
                 let response = self
                     .cluster
                     .http
@@ -342,15 +345,10 @@ fn has_scopes(binaries: &Path) -> bool {
     command(&ctl.to_string_lossy(), &["pin", "history", "--help"], "").is_ok()
 }
 
-async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
-    let wait = async {
-        while !condition().await? {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        Ok(())
-    };
-    let result = tokio::time::timeout(DEADLINE, wait).await;
-    result.with_context(|| format!("timed out waiting for {what}"))?
+/// `None` if the release has no pushes, quotas and held updates.
+fn push_help(binaries: &Path) -> Option<String> {
+    let ctl = binaries.join("mooncakectl");
+    command(&ctl.to_string_lossy(), &["push", "--help"], "").ok()
 }
 
 async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
@@ -367,6 +365,7 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         bed.create_scoped_token(old)?;
     }
     let partial = bed.start_partial(blocks).await?;
+    let was_current = bed.cluster_version().await? >= Some(SUPPORTED_CLUSTER_VERSION.into());
     let mut weights = Weights::synthetic(8 * BLOCK_BYTES as usize);
 
     for (program, index) in order
@@ -388,9 +387,9 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
             let leader = if index == 0 { "1" } else { "3" };
             bed.ctl(&new, &["cluster", "transfer", leader])?;
         }
-        wait_for("the cluster version of the oldest master", async || {
+        eventually("the cluster version of the oldest master", async || {
             let version = bed.cluster_version().await?;
-            Ok((version >= Some(SUPPORTED_CLUSTER_VERSION.into())) == (new_masters == 3))
+            Ok((version >= Some(SUPPORTED_CLUSTER_VERSION.into())) == (was_current || new_masters == 3))
         })
         .await?;
 
@@ -451,7 +450,7 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         bed.ctl(&new, &["models", "verify", &name, "--watch"])?;
         bed.compare_copies(id)?;
         bed.ctl(&new, &["models", "delete", &name, "--all", "--yes"])?;
-        wait_for("the deletion", async || {
+        eventually("the deletion", async || {
             Ok(!copies.iter().any(|copy| copy.exists()))
         })
         .await?;
@@ -482,7 +481,7 @@ async fn hold_and_return(bed: &mut Bed, old: &Path) -> Result<()> {
             .await?;
         bed.check_tokens(&new)?;
         ensure!(bed.cluster_version().await? == Some(version), "the version rose");
-        wait_for("equal digests", async || {
+        eventually("equal digests", async || {
             let mut digests = Vec::new();
             for endpoint in &bed.cluster.endpoints {
                 let request = bed
@@ -503,7 +502,9 @@ async fn hold_and_return(bed: &mut Bed, old: &Path) -> Result<()> {
 async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
     let (policy, scopes) = (has_policy(old), has_scopes(old));
     // The snapshot covers the first job and any tokens and pin. The job `partial` exists only in the log.
-    let snapshot_every = if scopes {
+    let snapshot_every = if push_help(old).is_some() {
+        56
+    } else if scopes {
         36
     } else if policy {
         24
@@ -548,6 +549,40 @@ async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
         bed.cluster.complete(&request, DEADLINE).await?;
         fs::write(bed.cluster.dir().join("listed.json"), request.to_string())?;
         content.extend(["team.token", "listed.json"]);
+    }
+    if let Some(help) = push_help(old) {
+        bed.ctl(
+            old,
+            &[
+                "token",
+                "create",
+                "lab",
+                "--role=operate",
+                "--team=lab",
+                "--models=lab-*",
+            ],
+        )?;
+        bed.ctl(old, &["team", "quota", "lab", "123456"])?;
+        for (step, flag) in [(1, "--all"), (2, "--hold")] {
+            let model = Model::create(
+                &bed.folder.join(format!("trained-{step}")),
+                "trained",
+                &[("w.dat", 99)],
+            )?;
+            let (path, step) = (model.folder.to_string_lossy(), format!("--step={step}"));
+            let mut args = vec![
+                "push",
+                &path,
+                "--pin=trained",
+                "--model-id=trained",
+                "--watch",
+                flag,
+            ];
+            if help.contains("--max-reloading") {
+                args.extend(["--max-reloading=1", &step]);
+            }
+            bed.ctl(old, &args)?;
+        }
     }
     bed.start_partial(2).await?;
     let dir = bed.cluster.dir().display().to_string();

@@ -3,6 +3,7 @@
 use super::{Cluster, POLL, READY_DEADLINE, Seat, loopback};
 use crate::process::Process;
 use anyhow::{Context, Result, ensure};
+use mooncake_testing::Deadline;
 use serde_json::Value;
 use std::time::Instant;
 
@@ -110,14 +111,17 @@ impl Cluster {
     /// Waits until the process of a master answers, be it a member or not.
     pub async fn wait_live(&mut self, master: usize) -> Result<()> {
         let url = format!("{}/livez", self.endpoints[master]);
-        let until = Instant::now() + READY_DEADLINE;
+        let deadline = Deadline::after(READY_DEADLINE);
         while self.http.get(&url).send().await.is_err() {
+            let process = &mut self.masters[master];
             ensure!(
-                self.masters[master].is_running() && Instant::now() < until,
-                "it does not answer\n{}",
-                self.masters[master].log_tail()
+                process.is_running(),
+                "the master has exited\n{}",
+                process.log_tail()
             );
-            tokio::time::sleep(POLL).await;
+            deadline
+                .pause(|| format!("the master responds\n{}", process.log_tail()))
+                .await?;
         }
         Ok(())
     }

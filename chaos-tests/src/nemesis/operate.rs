@@ -5,8 +5,9 @@ use crate::{
     testbed::Testbed,
 };
 use anyhow::{Context, Result, ensure};
+use mooncake_testing::Deadline;
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Exit code of a master for "starting again changes nothing, a person has to act".
 const NEEDS_A_PERSON: i32 = 3;
@@ -18,7 +19,6 @@ const REMOVED: &str = "was removed from the cluster";
 const RESTORED: &str = "serving would split it";
 /// What a master's log begins behind.
 const PURGED: &str = "master_raft_purged_index";
-const POLL: Duration = Duration::from_millis(20);
 
 /// Hands leadership to the next master, and again. What is refused (there is no leader at this moment) is tried again.
 pub(super) async fn transfer_storm(bed: &mut Testbed, times: u32) -> Result<()> {
@@ -120,7 +120,7 @@ async fn join(bed: &mut Testbed, master: usize, before: &[&str], after: &[&str])
 
 /// Waits until the leader's log begins behind `index`.
 pub async fn wait_purged(bed: &mut Testbed, index: u64) -> Result<()> {
-    let until = Instant::now() + READY_DEADLINE;
+    let deadline = Deadline::after(READY_DEADLINE);
     loop {
         let leader = bed.cluster.leader().await?;
         let purged = bed.cluster.master_metric(leader, PURGED).await;
@@ -128,11 +128,8 @@ pub async fn wait_purged(bed: &mut Testbed, index: u64) -> Result<()> {
         if purged.as_ref().is_ok_and(|&purged| purged > index) {
             return Ok(());
         }
-        ensure!(
-            Instant::now() < until,
-            "the log is purged up to {purged:?}, not behind {index}: are there writes, and is --snapshot-every small?"
-        );
-        tokio::time::sleep(POLL).await;
+        let what = || format!("the log is purged beyond {index}, not {purged:?}. Is --snapshot-every small?");
+        deadline.pause(what).await?;
     }
 }
 

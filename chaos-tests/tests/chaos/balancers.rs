@@ -1,7 +1,7 @@
 //! Both shipped load balancer configurations: a master dies, requests go on, and nobody is told that nothing was done
 //! when it may have been.
 
-use crate::{LONG, nemeses::until};
+use crate::LONG;
 use anyhow::{Result, ensure};
 use mooncake_chaos::{
     Model, Testbed, TestbedOptions,
@@ -9,6 +9,7 @@ use mooncake_chaos::{
     failover::{HandOver, Mooncake, hand_over},
     testbed::{Balancer, BalancerKind, WireFault, command},
 };
+use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::{
     sync::{
@@ -276,7 +277,7 @@ async fn nginx_retries_a_long_poll_whose_master_dies_late() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut balancer = Balancer::start_local(BalancerKind::Nginx, dir.path(), &masters)?;
     let address = balancer.url.trim_start_matches("http://");
-    until("nginx listens", async || {
+    eventually("nginx listens", async || {
         Ok(TcpStream::connect(address).await.is_ok())
     })
     .await?;
@@ -343,7 +344,7 @@ async fn balancers_reach_a_distant_master_and_verify_its_certificate() -> Result
             bed.cluster.masters[0].kill();
             bed.cluster.start_all().await?;
             let before = wire.connections();
-            until("the balancer tries the new certificate", async || {
+            eventually("the balancer tries the new certificate", async || {
                 let status = http.get(&url).send().await?.status();
                 assert!(status.is_server_error(), "{kind:?}: {status}");
                 Ok(wire.connections() > before + 1)
@@ -380,7 +381,7 @@ async fn the_audit_log_has_the_caller_behind_a_balancer_despite_forged_headers()
             forged.send().await?;
         }
         let entries = || std::fs::read_to_string(&log);
-        until("the entries", async || Ok(entries()?.lines().count() >= REQUESTS)).await?;
+        eventually("the entries", async || Ok(entries()?.lines().count() >= REQUESTS)).await?;
         for entry in entries()?.lines() {
             assert!(
                 entry.contains(&format!("\"{}\"", bed.network.door())),
@@ -423,7 +424,7 @@ async fn a_push_trusts_the_nodes_through_a_balancer_of_another_authority() -> Re
         "--endpoint={} --ca-file={at}/company/ca.crt --token-file={at}/tls/admin-token",
         bed.url()
     );
-    until("the balancer", async || {
+    eventually("the balancer", async || {
         Ok(ctl(format!("{caller} nodes")).await.is_ok())
     })
     .await?;

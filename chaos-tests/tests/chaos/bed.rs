@@ -1,11 +1,12 @@
 //! The testbed keeps its own promises: separate hosts, shaped links, filters, wires, disks, nothing left behind.
 
 use crate::LONG;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use mooncake_chaos::{
     Cluster, Disk, Model, Testbed, TestbedOptions,
     testbed::{Rule, WireFault, command, run},
 };
+use mooncake_testing::eventually;
 use std::{
     io::{BufRead, BufReader},
     path::Path,
@@ -362,11 +363,10 @@ async fn ends_clean(signal: rustix::process::Signal) -> Result<()> {
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, signal)?;
     child.wait()?;
-    let until = Instant::now() + LONG;
-    while pids.iter().any(|&pid| alive(pid)) {
-        ensure!(Instant::now() < until, "some of {pids:?} are still alive");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    eventually("its processes end", async || {
+        Ok(!pids.iter().any(|&pid| alive(pid)))
+    })
+    .await?;
     if signal == rustix::process::Signal::KILL {
         // Nobody could clean up; the record says whose it was.
         assert!(left_of(number, &dir)?.contains(&"its record".to_owned()));

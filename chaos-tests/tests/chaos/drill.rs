@@ -2,9 +2,10 @@
 
 mod runner;
 
-use crate::nemeses::{until, whole};
+use crate::nemeses::whole;
 use anyhow::Result;
 use mooncake_chaos::{Nemesis, Testbed, TestbedOptions, Who, testbed::BalancerKind};
+use mooncake_testing::eventually;
 use runner::Drill;
 use rustix::process::Signal;
 use std::fs;
@@ -28,7 +29,7 @@ async fn misconfigure(bed: &mut Testbed, is_dropped: impl Fn(&str) -> bool) -> R
     let balancer = &mut bed.balancer.as_mut().unwrap().process;
     balancer.kill();
     balancer.start()?;
-    until("the balancer", async || {
+    eventually("the balancer", async || {
         Ok(bed.cluster.http.get(&url).send().await.is_ok())
     })
     .await
@@ -113,7 +114,7 @@ async fn heals_on_ctrl_c_and_refuses_when_it_is_unsafe() -> Result<()> {
         Some(Nemesis::Freeze(Who::Leader)),
         "--duration=1h",
     )?;
-    until("the fault", async || {
+    eventually("the fault", async || {
         drill.serve(&mut bed).await.map(|()| drill.injected.is_some())
     })
     .await?;

@@ -1,6 +1,6 @@
 //! Host names that resolve late or change their IP address. The processes see only a private hosts file or name server.
 
-use crate::{LONG, nemeses::until};
+use crate::LONG;
 use anyhow::Result;
 use mooncake_chaos::{
     Cluster, ClusterOptions, Model, Process,
@@ -8,6 +8,7 @@ use mooncake_chaos::{
     process::binary_path,
     testbed::{Balancer, BalancerKind},
 };
+use mooncake_testing::eventually;
 use std::{fs, path::Path};
 use tokio::{net::UdpSocket, sync::watch};
 
@@ -192,7 +193,7 @@ async fn the_balancers_resolve_names_again() -> Result<()> {
         balancer.process.start()?;
         for (at, is_reached) in [(1, true), (2, false), (1, true)] {
             host.send_replace(at);
-            until(&format!("{kind:?} uses 127.0.0.{at}"), async || {
+            eventually(&format!("{kind:?} uses 127.0.0.{at}"), async || {
                 let response = cluster.http.get(format!("{}/readyz", balancer.url)).send().await;
                 Ok(response.is_ok_and(|response| response.status().is_success() == is_reached))
             })

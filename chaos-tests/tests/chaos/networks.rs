@@ -1,12 +1,12 @@
 //! Fleets whose nodes all reach the masters and the source, but not each other.
 
-use crate::nemeses::until;
 use anyhow::{Context, Result, ensure};
 use mooncake_chaos::{
     Model, Testbed, TestbedOptions,
     model::final_folders,
     testbed::{Rule, client_host},
 };
+use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::{fs, os::unix::fs::PermissionsExt};
 
@@ -94,7 +94,7 @@ impl Site {
     }
 
     async fn wait_for_all_links(&self) -> Result<()> {
-        until("every node has the pin", async || {
+        eventually("every node has the pin", async || {
             Ok((0..self.bed.cluster.nodes.len()).all(|node| self.has_link(node)))
         })
         .await
@@ -118,7 +118,7 @@ async fn two_networks_download_once_each_across_a_leaders_death_and_then_repair(
         site.put_behind_nat(node).await?;
     }
     let nodes = site.bed.cluster.nodes.clone();
-    until("the leader knows both nodes behind NAT", async || {
+    eventually("the leader knows both nodes behind NAT", async || {
         let leader = site.bed.cluster.leader().await?;
         Ok(
             crate::nemeses::view(&site.bed, leader).await?["outbound_only_nodes"]
@@ -134,7 +134,7 @@ async fn two_networks_download_once_each_across_a_leaders_death_and_then_repair(
 
     site.bed.source()?.limit_rate(Some(BYTES / 4));
     site.create_pin().await?;
-    until("the second download has begun", async || {
+    eventually("the second download has begun", async || {
         Ok(site.bed.source()?.bytes_served() > BYTES + BYTES / 8)
     })
     .await?;
@@ -163,7 +163,7 @@ async fn a_brief_outage_costs_no_download() -> Result<()> {
     let mut site = Site::start(2, "60s").await?;
     site.split(1)?;
     site.create_pin().await?;
-    until("a target waits for its peer", async || {
+    eventually("a target waits for its peer", async || {
         Ok(site.jobs().await?.to_string().contains("peer_connection"))
     })
     .await?;
@@ -181,7 +181,7 @@ async fn a_pushed_version_says_that_it_cannot_cross_and_arrives_with_a_route() -
     let (folder, seed) = (site.model.folder.display(), &site.bed.cluster.nodes[0]);
     site.ok(&format!("push {folder} --pin=chat --all --seed={seed}"))
         .await?;
-    until("the reason names the push", async || {
+    eventually("the reason names the push", async || {
         Ok(site
             .jobs()
             .await?

@@ -1,12 +1,12 @@
 //! No drain, restart or failing download takes a model from a pin's nodes, and running work follows the pin.
 
 use crate::{
-    bed::eventually,
     fleet::{EVICTS, FITS_ONE, Fleet, NO_ACCESS, Version},
     labels::send,
 };
 use anyhow::Result;
 use mooncake_chaos::HttpSource;
+use mooncake_testing::eventually;
 use serde_json::json;
 use std::{fs, time::Duration};
 

@@ -1,37 +1,20 @@
 //! What most tests start with: a model behind an HTTP source, and a cluster that may read it.
 #![allow(dead_code, reason = "two test programs each use a part")]
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use mooncake_chaos::{
     Cluster, ClusterOptions, HttpSource, Model,
     checks::downloads::most_covered,
     model::{journaled_blocks, staging_folders},
 };
+use mooncake_testing::eventually;
 use serde_json::Value;
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Duration};
 
 /// Long enough for any job of these tests on a busy 2-core machine; a hang fails, it does not wait for ever.
 pub(crate) const JOB: Duration = Duration::from_secs(300);
 /// Block size of models as small as these.
 pub(crate) const BLOCK_BYTES: u64 = 256 << 10;
-
-/// Polls until `check` gives something. For what happens in other processes, which cannot be awaited.
-pub(crate) async fn eventually<T>(
-    what: &str,
-    mut check: impl AsyncFnMut() -> Result<Option<T>>,
-) -> Result<T> {
-    let until = Instant::now() + JOB;
-    loop {
-        if let Some(value) = check().await? {
-            return Ok(value);
-        }
-        ensure!(Instant::now() < until, "not within {JOB:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
 
 pub(crate) struct Bed {
     pub(crate) cluster: Cluster,

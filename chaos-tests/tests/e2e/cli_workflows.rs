@@ -1,11 +1,9 @@
 //! `mooncakectl` features that depend on what real masters do: pruning, dry runs, id prefixes, scopes and stalls.
 
-use crate::{
-    bed::eventually,
-    fleet::{Fleet, NO_ACCESS},
-};
+use crate::fleet::{Fleet, NO_ACCESS};
 use anyhow::Result;
 use mooncake_chaos::cluster::loopback;
+use mooncake_testing::eventually;
 use std::fs;
 
 #[tokio::test]

@@ -1,12 +1,12 @@
 //! Weights travel compressed or as deltas, and arrive unchanged whatever happens to the base.
 
 use crate::{
-    bed::eventually,
     fleet::Fleet,
     lifecycle::{fetched_bytes, flip},
 };
 use anyhow::Result;
 use mooncake_chaos::{Model, weights::Weights};
+use mooncake_testing::eventually;
 use serde_json::Value;
 use std::{fs, ops::Range, path::PathBuf};
 

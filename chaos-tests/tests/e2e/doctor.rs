@@ -1,10 +1,11 @@
 //! `mooncakectl doctor` against faults planted in real clusters.
 
-use crate::{JOB, bed::eventually};
+use crate::JOB;
 use anyhow::{Context, Result, ensure};
 use mooncake_chaos::{
     Cluster, ClusterOptions, Disk, cluster::loopback, process::binary_path, testbed::command,
 };
+use mooncake_testing::eventually;
 use serde_json::Value;
 use std::{collections::BTreeMap, fs, process::Output};
 

@@ -20,7 +20,7 @@ async fn a_model_that_arrives_during_a_drain_is_replicated_without_polling() -> 
 
 #[tokio::test]
 async fn a_new_leader_finishes_a_drain_without_polling() -> Result<()> {
-    let mut fleet = Fleet::start_with(3, &[""]).await?;
+    let mut fleet = Fleet::launch(3, "", &[""]).await?;
     let model = fleet.stage("m@r1", &[0]).await?;
     model.remove_source()?;
     fleet

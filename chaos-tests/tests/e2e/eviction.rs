@@ -1,11 +1,9 @@
 //! Which copies eviction may take, and how `models get` explains it.
 
-use crate::{
-    bed::eventually,
-    fleet::{EVICTS, Fleet},
-};
+use crate::fleet::{EVICTS, Fleet};
 use anyhow::Result;
 use mooncake_files::lease::Leases;
+use mooncake_testing::eventually;
 use std::fs::File;
 
 /// Space for three versions.
@@ -302,7 +300,7 @@ async fn an_update_needs_no_space_for_the_files_that_it_clones() -> Result<()> {
             .ok(&format!("pin {command} {} --watch", model.folder.display()))
             .await?;
         let link = fleet.link(0).display().to_string();
-        crate::bed::eventually("the link has the version", async || {
+        mooncake_testing::eventually("the link has the version", async || {
             Ok(model.assert_equal(&link).ok())
         })
         .await?;

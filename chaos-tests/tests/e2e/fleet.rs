@@ -2,9 +2,10 @@
 //!
 //! Node `i` has the id `n{i}:1`. Commands and flags are split at spaces.
 
-use crate::{JOB, bed::eventually, lifecycle::flip};
+use crate::{JOB, lifecycle::flip};
 use anyhow::{Context, Result, ensure};
 use mooncake_chaos::{Cluster, ClusterOptions, HttpSource, Model};
+use mooncake_testing::eventually;
 use serde_json::Value;
 use std::{
     collections::BTreeMap,
@@ -18,6 +19,8 @@ pub(crate) const VERSION_BYTES: u64 = 512 << 10;
 pub(crate) const FITS_ONE: &str = "--max-store-size=768KiB";
 /// Flags of a node that evicts its one version to get the next.
 pub(crate) const EVICTS: &str = "--max-store-size=768KiB --evict";
+/// For tests that wait until a killed or busy node is down. In any other, a stall of the machine would fail a job.
+pub(crate) const SHORT_GRACE: &str = "--node-grace-s=2";
 /// Flags of a node that may not read any source of the test.
 pub(crate) const NO_ACCESS: &str = "--allow-source=/nonexistent";
 /// Nodes that can join after the start.
@@ -83,11 +86,7 @@ impl Drop for Fleet {
 impl Fleet {
     /// One master, and one node for each set of flags.
     pub(crate) async fn start(nodes: &[&str]) -> Result<Self> {
-        Self::start_with(1, nodes).await
-    }
-
-    pub(crate) async fn start_with(masters: usize, nodes: &[&str]) -> Result<Self> {
-        Self::launch(masters, "--node-grace-s=2", nodes).await
+        Self::launch(1, "", nodes).await
     }
 
     pub(crate) async fn launch(masters: usize, master_flags: &str, nodes: &[&str]) -> Result<Self> {

@@ -3,10 +3,11 @@
 mod engine;
 mod order;
 
-use crate::{JOB, bed::eventually, fleet::Fleet, pushes::ACCEPTS};
+use crate::{JOB, fleet::Fleet, pushes::ACCEPTS};
 use anyhow::Result;
 use engine::{Engine, Shared};
 use mooncake_chaos::{process::Process, weights::Weights};
+use mooncake_testing::eventually;
 use serde_json::json;
 use std::{fs, path::Path, time::Duration};
 
@@ -246,7 +247,7 @@ async fn vllm_serves_again_after_a_refusal_a_signal_and_a_kill() -> Result<()> {
 
 #[tokio::test]
 async fn settings_decide_whether_and_when_an_engine_reloads() -> Result<()> {
-    let fleet = Fleet::start(&[ACCEPTS, ""]).await?;
+    let fleet = Fleet::launch(1, crate::fleet::SHORT_GRACE, &[ACCEPTS, ""]).await?;
     let v1 = fleet.next_version(BYTES, "--min-ready=1").await?;
     let (engine, url) = engine::start(&v1).await?;
     engine.lock().settings =

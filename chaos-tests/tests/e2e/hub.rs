@@ -1,12 +1,13 @@
 //! What engines use on a node: the hub endpoint, the hub cache, pin links and `wait`.
 //! Names and pull-through are tested in `names.rs` and `sources/hub/pull_through.rs`.
 
-use crate::{JOB, bed::eventually, sources::install};
+use crate::{JOB, sources::install};
 use anyhow::{Result, ensure};
 use mooncake_chaos::{
     Cluster, ClusterOptions, Model,
     cluster::{loopback, run_to_end},
 };
+use mooncake_testing::eventually;
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -2,7 +2,6 @@
 
 use crate::{
     JOB,
-    bed::eventually,
     fleet::{Fleet, Version},
     lifecycle::{fetched_bytes, flip},
 };
@@ -10,6 +9,7 @@ use anyhow::{Context, Result};
 use mooncake_chaos::{
     ClusterOptions, Model, cluster::loopback, disk::Disk, process::binary_path, testbed::command,
 };
+use mooncake_testing::eventually;
 use std::{
     fs::{self, File},
     os::{

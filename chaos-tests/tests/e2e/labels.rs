@@ -1,10 +1,8 @@
 //! What a controller relies on: node labels, pin owners and the fleet summary.
 
-use crate::{
-    bed::eventually,
-    fleet::{EVICTS, Fleet},
-};
+use crate::fleet::{EVICTS, Fleet};
 use anyhow::Result;
+use mooncake_testing::eventually;
 use serde_json::{Value, json};
 
 /// Returns the status and the body.

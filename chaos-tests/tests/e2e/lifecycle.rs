@@ -6,9 +6,10 @@ mod nodes;
 mod source_jobs;
 mod space;
 
-use crate::bed::{Bed, eventually};
+use crate::bed::Bed;
 use anyhow::{Context, Result};
 use mooncake_chaos::{Cluster, ClusterOptions, cluster::http_client};
+use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::{
     fs::{self, File},

@@ -2,10 +2,11 @@
 
 use crate::{
     JOB,
-    bed::{Bed, eventually, staged_bytes},
+    bed::{Bed, staged_bytes},
 };
 use anyhow::{Context, Result, ensure};
 use mooncake_chaos::{Cluster, ClusterOptions, HttpSource, Model};
+use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,9 @@
 //! Masters that are replaced, rolled back or lost for good, and the nodes that outlive them.
 
-use crate::{JOB, bed::eventually, fleet::Fleet};
+use crate::{JOB, fleet::Fleet};
 use anyhow::Result;
 use mooncake_chaos::{cluster::run_to_end, testbed::command};
+use mooncake_testing::eventually;
 use std::fs;
 
 pub(crate) async fn grow(fleet: &mut Fleet) -> Result<usize> {
@@ -48,7 +49,7 @@ async fn a_node_follows_the_membership_across_its_restart() -> Result<()> {
 
 #[tokio::test]
 async fn a_follower_whose_disk_was_rolled_back_stops_and_is_named() -> Result<()> {
-    let mut fleet = Fleet::start_with(3, &[""]).await?;
+    let mut fleet = Fleet::launch(3, "", &[""]).await?;
     let follower = (fleet.cluster.leader().await? + 1) % 3;
     let data = fleet.cluster.data_dirs[follower].display().to_string();
     let [old, current] = ["old", "current"].map(|name| format!("{data}.{name}"));

@@ -5,9 +5,10 @@ mod parts;
 mod pulls;
 pub(crate) mod upstream;
 
-use crate::{bed::eventually, fleet::Fleet, sources::serve};
+use crate::{fleet::Fleet, sources::serve};
 use anyhow::{Result, ensure};
 use mooncake_chaos::{ClusterOptions, cluster::loopback};
+use mooncake_testing::eventually;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::{fs, path::PathBuf, sync::Arc};

@@ -11,8 +11,9 @@ use mooncake_chaos::{
     process::binary_path,
 };
 use mooncake_proto::DEFAULT_CLUSTER_ID;
+use mooncake_testing::eventually;
 use serde_json::Value;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 mod restores;
 
@@ -58,18 +59,6 @@ fn roles(status: &Value) -> Vec<(u64, String)> {
 
 fn ids(status: &Value) -> Vec<u64> {
     roles(status).into_iter().map(|(id, _)| id).collect()
-}
-
-/// Waits for `check` to give something.
-async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Result<Option<T>>) -> Result<T> {
-    let until = Instant::now() + PATIENCE;
-    loop {
-        if let Some(value) = check().await? {
-            return Ok(value);
-        }
-        ensure!(Instant::now() < until, "not within {PATIENCE:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 /// Waits until the leader has noticed that a master is silent.

@@ -2,11 +2,12 @@
 
 use crate::{
     JOB,
-    bed::{Bed, eventually},
+    bed::Bed,
     lifecycle::{fetched_bytes, flip},
 };
 use anyhow::{Result, ensure};
 use mooncake_chaos::{ClusterOptions, cluster::http_client};
+use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -17,11 +18,11 @@ const ALL: [usize; 3] = [0, 1, 2];
 struct Fleet(Bed);
 
 impl Fleet {
-    async fn start() -> Result<Self> {
+    async fn start(master_flags: &[&str]) -> Result<Self> {
         let mut options = ClusterOptions::calm();
         options
             .master_args
-            .extend(["--node-grace-s", "2"].map(String::from));
+            .extend(master_flags.iter().map(ToString::to_string));
         let mut bed =
             Bed::start_with("m", &[("weights.bin", MIB), ("config.json", 100)], None, options).await?;
         eventually("the cluster supports pins", async || {
@@ -107,7 +108,7 @@ impl Fleet {
 
 #[tokio::test]
 async fn late_nodes_and_lost_copies_are_supplied_by_peers_across_a_failover() -> Result<()> {
-    let mut fleet = Fleet::start().await?;
+    let mut fleet = Fleet::start(&[]).await?;
     fleet
         .ctl(
             "pin create p SOURCE --revision v1 -l pool=a",
@@ -146,7 +147,7 @@ async fn late_nodes_and_lost_copies_are_supplied_by_peers_across_a_failover() ->
 
 #[tokio::test]
 async fn an_update_passes_a_dead_node_and_a_rollback_moves_no_bytes() -> Result<()> {
-    let mut fleet = Fleet::start().await?;
+    let mut fleet = Fleet::start(&[crate::fleet::SHORT_GRACE]).await?;
     fleet
         .ctl("pin create p SOURCE --revision v1 --all --watch", 0, "3 of 3")
         .await?;
@@ -192,7 +193,7 @@ async fn an_update_passes_a_dead_node_and_a_rollback_moves_no_bytes() -> Result<
 
 #[tokio::test]
 async fn a_full_node_evicts_nothing_pinned_and_holds_back_the_switch() -> Result<()> {
-    let mut fleet = Fleet::start().await?;
+    let mut fleet = Fleet::start(&[]).await?;
     fleet
         .restart(2, &["--max-store-size", "1536KiB", "--evict"])
         .await?;
@@ -224,7 +225,7 @@ async fn a_full_node_evicts_nothing_pinned_and_holds_back_the_switch() -> Result
 
 #[tokio::test]
 async fn a_count_replaces_a_node_that_stays_down() -> Result<()> {
-    let mut fleet = Fleet::start().await?;
+    let mut fleet = Fleet::start(&[crate::fleet::SHORT_GRACE]).await?;
     let create = format!(
         "pin create p file://{} --revision v1 --count 2 --watch",
         fleet.0.model.folder.display()
@@ -247,7 +248,7 @@ async fn a_count_replaces_a_node_that_stays_down() -> Result<()> {
 
 #[tokio::test]
 async fn a_hundred_settled_pins_write_no_log_entries() -> Result<()> {
-    let mut fleet = Fleet::start().await?;
+    let mut fleet = Fleet::start(&[]).await?;
     let pin = |i| json!({"name": format!("p{i}"), "source": fleet.0.model.folder, "include": ["*.json"], "revision": format!("r{}", i % 10), "all": true});
     let file = fleet.0.cluster.dir().join("pins.json");
     fs::write(
@@ -269,7 +270,7 @@ async fn a_hundred_settled_pins_write_no_log_entries() -> Result<()> {
 
 #[tokio::test]
 async fn invalid_files_and_requests_name_their_cause() -> Result<()> {
-    let mut fleet = Fleet::start().await?;
+    let mut fleet = Fleet::start(&[]).await?;
     let file = fleet.0.model.folder.join("pins.yaml");
     let good = "{name: p, source: ., exclude: ['*.yaml'], revision: 1.10, all: true}";
     for (second, says) in [

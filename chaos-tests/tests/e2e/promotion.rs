@@ -11,7 +11,7 @@ use std::fs;
 
 #[tokio::test]
 async fn a_held_update_waits_through_a_failover_until_it_is_promoted() -> Result<()> {
-    let mut fleet = Fleet::start_with(3, &["", ""]).await?;
+    let mut fleet = Fleet::launch(3, "", &["", ""]).await?;
     let (v1, v2) = (
         fleet.pin("create --all", "m@v1", &[0, 1]).await?,
         fleet.version("m@v2")?,
@@ -100,7 +100,7 @@ async fn one_of_several_quick_updates_finishes_and_the_newest_follows() -> Resul
 
 #[tokio::test]
 async fn a_restart_of_the_pool_does_not_deploy_a_failed_update() -> Result<()> {
-    let mut fleet = Fleet::start(&[""]).await?;
+    let mut fleet = Fleet::launch(1, crate::fleet::SHORT_GRACE, &[""]).await?;
     let (v1, v2) = (
         fleet.pin("create --all", "m@v1", &[0]).await?,
         fleet.version("m@v2")?,

@@ -2,7 +2,6 @@
 
 use crate::{
     JOB,
-    bed::eventually,
     fleet::Fleet,
     lifecycle::{fetched_bytes, flip},
 };
@@ -13,6 +12,7 @@ use mooncake_chaos::{
     process::{Process, binary_path},
     weights::Weights,
 };
+use mooncake_testing::eventually;
 use serde_json::Value;
 use std::{fs, path::PathBuf};
 
@@ -200,7 +200,7 @@ async fn a_push_outlives_a_restart_of_its_seed_and_the_leaders_death() -> Result
 
 #[tokio::test]
 async fn another_node_takes_over_from_a_seed_that_stays_dead() -> Result<()> {
-    let mut fleet = Fleet::start(&[SLOW; 3]).await?;
+    let mut fleet = Fleet::launch(1, crate::fleet::SHORT_GRACE, &[SLOW; 3]).await?;
     let model = fleet.noise("m")?;
     let (push, seed) = fleet.push_partly(&model).await?;
     fleet.cluster.clients[seed].kill();

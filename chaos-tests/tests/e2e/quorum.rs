@@ -1,11 +1,8 @@
 //! Reporting a lost quorum, and changing the masters' addresses with and without one.
 
-use anyhow::{Result, ensure};
-use mooncake_chaos::{
-    Cluster, ClusterOptions,
-    cluster::{READY_DEADLINE, loopback},
-};
-use std::time::{Duration, Instant};
+use anyhow::Result;
+use mooncake_chaos::{Cluster, ClusterOptions, cluster::loopback};
+use mooncake_testing::eventually;
 
 async fn start(masters: usize) -> Result<Cluster> {
     Cluster::start(ClusterOptions {
@@ -18,12 +15,10 @@ async fn start(masters: usize) -> Result<Cluster> {
 }
 
 async fn wait_metric(cluster: &Cluster, master: usize, name: &str, expected: u64) -> Result<()> {
-    let deadline = Instant::now() + READY_DEADLINE;
-    while cluster.master_metric(master, name).await? != expected {
-        ensure!(Instant::now() < deadline, "{name} never became {expected}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    Ok(())
+    eventually(&format!("{name} is {expected}"), async || {
+        Ok(cluster.master_metric(master, name).await? == expected)
+    })
+    .await
 }
 
 /// Stops a master and gives it new ports. Returns its id, RPC address and HTTP address.

@@ -2,12 +2,13 @@
 
 use crate::{
     JOB,
-    bed::{BLOCK_BYTES, eventually},
+    bed::BLOCK_BYTES,
     lifecycle::{fetched_bytes, flip},
     upgrade::ctl,
 };
 use anyhow::{Context, Result, ensure};
 use mooncake_chaos::{Cluster, ClusterOptions, Disk, HttpSource, Model};
+use mooncake_testing::eventually;
 use std::{
     path::{Path, PathBuf},
     process::Command,

@@ -1,10 +1,8 @@
 //! When a pin's update becomes current, and which version a node gets meanwhile.
 
-use crate::{
-    bed::eventually,
-    fleet::{FITS_ONE, Fleet, Version},
-};
+use crate::fleet::{FITS_ONE, Fleet, Version};
 use anyhow::Result;
+use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::{fs, path::Path};
 
@@ -70,7 +68,7 @@ async fn missing_shards_and_lfs_pointers_need_allow_incomplete() -> Result<()> {
 
 #[tokio::test]
 async fn a_node_that_joins_during_an_update_does_not_delay_the_switch() -> Result<()> {
-    let mut fleet = Fleet::start(&["", ""]).await?;
+    let mut fleet = Fleet::launch(1, crate::fleet::SHORT_GRACE, &["", ""]).await?;
     fleet.pin("create --all", "m@v1", &[0, 1]).await?;
     let v2 = fleet.version("m@v2")?;
     fleet.source.hold_at(0);

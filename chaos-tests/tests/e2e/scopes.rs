@@ -7,9 +7,10 @@ mod records;
 mod routes;
 mod teams;
 
-use crate::{bed::eventually, fleet::Fleet};
+use crate::fleet::Fleet;
 use anyhow::{Context, Result, ensure};
 use mooncake_chaos::{ClusterOptions, Model, cluster::loopback};
+use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
 

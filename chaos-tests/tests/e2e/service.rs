@@ -1,11 +1,12 @@
 //! What a supervisor and a rolling restart rely on: signals, notifications, configuration checks and the failure tolerance.
 
-use crate::{JOB, bed::eventually, fleet::Fleet};
+use crate::{JOB, fleet::Fleet};
 use anyhow::Result;
 use mooncake_chaos::{
     ClusterOptions,
     cluster::{MASTER, run_to_end},
 };
+use mooncake_testing::eventually;
 use rustix::process::Signal;
 use std::fs;
 use tokio::{net::UnixDatagram, time::timeout};

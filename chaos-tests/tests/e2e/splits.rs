@@ -1,8 +1,9 @@
 //! Wiped, restored and recovered masters beside the cluster that they came from.
 
-use crate::{JOB, bed::eventually, fleet::Fleet};
+use crate::{JOB, fleet::Fleet};
 use anyhow::{Result, ensure};
 use mooncake_chaos::cluster::{MASTER, run_to_end};
+use mooncake_testing::eventually;
 use std::fs;
 
 async fn assert_gives_way(fleet: &mut Fleet, says: &str) -> Result<()> {
@@ -15,7 +16,7 @@ async fn assert_gives_way(fleet: &mut Fleet, says: &str) -> Result<()> {
 
 #[tokio::test]
 async fn a_restored_master_serves_only_once_the_former_quorum_has_stopped() -> Result<()> {
-    let mut fleet = Fleet::start_with(3, &[""]).await?;
+    let mut fleet = Fleet::launch(3, "", &[""]).await?;
     let backup = fleet.cluster.dir().join("backup.mcb");
     fleet
         .ok(&format!("cluster snapshot save {}", backup.display()))
@@ -37,7 +38,7 @@ async fn a_restored_master_serves_only_once_the_former_quorum_has_stopped() -> R
 
 #[tokio::test]
 async fn earlier_masters_do_not_stop_a_recovered_one_and_the_split_is_named() -> Result<()> {
-    let mut fleet = Fleet::start_with(3, &[""]).await?;
+    let mut fleet = Fleet::launch(3, "", &[""]).await?;
     fleet.cluster.masters.iter_mut().for_each(|master| master.kill());
     let dir = format!("--data-dir={}", fleet.cluster.data_dirs[0].display());
     let (code, _, error) = run_to_end(MASTER, &["recover".into(), "--force-new-cluster".into(), dir]).await?;

@@ -1,12 +1,9 @@
 //! A node's store over time: background checks, free space, and what other programs do to its directory.
 
-use crate::{
-    JOB,
-    bed::{Bed, eventually},
-    lifecycle::flip,
-};
+use crate::{JOB, bed::Bed, lifecycle::flip};
 use anyhow::{Result, ensure};
 use mooncake_chaos::{ClusterOptions, Model, disk::Disk};
+use mooncake_testing::eventually;
 use serde_json::Value;
 use std::{fs, path::PathBuf, time::Instant};
 

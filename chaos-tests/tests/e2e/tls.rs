@@ -1,9 +1,6 @@
 //! TLS on every port: migration, reload, and bad certificates on each channel and in each direction.
 
-use crate::{
-    JOB,
-    bed::{Bed, eventually},
-};
+use crate::{JOB, bed::Bed};
 use anyhow::{Result, ensure};
 use mooncake_chaos::{
     Cluster, ClusterOptions, Process,
@@ -13,6 +10,7 @@ use mooncake_proto::{
     hello::{self, HelloConfig, HelloError, Purpose, Secret},
     http::{Limits, serve_with},
 };
+use mooncake_testing::eventually;
 use mooncake_tls::{Files, Mode, Tls};
 use std::{fs, path::PathBuf, process::Stdio, time::Duration};
 use tokio::{

@@ -4,6 +4,7 @@ use crate::JOB;
 use anyhow::{Context, Result, ensure};
 use mooncake_chaos::{Cluster, ClusterOptions};
 use mooncake_proto::digest::Digest;
+use mooncake_testing::eventually;
 use reqwest::RequestBuilder;
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs, path::PathBuf, time::Duration};
@@ -129,7 +130,7 @@ impl Fixture {
     async fn wait_ready(&mut self) -> Result<()> {
         self.cluster.wait_masters_ready().await?;
         self.cluster.leader().await?;
-        eventually(async || {
+        eventually("the cluster supports tokens", async || {
             let (_, status) = send(self.request(0, "GET /api/v1/cluster/members", ADMIN)).await?;
             Ok(status["cluster_version"].as_u64() >= Some(4))
         })
@@ -197,10 +198,6 @@ async fn send(request: RequestBuilder) -> Result<(u16, Value)> {
     let status = response.status().as_u16();
     assert_eq!(response.headers().contains_key("www-authenticate"), status == 401);
     Ok((status, response.json().await.unwrap_or_default()))
-}
-
-async fn eventually(holds: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    crate::bed::eventually("the condition holds", async || Ok(holds().await?.then_some(()))).await
 }
 
 #[tokio::test]
@@ -446,7 +443,10 @@ async fn the_admin_file_is_validated_and_rotates_without_a_restart() -> Result<(
         assert_eq!(bed.status(0, NODES, token).await?, status);
     }
     fs::write(&bed.admin_file, new)?;
-    eventually(async || Ok(bed.status(0, NODES, ADMIN).await? == 401)).await?;
+    eventually("the token is refused", async || {
+        Ok(bed.status(0, NODES, ADMIN).await? == 401)
+    })
+    .await?;
     fs::remove_file(&bed.admin_file)?;
     bed.cluster.masters[0]
         .wait_log("previous tokens remain valid", JOB)
@@ -497,8 +497,10 @@ async fn an_open_cluster_refuses_other_sites_and_is_closed_by_a_rolling_restart(
 async fn changes_are_audited_once_and_no_file_contains_a_token() -> Result<()> {
     let mut bed = Fixture::secured(3).await?;
     bed.cluster.clients[0].start()?;
-    eventually(async || Ok(send(bed.request(0, NODES, ADMIN)).await?.1["nodes"][0]["status"] == "up"))
-        .await?;
+    eventually("the node is up", async || {
+        Ok(send(bed.request(0, NODES, ADMIN)).await?.1["nodes"][0]["status"] == "up")
+    })
+    .await?;
     let leader = bed.cluster.leader().await?;
     let follower = (leader + 1) % 3;
     let token = bed.create(follower, "release-bot", "operate").await?;
@@ -575,7 +577,10 @@ async fn changes_are_audited_once_and_no_file_contains_a_token() -> Result<()> {
             .await
             .is_err()
     );
-    eventually(async || Ok(bed.audit(follower)?.len() == 3)).await?;
+    eventually("the follower has three audit records", async || {
+        Ok(bed.audit(follower)?.len() == 3)
+    })
+    .await?;
     assert_eq!(bed.audit(follower)?[2]["result"], "unknown");
 
     for process in bed.cluster.masters.iter_mut().chain(&mut bed.cluster.clients) {

@@ -1,10 +1,8 @@
 //! Copies that the masters do not know are listed, deletable and evictable, and never silently deleted.
 
-use crate::{
-    bed::eventually,
-    fleet::{EVICTS, Fleet, Version},
-};
+use crate::fleet::{EVICTS, Fleet, Version};
 use anyhow::Result;
+use mooncake_testing::eventually;
 
 /// Stages `later@r1` on the nodes, then restores the master from a backup that predates it.
 async fn forget_by_restore(fleet: &mut Fleet, nodes: &[usize]) -> Result<Version> {

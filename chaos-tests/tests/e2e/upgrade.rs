@@ -3,15 +3,18 @@
 //! One master with a snapshot and later log entries; two nodes, each with the model `staged` and half of `partial`.
 //! Release 493085f adds two tokens, one of them revoked, and the pin `chat` with two versions on the first node.
 //! Release 200ef75 adds a scoped token, a label, a failed job and a job from a source.
+//! Release fd15eed adds a quota, and the pin `trained` with two pushed versions, the second of them held.
+//! Release 63c6374 gives that pin steps and a reload limit.
 
 use crate::{
     JOB,
-    bed::{BLOCK_BYTES, eventually},
+    bed::BLOCK_BYTES,
     fleet::Fleet,
     lifecycle::{fetched_bytes, flip},
 };
 use anyhow::{Result, ensure};
 use mooncake_chaos::{Cluster, ClusterOptions, HttpSource, Model, testbed::command};
+use mooncake_testing::eventually;
 use std::{fs, path::Path};
 
 const FIXTURES: &str = "tests/fixtures";
@@ -133,8 +136,8 @@ fn pinned_versions(fleet: &Fleet) -> [(&'static str, Model); 2] {
     ["v1", "v2"].map(|revision| (revision, original(revision)))
 }
 
-async fn check_teams_and_labels(mut fleet: Fleet) -> Result<()> {
-    check_pins_and_tokens(&mut fleet).await?;
+async fn check_teams_and_labels(fleet: &mut Fleet) -> Result<()> {
+    check_pins_and_tokens(fleet).await?;
     let cluster = &mut fleet.cluster;
     assert_eq!(
         cluster.get("/api/v1/nodes").await?["nodes"][0]["labels"]["pool"],
@@ -167,6 +170,29 @@ async fn check_teams_and_labels(mut fleet: Fleet) -> Result<()> {
         seen.contains("--allow-source") && !seen.contains("allowed now") && !seen.contains("partial"),
         "{seen}"
     );
+    Ok(())
+}
+
+async fn check_pushes_and_quotas(fleet: &mut Fleet) -> Result<()> {
+    check_teams_and_labels(fleet).await?;
+    let teams = fleet.cluster.get("/api/v1/teams").await?.to_string();
+    assert!(teams.contains(r#""quota_bytes":123456"#), "{teams}");
+    let link = format!("{}/pins/trained/current", fleet.cluster.roots[1].display());
+    let pushed = |step| Model::existing(&fleet.sources.join(format!("trained-{step}")), "trained");
+    pushed(1).assert_equal(&link)?;
+    fleet.ok("pin promote trained").await?;
+    eventually("the link leads to the held version", async || {
+        Ok(pushed(2).assert_equal(&link).is_ok())
+    })
+    .await
+}
+
+async fn check_steps_and_reload_limit(fleet: &mut Fleet) -> Result<()> {
+    check_pushes_and_quotas(fleet).await?;
+    let pin = fleet.cluster.get("/api/v1/pins/trained").await?.to_string();
+    for field in [r#""step":1"#, r#""step":2"#, r#""max_reloading":1"#] {
+        assert!(pin.contains(field), "no {field} in {pin}");
+    }
     Ok(())
 }
 
@@ -214,10 +240,30 @@ async fn a_backup_of_493085f_restores_with_pins_and_tokens() -> Result<()> {
 
 #[tokio::test]
 async fn data_directories_of_200ef75_open_with_teams_and_labels() -> Result<()> {
-    check_teams_and_labels(unpack("200ef75").await?).await
+    check_teams_and_labels(&mut unpack("200ef75").await?).await
 }
 
 #[tokio::test]
 async fn a_backup_of_200ef75_restores_with_teams_and_labels() -> Result<()> {
-    check_teams_and_labels(restore("200ef75").await?).await
+    check_teams_and_labels(&mut restore("200ef75").await?).await
+}
+
+#[tokio::test]
+async fn data_directories_of_fd15eed_open_with_pushes_and_quotas() -> Result<()> {
+    check_pushes_and_quotas(&mut unpack("fd15eed").await?).await
+}
+
+#[tokio::test]
+async fn a_backup_of_fd15eed_restores_with_pushes_and_quotas() -> Result<()> {
+    check_pushes_and_quotas(&mut restore("fd15eed").await?).await
+}
+
+#[tokio::test]
+async fn data_directories_of_63c6374_open_with_steps_and_reload_limit() -> Result<()> {
+    check_steps_and_reload_limit(&mut unpack("63c6374").await?).await
+}
+
+#[tokio::test]
+async fn a_backup_of_63c6374_restores_with_steps_and_reload_limit() -> Result<()> {
+    check_steps_and_reload_limit(&mut restore("63c6374").await?).await
 }

@@ -2,12 +2,12 @@
 
 use crate::{
     JOB,
-    bed::eventually,
     fleet::{EVICTS, Fleet, NO_ACCESS, Version},
     sources::serve,
 };
 use anyhow::{Context, Result, ensure};
 use mooncake_chaos::{ClusterOptions, cluster::loopback};
+use mooncake_testing::eventually;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -255,7 +255,7 @@ async fn a_pin_and_wait_show_progress_and_max_wait_ends_only_the_wait() -> Resul
         "wait chat --timeout=1s --root={}",
         fleet.cluster.roots[0].display()
     );
-    let shown = crate::bed::eventually("the pin shows its progress", async || {
+    let shown = mooncake_testing::eventually("the pin shows its progress", async || {
         Ok(Some(fleet.ok("pin get chat").await?)
             .filter(|shown| shown.contains("of 24.0 MiB") && shown.contains(" left")))
     });

@@ -1,8 +1,9 @@
 //! Masters die in the middle of a transfer; the transfer does not notice.
 
-use crate::bed::{Bed, eventually};
+use crate::bed::Bed;
 use anyhow::Result;
 use mooncake_chaos::{ClusterOptions, model::final_folders};
+use mooncake_testing::eventually;
 use serde_json::Value;
 
 #[tokio::test]

@@ -1,8 +1,9 @@
 //! A client killed in the middle resumes from what its journal proves.
 
-use crate::bed::{BLOCK_BYTES, Bed, eventually};
+use crate::bed::{BLOCK_BYTES, Bed};
 use anyhow::{Context, Result};
 use mooncake_chaos::model::staging_folders;
+use mooncake_testing::eventually;
 use std::{fs::File, os::unix::fs::FileExt, path::Path};
 
 const SIZE: u64 = 32 << 20;

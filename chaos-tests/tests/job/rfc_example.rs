@@ -6,24 +6,28 @@ use mooncake_chaos::{Cluster, ClusterOptions, model::sha256_file};
 use serde_json::Value;
 use std::path::Path;
 
+/// The example's directory. It is replaced, because another user or checkout may be running this test.
 const FOLDER: &str = "/tmp/mooncake-dist-test";
 
 #[tokio::test]
 async fn the_rfc_example_completes() -> Result<()> {
-    std::fs::create_dir_all(FOLDER)?;
-    let source = Path::new(FOLDER).join("model.bin");
+    let directory = tempfile::tempdir()?;
+    let folder = directory.path().display().to_string();
+    let source = directory.path().join("model.bin");
     let content: Vec<u8> = (0..1u32 << 18)
         .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
         .collect();
     std::fs::write(&source, &content)?;
     let mut cluster = Cluster::start(ClusterOptions {
         clients: 2,
-        allow_sources: vec![FOLDER.into()],
+        allow_sources: vec![folder.clone()],
         node_ids: vec!["127.0.0.1:25001".into(), "127.0.0.1:25002".into()],
         ..ClusterOptions::calm()
     })
     .await?;
-    let body: Value = serde_json::from_str(include_str!("../../../proto/tests/data/rfc_example.json"))?;
+    let body: Value = serde_json::from_str(
+        &include_str!("../../../proto/tests/data/rfc_example.json").replace(FOLDER, &folder),
+    )?;
     let done = cluster.complete(&body, JOB).await?;
 
     for node in 0..2 {

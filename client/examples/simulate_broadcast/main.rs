@@ -7,8 +7,8 @@
 mod scenarios;
 
 use clap::Parser;
-use mooncake_chaos::report::exit_code;
 use mooncake_client::swarm::simulation::{self, Report, Scenario};
+use mooncake_testing::benchmark::exit_code;
 use scenarios::{Limits, Named, named};
 use std::{
     process::ExitCode,

@@ -4,14 +4,14 @@
 //! Needs root and loop devices, and fails without them: a guarantee that was not checked is not one.
 
 use super::*;
-use mooncake_chaos::Disk;
+use mooncake_testing::disk::Disk;
 
 /// Enough for the model and the filesystem's own.
 const IMAGE_BYTES: u64 = 48 << 20;
 
 /// From now on nothing reaches the disk of this filesystem.
 pub(super) fn shut_down(mount: &Path) {
-    mooncake_chaos::disk::shut_down(mount).unwrap();
+    mooncake_testing::disk::shut_down(mount).unwrap();
 }
 
 /// A disk and the folder that its image is in, dropped in this order.

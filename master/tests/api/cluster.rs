@@ -1,6 +1,6 @@
 //! Masters in this process: real consensus on real disks, real ports on loopback.
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::{HeaderMap, Method, Request};
@@ -13,6 +13,7 @@ use mooncake_master::{
     consensus::{Consensus, Handle, Options as ConsensusOptions, Timers},
     context::{MasterContext, Options, Serving},
 };
+use mooncake_testing::eventually;
 use serde_json::Value;
 use std::{collections::BTreeMap, net::TcpListener, sync::Arc, time::Duration};
 use tempfile::TempDir;
@@ -246,21 +247,14 @@ impl TestCluster {
 
     /// Asks until the answer is as wanted.
     pub async fn until(&self, master: usize, path: &str, wanted: impl Fn(&Answer) -> bool) -> Result<Answer> {
-        let began = tokio::time::Instant::now();
-        loop {
+        let mut last = String::new();
+        let waited = eventually("the response is as wanted", async || {
             let answer = self.get(master, path).await?;
-            if wanted(&answer) {
-                return Ok(answer);
-            }
-            if began.elapsed() > PATIENCE {
-                bail!(
-                    "{path} of master {master} does not become as wanted; it is {}: {}",
-                    answer.status,
-                    answer.text
-                );
-            }
-            tokio::time::sleep(Duration::from_millis(30)).await;
-        }
+            last = format!("{}: {}", answer.status, answer.text);
+            Ok(Some(answer).filter(&wanted))
+        })
+        .await;
+        waited.with_context(|| format!("{path} of master {master} is {last}"))
     }
 
     pub async fn node_status(&self, master: usize, node: &str, status: &str) -> Result<Answer> {

@@ -3,11 +3,12 @@
 
 mod exit;
 
+use mooncake_testing::eventually;
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mooncake_master::config::MemberAddress;
 use mooncake_master::consensus::{Consensus, Handle, Options, Sessions, Timers};
@@ -20,18 +21,6 @@ use tonic::transport::Channel;
 
 /// Longest wait for anything: generous, since these machines are shared; a pass never takes it.
 pub const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Polls until `check` gives something. For other processes, which cannot be awaited.
-pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        if let Some(value) = check().await {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
 
 /// For tests of anything but elections: a machine that stands still for seconds starts none. (A leader whose process
 /// dies, or that hands over, is replaced without waiting for any of these.)
@@ -231,9 +220,10 @@ pub async fn settled(masters: &BTreeMap<u64, Local>) -> u64 {
     for master in masters.values() {
         eventually("the newest cluster version", async || {
             let version = master.handle.state().cluster_version();
-            (version == mooncake_state::SUPPORTED_CLUSTER_VERSION).then_some(())
+            Ok((version == mooncake_state::SUPPORTED_CLUSTER_VERSION).then_some(()))
         })
-        .await;
+        .await
+        .unwrap();
     }
     leader
 }

@@ -33,7 +33,9 @@ async fn slabs_are_registered_once_per_device_and_release_a_removed_one() {
     let node = fake::start(&devices, |_| {});
     assert_eq!(alternate(&node, &devices).await, [2, 2]);
     devices[0].plug(false);
-    until("the device stays open", || devices[0].objects() == 0).await;
+    eventually("the device is closed", async || Ok(devices[0].objects() == 0))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -81,7 +83,9 @@ async fn a_port_is_used_once_it_joins_the_partition() {
     device[0].raise(EVENT_PKEY_CHANGE, |card| {
         card.pkeys.extend([0x12, 0x8012, 0x8013])
     });
-    until("the port is not used", || node.check().is_ok()).await;
+    eventually("the port is used", async || Ok(node.check().is_ok()))
+        .await
+        .unwrap();
     connect(&node, &node);
     let usage = device[0].usage();
     assert_eq!((usage.pkey_index, usage.service_level), (2, 5));
@@ -93,8 +97,14 @@ async fn a_fatal_event_ends_connections_and_reopens_the_device() {
     let node = device.start();
     let (_reader, server) = connect(&node, &node);
     device.raise(sys::EVENT_DEVICE_FATAL, |_| {});
-    until("the event is ignored", || server.device().gone().is_cancelled()).await;
-    until("the device is not reopened", || node.offer(0).is_ok()).await;
+    eventually("the event is handled", async || {
+        Ok(server.device().gone().is_cancelled())
+    })
+    .await
+    .unwrap();
+    eventually("the device is reopened", async || Ok(node.offer(0).is_ok()))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]

@@ -1,12 +1,13 @@
 //! Clients that die or stand still, and bytes that are damaged on disk or on the wire.
 
-use super::{BLOCK_BYTES, until};
+use super::BLOCK_BYTES;
 use crate::LONG;
 use anyhow::{Context, Result};
 use mooncake_chaos::{
     Model, Nemesis, Testbed, TestbedOptions,
     model::{final_folders, journaled_blocks},
 };
+use mooncake_testing::eventually;
 use serde_json::Value;
 
 /// Where the source stops until a test lets it go on: whole blocks of a file of 16 MiB.
@@ -140,7 +141,7 @@ async fn a_bit_that_flips_on_the_disk_is_found() -> Result<()> {
     t.begin().await?;
     // All of what the source gives is there, and known for good: the journal says so after a kill.
     let root = t.bed.cluster.roots[1].clone();
-    until("the journal has what came", async || {
+    eventually("the journal has what came", async || {
         Ok(journaled_blocks(&root)?.len() as u64 == HELD / BLOCK_BYTES)
     })
     .await?;
@@ -161,7 +162,7 @@ async fn bits_that_flip_on_the_wire_are_found_and_cost_a_repeat() -> Result<()> 
     };
     let fault = nemesis.inject(&mut t.bed).await?;
     t.begin().await?;
-    until("both bits have flipped", async || Ok(fault.flips() == 2)).await?;
+    eventually("both bits have flipped", async || Ok(fault.flips() == 2)).await?;
     assert!(fault.wire_connections() > 0);
     t.go_on()?;
     // Still through the wire, which flips no more.

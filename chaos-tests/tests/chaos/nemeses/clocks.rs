@@ -1,9 +1,10 @@
 //! Cluster time follows a majority of the masters' clocks, and no single one.
 
-use super::{calm, leader_among, until, write};
+use super::{calm, leader_among, write};
 use anyhow::{Context, Result, ensure};
 use mooncake_chaos::{Testbed, TestbedOptions, testbed::master_host};
 use mooncake_proto::time::rfc3339;
+use mooncake_testing::eventually;
 use serde_json::Value;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -127,7 +128,7 @@ async fn a_majority_moves_cluster_time_after_an_outage() -> Result<()> {
     );
 
     bed.cluster.masters[2].start()?;
-    until("the leader adopts the majority's time", async || {
+    eventually("the leader adopts the majority's time", async || {
         let offset_s = bed
             .cluster
             .master_metric(0, "master_clock_offset_seconds")

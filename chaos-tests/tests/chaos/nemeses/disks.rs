@@ -1,9 +1,10 @@
 //! Disks that lose power, run full or are slow.
 
-use super::{leader_among, masters_only, term, until, whole, write, write_sized};
+use super::{leader_among, masters_only, term, whole, write, write_sized};
 use crate::LONG;
 use anyhow::{Context, Result};
 use mooncake_chaos::{Model, Nemesis, Testbed, TestbedOptions, Who};
+use mooncake_testing::eventually;
 use std::time::Instant;
 
 const DISK_BYTES: u64 = 64 << 20;
@@ -46,7 +47,7 @@ async fn a_leader_whose_disk_is_full_ends_and_another_takes_over() -> Result<()>
     let full = fault.victims[0];
     // RocksDB has preallocated some of its log: write until it needs more, 300 KB at a time.
     let mut n = 0;
-    until("the full master ends", async || {
+    eventually("the full master ends", async || {
         n += 1;
         let _ = write_sized(&bed, full, &format!("full-{n}"), 4000).await;
         Ok(!bed.cluster.masters[full].is_running())
@@ -92,7 +93,7 @@ async fn power_loss_on_a_client_costs_no_more_than_a_repeat() -> Result<()> {
     let targets: Vec<&str> = nodes.iter().map(String::as_str).collect();
     let request = model.request("power", &bed.source()?.url.clone(), &nodes[0], &targets)?;
     assert_eq!(bed.cluster.post_job(&request).await?.0, 201);
-    until("the transfer has begun", async || {
+    eventually("the transfer has begun", async || {
         Ok(bed.source()?.bytes_served() > 3 << 20)
     })
     .await?;

@@ -10,13 +10,11 @@ mod slow_followers;
 mod sources;
 mod stalls;
 
-use crate::LONG;
 use anyhow::{Context, Result, ensure};
 use mooncake_chaos::{ClusterOptions, Testbed, TestbedOptions};
+use mooncake_testing::eventually;
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
-
-pub(crate) const POLL: Duration = Duration::from_millis(20);
+use std::time::Duration;
 
 /// Three masters, a client for jobs to name, no balancer: requests go to each master by name.
 pub(crate) async fn masters_only(change: impl FnOnce(&mut TestbedOptions)) -> Result<Testbed> {
@@ -61,20 +59,10 @@ pub(crate) async fn probe(bed: &Testbed, i: usize, path: &str) -> u16 {
     request.send().await.map_or(0, |a| a.status().as_u16())
 }
 
-/// Waits until `done` says so.
-pub(crate) async fn until(what: &str, mut done: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + LONG;
-    while !done().await? {
-        ensure!(Instant::now() < deadline, "not within {LONG:?}: {what}");
-        tokio::time::sleep(POLL).await;
-    }
-    Ok(())
-}
-
 /// Waits until one of `masters` leads, confirmed by a quorum; its index.
 pub(crate) async fn leader_among(bed: &Testbed, masters: &[usize]) -> Result<usize> {
     let mut leader = None;
-    until("a leader among the masters that see each other", async || {
+    eventually("a leader among the masters that see each other", async || {
         for &i in masters {
             if probe(bed, i, "/leaderz").await == 200 {
                 leader = Some(i);
@@ -136,7 +124,7 @@ pub(crate) async fn post_job(
 pub(crate) async fn whole(bed: &mut Testbed) -> Result<u64> {
     bed.cluster.wait_ready().await?;
     let mut agreed = None;
-    until("equal digests at equal indices", async || {
+    eventually("equal digests at equal indices", async || {
         let mut views = Vec::new();
         for i in 0..bed.cluster.masters.len() {
             let Ok(v) = view(bed, i).await else {

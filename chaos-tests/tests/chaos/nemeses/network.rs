@@ -1,6 +1,6 @@
 //! Partitions of all shapes, loss, slow links.
 
-use super::{calm, leader_among, masters_only, probe, term, until, view, whole, write, write_sized};
+use super::{calm, leader_among, masters_only, probe, term, view, whole, write, write_sized};
 use anyhow::{Context, Result};
 use mooncake_chaos::{
     Filter, Nemesis, Testbed, TestbedOptions, Who,
@@ -8,6 +8,7 @@ use mooncake_chaos::{
     nemesis::wait_purged,
     testbed::{BalancerKind, master_host},
 };
+use mooncake_testing::eventually;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -23,7 +24,7 @@ async fn an_isolated_leader_is_replaced_and_says_that_it_leads_no_more() -> Resu
     assert_eq!(write(&bed, new, "majority-side").await?, 201);
     // The door still reaches it: it runs, and claims nothing.
     assert_eq!(probe(&bed, old, "/livez").await, 200);
-    until("the old leader turns not ready", async || {
+    eventually("the old leader turns not ready", async || {
         Ok(probe(&bed, old, "/leaderz").await == 503 && probe(&bed, old, "/readyz").await == 503)
     })
     .await?;
@@ -34,7 +35,7 @@ async fn an_isolated_leader_is_replaced_and_says_that_it_leads_no_more() -> Resu
     let term_now = term(&bed, 0).await?;
     let fault = Nemesis::Isolate(Who::Follower).inject(&mut bed).await?;
     let cut = fault.victims[0];
-    until("the follower turns not ready", async || {
+    eventually("the follower turns not ready", async || {
         Ok(probe(&bed, cut, "/readyz").await == 503)
     })
     .await?;
@@ -94,7 +95,7 @@ async fn a_bridge_keeps_a_leader_that_a_majority_sees() -> Result<()> {
         assert_eq!(probe(&bed, leader, "/leaderz").await, 200);
     } else {
         let cut = if leader == a { b } else { a };
-        until("the end that the leader does not see is not ready", async || {
+        eventually("the end that the leader does not see is not ready", async || {
             // Or leadership went to the middle meanwhile, which both see.
             Ok(probe(&bed, cut, "/readyz").await == 503 || probe(&bed, middle, "/leaderz").await == 200)
         })
@@ -140,7 +141,7 @@ async fn writes_go_on_under_loss() -> Result<()> {
     let fault = Nemesis::Loss { percent: 20 }.inject(&mut bed).await?;
     for n in 0..20 {
         // The leader may change, and a request may be lost with it: what counts is that it gets there.
-        until("a write under loss", async || {
+        eventually("a write under loss", async || {
             let leader = leader_among(&bed, &[0, 1, 2]).await?;
             Ok(matches!(
                 write(&bed, leader, &format!("loss-{n}")).await,
@@ -174,7 +175,7 @@ async fn a_far_leader_commits_after_the_way_there_and_back() -> Result<()> {
     let fault = Nemesis::Delay(Who::Leader, ONE_WAY_MS).inject(&mut bed).await?;
     // Its connections were broken once; from here on nothing may be elected.
     let leader = leader_among(&bed, &[0, 1, 2]).await?;
-    until("the connections go through the wires", async || {
+    eventually("the connections go through the wires", async || {
         Ok(fault.wire_connections() >= 2)
     })
     .await?;
@@ -293,7 +294,7 @@ async fn a_leader_that_its_quorum_does_not_reach_is_left_by_the_front_door() -> 
     // Only from the other masters: the balancer and the callers still reach it.
     bed.network
         .partition(&[&[cut.as_str()], &[b.as_str(), c.as_str()]])?;
-    until("the cut-off leader turns not ready", async || {
+    eventually("the cut-off leader turns not ready", async || {
         Ok(probe(&bed, old, "/readyz").await == 503)
     })
     .await?;
@@ -304,7 +305,7 @@ async fn a_leader_that_its_quorum_does_not_reach_is_left_by_the_front_door() -> 
     assert_eq!(view["code"], "no_leader", "{view:#}");
     leader_among(&bed, &rest).await?;
     let list = format!("{}/api/v1/nodes", bed.url());
-    until("the balancer sends nobody there any more", async || {
+    eventually("the balancer sends nobody there any more", async || {
         for _ in 0..IN_A_ROW {
             let request = bed.cluster.http.get(&list).timeout(PROMPT);
             if !request.send().await.is_ok_and(|a| a.status().is_success()) {
@@ -344,7 +345,7 @@ async fn a_snapshot_over_a_slow_link_arrives_and_deposes_nobody() -> Result<()> 
     // that a follower that comes back is sent the log.
     wait_purged(&mut bed, known).await?;
     // Then nothing but the snapshot is under way: the orders of the large jobs would fill the link just as well.
-    until("the node has answered every order", async || {
+    eventually("the node has answered every order", async || {
         let failed = bed
             .cluster
             .master_metric(leader, r#"mooncake_jobs{status="failed"}"#);
@@ -355,14 +356,14 @@ async fn a_snapshot_over_a_slow_link_arrives_and_deposes_nobody() -> Result<()> 
     fault.heal(&mut bed).await?;
     let began = Instant::now();
     // On a link that is full with the snapshot an answer may come too late (504): it is repeated, as callers do.
-    until("a write goes through meanwhile", async || {
+    eventually("a write goes through meanwhile", async || {
         Ok(matches!(write(&bed, leader, "meanwhile").await?, 200 | 201))
     })
     .await?;
     let target = view(&bed, leader).await?["applied_index"]
         .as_u64()
         .context("index")?;
-    until("the follower has caught up", async || {
+    eventually("the follower has caught up", async || {
         let v = view(&bed, away).await;
         Ok(v.is_ok_and(|v| v["applied_index"].as_u64() >= Some(target)))
     })

@@ -1,6 +1,6 @@
 //! With one sick process, a new job completes through the load balancer, and operators see what is wrong.
 
-use super::{leader_among, probe, until, whole, write};
+use super::{leader_among, probe, whole, write};
 use anyhow::Result;
 use mooncake_chaos::{
     ClusterOptions, Nemesis, Testbed, TestbedOptions, Who,
@@ -8,6 +8,7 @@ use mooncake_chaos::{
     nemesis::{Patient::*, Sickness::*},
     testbed::{Rule, client_host, master_host},
 };
+use mooncake_testing::eventually;
 use std::{path::PathBuf, time::Duration};
 
 /// Returns the testbed and the folder that it serves.
@@ -43,7 +44,7 @@ async fn a_hung_disk_is_noticed_in_an_idle_cluster_and_heals_by_itself() -> Resu
         let leader = leader_among(&bed, &[1, 2].map(|step| (sick.victim + step) % 3)).await?;
         let id = bed.cluster.ids[sick.victim].to_string();
         let metric = format!(r#"master_member_problem{{member="{id}",code="master_disk_stalled"}}"#);
-        until("the leader reports it", async || {
+        eventually("the leader reports it", async || {
             Ok(bed.cluster.master_metric(leader, &metric).await.is_ok())
         })
         .await?;
@@ -205,7 +206,7 @@ async fn a_leader_whose_http_port_is_blocked_resigns_and_one_without_its_directo
             .add_rule(&master_host(leader), Rule::RefusePort { from, port: 9003 })?;
     }
     bed.complete_new_job(&models, "blocked", 0).await?;
-    until("the successor names it", async || {
+    eventually("the successor names it", async || {
         Ok(
             bed.cluster.get("/api/v1/cluster/members").await?["problems"][0]["code"]
                 == "master_http_unreachable",

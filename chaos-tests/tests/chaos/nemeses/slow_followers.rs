@@ -1,9 +1,10 @@
 //! Followers whose disks are slow keep the quorum; those whose disks hang do not.
 
-use super::{leader_among, probe, until, whole, write};
+use super::{leader_among, probe, whole, write};
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 use mooncake_chaos::{ClusterOptions, Nemesis, Testbed, TestbedOptions, Who};
+use mooncake_testing::eventually;
 use std::{
     path::PathBuf,
     time::{Duration, Instant},
@@ -109,7 +110,7 @@ async fn purging_the_log_on_slow_disks_starts_no_election() -> Result<()> {
         .await?;
     delay(&bed, leader, SYNC)?;
     let mut n = 0;
-    let writes = until("both followers purge new entries", async || {
+    let writes = eventually("both followers purge new entries", async || {
         n += 1;
         // A write that queues behind a purge can miss its deadline, and is then retried (200) or times out.
         let status = write(&bed, leader, &format!("purge-{n}")).await?;
@@ -128,7 +129,7 @@ async fn hung_disks_and_isolation_still_cost_the_quorum() -> Result<()> {
     let (mut bed, leader) = start(&[]).await?;
     let delays = delay(&bed, leader, Duration::from_secs(12))?;
     assert_eq!(write(&bed, leader, "hung").await?, 504);
-    until("the leader reports no quorum", async || {
+    eventually("the leader reports no quorum", async || {
         let has_quorum = bed.cluster.master_metric(leader, "master_has_quorum").await?;
         Ok(has_quorum == 0 && probe(&bed, leader, "/readyz").await == 503)
     })

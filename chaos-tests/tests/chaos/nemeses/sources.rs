@@ -1,9 +1,10 @@
 //! Sources that fail, stall, send too little or too much, or change.
 
-use super::{BLOCK_BYTES, until};
+use super::BLOCK_BYTES;
 use crate::LONG;
 use anyhow::{Context, Result};
 use mooncake_chaos::{Behaviour, Model, Nemesis, Testbed, TestbedOptions};
+use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -73,7 +74,7 @@ async fn a_source_that_is_out_of_order_or_stalls_is_waited_for() -> Result<()> {
     let (request, model) = job(&bed, &folder, "out-of-order", 5)?;
     let fault = Nemesis::Source(Behaviour::ServerError).inject(&mut bed).await?;
     assert_eq!(bed.cluster.post_job(&request).await?.0, 201);
-    until("it was asked", async || Ok(bed.source()?.requests() > 1)).await?;
+    eventually("it was asked", async || Ok(bed.source()?.requests() > 1)).await?;
     assert_eq!(bed.source()?.bytes_served(), 0);
     fault.heal(&mut bed).await?;
     ends(&mut bed, "out-of-order", "completed", &model).await?;
@@ -85,9 +86,9 @@ async fn a_source_that_is_out_of_order_or_stalls_is_waited_for() -> Result<()> {
     };
     let fault = Nemesis::Source(stall).inject(&mut bed).await?;
     assert_eq!(bed.cluster.post_job(&request).await?.0, 201);
-    until("something came", async || Ok(bed.source()?.bytes_served() > 0)).await?;
+    eventually("something came", async || Ok(bed.source()?.bytes_served() > 0)).await?;
     let (mut served, mut since) = (0, Instant::now());
-    until("nothing comes any more", async || {
+    eventually("nothing comes any more", async || {
         let now = bed.source()?.bytes_served();
         if now != served {
             (served, since) = (now, Instant::now());
@@ -127,7 +128,7 @@ async fn without_ranges_a_cut_body_begins_again() -> Result<()> {
     let cut = Nemesis::Source(Behaviour::CutWithoutRanges { after_bytes });
     let fault = cut.inject(&mut bed).await?;
     assert_eq!(bed.cluster.post_job(&request).await?.0, 201);
-    until("a cut body was asked for again", async || {
+    eventually("a cut body was asked for again", async || {
         Ok(bed.source()?.bytes_served_again() > 0)
     })
     .await?;
@@ -177,7 +178,7 @@ async fn an_object_that_changes_half_way_is_never_published() -> Result<()> {
     let (request, model) = job(&bed, &folder, "changes", 1)?;
     bed.source()?.hold_at(BYTES / 2);
     assert_eq!(bed.cluster.post_job(&request).await?.0, 201);
-    until("some of it came", async || {
+    eventually("some of it came", async || {
         Ok(bed.source()?.bytes_served() > BYTES / 8)
     })
     .await?;

@@ -1,8 +1,9 @@
 //! Masters that stand still say nothing about nodes that do not.
 
-use super::{until, whole};
+use super::whole;
 use anyhow::{Context, Result};
 use mooncake_chaos::{Nemesis, Testbed, TestbedOptions, Who};
+use mooncake_testing::eventually;
 use serde_json::Value;
 use std::{collections::BTreeMap, time::Duration};
 
@@ -57,7 +58,7 @@ async fn says_nothing(bed: &mut Testbed, who: Who, freeze: Duration) -> Result<(
     whole(bed).await?;
     tokio::time::sleep(AFTER).await;
     for i in 0..3 {
-        until("every node is where it was", async || {
+        eventually("every node is where it was", async || {
             Ok(nodes(bed, i).await.is_ok())
         })
         .await?;

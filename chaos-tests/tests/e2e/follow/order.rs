@@ -10,7 +10,7 @@ struct Engines {
 
 impl Engines {
     async fn start(masters: usize, count: usize, limit: &str) -> Result<Self> {
-        let fleet = Fleet::start_with(masters, &[ACCEPTS]).await?;
+        let fleet = Fleet::launch(masters, "", &[ACCEPTS]).await?;
         let first = fleet
             .next_version(BYTES, &format!("--keep=4 --max-reloading={limit}"))
             .await?;

@@ -202,7 +202,7 @@ async fn only_a_teams_own_engines_stop_its_reloads() -> Result<()> {
                 .fleet
                 .background(&format!("follow-{count}"), &Vec::from_iter(line.split(' ')))?,
         );
-        crate::bed::eventually("the engine has failed", async || {
+        mooncake_testing::eventually("the engine has failed", async || {
             let pin = teams.fleet.json("pin get chat").await?;
             Ok(
                 (pin["failed_engines"] == count && pin["reloads_stopped"].is_string() == is_stopped)

@@ -1,12 +1,12 @@
 //! What real buckets do and the S3 server of these tests does not, from a mock.
 
 use super::*;
-use crate::bed::eventually;
 use axum::{
     Router,
     body::HttpBody,
     extract::{Query, State},
 };
+use mooncake_testing::eventually;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, HashMap},
@@ -32,6 +32,8 @@ pub(super) struct Mock {
 
 pub(super) type Shared = Arc<Mutex<Mock>>;
 
+/// Makes the ETags look computed.
+const ETAG_PREFIX: &str = "9e107d9d372bb682";
 const PAGE_OBJECTS: usize = 1000;
 const SLOW_OBJECTS: usize = 100_000;
 /// Makes the slow listing last longer than a minute.
@@ -40,7 +42,7 @@ const SLOW_PAGE: Duration = Duration::from_millis(620);
 fn page(objects: impl Iterator<Item = (String, usize)>, version: u32, next: Option<usize>) -> Response {
     let contents = String::from_iter(objects.map(|(key, size)| {
         format!(
-            "<Contents><Key>{key}</Key><Size>{size}</Size><ETag>\"{version}\"</ETag>\
+            "<Contents><Key>{key}</Key><Size>{size}</Size><ETag>\"{ETAG_PREFIX}{version}\"</ETag>\
              <LastModified>1994-11-06T08:49:37Z</LastModified></Contents>"
         )
     }));
@@ -145,7 +147,7 @@ async fn s3(
             .or_default() += size;
     }
     let headers = [
-        ("etag", format!("\"{}\"", mock.version)),
+        ("etag", format!("\"{ETAG_PREFIX}{}\"", mock.version)),
         ("last-modified", "Sun, 06 Nov 1994 08:49:37 GMT".into()),
         match bucket {
             "gzip" if !is_directory => ("content-encoding", "gzip".into()),

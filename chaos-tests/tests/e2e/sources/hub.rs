@@ -3,9 +3,9 @@
 mod pull_through;
 
 use super::*;
-use crate::bed::eventually;
 use axum::{Json, Router, body::HttpBody, extract::State, response::Redirect};
 use mooncake_proto::digest::Digest;
+use mooncake_testing::eventually;
 use parking_lot::Mutex;
 use std::{
     sync::Arc,

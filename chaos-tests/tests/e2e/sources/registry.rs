@@ -3,10 +3,11 @@
 mod server;
 
 use super::*;
-use crate::bed::{eventually, staged_bytes};
+use crate::bed::staged_bytes;
 use axum::{extract::State, response::Redirect};
 use mooncake_chaos::model::final_folders;
 use mooncake_proto::digest::Digest;
+use mooncake_testing::eventually;
 use server::{Registry, auth};
 use std::{os::unix::fs::PermissionsExt, sync::Arc};
 

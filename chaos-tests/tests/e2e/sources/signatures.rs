@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::{
-    bed::eventually,
     hub::{enable_hubs, engine},
     names::upstream::{REPO, Upstream, respond},
 };
 use mooncake_chaos::{cluster::run_to_end, model::final_folders};
+use mooncake_testing::eventually;
 use std::fs;
 use tempfile::TempDir;
 

@@ -1,13 +1,14 @@
 //! Object stores. Every endpoint and key is explicit, so that no credential lookup leaves loopback.
 
 use super::*;
-use crate::bed::{eventually, staged_bytes};
+use crate::bed::staged_bytes;
 use axum::Router;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_chaos::{
     cluster::{http_client, loopback},
     process::Process,
 };
+use mooncake_testing::eventually;
 
 /// SeaweedFS. Anyone may upload. Reading the bucket `private` takes the key `node`, and `team` the key of that name.
 struct Server {

@@ -6,6 +6,7 @@ use crate::{
     transport::{RDMA, TCP, rdma::Fabric},
 };
 use mooncake_rdma::fake::{self, Card, FakeDevice};
+use mooncake_testing::eventually;
 
 fn with_rdma(device: &FakeDevice) -> Options {
     Options {
@@ -21,15 +22,6 @@ fn blames_the_peer(node: &Node) -> bool {
         .any(|bad| !bad.reason.starts_with("by RDMA"))
 }
 
-async fn until(what: &str, holds: impl AsyncFn() -> bool) {
-    let waited = tokio::time::timeout(PATIENCE, async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    });
-    assert!(waited.await.is_ok(), "{what}");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_is_left_only_for_one_by_rdma() {
     let (m, _, _) = model_of(1);
@@ -41,14 +33,17 @@ async fn a_link_is_left_only_for_one_by_rdma() {
     let link = links.get(&a.peer(true)).await.unwrap();
     assert_eq!(link.transport(), TCP);
     // It is asked again, by another connection; this one stays what it is.
-    until("RDMA is not tried again", async || {
-        a.swarm.inner.server.connections_ever() >= 2
+    eventually("RDMA is tried again", async || {
+        Ok(a.swarm.inner.server.connections_ever() >= 2)
     })
-    .await;
+    .await
+    .unwrap();
     let same = links.get(&a.peer(true)).await.unwrap();
     assert!(Arc::ptr_eq(&link, &same) && !link.is_superseded());
     theirs.plug(true);
-    until("there is no better link", async || link.is_superseded()).await;
+    eventually("there is a better link", async || Ok(link.is_superseded()))
+        .await
+        .unwrap();
     let better = links.get(&a.peer(true)).await.unwrap();
     assert_eq!(better.transport(), RDMA);
     // What went by it goes on until it is left.
@@ -75,7 +70,9 @@ async fn a_link_is_replaced_when_the_search_finds_more_rails() {
     let links = &b.swarm.inner.links;
     let link = links.get(&a.peer(true)).await.unwrap();
     assert_eq!(link.transport(), RDMA);
-    until("there is no better link", async || link.is_superseded()).await;
+    eventually("there is a better link", async || Ok(link.is_superseded()))
+        .await
+        .unwrap();
     assert!(ours.iter().all(|device| device.usage().bytes_read > 0));
     assert_eq!(links.get(&a.peer(true)).await.unwrap().transport(), RDMA);
 }
@@ -145,7 +142,9 @@ async fn a_peer_whose_bytes_are_wrong_over_tcp_too_is_blamed() {
     let (_p, peers) = watch::channel(vec![a.peer(false)]);
     let (_s, seal_rx) = sealed(Some(seal));
     let _fetch = b.fetch(&peers, &seal_rx);
-    until("it is not reported", async || blames_the_peer(&b)).await;
+    eventually("the peer is reported", async || Ok(blames_the_peer(&b)))
+        .await
+        .unwrap();
     assert_eq!(
         b.swarm.received().tcp_bytes.load(Ordering::Relaxed),
         u64::from(BLOCK)

@@ -45,12 +45,14 @@ fn variant(command: &Command) -> (u8, Option<u8>) {
     (bytes[1], (19..=24).contains(&bytes[1]).then(|| bytes[2]))
 }
 
-/// `scripts/test-replay.sh` sets the variable, and replays the file through the last release.
+/// `scripts/test-replay.sh` sets the variables, and replays the file through a release.
 #[test]
 fn histories_apply_every_released_command() {
     let file = std::env::var_os("MOONCAKE_WRITE_HISTORIES");
+    let newest =
+        std::env::var("MOONCAKE_HISTORY_VERSION").map_or(TEAMS_CLUSTER_VERSION, |text| text.parse().unwrap());
     let (mut applied, mut text) = (BTreeSet::new(), String::new());
-    for history in histories(if file.is_some() { 400 } else { 100 }, TEAMS_CLUSTER_VERSION) {
+    for history in histories(if file.is_some() { 400 } else { 100 }, newest) {
         let mut state = State::new();
         writeln!(text, "snapshot {}", hex(&state.encode_snapshot())).unwrap();
         for (index, command) in (1..).zip(&history) {

@@ -3,7 +3,7 @@
 //! Needs root, `mount` and `mkfs.ext4`. Guaranteed: after [`shut_down`] nothing that was not synced before reaches
 //! the image. Not covered: a device that lies about its own cache, torn sectors.
 
-use crate::testbed::command;
+use crate::system::command;
 use anyhow::{Context, Result, ensure};
 use std::{
     fs::{self, File},
@@ -32,7 +32,7 @@ pub fn shut_down(mount: &Path) -> Result<()> {
 }
 
 /// Does nothing to a filesystem that is not frozen.
-pub(crate) fn thaw(mount: &Path) {
+pub fn thaw(mount: &Path) {
     let _ = command("fsfreeze", &["--unfreeze", &mount.to_string_lossy()], "");
 }
 
@@ -55,7 +55,7 @@ fn limit_rate(mount: &Path, bytes_per_s: u64) -> Result<()> {
 }
 
 /// Call it before unmounting: the limits would outlast the mount and slow the device's next user.
-pub(crate) fn unthrottle(mount: &Path) {
+pub fn unthrottle(mount: &Path) {
     let rules = fs::read_to_string(format!("{BLKIO}/blkio.throttle.read_bps_device")).unwrap_or_default();
     if !rules.is_empty()
         && loop_device(mount).is_ok_and(|device| rules.split_whitespace().any(|word| word == device))
@@ -97,12 +97,7 @@ impl Disk {
     }
 
     /// [`Self::create`] with reads and writes each limited to `bytes_per_s`, whether they are buffered or direct.
-    pub(crate) fn create_throttled(
-        dir: &Path,
-        name: &str,
-        size_bytes: u64,
-        bytes_per_s: u64,
-    ) -> Result<Self> {
+    pub fn create_throttled(dir: &Path, name: &str, size_bytes: u64, bytes_per_s: u64) -> Result<Self> {
         ensure!(
             fs::read_to_string("/proc/self/cgroup")?
                 .lines()

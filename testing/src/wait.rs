@@ -1,0 +1,94 @@
+//! Polling for what happens in other processes and threads.
+
+use anyhow::{Result, ensure};
+use std::{
+    fmt::Display,
+    time::{Duration, Instant},
+};
+
+/// Long enough for a busy machine, so that only a hang exceeds it.
+const DEFAULT_LIMIT: Duration = Duration::from_secs(120);
+const INTERVAL: Duration = Duration::from_millis(20);
+
+/// The result of one check: `true` or `Some` ends the wait.
+pub trait Readiness {
+    /// What the wait returns.
+    type Value;
+    /// `None` if the wait goes on.
+    fn ready(self) -> Option<Self::Value>;
+}
+
+impl Readiness for bool {
+    type Value = ();
+    fn ready(self) -> Option<()> {
+        self.then_some(())
+    }
+}
+
+impl<T> Readiness for Option<T> {
+    type Value = T;
+    fn ready(self) -> Self {
+        self
+    }
+}
+
+/// The time limit of a polling loop. Prefer [`eventually`], unless the future must be `Send`, which the compiler cannot
+/// prove of an async closure that borrows.
+pub struct Deadline {
+    began: Instant,
+    limit: Duration,
+}
+
+impl Deadline {
+    /// Starts now.
+    pub fn after(limit: Duration) -> Self {
+        Self {
+            began: Instant::now(),
+            limit,
+        }
+    }
+
+    /// Sleeps until the next check, or fails if the time is up. `what` describes the awaited state.
+    pub async fn pause<D: Display>(&self, what: impl FnOnce() -> D) -> Result<()> {
+        ensure!(
+            self.began.elapsed() < self.limit,
+            "not within {:?}: {}",
+            self.limit,
+            what()
+        );
+        tokio::time::sleep(INTERVAL).await;
+        Ok(())
+    }
+}
+
+/// Repeats `check` until it is ready or fails, for at most two minutes. `what` describes the awaited state.
+pub async fn eventually<R: Readiness>(
+    what: &str,
+    mut check: impl AsyncFnMut() -> Result<R>,
+) -> Result<R::Value> {
+    let deadline = Deadline::after(DEFAULT_LIMIT);
+    loop {
+        if let Some(value) = check().await?.ready() {
+            return Ok(value);
+        }
+        deadline.pause(|| what).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_wait_ends_with_the_value_the_error_or_the_limit() {
+        let mut results = [Ok(None), Ok(Some(7)), Err(anyhow::anyhow!("broken"))].into_iter();
+        let mut next = async || results.next().unwrap_or(Ok(None));
+        assert_eq!(eventually("", &mut next).await.unwrap(), 7);
+        assert_eq!(eventually("", &mut next).await.unwrap_err().to_string(), "broken");
+        let late = Deadline::after(Duration::ZERO)
+            .pause(|| "a leader")
+            .await
+            .unwrap_err();
+        assert_eq!(late.to_string(), "not within 0ns: a leader");
+    }
+}
