@@ -4,13 +4,13 @@
 # Usage: ./test.sh            the tests that need only rustup, on Debian or Ubuntu
 #        ./test.sh ci         the rest of CI: lints, and the tests that need root, other servers or downloads
 #        ./test.sh long       the slow suites
-#        ./test.sh NAME ...   the named steps or tiers; `tests` stands for `core simulation e2e chaos`
+#        ./test.sh NAME ...   the named steps or tiers; `tests` stands for `core simulation testbed e2e chaos`
 set -euo pipefail
 unset CDPATH
 cd "$(dirname "$0")"
 
 default=(fmt core)
-ci=(clippy shellcheck lint crash sabotage simulation tiers e2e chaos quickstart readme rdma)
+ci=(clippy shellcheck lint deny testbed crash sabotage simulation tiers e2e chaos quickstart readme rdma)
 long=(load engines ui monitoring openapi deploy kubernetes portable upgrade replay compat fuzz year)
 is_step() { [[ " ${default[*]} ${ci[*]} ${long[*]} " == *" $1 "* ]]; }
 only=()
@@ -19,7 +19,7 @@ for name in "${@:-default}"; do
     default) only+=("${default[@]}") ;;
     ci) only+=("${ci[@]}") ;;
     long) only+=("${long[@]}") ;;
-    tests) only+=(core simulation e2e chaos) ;;
+    tests) only+=(core simulation testbed e2e chaos) ;;
     *)
         only+=("$name")
         is_step "$name" && continue
@@ -33,12 +33,26 @@ done
 
 scripts/prerequisites.sh "${only[@]}"
 . scripts/env.sh
+unset MOONCAKE_PROGRAMS_ARE_BUILT
 logs=$CARGO_TARGET_DIR/test-logs
 mkdir -p "$logs"
 
 passed=0 failed=0 skipped=0 table=()
 
 is_selected() { [[ " ${only[*]} " == *" $1 "* ]]; }
+
+# count LOG: prints how many tests passed, failed and were skipped. nextest calls other steps' tests skipped, so the step
+# `tiers` finds the ignored ones.
+count() {
+    awk '/^test result: / { p += $4; f += $6; s += $8 }
+        /^ *Summary \[/ { sub(/.*\] /, ""); p += $4; f += $1 - $4 }
+        END { print p + 0, f + 0, s + 0 }' "$1"
+}
+
+list_slowest() {
+    sed -nE 's/^ *(PASS|LEAK) \[ *([0-9.]+)s\]( \([^)]*\))?/\2/p' "$1" | sort -rn |
+        awk 'NR == 1 { print "slowest tests:" } NR <= 10 { printf "%7.1f s  %s\n", $1, $3 }'
+}
 
 # step NAME COMMAND...: runs it, shows it live, counts the test runner's results.
 step() {
@@ -49,8 +63,8 @@ step() {
     printf '\n==== %s: %s\n' "$name" "$*"
     if ! "$@" 2>&1 | tee "$log"; then ok=FAILED; fi
     local p f s
-    read -r p f s < <(sed -n 's/^test result: .* \([0-9]*\) passed; \([0-9]*\) failed; \([0-9]*\) ignored.*/\1 \2 \3/p' "$log" |
-        awk '{p += $1; f += $2; s += $3} END {print p + 0, f + 0, s + 0}')
+    read -r p f s < <(count "$log")
+    list_slowest "$log"
     if [ $((p + f + s)) = 0 ]; then
         # A step that is one check: it passed or failed as a whole.
         if [ $ok = ok ]; then p=1; else f=1; fi
@@ -93,10 +107,10 @@ collect() {
 bin=$CARGO_TARGET_DIR/debug
 optimized=--config=.cargo/optimized.toml
 built() {
-    cargo build --quiet --workspace $optimized --bins --examples && MOONCAKE_BIN=$bin "$@"
+    cargo build --workspace $optimized --bins --examples && MOONCAKE_BIN=$bin MOONCAKE_PROGRAMS_ARE_BUILT=1 "$@"
 }
 
-# What each step passes to `cargo test --workspace`. These features break the product on purpose, so the steps with them
+# What each step passes to its test runner. These features break the product on purpose, so the steps with them
 # come before those that use `built`.
 broken="--features mooncake-client/failpoints,mooncake-master/sabotage,mooncake-chaos/sabotage"
 # These compute for minutes, which is still less than optimising their test programs takes.
@@ -104,51 +118,70 @@ simulations=(placement::tests:: swarm::simulation:: tests::properties:: tests::h
     limits_hold_and_everything_ends_whatever_happens)
 # These end-to-end tests move gigabytes or run hundreds of jobs.
 load_tests=(two_hundred_jobs_at_once an_edit_to_a_model_of_1_gib weights_and_deltas_of_ten_times_the_memory_budget)
-declare -A targets=([core]="-- ${simulations[*]/#/--skip=}" [simulation]="--lib -- ${simulations[*]}"
-    [e2e]="$optimized --test e2e -- ${load_tests[*]/#/--skip=}" [load]="$optimized --test e2e -- ${load_tests[*]}"
+declare -A targets=([core]="--exclude=mooncake-chaos --exclude=mooncake-fuzz --tests -- ${simulations[*]/#/--skip }"
+    [simulation]="--profile=slow --tests -- ${simulations[*]}" [testbed]="--tests -E package(mooncake-chaos)"
+    [e2e]="$optimized --test e2e -- ${load_tests[*]/#/--skip }" [load]="--profile=slow $optimized --test e2e -- ${load_tests[*]}"
     [chaos]="$optimized --test chaos" [crash]="$broken --test store_crash" [sabotage]="$broken --test sabotage")
 
-# cargo_test STEP THREADS: RUST_TEST_THREADS overrides the number of tests that run concurrently.
-cargo_test() {
+# In every step, RUST_TEST_THREADS overrides the number of tests that run concurrently.
+core() {
     # shellcheck disable=SC2086 # a list of arguments
-    RUST_TEST_THREADS=${RUST_TEST_THREADS:-$2} cargo test --workspace --no-fail-fast ${targets[$1]}
+    RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * cores))} cargo test --workspace --no-fail-fast ${targets[core]}
+}
+
+# nextest STEP THREADS: .config/nextest.toml has the time limits.
+nextest() {
+    # shellcheck disable=SC2086
+    cargo nextest run --color=never --workspace --test-threads="${RUST_TEST_THREADS:-$2}" ${targets[$1]}
+}
+
+# The second command selects the examples in the documentation, which nextest cannot run.
+testbed() { nextest testbed "$cores" && cargo test --quiet --workspace -- chaos-tests/src/; }
+
+# Beside --tests, Cargo ignores the tests that are selected by name.
+clippy() {
+    cargo clippy --quiet --workspace --lib --bins --examples --tests -- -D warnings &&
+        cargo clippy --quiet --workspace --test e2e --test chaos -- -D warnings
 }
 
 # One package, because optimizing the others' tests takes longer than compiling its dependencies again.
 year() {
-    cargo test --quiet -p mooncake-master $optimized --config=profile.dev.package.mooncake-{master,state}.opt-level=2 \
+    cargo nextest run --profile=year -p mooncake-master $optimized --config=profile.dev.package.mooncake-{master,state}.opt-level=2 \
         --lib a_fleet_runs_for_a_year "$@"
 }
 
-years() { MOONCAKE_SEED=${MOONCAKE_SEED:-2,3,4} year -- --nocapture && MOONCAKE_YEAR=full year -- --nocapture; }
+years() { MOONCAKE_SEED=${MOONCAKE_SEED:-2,3,4} year && MOONCAKE_YEAR=full year; }
 
 sabotage() {
     # shellcheck disable=SC2086
-    cargo build --quiet --workspace --bins ${targets[sabotage]} && cargo_test sabotage 1
+    cargo build --workspace --bins ${targets[sabotage]} && MOONCAKE_PROGRAMS_ARE_BUILT=1 nextest sabotage 2
 }
 
-load() { cargo_test load 1 && RDMA_TEST_BIN_DIR=$bin rdma/vm/test.sh pool_bound; }
+load() { nextest load 1 && RDMA_TEST_BIN_DIR=$bin rdma/vm/test.sh pool_bound; }
 
 # Tests of clusters mostly wait. The limit is for the disk, which does not grow with the cores.
 cores=$(nproc)
 cores=$((cores < 4 ? cores : 4))
 
 step fmt cargo fmt --check
-step core cargo_test core $((2 * cores))
-step clippy cargo clippy --quiet --workspace --lib --bins --examples --tests --test e2e --test chaos -- -D warnings
+step core core
+step clippy clippy
+step testbed testbed
 # The run reports a failed build.
-! is_selected simulation || cargo test --quiet --workspace --lib --no-run || true
-start simulation when_idle cargo_test simulation "$cores"
-start crash cargo_test crash 1
+! is_selected simulation || cargo test --quiet --workspace --tests --no-run || true
+start simulation when_idle nextest simulation "$cores"
+start crash nextest crash 1
 step shellcheck shellcheck -x scripts/test-{compat,deploy,engines,monitoring,openapi,portable,replay,sources,tiers,ui,upgrade}.sh \
-    scripts/{bench-hub,bench-push,bench-sources,fuzz,lint,prerequisites,release-bin,training-tools}.sh fuzz/instrument.sh \
-    deploy/{build-portable.sh,package.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
+    scripts/{bench-hub,bench-push,bench-sources,build,env,fuzz,lint,prerequisites,release-bin,rocksdb,training-tools}.sh \
+    .cargo/rustc.sh .ci/run fuzz/instrument.sh \
+    deploy/{build-portable.sh,package.sh,quickstart*.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
 step lint scripts/lint.sh
+step deny cargo deny --locked check licenses sources
 step sabotage sabotage
 collect crash
 step tiers scripts/test-tiers.sh "${targets[@]}"
-step e2e built cargo_test e2e $((2 * cores))
-step chaos built cargo_test chaos "$cores"
+step e2e built nextest e2e 8
+step chaos built nextest chaos 4
 step quickstart built scripts/test-quickstart.sh
 step readme built scripts/test-manual.py "$bin"
 collect simulation

@@ -14,7 +14,7 @@ arch=${1:-}
 [[ $# = 1 && $arch =~ ^(x86_64|aarch64)$ ]] || die "the architecture is '$*'. Use x86_64 or aarch64"
 [ "$(uname -m)" = x86_64 ] || die "the cross compilers run on x86_64, and this machine is $(uname -m)"
 command -v micromamba >/dev/null || die "micromamba is not installed. It fetches the compilers"
-scripts/setup.sh >&2
+scripts/setup.sh --no-rocksdb >&2
 . scripts/env.sh
 
 rust=1.95.0 gcc=14 glibc=2.28
@@ -32,10 +32,11 @@ target=${triple//-/_} tools=$toolchain/bin/$arch-conda-linux-gnu
 export CARGO_TARGET_DIR=$CARGO_TARGET_DIR/portable-$arch
 export "CARGO_TARGET_${target^^}_LINKER=$tools-gcc" "CC_$target=$tools-gcc" "CXX_$target=$tools-g++" "AR_$target=$tools-ar"
 export "BINDGEN_EXTRA_CLANG_ARGS_$target=--sysroot=$toolchain/$arch-conda-linux-gnu/sysroot"
-if [[ $arch = aarch64 || -z ${ROCKSDB_LIB_DIR:-} ]]; then
+require_optimized_rocksdb
+if [[ $arch = aarch64 || -n ${ROCKSDB_COMPILE:-} ]]; then
     # RocksDB is compiled into the master. So is the C++ library, since older systems have one that is too old. The linker
     # prefers a shared library, so it gets a directory with only the static one.
-    unset ROCKSDB_LIB_DIR
+    export ROCKSDB_COMPILE=1
     mkdir -p "$toolchain/static/$arch"
     ln -sf "$("$tools-g++" -print-file-name=libstdc++.a)" "$toolchain/static/$arch/"
     export CARGO_ENCODED_RUSTFLAGS=-Lnative=$toolchain/static/$arch

@@ -39,7 +39,7 @@ fi
 if [[ $all && -z $bin${MOONCAKE_COMMIT:-} ]] && ! git diff --quiet HEAD; then
     die "the checkout has uncommitted changes, so the release would name the wrong commit. Commit them, or set MOONCAKE_COMMIT"
 fi
-scripts/setup.sh binutils help2man jq patchelf ${all:+buildah} \
+scripts/setup.sh --no-rocksdb binutils help2man jq patchelf ${all:+buildah} \
     ${cross:+qemu-user "binutils-$cross" libc6-arm64-cross libgcc-s1-arm64-cross} >&2
 . scripts/env.sh
 strip=${cross:+$cross-}strip debian_arch=$(dpkg --print-architecture) run=()
@@ -56,10 +56,7 @@ programs=(mooncake_master mooncake_client mooncakectl mooncake_kubernetes)
 if [[ -z $bin && $portable ]]; then
     bin=$(deploy/build-portable.sh "$arch")
 elif [ -z "$bin" ]; then
-    # Checkouts share the target directory, and cargo would take another one's newer output for this one's.
-    if [ "$all" ]; then
-        cargo metadata --no-deps --format-version 1 | jq -r '"--package=" + .packages[].name' | xargs "$(type -P cargo)" clean --quiet --release
-    fi
+    require_optimized_rocksdb
     cargo build --release --locked --workspace "${programs[@]/#/--bin=}"
     bin=$CARGO_TARGET_DIR/release
 fi
@@ -86,7 +83,7 @@ bundle_library() {
     local library=$1 prefix record licenses texts copy=$tree/lib/mooncake/${1##*/}
     prefix=$(realpath "$(dirname "$library")/..")
     record=$(grep -lsF "\"lib/${library##*/}\"" "$prefix"/conda-meta/*.json) ||
-        die "cannot bundle $library: its licence is unknown. Build with scripts/env.sh or ROCKSDB_COMPILE=1"
+        die "cannot bundle $library: its licence is unknown. Build with conda-forge's RocksDB, or with ROCKSDB_COMPILE=1"
     install -D -m 0644 "$library" "$copy"
     strip --strip-debug "$copy"
     patchelf --set-rpath "\$ORIGIN" "$copy"

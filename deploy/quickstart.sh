@@ -163,7 +163,8 @@ trap 'ended_by 143' TERM
 
 if [ -z "$bin" ]; then
     # In the foreground: sudo may ask for a password.
-    scripts/setup.sh 9>&-
+    scripts/setup.sh --no-rocksdb 9>&-
+    watched scripts/rocksdb.sh || die "cannot install RocksDB, see above"
     . scripts/env.sh
     watched scripts/build.sh || die "the build failed, see above"
     bin=$(realpath -s -- "$CARGO_TARGET_DIR/debug")

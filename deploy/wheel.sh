@@ -7,7 +7,7 @@ umask 022
 ctl=$(realpath -e "${1:?usage: $0 MOONCAKECTL OUTPUT_DIR [LICENSES_DIR]}") out=$(realpath -m "${2:?an output directory}")
 licenses=${3:+$(realpath -e "$3")}
 cd "$(dirname "$0")/.."
-scripts/setup.sh binutils patchelf python3-wheel >&2
+scripts/setup.sh --no-rocksdb binutils patchelf python3-wheel >&2
 
 version=${MOONCAKE_VERSION:-$("$ctl" --version | sed 's/.* //; s/+.*//')}
 arch=$(uname -m)

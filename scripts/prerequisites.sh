@@ -38,3 +38,24 @@ scripts/setup.sh "${packages[@]}"
 
 ! selected fmt >/dev/null || cargo fmt --version &>/dev/null || rustup component add rustfmt
 ! selected clippy >/dev/null || cargo clippy --version &>/dev/null || rustup component add clippy
+
+. scripts/env.sh
+
+# cargo_tool NAME VERSION STEP...: installs `cargo NAME` unless it is at least that new.
+cargo_tool() {
+    local installed prefix=$mooncake_cache/cargo-$1
+    selected "${@:3}" >/dev/null || return 0
+    installed=$(cargo "$1" --version 2>/dev/null | awk 'NR == 1 { print $2 }') || true
+    ! printf '%s\n' "$2" "$installed" | sort --version-sort --check=quiet || return 0
+    echo "test.sh: installing cargo-$1 $2"
+    rm -rf "$prefix"
+    if command -v micromamba >/dev/null; then
+        micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "cargo-$1=$2"
+    else
+        cargo install --locked --debug --root "$prefix" "cargo-$1@$2"
+    fi
+    mkdir -p "$mooncake_cache/bin"
+    ln -sf "$prefix/bin/cargo-$1" "$mooncake_cache/bin"
+}
+cargo_tool nextest 0.9.132 crash sabotage simulation testbed tiers e2e chaos load year
+cargo_tool deny 0.19.0 deny

@@ -14,9 +14,10 @@ git -C "$repo" cat-file -e "$release^{commit}" || {
 }
 # shellcheck source=scripts/env.sh
 . "$repo/scripts/env.sh"
+export_rocksdb
 tree=$mooncake_cache/release-$release
 mkdir -p "$tree"
 git -C "$repo" archive "$release" | tar -x -C "$tree"
 cd "$tree"
-cargo build --locked --workspace --target-dir target --bin mooncake_master --bin mooncake_client --bin mooncakectl >&2
+RUSTC_WORKSPACE_WRAPPER=$repo/.cargo/rustc.sh cargo build --locked --workspace --target-dir target --bin mooncake_master --bin mooncake_client --bin mooncakectl >&2
 echo "$tree/target/debug"

@@ -1,8 +1,12 @@
 #!/usr/bin/env bash
 # Makes a Debian or Ubuntu machine ready to build: installs what is missing, says so, and checks the Rust
-# toolchain. Does nothing where nothing is missing. Usage: scripts/setup.sh [extra Debian package ...]
+# toolchain. Does nothing where nothing is missing.
+# Usage: scripts/setup.sh [--no-rocksdb] [extra Debian package ...]
 set -euo pipefail
 cd "$(dirname "$0")/.."
+
+skips_rocksdb=
+[ "${1:-}" != --no-rocksdb ] || { skips_rocksdb=1 && shift; }
 
 want=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 if ! command -v cargo >/dev/null; then
@@ -20,10 +24,10 @@ if ! command -v apt-get >/dev/null; then
     exit 1
 fi
 
-# libclang-dev: RocksDB's bindings are generated with it; g++: RocksDB; ccache: rebuilds of it become cheap;
+# libclang-dev: RocksDB's bindings are generated with it; g++: RocksDB;
 # curl, procps and util-linux: the scripts wait for probes, find processes and start them.
 packages=()
-for package in libclang-dev g++ ccache ca-certificates curl procps util-linux "$@"; do
+for package in libclang-dev g++ ca-certificates curl procps util-linux "$@"; do
     dpkg-query -W -f='${Status}' "$package" 2>/dev/null | grep -q 'ok installed' || packages+=("$package")
 done
 if [ ${#packages[@]} -gt 0 ]; then
@@ -56,12 +60,4 @@ if [ ${#packages[@]} -gt 0 ]; then
     done
 fi
 
-# Optional: without micromamba or conda-forge, cargo compiles RocksDB from source.
-. scripts/env.sh
-if [ -z "${ROCKSDB_COMPILE:-}${ROCKSDB_LIB_DIR:-}" ] && command -v micromamba >/dev/null; then
-    echo "setup: installing RocksDB $rocksdb_version from conda-forge"
-    if ! micromamba create --quiet --yes --prefix "$rocksdb_prefix" --channel conda-forge "rocksdb=$rocksdb_version"; then
-        rm -rf "$rocksdb_prefix"
-        echo "setup: no prebuilt RocksDB is available; it will be compiled from source" >&2
-    fi
-fi
+[ "$skips_rocksdb" ] || scripts/rocksdb.sh

@@ -5,7 +5,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
-releases=(493085f 200ef75 fd15eed)
+export_rocksdb
+releases=(493085f 200ef75 fd15eed 63c6374)
 checker_version=0.51.0
 checker=$mooncake_cache/cargo-semver-checks-$checker_version
 work=$CARGO_TARGET_DIR/compat
@@ -46,8 +47,8 @@ baseline=$work/api-${releases[-1]}-$(rustc --version | cat - scripts/test-compat
 if [ ! -e "$baseline/mooncake_proto.json" ]; then
     git archive "${releases[-1]}" | unpack release
     # The checker cannot follow a re-export from another crate, and these items are now such.
-    sed -i 's/^pub mod authority;/#[doc(hidden)] &/' "$work/release/ctl/src/lib.rs"
-    sed -i 's/^pub fn bytes(/#[doc(hidden)] &/' "$work/release/ctl/src/output.rs"
+    sed -Ei 's/^pub (mod (disk|source);|use (disk|source)::|fn (command|exit_code|journaled_blocks|staging_folders)\()/#[doc(hidden)] &/' \
+        "$work"/release/chaos-tests/src/{lib,model,report,testbed/namespace}.rs
     describe "$work/release" "$baseline"
 fi
 describe . "$work/api"

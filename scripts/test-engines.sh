@@ -31,7 +31,7 @@ js=chaos-tests/js
 [ $js/node_modules -nt $js/package-lock.json ] || npm ci --prefix $js --no-audit --no-fund
 crate=(--manifest-path chaos-tests/engines/hf-hub/Cargo.toml)
 cargo fmt "${crate[@]}" --check
-CARGO_TARGET_DIR=$programs/target command cargo build --quiet --locked "${crate[@]}"
+CARGO_TARGET_DIR=$programs/target cargo build --quiet --locked "${crate[@]}"
 
 [[ " ${*:2} " == *" training "* ]] || "$programs/current/bin/python" -B chaos-tests/engines/run.py "$programs" "${@:2}"
 if [[ $# = 1 || " ${*:2} " == *" training "* ]]; then

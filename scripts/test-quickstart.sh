@@ -273,6 +273,7 @@ interrupted_build() {
     # A copy without the set-up, which takes time and may need the network or the real cargo.
     cp --parents deploy/quickstart.sh scripts/{env,build}.sh "$tmp/checkout"
     ln -s /bin/true "$tmp/checkout/scripts/setup.sh"
+    ln -s /bin/true "$tmp/checkout/scripts/rocksdb.sh"
     printf '#!/bin/bash\ntail -f "%s/forever" &\necho started\nwait\n' "$tmp" >"$bin/cargo"
     chmod +x "$bin/cargo"
     building() { [ "$(leftovers | grep -cE 'bin/cargo build|tail -f')" -ge 2 ]; }

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks that each test function in the sources runs in exactly one step of test.sh.
-# Usage: scripts/test-tiers.sh ARGUMENTS...    (for each step, what it passes to `cargo test --workspace`)
+# Usage: scripts/test-tiers.sh ARGUMENTS...    (for each step, what it passes to `cargo nextest run --workspace`)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -8,10 +8,9 @@ written=$(find . -name target -prune -o -name node_modules -prune -o -name '*.rs
     /^ *#\[(tokio::)?test[](]/ { is_test = 1 }
     is_test && !/^ *\/\// && match($0, /fn [A-Za-z0-9_]+/) { print substr($0, RSTART + 3, RLENGTH - 3); is_test = 0 }' {} + | sort)
 listed=$(for arguments; do
-    [[ " $arguments" == *" -- "* ]] || arguments+=" --"
     # shellcheck disable=SC2086 # a list of arguments
-    cargo test --quiet --workspace $arguments --list || exit
-done | sed -nE 's/^([a-z0-9_]+::)*([A-Za-z0-9_]+): test$/\2/p' | sort)
+    cargo nextest list --cargo-quiet --message-format oneline --workspace $arguments || exit
+done | sed -nE 's/.*[ :]//p' | sort)
 
 diff --unchanged-line-format= --old-line-format='runs in no step: %L' --new-line-format='runs more often than it is written: %L' \
     <(echo "$written") <(echo "$listed")

@@ -1,55 +1,40 @@
-//! Checkouts share a target directory through `scripts/env.sh`.
+//! Checkouts may share a target directory.
 
 use std::{fs, process::Command};
 
 #[test]
-fn a_checkout_runs_its_own_build_and_reuses_an_identical_one() {
+fn a_checkout_never_runs_the_build_of_another() {
     let root = tempfile::tempdir().unwrap();
-    let output_of = |name: &'static str| name.trim_end_matches("-clone");
-    for name in ["first", "second", "first-clone"] {
+    for name in ["first", "second"] {
         let checkout = root.path().join(name);
         fs::create_dir_all(checkout.join("src")).unwrap();
-        fs::create_dir(checkout.join("scripts")).unwrap();
-        let main = format!("fn main() {{ print!({:?}) }}", output_of(name));
-        for (path, text) in [
-            ("scripts/env.sh", include_str!("../../scripts/env.sh")),
-            (
-                "Cargo.toml",
-                "[package]\nname = 'demo'\nedition = '2021'\n[workspace]",
-            ),
-            ("src/main.rs", &main),
-        ] {
-            fs::write(checkout.join(path), text).unwrap();
-        }
+        fs::create_dir(checkout.join(".cargo")).unwrap();
+        // Not `fs::copy`: a process that another test forks meanwhile would keep the script open for writing.
+        let mut copy = Command::new("cp");
+        copy.args(["../.cargo/config.toml", "../.cargo/rustc.sh"]);
+        assert!(copy.arg(checkout.join(".cargo")).status().unwrap().success());
+        let manifest = "[package]\nname = 'demo'\nedition = '2021'\n[workspace]";
+        fs::write(checkout.join("Cargo.toml"), manifest).unwrap();
+        fs::write(
+            checkout.join("src/main.rs"),
+            format!("fn main() {{ print!({name:?}) }}"),
+        )
+        .unwrap();
     }
-    let run = |name: &str, script: &str| {
-        Command::new("bash")
-            .args(["-ec", script])
-            .current_dir(root.path().join(name))
-            .env("CARGO_TARGET_DIR", root.path().join("target"))
-            .output()
-            .unwrap()
-    };
     for (name, is_rebuilt) in [
         ("first", true),
         ("second", true),
+        ("first", false),
         ("second", false),
-        ("first", true),
-        ("first-clone", false),
-        ("second", true),
-        ("first-clone", true),
     ] {
-        let output = run(name, ". scripts/env.sh; cargo run --offline --color never");
+        let output = Command::new("cargo")
+            .args(["run", "--offline", "--color=never"])
+            .current_dir(root.path().join(name))
+            .env("CARGO_TARGET_DIR", root.path().join("target"))
+            .output()
+            .unwrap();
         let log = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(String::from_utf8_lossy(&output.stdout), output_of(name), "{log}");
+        assert_eq!(String::from_utf8_lossy(&output.stdout), name, "{log}");
         assert_eq!(log.contains("Compiling"), is_rebuilt, "{name}: {log}");
     }
-
-    // A shell that outlives another checkout's build, and then an older tree that replaces this one.
-    let script = ". scripts/env.sh; (cd ../second; . scripts/env.sh; cargo build); cargo run
-        cd ..; touch -d @1 second/src/main.rs; rm -r first; mv second first; cd first; . scripts/env.sh; cargo run";
-    assert_eq!(
-        String::from_utf8_lossy(&run("first", script).stdout),
-        "firstsecond"
-    );
 }

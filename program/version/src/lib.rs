@@ -33,10 +33,8 @@ fn commit(inputs: &mut String) -> Option<String> {
 /// The release and its commit, such as `0.4.0+1a2b3c4`. `MOONCAKE_COMMIT` names the commit where git cannot.
 #[proc_macro]
 pub fn build_version(_: TokenStream) -> TokenStream {
-    // Cargo watches the variables and files that the expansion reads. scripts/env.sh sets the second variable.
-    let mut inputs = ["MOONCAKE_COMMIT", "MOONCAKE_CHECKOUT"]
-        .map(|name| format!("const _: Option<&str> = option_env!({name:?});"))
-        .concat();
+    // Cargo watches the variables and files that the expansion reads.
+    let mut inputs = String::from(r#"const _: Option<&str> = option_env!("MOONCAKE_COMMIT");"#);
     let named = env::var("MOONCAKE_COMMIT").ok().filter(|text| !text.is_empty());
     let commit = named.or_else(|| commit(&mut inputs));
     let version = format!(
