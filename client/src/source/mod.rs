@@ -46,6 +46,7 @@ mod local;
 mod oci;
 mod provenance;
 pub(crate) mod push;
+mod samples;
 pub(crate) mod share;
 mod signed;
 #[cfg(test)]
@@ -268,6 +269,9 @@ is_pinned_object: matches!(&location, Location::Url(url) if etag::pins_object(&f
     }
     local::look(context, local_files).await?;
     context.forget_held(unusable).await?;
+    context
+        .forget_held(samples::stale_blocks(context, &files).await?)
+        .await?;
     for file in &mut files {
         file.carried_over = file.blocks.clone().any(|b| context.artifact.has(b));
     }

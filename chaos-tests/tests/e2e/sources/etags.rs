@@ -86,6 +86,11 @@ async fn a_new_revision_gets_new_bytes_despite_a_constant_etag() -> Result<()> {
             true,
         ),
         ("digest", vec![("a.dat", SIZE, MD5), ("b.dat", 2, MD5)], true),
+        (
+            "by-path",
+            vec![("a.dat", SIZE, MD5), ("b.dat", 2, OTHER_MD5)],
+            false,
+        ),
         ("single", vec![("a.dat", SIZE, MD5)], false),
         (
             "marker",

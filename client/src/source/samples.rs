@@ -1,0 +1,98 @@
+//! Compares files that only an ETag vouches for with samples from their source.
+//!
+//! An ETag that is derived from the path, or is a random constant, looks like a real one. It stays the same when the
+//! object is overwritten, so the file that was taken from an earlier version would be stale.
+
+use super::{
+    backend::{self, Lister},
+    context::{Context, SourceFile},
+};
+use crate::task::TaskFailure;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use mooncake_proto::api::ModelSpec;
+use std::{collections::BTreeSet, ops::Range};
+
+const SAMPLES_PER_FILE: u64 = 8;
+const SAMPLE_BYTES: u32 = 4096;
+const CONCURRENT_FILES: usize = 32;
+
+/// The blocks to discard. If one sample differs, the store's ETags prove nothing, so they include the other files.
+pub(super) async fn stale_blocks(context: &Context, files: &[SourceFile]) -> Result<Vec<u32>, TaskFailure> {
+    let held = |file: &SourceFile| file.blocks.clone().filter(|block| context.artifact.has(*block));
+    let is_unverified = |file: &&SourceFile| file.is_pinned_object && !context.can_verify(file);
+    let files = Vec::from_iter(
+        files
+            .iter()
+            .filter(is_unverified)
+            .filter(|file| held(file).next().is_some()),
+    );
+    // An extra seed compares its copy with the seal.
+    let Some(first) = files.first().filter(|_| context.share.is_none()) else {
+        return Ok(Vec::new());
+    };
+    let (subject, name) = (SourceFile::clone(first), ModelSpec::default());
+    let lister = Lister::new(subject, &name, &context.allow, &context.config, &context.shared)?;
+    let compare = |index: usize| matches_source(context, &lister, files[index]);
+    let results = stream::iter(0..files.len())
+        .map(compare)
+        .buffer_unordered(CONCURRENT_FILES);
+    if results.try_all(std::future::ready).await? {
+        return Ok(Vec::new());
+    }
+    tracing::warn!(model = %context.artifact.model(), "an object has changed but kept its ETag; downloading all files");
+    Ok(files.into_iter().flat_map(held).collect())
+}
+
+async fn matches_source(
+    context: &Context,
+    lister: &Lister<'_>,
+    file: &SourceFile,
+) -> Result<bool, TaskFailure> {
+    context.allow.check(&file.path, &file.location)?;
+    let source = backend::open(&file.location)?;
+    for block in spread(file.blocks.clone()) {
+        if !context.artifact.has(block) {
+            continue;
+        }
+        // A block's end, because a file's start is a header that training does not change.
+        let range = context
+            .artifact
+            .blocks()
+            .locate(block)
+            .expect("a block of this artifact");
+        let (end, len) = (range.offset + u64::from(range.len), range.len.min(SAMPLE_BYTES));
+        let slot = context.connections.take().await;
+        let sample = source.read(lister, file, end - u64::from(len)..end).await?;
+        drop(slot);
+        context.counters.add_checked(len.into());
+        let artifact = context.artifact.clone();
+        let compare = move || {
+            let staged = artifact.read_block(block);
+            Ok(sample.len() == len as usize && staged.is_ok_and(|staged| staged.ends_with(&sample)))
+        };
+        if !context.on_disk(compare).await? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Evenly spaced blocks of a file that is not empty, including the first and the last.
+fn spread(blocks: Range<u32>) -> BTreeSet<u32> {
+    let last = blocks.len() as u64 - 1;
+    (0..SAMPLES_PER_FILE)
+        .map(|n| blocks.start + (last * n / (SAMPLES_PER_FILE - 1)) as u32)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_span_the_file_and_do_not_repeat() {
+        assert_eq!(spread(5..6), [5].into());
+        assert_eq!(spread(5..8), [5, 6, 7].into());
+        assert_eq!(spread(0..71), [0, 10, 20, 30, 40, 50, 60, 70].into());
+    }
+}
