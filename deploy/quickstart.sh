@@ -216,8 +216,8 @@ list() { (cd -- "$1" && find -L . \( -name .git -o -path "*/.cache/huggingface" 
 diff --text <(list "$1" | tr "\0" "\n") <(list "$2" | tr "\0" "\n") >&2
 list "$1" | while IFS= read -r -d "" file; do cmp -- "$1/$file" "$2/$file" >&2; done'
 
-# Prints the staged folders of the job status on standard input.
-staged_paths() { sed -n 's/.*"local_path": *"\(.*\)",\{0,1\}$/\1/p'; }
+# Prints the staged folders of the job status on standard input, with quotes and backslashes unescaped.
+staged_paths() { sed -n 's/.*"local_path": *"\(.*\)",\{0,1\}$/\1/p' | sed 's/\\\(["\\]\)/\1/g'; }
 
 if [ $demo = 1 ]; then
     if [ -z "$model" ] && [ ! -d "$sample" ]; then
