@@ -121,7 +121,7 @@ async fn a_placeholder_does_not_hide_a_change_during_the_download() -> Result<()
         gateway.lock().objects = vec![("a.dat", 40 << 20, etag), ("b.dat", 2, etag)];
         let mut body = request(source);
         (body["seeds"], body["max_attempts"]) = (3.into(), 1.into());
-        fails(&mut cluster, &body, "its Last-Modified was").await?;
+        fails(&mut cluster, &body, "Last-Modified differs").await?;
     }
     Ok(())
 }

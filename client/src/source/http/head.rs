@@ -145,8 +145,16 @@ impl Version {
         tag.filter(|tag| tag.starts_with("W/")).unwrap_or_default().into()
     }
 
-    pub(super) fn without_etag(self) -> Self {
-        Self { etag: None, ..self }
+    /// The same version with a weak ETag, which can show a change but cannot rule one out.
+    pub(super) fn weakened(self) -> Self {
+        let weaken = |tag: HeaderValue| {
+            let opaque = tag.as_bytes().strip_prefix(b"W/").unwrap_or(tag.as_bytes());
+            HeaderValue::from_bytes(&[b"W/", opaque].concat()).ok()
+        };
+        Self {
+            etag: self.etag.and_then(weaken),
+            ..self
+        }
     }
 
     /// The precondition for further requests. Weak tags never match `If-Match`.

@@ -564,7 +564,7 @@ impl Transfer<'_> {
                 .is_none_or(|(_, validator)| validator.is_none())
     }
 
-    /// The version of a response. An ETag that may be a constant is left out, so that the modification time decides.
+    /// The version of a response. An ETag that may be a constant counts as weak, so that the modification time decides.
     fn version_of(&self, response: &Response) -> Version {
         let version = Version::of(response.headers());
         let is_listed_object =
@@ -576,7 +576,7 @@ impl Transfer<'_> {
                 .is_some_and(|tag| etag::is_placeholder(&tag)),
         };
         if may_be_constant {
-            version.without_etag()
+            version.weakened()
         } else {
             version
         }
