@@ -190,7 +190,7 @@ async fn check_pushes_and_quotas(fleet: &mut Fleet) -> Result<()> {
 async fn check_steps_and_reload_limit(fleet: &mut Fleet) -> Result<()> {
     check_pushes_and_quotas(fleet).await?;
     let pin = fleet.cluster.get("/api/v1/pins/trained").await?.to_string();
-    for field in [r#""step":1"#, r#""step":2"#, r#""max_reloading":1"#] {
+    for field in [r#""step":1"#, r#""step":2"#, r#""max_reloading":"1""#] {
         assert!(pin.contains(field), "no {field} in {pin}");
     }
     Ok(())

@@ -120,7 +120,7 @@ async fn a_placeholder_does_not_hide_a_change_during_the_download() -> Result<()
     for (source, etag) in [("s3://bucket/m/", ZEROS), ("s3://bucket/m/", MD5), (&web, ZEROS)] {
         gateway.lock().objects = vec![("a.dat", 40 << 20, etag), ("b.dat", 2, etag)];
         let mut body = request(source);
-        (body["seeds"], body["max_attempts"]) = (3.into(), 1.into());
+        (body["seeds"], body["policy"]) = (3.into(), json!({"max_attempts": 1}));
         fails(&mut cluster, &body, "Last-Modified differs").await?;
     }
     Ok(())
