@@ -154,7 +154,7 @@ years() { MOONCAKE_SEED=${MOONCAKE_SEED:-2,3,4} year && MOONCAKE_YEAR=full year;
 
 sabotage() {
     # shellcheck disable=SC2086
-    cargo build --workspace --bins ${targets[sabotage]} && MOONCAKE_PROGRAMS_ARE_BUILT=1 nextest sabotage 2
+    cargo build --workspace --bins ${targets[sabotage]} && MOONCAKE_PROGRAMS_ARE_BUILT=1 nextest sabotage 1
 }
 
 load() { nextest load 1 && RDMA_TEST_BIN_DIR=$bin rdma/vm/test.sh pool_bound; }
@@ -180,8 +180,8 @@ step deny cargo deny --locked check licenses sources
 step sabotage sabotage
 collect crash
 step tiers scripts/test-tiers.sh "${targets[@]}"
-step e2e built nextest e2e 8
-step chaos built nextest chaos 4
+step e2e built nextest e2e $((2 * cores))
+step chaos built nextest chaos "$cores"
 step quickstart built scripts/test-quickstart.sh
 step readme built scripts/test-manual.py "$bin"
 collect simulation
