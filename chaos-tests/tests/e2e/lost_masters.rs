@@ -87,7 +87,7 @@ async fn a_follower_whose_disk_was_rolled_back_stops_and_is_named() -> Result<()
 
 #[tokio::test]
 async fn links_outlive_all_masters_and_repair_and_deletion_work_afterwards() -> Result<()> {
-    let mut fleet = Fleet::start(&["", "", ""]).await?;
+    let mut fleet = Fleet::launch(1, crate::fleet::SHORT_GRACE, &["", "", ""]).await?;
     let all = [0, 1, 2];
     let pinned = fleet.pin("create --all", "m@1", &all).await?;
     // By a plain bootstrap, then twice by the runbook, which also raises the recovery epoch.
