@@ -15,12 +15,13 @@
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use mooncake_tls::Stream;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::set_socket_send_buffer_size;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 
 /// So much later than on an empty way, for whatever is behind us: a small part of an election time-out. Above what a
 /// receiver may hold an acknowledgement back (40 ms), which looks like a queue and is none.
@@ -51,6 +52,26 @@ impl Considerate {
             buffer_bytes: START_BYTES,
             changed: Instant::now(),
         })
+    }
+
+    /// Waits until the send buffer has space. A write alone would not: the kernel checks the buffer only when it starts a
+    /// packet, and then fills that with up to 64 KiB.
+    fn poll_free_space(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let socket = self.inner.socket();
+        let check = || match poll(
+            &mut [PollFd::new(socket, PollFlags::OUT)],
+            Some(&Timespec::default()),
+        ) {
+            Ok(0) => Err(io::ErrorKind::WouldBlock.into()),
+            // The write reports any error.
+            _ => Ok(()),
+        };
+        loop {
+            ready!(socket.poll_write_ready(cx))?;
+            if socket.try_io(Interest::WRITABLE, check).is_ok() {
+                return Poll::Ready(Ok(()));
+            }
+        }
     }
 
     /// Fits the buffer to the way, at most once per round trip.
@@ -138,7 +159,9 @@ impl AsyncRead for Considerate {
 impl AsyncWrite for Considerate {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.adapt();
-        Pin::new(&mut self.inner).poll_write(cx, buf)
+        ready!(self.poll_free_space(cx))?;
+        let len = buf.len().min(self.buffer_bytes);
+        Pin::new(&mut self.inner).poll_write(cx, &buf[..len])
     }
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.inner).poll_flush(cx)
@@ -190,6 +213,23 @@ mod tests {
             START_BYTES,
             "a delayed acknowledgement"
         );
+    }
+
+    #[tokio::test]
+    async fn large_writes_do_not_overfill_the_send_buffer() -> io::Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let socket = tokio::net::TcpStream::connect(listener.local_addr()?).await?;
+        let (receiver, _) = listener.accept().await?;
+        let (mut sender, bytes) = (Considerate::new(socket.into())?, vec![0; 1 << 20]);
+        // Keeps the buffer at its first size.
+        sender.changed += Duration::from_secs(3600);
+        let mut written = 0;
+        while let Ok(len) = tokio::time::timeout(Duration::from_millis(200), sender.write(&bytes)).await {
+            written += len?;
+        }
+        let queued = written - rustix::io::ioctl_fionread(&receiver)? as usize;
+        assert!(queued < 3 * START_BYTES, "{queued} of {written} bytes");
+        Ok(())
     }
 
     #[tokio::test]
