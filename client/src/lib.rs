@@ -9,7 +9,6 @@ mod checksum;
 mod compat;
 pub mod config;
 mod engines;
-mod etag;
 pub mod executor;
 #[doc(hidden)]
 pub mod fuzzing;

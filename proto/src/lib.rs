@@ -20,6 +20,8 @@ pub mod codec;
 pub mod digest;
 #[cfg(feature = "net")]
 pub mod dns;
+#[doc(hidden)]
+pub mod etag;
 pub mod failure;
 #[cfg(feature = "net")]
 pub mod hello;

@@ -7,13 +7,12 @@ use super::{
     run::{Task, undecodable},
 };
 use crate::{
-    etag,
     store::Artifact,
     task::{TaskFailure, blocking},
     transport::PeerAddress,
 };
 use bytes::Bytes;
-use mooncake_proto::{manifest::Sources, pb::session as pb};
+use mooncake_proto::{etag, manifest::Sources, pb::session as pb};
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
@@ -60,9 +59,9 @@ impl Task {
     pub(super) async fn collect_shares(&self, artifact: &Arc<Artifact>, share: Share, sources: &Sources) {
         let constants = etag::constants(etag::versions(&artifact.manifest().files));
         let files = artifact.manifest().files.iter().zip(&sources.0).enumerate();
-        let files = Vec::from_iter(files.filter(|(_, (file, source))| {
-            file.checksum.is_digest() || etag::pins_object(&file.checksum, source, &constants)
-        }));
+        let files = Vec::from_iter(
+            files.filter(|(_, (file, source))| etag::can_share(&file.checksum, source, &constants)),
+        );
         let blocks = |index: usize| artifact.blocks().of_file(index);
         // These files have no checksum to verify. Only blocks that the seeds deliver now are trusted as the source's.
         let objects = files.iter().filter(|(_, (file, _))| !file.checksum.is_digest());

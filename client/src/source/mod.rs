@@ -66,7 +66,6 @@ pub(crate) use {
 };
 
 use crate::{
-    etag,
     store::{Artifact, ArtifactState},
     task::{TaskFailure, TransferCounters, quiet},
 };
@@ -74,6 +73,7 @@ use context::{Context, SourceFile, disk_failure};
 use futures_util::FutureExt;
 use mooncake_proto::{
     digest::Digest,
+    etag,
     failure::Code,
     manifest::{Checksum, SIGNATURE_FILE, Seal, Sources},
 };
@@ -233,11 +233,15 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
         })?;
         let location = hub::recognize(location, &context.allow, false);
         let blocks = context.artifact.blocks().of_file(index);
+        let is_pinned_object = match &location {
+            Location::Url(url) => etag::pins_object(&file.checksum, url.as_str(), &constants),
+            Location::Path(_) => false,
+        };
         files.push(SourceFile {
             path: file.path.clone(),
             size_bytes: file.size_bytes,
             checksum: file.checksum.clone(),
-is_pinned_object: matches!(&location, Location::Url(url) if etag::pins_object(&file.checksum, url.as_str(), &constants)),
+            is_pinned_object,
             location,
             blocks,
             carried_over: false,

@@ -4,19 +4,21 @@
 //! object is overwritten, so the file that was taken from an earlier version would be stale.
 
 use super::{
-    backend::{self, Lister},
+    Location,
+    bucket::{Modified, Object},
     context::{Context, SourceFile},
+    http::{Retry, Trouble, read_all},
 };
 use crate::task::TaskFailure;
+use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use mooncake_proto::api::ModelSpec;
-use std::{collections::BTreeSet, ops::Range};
+use std::{collections::BTreeSet, ops::Range, time::SystemTime};
 
 const SAMPLES_PER_FILE: u64 = 8;
 const SAMPLE_BYTES: u32 = 4096;
 const CONCURRENT_FILES: usize = 32;
 
-/// The blocks to discard. If one sample differs, the store's ETags prove nothing, so they include the other files.
+/// The blocks to discard. If one file may be stale, the store's ETags prove nothing, so they include the other files.
 pub(super) async fn stale_blocks(context: &Context, files: &[SourceFile]) -> Result<Vec<u32>, TaskFailure> {
     let held = |file: &SourceFile| file.blocks.clone().filter(|block| context.artifact.has(*block));
     let is_unverified = |file: &&SourceFile| file.is_pinned_object && !context.can_verify(file);
@@ -27,29 +29,26 @@ pub(super) async fn stale_blocks(context: &Context, files: &[SourceFile]) -> Res
             .filter(|file| held(file).next().is_some()),
     );
     // An extra seed compares its copy with the seal.
-    let Some(first) = files.first().filter(|_| context.share.is_none()) else {
+    if context.share.is_some() {
         return Ok(Vec::new());
-    };
-    let (subject, name) = (SourceFile::clone(first), ModelSpec::default());
-    let lister = Lister::new(subject, &name, &context.allow, &context.config, &context.shared)?;
-    let compare = |index: usize| matches_source(context, &lister, files[index]);
+    }
+    let compare = |index: usize| matches_source(context, files[index]);
     let results = stream::iter(0..files.len())
         .map(compare)
         .buffer_unordered(CONCURRENT_FILES);
     if results.try_all(std::future::ready).await? {
         return Ok(Vec::new());
     }
-    tracing::warn!(model = %context.artifact.model(), "an object has changed but kept its ETag; downloading all files");
+    tracing::warn!(model = %context.artifact.model(), "an object was overwritten but kept its ETag; downloading all files");
     Ok(files.into_iter().flat_map(held).collect())
 }
 
-async fn matches_source(
-    context: &Context,
-    lister: &Lister<'_>,
-    file: &SourceFile,
-) -> Result<bool, TaskFailure> {
+async fn matches_source(context: &Context, file: &SourceFile) -> Result<bool, TaskFailure> {
     context.allow.check(&file.path, &file.location)?;
-    let source = backend::open(&file.location)?;
+    let Location::Url(url) = &file.location else {
+        return Ok(false);
+    };
+    let object = Object::parse(url)?;
     for block in spread(file.blocks.clone()) {
         if !context.artifact.has(block) {
             continue;
@@ -61,9 +60,14 @@ async fn matches_source(
             .locate(block)
             .expect("a block of this artifact");
         let (end, len) = (range.offset + u64::from(range.len), range.len.min(SAMPLE_BYTES));
-        let slot = context.connections.take().await;
-        let sample = source.read(lister, file, end - u64::from(len)..end).await?;
-        drop(slot);
+        let (sample, modified) = read(context, &object, file, end - u64::from(len)..end).await?;
+        if context
+            .artifact
+            .current_as_of(range.file)
+            .is_some_and(|copied| modified > Some(copied))
+        {
+            return Ok(false);
+        }
         context.counters.add_checked(len.into());
         let artifact = context.artifact.clone();
         let compare = move || {
@@ -75,6 +79,33 @@ async fn matches_source(
         }
     }
     Ok(true)
+}
+
+/// A range of the object, and the object's modification time.
+async fn read(
+    context: &Context,
+    object: &Object,
+    file: &SourceFile,
+    range: Range<u64>,
+) -> Result<(Bytes, Option<SystemTime>), TaskFailure> {
+    let (fetcher, mut retry) = (context.fetcher()?, Retry::new(file, &context.config));
+    loop {
+        let attempt = async {
+            let _slot = context.connections.take().await;
+            let response = object.get(fetcher, file, Some(range.clone())).await?;
+            let modified = response.extensions().get().map(|Modified(time)| *time);
+            let body = read_all(
+                response,
+                SAMPLE_BYTES as usize,
+                context.config.no_progress_timeout,
+            );
+            Ok((body.await.map_err(Trouble::transient)?, modified))
+        };
+        match attempt.await {
+            Ok(sample) => return Ok(sample),
+            Err(trouble) => retry.after(trouble, fetcher).await?,
+        }
+    }
 }
 
 /// Evenly spaced blocks of a file that is not empty, including the first and the last.

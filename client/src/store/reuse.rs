@@ -17,10 +17,10 @@ use super::{
     tree,
     version::Version,
 };
-use crate::etag;
 use mooncake_proto::{
     codec,
     digest::Digest,
+    etag,
     ids::ModelRef,
     manifest::{BlockRange, ManifestFile},
     scope::Scope,
@@ -32,7 +32,7 @@ use std::{
         Arc, Weak,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 /// For how long after this process wrote or read a copy its clones need no reread.
@@ -92,6 +92,8 @@ fn find_donors(
             break;
         }
         let etags = trusted_etags(other, reusable.bucket_copies.contains(&other.model));
+        let renews_etags =
+            !etags.is_empty() && etag::any_renewed(&other.manifest.files, &artifact.manifest.files);
         for (from, file) in other.manifest.files.iter().enumerate() {
             let is_usable =
                 |key: &Vec<u8>| wanted.contains_key(key) && other.look(from).is_ok() && !other.is_wrong(from);
@@ -101,6 +103,7 @@ fn find_donors(
             let is_source = reusable.stands_for_source && !file.checksum.is_digest();
             let donor = || Donor {
                 is_source,
+                current_as_of: (is_source && !renews_etags).then(|| written_at(other, from)),
                 ..Donor::new(other, from)
             };
             found.extend(indexes.into_iter().flatten().map(|index| (index, donor())));
@@ -110,6 +113,13 @@ fn find_donors(
     found
 }
 
+/// The modification time of a published file, or the epoch if it is unknown.
+fn written_at(artifact: &Artifact, index: usize) -> SystemTime {
+    let stamp = artifact.stamp(index).ok().flatten();
+    let since_epoch = stamp.and_then(|stamp| stamp.mtime_ns.try_into().ok());
+    UNIX_EPOCH + Duration::from_nanos(since_epoch.unwrap_or(0))
+}
+
 /// A file of a published model.
 #[derive(Clone, Debug)]
 pub(super) struct Donor {
@@ -117,6 +127,8 @@ pub(super) struct Donor {
     index: usize,
     /// See [`Reusable::stands_for_source`].
     is_source: bool,
+    /// See [`Artifact::current_as_of`].
+    current_as_of: Option<SystemTime>,
 }
 
 impl Donor {
@@ -126,6 +138,7 @@ impl Donor {
             artifact,
             index,
             is_source: false,
+            current_as_of: None,
         }
     }
 
@@ -360,6 +373,12 @@ impl Artifact {
             };
             self.blocks.of_file(index).all(is_same)
         })
+    }
+
+    /// For a file that was reused although its store has not been seen to renew an ETag: when the reused copy was written.
+    /// An object that is newer may have other content.
+    pub(crate) fn current_as_of(&self, index: usize) -> Option<SystemTime> {
+        self.state.lock().donors.get(&index)?.current_as_of
     }
 
     pub(crate) fn has_donors(&self) -> bool {

@@ -26,6 +26,7 @@ use crate::{
 use mooncake_proto::{
     api::{CreateJobRequest, ProblemCode, Warning},
     digest::Digest,
+    etag,
     ids::{JobId, ModelRef, NodeId},
     manifest::{Examined, Faults, Manifest, Sources, ValidJob, ValidateOptions, block_size_for, examine},
 };
@@ -129,7 +130,11 @@ fn encode(mut valid: ValidJob, policy_faults: Faults) -> Parsed {
     let manifest = Blob::new(valid.manifest.encode());
     let sources = Blob::new(valid.sources.encode());
     let mut files = valid.manifest.files.iter().zip(&valid.sources.0);
-    let can_share = files.all(|(file, source)| file.size_bytes == 0 || file.checksum.can_share(source));
+    let can_share = {
+        let constants = etag::constants(etag::versions(&valid.manifest.files));
+        files
+            .all(|(file, source)| file.size_bytes == 0 || etag::can_share(&file.checksum, source, &constants))
+    };
     let first_source = Sources::first(&sources.bytes).map(str::to_owned);
     (valid.manifest.files, valid.sources.0) = Default::default();
     Parsed {

@@ -171,7 +171,10 @@ impl Parsed {
             ));
         }
         if extra_seeds > 0 && !self.can_share {
-            warn("one seed downloads the files that have no checksum and are not in a bucket".into());
+            warn(
+                "one seed downloads the files that have no checksum and are not in a bucket with real ETags"
+                    .into(),
+            );
         }
         self.options = JobOptions {
             spare_seeds,

@@ -7,9 +7,13 @@ use super::{PARSE_LARGE, model_of};
 use crate::{context::MasterContext, problem::ApiError, work::at_most};
 use mooncake_proto::{
     api::{FileSpec, SourceListing, Warning},
+    etag,
     manifest::{Checksum, Manifest},
 };
 use std::collections::HashMap;
+
+const UNVERSIONED: &str = "this revision was stored without ETags or modification times, so new content of the \
+    same size is not noticed. Choose a new revision whenever a file changes";
 
 /// Gives the listed files the blank checksums that the stored version of the same name has.
 pub(super) async fn keep_stored_identity(
@@ -22,7 +26,15 @@ pub(super) async fn keep_stored_identity(
         return Ok(listing);
     }
     at_most(&PARSE_LARGE, "manifest comparison", move || {
-        let pinned = || Some(state.pins().find_map(|(_, pin)| pin.version(&model))?.content.manifest);
+        let pinned = || {
+            Some(
+                state
+                    .pins()
+                    .find_map(|(_, pin)| pin.version(&model))?
+                    .content
+                    .manifest,
+            )
+        };
         let digest = state.artifact(&model).map(|known| known.manifest).or_else(pinned);
         if let Some(stored) = digest.and_then(|digest| state.manifest(&digest))
             && let Some(files) = &mut listing.manifest.files
@@ -31,9 +43,7 @@ pub(super) async fn keep_stored_identity(
             listing.warnings.push(Warning {
                 code: "source_unversioned".into(),
                 pointer: None,
-                detail: "this revision was stored without ETags or modification times, so new content of the same \
-                         size is not noticed. Choose a new revision whenever a file changes"
-                    .into(),
+                detail: UNVERSIONED.into(),
             });
         }
         listing
@@ -62,7 +72,7 @@ fn adopt_blanks(files: &mut [FileSpec], stored: &Manifest) -> bool {
 fn blank_forms(listed: Option<&str>) -> &'static [&'static str] {
     const EMPTY_ETAG: &str = Checksum::SOURCE_VERSION_PREFIX;
     match listed.map(|checksum| checksum.strip_prefix(EMPTY_ETAG)) {
-        Some(Some(object)) if object.starts_with("modified-") => &[EMPTY_ETAG, ""],
+        Some(Some(object)) if object.starts_with(etag::MODIFIED) => &[EMPTY_ETAG, ""],
         Some(Some(http_date)) if http_date.ends_with(" GMT") => &[EMPTY_ETAG],
         None => &[EMPTY_ETAG],
         Some(_) => &[],

@@ -1,7 +1,7 @@
 //! Stores whose ETags say nothing about the content.
 
 use super::*;
-use axum::{Router, extract::State};
+use axum::{Router, body::HttpBody, extract::State};
 use mooncake_files::Entry;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -20,6 +20,19 @@ struct Gateway {
     step: u8,
     /// The objects are overwritten after each read.
     keeps_changing: bool,
+    /// The objects have been written again in the future, with this first byte.
+    rewritten: Option<u8>,
+    bytes_sent: u64,
+}
+
+impl Gateway {
+    fn content(&self, size: usize) -> Vec<u8> {
+        let mut bytes = vec![self.step; size];
+        if let Some(first) = self.rewritten {
+            bytes[0] = first;
+        }
+        bytes
+    }
 }
 
 type Shared = Arc<Mutex<Gateway>>;
@@ -29,6 +42,8 @@ async fn respond(State(gateway): State<Shared>, request: Request) -> Response {
         objects,
         step,
         keeps_changing,
+        rewritten,
+        ..
     } = gateway.lock().clone();
     let Some((_, size, etag)) = objects
         .iter()
@@ -42,12 +57,19 @@ async fn respond(State(gateway): State<Shared>, request: Request) -> Response {
         }));
         return format!("<ListBucketResult>{contents}</ListBucketResult>").into_response();
     };
-    gateway.lock().step = (step + u8::from(keeps_changing)) % 60;
+    let mut gateway = gateway.lock();
+    let (step, response) = (
+        gateway.step,
+        ranged(&request, &gateway.content(*size)).into_response(),
+    );
+    gateway.step = (step + u8::from(keeps_changing)) % 60;
+    gateway.bytes_sent += response.body().size_hint().lower();
+    let day = rewritten.map_or("Mon, 01 Jan 2024", |_| "Fri, 01 Jan 2100");
     let headers = [
         ("etag", format!("\"{etag}\"")),
-        ("last-modified", format!("Mon, 01 Jan 2024 00:00:{step:02} GMT")),
+        ("last-modified", format!("{day} 00:00:{step:02} GMT")),
     ];
-    (headers, ranged(&request, &vec![step; *size])).into_response()
+    (headers, response).into_response()
 }
 
 /// The gateway, its URL, and a cluster that reads from it.
@@ -61,9 +83,9 @@ async fn start() -> Result<(Shared, String, Cluster, impl Sized)> {
 
 /// Checks that the nodes get what the gateway has now. Returns whether the job warns that changes may go unnoticed.
 async fn stage(cluster: &mut Cluster, gateway: &Shared, source: &str, revision: &str) -> Result<bool> {
-    let (Gateway { objects, step, .. }, expected) = (gateway.lock().clone(), tempfile::tempdir()?);
-    for (name, size, _) in objects {
-        std::fs::write(expected.path().join(name), vec![step; size])?;
+    let (now, expected) = (gateway.lock().clone(), tempfile::tempdir()?);
+    for (name, size, _) in &now.objects {
+        std::fs::write(expected.path().join(name), now.content(*size))?;
     }
     let mut body = request(source);
     body["model"] = model(revision);
@@ -113,7 +135,36 @@ async fn a_new_revision_gets_new_bytes_despite_a_constant_etag() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_placeholder_does_not_hide_a_change_during_the_download() -> Result<()> {
+async fn a_newer_object_is_reused_only_if_its_store_renews_etags() -> Result<()> {
+    let (gateway, _, mut cluster, _server) = start().await?;
+    for (revision, rewritten, is_downloaded) in [
+        ("first", None, true),
+        ("untouched", None, false),
+        ("edited-between-samples", Some(1), true),
+    ] {
+        *gateway.lock() = Gateway {
+            objects: vec![("a.dat", SIZE, MD5), ("b.dat", SIZE / 4, OTHER_MD5)],
+            rewritten,
+            ..Gateway::default()
+        };
+        stage(&mut cluster, &gateway, "s3://stale/m/", revision).await?;
+        assert_eq!(
+            gateway.lock().bytes_sent >= SIZE as u64,
+            is_downloaded,
+            "{revision}"
+        );
+    }
+
+    stage(&mut cluster, &gateway, "s3://real/m/", "uploaded").await?;
+    gateway.lock().objects[1].2 = "0123456789abcdef0123456789abcdef";
+    gateway.lock().bytes_sent = 0;
+    stage(&mut cluster, &gateway, "s3://real/m/", "uploaded-again").await?;
+    assert!(gateway.lock().bytes_sent < SIZE as u64);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_file_whose_time_varies_under_a_placeholder_comes_from_one_response() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     gateway.lock().keeps_changing = true;
     let web = format!("{url}/bucket/m/a.dat");
@@ -121,7 +172,16 @@ async fn a_placeholder_does_not_hide_a_change_during_the_download() -> Result<()
         gateway.lock().objects = vec![("a.dat", 40 << 20, etag), ("b.dat", 2, etag)];
         let mut body = request(source);
         (body["seeds"], body["policy"]) = (3.into(), json!({"max_attempts": 1}));
-        fails(&mut cluster, &body, "Last-Modified differs").await?;
+        let job = cluster.complete(&body, JOB).await?;
+        assert!(
+            job["warnings"].to_string().contains("one seed downloads"),
+            "{job}"
+        );
+        for placement in job["placements"].as_array().context("no placements")? {
+            let directory = placement["local_path"].as_str().context("no path")?;
+            let bytes = std::fs::read(format!("{directory}/a.dat"))?;
+            assert!(bytes == vec![bytes[0]; 40 << 20], "{source} mixes two versions");
+        }
     }
     Ok(())
 }

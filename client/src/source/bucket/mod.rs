@@ -14,16 +14,14 @@ use super::{
     http::{self, Endpoint, Fetcher, Trouble, retrying},
     limits, listing,
 };
-use crate::{
-    etag::{self, MODIFIED},
-    task::{TaskFailure, blocking},
-};
+use crate::task::{TaskFailure, blocking};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_files::{Entry, Filter};
 use mooncake_proto::{
     digest::Digest,
+    etag::{self, MODIFIED},
     failure::Code,
     manifest::{Checksum, Manifest, Sources},
     text::cut,
@@ -33,7 +31,12 @@ use reqwest::{
     Response, StatusCode,
     header::{CONTENT_RANGE, ETAG, LAST_MODIFIED},
 };
-use std::{collections::HashSet, ops::Range, sync::Arc, time::UNIX_EPOCH};
+use std::{
+    collections::HashSet,
+    ops::Range,
+    sync::Arc,
+    time::{SystemTime, UNIX_EPOCH},
+};
 use url::Url;
 
 /// The size that gateways to a filesystem report for a directory.
@@ -105,6 +108,10 @@ pub(crate) fn bucket_location(manifest: &Manifest, sources: &Sources, allow: &Al
         )
     })
 }
+
+/// An extension of each response: the object's modification time, even if that is too recent to be a validator.
+#[derive(Clone, Copy)]
+pub(super) struct Modified(pub(super) SystemTime);
 
 /// An object, or the prefix of several.
 pub(super) struct Object {
@@ -183,9 +190,11 @@ impl Object {
         let (range, size) = (result.range.clone(), result.meta.size);
         let time = Some(result.meta.last_modified).filter(|time| is_settled(time.timestamp()));
         let time = time.map(|time| httpdate::fmt_http_date(time.into()));
+        let modified = Modified(result.meta.last_modified.into());
         let body = result.into_stream().map_err(|e| failure::cause(&e));
         axum::http::Response::builder()
             .status(status)
+            .extension(modified)
             .header(ETAG, etag)
             .header(LAST_MODIFIED, time.unwrap_or_default())
             .header(

@@ -27,17 +27,19 @@ use super::{
     context::{Context, SourceFile, Writing},
     limits, oci, provenance,
 };
-use crate::{etag, memory::Buffer, task::TaskFailure};
+use crate::{
+    memory::Buffer,
+    task::{TaskFailure, quiet},
+};
 use body::Body;
 use futures_util::{TryStreamExt, stream::FuturesUnordered};
 use head::{ContentRange, Version, content_length};
-use mooncake_proto::failure::Code;
+use mooncake_proto::{etag, failure::Code};
 use parking_lot::Mutex;
 use reqwest::{
     Response, StatusCode,
     header::{CONTENT_ENCODING, HeaderMap, HeaderValue, RANGE, TRANSFER_ENCODING},
 };
-use retry::Retry;
 use std::{
     collections::VecDeque,
     ops::Range,
@@ -51,7 +53,7 @@ pub(super) use {
     body::read_all,
     fetcher::{Fetcher, Trouble, is_content, protocol},
     head::correct_range_status,
-    retry::{read_body, read_range, retrying},
+    retry::{Retry, read_body, read_range, retrying},
     target::{Login, Target},
     web::Web,
 };
@@ -82,6 +84,7 @@ pub(super) async fn fetch(
         endpoint,
         version: Mutex::default(),
         refuses_conditions: AtomicBool::default(),
+        is_time_unstable: AtomicBool::default(),
         queue: Mutex::default(),
     };
     if file.carried_over && context.needs_provenance(file) {
@@ -96,7 +99,14 @@ pub(super) async fn fetch(
     let (known, ranges) = watch::channel(false);
     let lead = transfer.lead(first, known);
     let help: FuturesUnordered<_> = (0..helpers).map(|_| transfer.help(ranges.clone())).collect();
-    tokio::try_join!(lead, help.try_collect::<()>()).map(drop)
+    let result = tokio::try_join!(lead, help.try_collect::<()>()).map(drop);
+    if !transfer.is_time_unstable.load(Relaxed) {
+        return result;
+    }
+    // The file has changed, or mirrors disagree on its time. Either way, a single response is one version of it.
+    quiet(&file.writes, &context.artifact, context.config.drain_timeout).await;
+    *transfer.version.lock() = None;
+    transfer.whole(None).await
 }
 
 /// The runs of missing blocks, cut into requests.
@@ -129,6 +139,8 @@ struct Transfer<'a> {
     version: Mutex<Option<(Version, Option<String>)>>,
     /// Some servers refuse their own ETag. Each response's validator still shows a change.
     refuses_conditions: AtomicBool,
+    /// The ETag may be a constant, and the modification time has differed between two responses.
+    is_time_unstable: AtomicBool,
     /// What nobody has begun yet. A leaf lock.
     queue: Mutex<VecDeque<Range<u32>>>,
 }
@@ -564,29 +576,25 @@ impl Transfer<'_> {
                 .is_none_or(|(_, validator)| validator.is_none())
     }
 
-    /// The version of a response. An ETag that may be a constant counts as weak, so that the modification time decides.
-    fn version_of(&self, response: &Response) -> Version {
-        let version = Version::of(response.headers());
-        let is_listed_object =
-            matches!(self.endpoint, Endpoint::Object(_)) && self.file.checksum.source_version().is_some();
-        let may_be_constant = match is_listed_object {
-            true => !self.file.is_pinned_object,
-            false => version
-                .strong_validator()
-                .is_some_and(|tag| etag::is_placeholder(&tag)),
-        };
-        if may_be_constant {
-            version.weakened()
-        } else {
-            version
+    /// Whether the response's ETag may stay the same when the content changes.
+    fn may_be_constant(&self, response: &Response) -> bool {
+        if matches!(self.endpoint, Endpoint::Object(_)) && self.file.checksum.source_version().is_some() {
+            return !self.file.is_pinned_object;
         }
+        let validator = Version::of(response.headers()).strong_validator();
+        validator.is_some_and(|tag| etag::is_placeholder(&tag))
     }
 
     /// Binds the file to the first response's version, and refuses any other unless the content will be verified.
     /// The first response is never concurrent with another.
     async fn same_version(&self, answer: &Response) -> Result<(), TaskFailure> {
-        let version = self.version_of(answer);
-        let validator = version.strong_validator();
+        let mut version = Version::of(answer.headers());
+        if self.may_be_constant(answer) {
+            version = version.weakened();
+        }
+        let validator = version
+            .strong_validator()
+            .filter(|_| !self.is_time_unstable.load(Relaxed));
         let pinned = self.version.lock().clone();
         let Some((first, first_validator)) = pinned else {
             if !self.context.sealed {
@@ -612,7 +620,12 @@ impl Transfer<'_> {
                     .insert(self.file.blocks.start, how);
                 Ok(())
             }
-            Some(how) if lost => Err(self.file.changed(how)),
+            Some(how) if lost => {
+                if self.may_be_constant(answer) && first.weak_etag() == version.weak_etag() {
+                    self.is_time_unstable.store(true, Relaxed);
+                }
+                Err(self.file.changed(how))
+            }
             _ => Ok(()),
         }
     }

@@ -13,7 +13,7 @@ use reqwest::{Response, StatusCode};
 use std::{ops::Range, time::Duration};
 
 /// The retries of one request, until something was verified.
-pub(super) struct Retry<'a> {
+pub(in crate::source) struct Retry<'a> {
     file: &'a SourceFile,
     config: &'a SourceConfig,
     delays: ExponentialBackoff,
@@ -21,7 +21,7 @@ pub(super) struct Retry<'a> {
 }
 
 impl<'a> Retry<'a> {
-    pub(super) fn new(file: &'a SourceFile, config: &'a SourceConfig) -> Self {
+    pub(in crate::source) fn new(file: &'a SourceFile, config: &'a SourceConfig) -> Self {
         Self {
             file,
             config,
@@ -37,7 +37,11 @@ impl<'a> Retry<'a> {
     }
 
     /// Waits until the request may be retried, or fails if it must not be.
-    pub(super) async fn after(&mut self, trouble: Trouble, fetcher: &Fetcher) -> Result<(), TaskFailure> {
+    pub(in crate::source) async fn after(
+        &mut self,
+        trouble: Trouble,
+        fetcher: &Fetcher,
+    ) -> Result<(), TaskFailure> {
         match trouble {
             Trouble::Final(failure) => Err(failure),
             Trouble::Transient {

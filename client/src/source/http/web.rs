@@ -50,7 +50,10 @@ impl Source for Web {
             url: self.0.to_string(),
         }];
         let mut warnings = listing::select(lister, filter, &mut entries).await?;
-        if version.as_deref().is_none_or(crate::etag::is_placeholder) {
+        if version
+            .as_deref()
+            .is_none_or(mooncake_proto::etag::is_placeholder)
+        {
             warnings.push(listing::unversioned(match version {
                 Some(_) => "the server's ETag is a placeholder",
                 None => "the server sends no usable ETag or Last-Modified",

@@ -3,21 +3,21 @@
 //! A gateway to a file system has no ETag for a file that was written beside it. Many then send a constant, which the
 //! operator may choose. A listing still records that constant, because it is part of the identity of stored versions.
 
-use mooncake_proto::manifest::{Checksum, ManifestFile};
+use crate::manifest::{Checksum, ManifestFile};
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// Precedes the modification time that is the version of an object without an ETag.
-pub(crate) const MODIFIED: &str = "modified-";
+pub const MODIFIED: &str = "modified-";
 const EMPTY_MD5: &str = "d41d8cd98f00b204e9800998ecf8427e";
 
 /// Whether the ETag of a file with content is a well-known constant: zeros, or the MD5 of nothing.
-pub(crate) fn is_placeholder(etag: &str) -> bool {
+pub fn is_placeholder(etag: &str) -> bool {
     let value = etag.strip_suffix("-1").unwrap_or(etag);
     value.chars().all(|c| matches!(c, '0' | '-')) || value.eq_ignore_ascii_case(EMPTY_MD5)
 }
 
 /// The runs of hex digits that are as long as a digest or Azure's clock.
-pub(crate) fn long_hex_runs(text: &str) -> impl Iterator<Item = &str> {
+pub fn long_hex_runs(text: &str) -> impl Iterator<Item = &str> {
     const MIN_HEX_DIGITS: usize = 15;
     text.split(|c: char| !c.is_ascii_hexdigit())
         .filter(|run| run.len() >= MIN_HEX_DIGITS)
@@ -30,22 +30,38 @@ fn looks_computed(etag: &str) -> bool {
 }
 
 /// Whether every read of `source` can show that it is still the object that was listed.
-pub(crate) fn pins_object(checksum: &Checksum, source: &str, constants: &BTreeSet<&str>) -> bool {
+pub fn pins_object(checksum: &Checksum, source: &str, constants: &BTreeSet<&str>) -> bool {
     checksum.pins_object(source)
         && checksum
             .source_version()
             .is_some_and(|version| !constants.contains(version))
 }
 
+/// Whether several seeds can each read a part of the file without mixing two versions of it.
+pub fn can_share(checksum: &Checksum, source: &str, constants: &BTreeSet<&str>) -> bool {
+    checksum.is_digest() || pins_object(checksum, source, constants)
+}
+
+/// Whether a file has kept its path but not its ETag, which shows that the store renews its ETags.
+pub fn any_renewed(old: &[ManifestFile], new: &[ManifestFile]) -> bool {
+    let old: HashMap<_, _> = old.iter().map(|file| (&file.path, &file.checksum)).collect();
+    new.iter().any(|file| {
+        let before = old.get(&file.path).and_then(|checksum| checksum.source_version());
+        before
+            .zip(file.checksum.source_version())
+            .is_some_and(|(before, now)| before != now)
+    })
+}
+
 /// The version and size of each file that has a version.
-pub(crate) fn versions(files: &[ManifestFile]) -> impl Iterator<Item = (&str, u64)> {
+pub fn versions(files: &[ManifestFile]) -> impl Iterator<Item = (&str, u64)> {
     files
         .iter()
         .filter_map(|file| Some((file.checksum.source_version()?, file.size_bytes)))
 }
 
 /// The ETags that may be constants, given each object's version and size.
-pub(crate) fn constants<'a>(objects: impl Iterator<Item = (&'a str, u64)>) -> BTreeSet<&'a str> {
+pub fn constants<'a>(objects: impl Iterator<Item = (&'a str, u64)>) -> BTreeSet<&'a str> {
     let mut sizes = HashMap::new();
     objects
         .filter(|(version, size)| *size > 0 && !version.starts_with(MODIFIED))
@@ -55,7 +71,7 @@ pub(crate) fn constants<'a>(objects: impl Iterator<Item = (&'a str, u64)>) -> BT
 }
 
 /// The ETags that may stand in for a download: they look computed, and tell their file from the model's other files.
-pub(crate) fn distinctive(files: &[ManifestFile]) -> HashSet<&str> {
+pub fn distinctive(files: &[ManifestFile]) -> HashSet<&str> {
     let mut counts = HashMap::<_, usize>::new();
     for (etag, _) in versions(files).filter(|(_, size)| *size > 0) {
         *counts.entry(etag).or_default() += 1;
