@@ -3,8 +3,8 @@
 pub use mooncake_testing::staging::{journaled_blocks, staging_folders};
 
 use anyhow::{Context, Result, ensure};
+use ring::digest::{self, SHA256};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 use std::{
     collections::BTreeMap,
     fs,
@@ -58,7 +58,7 @@ impl Model {
 
     /// Sum of the files' sizes.
     pub fn total_bytes(&self) -> Result<u64> {
-        Ok(self.files()?.values().map(|(size, _)| size).sum())
+        Ok(sizes(&self.folder)?.values().sum())
     }
 
     /// A create request: sources are below `base` (a folder or a URL), seed and targets are node ids.
@@ -96,12 +96,20 @@ impl Model {
 
     /// Checks that `staged` has exactly this model's files, byte for byte.
     pub fn assert_equal(&self, staged: &str) -> Result<()> {
-        let (want, got) = (self.files()?, tree(Path::new(staged))?);
+        let (want, got) = (sizes(&self.folder)?, sizes(Path::new(staged))?);
         ensure!(
             want == got,
             "{staged} differs from {}:\n want {want:?}\n got  {got:?}",
             self.folder.display()
         );
+        for (path, size) in want {
+            let is_equal = have_same_bytes(&self.folder.join(&path), &Path::new(staged).join(&path), size)?;
+            ensure!(
+                is_equal,
+                "{staged} differs from {} in {path}",
+                self.folder.display()
+            );
+        }
         Ok(())
     }
 }
@@ -162,6 +170,31 @@ impl Prepared {
 
 /// Relative paths below `folder` with size and SHA-256.
 pub fn tree(folder: &Path) -> Result<BTreeMap<String, (u64, String)>> {
+    let hash = |(path, size): (String, u64)| {
+        let digest = sha256_file(&folder.join(&path))?;
+        Ok((path, (size, digest)))
+    };
+    sizes(folder)?.into_iter().map(hash).collect()
+}
+
+/// Compares two files of this size.
+fn have_same_bytes(a: &Path, b: &Path, size: u64) -> Result<bool> {
+    const STEP_BYTES: usize = 64 << 10;
+    let (mut a, mut b) = (fs::File::open(a)?, fs::File::open(b)?);
+    let (mut from_a, mut from_b) = (vec![0; STEP_BYTES], vec![0; STEP_BYTES]);
+    for offset in (0..size).step_by(STEP_BYTES) {
+        let len = STEP_BYTES.min((size - offset) as usize);
+        a.read_exact(&mut from_a[..len])?;
+        b.read_exact(&mut from_b[..len])?;
+        if from_a != from_b {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// The size of each file below `folder`, by its relative path.
+fn sizes(folder: &Path) -> Result<BTreeMap<String, u64>> {
     let mut out = BTreeMap::new();
     for entry in walkdir::WalkDir::new(folder).min_depth(1) {
         let entry = entry?;
@@ -179,7 +212,7 @@ pub fn tree(folder: &Path) -> Result<BTreeMap<String, (u64, String)>> {
             .to_str()
             .expect("test paths are UTF-8")
             .to_owned();
-        out.insert(path, (entry.metadata()?.len(), sha256_file(entry.path())?));
+        out.insert(path, entry.metadata()?.len());
     }
     Ok(out)
 }
@@ -187,12 +220,17 @@ pub fn tree(folder: &Path) -> Result<BTreeMap<String, (u64, String)>> {
 /// Hex SHA-256 of a file.
 pub fn sha256_file(path: &Path) -> Result<String> {
     let mut file = fs::File::open(path)?;
-    let mut hasher = Sha256::new();
+    let mut hasher = digest::Context::new(&SHA256);
     let mut buffer = vec![0; 1 << 20];
     loop {
         let n = file.read(&mut buffer)?;
         if n == 0 {
-            return Ok(hasher.finalize().iter().map(|b| format!("{b:02x}")).collect());
+            return Ok(hasher
+                .finish()
+                .as_ref()
+                .iter()
+                .map(|b| format!("{b:02x}"))
+                .collect());
         }
         hasher.update(&buffer[..n]);
     }
@@ -224,4 +262,28 @@ fn write_noise(path: &Path, size: u64) -> Result<()> {
         left -= piece.len() as u64;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_differs_by_one_byte_or_an_extra_file() -> Result<()> {
+        let (source, copy) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        let model = Model::create(source.path(), "m", &[("w", 100_000)])?;
+        let original = fs::read(source.path().join("w"))?;
+        let is_equal_after = |name, bytes: &[u8]| {
+            fs::write(copy.path().join(name), bytes).unwrap();
+            model.assert_equal(copy.path().to_str().unwrap()).is_ok()
+        };
+        assert!(!is_equal_after(
+            "w",
+            &[&original[..99_999], &[!original[99_999]]].concat()
+        ));
+        assert!(!is_equal_after("w", &[&original[..], &[0]].concat()));
+        assert!(is_equal_after("w", &original));
+        assert!(!is_equal_after("extra", &[]));
+        Ok(())
+    }
 }

@@ -11,7 +11,7 @@ use crate::{
 use mooncake_files::{Entry, Filter, LocalFile, Tree, derive_revision};
 use mooncake_proto::{
     api::{CreateJobRequest, ManifestSpec, ModelSpec},
-    digest::{Algorithm, Digest},
+    digest::Digest,
     manifest::{ValidateOptions, validate},
 };
 use rayon::prelude::*;
@@ -124,7 +124,8 @@ pub(crate) fn hash(
         return Ok(digest);
     }
     let cache = cache.filter(|_| DigestCache::admits(&file, &before, read_at));
-    let mut hasher = Algorithm::Sha256.hasher();
+    // Faster than `Algorithm::Sha256` on a CPU without SHA instructions.
+    let mut hasher = ring::digest::Context::new(&ring::digest::SHA256);
     let mut buffer = vec![0; READ_BYTES.min(found.size_bytes as usize + 1)];
     let mut read = 0;
     loop {
@@ -143,7 +144,7 @@ pub(crate) fn hash(
             found.real.display()
         )));
     }
-    let digest = hasher.finish();
+    let digest = Digest::new(hasher.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"));
     if let Some(cache) = cache.filter(|_| fingerprint(&before) == fingerprint(&after)) {
         cache.put(&found.real, &before, digest);
     }

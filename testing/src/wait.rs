@@ -8,7 +8,9 @@ use std::{
 
 /// Long enough for a busy machine, so that only a hang exceeds it.
 const DEFAULT_LIMIT: Duration = Duration::from_secs(120);
-const INTERVAL: Duration = Duration::from_millis(20);
+/// A long wait checks less often, because a check may start a process.
+const MIN_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of one check: `true` or `Some` ends the wait.
 pub trait Readiness {
@@ -56,7 +58,7 @@ impl Deadline {
             self.limit,
             what()
         );
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep((self.began.elapsed() / 10).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
         Ok(())
     }
 }

@@ -50,17 +50,9 @@ const FILES: [(&str, u64); 6] = [
 ];
 
 fn content(file: usize) -> Vec<u8> {
-    let len = FILES[file].1 as usize;
-    let mut x = (file as u64 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-    let mut out = Vec::with_capacity(len + 8);
-    while out.len() < len {
-        x ^= x << 13;
-        x ^= x >> 7;
-        x ^= x << 17;
-        out.extend(x.to_le_bytes());
-    }
-    out.truncate(len);
-    out
+    let mut bytes = vec![0; FILES[file].1 as usize];
+    mooncake_testing::data::fill_noise(&mut bytes, &mut (file as u64 + 1));
+    bytes
 }
 
 fn model() -> ModelRef {
