@@ -182,10 +182,11 @@ nodes=("127.0.0.1:$((25001 + offset))" "127.0.0.1:$((25002 + offset))" "127.0.0.
 [[ $model = hf://* ]] || allow+=("${model:-$sample}")
 
 echo "quickstart: waiting for three masters and three nodes"
-# It prints one line when the cluster is ready.
-exec 8< <(exec_tied TERM "$bin/mooncakectl" dev --json --dir "$dir" --port-offset "$offset" "${allow[@]/#/--allow-source=}")
+# It prints its endpoint when the cluster is ready.
+exec 8< <(exec_tied TERM "$bin/mooncakectl" dev --dir "$dir" --port-offset "$offset" "${allow[@]/#/--allow-source=}")
 cluster=$!
-read -r -u 8 _ || die "the cluster did not start, see above"
+line=
+until [[ $line = *Endpoint:* ]]; do read -r -u 8 line || die "the cluster did not start, see above"; done
 exec 9>&-
 echo "quickstart: the cluster is up; API at http://127.0.0.1:${http_ports[0]}, processes in $dir/cluster.json"
 echo "quickstart: web page at http://127.0.0.1:${http_ports[0]}/ui"

@@ -14,8 +14,11 @@ mkdir -p "$mooncake_cache"
 exec 9>"$mooncake_cache/rocksdb.lock"
 flock 9
 
+# A failure can take minutes, so a machine that has a compiled library tries once a day.
 download() {
     command -v micromamba >/dev/null || return 1
+    [ -z "$(find "$prebuilt.tried" -mtime -1 2>/dev/null)" ] || [ ! -e "$compiled/complete" ] || return 1
+    touch "$prebuilt.tried"
     echo "setup: installing RocksDB $version from conda-forge"
     rm -rf "$prebuilt"
     micromamba create --quiet --yes --prefix "$prebuilt" --channel conda-forge "rocksdb=$version" && touch "$prebuilt/complete"

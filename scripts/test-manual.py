@@ -96,7 +96,7 @@ def run_page(page: str) -> None:
 
 
 def main() -> None:
-    if len(sys.argv) < 2:
+    if len(sys.argv) < 2 or sys.argv[1].startswith("-"):
         sys.exit(__doc__)
     programs, pages = Path(sys.argv[1]).resolve(), sys.argv[2:]
     os.environ["PATH"] = f"{programs}:{os.environ['PATH']}"

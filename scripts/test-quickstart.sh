@@ -443,6 +443,7 @@ failover() {
     process=$pid
     launch "$tmp/2.out" --failover --dir "$dir" --port-offset "$offset"
     expect_end $pid 1
+    if grep '{"error"' "$tmp/2.out"; then return 1; fi
     [ -e "$run/request.json" ]
     kill -KILL "$process"
     poll $GONE_S none_left || nothing_left
@@ -461,6 +462,7 @@ failover_missed() {
 
 # A node would repair its copy, so a wrapper around `cmp` changes the original just before the last comparison.
 failover_copy_differs() {
+    local dir=$dir/\"it\'s\"
     mkdir -p "$tmp/wrapper" "$tmp/changing"
     head -c 10M /dev/zero >"$tmp/changing/weights.bin"
     cat >"$tmp/wrapper/cmp" <<SCRIPT

@@ -135,7 +135,10 @@ pub(super) fn members(survey: &Survey, check: &mut Check) {
         match &host.scrape {
             Err(ProbeError::Unreachable(error)) if !is_connected => check.fail("master_down",
                 format!("{name} does not respond at {}: {error}", host.address),
-                "Read its log and start it. If its disk is lost or it exits with code 3, run `mooncakectl cluster replace ID NEW_RPC_ADDRESS`"),
+                match has_leader {
+                    true => "Read its log and start it. If its disk is lost or it exits with code 3, run `mooncakectl cluster replace ID NEW_RPC_ADDRESS`",
+                    false => "Read its log and start it. Replacing a master needs a quorum",
+                }),
             _ if !has_leader => check.skip(format!("the lag of {name}: needs a leader")),
             _ if !is_connected => check.fail("master_disconnected",
                 format!("{name} is running, but the leader cannot reach it at {}", view.rpc_address), DISCONNECTED),
