@@ -12,10 +12,16 @@ use super::{
 use crate::task::TaskFailure;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use std::{collections::BTreeSet, ops::Range, time::SystemTime};
+use std::{
+    collections::BTreeSet,
+    ops::Range,
+    time::{Duration, SystemTime},
+};
 
 const SAMPLES_PER_FILE: u64 = 8;
 const SAMPLE_BYTES: u32 = 4096;
+/// Last-Modified is rounded down to this.
+const TIME_RESOLUTION: Duration = Duration::from_secs(1);
 const CONCURRENT_FILES: usize = 32;
 
 /// The blocks to discard. If one file may be stale, the store's ETags prove nothing, so they include the other files.
@@ -64,7 +70,7 @@ async fn matches_source(context: &Context, file: &SourceFile) -> Result<bool, Ta
         if context
             .artifact
             .current_as_of(range.file)
-            .is_some_and(|copied| modified > Some(copied))
+            .is_some_and(|copied| modified > Some(copied - TIME_RESOLUTION))
         {
             return Ok(false);
         }

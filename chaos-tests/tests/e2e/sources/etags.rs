@@ -22,6 +22,9 @@ struct Gateway {
     keeps_changing: bool,
     /// The objects have been written again in the future, with this first byte.
     rewritten: Option<u8>,
+    /// Each response has another modification time, as from mirrors.
+    time_varies: bool,
+    responses: u64,
     bytes_sent: u64,
 }
 
@@ -64,10 +67,16 @@ async fn respond(State(gateway): State<Shared>, request: Request) -> Response {
     );
     gateway.step = (step + u8::from(keeps_changing)) % 60;
     gateway.bytes_sent += response.body().size_hint().lower();
+    gateway.responses += 1;
+    let minute = if gateway.time_varies {
+        gateway.responses % 60
+    } else {
+        0
+    };
     let day = rewritten.map_or("Mon, 01 Jan 2024", |_| "Fri, 01 Jan 2100");
     let headers = [
         ("etag", format!("\"{etag}\"")),
-        ("last-modified", format!("{day} 00:00:{step:02} GMT")),
+        ("last-modified", format!("{day} 00:{minute:02}:{step:02} GMT")),
     ];
     (headers, response).into_response()
 }
@@ -164,7 +173,7 @@ async fn a_newer_object_is_reused_only_if_its_store_renews_etags() -> Result<()>
 }
 
 #[tokio::test]
-async fn a_file_whose_time_varies_under_a_placeholder_comes_from_one_response() -> Result<()> {
+async fn a_placeholder_does_not_hide_a_change_during_the_download() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     gateway.lock().keeps_changing = true;
     let web = format!("{url}/bucket/m/a.dat");
@@ -172,17 +181,25 @@ async fn a_file_whose_time_varies_under_a_placeholder_comes_from_one_response() 
         gateway.lock().objects = vec![("a.dat", 40 << 20, etag), ("b.dat", 2, etag)];
         let mut body = request(source);
         (body["seeds"], body["policy"]) = (3.into(), json!({"max_attempts": 1}));
-        let job = cluster.complete(&body, JOB).await?;
-        assert!(
-            job["warnings"].to_string().contains("one seed downloads"),
-            "{job}"
-        );
-        for placement in job["placements"].as_array().context("no placements")? {
-            let directory = placement["local_path"].as_str().context("no path")?;
-            let bytes = std::fs::read(format!("{directory}/a.dat"))?;
-            assert!(bytes == vec![bytes[0]; 40 << 20], "{source} mixes two versions");
-        }
+        fails(&mut cluster, &body, "Last-Modified differs").await?;
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn mirrors_with_a_placeholder_may_disagree_on_the_time() -> Result<()> {
+    let (gateway, url, mut cluster, _server) = start().await?;
+    gateway.lock().time_varies = true;
+    gateway.lock().objects = vec![("a.dat", 20 << 20, ZEROS)];
+    stage(&mut cluster, &gateway, &format!("{url}/bucket/m/a.dat"), "web").await?;
+    stage(&mut cluster, &gateway, "s3://bucket/m/", "bucket").await?;
+    let mut body = request("s3://bucket/m/");
+    body["seeds"] = 3.into();
+    let job = cluster.complete(&body, JOB).await?;
+    assert!(
+        job["warnings"].to_string().contains("one seed downloads"),
+        "{job}"
+    );
     Ok(())
 }
 

@@ -103,10 +103,15 @@ pub(super) async fn fetch(
     if !transfer.is_time_unstable.load(Relaxed) {
         return result;
     }
-    // The file has changed, or mirrors disagree on its time. Either way, a single response is one version of it.
+    // The file has changed, or mirrors disagree on its time. A gateway streams a file even while it is written, so
+    // only two equal responses show one version.
     quiet(&file.writes, &context.artifact, context.config.drain_timeout).await;
     *transfer.version.lock() = None;
-    transfer.whole(None).await
+    let digests = || Vec::from_iter(file.blocks.clone().map(|block| context.artifact.digest(block)));
+    transfer.whole(None).await?;
+    let first = digests();
+    transfer.whole(None).await?;
+    if digests() == first { Ok(()) } else { result }
 }
 
 /// The runs of missing blocks, cut into requests.
