@@ -18,6 +18,9 @@ mkdir -p "$work"
 # build NAME: builds the example against the state machine in $work/NAME. The version keeps the builds apart.
 build() {
     install -D master/state/examples/replay.rs -t "$work/$1/master/state/examples"
+    # That release has only one format of entries.
+    [ "$1" != fd15eed ] || sed -i 's/apply_encoded(\(.*\), &bytes)?/apply(\1, \&mooncake_state::Command::decode(\&bytes)?)/' \
+        "$work/$1/master/state/examples/replay.rs"
     sed -i "s/^version = \"[^\"]*/&+$1/" "$work/$1/Cargo.toml"
     (cd "$work/$1" && cargo build --quiet --target-dir "$work/target" -p mooncake-state --example replay)
     cp "$work/target/debug/examples/replay" "$work/replay-$1"

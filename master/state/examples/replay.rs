@@ -3,7 +3,7 @@
 //! A line is `snapshot HEX`, which replaces the state, or `INDEX HEX`, an entry. `scripts/test-replay.sh` also builds this
 //! file against the last release, so it uses only released items.
 
-use mooncake_state::{Command, State};
+use mooncake_state::State;
 use std::{
     error::Error,
     io::{self, Write},
@@ -22,11 +22,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         if index == "snapshot" {
             state = State::decode_snapshot(&bytes)?;
         } else {
-            write!(
-                out,
-                "{:?} ",
-                state.apply(index.parse()?, &Command::decode(&bytes)?)
-            )?;
+            write!(out, "{:?} ", state.apply_encoded(index.parse()?, &bytes)?)?;
         }
         writeln!(out, "{index} {}", state.digest())?;
     }

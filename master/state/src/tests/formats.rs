@@ -56,10 +56,15 @@ fn histories_apply_every_released_command() {
         let mut state = State::new();
         writeln!(text, "snapshot {}", hex(&state.encode_snapshot())).unwrap();
         for (index, command) in (1..).zip(&history) {
+            let version = state.cluster_version();
+            let bytes = match version < RECORDS_CLUSTER_VERSION {
+                true => command.encode().unwrap(),
+                false => Entry::try_from(command.clone()).unwrap().encode(version).unwrap(),
+            };
             if !state.apply(index, command).reply.is_refusal() {
                 applied.insert(variant(command));
             }
-            writeln!(text, "{index} {}", hex(&command.encode().unwrap())).unwrap();
+            writeln!(text, "{index} {}", hex(&bytes)).unwrap();
         }
     }
     let plain = (0..19).chain([25]).map(|number| (number, None));
