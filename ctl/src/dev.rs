@@ -11,7 +11,7 @@ use std::{
     collections::BTreeMap,
     env,
     fs::{self, File, TryLockError},
-    io,
+    io::{self, IsTerminal},
     net::{Ipv4Addr, SocketAddr, TcpListener},
     path::{Path, PathBuf},
     time::{Duration, Instant},
@@ -161,6 +161,8 @@ async fn serve(
             endpoints[0],
             escape(&cluster_file.to_string_lossy())
         );
+    }
+    if !cli.json && io::stdout().is_terminal() {
         // `wait` and `follow` look for a node at its usual port.
         let node = processes
             .iter()
