@@ -180,13 +180,14 @@ step deny cargo deny --locked check licenses sources
 step sabotage sabotage
 collect crash
 step tiers scripts/test-tiers.sh "${targets[@]}"
-step e2e built nextest e2e $((2 * cores))
-step chaos built nextest chaos "$cores"
+step e2e built nextest e2e $((3 * cores))
+step chaos built nextest chaos $((cores + 1))
 step quickstart built scripts/test-quickstart.sh
-step readme built scripts/test-manual.py "$bin"
-collect simulation
 # In virtual machines; where this host cannot run any it says so, loudly.
-RDMA_TEST_BIN_DIR=$bin step rdma built rdma/vm/test.sh
+start rdma built env RDMA_TEST_BIN_DIR="$bin" nice rdma/vm/test.sh
+step readme built scripts/test-manual.py "$bin"
+collect rdma
+collect simulation
 step load built load
 ! is_selected year || year --no-run || true
 start year when_idle years

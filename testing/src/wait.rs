@@ -1,6 +1,6 @@
 //! Polling for what happens in other processes and threads.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use std::{
     fmt::Display,
     time::{Duration, Instant},
@@ -70,7 +70,11 @@ pub async fn eventually<R: Readiness>(
 ) -> Result<R::Value> {
     let deadline = Deadline::after(DEFAULT_LIMIT);
     loop {
-        if let Some(value) = check().await?.ready() {
+        let checked = tokio::time::timeout(DEFAULT_LIMIT, check()).await;
+        if let Some(value) = checked
+            .with_context(|| format!("the check hangs: {what}"))??
+            .ready()
+        {
             return Ok(value);
         }
         deadline.pause(|| what).await?;

@@ -1,11 +1,10 @@
 //! Masters that come and go: laid out, renewed, retired; and the operator's commands that make them members.
 
-use super::{Cluster, POLL, READY_DEADLINE, Seat, loopback};
+use super::{Cluster, READY_DEADLINE, Seat, loopback};
 use crate::process::Process;
 use anyhow::{Context, Result, ensure};
 use mooncake_testing::Deadline;
 use serde_json::Value;
-use std::time::Instant;
 
 impl Cluster {
     /// An id that no master ever had.
@@ -91,7 +90,7 @@ impl Cluster {
     /// Runs an operator's command (`mooncakectl` … `--json`) against all masters that run, again until it succeeds, as
     /// its documentation allows: there may be no leader, or another change under way.
     pub async fn operate(&mut self, args: &[&str]) -> Result<Value> {
-        let until = Instant::now() + READY_DEADLINE;
+        let deadline = Deadline::after(READY_DEADLINE);
         loop {
             let running: Vec<usize> = (0..self.masters.len())
                 .filter(|&i| self.masters[i].is_running())
@@ -100,11 +99,9 @@ impl Cluster {
             if code == 0 {
                 return serde_json::from_str(&out).with_context(|| format!("mooncakectl {args:?}: {out}"));
             }
-            ensure!(
-                Instant::now() < until,
-                "mooncakectl {args:?} ends with {code}: {err}"
-            );
-            tokio::time::sleep(POLL).await;
+            deadline
+                .pause(|| format!("mooncakectl {args:?} ends with {code}: {err}"))
+                .await?;
         }
     }
 

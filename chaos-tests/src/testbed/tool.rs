@@ -2,16 +2,16 @@
 
 use super::Namespace;
 use anyhow::{Context, Result, ensure};
+use mooncake_testing::Deadline;
 use std::{
     fs::File,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 use tokio::process::{Child, ChildStdin, ChildStdout};
 
-const POLL: Duration = Duration::from_millis(10);
 /// How long until a server listens, on a busy machine.
 const LISTENS_WITHIN: Duration = Duration::from_secs(30);
 const LOG_TAIL_BYTES: usize = 2000;
@@ -125,7 +125,7 @@ impl Tool {
 
     /// Waits until something on its host listens on this TCP port.
     pub async fn listens(&mut self, port: u16) -> Result<()> {
-        let until = Instant::now() + LISTENS_WITHIN;
+        let deadline = Deadline::after(LISTENS_WITHIN);
         loop {
             if let Some(status) = self.child.try_wait()? {
                 anyhow::bail!(
@@ -142,13 +142,9 @@ impl Tool {
                     return Ok(());
                 }
             }
-            ensure!(
-                Instant::now() < until,
-                "{} does not listen on port {port} within {LISTENS_WITHIN:?}{}",
-                self.name,
-                self.said()
-            );
-            tokio::time::sleep(POLL).await;
+            deadline
+                .pause(|| format!("{} listens on port {port}{}", self.name, self.said()))
+                .await?;
         }
     }
 

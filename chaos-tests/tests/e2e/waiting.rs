@@ -5,11 +5,11 @@ use crate::{
     fleet::{EVICTS, Fleet, NO_ACCESS, Version},
     sources::serve,
 };
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use mooncake_chaos::{ClusterOptions, cluster::loopback};
+use mooncake_testing::Deadline;
 use mooncake_testing::eventually;
 use serde_json::Value;
-use std::time::{Duration, Instant};
 
 /// Takes 24 s at 2 MiB/s.
 fn large(fleet: &Fleet, name: &str) -> Result<Version> {
@@ -29,7 +29,7 @@ async fn start(fleet: &Fleet, id: &str, what: &str, nodes: &[usize]) -> Result<(
 
 /// Waits until the placement has the reason, with this text.
 async fn expect(fleet: &mut Fleet, id: &str, node: usize, reason: &str, text: &str) -> Result<Value> {
-    let (started, node) = (Instant::now(), fleet.cluster.nodes[node].clone());
+    let (deadline, node) = (Deadline::after(JOB), fleet.cluster.nodes[node].clone());
     loop {
         let job = fleet.cluster.job(id).await?;
         let mut waits = job["waiting"].as_array().into_iter().flatten();
@@ -39,11 +39,9 @@ async fn expect(fleet: &mut Fleet, id: &str, node: usize, reason: &str, text: &s
         if let Some(wait) = waits.find(is_it) {
             return Ok(wait.clone());
         }
-        ensure!(
-            started.elapsed() < JOB,
-            "expected {reason} and {text:?} on {node}: {job:#}"
-        );
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        deadline
+            .pause(|| format!("expected {reason} and {text:?} on {node}: {job:#}"))
+            .await?;
     }
 }
 

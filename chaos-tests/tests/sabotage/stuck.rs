@@ -5,7 +5,7 @@ use mooncake_chaos::{
     Testbed, TestbedOptions,
     nemesis::{Patient, Sickness},
 };
-use std::time::Instant;
+use mooncake_testing::Deadline;
 
 async fn survives(part: &'static str, patient: Patient) -> Result<()> {
     let options = TestbedOptions {
@@ -17,10 +17,10 @@ async fn survives(part: &'static str, patient: Patient) -> Result<()> {
     bed.serve(models.path()).await?;
     let sick = Sickness::Stuck(part).inject(&mut bed, patient).await?;
     bed.complete_new_job(models.path(), "during", 0).await?;
-    let (healthy, id, started) = (
+    let (healthy, id, deadline) = (
         (sick.victim + 1) % 3,
         bed.cluster.ids[sick.victim],
-        Instant::now(),
+        Deadline::after(crate::LONG),
     );
     loop {
         let (_, out, err) = bed
@@ -31,8 +31,7 @@ async fn survives(part: &'static str, patient: Patient) -> Result<()> {
         if status["problems"][0]["id"] == id && status["leader_id"] != id {
             break;
         }
-        assert!(started.elapsed() < crate::LONG, "{part}: {out}{err}");
-        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+        deadline.pause(|| format!("{part}: {out}{err}")).await?;
     }
     bed.complete_new_job(models.path(), "later", 0).await?;
     sick.heal(&mut bed).await?;
