@@ -113,13 +113,13 @@ built() {
 # What each step passes to its test runner. These features break the product on purpose, so the steps with them
 # come before those that use `built`.
 broken="--features mooncake-client/failpoints,mooncake-master/sabotage,mooncake-chaos/sabotage"
-# These compute for minutes, which is still less than optimising their test programs takes.
+# These compute for minutes unless they are optimized.
 simulations=(placement::tests:: swarm::simulation:: tests::properties:: tests::history:: store::tests::model::
     limits_hold_and_everything_ends_whatever_happens)
 # These end-to-end tests move gigabytes or run hundreds of jobs.
 load_tests=(two_hundred_jobs_at_once an_edit_to_a_model_of_1_gib weights_and_deltas_of_ten_times_the_memory_budget)
 declare -A targets=([core]="--exclude=mooncake-chaos --exclude=mooncake-fuzz --tests -- ${simulations[*]/#/--skip }"
-    [simulation]="--profile=slow --tests -- ${simulations[*]}" [testbed]="--tests -E package(mooncake-chaos)"
+    [simulation]="--profile=slow $optimized --lib -- ${simulations[*]}" [testbed]="--tests -E package(mooncake-chaos)"
     [e2e]="$optimized --test e2e -- ${load_tests[*]/#/--skip }" [load]="--profile=slow $optimized --test e2e -- ${load_tests[*]}"
     [chaos]="$optimized --test chaos" [crash]="$broken --test store_crash" [sabotage]="$broken --test sabotage")
 
@@ -168,7 +168,7 @@ step core core
 step clippy clippy
 step testbed testbed
 # The run reports a failed build.
-! is_selected simulation || cargo test --quiet --workspace --tests --no-run || true
+! is_selected simulation || cargo test --quiet --workspace $optimized --lib --no-run || true
 start simulation when_idle nextest simulation "$cores"
 start crash nextest crash 1
 step shellcheck shellcheck -x scripts/test-{compat,deploy,engines,monitoring,openapi,portable,replay,sources,tiers,ui,upgrade}.sh \

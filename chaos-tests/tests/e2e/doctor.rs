@@ -116,6 +116,7 @@ async fn faults_of_masters() -> Result<()> {
     cluster.masters[first].kill();
     cluster.masters[second].kill();
     let no_quorum = ["no_quorum", "1 of 3 voters", "Start the stopped masters"];
+    let first_down = ["master_down", &first_name, "needs a quorum"];
     let incomplete = operator
         .finds(&[no_quorum, first_down, ["master_down", &second_name, "start it"]])
         .await?;
