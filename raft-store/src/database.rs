@@ -10,12 +10,15 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, IteratorMode, Options, WriteBatch, WriteOptions,
+    ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, Direction, IteratorMode, Options, WriteBatch,
+    WriteOptions,
 };
 
+use crate::engine::{Change, Engine, Family, Records};
 use crate::error::OpenError;
 use crate::sabotage;
 
@@ -41,25 +44,68 @@ const MAX_OPEN_FILES: i32 = 128;
 /// The rule of [`sabotage`] that this module breaks.
 pub(crate) const DROP_SYNC: &str = "drop_sync";
 
-/// Key and value.
-pub(crate) type Record = (Box<[u8]>, Box<[u8]>);
-
+/// An engine, with the counts of its writes.
 pub(crate) struct Database {
-    db: DB,
+    engine: Arc<dyn Engine>,
     path: PathBuf,
-    witness: File,
-    /// How many batches were written, and how many of them were synced before they returned.
     writes: AtomicU64,
     syncs: AtomicU64,
-    /// Tests only: leave writes in the process's own buffer and call them synced, which must be found out.
+    /// An injected bug: writes are acknowledged without a sync.
     drop_sync: bool,
-    /// Tests only: write no witness either, which would find it out at the next start.
-    no_witness: bool,
 }
 
 impl Database {
-    /// Opens or creates. `bool`: whether it was created now.
+    pub(crate) fn new(engine: Arc<dyn Engine>, path: &Path, drop_sync: bool) -> Self {
+        Self {
+            engine,
+            path: path.to_owned(),
+            writes: AtomicU64::new(0),
+            syncs: AtomicU64::new(0),
+            drop_sync,
+        }
+    }
+
+    /// Opens RocksDB. Also returns whether the database is new.
     pub(crate) fn open(path: &Path, drop_sync: bool) -> Result<(Self, bool), OpenError> {
+        let (engine, created) = Rocks::open(path, drop_sync)?;
+        Ok((Self::new(Arc::new(engine), path, drop_sync), created))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// See [`Engine::write`].
+    pub(crate) fn write(&self, batch: Vec<Change>, sync: bool) -> io::Result<()> {
+        let sync = sync && !self.drop_sync;
+        self.engine.write(batch, sync)?;
+        self.writes.fetch_add(1, Ordering::Relaxed);
+        self.syncs.fetch_add(sync.into(), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// The number of batches that were written, and of those that were synced.
+    pub(crate) fn counts(&self) -> (u64, u64) {
+        (
+            self.writes.load(Ordering::Relaxed),
+            self.syncs.load(Ordering::Relaxed),
+        )
+    }
+
+    pub(crate) fn scan(&self, family: Family, from: &[u8]) -> Records<'_> {
+        self.engine.scan(family, from)
+    }
+}
+
+struct Rocks {
+    db: DB,
+    witness: File,
+    /// Set by the test that the witness detects dropped syncs.
+    witnesses_unsynced: bool,
+}
+
+impl Rocks {
+    fn open(path: &Path, drop_sync: bool) -> Result<(Self, bool), OpenError> {
         let folder = path.join(DB_FOLDER);
         let failed = |what| {
             move |error| OpenError::Folder {
@@ -132,7 +178,7 @@ impl Database {
             let detail = error.to_string();
             match error.kind() {
                 rocksdb::ErrorKind::Corruption => lost(detail),
-                rocksdb::ErrorKind::IOError if detail.contains("lock") => OpenError::Locked {
+                rocksdb::ErrorKind::IOError if is_lock_conflict(&detail) => OpenError::Locked {
                     path: path.to_owned(),
                     detail,
                 },
@@ -161,72 +207,71 @@ impl Database {
                 "it has {found} changes, but {acknowledged} were acknowledged: the end of its write-ahead log is gone"
             )));
         }
-        let database = Self {
-            db,
-            path: path.to_owned(),
-            witness,
-            writes: AtomicU64::new(0),
-            syncs: AtomicU64::new(0),
-            drop_sync,
-            no_witness: sabotage::is_broken(DROP_SYNC),
+        let witnesses_unsynced = drop_sync && !sabotage::is_broken(DROP_SYNC);
+        Ok((
+            Self {
+                db,
+                witness,
+                witnesses_unsynced,
+            },
+            !has_db,
+        ))
+    }
+
+    fn family(&self, family: Family) -> &ColumnFamily {
+        let name = match family {
+            Family::Log => CF_LOG,
+            Family::Meta => CF_META,
         };
-        Ok((database, !has_db))
+        self.db.cf_handle(name).expect("it was opened with the database")
     }
+}
 
-    pub(crate) fn path(&self) -> &Path {
-        &self.path
-    }
-
-    pub(crate) fn log(&self) -> &ColumnFamily {
-        self.db
-            .cf_handle(CF_LOG)
-            .expect("it was opened with the database")
-    }
-
-    pub(crate) fn meta(&self) -> &ColumnFamily {
-        self.db
-            .cf_handle(CF_META)
-            .expect("it was opened with the database")
-    }
-
-    /// Writes a batch. With `sync` it is durable, and witnessed, when this returns.
-    pub(crate) fn write(&self, batch: WriteBatch, sync: bool) -> io::Result<()> {
-        let sync_now = sync && !self.drop_sync;
+impl Engine for Rocks {
+    fn write(&self, changes: Vec<Change>, sync: bool) -> io::Result<()> {
+        let mut batch = WriteBatch::default();
+        for change in changes {
+            match change {
+                Change::Put(family, key, value) => batch.put_cf(self.family(family), key, value),
+                Change::Delete(family, keys) => {
+                    batch.delete_range_cf(self.family(family), keys.start, keys.end)
+                }
+            }
+        }
         if !batch.is_empty() {
             let mut options = WriteOptions::default();
-            options.set_sync(sync_now);
+            options.set_sync(sync);
             self.db.write_opt(batch, &options).map_err(io::Error::other)?;
-        } else if sync_now {
+        } else if sync {
             self.db.flush_wal(true).map_err(io::Error::other)?;
         }
-        self.writes.fetch_add(1, Ordering::Relaxed);
-        if sync {
-            if !self.drop_sync {
-                self.syncs.fetch_add(1, Ordering::Relaxed);
-            }
-            if !self.no_witness {
-                self.witness
-                    .write_all_at(&encode_witness(self.db.latest_sequence_number()), 0)?;
-            }
+        if sync || self.witnesses_unsynced {
+            self.witness
+                .write_all_at(&encode_witness(self.db.latest_sequence_number()), 0)?;
         }
         Ok(())
     }
 
-    /// (written batches, of which synced).
-    pub(crate) fn counts(&self) -> (u64, u64) {
-        (
-            self.writes.load(Ordering::Relaxed),
-            self.syncs.load(Ordering::Relaxed),
-        )
+    fn scan(&self, family: Family, from: &[u8]) -> Records<'_> {
+        let records = self
+            .db
+            .iterator_cf(self.family(family), IteratorMode::From(from, Direction::Forward));
+        Box::new(records.map(|record| {
+            record.map_err(|error| match error.kind() {
+                rocksdb::ErrorKind::Corruption => io::Error::new(io::ErrorKind::InvalidData, error),
+                _ => io::Error::other(error),
+            })
+        }))
     }
+}
 
-    pub(crate) fn iterate<'a>(
-        &'a self,
-        family: &ColumnFamily,
-        mode: IteratorMode<'_>,
-    ) -> impl Iterator<Item = Result<Record, rocksdb::Error>> + 'a {
-        self.db.iterator_cf(family, mode)
-    }
+/// Whether another process, or another store of this one, holds the database's lock. RocksDB reports that only as text,
+/// `IO error: OPERATION: PATH: CAUSE`, in which the path can contain anything.
+fn is_lock_conflict(error: &str) -> bool {
+    // These are EAGAIN and EACCES. A file system without locks fails the same operation.
+    let is_held = error.ends_with("Resource temporarily unavailable") || error.ends_with("Permission denied");
+    (error.starts_with("IO error: While lock file: ") && is_held)
+        || error.starts_with("IO error: lock hold by current process")
 }
 
 /// magic | version u32 | sequence number u64 | crc32 u32 of all before; little endian. It lies within one sector, so
@@ -267,4 +312,25 @@ fn read_witness(file: &File) -> Result<u64, String> {
 #[cfg(test)]
 pub(crate) fn reset_witness(folder: &Path) {
     std::fs::write(folder.join(WITNESS_FILE), encode_witness(0)).unwrap();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn io_error_under_a_path_with_lock_in_it_is_no_lock_conflict() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("block-storage");
+        std::fs::create_dir_all(path.join("db/LOCK")).unwrap();
+        let error = Database::open(&path, false).err().unwrap();
+        assert!(matches!(error, OpenError::Database { .. }), "{error}");
+    }
+
+    #[test]
+    fn file_system_without_locks_is_no_lock_conflict() {
+        let error = |cause| format!("IO error: While lock file: /data/db/LOCK: {cause}");
+        assert!(is_lock_conflict(&error("Resource temporarily unavailable")));
+        assert!(!is_lock_conflict(&error("No locks available")));
+    }
 }

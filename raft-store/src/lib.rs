@@ -22,6 +22,8 @@
 
 mod codec;
 mod database;
+#[doc(hidden)]
+pub mod engine;
 mod error;
 mod frame;
 mod log_store;

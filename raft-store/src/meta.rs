@@ -3,10 +3,9 @@
 //! Every record is framed. The identity (format version, cluster id, node id, disk id) is written in one synced
 //! batch before anything else and never changes.
 
-use rocksdb::{IteratorMode, WriteBatch};
-
 use crate::codec;
 use crate::database::Database;
+use crate::engine::{Change, Family};
 use crate::error::OpenError;
 use crate::frame::{self, FrameError};
 use crate::types::{LogId, NodeId, Vote};
@@ -86,7 +85,7 @@ pub(crate) fn read(database: &Database) -> Result<(Option<Identity>, Meta), Open
     let path = database.path();
     let mut meta = Meta::default();
     let (mut format, mut found_cluster, mut found_node, mut disk_id) = (None, None, None, None);
-    for record in database.iterate(database.meta(), IteratorMode::Start) {
+    for record in database.scan(Family::Meta, &[]) {
         let (key, value) =
             record.map_err(|error| database_damaged(database, "reading the meta records", &error))?;
         let name = String::from_utf8_lossy(&key).into_owned();
@@ -145,10 +144,7 @@ pub(crate) fn read(database: &Database) -> Result<(Option<Identity>, Meta), Open
             Ok((Some(identity), meta))
         }
         (None, None, None, None) => {
-            let log_empty = database
-                .iterate(database.log(), IteratorMode::Start)
-                .next()
-                .is_none();
+            let log_empty = database.scan(Family::Log, &[]).next().is_none();
             let untouched = meta.vote.is_none()
                 && meta.committed.is_none()
                 && meta.purged.is_none()
@@ -173,11 +169,11 @@ pub(crate) fn read(database: &Database) -> Result<(Option<Identity>, Meta), Open
 }
 
 pub(crate) fn create(database: &Database, identity: &Identity) -> Result<(), OpenError> {
-    let mut batch = WriteBatch::default();
-    put(database, &mut batch, FORMAT, &FORMAT_VERSION.to_le_bytes());
-    put(database, &mut batch, CLUSTER_ID, identity.cluster_id.as_bytes());
-    put(database, &mut batch, NODE_ID, &identity.node_id.to_le_bytes());
-    put(database, &mut batch, DISK_ID, identity.disk_id.as_bytes());
+    let mut batch = Vec::new();
+    put(&mut batch, FORMAT, &FORMAT_VERSION.to_le_bytes());
+    put(&mut batch, CLUSTER_ID, identity.cluster_id.as_bytes());
+    put(&mut batch, NODE_ID, &identity.node_id.to_le_bytes());
+    put(&mut batch, DISK_ID, identity.disk_id.as_bytes());
     database.write(batch, true).map_err(|error| OpenError::Database {
         path: database.path().to_owned(),
         what: "writing the identity",
@@ -186,10 +182,10 @@ pub(crate) fn create(database: &Database, identity: &Identity) -> Result<(), Ope
 }
 
 /// A RocksDB error while reading at start, told apart: damage, or anything else.
-pub(crate) fn database_damaged(database: &Database, what: &'static str, error: &rocksdb::Error) -> OpenError {
+pub(crate) fn database_damaged(database: &Database, what: &'static str, error: &std::io::Error) -> OpenError {
     let (path, detail) = (database.path().to_owned(), error.to_string());
     match error.kind() {
-        rocksdb::ErrorKind::Corruption => OpenError::Damaged {
+        std::io::ErrorKind::InvalidData => OpenError::Damaged {
             path,
             record: "the database".into(),
             detail: format!("{what}: {detail}"),
@@ -198,27 +194,31 @@ pub(crate) fn database_damaged(database: &Database, what: &'static str, error: &
     }
 }
 
-fn put(database: &Database, batch: &mut WriteBatch, key: &str, payload: &[u8]) {
-    batch.put_cf(database.meta(), key, frame::seal(key.as_bytes(), payload));
+fn put(batch: &mut Vec<Change>, key: &str, payload: &[u8]) {
+    batch.push(Change::Put(
+        Family::Meta,
+        key.into(),
+        frame::seal(key.as_bytes(), payload),
+    ));
 }
 
 /// Only for a disk that no process runs on: whoever knew the old id refuses this disk from then on, and is refused.
-pub(crate) fn put_disk_id(database: &Database, batch: &mut WriteBatch, disk_id: &str) {
-    put(database, batch, DISK_ID, disk_id.as_bytes());
+pub(crate) fn put_disk_id(batch: &mut Vec<Change>, disk_id: &str) {
+    put(batch, DISK_ID, disk_id.as_bytes());
 }
 
-pub(crate) fn put_vote(database: &Database, batch: &mut WriteBatch, vote: &Vote) {
-    put(database, batch, VOTE, &codec::encode_vote(vote));
+pub(crate) fn put_vote(batch: &mut Vec<Change>, vote: &Vote) {
+    put(batch, VOTE, &codec::encode_vote(vote));
 }
 
-pub(crate) fn put_committed(database: &Database, batch: &mut WriteBatch, committed: Option<&LogId>) {
-    put(database, batch, COMMITTED, &codec::encode_log_id(committed));
+pub(crate) fn put_committed(batch: &mut Vec<Change>, committed: Option<&LogId>) {
+    put(batch, COMMITTED, &codec::encode_log_id(committed));
 }
 
-pub(crate) fn put_purged(database: &Database, batch: &mut WriteBatch, purged: &LogId) {
-    put(database, batch, PURGED, &codec::encode_log_id(Some(purged)));
+pub(crate) fn put_purged(batch: &mut Vec<Change>, purged: &LogId) {
+    put(batch, PURGED, &codec::encode_log_id(Some(purged)));
 }
 
-pub(crate) fn put_first(database: &Database, batch: &mut WriteBatch, index: u64) {
-    put(database, batch, FIRST, &index.to_le_bytes());
+pub(crate) fn put_first(batch: &mut Vec<Change>, index: u64) {
+    put(batch, FIRST, &index.to_le_bytes());
 }

@@ -10,8 +10,6 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use rocksdb::WriteBatch;
-
 use crate::database::Database;
 use crate::error::OpenError;
 use crate::meta::{self, Identity, Meta};
@@ -192,9 +190,9 @@ impl Offline {
             mark(&self.path, RECOVER, note).map_err(self.failed("writing the marker of a recovery"))?;
         }
         if steps >= 1 {
-            let mut batch = WriteBatch::default();
-            meta::put_disk_id(&self.database, &mut batch, &identity.disk_id);
-            meta::put_vote(&self.database, &mut batch, &new.vote);
+            let mut batch = Vec::new();
+            meta::put_disk_id(&mut batch, &identity.disk_id);
+            meta::put_vote(&mut batch, &new.vote);
             self.database
                 .write(batch, true)
                 .map_err(self.failed("writing the new disk id"))?;
@@ -212,12 +210,12 @@ impl Offline {
     }
 
     fn end_log(&self, meta: &SnapshotMeta) -> io::Result<()> {
-        let mut batch = WriteBatch::default();
+        let mut batch = Vec::new();
         if let Some(covered) = &meta.last_log_id {
-            records::delete_upto(&self.database, &mut batch, covered.index());
-            meta::put_purged(&self.database, &mut batch, covered);
+            records::delete_upto(&mut batch, covered.index());
+            meta::put_purged(&mut batch, covered);
         }
-        meta::put_committed(&self.database, &mut batch, meta.last_log_id.as_ref());
+        meta::put_committed(&mut batch, meta.last_log_id.as_ref());
         self.database.write(batch, true)
     }
 
@@ -280,11 +278,11 @@ pub fn create_folder(
     snapshots
         .store(&new.meta, &new.state)
         .map_err(failed("writing the snapshot"))?;
-    let mut batch = WriteBatch::default();
-    meta::put_vote(&database, &mut batch, &new.vote);
-    meta::put_committed(&database, &mut batch, new.meta.last_log_id.as_ref());
+    let mut batch = Vec::new();
+    meta::put_vote(&mut batch, &new.vote);
+    meta::put_committed(&mut batch, new.meta.last_log_id.as_ref());
     if let Some(covered) = &new.meta.last_log_id {
-        meta::put_purged(&database, &mut batch, covered);
+        meta::put_purged(&mut batch, covered);
     }
     database.write(batch, true).map_err(failed("writing the vote"))?;
     unmark(path).map_err(failed("removing the marker"))

@@ -31,6 +31,19 @@ impl DiskProbe {
         file.sync_data()
     }
 
+    /// Waits for one synced write to the store's disk. Fails like [`Self::write`].
+    pub async fn run(self) -> io::Result<()> {
+        match self
+            .snapshots
+            .upgrade()
+            .and_then(|snapshots| snapshots.engine.clone())
+        {
+            Some(engine) => engine.delay(true).await,
+            None => tokio::task::spawn_blocking(move || self.write()).await??,
+        }
+        Ok(())
+    }
+
     /// Reads the current snapshot, if there is one, and checks its digest. Blocking.
     pub fn check_snapshot(&self) -> io::Result<()> {
         if let Some(current) = self.snapshots.upgrade().and_then(|snapshots| snapshots.current()) {

@@ -3,10 +3,9 @@
 
 use std::io;
 
-use rocksdb::{Direction, IteratorMode, WriteBatch};
-
 use crate::codec;
 use crate::database::Database;
+use crate::engine::{Change, Family};
 use crate::error::OpenError;
 use crate::frame::{self, FrameError};
 use crate::meta::{Meta, database_damaged};
@@ -25,21 +24,19 @@ pub(crate) fn seal(entry: &Entry) -> (u64, Vec<u8>) {
     (index, frame::seal(&key(index), &codec::encode_entry(entry)))
 }
 
-pub(crate) fn put(database: &Database, batch: &mut WriteBatch, index: u64, record: &[u8]) {
-    batch.put_cf(database.log(), key(index), record);
+pub(crate) fn put(batch: &mut Vec<Change>, index: u64, record: Vec<u8>) {
+    batch.push(Change::Put(Family::Log, key(index).into(), record));
 }
 
 /// Removes all entries from `from` on.
-pub(crate) fn delete_from(database: &Database, batch: &mut WriteBatch, from: u64) {
-    batch.delete_range_cf(database.log(), &key(from)[..], &END[..]);
+pub(crate) fn delete_from(batch: &mut Vec<Change>, from: u64) {
+    batch.push(Change::Delete(Family::Log, key(from).into()..END.into()));
 }
 
 /// Removes all entries up to and including `upto`.
-pub(crate) fn delete_upto(database: &Database, batch: &mut WriteBatch, upto: u64) {
-    match upto.checked_add(1) {
-        Some(end) => batch.delete_range_cf(database.log(), key(0), key(end)),
-        None => batch.delete_range_cf(database.log(), &key(0)[..], &END[..]),
-    }
+pub(crate) fn delete_upto(batch: &mut Vec<Change>, upto: u64) {
+    let end = upto.checked_add(1).map_or(END.to_vec(), |end| key(end).into());
+    batch.push(Change::Delete(Family::Log, key(0).into()..end));
 }
 
 /// Why a record is not the entry of its index.
@@ -80,7 +77,7 @@ pub(crate) fn read(database: &Database, start: u64, end: u64, limit_bytes: usize
     let mut entries = Vec::new();
     let mut bytes = 0;
     let first = key(start);
-    let mut records = database.iterate(database.log(), IteratorMode::From(&first, Direction::Forward));
+    let mut records = database.scan(Family::Log, &first);
     for index in start..end {
         let bad = |detail: &str| {
             io::Error::new(
@@ -90,7 +87,7 @@ pub(crate) fn read(database: &Database, start: u64, end: u64, limit_bytes: usize
         };
         let (stored_key, value) = match records.next() {
             None => return Err(bad("it is missing, and nothing comes behind it")),
-            Some(Err(error)) => return Err(bad(error.as_ref())),
+            Some(Err(error)) => return Err(bad(&error.to_string())),
             Some(Ok(record)) => record,
         };
         // The bound is looked at before the record is kept: what is returned stays within it, but for a first
@@ -122,7 +119,7 @@ pub(crate) fn verify(database: &Database, meta: &Meta) -> Result<Option<LogId>, 
     };
     let mut last = meta.purged;
     let mut expected = first;
-    for record in database.iterate(database.log(), IteratorMode::Start) {
+    for record in database.scan(Family::Log, &[]) {
         let (stored_key, value) =
             record.map_err(|error| database_damaged(database, "reading the log", &error))?;
         let Some(index) = expected else {

@@ -50,6 +50,8 @@ pub(crate) struct Closed;
 pub(crate) struct Snapshots {
     /// When the write of a snapshot that was built here started.
     pub(crate) writing_since: Mutex<Option<std::time::Instant>>,
+    /// Delays the writes, if the store has such an engine.
+    pub(crate) engine: Option<std::sync::Arc<dyn crate::engine::AsyncEngine>>,
     folder: PathBuf,
     /// The newest snapshot. Held for a copy or a swap only, so it may be taken on an async thread.
     current: Mutex<Option<Snapshot>>,
@@ -111,6 +113,7 @@ impl Snapshots {
         }
         Ok(Self {
             writing_since: Mutex::default(),
+            engine: None,
             folder: folder.to_owned(),
             current: Mutex::new(current),
             replacing: Mutex::new(true),

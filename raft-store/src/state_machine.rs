@@ -18,6 +18,7 @@ use openraft::{EntryPayload, OptionalSend};
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
+use crate::engine::sync_file;
 use crate::error::{Fatal, OpenError};
 use crate::machine::StateMachine;
 use crate::snapshot::{Closed, Snapshots};
@@ -216,7 +217,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
             self.fatal.clone(),
         );
         let announced = meta.clone();
-        tokio::task::spawn_blocking(move || {
+        sync_file(snapshots.engine.clone(), move || {
             let installed = (|| {
                 let (meta, state) = snapshot.read_all()?;
                 if meta != announced {
@@ -263,7 +264,7 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder<M> {
             return Err(io::Error::other("a snapshot builder builds once"));
         };
         let snapshots = Arc::clone(&self.snapshots);
-        let built = tokio::task::spawn_blocking(move || {
+        let built = sync_file(snapshots.engine.clone(), move || {
             let began = Instant::now();
             let state = in_background(move || M::encode(&copy))?;
             let encoded = began.elapsed();

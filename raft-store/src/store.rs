@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::database::{DROP_SYNC, Database};
+use crate::engine::AsyncEngine;
 use crate::error::{Fatal, OpenError};
 use crate::log_store::{Log, LogStore, VoteSync};
 use crate::machine::StateMachine;
@@ -92,9 +93,30 @@ impl Store {
                 detail: format!("it is missing, but {} holds snapshots", snapshot_folder.display()),
             });
         }
+        Self::load(path, options, database, None)
+    }
+
+    /// Opens a store whose log is in `engine`. Its snapshots are in `path`. Needs a Tokio runtime.
+    #[doc(hidden)]
+    pub fn on_engine(
+        path: &Path,
+        options: OpenOptions,
+        engine: Arc<dyn AsyncEngine>,
+    ) -> Result<Self, OpenError> {
+        let database = Database::new(engine.clone(), path, sabotage::is_broken(DROP_SYNC));
+        Self::load(path, options, database, Some(engine))
+    }
+
+    fn load(
+        path: &Path,
+        options: OpenOptions,
+        database: Database,
+        engine: Option<Arc<dyn AsyncEngine>>,
+    ) -> Result<Self, OpenError> {
         let (identity, meta) = meta::load(&database, &options.cluster_id, options.node_id)?;
         let last = records::verify(&database, &meta)?;
-        let snapshots = Snapshots::open(&snapshot_folder)?;
+        let mut snapshots = Snapshots::open(&path.join(SNAPSHOT_FOLDER))?;
+        snapshots.engine.clone_from(&engine);
         let snapshot = snapshots.current();
         let covered = snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
         check_whole(path, meta.purged, last, meta.committed, covered)?;
@@ -111,7 +133,7 @@ impl Store {
         );
         let database = Arc::new(database);
         let tail = Arc::new(Tail::new(&meta, last));
-        let (queue, writer) = Writer::spawn(Arc::clone(&database), Arc::clone(&tail), fatal.clone())
+        let (queue, writer) = Writer::spawn(Arc::clone(&database), Arc::clone(&tail), fatal.clone(), engine)
             .map_err(|error| OpenError::Folder {
                 path: path.to_owned(),
                 what: "starting the writer thread",

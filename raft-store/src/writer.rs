@@ -13,10 +13,10 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use openraft::storage::IOFlushed;
-use rocksdb::WriteBatch;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use crate::database::Database;
+use crate::engine::AsyncEngine;
 use crate::error::Fatal;
 use crate::tail::Tail;
 use crate::types::{LogId, TypeConfig, Vote};
@@ -116,8 +116,8 @@ impl Drop for PanicGuard<'_> {
 pub(crate) struct WriterThread(parking_lot::Mutex<Option<JoinHandle<()>>>);
 
 impl WriterThread {
-    pub(crate) fn new(thread: JoinHandle<()>) -> Self {
-        Self(Some(thread).into())
+    pub(crate) fn new(thread: Option<JoinHandle<()>>) -> Self {
+        Self(thread.into())
     }
 
     /// Makes the caller responsible for joining.
@@ -145,46 +145,65 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Starts the thread. It ends when every sender is gone, after all that was queued is done.
+    /// Starts the writer, as a task if the engine is asynchronous and as a thread otherwise.
+    /// It ends when every sender is gone, after all that was queued is done.
     pub(crate) fn spawn(
         database: Arc<Database>,
         tail: Arc<Tail>,
         fatal: Fatal,
-    ) -> io::Result<(mpsc::Sender<Op>, JoinHandle<()>)> {
+        engine: Option<Arc<dyn AsyncEngine>>,
+    ) -> io::Result<(mpsc::Sender<Op>, Option<JoinHandle<()>>)> {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_OPS);
         let writer = Self {
             database,
             tail,
             fatal,
         };
+        if let Some(engine) = engine {
+            tokio::spawn(writer.run_task(receiver, engine));
+            return Ok((sender, None));
+        }
         let thread = std::thread::Builder::new()
             .name("raft-log-writer".into())
             .spawn(move || writer.run(receiver))?;
-        Ok((sender, thread))
+        Ok((sender, Some(thread)))
     }
 
     fn run(self, mut queue: mpsc::Receiver<Op>) {
         let _guard = PanicGuard(&self.fatal);
         let mut carried = None;
-        loop {
-            let Some(first) = carried.take().or_else(|| queue.blocking_recv()) else {
-                break;
-            };
-            let mut bytes = first.size_bytes();
-            let mut group = vec![first];
-            while group.len() < MAX_GROUP_OPS {
-                let Ok(op) = queue.try_recv() else { break };
-                bytes += op.size_bytes();
-                if bytes > MAX_GROUP_BYTES {
-                    carried = Some(op);
-                    break;
-                }
-                group.push(op);
-            }
-            self.tail.set_writing_since(Some(Instant::now()));
-            self.commit(group);
-            self.tail.set_writing_since(None);
+        while let Some(first) = carried.take().or_else(|| queue.blocking_recv()) {
+            self.commit(self.begin_group(first, &mut queue, &mut carried));
         }
+    }
+
+    async fn run_task(self, mut queue: mpsc::Receiver<Op>, engine: Arc<dyn AsyncEngine>) {
+        let mut carried = queue.recv().await;
+        while let Some(first) = carried.take() {
+            let group = self.begin_group(first, &mut queue, &mut carried);
+            engine.delay(group.iter().any(Op::needs_sync)).await;
+            self.commit(group);
+            if carried.is_none() {
+                carried = queue.recv().await;
+            }
+        }
+    }
+
+    /// Collects the queued operations for one write. One that does not fit is left in `carried`.
+    fn begin_group(&self, first: Op, queue: &mut mpsc::Receiver<Op>, carried: &mut Option<Op>) -> Vec<Op> {
+        let mut bytes = first.size_bytes();
+        let mut group = vec![first];
+        while group.len() < MAX_GROUP_OPS {
+            let Ok(op) = queue.try_recv() else { break };
+            bytes += op.size_bytes();
+            if bytes > MAX_GROUP_BYTES {
+                *carried = Some(op);
+                break;
+            }
+            group.push(op);
+        }
+        self.tail.set_writing_since(Some(Instant::now()));
+        group
     }
 
     fn commit(&self, group: Vec<Op>) {
@@ -192,7 +211,7 @@ impl Writer {
         let cuts = group
             .iter()
             .any(|op| matches!(op, Op::Truncate { .. } | Op::Purge { .. }));
-        let mut batch = WriteBatch::default();
+        let mut batch = Vec::new();
         let mut replies = Vec::with_capacity(group.len());
         let mut committed = None;
         for op in group {
@@ -204,26 +223,26 @@ impl Writer {
                     room,
                 } => {
                     if let Some(first) = first {
-                        meta::put_first(&self.database, &mut batch, first);
+                        meta::put_first(&mut batch, first);
                     }
                     let mut last = 0;
-                    for (index, record) in &records {
-                        records::put(&self.database, &mut batch, *index, record);
-                        last = *index;
+                    for (index, record) in records {
+                        records::put(&mut batch, index, record);
+                        last = index;
                     }
                     replies.push(Reply::Flushed { callback, last, room });
                 }
                 Op::Vote { vote, done } => {
-                    meta::put_vote(&self.database, &mut batch, &vote);
+                    meta::put_vote(&mut batch, &vote);
                     replies.push(Reply::Voted { vote, done });
                 }
                 Op::Truncate { from, last, done } => {
-                    records::delete_from(&self.database, &mut batch, from);
+                    records::delete_from(&mut batch, from);
                     replies.push(Reply::Truncated { from, last, done });
                 }
                 Op::Purge { upto, done } => {
-                    records::delete_upto(&self.database, &mut batch, upto.index());
-                    meta::put_purged(&self.database, &mut batch, &upto);
+                    records::delete_upto(&mut batch, upto.index());
+                    meta::put_purged(&mut batch, &upto);
                     replies.push(Reply::Purged { upto, done });
                 }
                 // Only the last of a group is worth writing. It goes last, so that it never runs ahead of the
@@ -233,7 +252,7 @@ impl Writer {
             }
         }
         if let Some(committed) = committed {
-            meta::put_committed(&self.database, &mut batch, committed.as_ref());
+            meta::put_committed(&mut batch, committed.as_ref());
         }
         let held = cuts.then(|| self.tail.cut());
         // After a failure nobody knows what the disk holds: nothing is tried, everything is refused.
@@ -279,6 +298,7 @@ impl Writer {
                 | Reply::Done(done) => drop(done.send(result)),
             }
         }
+        self.tail.set_writing_since(None);
     }
 }
 
@@ -299,7 +319,8 @@ mod tests {
         let (database, _) = Database::open(folder.path(), false).unwrap();
         let (database, tail) = (Arc::new(database), Arc::new(Tail::new(&Meta::default(), None)));
         let room = Arc::new(Semaphore::new(Semaphore::MAX_PERMITS));
-        let (queue, thread) = Writer::spawn(Arc::clone(&database), Arc::clone(&tail), Fatal::new()).unwrap();
+        let (queue, thread) =
+            Writer::spawn(Arc::clone(&database), Arc::clone(&tail), Fatal::new(), None).unwrap();
 
         // A purge has to wait for a reader of the disk, and everything behind it waits with it.
         let held = tail.hold();
@@ -352,7 +373,7 @@ mod tests {
             APPENDS
         );
         drop(queue);
-        thread.join().unwrap();
+        thread.unwrap().join().unwrap();
     }
 
     #[test]
@@ -364,7 +385,8 @@ mod tests {
             Arc::new(Tail::new(&Meta::default(), None)),
             Fatal::new(),
         );
-        let (queue, thread) = Writer::spawn(Arc::clone(&database), Arc::clone(&tail), fatal.clone()).unwrap();
+        let (queue, thread) =
+            Writer::spawn(Arc::clone(&database), Arc::clone(&tail), fatal.clone(), None).unwrap();
         fatal.set("the disk is gone");
         let (done, answer) = oneshot::channel();
         queue
@@ -378,6 +400,6 @@ mod tests {
         assert_eq!(tail.vote(), None);
         assert_eq!(database.counts(), (0, 0));
         drop(queue);
-        thread.join().unwrap();
+        thread.unwrap().join().unwrap();
     }
 }
