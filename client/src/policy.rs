@@ -95,6 +95,15 @@ impl Policy {
         }
     }
 
+    pub(crate) fn set_known_addresses(&self, known: Vec<wire::KnownAddress>) {
+        self.current.send_if_modified(|policy| {
+            let outdated = policy.as_mut().filter(|policy| policy.known_addresses != known);
+            outdated
+                .map(|policy| Arc::make_mut(policy).known_addresses = known)
+                .is_some()
+        });
+    }
+
     /// The masters' addresses, unless they were learned under other `--masters`: the node may have been moved to
     /// another cluster.
     pub(crate) fn masters(&self, configured: &[String]) -> Vec<String> {

@@ -1,6 +1,6 @@
 //! This master's view of the cluster, for the API and the metrics.
 
-use crate::context::MasterContext;
+use crate::{consensus::health::links, context::MasterContext};
 use mooncake_proto::api::{ClusterHealth, ClusterReport, ClusterStatus, CutOffNode, MemberView};
 
 pub(crate) fn cluster_report(ctx: &MasterContext, with_digest: bool) -> ClusterReport {
@@ -11,16 +11,20 @@ pub(crate) fn cluster_report(ctx: &MasterContext, with_digest: bool) -> ClusterR
     };
     let mut report = ClusterReport::new(health, consensus.problems());
     report.version_holds = consensus.version_holds();
-    // A membership change needs two quorums at once.
-    let is_changing = consensus
-        .stored_membership()
-        .membership()
-        .get_joint_config()
-        .len()
-        > 1;
-    report.failure_tolerance = report
-        .count_tolerance(&consensus.health().stopping(consensus.identity().node_id))
-        .map(|count| if is_changing { 0 } else { count });
+    let (membership, health) = (consensus.stored_membership(), consensus.health());
+    let stopping = health.stopping(consensus.identity().node_id);
+    report.failure_tolerance =
+        report
+            .count_tolerance(&stopping)
+            .map(|_| match &membership.membership().get_joint_config()[..] {
+                [voters] => links::tolerance(
+                    &report.healthy_voters(&stopping),
+                    voters.len() / 2 + 1,
+                    &health.down_links(),
+                ),
+                // A membership change needs two quorums.
+                _ => 0,
+            });
     if consensus.leadership().borrow().is_serving {
         report.connected_nodes = Some(ctx.sessions.count() as u64);
         let cut_off = consensus.health().cut_off_nodes().into_iter();

@@ -4,7 +4,7 @@ pub use crate::serving::Serving;
 
 use crate::{
     clock::wall_ms, consensus::Handle, leader::Sessions, manifests::ManifestCache, metrics::Metrics,
-    plan::PlanConfig, waiters::JobWaiters,
+    plan::PlanConfig, waiters::JobWaiters, work::Slots,
 };
 use mooncake_program::audit_log::AuditLog;
 use mooncake_proto::digest::Algorithm;
@@ -99,6 +99,7 @@ pub struct MasterContext {
     pub(crate) writes: Arc<Semaphore>,
     pub(crate) reads: Arc<Semaphore>,
     pub(crate) long_polls: Arc<Semaphore>,
+    pub(crate) slots: Slots,
     draining: AtomicBool,
     /// Long polls end now, with what there is.
     pub(crate) stopping: CancellationToken,
@@ -125,6 +126,7 @@ impl MasterContext {
             reads: Arc::new(Semaphore::new(MAX_REQUESTS)),
             long_polls: Arc::new(Semaphore::new(MAX_LONG_POLLS)),
             stopping: CancellationToken::new(),
+            slots: Slots::default(),
             draining: AtomicBool::new(false),
             consensus,
             options,

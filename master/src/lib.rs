@@ -25,6 +25,8 @@ mod proposals;
 pub(crate) mod reconciler;
 mod reloads;
 mod request;
+#[doc(hidden)]
+pub mod resources;
 pub mod server;
 mod serving;
 pub mod session;

@@ -9,8 +9,9 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
+use futures_util::{StreamExt as _, stream::BoxStream};
 use mooncake_program::input::{PathKind, check_writable};
-use mooncake_program::process::{Signals, notify_ready, reload_on_hangup};
+use mooncake_program::process::{Signals, Stop, notify_ready, reload_on_hangup};
 use mooncake_proto::hello::{Secret, check_listen};
 use mooncake_raft_store::OpenError;
 use mooncake_tls::Identity;
@@ -19,6 +20,7 @@ use crate::config::{Config, Listen, MemberAddress};
 use crate::consensus::{BootstrapError, Consensus, Handle, Options, StartError, TransferError};
 use crate::context::{self, MasterContext, Serving};
 use crate::http::admin_file::AdminFile;
+use crate::resources::Resources;
 use mooncake_program::audit_log::AuditLog;
 
 /// Attempts to hand leadership over at a stop; after that the others elect by themselves.
@@ -67,16 +69,28 @@ impl RunError {
 
 /// Runs the master until a signal or a failure.
 pub async fn run(config: Config) -> Result<(), RunError> {
-    let mut signals =
-        Signals::new().map_err(|error| RunError::Setup(format!("waiting for signals: {error}")))?;
+    let signals = Signals::new().map_err(|error| RunError::Setup(format!("waiting for signals: {error}")))?;
+    let signals = futures_util::stream::unfold(signals, |mut signals| async {
+        Some((signals.next().await, signals))
+    });
+    serve(config, Resources::default(), signals.boxed()).await
+}
+
+/// Builds a master, and runs it until it fails or `signals` stops it.
+#[doc(hidden)]
+pub async fn serve(
+    config: Config,
+    resources: Resources,
+    mut signals: BoxStream<'static, Stop>,
+) -> Result<(), RunError> {
     tokio::select! {
-        // Signals are looked at first: one during a long recovery must not wait for its end.
+        // A signal must not wait for a long recovery.
         biased;
-        name = signals.next() => {
+        Some(name) = signals.next() => {
             tracing::info!(signal = %name, "stopped before the start was complete");
             Ok(())
         }
-        started = start(config) => started?.run_until_stopped(signals).await,
+        started = start(config, &resources) => started?.run_until_stopped(signals).await,
     }
 }
 
@@ -125,7 +139,7 @@ fn advertised(config: &Config, rpc: SocketAddr, http: SocketAddr) -> MemberAddre
     }
 }
 
-async fn start(config: Config) -> Result<Running, RunError> {
+async fn start(config: Config, resources: &Resources) -> Result<Running, RunError> {
     let (secret, admin_file) = credentials(&config).map_err(RunError::Setup)?;
     let tls = secret.as_ref().and_then(Secret::tls).cloned();
     let audit_log = config
@@ -160,7 +174,7 @@ async fn start(config: Config) -> Result<Running, RunError> {
         initial_cluster,
         bootstrap: config.bootstrap,
     };
-    let (consensus, sessions) = Consensus::start(options, rpc_listener).await?;
+    let (consensus, sessions) = Consensus::new(options, rpc_listener, resources).await?;
     tell_of_other_addresses(&consensus.handle(), &own);
     let options = context::Options {
         cluster_id: config.cluster_id.clone(),
@@ -187,7 +201,7 @@ async fn start(config: Config) -> Result<Running, RunError> {
     if let Some(log) = audit_log {
         context.audit.get_or_init(|| log);
     }
-    let serving = Serving::start(context, http_listener, sessions)
+    let serving = Serving::new(context, http_listener, sessions, resources)
         .map_err(|error| RunError::Setup(format!("serving the HTTP port: {error}")))?;
     notify_ready();
     Ok(Running {
@@ -198,11 +212,11 @@ async fn start(config: Config) -> Result<Running, RunError> {
 }
 
 impl Running {
-    async fn run_until_stopped(mut self, mut signals: Signals) -> Result<(), RunError> {
+    async fn run_until_stopped(mut self, mut signals: BoxStream<'static, Stop>) -> Result<(), RunError> {
         let handle = self.consensus.handle();
         let removed = self.consensus.removed();
         let name = tokio::select! {
-            name = signals.next() => name,
+            Some(name) = signals.next() => name,
             reason = removed => {
                 tracing::error!("{reason}: stopping");
                 self.stop(&handle).await?;
@@ -218,7 +232,7 @@ impl Running {
         let stop = self.stop(&handle);
         tokio::select! {
             stopped = stop => stopped,
-            name = signals.next() => Err(RunError::Failed(format!("stopped at once by a second signal ({name})").into())),
+            Some(name) = signals.next() => Err(RunError::Failed(format!("stopped at once by a second signal ({name})").into())),
         }
     }
 
@@ -361,7 +375,7 @@ fn listen(
         .map_err(|error| format!("the {what} port: {error}"))?;
     listener
         .set_nonblocking(true)
-        .and_then(|()| Ok(rustix::net::listen(&listener, LISTEN_BACKLOG)?))
+        .and_then(|()| socket2::SockRef::from(&listener).listen(LISTEN_BACKLOG))
         .map_err(|error| format!("the {what} port: {error}"))?;
     Ok((listener, bound))
 }

@@ -1,6 +1,6 @@
 //! Starts and stops the parts of a master that run beside consensus.
 
-use crate::{consensus::Change, context::MasterContext, threads::Threads};
+use crate::{consensus::Change, context::MasterContext, resources::Resources, threads::Threads};
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use mooncake_proto::hello::HelloStream;
 use std::{io, panic::AssertUnwindSafe, sync::Arc, time::Duration};
@@ -95,7 +95,16 @@ impl Serving {
     where
         S: Stream<Item = io::Result<HelloStream>> + Send + 'static,
     {
-        let threads = Threads::start("sessions", SESSION_THREADS)?;
+        Self::new(ctx, http, sessions, &Resources::default())
+    }
+
+    pub(crate) fn new(
+        ctx: Arc<MasterContext>,
+        http: std::net::TcpListener,
+        sessions: impl Stream<Item = io::Result<HelloStream>> + Send + 'static,
+        resources: &Resources,
+    ) -> io::Result<Self> {
+        let threads = Threads::start("sessions", SESSION_THREADS, resources)?;
         for runtime in [tokio::runtime::Handle::current(), threads.handle().clone()] {
             ctx.consensus.health().watch_runtime(runtime);
         }

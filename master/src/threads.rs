@@ -1,34 +1,43 @@
-//! Threads of one part's own.
+//! Dedicated threads for Raft and for the node sessions.
 //!
-//! A part whose answers are waited for with a clock in hand (Raft, the node sessions) does not queue behind requests: on a
-//! machine that has too much to do, the system gives threads that mostly wait their turn at once.
+//! Their heartbeats must not queue behind requests. Under CPU overload, the kernel favors threads that mostly sleep.
 
+use crate::resources::Resources;
 use std::{io, time::Duration};
+use tokio::runtime::{Handle, Runtime};
 
 /// A runtime that may be dropped anywhere.
-pub(crate) struct Threads(Option<tokio::runtime::Runtime>);
+pub(crate) struct Threads {
+    handle: Handle,
+    owned: Option<Runtime>,
+}
 
 impl Threads {
-    /// So many threads of this name.
-    pub(crate) fn start(name: &str, threads: usize) -> io::Result<Self> {
+    /// Starts the threads, unless the resources have a runtime.
+    pub(crate) fn start(name: &str, threads: usize, resources: &Resources) -> io::Result<Self> {
+        if let Some(handle) = resources.runtime.clone() {
+            return Ok(Self { handle, owned: None });
+        }
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(threads)
             .thread_name(name)
             .enable_all()
             .build()?;
-        Ok(Self(Some(runtime)))
+        Ok(Self {
+            handle: runtime.handle().clone(),
+            owned: Some(runtime),
+        })
     }
 
-    /// For tasks that are to run there.
-    pub(crate) fn handle(&self) -> &tokio::runtime::Handle {
-        self.0.as_ref().expect("until it is dropped").handle()
+    pub(crate) fn handle(&self) -> &Handle {
+        &self.handle
     }
 }
 
 impl Drop for Threads {
     fn drop(&mut self) {
         // Dropping a runtime waits for its threads, which is not allowed on an async thread.
-        if let Some(runtime) = self.0.take() {
+        if let Some(runtime) = self.owned.take() {
             runtime.shutdown_background();
         }
     }

@@ -1,18 +1,68 @@
-//! Work that takes long enough to need a thread of its own, and memory enough to be bounded.
+//! Limits on work that takes much time or memory.
 
 use crate::problem::ApiError;
 use mooncake_proto::api::ProblemCode;
+use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// Runs `work` on a thread for blocking work, with a permit of `room` that is held until the work has ended, also
-/// where the caller goes away before: what runs at once stays bounded. Who waits for a permit is bounded by the
-/// admission of requests.
+pub(crate) const MAX_BACKUPS: usize = 2;
+
+/// How much of each kind of work one master does concurrently.
+pub(crate) struct Slots {
+    pub small_parses: Arc<Semaphore>,
+    /// Of bodies, listings and manifests. Each takes a few times its size.
+    pub large_parses: Arc<Semaphore>,
+    /// Each can be as large as a request body.
+    pub listings: Arc<Semaphore>,
+    /// Separate, so that pulls do not queue behind slow buckets.
+    pub pull_listings: Arc<Semaphore>,
+    /// Each visits every node for every pin.
+    pub pin_lists: Arc<Semaphore>,
+    pub pin_metrics: Arc<Semaphore>,
+    /// Open dashboards can occupy one core at most.
+    pub overviews: Arc<Semaphore>,
+    /// Each may decode every manifest, of up to about 100 MB.
+    pub object_lookups: Arc<Semaphore>,
+    /// Each calls every node that has the model, and a node serves a limited number of calls.
+    pub inspections: Arc<Semaphore>,
+    /// Each may compute the digest of the state.
+    pub statuses: Arc<Semaphore>,
+    /// Each holds an encoded copy of the state until its caller has received it.
+    pub backups: Arc<Semaphore>,
+    pub backup_encodings: Arc<Semaphore>,
+    /// Requests that wait for the leader to check a token. They must not use up all request slots.
+    pub unknown_tokens: Arc<Semaphore>,
+}
+
+impl Default for Slots {
+    fn default() -> Self {
+        let slots = |count| Arc::new(Semaphore::new(count));
+        Self {
+            small_parses: slots(4),
+            large_parses: slots(1),
+            listings: slots(8),
+            pull_listings: slots(8),
+            pin_lists: slots(2),
+            pin_metrics: slots(1),
+            overviews: slots(1),
+            object_lookups: slots(2),
+            inspections: slots(2),
+            statuses: slots(2),
+            backups: slots(MAX_BACKUPS),
+            backup_encodings: slots(1),
+            unknown_tokens: slots(128),
+        }
+    }
+}
+
+/// Runs `work` on a blocking thread. It holds one of `slots` until it ends, even if the caller gives up. The admission of
+/// requests bounds how many callers wait.
 pub(crate) async fn at_most<T: Send + 'static>(
-    room: &'static Semaphore,
+    slots: Arc<Semaphore>,
     what: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    let permit = room.acquire().await.expect("never closed");
+    let permit = slots.acquire_owned().await.expect("never closed");
     let done = tokio::task::spawn_blocking(move || {
         let _permit = permit;
         work()
@@ -28,28 +78,28 @@ mod tests {
 
     #[tokio::test]
     async fn work_is_counted_until_it_ends_whoever_waits_for_it() {
-        static ROOM: Semaphore = Semaphore::const_new(1);
+        let slots = Arc::new(Semaphore::new(1));
         let (began, has_begun) = tokio::sync::oneshot::channel();
         let (end, ended) = mpsc::channel::<()>();
-        let caller = tokio::spawn(at_most(&ROOM, "test", move || {
+        let caller = tokio::spawn(at_most(slots.clone(), "test", move || {
             let _ = began.send(());
             let _ = ended.recv();
         }));
         has_begun.await.unwrap();
         caller.abort();
         assert!(caller.await.unwrap_err().is_cancelled());
-        assert_eq!(ROOM.available_permits(), 0, "the work goes on");
+        assert_eq!(slots.available_permits(), 0, "the work goes on");
         drop(end);
         // Only now is there room for the next.
-        assert_eq!(at_most(&ROOM, "test", || 7).await.unwrap(), 7);
+        assert_eq!(at_most(slots.clone(), "test", || 7).await.unwrap(), 7);
     }
 
     #[tokio::test]
     async fn a_panic_is_an_internal_error_and_gives_the_room_back() {
-        static ROOM: Semaphore = Semaphore::const_new(1);
-        let failed: Result<(), _> = at_most(&ROOM, "test", || panic!("on purpose")).await;
+        let slots = Arc::new(Semaphore::new(1));
+        let failed: Result<(), _> = at_most(slots.clone(), "test", || panic!("on purpose")).await;
         let error = failed.unwrap_err();
         assert_eq!(error.problem().code, ProblemCode::Internal);
-        assert_eq!(ROOM.available_permits(), 1);
+        assert_eq!(slots.available_permits(), 1);
     }
 }

@@ -248,3 +248,46 @@ async fn a_master_without_its_log_exits_and_starts_when_that_is_back() -> Result
     fleet.start_masters().await?;
     fleet.ok("cluster status --check").await.map(drop)
 }
+
+#[tokio::test]
+async fn unrelated_cluster_at_a_former_address_keeps_running_and_gets_a_node_only_on_request() -> Result<()> {
+    let mut fleet = Fleet::launch(3, "", &[""]).await?;
+    let old = fleet.cluster.renew_master(2)?.to_string();
+    fleet.cluster.leader().await?;
+    fleet.cluster.masters[2].start_with(&["--bootstrap".into()])?;
+    fleet.cluster.masters[2]
+        .wait_log("the call is meant for master", JOB)
+        .await?;
+    eventually("the master is removed", async || {
+        Ok(fleet.cluster.ctl(&[0, 1], &["cluster", "remove", &old]).await?.0 == 0)
+    })
+    .await?;
+    // The policy with this pin also has the new membership.
+    let version = fleet.version("m@1")?;
+    let pin = format!("pin create chat {version} --all --watch");
+    let (code, _, error) = fleet
+        .cluster
+        .ctl(&[0, 1], &Vec::from_iter(pin.split_whitespace()))
+        .await?;
+    assert_eq!(code, 0, "{error}");
+    fleet.wait_links(&[0], &version).await?;
+
+    let cluster = &mut fleet.cluster;
+    cluster.clients[0].terminate(JOB).await?;
+    cluster.masters[..2].iter_mut().for_each(|master| master.kill());
+    cluster.clients[0].start()?;
+    cluster.clients[0].wait_log("foreign_cluster", JOB).await?;
+    assert_eq!(cluster.master_metric(2, "master_node_sessions").await?, 0);
+
+    cluster.clients[0].terminate(JOB).await?;
+    let all = cluster.rpc_addresses.join(",");
+    cluster.clients[0]
+        .args_mut()
+        .iter_mut()
+        .for_each(|arg| *arg = arg.replace(&all, &cluster.rpc_addresses[2]));
+    cluster.clients[0].start()?;
+    eventually("the node moves", async || {
+        Ok(cluster.master_metric(2, "master_node_sessions").await? == 1)
+    })
+    .await
+}

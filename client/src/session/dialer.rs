@@ -25,9 +25,9 @@ const MAX_REDIRECTS: u32 = 3;
 /// Rounds in which a master that fell silent is passed over while others answer that they know no leader (about
 /// as long as an election takes): a frozen one accepts connections, and finding that out costs seconds.
 const SUSPECT_SKIPS: u32 = 8;
-/// For this many rounds, a node dials only known members while they respond. A configured address that has left the cluster
-/// may have a restored master by now, which would take the node away for good.
-const MEMBER_ROUNDS: u32 = 40;
+/// For this long, a node joins no other cluster while a member of its own responds. A wrongly restored master would otherwise
+/// take it away for good during an election.
+const MEMBER_PATIENCE: Duration = Duration::from_secs(10);
 /// Addresses learned from a welcome: a cluster has at most a handful of masters.
 const MAX_LEARNED: usize = 64;
 
@@ -51,8 +51,11 @@ pub enum Ended {
 pub struct Dialer {
     configured: Vec<String>,
     learned: Vec<String>,
-    /// This round leaves out the configured addresses that are not among the learned ones.
-    members_only: bool,
+    /// Whether a member of the node's cluster has responded in this round, and in the last.
+    met_member: bool,
+    members_respond: bool,
+    /// The time since the last session.
+    searched: Duration,
     /// Position in the round's addresses.
     cursor: usize,
     hint: Option<String>,
@@ -85,7 +88,9 @@ impl Dialer {
             cursor: start % masters.len(),
             configured: masters,
             learned: Vec::new(),
-            members_only: true,
+            met_member: false,
+            members_respond: true,
+            searched: Duration::ZERO,
             hint: None,
             suspect: None,
             dialled: String::new(),
@@ -107,13 +112,18 @@ impl Dialer {
         self.configured.iter().chain(learned).cloned().collect()
     }
 
-    fn round(&self) -> Vec<String> {
-        let mut all = self.addresses();
-        // A single address may only be that of a leader which named no members.
-        if self.members_only && self.learned.len() > 1 {
-            all.retain(|address| self.learned.contains(address));
-        }
-        all
+    /// Whether the node's own cluster may still be there, so that it must not join another.
+    pub(super) fn expects_members(&self) -> bool {
+        (self.met_member || self.members_respond) && self.searched < MEMBER_PATIENCE
+    }
+
+    pub(super) fn met_member(&mut self) {
+        self.met_member = true;
+    }
+
+    /// Whether the next address comes from a redirect.
+    pub(super) fn has_redirect(&self) -> bool {
+        self.hint.is_some()
     }
 
     /// Where to dial now, after the pause. `jitter` in 0..1.
@@ -127,12 +137,13 @@ impl Dialer {
             Some(hint) => hint,
             None => self.in_turn(),
         };
+        self.searched += pause;
         address.clone_into(&mut self.dialled);
         (address, pause)
     }
 
     fn in_turn(&mut self) -> String {
-        let all = self.round();
+        let all = self.addresses();
         let mut turn = || {
             let address = all[self.cursor % all.len()].clone();
             self.cursor = (self.cursor + 1) % all.len();
@@ -177,9 +188,9 @@ impl Dialer {
         self.in_election = false;
         self.met_refusal = false;
         self.suspect = None;
+        (self.members_respond, self.searched) = (true, Duration::ZERO);
         // If it is lost, the others come first.
-        self.members_only = true;
-        let all = self.round();
+        let all = self.addresses();
         if let Some(at) = all.iter().position(|a| a == address) {
             self.cursor = (at + 1) % all.len();
         }
@@ -198,6 +209,7 @@ impl Dialer {
     /// Records the duration of an attempt that got no session. It counts as skipped rounds, so that a slow address does
     /// not keep the node away from a lost leader that has recovered.
     pub(super) fn failed_after(&mut self, elapsed: Duration) {
+        self.searched += elapsed;
         if let Some((_, skips)) = &mut self.suspect {
             *skips = skips.saturating_sub(elapsed.div_duration_f64(LONGEST_PAUSE_IN_ELECTION) as u32);
         }
@@ -242,7 +254,7 @@ impl Dialer {
             Ended::Unreachable => {}
         }
         self.attempts += 1;
-        if self.attempts < self.round().len() {
+        if self.attempts < self.addresses().len() {
             return;
         }
         self.pause = Some(match (self.met_election, self.met_refusal) {
@@ -254,7 +266,7 @@ impl Dialer {
         self.attempts = 0;
         self.redirects = 0;
         self.in_election = std::mem::take(&mut self.met_election);
-        self.members_only = self.in_election && self.rounds < MEMBER_ROUNDS;
+        self.members_respond = std::mem::take(&mut self.met_member);
         self.met_refusal = false;
     }
 
@@ -282,16 +294,18 @@ mod tests {
     }
 
     #[test]
-    fn former_member_is_dialed_only_when_the_members_are_gone_or_stay_without_a_leader() {
-        for (ended, attempts) in [(Ended::Unreachable, 2..5), (Ended::NoLeader, 80..83)] {
-            let mut dialer = Dialer::new(vec!["former:1".into(), "a:1".into()], 0);
-            dialer.registered("a:1", &["a:1".into(), "b:1".into()]);
-            let first = (0..100).position(|_| {
-                let (address, _) = dialer.next(0.5);
+    fn members_are_expected_until_they_are_gone_or_stay_without_a_leader() {
+        for (ended, attempts) in [(Ended::Unreachable, 2..3), (Ended::NoLeader, 120..130)] {
+            let mut dialer = dialer();
+            let last = (0..200).position(|_| {
+                dialer.next(0.5);
+                if ended == Ended::NoLeader {
+                    dialer.met_member();
+                }
                 dialer.ended(&ended);
-                address == "former:1"
+                !dialer.expects_members()
             });
-            assert!(attempts.contains(&first.unwrap()), "{ended:?}: {first:?}");
+            assert!(attempts.contains(&last.unwrap()), "{ended:?}: {last:?}");
         }
     }
 
@@ -320,7 +334,7 @@ mod tests {
         assert_eq!(next(&mut d).0, "a:1");
         d.registered("a:1", &["a:1".into(), "b:1".into(), "d:1".into()]);
         d.ended(&Ended::Lost);
-        let order: Vec<_> = (0..3)
+        let order: Vec<_> = (0..4)
             .map(|_| {
                 let (address, pause) = next(&mut d);
                 assert_eq!(pause, 0);
@@ -328,7 +342,7 @@ mod tests {
                 address
             })
             .collect();
-        assert_eq!(order, ["b:1", "d:1", "a:1"], "the members come first");
+        assert_eq!(order, ["b:1", "c:1", "d:1", "a:1"]);
         next(&mut d);
         d.ended(&Ended::Redirected("x:9".into()));
         assert_eq!(next(&mut d), ("x:9".into(), 0));

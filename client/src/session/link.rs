@@ -3,9 +3,9 @@
 use super::{
     blobs::Blobs,
     dialer::Ended,
+    masters::{Masters, OPEN_TIMEOUT},
     pump::{Facts, pump},
     requests::Requests,
-    standby,
 };
 use crate::{
     executor::{Assignment, Executor, OrderError},
@@ -13,8 +13,8 @@ use crate::{
 };
 use futures_util::Stream;
 use mooncake_proto::{
-    MAX_SESSION_FRAME_BYTES, dns,
-    hello::{self, HelloConfig, HelloError, Purpose},
+    MAX_SESSION_FRAME_BYTES,
+    hello::{HelloConfig, HelloError},
     pb::session as pb,
     wire::session::{
         self as wire, master_frame::Body as MasterBody, node_frame::Body as NodeBody,
@@ -38,9 +38,6 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// For connecting, the handshake and opening the stream. A frozen master's kernel still accepts connections, so each
-/// attempt at one takes this long.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// For the response to the registration. The master waits for a commit, and up to 10 s for an earlier session with this
 /// node id to end.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(12);
@@ -103,6 +100,7 @@ fn unreachable(why: impl ToString) -> LinkEnd {
 /// One connection. `registered` is called with the welcome.
 pub(super) async fn run(
     fixed: &Fixed,
+    masters: &mut Masters,
     address: &str,
     blobs: &mut Blobs,
     registered: impl FnOnce(&wire::Welcome),
@@ -115,12 +113,6 @@ pub(super) async fn run(
         beats_end: false,
     };
 
-    tokio::select! {
-        () = fixed.stop.cancelled() => return LinkEnd::Stopped,
-        resolved = dns::prepare(address) => if let Err(error) = resolved {
-            return unreachable(error);
-        },
-    }
     let register = tokio::select! {
         () = fixed.stop.cancelled() => return LinkEnd::Stopped,
         register = fixed.register_now() => register,
@@ -134,7 +126,16 @@ pub(super) async fn run(
     if data.send(node_frame(NodeBody::Register(register))).await.is_err() {
         return unreachable("the stream ended before it began");
     }
-    let channel = hello::channel(address, fixed.hello.clone(), Purpose::Session);
+    let channel = tokio::select! {
+        () = fixed.stop.cancelled() => return LinkEnd::Stopped,
+        connected = masters.connect(address) => match connected {
+            Ok(channel) => channel,
+            Err(status) if status.code() == tonic::Code::FailedPrecondition => {
+                return LinkEnd::Refused { code: "foreign_cluster".into(), message: status.message().into() };
+            }
+            Err(status) => return open_failure(&status),
+        },
+    };
     let mut client = NodeSessionClient::new(channel)
         .max_decoding_message_size(MAX_SESSION_FRAME_BYTES + FRAME_SLACK_BYTES);
     let opened = tokio::select! {
@@ -227,12 +228,7 @@ pub(super) async fn run(
     );
     let silence = (interval * SILENT_INTERVALS).max(LEAST_SILENCE);
     let mut deadline = Instant::now() + silence;
-    let mut takeover = std::pin::pin!(standby::await_takeover(
-        &fixed.hello,
-        &fixed.leader.policy,
-        address,
-        &welcome
-    ));
+    let mut takeover = std::pin::pin!(masters.registered(address, &welcome));
     loop {
         let message = tokio::select! {
             biased;
@@ -292,7 +288,7 @@ pub(super) async fn run(
                 }
             }
             Some(MasterBody::Policy(mut policy)) => {
-                policy.configured_masters.clone_from(&fixed.masters);
+                masters.adopt(&mut policy);
                 fixed.leader.policy.replace(policy, &fixed.facts.store);
                 fixed.leader.pulls.attach(requests.out.clone());
             }
@@ -388,6 +384,9 @@ fn refusal(error: &(dyn Error + 'static)) -> Option<(String, String)> {
 
 /// The innermost cause says what happened ("Connection refused"); the outer ones only who noticed.
 fn describe(status: &tonic::Status) -> String {
+    if status.source().is_none() && !status.message().is_empty() {
+        return status.message().into();
+    }
     let mut last: &dyn Error = status;
     while let Some(source) = last.source() {
         last = source;

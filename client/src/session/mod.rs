@@ -13,7 +13,9 @@
 
 mod blobs;
 pub mod dialer;
+mod directory;
 mod link;
+mod masters;
 mod meter;
 mod pulls;
 mod pump;
@@ -21,12 +23,14 @@ mod requests;
 mod standby;
 
 pub use blobs::MAX_BLOBS_BYTES;
+#[doc(hidden)]
+pub use masters::Masters;
 pub use meter::RoundTrips;
 pub use pump::{Facts, PROGRESS_INTERVAL, wire_holding};
 
 use crate::{engines::Engines, executor::Executor, policy::Policy};
 use blobs::Blobs;
-use dialer::{Dialer, Ended};
+use dialer::Ended;
 use link::{Fixed, LinkEnd};
 use mooncake_proto::{dns, hello::HelloConfig, pb::session as pb};
 use serde::Serialize;
@@ -192,21 +196,29 @@ async fn prefetch_masters(configured: Vec<String>, policy: Policy) {
     }
 }
 
+/// Keeps the stored policy current as the node finds its members at further addresses.
+async fn store_addresses(mut directory: watch::Receiver<directory::Directory>, policy: Policy) {
+    while directory.changed().await.is_ok() {
+        policy.set_known_addresses(directory.borrow().known_addresses());
+    }
+}
+
 async fn run(fixed: &Fixed, status: &watch::Sender<Status>) {
-    let mut dialer = Dialer::new(fixed.masters.clone(), rand::random::<u32>() as usize);
+    let policy = &fixed.leader.policy;
+    let mut masters = Masters::new(
+        fixed.masters.clone(),
+        fixed.hello.clone(),
+        &policy.current().unwrap_or_default(),
+    );
+    tokio::spawn(store_addresses(masters.directory.subscribe(), policy.clone()));
     let mut blobs = Blobs::default();
     let mut log = Log::new(fixed.register.node_id.clone());
     loop {
-        dialer.learn(fixed.leader.policy.masters(&fixed.masters));
-        let (address, pause) = dialer.next(rand::random());
-        tokio::select! {
+        let address = tokio::select! {
             () = fixed.stop.cancelled() => return,
-            () = tokio::time::sleep(pause) => {}
-        }
-        let mut welcomed = None;
-        let end = link::run(fixed, &address, &mut blobs, |welcome| {
-            welcomed = Some(Instant::now());
-            dialer.registered(&address, &welcome.master_addresses);
+            address = masters.next_address(policy.masters(&fixed.masters)) => address,
+        };
+        let end = link::run(fixed, &mut masters, &address, &mut blobs, |welcome| {
             log.registered(&address, welcome);
             status.send_replace(Status::Registered {
                 master_id: welcome.master_id.clone(),
@@ -215,17 +227,11 @@ async fn run(fixed: &Fixed, status: &watch::Sender<Status>) {
                 incarnation: welcome.incarnation,
             });
         });
-        let dialed = Instant::now();
-        let end = end.await;
-        match welcomed {
-            Some(at) => dialer.lasted(at.elapsed()),
-            None => dialer.failed_after(dialed.elapsed()),
-        }
-        match end {
+        match end.await {
             LinkEnd::Stopped => return,
             LinkEnd::Ended(ended, why) => {
                 log.ended(&address, &ended, &why);
-                dialer.ended(&ended);
+                masters.ended(&ended);
                 status.send_if_modified(|s| {
                     let registered = matches!(s, Status::Registered { .. });
                     if registered {
@@ -236,7 +242,7 @@ async fn run(fixed: &Fixed, status: &watch::Sender<Status>) {
             }
             LinkEnd::Refused { code, message } => {
                 log.refused(&address, &code, &message);
-                dialer.ended(&Ended::Refused);
+                masters.ended(&Ended::Refused);
                 status.send_replace(Status::Refused {
                     address: address.clone(),
                     code,

@@ -6,19 +6,30 @@
 //!
 //! So after syncing a vote, a master neither requests nor grants pre-votes for a multiple of the time that sync
 //! took. On a fast disk this ends before the election timeout does. Leadership transfers and early elections skip
-//! the pre-vote and are never delayed.
+//! the pre-vote and are never delayed. The target of a transfer syncs its vote
+//! before it asks for others, so they wait for it too.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use mooncake_raft_store::LogEnd;
+use super::shared::Shared;
 
 /// The three remaining syncs, and one for a log write queued ahead of them.
 const SYNCS: u32 = 4;
 /// Bounds the cost of a single stalled sync.
 const MAX_BACKOFF: Duration = Duration::from_secs(3);
 
-/// Whether the election that this master last voted in may still be in progress.
-pub(super) fn is_active(log: &LogEnd) -> bool {
-    log.last_vote_sync()
-        .is_some_and(|sync| sync.end.elapsed() < ((sync.end - sync.start) * SYNCS).min(MAX_BACKOFF))
+/// How long the target of a transfer may take to ask for votes. A master with slower syncs could not lead.
+const TRANSFER_BACKOFF: Duration = Duration::from_secs(1);
+
+/// Whether a transfer, or the election that this master last voted in, may still be in progress.
+pub(super) fn is_active(shared: &Shared) -> bool {
+    let transfer = *shared.transfer.lock();
+    let is_pending = |(term, began): (u64, Instant)| {
+        began.elapsed() < TRANSFER_BACKOFF && shared.newest_leader.borrow().0 <= term
+    };
+    transfer.is_some_and(is_pending)
+        || shared
+            .log_end
+            .last_vote_sync()
+            .is_some_and(|sync| sync.end.elapsed() < ((sync.end - sync.start) * SYNCS).min(MAX_BACKOFF))
 }

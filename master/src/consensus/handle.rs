@@ -65,6 +65,8 @@ pub(crate) struct Inner {
     pub(crate) peers: Arc<Peers>,
     /// Held while the membership is changed.
     pub(crate) changing: Arc<tokio::sync::Mutex<()>>,
+    /// Shared by the proposals in progress. A leadership transfer takes it to pause them.
+    pub(crate) proposing: Arc<tokio::sync::RwLock<()>>,
 }
 
 /// The answer to a proposal: committed by a quorum and applied here.
@@ -145,7 +147,7 @@ pub enum NotReady {
     #[error("no leader is known")]
     NoLeader,
     /// Known, but silent.
-    #[error("nothing heard from the leader, or from a quorum, for {silent_ms} ms")]
+    #[error("it has not reached a leader with a quorum for {silent_ms} ms")]
     LeaderSilent {
         /// For how long.
         silent_ms: u64,
@@ -284,9 +286,11 @@ impl Handle {
             .map_err(|_| ProposeError::Overloaded)?;
         let (answer, waiter) = oneshot::channel();
         let (raft, latency) = (inner.raft.clone(), inner.shared.stats.commit_seconds.clone());
+        let proposing = inner.proposing.clone();
         // A task of its own: it holds its slot until Raft is done with the entry, whether the caller waits or not,
         // so that what a stalled log holds in memory stays bounded.
         inner.runtime.spawn(async move {
+            let _proposing = proposing.read().await;
             let began = Instant::now();
             let outcome = raft.client_write(RawCommand(bytes)).await;
             if outcome.is_ok() {
@@ -428,6 +432,15 @@ impl Handle {
         heard.into_iter().chain(self.quorum_silence()).min()
     }
 
+    /// For how long this follower has had no leader with a quorum that it can forward to.
+    pub(crate) fn leaderless_for(&self) -> Duration {
+        self.inner
+            .shared
+            .since_quorum()
+            .unwrap_or(Duration::MAX)
+            .max(self.forwarding_outage())
+    }
+
     /// Whether requests should be sent here. `max_silence`: how long the leader may be silent. A leader that its quorum
     /// does not confirm is not ready much sooner ([`QUORUM_WITHIN`]).
     pub fn readiness(&self, max_silence: Duration) -> Result<(), NotReady> {
@@ -448,7 +461,10 @@ impl Handle {
             false => max_silence,
         };
         // Not whether one is known at this moment: in an election there is none, and requests are held for that long.
-        match self.leader_silence() {
+        match self
+            .leader_silence()
+            .map(|silence| silence.max(self.forwarding_outage()))
+        {
             None => return Err(NotReady::NoLeader),
             Some(silence) if silence > max_silence => {
                 return Err(NotReady::LeaderSilent {

@@ -75,7 +75,7 @@ pub(crate) use version::{
     set_supported as set_supported_version, supported as supported_version,
 };
 
-use crate::{clock::Clock, config::MemberAddress, threads::Threads};
+use crate::{clock::Clock, config::MemberAddress, resources::Resources, threads::Threads};
 use peers::Peers;
 
 /// openraft with our types.
@@ -218,12 +218,22 @@ impl Consensus {
     ///
     /// Returns before a leader is known: [`Handle::readiness`] tells when this master is of use.
     pub async fn start(options: Options, listener: TcpListener) -> Result<(Self, Sessions), StartError> {
+        Self::new(options, listener, &Resources::default()).await
+    }
+
+    pub(crate) async fn new(
+        options: Options,
+        listener: TcpListener,
+        resources: &Resources,
+    ) -> Result<(Self, Sessions), StartError> {
         options.timers.check().map_err(StartError::Config)?;
-        let threads = Threads::start("raft", RAFT_THREADS).map_err(|error| StartError::Io {
+        let threads = Threads::start("raft", RAFT_THREADS, resources).map_err(|error| StartError::Io {
             what: "starting the Raft threads",
             error,
         })?;
-        let started = threads.handle().spawn(start_on_runtime(options, listener));
+        let started = threads
+            .handle()
+            .spawn(start_on_runtime(options, listener, resources.clone()));
         let started = started
             .await
             .map_err(|error| StartError::Raft(error.to_string()))??;
@@ -360,7 +370,11 @@ fn raft_config(options: &Options, enable_elect: bool) -> Result<Arc<Config>, Sta
     })?))
 }
 
-async fn start_on_runtime(options: Options, listener: TcpListener) -> Result<Started, StartError> {
+async fn start_on_runtime(
+    options: Options,
+    listener: TcpListener,
+    resources: Resources,
+) -> Result<Started, StartError> {
     let open = OpenOptions {
         cluster_id: options.cluster_id.clone(),
         node_id: options.node_id,
@@ -371,7 +385,10 @@ async fn start_on_runtime(options: Options, listener: TcpListener) -> Result<Sta
     let data_dir = options.data_dir.clone();
     let (machine, changes) = Machine::new();
     let (store, state_machine) = tokio::task::spawn_blocking(move || -> Result<_, OpenError> {
-        let store = Store::open(&data_dir, open)?;
+        let store = match resources.engine {
+            Some(engine) => Store::on_engine(&data_dir, open, engine)?,
+            None => Store::open(&data_dir, open)?,
+        };
         let state_machine = store.state_machine(machine)?;
         Ok((store, state_machine))
     })
@@ -422,6 +439,9 @@ async fn start_on_runtime(options: Options, listener: TcpListener) -> Result<Sta
         taken_for: watch::Sender::new(None),
         leader_heard: Mutex::default(),
         quorum_seen: Mutex::default(),
+        quorum_timeout: QUORUM_WITHIN
+            .max(Duration::from_millis(options.timers.election_max_ms).saturating_mul(2)),
+        transfer: Mutex::default(),
         addresses: watch::Sender::default(),
         log_end: store.log_end(),
         clock: Clock::new(identity.node_id),
@@ -489,6 +509,7 @@ async fn start_on_runtime(options: Options, listener: TcpListener) -> Result<Sta
             election_timeout: Duration::from_millis(options.timers.election_max_ms),
             peers: Arc::clone(&peers),
             changing: Arc::default(),
+            proposing: Arc::default(),
         }),
     };
     tokio::spawn(addresses::track(handle.clone()));
@@ -496,6 +517,7 @@ async fn start_on_runtime(options: Options, listener: TcpListener) -> Result<Sta
     tokio::spawn(upkeep::run(handle.clone()));
     tokio::spawn(health::watchdog::run(handle.clone(), store.disk_probe()));
     tokio::spawn(health::exchange::run(handle.clone()));
+    tokio::spawn(health::links::run(handle.clone()));
     // An operator who sets the timers has said how long a leader may be silent.
     if options.timers == Timers::DEFAULT {
         tokio::spawn(early_election::watch_silence(monitor, handle.clone()));

@@ -322,8 +322,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             .is_some();
         let patience = self.election_min * if is_sick { SICK_PATIENCE } else { 1 };
         let has_leader = heard.is_some_and(|at| at.elapsed() < patience);
-        if has_leader || self.shared.dismissed.borrow().is_some() || backoff::is_active(&self.shared.log_end)
-        {
+        if has_leader || self.shared.dismissed.borrow().is_some() || backoff::is_active(&self.shared) {
             // A rejection from term 0 changes nothing, whereas openraft would log an error.
             return Ok(VoteResponse::new(Vote::new(0, self.target), None, false));
         }

@@ -40,7 +40,9 @@ impl RivalCall {
                 .is_some_and(|node| node.disk_id == disk_id)
         };
         let quorum_silence = Duration::from_millis(append.quorum_silence_ms);
-        let is_rival = route.to_disk_id != me.disk_id
+        // A call for another id shows only that this master has taken over an address.
+        let is_rival = route.to_id == me.node_id
+            && route.to_disk_id != me.disk_id
             && is_member(me.node_id, &me.disk_id)
             && !is_member(route.from_id, &route.from_disk_id)
             && quorum_silence < QUORUM_WITHIN;
@@ -241,6 +243,7 @@ mod tests {
             ("old2", "old1", 0, &own, true),
             ("old2", "old1", 5000, &own, false),
             ("new2", "new1", 0, &own, false),
+            ("old2", "old3", 0, &own, false),
             // This master has taken over the address of a member that is yet to be removed.
             ("new2", "old1", 0, &own, false),
             ("old2", "old1", 0, &Membership::default(), false),
@@ -248,7 +251,7 @@ mod tests {
             let route = pb::Route {
                 from_id: 2,
                 from_disk_id: from.into(),
-                to_id: 1,
+                to_id: to[3..].parse().unwrap(),
                 to_disk_id: to.into(),
             };
             let append = pb::AppendRequest {

@@ -143,15 +143,21 @@ impl Service {
     /// the leader turns not ready and refuses reads and writes. A heartbeat's response only claims that this master has
     /// acknowledged no later term and stores the log up to `prev_log_id`, and the store can tell both. That is also all
     /// that a linearizable read relies on.
+    ///
+    /// The heartbeats of a leader without a quorum are hidden from openraft, so that its lease expires and this master can
+    /// vote. They still get their response, so the leader resumes as soon as it reaches a quorum again.
     async fn append_entries(
         &self,
         append: AppendEntriesRequest<TypeConfig>,
+        has_quorum: bool,
     ) -> Result<AppendResult<TypeConfig>, Status> {
         let log = &self.shared.log_end;
         if append.entries.is_empty() && log.is_durable(&append.vote, append.prev_log_id) {
             // openraft still needs it, for the election timer and the commit index.
             let (raft, stored) = (self.raft.clone(), append.prev_log_id);
-            tokio::spawn(async move { raft.append_entries(append).await });
+            if has_quorum {
+                tokio::spawn(async move { raft.append_entries(append).await });
+            }
             return Ok(Ok(stored));
         }
         self.raft.append_entries(append).await.map_err(raft_stopped)
@@ -321,6 +327,7 @@ impl raft_server::Raft for Service {
         }
         self.check(&request, request.get_ref().route.as_ref(), Caller::Leader)?;
         let quorum_silence = Duration::from_millis(request.get_ref().quorum_silence_ms);
+        let has_quorum = quorum_silence < self.shared.quorum_timeout;
         let (received, cluster_time_ms) = (Instant::now(), request.get_ref().cluster_time_ms);
         let append = wire::append_from_pb(request.into_inner()).map_err(malformed)?;
         let (term, sent) = (append.vote.leader_id.term, wire::Span::of(&append));
@@ -333,11 +340,13 @@ impl raft_server::Raft for Service {
         }
         // A disk that is too slow for any write to succeed must not count towards the quorum, or queue more entries.
         let response = match self.shared.log_end.current_write_time() < PROPOSE_DEADLINE {
-            true => Some(self.append_entries(append).await?),
+            true => Some(self.append_entries(append, has_quorum).await?),
             false => None,
         };
         if !matches!(response, Some(Err(AppendError::HigherVote(_)))) {
-            self.shared.heard_leader(received);
+            if has_quorum {
+                self.shared.heard_leader(received);
+            }
             if let Some(ms) = cluster_time_ms {
                 self.shared.clock.follow(term, ms, received);
             }
@@ -368,7 +377,7 @@ impl raft_server::Raft for Service {
         let vote = wire::vote_request_from_pb(request.get_ref(), None).map_err(malformed)?;
         let mut response = self.raft.pre_vote(vote).await.map_err(raft_stopped)?;
         // Checked last: the request may have waited behind the sync that starts the back-off.
-        response.vote_granted &= !backoff::is_active(&self.shared.log_end);
+        response.vote_granted &= !backoff::is_active(&self.shared);
         Ok(Response::new(wire::vote_response_to_pb(&response)))
     }
 
@@ -429,6 +438,9 @@ impl raft_server::Raft for Service {
     ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
         self.check(&request, request.get_ref().route.as_ref(), Caller::Any)?;
         let transfer = wire::transfer_from_pb(request.get_ref()).map_err(malformed)?;
+        if *transfer.to_node_id() != self.shared.identity.node_id {
+            *self.shared.transfer.lock() = Some((transfer.from_leader().leader_id.term, Instant::now()));
+        }
         let response = self
             .raft
             .handle_transfer_leader(transfer)

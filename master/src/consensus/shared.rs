@@ -25,6 +25,10 @@ pub(crate) struct Shared {
     pub(crate) leader_heard: Mutex<Option<Instant>>,
     /// When a quorum last acknowledged a leader, as far as this master knows.
     pub(crate) quorum_seen: Mutex<Option<Instant>>,
+    /// A leader that has had no quorum for this long no longer keeps its followers from electing another.
+    pub(crate) quorum_timeout: Duration,
+    /// The term and start of the latest leadership transfer to another master.
+    pub(crate) transfer: Mutex<Option<(u64, Instant)>>,
     /// Where each member is currently reached; see [`super::addresses`].
     pub(crate) addresses: watch::Sender<BTreeMap<NodeId, Node>>,
     /// The end of this master's log.

@@ -1,11 +1,12 @@
-//! Handing leadership over.
+//! Leadership transfer.
 //!
-//! Guaranteed: it goes only to a voter that answers and is close behind the log, so that a hand-over does not stop writes;
-//! success is said only of the one that was meant. Not guaranteed: that it stays there.
+//! The leader pauses proposals until the target has synced the whole log, and keeps sending heartbeats meanwhile. Only then
+//! does it give up leadership, so a target with a slow disk wins its election, and one with a hung disk costs none.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mooncake_raft_store::NodeId;
+use openraft::async_runtime::watch::WatchReceiver as _;
 
 use super::Master;
 use super::handle::{Handle, MAX_READY_LAG, Member, known};
@@ -13,7 +14,12 @@ use super::handle::{Handle, MAX_READY_LAG, Member, known};
 /// A follower that was silent for this long is not a candidate for a transfer of leadership.
 const TRANSFER_MAX_SILENCE: Duration = Duration::from_secs(1);
 
-/// Why leadership was not handed over.
+/// The longest pause of proposals: two syncs on the slowest disk that can lead.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for an election's four syncs on such a disk.
+const ELECTION_SYNCS: Duration = Duration::from_secs(4);
+
+/// Why leadership was not transferred.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
     /// There is nothing to hand over.
@@ -97,15 +103,32 @@ impl Handle {
         };
         self.settle(settled).await;
         let target = judge_target(to, &self.cluster().members, me)?;
+        let pause = async {
+            let paused = self.inner.proposing.write().await;
+            self.await_catch_up(target).await;
+            paused
+        };
+        let paused = tokio::time::timeout(CATCH_UP_TIMEOUT, pause).await;
+        let now = watch.borrow().clone();
+        if !now.is_leader {
+            return Err(TransferError::NotLeader { leader: now.leader });
+        }
+        judge_target(Some(target), &self.cluster().members, me)?;
+        // Proposals also wait for this master's own disk, which is no reason to stay.
+        if paused.is_err() && self.is_behind(target) {
+            return Err(TransferError::TimedOut(CATCH_UP_TIMEOUT));
+        }
         tracing::info!(to = target, "handing leadership over");
+        *self.inner.shared.transfer.lock() = Some((now.term, Instant::now()));
         self.inner
             .raft
             .trigger()
             .transfer_leader(target)
             .await
             .map_err(|_| TransferError::Stopped)?;
+        drop(paused);
         // The followers' own election timers are the fallback: a leader that is handing over sends no heartbeats.
-        let limit = self.inner.election_timeout * 4;
+        let limit = self.inner.election_timeout * 4 + ELECTION_SYNCS;
         let moved = watch.wait_for(|now| {
             now.term > before.term && now.leader.as_ref().is_some_and(|leader| leader.id != me)
         });
@@ -117,6 +140,18 @@ impl Handle {
             Ok(Err(_)) => Err(TransferError::Stopped),
             Err(_) => Err(TransferError::TimedOut(limit)),
         }
+    }
+
+    fn is_behind(&self, id: NodeId) -> bool {
+        self.cluster()
+            .members
+            .iter()
+            .any(|member| member.id == id && member.lag > Some(0))
+    }
+
+    async fn await_catch_up(&self, id: NodeId) {
+        let mut metrics = self.inner.raft.metrics();
+        while self.is_behind(id) && metrics.changed().await.is_ok() {}
     }
 }
 

@@ -30,11 +30,7 @@ use mooncake_proto::{
     text::cut,
 };
 use std::sync::Arc;
-use tokio::sync::Semaphore;
 use url::{Host, Url};
-
-/// Requests with unknown tokens that may wait for the leader. They must not use up all request slots.
-static CATCHING_UP: Semaphore = Semaphore::const_new(128);
 
 /// Who may call a route.
 #[derive(Clone, Copy)]
@@ -137,7 +133,7 @@ async fn authenticate(forwarding: &Arc<Forwarding>, headers: &HeaderMap) -> Resu
     if let Some(caller) = Caller::identify(ctx, sha256) {
         return Ok(caller);
     }
-    let _slot = CATCHING_UP.try_acquire().map_err(|_| {
+    let _slot = ctx.slots.unknown_tokens.try_acquire().map_err(|_| {
         let detail = "too many requests have unknown tokens. Check the token, then retry";
         ApiError::new(ProblemCode::Overloaded, detail)
     })?;

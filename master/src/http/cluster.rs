@@ -16,7 +16,7 @@ use crate::{
     config::MemberAddress,
     consensus::{ChangeError, Changed, TransferError},
     context::MasterContext,
-    work::at_most,
+    work::{MAX_BACKUPS, at_most},
 };
 use axum::{
     Extension,
@@ -36,20 +36,10 @@ use mooncake_proto::{
 };
 use serde::de::DeserializeOwned;
 use std::{convert::Infallible, sync::Arc, time::Duration};
-use tokio::{
-    sync::{Semaphore, mpsc},
-    time::Instant,
-};
+use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use utoipa_axum::routes;
 
-/// Backups taken at once: each holds an encoded copy of the state until its caller has it.
-const MAX_BACKUPS: usize = 2;
-static BACKUPS: Semaphore = Semaphore::const_new(MAX_BACKUPS);
-/// Cluster statuses at once: each may hold a copy of the state and digest it.
-static STATUSES: Semaphore = Semaphore::const_new(2);
-/// Encoded copies made at once.
-static ENCODING: Semaphore = Semaphore::const_new(1);
 /// What is handed to the connection at once.
 const PIECE_BYTES: usize = 256 << 10;
 /// Longest time in which a caller takes no piece: then it has gone, and the copy of the state with it.
@@ -81,8 +71,9 @@ async fn cluster(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Resp
     // They change nothing here, but a wrong one is still a mistake.
     params.consistency()?;
     let with_digest = params.flag("digest")?;
+    let slots = ctx.slots.statuses.clone();
     let work = move || cluster_report(&ctx, with_digest);
-    let report = at_most(&STATUSES, "cluster status", work).await?;
+    let report = at_most(slots, "cluster status", work).await?;
     Ok(json_at(report.health.status.applied_index, &report))
 }
 
@@ -285,12 +276,15 @@ fn parse<T: DeserializeOwned>(headers: &HeaderMap, prepared: &Prepared) -> Resul
 )]
 async fn snapshot(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
     Params::parse(uri.query())?.only(&[])?;
-    let permit = BACKUPS.try_acquire().map_err(|_| {
+    let permit = ctx.slots.backups.clone().try_acquire_owned().map_err(|_| {
         let detail = format!("{MAX_BACKUPS} backups are being taken already; repeat the request later");
         ApiError::new(ProblemCode::Overloaded, detail)
     })?;
     let stats = ctx.consensus.stats().clone();
-    let made = at_most(&ENCODING, "backup", move || backup::take(&ctx.consensus)).await?;
+    let made = at_most(ctx.slots.backup_encodings.clone(), "backup", move || {
+        backup::take(&ctx.consensus)
+    })
+    .await?;
     let backup::Taken {
         index,
         size_bytes,

@@ -13,13 +13,11 @@ use mooncake_proto::{
     text::cut,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::time::timeout;
 use utoipa_axum::routes;
 
 /// How long the nodes have to say what holds their copies.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Concurrent requests. Each calls every node that has the model, and a node serves a limited number of calls.
-static REQUESTS: Semaphore = Semaphore::const_new(2);
 
 pub(super) fn register(api: &mut Routes) {
     api.leader(scoped(Role::Read), Kind::Read, routes!(copies));
@@ -57,7 +55,7 @@ async fn copies(
         format: part("format")?,
         provider: part("provider")?,
     };
-    let _permit = REQUESTS.acquire().await;
+    let _permit = ctx.slots.inspections.acquire().await;
     let state = ctx.consensus.state();
     let view = state
         .model_view(&model)

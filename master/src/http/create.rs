@@ -23,9 +23,9 @@ use super::{
 use crate::{
     caller::Access,
     context::MasterContext,
-    intake::{self, PARSE_LARGE, Parsed, Refused, SlowListings, unknown_nodes},
+    intake::{self, Parsed, Refused, SlowListings, unknown_nodes},
     request::JobRequest,
-    work::at_most,
+    work::{Slots, at_most},
 };
 use axum::{
     Extension,
@@ -51,12 +51,8 @@ use utoipa_axum::routes;
 const PARSE_INLINE_BYTES: usize = 32 << 10;
 /// Bodies over this size are parsed one at a time: each takes a few times its size while it lasts.
 const PARSE_ALONE_BYTES: usize = 1 << 20;
-/// Of the others, this many at once.
-const PARSE_AT_ONCE: usize = 4;
 /// Most nodes that download one model together.
 const MAX_SEEDS: u32 = 16;
-
-static PARSE_SMALL: Semaphore = Semaphore::const_new(PARSE_AT_ONCE);
 
 /// A request, validated as far as that is possible without the cluster.
 enum Body {
@@ -96,7 +92,7 @@ async fn create(
     let options = ValidateOptions {
         require_checksums: ctx.options.require_checksums,
     };
-    let parsed = parse_somewhere(body.bytes.clone(), options).await?;
+    let parsed = parse_somewhere(&ctx.slots, body.bytes.clone(), options).await?;
     // A source request stays in memory during its listing, and so keeps its share of the limit on bodies.
     let _held = matches!(parsed, Ok(Body::Source(_))).then_some(body);
     let mut parsed = match parsed {
@@ -141,7 +137,7 @@ async fn submit(
 ) -> Result<Response, ApiError> {
     parsed.decide_name(ctx, false).await?;
     let preview = match parsed.dry_run {
-        true => Some(parsed.preview().await?),
+        true => Some(parsed.preview(ctx).await?),
         false => None,
     };
     let created = intake::submit(ctx, access, job, parsed).await?;
@@ -158,21 +154,22 @@ pub(super) fn job_id(given: Option<&str>, generated: &JobId) -> Result<JobId, Ap
 }
 
 async fn parse_somewhere(
+    slots: &Slots,
     bytes: Bytes,
     options: ValidateOptions,
 ) -> Result<Result<Body, ParseError>, ApiError> {
     if bytes.len() <= PARSE_INLINE_BYTES {
         return Ok(parse(&bytes, options));
     }
-    let room = parsers(bytes.len());
+    let room = parsers(slots, bytes.len());
     at_most(room, "parser of the request", move || parse(&bytes, options)).await
 }
 
 /// Who parses bodies of this size.
-fn parsers(bytes: usize) -> &'static Semaphore {
+fn parsers(slots: &Slots, bytes: usize) -> Arc<Semaphore> {
     match bytes > PARSE_ALONE_BYTES {
-        true => &PARSE_LARGE,
-        false => &PARSE_SMALL,
+        true => slots.large_parses.clone(),
+        false => slots.small_parses.clone(),
     }
 }
 
@@ -237,12 +234,12 @@ fn extra_seeds(seeds: Option<u32>) -> Result<u32, ApiError> {
 }
 
 /// The body's own job id. To find it, all of the body is read over, which takes time for a large one.
-pub(super) async fn peek_job_id(body: &HeldBody) -> Option<String> {
+pub(super) async fn peek_job_id(slots: &Slots, body: &HeldBody) -> Option<String> {
     if body.bytes.len() <= PARSE_INLINE_BYTES {
         return peek(&body.bytes);
     }
     let held = body.clone();
-    let room = parsers(held.bytes.len());
+    let room = parsers(slots, held.bytes.len());
     at_most(room, "parser of the request", move || peek(&held.bytes))
         .await
         .ok()?

@@ -10,6 +10,8 @@
 //! - While there is no leader a request is held for at most one election ([`crate::context::Options::hold`]).
 //!   Then: 503 `no_leader` if nothing can have happened, 504 `outcome_unknown` with the job id if it may have. So
 //!   too if a write was lost and its repeat is answered that nothing was done: that is true of the repeat only.
+//! - A follower waits [`LEADER_WITHIN`] for a leader that has no quorum or is unreachable, and [`ANSWER_TIMEOUT`] for all
+//!   attempts together. Long polls and listings add their own wait to the latter.
 //!
 //! Forwarded requests are encrypted only if the cluster uses TLS.
 
@@ -24,7 +26,7 @@ use super::{
 };
 use crate::{
     consensus::{Leadership, ReadError},
-    context::MasterContext,
+    context::{LEADER_WITHIN, MasterContext},
 };
 use axum::{
     body::Body,
@@ -58,6 +60,8 @@ use tower::ServiceExt;
 /// How a follower tells the leader which job id to use if the body has none. Only looked at beside
 /// [`HEADER_FORWARDED_BY`].
 pub(super) const HEADER_GENERATED_JOB_ID: &str = "x-mooncake-generated-job-id";
+/// The disk id of the master that a forwarded request is meant for, whose address another may have taken over.
+const HEADER_FORWARDED_TO: &str = "x-mooncake-forwarded-to";
 const HEADER_FORWARDED_FOR: &str = "x-forwarded-for";
 /// Addresses kept from that header.
 const MAX_FORWARDED_FOR: usize = 4;
@@ -219,6 +223,10 @@ async fn dispatch(
     if !kind.is_read() && parts.method != axum::http::Method::DELETE {
         params.none()?;
     }
+    // An operator needs the status and a backup of a superseded cluster.
+    if !(kind.is_read() && parts.uri.path().starts_with("/api/v1/cluster")) {
+        refuse_if_superseded(ctx)?;
+    }
     let consistency = params.consistency()?;
     if let (true, Consistency::Stale { min_index }) = (kind.is_read(), consistency) {
         if ctx.consensus.may_have_rival() {
@@ -241,6 +249,8 @@ async fn dispatch(
     };
     let forwarded = parts.headers.contains_key(HEADER_FORWARDED_BY);
     let own_id = ctx.consensus.identity().node_id;
+    let own_wait = wait.or((kind == Kind::Create).then_some(crate::intake::REQUEST_WAIT));
+    let deadline = arrived + ANSWER_TIMEOUT + own_wait.unwrap_or_default();
     let mut watch = ctx.consensus.leadership();
     let mut hold_until = Instant::now() + ctx.options.hold;
     // A deletion that may have committed is not sent again: it could hit content that was distributed since.
@@ -270,7 +280,7 @@ async fn dispatch(
                     };
                     match response.extensions().get::<Elsewhere>() {
                         None if hides_outcome(kind, maybe_done, response.status()) => {
-                            return Err(given_up(kind, maybe_done, &last, &prepared, &parts).await);
+                            return Err(given_up(ctx, kind, maybe_done, &last, &prepared, &parts).await);
                         }
                         None => return Ok(response),
                         // Who passed it on decides.
@@ -283,18 +293,22 @@ async fn dispatch(
                     }
                 }
                 Err(ReadError::Overloaded) if !kind.is_read() && maybe_done => {
-                    return Err(given_up(kind, maybe_done, &last, &prepared, &parts).await);
+                    return Err(given_up(ctx, kind, maybe_done, &last, &prepared, &parts).await);
                 }
                 Err(ReadError::Overloaded) => {
                     let detail = "too many reads wait for the quorum; repeat the request later";
                     return Err(ApiError::new(ProblemCode::Overloaded, detail));
                 }
+                // The first master holds the request.
+                Err(why) if forwarded => return Err(ApiError::new(ProblemCode::NoLeader, why.to_string())),
                 Err(why) => last = why.to_string(),
             },
             Decision::Forward(address) => {
-                let listing = (kind == Kind::Create).then_some(crate::intake::REQUEST_WAIT);
-                let deadline = ANSWER_TIMEOUT + left.or(listing).unwrap_or_default();
                 let began = Instant::now();
+                let timeout = deadline.saturating_duration_since(began);
+                if let Some(disk_id) = leader_disk_id(ctx, &view) {
+                    parts.headers.insert(HEADER_FORWARDED_TO, disk_id);
+                }
                 asked = true;
                 // An old leader that died or was cut off never responds.
                 let is_lost = async {
@@ -304,7 +318,12 @@ async fn dispatch(
                     }
                 };
                 let sent = tokio::select! {
-                    sent = forwarder.send(ctx, kind, &address, &parts, uri, &prepared, deadline) => sent,
+                    sent = forwarder.send(ctx, kind, &address, &parts, uri, &prepared, timeout) => sent,
+                    () = leaderless(ctx) => {
+                        ctx.metrics.forward_failures.inc();
+                        let why = format!("the leader at {address} is unreachable or has no quorum");
+                        return Err(given_up(ctx, kind, true, &why, &prepared, &parts).await);
+                    }
                     () = is_lost => Sent::Lost(format!("the leader changed while {address} served it")),
                     () = ctx.stopping.cancelled(), if wait.is_some() => {
                         return Err(ApiError::new(ProblemCode::Draining, "this master is stopping; poll another one"));
@@ -313,7 +332,7 @@ async fn dispatch(
                 match sent {
                     Sent::Answer(response) if hides_outcome(kind, maybe_done, response.status()) => {
                         ctx.metrics.forward_failures.inc();
-                        return Err(given_up(kind, maybe_done, &last, &prepared, &parts).await);
+                        return Err(given_up(ctx, kind, maybe_done, &last, &prepared, &parts).await);
                     }
                     Sent::Answer(response) => {
                         ctx.metrics.forwarded.inc();
@@ -321,8 +340,10 @@ async fn dispatch(
                     }
                     Sent::NotDone(why) => last = why,
                     Sent::Declined(why) => {
-                        // While it held a long poll there was a leader.
-                        hold_until += began.elapsed();
+                        // A long poll or a listing may have waited there while it still had a quorum.
+                        if own_wait.is_some() {
+                            hold_until += began.elapsed().saturating_sub(ctx.consensus.leaderless_for());
+                        }
                         last = why;
                     }
                     Sent::Lost(why) => {
@@ -340,14 +361,52 @@ async fn dispatch(
                 return Err(ApiError::new(ProblemCode::NoLeader, detail));
             }
         }
-        if Instant::now() >= hold_until || sends >= MAX_SENDS || (is_sent_once && maybe_done) {
-            return Err(given_up(kind, maybe_done, &last, &prepared, &parts).await);
+        if Instant::now() >= hold_until.min(deadline) || sends >= MAX_SENDS || (is_sent_once && maybe_done) {
+            return Err(given_up(ctx, kind, maybe_done, &last, &prepared, &parts).await);
         }
         let pause = PAUSE.min(hold_until.saturating_duration_since(Instant::now()));
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             () = leader_changed(&mut watch, &view) => {}
         }
+    }
+}
+
+fn leader_disk_id(ctx: &MasterContext, view: &Leadership) -> Option<HeaderValue> {
+    let membership = ctx.consensus.stored_membership();
+    membership
+        .get_node(&view.leader.as_ref()?.id)?
+        .disk_id
+        .parse()
+        .ok()
+}
+
+/// Refuses a forwarded request that is meant for another master.
+pub(super) fn check_recipient(ctx: &MasterContext, headers: &HeaderMap) -> Result<(), ApiError> {
+    match headers.get(HEADER_FORWARDED_TO) {
+        Some(disk_id) if *disk_id != ctx.consensus.identity().disk_id => Err(ApiError::new(
+            ProblemCode::NoLeader,
+            "this address now belongs to another master",
+        )),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn refuse_if_superseded(ctx: &MasterContext) -> Result<(), ApiError> {
+    ctx.consensus.superseded().map_or(Ok(()), |problem| {
+        Err(ApiError::new(
+            ProblemCode::NotCaughtUp,
+            format!("{}. {}", problem.cause, problem.remedy),
+        ))
+    })
+}
+
+/// Returns once this follower has had no usable leader for [`LEADER_WITHIN`], counted from this call at the earliest.
+async fn leaderless(ctx: &MasterContext) {
+    let mut left = LEADER_WITHIN;
+    while !left.is_zero() {
+        tokio::time::sleep(left).await;
+        left = LEADER_WITHIN.saturating_sub(ctx.consensus.leaderless_for());
     }
 }
 
@@ -468,7 +527,14 @@ fn hides_outcome(kind: Kind, maybe_done: bool, status: StatusCode) -> bool {
     !kind.is_read() && maybe_done && nothing_done
 }
 
-async fn given_up(kind: Kind, maybe_done: bool, last: &str, prepared: &Prepared, parts: &Parts) -> ApiError {
+async fn given_up(
+    ctx: &MasterContext,
+    kind: Kind,
+    maybe_done: bool,
+    last: &str,
+    prepared: &Prepared,
+    parts: &Parts,
+) -> ApiError {
     if kind.is_read() || !maybe_done {
         return ApiError::new(
             ProblemCode::NoLeader,
@@ -495,7 +561,7 @@ async fn given_up(kind: Kind, maybe_done: bool, last: &str, prepared: &Prepared,
     }
     let job = match kind {
         Kind::Create | Kind::DerivedJob => Some(
-            super::create::peek_job_id(&prepared.body)
+            super::create::peek_job_id(&ctx.slots, &prepared.body)
                 .await
                 .unwrap_or_else(|| prepared.generated_job_id.to_string()),
         ),
@@ -603,9 +669,9 @@ impl Forwarder {
             };
             match head.status {
                 // Its own words for: nothing was done.
-                StatusCode::SERVICE_UNAVAILABLE => {
-                    Sent::Declined(format!("the master at {address} does not lead any more"))
-                }
+                StatusCode::SERVICE_UNAVAILABLE => Sent::Declined(format!(
+                    "the master at {address} no longer leads, or has no quorum"
+                )),
                 // It lost the leadership meanwhile: the next leader knows.
                 StatusCode::GATEWAY_TIMEOUT => {
                     Sent::Lost(format!("the leader at {address} does not know the outcome"))

@@ -140,7 +140,11 @@ async fn around(State(ctx): State<Arc<MasterContext>>, request: Request, next: N
         (false, true) => &ctx.reads,
         (false, false) => &ctx.writes,
     };
-    let mut response = if probe {
+    let mut response = if let Err(error) = forward::check_recipient(&ctx, request.headers()) {
+        let (parts, body) = request.into_parts();
+        body::refuse(&parts.headers, body).await;
+        error.into_response()
+    } else if probe {
         caught(next.run(request)).await
     } else {
         match permits.clone().try_acquire_owned() {

@@ -23,14 +23,11 @@ use std::{
     collections::{HashMap, HashSet},
     sync::Arc,
 };
-use tokio::sync::Semaphore;
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 const MAX_ACTIVE_JOBS: usize = 100;
 const MAX_FINISHED_JOBS: usize = 50;
-/// Open dashboards can occupy one core at most.
-static OVERVIEWS: Semaphore = Semaphore::const_new(1);
 
 pub(super) fn register(api: &mut Routes) {
     api.leader(scoped(Role::Read), Kind::Read, routes!(overview));
@@ -98,7 +95,7 @@ async fn overview(
     let offset = params.get("offset").map_or(Ok(0), str::parse);
     let offset = offset.map_err(|_| ApiError::parameter("offset: must be a whole number, 0 or more"))?;
     let limit = params.limit()?;
-    at_most(&OVERVIEWS, "overview", move || {
+    at_most(ctx.slots.overviews.clone(), "overview", move || {
         // Only the live values are read under the lock that the node sessions need.
         let (index, state, transfers, list, (jobs, active_jobs)) =
             with_waits(&ctx, consistency, |state, live, waits| {

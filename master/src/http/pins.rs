@@ -41,15 +41,12 @@ use mooncake_state::{
     log::{Entry, Mutation},
 };
 use std::sync::Arc;
-use tokio::sync::Semaphore;
 use utoipa_axum::routes;
 
 type Context = State<Arc<MasterContext>>;
 
 /// Tries of a change that races with another one, such as the leader's switch to a staged update.
 const MAX_TRIES: usize = 3;
-/// Concurrent lists; each visits every node for every pin.
-static LISTS: Semaphore = Semaphore::const_new(2);
 
 pub(super) fn register(api: &mut Routes) {
     api.leader(scoped(Role::Read), Kind::Read, routes!(list));
@@ -75,7 +72,7 @@ async fn list(
 ) -> Result<Response, ApiError> {
     Params::parse(uri.query())?.only(&[])?;
     let state = ctx.consensus.state();
-    at_most(&LISTS, "pin list", move || {
+    at_most(ctx.slots.pin_lists.clone(), "pin list", move || {
         let (mut page, mut engines) = (PinPage::default(), ctx.sessions.facts().engines(|_| true));
         for (name, pin) in state.pins().filter(|(name, _)| access.sees_pin(&state, name)) {
             let mut details =
@@ -102,7 +99,7 @@ async fn fleet(
     let params = Params::parse(uri.query())?;
     params.only(&["evictable"])?;
     let (state, with_evictable) = (ctx.consensus.state(), params.flag("evictable")?);
-    at_most(&LISTS, "fleet summary", move || {
+    at_most(ctx.slots.pin_lists.clone(), "fleet summary", move || {
         let evictable = with_evictable.then(|| evictable_bytes(&state));
         let mut fleet = Fleet::default();
         fleet.requires_signatures = ctx.sessions.requires_signatures(state.nodes().map(|(id, _)| id));

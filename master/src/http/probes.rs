@@ -17,7 +17,6 @@ use axum::{
 use mooncake_proto::api::{ProblemCode, bearer_hash};
 use serde::Serialize;
 use std::{sync::Arc, time::SystemTime};
-use tokio::sync::Semaphore;
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
@@ -42,7 +41,7 @@ async fn livez() -> &'static str {
 
 /// Check that this master can serve requests.
 ///
-/// It is caught up, is not sick or stopping, and heard from a leader within 5 s (the leader: from a quorum within 1 s).
+/// It is caught up, is not sick or stopping, and has reached a leader with a quorum within 5 s (the leader: a quorum within 1 s).
 #[utoipa::path(
     get, path = "/readyz", operation_id = "readyz",
     responses((status = 200, description = "Ready", body = String))
@@ -78,6 +77,7 @@ fn not_ready(ctx: &MasterContext) -> Option<ApiError> {
     responses((status = 200, description = "It is the leader", body = String))
 )]
 async fn leaderz(State(ctx): State<Arc<MasterContext>>) -> Result<&'static str, ApiError> {
+    super::forward::refuse_if_superseded(&ctx)?;
     let view = ctx.consensus.leadership().borrow().clone();
     if !view.is_serving {
         return Err(not_leading(
@@ -215,7 +215,6 @@ async fn leader(State(ctx): State<Arc<MasterContext>>) -> Response {
     responses((status = 200, description = "Metrics", body = String, content_type = "application/openmetrics-text"))
 )]
 async fn metrics(State(ctx): State<Arc<MasterContext>>, headers: HeaderMap) -> Response {
-    static PIN_METRICS: Semaphore = Semaphore::const_new(1);
     let (state, now_ms, mut text) = (ctx.consensus.state(), ctx.now_ms(), String::new());
     if ctx.consensus.leadership().borrow().is_serving && state.pins().next().is_some() {
         let hash = headers
@@ -226,14 +225,12 @@ async fn metrics(State(ctx): State<Arc<MasterContext>>, headers: HeaderMap) -> R
             Some(caller) => Some(Access::from(&caller)),
             None => ctx.sessions.admin_tokens().is_empty().then(Access::default),
         };
-        let ctx = ctx.clone();
+        let (slots, ctx) = (ctx.slots.pin_metrics.clone(), ctx.clone());
         let encode = move || {
             let engines = ctx.sessions.facts().engines(|_| true);
             crate::pin_metrics::encode(&ctx.pin_counts, &state, &engines, access.as_ref(), now_ms)
         };
-        text = at_most(&PIN_METRICS, "pin metrics", encode)
-            .await
-            .unwrap_or_default();
+        text = at_most(slots, "pin metrics", encode).await.unwrap_or_default();
     }
     text += &ctx.metrics.encode(&ctx);
     let kind = HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");

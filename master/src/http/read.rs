@@ -19,11 +19,8 @@ use mooncake_proto::{
 };
 use mooncake_state::{Bytes, Live};
 use std::{collections::HashMap, sync::Arc};
-use tokio::sync::Semaphore;
 use utoipa_axum::routes;
 
-/// Object look-ups at once: each may decode every manifest there is, the largest of them some 100 MB when decoded.
-static LOOK_UPS: Semaphore = Semaphore::const_new(2);
 /// Looks at the state for one look-up: another one is needed only if a model version came during the last.
 const MAX_LOOKS: usize = 16;
 
@@ -173,7 +170,10 @@ async fn objects(
         .filter(|k| !k.is_empty() && k.len() <= MAX_OBJECT_ID_BYTES);
     let detail = format!("key: give the object's id, 1 to {MAX_OBJECT_ID_BYTES} bytes");
     let key = key.ok_or_else(|| ApiError::parameter(detail))?.to_owned();
-    let (index, mut found) = at_most(&LOOK_UPS, "object lookup", move || look_up(&ctx, key)).await??;
+    let (index, mut found) = at_most(ctx.slots.object_lookups.clone(), "object lookup", move || {
+        look_up(&ctx, key)
+    })
+    .await??;
     found.objects.retain(|object| access.sees(&object.model_ref));
     if found.objects.is_empty() {
         let detail = format!("no model version has an object '{}'", found.key);

@@ -1,6 +1,6 @@
 //! Whether a caller may store a request's model, from its sources.
 
-use super::{PARSE_LARGE, Parsed};
+use super::Parsed;
 use crate::{caller::Access, context::MasterContext, problem::ApiError, work::at_most};
 use mooncake_proto::manifest::Sources;
 use mooncake_state::{Purpose, RefName, State as Replicated};
@@ -37,7 +37,7 @@ impl Parsed {
         };
         let denied = match self.sources.is_inline() {
             true => find_denied(),
-            false => at_most(&PARSE_LARGE, "source check", find_denied).await?,
+            false => at_most(ctx.slots.large_parses.clone(), "source check", find_denied).await?,
         };
         access.check_sources(
             denied

@@ -1,6 +1,6 @@
 //! Dry runs of jobs. The state machine itself decides, so a dry run refuses what the real run would.
 
-use super::{Inline, PARSE_LARGE, Parsed, command};
+use super::{Inline, Parsed, command};
 use crate::{caller::Access, context::MasterContext, problem::ApiError, work::at_most};
 use mooncake_proto::{api::JobPreview, ids::JobId, manifest::Manifest};
 use mooncake_state::{Reply, log::Mutation};
@@ -30,12 +30,12 @@ pub(super) async fn apply_to_copy(
         let mut replies = commands.map(|(index, command)| copy.state.apply_entry(index, command).reply);
         replies.find(|reply| *reply != Reply::Done).unwrap_or(Reply::Done)
     };
-    at_most(&PARSE_LARGE, "dry run", apply).await
+    at_most(ctx.slots.large_parses.clone(), "dry run", apply).await
 }
 
 impl Parsed {
     /// Describes the job that the request would create.
-    pub async fn preview(&self) -> Result<JobPreview, ApiError> {
+    pub async fn preview(&self, ctx: &MasterContext) -> Result<JobPreview, ApiError> {
         let encoded = self.manifest.bytes.clone();
         let list = move || {
             let files = Manifest::decode(&encoded).map_or(Vec::new(), |manifest| manifest.files);
@@ -50,7 +50,7 @@ impl Parsed {
             seed_node_id: valid.seed.clone(),
             target_nodes: valid.targets.clone(),
             total_size_bytes: valid.manifest.total_size_bytes,
-            files: at_most(&PARSE_LARGE, "dry run", list).await?,
+            files: at_most(ctx.slots.large_parses.clone(), "dry run", list).await?,
             warnings: valid.warnings.clone(),
         })
     }

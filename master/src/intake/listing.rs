@@ -4,7 +4,7 @@
 //! until one succeeds, and that one becomes the seed.
 
 use super::{
-    PARSE_LARGE, Parsed,
+    Parsed,
     name::{self, Name},
     nodes::ranked,
     unversioned, validate,
@@ -30,14 +30,12 @@ use mooncake_proto::{
 };
 use std::{sync::Arc, time::Duration};
 use tokio::{
-    sync::{Semaphore, SemaphorePermit},
+    sync::{OwnedSemaphorePermit, Semaphore},
     time::{sleep, timeout},
 };
 
 /// Limit for finding a node and listing the source while an engine waits.
 const PULL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Concurrent listings for pulls, which must not queue behind slow buckets. Each can be as large as a request body.
-static PULL_LISTINGS: Semaphore = Semaphore::const_new(8);
 /// Pause before nodes that are reconnecting to this leader are asked again.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// While no node responds, the number of nodes that are asked doubles at this interval, up to the limit.
@@ -80,14 +78,14 @@ impl From<ListError> for ApiError {
 }
 
 /// Whether a new listing for a pull has to wait for others.
-pub(super) fn is_busy() -> bool {
-    PULL_LISTINGS.available_permits() == 0
+pub(super) fn is_busy(ctx: &MasterContext) -> bool {
+    ctx.slots.pull_listings.available_permits() == 0
 }
 
 /// The listing; the node that made it, followed by spare seeds; and a permit that accounts for the listing's memory.
-pub(crate) type Listed = (SourceListing, Vec<NodeId>, Arc<SemaphorePermit<'static>>);
+pub(crate) type Listed = (SourceListing, Vec<NodeId>, Arc<OwnedSemaphorePermit>);
 /// [`Listed`] before it is parsed.
-pub(super) type Answer = (Bytes, Vec<NodeId>, Arc<SemaphorePermit<'static>>);
+pub(super) type Answer = (Bytes, Vec<NodeId>, Arc<OwnedSemaphorePermit>);
 
 /// Lists a source for a pull.
 pub(super) async fn list(
@@ -96,7 +94,15 @@ pub(super) async fn list(
     seeding: &Seeding<'_>,
 ) -> Result<Listed, ListError> {
     Ok(parse(
-        answer(ctx, request, seeding, &PULL_LISTINGS, PULL_TIMEOUT).await?,
+        ctx,
+        answer(
+            ctx,
+            request,
+            seeding,
+            ctx.slots.pull_listings.clone(),
+            PULL_TIMEOUT,
+        )
+        .await?,
         request,
     )
     .await?)
@@ -106,11 +112,11 @@ pub(super) async fn answer(
     ctx: &MasterContext,
     request: &ListSource,
     seeding: &Seeding<'_>,
-    slots: &'static Semaphore,
+    slots: Arc<Semaphore>,
     limit: Duration,
 ) -> Result<Answer, ListError> {
     let listed = timeout(limit, async {
-        let permit = slots.acquire().await.expect("never closed");
+        let permit = slots.acquire_owned().await.expect("never closed");
         let mut request = request.clone();
         request.wants_signature = match seeding.targets {
             // A pin for a pool that is scaled to zero: its nodes are probably like the others.
@@ -130,8 +136,12 @@ pub(super) async fn answer(
     })?
 }
 
-pub(super) async fn parse((json, seeds, permit): Answer, request: &ListSource) -> Result<Listed, ApiError> {
-    let listing = at_most(&PARSE_LARGE, "listing parser", move || {
+pub(super) async fn parse(
+    ctx: &MasterContext,
+    (json, seeds, permit): Answer,
+    request: &ListSource,
+) -> Result<Listed, ApiError> {
+    let listing = at_most(ctx.slots.large_parses.clone(), "listing parser", move || {
         serde_json::from_slice(&json)
     })
     .await?;
@@ -366,7 +376,7 @@ pub(crate) async fn parse_manifest(
         ..request
     };
     let check = move || validate(request, warnings, options);
-    match at_most(&PARSE_LARGE, "listing validator", check).await? {
+    match at_most(ctx.slots.large_parses.clone(), "listing validator", check).await? {
         Ok(parsed) if parsed.policy_faults.is_empty() => Ok(parsed),
         Ok(parsed) => Err(ApiError::faults(parsed.policy_faults)),
         Err(refused) => Err(ApiError::faults(refused.faults)),

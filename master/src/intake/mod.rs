@@ -34,13 +34,9 @@ use mooncake_state::{
     BlobRef, CreateJob, JobIntent, JobOptions, Purpose, Reply, State as Replicated,
     log::{Entry, JobRequest},
 };
-use tokio::sync::Semaphore;
 
 /// Blobs up to this size are inlined in the entry that creates the job, which leaves space for both and for the targets.
 const INLINE_BLOB_BYTES: usize = 64 << 10;
-
-/// Large bodies and listings are parsed one at a time.
-pub(crate) static PARSE_LARGE: Semaphore = Semaphore::const_new(1);
 
 /// A body that was parsed and validated, ready for the log.
 pub(crate) struct Parsed {
@@ -291,7 +287,7 @@ async fn refusal(ctx: &MasterContext, job: &JobId, parsed: Parsed, reply: Reply)
                     &Manifest::decode(&parsed.manifest.bytes).ok()?,
                 ))
             };
-            let detail = match at_most(&PARSE_LARGE, "manifest comparison", compare).await {
+            let detail = match at_most(ctx.slots.large_parses.clone(), "manifest comparison", compare).await {
                 Ok(Some(files)) => format!("{detail}. {files}"),
                 Ok(None) => detail,
                 Err(error) => return error,

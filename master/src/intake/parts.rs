@@ -2,7 +2,7 @@
 //!
 //! The decision is made once, for the request, and the log records its result. So every node and `models refs` agree.
 
-use super::{PARSE_LARGE, Parsed};
+use super::Parsed;
 use crate::{context::MasterContext, problem::ApiError, work::at_most};
 use mooncake_files::{Declarations, is_broken, is_only_configuration, lacks_shards, may_be_weights};
 use mooncake_proto::{
@@ -119,7 +119,7 @@ impl Parsed {
         };
         let verdict = match self.manifest.is_inline() {
             true => judge(),
-            false => at_most(&PARSE_LARGE, "name check", judge).await?,
+            false => at_most(ctx.slots.large_parses.clone(), "name check", judge).await?,
         };
         let Some((defect, has_weights, versions)) = verdict else {
             return Ok(());

@@ -6,7 +6,6 @@
 mod plan;
 
 use super::{
-    PARSE_LARGE,
     listing::{self, ListError, Seeding},
     name::Name,
     submit,
@@ -236,7 +235,7 @@ impl Pull {
         (request.request.source, request.names_only) = (found.probe().unwrap_or_default(), true);
         let probe = self.listings.share_probe(&request.request.source);
         let list = async || {
-            let is_queued = listing::is_busy();
+            let is_queued = listing::is_busy(&self.ctx);
             match timeout(PROBE_TIMEOUT, listing::list(&self.ctx, &request, &self.seeding())).await {
                 Ok(Err(ListError::Node(_, CallError::Failed { cause, .. }))) => {
                     cause.is(Code::SignatureRefused)
@@ -261,7 +260,7 @@ impl Pull {
     async fn find(&self) -> Result<Option<Found>, ApiError> {
         let (state, request) = (self.ctx.consensus.state().state, self.request.clone());
         let find = move || Found::in_cluster(state, &request.repo, &request.revision);
-        at_most(&PARSE_LARGE, "pull", find).await
+        at_most(self.ctx.slots.large_parses.clone(), "pull", find).await
     }
 
     /// Completes the cluster's listing from the hub. While the hub is down, falls back to the files that are staged.

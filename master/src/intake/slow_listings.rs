@@ -21,7 +21,7 @@ use std::{
     sync::{Arc, Weak},
     time::Duration,
 };
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 /// How long one request waits; below the read timeout of the shipped load balancers.
@@ -29,8 +29,6 @@ pub(crate) const REQUEST_WAIT: Duration = Duration::from_secs(50);
 /// How long a listing is kept for a retry to join.
 const RETRY_WAIT: Duration = Duration::from_secs(120);
 const MAX_LISTINGS: usize = 1024;
-/// Listings that run concurrently. Each can be as large as a request body.
-static SLOTS: Semaphore = Semaphore::const_new(8);
 
 /// Identifies the requester, which decides which listing a request may join.
 #[derive(Clone, Copy)]
@@ -84,7 +82,7 @@ pub(crate) async fn list_or_join(
         return Err(ApiError::new(ProblemCode::Overloaded, detail).with_errors(faults.into_vec()));
     };
     running.delivered.cancel();
-    listing::parse(answer?, &request).await
+    listing::parse(ctx, answer?, &request).await
 }
 
 fn join(
@@ -121,7 +119,13 @@ fn join(
             preferred,
             targets: &targets,
         };
-        let answer = listing::answer(&context, &request, &seeding, &SLOTS, LISTING_TIMEOUT);
+        let answer = listing::answer(
+            &context,
+            &request,
+            &seeding,
+            context.slots.listings.clone(),
+            LISTING_TIMEOUT,
+        );
         let answer = context.stopping.run_until_cancelled(answer).await;
         Ok(answer.ok_or_else(ApiError::not_leader)??)
     }));

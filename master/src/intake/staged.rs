@@ -1,6 +1,6 @@
 //! Sources that name a version which the cluster already has: `model://ID@REVISION` and `pin://NAME`.
 
-use super::{PARSE_LARGE, Parsed, encode, name::Name};
+use super::{Parsed, encode, name::Name};
 use crate::{caller::Access, context::MasterContext, problem::ApiError, work::at_most};
 use mooncake_proto::{
     api::{
@@ -144,7 +144,7 @@ impl Staged {
             Some((encode(valid, Faults::default()), files))
         };
         let deleted = || ApiError::new(ProblemCode::ModelNotFound, format!("{} was deleted", self.model));
-        let (mut parsed, files) = at_most(&PARSE_LARGE, "manifest reader", build)
+        let (mut parsed, files) = at_most(ctx.slots.large_parses.clone(), "manifest reader", build)
             .await?
             .ok_or_else(deleted)?;
         let mut named = Name::default();

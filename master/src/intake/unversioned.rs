@@ -3,7 +3,7 @@
 //! Up to 0.3.0, a listing recorded nothing for a file with a missing or empty ETag, so only the revision identified
 //! its content. A listing now records the modification time, which would conflict with that stored manifest.
 
-use super::{PARSE_LARGE, model_of};
+use super::model_of;
 use crate::{context::MasterContext, problem::ApiError, work::at_most};
 use mooncake_proto::{
     api::{FileSpec, SourceListing, Warning},
@@ -25,7 +25,7 @@ pub(super) async fn keep_stored_identity(
     if !files.any(|file| !blank_forms(file.checksum.as_deref()).is_empty()) {
         return Ok(listing);
     }
-    at_most(&PARSE_LARGE, "manifest comparison", move || {
+    at_most(ctx.slots.large_parses.clone(), "manifest comparison", move || {
         let pinned = || {
             Some(
                 state

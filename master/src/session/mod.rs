@@ -5,6 +5,7 @@
 //! Not guaranteed: that an order arrives. What was sent counts for one session only, and the planner sends again
 //! in the next.
 
+mod identity;
 mod names;
 mod orders;
 mod policy;

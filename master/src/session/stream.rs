@@ -2,7 +2,7 @@
 
 mod registration;
 
-use super::{names::RecentNames, orders::OrderSender, policy, standby::Standby};
+use super::{identity::Identity, names::RecentNames, orders::OrderSender, policy, standby::Standby};
 use crate::{
     consensus::{Leadership, health::Contact},
     context::MasterContext,
@@ -65,6 +65,7 @@ pub async fn serve<S>(
 where
     S: Stream<Item = io::Result<HelloStream>> + Send + 'static,
 {
+    let identity = wire::identity_server::IdentityServer::new(Identity(ctx.clone()));
     let standby = Standby {
         ctx: ctx.clone(),
         cancel: cancel.clone(),
@@ -82,6 +83,7 @@ where
         .max_encoding_message_size(MAX_SESSION_FRAME_BYTES);
     tonic::transport::Server::builder()
         .add_service(service)
+        .add_service(identity)
         .add_service(pb::standby_server::StandbyServer::new(standby))
         .serve_with_incoming_shutdown(incoming, cancel.cancelled_owned())
         .await

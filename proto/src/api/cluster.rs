@@ -145,7 +145,19 @@ impl ClusterReport {
         if status.leader_id != Some(status.served_by) || self.health.has_quorum == Some(false) {
             return None;
         }
-        let voters = || status.members.iter().filter(|member| member.role != "learner");
+        let voters = status.members.iter().filter(|member| member.role != "learner");
+        Some(
+            self.healthy_voters(stopping)
+                .len()
+                .saturating_sub(voters.count() / 2 + 1) as u32,
+        )
+    }
+
+    /// The voters that count towards the failure tolerance.
+    #[doc(hidden)]
+    pub fn healthy_voters(&self, stopping: &[u64]) -> Vec<u64> {
+        let status = &self.health.status;
+        let voters = status.members.iter().filter(|member| member.role != "learner");
         let is_healthy = |member: &&MemberView| {
             let is_sick = |problem: &MasterProblem| problem.id == member.id && problem.code.is_sickness();
             let keeps_up = member.lag.is_some_and(|lag| lag <= MAX_READY_LAG)
@@ -154,8 +166,7 @@ impl ClusterReport {
                 && !stopping.contains(&member.id)
                 && !self.problems.iter().any(is_sick)
         };
-        let quorum = voters().count() / 2 + 1;
-        Some(voters().filter(is_healthy).count().saturating_sub(quorum) as u32)
+        voters.filter(is_healthy).map(|member| member.id).collect()
     }
 
     /// The failure tolerance that the leader reports or, for an older leader, that its members show.
@@ -212,6 +223,10 @@ pub enum MasterProblemCode {
     TooFewVoters,
     /// The leader of another cluster, which has a quorum, takes it for one of its own members.
     ClusterSplit = 8,
+    /// It reaches the leader, but not another follower.
+    MasterLinkDown = 9,
+    /// Its nodes have left for a cluster that was restored or recovered later, so it refuses requests.
+    MasterSuperseded = 10,
     /// A code from a later release.
     #[serde(other)]
     Other = 7, // its released value
@@ -229,6 +244,8 @@ impl MasterProblemCode {
             Self::MasterHttpUnreachable => "master_http_unreachable",
             Self::TooFewVoters => "too_few_voters",
             Self::ClusterSplit => "cluster_split",
+            Self::MasterLinkDown => "master_link_down",
+            Self::MasterSuperseded => "master_superseded",
             Self::Other => "other",
         }
     }
@@ -237,7 +254,7 @@ impl MasterProblemCode {
     pub fn is_sickness(self) -> bool {
         !matches!(
             self,
-            Self::MasterUnreachable | Self::TooFewVoters | Self::ClusterSplit
+            Self::MasterUnreachable | Self::TooFewVoters | Self::ClusterSplit | Self::MasterLinkDown
         )
     }
 
@@ -269,6 +286,13 @@ impl MasterProblemCode {
             Self::ClusterSplit => {
                 "Two clusters are serving. Nodes obey the one with the higher recovery epoch, so stop the masters of \
                  the other. First take a backup of both: each has writes that the other lacks"
+            }
+            Self::MasterLinkDown => {
+                "Check the firewall and the routes between their RPC ports. An election may need that link"
+            }
+            Self::MasterSuperseded => {
+                "Stop this master and delete its data directory. If the recovery was a mistake, stop the recovered \
+                 masters instead, and run `mooncake_master recover` on this cluster to get the nodes back"
             }
             Self::Other => "Run `mooncakectl cluster status`",
         }

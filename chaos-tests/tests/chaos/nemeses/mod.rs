@@ -5,6 +5,7 @@ mod clocks;
 mod disks;
 mod masters;
 mod network;
+mod quorum;
 mod sickness;
 mod slow_followers;
 mod sources;

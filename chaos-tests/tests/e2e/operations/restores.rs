@@ -328,21 +328,26 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
     for &old in &lost {
         bed.cluster.masters[old].start()?;
     }
-    eventually("the old masters have a leader", async || {
-        for &old in &lost {
-            let answer = bed
-                .cluster
-                .http
-                .get(format!("{}/leaderz", bed.cluster.endpoints[old]))
-                .send()
-                .await;
-            if answer.is_ok_and(|a| a.status() == 200) {
-                return Ok(Some(()));
+    for &old in &lost {
+        eventually("the old master refuses callers", async || {
+            for path in ["readyz", "leaderz", "api/v1/nodes"] {
+                let Ok(response) = bed
+                    .cluster
+                    .http
+                    .get(format!("{}/{path}", bed.cluster.endpoints[old]))
+                    .send()
+                    .await
+                else {
+                    return Ok(false);
+                };
+                if response.status() != 503 || !response.text().await?.contains("is superseded") {
+                    return Ok(false);
+                }
             }
-        }
-        Ok(None)
-    })
-    .await?;
+            Ok(true)
+        })
+        .await?;
+    }
     // They call the survivor by the disk that it no longer has. Both logs say who has to go: not the survivor.
     let survivors_log = eventually("the survivor says who is left over", async || {
         let log = bed.cluster.masters[survivor].log();
@@ -370,6 +375,17 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
     for &old in &lost {
         let sessions = bed.cluster.master_metric(old, "master_node_sessions").await?;
         assert_eq!(sessions, 0, "an old master commands a node");
+        eventually("the old master serves again", async || {
+            Ok(bed
+                .cluster
+                .http
+                .get(format!("{}/readyz", bed.cluster.endpoints[old]))
+                .send()
+                .await?
+                .status()
+                == 200)
+        })
+        .await?;
     }
 
     // With the right one back they obey it, and nothing of the old life has changed anything.

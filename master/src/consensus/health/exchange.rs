@@ -1,6 +1,6 @@
 //! The leader asks every master for its health, and each follower asks the leader.
 
-use super::reach::Reach;
+use super::{links, reach::Reach};
 use crate::consensus::{
     Handle, Timers,
     peers::Lane,
@@ -20,8 +20,8 @@ use std::{
 use tokio::{task::JoinHandle, time::timeout};
 use tonic::{Code, Request, Response, Status};
 
-const INTERVAL: Duration = Duration::from_millis(250);
-const TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
 /// A slower response shows a distant or overloaded master.
 const PROMPT: Duration = Duration::from_millis(Timers::DEFAULT.heartbeat_ms);
 
@@ -68,6 +68,8 @@ async fn check(handle: Handle, term: u64, id: NodeId, node: Node, is_leader: boo
         peer.hold = version::hold_of(&response);
         peer.report = Some((convert(response.get_ref()), now));
         peer.is_stopping = response.get_ref().is_stopping;
+        peer.unreachable
+            .clone_from(&response.get_ref().unreachable_masters);
         peer.reach = Reach::of(response.into_inner());
     }
 }
@@ -134,7 +136,12 @@ impl health_server::Health for Service {
         let caller = route.and_then(|route| state.peers.get(&route.from_id));
         let reach = state.nodes.reach();
         let is_unfit = state.candidacy.is_unfit(Instant::now());
+        let down = state
+            .failing_links
+            .iter()
+            .filter(|(_, since)| since.elapsed() >= links::DOWN_AFTER);
         Ok(version::response(HealthReport {
+            unreachable_masters: down.map(|(id, _)| *id).collect(),
             http_failing_ms: caller.map_or(0, super::Peer::http_failing_ms),
             is_stopping: state.is_stopping,
             has_resigned: state.has_resigned(),

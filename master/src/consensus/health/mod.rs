@@ -3,7 +3,9 @@
 //! Nothing here waits for the disk, the state's lock or Raft's main task, since any of them may be the part that is stuck.
 //! None of it affects safety: a leader resigns by sending nothing, which to Raft is a network failure.
 
+mod departures;
 pub(super) mod exchange;
+pub(crate) mod links;
 mod reach;
 mod rules;
 pub(super) mod watchdog;
@@ -52,6 +54,11 @@ struct State {
     /// Each with its latest probe.
     runtimes: Vec<(tokio::runtime::Handle, Weak<Instant>)>,
     nodes: reach::NodeContacts,
+    departures: departures::Departures,
+    /// How many nodes have left, while this master is superseded.
+    superseded_by: Option<usize>,
+    /// The other followers that this one does not reach, and since when.
+    failing_links: BTreeMap<NodeId, Instant>,
     /// When a forwarded request last got a response.
     forwarded: Option<Instant>,
     is_stopping: bool,
@@ -78,6 +85,10 @@ struct Peer {
     report: Option<(HealthReport, Instant)>,
     /// The nodes that reached it, as of that report.
     reach: reach::Reach,
+    /// The other followers that it did not reach, as of that report.
+    unreachable: Vec<NodeId>,
+    /// For how long the leader has reached one of those.
+    link_down: rules::Stall<()>,
     /// Its `--max-cluster-version`, as of that report.
     hold: Option<u32>,
     is_stopping: bool,
@@ -94,6 +105,18 @@ struct Peer {
 impl State {
     fn has_resigned(&self) -> bool {
         self.silent_until.is_some_and(|until| Instant::now() < until)
+    }
+
+    /// The links that are down between followers that both respond, as caller and callee.
+    fn down_links(&self) -> Vec<(NodeId, NodeId)> {
+        let responds = |id| self.peers.get(&id).and_then(Peer::current_report).is_some();
+        let links = self
+            .peers
+            .iter()
+            .flat_map(|(from, peer)| peer.unreachable.iter().map(|to| (*from, *to)));
+        links
+            .filter(|(from, to)| responds(*from) && responds(*to))
+            .collect()
     }
 
     fn is_installing(&self, id: NodeId) -> bool {
@@ -177,6 +200,15 @@ impl Health {
 
     pub(crate) fn heard_node(&self, node: &str, contact: Contact) {
         self.0.lock().nodes.record(node, contact, Instant::now());
+    }
+
+    /// Records that one of the `fleet_size` nodes in the state has a session in a later recovery epoch.
+    pub(crate) fn record_departure(&self, node: &str, fleet_size: usize) {
+        self.0.lock().departures.record(node, fleet_size, Instant::now());
+    }
+
+    pub(crate) fn down_links(&self) -> Vec<(NodeId, NodeId)> {
+        self.0.lock().down_links()
     }
 
     /// On the leader, the nodes that do not reach it, each with another master that it does reach.
@@ -338,12 +370,39 @@ impl Handle {
 
     /// The sickness that keeps this master from serving requests.
     pub(crate) fn sickness(&self) -> Option<MasterProblem> {
-        self.health().0.lock().inability_to_serve(self.identity().node_id)
+        self.superseded()
+            .or_else(|| self.health().0.lock().inability_to_serve(self.identity().node_id))
+    }
+
+    /// Set while a restore or recovery has taken this master's nodes.
+    pub(crate) fn superseded(&self) -> Option<MasterProblem> {
+        let (me, count) = (self.identity().node_id, self.health().0.lock().superseded_by?);
+        let cause = format!(
+            "master {me} is superseded: a cluster that was restored or recovered later has {count} of its nodes"
+        );
+        Some(MasterProblem::new(me, Code::MasterSuperseded, cause))
+    }
+
+    /// For how long this follower has reached the leader's RPC port, but not its HTTP port.
+    pub(super) fn forwarding_outage(&self) -> Duration {
+        let leader = self
+            .inner
+            .leadership
+            .borrow()
+            .leader
+            .as_ref()
+            .map(|leader| leader.id);
+        let state = self.health().0.lock();
+        let failing = leader.and_then(|id| state.peers.get(&id)?.http_failing);
+        failing.map_or(Duration::ZERO, |since| {
+            since.max(state.forwarded.unwrap_or(since)).elapsed()
+        })
     }
 
     /// This master's sickness and, on the leader, every other loss of redundancy.
     pub(crate) fn problems(&self) -> Vec<MasterProblem> {
         let mut problems = Vec::from_iter(self.health().own_sickness(self.identity().node_id));
+        problems.extend(self.superseded());
         let rival = *self.inner.shared.rival.borrow();
         if let Some(call) = rival.filter(|call| call.at.elapsed() < ALIVE_WITHIN) {
             let (me, leader) = (self.identity().node_id, call.leader);
@@ -373,6 +432,15 @@ impl Handle {
             if peer.http_failing_ms() >= rules::STUCK_MS && problems.iter().all(|problem| problem.id != id) {
                 let cause = format!("the leader cannot reach the HTTP port of master {id}");
                 problems.push(MasterProblem::new(id, Code::MasterHttpUnreachable, cause));
+            }
+        }
+        for (from, to) in state.down_links() {
+            // A master that has just returned reaches the leader first.
+            if state.peers[&from].link_down.ms() >= rules::STUCK_MS / 2
+                && problems.iter().all(|problem| problem.id != from)
+            {
+                let cause = format!("master {from} cannot reach master {to}");
+                problems.push(MasterProblem::new(from, Code::MasterLinkDown, cause));
             }
         }
         if members.iter().filter(|member| member.is_voter).count() == 2 {

@@ -77,6 +77,10 @@ impl NodeContacts {
         contacts.map(|(_, at)| now.duration_since(*at)).min()
     }
 
+    pub(super) fn ids(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
     /// This master's own reach.
     pub(super) fn reach(&self) -> Reach {
         let searching = self

@@ -46,16 +46,16 @@ async fn probe_disk(handle: Handle, disk: DiskProbe, pending: watch::Sender<Opti
     loop {
         let (since, disk) = (*pending.borrow(), disk.clone());
         pending.send_replace(since.or(Some(Instant::now())));
-        match tokio::task::spawn_blocking(move || disk.write()).await {
-            Ok(Ok(())) => _ = pending.send_replace(None),
+        match disk.run().await {
+            Ok(()) => _ = pending.send_replace(None),
             // Its open files would accept writes that no restart finds.
-            Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let reason = "the data directory, or its database, was moved or deleted. Move it back, or replace this master";
                 let shared = &handle.inner.shared;
                 shared.is_store_missing.store(true, Ordering::SeqCst);
                 shared.dismissed.send_replace(Some(reason.into()));
             }
-            Ok(Err(error)) if since.is_none() => tracing::warn!(%error, "cannot write to the data directory"),
+            Err(error) if since.is_none() => tracing::warn!(%error, "cannot write to the data directory"),
             _ => {}
         }
         sleep(PROBE_INTERVAL).await;
@@ -119,6 +119,14 @@ impl Watchdog {
                 .expire(Instant::now())
                 .map(|silence| silence.as_millis() as u64),
         };
+        // Older nodes contact only the leader.
+        let leader = leadership
+            .leader
+            .as_ref()
+            .and_then(|leader| state.peers.get(&leader.id));
+        let departed = state.departures.superseding(state.nodes.ids(), Instant::now());
+        state.superseded_by =
+            departed.filter(|count| leader.is_none_or(|leader| *count > leader.reach.count));
         let limit = QUORUM_WITHIN.max(inner.election_timeout);
         state.is_in_doubt = leadership.is_serving && silence.is_none_or(|silence| silence > limit);
         if state.is_in_doubt {
@@ -222,11 +230,14 @@ fn sample_followers(state: &mut State, metrics: &RaftMetrics<TypeConfig>) {
     state
         .peers
         .retain(|id, _| metrics.membership_config.get_node(id).is_some());
+    let down_links = state.down_links();
     for (id, matched) in metrics.replication.iter().flatten() {
         let is_installing = state.is_installing(*id);
         let Some(peer) = state.peers.get_mut(id) else {
             continue;
         };
+        peer.link_down
+            .sample(down_links.iter().any(|(from, _)| from == id).then_some(()));
         let is_due = !is_installing
             && peer.current_report().is_some()
             && matched.map(|id| id.index()) < metrics.last_log_index;

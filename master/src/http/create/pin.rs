@@ -64,8 +64,10 @@ impl ResolvedPin {
         body: Bytes,
     ) -> Result<Self, ApiError> {
         let body_bytes = body.len();
-        let request: PinRequest =
-            at_most(parsers(body_bytes), "pin parser", move || read_json(&body)).await??;
+        let request: PinRequest = at_most(parsers(&ctx.slots, body_bytes), "pin parser", move || {
+            read_json(&body)
+        })
+        .await??;
         access.set_dry_run(request.dry_run);
         let typed = request.typed_source.as_ref().or(request.source.as_ref());
         let mut pin = Self {
@@ -198,7 +200,8 @@ impl ResolvedPin {
                     warnings.retain(mooncake_files::is_incomplete);
                     (manifest, warnings)
                 };
-                let (manifest, warnings) = at_most(parsers(body_bytes), "pin parser", check).await?;
+                let (manifest, warnings) =
+                    at_most(parsers(&ctx.slots, body_bytes), "pin parser", check).await?;
                 pin.warnings.extend(pin.lost_files(ctx, &manifest).await?);
                 let mut parsed = intake::parse_manifest(ctx, manifest, warnings, placeholder()).await?;
                 // A push asks in advance whether the pin would take its version.
@@ -330,7 +333,7 @@ impl ResolvedPin {
         let Some(current) = current else { return Ok(None) };
         let new = new.files.iter().flatten();
         let new = Vec::from_iter(new.filter_map(|file| file.path.clone().zip(file.size_bytes)));
-        let parsers = parsers(current.len());
+        let parsers = parsers(&ctx.slots, current.len());
         let check = move || {
             let old = Manifest::decode(&current).ok()?.files;
             lost_in_update(

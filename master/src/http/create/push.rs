@@ -53,7 +53,7 @@ async fn create(
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
     let body = prepared.body.bytes.clone();
-    let (request, digest) = at_most(parsers(body.len()), "push parser", move || {
+    let (request, digest) = at_most(parsers(&ctx.slots, body.len()), "push parser", move || {
         let request: PushRequest = read_json(&body)?;
         check_files(&request.manifest).map(|()| (request, Digest::sha256(&body)))
     })

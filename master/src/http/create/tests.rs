@@ -145,8 +145,9 @@ async fn a_large_body_is_not_peeked_into_on_the_spot() {
         " ".repeat(PARSE_ALONE_BYTES)
     );
     let body = HeldBody::for_tests(text.into_bytes().into());
-    let busy = PARSE_LARGE.acquire().await.unwrap();
-    let mut peeked = Box::pin(peek_job_id(&body));
+    let slots = Slots::default();
+    let busy = slots.large_parses.acquire().await.unwrap();
+    let mut peeked = Box::pin(peek_job_id(&slots, &body));
     assert!(futures_util::poll!(peeked.as_mut()).is_pending());
     drop(busy);
     assert_eq!(peeked.await.as_deref(), Some("late"));

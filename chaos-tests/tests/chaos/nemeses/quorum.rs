@@ -1,0 +1,103 @@
+//! A connected majority serves, and every other master says that it cannot.
+
+use super::{calm, leader_among, masters_only, probe, view, whole, write};
+use anyhow::Result;
+use mooncake_chaos::{Testbed, TestbedOptions, testbed::master_host};
+use mooncake_testing::eventually;
+use std::{array, time::Duration};
+
+/// The masters, with the leader first.
+async fn roles<const N: usize>(bed: &mut Testbed) -> Result<[usize; N]> {
+    whole(bed).await?;
+    let leader = bed.cluster.leader().await?;
+    Ok(array::from_fn(|step| (leader + step) % N))
+}
+
+#[tokio::test]
+async fn leader_of_five_without_a_quorum_holds_neither_elections_nor_requests() -> Result<()> {
+    let mut bed = masters_only(|options| options.masters = 5).await?;
+    let [old, down, middle, left, right] = roles(&mut bed).await?;
+    bed.cluster.masters[down].kill();
+    for far in [left, right] {
+        bed.network.cut_both(&master_host(old), &master_host(far))?;
+    }
+    let majority = [middle, left, right];
+    let leader = leader_among(&bed, &majority).await?;
+    assert_eq!(write(&bed, leader, "majority").await?, 201);
+
+    let followers = Vec::from_iter(majority.into_iter().filter(|master| *master != leader));
+    bed.cluster.masters[old].kill();
+    bed.cluster.masters[followers[0]].kill();
+    let url = format!("{}/api/v1/nodes", bed.cluster.endpoints[followers[1]]);
+    let response = bed
+        .cluster
+        .http
+        .get(url)
+        .timeout(Duration::from_secs(20))
+        .send()
+        .await?;
+    assert_eq!(response.status(), 503);
+    eventually("the follower is not ready", async || {
+        Ok(probe(&bed, followers[1], "/readyz").await == 503)
+    })
+    .await?;
+    bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn cut_link_between_followers_is_named_and_costs_the_tolerance() -> Result<()> {
+    let mut bed = masters_only(calm).await?;
+    let [leader, left, right] = roles(&mut bed).await?;
+    bed.network.cut_both(&master_host(left), &master_host(right))?;
+    eventually("the leader reports the link", async || {
+        let status = view(&bed, leader).await?;
+        Ok(status["failure_tolerance"] == 0 && status["problems"][0]["code"] == "master_link_down")
+    })
+    .await?;
+    bed.network.heal()?;
+    eventually("the tolerance is back", async || {
+        Ok(view(&bed, leader).await?["failure_tolerance"] == 1)
+    })
+    .await?;
+    bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn transfer_under_writes_waits_for_slow_disks() -> Result<()> {
+    let mut bed = Testbed::prepare(TestbedOptions {
+        clients: 1,
+        balancer: None,
+        ..Default::default()
+    })
+    .await?;
+    bed.allow_slow_disks()?;
+    bed.cluster.start_all().await?;
+    let [leader, target, other] = roles(&mut bed).await?;
+    for (master, ms) in [(leader, 150), (target, 300), (other, 150)] {
+        bed.delay_syncs(master, ms)?;
+    }
+    let writes = async {
+        for number in 0..5 {
+            write(&bed, other, &format!("job-{number}")).await?;
+        }
+        anyhow::Ok(())
+    };
+    let transfer = async {
+        write(&bed, leader, "first").await?;
+        let url = format!("{}/api/v1/cluster/transfer", bed.cluster.endpoints[leader]);
+        Ok(bed
+            .cluster
+            .http
+            .post(url)
+            .json(&serde_json::json!({"to": target + 1}))
+            .send()
+            .await?)
+    };
+    let ((), response) = tokio::try_join!(writes, transfer)?;
+    assert_eq!(response.status(), 200, "{}", response.text().await?);
+    leader_among(&bed, &[target]).await?;
+    bed.finish();
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! The links between followers. Raft uses them only in an election, which is too late to find that one is down.
+
+use super::exchange;
+use crate::consensus::{Handle, peers::Lane};
+use futures_util::future::join_all;
+use mooncake_raft_store::NodeId;
+use std::time::{Duration, Instant};
+use tokio::time::{sleep, timeout};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// A follower reports a link that has failed for this long.
+pub(super) const DOWN_AFTER: Duration = Duration::from_secs(2);
+
+/// While this master follows, checks that it reaches the other followers. Never returns.
+pub(crate) async fn run(handle: Handle) {
+    let (handle, me) = (&handle, handle.identity().node_id);
+    loop {
+        let (view, membership) = (handle.leadership().borrow().clone(), handle.stored_membership());
+        let (leader, started) = (view.leader.map(|leader| leader.id), Instant::now());
+        let followers = membership
+            .nodes()
+            .filter(|(id, _)| !view.is_leader && **id != me && Some(**id) != leader);
+        let checks = followers.map(|(&id, node)| async move {
+            let response = timeout(exchange::TIMEOUT, exchange::ask(handle, view.term, id, node)).await;
+            let has_failed = !matches!(response, Ok(Some(_)));
+            match has_failed {
+                true => handle.inner.peers.late(id, Lane::Control),
+                false => handle.inner.peers.succeeded(id, Lane::Control),
+            }
+            has_failed.then_some(id)
+        });
+        let failed = Vec::from_iter(join_all(checks).await.into_iter().flatten());
+        {
+            let failing = &mut handle.health().0.lock().failing_links;
+            *failing = failed
+                .iter()
+                .map(|id| (*id, *failing.get(id).unwrap_or(&started)))
+                .collect();
+        }
+        sleep(if failed.is_empty() {
+            INTERVAL
+        } else {
+            exchange::INTERVAL
+        })
+        .await;
+    }
+}
+
+/// How many of the `healthy` voters may fail, whichever they are, so that `quorum` others still all reach each other.
+///
+/// It is not enough that one voter reaches a quorum, because another may have the longer log.
+pub(crate) fn tolerance(healthy: &[NodeId], quorum: usize, down: &[(NodeId, NodeId)]) -> u32 {
+    // Sets of voters are bit masks. A cluster has at most nine members.
+    let bit = |id| {
+        healthy
+            .iter()
+            .position(|voter| voter == id)
+            .map_or(0, |at| 1 << at)
+    };
+    let sets = 0..1u32 << healthy.len();
+    let is_connected = |set: &u32| {
+        down.iter()
+            .all(|(from, to)| set & bit(from) == 0 || set & bit(to) == 0)
+    };
+    let quorums = Vec::from_iter(
+        sets.clone()
+            .filter(|set| set.count_ones() as usize == quorum)
+            .filter(is_connected),
+    );
+    let fatal = sets.filter(|failed| quorums.iter().all(|quorum| quorum & failed != 0));
+    fatal.map(u32::count_ones).min().unwrap_or(0).saturating_sub(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tolerance_needs_a_fully_connected_quorum_after_any_failures() {
+        for (healthy, quorum, down, expected) in [
+            (1, 1, &[][..], 0),
+            (1, 2, &[], 0),
+            (3, 2, &[], 1),
+            (3, 2, &[(2, 3)], 0),
+            (3, 2, &[(2, 4)], 1),
+            (5, 3, &[], 2),
+            (5, 3, &[(4, 5)], 1),
+            (4, 3, &[(3, 4)], 0),
+            (5, 3, &[(2, 4), (2, 5), (3, 4), (3, 5)], 0),
+        ] {
+            assert_eq!(
+                tolerance(&Vec::from_iter(1..=healthy), quorum, down),
+                expected,
+                "{healthy} {down:?}"
+            );
+        }
+    }
+}
