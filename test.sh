@@ -10,7 +10,7 @@ unset CDPATH
 cd "$(dirname "$0")"
 
 default=(fmt core)
-ci=(clippy shellcheck lint deny testbed crash sabotage simulation tiers e2e chaos quickstart readme rdma)
+ci=(clippy shellcheck lint deny testbed crash sabotage simulation tiers simulator e2e chaos quickstart readme rdma)
 long=(load engines ui monitoring openapi deploy kubernetes portable upgrade replay compat fuzz year)
 is_step() { [[ " ${default[*]} ${ci[*]} ${long[*]} " == *" $1 "* ]]; }
 only=()
@@ -157,6 +157,9 @@ sabotage() {
     cargo build --workspace --bins ${targets[sabotage]} && MOONCAKE_PROGRAMS_ARE_BUILT=1 nextest sabotage 1
 }
 
+# One seed runs twice, to show that it is deterministic.
+simulator() { "$bin/simulate" --seeds 1..6 && "$bin/simulate" --seeds 7 --twice; }
+
 load() { nextest load 1 && RDMA_TEST_BIN_DIR=$bin rdma/vm/test.sh pool_bound; }
 
 # Tests of clusters mostly wait. The limit is for the disk, which does not grow with the cores.
@@ -180,6 +183,7 @@ step deny cargo deny --locked check licenses sources
 step sabotage sabotage
 collect crash
 step tiers scripts/test-tiers.sh "${targets[@]}"
+step simulator built simulator
 step e2e built nextest e2e $((3 * cores))
 step chaos built nextest chaos $((cores + 1))
 step quickstart built scripts/test-quickstart.sh

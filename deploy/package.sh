@@ -57,7 +57,8 @@ if [[ -z $bin && $portable ]]; then
     bin=$(deploy/build-portable.sh "$arch")
 elif [ -z "$bin" ]; then
     require_optimized_rocksdb
-    cargo build --release --locked --workspace "${programs[@]/#/--bin=}"
+    # The simulator would turn on Tokio's test features.
+    cargo build --release --locked --workspace --exclude=mooncake-chaos "${programs[@]/#/--bin=}"
     bin=$CARGO_TARGET_DIR/release
 fi
 build=

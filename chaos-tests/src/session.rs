@@ -9,22 +9,34 @@ use mooncake_proto::{
         node_session_client::NodeSessionClient,
     },
 };
-use std::sync::Arc;
+use std::{pin::Pin, sync::Arc};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 
 /// Frames that wait for the connection.
 const QUEUE: usize = 64;
+
+type Inbound = Pin<Box<dyn Stream<Item = Result<pb::MasterFrame, tonic::Status>> + Send + Sync>>;
 
 /// One session over a connection of its own. Its end is the node's silence.
 pub struct NodeSession {
     /// What the master said to the registration.
     pub welcome: pb::Welcome,
     frames: mpsc::Sender<pb::NodeFrame>,
-    inbound: tonic::Streaming<pb::MasterFrame>,
+    inbound: Inbound,
 }
 
 impl NodeSession {
+    /// A session that the caller has opened.
+    #[doc(hidden)]
+    pub fn new(welcome: pb::Welcome, frames: mpsc::Sender<pb::NodeFrame>, inbound: Inbound) -> Self {
+        Self {
+            welcome,
+            frames,
+            inbound,
+        }
+    }
+
     /// Registers with a master, which must lead, and says that nothing is held.
     pub async fn join(master: &str, id: &str) -> Result<Self> {
         Self::join_with(master, id, None).await
@@ -36,7 +48,8 @@ impl NodeSession {
     }
 
     /// The default registration: an empty 1 TiB store, and no support for requests.
-    pub(crate) fn registration(id: &str) -> pb::Register {
+    #[doc(hidden)]
+    pub fn registration(id: &str) -> pb::Register {
         pb::Register {
             node_id: id.into(),
             store_id: "store".into(),
@@ -75,11 +88,7 @@ impl NodeSession {
                 other => bail!("{id} is not welcome: {other:?}"),
             }
         };
-        let session = Self {
-            welcome,
-            frames,
-            inbound,
-        };
+        let session = Self::new(welcome, frames, Box::pin(inbound));
         let nothing = pb::Holdings {
             holdings: Vec::new(),
             inventory_complete: true,
@@ -90,7 +99,7 @@ impl NodeSession {
 
     /// What the master says next. Loses nothing when it is dropped.
     pub async fn next(&mut self) -> Result<Down> {
-        let frame = self.inbound.message().await?.context("the session ended")?;
+        let frame = self.inbound.next().await.context("the session ended")??;
         frame.body.context("a frame without a body")
     }
 

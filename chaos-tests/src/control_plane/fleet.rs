@@ -215,7 +215,7 @@ async fn phases(
         };
         let (counts, stop, failed) = (Arc::clone(counts), fleet.stop.clone(), failed.clone());
         fleet.nodes.spawn(async move {
-            let node = Node::new(id, session, work, &counts);
+            let mut node = Node::new(id, session, work, &counts);
             if let Err(error) = node.run(stop).await {
                 let _ = failed.send(format!("{error:#}"));
             }

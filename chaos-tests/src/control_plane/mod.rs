@@ -6,7 +6,8 @@
 
 pub mod attach;
 pub mod fleet;
-mod node;
+#[doc(hidden)]
+pub mod node;
 mod pins;
 pub mod rates;
 mod report;

@@ -35,7 +35,7 @@ pub(super) const FREE_BYTES: u64 = 1 << 46;
 
 /// What all nodes of a fleet count together.
 #[derive(Default)]
-pub(super) struct Counts {
+pub struct Counts {
     /// Frames sent.
     pub(super) up: AtomicU64,
     /// Frames received.
@@ -96,15 +96,15 @@ impl Heartbeats {
 
 /// What the fleet's model is like.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Work {
+pub struct Work {
     /// Of the model.
-    pub(super) bytes: u64,
+    pub bytes: u64,
     /// Of one block.
-    pub(super) block_bytes: u32,
+    pub block_bytes: u32,
     /// Of the model.
-    pub(super) objects: u64,
+    pub objects: u64,
     /// How long a task takes; a real one takes as long as its link.
-    pub(super) takes: Duration,
+    pub takes: Duration,
 }
 
 struct Task {
@@ -116,12 +116,13 @@ struct Task {
     acquired: bool,
 }
 
-pub(super) struct Node<'a> {
+pub struct Node<'a> {
     id: String,
     session: NodeSession,
     work: Work,
     counts: &'a Counts,
-    staged: Vec<pb::ModelRef>,
+    staged: Vec<pb::Holding>,
+    tasks: Vec<Task>,
     /// This node's share of [`Counts::links`].
     links: BTreeMap<String, usize>,
 }
@@ -136,19 +137,34 @@ fn seal(work: Work) -> pb::Seal {
 }
 
 impl<'a> Node<'a> {
-    pub(super) fn new(id: String, session: NodeSession, work: Work, counts: &'a Counts) -> Self {
+    pub fn new(id: String, session: NodeSession, work: Work, counts: &'a Counts) -> Self {
         Self {
             id,
             session,
             work,
             counts,
             staged: Vec::new(),
+            tasks: Vec::new(),
             links: BTreeMap::new(),
         }
     }
 
+    /// Replaces the session, after a failover.
+    pub fn reconnect(&mut self, session: NodeSession) {
+        self.session = session;
+        self.tasks.iter_mut().for_each(|task| task.acquired = false);
+    }
+
+    pub async fn report_inventory(&self) -> Result<()> {
+        let partial = self
+            .tasks
+            .iter()
+            .map(|task| self.holding(task, pb::HoldingState::Partial));
+        self.report(partial.chain(self.staged.clone()).collect()).await
+    }
+
     /// Until it is told to stop; an error if the master ends the session before.
-    pub(super) async fn run(mut self, stop: CancellationToken) -> Result<()> {
+    pub async fn run(&mut self, stop: CancellationToken) -> Result<()> {
         let every = Duration::from_millis(u64::from(self.session.welcome.heartbeat_interval_ms));
         let mut heartbeats = tokio::time::interval(every);
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -156,7 +172,7 @@ impl<'a> Node<'a> {
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let beats = Arc::new(Mutex::new(Heartbeats::default()));
         self.counts.heartbeats.lock().push(Arc::clone(&beats));
-        let (mut sequence, mut tasks) = (0, Vec::<Task>::new());
+        let mut sequence = 0;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
@@ -165,14 +181,14 @@ impl<'a> Node<'a> {
                     beats.lock().sent(sequence);
                     self.send(Up::Heartbeat(pb::Heartbeat { sequence, free_bytes: FREE_BYTES, answers: 0 })).await?;
                 }
-                _ = progress.tick(), if !tasks.is_empty() => {
-                    for mut task in std::mem::take(&mut tasks) {
+                _ = progress.tick(), if !self.tasks.is_empty() => {
+                    for mut task in std::mem::take(&mut self.tasks) {
                         if self.go_on(&mut task).await? {
                             // Only the first job is measured; later ones just stock the node.
                             self.work.takes = Duration::from_nanos(1);
-                            self.staged.extend(task.order.model);
+                            self.staged.push(self.holding(&task, pb::HoldingState::Staged));
                         } else {
-                            tasks.push(task);
+                            self.tasks.push(task);
                         }
                     }
                 }
@@ -181,7 +197,7 @@ impl<'a> Node<'a> {
                     self.counts.down.fetch_add(1, Ordering::Relaxed);
                     match frame {
                         Down::Heartbeat(beat) => beats.lock().answered(beat.answers),
-                        Down::Order(order) => self.obey(order, &mut tasks).await?,
+                        Down::Order(order) => self.obey(order).await?,
                         Down::Redirect(_) | Down::Refused(_) => bail!("node {}: the master sent it away", self.id),
                         Down::Request(request) => self.respond(request).await?,
                         Down::Policy(policy) => self.link(policy.pins),
@@ -202,17 +218,17 @@ impl<'a> Node<'a> {
             Some(request::Body::Cancel(_)) => return Ok(()),
             Some(request::Body::Access(_)) => None,
             Some(request::Body::Check(check)) => {
-                let is_staged = check.model.is_some_and(|model| self.staged.contains(&model));
+                let is_staged = self.staged.iter().any(|copy| copy.model == check.model);
                 (!is_staged).then_some(COPY_LOST)
             }
             Some(request::Body::Purge(purge)) => {
-                self.staged.retain(|model| Some(model) != purge.model.as_ref());
-                self.report(pb::Holding {
+                self.staged.retain(|copy| copy.model != purge.model);
+                self.report(vec![pb::Holding {
                     model: purge.model,
                     state: pb::HoldingState::Absent as i32,
                     fence: purge.fence,
                     ..Default::default()
-                })
+                }])
                 .await?;
                 None
             }
@@ -245,7 +261,7 @@ impl<'a> Node<'a> {
         }
     }
 
-    async fn obey(&self, order: pb::Order, tasks: &mut Vec<Task>) -> Result<()> {
+    async fn obey(&mut self, order: pb::Order) -> Result<()> {
         let (kind, manifest_digest, seal) = match &order.body {
             Some(Body::Acquire(acquire)) => (TaskKind::Acquire, acquire.manifest_digest.to_vec(), None),
             Some(Body::Replicate(replicate)) => (
@@ -254,13 +270,13 @@ impl<'a> Node<'a> {
                 replicate.seal.clone(),
             ),
             Some(Body::Sealed(sealed)) => {
-                if let Some(task) = tasks.iter_mut().find(|task| task.order.model == order.model) {
+                if let Some(task) = self.tasks.iter_mut().find(|task| task.order.model == order.model) {
                     task.seal.clone_from(&sealed.seal);
                 }
                 return Ok(());
             }
             Some(Body::Revoke(_)) => {
-                tasks.retain(|task| task.order.model != order.model);
+                self.tasks.retain(|task| task.order.model != order.model);
                 return Ok(());
             }
             _ => return Ok(()),
@@ -273,9 +289,11 @@ impl<'a> Node<'a> {
             seal,
             acquired: false,
         };
-        self.holds(&new, pb::HoldingState::Partial).await?;
-        tasks.retain(|task| task.order.model != new.order.model);
-        tasks.push(new);
+        self.report(vec![self.holding(&new, pb::HoldingState::Partial)])
+            .await?;
+        self.tasks.retain(|task| task.order.model != new.order.model);
+        self.staged.retain(|copy| copy.model != new.order.model);
+        self.tasks.push(new);
         Ok(())
     }
 
@@ -311,14 +329,15 @@ impl<'a> Node<'a> {
         let reports = vec![report];
         self.send(Up::Reports(pb::ReportBatch { reports })).await?;
         if outcome == TaskOutcome::Staged {
-            self.holds(task, pb::HoldingState::Staged).await?;
+            self.report(vec![self.holding(task, pb::HoldingState::Staged)])
+                .await?;
         }
         Ok(outcome == TaskOutcome::Staged)
     }
 
-    async fn holds(&self, task: &Task, state: pb::HoldingState) -> Result<()> {
+    fn holding(&self, task: &Task, state: pb::HoldingState) -> pb::Holding {
         let staged = state == pb::HoldingState::Staged;
-        let holding = pb::Holding {
+        pb::Holding {
             model: task.order.model.clone(),
             generation: task.order.generation,
             manifest_digest: task.manifest_digest.clone().into(),
@@ -328,13 +347,12 @@ impl<'a> Node<'a> {
             local_path: if staged { self.path() } else { String::new() },
             fence: task.order.fence,
             ..Default::default()
-        };
-        self.report(holding).await
+        }
     }
 
-    async fn report(&self, holding: pb::Holding) -> Result<()> {
+    async fn report(&self, holdings: Vec<pb::Holding>) -> Result<()> {
         let holdings = pb::Holdings {
-            holdings: vec![holding],
+            holdings,
             inventory_complete: true,
         };
         self.send(Up::Holdings(holdings)).await

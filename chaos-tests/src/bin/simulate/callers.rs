@@ -1,0 +1,273 @@
+//! The soak's workload of jobs behind a load balancer, callers that check pins and tokens, and an operator.
+
+use crate::{
+    cluster::{CALLERS, HTTP_PORT, NODES, RPC_PORT, SECRET, Setup, url},
+    liveness::Probes,
+    network::{Host, ip},
+    node, timeline,
+};
+use anyhow::Result;
+use futures_util::future::join_all;
+use mooncake_chaos::{
+    Model,
+    history::History,
+    workload::{Endpoint, Library, Scene, Template, Workload, WorkloadOptions},
+};
+use rand::seq::IndexedRandom;
+use reqwest::{Method, header::AUTHORIZATION};
+use serde_json::{Value, json};
+use std::{path::Path, sync::Arc, time::Duration};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    time::sleep,
+};
+
+const MODELS: usize = 8;
+const PAUSE: Duration = Duration::from_secs(2);
+/// These callers give up early, so that a frozen master does not keep them from the others.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// An HTTP client of the masters. Its connections belong to the process that uses it.
+#[derive(Clone)]
+pub struct Api {
+    pub http: reqwest::Client,
+    pub setup: Setup,
+    pub probes: Arc<Probes>,
+}
+
+impl Api {
+    pub fn new(setup: Setup, probes: Arc<Probes>) -> Result<Self> {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let headers = [(AUTHORIZATION, format!("Bearer {SECRET}").parse()?)];
+        let http = reqwest::Client::builder()
+            .no_proxy()
+            .tls_certs_only([])
+            .connect_timeout(TIMEOUT);
+        Ok(Self {
+            http: http.default_headers(headers.into_iter().collect()).build()?,
+            setup,
+            probes,
+        })
+    }
+
+    fn request(&self, method: Method, host: Host, path: &str) -> reqwest::RequestBuilder {
+        self.http
+            .request(method, format!("{}/api/v1/{path}", url(host)))
+            .timeout(TIMEOUT)
+    }
+
+    /// A random ready master.
+    fn pick(&self) -> Option<Host> {
+        let ready = Vec::from_iter(
+            self.setup
+                .master_hosts()
+                .filter(|host| self.probes.is_ready(*host)),
+        );
+        ready.choose(&mut rand::rng()).copied()
+    }
+
+    /// Sends a write once, and returns the response if it was acknowledged.
+    pub async fn write(&self, method: Method, path: &str, body: Option<Value>) -> Option<Value> {
+        let request = self.request(method, self.pick()?, path);
+        let response = body
+            .iter()
+            .fold(request, reqwest::RequestBuilder::json)
+            .send()
+            .await
+            .ok()?;
+        let (status, body) = (response.status(), response.json().await.ok()?);
+        if matches!(status.as_u16(), 400 | 401 | 500) {
+            timeline::fail("answers", format!("{path}: {body}"));
+        }
+        tracing::debug!(path, %status, %body);
+        status.is_success().then_some(body)
+    }
+
+    /// The status and body from each master that responds.
+    async fn read_all(&self, path: &str, token: &str) -> Vec<(Host, u16, Value)> {
+        let reads = self.setup.master_hosts().map(|host| async move {
+            let response = self
+                .request(Method::GET, host, path)
+                .bearer_auth(token)
+                .send()
+                .await
+                .ok()?;
+            Some((host, response.status().as_u16(), response.json().await.ok()?))
+        });
+        join_all(reads).await.into_iter().flatten().collect()
+    }
+
+    /// Replaces a master with the one on the spare host, however long that takes.
+    pub async fn replace(self, old: Host) -> Result<()> {
+        let new = self.setup.spare();
+        let address = self.setup.address(new, RPC_PORT);
+        for (step, body) in [
+            ("add", json!({"rpc_address": address})),
+            ("promote", json!({"id": new})),
+            ("remove", json!({"id": old})),
+        ] {
+            while self
+                .write(Method::POST, &format!("cluster/{step}"), Some(body.clone()))
+                .await
+                .is_none()
+            {
+                sleep(PAUSE / 4).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+pub async fn run(api: Api, seed: u64, history: Arc<History>) -> Result<()> {
+    let model = |number| {
+        let id = format!("m-{number}");
+        Template::of(
+            &Model::create(Path::new(&id), &id, &[("weights.bin", node::MODEL_BYTES)])?,
+            &format!("http://source/{id}"),
+        )
+    };
+    let masters = api.setup.master_hosts();
+    let endpoints = [(CALLERS, "lb".into())]
+        .into_iter()
+        .chain(masters.clone().map(|host| (host, format!("m{host}"))));
+    let scene = Scene {
+        endpoints: endpoints
+            .map(|(host, name)| Endpoint { name, url: url(host) })
+            .collect(),
+        rpc_addresses: masters
+            .clone()
+            .map(|host| format!("{}:{RPC_PORT}", ip(host)))
+            .collect(),
+        secret: Some(SECRET.into()),
+        nodes: NODES.map(node::id).collect(),
+        library: Arc::new(Library {
+            models: (0..MODELS).map(model).collect::<Result<_>>()?,
+        }),
+        http: api.http.clone(),
+    };
+    let options = WorkloadOptions {
+        seed,
+        callers: 3,
+        max_pause: PAUSE / 2,
+        write_every: PAUSE / 2,
+        observe_every: PAUSE,
+    };
+    let _workload = Workload::start(&scene, &options, &history)?;
+    for host in masters {
+        tokio::spawn(api.probes.clone().run(api.http.clone(), host));
+    }
+    tokio::spawn(update_pin(api.clone(), scene.library));
+    tokio::spawn(rotate_tokens(api.clone()));
+    balance(api).await
+}
+
+/// A TCP load balancer that closes its connections to a master that is not ready.
+async fn balance(api: Api) -> Result<()> {
+    let listener = TcpListener::bind((ip(CALLERS), HTTP_PORT)).await?;
+    loop {
+        let (mut caller, _) = listener.accept().await?;
+        let (Some(host), probes) = (api.pick(), api.probes.clone()) else {
+            continue;
+        };
+        tokio::spawn(async move {
+            let relay = async {
+                tokio::io::copy_bidirectional(
+                    &mut caller,
+                    &mut TcpStream::connect((ip(host), HTTP_PORT)).await?,
+                )
+                .await
+            };
+            let unready = async {
+                while probes.is_ready(host) {
+                    sleep(PAUSE / 4).await;
+                }
+            };
+            tokio::select! {
+                _ = relay => {}
+                () = unready => {}
+            }
+        });
+    }
+}
+
+/// A pin is a register with compare-and-set: no read is older than a response that came before it, and a generation has one value.
+async fn update_pin(api: Api, library: Arc<Library>) {
+    let state = |pin: &Value| {
+        let wanted = &pin[if pin["pending"].is_null() {
+            "current"
+        } else {
+            "pending"
+        }];
+        (
+            pin["generation"].as_u64().unwrap_or(0),
+            wanted["model_ref"]["model_id"].as_str().map(String::from),
+        )
+    };
+    let mut latest = (0, None);
+    // The last model is the ghost's.
+    for model in library.models[1..MODELS - 1].iter().cycle() {
+        sleep(PAUSE).await;
+        let settings = json!({"selector": {node::LABEL.0: node::LABEL.1}});
+        let request = json!({"name": "chat", "settings": settings, "manifest": model.manifest(), "if_generation": latest.0});
+        if let Some(pin) = api.write(Method::POST, "pins", Some(request)).await {
+            let written = state(pin.get("pin").unwrap_or(&pin));
+            if written.0 < latest.0 || written.1.as_ref() != Some(&model.id) {
+                timeline::fail(
+                    "linear",
+                    format!(
+                        "updating the pin from {latest:?} to {} gave {written:?}",
+                        model.id
+                    ),
+                );
+            }
+            latest = written;
+        }
+        let before = latest.clone();
+        for (host, status, pin) in api.read_all("pins/chat", SECRET).await {
+            let read = state(&pin);
+            if matches!(status, 200 | 404) && read.0 <= before.0 && read != before {
+                timeline::fail(
+                    "linear",
+                    format!("master {host} shows the pin as {read:?} after {before:?}"),
+                );
+            }
+            latest = latest.max(read);
+        }
+    }
+}
+
+/// Every master accepts a token once its creation is acknowledged, and none does after its revocation.
+async fn rotate_tokens(api: Api) {
+    for number in 0u64.. {
+        sleep(PAUSE).await;
+        let name = format!("token-{number}");
+        let Some(created) = api
+            .write(
+                Method::POST,
+                "tokens",
+                Some(json!({"name": name, "role": "read"})),
+            )
+            .await
+        else {
+            continue;
+        };
+        let token = created["token"].as_str().expect("a new token has a secret");
+        let forbid = |responses: Vec<(Host, u16, Value)>, wrong| {
+            if let Some((host, ..)) = responses.iter().find(|(_, status, _)| *status == wrong) {
+                timeline::fail(
+                    "linear",
+                    format!("master {host} wrongly responded to {name} with {wrong}"),
+                );
+            }
+        };
+        forbid(api.read_all("nodes", token).await, 401);
+        sleep(PAUSE).await;
+        if api
+            .write(Method::DELETE, &format!("tokens/{name}"), None)
+            .await
+            .is_some()
+        {
+            forbid(api.read_all("nodes", token).await, 200);
+        }
+    }
+}

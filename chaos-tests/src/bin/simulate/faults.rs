@@ -1,0 +1,173 @@
+//! The faults that a seed draws from.
+
+use crate::{
+    cluster::{Cluster, NODES},
+    interpose::IS_DNS_DOWN,
+    network::Host,
+};
+use rand::{
+    RngExt,
+    rngs::StdRng,
+    seq::{IndexedRandom, SliceRandom},
+};
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+
+#[derive(Clone, Debug)]
+pub enum Fault {
+    Kill(Vec<Host>),
+    /// The hosts close no connection, and lose their unsynced writes.
+    PowerLoss(Vec<Host>),
+    Terminate(Host),
+    Freeze(Host),
+    Cut(Vec<(Host, Host)>),
+    /// From the first host of each pair to the second.
+    CutOneWay(Vec<(Host, Host)>),
+    Latency(Host, Duration),
+    SlowDisk(Vec<Host>, Duration),
+    HungDisk(Host),
+    /// In seconds.
+    ClockJump(Host, i64),
+    DnsOutage,
+    Transfer(Host),
+    NodeRestart(Host),
+}
+
+/// Draws a fault, given the masters in random order.
+pub type Generator = fn(&[Host], &mut StdRng) -> Fault;
+
+pub const GENERATORS: &[Generator] = &[
+    |masters, _| Fault::Kill(vec![masters[0]]),
+    |masters, rng| Fault::Kill(some_of(masters, rng)),
+    |masters, rng| Fault::PowerLoss(some_of(masters, rng)),
+    |masters, _| Fault::Terminate(masters[0]),
+    |masters, _| Fault::Freeze(masters[0]),
+    |masters, rng| Fault::Cut(links(&masters[..1], &some_of(&masters[1..], rng))),
+    |masters, rng| {
+        let (left, right) = masters.split_at(rng.random_range(1..=masters.len().div_ceil(2)));
+        Fault::Cut(links(left, right))
+    },
+    |masters, rng| {
+        Fault::CutOneWay(
+            links(masters, masters)
+                .into_iter()
+                .filter(|_| rng.random_bool(0.25))
+                .collect(),
+        )
+    },
+    |masters, rng| Fault::Cut(links(&masters[..1], &some_of(&Vec::from_iter(NODES), rng))),
+    |masters, rng| Fault::Latency(masters[0], Duration::from_millis(rng.random_range(5..=50))),
+    |masters, rng| {
+        Fault::SlowDisk(
+            some_of(masters, rng),
+            Duration::from_millis(rng.random_range(20..=300)),
+        )
+    },
+    |masters, _| Fault::HungDisk(masters[0]),
+    |masters, rng| Fault::ClockJump(masters[0], *[-3600, -20, 20, 3600].choose(rng).unwrap()),
+    |_, _| Fault::DnsOutage,
+    |masters, _| Fault::Transfer(masters[masters.len() - 1]),
+    |_, rng| Fault::NodeRestart(rng.random_range(NODES)),
+];
+
+/// At least one, if there is any.
+fn some_of(hosts: &[Host], rng: &mut StdRng) -> Vec<Host> {
+    let count = rng.random_range(1..=hosts.len().max(1));
+    hosts.sample(rng, count).copied().collect()
+}
+
+pub fn links(from: &[Host], to: &[Host]) -> Vec<(Host, Host)> {
+    let all = from.iter().flat_map(|from| to.iter().map(|to| (*from, *to)));
+    all.filter(|(from, to)| from != to).collect()
+}
+
+impl Fault {
+    /// Half of the faults aim at the leader.
+    pub fn draw(
+        generators: &[Generator],
+        mut masters: Vec<Host>,
+        leader: Option<Host>,
+        rng: &mut StdRng,
+    ) -> Self {
+        masters.shuffle(rng);
+        if rng.random() {
+            masters.sort_by_key(|host| Some(*host) != leader);
+        }
+        generators.choose(rng).expect("a seed has some faults")(&masters, rng)
+    }
+
+    pub fn name(&self) -> String {
+        format!("{self:?}")
+            .chars()
+            .take_while(char::is_ascii_alphabetic)
+            .collect()
+    }
+
+    /// Whether the host's process is down or stopping.
+    pub fn stops(&self, host: Host) -> bool {
+        match self {
+            Self::Kill(hosts) | Self::PowerLoss(hosts) => hosts.contains(&host),
+            Self::Terminate(stopped) => *stopped == host,
+            _ => false,
+        }
+    }
+
+    /// Whether the host's process need not respond.
+    pub fn silences(&self, host: Host) -> bool {
+        self.stops(host) || matches!(self, Self::Freeze(frozen) if *frozen == host)
+    }
+
+    /// Whether the host does not count towards a healthy majority.
+    pub fn disables(&self, host: Host) -> bool {
+        self.silences(host) || matches!(self, Self::HungDisk(hung) if *hung == host)
+    }
+}
+
+/// Gives the network, disks, clocks and processes the lasting effects of these faults, and of no others.
+pub fn apply(faults: &[Fault], cluster: &mut Cluster) {
+    let Cluster {
+        setup,
+        network,
+        disks,
+        processes,
+        ..
+    } = cluster;
+    network.cut.clear();
+    network.latency.clear();
+    disks
+        .values()
+        .for_each(|disk| *disk.latency.lock() = Duration::ZERO);
+    processes
+        .values_mut()
+        .for_each(|process| (process.is_frozen, process.clock_error_s) = (false, 0));
+    IS_DNS_DOWN.store(false, Relaxed);
+    let both_ways =
+        |links: Vec<(Host, Host)>| links.into_iter().flat_map(|(from, to)| [(from, to), (to, from)]);
+    let slow_down = |host: &Host, time: Duration| {
+        let mut latency = disks[host].latency.lock();
+        *latency = time.max(*latency);
+    };
+    for fault in faults {
+        match fault {
+            Fault::PowerLoss(hosts) => network
+                .cut
+                .extend(both_ways(links(hosts, &Vec::from_iter(setup.hosts())))),
+            Fault::Cut(links) => network.cut.extend(both_ways(links.clone())),
+            Fault::CutOneWay(links) => network.cut.extend(links),
+            Fault::Latency(host, time) => _ = network.latency.insert(*host, *time),
+            Fault::SlowDisk(hosts, time) => hosts.iter().for_each(|host| slow_down(host, *time)),
+            Fault::HungDisk(host) => slow_down(host, Duration::MAX),
+            Fault::Freeze(host) => {
+                _ = processes
+                    .entry(*host)
+                    .and_modify(|process| process.is_frozen = true)
+            }
+            Fault::ClockJump(host, error_s) => {
+                _ = processes
+                    .entry(*host)
+                    .and_modify(|process| process.clock_error_s = *error_s)
+            }
+            Fault::DnsOutage => IS_DNS_DOWN.store(true, Relaxed),
+            Fault::Kill(_) | Fault::Terminate(_) | Fault::Transfer(_) | Fault::NodeRestart(_) => {}
+        }
+    }
+}

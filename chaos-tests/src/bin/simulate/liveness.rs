@@ -1,0 +1,118 @@
+//! What must keep working while faults persist.
+
+use crate::{cluster::url, interpose::now, network::Host, timeline};
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+/// A cluster has this long to adapt after its faults change. It is then judged for [`WINDOW`].
+pub const SETTLE: Duration = Duration::from_secs(10);
+pub const WINDOW: Duration = Duration::from_secs(5);
+/// A running master responds to a read within this time, whatever has happened to the others.
+const RESPONSE_LIMIT: Duration = Duration::from_secs(12);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a load balancer and a reader have seen of each master.
+#[derive(Default)]
+pub struct Probes(Mutex<BTreeMap<Host, Seen>>);
+
+#[derive(Clone, Copy, Default)]
+struct Seen {
+    ready_since: Option<Duration>,
+    last_read: Duration,
+    /// Since when no fault has kept it from responding.
+    running_since: Option<Duration>,
+}
+
+impl Probes {
+    fn update(&self, host: Host, change: impl FnOnce(&mut Seen)) {
+        change(self.0.lock().entry(host).or_default());
+    }
+
+    pub fn is_ready(&self, host: Host) -> bool {
+        self.0
+            .lock()
+            .get(&host)
+            .is_some_and(|seen| seen.ready_since.is_some())
+    }
+
+    pub fn set_running(&self, host: Host, is_running: bool) {
+        self.update(host, |seen| {
+            seen.running_since = is_running.then(|| seen.running_since.unwrap_or(now()))
+        });
+    }
+
+    pub async fn run(self: Arc<Self>, http: reqwest::Client, host: Host) {
+        let get = |path: &str, timeout| http.get(url(host) + path).timeout(timeout).send();
+        let mut ticks = tokio::time::interval(PROBE_INTERVAL);
+        loop {
+            ticks.tick().await;
+            let (probes, read, sent) = (
+                self.clone(),
+                get("/api/v1/cluster/members", RESPONSE_LIMIT),
+                now(),
+            );
+            tokio::spawn(async move {
+                let response = read.await;
+                probes.update(host, |seen| match response {
+                    Ok(response) if response.status().is_success() => seen.last_read = now(),
+                    Err(_)
+                        if now() >= sent + RESPONSE_LIMIT
+                            && seen
+                                .running_since
+                                .is_some_and(|since| since + PROBE_INTERVAL < sent) =>
+                    {
+                        timeline::fail(
+                            "requests_end",
+                            format!("master {host} has held a read for {RESPONSE_LIMIT:?}"),
+                        );
+                    }
+                    _ => {}
+                });
+            });
+            let is_ready = get("/readyz", PROBE_INTERVAL)
+                .await
+                .is_ok_and(|response| response.status().is_success());
+            self.update(host, |seen| {
+                seen.ready_since = is_ready.then(|| seen.ready_since.unwrap_or(now()))
+            });
+        }
+    }
+
+    /// A master that has stayed ready since `start` must have served a read.
+    pub fn check_ready_masters(&self, start: Duration) {
+        for (host, seen) in &*self.0.lock() {
+            if seen.ready_since.is_some_and(|since| since < start) && seen.last_read < start {
+                timeline::fail(
+                    "ready_serves",
+                    format!(
+                        "master {host} is ready, but served its last read at {:.1?}",
+                        seen.last_read
+                    ),
+                );
+            }
+        }
+    }
+}
+
+/// Whether some of the healthy masters all reach each other, and are a majority of each set of voters.
+pub fn has_connected_majority(
+    healthy: &[Host],
+    voter_sets: &[Vec<Host>],
+    cut: &BTreeSet<(Host, Host)>,
+) -> bool {
+    (0..1u32 << healthy.len()).any(|mask| {
+        let has = |host: &Host| {
+            healthy
+                .iter()
+                .position(|other| other == host)
+                .is_some_and(|at| mask >> at & 1 == 1)
+        };
+        let is_majority =
+            |voters: &Vec<Host>| voters.iter().filter(|voter| has(voter)).count() > voters.len() / 2;
+        voter_sets.iter().all(is_majority) && !cut.iter().any(|(from, to)| has(from) && has(to))
+    })
+}

@@ -1,0 +1,175 @@
+//! Runs the real masters under random faults, deterministically and in virtual time. See `docs/internals/simulator.md`.
+
+mod callers;
+mod cluster;
+mod disk;
+mod faults;
+mod interpose;
+mod liveness;
+mod network;
+mod node;
+mod process;
+mod scenario;
+mod sockets;
+mod timeline;
+
+use anyhow::{Context, Result, ensure};
+use clap::Parser;
+use parking_lot::Mutex;
+use scenario::Outcome;
+use std::{
+    collections::BTreeMap,
+    ops::RangeInclusive,
+    path::Path,
+    process::{Command, ExitCode, Stdio},
+    thread,
+    time::Duration,
+};
+
+/// A seed that takes this much real time is stuck.
+const SEED_TIMEOUT_S: u32 = 600;
+
+/// Run the masters under random faults in virtual time. Exits with code 1 if a seed fails.
+#[derive(Parser)]
+struct Options {
+    /// One seed, or FIRST..LAST, both included
+    #[arg(long, default_value = "1..100", value_parser = parse_seeds)]
+    seeds: RangeInclusive<u64>,
+    /// Run the remaining seeds after a failure
+    #[arg(long)]
+    keep_going: bool,
+    /// Run each seed in two processes, and fail if any packet differs
+    #[arg(long)]
+    twice: bool,
+    /// Print the whole timeline, with this log filter, such as `info` or `mooncake_master=debug`
+    #[arg(long, value_name = "FILTER")]
+    log: Option<String>,
+    /// Simulate the first seed in this process and directory
+    #[arg(long, hide = true)]
+    child: bool,
+}
+
+fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>> {
+    let (first, last) = text.split_once("..").unwrap_or((text, text));
+    let seeds = first.parse()?..=last.parse()?;
+    ensure!(!seeds.is_empty(), "the first seed is above the last");
+    Ok(seeds)
+}
+
+#[derive(Default)]
+struct Totals {
+    passed: u64,
+    failed: Vec<u64>,
+    simulated: Duration,
+    faults: BTreeMap<String, u64>,
+}
+
+fn main() -> Result<ExitCode> {
+    let options = Options::parse();
+    if options.child {
+        // SAFETY: this only sets a timer.
+        unsafe { libc::alarm(SEED_TIMEOUT_S) };
+        let outcome = scenario::run(*options.seeds.start(), options.log.as_deref())?;
+        println!("{}", serde_json::to_string(&outcome)?);
+        return Ok(ExitCode::SUCCESS);
+    }
+    let (seeds, totals) = (Mutex::new(options.seeds.clone()), Mutex::new(Totals::default()));
+    let next_seed = || {
+        seeds
+            .lock()
+            .next()
+            .filter(|_| options.keep_going || totals.lock().failed.is_empty())
+    };
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(|| {
+                while let Some(seed) = next_seed() {
+                    let result = check(seed, &options);
+                    totals.lock().add(seed, result);
+                }
+            });
+        }
+    });
+    let totals = totals.into_inner();
+    totals.print();
+    Ok(ExitCode::from(u8::from(!totals.failed.is_empty())))
+}
+
+fn check(seed: u64, options: &Options) -> Result<Outcome> {
+    let outcome = simulate(seed, options)?;
+    ensure!(
+        !options.twice || simulate(seed, options)?.trace == outcome.trace,
+        "two runs sent different packets"
+    );
+    Ok(outcome)
+}
+
+/// Each seed gets a process, because libraries keep counters and random state in statics.
+fn simulate(seed: u64, options: &Options) -> Result<Outcome> {
+    let dir = tempfile::tempdir_in(Path::new("/dev/shm")).or_else(|_| tempfile::tempdir())?;
+    let inherited = ["MOONCAKE_SABOTAGE", "LD_LIBRARY_PATH", "RUST_BACKTRACE"];
+    let output = Command::new("/proc/self/exe")
+        .args(["--child", "--seeds", &seed.to_string()])
+        .args(options.log.iter().flat_map(|filter| ["--log", filter]))
+        .env_clear()
+        .envs(
+            inherited
+                .into_iter()
+                .filter_map(|name| Some((name, std::env::var_os(name)?))),
+        )
+        .current_dir(&dir)
+        .stderr(Stdio::inherit())
+        .output()?;
+    serde_json::from_slice(&output.stdout)
+        .ok()
+        .with_context(|| format!("the simulation ended with {}", output.status))
+}
+
+impl Totals {
+    fn add(&mut self, seed: u64, result: Result<Outcome>) {
+        let failure = result.map_or_else(
+            |error| Some(format!("{error:#}")),
+            |outcome| {
+                self.simulated += outcome.simulated;
+                outcome
+                    .faults
+                    .into_iter()
+                    .for_each(|name| *self.faults.entry(name).or_default() += 1);
+                outcome.failure
+            },
+        );
+        let Some(failure) = failure else {
+            self.passed += 1;
+            return;
+        };
+        self.failed.push(seed);
+        let program = std::env::args().next().unwrap_or_default();
+        println!("seed {seed} FAILED: {failure}\nrepeat it with: {program} --seeds {seed} --log info\n");
+    }
+
+    fn print(&self) {
+        // SAFETY: the structure is plain data, which the call fills.
+        let usage = unsafe {
+            let mut usage: libc::rusage = std::mem::zeroed();
+            libc::getrusage(libc::RUSAGE_CHILDREN, &mut usage);
+            usage
+        };
+        let cpu_s: f64 = [usage.ru_utime, usage.ru_stime]
+            .iter()
+            .map(|time| time.tv_sec as f64 + time.tv_usec as f64 / 1e6)
+            .sum();
+        let faults = Vec::from_iter(self.faults.iter().map(|(name, count)| format!("{count} {name}")));
+        let simulated_s = self.simulated.as_secs_f64();
+        println!(
+            "{} faults: {}",
+            self.faults.values().sum::<u64>(),
+            faults.join(", ")
+        );
+        println!(
+            "{:.2} simulated hours, {:.0} simulated seconds per core-second",
+            simulated_s / 3600.0,
+            simulated_s / cpu_s
+        );
+        println!("{} seeds passed, {} failed", self.passed, self.failed.len());
+    }
+}

@@ -1,0 +1,191 @@
+//! A node that finds its leader with the client's own code, and finishes transfers by time like the benchmarks' nodes.
+
+use crate::{
+    cluster::{SECRET, STRANGER_ID},
+    network::{Host, ip},
+    timeline,
+};
+use anyhow::{Result, anyhow};
+use mooncake_chaos::{
+    control_plane::node::{Counts, Node, Work},
+    session::NodeSession,
+};
+use mooncake_client::session::{Masters, dialer::Ended};
+use mooncake_proto::{
+    DEFAULT_CLUSTER_ID,
+    hello::{HelloConfig, Secret},
+    manifest::block_size_for,
+    pb::session as pb,
+    wire::{
+        convert,
+        session::{
+            MasterFrame, NodeFrame, Policy, master_frame::Body, node_session_client::NodeSessionClient,
+        },
+    },
+};
+use parking_lot::Mutex;
+use std::{convert::Infallible, sync::Arc, time::Duration};
+use tokio::{sync::mpsc, time::timeout};
+use tokio_stream::{StreamExt, wrappers::ReceiverStream};
+use tokio_util::sync::CancellationToken;
+use tonic::Streaming;
+
+pub const MODEL_BYTES: u64 = 1000;
+pub const LABEL: (&str, &str) = ("pool", "simulated");
+/// The client's limits.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(12);
+const SILENCE: Duration = Duration::from_secs(3);
+
+pub fn id(host: Host) -> String {
+    format!("{}:7000", ip(host))
+}
+
+/// What survives a node's restart. Its copies do not.
+#[derive(Default)]
+pub struct Stored {
+    pub configured: Vec<String>,
+    pub policy: Policy,
+    /// When a leader last sent a frame.
+    pub heard: Duration,
+}
+
+struct Client<'a> {
+    register: pb::Register,
+    masters: Masters,
+    stored: Arc<Mutex<Stored>>,
+    node: Option<Node<'a>>,
+    counts: &'a Counts,
+}
+
+pub async fn run(host: Host, stored: Arc<Mutex<Stored>>) -> Result<()> {
+    let register = pb::Register {
+        labels: [(LABEL.0.into(), LABEL.1.into())].into(),
+        process_id: rand::random::<u64>().to_string(),
+        serves_requests: true,
+        ..NodeSession::registration(&id(host))
+    };
+    let hello = Arc::new(HelloConfig {
+        cluster_id: DEFAULT_CLUSTER_ID.into(),
+        secret: Some(Secret::new(SECRET.as_bytes()).map_err(|error| anyhow!(error))?),
+        node_id: id(host),
+        instance_id: register.store_id.clone(),
+        software: "simulate".into(),
+        features: 0,
+    });
+    let configured = stored.lock().configured.clone();
+    let masters = Masters::new(configured, hello, &stored.lock().policy);
+    let mut client = Client {
+        register,
+        masters,
+        stored,
+        node: None,
+        counts: &Counts::default(),
+    };
+    loop {
+        let learned = Vec::from_iter(
+            client
+                .stored
+                .lock()
+                .policy
+                .masters
+                .iter()
+                .map(|master| master.rpc_address.clone()),
+        );
+        let address = client.masters.next_address(learned).await;
+        let Err(ended) = client.session(&address).await;
+        tracing::debug!(address, ?ended, "no session");
+        client.masters.ended(&ended);
+    }
+}
+
+impl Client<'_> {
+    async fn session(&mut self, address: &str) -> Result<Infallible, Ended> {
+        let channel = self
+            .masters
+            .connect(address)
+            .await
+            .map_err(|_| Ended::Unreachable)?;
+        let ((up, outbound), (down, relayed)) = (mpsc::channel(64), mpsc::channel(64));
+        let _ = up.try_send(pb::NodeFrame {
+            body: Some(pb::node_frame::Body::Register(self.register.clone())),
+        });
+        let outbound = ReceiverStream::new(outbound).map(|frame| convert::<NodeFrame>(&frame));
+        let Ok(Ok(response)) = timeout(OPEN_TIMEOUT, NodeSessionClient::new(channel).open(outbound)).await
+        else {
+            return Err(Ended::Unreachable);
+        };
+        let mut inbound = response.into_inner();
+        let Body::Welcome(welcome) = receive(&mut inbound, WELCOME_TIMEOUT, Ended::Unreachable).await? else {
+            return Err(Ended::Unreachable);
+        };
+        if welcome.master_id == STRANGER_ID.to_string() {
+            timeline::fail(
+                "nodes_stay",
+                format!(
+                    "node {} joined the unrelated cluster at {address}",
+                    self.register.node_id
+                ),
+            );
+        }
+        let takeover = self.masters.registered(address, &welcome);
+        let session = NodeSession::new(convert(&welcome), up, Box::pin(ReceiverStream::new(relayed)));
+        let node = match &mut self.node {
+            Some(node) => {
+                node.reconnect(session);
+                node
+            }
+            none => {
+                let work = Work {
+                    bytes: MODEL_BYTES,
+                    block_bytes: block_size_for(MODEL_BYTES),
+                    objects: 1,
+                    takes: Duration::from_secs(1),
+                };
+                none.insert(Node::new(
+                    self.register.node_id.clone(),
+                    session,
+                    work,
+                    self.counts,
+                ))
+            }
+        };
+        let relay = async {
+            loop {
+                let mut body = receive(&mut inbound, SILENCE, Ended::Lost).await?;
+                self.stored.lock().heard = crate::interpose::now();
+                if let Body::Policy(policy) = &mut body {
+                    self.masters.adopt(policy);
+                    self.stored.lock().policy = policy.clone();
+                }
+                let _ = down.send(Ok(convert(&MasterFrame { body: Some(body) }))).await;
+            }
+        };
+        let work = async {
+            node.report_inventory().await?;
+            node.run(CancellationToken::new()).await
+        };
+        tokio::select! {
+            biased;
+            ended = relay => ended,
+            leader = takeover => Err(Ended::Redirected(leader)),
+            _ = work => Err(Ended::Lost),
+        }
+    }
+}
+
+async fn receive(
+    inbound: &mut Streaming<MasterFrame>,
+    limit: Duration,
+    otherwise: Ended,
+) -> Result<Body, Ended> {
+    let Ok(Ok(Some(MasterFrame { body: Some(body) }))) = timeout(limit, inbound.message()).await else {
+        return Err(otherwise);
+    };
+    match body {
+        Body::Redirect(redirect) if redirect.leader_address.is_empty() => Err(Ended::NoLeader),
+        Body::Redirect(redirect) => Err(Ended::Redirected(redirect.leader_address)),
+        Body::Refused(_) => Err(Ended::Refused),
+        body => Ok(body),
+    }
+}

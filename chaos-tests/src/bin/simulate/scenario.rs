@@ -1,0 +1,367 @@
+//! One seed: draws a cluster and its faults, runs them, and checks the result.
+
+use crate::{
+    callers::{self, Api},
+    cluster::{CALLERS, Cluster, NODES, OPERATOR, RPC_PORT, Setup},
+    faults::{self, Fault, GENERATORS},
+    interpose::{self, now},
+    liveness::{self, Probes, SETTLE, WINDOW},
+    network::{Host, ip},
+    node::{self, Stored},
+    timeline,
+};
+use anyhow::Result;
+use mooncake_chaos::{
+    checks::{self, Elected, Evidence, Replay},
+    history::{History, Record},
+    workload::GHOST_JOB,
+};
+use parking_lot::Mutex;
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, hash::Hasher, sync::Arc, time::Duration};
+
+const WARM_UP: Duration = Duration::from_secs(3);
+/// No fault begins after this time.
+const LAST_FAULT: Duration = Duration::from_secs(45);
+/// The time for jobs to end after the callers have stopped. It exceeds a node's grace period and an attempt's backoff.
+const JOB_LIMIT_S: u32 = 90;
+/// The soak's checkers that do not apply: these nodes have no files, and `leadership_settles` judges the elections.
+const SKIPPED: [&str; 2] = ["staged", "elections"];
+
+#[derive(Serialize, Deserialize)]
+pub struct Outcome {
+    pub simulated: Duration,
+    pub faults: Vec<String>,
+    /// The hash of all packets.
+    pub trace: u64,
+    pub failure: Option<String>,
+}
+
+/// The progress of replacing the master on this host, which a seed does at most once.
+#[derive(Clone, Copy, PartialEq)]
+enum Replacement {
+    None,
+    Running(Host),
+    Done(Host),
+    /// An unrelated cluster has had its address since this time.
+    Reused(Host, Duration),
+}
+
+struct Scenario {
+    rng: StdRng,
+    cluster: Cluster,
+    nodes: BTreeMap<Host, Arc<Mutex<Stored>>>,
+    probes: Arc<Probes>,
+    history: Arc<History>,
+    active: Vec<Fault>,
+    injected: Vec<String>,
+    replacement: Replacement,
+}
+
+pub fn run(seed: u64, log_filter: Option<&str>) -> Result<Outcome> {
+    mooncake_program::process::raise_open_files();
+    timeline::capture(log_filter);
+    interpose::activate(seed);
+    let simulate = move || {
+        let mut scenario = Scenario::start(seed)?;
+        scenario.inject_faults()?;
+        if timeline::failure().is_none() {
+            scenario.check_recovery();
+            scenario.check_history()?;
+        }
+        Ok(Outcome {
+            simulated: now(),
+            trace: scenario.cluster.network.trace.finish(),
+            faults: scenario.injected,
+            failure: timeline::failure(),
+        })
+    };
+    // A new thread takes the keys of its hash maps from the seed.
+    let thread = std::thread::Builder::new().stack_size(16 << 20).spawn(simulate)?;
+    thread
+        .join()
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+impl Scenario {
+    fn start(seed: u64) -> Result<Self> {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let setup = Setup {
+            masters: *[1, 3, 3, 3, 5, 5, 5].choose(&mut rng).unwrap(),
+            uses_names: rng.random_bool(0.25),
+            snapshot_every: *[25, 100, 10_000].choose(&mut rng).unwrap(),
+        };
+        timeline::note(format!("{setup:?}"));
+        let mut scenario = Self {
+            cluster: Cluster::new(setup, &mut rng)?,
+            rng,
+            nodes: BTreeMap::new(),
+            probes: Arc::default(),
+            history: Arc::new(History::new(None)?),
+            active: Vec::new(),
+            injected: Vec::new(),
+            replacement: Replacement::None,
+        };
+        for host in NODES {
+            // With two addresses, one outlasts the replacement.
+            let masters = 1..=scenario.rng.random_range(2..=setup.spare());
+            let configured = masters
+                .map(|master| format!("{}:{RPC_PORT}", ip(master)))
+                .collect();
+            let stored = Arc::new(Mutex::new(Stored {
+                configured,
+                ..Stored::default()
+            }));
+            scenario.cluster.spawn(host, node::run(host, stored.clone()));
+            scenario.nodes.insert(host, stored);
+        }
+        scenario.cluster.spawn(
+            CALLERS,
+            callers::run(scenario.api()?, seed, scenario.history.clone()),
+        );
+        scenario.run_for(WARM_UP);
+        Ok(scenario)
+    }
+
+    fn api(&self) -> Result<Api> {
+        Api::new(self.cluster.setup, self.probes.clone())
+    }
+
+    /// The hosts whose masters should be running.
+    fn masters(&self) -> Vec<Host> {
+        let absent = match self.replacement {
+            Replacement::None => Some(self.cluster.setup.spare()),
+            Replacement::Running(_) => None,
+            Replacement::Done(old) | Replacement::Reused(old, _) => Some(old),
+        };
+        self.cluster
+            .setup
+            .master_hosts()
+            .filter(|host| Some(*host) != absent)
+            .collect()
+    }
+
+    fn elections(&self) -> Vec<(Duration, Elected)> {
+        let mut elections = timeline::elections();
+        if let Replacement::Reused(host, since) = self.replacement {
+            elections.retain(|(at, elected)| elected.id != u64::from(host) || *at <= since);
+        }
+        elections
+    }
+
+    /// Bursts of faults, some of which last long enough to judge liveness.
+    fn inject_faults(&mut self) -> Result<()> {
+        let count = self.rng.random_range(2..=8);
+        let generators = Vec::from_iter(GENERATORS.sample(&mut self.rng, count).copied());
+        let replaces = self.rng.random_bool(0.4);
+        while now() < LAST_FAULT && timeline::failure().is_none() {
+            if replaces && self.rng.random_bool(0.7) {
+                self.advance_replacement()?;
+            }
+            for _ in 0..self.rng.random_range(1..=3) {
+                let leader = self.elections().last().map(|(_, elected)| elected.id as Host);
+                let fault = Fault::draw(&generators, self.masters(), leader, &mut self.rng);
+                self.inject(fault)?;
+                self.pause();
+            }
+            if self.rng.random_bool(0.4) {
+                self.check_liveness();
+            }
+            for fault in self.active.extract_if(.., |_| self.rng.random_bool(0.75)) {
+                timeline::note(format!("heal {fault:?}"));
+            }
+            self.pause();
+        }
+        Ok(())
+    }
+
+    /// Mostly short, so that faults meet elections.
+    fn pause(&mut self) {
+        let longest_ms = *[20, 500, 3000].choose(&mut self.rng).unwrap();
+        let time = Duration::from_millis(self.rng.random_range(1..longest_ms));
+        self.run_for(time);
+    }
+
+    fn advance_replacement(&mut self) -> Result<()> {
+        let setup = self.cluster.setup;
+        let is_forgotten = |old| {
+            self.nodes.values().all(|node| {
+                let masters = &node.lock().policy.masters;
+                !masters.is_empty()
+                    && masters
+                        .iter()
+                        .all(|master| master.rpc_address != setup.address(old, RPC_PORT))
+            })
+        };
+        let (name, host) = match self.replacement {
+            Replacement::None => {
+                let old = self.rng.random_range(1..=setup.masters);
+                (self.replacement, self.cluster.leaving) = (Replacement::Running(old), Some(old));
+                self.cluster.spawn(OPERATOR, self.api()?.replace(old));
+                ("Replace", old)
+            }
+            // A node that still takes it for a member's address would rightly see a rebuilt cluster.
+            Replacement::Done(old) if is_forgotten(old) => {
+                self.replacement = Replacement::Reused(old, now());
+                self.cluster.start_stranger(old);
+                ("ReuseAddress", old)
+            }
+            _ => return Ok(()),
+        };
+        timeline::note(format!("{name}({host})"));
+        self.injected.push(name.into());
+        Ok(())
+    }
+
+    fn inject(&mut self, fault: Fault) -> Result<()> {
+        match &fault {
+            Fault::Cut(links) | Fault::CutOneWay(links) if links.is_empty() => return Ok(()),
+            Fault::DnsOutage if !self.cluster.setup.uses_names => return Ok(()),
+            Fault::Transfer(_) if self.cluster.processes.contains_key(&OPERATOR) => return Ok(()),
+            Fault::Kill(hosts) => self.cluster.processes.retain(|host, _| !hosts.contains(host)),
+            Fault::PowerLoss(hosts) => {
+                self.cluster.processes.retain(|host, _| !hosts.contains(host));
+                hosts
+                    .iter()
+                    .for_each(|host| self.cluster.disks[host].lose_power());
+            }
+            Fault::Terminate(host) => self.cluster.terminate(*host),
+            Fault::NodeRestart(host) => self
+                .cluster
+                .spawn(*host, node::run(*host, self.nodes[host].clone())),
+            Fault::Transfer(to) => {
+                let (api, body) = (self.api()?, serde_json::json!({"to": to}));
+                self.cluster.spawn(OPERATOR, async move {
+                    api.write(reqwest::Method::POST, "cluster/transfer", Some(body))
+                        .await;
+                    Ok(())
+                });
+            }
+            _ => {}
+        }
+        timeline::note(format!("{fault:?}"));
+        self.injected.push(fault.name());
+        if !matches!(fault, Fault::Transfer(_) | Fault::NodeRestart(_)) {
+            self.active.push(fault);
+        }
+        Ok(())
+    }
+
+    /// Runs with exactly the active faults.
+    fn run_for(&mut self, time: Duration) {
+        let masters = self.masters();
+        for host in self.cluster.setup.master_hosts() {
+            let is_member = masters.contains(&host);
+            if is_member && !self.active.iter().any(|fault| fault.stops(host)) {
+                self.cluster.ensure_master(host);
+            }
+            self.probes.set_running(
+                host,
+                is_member && !self.active.iter().any(|fault| fault.silences(host)),
+            );
+        }
+        faults::apply(&self.active, &mut self.cluster);
+        if let Replacement::Reused(host, _) = self.replacement {
+            // The operator has taken it out of the load balancer.
+            self.cluster
+                .network
+                .cut
+                .extend(faults::links(&[CALLERS, OPERATOR], &[host]));
+        }
+        self.cluster.run_for(time);
+        if let Replacement::Running(old) = self.replacement
+            && !self.cluster.processes.contains_key(&OPERATOR)
+        {
+            self.replacement = Replacement::Done(old);
+        }
+    }
+
+    fn check_liveness(&mut self) {
+        self.run_for(SETTLE);
+        let (start, mut healthy) = (now(), self.masters());
+        let mut voter_sets = vec![healthy.clone()];
+        if let Replacement::Running(old) = self.replacement {
+            for absent in [old, self.cluster.setup.spare()] {
+                voter_sets.push(healthy.iter().copied().filter(|host| *host != absent).collect());
+            }
+        }
+        healthy.retain(|host| !self.active.iter().any(|fault| fault.disables(*host)));
+        self.run_for(WINDOW);
+        self.probes.check_ready_masters(start);
+        if !liveness::has_connected_majority(&healthy, &voter_sets, &self.cluster.network.cut) {
+            return;
+        }
+        let is_new_job = |record: &Record| matches!(record, Record::Op(op) if Duration::from_micros(op.returned_us) > start && op.answer().is_some_and(|answer| answer.status == 201));
+        if !self.history.with(|records| records.iter().any(is_new_job)) {
+            timeline::fail(
+                "majority_serves",
+                format!("a majority among {healthy:?} is connected, but has accepted no job for {WINDOW:?}"),
+            );
+        }
+        // One transfer may still follow the nodes, or a removal.
+        let elections = self.elections().iter().filter(|(at, _)| *at > start).count();
+        if elections > 1 {
+            timeline::fail(
+                "leadership_settles",
+                format!("{elections} elections in {WINDOW:?} without a new fault"),
+            );
+        }
+    }
+
+    fn check_recovery(&mut self) {
+        timeline::note("heal everything");
+        self.active.clear();
+        self.check_liveness();
+        let is_leaving = |host| self.replacement == Replacement::Running(host);
+        if let Some(host) = self
+            .masters()
+            .into_iter()
+            .find(|host| !self.probes.is_ready(*host) || is_leaving(*host))
+        {
+            timeline::fail(
+                "convergence",
+                format!("master {host} is not ready, or its replacement has not finished"),
+            );
+        }
+        if let Some((host, _)) = self
+            .nodes
+            .iter()
+            .find(|(_, node)| node.lock().heard + WINDOW < now())
+        {
+            timeline::fail("convergence", format!("the node on host {host} has no session"));
+        }
+    }
+
+    /// Stops the callers, waits for their jobs, and applies the soak's checkers.
+    fn check_history(&mut self) -> Result<()> {
+        self.cluster.processes.remove(&CALLERS);
+        let mut evidence = Evidence::of(self.history.records()?);
+        let mut waited = 0;
+        let replay = loop {
+            let step = waited.max(1);
+            self.run_for(Duration::from_secs(step.into()));
+            waited += step;
+            let replay = Replay::of(None, &self.cluster.log.entries()?, u64::MAX, &evidence.asks());
+            let Some(job) = replay.live_jobs().find(|job| !job.0.starts_with(GHOST_JOB)) else {
+                break replay;
+            };
+            if waited > JOB_LIMIT_S {
+                timeline::fail(
+                    "convergence",
+                    format!("a job does not end: {:?}", replay.job_at(&job.0, u64::MAX)),
+                );
+                break replay;
+            }
+        };
+        evidence.replay = Some(replay);
+        evidence.elected = self.elections().into_iter().map(|(_, elected)| elected).collect();
+        for violation in checks::check(&evidence)
+            .iter()
+            .filter(|violation| !SKIPPED.contains(&violation.invariant))
+        {
+            timeline::fail(violation.invariant, &violation.what[0]);
+        }
+        Ok(())
+    }
+}
